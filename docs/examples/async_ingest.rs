@@ -26,13 +26,13 @@ const BATCH_SIZE: usize = 8;
 async fn main() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let ingest = Ingest::open(directory.path())?;
-    let pull = ingest.pull(COLLECTION, PullOptions::new().start(Start::cursor(CURSOR)))?;
+    let pull = ingest.collection(COLLECTION).pull(PullOptions::new().start(Start::cursor(CURSOR)))?;
 
     let consumer = tokio::spawn(consume(ingest.clone(), pull.into_stream()));
     produce(&ingest).await?;
     consumer.await??;
 
-    assert_eq!(ingest.backlog(COLLECTION, CURSOR)?, 0);
+    assert_eq!(ingest.collection(COLLECTION).cursor(CURSOR).backlog()?, 0);
     Ok(ingest.close()?)
 }
 
@@ -44,7 +44,7 @@ async fn produce(ingest: &Ingest) -> Result<()> {
         let batch: Vec<_> = (0..BATCH_SIZE)
             .map(|k| OperationRecord::upsert(format!("{n}/{k}")).embedding(vec![n as f32; 384]))
             .collect();
-        in_flight.push(ingest.submit_async(COLLECTION, &batch, &options)?);
+        in_flight.push(ingest.collection(COLLECTION).submit_with(&batch, &options)?);
     }
     for pending in in_flight {
         pending.await?;
@@ -69,7 +69,7 @@ async fn consume(ingest: Ingest, mut batches: BatchStream) -> Result<()> {
             records += 1;
             bytes += decoded.record.embedding().map_or(0, |embedding| embedding.as_bytes().len());
         }
-        ingest.advance_cursor_async(COLLECTION, CURSOR, batches.seq_id()).await?;
+        ingest.collection(COLLECTION).cursor(CURSOR).advance_async(batches.seq_id()).await?;
     }
     println!("consumed {records} records with {bytes} bytes of embeddings");
     Ok(())

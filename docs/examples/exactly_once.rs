@@ -64,7 +64,7 @@ fn produce(directory: &Path) -> Result<()> {
 fn consume(directory: &Path, mut crash_after: Option<u64>) -> Result<()> {
     let ingest = Ingest::open(directory.join("log"))?;
     let mut state = State::load(directory)?;
-    let newest = ingest.collection(COLLECTION)?.newest_seq_id;
+    let newest = ingest.collection(COLLECTION).stats()?.newest_seq_id;
     if state.seq_id >= newest {
         return Ok(ingest.close()?);
     }
@@ -104,7 +104,7 @@ fn consume(directory: &Path, mut crash_after: Option<u64>) -> Result<()> {
             ingest.subscription(&id).ok().flatten().and_then(|status| status.last_error).unwrap_or_default()
         };
         position = rx.recv().map_err(stopped)?;
-        ingest.advance_cursor(COLLECTION, "indexer", position)?;
+        ingest.collection(COLLECTION).cursor("indexer").advance(position)?;
     }
     Ok(ingest.close()?)
 }
@@ -114,7 +114,7 @@ fn check(directory: &Path) -> Result<()> {
     let actual = State::load(directory)?;
     let ingest = Ingest::open(directory.join("log"))?;
     let mut expected = State::default();
-    for record in ingest.log().ok_or("not a local log")?.stream_reader(COLLECTION, ..)? {
+    for record in ingest.log().ok_or("not a local log")?.stream(COLLECTION).read(..)? {
         expected.apply(&LogRecord::decode(record?)?);
     }
     if actual != expected {
@@ -124,7 +124,7 @@ fn check(directory: &Path) -> Result<()> {
         "{} changes applied, each exactly once; {} live IDs; cursor backlog: {}",
         actual.changes,
         actual.values.len(),
-        ingest.backlog(COLLECTION, "indexer")?
+        ingest.collection(COLLECTION).cursor("indexer").backlog()?
     );
     Ok(ingest.close()?)
 }

@@ -37,7 +37,7 @@ fuzz_target!(|data: &[u8]| {
     model.assert_valid_metadata(&log);
     for n in 1..5 {
         let stream = StreamId::from_u128(n);
-        let appended = log.append(stream, &Batch::one(b"one more")).unwrap();
+        let appended = log.stream(stream).append(["one more"]).unwrap();
         assert!(!model.is_record(appended.first_seq_id) || appended.first_seq_id.0 > repair.last_seq_id.0);
     }
     log.close().unwrap();

@@ -44,7 +44,7 @@ fuzz_target!(|data: &[u8]| {
         }
     }
     for stream in (1..8).map(StreamId::from_u128) {
-        for record in log.stream_reader(stream, ..).unwrap().take(10_000).flatten() {
+        for record in log.stream(stream).read(..).unwrap().take(10_000).flatten() {
             assert_eq!(record.stream, stream);
             model.assert_contains(&record);
         }
@@ -54,7 +54,7 @@ fuzz_target!(|data: &[u8]| {
         model.assert_complete(&log, &records);
     }
 
-    let appended = log.append(StreamId::from_u128(1), &Batch::one(b"one more")).unwrap();
+    let appended = log.stream(StreamId::from_u128(1)).append(["one more"]).unwrap();
     let record = log.record(appended.first_seq_id).unwrap().unwrap();
     assert_eq!(&record.payload[..], b"one more");
     log.close().unwrap();

@@ -22,7 +22,7 @@ fn check_reads(log: &Log, storage: &MemoryStorage, model: Option<&Model>) {
     let check_record = |record: &Record| model.iter().for_each(|model| model.assert_contains(record));
     records.iter().for_each(check_record);
     for stream in (0..8).map(StreamId::from_u128) {
-        for record in log.stream_reader(stream, ..).unwrap().take(10_000).flatten() {
+        for record in log.stream(stream).read(..).unwrap().take(10_000).flatten() {
             assert_eq!(record.stream, stream);
             check_record(&record);
         }
@@ -31,7 +31,7 @@ fn check_reads(log: &Log, storage: &MemoryStorage, model: Option<&Model>) {
         if let Ok(Some(actual)) = log.record(record.seq_id) {
             assert_eq!(&actual, record);
         }
-        if let Ok(Some(actual)) = log.record_at(record.stream, record.log_offset) {
+        if let Ok(Some(actual)) = log.stream(record.stream).record(record.log_offset) {
             assert_eq!((actual.stream, actual.log_offset), (record.stream, record.log_offset));
             check_record(&actual);
         }
@@ -53,7 +53,7 @@ fn assert_usable(
     let log = open(options, storage).unwrap_or_else(|error| panic!("{error}: after {repair:#?}"));
     check_reads(&log, storage, model);
     for stream in (1..5).map(StreamId::from_u128) {
-        match log.append(stream, &Batch::one(b"one more")) {
+        match log.stream(stream).append(["one more"]) {
             Ok(appended) => {
                 let actual = log.record(appended.first_seq_id).unwrap().unwrap();
                 assert_eq!(&actual.payload[..], b"one more");

@@ -21,7 +21,7 @@ fuzz_target!(|data: &[u8]| {
     if let Ok(log) = open_read_only(&options, &storage) {
         let (records, _) = read_all(&log, bytes);
         check_reads(&log, &records, forged);
-        let _ = (log.refresh(), log.stats(), log.streams(), log.directory_stats());
+        let _ = (log.refresh(), log.stats(), log.streams(), log.admin().directory_stats());
         log.close().unwrap();
     }
     assert!(files(&storage) == before, "a read-only open modified the files");
@@ -32,9 +32,9 @@ fuzz_target!(|data: &[u8]| {
     };
     let (records, errors) = read_all(&log, bytes);
     check_reads(&log, &records, forged);
-    let _ = (log.stats(), log.streams(), log.directory_stats());
+    let _ = (log.stats(), log.streams(), log.admin().directory_stats());
     let stream = StreamId::from_u128(7);
-    let appended = match log.append(stream, &Batch::one(b"one more")) {
+    let appended = match log.stream(stream).append(["one more"]) {
         Ok(appended) => appended,
         Err(Error::Exhausted) => return,
         Err(error) => panic!("append failed: {error}"),
@@ -61,7 +61,7 @@ fuzz_target!(|data: &[u8]| {
 fn check_reads(log: &Log, records: &[Record], forged: bool) {
     if forged {
         for record in records {
-            let _ = (log.record(record.seq_id), log.record_at(record.stream, record.log_offset));
+            let _ = (log.record(record.seq_id), log.stream(record.stream).record(record.log_offset));
         }
     } else {
         assert_reads_agree(log, records);

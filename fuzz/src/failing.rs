@@ -128,7 +128,7 @@ impl Run {
             SubmittedBatch { stream: Self::stream(argument), count: count as u32, bytes, first: None };
         let mut records = Batch::new();
         (0..submitted.count).for_each(|index| records.push(&submitted.payload(batch, index)));
-        if let Ok(appended) = log.append(submitted.stream, &records) {
+        if let Ok(appended) = log.stream(submitted.stream).append(&records) {
             assert_eq!(appended.count, submitted.count);
             submitted.first = Some(appended.first_seq_id);
             let record = log.record(appended.first_seq_id);
@@ -146,9 +146,9 @@ impl Run {
         let allowed = self.cursors.entry(stream).or_insert_with(|| BTreeSet::from([None]));
         let to = SeqId(log.committed().0 * fraction as u64 / 63);
         let result = match fraction % 8 {
-            0 => log.drop_cursor(stream, CURSOR).map(|_| None),
-            1 => log.rollback_cursor(stream, CURSOR, to).map(|cursor| Some(cursor.seq_id)),
-            _ => log.advance_cursor(stream, CURSOR, to).map(|cursor| Some(cursor.seq_id)),
+            0 => log.stream(stream).cursor(CURSOR).remove().map(|_| None),
+            1 => log.stream(stream).cursor(CURSOR).rollback(to).map(|cursor| Some(cursor.seq_id)),
+            _ => log.stream(stream).cursor(CURSOR).advance(to).map(|cursor| Some(cursor.seq_id)),
         };
         match result {
             Ok(position) => *allowed = BTreeSet::from([position]),
@@ -163,21 +163,21 @@ impl Run {
         let bound = match fraction % 8 {
             0 => {
                 let allowed = self.cursors.entry(stream).or_insert_with(|| BTreeSet::from([None]));
-                match log.delete_stream(stream) {
+                match log.stream(stream).delete() {
                     Ok(()) => *allowed = BTreeSet::from([None]),
                     Err(_) => drop(allowed.insert(None)),
                 }
                 log.committed()
             }
             1 => {
-                let _ = log.purge_consumed(stream);
+                let _ = log.stream(stream).purge_consumed();
                 self.cursors
                     .get(&stream)
                     .and_then(|allowed| allowed.last().copied().flatten())
                     .unwrap_or_default()
             }
             _ => {
-                let _ = log.purge(stream, target);
+                let _ = log.stream(stream).purge(target);
                 target
             }
         };
@@ -214,11 +214,11 @@ impl Run {
             self.identify(&record);
         }
         for record in
-            log.stream_reader(StreamId::from_u128(1), ..).into_iter().flatten().map_while(Result::ok)
+            log.stream(StreamId::from_u128(1)).read(..).into_iter().flatten().map_while(Result::ok)
         {
             self.identify(&record);
         }
-        let _ = (log.stats(), log.directory_stats(), log.streams());
+        let _ = (log.stats(), log.admin().directory_stats(), log.streams());
     }
 
     /// Reads up to the first error, because a reader does not advance past a failed storage call.
@@ -282,12 +282,12 @@ impl Run {
             assert!(complete || absent, "batch {batch} ({submitted:?}) is incomplete: {indices:?}");
         }
         for (stream, allowed) in &self.cursors {
-            let position = log.cursor(*stream, CURSOR).map(|cursor| cursor.seq_id);
+            let position = log.stream(*stream).cursor(CURSOR).get().map(|cursor| cursor.seq_id);
             assert!(
                 allowed.contains(&position),
                 "cursor of {stream}: expected one of {allowed:?}, found {position:?}"
             );
-            let purged = log.purge_point(*stream).map(|target| target.seq_id).unwrap_or_default();
+            let purged = log.stream(*stream).purge_point().map(|target| target.seq_id).unwrap_or_default();
             assert!(
                 position.is_none_or(|position| purged <= position),
                 "purged up to {purged}, beyond the cursor"

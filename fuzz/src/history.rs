@@ -47,7 +47,7 @@ impl Model {
     /// that no purge point is past a cursor or the requested position.
     pub fn assert_valid_metadata(&self, log: &Log) {
         for cursor in log.cursors() {
-            let purged = log.purge_point(cursor.stream).map_or(SeqId(0), |point| point.seq_id);
+            let purged = log.stream(cursor.stream).purge_point().map_or(SeqId(0), |point| point.seq_id);
             let valid = self
                 .cursor_history
                 .get(&cursor.stream)
@@ -57,7 +57,7 @@ impl Model {
         }
         for n in 0..8 {
             let stream = StreamId::from_u128(n);
-            let purged = log.purge_point(stream).map_or(SeqId(0), |purged| purged.seq_id);
+            let purged = log.stream(stream).purge_point().map_or(SeqId(0), |purged| purged.seq_id);
             let requested = self.purged.get(&stream).copied().unwrap_or_default();
             assert!(
                 purged <= requested,
@@ -94,7 +94,7 @@ impl Model {
             (n..n + count).map(|n| (0..len).map(|i| (n * 31 + i * 7 + 1) as u8).collect()).collect();
         payloads.iter().for_each(|payload| batch.push(payload));
         let next_offset = self.next_offsets.entry(stream).or_insert(1);
-        let appended = log.append_with(stream, &batch, options).unwrap();
+        let appended = log.stream(stream).append_with(&batch, options).unwrap();
         assert_eq!(appended.first_log_offset, LogOffset(*next_offset));
         let last_seq_id = self.records.keys().next_back().copied().unwrap_or_default();
         assert!(appended.first_seq_id > last_seq_id, "a SeqId was reused");
@@ -112,7 +112,7 @@ impl Model {
         let last = self.producers.get(&producer).copied();
         let options = |sequence| AppendOptions::new().producer(ProducerId::from_u128(producer), sequence);
         if let Some((sequence, stream, appended)) = last.filter(|_| argument & 0x80 != 0) {
-            let retry = log.append_with(stream, &Batch::one(b"again"), &options(sequence));
+            let retry = log.stream(stream).append_with(["again"], &options(sequence));
             assert_eq!(retry.unwrap(), appended, "a retry");
             return;
         }
@@ -133,32 +133,32 @@ impl Model {
         match operation {
             8 | 9 => {
                 let current = self.cursors.get(&stream).copied().unwrap_or_default();
-                if let Ok(cursor) = log.advance_cursor(stream, CURSOR, target.max(current)) {
+                if let Ok(cursor) = log.stream(stream).cursor(CURSOR).advance(target.max(current)) {
                     record_move(&mut self.cursors, cursor.seq_id);
                 }
             }
             10 => {
-                if let Ok(cursor) = log.rollback_cursor(stream, CURSOR, target) {
+                if let Ok(cursor) = log.stream(stream).cursor(CURSOR).rollback(target) {
                     record_move(&mut self.cursors, cursor.seq_id);
                 }
             }
             11 => {
-                let existed = log.drop_cursor(stream, CURSOR).unwrap();
+                let existed = log.stream(stream).cursor(CURSOR).remove().unwrap();
                 assert_eq!(existed, self.cursors.remove(&stream).is_some());
             }
             12 => {
-                log.delete_stream(stream).unwrap();
+                log.stream(stream).delete().unwrap();
                 self.cursors.remove(&stream);
                 self.purged.insert(stream, log.committed());
             }
             13 => {
-                if let Ok(point) = log.purge(stream, target) {
+                if let Ok(point) = log.stream(stream).purge(target) {
                     assert!(self.cursors.get(&stream).is_none_or(|cursor| point.seq_id <= *cursor));
                     self.record_purge(stream, point.seq_id);
                 }
             }
             _ => {
-                if let Some(point) = log.purge_consumed(stream).unwrap() {
+                if let Some(point) = log.stream(stream).purge_consumed().unwrap() {
                     self.record_purge(stream, point.seq_id);
                 }
             }

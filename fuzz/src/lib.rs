@@ -76,7 +76,7 @@ pub fn assert_reads_agree(log: &Log, records: &[Record]) {
         if let Ok(actual) = log.record(record.seq_id) {
             assert_eq!(actual.as_ref(), Some(record));
         }
-        if let Ok(Some(actual)) = log.record_at(record.stream, record.log_offset) {
+        if let Ok(Some(actual)) = log.stream(record.stream).record(record.log_offset) {
             assert_eq!(&actual, record);
         }
     }

@@ -91,7 +91,7 @@ pub(crate) fn options(durability: Durability) -> Options {
 fn warm_up(log: &Log) -> Result<()> {
     let filler = Batch::one(&payload(256 << 10));
     for _ in 0..24 {
-        log.append(stream(0), &filler)?;
+        log.stream(stream(0)).append(&filler)?;
         log.run_maintenance()?;
     }
     Ok(())
@@ -105,7 +105,7 @@ fn append(params: &Params<'_>, durability: Durability, len: usize) -> Result<Out
         for n in 0..iterations {
             batch.clear();
             (0..params.records).for_each(|_| batch.push(&record));
-            log.append(stream(n % STREAMS), &batch)?;
+            log.stream(stream(n % STREAMS)).append(&batch)?;
         }
         Ok(())
     };
@@ -124,7 +124,7 @@ fn in_flight(params: &Params<'_>) -> Result<Outcome> {
             for n in 0..params.records {
                 batch.clear();
                 batch.push(&record);
-                pending.push(log.submit(stream(n % STREAMS), &batch)?);
+                pending.push(log.stream(stream(n % STREAMS)).submit(&batch)?);
             }
             for pending in pending.drain(..) {
                 pending.wait()?;
@@ -144,7 +144,7 @@ fn with_maintenance(params: &Params<'_>) -> Result<Outcome> {
     let batch = batch(1, 2048);
     let run = |iterations: u64| -> Result<()> {
         for n in 0..iterations {
-            log.append(stream(n % STREAMS), &batch)?;
+            log.stream(stream(n % STREAMS)).append(&batch)?;
             if n % 100 == 0 {
                 log.run_maintenance()?;
             }
@@ -165,7 +165,7 @@ fn append_concurrently(params: &Params<'_>, durability: Durability) -> Result<Ou
     let produce = |producer: u64| -> Result<()> {
         let batch = batch(1, 2048);
         let run = |iterations: u64| {
-            (0..iterations).try_for_each(|_| log.append(stream(producer % STREAMS), &batch).map(drop))
+            (0..iterations).try_for_each(|_| log.stream(stream(producer % STREAMS)).append(&batch).map(drop))
         };
         let warm_up_result = run(per_producer / 4);
         ready.wait();

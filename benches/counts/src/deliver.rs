@@ -7,9 +7,7 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use stratalog::{
-    Delivery, Durability, Hub, HubOptions, Log, Options, PullOptions, SeqId, Start, SubscribeOptions,
-};
+use stratalog::{Delivery, Durability, Hub, Log, Options, PullOptions, SeqId, Start, SubscribeOptions};
 
 use crate::append::open;
 use crate::payload::{batch, stream};
@@ -86,10 +84,13 @@ struct DeliveryCounter(Arc<AtomicU64>);
 impl DeliveryCounter {
     fn subscribe(&self, hub: &Hub, options: SubscribeOptions) -> Result<()> {
         let delivered = Arc::clone(&self.0);
-        hub.subscribe(stream(0), options, move |records| {
-            delivered.fetch_add(black_box(records).len() as u64, Ordering::Relaxed);
-            Ok(())
-        })?;
+        hub.log()
+            .stream(stream(0))
+            .subscribe(options, move |records| {
+                delivered.fetch_add(black_box(records).len() as u64, Ordering::Relaxed);
+                Ok(())
+            })?
+            .detach();
         Ok(())
     }
 
@@ -101,14 +102,14 @@ impl DeliveryCounter {
 }
 
 fn hub(log: Log) -> Result<Hub> {
-    Ok(Hub::new(log, HubOptions::new())?)
+    Ok(log.hub())
 }
 
 fn populated_hub(params: &Params<'_>) -> Result<Hub> {
     let log = open(params.directory, Durability::Buffered)?;
     let batch = batch(1, RECORD_BYTES);
     for _ in 0..params.iterations {
-        log.append(stream(0), &batch)?;
+        log.stream(stream(0)).append(&batch)?;
     }
     hub(log)
 }
@@ -132,7 +133,8 @@ fn pull(params: &Params<'_>) -> Result<Outcome> {
     let hub = populated_hub(params)?;
     let start = Start::After(SeqId(hub.log().committed().0 - params.iterations));
     let drain = || -> Result<()> {
-        let (mut pull, mut delivered) = (hub.pull(stream(0), PullOptions::new().start(start.clone()))?, 0);
+        let (mut pull, mut delivered) =
+            (hub.log().stream(stream(0)).pull(PullOptions::new().start(start.clone()))?, 0);
         while delivered < params.iterations {
             delivered += black_box(pull.next_batch(Some(Duration::ZERO))?).len() as u64;
         }
@@ -146,14 +148,14 @@ fn inline(params: &Params<'_>) -> Result<Outcome> {
     let hub = hub(open(params.directory, Durability::Buffered)?)?;
     // The hub caches readers between deliveries only while it has a thread to evict them. This
     // subscription ensures that the thread exists.
-    hub.subscribe(stream(1), SubscribeOptions::new(), |_| Ok(()))?;
+    hub.log().stream(stream(1)).subscribe(SubscribeOptions::new(), |_| Ok(()))?.detach();
     let delivered = DeliveryCounter::default();
     for _ in 0..params.records {
         delivered.subscribe(&hub, SubscribeOptions::new().delivery(Delivery::Inline))?;
     }
     let batch = batch(1, RECORD_BYTES);
     let append = |iterations: u64| -> Result<()> {
-        (0..iterations).try_for_each(|_| hub.append(stream(0), &batch).map(drop))?;
+        (0..iterations).try_for_each(|_| hub.log().stream(stream(0)).append(&batch).map(drop))?;
         Ok(())
     };
     append(20)?;
@@ -166,11 +168,11 @@ fn inline(params: &Params<'_>) -> Result<Outcome> {
 fn idle(params: &Params<'_>) -> Result<Outcome> {
     let hub = hub(open(params.directory, Durability::Buffered)?)?;
     for n in 0..1_000 {
-        hub.subscribe(stream(1_000 + n), SubscribeOptions::new(), |_| Ok(()))?;
+        hub.log().stream(stream(1_000 + n)).subscribe(SubscribeOptions::new(), |_| Ok(()))?.detach();
     }
     let batch = batch(1, RECORD_BYTES);
     let append = |iterations: u64| -> Result<()> {
-        (0..iterations).try_for_each(|_| hub.append(stream(0), &batch).map(drop))?;
+        (0..iterations).try_for_each(|_| hub.log().stream(stream(0)).append(&batch).map(drop))?;
         Ok(())
     };
     append(100)?;
@@ -182,13 +184,16 @@ fn live(params: &Params<'_>) -> Result<Outcome> {
     let log = Options::new().durability(Durability::Buffered).open(params.directory)?;
     let hub = hub(log)?;
     let (tx, rx) = mpsc::sync_channel(16);
-    hub.subscribe(stream(0), SubscribeOptions::new(), move |records| {
-        Ok(tx.send(records.last().map(|record| record.seq_id))?)
-    })?;
+    hub.log()
+        .stream(stream(0))
+        .subscribe(SubscribeOptions::new(), move |records| {
+            Ok(tx.send(records.last().map(|record| record.seq_id))?)
+        })?
+        .detach();
     let batch = batch(1, RECORD_BYTES);
     let append = |iterations: u64| -> Result<()> {
         for _ in 0..iterations {
-            let appended = hub.append(stream(0), &batch)?;
+            let appended = hub.log().stream(stream(0)).append(&batch)?;
             while rx.recv()? != appended.last_seq_id() {}
         }
         Ok(())

@@ -59,7 +59,7 @@ fn populated_log(
     let log = options(Durability::Buffered).segment_bytes(4 << 20).open(directory)?;
     let batch = batch(batch_records, len);
     for n in 0..records / batch_records {
-        log.append(stream(n % streams), &batch)?;
+        log.stream(stream(n % streams)).append(&batch)?;
         if n % 50 == 0 {
             log.run_maintenance()?;
         }
@@ -101,8 +101,8 @@ fn borrowed_read(params: &Params<'_>) -> Result<Outcome> {
 
 fn one_stream(params: &Params<'_>) -> Result<Outcome> {
     let log = populated_log(params.directory, params.iterations * 100, 1, 256, 100)?;
-    drain(log.stream_reader(stream(7), ..)?, params.iterations)?;
-    Ok(measure(|| drain(log.stream_reader(stream(7), ..)?, params.iterations))?.into())
+    drain(log.stream(stream(7)).read(..)?, params.iterations)?;
+    Ok(measure(|| drain(log.stream(stream(7)).read(..)?, params.iterations))?.into())
 }
 
 fn point_read(params: &Params<'_>, batch_records: u64, len: usize) -> Result<Outcome> {
@@ -128,7 +128,7 @@ fn by_offset(params: &Params<'_>) -> Result<Outcome> {
         let mut rng = SplitMix64(1);
         for _ in 0..params.iterations {
             let offset = LogOffset(1 + rng.below(records / streams));
-            let record = log.record_at(stream(rng.below(streams)), offset)?;
+            let record = log.stream(stream(rng.below(streams))).record(offset)?;
             ensure!(black_box(record).is_some(), "record not found");
         }
         Ok(())
@@ -144,7 +144,7 @@ fn recovery(params: &Params<'_>) -> Result<Outcome> {
     let log = options.open_storage(Arc::new(storage.clone()))?;
     let batch = batch(1, 2048);
     for n in 0..params.iterations {
-        log.append(stream(n % 16), &batch)?;
+        log.stream(stream(n % 16)).append(&batch)?;
     }
     let crash_image = storage.copy()?;
     let mut recovered = None;
@@ -192,7 +192,7 @@ fn decode(params: &Params<'_>) -> Result<Outcome> {
     let log = options(Durability::Buffered).open(params.directory)?;
     let mut batch = stratalog::Batch::new();
     batch.try_push_with(|bytes| record().encode_into(bytes))?;
-    log.append(stream(0), &batch)?;
+    log.stream(stream(0)).append(&batch)?;
     let payload = log.record(SeqId(1))?.map(|record| record.payload).unwrap_or_default();
     let decode = |iterations: u64| -> Result<()> {
         for _ in 0..iterations {

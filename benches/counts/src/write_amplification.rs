@@ -74,14 +74,14 @@ fn count_writes(params: &Params<'_>, purge: bool) -> Result<Outcome> {
     let mut since_maintenance = 0;
     let mut run = |iterations: u64| -> Result<()> {
         for _ in 0..iterations {
-            let appended = log.append(stream(0), &batch)?;
+            let appended = log.stream(stream(0)).append(&batch)?;
             since_maintenance += bytes;
             if since_maintenance >= 1 << 20 {
                 since_maintenance = 0;
                 log.run_maintenance()?;
                 let purge_point = SeqId(appended.first_seq_id.0.saturating_sub(retained_records));
                 if purge && purge_point > SeqId(0) {
-                    log.purge(stream(0), purge_point)?;
+                    log.stream(stream(0)).purge(purge_point)?;
                 }
             }
         }

@@ -58,20 +58,20 @@ fn open(dir: &Path, config: Config, recycle: bool) -> Result<Box<dyn Engine>> {
 
 impl Engine for LogEngine {
     fn producer(&self, id: usize) -> Result<Producer<'_>> {
-        let stream = stream(id as u64);
+        let stream = self.log.stream(stream(id as u64));
         let mut batch = Batch::new();
-        let mut purged = self.log.purge_point(stream).map_or(0, |point| point.seq_id.0);
+        let mut purged = stream.purge_point().map_or(0, |point| point.seq_id.0);
         Ok(Box::new(move |records| {
             batch.clear();
             records.iter().for_each(|record| batch.push(record));
-            let latest = self.log.append(stream, &batch)?.first_seq_id.0;
+            let latest = stream.append(&batch)?.first_seq_id.0;
             if let Some(retained) = self.retained_records
                 && latest > purged + 2 * retained
             {
                 purged = latest - retained;
                 // A consumer purges on its own thread, so the producer does not wait for files to be freed.
-                let log = self.log.clone();
-                let purge = move || log.purge(stream, SeqId(purged)).map(drop);
+                let stream = stream.clone();
+                let purge = move || stream.purge(SeqId(purged)).map(drop);
                 self.purges.lock().push(thread::Builder::new().spawn(purge)?);
             }
             Ok(())

@@ -216,7 +216,7 @@ impl TimedLoop<'_> {
                 batch.clear();
                 batch.push(self.data.record(measurement.count));
                 let now = Instant::now();
-                in_flight.push_back((log.submit(log::stream(0), &batch)?, now));
+                in_flight.push_back((log.stream(log::stream(0)).submit(&batch)?, now));
                 measurement.count += 1;
                 draining = self.is_finished(&measurement, now)?;
             }

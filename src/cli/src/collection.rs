@@ -44,7 +44,7 @@ impl Names {
 
 /// Lists all collections except those on the `unavailable` shards.
 pub(crate) fn list_available(log: &Ingest, unavailable: &[String]) -> ingest::Result<Vec<CollectionInfo>> {
-    log.list_collections_except(unavailable, None, u32::MAX as usize)
+    log.admin().list_collections_except(unavailable, None, u32::MAX as usize)
 }
 
 /// Explains that a report is incomplete, if any shard is `unavailable`.
@@ -65,7 +65,7 @@ pub(crate) fn exists(status: &CollectionStatus) -> bool {
 
 /// Returns the status of a collection, or fails if it does not exist.
 pub(crate) fn check_exists(log: &Ingest, name: &str) -> Result<CollectionStatus, CliError> {
-    Some(log.collection(StreamId::named(name))?).filter(exists).ok_or_else(|| {
+    Some(log.collection(StreamId::named(name)).stats()?).filter(exists).ok_or_else(|| {
         let message = format!("there is no collection {name:?} in this log");
         CliError::failed(message).suggest("stat --streams", "lists the collections")
     })
@@ -77,7 +77,7 @@ pub(crate) fn note_if_unknown(
     name: &str,
     location: &Path,
 ) -> Result<CollectionStatus, CliError> {
-    let status = log.collection(StreamId::named(name))?;
+    let status = log.collection(StreamId::named(name)).stats()?;
     if !exists(&status) {
         output::note(format_args!(
             "there is no collection {name:?} in this log; `stratalog stat --streams {}` lists the \

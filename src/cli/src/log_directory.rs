@@ -188,7 +188,7 @@ impl ReplacementCheck {
 pub(crate) fn wait_for_last_commit(log: &Ingest) -> Result<bool, CliError> {
     let Some(log) = log.log() else { return Ok(false) };
     let committed = log.committed();
-    if log.unconfirmed_records()? > 0 {
+    if log.admin().unconfirmed_records()? > 0 {
         std::thread::sleep(WITNESS_WAIT);
         log.refresh()?;
     }
@@ -198,7 +198,7 @@ pub(crate) fn wait_for_last_commit(log: &Ingest) -> Result<bool, CliError> {
 /// Prints a note if a read-only log is hiding unconfirmed records.
 pub(crate) fn note_unconfirmed(log: &Ingest, dir: &Path) -> Result<(), CliError> {
     let Some(log) = log.log() else { return Ok(()) };
-    let hidden = log.unconfirmed_records()?;
+    let hidden = log.admin().unconfirmed_records()?;
     if hidden > 0 {
         output::note(format_args!(
             "not showing {} after SeqId {}, which the writer has not confirmed as durable; if the writer \

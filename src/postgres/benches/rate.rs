@@ -85,8 +85,11 @@ fn measure_ingest(ingest: &Ingest, clients: usize, batch: &Batch, duration: Dura
     let run = |client| {
         let mut count = 0;
         while start.elapsed() < duration {
-            count +=
-                ingest.submit_batch(collection(client), batch, &Default::default()).unwrap().count as usize;
+            count += ingest
+                .collection(collection(client))
+                .append_encoded(batch, &Default::default())
+                .unwrap()
+                .count as usize;
         }
         count
     };

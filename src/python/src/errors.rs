@@ -117,9 +117,6 @@ fn log_class(error: &LogError, fields: &Bound<'_, PyDict>) -> PyResult<&'static 
         QueueFull { queued_bytes, limit } => {
             class!(fields, "QueueFullError", "queued_bytes" = queued_bytes, "limit" = limit)
         }
-        SeqIdMismatch { expected, next } => {
-            class!(fields, "SeqIdMismatchError", "expected" = expected.0, "next" = next.0)
-        }
         Conflict { stream, expected, next } => class!(
             fields,
             "OffsetConflictError",

@@ -53,10 +53,10 @@ impl Handle {
         let named = || self.named.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(name) = &stream.name else { return Ok(stream.id) };
         if self.ingest.log().is_some() {
-            return self.ingest.name_collection(name);
+            return self.ingest.admin().name_collection(name);
         }
         if !named().contains(&stream.id) {
-            self.ingest.name_collection(name)?;
+            self.ingest.admin().name_collection(name)?;
             let mut named = named();
             if named.len() >= MAX_CACHED_NAMES {
                 named.clear();
@@ -91,7 +91,7 @@ impl Handle {
             py.detach(|| self.refresh().and_then(|()| operation(self)))
         } else {
             let this = Arc::clone(self);
-            pool::interruptible(py, move || operation(&this)).inspect_err(|_| self.ingest.fence())?
+            pool::interruptible(py, move || operation(&this)).inspect_err(|_| self.ingest.admin().fence())?
         };
         result.map_err(exception)
     }
@@ -112,7 +112,7 @@ impl Handle {
     /// Updates a read-only log with the writer's latest commits.
     pub(crate) fn refresh(&self) -> ingest::Result<()> {
         match self.ingest.log() {
-            Some(log) if !self.ingest.is_nonblocking() => Ok(log.refresh().map(drop)?),
+            Some(log) if !self.ingest.admin().is_nonblocking() => Ok(log.refresh().map(drop)?),
             _ => Ok(()),
         }
     }
@@ -126,8 +126,9 @@ impl Handle {
         options: SubmitOptions,
     ) -> Pending {
         let (id, this, batch) = (stream.id, Arc::clone(self), Arc::clone(&batch.0));
-        let submit = move |options| this.ingest.submit_batch_async(this.register(&stream)?, &batch, &options);
-        let is_first = self.ingest.is_nonblocking() && Arc::strong_count(&self.queued) == 1;
+        let submit =
+            move |options| this.ingest.collection(this.register(&stream)?).submit_encoded(&batch, &options);
+        let is_first = self.ingest.admin().is_nonblocking() && Arc::strong_count(&self.queued) == 1;
         match is_first.then(|| py.detach(|| submit(options.clone().fail_if_full()))) {
             None | Some(Err(Error::Log(LogError::QueueFull { .. }))) => {
                 let (queued, token) = (Arc::clone(&self.queued), Cancellation::default());
@@ -199,7 +200,7 @@ impl Drop for CancelOnDrop {
     fn drop(&mut self) {
         if let Some(token) = &self.token {
             token.cancel();
-            self.ingest.fence();
+            self.ingest.admin().fence();
         }
     }
 }

@@ -64,7 +64,7 @@ impl Range {
     pub(crate) fn open(self, handle: &Handle) -> ingest::Result<stratalog::Pull> {
         let Range { stream, start, end, max_records } = self;
         let options = PullOptions::new().start(start).end(end.map(SeqId)).max_batch_records(max_records);
-        handle.ingest.pull(stream, options)
+        handle.ingest.collection(stream).pull(options)
     }
 }
 
@@ -77,7 +77,7 @@ impl Pull {
     /// Opens a reader without blocking. If it reads only new records, it sees all later asynchronous appends.
     pub(crate) fn open_async(py: Python<'_>, handle: Arc<Handle>, range: Range) -> Pending {
         let is_now = range.start == Start::Now;
-        if is_now && handle.ingest.is_nonblocking() {
+        if is_now && handle.ingest.admin().is_nonblocking() {
             let pull = py.detach(|| range.open(&handle)).map_err(exception);
             return Pending::new(async move { Ok(Pull::new(pull?, handle)) });
         }

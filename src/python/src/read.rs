@@ -36,7 +36,7 @@ impl Reader {
         let start = start.map_or(ops::Bound::Unbounded, |start| ops::Bound::Excluded(SeqId(start)));
         let range = (start, ops::Bound::Included(end.map_or(SeqId::MAX, SeqId)));
         let reader = match stream {
-            Some(stream) => log.stream_reader_by_seq_id(stream, range)?,
+            Some(stream) => log.stream(stream).read(range)?,
             None => log.reader(range)?,
         };
         Ok(Reader(ProcessLocal::new(Mutex::new(ReaderState {

@@ -86,7 +86,11 @@ impl Store {
     ) -> PyResult<AppendedTuple> {
         let (batch, options) = (Arc::clone(&batch.get().0), options::for_submit(producer, next_offset));
         self.handle()?.run_delivering(py, stream.id, move |handle| {
-            handle.ingest.submit_batch(handle.register(&stream)?, &batch, &options).map(appended_tuple)
+            handle
+                .ingest
+                .collection(handle.register(&stream)?)
+                .append_encoded(&batch, &options)
+                .map(appended_tuple)
         })
     }
 
@@ -171,7 +175,7 @@ impl Store {
 
     /// Blocks until the stream's inline subscriptions have been called with every committed record.
     fn deliver(&self, py: Python<'_>, stream: Stream) -> PyResult<()> {
-        self.handle()?.run_delivering(py, stream.id, move |handle| handle.ingest.deliver(stream.id))
+        self.handle()?.run_delivering(py, stream.id, move |handle| handle.ingest.admin().deliver(stream.id))
     }
 
     /// Returns whether the subscription consumed its records through `seq_id` within `seconds`.
@@ -182,7 +186,7 @@ impl Store {
 
     /// Returns the SeqIds of the stream's purge point and newest record, and its next log offset.
     fn positions(&self, py: Python<'_>, stream: Stream) -> PyResult<(u64, u64, u64)> {
-        let status = self.run(py, move |ingest| ingest.collection(stream.id))?;
+        let status = self.run(py, move |ingest| ingest.collection(stream.id).stats())?;
         let purged = status.purged.map_or(0, |point| point.seq_id.0);
         Ok((purged, status.newest_seq_id.0, status.log_offsets.end.0))
     }
@@ -215,14 +219,14 @@ impl Store {
 
     fn forget_producers(&self, py: Python<'_>, upto: u64) -> PyResult<u64> {
         self.run(py, move |ingest| match ingest.log() {
-            Some(log) => log.forget_producers(SeqId(upto)).map_err(stratalog::ingest::Error::from),
+            Some(log) => log.admin().forget_producers(SeqId(upto)).map_err(stratalog::ingest::Error::from),
             // Remote backends expire producers themselves.
             None => Ok(0),
         })
     }
 
     fn open_cursor(&self, py: Python<'_>, stream: Stream, name: String) -> PyResult<CursorTuple> {
-        self.run(py, move |ingest| ingest.open_cursor(stream.id, &name)).map(cursor_tuple)
+        self.run(py, move |ingest| ingest.collection(stream.id).cursor(&name).open()).map(cursor_tuple)
     }
 
     fn advance_cursor(
@@ -232,7 +236,8 @@ impl Store {
         name: String,
         seq_id: u64,
     ) -> PyResult<CursorTuple> {
-        self.run(py, move |ingest| ingest.advance_cursor(stream.id, &name, SeqId(seq_id))).map(cursor_tuple)
+        self.run(py, move |ingest| ingest.collection(stream.id).cursor(&name).advance(SeqId(seq_id)))
+            .map(cursor_tuple)
     }
 
     fn rollback_cursor(
@@ -242,11 +247,12 @@ impl Store {
         name: String,
         seq_id: u64,
     ) -> PyResult<CursorTuple> {
-        self.run(py, move |ingest| ingest.rollback_cursor(stream.id, &name, SeqId(seq_id))).map(cursor_tuple)
+        self.run(py, move |ingest| ingest.collection(stream.id).cursor(&name).rollback(SeqId(seq_id)))
+            .map(cursor_tuple)
     }
 
     fn drop_cursor(&self, py: Python<'_>, stream: Stream, name: String) -> PyResult<bool> {
-        self.run(py, move |ingest| ingest.drop_cursor(stream.id, &name))
+        self.run(py, move |ingest| ingest.collection(stream.id).cursor(&name).remove())
     }
 
     /// Returns the named cursor, or raises `CursorNotFoundError`.
@@ -257,17 +263,21 @@ impl Store {
     }
 
     fn cursors(&self, py: Python<'_>, stream: Stream) -> PyResult<Vec<CursorTuple>> {
-        Ok(self.run(py, move |ingest| ingest.cursors(stream.id))?.into_iter().map(cursor_tuple).collect())
+        Ok(self
+            .run(py, move |ingest| ingest.collection(stream.id).cursors())?
+            .into_iter()
+            .map(cursor_tuple)
+            .collect())
     }
 
     fn backlog(&self, py: Python<'_>, stream: Stream, name: String) -> PyResult<u64> {
-        self.run(py, move |ingest| ingest.backlog(stream.id, &name))
+        self.run(py, move |ingest| ingest.collection(stream.id).cursor(&name).backlog())
     }
 
     /// Purges through `upto`, or through the slowest cursor, and returns the SeqId of the purge point.
     fn purge(&self, py: Python<'_>, stream: Stream, upto: Option<u64>) -> PyResult<Option<u64>> {
         let point = self.run(py, move |ingest| match upto {
-            Some(upto) => ingest.purge_upto(stream.id, SeqId(upto)).map(Some),
+            Some(upto) => ingest.collection(stream.id).purge(SeqId(upto)).map(Some),
             None => ingest.purge_log(stream.id),
         })?;
         Ok(point.map(|point| point.seq_id.0))
@@ -293,7 +303,7 @@ impl Store {
     /// Skips ahead so that the next record is assigned SeqId `next`.
     fn continue_at(&self, py: Python<'_>, next: u64) -> PyResult<()> {
         let log = self.log()?;
-        py.detach(|| log.continue_at(SeqId(next))).map_err(exception)
+        py.detach(|| log.admin().continue_at(SeqId(next))).map_err(exception)
     }
 
     /// Creates `target` with the records of `source`, without copying them.
@@ -301,7 +311,7 @@ impl Store {
         let wait_for_appends = self.handle()?.queue_barrier();
         self.handle()?.run(py, move |handle| {
             wait_for_appends();
-            handle.ingest.fork_log(source.id, handle.register(&target)?, LogOffset(1)).map(drop)
+            handle.ingest.collection(source.id).fork(handle.register(&target)?, LogOffset(1)).map(drop)
         })
     }
 
@@ -375,7 +385,7 @@ impl Store {
     ) -> PyResult<T> {
         let (handle, ingest) = (Arc::clone(self.handle()?), self.get()?);
         interruptible(py, move || handle.refresh().and_then(|()| operation(&handle.ingest)))
-            .inspect_err(|_| ingest.fence())?
+            .inspect_err(|_| ingest.admin().fence())?
             .map_err(exception)
     }
 }

@@ -54,7 +54,7 @@ pub fn run(
         return Err(invalid(id, &format!("position {position} exceeds the maximum of {MAX_POSITION}")));
     }
     let initial_markers = Markers::read(ingest, id)?;
-    let (stored, last_read) = (ingest.log_offsets(id)?, markers::last_read(ingest, id)?);
+    let (stored, last_read) = (ingest.collection(id).log_offsets()?, markers::last_read(ingest, id)?);
     if position < last_read {
         return Err(invalid(
             id,
@@ -63,7 +63,7 @@ pub fn run(
     }
     let saved = StreamId::named(&format!("{id} before {position}"));
     let is_behind = position >= stored.end;
-    let saved_range = ingest.log_offsets(saved)?;
+    let saved_range = ingest.collection(saved).log_offsets()?;
     let is_resumed = initial_markers.fence().is_some() && !saved_range.is_empty();
     let unread = if is_resumed {
         // A push that was in flight when the fence was set may have committed after the fork.
@@ -86,21 +86,21 @@ pub fn run(
     initial_markers.set_fence(ingest, position)?;
     if let Some(unread) = &unread {
         if !is_resumed {
-            ingest.fork_log(id, saved, unread.start)?;
+            ingest.collection(id).fork(saved, unread.start)?;
         }
         Markers::read(ingest, saved)?.release(ingest)?;
-        copy(ingest, id, ingest.log_offsets(saved)?.end..unread.end, saved)?;
+        copy(ingest, id, ingest.collection(saved).log_offsets()?.end..unread.end, saved)?;
     }
     let fenced = Markers::read(ingest, id)?;
     if is_behind {
         if !stored.is_empty() {
             fenced.purge(ingest, stored.end.previous())?;
         }
-        ingest.continue_log(id, position.next())?;
+        ingest.collection(id).continue_at(position.next())?;
     }
     let next = skip_copied(ingest, saved, replayed.clone(), id, position.next().max(replayed.end))?;
     copy(ingest, saved, next..replayed.end, id)?;
-    markers::set_compacted(ingest, id, ingest.seq_id_at(id, position)?.unwrap_or_default())?;
+    markers::set_compacted(ingest, id, ingest.collection(id).seq_id_at(position)?.unwrap_or_default())?;
     fenced.remove_fences(ingest)?;
     Ok(AdvanceReport { saved: unread.map(|_| saved), replayed: replayed.end.0 - replayed.start.0 })
 }
@@ -129,7 +129,7 @@ fn replay_range(id: StreamId, unread: &Range<LogOffset>, replay: Option<Replay>)
 }
 
 fn check_consumers(ingest: &Ingest, id: StreamId, last: LogOffset) -> Result<()> {
-    let mut cursors = ingest.cursors(id)?.into_iter();
+    let mut cursors = ingest.collection(id).cursors()?.into_iter();
     let blocker = cursors.find(|cursor| cursor.log_offset < last && !markers::is_chroma_cursor(&cursor.name));
     let Some(Cursor { name, .. }) = blocker else { return Ok(()) };
     let reason =
@@ -146,8 +146,9 @@ fn skip_copied(
     mut target_offset: LogOffset,
 ) -> Result<LogOffset> {
     while !range.is_empty() {
-        let originals = ingest.read_log(source, range.start, batch_records(&range), BATCH_BYTES)?;
-        let copies = ingest.read_log(target, target_offset, originals.len(), BATCH_BYTES)?;
+        let originals =
+            ingest.collection(source).read_page(range.start, batch_records(&range), BATCH_BYTES)?;
+        let copies = ingest.collection(target).read_page(target_offset, originals.len(), BATCH_BYTES)?;
         let pairs = originals.iter().zip(&copies);
         let Some((original, copy)) =
             pairs.take_while(|(a, b)| a.record.payload() == b.record.payload()).last()
@@ -161,12 +162,12 @@ fn skip_copied(
 
 fn copy(ingest: &Ingest, source: StreamId, mut range: Range<LogOffset>, target: StreamId) -> Result<()> {
     while !range.is_empty() {
-        let records = ingest.read_log(source, range.start, batch_records(&range), BATCH_BYTES)?;
+        let records = ingest.collection(source).read_page(range.start, batch_records(&range), BATCH_BYTES)?;
         let missing = || invalid(source, &format!("the record at offset {} is missing", range.start));
         range.start = records.last().ok_or_else(missing)?.log_offset.next();
         let mut batch = Batch::new();
         records.iter().for_each(|record| batch.push(record.record.payload()));
-        ingest.submit_batch(target, &batch, &SubmitOptions::new())?;
+        ingest.collection(target).append_encoded(&batch, &SubmitOptions::new())?;
     }
     Ok(())
 }

@@ -25,7 +25,7 @@ impl CommitNotifier {
     pub(crate) fn register(ingest: &Ingest) -> ingest::Result<Arc<Self>> {
         let notifier = Arc::new(CommitNotifier::default());
         let observer: Arc<dyn CommitObserver> = notifier.clone();
-        ingest.observe(Arc::downgrade(&observer))?;
+        ingest.admin().observe(Arc::downgrade(&observer))?;
         Ok(notifier)
     }
 

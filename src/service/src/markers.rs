@@ -123,7 +123,7 @@ impl Markers {
     }
 
     pub(crate) fn read(ingest: &Ingest, id: StreamId) -> Result<Markers> {
-        Ok(Markers::new(id, ingest.cursor_names(id)?))
+        Ok(Markers::new(id, ingest.admin().cursor_names(id)?))
     }
 
     /// Groups the cursors of a whole log by collection, which avoids a round trip for each.
@@ -204,7 +204,8 @@ impl Markers {
         }
         // This is the only cursor that `retention.past_cursors` respects.
         if !self.cursors.iter().any(|name| name == COMPACTION_CURSOR) {
-            let seq_id = ingest.seq_id_at(self.id, compacted(ingest, self.id)?)?.unwrap_or_default();
+            let seq_id =
+                ingest.collection(self.id).seq_id_at(compacted(ingest, self.id)?)?.unwrap_or_default();
             advance_cursor(ingest, self.id, COMPACTION_CURSOR, seq_id)?;
         }
         self.remove(ingest, |marker| marker.collection() != self.id)
@@ -227,27 +228,27 @@ impl Markers {
 
     /// Purges the records up to `last`, whether or not Chroma has compacted them.
     pub(crate) fn purge(&self, ingest: &Ingest, last: LogOffset) -> Result<()> {
-        let seq_id = ingest.seq_id_at(self.id, last)?.unwrap_or_default();
+        let seq_id = ingest.collection(self.id).seq_id_at(last)?.unwrap_or_default();
         for name in self.cursors.iter().filter(|name| is_chroma_cursor(name)) {
             advance_cursor(ingest, self.id, name, seq_id)?;
         }
-        ingest.purge_upto(self.id, seq_id).map(drop)
+        ingest.collection(self.id).purge(seq_id).map(drop)
     }
 
     /// Drops all of Chroma's cursors, so that the collection is no longer Chroma's.
     pub(crate) fn release(&self, ingest: &Ingest) -> Result<()> {
-        ingest.drop_cursor(self.id, COMPACTION_CURSOR)?;
+        ingest.collection(self.id).cursor(COMPACTION_CURSOR).remove()?;
         self.remove(ingest, |_| true)
     }
 
     pub(crate) fn write(&self, ingest: &Ingest, marker: Marker, offset: LogOffset) -> Result<()> {
-        let seq_id = ingest.seq_id_at(self.id, offset)?.unwrap_or_default();
+        let seq_id = ingest.collection(self.id).seq_id_at(offset)?.unwrap_or_default();
         advance_cursor(ingest, self.id, &marker.name(), seq_id)
     }
 
     pub(crate) fn remove(&self, ingest: &Ingest, matches: impl Fn(Marker) -> bool) -> Result<()> {
         let mut names = self.cursors.iter().filter(|name| Marker::parse(name).is_some_and(&matches));
-        names.try_for_each(|name| ingest.drop_cursor(self.id, name).map(drop))
+        names.try_for_each(|name| ingest.collection(self.id).cursor(name).remove().map(drop))
     }
 }
 
@@ -257,7 +258,7 @@ pub(crate) fn is_chroma_cursor(name: &str) -> bool {
 
 /// Returns the offset of the last record that is compacted or purged.
 pub(crate) fn compacted(ingest: &Ingest, id: StreamId) -> Result<LogOffset> {
-    Ok(compacted_in(&ingest.cursors(id)?, &ingest.log_offsets(id)?))
+    Ok(compacted_in(&ingest.collection(id).cursors()?, &ingest.collection(id).log_offsets()?))
 }
 
 /// Like [`compacted`], for a collection whose cursors and offsets have already been read.
@@ -269,10 +270,10 @@ pub(crate) fn compacted_in(cursors: &[stratalog::Cursor], offsets: &std::ops::Ra
 
 /// Like [`compacted`], but ignores progress that Chroma reported after the collection was fenced.
 pub(crate) fn last_read(ingest: &Ingest, id: StreamId) -> Result<LogOffset> {
-    let cursors = ingest.cursors(id)?.into_iter();
+    let cursors = ingest.collection(id).cursors()?.into_iter();
     let fences = cursors.filter(|cursor| matches!(Marker::parse(&cursor.name), Some(Marker::Fence(..))));
     let last = fences.map(|cursor| cursor.log_offset).fold(compacted(ingest, id)?, LogOffset::min);
-    Ok(last.max(ingest.log_offsets(id)?.start.previous()))
+    Ok(last.max(ingest.collection(id).log_offsets()?.start.previous()))
 }
 
 /// Records that the collection is Chroma's and is compacted at least up to `seq_id`.
@@ -286,7 +287,7 @@ pub(crate) fn set_compacted(ingest: &Ingest, id: StreamId, seq_id: SeqId) -> Res
 ///
 /// Replicas create and remove the same markers, so this does not rely on what the handle last saw of them.
 pub(crate) fn advance_cursor(ingest: &Ingest, id: StreamId, name: &str, seq_id: SeqId) -> Result<()> {
-    advance_cursor_from(ingest, id, name, seq_id, ingest.cursor_state(id, name)?)
+    advance_cursor_from(ingest, id, name, seq_id, ingest.admin().cursor_state(id, name)?)
 }
 
 /// Like [`advance_cursor`], but fails if the cursor has been rolled back since it was in `state`.
@@ -298,11 +299,11 @@ pub(crate) fn advance_cursor_from(
     mut state: CursorState,
 ) -> Result<()> {
     loop {
-        match ingest.update_cursor(id, name, CursorUpdate::Advance(seq_id), state.generation) {
+        match ingest.admin().update_cursor(id, name, CursorUpdate::Advance(seq_id), state.generation) {
             Err(Error::Log(LogError::CursorDirection { .. })) => return Ok(()),
             Err(error @ Error::Log(LogError::CursorReset { .. })) => {
                 let existed = state.cursor.is_some();
-                state = ingest.cursor_state(id, name)?;
+                state = ingest.admin().cursor_state(id, name)?;
                 // Only the compaction cursor is ever rolled back, and a concurrent removal of any marker
                 // changes the generation of a missing cursor.
                 let is_behind = state.cursor.as_ref().map_or(existed, |cursor| cursor.seq_id < seq_id);
@@ -326,12 +327,12 @@ mod tests {
     fn slow_progress_report_does_not_undo_a_rollback() {
         let (ingest, id) = (Ingest::ephemeral().unwrap(), StreamId::from_u128(1));
         ingest.submit_embeddings(id, &vec![OperationRecord::delete("a"); 100]).unwrap();
-        let missing = ingest.cursor_state(id, COMPACTION_CURSOR).unwrap();
+        let missing = ingest.admin().cursor_state(id, COMPACTION_CURSOR).unwrap();
         // The removal of a marker does not fail a report.
-        ingest.drop_cursor(id, &Marker::Owner(id).name()).unwrap();
+        ingest.collection(id).cursor(&Marker::Owner(id).name()).remove().unwrap();
         advance_cursor_from(&ingest, id, COMPACTION_CURSOR, SeqId(100), missing.clone()).unwrap();
-        let existing = ingest.cursor_state(id, COMPACTION_CURSOR).unwrap();
-        ingest.rollback_cursor(id, COMPACTION_CURSOR, SeqId(10)).unwrap();
+        let existing = ingest.admin().cursor_state(id, COMPACTION_CURSOR).unwrap();
+        ingest.collection(id).cursor(COMPACTION_CURSOR).rollback(SeqId(10)).unwrap();
         for state in [missing, existing] {
             advance_cursor_from(&ingest, id, COMPACTION_CURSOR, SeqId(100), state).unwrap_err();
         }

@@ -151,10 +151,11 @@ pub fn run(
         }
     }
     if is_any_stale {
-        to.reclaim()?;
+        to.admin().reclaim()?;
     }
     let start = |collection: &Collection| CollectionStart { next: collection.offsets.start, cursor: None };
-    to.continue_logs(collections.iter().map(|(id, collection)| (*id, start(collection))).collect())?;
+    to.admin()
+        .continue_logs(collections.iter().map(|(id, collection)| (*id, start(collection))).collect())?;
 
     let total =
         collections.values().map(|collection| collection.offsets.end.0 - collection.offsets.start.0).sum();
@@ -173,10 +174,10 @@ pub fn run(
     for (id, copy) in &copies {
         collections.get(id).map_or(Ok(()), |collection| collection.check_retained(copy.offsets.start))?;
     }
-    let mut producers = from.producers()?;
+    let mut producers = from.admin().producers()?;
     producers.retain(|producer| collections.contains_key(&producer.collection));
     check_unchanged(from, selected, &listed, |old, new| old.copied() == new.copied())?;
-    to.restore_producers(&producers)?;
+    to.admin().restore_producers(&producers)?;
 
     for (&id, collection) in &collections {
         let note = Note::read(to, &from_id, id)?;
@@ -189,7 +190,7 @@ pub fn run(
     }
     if !keep_source {
         collections.values().try_for_each(|collection| collection.delete(from))?;
-        from.reclaim()?;
+        from.admin().reclaim()?;
         check_unchanged(from, selected, &listed, |old, new| old.offsets.end == new.offsets.end)?;
     }
     Ok(MigrationStats { collections: collections.len() as u64, records })
@@ -244,7 +245,7 @@ struct Note<'a> {
 impl<'a> Note<'a> {
     fn read(log: &'a Ingest, other_log: &str, collection: StreamId) -> Result<Self> {
         let stream = StreamId::named(&format!("{NOTE_PREFIX}{other_log}:{collection}"));
-        Ok(Note { log, stream, values: log.cursor_names(stream)? })
+        Ok(Note { log, stream, values: log.admin().cursor_names(stream)? })
     }
 
     fn is_empty(&self) -> bool {
@@ -266,7 +267,7 @@ impl<'a> Note<'a> {
             markers::advance_cursor(self.log, self.stream, value, SeqId(0))?;
         }
         let mut old = self.values.iter().filter(|old| Some(old.as_str()) != value);
-        old.try_for_each(|old| self.log.drop_cursor(self.stream, old).map(drop))
+        old.try_for_each(|old| self.log.collection(self.stream).cursor(old).remove().map(drop))
     }
 }
 
@@ -345,7 +346,7 @@ impl Collection {
         for Cursor { name, log_offset, seq_id, .. } in &self.cursors {
             if log_offset.next() < self.offsets.start
                 && Marker::parse(name).is_none()
-                && let Some(purged) = from.collection(self.id)?.purged
+                && let Some(purged) = from.collection(self.id).stats()?.purged
                 && *seq_id < purged.seq_id
             {
                 return Err(self.error(&format!(
@@ -413,14 +414,14 @@ impl Collection {
     /// two logs byte for byte. Returns the number of records that were verified.
     fn copy_batch(&self, from: &Ingest, to: &Ingest, first: LogOffset) -> Result<u64> {
         let limit = (self.offsets.end.0 - first.0).min(BATCH_RECORDS.min(to.max_batch_size()) as u64);
-        let records = from.read_log(self.id, first, limit as usize, BATCH_BYTES)?;
+        let records = from.collection(self.id).read_page(first, limit as usize, BATCH_BYTES)?;
         let mut batch = Batch::new();
         records.iter().for_each(|record| batch.push(record.record.payload()));
         // The condition prevents duplicates if an attempt with an unknown outcome was applied.
         let options = SubmitOptions::new().condition(Condition::NextOffset(first));
         let mut retries = 0;
-        while to.log_offsets(self.id)?.end == first {
-            match to.submit_batch(self.id, &batch, &options) {
+        while to.collection(self.id).log_offsets()?.end == first {
+            match to.collection(self.id).append_encoded(&batch, &options) {
                 Ok(_) => break,
                 Err(Error::OutcomeUnknown { .. } | Error::Log(LogError::Conflict { .. }))
                     if retries < MAX_RETRIES =>
@@ -430,7 +431,7 @@ impl Collection {
                 Err(error) => return Err(error),
             }
         }
-        let copies = to.read_log(self.id, first, records.len(), BATCH_BYTES)?;
+        let copies = to.collection(self.id).read_page(first, records.len(), BATCH_BYTES)?;
         let is_equal = |(a, b): &(&LogRecord, &LogRecord)| {
             a.log_offset == b.log_offset && a.record.payload() == b.record.payload()
         };
@@ -446,11 +447,16 @@ impl Collection {
     /// Copies the name and the cursors.
     fn copy_metadata(&self, to: &Ingest) -> Result<()> {
         if let Some(name) = &self.name {
-            to.name_collection(name)?;
+            to.admin().name_collection(name)?;
         }
         let id = self.id;
         for Cursor { name, log_offset, .. } in &self.cursors {
-            markers::advance_cursor(to, id, name, to.seq_id_at(id, *log_offset)?.unwrap_or_default())?;
+            markers::advance_cursor(
+                to,
+                id,
+                name,
+                to.collection(id).seq_id_at(*log_offset)?.unwrap_or_default(),
+            )?;
         }
         Ok(())
     }
@@ -458,11 +464,11 @@ impl Collection {
     /// Removes only the cursors and records that were listed, so that a concurrent write is not lost.
     fn delete(&self, log: &Ingest) -> Result<()> {
         for cursor in &self.cursors {
-            log.drop_cursor(self.id, &cursor.name)?;
+            log.collection(self.id).cursor(&cursor.name).remove()?;
         }
         if !self.offsets.is_empty() {
-            let last = log.seq_id_at(self.id, self.offsets.end.previous())?;
-            log.purge_upto(self.id, last.unwrap_or_default())?;
+            let last = log.collection(self.id).seq_id_at(self.offsets.end.previous())?;
+            log.collection(self.id).purge(last.unwrap_or_default())?;
         }
         Ok(())
     }

@@ -133,7 +133,7 @@ pub fn import(ingest: &Ingest, positions: &Positions) -> Result<Positions> {
     let starts = pending.into_iter().map(|(id, position)| {
         (id, CollectionStart { next: position.next(), cursor: Some(Marker::Owner(id).name()) })
     });
-    let nonempty = ingest.continue_logs(starts.collect())?;
+    let nonempty = ingest.admin().continue_logs(starts.collect())?;
     for (&id, &position) in nonempty.iter().filter_map(|id| positions.get_key_value(id)) {
         if position > markers::compacted(ingest, id)? {
             behind.insert(id, position);

@@ -33,7 +33,9 @@ pub(crate) fn schedule(state: &State, id: StreamId) -> Result<()> {
         return Ok(());
     }
     let compacted = markers::compacted(ingest, id)?;
-    if compacted < ingest.log_offsets(id)?.start || markers.timers().any(|timer| timer.offset >= compacted) {
+    if compacted < ingest.collection(id).log_offsets()?.start
+        || markers.timers().any(|timer| timer.offset >= compacted)
+    {
         return Ok(());
     }
     let millis = now_millis();
@@ -97,11 +99,16 @@ pub(crate) fn purge_expired(state: &State, id: StreamId, age: Duration) -> Resul
     let expired = markers.timers().filter(|timer| elapsed(timer.millis) >= age);
     if let Some(last) = expired.map(|timer| timer.offset).max() {
         markers.remove_timers(ingest, |timer| timer.offset <= last)?;
-        let last = ingest.cursors(id)?.iter().map(|cursor| cursor.log_offset).fold(last, LogOffset::min);
+        let last = ingest
+            .collection(id)
+            .cursors()?
+            .iter()
+            .map(|cursor| cursor.log_offset)
+            .fold(last, LogOffset::min);
         if markers.ownership() == Ownership::Chroma
-            && let Some(seq_id) = ingest.seq_id_at(id, last)?
+            && let Some(seq_id) = ingest.collection(id).seq_id_at(last)?
         {
-            ingest.purge_upto(id, seq_id)?;
+            ingest.collection(id).purge(seq_id)?;
         }
     }
     // Records that another consumer has held back need a new timer.
@@ -114,7 +121,7 @@ pub(crate) fn purge_expired(state: &State, id: StreamId, age: Duration) -> Resul
 /// period. Only then are the records purged, and only if the collection is marked as Chroma's.
 pub(crate) fn report_deleted(state: &State, id: StreamId) -> Result<()> {
     let ingest = &state.ingest;
-    let (range, markers) = (ingest.log_offsets(id)?, Markers::read(ingest, id)?);
+    let (range, markers) = (ingest.collection(id).log_offsets()?, Markers::read(ingest, id)?);
     let is_foreign = matches!(markers.ownership(), Ownership::Unmarked | Ownership::ForeignFork);
     // A collection with other cursors is still in use outside Chroma.
     if range.is_empty() || is_foreign || markers.has_other_consumers() {
@@ -130,7 +137,7 @@ pub(crate) fn report_deleted(state: &State, id: StreamId) -> Result<()> {
         markers.purge(ingest, last)?;
         info!("purged collection {id} up to offset {last}, because Chroma has deleted it");
         // Records that were pushed in the meantime stay, and are still Chroma's.
-        return if ingest.log_offsets(id)?.is_empty() {
+        return if ingest.collection(id).log_offsets()?.is_empty() {
             markers.release(ingest)
         } else {
             markers.cancel_deletion(ingest)

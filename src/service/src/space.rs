@@ -74,7 +74,7 @@ pub(crate) async fn make_room(state: &Arc<State>) {
 
 fn should_purge(State { ingest, space, .. }: &State) -> bool {
     space.compactions.load(Ordering::Relaxed) != space.purged.load(Ordering::Relaxed)
-        && ingest.log().is_some_and(|log| log.is_volume_low())
+        && ingest.log().is_some_and(|log| log.admin().is_volume_low())
 }
 
 /// Shortens the retention period step by step, because query nodes are most likely to need the newest records.
@@ -110,10 +110,11 @@ pub(crate) fn measure_backlogs(state: &State) -> RpcResult<()> {
     let limits = state.config.retention.past_cursors;
     let (mut exceeded, mut total) = (Exceeded::default(), 0);
     let backlogs = compaction::backlogs(state)?;
-    let sizes = if backlogs.is_empty() { Default::default() } else { state.ingest.collection_sizes()? };
+    let sizes =
+        if backlogs.is_empty() { Default::default() } else { state.ingest.admin().collection_sizes()? };
     for backlog in backlogs {
         let Some(&size) = sizes.get(&backlog.stream) else { continue };
-        let offsets = state.ingest.log_offsets(backlog.stream)?;
+        let offsets = state.ingest.collection(backlog.stream).log_offsets()?;
         let records = (offsets.end.0 - offsets.start.0).max(backlog.records).max(1);
         let bytes = size / records * backlog.records;
         total += bytes;
@@ -132,7 +133,7 @@ pub(crate) fn find_overrun(state: &State) -> RpcResult<()> {
     status.cursors.retain(|cursor| cursor.name == COMPACTION_CURSOR);
     if !status.cursors.is_empty() {
         let collections =
-            state.ingest.list_collections_except(&status.unavailable_shards, None, usize::MAX)?;
+            state.ingest.admin().list_collections_except(&status.unavailable_shards, None, usize::MAX)?;
         let offsets = offsets_by_id(&collections);
         status.cursors.retain(|cursor| {
             offsets.get(&cursor.stream).is_some_and(|range| cursor.log_offset.next() < range.start)

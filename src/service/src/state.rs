@@ -89,7 +89,7 @@ impl State {
         self: &Arc<Self>,
         call: impl FnOnce(&State) -> RpcResult<T> + Send + 'static,
     ) -> RpcResult<T> {
-        if self.ingest.is_nonblocking() { call(self) } else { self.blocking(call).await }
+        if self.ingest.admin().is_nonblocking() { call(self) } else { self.blocking(call).await }
     }
 
     /// Runs `call` on the blocking pool, and cancels it if the returned future is dropped.

@@ -1,5 +1,7 @@
 //! Batches of records that commit atomically.
 
+use std::borrow::Cow;
+
 use crate::format::frame::{self, RecordEntry};
 
 /// A sequence of records that is appended to a stream atomically.
@@ -118,6 +120,58 @@ impl Batch {
 
     pub(crate) fn body(&self) -> &[u8] {
         &self.body
+    }
+}
+
+impl<R: AsRef<[u8]>> Extend<R> for Batch {
+    fn extend<I: IntoIterator<Item = R>>(&mut self, records: I) {
+        records.into_iter().for_each(|record| self.push(record.as_ref()));
+    }
+}
+
+impl<R: AsRef<[u8]>> FromIterator<R> for Batch {
+    fn from_iter<I: IntoIterator<Item = R>>(records: I) -> Self {
+        let mut batch = Batch::new();
+        batch.extend(records);
+        batch
+    }
+}
+
+/// The records of one append: a [`Batch`], or an array or other iterator of byte strings.
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` is not a sequence of records",
+    note = "pass a `&Batch` or an iterator of byte strings; for a single record, write `[record]`"
+)]
+pub trait IntoBatch {
+    /// Returns the records as a batch, without copying them if they already are one.
+    fn into_batch<'a>(self) -> Cow<'a, Batch>
+    where
+        Self: 'a;
+}
+
+impl IntoBatch for &Batch {
+    #[inline]
+    fn into_batch<'a>(self) -> Cow<'a, Batch>
+    where
+        Self: 'a,
+    {
+        Cow::Borrowed(self)
+    }
+}
+
+impl IntoBatch for Batch {
+    fn into_batch<'a>(self) -> Cow<'a, Batch> {
+        Cow::Owned(self)
+    }
+}
+
+#[diagnostic::do_not_recommend]
+impl<I: IntoIterator<Item: AsRef<[u8]>>> IntoBatch for I {
+    fn into_batch<'a>(self) -> Cow<'a, Batch>
+    where
+        Self: 'a,
+    {
+        Cow::Owned(self.into_iter().collect())
     }
 }
 

@@ -156,9 +156,9 @@ pub enum Error {
     },
     /// An advance would move the cursor backward, or a rollback would move it forward.
     #[error("cannot move cursor {cursor:?} of stream {stream}: {}", if requested < current {
-        format!("expected at least SeqId {current}, found {requested}; use rollback_cursor")
+        format!("expected at least SeqId {current}, found {requested}; roll it back instead")
     } else {
-        format!("expected at most SeqId {current}, found {requested}; use advance_cursor")
+        format!("expected at most SeqId {current}, found {requested}; advance it instead")
     })]
     CursorDirection {
         /// The cursor's stream.
@@ -177,17 +177,6 @@ pub enum Error {
         queued_bytes: u64,
         /// The value of [`Options::queue_bytes`](crate::Options::queue_bytes).
         limit: u64,
-    },
-    /// A conditional append expected a different next SeqId. Nothing was written.
-    #[error(
-        "conditional append failed: expected next SeqId {expected}, found {next}; another producer appended \
-         or an earlier batch failed"
-    )]
-    SeqIdMismatch {
-        /// The SeqId required by the condition.
-        expected: SeqId,
-        /// The log's next SeqId.
-        next: SeqId,
     },
     /// A conditional append expected a different next log offset. Nothing was written.
     #[error(
@@ -412,6 +401,22 @@ pub enum Error {
     },
 }
 
+/// Keeps the kind of a failed system call. The original error is available through [`io::Error::downcast`].
+impl From<Error> for io::Error {
+    fn from(error: Error) -> Self {
+        let kind = match (&error, error.kind()) {
+            (Error::Io { source, .. }, _) => source.kind(),
+            (Error::QueueFull { .. }, _) => io::ErrorKind::WouldBlock,
+            (Error::Locked { .. }, _) => io::ErrorKind::ResourceBusy,
+            (_, ErrorKind::InvalidArgument) => io::ErrorKind::InvalidInput,
+            (_, ErrorKind::Repair) => io::ErrorKind::InvalidData,
+            (_, ErrorKind::Skip) => io::ErrorKind::NotFound,
+            _ => io::ErrorKind::Other,
+        };
+        io::Error::new(kind, error)
+    }
+}
+
 fn or_none(sequence: Option<u64>) -> String {
     sequence.map_or_else(|| "none".to_owned(), |sequence| sequence.to_string())
 }
@@ -454,8 +459,7 @@ impl Error {
             | Error::NotALog { .. }
             | Error::InvalidDestination { .. }
             | Error::UnsupportedVersion { .. } => ErrorKind::InvalidArgument,
-            Error::SeqIdMismatch { .. }
-            | Error::Conflict { .. }
+            Error::Conflict { .. }
             | Error::StreamExists { .. }
             | Error::StaleSequence { .. }
             | Error::SequenceGap { .. }

@@ -83,7 +83,7 @@
 //!
 //! #   let dir = tempfile::tempdir()?;
 //!     let log = Log::open(dir.path())?;
-//!     let hub = Hub::new(log.clone(), HubOptions::new())?;
+//!     let hub = log.hub();
 //!     let orders = StreamId::named("orders");
 //!     let options = PullOptions::new().start(Start::cursor("billing"));
 //!     let mut batches = hub.pull(orders, options)?.into_stream();
@@ -122,6 +122,7 @@
 //! * [`ingest`] adds embedding records and Chroma's producer and consumer interfaces.
 //! * [`telemetry`] exports metrics and diagnostic events, and [`stats`] has the types for polling a log.
 
+mod admin;
 pub mod backend;
 mod batch;
 pub mod check;
@@ -135,24 +136,30 @@ mod ids;
 pub mod ingest;
 mod log;
 mod options;
+mod position;
 mod segment;
 mod snapshot;
 pub mod storage;
+mod stream;
 mod sync;
 pub mod telemetry;
 
-pub use batch::Batch;
+pub use admin::Admin;
+pub use batch::{Batch, IntoBatch};
+pub use bytes::Bytes;
 pub use error::{Corruption, Error, ErrorKind, Resource, Result};
 #[cfg(feature = "async")]
 pub use hub::BatchStream;
 pub use hub::{
-    ConsumeError, Delivery, Hub, HubOptions, PermanentError, Pull, PullOptions, Start, SubscribeOptions,
+    ConsumeError, Delivery, Hub, PermanentError, Pull, PullOptions, Start, SubscribeOptions, Subscription,
     SubscriptionId, SubscriptionState, SubscriptionStatus,
 };
 pub use ids::{LogId, LogOffset, ParseIdError, ProducerId, SeqId, StreamId};
 pub use log::{
     AppendOptions, Appended, Backlog, CommitObserver, Cursor, Log, PendingAppend, PurgePoint, Reader, Record,
-    RecordRef, SnapshotOptions, WithForks, stats,
+    RecordRef, WithForks, stats,
 };
-pub use options::{CompactOptions, Durability, Maintenance, Options, ReadMode, Retention};
+pub use options::{CompactOptions, Durability, HubOptions, Maintenance, Options, ReadMode, Retention};
+pub use position::{Position, ReadRange, StreamName};
 pub use storage::location::Location;
+pub use stream::{Stream, StreamCursor};

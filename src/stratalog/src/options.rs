@@ -89,6 +89,7 @@ pub struct Options {
     pub(crate) retention_past_cursors: Retention,
     pub(crate) compaction: Option<CompactOptions>,
     pub(crate) max_producers: u64,
+    pub(crate) hub: HubOptions,
 }
 
 impl Default for Options {
@@ -109,6 +110,7 @@ impl Default for Options {
             retention_past_cursors: Retention::default(),
             compaction: Some(CompactOptions::new().min_garbage_ratio(0.5).min_garbage_bytes(1 << 20)),
             max_producers: 1 << 20,
+            hub: HubOptions::default(),
         }
     }
 }
@@ -274,6 +276,13 @@ impl Options {
         self
     }
 
+    /// Sets the limits on the log's subscriptions and their threads.
+    #[must_use]
+    pub fn hub(mut self, options: HubOptions) -> Self {
+        self.hub = options;
+        self
+    }
+
     pub(crate) fn recycles(&self) -> bool {
         self.recycle && self.durability == Durability::Sync
     }
@@ -293,6 +302,7 @@ impl Options {
                 return Err(Error::out_of_range(name, format_args!("{min} to {max}"), value));
             }
         }
+        self.hub.validate()?;
         self.retention_up_to_cursors.validate()?;
         self.retention_past_cursors.validate()?;
         self.compaction.iter().try_for_each(CompactOptions::validate_in_background)?;
@@ -380,6 +390,62 @@ impl CompactOptions {
         }
         self.validate()
     }
+}
+
+/// Limits on the subscriptions of a log. See [`Options::hub`].
+#[derive(Debug, Clone)]
+pub struct HubOptions {
+    pub(crate) max_threads: usize,
+    pub(crate) max_terminated: usize,
+}
+
+impl Default for HubOptions {
+    fn default() -> Self {
+        HubOptions { max_threads: 4_096, max_terminated: 16_384 }
+    }
+}
+
+impl HubOptions {
+    /// Returns the default options.
+    #[must_use]
+    pub fn new() -> Self {
+        HubOptions::default()
+    }
+
+    /// Sets the maximum number of worker threads, from 1 to 65,536. Defaults to 4,096.
+    ///
+    /// Workers start when slow callbacks would delay other subscriptions, and exit when idle. At the limit,
+    /// delayed subscriptions report [`waiting_for_worker`](crate::SubscriptionStatus::waiting_for_worker).
+    /// The hub's timer thread does not count towards the limit.
+    #[must_use]
+    pub fn max_threads(mut self, threads: usize) -> Self {
+        self.max_threads = threads;
+        self
+    }
+
+    /// Sets how many terminated subscriptions keep their status, up to 1,048,576. Defaults to 16,384.
+    ///
+    /// The oldest are evicted first and counted by [`Hub::evicted_statuses`](crate::Hub::evicted_statuses).
+    #[must_use]
+    pub fn max_terminated(mut self, subscriptions: usize) -> Self {
+        self.max_terminated = subscriptions;
+        self
+    }
+
+    pub(crate) fn validate(&self) -> Result<()> {
+        check_range("max_threads", self.max_threads as u64, 1, 65_536)?;
+        check_range("max_terminated", self.max_terminated as u64, 0, 1 << 20)
+    }
+}
+
+pub(crate) fn check_range(name: &'static str, value: u64, min: u64, max: u64) -> Result<()> {
+    if (min..=max).contains(&value) {
+        return Ok(());
+    }
+    Err(match max {
+        u64::MAX => Error::out_of_range(name, format_args!("at least {min}"), value),
+        _ => Error::out_of_range(name, format_args!("{min} to {max}"), value),
+    })
 }
 
 /// A policy that purges the oldest records once they exceed an age or size limit.

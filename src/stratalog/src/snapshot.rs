@@ -7,7 +7,7 @@ use crate::check::verify_copy;
 use crate::error::{Error, Result};
 use crate::log::snapshot::builder::{SnapshotBuilder, last_seq};
 use crate::log::snapshot::target::{self, Target};
-use crate::log::{Log, SnapshotOptions, SnapshotReport};
+use crate::log::{Log, SnapshotReport};
 use crate::options::{Options, ReadMode};
 use crate::storage::Storage;
 
@@ -29,7 +29,7 @@ impl Log {
     /// set it.
     ///
     /// A snapshot can be [restored](Log::restore) or opened like any other log. It is assigned its own ID
-    /// when it is first opened for writing, and [`origin`](Log::origin) identifies its source.
+    /// when it is first opened for writing, and [`origin`](crate::Admin::origin) identifies its source.
     ///
     /// # Errors
     ///
@@ -57,25 +57,15 @@ impl Log {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn snapshot(&self, target: impl AsRef<Path>) -> Result<SnapshotReport> {
-        self.snapshot_with(target, &SnapshotOptions::new())
+        self.snapshot_in(target.as_ref(), false)
     }
 
-    /// Writes a [snapshot](Log::snapshot) with the given options.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`Error::OutOfRange`] if an option is invalid, in addition to the errors of
-    /// [`snapshot`](Log::snapshot).
-    pub fn snapshot_with(
-        &self,
-        target: impl AsRef<Path>,
-        options: &SnapshotOptions,
-    ) -> Result<SnapshotReport> {
+    /// Writes a snapshot to a directory. If `create_new` is set, it must not contain an earlier one.
+    pub(crate) fn snapshot_in(&self, target: &Path, create_new: bool) -> Result<SnapshotReport> {
         self.inner().check_open()?;
-        options.validate()?;
         let last_seq = last_seq(self)?;
-        let target = Target::prepare(self, last_seq, target.as_ref(), options)?;
-        let result = copy(self, last_seq, target.storage(), target.previous(), &options.files);
+        let target = Target::prepare(self, last_seq, target, create_new)?;
+        let result = copy(self, last_seq, target.storage(), target.previous());
         match result {
             Ok(_) => target.finish()?,
             Err(_) => target.abandon(),
@@ -93,7 +83,7 @@ impl Log {
     pub fn snapshot_to(&self, target: &dyn Storage) -> Result<SnapshotReport> {
         self.inner().check_open()?;
         target::check_empty(target)?;
-        copy(self, last_seq(self)?, target, None, &[])
+        copy(self, last_seq(self)?, target, None)
     }
 
     /// Restores a snapshot into `directory`, which must be empty or not exist. The snapshot is not modified.
@@ -109,7 +99,7 @@ impl Log {
             let directory = snapshot.as_ref().display().to_string();
             return Err(Error::NotALog { directory, found: "no snapshot to restore".to_owned() });
         }
-        source.snapshot_with(directory, &SnapshotOptions::new().create_new())
+        source.snapshot_in(directory.as_ref(), true)
     }
 }
 
@@ -120,12 +110,11 @@ fn copy(
     last_seq: u64,
     storage: &dyn Storage,
     previous: Option<&dyn Storage>,
-    files: &[String],
 ) -> Result<SnapshotReport> {
     let attempt = |previous| {
-        let result = SnapshotBuilder::new(log, last_seq, storage, previous).run(files, verify_copy);
+        let result = SnapshotBuilder::new(log, last_seq, storage, previous).run(verify_copy);
         if result.as_ref().is_err_and(Error::is_corruption) {
-            target::remove_all(storage, files)?;
+            target::remove_all(storage)?;
         }
         result
     };

@@ -153,7 +153,8 @@ fn check_bounds(description: &str, stream: u128, position: u64, bounds: Bounds, 
 fn check_purge_points(log: &Log, expected: &Expected, report: &mut Report) -> HashMap<u128, u64> {
     let mut purged = HashMap::new();
     for stream in 1..=STREAMS {
-        let position = log.purge_point(StreamId::from_u128(stream)).map_or(0, |point| point.seq_id.0);
+        let position =
+            log.stream(StreamId::from_u128(stream)).purge_point().map_or(0, |point| point.seq_id.0);
         let bounds = expected.purges.get(&stream).copied().unwrap_or_default();
         check_bounds("the purge point", stream, position, bounds, report);
         purged.insert(stream, position);
@@ -163,7 +164,8 @@ fn check_purge_points(log: &Log, expected: &Expected, report: &mut Report) -> Ha
 
 fn check_cursors(log: &Log, expected: &Expected, report: &mut Report) {
     for stream in 1..=STREAMS {
-        let position = log.cursor(StreamId::from_u128(stream), CURSOR).map_or(0, |cursor| cursor.seq_id.0);
+        let position =
+            log.stream(StreamId::from_u128(stream)).cursor(CURSOR).get().map_or(0, |cursor| cursor.seq_id.0);
         let bounds = expected.cursors.get(&stream).copied().unwrap_or_default();
         check_bounds("the cursor", stream, position, bounds, report);
         if position > log.committed().0 {
@@ -253,7 +255,7 @@ fn check_order(records: &BTreeMap<u64, StoredRecord>, purged: &HashMap<u128, u64
 /// Appends a batch, checks that it reuses no acknowledged SeqId, and returns its last SeqId.
 fn append(log: &Log, expected: &Expected, report: &mut Report) -> u64 {
     let batch = BatchId { producer: PROBE_PRODUCER, number: 1 };
-    match log.append(StreamId::from_u128(PROBE_STREAM), &payload::batch(batch, 2)) {
+    match log.stream(StreamId::from_u128(PROBE_STREAM)).append(&payload::batch(batch, 2)) {
         Ok(appended) => {
             let last_acked = expected.acknowledged.last_key_value().map_or(0, |(first, acknowledged)| {
                 let count = expected.submitted.get(&acknowledged.batch).map_or(1, |(count, _)| *count);

@@ -118,7 +118,7 @@ impl Volume<'_> {
 
     fn count(&self, collection: &str) -> Result<u64> {
         let log = Log::open_read_only(self.root.join("log"))?;
-        let mut records = log.stream_reader(StreamId::named(collection), ..)?;
+        let mut records = log.stream(StreamId::named(collection)).read(..)?;
         Ok(records.try_fold(0, |count, record| record.map(|_| count + 1))?)
     }
 

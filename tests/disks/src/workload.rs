@@ -166,9 +166,9 @@ impl Workload {
                 // Cover both write paths: `append` can lead a group commit, while `submit` delegates it.
                 let poisoned = self.poisoned.load(Ordering::SeqCst);
                 if in_flight == 1 {
-                    self.record_append(batch, self.log.append(stream, &records), poisoned)?;
+                    self.record_append(batch, self.log.stream(stream).append(&records), poisoned)?;
                 } else {
-                    pending.push((batch, self.log.submit(stream, &records), poisoned));
+                    pending.push((batch, self.log.stream(stream).submit(&records), poisoned));
                 }
             }
             for (batch, result, poisoned) in pending {
@@ -216,7 +216,7 @@ impl Workload {
         for number in 0..3 {
             let batch = BatchId { producer: self.options.session * 1000 + 998, number };
             self.history.write(&Message::Append { batch, count: 1, stream: 1 })?;
-            match self.log.append(StreamId::from_u128(1), &payload::batch(batch, 1)) {
+            match self.log.stream(StreamId::from_u128(1)).append(&payload::batch(batch, 1)) {
                 Ok(appended) => self.record_append(batch, Ok(appended), poisoned)?,
                 Err(error) => self.history.write(&Message::from(&error))?,
             }
@@ -263,13 +263,13 @@ impl Workload {
 
     fn move_cursor(&self, stream: u128, target: u64) -> Result<()> {
         let id = StreamId::from_u128(stream);
-        let position = self.log.cursor(id, CURSOR).map_or(0, |cursor| cursor.seq_id.0);
-        let purged = self.log.purge_point(id).map_or(0, |point| point.seq_id.0);
+        let position = self.log.stream(id).cursor(CURSOR).get().map_or(0, |cursor| cursor.seq_id.0);
+        let purged = self.log.stream(id).purge_point().map_or(0, |point| point.seq_id.0);
         if target <= position.max(purged) {
             return Ok(());
         }
         self.history.write(&Message::Advance { stream, seq: target })?;
-        match self.log.advance_cursor(id, CURSOR, SeqId(target)) {
+        match self.log.stream(id).cursor(CURSOR).advance(SeqId(target)) {
             Ok(cursor) => self.history.write(&Message::Advanced { stream, seq: cursor.seq_id.0 }),
             Err(error) => self.record_error(&error),
         }
@@ -277,9 +277,9 @@ impl Workload {
 
     fn purge(&self, stream: u128) -> Result<()> {
         let id = StreamId::from_u128(stream);
-        let Some(cursor) = self.log.cursor(id, CURSOR) else { return Ok(()) };
+        let Some(cursor) = self.log.stream(id).cursor(CURSOR).get() else { return Ok(()) };
         self.history.write(&Message::Purge { stream, seq: cursor.seq_id.0 })?;
-        match self.log.purge_consumed(id) {
+        match self.log.stream(id).purge_consumed() {
             Ok(Some(point)) => self.history.write(&Message::Purged { stream, seq: point.seq_id.0 }),
             Ok(None) => bail!("the purge of stream {stream} ignored its cursor"),
             Err(error) => self.record_error(&error),

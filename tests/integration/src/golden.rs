@@ -57,10 +57,10 @@ fn v1_log_is_readable() {
     assert_eq!(read_all(&log), unpurged());
     assert_metadata(&log);
     // A retry of the producer's batch writes nothing.
-    let retry = log.append_with(B, &Batch::one(b"of a producer"), &producer_options()).unwrap();
+    let retry = log.stream(B).append_with(["of a producer"], &producer_options()).unwrap();
     assert_eq!((retry.first_seq_id, retry.first_log_offset), (SeqId(11), LogOffset(4)));
     assert_eq!(log.committed(), SeqId(15));
-    let operation = log.record_at(B, LogOffset(1)).unwrap().unwrap();
+    let operation = log.stream(B).record(LogOffset(1)).unwrap().unwrap();
     assert_eq!(RecordView::decode(operation.payload).unwrap().to_record(), full_record());
 }
 
@@ -73,7 +73,7 @@ fn compacted_log_matches_golden_files() {
     assert!(check::verify(&storage, &mut |_| {}).unwrap().is_clean());
     let log = open(&storage);
     assert_eq!(read_all(&log), compacted_records());
-    assert_eq!(log.purge_point(B).unwrap().seq_id, SeqId(6));
+    assert_eq!(log.stream(B).purge_point().unwrap().seq_id, SeqId(6));
     // The other tests cover checkpoints.
     let actual = write_compacted_log();
     assert_eq!(actual.keys().collect::<Vec<_>>(), files.keys().collect::<Vec<_>>());
@@ -91,17 +91,17 @@ fn attributes_match_golden_files() {
     for files in [files, without_checkpoints] {
         let log = open(&in_memory(&files));
         assert_eq!(log.stream_names().into_values().collect::<Vec<_>>(), ["orders"]);
-        assert_eq!(log.attributes(A), [("vote".into(), vec![0, 255, 7])].into());
+        assert_eq!(log.stream(A).attributes(), [("vote".into(), vec![0, 255, 7])].into());
     }
 }
 
 fn write_attributes() -> Files {
     let storage = MemoryStorage::new();
     let log = open_without_threads(&storage);
-    log.name_stream("orders").unwrap();
-    log.set_attribute(A, "vote", [0, 255, 7]).unwrap();
-    log.set_attribute(A, "índex", "").unwrap();
-    log.remove_attribute(A, "índex").unwrap();
+    log.admin().name_stream("orders").unwrap();
+    log.stream(A).set_attribute("vote", [0, 255, 7]).unwrap();
+    log.stream(A).set_attribute("índex", "").unwrap();
+    log.stream(A).remove_attribute("índex").unwrap();
     log.close().unwrap();
     files(&storage)
 }
@@ -123,12 +123,12 @@ fn write_compacted_log() -> Files {
         for records in session.chunk_by(|a, b| a.stream == b.stream) {
             let mut batch = Batch::new();
             records.iter().for_each(|record| batch.push(&record.payload));
-            log.append(records[0].stream, &batch).unwrap();
+            log.stream(records[0].stream).append(&batch).unwrap();
         }
         log.close().unwrap();
     }
     let log = open_without_threads(&storage);
-    log.delete_stream(B).unwrap();
+    log.stream(B).delete().unwrap();
     assert_eq!(log.compact(&CompactOptions::new()).unwrap().merged, 2);
     log.close().unwrap();
     files(&storage)
@@ -153,8 +153,8 @@ fn assert_metadata(log: &Log) {
     let cursor =
         |stream, name, seq_id, log_offset| Cursor::new(stream, name, SeqId(seq_id), LogOffset(log_offset));
     assert_eq!(log.cursors(), [cursor(A, "índex", 8, 3), cursor(C, "reader", 7, 1)]);
-    assert_eq!(log.purge_point(A).unwrap().seq_id, SeqId(2));
-    assert_eq!(log.purge_point(B), None);
+    assert_eq!(log.stream(A).purge_point().unwrap().seq_id, SeqId(2));
+    assert_eq!(log.stream(B).purge_point(), None);
 }
 
 #[test]
@@ -250,7 +250,7 @@ fn write_golden_log() -> (Files, Files) {
     let append = |log: &Log, range: std::ops::Range<usize>| {
         let mut batch = Batch::new();
         golden_records[range.clone()].iter().for_each(|record| batch.push(&record.payload));
-        log.append(golden_records[range.start].stream, &batch).unwrap();
+        log.stream(golden_records[range.start].stream).append(&batch).unwrap();
     };
     for range in [0..2, 2..3, 3..4, 4..6] {
         append(&log, range);
@@ -265,14 +265,14 @@ fn write_golden_log() -> (Files, Files) {
     log.close().unwrap();
 
     let log = open(&crashed);
-    log.advance_cursor(A, "índex", SeqId(8)).unwrap();
-    log.advance_cursor(C, "reader", SeqId(7)).unwrap();
-    log.append_with(B, &Batch::one(b"of a producer"), &producer_options()).unwrap();
-    log.purge(A, SeqId(2)).unwrap();
+    log.stream(A).cursor("índex").advance(SeqId(8)).unwrap();
+    log.stream(C).cursor("reader").advance(SeqId(7)).unwrap();
+    log.stream(B).append_with(["of a producer"], &producer_options()).unwrap();
+    log.stream(A).purge(SeqId(2)).unwrap();
     append(&log, 9..10);
     // A dropped cursor leaves its control records behind.
-    log.advance_cursor(C, "none", SeqId(0)).unwrap();
-    log.drop_cursor(C, "none").unwrap();
+    log.stream(C).cursor("none").advance(SeqId(0)).unwrap();
+    log.stream(C).cursor("none").remove().unwrap();
     log.close().unwrap();
     (crashed_files, files(&crashed))
 }

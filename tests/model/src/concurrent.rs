@@ -9,9 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 use stratalog::storage::SimulatedStorage;
-use stratalog::{
-    CompactOptions, Error, Hub, HubOptions, Log, LogOffset, SeqId, Start, SubscribeOptions, check,
-};
+use stratalog::{CompactOptions, Error, Log, LogOffset, SeqId, Start, SubscribeOptions, check};
 
 use crate::observe::identify;
 use crate::payload::{Codec, RecordId};
@@ -319,7 +317,7 @@ fn produce<'a>(
                 next += count;
                 history.lock().submitted.insert(ids[0].number, (stream, ids.clone()));
                 let batch = codec.batch(&ids);
-                let append = log.submit(stream_id(stream), &batch);
+                let append = log.stream(stream_id(stream)).submit(&batch);
                 let Some(append) = history.lock().ok_or_record(append) else { return };
                 pending.push((append, stream, ids));
                 if matches!(op, Op::Append { .. }) {
@@ -329,7 +327,7 @@ fn produce<'a>(
             Op::Wait => pending = wait(pending, history),
             Op::Advance { stream, .. } => consume(log, codec, stream, history),
             Op::Purge { stream, .. } | Op::PurgeConsumed { stream } => {
-                let purged = log.purge_consumed(stream_id(stream));
+                let purged = log.stream(stream_id(stream)).purge_consumed();
                 let mut history = history.lock();
                 if let Some(Some(point)) = history.ok_or_record(purged) {
                     let max_offset = history.purged.entry(stream).or_default();
@@ -399,9 +397,10 @@ fn wait(pending: Pending, history: &SharedHistory) -> Pending {
 
 /// Reads the records after a stream's cursor, then advances the cursor past them.
 fn consume(log: &Log, codec: Codec, stream: u64, history: &SharedHistory) {
-    let position = log.cursor(stream_id(stream), cursor_name(0)).map_or(0, |cursor| cursor.log_offset.0);
-    let purged = log.purge_point(stream_id(stream)).map_or(0, |point| point.log_offset.0);
-    let reader = log.stream_reader(stream_id(stream), LogOffset(position.max(purged) + 1)..);
+    let position =
+        log.stream(stream_id(stream)).cursor(cursor_name(0)).get().map_or(0, |cursor| cursor.log_offset.0);
+    let purged = log.stream(stream_id(stream)).purge_point().map_or(0, |point| point.log_offset.0);
+    let reader = log.stream(stream_id(stream)).read(LogOffset(position.max(purged) + 1)..);
     let Some(reader) = history.lock().ok_or_record(reader) else { return };
     let mut last = None;
     for record in reader.take(20) {
@@ -417,7 +416,7 @@ fn consume(log: &Log, codec: Codec, stream: u64, history: &SharedHistory) {
     }
     let Some((seq, offset)) = last else { return };
     history.lock().requested_cursors.entry((stream, 0)).or_default().push(offset);
-    match log.advance_cursor(stream_id(stream), cursor_name(0), seq) {
+    match log.stream(stream_id(stream)).cursor(cursor_name(0)).advance(seq) {
         Ok(_) => {
             let mut history = history.lock();
             let max_offset = history.acked_cursors.entry((stream, 0)).or_default();
@@ -445,7 +444,7 @@ fn follow(run: &Run<'_>, session: &Session, history: &SharedHistory, done: &Atom
             }
         };
         for n in 0..STREAMS {
-            let Ok(reader) = follower.stream_reader(stream_id(n), ..) else { continue };
+            let Ok(reader) = follower.stream(stream_id(n)).read(..) else { continue };
             // Reads may fail when a segment is reclaimed, but every record returned must be correct.
             reader.map_while(Result::ok).for_each(|record| history.lock().record_read(run.codec, &record));
         }
@@ -453,16 +452,17 @@ fn follow(run: &Run<'_>, session: &Session, history: &SharedHistory, done: &Atom
 }
 
 fn subscribe(log: &Log, codec: Codec, history: &SharedHistory, done: &AtomicBool) {
-    let hub = Hub::new(log.clone(), HubOptions::new());
-    let Some(hub) = history.lock().ok_or_record(hub) else { return };
+    let hub = log.hub();
     let delivered: Arc<Mutex<Vec<stratalog::Record>>> = Arc::default();
     let sink = Arc::clone(&delivered);
-    let start = log.purge_point(stream_id(1)).map_or(SeqId(0), |point| point.seq_id);
-    let subscription =
-        hub.subscribe(stream_id(1), SubscribeOptions::new().start(Start::After(start)), move |records| {
+    let start = log.stream(stream_id(1)).purge_point().map_or(SeqId(0), |point| point.seq_id);
+    let subscription = log.stream(stream_id(1)).subscribe(
+        SubscribeOptions::new().start(Start::After(start)),
+        move |records| {
             sink.lock().extend_from_slice(records);
             Ok(())
-        });
+        },
+    );
     match &subscription {
         // The subscription may lose a race with a purge.
         Ok(_) | Err(Error::Purged { .. } | Error::Gone { .. }) => {}

@@ -6,8 +6,8 @@ use parking_lot::Mutex;
 use stratalog::ingest::{self, Condition, Ingest, IngestOptions, Producer, SubmitOptions};
 use stratalog::storage::Storage;
 use stratalog::{
-    AppendOptions, Cursor, Delivery, Hub, HubOptions, Log, LogOffset, Options, ProducerId, Pull, PullOptions,
-    PurgePoint, Record, Result, SeqId, Start, SubscribeOptions,
+    AppendOptions, Cursor, Delivery, Hub, Log, LogOffset, Options, ProducerId, Pull, PullOptions, PurgePoint,
+    Record, Result, SeqId, Start, SubscribeOptions,
 };
 
 use crate::payload::{Codec, RecordId};
@@ -46,14 +46,17 @@ impl Handle {
                 IngestOptions::new().log(options.clone()).open_storage(storage).map(Handle::Ingest)
             }
             Layer::Hub => {
-                let hub = Hub::new(options.open_storage(storage)?, HubOptions::new())?;
+                let hub = options.open_storage(storage)?.hub();
                 let delivered = Delivered::default();
                 let sink = Arc::clone(&delivered);
                 let inline = SubscribeOptions::new().start(Start::Now).delivery(Delivery::Inline);
-                hub.subscribe(stream_id(0), inline, move |records| {
-                    sink.lock().extend_from_slice(records);
-                    Ok(())
-                })?;
+                hub.log()
+                    .stream(stream_id(0))
+                    .subscribe(inline, move |records| {
+                        sink.lock().extend_from_slice(records);
+                        Ok(())
+                    })?
+                    .detach();
                 Ok(Handle::Hub(hub, delivered))
             }
         }
@@ -72,8 +75,10 @@ impl Handle {
     pub(crate) fn pull(&self, stream: u64, options: PullOptions) -> Option<Result<Pull>> {
         match self {
             Handle::Log(_) => None,
-            Handle::Hub(hub, _) => Some(hub.pull(stream_id(stream), options)),
-            Handle::Ingest(ingest) => Some(ingest.pull(stream_id(stream), options).map_err(Into::into)),
+            Handle::Hub(hub, _) => Some(hub.log().stream(stream_id(stream)).pull(options)),
+            Handle::Ingest(ingest) => {
+                Some(ingest.collection(stream_id(stream)).pull(options).map_err(Into::into))
+            }
         }
     }
 
@@ -93,8 +98,8 @@ impl Handle {
             append_options = append_options.producer(producer, sequence);
         }
         let appended = match self {
-            Handle::Log(log) => log.append_with(id, &codec.batch(ids), &append_options)?,
-            Handle::Hub(hub, _) => hub.append_with(id, &codec.batch(ids), &append_options)?,
+            Handle::Log(log) => log.stream(id).append_with(&codec.batch(ids), &append_options)?,
+            Handle::Hub(hub, _) => hub.log().stream(id).append_with(&codec.batch(ids), &append_options)?,
             Handle::Ingest(ingest) => {
                 let mut options = SubmitOptions::new();
                 if let Some((producer, sequence)) = conditions.producer {
@@ -104,7 +109,7 @@ impl Handle {
                     options = options.condition(Condition::NextOffset(LogOffset(next)));
                 }
                 let records: Vec<_> = ids.iter().map(|id| Codec::record(*id)).collect();
-                to_log_result(ingest.submit_with(id, &records, &options))?
+                to_log_result(ingest.collection(id).append_with(&records, &options))?
             }
         };
         Ok(AssignedIds {
@@ -116,46 +121,48 @@ impl Handle {
     pub(crate) fn advance(&self, stream: u64, name: &str, seq: u64) -> Result<Cursor> {
         match self {
             Handle::Ingest(ingest) => {
-                to_log_result(ingest.advance_cursor(stream_id(stream), name, SeqId(seq)))
+                to_log_result(ingest.collection(stream_id(stream)).cursor(name).advance(SeqId(seq)))
             }
-            _ => self.log().advance_cursor(stream_id(stream), name, SeqId(seq)),
+            _ => self.log().stream(stream_id(stream)).cursor(name).advance(SeqId(seq)),
         }
     }
 
     pub(crate) fn rollback(&self, stream: u64, name: &str, seq: u64) -> Result<Cursor> {
         match self {
             Handle::Ingest(ingest) => {
-                to_log_result(ingest.rollback_cursor(stream_id(stream), name, SeqId(seq)))
+                to_log_result(ingest.collection(stream_id(stream)).cursor(name).rollback(SeqId(seq)))
             }
-            _ => self.log().rollback_cursor(stream_id(stream), name, SeqId(seq)),
+            _ => self.log().stream(stream_id(stream)).cursor(name).rollback(SeqId(seq)),
         }
     }
 
     pub(crate) fn drop_cursor(&self, stream: u64, name: &str) -> Result<bool> {
         match self {
-            Handle::Ingest(ingest) => to_log_result(ingest.drop_cursor(stream_id(stream), name)),
-            _ => self.log().drop_cursor(stream_id(stream), name),
+            Handle::Ingest(ingest) => {
+                to_log_result(ingest.collection(stream_id(stream)).cursor(name).remove())
+            }
+            _ => self.log().stream(stream_id(stream)).cursor(name).remove(),
         }
     }
 
     pub(crate) fn purge(&self, stream: u64, upto: u64) -> Result<PurgePoint> {
         match self {
-            Handle::Ingest(ingest) => to_log_result(ingest.purge_upto(stream_id(stream), SeqId(upto))),
-            _ => self.log().purge(stream_id(stream), SeqId(upto)),
+            Handle::Ingest(ingest) => to_log_result(ingest.collection(stream_id(stream)).purge(SeqId(upto))),
+            _ => self.log().stream(stream_id(stream)).purge(SeqId(upto)),
         }
     }
 
     pub(crate) fn purge_consumed(&self, stream: u64) -> Result<Option<PurgePoint>> {
         match self {
             Handle::Ingest(ingest) => to_log_result(ingest.purge_log(stream_id(stream))),
-            _ => self.log().purge_consumed(stream_id(stream)),
+            _ => self.log().stream(stream_id(stream)).purge_consumed(),
         }
     }
 
     pub(crate) fn delete(&self, stream: u64) -> Result<()> {
         match self {
             Handle::Ingest(ingest) => to_log_result(ingest.delete_log(stream_id(stream))),
-            _ => self.log().delete_stream(stream_id(stream)),
+            _ => self.log().stream(stream_id(stream)).delete(),
         }
     }
 

@@ -72,12 +72,12 @@ pub(crate) fn observe_and_seek(log: &Log, codec: Codec, seek: Option<i64>) -> Re
     let mut by_stream = Vec::new();
     for n in 0..STREAMS {
         let id = stream_id(n);
-        let last_offset = log.stream(id)?.map_or(0, |stats| stats.last_log_offset.0);
-        let purged = log.purge_point(id).map_or(0, |point| point.log_offset.0);
+        let last_offset = log.stream(id).stats().map_or(0, |stats| stats.last_log_offset.0);
+        let purged = log.stream(id).purge_point().map_or(0, |point| point.log_offset.0);
         let mut stream = Stream { records: vec![None; last_offset as usize], purged, inherited: 0 };
         let mut timestamps = Vec::new();
         let mut next_offset = purged + 1;
-        for record in log.stream_reader(id, ..)? {
+        for record in log.stream(id).read(..)? {
             let record = record?;
             let (owner, entry) = identify(codec, &record)?;
             let slot = stream.records.get_mut(record.log_offset.0.wrapping_sub(1) as usize);
@@ -98,12 +98,12 @@ pub(crate) fn observe_and_seek(log: &Log, codec: Codec, seek: Option<i64>) -> Re
             let expected = format!("records of stream {n} up to log offset {last_offset}");
             return Err(Violation::new("P3", expected, format!("records up to {}", next_offset - 1)).into());
         }
-        let by_seq = log.stream_reader_by_seq_id(id, ..)?.collect::<Result<Vec<_>, _>>()?;
+        let by_seq = log.stream(id).read(..=SeqId::MAX)?.collect::<Result<Vec<_>, _>>()?;
         let expected: Vec<_> = stream.visible().filter_map(|(_, entry)| entry.seq).collect();
         let actual: Vec<_> = by_seq.iter().map(|record| record.seq_id.0).collect();
         check_equal("P3", "reads by SeqId to match reads by log offset", &expected, &actual)?;
         observed.streams[n as usize] = stream;
-        for (key, value) in log.attributes(id) {
+        for (key, value) in log.stream(id).attributes() {
             let key = (0..3).find(|name| cursor_name(*name) == key).unwrap_or(3);
             observed.attributes.insert((n, key), value);
         }
@@ -158,16 +158,16 @@ pub(crate) fn check_replays(log: &Log, previous: &State, observed: &State) -> Re
         let (before, now) = (previous.stream(n), observed.stream(n));
         for offset in [1, before.purged + 1, before.last_offset()] {
             let Some(seq) = before.get(offset).and_then(|entry| entry.seq) else { continue };
-            let by_offset = replay(log.stream_reader(stream_id(n), LogOffset(offset + 1)..))?;
+            let by_offset = replay(log.stream(stream_id(n)).read(LogOffset(offset + 1)..))?;
             let is_complete = (now.purged..=now.last_offset()).contains(&offset);
             let expected = is_complete.then(|| now.last_offset() - offset);
             check_equal("P18", "a read from a log offset", &[expected], &[by_offset])?;
 
             let is_reached = seq <= observed.last_seq;
-            let purge_point = log.purge_point(stream_id(n)).filter(|point| point.log_offset.0 > 0);
+            let purge_point = log.stream(stream_id(n)).purge_point().filter(|point| point.log_offset.0 > 0);
             let is_complete = is_reached && purge_point.is_none_or(|point| point.seq_id.0 <= seq);
             let later = now.visible().filter(|(_, entry)| entry.seq > Some(seq)).count() as u64;
-            let by_seq = replay(log.stream_reader_by_seq_id(stream_id(n), SeqId(seq + 1)..))?;
+            let by_seq = replay(log.stream(stream_id(n)).read(SeqId(seq + 1)..))?;
             let whole_log = replay(log.reader(SeqId(seq + 1)..))?;
             // A background thread may have used more SeqIds since the log was observed.
             if log.committed().0 == observed.last_seq {
@@ -210,7 +210,7 @@ fn check_time_lookups(
             let first =
                 timestamps.iter().find(|(timestamp, _)| *timestamp >= time).map(|(_, offset)| *offset);
             let expected = first.unwrap_or(observed.stream(n).last_offset() + 1);
-            let actual = log.first_log_offset_since(stream_id(n), time)?.0;
+            let actual = log.stream(stream_id(n)).first_log_offset_since(time)?.0;
             check_equal("P5", "the first log offset since a timestamp", &[expected], &[actual])?;
         }
     }

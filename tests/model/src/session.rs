@@ -226,8 +226,9 @@ impl<'a> SessionRunner<'a> {
     fn is_applied(&self, live: &State, step: &Step) -> bool {
         let Some(handle) = &self.handle else { return false };
         let log = handle.log();
-        let purged = |stream: u64| log.purge_point(stream_id(stream)).map_or(0, |point| point.log_offset.0);
-        let cursor = |stream: u64, name: u64| log.cursor(stream_id(stream), cursor_name(name));
+        let purged =
+            |stream: u64| log.stream(stream_id(stream)).purge_point().map_or(0, |point| point.log_offset.0);
+        let cursor = |stream: u64, name: u64| log.stream(stream_id(stream)).cursor(cursor_name(name)).get();
         match step {
             Step::Batch { .. } | Step::PartialRetention { .. } => false,
             // A rollback to the current position leaves no trace, so it cannot show that a write succeeded.
@@ -237,17 +238,17 @@ impl<'a> SessionRunner<'a> {
             }
             Step::DropCursor { stream, name } => cursor(*stream, *name).is_none(),
             Step::Attribute { stream, key, value } => {
-                log.attribute(stream_id(*stream), cursor_name(*key)) == *value
+                log.stream(stream_id(*stream)).attribute(cursor_name(*key)) == *value
             }
             Step::Purge { stream, to } => purged(*stream) >= *to,
             Step::Delete { stream } => {
                 purged(*stream) == live.stream(*stream).last_offset()
-                    && log.stream_cursors(stream_id(*stream)).is_empty()
-                    && log.attributes(stream_id(*stream)).is_empty()
+                    && log.stream(stream_id(*stream)).cursors().is_empty()
+                    && log.stream(stream_id(*stream)).attributes().is_empty()
             }
             Step::Fork { stream, .. } => {
                 let stream = stream_id(*stream);
-                !log.stream_cursors(stream).is_empty() || log.stream(stream).is_ok_and(|info| info.is_some())
+                !log.stream(stream).cursors().is_empty() || log.stream(stream).stats().is_some()
             }
             Step::SkipSeqIds { seq } => log.committed().0 >= *seq,
             Step::SkipOffsets { stream, offset } => purged(*stream) >= *offset,
@@ -286,8 +287,8 @@ impl<'a> SessionRunner<'a> {
         let (id, name) = (stream_id(stream), cursor_name(key));
         let value = value.map(|byte| vec![byte; usize::from(byte % 20)]);
         let result = self.with_handle(|handle| match &value {
-            Some(value) => handle.log().set_attribute(id, name, value),
-            None => handle.log().remove_attribute(id, name),
+            Some(value) => handle.log().stream(id).set_attribute(name, value),
+            None => handle.log().stream(id).remove_attribute(name),
         });
         let is_change = run.history.live.attributes.get(&(stream, key)) != value.as_ref();
         let step = is_change.then_some(Step::Attribute { stream, key, value });
@@ -579,7 +580,7 @@ impl<'a> SessionRunner<'a> {
         let ids = self.new_ids(run, count, len);
         let batch = run.codec.batch(&ids);
         let next_offset = run.history.live.stream(stream).last_offset() + self.in_flight_records(stream) + 1;
-        let result = self.with_handle(|handle| handle.log().submit(stream_id(stream), &batch));
+        let result = self.with_handle(|handle| handle.log().stream(stream_id(stream)).submit(&batch));
         self.settle_pending(run, false)?;
         let Some(pending) = self.check_write(run, result)? else { return Ok(()) };
         let tentative = pending.tentative();
@@ -638,7 +639,7 @@ impl<'a> SessionRunner<'a> {
         let mut purged = 0;
         for (stream, allowed) in (0..STREAMS).zip(upto) {
             let before = run.history.live.stream(stream).purged;
-            let to = log.purge_point(stream_id(stream)).map_or(0, |point| point.log_offset.0);
+            let to = log.stream(stream_id(stream)).purge_point().map_or(0, |point| point.log_offset.0);
             if !(before..=allowed).contains(&to) {
                 let expected = format!("retention to purge stream {stream} up to {before}..={allowed}");
                 return Err(Violation::new("P6", expected, format!("a purge up to {to}")));
@@ -671,7 +672,7 @@ impl<'a> SessionRunner<'a> {
         self.settle_pending(run, true)?;
         let try_next = || {
             let next = self.handle.as_ref().map_or(1, |handle| handle.log().committed().0 + 1) + gap;
-            (next, self.with_handle(|handle| handle.log().continue_at(SeqId(next))))
+            (next, self.with_handle(|handle| handle.log().admin().continue_at(SeqId(next))))
         };
         let (mut next, mut result) = try_next();
         // A background thread may have a control record in flight.
@@ -693,7 +694,7 @@ impl<'a> SessionRunner<'a> {
         let contents = run.history.live.stream(stream);
         let (last_offset, has_records) = (contents.last_offset(), contents.last_offset() > contents.purged);
         let skip_to = |this: &Self, next: u64| {
-            this.with_handle(|handle| handle.log().continue_stream_at(stream_id(stream), LogOffset(next)))
+            this.with_handle(|handle| handle.log().stream(stream_id(stream)).continue_at(LogOffset(next)))
         };
         if last_offset > 0 {
             self.expect_rejected(run, skip_to(self, last_offset), "reusing a log offset")?;
@@ -717,7 +718,7 @@ impl<'a> SessionRunner<'a> {
         let from = 1 + u64::from(from) * last_offset / 255;
         let fork = |this: &Self, from| {
             let (source, stream) = (stream_id(source), stream_id(stream));
-            this.with_handle(|handle| handle.log().fork(source, stream, LogOffset(from)).map(drop))
+            this.with_handle(|handle| handle.log().stream(source).fork(stream, LogOffset(from)).map(drop))
         };
         if exists {
             return match fork(self, from) {
@@ -770,7 +771,7 @@ impl<'a> SessionRunner<'a> {
         });
         for n in 0..STREAMS {
             let mut next_offset = None;
-            for record in follower.stream_reader(stream_id(n), ..)? {
+            for record in follower.stream(stream_id(n)).read(..)? {
                 let record = record?;
                 let (owner, entry) = identify(run.codec, &record)?;
                 check_committed(live, owner, record.log_offset, entry)?;
@@ -781,7 +782,7 @@ impl<'a> SessionRunner<'a> {
                 next_offset = Some(record.log_offset.0 + 1);
             }
             let read = next_offset.map(|next_offset| next_offset - 1);
-            let last = follower.stream(stream_id(n))?.map(|stats| stats.last_log_offset.0);
+            let last = follower.stream(stream_id(n)).stats().map(|stats| stats.last_log_offset.0);
             if read.is_some() && last < read {
                 let expected =
                     format!("the follower's statistics of stream {n} to reach log offset {read:?}");
@@ -820,8 +821,11 @@ impl<'a> SessionRunner<'a> {
                 (next, pull)
             }
             None => {
-                let purged =
-                    handle.log().purge_point(stream_id(stream)).map_or(SeqId(0), |point| point.seq_id);
+                let purged = handle
+                    .log()
+                    .stream(stream_id(stream))
+                    .purge_point()
+                    .map_or(SeqId(0), |point| point.seq_id);
                 let options = PullOptions::new().start(Start::After(purged));
                 let Some(result) = handle.pull(stream, options) else { return Ok(()) };
                 match result {

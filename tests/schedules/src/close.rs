@@ -20,8 +20,11 @@ fn close_stops_all_threads_and_keeps_acknowledged_records() {
                 let mut acknowledged = Vec::new();
                 for n in 0..2 {
                     let result = match producer {
-                        0 => log.append(stream(1), &batch(producer, n)),
-                        _ => log.submit(stream(1), &batch(producer, n)).and_then(|pending| pending.wait()),
+                        0 => log.stream(stream(1)).append(&batch(producer, n)),
+                        _ => log
+                            .stream(stream(1))
+                            .submit(&batch(producer, n))
+                            .and_then(|pending| pending.wait()),
                     };
                     match result {
                         Ok(appended) => {
@@ -47,7 +50,7 @@ fn close_stops_all_threads_and_keeps_acknowledged_records() {
         });
         let closer = spawn_with(&log, |log| log.close().unwrap());
         log.close().unwrap();
-        assert!(matches!(log.append(stream(1), &batch(9, 9)), Err(Error::Closed)));
+        assert!(matches!(log.stream(stream(1)).append(&batch(9, 9)), Err(Error::Closed)));
         closer.join().unwrap();
         reader.join().unwrap();
         let acknowledged = join_all(producers).concat();
@@ -67,10 +70,10 @@ fn dropping_last_handle_closes_log_on_any_thread() {
     explore(|| {
         let (disk, log) = new_log();
         let producers = (0..2).map(|producer| {
-            spawn_with(&log, move |log| _ = log.append(stream(1), &batch(producer, 0)).unwrap())
+            spawn_with(&log, move |log| _ = log.stream(stream(1)).append(&batch(producer, 0)).unwrap())
         });
         let producers: Vec<_> = producers.collect();
-        drop(log.submit(stream(1), &batch(2, 0)).unwrap());
+        drop(log.stream(stream(1)).submit(&batch(2, 0)).unwrap());
         drop(log);
         join_all(producers);
         let reopened = open(&options(), &disk);
@@ -83,13 +86,13 @@ fn dropping_last_handle_closes_log_on_any_thread() {
 fn close_with_active_subscription_does_not_hang() {
     explore(|| {
         let (_disk, log) = new_log();
-        let hub = Hub::new(log.clone(), HubOptions::new()).unwrap();
+        let hub = log.hub();
         let deliveries = Arc::new(Deliveries::default());
         let options = SubscribeOptions::new().start(Start::After(SeqId(0)));
-        let id = hub.subscribe(stream(1), options, deliveries.callback()).unwrap();
+        let id = hub.log().stream(stream(1)).subscribe(options, deliveries.callback()).unwrap().detach();
         let producer = spawn_with(&log, |log| {
             for n in 0..2 {
-                match log.append(stream(1), &batch(0, n)) {
+                match log.stream(stream(1)).append(&batch(0, n)) {
                     Ok(_) => {}
                     Err(error) => assert!(matches!(error, Error::Closed), "{error}"),
                 }
@@ -108,8 +111,12 @@ fn close_with_active_subscription_does_not_hang() {
 fn dropping_hub_during_append_does_not_hang() {
     explore(|| {
         let (_disk, log) = new_log();
-        let hub = Hub::new(log.clone(), HubOptions::new()).unwrap();
-        hub.subscribe(stream(1), SubscribeOptions::new(), |_: &[stratalog::Record]| Ok(())).unwrap();
+        let hub = log.hub();
+        hub.log()
+            .stream(stream(1))
+            .subscribe(SubscribeOptions::new(), |_: &[stratalog::Record]| Ok(()))
+            .unwrap()
+            .detach();
         let producer = spawn_producer(&log, 0, 2);
         drop(hub);
         drop(log);

@@ -38,7 +38,7 @@ fn concurrent_submits_and_appends_all_commit() {
     explore(|| {
         let (disk, log) = new_log();
         let producer = spawn_checked_producer(&disk, &log, 0, 2);
-        let submitted: Vec<_> = (0..3).map(|n| log.submit(stream(2), &batch(1, n)).unwrap()).collect();
+        let submitted: Vec<_> = (0..3).map(|n| log.stream(stream(2)).submit(&batch(1, n)).unwrap()).collect();
         for (n, pending) in submitted.into_iter().enumerate().rev() {
             let appended = pending.wait().unwrap();
             assert_acknowledged(&disk, &log, appended.first_seq_id, &payload(1, n as u64));
@@ -58,7 +58,7 @@ fn submit_commits_without_a_waiter() {
             (0..3).map(|_| reader.wait_record(None).unwrap().unwrap()).collect::<Vec<_>>()
         });
         for n in 0..3 {
-            drop(log.submit(stream(1), &batch(0, n)).unwrap());
+            drop(log.stream(stream(1)).submit(&batch(0, n)).unwrap());
         }
         assert_durable_prefix(&disk, &reader.join().unwrap());
         log.close().unwrap();
@@ -88,8 +88,8 @@ fn backpressure_releases_blocked_producers() {
             spawn_with(&log, move |log| {
                 let mut batch = batch(producer, 0);
                 batch.push(&[producer as u8; 2_500]);
-                let first = log.submit(stream(1), &batch).unwrap();
-                let second = log.append(stream(1), &batch).unwrap();
+                let first = log.stream(stream(1)).submit(&batch).unwrap();
+                let second = log.stream(stream(1)).append(&batch).unwrap();
                 assert!(first.wait().unwrap().first_seq_id < second.first_seq_id);
             })
         });
@@ -108,7 +108,7 @@ fn concurrent_retry_is_written_once() {
             let (disk, log) = (disk.clone(), log.clone());
             thread::spawn(move || {
                 let append_options = AppendOptions::new().producer(ProducerId::from_u128(7), 1);
-                let appended = log.append_with(stream(2), &batch(1, 1), &append_options).unwrap();
+                let appended = log.stream(stream(2)).append_with(&batch(1, 1), &append_options).unwrap();
                 assert_acknowledged(&disk, &log, appended.first_seq_id, &payload(1, 1));
                 appended
             })
@@ -127,12 +127,12 @@ fn only_one_conflicting_conditional_append_succeeds() {
         let (_disk, log) = new_log();
         let producers = (0..2).map(|producer| {
             let log = log.clone();
-            let append_options = AppendOptions::new().first_seq_id(SeqId(1));
-            thread::spawn(move || log.append_with(stream(1), &batch(producer, 0), &append_options))
+            let append_options = AppendOptions::new().first_log_offset(stratalog::LogOffset(1));
+            thread::spawn(move || log.stream(stream(1)).append_with(&batch(producer, 0), &append_options))
         });
         let results = join_all(producers);
         assert_eq!(results.iter().filter(|result| result.is_ok()).count(), 1, "{results:?}");
-        let is_mismatch = |result: &Result<_, Error>| matches!(result, Err(Error::SeqIdMismatch { .. }));
+        let is_mismatch = |result: &Result<_, Error>| matches!(result, Err(Error::Conflict { .. }));
         assert_eq!(results.iter().filter(|result| is_mismatch(result)).count(), 1, "{results:?}");
         log.close().unwrap();
     });
@@ -144,7 +144,9 @@ fn periodic_sync_during_appends_and_close_loses_nothing() {
         let disk = Disk::default();
         let log = open(&options().durability(Durability::SyncEvery(Duration::from_millis(5))), &disk);
         let producers = (0..2).map(|producer| {
-            spawn_with(&log, move |log| log.append(stream(1), &batch(producer, 0)).unwrap().first_seq_id)
+            spawn_with(&log, move |log| {
+                log.stream(stream(1)).append(&batch(producer, 0)).unwrap().first_seq_id
+            })
         });
         for producer in producers.collect::<Vec<_>>() {
             assert!(producer.join().unwrap() <= log.committed());
@@ -163,7 +165,8 @@ fn awaited_submit_is_woken() {
             let (disk, log) = (disk.clone(), log.clone());
             thread::spawn(move || {
                 for n in 0..2 {
-                    let appended = block_on(log.submit(stream(1), &batch(producer, n)).unwrap()).unwrap();
+                    let appended =
+                        block_on(log.stream(stream(1)).submit(&batch(producer, n)).unwrap()).unwrap();
                     assert_acknowledged(&disk, &log, appended.first_seq_id, &payload(producer, n));
                 }
             })
@@ -177,7 +180,7 @@ fn awaited_submit_is_woken() {
 fn future_moved_to_another_task_wakes_that_task() {
     explore(|| {
         let (_disk, log) = new_log();
-        let mut pending = log.submit(stream(1), &batch(0, 0)).unwrap();
+        let mut pending = log.stream(stream(1)).submit(&batch(0, 0)).unwrap();
         let wakes = Arc::new(WakeCounter::default());
         let waker = Waker::from(Arc::clone(&wakes));
         let poll = pin!(&mut pending).poll(&mut Context::from_waker(&waker));
@@ -187,7 +190,7 @@ fn future_moved_to_another_task_wakes_that_task() {
             assert!(wakes.0.load(Ordering::SeqCst) <= 1);
         }
         // A batch is committed even if its future is dropped.
-        drop(log.submit(stream(1), &batch(0, 1)).unwrap());
+        drop(log.stream(stream(1)).submit(&batch(0, 1)).unwrap());
         log.close().unwrap();
         assert_eq!(log.committed().0, 2);
     });
@@ -208,9 +211,10 @@ fn idle_fill_races_with_appends_and_close() {
         let disk = Disk::with_pauses();
         let log = open(&options(), &disk);
         // The sixth batch leaves too few filled blocks for another one, so the committer starts a fill.
-        (0..6).for_each(|_| _ = log.append(stream(2), &Batch::one(&[1; 8_500])).unwrap());
-        let producers = [0, 1]
-            .map(|producer| spawn_with(&log, move |log| log.append(stream(1), &batch(producer, 0)).is_ok()));
+        (0..6).for_each(|_| _ = log.stream(stream(2)).append(&Batch::one(&[1; 8_500])).unwrap());
+        let producers = [0, 1].map(|producer| {
+            spawn_with(&log, move |log| log.stream(stream(1)).append(&batch(producer, 0)).is_ok())
+        });
         log.close().unwrap();
         let acknowledged = join_all(producers).into_iter().filter(|is_ok| *is_ok).count();
         assert_eq!(read_all(&open(&options(), &disk.after_crash())).len(), 6 + acknowledged);

@@ -11,7 +11,7 @@ use crate::harness::{Deliveries, batch, explore, join_all, new_log, spawn_produc
 fn append_returns_after_inline_callback() {
     explore(|| {
         let (_disk, log) = new_log();
-        let hub = Hub::new(log.clone(), HubOptions::new()).unwrap();
+        let hub = log.hub();
         let deliveries = Arc::new(Deliveries::default());
         let sink = Arc::clone(&deliveries);
         let callback = move |records: &[stratalog::Record]| {
@@ -19,12 +19,16 @@ fn append_returns_after_inline_callback() {
             sink.record(records);
             Ok(())
         };
-        hub.subscribe(stream(1), SubscribeOptions::new().delivery(Delivery::Inline), callback).unwrap();
+        hub.log()
+            .stream(stream(1))
+            .subscribe(SubscribeOptions::new().delivery(Delivery::Inline), callback)
+            .unwrap()
+            .detach();
         let producers = (0..3).map(|producer| {
             let (hub, deliveries) = (hub.clone(), Arc::clone(&deliveries));
             thread::spawn(move || {
                 for n in 0..2 {
-                    let appended = hub.append(stream(1), &batch(producer, n)).unwrap();
+                    let appended = hub.log().stream(stream(1)).append(&batch(producer, n)).unwrap();
                     assert!(
                         deliveries.seq_ids().contains(&appended.first_seq_id.0),
                         "append returned before delivery"
@@ -43,13 +47,16 @@ fn append_returns_after_inline_callback() {
 fn inline_subscription_receives_appends_that_bypass_hub() {
     explore(|| {
         let (_disk, log) = new_log();
-        let hub = Hub::new(log.clone(), HubOptions::new()).unwrap();
+        let hub = log.hub();
         let deliveries = Arc::new(Deliveries::default());
-        hub.subscribe(stream(1), SubscribeOptions::new().delivery(Delivery::Inline), deliveries.callback())
-            .unwrap();
+        hub.log()
+            .stream(stream(1))
+            .subscribe(SubscribeOptions::new().delivery(Delivery::Inline), deliveries.callback())
+            .unwrap()
+            .detach();
         let producer = spawn_producer(&log, 0, 2);
         for n in 0..2 {
-            hub.append(stream(1), &batch(1, n)).unwrap();
+            hub.log().stream(stream(1)).append(&batch(1, n)).unwrap();
         }
         assert_eq!(deliveries.wait(4), [1, 2, 3, 4]);
         producer.join().unwrap();
@@ -62,8 +69,8 @@ fn inline_subscription_receives_appends_that_bypass_hub() {
 fn pull_returns_each_record_once_in_order() {
     explore(|| {
         let (_disk, log) = new_log();
-        let hub = Hub::new(log.clone(), HubOptions::new()).unwrap();
-        let mut pull = hub.pull(stream(1), PullOptions::new().start(SeqId(0))).unwrap();
+        let hub = log.hub();
+        let mut pull = hub.log().stream(stream(1)).pull(PullOptions::new().start(SeqId(0))).unwrap();
         let producers: Vec<_> = (0..2).map(|producer| spawn_producer(&log, producer, 2)).collect();
         let mut seq_ids = Vec::new();
         while seq_ids.len() < 4 {
@@ -87,10 +94,12 @@ fn pull_returns_each_record_once_in_order() {
 fn blocked_pull_finishes_when_another_stream_reaches_its_end() {
     explore(|| {
         let (_disk, log) = new_log();
-        let hub = Hub::new(log.clone(), HubOptions::new()).unwrap();
-        let mut pull = hub.pull(stream(1), PullOptions::new().start(SeqId(0)).end(SeqId(2))).unwrap();
-        let producer =
-            spawn_with(&log, |log| (0..2).for_each(|n| _ = log.append(stream(2), &batch(0, n)).unwrap()));
+        let hub = log.hub();
+        let mut pull =
+            hub.log().stream(stream(1)).pull(PullOptions::new().start(SeqId(0)).end(SeqId(2))).unwrap();
+        let producer = spawn_with(&log, |log| {
+            (0..2).for_each(|n| _ = log.stream(stream(2)).append(&batch(0, n)).unwrap())
+        });
         assert!(pull.next_batch(None).unwrap().is_empty());
         assert!(pull.is_finished());
         producer.join().unwrap();
@@ -104,9 +113,9 @@ fn blocked_pull_finishes_when_another_stream_reaches_its_end() {
 fn blocked_pull_fails_when_hub_or_log_closes() {
     explore(|| {
         let (_disk, log) = new_log();
-        let hub = Hub::new(log.clone(), HubOptions::new()).unwrap();
+        let hub = log.hub();
         let consumers = (0..2).map(|i| {
-            let mut pull = hub.pull(stream(1), PullOptions::new().start(SeqId(0))).unwrap();
+            let mut pull = hub.log().stream(stream(1)).pull(PullOptions::new().start(SeqId(0))).unwrap();
             thread::spawn(move || {
                 let result = match i {
                     0 => pull.next_batch(None),

@@ -98,14 +98,14 @@ pub(crate) fn join_all<T>(threads: impl IntoIterator<Item = JoinHandle<T>>) -> V
 /// Spawns a thread that appends `count` records to stream 1.
 pub(crate) fn spawn_producer(log: &Log, producer: u64, count: u64) -> JoinHandle<()> {
     spawn_with(log, move |log| {
-        (0..count).for_each(|n| _ = log.append(stream(1), &batch(producer, n)).unwrap())
+        (0..count).for_each(|n| _ = log.stream(stream(1)).append(&batch(producer, n)).unwrap())
     })
 }
 
 /// Like [`spawn_producer`], but appends through a hub.
 pub(crate) fn spawn_hub_producer(hub: &Hub, producer: u64, count: u64) -> JoinHandle<()> {
     spawn_with(hub, move |hub| {
-        (0..count).for_each(|n| _ = hub.append(stream(1), &batch(producer, n)).unwrap())
+        (0..count).for_each(|n| _ = hub.log().stream(stream(1)).append(&batch(producer, n)).unwrap())
     })
 }
 
@@ -119,7 +119,7 @@ pub(crate) fn spawn_checked_producer(
     let (disk, log) = (disk.clone(), log.clone());
     thread::spawn(move || {
         let append = |n| {
-            let seq_id = log.append(stream(1), &batch(producer, n)).unwrap().first_seq_id;
+            let seq_id = log.stream(stream(1)).append(&batch(producer, n)).unwrap().first_seq_id;
             assert_acknowledged(&disk, &log, seq_id, &payload(producer, n));
             seq_id
         };

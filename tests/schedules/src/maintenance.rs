@@ -33,7 +33,7 @@ fn read_during_purge_returns_records_or_purged_error() {
     explore(|| {
         let (_disk, log) = new_log();
         for n in 1..=4_u8 {
-            log.append(stream(1), &Batch::one(&[n; 40_000])).unwrap();
+            log.stream(stream(1)).append(&Batch::one(&[n; 40_000])).unwrap();
         }
         let readers = (0..2).map(|_| {
             spawn_with(&log, move |log| {
@@ -50,12 +50,11 @@ fn read_during_purge_returns_records_or_purged_error() {
             })
         });
         let readers: Vec<_> = readers.collect();
-        log.purge(stream(1), SeqId(1)).unwrap();
-        log.purge(stream(1), SeqId(3)).unwrap();
+        log.stream(stream(1)).purge(SeqId(1)).unwrap();
+        log.stream(stream(1)).purge(SeqId(3)).unwrap();
         join_all(readers);
-        let point = log.purge_point(stream(1)).unwrap();
-        let remaining: Vec<_> =
-            log.stream_reader_by_seq_id(stream(1), point.seq_id.next()..).unwrap().collect();
+        let point = log.stream(stream(1)).purge_point().unwrap();
+        let remaining: Vec<_> = log.stream(stream(1)).read(point.seq_id.next()..).unwrap().collect();
         assert_eq!(remaining.len(), 1);
         assert_eq!(remaining[0].as_ref().unwrap().seq_id, SeqId(4));
         log.close().unwrap();
@@ -66,21 +65,22 @@ fn read_during_purge_returns_records_or_purged_error() {
 fn purge_never_passes_concurrently_rolled_back_cursor() {
     explore(|| {
         let (_disk, log) = new_log();
-        (0..3).for_each(|n| _ = log.append(stream(1), &batch(0, n)).unwrap());
-        log.advance_cursor(stream(1), "a", SeqId(3)).unwrap();
-        let rollback = spawn_with(&log, |log| match log.rollback_cursor(stream(1), "a", SeqId(1)) {
+        (0..3).for_each(|n| _ = log.stream(stream(1)).append(&batch(0, n)).unwrap());
+        log.stream(stream(1)).cursor("a").advance(SeqId(3)).unwrap();
+        let rollback = spawn_with(&log, |log| match log.stream(stream(1)).cursor("a").rollback(SeqId(1)) {
             Ok(_) => {}
             Err(error) => assert!(matches!(error, Error::Purged { .. }), "{error}"),
         });
-        let create_cursor = spawn_with(&log, |log| match log.advance_cursor(stream(1), "b", SeqId(2)) {
-            Ok(_) => {}
-            Err(error) => assert!(matches!(error, Error::Purged { .. }), "{error}"),
-        });
-        log.purge_consumed(stream(1)).unwrap();
+        let create_cursor =
+            spawn_with(&log, |log| match log.stream(stream(1)).cursor("b").advance(SeqId(2)) {
+                Ok(_) => {}
+                Err(error) => assert!(matches!(error, Error::Purged { .. }), "{error}"),
+            });
+        log.stream(stream(1)).purge_consumed().unwrap();
         rollback.join().unwrap();
         create_cursor.join().unwrap();
-        let purged = log.purge_point(stream(1)).map_or(SeqId(0), |point| point.seq_id);
-        for cursor in log.stream_cursors(stream(1)) {
+        let purged = log.stream(stream(1)).purge_point().map_or(SeqId(0), |point| point.seq_id);
+        for cursor in log.stream(stream(1)).cursors() {
             assert!(purged <= cursor.seq_id, "the purge point {purged} is past {cursor:?}");
         }
         log.close().unwrap();
@@ -96,12 +96,13 @@ fn concurrent_cursor_advances_are_monotonic() {
             spawn_with(&log, move |log| {
                 for n in 1..=2 {
                     let target = log.committed().min(SeqId(n));
-                    match log.advance_cursor(stream(1), "a", target) {
+                    match log.stream(stream(1)).cursor("a").advance(target) {
                         // The other consumer may have advanced the cursor further.
                         Ok(cursor) => assert!(cursor.seq_id >= target),
                         Err(error) => assert!(matches!(error, Error::CursorDirection { .. }), "{error}"),
                     }
-                    let position = log.cursor(stream(1), "a").map_or(SeqId(0), |cursor| cursor.seq_id);
+                    let position =
+                        log.stream(stream(1)).cursor("a").get().map_or(SeqId(0), |cursor| cursor.seq_id);
                     assert!(
                         target <= position || position == SeqId(0),
                         "the cursor moved back from {target} to {position}"

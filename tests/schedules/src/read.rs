@@ -49,14 +49,14 @@ fn visible_seq_id_is_valid_for_cursors_and_pulls() {
         explore(move || {
             let disk = Disk::default();
             let log = open(&options().durability(durability), &disk);
-            let hub = Hub::new(log.clone(), HubOptions::new()).unwrap();
+            let hub = log.hub();
             let producer = spawn_producer(&log, 0, 2);
-            let mut reader = log.stream_reader(stream(1), ..).unwrap();
+            let mut reader = log.stream(stream(1)).read(..).unwrap();
             for _ in 0..2 {
                 let last_read = reader.wait_record(None).unwrap().unwrap().seq_id;
                 assert!(log.committed() >= last_read, "{last_read} was seen before it was committed");
-                log.advance_cursor(stream(1), "reader", last_read).unwrap();
-                hub.pull(stream(1), PullOptions::new().start(Start::After(last_read))).unwrap();
+                log.stream(stream(1)).cursor("reader").advance(last_read).unwrap();
+                hub.log().stream(stream(1)).pull(PullOptions::new().start(Start::After(last_read))).unwrap();
             }
             producer.join().unwrap();
             hub.close();
@@ -69,17 +69,17 @@ fn visible_seq_id_is_valid_for_cursors_and_pulls() {
 fn subscription_advances_cursor_during_appends() {
     explore(|| {
         let (_disk, log) = new_log();
-        let hub = Hub::new(log.clone(), HubOptions::new()).unwrap();
+        let hub = log.hub();
         let options = SubscribeOptions::new()
             .start(Start::Cursor("c".into()))
             .advance_cursor(true)
             .max_batch_records(1);
-        let id = hub.subscribe(stream(1), options, |_: &[Record]| Ok(())).unwrap();
+        let id = hub.log().stream(stream(1)).subscribe(options, |_: &[Record]| Ok(())).unwrap().detach();
         let mut last = SeqId(0);
         for n in 0..2 {
-            last = log.append(stream(1), &batch(0, n)).unwrap().first_seq_id;
+            last = log.stream(stream(1)).append(&batch(0, n)).unwrap().first_seq_id;
         }
-        while log.cursor(stream(1), "c").is_none_or(|cursor| cursor.seq_id < last) {
+        while log.stream(stream(1)).cursor("c").get().is_none_or(|cursor| cursor.seq_id < last) {
             thread::yield_now();
         }
         let status = hub.status(&id).unwrap();
@@ -115,7 +115,7 @@ fn tailing_readers_wake_on_every_commit() {
             .map(|_| {
                 let (disk, log) = (disk.clone(), log.clone());
                 thread::spawn(move || {
-                    let mut reader = log.stream_reader(stream(1), ..).unwrap();
+                    let mut reader = log.stream(stream(1)).read(..).unwrap();
                     let records: Vec<_> =
                         (0..4).map(|_| reader.wait_record(None).unwrap().unwrap()).collect();
                     assert_durable_prefix(&disk, &records);
@@ -164,7 +164,7 @@ fn reader_follows_segment_rollover() {
             }
         });
         for n in 1..=3 {
-            log.append(stream(1), &stratalog::Batch::one(&[n; 40_000])).unwrap();
+            log.stream(stream(1)).append(&stratalog::Batch::one(&[n; 40_000])).unwrap();
         }
         reader.join().unwrap();
         assert!(disk.syncs() > 3);

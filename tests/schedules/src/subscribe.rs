@@ -5,16 +5,18 @@ use std::sync::Arc;
 use shuttle::thread;
 use stratalog::{Hub, HubOptions, SeqId, Start, SubscribeOptions, SubscriptionState};
 
+use crate::disk::Disk;
 use crate::harness::{
-    Deliveries, batch, explore, join_all, new_log, spawn_hub_producer, spawn_producer, spawn_with, stream,
+    Deliveries, batch, explore, join_all, new_log, open, options, spawn_hub_producer, spawn_producer,
+    spawn_with, stream,
 };
 
 #[test]
 fn subscribe_during_appends_delivers_each_record_once_in_order() {
     explore(|| {
         let (disk, log) = new_log();
-        log.append(stream(1), &batch(9, 0)).unwrap();
-        let hub = Hub::new(log.clone(), HubOptions::new()).unwrap();
+        log.stream(stream(1)).append(&batch(9, 0)).unwrap();
+        let hub = log.hub();
         let producers: Vec<_> = (0..2).map(|producer| spawn_hub_producer(&hub, producer, 2)).collect();
         let deliveries = Arc::new(Deliveries::default());
         let (sink, unsynced) = (Arc::clone(&deliveries), Arc::new(Deliveries::default()));
@@ -27,8 +29,11 @@ fn subscribe_during_appends_delivers_each_record_once_in_order() {
             Ok(())
         };
         let id = hub
-            .subscribe(stream(1), SubscribeOptions::new().start(Start::After(SeqId(0))), callback)
-            .unwrap();
+            .log()
+            .stream(stream(1))
+            .subscribe(SubscribeOptions::new().start(Start::After(SeqId(0))), callback)
+            .unwrap()
+            .detach();
         assert_eq!(deliveries.wait(5), [1, 2, 3, 4, 5]);
         join_all(producers);
         hub.unsubscribe(&id);
@@ -44,15 +49,14 @@ fn subscribe_during_appends_delivers_each_record_once_in_order() {
 fn delivery_continues_if_it_starts_before_subscribe_returns() {
     explore(|| {
         let (_disk, log) = new_log();
-        let hub = Hub::new(log.clone(), HubOptions::new()).unwrap();
+        let hub = log.hub();
         let producer = spawn_producer(&log, 0, 3);
         let deliveries = Arc::new(Deliveries::default());
-        hub.subscribe(
-            stream(1),
-            SubscribeOptions::new().start(Start::After(SeqId(0))),
-            deliveries.callback(),
-        )
-        .unwrap();
+        hub.log()
+            .stream(stream(1))
+            .subscribe(SubscribeOptions::new().start(Start::After(SeqId(0))), deliveries.callback())
+            .unwrap()
+            .detach();
         assert_eq!(deliveries.wait(3), [1, 2, 3]);
         producer.join().unwrap();
         hub.close();
@@ -64,14 +68,18 @@ fn delivery_continues_if_it_starts_before_subscribe_returns() {
 fn subscription_from_tail_has_no_gaps() {
     explore(|| {
         let (_disk, log) = new_log();
-        let hub = Hub::new(log.clone(), HubOptions::new()).unwrap();
+        let hub = log.hub();
         let producer = spawn_hub_producer(&hub, 0, 3);
         let before = log.committed().0;
         let deliveries = Arc::new(Deliveries::default());
-        hub.subscribe(stream(1), SubscribeOptions::new(), deliveries.callback()).unwrap();
+        hub.log()
+            .stream(stream(1))
+            .subscribe(SubscribeOptions::new(), deliveries.callback())
+            .unwrap()
+            .detach();
         let after = log.committed().0;
         producer.join().unwrap();
-        log.append(stream(1), &batch(9, 0)).unwrap();
+        log.stream(stream(1)).append(&batch(9, 0)).unwrap();
         let seq_ids = deliveries.wait((4 - after) as usize);
         let first = seq_ids[0];
         assert!(first > before, "{first} was committed before the subscription started");
@@ -88,15 +96,15 @@ fn subscription_from_tail_has_no_gaps() {
 fn subscription_ends_when_another_stream_reaches_its_end() {
     explore(|| {
         let (_disk, log) = new_log();
-        let hub = Hub::new(log.clone(), HubOptions::new()).unwrap();
+        let hub = log.hub();
         let deliveries = Arc::new(Deliveries::default());
         let options = SubscribeOptions::new().start(Start::After(SeqId(0))).end(SeqId(3));
         let producer = spawn_with(&log, |log| {
-            log.append(stream(1), &batch(0, 0)).unwrap();
-            log.append(stream(2), &batch(0, 1)).unwrap();
-            log.append(stream(2), &batch(0, 2)).unwrap();
+            log.stream(stream(1)).append(&batch(0, 0)).unwrap();
+            log.stream(stream(2)).append(&batch(0, 1)).unwrap();
+            log.stream(stream(2)).append(&batch(0, 2)).unwrap();
         });
-        let id = hub.subscribe(stream(1), options, deliveries.callback()).unwrap();
+        let id = hub.log().stream(stream(1)).subscribe(options, deliveries.callback()).unwrap().detach();
         producer.join().unwrap();
         assert_eq!(deliveries.wait(1), [1]);
         while hub.status(&id).unwrap().state != SubscriptionState::Ended {
@@ -112,7 +120,7 @@ fn subscription_ends_when_another_stream_reaches_its_end() {
 fn failed_delivery_is_retried_in_order() {
     explore(|| {
         let (_disk, log) = new_log();
-        let hub = Hub::new(log.clone(), HubOptions::new()).unwrap();
+        let hub = log.hub();
         let producer = spawn_hub_producer(&hub, 0, 3);
         let deliveries = Arc::new(Deliveries::default());
         let (sink, mut failures) = (Arc::clone(&deliveries), 2);
@@ -124,7 +132,11 @@ fn failed_delivery_is_retried_in_order() {
             sink.record(records);
             Ok(())
         };
-        hub.subscribe(stream(1), SubscribeOptions::new().start(Start::After(SeqId(0))), callback).unwrap();
+        hub.log()
+            .stream(stream(1))
+            .subscribe(SubscribeOptions::new().start(Start::After(SeqId(0))), callback)
+            .unwrap()
+            .detach();
         assert_eq!(deliveries.wait(3), [1, 2, 3]);
         producer.join().unwrap();
         hub.close();
@@ -135,13 +147,13 @@ fn failed_delivery_is_retried_in_order() {
 #[test]
 fn two_subscriptions_share_one_worker() {
     explore(|| {
-        let (_disk, log) = new_log();
-        let hub = Hub::new(log.clone(), HubOptions::new().max_threads(1)).unwrap();
+        let log = open(&options().hub(HubOptions::new().max_threads(1)), &Disk::default());
+        let hub = log.hub();
         let deliveries: Vec<_> = (0..2).map(|_| Arc::new(Deliveries::default())).collect();
         let producer = spawn_hub_producer(&hub, 0, 3);
         for deliveries in &deliveries {
             let options = SubscribeOptions::new().start(Start::After(SeqId(0))).max_batch_records(1);
-            hub.subscribe(stream(1), options, deliveries.callback()).unwrap();
+            hub.log().stream(stream(1)).subscribe(options, deliveries.callback()).unwrap().detach();
         }
         for deliveries in &deliveries {
             assert_eq!(deliveries.wait(3), [1, 2, 3]);

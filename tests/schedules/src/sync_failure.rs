@@ -24,8 +24,11 @@ fn failed_sync_fails_all_waiters() {
                     let already_failed = disk.has_failed();
                     // Cover both write paths: `append` can lead a group commit, while `submit` delegates it.
                     let result = match producer {
-                        0 => log.submit(stream(1), &batch(producer, n)).and_then(|pending| pending.wait()),
-                        _ => log.append(stream(1), &batch(producer, n)),
+                        0 => log
+                            .stream(stream(1))
+                            .submit(&batch(producer, n))
+                            .and_then(|pending| pending.wait()),
+                        _ => log.stream(stream(1)).append(&batch(producer, n)),
                     };
                     match result {
                         Ok(appended) => {
@@ -51,7 +54,7 @@ fn failed_sync_fails_all_waiters() {
             assert!(disk.is_durable(&record.payload));
         }
         if disk.has_failed() {
-            assert!(log.append(stream(1), &batch(9, 9)).is_err());
+            assert!(log.stream(stream(1)).append(&batch(9, 9)).is_err());
         }
         // The failure may also hit a sync during close, so either result is valid.
         let _ = log.close();
@@ -63,7 +66,7 @@ fn failed_background_sync_poisons_concurrent_appends() {
     explore(|| {
         let disk = Disk::default();
         let log = open(&options().durability(Durability::Buffered), &disk);
-        log.append(stream(1), &batch(9, 0)).unwrap();
+        log.stream(stream(1)).append(&batch(9, 0)).unwrap();
         disk.fail_after(thread_rng().gen_range(0..2));
         let syncer = spawn_with(&log, |log| log.sync().err());
         let producers = (0..2).map(|producer| {
@@ -71,7 +74,7 @@ fn failed_background_sync_poisons_concurrent_appends() {
             thread::spawn(move || {
                 for n in 0..2 {
                     let poisoned = matches!(log.sync(), Err(Error::Poisoned(_)));
-                    let result = log.append(stream(1), &batch(producer, n));
+                    let result = log.stream(stream(1)).append(&batch(producer, n));
                     assert!(!(poisoned && result.is_ok()), "acknowledged by a poisoned log");
                     assert!(result.is_ok() || disk.has_failed(), "{result:?}");
                     if result.is_ok() && log.sync().is_ok() {
@@ -85,7 +88,7 @@ fn failed_background_sync_poisons_concurrent_appends() {
         });
         join_all(producers);
         if syncer.join().unwrap().is_some() {
-            assert!(matches!(log.append(stream(1), &batch(9, 9)), Err(Error::Poisoned(_))));
+            assert!(matches!(log.stream(stream(1)).append(&batch(9, 9)), Err(Error::Poisoned(_))));
         }
         let _ = log.close();
     });
@@ -99,7 +102,7 @@ fn close_during_failed_sync_does_not_hang() {
         let producers = (0..2).map(|producer| {
             let (disk, log) = (disk.clone(), log.clone());
             thread::spawn(move || {
-                if let Ok(appended) = log.append(stream(1), &batch(producer, 0)) {
+                if let Ok(appended) = log.stream(stream(1)).append(&batch(producer, 0)) {
                     assert!(disk.is_durable(&payload(producer, 0)), "{}", appended.first_seq_id);
                 }
             })
@@ -107,6 +110,6 @@ fn close_during_failed_sync_does_not_hang() {
         let producers: Vec<_> = producers.collect();
         let _ = log.close();
         join_all(producers);
-        assert!(log.append(stream(1), &batch(9, 9)).is_err());
+        assert!(log.stream(stream(1)).append(&batch(9, 9)).is_err());
     });
 }

@@ -54,18 +54,18 @@ impl Drop for DropGuard {
 
 fn check_unsubscribe(delivery: Delivery) {
     let (_disk, log) = new_log();
-    let hub = Hub::new(log.clone(), HubOptions::new()).unwrap();
+    let hub = log.hub();
     let probe = Arc::new(Probe::default());
     let producer = spawn_hub_producer(&hub, 0, 3);
     let options =
         SubscribeOptions::new().start(Start::After(SeqId(0))).max_batch_records(1).delivery(delivery);
-    let id = hub.subscribe(stream(1), options, probe.callback()).unwrap();
+    let id = hub.log().stream(stream(1)).subscribe(options, probe.callback()).unwrap().detach();
     hub.unsubscribe(&id);
     let calls = probe.assert_idle();
     assert!(probe.dropped.load(Ordering::SeqCst), "the callback was not dropped");
     assert!(hub.status(&id).is_none());
     producer.join().unwrap();
-    hub.append(stream(1), &batch(1, 0)).unwrap();
+    hub.log().stream(stream(1)).append(&batch(1, 0)).unwrap();
     assert_eq!(probe.assert_idle(), calls, "called after it was unsubscribed");
     hub.close();
     assert_eq!(probe.assert_idle(), calls, "called after it was unsubscribed");
@@ -87,11 +87,11 @@ fn concurrent_unsubscribes_both_wait_for_callback_drop() {
     for delivery in [Delivery::Threaded, Delivery::Inline] {
         explore(move || {
             let (_disk, log) = new_log();
-            let hub = Hub::new(log.clone(), HubOptions::new()).unwrap();
+            let hub = log.hub();
             let probe = Arc::new(Probe::default());
             let producer = spawn_hub_producer(&hub, 0, 3);
             let options = SubscribeOptions::new().start(Start::After(SeqId(0))).delivery(delivery);
-            let id = hub.subscribe(stream(1), options, probe.callback()).unwrap();
+            let id = hub.log().stream(stream(1)).subscribe(options, probe.callback()).unwrap().detach();
             let threads = (0..2).map(|_| {
                 let (hub, id, probe) = (hub.clone(), id.clone(), Arc::clone(&probe));
                 thread::spawn(move || {
@@ -113,13 +113,13 @@ fn concurrent_unsubscribes_both_wait_for_callback_drop() {
 fn no_callback_runs_after_the_hub_was_closed() {
     explore(|| {
         let (_disk, log) = new_log();
-        let hub = Hub::new(log.clone(), HubOptions::new()).unwrap();
+        let hub = log.hub();
         let probes: Vec<_> = (0..2).map(|_| Arc::new(Probe::default())).collect();
         let producer = spawn_producer(&log, 0, 3);
         for (probe, delivery) in probes.iter().zip([Delivery::Threaded, Delivery::Inline]) {
             let options =
                 SubscribeOptions::new().start(Start::After(SeqId(0))).max_batch_records(1).delivery(delivery);
-            hub.subscribe(stream(1), options, probe.callback()).unwrap();
+            hub.log().stream(stream(1)).subscribe(options, probe.callback()).unwrap().detach();
         }
         let closer = spawn_with(&hub, |hub| hub.close());
         hub.close();
@@ -135,7 +135,7 @@ fn no_callback_runs_after_the_hub_was_closed() {
 fn callbacks_unsubscribing_each_other_do_not_deadlock() {
     explore(|| {
         let (_disk, log) = new_log();
-        let hub = Hub::new(log.clone(), HubOptions::new()).unwrap();
+        let hub = log.hub();
         let counts: Vec<_> = (0..2).map(|_| Arc::new(AtomicUsize::new(0))).collect();
         let names = ["a", "b"];
         for (count, (own_id, other_id)) in counts.iter().zip([(names[0], names[1]), (names[1], names[0])]) {
@@ -149,7 +149,7 @@ fn callbacks_unsubscribing_each_other_do_not_deadlock() {
             };
             let options =
                 SubscribeOptions::new().id(own_id).start(Start::After(SeqId(0))).max_batch_records(1);
-            hub.subscribe(stream(1), options, callback).unwrap();
+            hub.log().stream(stream(1)).subscribe(options, callback).unwrap().detach();
         }
         let producer = spawn_hub_producer(&hub, 0, 3);
         producer.join().unwrap();

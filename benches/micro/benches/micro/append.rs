@@ -37,7 +37,7 @@ pub(crate) fn benches(c: &mut Criterion) {
                     let elapsed = append_concurrently(log, producers, iterations, &batch);
                     // Purge between samples to bound disk use.
                     for producer in 0..producers {
-                        log.purge(stream(producer), log.committed()).unwrap();
+                        log.stream(stream(producer)).purge(log.committed()).unwrap();
                     }
                     elapsed
                 });
@@ -50,7 +50,7 @@ pub(crate) fn benches(c: &mut Criterion) {
             let mut rng = fastrand::Rng::with_seed(1);
             group.bench_function(format!("{name}/streams={streams}"), |b| {
                 let log = &*log;
-                b.iter(|| log.append(stream(rng.u64(..count)), &batch).unwrap());
+                b.iter(|| log.stream(stream(rng.u64(..count))).append(&batch).unwrap());
             });
         }
     }
@@ -63,7 +63,7 @@ pub(crate) fn append_concurrently(log: &Log, producers: u64, iterations: u64, ba
         barrier.wait();
         let start = Instant::now();
         for _ in 0..iterations {
-            log.append(stream(producer), batch).unwrap();
+            log.stream(stream(producer)).append(batch).unwrap();
         }
         (start, Instant::now())
     };

@@ -105,7 +105,7 @@ impl TempLog {
     /// Appends `batch` `count` times, cycling through `streams` streams.
     pub(crate) fn fill(&self, batch: &Batch, count: u64, streams: u64) {
         for index in 0..count {
-            self.append(stream(index % streams), batch).unwrap();
+            self.stream(stream(index % streams)).append(batch).unwrap();
         }
     }
 

@@ -6,7 +6,7 @@ use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use criterion::{Criterion, SamplingMode, Throughput};
-use stratalog::{Delivery, Hub, HubOptions, Log, Options, SeqId, Start, SubscribeOptions};
+use stratalog::{Delivery, Hub, Options, SeqId, Start, SubscribeOptions};
 
 use crate::append::append_concurrently;
 use crate::fixture::{DURABILITIES, TempLog, batch, buffered, iter_timed, scaled, stream, time};
@@ -21,8 +21,8 @@ pub(crate) fn benches(c: &mut Criterion) {
     subscribe_to_empty_stream(c);
 }
 
-fn new_hub(log: &Log) -> Hub {
-    Hub::new(log.clone(), HubOptions::new()).unwrap()
+fn unsubscribe_all(hub: &Hub) {
+    hub.statuses().iter().for_each(|status| hub.unsubscribe(&status.id));
 }
 
 /// Adds `subscribers` subscriptions. The returned channel yields the current time whenever all of them
@@ -32,14 +32,19 @@ fn subscribe(hub: &Hub, subscribers: u64, after: SeqId, records: u64) -> mpsc::R
     let delivered = Arc::new(AtomicU64::new(0));
     for _ in 0..subscribers {
         let (tx, delivered) = (tx.clone(), Arc::clone(&delivered));
-        hub.subscribe(stream(0), SubscribeOptions::new().start(Start::After(after)), move |batch| {
-            let count = batch.len() as u64;
-            if (delivered.fetch_add(count, Ordering::Relaxed) + count).is_multiple_of(subscribers * records) {
-                tx.send(Instant::now())?;
-            }
-            Ok(())
-        })
-        .unwrap();
+        hub.log()
+            .stream(stream(0))
+            .subscribe(SubscribeOptions::new().start(Start::After(after)), move |batch| {
+                let count = batch.len() as u64;
+                if (delivered.fetch_add(count, Ordering::Relaxed) + count)
+                    .is_multiple_of(subscribers * records)
+                {
+                    tx.send(Instant::now())?;
+                }
+                Ok(())
+            })
+            .unwrap()
+            .detach();
     }
     rx
 }
@@ -52,17 +57,17 @@ fn latency(c: &mut Criterion) {
         let log = LazyCell::new(|| TempLog::warm(&Options::new().durability(durability)));
         for subscribers in SUBSCRIBERS {
             group.bench_function(format!("{name}/subscribers={subscribers}"), |b| {
-                let hub = new_hub(&log);
+                let hub = log.hub();
                 let rx = subscribe(&hub, subscribers, log.committed(), 1);
                 let deliver = || {
-                    hub.append(stream(0), &batch).unwrap();
+                    hub.log().stream(stream(0)).append(&batch).unwrap();
                     let acknowledged = Instant::now();
                     rx.recv().unwrap().saturating_duration_since(acknowledged)
                 };
                 // The first delivery includes starting the workers.
                 deliver();
                 iter_timed(b, deliver);
-                hub.close();
+                unsubscribe_all(&hub);
             });
         }
     }
@@ -81,7 +86,7 @@ fn throughput(c: &mut Criterion) {
             group.bench_function(format!("{name}/subscribers={subscribers}"), |b| {
                 append();
                 iter_timed(b, || {
-                    let hub = new_hub(&log);
+                    let hub = log.hub();
                     let after = SeqId(log.committed().0 - if live { 0 } else { records });
                     let start = Instant::now();
                     let rx = subscribe(&hub, subscribers, after, records);
@@ -89,7 +94,7 @@ fn throughput(c: &mut Criterion) {
                         append();
                     }
                     let elapsed = rx.recv().unwrap() - start;
-                    hub.close();
+                    unsubscribe_all(&hub);
                     elapsed
                 });
             });
@@ -114,16 +119,19 @@ fn producer_overhead(c: &mut Criterion) {
         ] {
             let log = LazyCell::new(|| TempLog::warm(&Options::new().durability(durability)));
             group.bench_function(format!("{name}/{case}"), |b| {
-                let hub = new_hub(&log);
+                let hub = log.hub();
                 for index in streams.clone() {
-                    hub.subscribe(stream(index), options.clone(), move |_| {
-                        std::thread::sleep(Duration::from_millis(delay_ms));
-                        Ok(())
-                    })
-                    .unwrap();
+                    hub.log()
+                        .stream(stream(index))
+                        .subscribe(options.clone(), move |_| {
+                            std::thread::sleep(Duration::from_millis(delay_ms));
+                            Ok(())
+                        })
+                        .unwrap()
+                        .detach();
                 }
                 b.iter_custom(|iterations| append_concurrently(&log, PRODUCERS, iterations, &batch));
-                hub.close();
+                unsubscribe_all(&hub);
             });
         }
     }
@@ -131,12 +139,12 @@ fn producer_overhead(c: &mut Criterion) {
     for subscribers in [0, 1, 10, 100] {
         let log = LazyCell::new(|| TempLog::warm(&buffered()));
         group.bench_function(format!("inline/subscribers={subscribers}"), |b| {
-            let hub = new_hub(&log);
+            let hub = log.hub();
             for _ in 0..subscribers {
-                hub.subscribe(stream(0), inline.clone(), |_| Ok(())).unwrap();
+                hub.log().stream(stream(0)).subscribe(inline.clone(), |_| Ok(())).unwrap().detach();
             }
-            b.iter(|| hub.append(stream(0), &batch).unwrap());
-            hub.close();
+            b.iter(|| hub.log().stream(stream(0)).append(&batch).unwrap());
+            unsubscribe_all(&hub);
         });
     }
 }
@@ -145,13 +153,13 @@ fn producer_overhead(c: &mut Criterion) {
 fn subscribe_to_empty_stream(c: &mut Criterion) {
     let log = LazyCell::new(|| TempLog::with_size(64, &batch(1_000, 64), 1));
     c.bench_function("subscribe_to_empty_stream", |b| {
-        let hub = new_hub(&log);
+        let hub = log.hub();
         let mut index = 0;
         iter_timed(b, || {
             index += 1;
             let options = SubscribeOptions::new().start(Start::After(SeqId(0)));
-            time(|| hub.subscribe(stream(index), options, |_| Ok(())).unwrap())
+            time(|| hub.log().stream(stream(index)).subscribe(options, |_| Ok(())).unwrap().detach())
         });
-        hub.close();
+        unsubscribe_all(&hub);
     });
 }

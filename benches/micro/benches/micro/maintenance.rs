@@ -91,7 +91,7 @@ fn fork(c: &mut Criterion) {
         let log = &*log;
         b.iter(|| {
             index += 1;
-            log.fork(stream(0), stream(index), LogOffset(1)).unwrap()
+            log.stream(stream(0)).fork(stream(index), LogOffset(1)).unwrap()
         });
     });
 }
@@ -105,7 +105,7 @@ fn purge(c: &mut Criterion) {
         group.bench_function(format!("segments={segments}"), |b| {
             iter_timed(b, || {
                 log.fill(&batch, scaled(segments * SEGMENT_BYTES, 0) / batch.frame_bytes() as u64 + 1, 1);
-                time(|| log.purge(stream(0), log.committed()).unwrap())
+                time(|| log.stream(stream(0)).purge(log.committed()).unwrap())
             });
         });
     }
@@ -129,10 +129,10 @@ fn purge_overhead(c: &mut Criterion) {
                     while purging
                         && stop_rx.recv_timeout(Duration::from_millis(20)) == Err(RecvTimeoutError::Timeout)
                     {
-                        log.purge(stream(0), log.committed()).unwrap();
+                        log.stream(stream(0)).purge(log.committed()).unwrap();
                     }
                 });
-                b.iter(|| log.append(stream(0), &batch).unwrap());
+                b.iter(|| log.stream(stream(0)).append(&batch).unwrap());
             });
         });
     }

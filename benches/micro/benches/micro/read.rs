@@ -51,7 +51,7 @@ fn single_stream(c: &mut Criterion) {
         let log = LazyCell::new(|| {
             let log = TempLog::new(&buffered());
             log.fill(&batch(1, 256), streams * RECORDS, streams);
-            log.fork(source, fork, LogOffset(1)).unwrap();
+            log.stream(source).fork(fork, LogOffset(1)).unwrap();
             log.checkpoint().unwrap();
             log
         });
@@ -59,13 +59,13 @@ fn single_stream(c: &mut Criterion) {
         for (name, stream) in [("source", source), ("fork", fork)] {
             group.bench_function(format!("{name}/streams={streams}"), |b| {
                 let log = &*log;
-                b.iter(|| drain(log.stream_reader(stream, ..).unwrap(), RECORDS));
+                b.iter(|| drain(log.stream(stream).read(..).unwrap(), RECORDS));
             });
         }
         group.throughput(Throughput::Elements(1));
         group.bench_function(format!("seek/streams={streams}"), |b| {
             let log = &*log;
-            b.iter(|| log.stream_reader(source, LogOffset(RECORDS / 2)..).unwrap().next().unwrap().unwrap());
+            b.iter(|| log.stream(source).read(LogOffset(RECORDS / 2)..).unwrap().next().unwrap().unwrap());
         });
     }
 }
@@ -83,7 +83,10 @@ fn random(c: &mut Criterion) {
         group.bench_function(format!("log_offset/{mib}MiB/{bytes}B"), |b| {
             let records = log.committed().0 / STREAMS;
             b.iter(|| {
-                log.record_at(stream(rng.u64(..STREAMS)), LogOffset(rng.u64(1..=records))).unwrap().unwrap()
+                log.stream(stream(rng.u64(..STREAMS)))
+                    .record(LogOffset(rng.u64(1..=records)))
+                    .unwrap()
+                    .unwrap()
             });
         });
         group.bench_function(format!("timestamp/{mib}MiB/{bytes}B"), |b| {

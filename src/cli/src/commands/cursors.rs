@@ -68,10 +68,10 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
     let to = SeqId(args.to.unwrap_or_default());
     match (stream, &args.advance, &args.rollback, &args.drop) {
         (Some(stream), Some(name), _, _) => {
-            move_cursor(args, out, |log| log.advance_cursor(stream, name, to))
+            move_cursor(args, out, |log| log.collection(stream).cursor(name).advance(to))
         }
         (Some(stream), _, Some(name), _) => {
-            move_cursor(args, out, |log| log.rollback_cursor(stream, name, to))
+            move_cursor(args, out, |log| log.collection(stream).cursor(name).rollback(to))
         }
         (Some(stream), _, _, Some(name)) => drop_cursor(args, out, stream, name),
         (stream, ..) => list(args, out, stream),
@@ -82,7 +82,7 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
 fn list(args: &Args, out: &mut Output, stream: Option<StreamId>) -> Result<(), CliError> {
     let log = args.log.target().open_read_only()?;
     let (mut selected, unavailable_shards) = match stream {
-        Some(stream) => (log.cursors(stream)?, Vec::new()),
+        Some(stream) => (log.collection(stream).cursors()?, Vec::new()),
         None => log.status().map(|status| (status.cursors, status.unavailable_shards))?,
     };
     selected.sort_by(|a, b| (a.stream, &a.name).cmp(&(b.stream, &b.name)));
@@ -92,7 +92,7 @@ fn list(args: &Args, out: &mut Output, stream: Option<StreamId>) -> Result<(), C
     };
     let mut cursors = Vec::new();
     for group in selected.chunk_by(|a, b| a.stream == b.stream) {
-        let stream_end = log.log_offsets(group[0].stream)?.end.previous().0;
+        let stream_end = log.collection(group[0].stream).log_offsets()?.end.previous().0;
         cursors.extend(group.iter().map(|cursor| CursorInfo::new(cursor.clone(), stream_end, &names)));
     }
     if let Some(name) = args.collection.as_ref().filter(|_| cursors.is_empty()) {
@@ -116,7 +116,7 @@ fn move_cursor(
         }
         _ => error.into(),
     })?;
-    let stream_end = log.log_offsets(cursor.stream)?.end.previous().0;
+    let stream_end = log.collection(cursor.stream).log_offsets()?.end.previous().0;
     let names = Names::load(&log, args.collection.as_deref())?;
     log.close()?;
     out.result(args.log.json, &CursorInfo::new(cursor, stream_end, &names))
@@ -124,7 +124,7 @@ fn move_cursor(
 
 fn drop_cursor(args: &Args, out: &mut Output, stream: StreamId, name: &str) -> Result<(), CliError> {
     let log = args.log.target().open_writable()?;
-    let existed = log.drop_cursor(stream, name)?;
+    let existed = log.collection(stream).cursor(name).remove()?;
     log.close()?;
     if !existed {
         let message = format!("stream {stream} has no cursor {name:?}");

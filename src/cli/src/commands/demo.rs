@@ -224,7 +224,11 @@ impl Demo {
         self.consume_and_kill()?;
         let written = self.read_output()?.iter().filter(|byte| **byte == b'\n').count() as u64;
         let log = log_directory::open_writable(&self.log)?;
-        let offset = log.cursor(StreamId::named(COLLECTION), CURSOR).map_or(0, |cursor| cursor.log_offset.0);
+        let offset = log
+            .stream(StreamId::named(COLLECTION))
+            .cursor(CURSOR)
+            .get()
+            .map_or(0, |cursor| cursor.log_offset.0);
         log.close()?;
         ensure(offset <= written, format!("the cursor is at {offset}, but the file ends at {written}"))?;
         let (written, offset) = (count(written), count(offset));
@@ -265,7 +269,7 @@ impl Demo {
 
     fn reset_consumer(&self) -> Result<(), CliError> {
         let log = log_directory::open_writable(&self.log)?;
-        log.rollback_cursor(StreamId::named(COLLECTION), CURSOR, SeqId(0))?;
+        log.stream(StreamId::named(COLLECTION)).cursor(CURSOR).rollback(SeqId(0))?;
         log.close()?;
         fs::remove_file(&self.output_file).map_err(CliError::io("remove", &self.output_file))
     }
@@ -279,7 +283,8 @@ impl Demo {
 
     fn purge(&self, out: &mut Output) -> Result<(), CliError> {
         let stream = StreamId::named(COLLECTION);
-        let (point, freed) = FreedSpace::measure(&self.log, |log| Ok(log.purge_consumed(stream)?))?;
+        let (point, freed) =
+            FreedSpace::measure(&self.log, |log| Ok(log.stream(stream).purge_consumed()?))?;
         let purged = point.map_or(0, |point| point.log_offset.0);
         ensure(purged == self.input.len() as u64, format!("only {purged} records were purged"))?;
         ensure(freed.bytes_after < freed.bytes_before, "the purge did not free any space".to_owned())?;

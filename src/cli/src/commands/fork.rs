@@ -47,21 +47,22 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
     let log = args.log.target().open_writable()?;
     collection::check_exists(&log, name)?;
     let stream = StreamId::named(to);
-    let last = match log.fork_log(StreamId::named(name), stream, LogOffset(args.offset)).map_err(Error::from)
-    {
-        Err(Error::StreamExists { .. }) => {
-            let message = format!("collection {to:?} already exists");
-            return Err(CliError::failed(message).suggest("stat --streams", "lists the collections"));
-        }
-        last => last?,
-    };
-    log.name_collection(to)?;
+    let last =
+        match log.collection(StreamId::named(name)).fork(stream, LogOffset(args.offset)).map_err(Error::from)
+        {
+            Err(Error::StreamExists { .. }) => {
+                let message = format!("collection {to:?} already exists");
+                return Err(CliError::failed(message).suggest("stat --streams", "lists the collections"));
+            }
+            last => last?,
+        };
+    log.admin().name_collection(to)?;
     let summary = Summary {
         collection: name,
         to,
-        records: last.0.saturating_sub(log.log_offsets(stream)?.start.previous().0),
+        records: last.0.saturating_sub(log.collection(stream).log_offsets()?.start.previous().0),
         last_log_offset: last.0,
-        cursors: log.cursor_names(stream)?,
+        cursors: log.admin().cursor_names(stream)?,
     };
     log.close()?;
     out.result(args.log.json, &summary)?;

@@ -82,17 +82,17 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
     let stream = StreamId::named(name);
     let ((before, point), freed) = args.log.target().remove_records(|log| {
         let before = collection::check_exists(log, name)?.log_offsets.start.previous().0;
-        if args.consumed && log.cursor_names(stream)?.is_empty() {
+        if args.consumed && log.admin().cursor_names(stream)?.is_empty() {
             output::note(format_args!("collection {name} has no cursor, so --consumed purges nothing"));
         }
         match args.to {
-            Some(to) => log.purge_upto(stream, SeqId(to)).map(|_| ())?,
+            Some(to) => log.collection(stream).purge(SeqId(to)).map(|_| ())?,
             None if args.consumed => log.purge_log(stream).map(|_| ())?,
             None => {
                 log.apply_retention(&retention.max_stream_bytes(args.keep_bytes), Some(stream)).map(|_| ())?
             }
         }
-        Ok((before, log.collection(stream)?.purged))
+        Ok((before, log.collection(stream).stats()?.purged))
     })?;
     let summary = CollectionSummary {
         collection: name,

@@ -27,7 +27,7 @@ pub(crate) struct Args {
 pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
     let log = log_directory::open_writable(&args.log.dir)?;
     if args.reset_time {
-        log.reset_time()?;
+        log.admin().reset_time()?;
     }
     out.result(args.log.json, &RecoverySummary(log.recovery()))?;
     log.close()?;

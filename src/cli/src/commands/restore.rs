@@ -2,8 +2,6 @@
 
 use std::path::PathBuf;
 
-use stratalog::SnapshotOptions;
-
 use super::snapshot::CopySummary;
 use crate::error::{CliError, Exit};
 use crate::log_directory;
@@ -31,7 +29,8 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
     let snapshot =
         log_directory::open_read_only(&args.snapshot).map_err(|error| error.in_log(&args.snapshot))?;
     let report = snapshot
-        .snapshot_with(&args.dir, &SnapshotOptions::new().create_new())
+        .admin()
+        .snapshot_new(&args.dir)
         .map_err(|error| CliError::from(error).in_log(&args.snapshot))?;
     out.result(args.json, &CopySummary { directory: &args.dir, report })?;
     Ok(Exit::Success)

@@ -91,7 +91,7 @@ impl Merge {
     fn poll(&mut self) -> Result<()> {
         let started = Instant::now();
         let statuses = match self.only {
-            Some(id) => vec![(id, self.log.collection(id)?)],
+            Some(id) => vec![(id, self.log.collection(id).stats()?)],
             None => self.log.collections()?.into_iter().map(|entry| (entry.id, entry.status)).collect(),
         };
         self.pause = (started.elapsed() * PAUSE_FACTOR).clamp(MIN_PAUSE, MAX_PAUSE);
@@ -126,13 +126,13 @@ fn first_offset(log: &Ingest, id: StreamId, status: &CollectionStatus, start: St
             return Err(Error::read_past_end(id, offset, offsets.end));
         }
         Start::Offset(offset) => offset,
-        Start::Time(time) => log.first_log_offset_since(id, time)?,
+        Start::Time(time) => log.collection(id).first_log_offset_since(time)?,
         Start::Last(count) => LogOffset(offsets.end.0.saturating_sub(count)).max(offsets.start),
         Start::SeqId(first) if first > status.newest_seq_id => offsets.end,
         Start::SeqId(first) => {
             // The lookup clamps to the purge point, so check for a purge and let the read report it.
-            let before = log.log_offset_at(id, SeqId(first.0.saturating_sub(1)))?;
-            let purged = log.collection(id)?.purged.filter(|point| first <= point.seq_id);
+            let before = log.collection(id).log_offset_at(SeqId(first.0.saturating_sub(1)))?;
+            let purged = log.collection(id).stats()?.purged.filter(|point| first <= point.seq_id);
             purged.map_or(before.next(), |point| point.log_offset)
         }
     })
@@ -160,7 +160,11 @@ impl Pages {
     fn next(&mut self, log: &Ingest, id: StreamId, page_bytes: u64) -> Result<Option<LogRecord>> {
         while self.page.is_empty() && !self.offsets.is_empty() {
             let count = self.page_records.min(self.unfetched());
-            match log.read_log(id, self.offsets.start, count as usize, page_bytes).map_err(Error::from) {
+            match log
+                .collection(id)
+                .read_page(self.offsets.start, count as usize, page_bytes)
+                .map_err(Error::from)
+            {
                 Ok(page) => {
                     let Some(last) = page.last() else { break };
                     self.offsets.start = last.log_offset.next();

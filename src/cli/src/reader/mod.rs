@@ -63,14 +63,14 @@ impl RecordReader {
         let from_seq_id = |first: Option<SeqId>| {
             let [first, end] = [first, end].map(|seq_id| seq_id.map_or(Bound::Unbounded, Bound::Included));
             match stream {
-                Some(stream) => log.stream_reader_by_seq_id(stream, (first, end)),
+                Some(stream) => log.stream(stream).read((first, end)),
                 None => log.reader((first, end)),
             }
         };
         let mut omit = 0;
         let reader = match (start, stream) {
-            (Start::Oldest, Some(stream)) if end.is_none() => log.stream_reader(stream, ..),
-            (Start::Offset(offset), Some(stream)) => log.stream_reader(stream, offset..),
+            (Start::Oldest, Some(stream)) if end.is_none() => log.stream(stream).read(..),
+            (Start::Offset(offset), Some(stream)) => log.stream(stream).read(offset..),
             (Start::Oldest | Start::Offset(_), _) => from_seq_id(None),
             (Start::SeqId(first), _) => from_seq_id(Some(first)),
             (Start::Time(time), Some(_)) => from_seq_id(Some(log.first_seq_id_since(time)?)),
@@ -78,8 +78,8 @@ impl RecordReader {
                 from_seq_id(Some(log.first_seq_id_since(time)?)).map(Reader::skip_purged)
             }
             (Start::Last(count), Some(stream)) => {
-                let last = log.stream(stream)?.map_or(0, |stats| stats.last_log_offset.0);
-                log.stream_reader(stream, LogOffset(last.saturating_sub(count)).next()..)
+                let last = log.stream(stream).stats().map_or(0, |stats| stats.last_log_offset.0);
+                log.stream(stream).read(LogOffset(last.saturating_sub(count)).next()..)
             }
             (Start::Last(count), None) => {
                 let (first, records) = last_records(log, count)?;

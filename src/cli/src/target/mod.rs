@@ -130,7 +130,7 @@ impl<'a> Target<'a> {
         let result = operation(&log)?;
         // A database deletes rows in the background, which would stop when this process exits.
         // The operation has taken effect, so an error must not prompt the user to repeat it.
-        if let Err(error) = log.reclaim() {
+        if let Err(error) = log.admin().reclaim() {
             let reason = match error {
                 Error::Unreachable { reason, .. } | Error::OutcomeUnknown { reason, .. } => reason,
                 error => error.to_string(),

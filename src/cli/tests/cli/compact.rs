@@ -48,7 +48,7 @@ fn compaction_erases_deleted_collections() {
     let expected = cat(&dir, 7);
     let log = stratalog::Options::new().durability(stratalog::Durability::Buffered).open(&dir).unwrap();
     for collection in (0..100).filter(|collection| ![7, 8].contains(collection)) {
-        log.delete_stream(stratalog::StreamId::named(&format!("c{collection}"))).unwrap();
+        log.stream(stratalog::StreamId::named(&format!("c{collection}"))).delete().unwrap();
     }
     log.close().unwrap();
     run(&format!("delete --dir {dir} --collection c8 --yes")).success();

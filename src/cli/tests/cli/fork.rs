@@ -103,7 +103,7 @@ const RECORDS: u64 = 200;
 /// Returns the records of every non-empty collection.
 fn collections(dir: &Path) -> BTreeMap<String, Vec<Record>> {
     let log = Log::open_read_only(dir).unwrap();
-    let records = |id| log.stream_reader(id, ..).unwrap().map(Result::unwrap).collect::<Vec<Record>>();
+    let records = |id| log.stream(id).read(..).unwrap().map(Result::unwrap).collect::<Vec<Record>>();
     let all = log.stream_names().into_iter().map(|(id, name)| (name, records(id)));
     all.filter(|(_, records)| !records.is_empty()).collect()
 }
@@ -129,9 +129,9 @@ fn killed_fork_is_atomic_and_killed_compaction_loses_no_records() {
             .durability(stratalog::Durability::Buffered)
             .open(&path)
             .unwrap();
-        let stream = log.name_stream(name).unwrap();
+        let stream = log.admin().name_stream(name).unwrap();
         for k in 0..n {
-            log.append(stream, &Batch::one(&[k as u8; 700])).unwrap();
+            log.stream(stream).append(&Batch::one(&[k as u8; 700])).unwrap();
         }
         log.close().unwrap();
     };
@@ -148,11 +148,11 @@ fn killed_fork_is_atomic_and_killed_compaction_loses_no_records() {
         run(&format!("fork --dir {dir} --collection deleted --to other{round}")).success();
         killed[0] += u32::from(run_and_kill(&fork, started.elapsed()));
         let branch = StreamId::named(&format!("branch{round}"));
-        if Log::open(&path).unwrap().stream(branch).unwrap().is_none() {
+        if Log::open(&path).unwrap().stream(branch).stats().is_none() {
             run(&fork).success();
         }
         let log = Log::open_read_only(&path).unwrap();
-        let forked: Vec<Record> = log.stream_reader(branch, ..).unwrap().map(Result::unwrap).collect();
+        let forked: Vec<Record> = log.stream(branch).read(..).unwrap().map(Result::unwrap).collect();
         assert!(
             forked
                 .iter()

@@ -324,7 +324,7 @@ fn collection_stream_ids_are_stable() {
     let lines = [None, Some("papers"), Some("Papers"), Some(uuid)].map(|name| line(0, name));
     run_with(&format!("ingest --dir {dir}"), lines.concat().as_bytes()).success();
     let log = stratalog::Log::open_read_only(tmp.path("log")).unwrap();
-    let streams: Vec<_> = log.streams().unwrap().iter().map(|stream| stream.stream.to_string()).collect();
+    let streams: Vec<_> = log.streams().iter().map(|stream| stream.stream.to_string()).collect();
     assert_eq!(streams.len(), 4, "{streams:?}");
     for expected in ["9eafecb8-3f29-56e4-b3de-24302068de41", uuid] {
         assert!(streams.contains(&expected.to_owned()), "{streams:?}");

@@ -46,9 +46,9 @@ fn only_read_only_commands_run_alongside_writer() {
     run(&format!("cursors --dir {dir} --collection b --advance c --to 3")).success();
     let log = stratalog::Log::open(tmp.path("log")).unwrap();
     let stream = log.cursors()[0].stream;
-    log.advance_cursor(stream, "c", stratalog::SeqId(6)).unwrap();
+    log.stream(stream).cursor("c").advance(stratalog::SeqId(6)).unwrap();
     for _ in 0..3 {
-        log.append(stream, &stratalog::Batch::one(b"x")).unwrap();
+        log.stream(stream).append(&stratalog::Batch::one(b"x")).unwrap();
     }
     eventually("the last commit becomes visible", || cursor(&dir, "c") == (6, 2, 31));
     for change in ["--advance c --to 9", "--rollback c --to 3", "--drop c"] {

@@ -37,7 +37,7 @@ fn payload(stream: u128, offset: u64) -> Vec<u8> {
 }
 
 fn last_offset(log: &Log, stream: u128) -> u64 {
-    log.stream(StreamId::from_u128(stream)).unwrap().map_or(0, |stats| stats.last_log_offset.0)
+    log.stream(StreamId::from_u128(stream)).stats().map_or(0, |stats| stats.last_log_offset.0)
 }
 
 /// A record of the workload's operations, written one whole line at a time.
@@ -73,7 +73,7 @@ fn append_forever(log: &Log, dir: &Path) {
         let first = last_offset(log, stream) + 1;
         let mut batch = Batch::new();
         (first..first + 5).for_each(|offset| batch.push(&payload(stream, offset)));
-        let appended = log.append(StreamId::from_u128(stream), &batch).unwrap();
+        let appended = log.stream(StreamId::from_u128(stream)).append(&batch).unwrap();
         assert_eq!(appended.first_log_offset, LogOffset(first));
         journal.write("appended", stream, first + 4);
     }
@@ -84,23 +84,23 @@ fn consume_forever(log: &Log, dir: &Path) {
     for iteration in 0u64.. {
         for stream in PURGED {
             let id = StreamId::from_u128(stream);
-            let Some(stats) = log.stream(id).unwrap() else { continue };
+            let Some(stats) = log.stream(id).stats() else { continue };
             let position = stats.last_seq_id.min(log.committed());
-            if log.cursor(id, CURSOR).is_some_and(|cursor| cursor.seq_id >= position) {
+            if log.stream(id).cursor(CURSOR).get().is_some_and(|cursor| cursor.seq_id >= position) {
                 continue;
             }
             journal.write("advance", stream, position.0);
-            log.advance_cursor(id, CURSOR, position).unwrap();
+            log.stream(id).cursor(CURSOR).advance(position).unwrap();
             journal.write("advanced", stream, position.0);
             if iteration.is_multiple_of(4) {
-                let point = log.purge_consumed(id).unwrap().unwrap();
+                let point = log.stream(id).purge_consumed().unwrap().unwrap();
                 journal.write("purged", stream, point.log_offset.0);
             }
         }
         if iteration.is_multiple_of(16) {
             let before = last_offset(log, DELETED);
             journal.write("delete", DELETED, before);
-            log.delete_stream(StreamId::from_u128(DELETED)).unwrap();
+            log.stream(StreamId::from_u128(DELETED)).delete().unwrap();
             journal.write("deleted", DELETED, before);
         }
     }
@@ -131,9 +131,9 @@ impl Model {
     fn check(&self, log: &Log) {
         for stream in PURGED.into_iter().chain([DELETED, QUIET]) {
             let id = StreamId::from_u128(stream);
-            let purged = log.purge_point(id).map_or(0, |point| point.log_offset.0);
+            let purged = log.stream(id).purge_point().map_or(0, |point| point.log_offset.0);
             let mut next = purged + 1;
-            for record in log.stream_reader(id, ..).unwrap() {
+            for record in log.stream(id).read(..).unwrap() {
                 let record = record.unwrap();
                 assert_eq!(record.log_offset, LogOffset(next), "stream {stream}");
                 assert!(record.payload == payload(stream, next), "{stream}: {}", record.log_offset);
@@ -143,7 +143,7 @@ impl Model {
             assert_eq!((next - 1) % 5, 0, "partial batch in stream {stream}");
             let acked_purge = self.last("purged", stream).max(self.last("deleted", stream));
             assert!(purged >= acked_purge, "stream {stream}: purged up to {purged}, {self:?}");
-            match log.cursor(id, CURSOR) {
+            match log.stream(id).cursor(CURSOR).get() {
                 Some(cursor) => {
                     let (acknowledged, requested) =
                         (self.last("advanced", stream), self.last("advance", stream));
@@ -153,7 +153,7 @@ impl Model {
                 None => assert_eq!((self.last("advanced", stream), self.last("purged", stream)), (0, 0)),
             }
         }
-        assert_eq!(log.purge_point(StreamId::from_u128(QUIET)), None);
+        assert_eq!(log.stream(StreamId::from_u128(QUIET)).purge_point(), None);
     }
 }
 
@@ -184,11 +184,11 @@ fn kill_repeatedly(durability: &str) {
     }
     // Deleting every stream must free the segments, regardless of earlier crashes.
     let log = open(&dir).unwrap();
-    log.append(StreamId::from_u128(1), &Batch::one(b"the last")).unwrap();
+    log.stream(StreamId::from_u128(1)).append(["the last"]).unwrap();
     for stream in PURGED.into_iter().chain([DELETED, QUIET]) {
-        log.delete_stream(StreamId::from_u128(stream)).unwrap();
+        log.stream(StreamId::from_u128(stream)).delete().unwrap();
     }
-    let remaining = log.directory_stats().unwrap().segments;
+    let remaining = log.admin().directory_stats().unwrap().segments;
     assert!(remaining.len() <= 2, "{remaining:?}");
     log.close().unwrap();
     assert_intact(dir.to_str().unwrap());
@@ -216,7 +216,7 @@ fn concurrent_reader_sees_no_corruption() {
                 for stream in 1..=4 {
                     let id = StreamId::from_u128(stream);
                     let mut last = 0;
-                    for record in log.stream_reader(id, ..).unwrap() {
+                    for record in log.stream(id).read(..).unwrap() {
                         match record {
                             Ok(record) => {
                                 assert!(record.log_offset.0 > last);
@@ -301,12 +301,12 @@ fn cursor_blocks_purge_after_crash() {
     child.wait().unwrap();
     let log = open(&dir).unwrap();
     let id = StreamId::from_u128(1);
-    let cursor = log.cursor(id, CURSOR).unwrap();
-    log.append(id, &Batch::one(b"after the cursor")).unwrap();
-    let result = log.purge(id, log.committed());
+    let cursor = log.stream(id).cursor(CURSOR).get().unwrap();
+    log.stream(id).append(["after the cursor"]).unwrap();
+    let result = log.stream(id).purge(log.committed());
     assert!(
         matches!(result, Err(stratalog::Error::BlockedByCursor { current, .. }) if current == cursor.seq_id),
         "{result:?}"
     );
-    assert!(matches!(log.purge(id, SeqId(1)), Ok(point) if point.seq_id <= cursor.seq_id));
+    assert!(matches!(log.stream(id).purge(SeqId(1)), Ok(point) if point.seq_id <= cursor.seq_id));
 }

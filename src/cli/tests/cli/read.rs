@@ -87,7 +87,7 @@ fn closed_pipe_is_not_an_error() {
 fn undecodable_payload_requires_raw() {
     let tmp = TestDir::new();
     let log = stratalog::Log::open(tmp.path("log")).unwrap();
-    log.append(stratalog::StreamId::from_u128(5), &stratalog::Batch::one(b"\x00hello\xff")).unwrap();
+    log.stream(stratalog::StreamId::from_u128(5)).append(&stratalog::Batch::one(b"\x00hello\xff")).unwrap();
     log.close().unwrap();
     let dir = tmp.arg("log");
     let stderr = run(&format!("cat --dir {dir}")).failure(1);
@@ -122,7 +122,7 @@ fn stat_is_accurate_with_and_without_writer() {
     let mut batch = stratalog::Batch::new();
     batch.push(b"x");
     for n in 0..50 {
-        log.append(stratalog::StreamId::from_u128(n % 5), &batch).unwrap();
+        log.stream(stratalog::StreamId::from_u128(n % 5)).append(&batch).unwrap();
     }
     eventually("the last commit becomes visible", || {
         run(&format!("stat --dir {dir} --json")).json()["committed"] == 350
@@ -204,7 +204,7 @@ fn output_uses_collection_names() {
     }
     // Unnamed streams are shown by UUID.
     let log = stratalog::Log::open(tmp.path("other")).unwrap();
-    log.append(stratalog::StreamId::named("b"), &stratalog::Batch::one(b"x")).unwrap();
+    log.stream(stratalog::StreamId::named("b")).append(&stratalog::Batch::one(b"x")).unwrap();
     log.close().unwrap();
     let uuid = stratalog::StreamId::named("b").to_string();
     let other = tmp.arg("other");

@@ -91,7 +91,7 @@ fn postgres_commands_skip_unavailable_shards() {
     // The first collection is placed on `north`, and the second on `south`.
     for id in [1, 2].map(stratalog::StreamId::from_u128) {
         let seq_id = log.submit_embedding(id, &OperationRecord::delete("a")).unwrap();
-        log.advance_cursor(id, "index", seq_id).unwrap();
+        log.collection(id).cursor("index").advance(seq_id).unwrap();
     }
     let degraded = format!("north={north} south=postgres://log@127.0.0.1:1/log");
     let mut config = Config::default();
@@ -110,7 +110,7 @@ fn postgres_commands_skip_unavailable_shards() {
         cli(&["delete", &degraded, "--allow-single-node", "--collection", &north.to_string(), "--yes"]);
     assert!(output.stderr.contains("shard south is unavailable"), "{}", output.stderr);
     output.success();
-    assert!(log.log_offsets(north).unwrap().is_empty());
+    assert!(log.collection(north).log_offsets().unwrap().is_empty());
 }
 
 #[test]
@@ -269,7 +269,7 @@ fn expired_load_continues_but_is_not_resumed() {
     let log = Ingest::ephemeral().unwrap();
     let service = Service::with(log.clone(), Config::default());
     let (url, local) = (&service.url, log.log().unwrap());
-    let expire = || assert_eq!(local.forget_producers(local.committed()).unwrap(), 1);
+    let expire = || assert_eq!(local.admin().forget_producers(local.committed()).unwrap(), 1);
     let load = start_load(url);
     expire();
     finish_load(load, &numbered(1..3)).success();

@@ -234,7 +234,9 @@ fn resume_ignores_records_from_other_writers() {
     run(&format!("ingest {file} --dir {dir} --batch 5")).failure(3);
     {
         let log = stratalog::Log::open(tmp.path("log")).unwrap();
-        log.append(stratalog::StreamId::from_u128(5), &stratalog::Batch::one(b"other writer")).unwrap();
+        log.stream(stratalog::StreamId::from_u128(5))
+            .append(&stratalog::Batch::one(b"other writer"))
+            .unwrap();
         log.close().unwrap();
     }
     tmp.file("input", &numbered(0..30));
@@ -257,7 +259,7 @@ fn resume_without_previous_run_starts_new_ingest() {
 fn resume_starts_at_first_log_offset() {
     let tmp = TestDir::new();
     let log = stratalog::Log::open(tmp.path("log")).unwrap();
-    log.continue_stream_at(stratalog::StreamId::named("c"), stratalog::LogOffset(9)).unwrap();
+    log.stream(stratalog::StreamId::named("c")).continue_at(stratalog::LogOffset(9)).unwrap();
     log.close().unwrap();
     drop(log);
     let arguments = format!("--dir {} --collection c --first-log-offset 9", tmp.arg("log"));

@@ -85,8 +85,11 @@ fn file_and_cursor_names_are_escaped_in_reports() {
     let dir = two_collections(&tmp, 9);
     std::fs::write(tmp.path("log/\u{1b}[31mred"), "").unwrap();
     let log = stratalog::Log::open(tmp.path("log")).unwrap();
-    log.advance_cursor(stratalog::StreamId::named("a"), "\u{1b}[32mgreen", stratalog::SeqId(1)).unwrap();
-    log.purge(stratalog::StreamId::named("b"), stratalog::SeqId(9)).unwrap();
+    log.stream(stratalog::StreamId::named("a"))
+        .cursor("\u{1b}[32mgreen")
+        .advance(stratalog::SeqId(1))
+        .unwrap();
+    log.stream(stratalog::StreamId::named("b")).purge(stratalog::SeqId(9)).unwrap();
     log.close().unwrap();
     for command in ["stat", "stat --segments", "verify", "inspect"] {
         let path = if command == "inspect" { format!("{dir}/checkpoint-0") } else { dir.clone() };

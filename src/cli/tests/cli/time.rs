@@ -23,7 +23,7 @@ fn hour_long_log(tmp: &TestDir, noon: i64) -> String {
     for n in 1..=60 {
         clock.hooks.set(noon + n * MINUTE);
         let stream = StreamId::named(if n % 3 == 0 { "b" } else { "a" });
-        log.append(stream, &Batch::one(&[7; 6_000])).unwrap();
+        log.stream(stream).append(&Batch::one(&[7; 6_000])).unwrap();
     }
     log.close().unwrap();
     tmp.arg("log")
@@ -145,7 +145,7 @@ fn future_timestamps_are_reported_and_can_be_reset() {
     let dir = tmp.arg("log");
     let disk = Arc::new(DiskStorage::create(&tmp.path("log")).unwrap());
     let log = Options::new().open_storage(Arc::new(WrappedStorage::new(disk, FutureClock))).unwrap();
-    log.append(StreamId::from_u128(1), &Batch::one(b"x")).unwrap();
+    log.stream(StreamId::from_u128(1)).append(["x"]).unwrap();
     log.close().unwrap();
     let timestamp = |n: usize| {
         let lines = run(&format!("cat {dir} --raw")).text();

@@ -142,13 +142,6 @@ class UnsupportedVersionError(InvalidArgumentError):
     supported: int
 
 
-class SeqIdMismatchError(ConflictError):
-    """A conditional append expected a different next SeqId. Nothing was written."""
-
-    expected: int
-    next: int
-
-
 class OffsetConflictError(ConflictError):
     """A conditional append expected a different next log offset. Nothing was written."""
 

@@ -37,7 +37,7 @@ impl Client for Native {
 
     fn scan(&self, visit: Visitor<'_>) -> Result<()> {
         for offset in (1..).step_by(PAGE_RECORDS) {
-            let page = self.0.read_log(COLLECTION, LogOffset(offset), PAGE_RECORDS, u64::MAX)?;
+            let page = self.0.collection(COLLECTION).read_page(LogOffset(offset), PAGE_RECORDS, u64::MAX)?;
             for entry in &page {
                 visit(entry.record.embedding().context("a record has no embedding")?.as_bytes());
             }

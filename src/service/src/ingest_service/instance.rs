@@ -28,7 +28,7 @@ impl Instance {
         let status = ingest.status()?;
         Ok(Instance {
             name: uuid::Uuid::new_v4().simple().to_string(),
-            is_exclusive: config.backend.is_none() && ingest.is_nonblocking(),
+            is_exclusive: config.backend.is_none() && ingest.admin().is_nonblocking(),
             log_id: status.log_id,
             newest_at_start: status.newest_seq_id,
         })
@@ -101,17 +101,17 @@ impl Instance {
 
 /// Describes how a collection contradicts an observation, if it does.
 fn find_difference(ingest: &Ingest, id: StreamId, observed: &Observation) -> Result<Option<String>> {
-    let newest = ingest.log_offsets(id)?.end.previous();
+    let newest = ingest.collection(id).log_offsets()?.end.previous();
     if newest.0 < observed.log_offset {
         return Ok(Some(format!(
             "the client has seen log offset {}, but the newest is {newest}",
             observed.log_offset
         )));
     }
-    let historical_end = ingest.log_offset_at(id, SeqId(observed.seq_id))?;
+    let historical_end = ingest.collection(id).log_offset_at(SeqId(observed.seq_id))?;
     if historical_end.0 > observed.log_offset {
         // A later purge raises the result to the purge point, and a later fork adds records with old SeqIds.
-        let status = ingest.collection(id)?;
+        let status = ingest.collection(id).stats()?;
         let first = status.log_offsets.start;
         let may_be_inherited = status.is_fork && observed.log_offset < first.0;
         if historical_end >= first && !may_be_inherited {
@@ -121,7 +121,7 @@ fn find_difference(ingest: &Ingest, id: StreamId, observed: &Observation) -> Res
     if observed.read_log_offset == 0 {
         return Ok(None);
     }
-    let records = ingest.read_log(id, LogOffset(observed.read_log_offset), 1, 0)?;
+    let records = ingest.collection(id).read_page(LogOffset(observed.read_log_offset), 1, 0)?;
     let is_rewritten = records.iter().any(|record| record.unix_micros != observed.read_unix_micros);
     Ok(is_rewritten.then(|| format!("the record at log offset {} has changed", observed.read_log_offset)))
 }

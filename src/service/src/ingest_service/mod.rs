@@ -129,7 +129,7 @@ impl ingest_server::Ingest for IngestService {
                 log_id: status.log_id,
                 copied_upto_seq_id: copied_upto.0,
                 copy_of,
-                shards: ingest.shards().to_vec(),
+                shards: ingest.admin().shards().to_vec(),
                 unavailable_shards: status.unavailable_shards,
                 max_concurrent_requests: config.limits.max_concurrent_requests,
                 version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -146,9 +146,10 @@ impl ingest_server::Ingest for IngestService {
         let request = request.into_inner();
         let lookup = self.state.lookup(move |state| {
             let id = touch_collection(state, &request.collection)?;
-            let mut collection = Collection::new(id, &state.ingest.collection(id)?);
+            let mut collection = Collection::new(id, &state.ingest.collection(id).stats()?);
             if request.with_cursors {
-                collection.cursors = state.ingest.cursors(id)?.into_iter().map(Into::into).collect();
+                collection.cursors =
+                    state.ingest.collection(id).cursors()?.into_iter().map(Into::into).collect();
             }
             Ok(collection)
         });
@@ -165,7 +166,7 @@ impl ingest_server::Ingest for IngestService {
                 limit => limit.min(MAX_LISTED_COLLECTIONS),
             };
             let after = parse_optional_collection(&request.after)?;
-            let page = state.ingest.list_collections_except(&request.skip_shards, after, limit)?;
+            let page = state.ingest.admin().list_collections_except(&request.skip_shards, after, limit)?;
             let page = page
                 .into_iter()
                 .map(|entry| Collection { name: entry.name, ..Collection::new(entry.id, &entry.status) });
@@ -176,7 +177,7 @@ impl ingest_server::Ingest for IngestService {
 
     async fn get_sizes(&self, request: Request<GetSizesRequest>) -> Reply<GetSizesResponse> {
         self.handle(request, |state, _| {
-            let sizes = state.ingest.collection_sizes()?.into_iter();
+            let sizes = state.ingest.admin().collection_sizes()?.into_iter();
             Ok(GetSizesResponse { bytes: sizes.map(|(id, bytes)| (id.to_string(), bytes)).collect() })
         })
         .await
@@ -188,7 +189,7 @@ impl ingest_server::Ingest for IngestService {
     ) -> Reply<NameCollectionResponse> {
         self.handle(request, |state, request| {
             Ok(NameCollectionResponse {
-                collection: state.ingest.name_collection(&request.name)?.to_string(),
+                collection: state.ingest.admin().name_collection(&request.name)?.to_string(),
             })
         })
         .await
@@ -207,15 +208,16 @@ impl ingest_server::Ingest for IngestService {
             let id = touch_collection(state, &request.collection)?;
             let position = match request.at {
                 Some(At::LogOffset(log_offset)) => {
-                    let seq_id = state.ingest.seq_id_at(id, LogOffset(log_offset))?;
+                    let seq_id = state.ingest.collection(id).seq_id_at(LogOffset(log_offset))?;
                     seq_id.map(|SeqId(seq_id)| Position { seq_id, log_offset })
                 }
-                Some(At::SeqId(seq_id)) => {
-                    Some(Position { seq_id, log_offset: state.ingest.log_offset_at(id, SeqId(seq_id))?.0 })
-                }
+                Some(At::SeqId(seq_id)) => Some(Position {
+                    seq_id,
+                    log_offset: state.ingest.collection(id).log_offset_at(SeqId(seq_id))?.0,
+                }),
                 Some(At::UnixMicros(time)) => {
-                    let before = state.ingest.first_log_offset_since(id, time)?.previous();
-                    let seq_id = state.ingest.seq_id_at(id, before)?.unwrap_or_default();
+                    let before = state.ingest.collection(id).first_log_offset_since(time)?.previous();
+                    let seq_id = state.ingest.collection(id).seq_id_at(before)?.unwrap_or_default();
                     Some(Position { seq_id: seq_id.0, log_offset: before.0 })
                 }
                 None => return Err(invalid_argument("log_offset, seq_id or unix_micros is required")),
@@ -229,7 +231,7 @@ impl ingest_server::Ingest for IngestService {
         let request = request.into_inner();
         let lookup = self.state.lookup(move |state| {
             let id = touch_collection(state, &request.collection)?;
-            Ok(state.ingest.cursor_state(id, &request.name)?.into())
+            Ok(state.ingest.admin().cursor_state(id, &request.name)?.into())
         });
         self.reply(lookup.await)
     }
@@ -260,7 +262,8 @@ impl ingest_server::Ingest for IngestService {
 
     async fn get_attributes(&self, request: Request<GetAttributesRequest>) -> Reply<GetAttributesResponse> {
         self.handle(request, |state, request| {
-            let attributes = state.ingest.attributes(touch_collection(state, &request.collection)?)?;
+            let attributes =
+                state.ingest.collection(touch_collection(state, &request.collection)?).attributes()?;
             let attributes =
                 attributes.into_iter().map(|(key, value)| Attribute { key, value: value.into() });
             Ok(GetAttributesResponse { attributes: attributes.collect() })
@@ -275,7 +278,7 @@ impl ingest_server::Ingest for IngestService {
         }
         self.handle_once(request, |state, SetAttributeRequest { collection, key, value }| {
             let id = touch_collection(state, collection)?;
-            state.ingest.set_attribute_of_all(&[id], key, value.as_deref())?;
+            state.ingest.admin().set_attribute_of_all(&[id], key, value.as_deref())?;
             Ok(SetAttributeResponse {})
         })
         .await
@@ -294,11 +297,11 @@ impl ingest_server::Ingest for IngestService {
                 return Ok(ListBacklogsResponse { backlogs: backlogs.collect() });
             }
             let id = touch_collection(state, &request.collection)?;
-            let records = state.ingest.backlog(id, &request.cursor)?;
+            let records = state.ingest.collection(id).cursor(&request.cursor).backlog()?;
             if records < request.min_records.max(1) {
                 return Ok(ListBacklogsResponse::default());
             }
-            let first_log_offset = state.ingest.log_offsets(id)?.end.0.saturating_sub(records);
+            let first_log_offset = state.ingest.collection(id).log_offsets()?.end.0.saturating_sub(records);
             let backlog =
                 Backlog { collection: id.to_string(), records, first_log_offset, first_unix_micros: 0 };
             Ok(ListBacklogsResponse { backlogs: vec![backlog] })
@@ -311,7 +314,7 @@ impl ingest_server::Ingest for IngestService {
             let id = touch_collection(state, &request.collection)?;
             let point = match request.upto_seq_id {
                 0 => state.ingest.purge_log(id)?,
-                upto => Some(state.ingest.purge_upto(id, SeqId(upto))?),
+                upto => Some(state.ingest.collection(id).purge(SeqId(upto))?),
             };
             Ok(PurgeResponse { purged: point.map(Into::into) })
         })
@@ -351,7 +354,7 @@ impl ingest_server::Ingest for IngestService {
     async fn fork(&self, request: Request<ForkRequest>) -> Reply<ForkResponse> {
         self.handle_once(request, |state, request| {
             let (source, target) = (parse_collection(&request.source)?, parse_collection(&request.target)?);
-            let last = state.ingest.fork_log(source, target, LogOffset(request.from_log_offset))?;
+            let last = state.ingest.collection(source).fork(target, LogOffset(request.from_log_offset))?;
             Ok(ForkResponse { log_offset: last.0 })
         })
         .await
@@ -365,7 +368,7 @@ impl ingest_server::Ingest for IngestService {
                     stratalog::Error::out_of_range("log_offset", format!("at most {MAX_START_OFFSET}"), next);
                 return Err(RpcError::Backend(error.into()));
             }
-            state.ingest.continue_log(id, LogOffset(next))?;
+            state.ingest.collection(id).continue_at(LogOffset(next))?;
             Ok(ContinueResponse {})
         })
         .await
@@ -408,7 +411,7 @@ fn update_cursor(
     let generation =
         generation.ok_or_else(|| invalid_argument("generation is required; GetCursor returns it"))?;
     let id = touch_collection(state, collection)?;
-    Ok(state.ingest.update_cursor(id, name, update, generation)?.into())
+    Ok(state.ingest.admin().update_cursor(id, name, update, generation)?.into())
 }
 
 /// Reserves the service's own cursors for admins, because they trigger purges and the expiry of producers.

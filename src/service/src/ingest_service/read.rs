@@ -55,7 +55,7 @@ fn read_page(
 ) -> RpcResult<Result<(Page, LogOffset), PageSize>> {
     let id = touch_collection(state, &request.collection)?;
     let from = start_offset(state, id, request.start)?.max(LogOffset(1));
-    let records = state.ingest.read_log(id, from, size.records, size.bytes)?;
+    let records = state.ingest.collection(id).read_page(from, size.records, size.bytes)?;
     let actual = PageSize::of(&records);
     if actual.cost(&state.budget) > memory.bytes() {
         return Ok(Err(actual));
@@ -67,12 +67,12 @@ fn read_page(
 
 fn start_offset(state: &State, id: StreamId, start: Option<Start>) -> RpcResult<LogOffset> {
     match start {
-        None => Ok(state.ingest.log_offsets(id)?.start),
+        None => Ok(state.ingest.collection(id).log_offsets()?.start),
         Some(Start::FromLogOffset(offset)) => Ok(LogOffset(offset)),
         Some(Start::AfterSeqId(seq_id)) => {
             // The lookup clamps to the purge point, so a concurrent purge must be checked for afterwards.
-            let last = state.ingest.log_offset_at(id, SeqId(seq_id))?;
-            let purged = state.ingest.collection(id)?.purged.filter(|point| seq_id < point.seq_id.0);
+            let last = state.ingest.collection(id).log_offset_at(SeqId(seq_id))?;
+            let purged = state.ingest.collection(id).stats()?.purged.filter(|point| seq_id < point.seq_id.0);
             // Starting at a purged offset makes the read fail instead of silently skipping records.
             Ok(purged.map_or(last.next(), |point| point.log_offset))
         }

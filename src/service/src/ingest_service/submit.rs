@@ -125,7 +125,7 @@ async fn enqueue(
     space::make_room(state).await;
     let _lock = state.push_locks.acquire(parse_collection(&request.collection)?, reads_log).await;
     let to_status = |error| to_status(state, error);
-    if state.ingest.is_nonblocking() && !reads_log && count <= MAX_INLINE_RECORDS {
+    if state.ingest.admin().is_nonblocking() && !reads_log && count <= MAX_INLINE_RECORDS {
         let _admitted = state.admit(token).await.map_err(|error| to_status(error.into()))?;
         match token.scope(|| submit_batch(state, &request, true)).map_err(to_status) {
             // Waiting for queue capacity would block this async worker, so retry on the blocking pool.
@@ -155,7 +155,7 @@ fn submit_batch(state: &State, request: &SubmitRequest, fail_if_full: bool) -> R
             .try_push_with(|bytes| record.encode_into(bytes))
             .map_err(|error| invalid_record(index, error))?;
     }
-    Ok(state.ingest.submit_batch_async(id, &batch, &options)?)
+    Ok(state.ingest.collection(id).submit_encoded(&batch, &options)?)
 }
 
 fn submit_options(request: &SubmitRequest, fail_if_full: bool) -> RpcResult<SubmitOptions> {

@@ -34,7 +34,7 @@ pub(super) fn watch(
         let mut memory = Reservation::default();
         let (mut requests, mut reported) = (0, 0);
         // PostgreSQL numbers each collection separately, so it has no log-wide progress to report.
-        let has_global_order = state.ingest.is_nonblocking();
+        let has_global_order = state.ingest.admin().is_nonblocking();
         let mut ticker = time::interval(PROGRESS_INTERVAL);
         ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -69,7 +69,7 @@ pub(super) fn watch(
 }
 
 async fn statuses(state: &Arc<State>, ids: HashSet<StreamId>) -> RpcResult<Vec<Collection>> {
-    let status = |state: &State, id| Ok(Collection::new(id, &state.ingest.collection(id)?));
+    let status = |state: &State, id| Ok(Collection::new(id, &state.ingest.collection(id).stats()?));
     state.lookup(move |state| ids.into_iter().map(|id| status(state, id)).collect()).await
 }
 
@@ -81,7 +81,7 @@ async fn progress(
     reported: u64,
 ) -> RpcResult<Option<(Vec<Collection>, u64)>> {
     let Some(&id) = ids.iter().next() else { return Ok(None) };
-    if state.lookup(move |state| Ok(state.ingest.collection(id)?.committed.0)).await? <= reported {
+    if state.lookup(move |state| Ok(state.ingest.collection(id).stats()?.committed.0)).await? <= reported {
         return Ok(None);
     }
     let mut collections = statuses(state, ids.clone()).await?;

@@ -21,8 +21,8 @@ pub(super) fn update_offset(state: &State, request: &UpdateCollectionLogOffsetRe
     let (id, position) = parse_position(request)?;
     let ingest = &state.ingest;
     // Chroma's request has no generation. Reading it first keeps a slow handler from undoing a rollback.
-    let cursor = ingest.cursor_state(id, COMPACTION_CURSOR)?;
-    let range = ingest.log_offsets(id)?;
+    let cursor = ingest.admin().cursor_state(id, COMPACTION_CURSOR)?;
+    let range = ingest.collection(id).log_offsets()?;
     let markers = Markers::read(ingest, id)?;
     markers.cancel_deletion(ingest)?;
     if position >= range.end {
@@ -33,7 +33,9 @@ pub(super) fn update_offset(state: &State, request: &UpdateCollectionLogOffsetRe
         }
         // The compactor reports to every replica, so this can fail harmlessly if another replica has already
         // skipped ahead. If a push arrived first instead, the collection must be fenced.
-        if ingest.continue_log(id, position.next()).is_err() && ingest.log_offsets(id)?.start <= position {
+        if ingest.collection(id).continue_at(position.next()).is_err()
+            && ingest.collection(id).log_offsets()?.start <= position
+        {
             return Err(fence(state, id, position));
         }
         markers.remove_fences(ingest)?;
@@ -41,11 +43,11 @@ pub(super) fn update_offset(state: &State, request: &UpdateCollectionLogOffsetRe
         info!("collection {id} was empty at offset {last} and continues after Chroma's position {position}");
     }
     if position <= markers::compacted(ingest, id)?
-        && ingest.cursors(id)?.iter().any(|cursor| cursor.name == COMPACTION_CURSOR)
+        && ingest.collection(id).cursors()?.iter().any(|cursor| cursor.name == COMPACTION_CURSOR)
     {
         return Ok(());
     }
-    let seq_id = ingest.seq_id_at(id, position)?.ok_or_else(|| fence(state, id, position))?;
+    let seq_id = ingest.collection(id).seq_id_at(position)?.ok_or_else(|| fence(state, id, position))?;
     // One report is not enough to allow purging records that another program may have written.
     if matches!(markers.ownership(), Ownership::Chroma | Ownership::Unconfirmed) {
         // The marker moves first, so that an interruption never leaves it holding back a purge.
@@ -58,9 +60,10 @@ pub(super) fn update_offset(state: &State, request: &UpdateCollectionLogOffsetRe
 
 pub(super) fn roll_back_offset(state: &State, request: &UpdateCollectionLogOffsetRequest) -> RpcResult<()> {
     let (id, position) = parse_position(request)?;
-    let seq_id = state.ingest.seq_id_at(id, position)?.ok_or_else(|| fence(state, id, position))?;
+    let seq_id =
+        state.ingest.collection(id).seq_id_at(position)?.ok_or_else(|| fence(state, id, position))?;
     purger::cancel(&state.ingest, id)?;
-    state.ingest.rollback_cursor(id, COMPACTION_CURSOR, seq_id)?;
+    state.ingest.collection(id).cursor(COMPACTION_CURSOR).rollback(seq_id)?;
     Ok(purger::schedule(state, id)?)
 }
 
@@ -91,12 +94,12 @@ fn fence(state: &State, id: StreamId, position: LogOffset) -> RpcError {
 /// Fails if uncompacted records have been purged, because Chroma cannot skip them.
 pub(super) fn check_readable(state: &State, id: StreamId) -> RpcResult<()> {
     // Asking a database would slow down every push.
-    if !state.ingest.is_nonblocking() && !state.space.was_overrun(id) {
+    if !state.ingest.admin().is_nonblocking() && !state.space.was_overrun(id) {
         return Ok(());
     }
     // The cursor is read second, so that one that has just advanced does not look overrun.
-    let purged = state.ingest.log_offsets(id)?.start.previous();
-    match state.ingest.cursor_state(id, COMPACTION_CURSOR)?.cursor {
+    let purged = state.ingest.collection(id).log_offsets()?.start.previous();
+    match state.ingest.admin().cursor_state(id, COMPACTION_CURSOR)?.cursor {
         Some(cursor) if cursor.log_offset < purged => {
             Err(status::overrun(id, cursor.log_offset, purged).into())
         }
@@ -145,7 +148,7 @@ pub(crate) fn backlogs(state: &State) -> RpcResult<Vec<Backlog>> {
     let ids: HashSet<_> = backlogs.iter().map(|backlog| backlog.stream).collect();
     state.scouted.lock().retain(|id| ids.contains(id));
     let mut all_markers = HashMap::new();
-    if state.ingest.is_nonblocking() {
+    if state.ingest.admin().is_nonblocking() {
         for backlog in &backlogs {
             all_markers.insert(backlog.stream, Markers::read(&state.ingest, backlog.stream)?);
         }

@@ -25,8 +25,8 @@ pub(super) fn log_state(
     request: &InspectLogStateRequest,
 ) -> RpcResult<InspectLogStateResponse> {
     let id = parse_collection(&request.collection_id)?;
-    let range = state.ingest.log_offsets(id)?;
-    let cursors = state.ingest.cursors(id)?;
+    let range = state.ingest.collection(id).log_offsets()?;
+    let cursors = state.ingest.collection(id).cursors()?;
     if range == (LogOffset(1)..LogOffset(1)) && cursors.is_empty() {
         let debug = format!("collection {id} has no log");
         return Ok(InspectLogStateResponse { debug, start: 0, limit: 0, json: "{}".to_owned() });
@@ -64,11 +64,11 @@ pub(super) fn scrub(state: &State, request: &ScrubLogRequest) -> RpcResult<Scrub
         None => return Err(Status::not_found("log_to_scrub is required").into()),
     };
     let limit = if request.max_bytes_to_read == 0 { u64::MAX } else { request.max_bytes_to_read };
-    let mut remaining = state.ingest.log_offsets(id)?;
+    let mut remaining = state.ingest.collection(id).log_offsets()?;
     let mut response = ScrubLogResponse::default();
     while !remaining.is_empty() && response.bytes_read < limit && response.errors.is_empty() {
         let max_bytes = SCRUB_PAGE_BYTES.min(limit - response.bytes_read);
-        match state.ingest.read_log(id, remaining.start, usize::MAX, max_bytes) {
+        match state.ingest.collection(id).read_page(remaining.start, usize::MAX, max_bytes) {
             Ok(page) => {
                 remaining.start = page.last().map_or(remaining.end, |last| last.log_offset.next());
                 response.bytes_read +=

@@ -23,8 +23,8 @@ pub(super) fn scout(state: &State, request: &ScoutLogsRequest) -> RpcResult<Scou
     let id = parse_collection(&request.collection_id)?;
     check_database(&request.database_name)?;
     // Reading the cursors first guarantees `start <= end` despite concurrent pushes and compactions.
-    let cursors = state.ingest.cursors(id)?;
-    let offsets = state.ingest.log_offsets(id)?;
+    let cursors = state.ingest.collection(id).cursors()?;
+    let offsets = state.ingest.collection(id).log_offsets()?;
     let (start, end) = (markers::compacted_in(&cursors, &offsets).next(), offsets.end);
     let markers = Markers::new(id, cursors.into_iter().map(|cursor| cursor.name).collect());
     markers.cancel_deletion(&state.ingest)?;
@@ -81,7 +81,7 @@ fn read(state: &State, id: StreamId, request: &PullLogsRequest, size: PageSize) 
     let is_legacy = request.database_name.is_empty();
     let start = u64::try_from(request.start_from_offset).unwrap_or(0);
     let end = start.saturating_add(request.batch_size.unsigned_abs().into());
-    let stored = state.ingest.log_offsets(id)?;
+    let stored = state.ingest.collection(id).log_offsets()?;
     if start < stored.start.0 || (!is_legacy && end > stored.end.0) {
         let (first, last) = (stored.start, stored.end.previous());
         let detail = format!("requested offsets {start} to {}, but the log has {first} to {last}", end - 1);
@@ -91,7 +91,8 @@ fn read(state: &State, id: StreamId, request: &PullLogsRequest, size: PageSize) 
     if available == 0 {
         return Ok(Pulled::Records(Vec::new()));
     }
-    let mut records = state.ingest.read_log(id, LogOffset(start), available.min(size.records), size.bytes)?;
+    let mut records =
+        state.ingest.collection(id).read_page(LogOffset(start), available.min(size.records), size.bytes)?;
     let limit = state.config.limits.max_message_bytes;
     // The first record is read whatever its size.
     let capacity = if PageSize::of(&records).bytes > size.bytes { 0 } else { count_within(&records, limit) };
@@ -99,7 +100,7 @@ fn read(state: &State, id: StreamId, request: &PullLogsRequest, size: PageSize) 
     if capacity < available {
         if capacity == records.len() {
             // If the read stopped at a corrupt record, report that error instead.
-            state.ingest.read_log(id, LogOffset(start + capacity as u64), 1, 0)?;
+            state.ingest.collection(id).read_page(LogOffset(start + capacity as u64), 1, 0)?;
         }
         return Ok(Pulled::TooLarge(Status::resource_exhausted(format!(
             "{available} records exceed limits.max_message_bytes ({limit}) or limits.max_memory_bytes; reduce \

@@ -28,7 +28,7 @@ pub(super) async fn push(state: &Arc<State>, request: PushLogsRequest) -> RpcRes
     let can_run_inline = request.condition.is_none()
         && !request.database_name.is_empty()
         && count <= MAX_INLINE_RECORDS
-        && state.ingest.is_nonblocking()
+        && state.ingest.admin().is_nonblocking()
         && Markers::read(&state.ingest, id)?.ownership() == Ownership::Chroma;
     let pending = if can_run_inline {
         submit(state, id, request)?
@@ -66,9 +66,9 @@ fn submit(state: &State, id: StreamId, request: PushLogsRequest) -> RpcResult<Pe
     }
     markers.claim(&state.ingest).map_err(|error| push_error(state, &error))?;
     let pending = if is_legacy && dedup::is_idempotent(&records) {
-        state.ingest.submit_unless_repeated(id, &records, dedup::window_start())
+        state.ingest.admin().submit_unless_repeated(id, &records, dedup::window_start())
     } else {
-        state.ingest.submit_async(id, &records, &options)
+        state.ingest.collection(id).submit_with(&records, &options)
     };
     pending.map_err(|error| push_error(state, &error))
 }
@@ -82,7 +82,7 @@ pub(super) fn fork(state: &State, request: &ForkLogsRequest) -> RpcResult<ForkLo
     admit(state, source)?;
     let ingest = &state.ingest;
     let compacted = markers::compacted(ingest, source)?;
-    let last = ingest.fork_log(source, target, compacted.next())?;
+    let last = ingest.collection(source).fork(target, compacted.next())?;
     // A fork of an empty source stays unmarked so that it can be retried.
     if last > LogOffset(0) {
         Markers::read(ingest, target)?.claim(ingest)?;
@@ -100,7 +100,7 @@ fn admit(state: &State, id: StreamId) -> RpcResult<Markers> {
     if let Some(setting) = state.space.exceeded_limit(id) {
         return Err(status::over_size_limit(setting).into());
     }
-    let backlog = state.ingest.backlog(id, COMPACTION_CURSOR)?;
+    let backlog = state.ingest.collection(id).cursor(COMPACTION_CURSOR).backlog()?;
     let limit = state.config.limits.max_uncompacted_records;
     if backlog >= limit {
         // The compactor must learn about the collection even if no push has marked it yet.

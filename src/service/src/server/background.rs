@@ -28,14 +28,14 @@ const MIN_MEASURE_PAUSE: Duration = Duration::from_millis(250);
 
 /// Keeps the readiness and the gRPC health status in sync with the backend, and logs each change.
 pub(super) async fn monitor_backend(state: &Arc<State>, health: &HealthReporter) -> Infallible {
-    let is_local = state.ingest.is_nonblocking();
+    let is_local = state.ingest.admin().is_nonblocking();
     loop {
         // A remote backend was checked on connecting, but a local log opens even on a full disk.
         if !is_local {
             time::sleep(REMOTE_CHECK_INTERVAL).await;
         }
         // The check's timeout outlasts a failover, during which requests wait instead of failing.
-        let result = state.blocking(|state| Ok(state.ingest.check_ready()?)).await;
+        let result = state.blocking(|state| Ok(state.ingest.admin().check_ready()?)).await;
         let readiness = match &result {
             Ok(()) => Readiness::Ready,
             Err(RpcError::Backend(Error::Log(error))) if error.is_volume_full() => Readiness::VolumeFull,
@@ -111,7 +111,7 @@ async fn measure_backlogs(state: &Arc<State>) {
 
 async fn find_overrun(state: &Arc<State>) {
     // A push to a directory checks for itself.
-    while !state.ingest.is_nonblocking() {
+    while !state.ingest.admin().is_nonblocking() {
         if let Err(error) = state.blocking(space::find_overrun).await {
             report_background_error("cursor check", &error);
         }

@@ -154,7 +154,7 @@ impl Server {
         if let Some(listener) = self.status_listener {
             background_tasks.spawn(listener.serve_http(telemetry::router(state.clone(), credentials)));
         }
-        let is_local = state.ingest.is_nonblocking();
+        let is_local = state.ingest.admin().is_nonblocking();
         // No task ends before the shutdown, and a service that has lost one must not look healthy.
         let failure = tokio::select! {
             () = signal => None,

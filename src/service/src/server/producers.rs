@@ -38,7 +38,7 @@ pub(super) struct IdleProducers {
 
 impl IdleProducers {
     pub(super) fn load(log: Log, idle_timeout: Duration) -> Self {
-        let cursors = log.stream_cursors(CLOCK).into_iter();
+        let cursors = log.stream(CLOCK).cursors().into_iter();
         let mut samples: BTreeMap<_, _> = cursors
             .filter_map(|cursor| Some((cursor.name.strip_prefix(PREFIX)?.parse().ok()?, cursor.seq_id)))
             .collect();
@@ -51,7 +51,7 @@ impl IdleProducers {
         let now = self.samples.keys().next_back().unwrap_or(&0) + elapsed.as_secs();
         let newest = *self.samples.entry(now).or_insert(self.log.committed());
         if self.ticks_until_scan == 0 {
-            self.log.forget_producers_by(|id| {
+            self.log.admin().forget_producers_by(|id| {
                 let cutoff = now.checked_sub(id.time_to_live().unwrap_or(self.idle_timeout).as_secs());
                 let sample = cutoff.and_then(|cutoff| self.samples.range(..=cutoff).next_back());
                 sample.map_or(SeqId(0), |(_, seq_id)| *seq_id)
@@ -60,7 +60,7 @@ impl IdleProducers {
         let producers = self.log.stats().producers;
         self.ticks_until_scan = self.ticks_until_scan.checked_sub(1).unwrap_or(producers / ENTRIES_PER_TICK);
         if producers > SMALL_TABLE {
-            self.log.advance_cursor(CLOCK, &format!("{PREFIX}{now}"), newest)?;
+            self.log.stream(CLOCK).cursor(&format!("{PREFIX}{now}")).advance(newest)?;
         }
         self.thin(now)
     }
@@ -71,7 +71,7 @@ impl IdleProducers {
         let mut older = times.first().copied().unwrap_or(0);
         for &[time, newer] in times.array_windows().skip(1) {
             if newer - older <= (now - newer) / 2 {
-                self.log.drop_cursor(CLOCK, &format!("{PREFIX}{time}"))?;
+                self.log.stream(CLOCK).cursor(&format!("{PREFIX}{time}")).remove()?;
                 self.samples.remove(&time);
             } else {
                 older = time;
@@ -85,7 +85,7 @@ impl IdleProducers {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use stratalog::storage::MemoryStorage;
-    use stratalog::{AppendOptions, Batch, ProducerId};
+    use stratalog::{AppendOptions, ProducerId};
 
     use super::*;
 
@@ -102,10 +102,10 @@ mod tests {
                 ids.extend((0..SMALL_TABLE).map(|_| ProducerId::temporary(1_000 * MINUTE)));
             }
             for id in ids {
-                log.append_with(stream, &Batch::one(b"a"), &AppendOptions::new().producer(id, 1)).unwrap();
+                log.stream(stream).append_with(["a"], &AppendOptions::new().producer(id, 1)).unwrap();
                 written.push((id, minute));
             }
-            log.delete_stream(stream).unwrap();
+            log.stream(stream).delete().unwrap();
             IdleProducers::load(log.clone(), 30 * MINUTE).tick(MINUTE).unwrap();
             for (id, written_at) in &written {
                 let (age, limit) = ((minute - written_at) * MINUTE, id.time_to_live().unwrap_or(30 * MINUTE));
@@ -114,7 +114,7 @@ mod tests {
                     None => assert!(age >= limit, "{id} was forgotten after {age:?}"),
                 }
             }
-            assert!(log.stream_cursors(CLOCK).len() < 25);
+            assert!(log.stream(CLOCK).cursors().len() < 25);
         }
     }
 }

@@ -158,8 +158,8 @@ impl Stats {
             ..Stats::default()
         };
         if let Some(log) = state.ingest.log() {
-            let (usage, recorder) = (log.disk_usage().map_err(Error::from)?, new_recorder());
-            with_local_recorder(&recorder, || log.record_metrics()).map_err(Error::from)?;
+            let (usage, recorder) = (log.admin().disk_usage().map_err(Error::from)?, new_recorder());
+            with_local_recorder(&recorder, || log.admin().record_metrics()).map_err(Error::from)?;
             stats.log_gauges = recorder.handle().render();
             stats.log_bytes = Some(usage.log_bytes);
             stats.volume_available_bytes = usage.volume.map(|volume| volume.available_bytes);
@@ -304,7 +304,7 @@ impl StatsCollector {
         {
             let (state, cache, start) = (Arc::clone(&self.state), Arc::clone(&self.sizes), Instant::now());
             let task = tokio::task::spawn_blocking(move || {
-                let Ok(sizes) = state.ingest.collection_sizes() else { return };
+                let Ok(sizes) = state.ingest.admin().collection_sizes() else { return };
                 *cache.lock() = Arc::new(sizes);
                 *valid_until = Instant::now() + start.elapsed() * SIZES_PAUSE_FACTOR;
             });

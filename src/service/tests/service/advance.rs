@@ -130,10 +130,13 @@ async fn reading_past_end_does_not_fence() {
 #[tokio::test(flavor = "multi_thread")]
 async fn advance_respects_other_cursors() {
     let (log, service, id) = start_fenced().await;
-    service.ingest.advance_cursor(StreamId::named(&id), "indexer", SeqId(0)).unwrap();
+    service.ingest.collection(StreamId::named(&id)).cursor("indexer").advance(SeqId(0)).unwrap();
     service.shutdown().await;
     assert!(advance(&log, &id, "--position 100 --no-replay").unwrap_err().contains("indexer"));
-    assert_eq!(log.open().log_offsets(StreamId::named(&id)).unwrap(), LogOffset(1)..LogOffset(16));
+    assert_eq!(
+        log.open().collection(StreamId::named(&id)).log_offsets().unwrap(),
+        LogOffset(1)..LogOffset(16)
+    );
 }
 
 #[tokio::test]
@@ -181,12 +184,12 @@ fn advance_resumes_after_crash() {
         if let Err(error) = run(&log) {
             assert!(error.to_string().contains("nothing to replay"), "call {call}: {error}");
         }
-        let records = log.read_log(id, LogOffset(101), 10, u64::MAX).unwrap();
+        let records = log.collection(id).read_page(LogOffset(101), 10, u64::MAX).unwrap();
         assert_eq!(
             records.iter().map(|entry| entry.record.id()).collect::<Vec<_>>(),
             ["b", "c"],
             "call {call}"
         );
-        assert_eq!(log.cursor_names(id).unwrap(), [format!("chroma:{id}"), "compaction".to_owned()]);
+        assert_eq!(log.admin().cursor_names(id).unwrap(), [format!("chroma:{id}"), "compaction".to_owned()]);
     }
 }

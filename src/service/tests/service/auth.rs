@@ -166,9 +166,9 @@ async fn reserved_cursors_require_admin_rights() {
             ClientOptions::new().token(token).connect(&format!("http://{}", service.address)).unwrap();
         for name in ["index", "compaction", "producer-clock:1", &owner, &timer] {
             for error in [
-                client.advance_cursor(id, name, SeqId(1)).err(),
-                client.rollback_cursor(id, name, SeqId(0)).err(),
-                client.drop_cursor(id, name).err(),
+                client.collection(id).cursor(name).advance(SeqId(1)).err(),
+                client.collection(id).cursor(name).rollback(SeqId(0)).err(),
+                client.collection(id).cursor(name).remove().err(),
             ] {
                 assert_eq!(error.is_none(), token == "a" || name == "index", "{token} {name}: {error:?}");
                 assert!(error.is_none_or(|error| error.to_string().contains("requires admin rights")));

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use stratalog::ingest::{self, IngestOptions, Producer as _, SubmitOptions};
+use stratalog::ingest::{self, IngestOptions, Producer as _};
 use stratalog::storage::MemoryStorage;
 use stratalog::{LogOffset, Options};
 use stratalog_service::chroma::*;
@@ -110,7 +110,9 @@ async fn abandon_writes(
         .unwrap();
     let ingest = service.ingest.clone();
     let records =
-        spawn_blocking(move || ingest.read_log(collection, LogOffset(1), 100, u64::MAX)).await.unwrap();
+        spawn_blocking(move || ingest.collection(collection).read_page(LogOffset(1), 100, u64::MAX))
+            .await
+            .unwrap();
     records.unwrap().iter().map(|entry| entry.record.id().trim().to_owned()).collect()
 }
 
@@ -125,7 +127,7 @@ fn writes_cancelled_during_disk_stall_are_dropped() {
             gate.close();
             for name in ["in flight", "queued"] {
                 let records = [ingest::OperationRecord::delete(name)];
-                drop(log.submit_async(id.parse().unwrap(), &records, &SubmitOptions::new()).unwrap());
+                drop(log.collection(&id).submit(&records).unwrap());
                 gate.wait_until_blocked();
             }
         };

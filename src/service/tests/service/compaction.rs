@@ -175,12 +175,12 @@ fn write(log: &Ingest, id: &str, compacted: Option<usize>) {
     let id = StreamId::named(id);
     let seq_ids = log.submit_embeddings(id, &vec![ingest::OperationRecord::delete("a"); 5]).unwrap();
     if let Some(offset) = compacted {
-        log.advance_cursor(id, COMPACTION_CURSOR, seq_ids[offset - 1]).unwrap();
+        log.collection(id).cursor(COMPACTION_CURSOR).advance(seq_ids[offset - 1]).unwrap();
     }
 }
 
 fn record_count(service: &TestServer, id: &str) -> u64 {
-    let range = service.ingest.log_offsets(StreamId::named(id)).unwrap();
+    let range = service.ingest.collection(StreamId::named(id)).log_offsets().unwrap();
     range.end.0 - range.start.0
 }
 
@@ -230,7 +230,11 @@ async fn ownership_survives_migration() {
         .await
         .unwrap();
     write(&service.ingest, library, None);
-    service.ingest.fork_log(StreamId::named(pushed), StreamId::named(library_fork), LogOffset(1)).unwrap();
+    service
+        .ingest
+        .collection(StreamId::named(pushed))
+        .fork(StreamId::named(library_fork), LogOffset(1))
+        .unwrap();
     assert_eq!(dirty_ids(&mut service).await, ids[..2]);
     service.shutdown().await;
 
@@ -304,7 +308,7 @@ async fn timers_and_deletion_marks_survive_restarts() {
     let mut service = TestServer::with_log(&log, |_| ()).await;
     assert_eq!(dirty_ids(&mut service).await, ids[..1]);
     service.scout(scouted).await;
-    connect(service.address).read_log(StreamId::named(read), LogOffset(1), 1, 1).unwrap();
+    connect(service.address).collection(StreamId::named(read)).read_page(LogOffset(1), 1, 1).unwrap();
     write(&service.ingest, written, None);
     service.shutdown().await;
 
@@ -324,8 +328,8 @@ async fn compaction_without_a_timer_is_purged() {
     let (log, id) = (TestLog::new(), new_id());
     let ingest = log.open();
     write(&ingest, &id, Some(2));
-    let cursor = ingest.cursors(StreamId::named(&id)).unwrap().remove(0);
-    ingest.advance_cursor(cursor.stream, &format!("chroma:{id}"), cursor.seq_id).unwrap();
+    let cursor = ingest.collection(StreamId::named(&id)).cursors().unwrap().remove(0);
+    ingest.collection(cursor.stream).cursor(&format!("chroma:{id}")).advance(cursor.seq_id).unwrap();
     let service = TestServer::with_ingest(ingest, purge_promptly).await;
     testkit::wait_until("the records are purged", || record_count(&service, &id) == 3);
     service.shutdown().await;
@@ -367,12 +371,15 @@ async fn size_limits_slow_chroma_down_instead_of_dropping_its_records() {
 
         // Once retention has overrun another consumer, it has also considered Chroma's older records.
         let client = connect(address);
-        client.advance_cursor(other, "slow", stratalog::SeqId(0)).unwrap();
+        client.collection(other).cursor("slow").advance(stratalog::SeqId(0)).unwrap();
         testkit::wait_until("retention overruns the cursor", || {
             client.submit_embedding(other, &ingest::OperationRecord::delete("a".repeat(2_000))).unwrap();
-            client.log_offsets(other).unwrap().start > LogOffset(1)
+            client.collection(other).log_offsets().unwrap().start > LogOffset(1)
         });
-        assert_eq!(client.log_offsets(StreamId::named(&id)).unwrap(), LogOffset(1)..LogOffset(pushed + 1));
+        assert_eq!(
+            client.collection(StreamId::named(&id)).log_offsets().unwrap(),
+            LogOffset(1)..LogOffset(pushed + 1)
+        );
 
         chroma.update_collection_log_offset(offset_request(&id, pushed as i64)).await.unwrap();
         let deadline = Instant::now() + TIMEOUT;
@@ -401,7 +408,9 @@ async fn collection_that_lost_uncompacted_records_rejects_pushes_until_advanced(
         _ => log.open_with(stratalog::Options::new().retention_past_cursors(retention)),
     };
     let stream = StreamId::named(&id);
-    testkit::wait_until("the records are purged", || other_program.log_offsets(stream).unwrap().is_empty());
+    testkit::wait_until("the records are purged", || {
+        other_program.collection(stream).log_offsets().unwrap().is_empty()
+    });
     other_program.close().unwrap();
 
     let mut service = TestServer::with_log(&log, |_| ()).await;

@@ -92,7 +92,7 @@ fn submit(ingest: &Ingest, count: usize) -> SeqId {
 }
 
 fn position(ingest: &Ingest) -> Option<u64> {
-    ingest.cursor_state(ID, NAME).unwrap().cursor.map(|cursor| cursor.log_offset.0)
+    ingest.admin().cursor_state(ID, NAME).unwrap().cursor.map(|cursor| cursor.log_offset.0)
 }
 
 #[track_caller]
@@ -113,21 +113,21 @@ async fn start_with_late_update() -> (TestServer, Ingest, Arc<Delay>) {
 #[tokio::test(flavor = "multi_thread")]
 async fn late_advance_does_not_undo_a_rollback() {
     let (service, client, delay) = start_with_late_update().await;
-    service.ingest.advance_cursor(ID, NAME, SeqId(10)).unwrap();
-    client.advance_cursor(ID, NAME, SeqId(100)).unwrap();
-    client.rollback_cursor(ID, NAME, SeqId(10)).unwrap();
+    service.ingest.collection(ID).cursor(NAME).advance(SeqId(10)).unwrap();
+    client.collection(ID).cursor(NAME).advance(SeqId(100)).unwrap();
+    client.collection(ID).cursor(NAME).rollback(SeqId(10)).unwrap();
     delay.release().await;
     assert_eq!(position(&client), Some(10));
     client.purge_log(ID).unwrap();
-    assert_eq!(client.log_offsets(ID).unwrap(), LogOffset(11)..LogOffset(101));
+    assert_eq!(client.collection(ID).log_offsets().unwrap(), LogOffset(11)..LogOffset(101));
     service.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn late_creation_does_not_undo_a_removal() {
     let (service, client, delay) = start_with_late_update().await;
-    client.advance_cursor(ID, NAME, SeqId(100)).unwrap();
-    assert!(client.drop_cursor(ID, NAME).unwrap());
+    client.collection(ID).cursor(NAME).advance(SeqId(100)).unwrap();
+    assert!(client.collection(ID).cursor(NAME).remove().unwrap());
     delay.release().await;
     assert_eq!(position(&client), None);
     service.shutdown().await;
@@ -136,9 +136,9 @@ async fn late_creation_does_not_undo_a_removal() {
 #[tokio::test(flavor = "multi_thread")]
 async fn late_rollback_does_not_undo_an_advance() {
     let (service, client, delay) = start_with_late_update().await;
-    service.ingest.advance_cursor(ID, NAME, SeqId(50)).unwrap();
-    client.rollback_cursor(ID, NAME, SeqId(10)).unwrap();
-    client.advance_cursor(ID, NAME, SeqId(100)).unwrap();
+    service.ingest.collection(ID).cursor(NAME).advance(SeqId(50)).unwrap();
+    client.collection(ID).cursor(NAME).rollback(SeqId(10)).unwrap();
+    client.collection(ID).cursor(NAME).advance(SeqId(100)).unwrap();
     delay.release().await;
     assert_eq!(position(&client), Some(100));
     service.shutdown().await;
@@ -155,11 +155,11 @@ async fn removal_with_unknown_outcome_does_not_undo_a_later_advance() {
     let (addresses, state) = ([first.address, second.address], Arc::clone(&delay));
     let upstream = move || Some(addresses[usize::from(state.held.lock().is_some())]);
     let client = connect(delaying(upstream, Arc::clone(&delay)).await);
-    client.advance_cursor(ID, NAME, SeqId(10)).unwrap();
+    client.collection(ID).cursor(NAME).advance(SeqId(10)).unwrap();
     delay.hold_update();
-    let result = client.drop_cursor(ID, NAME);
+    let result = client.collection(ID).cursor(NAME).remove();
     assert!(matches!(result, Err(Error::OutcomeUnknown { .. })), "{result:?}");
-    client.advance_cursor(ID, NAME, SeqId(20)).unwrap();
+    client.collection(ID).cursor(NAME).advance(SeqId(20)).unwrap();
     delay.release().await;
     assert_eq!(position(&ingest), Some(20));
 }
@@ -187,7 +187,7 @@ async fn consumers_survive_a_restart_but_not_a_rollback() {
     let first = submit(&admin, 10);
     let options = SubscribeOptions::new().start(Start::cursor(NAME)).advance_cursor(true);
     let subscription = pushed.subscribe(ID, options, Box::new(|_| Ok(()))).unwrap();
-    manual.open_cursor(ID, NAME).unwrap();
+    manual.collection(ID).cursor(NAME).open().unwrap();
     let restart = async |service: TestServer| {
         service.shutdown().await;
         wait_until("the port is closed", || std::net::TcpStream::connect(address).is_err());
@@ -197,9 +197,9 @@ async fn consumers_survive_a_restart_but_not_a_rollback() {
     service = restart(service).await;
     let second = submit(&admin, 10);
     wait_until("the subscription has advanced", || position(&admin) == Some(20));
-    manual.advance_cursor(ID, NAME, second).unwrap();
+    manual.collection(ID).cursor(NAME).advance(second).unwrap();
 
-    admin.rollback_cursor(ID, NAME, first).unwrap();
+    admin.collection(ID).cursor(NAME).rollback(first).unwrap();
     service = restart(service).await;
     let third = submit(&admin, 10);
     wait_until("the subscription has stopped", || {
@@ -208,15 +208,15 @@ async fn consumers_survive_a_restart_but_not_a_rollback() {
     });
     // Neither listing the cursors nor trying again accepts the rollback.
     for _ in 0..2 {
-        manual.cursors(ID).unwrap();
-        assert_reset(manual.advance_cursor(ID, NAME, third));
+        manual.collection(ID).cursors().unwrap();
+        assert_reset(manual.collection(ID).cursor(NAME).advance(third));
     }
-    assert_eq!(manual.open_cursor(ID, NAME).unwrap().log_offset, LogOffset(10));
-    manual.advance_cursor(ID, NAME, second).unwrap();
+    assert_eq!(manual.collection(ID).cursor(NAME).open().unwrap().log_offset, LogOffset(10));
+    manual.collection(ID).cursor(NAME).advance(second).unwrap();
 
     admin.delete_log(ID).unwrap();
     service = restart(service).await;
-    assert_reset(manual.advance_cursor(ID, NAME, third));
+    assert_reset(manual.collection(ID).cursor(NAME).advance(third));
     assert_eq!(position(&admin), None);
     service.shutdown().await;
 }

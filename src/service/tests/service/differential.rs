@@ -170,15 +170,15 @@ impl<'a> Call<'a> {
         let result = if is_chroma { self.call_chroma(method).await } else { self.call_ingest(method).await };
         let response = result.unwrap_or_else(|status| describe_error(&status));
         let id = if method.starts_with("Fork") { self.target } else { self.id };
-        let status = self.observer.collection(id).unwrap();
-        let cursors = self.observer.cursors(id).unwrap();
+        let status = self.observer.collection(id).stats().unwrap();
+        let cursors = self.observer.collection(id).cursors().unwrap();
         let cursors: Vec<_> = cursors.iter().map(|cursor| (&cursor.name, cursor.log_offset.0)).collect();
         (response, describe((status.log_offsets, cursors)))
     }
 
     /// Returns a log offset in or near the collection.
     fn offset(&mut self) -> u64 {
-        let range = self.observer.log_offsets(self.id).unwrap();
+        let range = self.observer.collection(self.id).log_offsets().unwrap();
         match self.rng.u8(..20) {
             0 => 0,
             1 => u64::MAX,
@@ -191,8 +191,8 @@ impl<'a> Call<'a> {
     /// Returns the SeqId that corresponds to a random log offset.
     fn seq_id(&mut self) -> u64 {
         let offset = LogOffset(self.offset());
-        let is_purged = offset < self.observer.log_offsets(self.id).unwrap().start.previous();
-        match self.observer.seq_id_at(self.id, offset).unwrap() {
+        let is_purged = offset < self.observer.collection(self.id).log_offsets().unwrap().start.previous();
+        match self.observer.collection(self.id).seq_id_at(offset).unwrap() {
             Some(_) if offset.0 == 0 => 0,
             Some(seq_id) => seq_id.0 - u64::from(is_purged),
             None => offset.0.max(1 << 60),
@@ -258,7 +258,10 @@ impl<'a> Call<'a> {
 
     /// Returns the cursor's generation, or occasionally a wrong one.
     fn generation(&mut self, name: &str) -> Option<u64> {
-        Some(self.observer.cursor_state(self.id, name).unwrap().generation + u64::from(self.rng.u8(..8) == 0))
+        Some(
+            self.observer.admin().cursor_state(self.id, name).unwrap().generation
+                + u64::from(self.rng.u8(..8) == 0),
+        )
     }
 
     async fn call_chroma(&mut self, method: &str) -> Result<String, Status> {
@@ -402,7 +405,7 @@ impl<'a> Call<'a> {
             "VerifyHistory" => {
                 let (seq_id, log_offset) = (self.seq_id(), self.offset());
                 // Pairing a purged offset with an unrelated SeqId would expose the difference in `is_fork`.
-                let is_purged = log_offset < self.observer.log_offsets(self.id).unwrap().start.0;
+                let is_purged = log_offset < self.observer.collection(self.id).log_offsets().unwrap().start.0;
                 let seq_id = if is_purged { 0 } else { seq_id };
                 let observation = Observation { collection, seq_id, log_offset, ..Default::default() };
                 let log_id = self.observer.status().unwrap().log_id;

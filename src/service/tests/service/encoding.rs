@@ -116,7 +116,7 @@ fn assert_encodes<T: Message + Default + PartialEq + std::fmt::Debug>(
 async fn direct_encoding_equals_prost() {
     let (mut service, id, records) = (TestServer::start().await, StreamId::from_u128(1), records());
     service.ingest.submit_embeddings(id, &records).unwrap();
-    let entries = service.ingest.read_log(id, LogOffset(1), records.len(), u64::MAX).unwrap();
+    let entries = service.ingest.collection(id).read_page(LogOffset(1), records.len(), u64::MAX).unwrap();
     let mut pulled = Vec::new();
     for (entry, record) in entries.iter().zip(records.clone()) {
         let (log_offset, message) = (entry.log_offset.0, Some(to_message(record)));

@@ -25,7 +25,10 @@ fn upsert(ingest: &Ingest, id: StreamId, record: &str) -> Result<()> {
 }
 
 fn record_ids(ingest: &Ingest, id: StreamId) -> Vec<String> {
-    let records = ingest.read_log(id, ingest.log_offsets(id).unwrap().start, 10_000, u64::MAX).unwrap();
+    let records = ingest
+        .collection(id)
+        .read_page(ingest.collection(id).log_offsets().unwrap().start, 10_000, u64::MAX)
+        .unwrap();
     records.iter().map(|entry| entry.record.id().to_owned()).collect()
 }
 
@@ -72,7 +75,7 @@ async fn cancelled_write_does_not_follow_a_later_one() {
     let cases: [(Write, Write, &[&str]); 6] = [
         (old, new, &["first", "new"]),
         (old, |log, id| log.delete_log(id), &[]),
-        (old, |log, id| log.purge_upto(id, log.collection(id)?.newest_seq_id).map(drop), &[]),
+        (old, |log, id| log.collection(id).purge(log.collection(id).stats()?.newest_seq_id).map(drop), &[]),
         (old, |log, _| upsert(log, StreamId::named("other"), "new"), &["first"]),
         (|log, id| log.delete_log(id), new, &["first", "new"]),
         (
@@ -94,7 +97,7 @@ async fn cancelled_write_does_not_follow_a_later_one() {
             let call = thread::spawn(move || scope.scope(|| abandoned(&caller, id)));
             let held = held.await.unwrap();
             token.cancel();
-            client.fence();
+            client.admin().fence();
             if has_new_handle {
                 later(&connect(deployment.replicas.last().unwrap().address), id).unwrap();
                 deployment.fail_over(&held);
@@ -140,10 +143,11 @@ async fn dropped_submit_precedes_later_writes_of_other_handles() {
     let (id, client) = (StreamId::named("notes"), connect(deployment.proxy.address));
     let other = connect(deployment.replicas.last().unwrap().address);
     let held = deployment.proxy.hold(id.to_string());
-    drop(client.submit_async(id, &[OperationRecord::delete("old")], &SubmitOptions::new()).unwrap());
+    drop(client.collection(id).submit(&[OperationRecord::delete("old")]).unwrap());
     let held = held.await.unwrap();
-    let overtaking =
-        other.submit_async(id, &[OperationRecord::delete("new")], &SubmitOptions::new().fail_if_full());
+    let overtaking = other
+        .collection(id)
+        .submit_with(&[OperationRecord::delete("new")], &SubmitOptions::new().fail_if_full());
     assert!(matches!(overtaking, Err(Error::Log(LogError::QueueFull { .. }))), "{overtaking:?}");
     upsert(&other, StreamId::named("other"), "unrelated").unwrap();
     let later = thread::spawn(move || upsert(&other, id, "new"));
@@ -165,7 +169,11 @@ async fn first_attempt_does_not_follow_its_retry() {
     deployment.fail_over(&held);
     assert_eq!(call.join().unwrap().unwrap(), None);
     upsert(&client, id, "new").unwrap();
-    client.advance_cursor(id, "reader", client.collection(id).unwrap().newest_seq_id).unwrap();
+    client
+        .collection(id)
+        .cursor("reader")
+        .advance(client.collection(id).stats().unwrap().newest_seq_id)
+        .unwrap();
     held.deliver().await;
     assert_eq!(record_ids(deployment.log(), id), ["new"]);
     client.close().unwrap();
@@ -183,7 +191,7 @@ async fn overtaken_write_is_resent_if_it_is_still_wanted() {
         let (held, caller) = (deployment.proxy.hold(id.to_string()), client.clone());
         let call = thread::spawn(move || slow(&caller, id));
         let held = held.await.unwrap();
-        client.fence();
+        client.admin().fence();
         upsert(&connect(deployment.replicas[0].address), id, "fast").unwrap();
         held.deliver().await;
         call.join().unwrap().unwrap();
@@ -202,11 +210,9 @@ async fn new_epochs_do_not_disturb_concurrent_writes() {
         let (id, scratch) = (StreamId::named(&new_id()), StreamId::named(&new_id()));
         let mut pending = Vec::new();
         for (n, record) in expected.iter().enumerate() {
-            pending.push(
-                client.submit_async(id, &[OperationRecord::delete(record)], &SubmitOptions::new()).unwrap(),
-            );
+            pending.push(client.collection(id).submit(&[OperationRecord::delete(record)]).unwrap());
             if n % 40 == 20 {
-                client.fence();
+                client.admin().fence();
                 client.delete_log(scratch).unwrap();
             }
         }
@@ -262,14 +268,14 @@ async fn close_reports_a_failure_that_nobody_has_received() {
     let conflicting = SubmitOptions::new().condition(Condition::NextOffset(LogOffset(1_000)));
     for is_received in [true, false] {
         for ingest in is_postgres().then(|| log.open()).into_iter().chain([connect(service.address)]) {
-            let failed = ingest.submit_async(id, &records, &conflicting).unwrap();
+            let failed = ingest.collection(id).submit_with(&records, &conflicting).unwrap();
             if is_received {
                 failed.wait().unwrap_err();
             } else {
                 drop(failed);
             }
             for _ in 0..20 {
-                ingest.submit_with(id, &records, &conflicting).unwrap_err();
+                ingest.collection(id).append_with(&records, &conflicting).unwrap_err();
             }
             match ingest.close() {
                 Ok(()) => assert!(is_received),

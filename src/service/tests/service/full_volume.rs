@@ -103,7 +103,7 @@ async fn abandoned_batch_does_not_fail_the_shutdown() {
     let service = serve(&volume()).await;
     let (log, batch) = (service.ingest.log().unwrap(), stratalog::Batch::one(&[0; 20_000]));
     while !matches!(log.sync(), Err(stratalog::Error::SubmitFailed { .. })) {
-        drop(log.submit(StreamId::from_u128(1), &batch).unwrap());
+        drop(log.stream(StreamId::from_u128(1)).submit(&batch).unwrap());
         testkit::wait_until("the batch has left the queue", || log.stats().queued_bytes == 0);
     }
     service.shutdown().await;
@@ -119,7 +119,7 @@ fn new_client_can_free_space() {
     while let Ok(seq_id) = first.ingest.submit_embedding(id, &record) {
         last = seq_id;
     }
-    let end = first.ingest.log_offsets(id).unwrap().end;
+    let end = first.ingest.collection(id).log_offsets().unwrap().end;
 
     for delete in [false, true] {
         let service = runtime.block_on(serve(&kill_and_fill(&disk)));
@@ -129,14 +129,14 @@ fn new_client_can_free_space() {
         let client = connect(service.address);
         let error = client.submit_embedding(id, &record).unwrap_err();
         assert!(error.kind() == ErrorKind::Retry && error.to_string().contains(NO_SPACE), "{error}");
-        client.advance_cursor(id, "consumer", last).unwrap();
+        client.collection(id).cursor("consumer").advance(last).unwrap();
         if delete {
             client.delete_log(id).unwrap();
         } else {
             client.purge_log(id).unwrap();
         }
         client.submit_embedding(id, &record).unwrap();
-        assert_eq!(client.log_offsets(id).unwrap(), end..end.next());
+        assert_eq!(client.collection(id).log_offsets().unwrap(), end..end.next());
         client.close().unwrap();
         runtime.block_on(service.shutdown());
     }

@@ -163,7 +163,7 @@ async fn continue_cannot_exhaust_seq_ids() {
         );
     }
     for next in EXTREMES {
-        let error = service.ingest.continue_log(new_id().parse().unwrap(), LogOffset(next)).unwrap_err();
+        let error = service.ingest.collection(&new_id()).continue_at(LogOffset(next)).unwrap_err();
         assert_eq!(error.kind(), ErrorKind::InvalidArgument, "{error}");
     }
     assert_eq!(service.ingest.status().unwrap().newest_seq_id.0, 0);
@@ -209,7 +209,7 @@ async fn extreme_values_in_stratalog_requests_are_harmless() {
         for at in [At::LogOffset(n), At::SeqId(n)] {
             assert_handled(client.locate(v1::LocateRequest { collection: id.clone(), at: Some(at) }).await);
         }
-        let current = service.ingest.cursor_state(id.parse().unwrap(), "c").unwrap().generation;
+        let current = service.ingest.admin().cursor_state(id.parse().unwrap(), "c").unwrap().generation;
         for generation in [Some(current), Some(n), None] {
             let cursor =
                 v1::MoveCursorRequest { collection: id.clone(), name: "c".into(), seq_id: n, generation };

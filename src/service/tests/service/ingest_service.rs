@@ -153,7 +153,7 @@ async fn snapshot_interrupted_by_shutdown_fails() {
     let service = TestServer::with_log(&TestLog::directory_only(), |_| ()).await;
     // The snapshot must be much larger than the stream's buffers.
     let batch = testkit::batch(0, 24, 1 << 20);
-    service.ingest.log().unwrap().append(StreamId::from_u128(1), &batch).unwrap();
+    service.ingest.log().unwrap().stream(StreamId::from_u128(1)).append(&batch).unwrap();
     let probe = service.ingest_client().await.subscribe(read_request(&new_id(), 1, false)).await;
     let mut parts = service.ingest_client().await.snapshot(SnapshotRequest {}).await.unwrap().into_inner();
     parts.message().await.unwrap().unwrap();
@@ -174,7 +174,8 @@ async fn snapshot_interrupted_by_shutdown_fails() {
 async fn blocking_wait_ignores_cooperative_budget() {
     let service = TestServer::start().await;
     let (client, id) = (connect(service.address), StreamId::from_u128(1));
-    let submit = |_| client.submit_async(id, &[OperationRecord::delete("a")], &Default::default()).unwrap();
+    let submit =
+        |_| client.collection(id).submit_with(&[OperationRecord::delete("a")], &Default::default()).unwrap();
     let pending: Vec<_> = (0..200).map(submit).collect();
     let runtime = tokio::runtime::Handle::current();
     let wait_all = async { pending.into_iter().try_for_each(|submit| submit.wait().map(drop)) };
@@ -212,7 +213,7 @@ fn compaction_reports_the_space_that_it_freed() {
     let (client, records) =
         (connect(address), vec![stratalog::ingest::OperationRecord::delete("x".repeat(20_000)); 10]);
     for n in 0..40 {
-        client.submit_with(testkit::stream(1 + n % 4), &records, &Default::default()).unwrap();
+        client.collection(testkit::stream(1 + n % 4)).append_with(&records, &Default::default()).unwrap();
     }
     client.delete_log(testkit::stream(1)).unwrap();
     let report = client.compact(&stratalog::CompactOptions::new()).unwrap();

@@ -235,8 +235,8 @@ async fn abusive_clients_stay_within_budget(divisor: usize) {
     let mut producers = JoinSet::new();
     for _ in 0..5 {
         producers.spawn_blocking(move || {
-            let (client, id) = (connect(), new_id().parse().unwrap());
-            let submit = |_| client.submit_async(id, &[document(1)], &Default::default()).unwrap();
+            let (client, id) = (connect(), stratalog::StreamId::named(&new_id()));
+            let submit = |_| client.collection(id).submit_with(&[document(1)], &Default::default()).unwrap();
             for (pending, offset) in
                 (0..2_000 / divisor / divisor).map(submit).collect::<Vec<_>>().into_iter().zip(1..)
             {
@@ -245,13 +245,20 @@ async fn abusive_clients_stay_within_budget(divisor: usize) {
         });
     }
     let ordinary_client = move || {
-        let (client, id) = (connect(), new_id().parse().unwrap());
+        let (client, id) = (connect(), stratalog::StreamId::named(&new_id()));
         for batch in 0..10 {
             client.submit_embeddings(id, &vec![document(2_048); 100]).unwrap();
             // Under memory pressure, a read may return fewer records than requested.
             let mut next = LogOffset(1 + 100 * batch);
             while next.0 <= 100 * (batch + 1) {
-                next = client.read_log(id, next, 1_000, 1 << 20).unwrap().last().unwrap().log_offset.next();
+                next = client
+                    .collection(id)
+                    .read_page(next, 1_000, 1 << 20)
+                    .unwrap()
+                    .last()
+                    .unwrap()
+                    .log_offset
+                    .next();
             }
             assert_eq!(next, LogOffset(101 + 100 * batch));
         }
@@ -465,10 +472,10 @@ async fn client_retries_until_memory_is_free() {
     };
     assert_retryable(&status);
 
-    let submit = |bytes| client.submit_async(id, &[document(bytes)], &Default::default()).unwrap();
+    let submit = |bytes| client.collection(id).submit_with(&[document(bytes)], &Default::default()).unwrap();
     let batches = [1, 2 * MIB, 1].map(submit);
     tokio::time::sleep(Duration::from_millis(100)).await;
-    assert_eq!(service.ingest.log_offsets(id).unwrap().end, LogOffset(1));
+    assert_eq!(service.ingest.collection(id).log_offsets().unwrap().end, LogOffset(1));
     drop((stub, hog));
     for (batch, offset) in batches.into_iter().zip(1..) {
         assert_eq!(batch.await.unwrap().first_log_offset, LogOffset(offset));

@@ -19,15 +19,13 @@ const B: StreamId = StreamId::from_u128(2);
 /// Submits a batch of three records.
 fn submit(ingest: &Ingest, id: StreamId, producer: u128, sequence: u64) -> Result<Appended> {
     let records = [0, 1, 2].map(|n| OperationRecord::delete(format!("{producer} {sequence} {n}")));
-    ingest.submit_with(
-        id,
-        &records,
-        &SubmitOptions::new().producer(ProducerId::from_u128(producer), sequence),
-    )
+    ingest
+        .collection(id)
+        .append_with(&records, &SubmitOptions::new().producer(ProducerId::from_u128(producer), sequence))
 }
 
 fn offsets(ingest: &Ingest, id: StreamId) -> (u64, u64) {
-    let range = ingest.log_offsets(id).unwrap();
+    let range = ingest.collection(id).log_offsets().unwrap();
     (range.start.0, range.end.0)
 }
 
@@ -35,11 +33,11 @@ fn offsets(ingest: &Ingest, id: StreamId) -> (u64, u64) {
 fn names_cursors_and_producers_survive() {
     let logs = [TestLog::directory_only(), TestLog::new(), TestLog::directory_only()];
     let source = logs[0].open();
-    let id = source.name_collection("packages").unwrap();
+    let id = source.admin().name_collection("packages").unwrap();
     // The purge removes the first producer's batch and a part of the second's.
     let batches = [1, 2, 3].map(|producer| submit(&source, id, producer, 7).unwrap());
-    source.purge_upto(id, batches[1].first_seq_id).unwrap();
-    source.advance_cursor(id, "index", batches[2].first_seq_id).unwrap();
+    source.collection(id).purge(batches[1].first_seq_id).unwrap();
+    source.collection(id).cursor("index").advance(batches[2].first_seq_id).unwrap();
     source.close().unwrap();
     for pair in logs.windows(2) {
         let [from, to] = [&pair[0], &pair[1]].map(|log| log.arguments().remove(1));
@@ -55,11 +53,11 @@ fn names_cursors_and_producers_survive() {
         }
         assert_eq!(
             Some(submit(&target, id, 3, 7).unwrap().first_seq_id),
-            target.seq_id_at(id, LogOffset(7)).unwrap()
+            target.collection(id).seq_id_at(LogOffset(7)).unwrap()
         );
         assert_eq!(offsets(&target, id), (5, 10));
         assert_eq!(target.collections().unwrap()[0].name.as_deref(), Some("packages"));
-        assert_eq!(target.cursors(id).unwrap()[0].log_offset, LogOffset(7));
+        assert_eq!(target.collection(id).cursors().unwrap()[0].log_offset, LogOffset(7));
         target.close().unwrap();
     }
 }
@@ -92,10 +90,15 @@ fn source_is_intact_until_everything_is_copied() {
 /// Returns the offsets, record IDs and cursors of the collections numbered 1 to 7.
 fn contents(ingest: &Ingest) -> Vec<String> {
     let describe = |id| {
-        let offsets = ingest.log_offsets(id).unwrap();
-        let records = ingest.read_log(id, offsets.start, 1_000, 1 << 20).unwrap();
+        let offsets = ingest.collection(id).log_offsets().unwrap();
+        let records = ingest.collection(id).read_page(offsets.start, 1_000, 1 << 20).unwrap();
         let ids: Vec<_> = records.iter().map(|entry| entry.record.id()).collect();
-        let cursors = ingest.cursors(id).unwrap().into_iter().map(|cursor| (cursor.name, cursor.log_offset));
+        let cursors = ingest
+            .collection(id)
+            .cursors()
+            .unwrap()
+            .into_iter()
+            .map(|cursor| (cursor.name, cursor.log_offset));
         format!("{offsets:?} {ids:?} {:?}", cursors.collect::<Vec<_>>())
     };
     (1..=7).map(StreamId::from_u128).map(describe).collect()
@@ -107,7 +110,7 @@ fn append(ingest: &Ingest, id: StreamId, count: u32) {
 }
 
 fn seq_id(ingest: &Ingest, id: StreamId, offset: u64) -> SeqId {
-    ingest.seq_id_at(id, LogOffset(offset)).unwrap().unwrap()
+    ingest.collection(id).seq_id_at(LogOffset(offset)).unwrap().unwrap()
 }
 
 #[test]
@@ -120,22 +123,22 @@ fn copy_follows_changes_to_source() {
         let [from, to] = logs.each_ref().map(TestLog::open);
         for (id, count) in [(deleted, 5), (purged, 100), (overtaken, 3), (consumed, 9), (refilled, 2)] {
             append(&from, id, count);
-            from.advance_cursor(id, "index", seq_id(&from, id, 2)).unwrap();
+            from.collection(id).cursor("index").advance(seq_id(&from, id, 2)).unwrap();
         }
-        from.advance_cursor(consumed, "dropped", seq_id(&from, consumed, 1)).unwrap();
-        from.advance_cursor(unwritten, "index", SeqId(0)).unwrap();
+        from.collection(consumed).cursor("dropped").advance(seq_id(&from, consumed, 1)).unwrap();
+        from.collection(unwritten).cursor("index").advance(SeqId(0)).unwrap();
         let interrupt = |done, total| assert!(!is_interrupted || done < total, "interrupted");
         let first_run = AssertUnwindSafe(|| migrate::run(&from, &to, &[], true, interrupt).unwrap());
         assert_eq!(panic::catch_unwind(first_run).is_err(), is_interrupted);
 
-        from.fork_log(purged, fork, LogOffset(1)).unwrap();
+        from.collection(purged).fork(fork, LogOffset(1)).unwrap();
         append(&from, overtaken, 7);
         for (id, last) in [(purged, 50), (overtaken, 8)] {
-            from.advance_cursor(id, "index", seq_id(&from, id, last + 1)).unwrap();
-            from.purge_upto(id, seq_id(&from, id, last)).unwrap();
+            from.collection(id).cursor("index").advance(seq_id(&from, id, last + 1)).unwrap();
+            from.collection(id).purge(seq_id(&from, id, last)).unwrap();
         }
-        from.rollback_cursor(consumed, "index", seq_id(&from, consumed, 1)).unwrap();
-        from.drop_cursor(consumed, "dropped").unwrap();
+        from.collection(consumed).cursor("index").rollback(seq_id(&from, consumed, 1)).unwrap();
+        from.collection(consumed).cursor("dropped").remove().unwrap();
         [deleted, unwritten, refilled].into_iter().for_each(|id| from.delete_log(id).unwrap());
         append(&from, refilled, 4);
         let expected = contents(&from);
@@ -151,8 +154,8 @@ fn copy_follows_changes_to_source() {
 #[test]
 fn only_unused_copy_is_overwritten() {
     let changes: [fn(&Ingest, &Ingest); 5] = [
-        |_, to| drop(to.advance_cursor(A, "index", seq_id(to, A, 3)).unwrap()),
-        |_, to| drop(to.advance_cursor(A, "new", seq_id(to, A, 1)).unwrap()),
+        |_, to| drop(to.collection(A).cursor("index").advance(seq_id(to, A, 3)).unwrap()),
+        |_, to| drop(to.collection(A).cursor("new").advance(seq_id(to, A, 1)).unwrap()),
         |from, to| {
             append(to, A, 1);
             from.delete_log(A).unwrap();
@@ -160,8 +163,8 @@ fn only_unused_copy_is_overwritten() {
         // The purge hides that the two logs have different records at offset 4.
         |from, to| {
             [from, to].into_iter().for_each(|log| append(log, A, 1));
-            from.drop_cursor(A, "index").unwrap();
-            from.purge_upto(A, seq_id(from, A, 4)).unwrap();
+            from.collection(A).cursor("index").remove().unwrap();
+            from.collection(A).purge(seq_id(from, A, 4)).unwrap();
         },
         |from, to| {
             [from, to].into_iter().for_each(|log| append(log, B, 2));
@@ -172,7 +175,7 @@ fn only_unused_copy_is_overwritten() {
         let (from, log) = (Ingest::ephemeral().unwrap(), TestLog::new());
         let to = log.open();
         append(&from, A, 3);
-        from.advance_cursor(A, "index", seq_id(&from, A, 1)).unwrap();
+        from.collection(A).cursor("index").advance(seq_id(&from, A, 1)).unwrap();
         migrate::run(&from, &to, &[], true, |_, _| ()).unwrap();
         change(&from, &to);
         let before = [&from, &to].map(contents);
@@ -186,14 +189,14 @@ fn only_unused_copy_is_overwritten() {
 fn change_during_migration_is_detected() {
     let changes: [fn(&Ingest); 3] = [
         |from| from.delete_log(A).unwrap(),
-        |from| _ = from.purge_upto(A, seq_id(from, A, 1)).unwrap(),
-        |from| drop(from.rollback_cursor(A, "index", seq_id(from, A, 1)).unwrap()),
+        |from| _ = from.collection(A).purge(seq_id(from, A, 1)).unwrap(),
+        |from| drop(from.collection(A).cursor("index").rollback(seq_id(from, A, 1)).unwrap()),
     ];
     for change in changes {
         let (log, to) = (TestLog::new(), Ingest::ephemeral().unwrap());
         let from = log.open();
         append(&from, A, 3);
-        from.advance_cursor(A, "index", seq_id(&from, A, 2)).unwrap();
+        from.collection(A).cursor("index").advance(seq_id(&from, A, 2)).unwrap();
         let error = migrate::run(&from, &to, &[], false, |_, _| change(&from)).unwrap_err().to_string();
         assert!(error.contains("changed during the migration"), "{error}");
         let expected = contents(&from);
@@ -224,8 +227,11 @@ fn conflicting_target_is_not_extended() {
     submit(&from, A, 1, 1).unwrap();
     to.submit_embedding(A, &OperationRecord::delete("unrelated")).unwrap();
     migrate::run(&from, &to, &[], false, |_, _| ()).unwrap_err();
-    to.restore_producers(&from.producers().unwrap()).unwrap_err();
-    assert_eq!((offsets(&from, A), offsets(&to, A), to.producers().unwrap()), ((1, 4), (1, 2), vec![]));
+    to.admin().restore_producers(&from.admin().producers().unwrap()).unwrap_err();
+    assert_eq!(
+        (offsets(&from, A), offsets(&to, A), to.admin().producers().unwrap()),
+        ((1, 4), (1, 2), vec![])
+    );
 }
 
 #[test]
@@ -258,14 +264,14 @@ fn overrun_cursor_is_rejected_until_it_is_advanced() {
     let options = Options::new().retention_past_cursors(Retention::new().max_age(Duration::from_millis(20)));
     let (from, log) = (IngestOptions::new().log(options).ephemeral().unwrap(), TestLog::new());
     let to = log.open();
-    from.advance_cursor(A, "index", SeqId(0)).unwrap();
+    from.collection(A).cursor("index").advance(SeqId(0)).unwrap();
     let last = submit(&from, A, 1, 1).unwrap().last_seq_id().unwrap();
     wait_until("retention overruns the cursor", || offsets(&from, A) == (4, 4));
     let error = migrate::run(&from, &to, &[], false, |_, _| ()).unwrap_err().to_string();
     assert!(error.contains("\"index\"") && error.contains(&format!("SeqId {last} ")), "{error}");
-    assert_eq!((from.cursors(A).unwrap()[0].seq_id, offsets(&to, A)), (SeqId(0), (1, 1)));
+    assert_eq!((from.collection(A).cursors().unwrap()[0].seq_id, offsets(&to, A)), (SeqId(0), (1, 1)));
 
-    from.advance_cursor(A, "index", last).unwrap();
+    from.collection(A).cursor("index").advance(last).unwrap();
     migrate::run(&from, &to, &[], false, |_, _| ()).unwrap();
-    assert_eq!(to.cursors(A).unwrap()[0].log_offset, LogOffset(3));
+    assert_eq!(to.collection(A).cursors().unwrap()[0].log_offset, LogOffset(3));
 }

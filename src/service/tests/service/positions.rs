@@ -64,25 +64,27 @@ fn only_empty_collections_are_continued() {
         ingest.submit_embedding(id, &OperationRecord::delete("a")).unwrap();
     }
     ingest.delete_log(deleted).unwrap();
-    ingest.continue_log(ahead, LogOffset(90)).unwrap();
-    ingest.advance_cursor(consumed, "old", SeqId(0)).unwrap();
+    ingest.collection(ahead).continue_at(LogOffset(90)).unwrap();
+    ingest.collection(consumed).cursor("old").advance(SeqId(0)).unwrap();
     let starts = |offsets: [u64; 6], cursor: &str| {
         let start = |next| CollectionStart { next: LogOffset(next), cursor: Some(cursor.to_owned()) };
         ids.into_iter().zip(offsets.map(start)).collect()
     };
     for (last, cursor) in [(0, "c"), (u64::MAX, "c"), (99, "")] {
-        ingest.continue_logs(starts([99, 99, 99, 99, 99, last], cursor)).unwrap_err();
+        ingest.admin().continue_logs(starts([99, 99, 99, 99, 99, last], cursor)).unwrap_err();
     }
     for _ in 0..2 {
-        assert_eq!(ingest.continue_logs(starts([10, 1, 30, 40, 50, 60], "c")).unwrap(), [filled]);
+        assert_eq!(ingest.admin().continue_logs(starts([10, 1, 30, 40, 50, 60], "c")).unwrap(), [filled]);
     }
     ingest.close().unwrap();
 
     let ingest = log.open();
-    let cursors =
-        |id| ingest.cursors(id).unwrap().iter().map(|cursor| cursor.log_offset.0).collect::<Vec<_>>();
+    let cursors = |id| {
+        ingest.collection(id).cursors().unwrap().iter().map(|cursor| cursor.log_offset.0).collect::<Vec<_>>()
+    };
     assert_eq!(ids.map(cursors), [vec![9], vec![0], vec![], vec![39], vec![89], vec![59, 59]]);
-    let append = |id| ingest.submit_with(id, &[OperationRecord::delete("b")], &Default::default()).unwrap();
+    let append =
+        |id| ingest.collection(id).append_with(&[OperationRecord::delete("b")], &Default::default()).unwrap();
     assert_eq!(ids.map(|id| append(id).first_log_offset.0), [10, 1, 2, 40, 90, 60]);
 }
 

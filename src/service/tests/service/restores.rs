@@ -120,7 +120,7 @@ impl Subscriber {
     fn receive(&self, first: u64, last: u64) {
         (first..=last).for_each(|offset| assert_eq!(self.offsets.recv_timeout(TIMEOUT), Ok(offset)));
         wait_until("the cursor advances", || {
-            self.client.cursors(A).unwrap().iter().any(|cursor| cursor.log_offset.0 == last)
+            self.client.collection(A).cursors().unwrap().iter().any(|cursor| cursor.log_offset.0 == last)
         });
     }
 
@@ -160,13 +160,13 @@ fn snapshot_restore_stops_subscribers_before_cursor_moves() {
 fn no_request_reaches_a_different_log() {
     let calls: &[fn(&Ingest)] = &[
         |client| assert_log_replaced(client.submit_embedding(A, &OperationRecord::delete("a"))),
-        |client| assert_log_replaced(client.read_log(A, LogOffset(1), 1, 1)),
-        |client| assert_log_replaced(client.pull(A, PullOptions::new())),
+        |client| assert_log_replaced(client.collection(A).read_page(LogOffset(1), 1, 1)),
+        |client| assert_log_replaced(client.collection(A).pull(PullOptions::new())),
         |client| assert_log_replaced(client.subscribe(A, SubscribeOptions::new(), Box::new(|_| Ok(())))),
-        |client| assert_log_replaced(client.advance_cursor(A, "consumer", SeqId(5))),
-        |client| assert_log_replaced(client.purge_upto(A, SeqId(5))),
-        |client| assert_log_replaced(client.fork_log(A, B, LogOffset(1))),
-        |client| assert_log_replaced(client.continue_log(B, LogOffset(50))),
+        |client| assert_log_replaced(client.collection(A).cursor("consumer").advance(SeqId(5))),
+        |client| assert_log_replaced(client.collection(A).purge(SeqId(5))),
+        |client| assert_log_replaced(client.collection(A).fork(B, LogOffset(1))),
+        |client| assert_log_replaced(client.collection(B).continue_at(LogOffset(50))),
         |client| assert_log_replaced(client.delete_log(A)),
         |client| assert_log_replaced(client.reset()),
         |client| assert_log_replaced(client.status()),
@@ -182,7 +182,7 @@ fn no_request_reaches_a_different_log() {
     }
     let status = deployment.ingest().status().unwrap();
     assert_eq!((status.newest_seq_id, status.cursors), (SeqId(10), vec![]));
-    assert_eq!(deployment.ingest().log_offsets(A).unwrap(), LogOffset(1)..LogOffset(11));
+    assert_eq!(deployment.ingest().collection(A).log_offsets().unwrap(), LogOffset(1)..LogOffset(11));
 }
 
 #[test]
@@ -191,10 +191,11 @@ fn empty_replacement_log_fails_consumers_and_retries() {
     write(deployment.ingest(), B, 1);
     let subscriber = Subscriber::new(&deployment.connect());
     let (consumer, producer) = (deployment.connect(), deployment.connect());
-    let mut pull = consumer.pull(A, PullOptions::new()).unwrap();
+    let mut pull = consumer.collection(A).pull(PullOptions::new()).unwrap();
     let puller = thread::spawn(move || pull.next_batch(Some(TIMEOUT)));
     deployment.stop();
-    let pending = producer.submit_async(A, &[OperationRecord::delete("a")], &Default::default()).unwrap();
+    let pending =
+        producer.collection(A).submit_with(&[OperationRecord::delete("a")], &Default::default()).unwrap();
     deployment.serve(&TestLog::new());
     assert!(pending.wait().unwrap_err().to_string().contains("replaced or rolled back"));
     assert_log_replaced(puller.join().unwrap());
@@ -207,11 +208,11 @@ fn rollback_with_same_log_id_is_detected() {
     let (log, copy) = log_and_copy();
     let mut deployment = Deployment::new(&log);
     let (producer, unaffected) = (deployment.connect(), deployment.connect());
-    assert_eq!(unaffected.read_log(A, LogOffset(1), 100, u64::MAX).unwrap().len(), 10);
+    assert_eq!(unaffected.collection(A).read_page(LogOffset(1), 100, u64::MAX).unwrap().len(), 10);
     write(&producer, A, 20);
     deployment.serve(&copy);
     assert_log_replaced(producer.submit_embedding(A, &OperationRecord::delete("a")));
-    assert_eq!(unaffected.log_offsets(A).unwrap().end, LogOffset(11));
+    assert_eq!(unaffected.collection(A).log_offsets().unwrap().end, LogOffset(11));
 }
 
 #[test]
@@ -239,7 +240,7 @@ fn idle_subscriber_skips_nothing_after_rollback() {
     let subscriber = Subscriber::new(&deployment.connect());
     subscriber.receive(1, 10);
     write(deployment.ingest(), B, 20);
-    subscriber.client.deliver(A).unwrap();
+    subscriber.client.admin().deliver(A).unwrap();
     write_offline(&copy, A, 100);
     deployment.serve(&copy);
     // In a directory, the new records reuse SeqIds that the subscriber has passed.
@@ -276,9 +277,9 @@ fn in_place_restore_stops_subscribers() {
             write_offline(&log, A, 100);
             let ingest = deployment.ingest();
             for result in [
-                ingest.read_log(A, LogOffset(31), 1, 1).map(drop),
-                ingest.advance_cursor(A, "consumer", SeqId(30)).map(drop),
-                ingest.purge_upto(A, SeqId(30)).map(drop),
+                ingest.collection(A).read_page(LogOffset(31), 1, 1).map(drop),
+                ingest.collection(A).cursor("consumer").advance(SeqId(30)).map(drop),
+                ingest.collection(A).purge(SeqId(30)).map(drop),
                 ingest.submit_embedding(A, &OperationRecord::delete("a")).map(drop),
             ] {
                 assert_eq!(result.unwrap_err().kind(), ErrorKind::Repair);
@@ -301,16 +302,19 @@ fn restarts_purges_forks_and_resets_are_not_mistaken_for_rollbacks() {
     let mut subscriber = Subscriber::new(&client);
     let changes: [fn(&Ingest); 6] = [
         |_| (),
-        |ingest| assert_eq!(ingest.fork_log(A, B, LogOffset(2)).unwrap(), LogOffset(5)),
+        |ingest| assert_eq!(ingest.collection(A).fork(B, LogOffset(2)).unwrap(), LogOffset(5)),
         |ingest| write(ingest, B, 3),
         |ingest| assert!(ingest.purge_log(A).unwrap().is_some()),
         |ingest| ingest.reset().unwrap(),
-        |ingest| ingest.continue_log(B, LogOffset(1_000)).unwrap(),
+        |ingest| ingest.collection(B).continue_at(LogOffset(1_000)).unwrap(),
     ];
     for (round, change) in (0..).zip(changes) {
-        client.read_log(B, client.log_offsets(B).unwrap().start, 2, u64::MAX).unwrap();
+        client
+            .collection(B)
+            .read_page(client.collection(B).log_offsets().unwrap().start, 2, u64::MAX)
+            .unwrap();
         deployment.serve_after(&log, change);
-        let was_reset = client.cursors(A).unwrap().is_empty();
+        let was_reset = client.collection(A).cursors().unwrap().is_empty();
         write(&client, A, 5);
         if was_reset {
             // The subscription lost its cursor, but the client remains usable.
@@ -333,5 +337,5 @@ fn large_submit_after_restart_is_written_once() {
     let client = deployment.connect();
     deployment.serve(&log);
     client.submit_embedding(A, &OperationRecord::add("a").embedding(vec![0.5f32; 1 << 20])).unwrap();
-    assert_eq!(client.log_offsets(A).unwrap().end, LogOffset(2));
+    assert_eq!(client.collection(A).log_offsets().unwrap().end, LogOffset(2));
 }

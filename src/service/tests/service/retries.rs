@@ -34,7 +34,7 @@ async fn lost_response_reports_unknown_outcome() {
         discard.store(true, Ordering::SeqCst);
         let error = client.submit_embedding(id, &OperationRecord::delete("a")).unwrap_err();
         client.close().unwrap();
-        if service.ingest.log_offsets(id).unwrap().end == LogOffset(2) {
+        if service.ingest.collection(id).log_offsets().unwrap().end == LogOffset(2) {
             assert!(matches!(error, Error::OutcomeUnknown { .. }), "{error}");
             assert_eq!(error.kind(), ErrorKind::Conflict);
             return service.shutdown().await;
@@ -75,7 +75,7 @@ async fn expired_batch_is_not_sent_after_reconnect() {
     assert!(matches!(error, Error::Unreachable { .. }), "{error}");
     let service = TestServer::with_log(&log, |config| config.listen = address).await;
     wait_until("a submit succeeds", || submit("new").is_ok());
-    let records = service.ingest.read_log(COLLECTION, LogOffset(1), 1_000, u64::MAX).unwrap();
+    let records = service.ingest.collection(COLLECTION).read_page(LogOffset(1), 1_000, u64::MAX).unwrap();
     assert!(records.iter().all(|entry| entry.record.id() == "new"), "{records:?}");
     drop(client);
     service.shutdown().await;
@@ -130,7 +130,7 @@ async fn pipelined_batches_from_explicit_producer_are_written_once() {
         let pending: Vec<_> = (1..=20)
             .map(|k| {
                 let options = SubmitOptions::new().producer(ProducerId::from_u128(5), round * 20 + k);
-                client.submit_async(COLLECTION, &[OperationRecord::delete("a")], &options).unwrap()
+                client.collection(COLLECTION).submit_with(&[OperationRecord::delete("a")], &options).unwrap()
             })
             .collect();
         for submit in pending {
@@ -143,7 +143,7 @@ async fn pipelined_batches_from_explicit_producer_are_written_once() {
     }
     client.close().unwrap();
     assert!(unknown < 600);
-    assert_eq!(service.ingest.log_offsets(COLLECTION).unwrap().end, LogOffset(601));
+    assert_eq!(service.ingest.collection(COLLECTION).log_offsets().unwrap().end, LogOffset(601));
     service.shutdown().await;
 }
 
@@ -177,18 +177,17 @@ async fn clients_use_few_producers_and_are_served_when_the_table_is_full() {
     let service = TestServer::with_ingest(log.open_with(Options::new().max_producers(1)), |_| ()).await;
     let records = [OperationRecord::delete("a")];
     let explicit = |id| {
-        service.ingest.submit_with(
-            COLLECTION,
-            &records,
-            &SubmitOptions::new().producer(ProducerId::from_u128(id), 1),
-        )
+        service
+            .ingest
+            .collection(COLLECTION)
+            .append_with(&records, &SubmitOptions::new().producer(ProducerId::from_u128(id), 1))
     };
     let original = explicit(1).unwrap();
     assert!(matches!(explicit(2), Err(Error::Log(LogError::Limit { .. }))));
     let mut last = original.first_log_offset;
     for address in [service.address, proxy::flaky(service.address, 7).await] {
         let client = connect(address);
-        let submit = |_| client.submit_async(COLLECTION, &records, &SubmitOptions::new()).unwrap();
+        let submit = |_| client.collection(COLLECTION).submit(&records).unwrap();
         for pending in (0..1_000).map(submit).collect::<Vec<_>>() {
             last = last.next();
             assert_eq!(pending.wait().unwrap().first_log_offset, last);
@@ -196,7 +195,7 @@ async fn clients_use_few_producers_and_are_served_when_the_table_is_full() {
     }
     assert!(service.ingest.log().unwrap().stats().producers <= 1 + 2 * 64);
     assert_eq!(explicit(1).unwrap(), original);
-    assert_eq!(service.ingest.log_offsets(COLLECTION).unwrap().end, last.next());
+    assert_eq!(service.ingest.collection(COLLECTION).log_offsets().unwrap().end, last.next());
     service.shutdown().await;
 }
 
@@ -207,12 +206,14 @@ async fn async_consumer_does_not_block_during_an_outage() {
     let upstream = Arc::new(parking_lot::Mutex::new(Some(service.address)));
     let client = connect(proxy::switchable(Arc::clone(&upstream)).await);
     let seq_id = client.submit_embedding(COLLECTION, &OperationRecord::delete("a")).unwrap();
-    let mut batches = client.pull(COLLECTION, PullOptions::new().start(SeqId(0))).unwrap().into_stream();
+    let mut batches =
+        client.collection(COLLECTION).pull(PullOptions::new().start(SeqId(0))).unwrap().into_stream();
     *upstream.lock() = None;
     service.shutdown().await;
 
     // A blocking call would not return before the client's deadline, and would then fail.
-    let mut advance = pin!(client.advance_cursor_async(COLLECTION, "c", seq_id));
+    let cursor = client.collection(COLLECTION).cursor("c");
+    let mut advance = pin!(cursor.advance_async(seq_id));
     assert!(advance.as_mut().now_or_never().is_none());
     assert!(batches.next().now_or_never().is_none());
 

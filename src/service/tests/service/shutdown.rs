@@ -117,9 +117,9 @@ fn imported_positions_survive_shutdown() {
     let (log, id) = (TestLog::new(), new_id());
     let positions = temp_file(&format!("{id} 5000\n"));
     Daemon::spawn(Daemon::command(&log).arg("--positions").arg(positions.path())).0.terminate();
-    let (ingest, id) = (log.open(), id.parse().unwrap());
-    assert_eq!(ingest.log_offsets(id).unwrap(), LogOffset(5_001)..LogOffset(5_001));
-    assert_eq!(ingest.cursors(id).unwrap()[0].log_offset, LogOffset(5_000));
+    let (ingest, id) = (log.open(), stratalog::StreamId::named(&id));
+    assert_eq!(ingest.collection(id).log_offsets().unwrap(), LogOffset(5_001)..LogOffset(5_001));
+    assert_eq!(ingest.collection(id).cursors().unwrap()[0].log_offset, LogOffset(5_000));
 }
 
 #[tokio::test]
@@ -160,7 +160,7 @@ fn produce(client: &Ingest, index: u64, stop: &AtomicBool) -> Vec<(LogOffset, St
         }
         let batch: Vec<_> =
             (0..=n % 3).map(|k| OperationRecord::delete(format!("{index}/{n}/{k}"))).collect();
-        let appended = client.submit_with(collection(index), &batch, &Default::default()).unwrap();
+        let appended = client.collection(collection(index)).append_with(&batch, &Default::default()).unwrap();
         acknowledged.extend(appended.log_offsets().zip(batch.into_iter().map(|record| record.id)));
     }
     acknowledged
@@ -174,7 +174,7 @@ fn read_all(client: &Ingest, id: StreamId) -> Vec<(LogOffset, String)> {
     let mut entries: Vec<(LogOffset, String)> = Vec::new();
     loop {
         let next = LogOffset(entries.len() as u64 + 1);
-        let records = client.read_log(id, next, 100_000, 8 << 20).unwrap();
+        let records = client.collection(id).read_page(next, 100_000, 8 << 20).unwrap();
         if records.is_empty() {
             return entries;
         }

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use stratalog::ingest::{Ingest, OperationRecord, SubmitOptions};
+use stratalog::ingest::{Ingest, OperationRecord};
 use stratalog::{LogOffset, StreamId};
 use stratalog_client::ClientOptions;
 use testkit::unprivileged::{NOBODY, Sandbox};
@@ -59,17 +59,17 @@ fn expected_record(id: StreamId, offset: u64) -> OperationRecord {
 
 /// Checks that the records after the cursor are exactly those before `end`, and moves the cursor past them.
 fn consume(client: &Ingest, id: StreamId, end: u64) {
-    let mut next = client.cursors(id).unwrap()[0].log_offset.next();
-    assert_eq!(client.log_offsets(id).unwrap().end, LogOffset(end));
+    let mut next = client.collection(id).cursors().unwrap()[0].log_offset.next();
+    assert_eq!(client.collection(id).log_offsets().unwrap().end, LogOffset(end));
     while next.0 < end {
-        let page = client.read_log(id, next, 1_000, u64::MAX).unwrap();
+        let page = client.collection(id).read_page(next, 1_000, u64::MAX).unwrap();
         for entry in &page {
             let mut expected = Vec::new();
             expected_record(id, next.0).encode_into(&mut expected).unwrap();
             assert!(entry.record.payload()[..] == expected[..], "wrong record at offset {next} of {id}");
             next = next.next();
         }
-        client.advance_cursor(id, "checker", page.last().unwrap().seq_id).unwrap();
+        client.collection(id).cursor("checker").advance(page.last().unwrap().seq_id).unwrap();
     }
 }
 
@@ -106,13 +106,11 @@ fn resources_level_off_and_records_are_written_once() {
         let (client, id) = (connect(&token).unwrap(), testkit::stream((1 + round % COLLECTIONS).into()));
         let first = 1 + round / COLLECTIONS * BATCHES_PER_ROUND;
         if first == 1 {
-            client.advance_cursor(id, "checker", Default::default()).unwrap();
+            client.collection(id).cursor("checker").advance(stratalog::SeqId(0)).unwrap();
         }
         // These records were written several rounds ago, possibly before a restart.
         consume(&client, id, first);
-        let submit = |offset| {
-            (offset, client.submit_async(id, &[expected_record(id, offset)], &SubmitOptions::new()).unwrap())
-        };
+        let submit = |offset| (offset, client.collection(id).submit(&[expected_record(id, offset)]).unwrap());
         let pending: Vec<_> = (first..first + BATCHES_PER_ROUND).map(submit).collect();
         for (offset, pending) in pending {
             assert_eq!(pending.wait().unwrap().first_log_offset, LogOffset(offset));

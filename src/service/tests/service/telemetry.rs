@@ -30,9 +30,9 @@ async fn metrics_and_status_page_report_activity() {
     service.push(&id, 3).await.unwrap();
     service.push(&other, 1).await.unwrap();
     service.push("no id", 1).await.unwrap_err();
-    let first = service.ingest.seq_id_at(id.parse().unwrap(), LogOffset(1)).unwrap().unwrap();
-    service.ingest.advance_cursor(id.parse().unwrap(), "indexer", first).unwrap();
-    service.ingest.advance_cursor(id.parse().unwrap(), "a\"} 1\nb", SeqId(1)).unwrap();
+    let first = service.ingest.collection(&id).seq_id_at(LogOffset(1)).unwrap().unwrap();
+    service.ingest.collection(&id).cursor("indexer").advance(first).unwrap();
+    service.ingest.collection(&id).cursor("a\"} 1\nb").advance(SeqId(1)).unwrap();
     // Each batch in a stream counts as a request.
     let mut client = service.ingest_client().await;
     let batch = |collection: &str| SubmitRequest { collection: collection.to_owned(), ..Default::default() };
@@ -63,7 +63,8 @@ async fn metrics_and_status_page_report_activity() {
     let stats = http_get(status, "/status.json");
     assert!(stats.contains(&id) && stats.contains("\"uncompacted_records\":4"), "{stats}");
     assert!(stats.contains(concat!("\"version\":\"", env!("CARGO_PKG_VERSION"))), "{stats}");
-    let size = format!("\"bytes\":{}", service.ingest.collection_sizes().unwrap()[&id.parse().unwrap()]);
+    let size =
+        format!("\"bytes\":{}", service.ingest.admin().collection_sizes().unwrap()[&id.parse().unwrap()]);
     wait_until("the sizes are listed", || http_get(status, "/status.json").contains(&size));
     assert!(http_get(status, "/").contains("<title>stratalog</title>"));
     assert!(http_get(status, "/push").starts_with("HTTP/1.1 404"));
@@ -83,11 +84,11 @@ async fn metrics_follow_subscriptions_purges_and_deletions() {
     let (status, client) = (service.status_address.unwrap(), connect(service.address));
     let count: u64 = std::env::var("METRICS_COLLECTIONS").map_or(5, |count| count.parse().unwrap());
     let ids: Vec<_> =
-        (0..count).map(|n| service.ingest.name_collection(&format!("notes-{n}")).unwrap()).collect();
+        (0..count).map(|n| service.ingest.admin().name_collection(&format!("notes-{n}")).unwrap()).collect();
     for id in &ids {
         let seq_ids = service.ingest.submit_embeddings(*id, &vec![OperationRecord::delete("a"); 3]).unwrap();
-        service.ingest.advance_cursor(*id, "indexer", seq_ids[0]).unwrap();
-        service.ingest.advance_cursor(*id, &format!("only {id}"), seq_ids[1]).unwrap();
+        service.ingest.collection(*id).cursor("indexer").advance(seq_ids[0]).unwrap();
+        service.ingest.collection(*id).cursor(&format!("only {id}")).advance(seq_ids[1]).unwrap();
     }
     let subscribe =
         |n: usize| client.subscribe(ids[n % 3], SubscribeOptions::new(), Box::new(|_| Ok(()))).unwrap();
@@ -132,7 +133,7 @@ fn daemon_reports_recovery_writes_and_deletions() {
     for _ in 0..3 {
         client.submit_embeddings(id, &records).unwrap();
     }
-    client.advance_cursor(id, "indexer", SeqId(1)).unwrap();
+    client.collection(id).cursor("indexer").advance(SeqId(1)).unwrap();
     for (name, value) in [
         ("written_records_total", 15),
         ("commit_seconds_count", 3),
@@ -185,7 +186,7 @@ fn daemon_counts_background_errors() {
     }
     let client = connect(address);
     client.submit_embedding(testkit::stream(1), &OperationRecord::delete("a")).unwrap();
-    client.name_collection("notes").unwrap();
+    client.admin().name_collection("notes").unwrap();
     wait_until("the failure is counted", || metric(status, "background_errors_total") > Some(0));
 }
 
@@ -197,13 +198,13 @@ fn daemon_applies_retention_settings() {
         let (daemon, address) = Daemon::spawn(command.env(format!("STRATALOG_RETENTION__{setting}"), "1"));
         let client = connect(address);
         let submit = || client.submit_embedding(id, &OperationRecord::delete("a")).unwrap();
-        if client.cursors(id).unwrap().is_empty() {
-            client.advance_cursor(id, "indexer", submit()).unwrap();
+        if client.collection(id).cursors().unwrap().is_empty() {
+            client.collection(id).cursor("indexer").advance(submit()).unwrap();
         } else {
             submit();
         }
         submit();
-        wait_until(setting, || client.log_offsets(id).unwrap().start == LogOffset(first));
+        wait_until(setting, || client.collection(id).log_offsets().unwrap().start == LogOffset(first));
         drop(client);
         daemon.terminate();
     }

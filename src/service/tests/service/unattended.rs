@@ -86,7 +86,7 @@ fn positioned_read_mode_maps_no_segment() {
         let (daemon, address) = Daemon::spawn(Daemon::command(&log).env("STRATALOG_READ_MODE", mode));
         let client = connect(address);
         client.submit_embedding(id, &OperationRecord::delete("a")).unwrap();
-        client.read_log(id, LogOffset(1), 10, 1 << 20).unwrap();
+        client.collection(id).read_page(LogOffset(1), 10, 1 << 20).unwrap();
         let mut maps = String::new();
         fs::File::open(format!("/proc/{}/maps", daemon.0.id())).unwrap().read_to_string(&mut maps).unwrap();
         assert_eq!(maps.contains(".segment"), is_mapped, "{maps}");

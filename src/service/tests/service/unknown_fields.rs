@@ -71,12 +71,12 @@ async fn record_with_an_unknown_field_is_refused() {
             assert_rejected(first_error(&service, path, request).await, Code::InvalidArgument, &expected);
         }
     }
-    assert_eq!(service.ingest.log_offsets(COLLECTION).unwrap().end, LogOffset(1));
+    assert_eq!(service.ingest.collection(COLLECTION).log_offsets().unwrap().end, LogOffset(1));
     // A value without any field still deletes its key.
     for (path, request) in requests(&update_with_value(&[])) {
         first_error(&service, path, request).await.unwrap();
     }
-    assert_eq!(service.ingest.log_offsets(COLLECTION).unwrap().end, LogOffset(7));
+    assert_eq!(service.ingest.collection(COLLECTION).log_offsets().unwrap().end, LogOffset(7));
     service.shutdown().await;
 }
 
@@ -91,7 +91,7 @@ async fn record_with_an_unknown_enum_value_is_refused() {
             assert_rejected(first_error(&service, path, request).await, Code::InvalidArgument, expected);
         }
     }
-    assert_eq!(service.ingest.log_offsets(COLLECTION).unwrap().end, LogOffset(1));
+    assert_eq!(service.ingest.collection(COLLECTION).log_offsets().unwrap().end, LogOffset(1));
     service.shutdown().await;
 }
 

@@ -107,6 +107,10 @@ impl Feed for CachedFeed {
         }
     }
 
+    fn seq_id_at(&self, stream: StreamId, log_offset: LogOffset) -> Result<Option<SeqId>> {
+        Ok(self.backend.seq_id_at(stream, log_offset)?)
+    }
+
     fn store_position(&self, stream: StreamId, name: &str, seq_id: SeqId, generation: u64) -> Result<()> {
         let advance = || self.backend.update_cursor(stream, name, CursorUpdate::Advance(seq_id), generation);
         Ok(self.request(stream, advance).map(drop)?)

@@ -115,12 +115,12 @@ impl Backend for LocalBackend {
         // The stream's end is read last, so that it covers both `committed` and a concurrent purge.
         let committed = self.log.committed();
         let purged = self.log.purge_point(id);
-        Ok(self.collection_status(id, committed, purged, self.log.stream(id)?))
+        Ok(self.collection_status(id, committed, purged, self.log.stream_stats(id)))
     }
 
     fn list_collections(&self, after: Option<StreamId>, limit: usize) -> Result<Vec<CollectionInfo>> {
         let committed = self.log.committed();
-        let page = self.log.streams()?.into_iter().filter(|stats| Some(stats.stream) > after).take(limit);
+        let page = self.log.streams().into_iter().filter(|stats| Some(stats.stream) > after).take(limit);
         let mut names = self.log.stream_names();
         let describe = |stats: StreamStats| {
             let id = stats.stream;
@@ -245,7 +245,7 @@ impl Backend for LocalBackend {
             return Err(LogError::ReadOnly.into());
         }
         on_accept();
-        let mut ids: BTreeSet<_> = self.log.streams()?.iter().map(|stats| stats.stream).collect();
+        let mut ids: BTreeSet<_> = self.log.streams().iter().map(|stats| stats.stream).collect();
         // A collection can have cursors and attributes without ever having held a record.
         ids.extend(self.log.inner().metadata.read().attributes().iter().map(|(id, ..)| id));
         ids.extend(self.log.cursors().iter().map(|cursor| cursor.stream));

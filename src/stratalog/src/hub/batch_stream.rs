@@ -24,8 +24,8 @@ use crate::log::Record;
 /// `BLOCKING_MAX_THREADS` changes the limit.
 ///
 /// The stream ends after the [last record of its range](crate::PullOptions::end) or after yielding an error,
-/// so it never skips a record. It yields [`Error::Closed`](crate::Error::Closed) when its hub or log is closed,
-/// or when the last handle to the hub is dropped. To resume after an outage, create a new stream that starts
+/// so it never skips a record. It yields [`Error::Closed`](crate::Error::Closed) when its log is closed.
+/// To resume after an outage, create a new stream that starts
 /// at [`seq_id`](Self::seq_id).
 ///
 /// # Cancel safety
@@ -49,7 +49,7 @@ impl BatchStream {
 
     /// Returns the SeqId of the last record yielded, or the start position before the first batch.
     ///
-    /// After processing a batch, store this with [`Log::advance_cursor_async`](crate::Log::advance_cursor_async).
+    /// After processing a batch, store this with [`advance_async`](crate::StreamCursor::advance_async).
     #[must_use]
     pub fn seq_id(&self) -> SeqId {
         self.position

@@ -4,10 +4,11 @@ use std::fmt;
 use std::ops::Bound;
 use std::sync::Weak;
 
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::ids::{LogOffset, SeqId, StreamId};
 use crate::log::metadata::claims::CursorStore;
 use crate::log::{CommitObserver, CursorUpdate, Log, Reader, Record};
+use crate::position::Position;
 
 /// A source of committed records and cursors.
 ///
@@ -34,6 +35,47 @@ pub(crate) trait Feed: CursorStore + Send + Sync + fmt::Debug {
 
     /// Fails with [`crate::Error::Purged`] if `seq_id` is before the stream's purge point.
     fn check_not_purged(&self, stream: StreamId, seq_id: SeqId) -> Result<()>;
+
+    /// Returns the SeqId at `log_offset`, the purge point if it was purged, or `None` if it is not committed.
+    fn seq_id_at(&self, stream: StreamId, log_offset: LogOffset) -> Result<Option<SeqId>>;
+
+    /// Converts a position to a SeqId. A purged log offset maps to the purge point.
+    fn resolve(&self, stream: StreamId, position: Position) -> Result<SeqId> {
+        match position {
+            Position::SeqId(seq_id) => Ok(seq_id),
+            Position::LogOffset(LogOffset(0)) => Ok(SeqId(0)),
+            Position::LogOffset(offset) => match self.seq_id_at(stream, offset)? {
+                Some(seq_id) => Ok(seq_id),
+                None => {
+                    let (_, last) = self.fetch_newest(stream)?.unwrap_or_default();
+                    let expected = format_args!("at most {last}, the last log offset of stream {stream}");
+                    Err(Error::out_of_range("log_offset", expected, offset))
+                }
+            },
+        }
+    }
+
+    /// Converts a log offset to a SeqId. Fails if records after that offset have been purged.
+    fn resolve_unpurged(&self, stream: StreamId, offset: LogOffset) -> Result<SeqId> {
+        let seq_id = self.resolve(stream, offset.into())?;
+        // The purge point is read second, so that it covers a purge that affected the lookup.
+        match self.purge_point(stream)? {
+            Some(point) if offset < point.log_offset => {
+                self.check_not_purged(stream, SeqId(0)).map(|()| seq_id)
+            }
+            Some(point) => Ok(seq_id.max(point.seq_id)),
+            None => Ok(seq_id),
+        }
+    }
+
+    /// Converts the position to which a cursor is to be moved.
+    fn resolve_for_cursor(&self, stream: StreamId, name: &str, position: Position) -> Result<SeqId> {
+        let Position::LogOffset(offset) = position else { return self.resolve(stream, position) };
+        let seq_id = self.resolve_unpurged(stream, offset)?;
+        // A cursor that was moved by SeqId may be past the SeqId of its own log offset.
+        let cursor = self.cursor_state(stream, name)?.cursor.filter(|cursor| cursor.log_offset <= offset);
+        Ok(cursor.map_or(seq_id, |cursor| seq_id.max(cursor.seq_id)))
+    }
 
     /// Durably moves a subscription's cursor forward, provided that it still has `generation`.
     fn store_position(&self, stream: StreamId, name: &str, seq_id: SeqId, generation: u64) -> Result<()> {
@@ -72,6 +114,24 @@ pub(crate) trait Feed: CursorStore + Send + Sync + fmt::Debug {
     fn random(&self) -> u64;
 }
 
+/// Advances a cursor on a thread pool.
+#[cfg(feature = "async")]
+pub(crate) async fn advance_cursor_async<F: Feed + Clone + 'static>(
+    feed: F,
+    stream: StreamId,
+    name: &str,
+    to: Position,
+) -> Result<crate::log::Cursor> {
+    let seq_id = match to {
+        Position::SeqId(seq_id) => seq_id,
+        Position::LogOffset(_) => {
+            let (feed, name) = (feed.clone(), name.to_owned());
+            blocking::unblock(move || feed.resolve_for_cursor(stream, &name, to)).await?
+        }
+    };
+    crate::log::metadata::claims::advance_async(feed, stream, name, seq_id).await
+}
+
 /// A sequential reader of one stream.
 pub(crate) trait FeedReader: Send + fmt::Debug {
     /// Returns the next record, or `None` if the reader has caught up or reached its end.
@@ -100,7 +160,7 @@ impl Feed for Log {
     }
 
     fn fetch_newest(&self, stream: StreamId) -> Result<Option<(SeqId, LogOffset)>> {
-        Ok(self.stream(stream)?.map(|stats| (stats.last_seq_id, stats.last_log_offset)))
+        Ok(self.stream_stats(stream).map(|stats| (stats.last_seq_id, stats.last_log_offset)))
     }
 
     fn read(&self, stream: StreamId, after: SeqId, end: Option<SeqId>) -> Result<Box<dyn FeedReader>> {
@@ -114,6 +174,10 @@ impl Feed for Log {
 
     fn check_not_purged(&self, stream: StreamId, seq_id: SeqId) -> Result<()> {
         Log::check_not_purged(self, stream, seq_id)
+    }
+
+    fn seq_id_at(&self, stream: StreamId, log_offset: LogOffset) -> Result<Option<SeqId>> {
+        Log::seq_id_at(self, stream, log_offset)
     }
 
     fn purge_consumed(&self, stream: StreamId) -> Result<()> {

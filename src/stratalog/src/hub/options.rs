@@ -1,4 +1,4 @@
-//! Options for hubs, subscriptions and pull consumers.
+//! Options for subscriptions and pull consumers.
 
 use std::fmt;
 use std::sync::Arc;
@@ -6,74 +6,31 @@ use std::time::Duration;
 
 use super::{ConsumeError, SubscriptionId};
 use crate::error::{Error, Result};
-use crate::ids::SeqId;
+use crate::ids::{LogOffset, SeqId};
 use crate::log::Record;
-
-const MAX_THREADS: u64 = 65_536;
-const MAX_TERMINATED: u64 = 1 << 20;
+use crate::options::check_range;
 
 /// Prevents a callback that fails immediately from causing a busy loop.
 const MIN_BACKOFF: Duration = Duration::from_millis(1);
 /// About 100 years, so that adding a delay to an `Instant` cannot overflow.
 pub(super) const MAX_DELAY: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 
-/// Options for [`Hub::new`](crate::Hub::new).
-#[derive(Debug, Clone)]
-pub struct HubOptions {
-    pub(super) max_threads: usize,
-    pub(super) max_terminated: usize,
-}
-
-impl Default for HubOptions {
-    fn default() -> Self {
-        HubOptions { max_threads: 4_096, max_terminated: 16_384 }
-    }
-}
-
-impl HubOptions {
-    /// Returns the default options.
-    #[must_use]
-    pub fn new() -> Self {
-        HubOptions::default()
-    }
-
-    /// Sets the maximum number of worker threads, from 1 to 65,536. Defaults to 4,096.
-    ///
-    /// Workers start when slow callbacks would delay other subscriptions, and exit when idle. At the limit,
-    /// delayed subscriptions report [`waiting_for_worker`](crate::SubscriptionStatus::waiting_for_worker).
-    /// The hub's timer thread does not count towards the limit.
-    #[must_use]
-    pub fn max_threads(mut self, threads: usize) -> Self {
-        self.max_threads = threads;
-        self
-    }
-
-    /// Sets how many terminated subscriptions keep their status, up to 1,048,576. Defaults to 16,384.
-    ///
-    /// The oldest are evicted first and counted by [`Hub::evicted_statuses`](crate::Hub::evicted_statuses).
-    #[must_use]
-    pub fn max_terminated(mut self, subscriptions: usize) -> Self {
-        self.max_terminated = subscriptions;
-        self
-    }
-
-    pub(super) fn validate(&self) -> Result<()> {
-        check_range("max_threads", self.max_threads as u64, 1, MAX_THREADS)?;
-        check_range("max_terminated", self.max_terminated as u64, 0, MAX_TERMINATED)
-    }
-}
-
-/// The position after which delivery starts.
+/// The position at which delivery starts.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub enum Start {
     /// Starts after the last committed record.
     #[default]
     Now,
-    /// Starts after the given SeqId. Use `SeqId(0)` to start from the beginning.
+    /// Starts with the oldest record that has not been purged.
+    Oldest,
+    /// Starts with the record at this log offset, which may be the stream's next one.
+    At(LogOffset),
+    /// Starts after the given SeqId.
     After(SeqId),
     /// Starts after the named durable cursor. A missing cursor is created at the stream's purge point, and
-    /// from then on protects later records from being purged.
+    /// from then on protects later records from being purged. The cursor moves only if the consumer advances
+    /// it or sets [`SubscribeOptions::advance_cursor`].
     Cursor(String),
 }
 
@@ -104,14 +61,16 @@ pub enum Delivery {
     /// Runs the callback on a worker thread. Producers never wait for it.
     #[default]
     Threaded,
-    /// Runs the callback before [`Hub::append`](super::Hub::append) returns, so producers can read their own
-    /// writes. Retries and records appended directly to the log are still delivered by a worker.
+    /// Runs the callback before [`append`](crate::Stream::append) returns, so producers can read their own
+    /// writes. A failed callback does not fail the append. Retries and [submitted](crate::Stream::submit)
+    /// batches are delivered by a worker.
     ///
-    /// The inline callbacks of a stream run sequentially, so one that blocks delays the rest.
+    /// The inline callbacks of a stream run sequentially, so one that blocks delays the rest. An append from
+    /// a callback does not wait for those that are already running.
     Inline,
 }
 
-/// Options for [`Hub::subscribe`](crate::Hub::subscribe).
+/// Options for [`Stream::subscribe`](crate::Stream::subscribe).
 ///
 /// # Examples
 ///
@@ -142,7 +101,7 @@ impl SubscribeOptions {
         SubscribeOptions::default()
     }
 
-    /// Sets the exclusive start, which must not exceed the last committed SeqId. Defaults to [`Start::Now`].
+    /// Sets the start, which must not be beyond the end of the stream. Defaults to [`Start::Now`].
     #[must_use]
     pub fn start(mut self, start: impl Into<Start>) -> Self {
         self.start = start.into();
@@ -192,7 +151,7 @@ impl SubscribeOptions {
     /// Sets how long to wait for more records before delivering a partial batch. Defaults to zero.
     ///
     /// The wait ends early when [`max_batch_records`](Self::max_batch_records) are available or a thread
-    /// [waits for](crate::Hub::wait_for) one of them. Requires [`Delivery::Threaded`].
+    /// [waits for](crate::Subscription::wait_for) one of them. Requires [`Delivery::Threaded`].
     #[must_use]
     pub fn linger(mut self, linger: Duration) -> Self {
         self.linger = linger.min(MAX_DELAY);
@@ -261,24 +220,6 @@ impl SubscribeOptions {
         self
     }
 
-    /// Returns the exclusive start.
-    #[must_use]
-    pub fn get_start(&self) -> &Start {
-        &self.start
-    }
-
-    /// Returns the inclusive end, if set.
-    #[must_use]
-    pub fn get_end(&self) -> Option<SeqId> {
-        self.end
-    }
-
-    /// Returns the subscription ID, if set.
-    #[must_use]
-    pub fn get_id(&self) -> Option<&SubscriptionId> {
-        self.id.as_ref()
-    }
-
     /// Returns the delivery mode, if set.
     pub(crate) fn get_delivery(&self) -> Option<Delivery> {
         self.delivery
@@ -307,6 +248,12 @@ impl SubscribeOptions {
     }
 }
 
+impl From<Start> for SubscribeOptions {
+    fn from(start: Start) -> Self {
+        SubscribeOptions::new().start(start)
+    }
+}
+
 type DeadLetterFn = dyn Fn(&Record, &str) -> Result<(), ConsumeError> + Send + Sync;
 
 #[derive(Clone)]
@@ -318,7 +265,7 @@ impl fmt::Debug for DeadLetterHook {
     }
 }
 
-/// Options for [`Hub::pull`](crate::Hub::pull).
+/// Options for [`Stream::pull`](crate::Stream::pull).
 #[derive(Debug, Clone, Default)]
 pub struct PullOptions {
     pub(super) start: Start,
@@ -333,7 +280,7 @@ impl PullOptions {
         PullOptions::default()
     }
 
-    /// Sets the exclusive start. See [`SubscribeOptions::start`].
+    /// Sets the start. See [`SubscribeOptions::start`].
     #[must_use]
     pub fn start(mut self, start: impl Into<Start>) -> Self {
         self.start = start.into();
@@ -359,6 +306,12 @@ impl PullOptions {
     pub fn max_batch_bytes(mut self, bytes: u64) -> Self {
         self.limits.bytes = bytes;
         self
+    }
+}
+
+impl From<Start> for PullOptions {
+    fn from(start: Start) -> Self {
+        PullOptions::new().start(start)
     }
 }
 
@@ -422,16 +375,6 @@ impl RetryPolicy {
         }
         Ok(())
     }
-}
-
-fn check_range(name: &'static str, value: u64, min: u64, max: u64) -> Result<()> {
-    if (min..=max).contains(&value) {
-        return Ok(());
-    }
-    Err(match max {
-        u64::MAX => Error::out_of_range(name, format_args!("at least {min}"), value),
-        _ => Error::out_of_range(name, format_args!("{min} to {max}"), value),
-    })
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use std::time::Duration;
 use super::lock_order;
 use super::options::{BatchLimits, PullOptions};
 use super::reader::{BatchReader, ReaderCache};
-use super::state::HubState;
+use super::state::SharedHub;
 use crate::error::Result;
 use crate::ids::{SeqId, StreamId};
 use crate::log::Record;
@@ -17,24 +17,22 @@ use crate::log::deferred::wake;
 use crate::log::metadata::claims::Lease;
 use crate::sync::{Condvar, Instant, OrderedMutex};
 
-/// A consumer that fetches batches from a stream on demand, created by [`Hub::pull`](super::Hub::pull).
+/// A consumer that fetches batches from a stream on demand, created by [`Stream::pull`](crate::Stream::pull).
 ///
-/// It returns the existing records first and then waits for new ones. A `Pull` does not keep its hub open.
+/// It returns the existing records first and then waits for new ones. A `Pull` keeps its log open.
 ///
 /// # Examples
 ///
 /// ```
-/// # use stratalog::{Batch, Hub, HubOptions, Log, PullOptions, SeqId, StreamId};
 /// # let dir = tempfile::tempdir()?;
-/// # let hub = Hub::new(Log::open(dir.path())?, HubOptions::new())?;
-/// # let stream = StreamId::from_u128(1);
-/// hub.append(stream, &Batch::one(b"hello"))?;
-/// let mut pull = hub.pull(stream, PullOptions::new().start(SeqId(0)))?;
-/// assert_eq!(pull.next_batch(None)?[0].payload, &b"hello"[..]);
+/// # let orders = stratalog::Log::open(dir.path())?.stream("orders");
+/// orders.append(["created"])?;
+/// let mut pull = orders.pull(stratalog::Start::Oldest)?;
+/// assert_eq!(pull.next_batch(None)?[0].payload, "created");
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 pub struct Pull {
-    state: Arc<HubState>,
+    state: SharedHub,
     stream: StreamId,
     end: Option<SeqId>,
     limits: BatchLimits,
@@ -47,11 +45,10 @@ pub struct Pull {
 }
 
 impl Pull {
-    pub(super) fn new(state: &Arc<HubState>, stream: StreamId, options: &PullOptions) -> Result<Self> {
+    pub(crate) fn new(state: SharedHub, stream: StreamId, options: &PullOptions) -> Result<Self> {
         options.limits.validate()?;
         let ((start, lease), end) = (state.prepare_start(stream, &options.start, options.end)?, options.end);
         let pull = Pull {
-            state: Arc::clone(state),
             stream,
             end,
             limits: options.limits,
@@ -61,8 +58,9 @@ impl Pull {
             cache: Arc::default(),
             waker: Arc::new(PullWaker::new(state.next_key())),
             _lease: lease,
+            state,
         };
-        state.dispatcher.add_pull(stream, &pull.waker);
+        pull.state.dispatcher.add_pull(stream, &pull.waker);
         Ok(pull)
     }
 
@@ -72,7 +70,7 @@ impl Pull {
     /// [`is_finished`](Pull::is_finished) to distinguish the two.
     ///
     /// # Errors
-    /// Returns [`Error::Closed`](crate::Error::Closed) if the hub or the log is closed. A read error, such as
+    /// Returns [`Error::Closed`](crate::Error::Closed) if the log or its hub is closed. A read error, such as
     /// corruption, is reported after the records that precede it, and the next call continues past it.
     pub fn next_batch(&mut self, timeout: Option<Duration>) -> Result<Vec<Record>> {
         let deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));

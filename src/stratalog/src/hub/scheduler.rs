@@ -17,7 +17,6 @@ use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use super::options::HubOptions;
 use super::pull::PullWaker;
 use super::reader::{BatchReader, ReaderCache};
 use super::subscription::{Subscription, SubscriptionId, Task};
@@ -25,6 +24,7 @@ use super::threads::{Role, STALL_TIMEOUT, TimerState, WorkerPool, WorkerWaker};
 use super::{Feed, FeedReader, delivery, lock_order};
 use crate::error::{Error, Result};
 use crate::ids::{SeqId, StreamId};
+use crate::options::HubOptions;
 use crate::sync::atomic::{AtomicBool, AtomicUsize, Ordering, fence};
 use crate::sync::thread::{self, Builder, ThreadId};
 use crate::sync::{Condvar, Instant, OrderedMutex};
@@ -173,6 +173,12 @@ impl Scheduler {
         let state = self.state.lock();
         let slot = state.slots.get(state.keys_by_id.get(id)?)?;
         Some((Arc::clone(&slot.subscription), slot.phase))
+    }
+
+    /// Returns the phase of a subscription, even if its status is no longer retained.
+    pub(super) fn phase(&self, subscription: &Subscription) -> Phase {
+        let termination = || subscription.termination.get().copied().unwrap_or(Termination::Unsubscribed);
+        self.state.lock().phase(subscription.key).unwrap_or_else(|| Phase::Terminated(termination()))
     }
 
     pub(super) fn all(&self) -> Vec<(Arc<Subscription>, Phase)> {
@@ -802,6 +808,7 @@ impl State {
             slot.cancel_reason.take().filter(|_| reason != Termination::Unsubscribed).unwrap_or(reason);
         let was_terminated = slot.phase.is_terminated();
         slot.phase = Phase::Terminated(reason);
+        let _ = slot.subscription.termination.set(reason);
         slot.subscription.cancel();
         match reason {
             Termination::Unsubscribed if was_terminated => self.remove_terminated(key),

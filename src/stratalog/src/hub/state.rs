@@ -1,11 +1,12 @@
 //! The state shared by a hub's handles and threads, and the routing of commits to subscribers.
 
 use std::collections::HashMap;
+use std::ops::Deref;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use super::delivery::{self, ScopeGuard};
-use super::options::{HubOptions, MAX_DELAY, Start, SubscribeOptions};
+use super::options::{MAX_DELAY, Start, SubscribeOptions};
 use super::pull::PullWaker;
 use super::scheduler::{CancelOutcome, Phase, Scheduler, Suspend, Termination, Yield};
 use super::subscription::{Consume, Subscription, SubscriptionId, SubscriptionStatus, Task};
@@ -15,26 +16,56 @@ use crate::ids::{SeqId, StreamId};
 use crate::log::deferred::{drop_catching_panic, in_waker};
 use crate::log::metadata::claims::{ClaimedCursor, Lease};
 use crate::log::{Appended, CommitObserver};
-use crate::sync::atomic::{AtomicU64, Ordering};
+use crate::options::HubOptions;
+use crate::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use crate::sync::{Instant, OrderedRwLock};
 
 static NEXT_HUB_ID: std::sync::atomic::AtomicU64 = std::sync::atomic::AtomicU64::new(1);
+
+/// An owning handle to a hub's state. Dropping the last one closes the hub, whose threads also reference it.
+#[derive(Clone)]
+pub(crate) struct SharedHub(Arc<CloseOnDrop>);
+
+struct CloseOnDrop(Arc<HubState>);
+
+impl SharedHub {
+    /// The options must be valid.
+    pub(crate) fn new(feed: Arc<dyn Feed>, options: &HubOptions) -> Self {
+        SharedHub(Arc::new(CloseOnDrop(HubState::new(feed, options))))
+    }
+}
+
+impl Deref for SharedHub {
+    type Target = HubState;
+
+    fn deref(&self) -> &HubState {
+        &self.0.0
+    }
+}
+
+impl Drop for CloseOnDrop {
+    fn drop(&mut self) {
+        self.0.close();
+    }
+}
 
 /// The implementation of a hub.
 ///
 /// `unsubscribe` and `close` wait for running callbacks, and `append` waits for inline subscriptions. To
 /// avoid deadlock, none of them waits in a waker. In a callback only `unsubscribe` waits, and only if that
 /// would not create a cycle.
-pub(super) struct HubState {
+pub(crate) struct HubState {
     /// Unique within the process.
     id: u64,
     pub(super) feed: Arc<dyn Feed>,
     pub(super) dispatcher: Arc<Dispatcher>,
     next_key: AtomicU64,
+    /// Whether there has ever been an inline subscription. Until then, appends can bypass the hub.
+    has_inline: AtomicBool,
 }
 
 impl HubState {
-    pub(super) fn new(feed: Arc<dyn Feed>, options: &HubOptions) -> Arc<Self> {
+    fn new(feed: Arc<dyn Feed>, options: &HubOptions) -> Arc<Self> {
         let id = NEXT_HUB_ID.fetch_add(1, Ordering::Relaxed);
         let state = Arc::new_cyclic(|this: &Weak<Self>| {
             let this = Weak::clone(this);
@@ -47,7 +78,7 @@ impl HubState {
                 }
             };
             let dispatcher = Arc::new(Dispatcher::new(Scheduler::new(options, Box::new(run))));
-            HubState { id, feed, dispatcher, next_key: AtomicU64::new(1) }
+            HubState { id, feed, dispatcher, next_key: AtomicU64::new(1), has_inline: AtomicBool::new(false) }
         });
         let observer = Arc::clone(&state.dispatcher) as Arc<dyn CommitObserver>;
         state.feed.observe(Arc::downgrade(&observer));
@@ -59,9 +90,14 @@ impl HubState {
     }
 
     /// Fails if the hub is closed, or in a forked child, where its locks may never be released.
-    pub(super) fn check_open(&self) -> Result<()> {
+    pub(crate) fn check_open(&self) -> Result<()> {
         self.feed.check_process()?;
         if self.scheduler().is_closed() { Err(Error::Closed) } else { Ok(()) }
+    }
+
+    /// Returns whether appends must go through [`append`](Self::append) to reach inline subscriptions.
+    pub(super) fn delivers_inline(&self) -> bool {
+        self.has_inline.load(Ordering::Acquire) && self.check_open().is_ok()
     }
 
     /// Assigns a unique key to a subscription or pull consumer.
@@ -74,6 +110,8 @@ impl HubState {
         self.check_open()?;
         let start = match start {
             Start::Now => self.feed.committed(stream),
+            Start::Oldest => self.feed.purge_point(stream)?.map_or(SeqId(0), |point| point.seq_id),
+            Start::At(offset) => self.feed.resolve_unpurged(stream, offset.previous())?,
             Start::After(seq_id) => check_start(self.feed.as_ref(), stream, *seq_id)?,
             Start::Cursor(name) => cursor_start(self.feed.as_ref(), stream, name)?,
         };
@@ -105,7 +143,7 @@ impl HubState {
         stream: StreamId,
         options: &SubscribeOptions,
         consume: Consume,
-    ) -> Result<SubscriptionId> {
+    ) -> Result<Arc<Subscription>> {
         options.validate()?;
         if options.advance_cursor && self.feed.is_read_only() {
             return Err(Error::ReadOnly);
@@ -114,6 +152,9 @@ impl HubState {
         let key = self.next_key();
         let id = options.id.clone().unwrap_or_else(|| self.generate_id());
         let subscription = Arc::new(Subscription::new(key, id, stream, start, options, consume));
+        if subscription.is_inline() {
+            self.has_inline.store(true, Ordering::Release);
+        }
         let needs_timer = !subscription.is_inline() || self.feed.is_read_only();
         // Registering marks the subscription as running here, so no other thread can run or retire it.
         if let Err(error) = self.scheduler().register(&subscription, needs_timer) {
@@ -129,7 +170,7 @@ impl HubState {
                 return Err(error);
             }
         }
-        Ok(subscription.id.clone())
+        Ok(subscription)
     }
 
     /// Returns an unused ID. It is random so that it also differs from the IDs of earlier processes.
@@ -168,14 +209,20 @@ impl HubState {
         }
     }
 
-    pub(super) fn unsubscribe(&self, id: &SubscriptionId) {
+    pub(crate) fn unsubscribe(&self, id: &SubscriptionId) {
         // A forked child has no hub threads, so it would wait forever.
         if self.feed.check_process().is_err() {
             return;
         }
-        let Some((subscription, _)) = self.scheduler().find(id) else { return };
-        if !self.remove(&subscription, Termination::Unsubscribed) && !in_waker() {
-            self.scheduler().wait_until_stopped(&subscription);
+        if let Some((subscription, _)) = self.scheduler().find(id) {
+            self.stop(&subscription);
+        }
+    }
+
+    /// Unsubscribes, and waits for a running callback unless that could deadlock.
+    pub(super) fn stop(&self, subscription: &Subscription) {
+        if !self.remove(subscription, Termination::Unsubscribed) && !in_waker() {
+            self.scheduler().wait_until_stopped(subscription);
         }
     }
 
@@ -203,29 +250,35 @@ impl HubState {
         drop_catching_panic(subscription.cache.take());
     }
 
-    pub(super) fn close(&self) {
+    pub(crate) fn close(&self) {
         if self.feed.check_process().is_err() {
             return;
         }
         self.dispatcher.close();
+        self.drop_callbacks();
+        if !delivery::in_callback() && !delivery::on_hub_thread(self.id) {
+            self.scheduler().join();
+        }
+    }
+
+    /// Retires the subscriptions of a closed hub, except those that are running.
+    pub(super) fn drop_callbacks(&self) {
         self.dispatcher.clear();
         for (subscription, phase) in self.scheduler().all() {
             if phase.is_terminated() && subscription.task.lock().is_some() {
                 self.remove(&subscription, Termination::Closed);
             }
         }
-        if !delivery::in_callback() && !delivery::on_hub_thread(self.id) {
-            self.scheduler().join();
-        }
     }
 
     /// Calls `append`, then delivers the new records to the stream's inline subscriptions.
-    pub(super) fn append<E: From<Error>>(
+    ///
+    /// The caller must have ruled out a forked child process.
+    pub(crate) fn append<E>(
         &self,
         stream: StreamId,
         append: impl FnOnce() -> Result<Appended, E>,
     ) -> Result<Appended, E> {
-        self.check_open()?;
         let _guard = InlineAppendGuard::new(self, stream);
         let appended = append()?;
         if let Some(last) = appended.last_seq_id() {
@@ -234,10 +287,15 @@ impl HubState {
         Ok(appended)
     }
 
+    /// Like [`deliver`](Self::deliver), but stops at the last record that the feed knows to be committed.
+    pub(crate) fn deliver_committed(&self, stream: StreamId, upto: SeqId) {
+        self.deliver(stream, upto.min(self.feed.committed(stream)));
+    }
+
     /// Runs or waits for each inline subscription of `stream` until it reaches `upto`, fails or terminates.
     ///
     /// In a callback, subscriptions that are already running are skipped.
-    pub(super) fn deliver(&self, stream: StreamId, upto: SeqId) {
+    fn deliver(&self, stream: StreamId, upto: SeqId) {
         let Some(subscribers) = self.dispatcher.subscribers(stream) else { return };
         for subscription in &subscribers.inline {
             if self.scheduler().claim_or_wait(subscription, upto) {
@@ -246,17 +304,25 @@ impl HubState {
         }
     }
 
-    pub(super) fn wait_for(
+    pub(crate) fn wait_for(
         &self,
         id: &SubscriptionId,
         seq_id: SeqId,
         timeout: Option<Duration>,
     ) -> Result<bool> {
         self.check_open()?;
-        let invalid = |reason: &str| {
-            Error::Invalid(format!("cannot wait for subscription {id} to reach SeqId {seq_id}: {reason}"))
-        };
-        let (subscription, _) = self.scheduler().find(id).ok_or_else(|| invalid("it does not exist"))?;
+        let found = self.scheduler().find(id).ok_or_else(|| cannot_wait(id, seq_id, "it does not exist"));
+        self.wait_until_consumed(&found?.0, seq_id, timeout)
+    }
+
+    pub(super) fn wait_until_consumed(
+        &self,
+        subscription: &Subscription,
+        seq_id: SeqId,
+        timeout: Option<Duration>,
+    ) -> Result<bool> {
+        self.check_open()?;
+        let invalid = |reason: &str| cannot_wait(&subscription.id, seq_id, reason);
         if subscription.position() >= seq_id {
             return Ok(true);
         }
@@ -271,7 +337,7 @@ impl HubState {
             return Err(Error::NotCommitted { seq_id, committed });
         }
         let deadline = timeout.map(|timeout| Instant::now() + timeout.min(MAX_DELAY));
-        self.scheduler().wait_for(&subscription, seq_id, deadline);
+        self.scheduler().wait_for(subscription, seq_id, deadline);
         // A subscription can reach `seq_id` and then end, so the position is read last.
         let terminated = subscription.is_cancelled();
         let reached = subscription.position() >= seq_id;
@@ -279,27 +345,40 @@ impl HubState {
             return Ok(reached);
         }
         self.check_open()?;
-        Err(match self.status(id).and_then(|status| status.last_error) {
+        Err(match self.status_of(subscription, self.scheduler().phase(subscription)).last_error {
             Some(error) => invalid(&format!("it has terminated, and its last error was: {error}")),
             None => invalid("it has terminated"),
         })
     }
 
-    pub(super) fn status(&self, id: &SubscriptionId) -> Option<SubscriptionStatus> {
+    pub(crate) fn status(&self, id: &SubscriptionId) -> Option<SubscriptionStatus> {
         let (subscription, phase) = self.scheduler().find(id)?;
         Some(self.status_of(&subscription, phase))
     }
 
-    pub(super) fn statuses(&self) -> Vec<SubscriptionStatus> {
+    pub(crate) fn statuses(&self) -> Vec<SubscriptionStatus> {
         let mut all = self.scheduler().all();
         all.sort_unstable_by(|(a, _), (b, _)| a.id.cmp(&b.id));
         all.iter().map(|(subscription, phase)| self.status_of(subscription, *phase)).collect()
     }
 
-    fn status_of(&self, subscription: &Subscription, phase: Phase) -> SubscriptionStatus {
+    pub(crate) fn evicted_statuses(&self) -> u64 {
+        self.scheduler().evicted_statuses()
+    }
+
+    /// Returns the stream that a subscription delivers, or `None` if the ID is unknown.
+    pub(crate) fn stream_of(&self, id: &SubscriptionId) -> Option<StreamId> {
+        self.scheduler().find(id).map(|(subscription, _)| subscription.stream)
+    }
+
+    pub(super) fn status_of(&self, subscription: &Subscription, phase: Phase) -> SubscriptionStatus {
         let waiting_for_worker = phase == Phase::Queued && self.scheduler().is_saturated();
         subscription.status(self.feed.as_ref(), phase, waiting_for_worker)
     }
+}
+
+fn cannot_wait(id: &SubscriptionId, seq_id: SeqId, reason: &str) -> Error {
+    Error::Invalid(format!("cannot wait for subscription {id} to reach SeqId {seq_id}: {reason}"))
 }
 
 fn check_start(feed: &dyn Feed, stream: StreamId, start: SeqId) -> Result<SeqId> {

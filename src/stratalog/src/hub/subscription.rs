@@ -1,7 +1,7 @@
 //! A subscription's identity, callback, progress and status.
 
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use super::options::{BatchLimits, DeadLetterHook, Delivery, Start, SubscribeOptions};
 use super::reader::{BatchReader, ReaderCache};
@@ -128,6 +128,8 @@ pub(super) struct Subscription {
     pub(super) notified: AtomicBool,
     /// Once set, the callback must not be called again.
     cancelled: AtomicBool,
+    /// Outlives the scheduler's record of the subscription.
+    pub(super) termination: OnceLock<Termination>,
     /// The SeqId through which the stream has been consumed.
     position: AtomicU64,
     /// The highest SeqId that a thread has waited for. Records up to it are delivered without lingering.
@@ -222,6 +224,7 @@ impl Subscription {
             options,
             notified: AtomicBool::new(false),
             cancelled: AtomicBool::new(false),
+            termination: OnceLock::new(),
             position: AtomicU64::new(start.0),
             awaited: AtomicU64::new(0),
             progress: OrderedMutex::new(lock_order::PROGRESS, Progress::default()),

@@ -57,6 +57,10 @@ pub(super) fn run(state: &HubState, role: Role) {
                 scheduler.park_timer(poller.as_mut().map(|poller| poller.poll(state)));
             }
             scheduler.stop_timer();
+            // Closing the log runs no user code, and a callback may hold the last handle to the log.
+            if scheduler.is_closed() {
+                state.drop_callbacks();
+            }
         }
     }
 }

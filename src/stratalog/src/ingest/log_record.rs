@@ -60,6 +60,12 @@ pub struct NotARecord {
     pub source: DecodeError,
 }
 
+/// Decodes a record, and reports its position if it is invalid.
+pub(super) fn decode_located(record: Record) -> Result<LogRecord, NotARecord> {
+    let Record { stream, seq_id, log_offset, .. } = record;
+    LogRecord::decode(record).map_err(|source| NotARecord { stream, seq_id, log_offset, source })
+}
+
 /// Replaces the contents of `buffer` with the longest decodable prefix of `records`.
 ///
 /// Fails only if the first record is invalid, so that a consumer receives all records before an invalid one.
@@ -69,12 +75,9 @@ pub(super) fn decode_prefix(
 ) -> Result<(), NotARecord> {
     buffer.clear();
     for record in records {
-        let Record { stream, seq_id, log_offset, .. } = record;
-        match LogRecord::decode(record) {
+        match decode_located(record) {
             Ok(record) => buffer.push(record),
-            Err(source) if buffer.is_empty() => {
-                return Err(NotARecord { stream, seq_id, log_offset, source });
-            }
+            Err(error) if buffer.is_empty() => return Err(error),
             Err(_) => break,
         }
     }

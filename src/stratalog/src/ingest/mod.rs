@@ -1,14 +1,14 @@
 //! The ingest API for a vector database, modeled on Chroma's.
 //!
 //! [`Ingest`] is the entry point. It implements [`Producer`] and [`Consumer`] on a local log or any other
-//! [backend](crate::backend). Each collection is stored as one stream.
+//! [backend](crate::backend). Each [`Collection`] is stored as one stream.
 //!
 //! An [`OperationRecord`] describes one change to a collection. [`OperationRecord::encode_into`] serializes
 //! it, and [`RecordView::decode`] validates the bytes and reads them in place. With the `json` feature,
 //! `parse_line` and `write_line` convert records to and from JSON Lines. All conversions are lossless.
 //!
 //! ```
-//! use bytes::Bytes;
+//! use stratalog::Bytes;
 //! use stratalog::ingest::{OperationRecord, RecordView};
 //!
 //! let record = OperationRecord::add("libc6")
@@ -27,8 +27,11 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
+mod admin;
 mod codec;
+mod collection;
 mod condition;
+mod cursor;
 mod error;
 mod handle;
 #[cfg(feature = "json")]
@@ -41,11 +44,14 @@ mod status;
 mod traits;
 
 pub use crate::log::cancellation::Cancellation;
+pub use admin::Admin;
 pub use codec::{
     DecodeError, EmbeddingView, EncodeError, MAX_ID_BYTES, MAX_KEY_BYTES, MAX_METADATA_ENTRIES,
     MAX_PAYLOAD_BYTES, MetadataView, RECORD_VERSION, RecordView, ValueView,
 };
+pub use collection::{Collection, LogRecords};
 pub use condition::Condition;
+pub use cursor::CollectionCursor;
 pub use error::{Error, Result};
 pub use handle::Ingest;
 #[cfg(feature = "json")]

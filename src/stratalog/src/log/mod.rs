@@ -28,10 +28,11 @@ pub(crate) mod snapshot;
 pub mod stats;
 mod write;
 
+use std::any::Any;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::RangeBounds;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 
 use crate::batch::Batch;
 use crate::error::{Error, Result};
@@ -50,7 +51,6 @@ pub use observers::CommitObserver;
 pub(crate) use observers::Observers;
 pub use read::reader::{Reader, WithForks};
 pub use read::{Record, RecordRef};
-pub use snapshot::SnapshotOptions;
 pub(crate) use stats::{
     CompactReport, DirectoryStats, LogStats, OverrunCursor, RecoveryReport, SnapshotOrigin, SnapshotReport,
     StreamStats,
@@ -60,11 +60,13 @@ pub use write::{AppendOptions, Appended, PendingAppend};
 
 /// A handle to an open write-ahead log.
 ///
-/// A log stores records in streams. Any number of threads can append and read concurrently, but only one
-/// process at a time can open a directory for writing. See the [crate documentation](crate) for a tutorial.
+/// A log stores records in streams, which are appended to and read through [`stream`](Log::stream). Any number
+/// of threads can do so concurrently, but only one process at a time can open a directory for writing. See
+/// the [crate documentation](crate) for a tutorial.
 ///
 /// Cloning a `Log` is cheap and returns another handle to the same log. The log closes when the last handle
-/// is dropped. Call [`close`](Log::close) instead to find out whether the shutdown succeeded.
+/// is dropped, including those of its streams, cursors and subscriptions. Call [`close`](Log::close) instead
+/// to find out whether the shutdown succeeded.
 ///
 /// # Committed and durable records
 ///
@@ -79,22 +81,26 @@ pub use write::{AppendOptions, Appended, PendingAppend};
 /// # Examples
 ///
 /// ```
-/// use stratalog::{Batch, Log, SeqId, StreamId};
+/// use stratalog::Log;
 /// # let dir = tempfile::tempdir()?;
 /// let log = Log::open(dir.path())?;
-/// let stream = StreamId::from_u128(1);
-/// let appended = log.append(stream, &Batch::one(b"hello"))?;
-/// assert_eq!(appended.first_seq_id, SeqId(1));
-/// assert_eq!(log.record(SeqId(1))?.unwrap().payload, &b"hello"[..]);
+/// let appended = log.stream("greetings").append(["hello"])?;
+/// assert_eq!(log.record(appended.first_seq_id)?.unwrap().payload, "hello");
 /// log.close()?;
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[derive(Clone)]
 pub struct Log {
+    /// The log's hub, which a higher layer creates on first use. It is dropped before `owner`.
+    hub: Arc<OnceLock<Box<dyn Any + Send + Sync>>>,
     owner: Arc<LogOwner>,
 }
 
 impl Log {
+    fn new(owner: Arc<LogOwner>) -> Log {
+        Log { hub: Arc::default(), owner }
+    }
+
     /// Opens the log in `directory` for reading and writing, with the default [`Options`].
     ///
     /// Creates the log if it does not exist, and recovers it if it was not closed cleanly.
@@ -154,9 +160,7 @@ impl Log {
         self.owner.close()
     }
 
-    /// Returns whether the log was closed through any of its handles.
-    #[must_use]
-    pub fn is_closed(&self) -> bool {
+    pub(crate) fn is_closed(&self) -> bool {
         self.inner().check_open().is_err()
     }
 
@@ -171,10 +175,15 @@ impl Log {
         }
     }
 
-    /// Returns the source of this log if it was created by [`snapshot`](Log::snapshot).
-    #[must_use]
-    pub fn origin(&self) -> Option<SnapshotOrigin> {
+    pub(crate) fn origin(&self) -> Option<SnapshotOrigin> {
         self.inner().origin.as_ref().map(SnapshotOrigin::from_file)
+    }
+
+    /// Returns the absolute path of the log's directory when it was opened, or `None` for other
+    /// [storage](crate::storage).
+    #[must_use]
+    pub fn path(&self) -> Option<&std::path::Path> {
+        self.inner().storage().path()
     }
 
     /// Returns the report of the recovery that ran when the log was opened.
@@ -183,88 +192,21 @@ impl Log {
         &self.inner().recovery_report
     }
 
-    /// Appends a batch to `stream` and blocks until it is committed.
-    ///
-    /// The batch is atomic: after a crash, the log contains either all of its records or none. Batches from
-    /// concurrent calls are written together and share one sync. Appending an empty batch does nothing.
-    ///
-    /// # Errors
-    ///
-    /// * [`Error::Limit`] if the batch or a record is too large, [`Error::Exhausted`] if no SeqIds are left,
-    ///   or [`Error::Closed`] if the log is closed. Nothing was written.
-    /// * [`Error::Io`] if a file operation fails. The batch does not become visible while the log stays open,
-    ///   but recovery may still find the complete batch.
-    /// * [`Error::Poisoned`] if the log is [poisoned](Log#poisoning). Reopen it to find out whether the batch
-    ///   was stored.
-    ///
-    /// # Examples
-    ///
-    /// ```
-    /// # use stratalog::{Batch, Log, LogOffset, StreamId};
-    /// # let dir = tempfile::tempdir()?;
-    /// # let log = Log::open(dir.path())?;
-    /// let mut batch = Batch::new();
-    /// batch.push(b"debit");
-    /// batch.push(b"credit");
-    /// let appended = log.append(StreamId::named("ledger"), &batch)?;
-    /// assert!(appended.log_offsets().eq([LogOffset(1), LogOffset(2)]));
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
-    /// ```
-    pub fn append(&self, stream: StreamId, batch: &Batch) -> Result<Appended> {
+    #[cfg(test)]
+    pub(crate) fn append(&self, stream: StreamId, batch: &Batch) -> Result<Appended> {
         self.inner().appender.append(stream, batch, &AppendOptions::default())
     }
 
-    /// Appends a batch conditionally or idempotently. See [`AppendOptions`] for an example.
-    ///
-    /// # Errors
-    ///
-    /// In addition to the errors of [`append`](Log::append), the following reject the batch before it is
-    /// written:
-    ///
-    /// * [`Error::SeqIdMismatch`], [`Error::Conflict`] or [`Error::SequenceGap`] if a condition is not met.
-    /// * [`Error::StaleSequence`] if the producer has already appended a later batch.
-    /// * [`Error::Limit`] if a new producer would exceed [`Options::max_producers`].
-    /// * [`Error::QueueFull`] if the queue is full and [`AppendOptions::fail_if_full`] is set.
-    pub fn append_with(&self, stream: StreamId, batch: &Batch, options: &AppendOptions) -> Result<Appended> {
+    pub(crate) fn append_with(
+        &self,
+        stream: StreamId,
+        batch: &Batch,
+        options: &AppendOptions,
+    ) -> Result<Appended> {
         self.inner().appender.append(stream, batch, options)
     }
 
-    /// Queues a batch for `stream` without waiting for it to be committed.
-    ///
-    /// Call [`PendingAppend::wait`] or `.await` the returned value to get the result. Batches are committed
-    /// in the order of submission. This method blocks while the [queue](Options::queue_bytes) is full. Unless
-    /// the log uses `Durability::Sync`, it may commit the batch immediately.
-    ///
-    /// # Errors
-    ///
-    /// Returns the same errors as [`append`](Log::append) if the batch is rejected or an immediate commit
-    /// fails. The [`PendingAppend`] reports any later error.
-    ///
-    /// # Examples
-    ///
-    /// ```
-    /// # use stratalog::{Batch, Log, StreamId};
-    /// # let dir = tempfile::tempdir()?;
-    /// # let log = Log::open(dir.path())?;
-    /// # let orders = StreamId::named("orders");
-    /// // Both batches are in flight together, so they can share a sync.
-    /// let first = log.submit(orders, &Batch::one(b"created"))?;
-    /// let second = log.submit(orders, &Batch::one(b"paid"))?;
-    /// assert!(first.wait()?.first_seq_id < second.wait()?.first_seq_id);
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
-    /// ```
-    pub fn submit(&self, stream: StreamId, batch: &Batch) -> Result<PendingAppend> {
-        self.inner().appender.submit(stream, batch, &AppendOptions::default())
-    }
-
-    /// Queues a batch like [`submit`](Log::submit), with the given options.
-    ///
-    /// Conditions are evaluated as if all batches in flight were already committed.
-    ///
-    /// # Errors
-    ///
-    /// Returns the same errors as [`append_with`](Log::append_with).
-    pub fn submit_with(
+    pub(crate) fn submit_with(
         &self,
         stream: StreamId,
         batch: &Batch,
@@ -290,14 +232,15 @@ impl Log {
     /// # Examples
     ///
     /// ```
-    /// # use stratalog::{Batch, Log, SeqId, StreamId};
+    /// # use stratalog::Log;
     /// # let dir = tempfile::tempdir()?;
     /// # let log = Log::open(dir.path())?;
+    /// let orders = log.stream("orders");
     /// for event in ["created", "paid"] {
-    ///     let _ = log.submit(StreamId::named("orders"), &Batch::one(event.as_bytes()))?;
+    ///     let _ = orders.submit([event])?;
     /// }
     /// log.sync()?;
-    /// assert_eq!(log.durable(), SeqId(2));
+    /// assert_eq!(log.durable(), log.committed());
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn sync(&self) -> Result<()> {
@@ -325,17 +268,7 @@ impl Log {
         self.inner().appender.last_sequence(producer)
     }
 
-    /// Forgets the producers that have not appended after `upto`, and returns how many were removed.
-    ///
-    /// Use this to stay below [`Options::max_producers`]. Only forget producers that will not retry, because
-    /// their retries would be appended as new batches.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`Error::NotCommitted`] if `upto` is not committed. Also fails if the
-    /// [checkpoint](Log::checkpoint) cannot be written, in which case the producers may reappear after a
-    /// crash.
-    pub fn forget_producers(&self, upto: SeqId) -> Result<u64> {
+    pub(crate) fn forget_producers(&self, upto: SeqId) -> Result<u64> {
         let committed = SeqId(self.inner().last_visible_seq());
         if upto > committed {
             return Err(Error::NotCommitted { seq_id: upto, committed });
@@ -343,57 +276,19 @@ impl Log {
         self.forget_producers_by(|_| upto)
     }
 
-    /// Like [`forget_producers`](Log::forget_producers), with a separate SeqId for each producer.
-    ///
-    /// `upto` must return the same SeqId each time it is called for a producer, and must not use the log.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the [checkpoint](Log::checkpoint) cannot be written.
-    pub fn forget_producers_by(&self, upto: impl Fn(ProducerId) -> SeqId) -> Result<u64> {
+    pub(crate) fn forget_producers_by(&self, upto: impl Fn(ProducerId) -> SeqId) -> Result<u64> {
         self.inner().forget_producers(&upto)
     }
 
-    /// Skips ahead to the SeqId `next`, so that this log can continue the numbering of another log.
-    ///
-    /// The next record is assigned `next`, or a later SeqId if the log first writes a control record. Skipped
-    /// SeqIds are never assigned. Does nothing if `next` is already the next SeqId.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`Error::OutOfRange`] if `next` was already assigned or would skip past
-    /// [`LogOffset::MAX_START`], in addition to the errors of [`append`](Log::append).
-    pub fn continue_at(&self, next: SeqId) -> Result<()> {
+    pub(crate) fn continue_at(&self, next: SeqId) -> Result<()> {
         gap::continue_at(self, next)
     }
 
-    /// Skips ahead to the log offset `next` in `stream`, typically to migrate a stream from another system.
-    ///
-    /// The stream must be new or fully purged. Its next record is assigned exactly `next`, and its cursors
-    /// move to just before that offset. Does nothing if `next` is already the stream's next log offset.
-    ///
-    /// A log offset never exceeds its record's SeqId, so SeqIds skip ahead too if necessary. A subscription
-    /// that is waiting for the stream's next record stops with [`Error::Purged`] and must be recreated.
-    ///
-    /// # Errors
-    ///
-    /// * [`Error::OutOfRange`] if `next` was already assigned or would skip past [`LogOffset::MAX_START`].
-    /// * [`Error::Invalid`] if the stream contains records.
-    /// * [`Error::Limit`] if the stream has more than 65,536 cursors.
-    /// * Any error of [`append`](Log::append).
-    pub fn continue_stream_at(&self, stream: StreamId, next: LogOffset) -> Result<()> {
+    pub(crate) fn continue_stream_at(&self, stream: StreamId, next: LogOffset) -> Result<()> {
         gap::continue_stream_at(self, stream, next)
     }
 
-    /// Resets the timestamp of future records to the system clock.
-    ///
-    /// Timestamps normally never decrease, so a clock that was once far ahead pins all later records to that
-    /// time (see [`LogStats::newest_unix_micros`]). This method lets timestamps step back once.
-    ///
-    /// # Errors
-    ///
-    /// Returns the same errors as [`checkpoint`](Log::checkpoint).
-    pub fn reset_time(&self) -> Result<()> {
+    pub(crate) fn reset_time(&self) -> Result<()> {
         self.inner().reset_time()
     }
 
@@ -410,12 +305,7 @@ impl Log {
         read::read_record(self.inner(), seq_id)
     }
 
-    /// Returns the record at `log_offset` in `stream`, or `None` if it has not been committed.
-    ///
-    /// # Errors
-    ///
-    /// Returns the same errors as [`record`](Log::record).
-    pub fn record_at(&self, stream: StreamId, log_offset: LogOffset) -> Result<Option<Record>> {
+    pub(crate) fn record_at(&self, stream: StreamId, log_offset: LogOffset) -> Result<Option<Record>> {
         self.inner().check_open()?;
         Reader::for_stream(Arc::clone(self.inner()), stream, &(log_offset..=log_offset)).next_record()
     }
@@ -438,41 +328,16 @@ impl Log {
         Ok(Reader::for_log(Arc::clone(self.inner()), &range))
     }
 
-    /// Returns a reader over the records of `stream` in a range of log offsets, in order.
-    ///
-    /// The start of the range is treated as in [`reader`](Log::reader).
-    ///
-    /// # Errors
-    ///
-    /// Returns [`Error::OutOfRange`] if the range starts after the stream's next log offset, and
-    /// [`Error::Closed`] if the log is closed.
-    ///
-    /// # Examples
-    ///
-    /// ```
-    /// # use stratalog::{Batch, Log, LogOffset, StreamId};
-    /// # let dir = tempfile::tempdir()?;
-    /// # let log = Log::open(dir.path())?;
-    /// # let orders = StreamId::named("orders");
-    /// log.append(orders, &Batch::one(b"created"))?;
-    /// log.append(orders, &Batch::one(b"paid"))?;
-    ///
-    /// let mut reader = log.stream_reader(orders, LogOffset(2)..)?;
-    /// assert_eq!(reader.next_record()?.unwrap().payload, "paid");
-    /// assert!(reader.next_record()?.is_none());
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
-    /// ```
-    pub fn stream_reader(&self, stream: StreamId, range: impl RangeBounds<LogOffset>) -> Result<Reader> {
+    pub(crate) fn stream_reader(
+        &self,
+        stream: StreamId,
+        range: impl RangeBounds<LogOffset>,
+    ) -> Result<Reader> {
         start::check_offsets(self, stream, &range)?;
         Ok(Reader::for_stream(Arc::clone(self.inner()), stream, &range))
     }
 
-    /// Returns a reader over the records of `stream` in a range of SeqIds, in order.
-    ///
-    /// # Errors
-    ///
-    /// Returns the same errors as [`reader`](Log::reader).
-    pub fn stream_reader_by_seq_id(
+    pub(crate) fn stream_reader_by_seq_id(
         &self,
         stream: StreamId,
         range: impl RangeBounds<SeqId>,
@@ -511,16 +376,7 @@ impl Log {
         read::first_seq_id_since(self, unix_micros)
     }
 
-    /// Returns the log offset of the first record appended to `stream` at or after a time, or the next log
-    /// offset if there is none.
-    ///
-    /// The time is in microseconds since the Unix epoch. This checks the index of each segment from that time
-    /// onwards until it finds a record.
-    ///
-    /// # Errors
-    ///
-    /// Returns the same errors as [`first_seq_id_since`](Log::first_seq_id_since).
-    pub fn first_log_offset_since(&self, stream: StreamId, unix_micros: i64) -> Result<LogOffset> {
+    pub(crate) fn first_log_offset_since(&self, stream: StreamId, unix_micros: i64) -> Result<LogOffset> {
         read::first_log_offset_since(self, stream, unix_micros)
     }
 
@@ -536,247 +392,70 @@ impl Log {
         Ok(self.inner().refresh()?.has_new_records)
     }
 
-    /// [Refreshes](Log::refresh) a read-only log, and returns the number of complete records that it still
-    /// hides because they may not be durable.
-    ///
-    /// A running writer confirms such records shortly. If the writer has crashed, they are recovered when the
-    /// log is next opened for writing. A writable log always returns 0.
-    ///
-    /// # Errors
-    ///
-    /// Returns the same errors as [`refresh`](Log::refresh).
-    pub fn unconfirmed_records(&self) -> Result<u64> {
+    pub(crate) fn unconfirmed_records(&self) -> Result<u64> {
         self.inner().check_open()?;
         Ok(self.inner().refresh()?.unconfirmed)
     }
 
-    /// Returns statistics about the committed records of `stream`, or `None` if it has never had a record.
-    ///
-    /// # Errors
-    ///
-    /// Never fails, because the statistics are kept in memory.
-    pub fn stream(&self, stream: StreamId) -> Result<Option<StreamStats>> {
-        Ok(self.cached_stream_stats(stream))
+    pub(crate) fn stream_stats(&self, stream: StreamId) -> Option<StreamStats> {
+        self.cached_stream_stats(stream)
     }
 
     /// Returns statistics for every stream, sorted by ID.
-    ///
-    /// # Errors
-    ///
-    /// Never fails, because the statistics are kept in memory.
-    pub fn streams(&self) -> Result<Vec<StreamStats>> {
-        Ok(stats::all_stream_stats(self))
+    #[must_use]
+    pub fn streams(&self) -> Vec<StreamStats> {
+        stats::all_stream_stats(self)
     }
 
-    /// Registers a stream name and returns its ID, which equals [`StreamId::named(name)`](StreamId::named).
-    ///
-    /// Registration is only needed for [`stream_names`](Log::stream_names) to list the name. A new name is
-    /// committed like an append, and is removed when its stream is deleted. Names that parse as UUIDs are not
-    /// stored.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`Error::OutOfRange`] if the name is empty and [`Error::Limit`] if it exceeds 255 bytes. Also
-    /// returns any error of [`append`](Log::append).
-    pub fn name_stream(&self, name: &str) -> Result<StreamId> {
+    pub(crate) fn name_stream(&self, name: &str) -> Result<StreamId> {
         attributes::name_stream(self.inner(), name)
     }
 
-    /// Returns the registered stream names by ID.
+    /// Returns the [names](crate::Stream#names) of the streams by ID.
     #[must_use]
     pub fn stream_names(&self) -> BTreeMap<StreamId, String> {
         self.inner().metadata.read().attributes().names()
     }
 
-    /// Stores a small value with `stream`, such as a Raft vote or the position of a snapshot.
-    ///
-    /// The attribute is durable when this returns, whatever the log's [`Durability`](crate::Durability), and
-    /// so is every record committed before it. The stream does not need to have records. Attributes never
-    /// block a purge, are not inherited by forks, and are deleted with their stream.
-    ///
-    /// # Errors
-    ///
-    /// * [`Error::OutOfRange`] if the key is empty.
-    /// * [`Error::Limit`] if the key exceeds 255 bytes, the value exceeds 4,096 bytes, the stream would have
-    ///   more than 256 attributes, or all attributes and names in the log would exceed 256 MiB.
-    /// * Any error of [`append`](Log::append) or [`sync`](Log::sync).
-    ///
-    /// # Examples
-    ///
-    /// ```
-    /// # use stratalog::{Log, StreamId};
-    /// # let dir = tempfile::tempdir()?;
-    /// # let log = Log::open(dir.path())?;
-    /// # let raft = StreamId::named("raft");
-    /// log.set_attribute(raft, "vote", "term 7, node 2")?;
-    /// assert_eq!(log.attribute(raft, "vote").unwrap(), b"term 7, node 2");
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
-    /// ```
-    pub fn set_attribute(&self, stream: StreamId, key: &str, value: impl AsRef<[u8]>) -> Result<()> {
+    pub(crate) fn set_attribute(&self, stream: StreamId, key: &str, value: impl AsRef<[u8]>) -> Result<()> {
         attributes::set(self.inner(), &[stream], key, Some(value.as_ref()))
     }
 
-    /// Durably removes an attribute, if it exists.
-    ///
-    /// # Errors
-    ///
-    /// Returns the same errors as [`set_attribute`](Log::set_attribute).
-    pub fn remove_attribute(&self, stream: StreamId, key: &str) -> Result<()> {
+    pub(crate) fn remove_attribute(&self, stream: StreamId, key: &str) -> Result<()> {
         attributes::set(self.inner(), &[stream], key, None)
     }
 
-    /// Returns the value of an [attribute](Log::set_attribute), if it exists.
-    #[must_use]
-    pub fn attribute(&self, stream: StreamId, key: &str) -> Option<Vec<u8>> {
+    pub(crate) fn attribute(&self, stream: StreamId, key: &str) -> Option<Vec<u8>> {
         let state = self.inner().metadata.read();
         state.attributes().of(stream).find(|(stored, _)| *stored == key).map(|(_, value)| value.to_vec())
     }
 
-    /// Returns the [attributes](Log::set_attribute) of `stream` by key.
-    #[must_use]
-    pub fn attributes(&self, stream: StreamId) -> BTreeMap<String, Vec<u8>> {
+    pub(crate) fn attributes(&self, stream: StreamId) -> BTreeMap<String, Vec<u8>> {
         let state = self.inner().metadata.read();
         state.attributes().of(stream).map(|(key, value)| (key.to_owned(), value.to_vec())).collect()
     }
 
-    /// Creates the stream `target` as a fork of `source`, and returns the last log offset that they share.
-    ///
-    /// The fork inherits the unpurged records of `source` starting at `from`, with the same log offsets,
-    /// SeqIds, timestamps and payloads. No data is copied, so forking costs about as much as moving a cursor.
-    /// Afterwards the streams are independent: appending to, purging or deleting one does not affect the
-    /// other. If `source` has never had a record, `target` stays empty and can be the target of another fork.
-    ///
-    /// All cursors of `source` are copied, so that purging the fork cannot remove records that a consumer
-    /// still needs. Drop any that are unnecessary. A cursor that is behind `from` is moved to just before
-    /// `from`.
-    ///
-    /// Subscriptions that are waiting for the first record of `target` receive the inherited records. A
-    /// subscription that starts before the fork's purge point stops with [`Error::Purged`] and must be
-    /// recreated.
-    ///
-    /// [`reader`](Log::reader) and [`record`](Log::record) return a record only for the stream it was
-    /// appended to, and only until that stream purges it. [`Reader::with_forks`] also returns it for each
-    /// fork.
-    ///
-    /// # Errors
-    ///
-    /// * [`Error::StreamExists`] if `target` equals `source`, has a cursor or has ever had a record.
-    /// * [`Error::OutOfRange`] if `from` is beyond the next log offset of `source`.
-    /// * [`Error::Limit`] if `source` has more than 65,536 cursors, or forks would nest more than 1,000 deep.
-    /// * Any error of [`append`](Log::append).
-    ///
-    /// # Examples
-    ///
-    /// ```
-    /// # use stratalog::{Batch, Log, LogOffset, StreamId};
-    /// # let dir = tempfile::tempdir()?;
-    /// # let log = Log::open(dir.path())?;
-    /// let (draft, published) = (StreamId::named("draft"), StreamId::named("published"));
-    /// log.append(draft, &Batch::one(b"hello"))?;
-    /// log.fork(draft, published, LogOffset(1))?;
-    /// log.append(draft, &Batch::one(b"world"))?;
-    /// assert_eq!(log.stream_reader(published, ..)?.count(), 1);
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
-    /// ```
-    pub fn fork(&self, source: StreamId, target: StreamId, from: LogOffset) -> Result<LogOffset> {
+    pub(crate) fn fork(&self, source: StreamId, target: StreamId, from: LogOffset) -> Result<LogOffset> {
         fork::fork(self, source, target, from)
     }
 
-    /// Deletes the records, cursors, attributes and name of `stream`.
-    ///
-    /// Log offsets are not reused: a later append continues after the last deleted record.
-    ///
-    /// # Errors
-    ///
-    /// Returns the same errors as [`purge`](Log::purge), except that cursors never block a deletion.
-    pub fn delete_stream(&self, stream: StreamId) -> Result<()> {
+    pub(crate) fn delete_stream(&self, stream: StreamId) -> Result<()> {
         purge::delete_stream(self, stream)
     }
 
-    /// Returns the position from which a consumer must resume. A missing cursor is created at the purge point.
-    ///
-    /// Call this before creating the consumer's [`Reader`], so that [`advance_cursor`](Log::advance_cursor)
-    /// detects any later rollback. Subscriptions and pull consumers do so themselves.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the name is invalid, and returns any error of [`append`](Log::append).
-    pub fn open_cursor(&self, stream: StreamId, name: &str) -> Result<Cursor> {
+    pub(crate) fn open_cursor(&self, stream: StreamId, name: &str) -> Result<Cursor> {
         Ok(self.claim_cursor(stream, name)?.open()?.0)
     }
 
-    /// Records that the consumer `name` has processed `stream` up to and including `seq_id`.
-    ///
-    /// Creates the cursor if it does not exist, and does nothing if it is already at `seq_id`. The update is
-    /// committed like an append: it has the same durability, and concurrent calls share one sync.
-    ///
-    /// # Errors
-    ///
-    /// * [`Error::NotCommitted`] if `seq_id` is not committed.
-    /// * [`Error::CursorDirection`] if the cursor is past `seq_id`. See
-    ///   [`rollback_cursor`](Log::rollback_cursor).
-    /// * [`Error::CursorReset`] if the cursor was rolled back since it was [opened](Log::open_cursor), or
-    ///   removed under a subscription or pull consumer. End its consumers, and open it again.
-    /// * [`Error::Purged`] if `seq_id` is before the purge point.
-    /// * [`Error::OutOfRange`] if the name is empty, or [`Error::Limit`] if it exceeds 255 bytes.
-    /// * Any error of [`append`](Log::append).
-    ///
-    /// # Examples
-    ///
-    /// ```
-    /// # use stratalog::{Batch, Log, StreamId};
-    /// # let dir = tempfile::tempdir()?;
-    /// # let log = Log::open(dir.path())?;
-    /// # let orders = StreamId::named("orders");
-    /// let appended = log.append(orders, &Batch::one(b"created"))?;
-    /// assert_eq!(log.backlog(orders, "billing"), 1);
-    ///
-    /// log.advance_cursor(orders, "billing", appended.first_seq_id)?;
-    /// assert_eq!(log.backlog(orders, "billing"), 0);
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
-    /// ```
-    pub fn advance_cursor(&self, stream: StreamId, name: &str, seq_id: SeqId) -> Result<Cursor> {
+    pub(crate) fn advance_cursor(&self, stream: StreamId, name: &str, seq_id: SeqId) -> Result<Cursor> {
         self.claim_cursor(stream, name)?.advance(seq_id)
     }
 
-    /// Like [`advance_cursor`](Log::advance_cursor), but waits for the commit on a thread pool instead of
-    /// blocking the executor. Requires the `async` feature.
-    ///
-    /// # Errors
-    ///
-    /// Returns the same errors as [`advance_cursor`](Log::advance_cursor).
-    ///
-    /// # Cancel safety
-    ///
-    /// If the future is dropped after its first poll, the cursor may still advance, now or shortly afterwards.
-    /// That never undoes a later advance, rollback or removal.
-    #[cfg(feature = "async")]
-    pub async fn advance_cursor_async(&self, stream: StreamId, name: &str, seq_id: SeqId) -> Result<Cursor> {
-        self.check_process()?;
-        metadata::claims::advance_async(self.clone(), stream, name, seq_id).await
-    }
-
-    /// Moves a cursor back, so that its consumer receives the records after `seq_id` again.
-    ///
-    /// A consumer that has already [opened](Log::open_cursor) the cursor fails with [`Error::CursorReset`]
-    /// when it next advances it.
-    ///
-    /// # Errors
-    ///
-    /// * [`Error::CursorNotFound`] if the cursor does not exist.
-    /// * [`Error::CursorDirection`] if `seq_id` is ahead of the cursor.
-    /// * [`Error::Purged`] if `seq_id` is before the purge point.
-    /// * Any error of [`append`](Log::append).
-    pub fn rollback_cursor(&self, stream: StreamId, name: &str, seq_id: SeqId) -> Result<Cursor> {
+    pub(crate) fn rollback_cursor(&self, stream: StreamId, name: &str, seq_id: SeqId) -> Result<Cursor> {
         self.claim_cursor(stream, name)?.rollback(seq_id)
     }
 
-    /// Removes a cursor, so that it no longer blocks purges. Returns whether the cursor existed.
-    ///
-    /// # Errors
-    ///
-    /// Returns the same errors as [`append`](Log::append).
-    pub fn drop_cursor(&self, stream: StreamId, name: &str) -> Result<bool> {
+    pub(crate) fn drop_cursor(&self, stream: StreamId, name: &str) -> Result<bool> {
         self.claim_cursor(stream, name)?.remove()
     }
 
@@ -785,15 +464,11 @@ impl Log {
         Ok(ClaimedCursor::new(self, stream, name))
     }
 
-    /// Returns the cursor `name` of `stream`, if it exists.
-    #[must_use]
-    pub fn cursor(&self, stream: StreamId, name: &str) -> Option<Cursor> {
+    pub(crate) fn cursor(&self, stream: StreamId, name: &str) -> Option<Cursor> {
         self.inner().metadata.cursor(stream, name).map(|point| Cursor::from_point(stream, name, point))
     }
 
-    /// Returns the cursors of `stream`, sorted by name.
-    #[must_use]
-    pub fn stream_cursors(&self, stream: StreamId) -> Vec<Cursor> {
+    pub(crate) fn stream_cursors(&self, stream: StreamId) -> Vec<Cursor> {
         let state = self.inner().metadata.read();
         state.stream_cursors(&stream).map(|(name, point)| Cursor::from_point(stream, name, point)).collect()
     }
@@ -805,19 +480,11 @@ impl Log {
         state.cursors().map(|(stream, name, point)| Cursor::from_point(stream, name, point)).collect()
     }
 
-    /// Returns the cursors whose consumers lost records to [`Options::retention_past_cursors`].
-    ///
-    /// A cursor is listed until it is advanced to at least its stream's purge point. This scans all cursors.
-    #[must_use]
-    pub fn overrun_cursors(&self) -> Vec<OverrunCursor> {
+    pub(crate) fn overrun_cursors(&self) -> Vec<OverrunCursor> {
         retention::overrun_cursors(self)
     }
 
-    /// Returns the number of records in `stream` after the cursor `name`, without reading them.
-    ///
-    /// If the cursor does not exist, all unpurged records are counted.
-    #[must_use]
-    pub fn backlog(&self, stream: StreamId, name: &str) -> u64 {
+    pub(crate) fn backlog(&self, stream: StreamId, name: &str) -> u64 {
         let last_offset = self.cached_stream_stats(stream).map_or(0, |stats| stats.last_log_offset.0);
         last_offset.saturating_sub(self.inner().metadata.consumed_point(stream, name).log_offset)
     }
@@ -837,45 +504,11 @@ impl Log {
         cursors::backlogs(self, name, min_records)
     }
 
-    /// Purges the records of `stream` up to and including `upto`, and returns the stream's purge point.
-    ///
-    /// Purged records can no longer be read. Segments without live records are freed immediately, and
-    /// [compaction](Log::compact) reclaims the remaining space. The purge point never moves back, so it may
-    /// be beyond `upto` after an earlier purge.
-    ///
-    /// # Errors
-    ///
-    /// * [`Error::BlockedByCursor`] if a cursor of the stream has not reached `upto`.
-    /// * [`Error::NotCommitted`] if `upto` is not committed.
-    /// * [`Error::Io`] if freeing segments fails. The records stay purged, and the next purge tries again.
-    /// * Any error of [`append`](Log::append).
-    ///
-    /// # Examples
-    ///
-    /// ```
-    /// # use stratalog::{Batch, Log, StreamId};
-    /// # let dir = tempfile::tempdir()?;
-    /// # let log = Log::open(dir.path())?;
-    /// # let orders = StreamId::named("orders");
-    /// let first = log.append(orders, &Batch::one(b"created"))?;
-    /// log.append(orders, &Batch::one(b"paid"))?;
-    ///
-    /// log.purge(orders, first.first_seq_id)?;
-    /// assert_eq!(log.stream_reader(orders, ..)?.count(), 1);
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
-    /// ```
-    pub fn purge(&self, stream: StreamId, upto: SeqId) -> Result<PurgePoint> {
+    pub(crate) fn purge(&self, stream: StreamId, upto: SeqId) -> Result<PurgePoint> {
         purge::purge(self, stream, upto)
     }
 
-    /// Purges `stream` up to its slowest cursor, and returns the purge point.
-    ///
-    /// If the stream has no cursors, this purges nothing and returns `None`.
-    ///
-    /// # Errors
-    ///
-    /// Returns the same errors as [`purge`](Log::purge), except for [`Error::BlockedByCursor`].
-    pub fn purge_consumed(&self, stream: StreamId) -> Result<Option<PurgePoint>> {
+    pub(crate) fn purge_consumed(&self, stream: StreamId) -> Result<Option<PurgePoint>> {
         purge::purge_consumed(self, stream)
     }
 
@@ -893,9 +526,7 @@ impl Log {
         retention::apply_retention(self, retention, stream)
     }
 
-    /// Returns the position up to which `stream` is purged, or `None` if it has never been purged.
-    #[must_use]
-    pub fn purge_point(&self, stream: StreamId) -> Option<PurgePoint> {
+    pub(crate) fn purge_point(&self, stream: StreamId) -> Option<PurgePoint> {
         self.inner().metadata.read().purge_point(&stream).map(PurgePoint::from_point)
     }
 
@@ -951,62 +582,45 @@ impl Log {
         stats::log_stats(self)
     }
 
-    /// Returns statistics about the files in the log's directory.
-    ///
-    /// This opens every file and reads each segment's index, or its frame headers if it has no index. A
-    /// read-only log also scans all data after the last checkpoint.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`Error::Corrupt`] if a segment header or the scanned data is corrupt, [`Error::Io`] if
-    /// reading fails, and [`Error::Closed`] if the log is closed.
-    pub fn directory_stats(&self) -> Result<DirectoryStats> {
+    pub(crate) fn directory_stats(&self) -> Result<DirectoryStats> {
         self.inner().check_open()?;
         recovery::retry_conflicts(self.inner().storage(), || stats::directory_stats(self))
     }
 
-    /// Returns the size of the log's files and the free space on its volume, without reading any file.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`Error::Io`] if the directory cannot be listed, and [`Error::Closed`] if the log is closed.
-    pub fn disk_usage(&self) -> Result<stats::DiskUsage> {
+    pub(crate) fn disk_usage(&self) -> Result<stats::DiskUsage> {
         stats::disk_usage(self.inner())
     }
 
-    /// Checks that the log accepts appends and has space for another segment. Use it as a readiness probe.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the log is closed, read-only or poisoned, or if the [volume is full](Error::is_volume_full).
-    pub fn check_writable(&self) -> Result<()> {
+    pub(crate) fn check_writable(&self) -> Result<()> {
         self.inner().appender.check_writable()
     }
 
-    /// Returns whether the volume is full or within a few segments of it, so that it is time to purge.
-    ///
-    /// This costs one system call, so it can precede each append.
-    #[must_use]
-    pub fn is_volume_low(&self) -> bool {
+    pub(crate) fn is_volume_low(&self) -> bool {
         self.inner().appender.is_volume_full() || self.inner().reserve.is_low()
     }
 
-    /// Sets the [gauges](crate::telemetry#gauges) of this log. Requires the `metrics` feature.
-    ///
-    /// # Errors
-    ///
-    /// Returns the errors of [`disk_usage`](Log::disk_usage).
     #[cfg(feature = "metrics")]
-    pub fn record_metrics(&self) -> Result<()> {
+    pub(crate) fn record_metrics(&self) -> Result<()> {
         stats::record_metrics(self)
     }
 
-    /// Sets the gauge `stratalog_cursor_lag_records` for each cursor name. Requires the `metrics` feature.
-    ///
-    /// The gauge of a dropped cursor keeps its last value, unless the exporter has an idle timeout.
     #[cfg(feature = "metrics")]
-    pub fn record_cursor_metrics(&self) {
+    pub(crate) fn record_cursor_metrics(&self) {
         stats::record_cursor_metrics(self);
+    }
+
+    pub(crate) fn hub_slot(&self) -> &OnceLock<Box<dyn Any + Send + Sync>> {
+        &self.hub
+    }
+
+    /// Returns a handle that does not own the hub, so that the hub can hold it without forming a cycle.
+    pub(crate) fn without_hub(&self) -> Log {
+        Log::new(Arc::clone(&self.owner))
+    }
+
+    /// Returns a counter that changes whenever a stream is purged or deleted.
+    pub(crate) fn purge_epoch(&self) -> u64 {
+        self.inner().metadata.purge_epoch()
     }
 
     pub(crate) fn options(&self) -> &Options {

@@ -39,6 +39,11 @@ pub trait Storage: Send + Sync + fmt::Debug {
     /// Returns a name for this storage, such as its path, for use in error messages.
     fn name(&self) -> String;
 
+    /// Returns the absolute path of the directory, if the storage is one.
+    fn path(&self) -> Option<&std::path::Path> {
+        None
+    }
+
     /// Acquires the exclusive writer lock, which is held until the returned guard is dropped.
     ///
     /// # Errors

@@ -16,16 +16,16 @@ fn fill_segments(log: &Log) -> SeqId {
     let mut last = SeqId(0);
     let len = 3_000 + 1_000 * (log.committed().0 % 3) as usize;
     // This record pins one segment between those that are freed.
-    log.append(stream(2), &Batch::one(b"stays")).unwrap();
+    log.stream(stream(2)).append(["stays"]).unwrap();
     for n in 0..64 {
-        last = log.append(stream(1), &Batch::one(&testkit::payload(n, len))).unwrap().first_seq_id;
+        last = log.stream(stream(1)).append(&Batch::one(&testkit::payload(n, len))).unwrap().first_seq_id;
     }
     last
 }
 
 fn churn(log: &Log) -> SeqId {
     let last = fill_segments(log);
-    log.purge(stream(1), SeqId(log.committed().0 - 1)).unwrap();
+    log.stream(stream(1)).purge(SeqId(log.committed().0 - 1)).unwrap();
     last
 }
 
@@ -219,8 +219,8 @@ fn verify_is_clean_during_purges(sweep: &Sweep) {
                 for id in 0..5 {
                     // One stream lags, so some segments stay pinned for a while.
                     if id > 0 || n % 400 == 0 {
-                        log.advance_cursor(stream(id), "reader", up_to).unwrap();
-                        log.purge_consumed(stream(id)).unwrap();
+                        log.stream(stream(id)).cursor("reader").advance(up_to).unwrap();
+                        log.stream(stream(id)).purge_consumed().unwrap();
                     }
                 }
             }

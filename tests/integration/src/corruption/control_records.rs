@@ -34,9 +34,9 @@ fn free_segments(log: &Log) {
         }
     }
     let up_to = log.committed();
-    log.advance_cursor(stream(0), "reader", up_to).unwrap();
-    log.advance_cursor(stream(1), "slow", SeqId(3)).unwrap();
-    log.purge_consumed(stream(0)).unwrap().unwrap();
+    log.stream(stream(0)).cursor("reader").advance(up_to).unwrap();
+    log.stream(stream(1)).cursor("slow").advance(SeqId(3)).unwrap();
+    log.stream(stream(0)).purge_consumed().unwrap().unwrap();
 }
 
 /// Frees a segment, which both checkpoints record, then writes one control record of every other kind
@@ -45,19 +45,19 @@ fn write_control_records(log: &Log) {
     for _ in 0..30 {
         append_records(log, 0, 9);
     }
-    log.advance_cursor(stream(0), "reader", log.committed()).unwrap();
-    log.purge_consumed(stream(0)).unwrap().unwrap();
+    log.stream(stream(0)).cursor("reader").advance(log.committed()).unwrap();
+    log.stream(stream(0)).purge_consumed().unwrap().unwrap();
     let first = append_records(log, 2, 3);
     let append_options = AppendOptions::new().producer(PRODUCER, 7);
-    log.append_with(stream(2), &Batch::one(b"by a producer"), &append_options).unwrap();
+    log.stream(stream(2)).append_with(["by a producer"], &append_options).unwrap();
     let up_to = append_records(log, 0, 3);
-    log.advance_cursor(stream(0), "reader", up_to).unwrap();
-    log.advance_cursor(stream(2), "gone", up_to).unwrap();
-    log.purge(stream(2), first).unwrap();
-    log.drop_cursor(stream(2), "gone").unwrap();
-    log.rollback_cursor(stream(1), "slow", SeqId(1)).unwrap();
+    log.stream(stream(0)).cursor("reader").advance(up_to).unwrap();
+    log.stream(stream(2)).cursor("gone").advance(up_to).unwrap();
+    log.stream(stream(2)).purge(first).unwrap();
+    log.stream(stream(2)).cursor("gone").remove().unwrap();
+    log.stream(stream(1)).cursor("slow").rollback(SeqId(1)).unwrap();
     append_records(log, 3, 2);
-    log.delete_stream(stream(3)).unwrap();
+    log.stream(stream(3)).delete().unwrap();
     append_records(log, 2, 2);
 }
 
@@ -81,8 +81,8 @@ fn log_with_freed_segments_verifies_clean() {
     for _ in 0..3 {
         let log = open(&storage).unwrap();
         append_records(&log, 0, 4);
-        log.advance_cursor(stream(0), "reader", log.committed()).unwrap();
-        log.purge_consumed(stream(0)).unwrap();
+        log.stream(stream(0)).cursor("reader").advance(log.committed()).unwrap();
+        log.stream(stream(0)).purge_consumed().unwrap();
         assert_clean(&storage, "open");
         log.checkpoint().unwrap();
         log.close().unwrap();
@@ -103,7 +103,7 @@ const STREAMS: u64 = 5;
 fn read_state(storage: &MemoryStorage) -> LogState {
     let log = open(storage).unwrap();
     let records = log.reader(..).unwrap().filter_map(Result::ok).collect();
-    let purged = (0..STREAMS).map(|n| log.purge_point(stream(n))).collect();
+    let purged = (0..STREAMS).map(|n| log.stream(stream(n)).purge_point()).collect();
     LogState { cursors: log.cursors(), purged, records }
 }
 
@@ -276,15 +276,15 @@ fn assert_usable(storage: &MemoryStorage, context: &str, before: &LogState) {
         let newest = before.records.iter().filter(|record| record.stream == stream(n));
         let newest = newest.map(|record| record.log_offset).max().unwrap_or_default();
         let newest = newest.max(before.purged[n as usize].map(|up_to| up_to.log_offset).unwrap_or_default());
-        let appended = log.append(stream(n), &Batch::one(b"later")).unwrap();
+        let appended = log.stream(stream(n)).append(["later"]).unwrap();
         assert!(
             appended.first_seq_id > last && appended.first_log_offset > newest,
             "{context}: {n} {appended:?}"
         );
     }
     let up_to = log.committed();
-    log.advance_cursor(stream(0), "reader", up_to).unwrap();
-    log.purge_consumed(stream(0)).unwrap();
+    log.stream(stream(0)).cursor("reader").advance(up_to).unwrap();
+    log.stream(stream(0)).purge_consumed().unwrap();
     log.close().unwrap();
     assert_clean(storage, context);
 }
@@ -343,8 +343,8 @@ fn leftover_freed_segment_is_removed_on_open() {
         append_records(&log, 0, 9);
     }
     let full = storage.copy().unwrap();
-    log.advance_cursor(stream(0), "reader", log.committed()).unwrap();
-    log.purge_consumed(stream(0)).unwrap().unwrap();
+    log.stream(stream(0)).cursor("reader").advance(log.committed()).unwrap();
+    log.stream(stream(0)).purge_consumed().unwrap().unwrap();
     let freed: Vec<String> =
         segments(&full).into_iter().filter(|name| !segments(&storage).contains(name)).collect();
     assert!(!freed.is_empty());
@@ -398,7 +398,7 @@ fn retry_is_deduplicated_after_repair() {
         control_frames(&storage).into_iter().find(|(_, info)| info.producer.is_some()).unwrap();
     let retry = |storage: &MemoryStorage| {
         let append_options = AppendOptions::new().producer(PRODUCER, 7);
-        open(storage).unwrap().append_with(stream(2), &Batch::one(b"by a producer"), &append_options).unwrap()
+        open(storage).unwrap().stream(stream(2)).append_with(["by a producer"], &append_options).unwrap()
     };
     let first = retry(&storage.copy().unwrap());
     assert_eq!(first.first_seq_id, producer_frame.first_seq_id);
@@ -456,10 +456,10 @@ fn log_with_corrupt_record(at_log_end: bool) -> MemoryStorage {
     let storage = MemoryStorage::new();
     let log = open(&storage).unwrap();
     for n in 1..=3 {
-        log.append(stream(1), &Batch::one(format!("record number {n}").as_bytes())).unwrap();
+        log.stream(stream(1)).append(&Batch::one(format!("record number {n}").as_bytes())).unwrap();
     }
     if !at_log_end {
-        log.append(stream(2), &Batch::one(b"another stream")).unwrap();
+        log.stream(stream(2)).append(["another stream"]).unwrap();
     }
     log.close().unwrap();
     drop(log);
@@ -482,10 +482,10 @@ fn cursor_and_purge_stop_before_lost_record() {
             repair(&storage).unwrap();
         }
         let log = open(&storage.copy().unwrap()).unwrap();
-        let cursor = with_timeout(move || log.advance_cursor(stream(1), "c", SeqId(2))).unwrap();
+        let cursor = with_timeout(move || log.stream(stream(1)).cursor("c").advance(SeqId(2))).unwrap();
         assert_eq!(cursor.log_offset, LogOffset(2));
         let log = open(&storage).unwrap();
-        let purge_point = with_timeout(move || log.purge(stream(1), SeqId(2))).unwrap();
+        let purge_point = with_timeout(move || log.stream(stream(1)).purge(SeqId(2))).unwrap();
         assert_eq!(purge_point.log_offset, LogOffset(2));
     }
 }
@@ -499,7 +499,7 @@ fn offset_of_lost_record_never_maps_to_later_record() {
             repair(&storage).unwrap();
         }
         let ingest = IngestOptions::new().open_storage(Arc::new(storage)).unwrap();
-        let seq_id = ingest.seq_id_at(stream(1), LogOffset(3)).unwrap();
+        let seq_id = ingest.collection(stream(1)).seq_id_at(LogOffset(3)).unwrap();
         assert_eq!(seq_id, Some(SeqId(2)), "run_repair: {run_repair}");
     }
 }
@@ -509,16 +509,16 @@ fn purge_is_idempotent() {
     let storage = MemoryStorage::new();
     let log = open(&storage).unwrap();
     for n in 1..=3u64 {
-        log.append(stream(1), &Batch::one(&n.to_le_bytes())).unwrap();
+        log.stream(stream(1)).append(&Batch::one(&n.to_le_bytes())).unwrap();
     }
     for n in 4..=9u64 {
-        log.append(stream(2), &Batch::one(&n.to_le_bytes())).unwrap();
+        log.stream(stream(2)).append(&Batch::one(&n.to_le_bytes())).unwrap();
     }
-    log.append(stream(1), &Batch::one(b"tenth")).unwrap();
-    let first_purge = log.purge(stream(1), SeqId(9)).unwrap();
+    log.stream(stream(1)).append(["tenth"]).unwrap();
+    let first_purge = log.stream(stream(1)).purge(SeqId(9)).unwrap();
     // A reader positioned after the last purged record is unaffected.
-    let mut reader = log.stream_reader_by_seq_id(stream(1), SeqId(5)..).unwrap();
-    let second_purge = log.purge(stream(1), SeqId(9)).unwrap();
+    let mut reader = log.stream(stream(1)).read(SeqId(5)..).unwrap();
+    let second_purge = log.stream(stream(1)).purge(SeqId(9)).unwrap();
     let first = reader.next_record();
     assert_eq!(first.unwrap().unwrap().seq_id, SeqId(10));
     assert_eq!(first_purge, second_purge);
@@ -528,7 +528,7 @@ fn purge_is_idempotent() {
 #[test]
 fn backlogs_include_corrupt_stream() {
     let log = open(&log_with_corrupt_record(false)).unwrap();
-    log.purge(stream(1), SeqId(2)).unwrap();
+    log.stream(stream(1)).purge(SeqId(2)).unwrap();
     let backlogs = with_timeout(move || log.backlogs("c", 1)).unwrap();
     let backlogs: Vec<_> =
         backlogs.iter().map(|backlog| (backlog.stream, backlog.first_log_offset, backlog.records)).collect();
@@ -542,9 +542,9 @@ fn forked_log() -> (MemoryStorage, u64) {
     let storage = MemoryStorage::new();
     let log = open(&storage).unwrap();
     fill(&log, 0..30);
-    log.fork(stream(1), stream(FORK), LogOffset(1)).unwrap();
+    log.stream(stream(1)).fork(stream(FORK), LogOffset(1)).unwrap();
     let fork = log.committed().0;
-    log.append(stream(FORK), &Batch::one(b"its own")).unwrap();
+    log.stream(stream(FORK)).append(["its own"]).unwrap();
     (30..50).for_each(|n| append(&log, n));
     log.close().unwrap();
     (storage.copy().unwrap(), fork)
@@ -552,7 +552,7 @@ fn forked_log() -> (MemoryStorage, u64) {
 
 /// Returns the readable SeqIds and payloads of `stream`, and the number of errors.
 fn read_stream(log: &Log, stream: StreamId) -> (Vec<(u64, Vec<u8>)>, usize) {
-    let scan = ScanResult::collect(log.stream_reader(stream, ..).unwrap());
+    let scan = ScanResult::collect(log.stream(stream).read(..).unwrap());
     let records = scan.records.iter().map(|record| (record.seq_id.0, record.payload.to_vec()));
     (records.collect(), scan.errors.len())
 }
@@ -606,7 +606,7 @@ fn fork_survives_lost_checkpoints_and_fork_record() {
     assert_eq!(read_stream(&log, stream(1)).0, expected[0]);
     let fork_records = read_stream(&log, stream(FORK)).0;
     assert_eq!(fork_records.last(), expected[1].last());
-    let next = log.append(stream(FORK), &Batch::one(b"next")).unwrap().first_log_offset.0;
+    let next = log.stream(stream(FORK)).append(["next"]).unwrap().first_log_offset.0;
     assert!(next > expected[1].len() as u64, "{next} was reused");
 }
 
@@ -615,6 +615,7 @@ fn corrupt_gap_record_does_not_discredit_checkpoints() {
     let (storage, ids) = (MemoryStorage::new(), ["a", "b"].map(StreamId::named));
     let ingest = IngestOptions::new().wrap(open(&storage).unwrap()).unwrap();
     ingest
+        .admin()
         .continue_logs(ids.map(|id| (id, CollectionStart { next: LogOffset(50), cursor: None })).into())
         .unwrap();
     ingest.close().unwrap();
@@ -625,7 +626,7 @@ fn corrupt_gap_record_does_not_discredit_checkpoints() {
     let findings = verify(&storage).findings;
     assert_eq!(findings.len(), 1, "{findings:?}");
     repair(&storage).unwrap();
-    let streams = open(&storage).unwrap().streams().unwrap();
+    let streams = open(&storage).unwrap().streams();
     assert_eq!(streams.iter().map(|stats| stats.last_log_offset.0).collect::<Vec<_>>(), [49, 49]);
 }
 
@@ -633,7 +634,7 @@ fn corrupt_gap_record_does_not_discredit_checkpoints() {
 fn repair_takes_no_stream_or_offset_from_a_corrupt_fork_record() {
     let (storage, fork) = forked_log();
     let state = |log: &Log| {
-        let ends = log.streams().unwrap().into_iter().map(|stats| stats.last_log_offset);
+        let ends = log.streams().into_iter().map(|stats| stats.last_log_offset);
         let records = read_stream(log, stream(FORK)).0.into_iter().map(|(seq, _)| seq);
         (ends.collect::<Vec<_>>(), records.collect::<Vec<_>>())
     };

@@ -32,7 +32,7 @@ fn hard_linked_copy_of_closed_log_is_independent() {
         let options = options().recycle(recycle);
         let log = options.open(&original).unwrap();
         fill(&log, 0..100);
-        log.purge(stream(0), SeqId(log.committed().0 - 20)).unwrap();
+        log.stream(stream(0)).purge(SeqId(log.committed().0 - 20)).unwrap();
         close(log);
         hard_link_copy(&original, &copy);
 

@@ -119,7 +119,7 @@ fn sync_append_to_removed_directory_fails_immediately() {
             remove_directory(&path);
         }
         for _ in 0..3 {
-            let error = log.append(stream(1), &Batch::one(b"lost")).unwrap_err();
+            let error = log.stream(stream(1)).append(["lost"]).unwrap_err();
             assert!(error.to_string().contains("removed"), "{error}");
         }
         assert!(log.close().is_err());
@@ -139,7 +139,7 @@ fn unsynced_append_to_removed_directory_fails_eventually() {
         let log = Options::new().durability(durability).idle_sync_delay(idle).open(&path).unwrap();
         append(&log, 0);
         remove_directory(&path);
-        let append = |_| log.append(stream(1), &Batch::one(&vec![7; bytes]));
+        let append = |_| log.stream(stream(1)).append(&Batch::one(&vec![7; bytes]));
         let errors: Vec<_> = (0..100).filter_map(|n| append(n).err()).collect();
         assert!(errors.len() >= 36, "{durability:?}, {bytes} bytes: {} acknowledged", 100 - errors.len());
         assert!(errors.iter().all(|error| error.to_string().contains("removed")), "{errors:?}");
@@ -155,7 +155,7 @@ fn replacement_of_removed_directory_is_untouched() {
     remove_directory(&path);
     fs::create_dir(&path).unwrap();
     fs::write(path.join("foreign"), "foreign").unwrap();
-    assert!(log.append(stream(1), &Batch::one(b"lost")).is_err());
+    assert!(log.stream(stream(1)).append(["lost"]).is_err());
     let _ = log.checkpoint();
     drop(log);
     assert_eq!(files(&path).into_keys().collect::<Vec<_>>(), ["foreign"]);
@@ -194,7 +194,7 @@ fn run_load(log: &Log, trigger_count: u64, action: impl FnOnce()) -> LoadResult 
             }
             let mut payload = format!("{number} {n} ").into_bytes();
             payload.resize(20 + (n as usize * 997) % 3000, n as u8);
-            match log.append(stream(number), &Batch::one(&payload)) {
+            match log.stream(stream(number)).append(&Batch::one(&payload)) {
                 Ok(appended) => drop(load.acknowledged.insert(appended.first_seq_id.0, payload)),
                 Err(error) => {
                     load.failure = Some(error);
@@ -344,7 +344,7 @@ fn write_to_sparse_or_reflinked_copy_under_load() {
 fn write_to_copy(copy: &Path) {
     if let Ok(other) = options().open(copy) {
         for _ in 0..40 {
-            other.append(stream(3), &Batch::one(&vec![3; 2000])).unwrap();
+            other.stream(stream(3)).append(&Batch::one(&vec![3; 2000])).unwrap();
         }
         other.close().unwrap();
     }

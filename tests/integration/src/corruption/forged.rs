@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use stratalog::storage::MemoryStorage;
-use stratalog::{Batch, Record, SeqId};
+use stratalog::{Record, SeqId};
 use testkit::forge::{self, Checkpoint, Control, Index};
 
 use super::support::{
@@ -57,7 +57,7 @@ fn forged_index_never_returns_records_of_other_streams() {
     let repaired = storage.copy().unwrap();
     let log = open(&storage).unwrap();
     for n in 0..5 {
-        let scan = ScanResult::collect(log.stream_reader(stream(n), ..).unwrap());
+        let scan = ScanResult::collect(log.stream(stream(n)).read(..).unwrap());
         let remaining = expected.iter().filter(|record| record.stream == stream(n)).count();
         assert!(scan.records.iter().all(|record| expected.contains(record) && record.stream == stream(n)));
         assert!(
@@ -66,12 +66,12 @@ fn forged_index_never_returns_records_of_other_streams() {
         );
     }
     for record in &expected {
-        if let Ok(actual) = log.record_at(record.stream, record.log_offset) {
+        if let Ok(actual) = log.stream(record.stream).record(record.log_offset) {
             assert_eq!(actual.as_ref(), Some(record));
         }
     }
     // A purge that relies on the forged index must not free live records.
-    log.purge(stream(1), SeqId(expected.len() as u64)).unwrap();
+    log.stream(stream(1)).purge(SeqId(expected.len() as u64)).unwrap();
     let remaining = |record: &&Record| record.stream != stream(1);
     assert_eq!(
         read_all(&log).iter().collect::<Vec<_>>(),
@@ -103,8 +103,8 @@ fn wrong_first_seq_id_of_freed_stream_is_detected() {
     let storage = MemoryStorage::new();
     let session = |n: u64, purged: Option<SeqId>| {
         let log = open(&storage).unwrap();
-        log.append(stream(n), &Batch::one(b"one")).unwrap();
-        purged.map(|up_to| log.purge(stream(2), up_to).unwrap());
+        log.stream(stream(n)).append(["one"]).unwrap();
+        purged.map(|up_to| log.stream(stream(2)).purge(up_to).unwrap());
         log.close().unwrap();
     };
     session(1, None);
@@ -145,8 +145,8 @@ fn log_with_controls() -> (MemoryStorage, Vec<Record>) {
     let log = open(&storage).unwrap();
     (0..40).for_each(|n| append(&log, n));
     log.checkpoint().unwrap();
-    log.advance_cursor(stream(0), "reader", SeqId(9)).unwrap();
-    log.purge(stream(3), SeqId(3)).unwrap();
+    log.stream(stream(0)).cursor("reader").advance(SeqId(9)).unwrap();
+    log.stream(stream(3)).purge(SeqId(3)).unwrap();
     (40..60).for_each(|n| append(&log, n));
     let storage = storage.copy().unwrap();
     let expected = records_in(&storage);
@@ -235,7 +235,7 @@ fn repaired_log_does_not_reuse_ids() {
     forge_first_control(&storage, |body| forge::put(body, 8, 1 << 62));
     repair(&storage).unwrap();
     let log = open(&storage).unwrap();
-    let appended = log.append(stream(0), &Batch::one(b"later")).unwrap();
+    let appended = log.stream(stream(0)).append(["later"]).unwrap();
     assert!(appended.first_seq_id > expected.last().unwrap().seq_id);
     let newest =
         expected.iter().filter(|record| record.stream == stream(0)).map(|record| record.log_offset).max();
@@ -259,7 +259,7 @@ fn inflated_log_offset_is_detected_despite_gap() {
         });
         repair(&storage).unwrap();
         let log = open(&storage).unwrap();
-        log.append(stream(n), &Batch::one(b"later")).unwrap();
+        log.stream(stream(n)).append(["later"]).unwrap();
         log.close().unwrap();
         assert_clean(&storage, &format!("stream {n}"));
     }

@@ -183,7 +183,7 @@ fn repair_keeps_intact_records_before_headerless_segment() {
     let mut last_of_first = 0;
     while segments(&storage).len() < 2 {
         last_of_first = log.committed().0;
-        log.append(stream(0), &batch).unwrap();
+        log.stream(stream(0)).append(&batch).unwrap();
     }
     let storage = storage.copy().unwrap();
     let expected = records_in(&storage);
@@ -211,29 +211,29 @@ fn lost_records_stay_gone_after_segment_is_freed() {
     (0..9).for_each(|k| batch.push(&payload(k * 5 + 90)));
     let mut lost = None;
     while segments(&storage).len() < 5 {
-        log.append(stream(0), &batch).unwrap();
+        log.stream(stream(0)).append(&batch).unwrap();
         if segments(&storage).len() == 3 && lost.is_none() {
-            log.append(stream(0), &batch).unwrap();
-            lost = Some(log.append(stream(1), &Batch::one(b"lost")).unwrap());
+            log.stream(stream(0)).append(&batch).unwrap();
+            lost = Some(log.stream(stream(1)).append(["lost"]).unwrap());
         }
     }
-    let kept = log.append(stream(1), &Batch::one(b"kept")).unwrap();
+    let kept = log.stream(stream(1)).append(["kept"]).unwrap();
     log.close().unwrap();
     storage.remove(&segments(&storage)[2]).unwrap();
     repair(&storage).unwrap();
 
     let log = open(&storage).unwrap();
-    log.advance_cursor(stream(0), "reader", log.committed()).unwrap();
+    log.stream(stream(0)).cursor("reader").advance(log.committed()).unwrap();
     let count = segments(&storage).len();
-    log.purge_consumed(stream(0)).unwrap();
+    log.stream(stream(0)).purge_consumed().unwrap();
     assert!(segments(&storage).len() + 3 < count, "{:?}", segments(&storage));
     let lost = lost.unwrap();
     for _ in 0..2 {
         let is_gone = |error: &Error| matches!(error, Error::Gone { .. });
-        let scan = ScanResult::collect(log.stream_reader(stream(1), ..).unwrap());
+        let scan = ScanResult::collect(log.stream(stream(1)).read(..).unwrap());
         assert_eq!(scan.records.iter().map(|record| record.seq_id).collect::<Vec<_>>(), [kept.first_seq_id]);
         assert!(scan.errors.len() == 1 && scan.errors.iter().all(is_gone), "{:?}", scan.errors);
-        assert!(log.record_at(stream(1), lost.first_log_offset).is_err_and(|error| is_gone(&error)));
+        assert!(log.stream(stream(1)).record(lost.first_log_offset).is_err_and(|error| is_gone(&error)));
         assert!(log.record(lost.first_seq_id).is_err_and(|error| is_gone(&error)));
     }
     log.close().unwrap();

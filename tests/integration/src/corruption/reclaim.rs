@@ -34,11 +34,11 @@ fn run_workload(log: &Log, acked: &Acked) {
             }
         }
         let up_to = log.committed();
-        log.advance_cursor(stream(0), "reader", up_to).unwrap();
+        log.stream(stream(0)).cursor("reader").advance(up_to).unwrap();
         acked.store(newest(acked.load(Ordering::SeqCst)) << 32 | up_to.0, Ordering::SeqCst);
-        log.purge_consumed(stream(0)).unwrap();
+        log.stream(stream(0)).purge_consumed().unwrap();
     }
-    log.delete_stream(stream(1)).unwrap();
+    log.stream(stream(1)).delete().unwrap();
     append_records(log, 2, 2);
 }
 
@@ -49,15 +49,15 @@ fn assert_recovers(storage: &Arc<dyn Storage>, options: &Options, acked: u64, co
     assert!(plan.actions.is_empty(), "{context}: {:?}", plan.actions);
     let log = options.open_storage(Arc::clone(storage)).unwrap_or_else(|error| panic!("{context}: {error}"));
     assert!(log.committed().0 >= newest, "{context}: {} of {newest}", log.committed());
-    let position = log.cursor(stream(0), "reader").map_or(0, |cursor| cursor.seq_id.0);
+    let position = log.stream(stream(0)).cursor("reader").get().map_or(0, |cursor| cursor.seq_id.0);
     assert!(position >= cursor && position <= log.committed().0, "{context}: {position} of {cursor}");
-    let up_to = log.purge_point(stream(0)).map_or(0, |point| point.seq_id.0);
+    let up_to = log.stream(stream(0)).purge_point().map_or(0, |point| point.seq_id.0);
     assert!(up_to <= position, "{context}: purged {up_to}, cursor {position}");
     for record in log.reader(..).unwrap() {
         record.unwrap_or_else(|error| panic!("{context}: {error}"));
     }
     for n in 0..3 {
-        for record in log.stream_reader(stream(n), ..).unwrap() {
+        for record in log.stream(stream(n)).read(..).unwrap() {
             record.unwrap_or_else(|error| panic!("{context}: stream {n}: {error}"));
         }
     }
@@ -204,7 +204,7 @@ fn freed_merged_segment_does_not_supersede_its_sources() {
     }
     let log = open_log();
     let expected = read_all(&log)[3..].to_vec();
-    log.purge(stream(0), log.committed()).unwrap_err();
+    log.stream(stream(0)).purge(log.committed()).unwrap_err();
 
     let crashed = disk.copy().unwrap();
     remove_checkpoints(&crashed);
@@ -234,7 +234,7 @@ fn followers_agree_with_the_writer_after_an_interrupted_merge() {
                 append_records(&log, session, 3);
                 if session == 0 {
                     // Compaction merges small segments only if one of them has purged records.
-                    log.purge(stream(99), append_records(&log, 99, 1)).unwrap();
+                    log.stream(stream(99)).purge(append_records(&log, 99, 1)).unwrap();
                 }
                 log.close().unwrap();
                 followers.push(open_follower());
@@ -261,13 +261,13 @@ fn followers_agree_with_the_writer_after_an_interrupted_merge() {
             followers.push(open_follower());
 
             let log = options.open_storage(disk.clone()).unwrap();
-            log.purge(stream(purged), log.committed()).unwrap();
+            log.stream(stream(purged)).purge(log.committed()).unwrap();
             followers.push(open_follower());
             for (i, follower) in followers.iter().enumerate() {
                 follower.refresh().unwrap();
                 for id in (0..=SESSIONS).filter(|id| *id != purged).map(stream) {
                     let read = |log: &Log| -> Vec<_> {
-                        log.stream_reader(id, ..).unwrap().map(|r| r.map_err(|e| e.to_string())).collect()
+                        log.stream(id).read(..).unwrap().map(|r| r.map_err(|e| e.to_string())).collect()
                     };
                     assert_eq!(read(follower), read(&log), "follower {i}, {survivors:b}, purged {purged}");
                 }

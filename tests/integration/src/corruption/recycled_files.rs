@@ -29,9 +29,9 @@ fn recycled_log(len: impl Fn(u64) -> usize) -> (MemoryStorage, Vec<Record>) {
         let mut batch = Batch::new();
         batch.push(&vec![n as u8 | 1; len(n)]);
         log.run_maintenance().unwrap();
-        let seq_id = log.append(stream, &batch).unwrap().last_seq_id().unwrap();
+        let seq_id = log.stream(stream).append(&batch).unwrap().last_seq_id().unwrap();
         if n % 100 == 99 {
-            log.purge(stream, SeqId(seq_id.0 - 60)).unwrap();
+            log.stream(stream).purge(SeqId(seq_id.0 - 60)).unwrap();
         }
         let copy = storage.copy().unwrap();
         let last = segments(&copy).pop().unwrap();
@@ -138,10 +138,11 @@ fn open_removes_unused_recycled_files() {
     let storage = MemoryStorage::new();
     let log = open(&storage).unwrap();
     let stream = StreamId::from_u128(1);
-    let append = |log: &Log| log.append(stream, &Batch::one(&[1; LEN])).unwrap().last_seq_id().unwrap();
+    let append =
+        |log: &Log| log.stream(stream).append(&Batch::one(&[1; LEN])).unwrap().last_seq_id().unwrap();
     let mut last = SeqId(0);
     (0..400).for_each(|_| last = append(&log));
-    log.purge(stream, SeqId(last.0 - 200)).unwrap();
+    log.stream(stream).purge(SeqId(last.0 - 200)).unwrap();
     let crashed = storage.copy().unwrap();
     assert!(!file_names(&crashed, ".free").is_empty());
     assert!(verify(&crashed).findings.is_empty());

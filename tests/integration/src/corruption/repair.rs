@@ -210,8 +210,8 @@ fn log_offsets_are_not_reused_when_lost_stream_is_unknown() {
         append(&log, n);
     }
     // Append the only record of one stream and the last record of another. Later appends prove them durable.
-    let only = log.append(stream(80), &Batch::one(b"alone")).unwrap();
-    let last = log.append(stream(0), &Batch::one(b"the last")).unwrap();
+    let only = log.stream(stream(80)).append(["alone"]).unwrap();
+    let last = log.stream(stream(0)).append(["the last"]).unwrap();
     append(&log, 2);
     append(&log, 2);
     let expected = read_all(&log);
@@ -230,9 +230,9 @@ fn log_offsets_are_not_reused_when_lost_stream_is_unknown() {
         .collect();
     let log = open(&storage).unwrap();
     assert_eq!(scan_log(&log).records, remaining);
-    let appended = log.append(stream(0), &Batch::one(b"a new one")).unwrap();
+    let appended = log.stream(stream(0)).append(["a new one"]).unwrap();
     assert!(appended.first_log_offset > last.first_log_offset, "{appended:?} after {last:?}");
-    assert!(log.record_at(stream(0), last.first_log_offset).is_err());
+    assert!(log.stream(stream(0)).record(last.first_log_offset).is_err());
     log.close().unwrap();
     assert!(verify(&storage).is_clean());
     // Without checkpoints, recovery scans the log from the start.
@@ -240,7 +240,7 @@ fn log_offsets_are_not_reused_when_lost_stream_is_unknown() {
     let log = open(&storage).unwrap();
     assert_eq!(scan_log(&log).records.len(), remaining.len() + 1);
     assert_eq!(
-        log.append(stream(0), &Batch::one(b"x")).unwrap().first_log_offset.0,
+        log.stream(stream(0)).append(["x"]).unwrap().first_log_offset.0,
         appended.first_log_offset.0 + 1
     );
 }
@@ -271,7 +271,7 @@ fn lost_log_offsets_are_not_reused_without_checkpoints() {
     let storage = MemoryStorage::new();
     let log = open(&storage).unwrap();
     (0..9).for_each(|n| append(&log, n));
-    let last = log.append(stream(0), &Batch::one(b"the last")).unwrap();
+    let last = log.stream(stream(0)).append(["the last"]).unwrap();
     append(&log, 2);
     log.close().unwrap();
     let frame =
@@ -284,7 +284,7 @@ fn lost_log_offsets_are_not_reused_without_checkpoints() {
         assert!(verify(&storage).is_clean(), "{:#?}", verify(&storage).findings);
     }
     let log = open(&storage).unwrap();
-    let appended = log.append(stream(0), &Batch::one(b"a new one")).unwrap();
+    let appended = log.stream(stream(0)).append(["a new one"]).unwrap();
     assert!(appended.first_log_offset > last.first_log_offset, "{appended:?} after {last:?}");
     log.close().unwrap();
     assert!(verify(&storage).is_clean(), "{:#?}", verify(&storage).findings);
@@ -307,7 +307,7 @@ fn tear_repeatedly(recover: impl Fn(&MemoryStorage)) {
         let log = options.open_storage(Arc::new(storage.clone())).unwrap();
         let first_seq_id = log.committed().0 + 1;
         for _ in 0..20 {
-            log.append(stream(1), &Batch::one(&[round; 9_000])).unwrap();
+            log.stream(stream(1)).append(&Batch::one(&[round; 9_000])).unwrap();
         }
         storage = storage.copy().unwrap();
         let first = frames(&storage).into_iter().find(|frame| frame.seq_ids.contains(&first_seq_id)).unwrap();
@@ -388,7 +388,7 @@ fn single_frame_is_recovered_without_header() {
     let log = open(&storage).unwrap();
     for _ in 0..3 {
         // Each record is larger than a segment.
-        log.append(stream(0), &Batch::one(&[1; 70_000])).unwrap();
+        log.stream(stream(0)).append(&Batch::one(&[1; 70_000])).unwrap();
     }
     log.close().unwrap();
     let name = segments(&storage).remove(0);

@@ -83,7 +83,7 @@ pub(super) fn payload(n: u64) -> Vec<u8> {
 pub(super) fn append_records(log: &Log, n: u64, count: u64) -> SeqId {
     let mut batch = Batch::new();
     (0..count).for_each(|k| batch.push(&payload(k * 5 + 90)));
-    log.append(stream(n), &batch).unwrap().last_seq_id().unwrap()
+    log.stream(stream(n)).append(&batch).unwrap().last_seq_id().unwrap()
 }
 
 /// Appends batch number `n`, which has 1 to 7 records, to one of five streams.
@@ -92,7 +92,7 @@ pub(super) fn append(log: &Log, n: u64) {
     for k in 0..1 + (n * 5) % 7 {
         batch.push(&payload(n * 10 + k));
     }
-    log.append(stream((n * 7) % 5), &batch).unwrap();
+    log.stream(stream((n * 7) % 5)).append(&batch).unwrap();
 }
 
 /// Appends the given batches, with occasional checkpoints.
@@ -313,7 +313,7 @@ pub(super) fn assert_only_lost(
         |error: &Error| if repaired { matches!(error, Error::Gone { .. }) } else { error.is_corruption() };
     assert!(scan.errors.iter().all(is_expected_error), "{context}: {:?}", scan.errors);
     for n in 0..5 {
-        let scan = ScanResult::collect(log.stream_reader(stream(n), ..).unwrap());
+        let scan = ScanResult::collect(log.stream(stream(n)).read(..).unwrap());
         let remaining: Vec<&Record> =
             remaining.iter().copied().filter(|record| record.stream == stream(n)).collect();
         assert_eq!(scan.records.iter().collect::<Vec<_>>(), remaining, "{context}: reading stream {n}");
@@ -331,7 +331,7 @@ pub(super) fn assert_only_lost(
     };
     for record in expected.iter().filter(is_sampled) {
         let by_seq = log.record(record.seq_id);
-        let by_offset = log.record_at(record.stream, record.log_offset);
+        let by_offset = log.stream(record.stream).record(record.log_offset);
         if affected.contains(&record.seq_id.0) {
             assert!(
                 by_seq.as_ref().is_err_and(is_expected_error),
@@ -370,17 +370,17 @@ pub(super) fn assert_repaired(
     let log = open(storage).unwrap_or_else(|error| panic!("{context}: {error}"));
     assert_only_lost(&log, expected, affected, true, context);
     for n in 0..5 {
-        let appended = log.append(stream(n), &Batch::one(b"later")).unwrap();
+        let appended = log.stream(stream(n)).append(["later"]).unwrap();
         assert!(appended.first_seq_id.0 > expected.len() as u64, "{context}: {appended:?}");
         let newest =
             expected.iter().filter(|record| record.stream == stream(n)).map(|record| record.log_offset).max();
         assert!(appended.first_log_offset > newest.unwrap_or_default(), "{context}: stream {n} {appended:?}");
-        let read = log.record_at(stream(n), appended.first_log_offset).unwrap().unwrap();
+        let read = log.stream(stream(n)).record(appended.first_log_offset).unwrap().unwrap();
         assert_eq!((read.seq_id, &read.payload[..]), (appended.first_seq_id, &b"later"[..]), "{context}");
     }
     let next = SeqId(expected.len() as u64 + 1);
     assert_eq!(log.reader(next..).unwrap().filter_map(Result::ok).count(), 5, "{context}");
-    assert_eq!(log.record_at(stream(0), LogOffset(1_000_000)).unwrap(), None, "{context}");
+    assert_eq!(log.stream(stream(0)).record(LogOffset(1_000_000)).unwrap(), None, "{context}");
     log.close().unwrap();
     assert_clean(storage, &format!("{context}, after appends"));
 }

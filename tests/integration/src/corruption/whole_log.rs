@@ -42,32 +42,32 @@ fn run_session(storage: &MemoryStorage, session: u64, free_segments: bool) -> Lo
         }
         let append_options = AppendOptions::new().producer(PRODUCER, session * 100 + n);
         let append_options = if n % 4 == 1 { append_options } else { AppendOptions::new() };
-        let appended = log.append_with(stream(n % 3), &batch, &append_options).unwrap();
+        let appended = log.stream(stream(n % 3)).append_with(&batch, &append_options).unwrap();
         if n % 5 == 2 {
-            log.advance_cursor(stream(n % 3), "reader", appended.first_seq_id).unwrap();
+            log.stream(stream(n % 3)).cursor("reader").advance(appended.first_seq_id).unwrap();
         }
         if n == 8 {
             log.checkpoint().unwrap();
         }
     }
-    log.append(stream(3), &Batch::one(b"in the deleted stream")).unwrap();
-    let purged = log.append(stream(4), &Batch::one(b"purged")).unwrap();
-    log.advance_cursor(stream(4), "dropped", purged.first_seq_id).unwrap();
-    log.drop_cursor(stream(4), "dropped").unwrap();
-    log.purge(stream(4), purged.first_seq_id).unwrap();
-    log.delete_stream(stream(3)).unwrap();
+    log.stream(stream(3)).append(["in the deleted stream"]).unwrap();
+    let purged = log.stream(stream(4)).append(["purged"]).unwrap();
+    log.stream(stream(4)).cursor("dropped").advance(purged.first_seq_id).unwrap();
+    log.stream(stream(4)).cursor("dropped").remove().unwrap();
+    log.stream(stream(4)).purge(purged.first_seq_id).unwrap();
+    log.stream(stream(3)).delete().unwrap();
     if free_segments {
         for n in 0..3 {
-            log.advance_cursor(stream(n), "reader", log.committed()).unwrap();
-            log.purge_consumed(stream(n)).unwrap().unwrap();
+            log.stream(stream(n)).cursor("reader").advance(log.committed()).unwrap();
+            log.stream(stream(n)).purge_consumed().unwrap().unwrap();
         }
     }
     if let Some(cursor) = log.cursors().first().filter(|_| !free_segments) {
         let target = SeqId(cursor.seq_id.0.saturating_sub(3));
         // This fails if the target has been purged.
-        let _ = log.rollback_cursor(cursor.stream, &cursor.name, target);
+        let _ = log.stream(cursor.stream).cursor(&cursor.name).rollback(target);
     }
-    log.append(stream(1), &Batch::one(b"the last of this session")).unwrap();
+    log.stream(stream(1)).append(["the last of this session"]).unwrap();
     log
 }
 
@@ -116,7 +116,7 @@ fn read_state(log: &Log) -> (LogState, Vec<Error>) {
     let mut full = scan_log(log);
     let mut stream_records = Vec::new();
     for n in 0..STREAMS {
-        let scan = ScanResult::collect(log.stream_reader(stream(n), ..).unwrap());
+        let scan = ScanResult::collect(log.stream(stream(n)).read(..).unwrap());
         full.errors.extend(scan.errors);
         stream_records.push(scan.records);
     }
@@ -124,9 +124,9 @@ fn read_state(log: &Log) -> (LogState, Vec<Error>) {
         records: full.records,
         stream_records,
         cursors: log.cursors(),
-        purged: (0..STREAMS).map(|n| log.purge_point(stream(n))).collect(),
+        purged: (0..STREAMS).map(|n| log.stream(stream(n)).purge_point()).collect(),
         next: (0..STREAMS)
-            .map(|n| log.stream(stream(n)).ok().flatten().map(|stats| stats.last_log_offset))
+            .map(|n| log.stream(stream(n)).stats().map(|stats| stats.last_log_offset))
             .collect(),
     };
     (state, full.errors)

@@ -43,13 +43,13 @@ impl Model {
     fn from_log(log: &Log) -> Model {
         let mut model = Model::default();
         for n in 0..STREAMS {
-            let Some(stats) = log.stream(stream(n.into())).unwrap() else { continue };
+            let Some(stats) = log.stream(stream(n.into())).stats() else { continue };
             let records = model.records.entry(n).or_default();
             records.resize(stats.last_log_offset.0 as usize, 0);
-            if let Some(point) = log.purge_point(stream(n.into())) {
+            if let Some(point) = log.stream(stream(n.into())).purge_point() {
                 model.purged.insert(n, point.log_offset.0);
             }
-            for record in log.stream_reader(stream(n.into()), ..).unwrap() {
+            for record in log.stream(stream(n.into())).read(..).unwrap() {
                 let record = record.unwrap();
                 let number =
                     String::from_utf8_lossy(&record.payload).split(' ').nth(1).unwrap().parse().unwrap();
@@ -91,7 +91,7 @@ struct Workload<'a> {
 
 impl Workload<'_> {
     fn seq_id_at(log: &Log, n: u64, offset: u64) -> Option<SeqId> {
-        log.record_at(stream(n.into()), LogOffset(offset)).ok().flatten().map(|record| record.seq_id)
+        log.stream(stream(n.into())).record(LogOffset(offset)).ok().flatten().map(|record| record.seq_id)
     }
 
     /// Applies a random operation to the log and the model. Returns `None` if it was not applicable.
@@ -118,7 +118,7 @@ impl Workload<'_> {
                     model.last_produced = Some((sequence, n, first));
                     append_options = append_options.producer(PRODUCER, sequence);
                 }
-                Some(log.append_with(id, &batch, &append_options).map(|appended| {
+                Some(log.stream(id).append_with(&batch, &append_options).map(|appended| {
                     assert_eq!(appended.first_log_offset, LogOffset(first));
                 }))
             }
@@ -127,35 +127,35 @@ impl Workload<'_> {
                 let to = pick(&mut self.rng, current.max(model.purged(n)) + 1, model.last_offset(n))?;
                 let seq = Self::seq_id_at(log, n, to)?;
                 model.cursors.insert((n, name.clone()), to);
-                Some(log.advance_cursor(id, &name, seq).map(drop))
+                Some(log.stream(id).cursor(&name).advance(seq).map(drop))
             }
             10 => {
                 let current = model.cursors.get(&(n, name.clone())).copied()?;
                 let to = pick(&mut self.rng, model.purged(n) + 1, current)?;
                 let seq = Self::seq_id_at(log, n, to)?;
                 model.cursors.insert((n, name.clone()), to);
-                Some(log.rollback_cursor(id, &name, seq).map(drop))
+                Some(log.stream(id).cursor(&name).rollback(seq).map(drop))
             }
             11 => {
                 model.cursors.remove(&(n, name.clone()))?;
-                Some(log.drop_cursor(id, &name).map(drop))
+                Some(log.stream(id).cursor(&name).remove().map(drop))
             }
             12 => {
                 let max = model.min_cursor(n).unwrap_or(model.last_offset(n));
                 let to = pick(&mut self.rng, model.purged(n) + 1, max)?;
                 let seq = Self::seq_id_at(log, n, to)?;
                 model.purged.insert(n, to);
-                Some(log.purge(id, seq).map(drop))
+                Some(log.stream(id).purge(seq).map(drop))
             }
             13 => {
                 let min = model.min_cursor(n).filter(|min| *min > model.purged(n))?;
                 model.purged.insert(n, min);
-                Some(log.purge_consumed(id).map(drop))
+                Some(log.stream(id).purge_consumed().map(drop))
             }
             14 if self.rng.u64(..3) == 0 => {
                 model.purged.insert(n, model.last_offset(n));
                 model.cursors.retain(|(cursor_stream, _), _| *cursor_stream != n);
-                Some(log.delete_stream(id))
+                Some(log.stream(id).delete())
             }
             _ => Some(match self.rng.u64(..3) {
                 0 => log.checkpoint(),
@@ -214,17 +214,17 @@ fn check_log(log: &Log, models: &[Model], acknowledged: u64, context: &str) -> u
 fn check_retry(log: &Log, model: &Model, context: &str) {
     let Some((sequence, n, first)) = model.last_produced else { return };
     let append_options = AppendOptions::new().producer(PRODUCER, sequence);
-    let retry = log.append_with(stream(n.into()), &Batch::one(b"a retry"), &append_options);
+    let retry = log.stream(stream(n.into())).append_with(["a retry"], &append_options);
     assert_eq!(retry.unwrap().first_log_offset, LogOffset(first), "{context}");
     let stale = AppendOptions::new().producer(PRODUCER, sequence - 1);
-    let stale = log.append_with(stream(n.into()), &Batch::one(b"old"), &stale);
+    let stale = log.stream(stream(n.into())).append_with(["old"], &stale);
     assert!(matches!(stale, Err(Error::StaleSequence { .. })) || sequence == 0, "{context}: {stale:?}");
 }
 
 /// Checks that there are no orphaned segment or index files.
 fn check_files(log: &Log, storage: &SimulatedStorage, context: &str) {
     let segments: Vec<String> =
-        log.directory_stats().unwrap().segments.into_iter().map(|segment| segment.name).collect();
+        log.admin().directory_stats().unwrap().segments.into_iter().map(|segment| segment.name).collect();
     for entry in storage.list().unwrap() {
         let stem = entry.name.strip_suffix(".segment").or(entry.name.strip_suffix(".index"));
         // A segment is not listed until it has a record.

@@ -155,12 +155,12 @@ impl State {
     fn from_log(log: &Log) -> State {
         let mut state = State::default();
         for n in 0..2u64 {
-            let Some(stats) = log.stream(stream(n.into())).unwrap() else { continue };
+            let Some(stats) = log.stream(stream(n.into())).stats() else { continue };
             state.last_offset.insert(n, stats.last_log_offset.0);
-            if let Some(point) = log.purge_point(stream(n.into())) {
+            if let Some(point) = log.stream(stream(n.into())).purge_point() {
                 state.purged.insert(n, point.log_offset.0);
             }
-            for record in log.stream_reader(stream(n.into()), ..).unwrap() {
+            for record in log.stream(stream(n.into())).read(..).unwrap() {
                 let record = record.unwrap();
                 state.records.insert((n, record.log_offset.0), (record.seq_id.0, record.payload.to_vec()));
             }
@@ -209,13 +209,13 @@ fn run(program: &[Step], call: u64) -> Run {
             Step::Append(n, count, len) => {
                 let mut batch = Batch::new();
                 (number..number + count).for_each(|k| batch.push(&payload(k, len)));
-                let appended = log.append(stream(n.into()), &batch).unwrap();
+                let appended = log.stream(stream(n.into())).append(&batch).unwrap();
                 state.append(n, &appended, number, len);
                 number += count;
             }
             Step::AppendPair(first, second) => {
                 let submit = |n: u64, len| {
-                    log.submit(stream(n.into()), &Batch::one(&payload(number + n, len))).unwrap()
+                    log.stream(stream(n.into())).submit(&Batch::one(&payload(number + n, len))).unwrap()
                 };
                 let pending = [submit(0, first), submit(1, second)];
                 state.append(0, &pending[0].tentative(), number, first);
@@ -226,19 +226,19 @@ fn run(program: &[Step], call: u64) -> Run {
             }
             Step::Maintain => log.run_maintenance().unwrap(),
             Step::Advance(n, offset) => {
-                log.advance_cursor(stream(n.into()), "reader", seq_id_at(&state, n, offset)).unwrap();
+                log.stream(stream(n.into())).cursor("reader").advance(seq_id_at(&state, n, offset)).unwrap();
                 state.cursors.insert(n, offset);
             }
             Step::Purge(n, offset) => {
                 let seq = match state.records.get(&(n, offset)) {
                     Some((seq, _)) => SeqId(*seq),
-                    None => log.purge_point(stream(n.into())).unwrap().seq_id,
+                    None => log.stream(stream(n.into())).purge_point().unwrap().seq_id,
                 };
-                log.purge(stream(n.into()), seq).unwrap();
+                log.stream(stream(n.into())).purge(seq).unwrap();
                 state.purge(n, offset);
             }
             Step::Delete(n) => {
-                log.delete_stream(stream(n.into())).unwrap();
+                log.stream(stream(n.into())).delete().unwrap();
                 let last_offset = state.last_offset.get(&n).copied().unwrap();
                 state.purge(n, last_offset);
                 state.cursors.remove(&n);
@@ -246,7 +246,7 @@ fn run(program: &[Step], call: u64) -> Run {
             Step::Checkpoint => log.checkpoint().unwrap(),
             Step::Compact => drop(log.compact(&CompactOptions::new()).unwrap()),
             Step::Fork(from, to, first) => {
-                log.fork(stream(from.into()), stream(to.into()), LogOffset(first)).unwrap();
+                log.stream(stream(from.into())).fork(stream(to.into()), LogOffset(first)).unwrap();
                 let (last_offset, cursor) =
                     (state.last_offset.get(&from).copied(), state.cursors.get(&from).copied());
                 let shared = state.records.iter().filter(|((n, _), _)| *n == from);
@@ -257,9 +257,9 @@ fn run(program: &[Step], call: u64) -> Run {
                 state.cursors.extend(cursor.map(|offset| (to, offset.max(first - 1))));
                 state.purge(to, first - 1);
             }
-            Step::ContinueAt(seq) => log.continue_at(SeqId(seq)).unwrap(),
+            Step::ContinueAt(seq) => log.admin().continue_at(SeqId(seq)).unwrap(),
             Step::ContinueStream(n, offset) => {
-                log.continue_stream_at(stream(n.into()), LogOffset(offset)).unwrap();
+                log.stream(stream(n.into())).continue_at(LogOffset(offset)).unwrap();
                 state.last_offset.insert(n, offset - 1);
                 state.purge(n, offset - 1);
             }
@@ -273,7 +273,7 @@ fn run(program: &[Step], call: u64) -> Run {
                     state.purge(n, offset - 1);
                 }
                 assert_eq!(
-                    IngestOptions::new().wrap(log.clone()).unwrap().continue_logs(starts).unwrap(),
+                    IngestOptions::new().wrap(log.clone()).unwrap().admin().continue_logs(starts).unwrap(),
                     []
                 );
             }
@@ -325,7 +325,7 @@ fn check_recovery(disk: &SimulatedStorage, states: &[State], acknowledged: u64, 
     let max_seq_id = max_seq_id.map(|(seq, _)| *seq).max().unwrap_or(0).max(log.committed().0);
     for n in 0..2u64 {
         let expected = actual.last_offset.get(&n).copied().unwrap_or(0) + 1;
-        let appended = log.append(stream(n.into()), &Batch::one(b"after")).unwrap();
+        let appended = log.stream(stream(n.into())).append(["after"]).unwrap();
         assert!(
             appended.first_seq_id.0 > max_seq_id,
             "{context}: {appended:?}, {max_seq_id} was already assigned"
@@ -342,8 +342,8 @@ fn check_second_power_cut(disk: &SimulatedStorage, states: &[State], acknowledge
     assert!(report.is_clean(), "{context}: {report:#?}");
     let log = try_open(&image).unwrap_or_else(|error| panic!("{context}, second power cut: {error}"));
     for n in 0..2u64 {
-        let last = log.stream(stream(n.into())).unwrap().unwrap().last_log_offset.0;
-        let record = log.record_at(stream(n.into()), LogOffset(last)).unwrap().unwrap();
+        let last = log.stream(stream(n.into())).stats().unwrap().last_log_offset.0;
+        let record = log.stream(stream(n.into())).record(LogOffset(last)).unwrap().unwrap();
         assert_eq!(record.payload, &b"after"[..], "{context}, second power cut");
     }
     let mut actual = State::from_log(&log);

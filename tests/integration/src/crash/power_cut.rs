@@ -24,7 +24,7 @@ fn run_workload(storage: &SimulatedStorage, durability: Durability, seed: u64, a
                 // Closing the log must commit a batch that has no waiter.
                 let mut batch = Batch::new();
                 batch.push(&payload(next, 1_500));
-                let Ok(pending) = log.submit(stream(2), &batch) else { return };
+                let Ok(pending) = log.stream(stream(2)).submit(&batch) else { return };
                 next += 1;
                 drop(pending);
                 if log.close().is_err() {
@@ -53,7 +53,7 @@ fn run_workload(storage: &SimulatedStorage, durability: Durability, seed: u64, a
                     let mut batch = Batch::new();
                     let len = [20, 500, 3_000, 9_000][rng.usize(..4)];
                     (next..next + count).for_each(|n| batch.push(&payload(n, len)));
-                    match log.submit(stream(u128::from(rng.u64(..3))), &batch) {
+                    match log.stream(stream(u128::from(rng.u64(..3)))).submit(&batch) {
                         Ok(append) => pending.push(append),
                         Err(_) => return,
                     }
@@ -139,7 +139,7 @@ fn buffered_records_are_synced_in_background() {
         let storage = SimulatedStorage::new(1);
         let options = Options::new().durability(durability).idle_sync_delay(idle);
         let log = open(&options, &storage);
-        log.append(stream(1), &Batch::one(b"kept")).unwrap();
+        log.stream(stream(1)).append(["kept"]).unwrap();
         wait_until("the record is durable", || log.durable() == log.committed());
         let image = storage.after_power_cut(Survives::Nothing, 1);
         let reopened = options.open_storage(Arc::new(image)).unwrap();

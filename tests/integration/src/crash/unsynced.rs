@@ -19,7 +19,7 @@ fn recovered_records_are_durable_after_a_failed_recovery() {
         let storage = SimulatedStorage::new(call);
         let log = open(&unsynced_options(), &storage);
         for n in 0..30 {
-            log.append(stream(0), &batch(n, 1, 3_000)).unwrap();
+            log.stream(stream(0)).append(&batch(n, 1, 3_000)).unwrap();
         }
         let storage = storage.after_kill();
         storage.fail_call(storage.calls() + call);
@@ -37,18 +37,18 @@ fn power_cut_during_compaction_does_not_undo_the_purge() {
         let storage = SimulatedStorage::new(call);
         let log = open(&unsynced_options().compact_in_background(None), &storage);
         for n in 0..30 {
-            log.append(stream((n < 5).into()), &batch(n, 1, 3_000)).unwrap();
+            log.stream(stream((n < 5).into())).append(&batch(n, 1, 3_000)).unwrap();
         }
         // Otherwise compaction would write the checkpoints itself, which also syncs the purge.
         log.checkpoint().unwrap();
         log.checkpoint().unwrap();
-        log.purge(stream(1), log.committed()).unwrap();
+        log.stream(stream(1)).purge(log.committed()).unwrap();
         storage.crash_at_call(storage.calls() + call);
         let result = log.compact(&CompactOptions::new());
 
         let crashed = storage.crashed();
         let recovered = open_after_power_cut(crashed.as_ref().unwrap_or(&storage));
-        let expected = if recovered.purge_point(stream(1)).is_some() { 0 } else { 5 };
+        let expected = if recovered.stream(stream(1)).purge_point().is_some() { 0 } else { 5 };
         assert_eq!(read_stream(&recovered, stream(1)).len(), expected, "call {call}");
         if crashed.is_none() {
             assert_eq!(result.unwrap().rewritten, 1);

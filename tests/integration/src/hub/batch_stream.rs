@@ -10,10 +10,10 @@ use stratalog::{BatchStream, Error, Hub, Options, PullOptions, SeqId, Start};
 use testkit::wrapped::Gate;
 use testkit::{TIMEOUT, batch, fill, stream};
 
-use super::{hub, seq_ids, setup};
+use super::{seq_ids, setup};
 
 fn from_start(hub: &Hub, options: PullOptions) -> BatchStream {
-    hub.pull(stream(1), options.start(SeqId(0))).unwrap().into_stream()
+    hub.log().stream(stream(1)).pull(options.start(SeqId(0))).unwrap().into_stream()
 }
 
 async fn next(batches: &mut BatchStream) -> Result<Option<Vec<u64>>, Error> {
@@ -24,15 +24,15 @@ async fn next(batches: &mut BatchStream) -> Result<Option<Vec<u64>>, Error> {
 #[tokio::test]
 async fn yields_stored_then_live_records_and_ends_with_its_range() {
     let (log, hub) = setup();
-    log.append(stream(1), &batch(0, 3, 20)).unwrap();
+    log.stream(stream(1)).append(&batch(0, 3, 20)).unwrap();
     let mut batches = from_start(&hub, PullOptions::new().max_batch_records(2).end(SeqId(5)));
     assert_eq!(next(&mut batches).await.unwrap().unwrap(), [1, 2]);
     assert_eq!(next(&mut batches).await.unwrap().unwrap(), [3]);
     assert!(tokio::time::timeout(Duration::from_millis(10), batches.next()).await.is_err());
-    log.append(stream(1), &batch(3, 1, 20)).unwrap();
+    log.stream(stream(1)).append(&batch(3, 1, 20)).unwrap();
     assert_eq!(next(&mut batches).await.unwrap().unwrap(), [4]);
     // The end of the range belongs to another stream.
-    log.append(stream(2), &batch(4, 1, 20)).unwrap();
+    log.stream(stream(2)).append(&batch(4, 1, 20)).unwrap();
     assert_eq!(next(&mut batches).await.unwrap(), None);
     assert!(batches.is_terminated());
     assert_eq!(batches.seq_id(), SeqId(4));
@@ -45,12 +45,12 @@ async fn ends_after_an_error() {
     let (mut purged, mut closed) =
         (from_start(&hub, PullOptions::new()), from_start(&hub, PullOptions::new()));
     assert_eq!(next(&mut closed).await.unwrap().unwrap().len(), 10);
-    log.purge(stream(1), SeqId(last.0 - 1)).unwrap();
+    log.stream(stream(1)).purge(SeqId(last.0 - 1)).unwrap();
     assert!(matches!(next(&mut purged).await, Err(Error::Purged { .. })));
     assert_eq!(next(&mut purged).await.unwrap(), None);
 
     assert!(closed.next().now_or_never().is_none());
-    drop(hub);
+    log.close().unwrap();
     assert!(matches!(next(&mut closed).await, Err(Error::Closed)));
     assert_eq!(next(&mut closed).await.unwrap(), None);
 }
@@ -61,7 +61,7 @@ async fn cancelled_reads_lose_no_records() {
     let mut batches = from_start(&hub, PullOptions::new().max_batch_records(1));
     let mut seen = Vec::new();
     for n in 0..200 {
-        log.append(stream(1), &batch(n, 1, 20)).unwrap();
+        log.stream(stream(1)).append(&batch(n, 1, 20)).unwrap();
         // This starts a read and usually abandons it.
         seen.extend(batches.next().now_or_never().flatten().into_iter().flat_map(|r| seq_ids(&r.unwrap())));
         assert_eq!(batches.seq_id().0, seen.len() as u64);
@@ -76,21 +76,22 @@ async fn cancelled_reads_lose_no_records() {
 async fn cursor_update_does_not_block_and_survives_cancellation() {
     let (gate, storage) = (Gate::default(), MemoryStorage::new());
     let log = Options::new().open_storage(gate.before("sync", &storage)).unwrap();
-    log.append(stream(1), &batch(0, 3, 20)).unwrap();
+    log.stream(stream(1)).append(&batch(0, 3, 20)).unwrap();
 
     gate.close();
-    let mut advance = Box::pin(log.advance_cursor_async(stream(1), "c", SeqId(1)));
+    let cursor = log.stream(stream(1)).cursor("c");
+    let mut advance = Box::pin(cursor.advance_async(SeqId(1)));
     assert!(advance.as_mut().now_or_never().is_none());
     gate.wait_until_blocked();
     drop(advance);
     gate.open();
-    assert_eq!(log.advance_cursor_async(stream(1), "c", SeqId(2)).await.unwrap().seq_id, SeqId(2));
-    let backwards = log.advance_cursor_async(stream(1), "c", SeqId(1)).await;
+    assert_eq!(log.stream(stream(1)).cursor("c").advance_async(SeqId(2)).await.unwrap().seq_id, SeqId(2));
+    let backwards = log.stream(stream(1)).cursor("c").advance_async(SeqId(1)).await;
     assert!(matches!(backwards, Err(Error::CursorDirection { .. })));
     log.close().unwrap();
 
-    let hub = hub(&Options::new().open_storage(Arc::new(storage)).unwrap());
+    let hub = Options::new().open_storage(Arc::new(storage)).unwrap().hub();
     let mut batches =
-        hub.pull(stream(1), PullOptions::new().start(Start::cursor("c"))).unwrap().into_stream();
+        hub.log().stream(stream(1)).pull(PullOptions::new().start(Start::cursor("c"))).unwrap().into_stream();
     assert_eq!(next(&mut batches).await.unwrap().unwrap(), [3]);
 }

@@ -13,7 +13,7 @@ use testkit::faults::FaultyStorage;
 use testkit::{batch, buffered_options, open, small_options, stream, wait_until};
 
 use super::{
-    DELIVERY_MODES, from_start, hub, ignore_disconnect, memory_log, noop, recv_seq_ids, seq_ids, setup,
+    DELIVERY_MODES, from_start, ignore_disconnect, memory_log, noop, recv_seq_ids, seq_ids, setup,
     subscribe_channel, wait_for_state,
 };
 
@@ -22,32 +22,33 @@ fn at_cursor() -> SubscribeOptions {
 }
 
 fn cursor(log: &Log) -> u64 {
-    log.cursor(stream(1), "indexer").unwrap().seq_id.0
+    log.stream(stream(1)).cursor("indexer").get().unwrap().seq_id.0
 }
 
 #[test]
 fn delivery_starts_after_cursor() {
     let log = memory_log();
-    log.append(stream(1), &batch(0, 5, 20)).unwrap();
-    log.advance_cursor(stream(1), "indexer", SeqId(2)).unwrap();
-    let hub = hub(&log);
+    log.stream(stream(1)).append(&batch(0, 5, 20)).unwrap();
+    log.stream(stream(1)).cursor("indexer").advance(SeqId(2)).unwrap();
+    let hub = log.hub();
     let (_, rx) = subscribe_channel(&hub, stream(1), at_cursor());
     assert_eq!(recv_seq_ids(&rx, 3), [3, 4, 5]);
     assert_eq!(cursor(&log), 2, "the cursor must not advance by default");
-    let mut pull = hub.pull(stream(1), PullOptions::new().start(Start::Cursor("indexer".into()))).unwrap();
+    let mut pull =
+        hub.log().stream(stream(1)).pull(PullOptions::new().start(Start::Cursor("indexer".into()))).unwrap();
     assert_eq!(seq_ids(&pull.next_batch(None).unwrap()), [3, 4, 5]);
 }
 
 #[test]
 fn missing_cursor_is_created_at_purge_point() {
     let log = memory_log();
-    log.append(stream(1), &batch(0, 5, 20)).unwrap();
-    log.purge(stream(1), SeqId(2)).unwrap();
-    let hub = hub(&log);
+    log.stream(stream(1)).append(&batch(0, 5, 20)).unwrap();
+    log.stream(stream(1)).purge(SeqId(2)).unwrap();
+    let hub = log.hub();
     let (_, rx) = subscribe_channel(&hub, stream(1), at_cursor());
     assert_eq!(recv_seq_ids(&rx, 3), [3, 4, 5]);
     assert_eq!(cursor(&log), 2);
-    assert!(matches!(log.purge(stream(1), SeqId(4)), Err(Error::BlockedByCursor { .. })));
+    assert!(matches!(log.stream(stream(1)).purge(SeqId(4)), Err(Error::BlockedByCursor { .. })));
 }
 
 #[test]
@@ -57,10 +58,10 @@ fn subscription_resumes_from_cursor_after_restart() {
         let mut next_seq_id = 1;
         for session in 0..5 {
             let log = open(&buffered_options(), &storage);
-            let hub = hub(&log);
+            let hub = log.hub();
             let options = at_cursor().advance_cursor(true).delivery(delivery).max_batch_records(2);
             let (id, rx) = subscribe_channel(&hub, stream(1), options);
-            let last = hub.append(stream(1), &batch(0, 5, 20)).unwrap().last_seq_id().unwrap();
+            let last = hub.log().stream(stream(1)).append(&batch(0, 5, 20)).unwrap().last_seq_id().unwrap();
             let seen = recv_seq_ids(&rx, 5);
             assert!(seen[0] >= next_seq_id, "session {session}: duplicate delivery");
             next_seq_id = last.0 + 1;
@@ -71,7 +72,7 @@ fn subscription_resumes_from_cursor_after_restart() {
             log.close().unwrap();
         }
         assert_eq!(
-            open(&buffered_options(), &storage).stream(stream(1)).unwrap().unwrap().last_log_offset,
+            open(&buffered_options(), &storage).stream(stream(1)).stats().unwrap().last_log_offset,
             LogOffset(25)
         );
     }
@@ -80,14 +81,14 @@ fn subscription_resumes_from_cursor_after_restart() {
 #[test]
 fn cursor_does_not_advance_past_failed_batch() {
     let log = memory_log();
-    log.append(stream(1), &batch(0, 4, 20)).unwrap();
-    let hub = hub(&log);
+    log.stream(stream(1)).append(&batch(0, 4, 20)).unwrap();
+    let hub = log.hub();
     let options = at_cursor().advance_cursor(true).max_batch_records(2).max_attempts(Some(3));
     let fail_second_batch = |records: &[Record]| match records[0].seq_id.0 {
         1 => Ok(()),
         _ => Err("injected".into()),
     };
-    let id = hub.subscribe(stream(1), options, fail_second_batch).unwrap();
+    let id = hub.log().stream(stream(1)).subscribe(options, fail_second_batch).unwrap().detach();
     wait_for_state(&hub, &id, SubscriptionState::Stopped);
     assert_eq!((cursor(&log), hub.status(&id).unwrap().seq_id), (2, SeqId(2)));
 }
@@ -95,16 +96,19 @@ fn cursor_does_not_advance_past_failed_batch() {
 #[test]
 fn externally_advanced_cursor_is_not_rewound() {
     let log = memory_log();
-    log.append(stream(1), &batch(0, 4, 20)).unwrap();
-    let hub = hub(&log);
+    log.stream(stream(1)).append(&batch(0, 4, 20)).unwrap();
+    let hub = log.hub();
     let log_clone = log.clone();
     let options = at_cursor().advance_cursor(true).max_batch_records(2);
     let id = hub
-        .subscribe(stream(1), options, move |_| {
-            log_clone.advance_cursor(stream(1), "indexer", SeqId(4))?;
+        .log()
+        .stream(stream(1))
+        .subscribe(options, move |_| {
+            log_clone.stream(stream(1)).cursor("indexer").advance(SeqId(4))?;
             Ok(())
         })
-        .unwrap();
+        .unwrap()
+        .detach();
     wait_for_state(&hub, &id, SubscriptionState::Tailing);
     assert_eq!((cursor(&log), hub.status(&id).unwrap().failures), (4, 0));
 }
@@ -118,7 +122,7 @@ fn cursor_options_require_valid_cursor() {
         at_cursor().purge(true),
         SubscribeOptions::new().start(Start::Cursor(String::new())),
     ] {
-        let result = hub.subscribe(stream(1), options, |_| Ok(()));
+        let result = hub.log().stream(stream(1)).subscribe(options, |_| Ok(()));
         assert!(matches!(result, Err(Error::Invalid(_) | Error::OutOfRange { .. })), "{result:?}");
     }
 }
@@ -127,18 +131,21 @@ fn cursor_options_require_valid_cursor() {
 fn purge_follows_slowest_cursor() {
     let storage = MemoryStorage::new();
     let log = open(&small_options().durability(Durability::Buffered), &storage);
-    log.advance_cursor(stream(1), "other", SeqId(0)).unwrap();
-    let hub = hub(&log);
+    log.stream(stream(1)).cursor("other").advance(SeqId(0)).unwrap();
+    let hub = log.hub();
     let (id, rx) = subscribe_channel(&hub, stream(1), at_cursor().advance_cursor(true).purge(true));
-    let append = |n: u64| log.append(stream(1), &batch(n, 1, 4_000)).unwrap().last_seq_id().unwrap();
+    let append = |n: u64| log.stream(stream(1)).append(&batch(n, 1, 4_000)).unwrap().last_seq_id().unwrap();
     for n in 0..100 {
         append(n);
     }
     recv_seq_ids(&rx, 100);
-    assert!(log.purge_point(stream(1)).is_none_or(|point| point.seq_id == SeqId(0)), "purged past a cursor");
-    let newest = log.stream(stream(1)).unwrap().unwrap().last_seq_id;
-    log.advance_cursor(stream(1), "other", newest).unwrap();
-    let first = |log: &Log| log.directory_stats().unwrap().segments.first().unwrap().first_seq_id;
+    assert!(
+        log.stream(stream(1)).purge_point().is_none_or(|point| point.seq_id == SeqId(0)),
+        "purged past a cursor"
+    );
+    let newest = log.stream(stream(1)).stats().unwrap().last_seq_id;
+    log.stream(stream(1)).cursor("other").advance(newest).unwrap();
+    let first = |log: &Log| log.admin().directory_stats().unwrap().segments.first().unwrap().first_seq_id;
     let before = first(&log);
     append(100);
     recv_seq_ids(&rx, 1);
@@ -149,15 +156,15 @@ fn purge_follows_slowest_cursor() {
 #[test]
 fn start_before_purge_point_is_rejected() {
     let log = memory_log();
-    log.append(stream(1), &batch(0, 5, 20)).unwrap();
-    log.purge(stream(1), SeqId(3)).unwrap();
-    let hub = hub(&log);
+    log.stream(stream(1)).append(&batch(0, 5, 20)).unwrap();
+    log.stream(stream(1)).purge(SeqId(3)).unwrap();
+    let hub = log.hub();
     for start in [0, 2] {
         let options = SubscribeOptions::new().start(Start::After(SeqId(start)));
-        let result = hub.subscribe(stream(1), options, |_| Ok(()));
+        let result = hub.log().stream(stream(1)).subscribe(options, |_| Ok(()));
         assert!(matches!(result, Err(Error::Purged { seq_id: SeqId(3), .. })), "{result:?}");
         assert!(matches!(
-            hub.pull(stream(1), PullOptions::new().start(Start::After(SeqId(start)))),
+            hub.log().stream(stream(1)).pull(PullOptions::new().start(Start::After(SeqId(start)))),
             Err(Error::Purged { .. })
         ));
     }
@@ -168,18 +175,21 @@ fn start_before_purge_point_is_rejected() {
 #[test]
 fn purging_unconsumed_records_stops_subscription() {
     let log = memory_log();
-    log.append(stream(1), &batch(0, 6, 20)).unwrap();
-    let hub = hub(&log);
+    log.stream(stream(1)).append(&batch(0, 6, 20)).unwrap();
+    let hub = log.hub();
     let overtaken = Arc::new(AtomicBool::new(false));
     let (log_clone, purged) = (log.clone(), Arc::clone(&overtaken));
     let id = hub
-        .subscribe(stream(1), from_start().max_batch_records(2), move |_| {
+        .log()
+        .stream(stream(1))
+        .subscribe(from_start().max_batch_records(2), move |_| {
             if !purged.swap(true, Ordering::SeqCst) {
-                log_clone.purge(stream(1), SeqId(5))?;
+                log_clone.stream(stream(1)).purge(SeqId(5))?;
             }
             Ok(())
         })
-        .unwrap();
+        .unwrap()
+        .detach();
     wait_for_state(&hub, &id, SubscriptionState::Stopped);
     let status = hub.status(&id).unwrap();
     assert_eq!(status.seq_id, SeqId(2));
@@ -191,12 +201,12 @@ fn purging_consumed_records_does_not_affect_subscription() {
     let (log, hub) = setup();
     let (id, rx) = subscribe_channel(&hub, stream(1), SubscribeOptions::new());
     for round in 0..3 {
-        let last = log.append(stream(1), &batch(0, 3, 20)).unwrap().last_seq_id().unwrap();
+        let last = log.stream(stream(1)).append(&batch(0, 3, 20)).unwrap().last_seq_id().unwrap();
         assert_eq!(recv_seq_ids(&rx, 3).last(), Some(&last.0));
         if round == 1 {
-            log.delete_stream(stream(1)).unwrap();
+            log.stream(stream(1)).delete().unwrap();
         } else {
-            log.purge(stream(1), last).unwrap();
+            log.stream(stream(1)).purge(last).unwrap();
         }
     }
     assert_eq!(hub.status(&id).unwrap().failures, 0);
@@ -205,10 +215,10 @@ fn purging_consumed_records_does_not_affect_subscription() {
 #[test]
 fn cursor_update_completes_bounded_range() {
     let log = memory_log();
-    log.append(stream(1), &batch(0, 1, 20)).unwrap();
-    let hub = hub(&log);
+    log.stream(stream(1)).append(&batch(0, 1, 20)).unwrap();
+    let hub = log.hub();
     let (id, _rx) = subscribe_channel(&hub, stream(1), SubscribeOptions::new().end(SeqId(2)));
-    log.advance_cursor(stream(1), "other", SeqId(1)).unwrap();
+    log.stream(stream(1)).cursor("other").advance(SeqId(1)).unwrap();
     assert_eq!(log.committed(), SeqId(2));
     wait_for_state(&hub, &id, SubscriptionState::Ended);
 }
@@ -218,13 +228,15 @@ fn idempotent_append_is_delivered_once() {
     let (_log, hub) = setup();
     let (_, rx) = subscribe_channel(&hub, stream(1), SubscribeOptions::new().delivery(Delivery::Inline));
     let append_options = AppendOptions::new().producer(ProducerId::from_u128(1), 7);
-    let first = hub.append_with(stream(1), &batch(0, 2, 20), &append_options).unwrap();
+    let first = hub.log().stream(stream(1)).append_with(&batch(0, 2, 20), &append_options).unwrap();
     assert_eq!(recv_seq_ids(&rx, 2), [1, 2]);
-    assert_eq!(hub.append_with(stream(1), &batch(0, 2, 20), &append_options).unwrap(), first);
-    let conflict =
-        hub.append_with(stream(1), &batch(0, 1, 20), &AppendOptions::new().first_log_offset(LogOffset(9)));
+    assert_eq!(hub.log().stream(stream(1)).append_with(&batch(0, 2, 20), &append_options).unwrap(), first);
+    let conflict = hub
+        .log()
+        .stream(stream(1))
+        .append_with(&batch(0, 1, 20), &AppendOptions::new().first_log_offset(LogOffset(9)));
     assert!(matches!(conflict, Err(Error::Conflict { .. })));
-    hub.append(stream(1), &batch(2, 1, 20)).unwrap();
+    hub.log().stream(stream(1)).append(&batch(2, 1, 20)).unwrap();
     assert_eq!(recv_seq_ids(&rx, 1).len(), 1);
 }
 
@@ -232,34 +244,34 @@ fn idempotent_append_is_delivered_once() {
 #[test]
 fn only_one_subscription_can_advance_cursor() {
     let log = memory_log();
-    log.append(stream(1), &batch(0, 5, 20)).unwrap();
-    let hub = hub(&log);
+    log.stream(stream(1)).append(&batch(0, 5, 20)).unwrap();
+    let hub = log.hub();
     let auto_advance = || at_cursor().advance_cursor(true);
-    let id = hub.subscribe(stream(1), auto_advance().id("first"), |_| Ok(())).unwrap();
-    let result = hub.subscribe(stream(1), auto_advance(), |_| Ok(())).unwrap_err();
+    let id = hub.log().stream(stream(1)).subscribe(auto_advance().id("first"), |_| Ok(())).unwrap().detach();
+    let result = hub.log().stream(stream(1)).subscribe(auto_advance(), |_| Ok(())).unwrap_err();
     let names_owner = matches!(&result, Error::SubscriptionConflict { cursor: Some(cursor), subscription }
         if cursor == "indexer" && subscription == "first");
     assert!(names_owner, "{result}");
     // Starting from the cursor without advancing it is allowed, as is advancing a different cursor.
-    hub.subscribe(stream(1), at_cursor(), |_| Ok(())).unwrap();
-    hub.subscribe(
-        stream(1),
-        SubscribeOptions::new().start(Start::cursor("other")).advance_cursor(true),
-        |_| Ok(()),
-    )
-    .unwrap();
-    hub.subscribe(stream(2), auto_advance(), |_| Ok(())).unwrap();
+    hub.log().stream(stream(1)).subscribe(at_cursor(), |_| Ok(())).unwrap().detach();
+    hub.log()
+        .stream(stream(1))
+        .subscribe(SubscribeOptions::new().start(Start::cursor("other")).advance_cursor(true), |_| Ok(()))
+        .unwrap()
+        .detach();
+    hub.log().stream(stream(2)).subscribe(auto_advance(), |_| Ok(())).unwrap().detach();
     // Unsubscribing or reaching the end releases the cursor.
     hub.unsubscribe(&id);
     // Cursor updates also consume SeqIds, but far fewer than 100.
-    let id = hub.subscribe(stream(1), auto_advance().end(SeqId(100)), |_| Ok(())).unwrap();
+    let id =
+        hub.log().stream(stream(1)).subscribe(auto_advance().end(SeqId(100)), |_| Ok(())).unwrap().detach();
     assert!(matches!(
-        hub.subscribe(stream(1), auto_advance(), |_| Ok(())),
+        hub.log().stream(stream(1)).subscribe(auto_advance(), |_| Ok(())),
         Err(Error::SubscriptionConflict { .. })
     ));
-    log.append(stream(1), &batch(0, 100, 20)).unwrap();
+    log.stream(stream(1)).append(&batch(0, 100, 20)).unwrap();
     wait_for_state(&hub, &id, SubscriptionState::Ended);
-    hub.subscribe(stream(1), auto_advance(), |_| Ok(())).unwrap();
+    hub.log().stream(stream(1)).subscribe(auto_advance(), |_| Ok(())).unwrap().detach();
 }
 
 #[test]
@@ -268,7 +280,7 @@ fn failed_cursor_update_does_not_redeliver() {
     // Disable background threads so that the injected fault hits the cursor update.
     let log =
         small_options().maintenance(Maintenance::Caller).open_storage(Arc::new(storage.clone())).unwrap();
-    let hub = hub(&log);
+    let hub = log.hub();
     let (tx, rx) = mpsc::channel();
     let mut is_first = true;
     let consume = move |records: &[Record]| {
@@ -277,12 +289,13 @@ fn failed_cursor_update_does_not_redeliver() {
         }
         ignore_disconnect(tx.send(records.to_vec()))
     };
-    let id = hub.subscribe(stream(1), at_cursor().advance_cursor(true), consume).unwrap();
-    let first = log.append(stream(1), &batch(0, 1, 20)).unwrap().first_seq_id.0;
+    let id =
+        hub.log().stream(stream(1)).subscribe(at_cursor().advance_cursor(true), consume).unwrap().detach();
+    let first = log.stream(stream(1)).append(&batch(0, 1, 20)).unwrap().first_seq_id.0;
     wait_until("the cursor update fails", || hub.status(&id).unwrap().failures == 1);
-    let second = log.append(stream(1), &batch(1, 1, 20)).unwrap().first_seq_id.0;
+    let second = log.stream(stream(1)).append(&batch(1, 1, 20)).unwrap().first_seq_id.0;
     wait_until("the cursor advances", || {
-        log.cursor(stream(1), "indexer").is_some_and(|cursor| cursor.seq_id.0 == second)
+        log.stream(stream(1)).cursor("indexer").get().is_some_and(|cursor| cursor.seq_id.0 == second)
     });
     assert_eq!(recv_seq_ids(&rx, 2), [first, second]);
     assert!(rx.try_recv().is_err());
@@ -290,7 +303,7 @@ fn failed_cursor_update_does_not_redeliver() {
 
 fn seeded_log() -> Log {
     let log = memory_log();
-    log.append(stream(1), &batch(0, 5, 20)).unwrap();
+    log.stream(stream(1)).append(&batch(0, 5, 20)).unwrap();
     log
 }
 
@@ -301,15 +314,15 @@ fn at_new_cursor() -> SubscribeOptions {
 /// Asserts that no cursor was created.
 fn assert_no_cursor(log: &Log) {
     assert_eq!(log.cursors(), []);
-    assert_eq!(log.purge_consumed(stream(1)).unwrap(), None);
+    assert_eq!(log.stream(stream(1)).purge_consumed().unwrap(), None);
 }
 
 #[test]
 fn duplicate_id_creates_no_cursor() {
     let log = seeded_log();
-    let hub = hub(&log);
+    let hub = log.hub();
     let (_, _rx) = subscribe_channel(&hub, stream(2), SubscribeOptions::new().id("used"));
-    let result = hub.subscribe(stream(1), at_new_cursor().id("used"), noop);
+    let result = hub.log().stream(stream(1)).subscribe(at_new_cursor().id("used"), noop);
     assert!(matches!(result, Err(Error::SubscriptionConflict { .. })), "{result:?}");
     assert_no_cursor(&log);
     assert_eq!(hub.statuses().len(), 1);
@@ -318,35 +331,38 @@ fn duplicate_id_creates_no_cursor() {
 #[test]
 fn invalid_range_creates_no_cursor() {
     let log = seeded_log();
-    log.purge(stream(1), SeqId(3)).unwrap();
-    let hub = hub(&log);
+    log.stream(stream(1)).purge(SeqId(3)).unwrap();
+    let hub = log.hub();
     for end in [0, 2, 3] {
-        let result = hub.subscribe(stream(1), at_new_cursor().id("one").end(SeqId(end)), noop);
+        let result = hub.log().stream(stream(1)).subscribe(at_new_cursor().id("one").end(SeqId(end)), noop);
         assert!(matches!(result, Err(Error::OutOfRange { .. })), "{result:?}");
         let options = PullOptions::new().start(Start::cursor("new")).end(SeqId(end));
-        let result = hub.pull(stream(1), options);
+        let result = hub.log().stream(stream(1)).pull(options);
         assert!(matches!(result, Err(Error::OutOfRange { .. })), "{result:?}");
         assert_no_cursor(&log);
         assert!(hub.statuses().is_empty(), "the subscription was not removed");
     }
     let (_, rx) = subscribe_channel(&hub, stream(1), at_new_cursor().id("one"));
     assert_eq!(recv_seq_ids(&rx, 2), [4, 5]);
-    assert_eq!(log.cursor(stream(1), "new").unwrap().seq_id, SeqId(3));
+    assert_eq!(log.stream(stream(1)).cursor("new").get().unwrap().seq_id, SeqId(3));
 }
 
 #[test]
 fn invalid_options_or_closed_hub_create_no_cursor() {
     let log = seeded_log();
-    let hub = hub(&log);
+    let hub = log.hub();
     for options in [at_new_cursor().max_batch_records(0), at_new_cursor().purge(true), at_new_cursor().id("")]
     {
-        hub.subscribe(stream(1), options, noop).unwrap_err();
+        hub.log().stream(stream(1)).subscribe(options, noop).unwrap_err();
     }
-    hub.pull(stream(1), PullOptions::new().start(Start::cursor("new")).max_batch_bytes(0)).unwrap_err();
+    hub.log()
+        .stream(stream(1))
+        .pull(PullOptions::new().start(Start::cursor("new")).max_batch_bytes(0))
+        .unwrap_err();
     hub.close();
-    assert!(matches!(hub.subscribe(stream(1), at_new_cursor(), noop), Err(Error::Closed)));
+    assert!(matches!(hub.log().stream(stream(1)).subscribe(at_new_cursor(), noop), Err(Error::Closed)));
     assert!(matches!(
-        hub.pull(stream(1), PullOptions::new().start(Start::cursor("new"))),
+        hub.log().stream(stream(1)).pull(PullOptions::new().start(Start::cursor("new"))),
         Err(Error::Closed)
     ));
     assert_no_cursor(&log);
@@ -355,11 +371,11 @@ fn invalid_options_or_closed_hub_create_no_cursor() {
 #[test]
 fn failed_cursor_creation_rolls_back_subscription() {
     let log = seeded_log();
-    let hub = hub(&log);
+    let hub = log.hub();
     let token = Arc::new(());
     let captured = Arc::clone(&token);
     let options = SubscribeOptions::new().start(Start::cursor("")).id("one");
-    let result = hub.subscribe(stream(1), options, move |_| {
+    let result = hub.log().stream(stream(1)).subscribe(options, move |_| {
         let _captured = &captured;
         Ok(())
     });
@@ -373,8 +389,8 @@ fn failed_cursor_creation_rolls_back_subscription() {
 #[test]
 fn rejected_subscribe_preserves_existing_cursor() {
     let log = seeded_log();
-    log.advance_cursor(stream(1), "new", SeqId(2)).unwrap();
-    let hub = hub(&log);
-    hub.subscribe(stream(1), at_new_cursor().end(SeqId(2)), noop).unwrap_err();
-    assert_eq!(log.cursor(stream(1), "new").unwrap().seq_id, SeqId(2));
+    log.stream(stream(1)).cursor("new").advance(SeqId(2)).unwrap();
+    let hub = log.hub();
+    hub.log().stream(stream(1)).subscribe(at_new_cursor().end(SeqId(2)), noop).unwrap_err();
+    assert_eq!(log.stream(stream(1)).cursor("new").get().unwrap().seq_id, SeqId(2));
 }

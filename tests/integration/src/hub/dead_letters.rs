@@ -12,20 +12,20 @@ fn hook_receives_only_rejected_records_in_order() {
     let is_bad = |seq_id: &u64| [1, 7, 8, 20].contains(seq_id);
     for delivery in DELIVERY_MODES {
         let (log, hub) = setup();
-        log.append(stream(1), &batch(0, 20, 20)).unwrap();
+        log.stream(stream(1)).append(&batch(0, 20, 20)).unwrap();
         let (tx, rx) = mpsc::channel();
         let rejected = tx.clone();
         let options = from_start().delivery(delivery).dead_letter(move |record, message| {
             assert_eq!(message, "bad");
             Ok(rejected.send((record.seq_id.0, true))?)
         });
-        let id = hub.subscribe(stream(1), options, move |records| {
+        let id = hub.log().stream(stream(1)).subscribe(options, move |records| {
             if seq_ids(records).iter().any(is_bad) {
                 return Err(PermanentError::new("bad").into());
             }
             Ok(records.iter().try_for_each(|record| tx.send((record.seq_id.0, false)))?)
         });
-        assert!(hub.wait_for(&id.unwrap(), SeqId(20), Some(TIMEOUT)).unwrap());
+        assert!(id.unwrap().wait_for(SeqId(20), Some(TIMEOUT)).unwrap());
         let expected: Vec<_> = (1..=20).map(|seq_id| (seq_id, is_bad(&seq_id))).collect();
         assert_eq!(rx.try_iter().collect::<Vec<_>>(), expected);
         hub.close();
@@ -43,7 +43,7 @@ fn record_is_not_skipped_after_temporary_error_or_failed_hook() {
         let (log, hub) = setup();
         fill(&log, stream(1), 2);
         let options = from_start().max_attempts(2).dead_letter(move |_, _| hook());
-        let id = hub.subscribe(stream(1), options, move |_| callback()).unwrap();
+        let id = hub.log().stream(stream(1)).subscribe(options, move |_| callback()).unwrap().detach();
         wait_for_state(&hub, &id, SubscriptionState::Stopped);
         assert_eq!(hub.status(&id).unwrap().seq_id, SeqId(0));
     }

@@ -8,8 +8,7 @@ use stratalog::{Delivery, PermanentError, PullOptions, SeqId, SubscribeOptions, 
 use testkit::{TIMEOUT, batch, buffered_options, stream, wait_until};
 
 use super::{
-    DELIVERY_MODES, from_start, hub, memory_log, recv_seq_ids, seq_ids, setup, subscribe_channel,
-    wait_for_state,
+    DELIVERY_MODES, from_start, memory_log, recv_seq_ids, seq_ids, setup, subscribe_channel, wait_for_state,
 };
 
 fn fast_retries() -> SubscribeOptions {
@@ -24,22 +23,25 @@ fn panic_quietly(message: &str) -> ! {
 #[test]
 fn retry_delivers_same_batch_despite_new_records() {
     let log = memory_log();
-    log.append(stream(1), &batch(0, 3, 20)).unwrap();
-    let hub = hub(&log);
+    log.stream(stream(1)).append(&batch(0, 3, 20)).unwrap();
+    let hub = log.hub();
     let (tx, rx) = mpsc::channel();
     let producer = log.clone();
     let mut calls = 0;
     let id = hub
-        .subscribe(stream(1), fast_retries(), move |records| {
+        .log()
+        .stream(stream(1))
+        .subscribe(fast_retries(), move |records| {
             calls += 1;
             tx.send(seq_ids(records)).unwrap();
             if calls < 4 {
-                producer.append(stream(1), &batch(3, 1, 20))?;
+                producer.stream(stream(1)).append(&batch(3, 1, 20))?;
                 return Err("injected".into());
             }
             Ok(())
         })
-        .unwrap();
+        .unwrap()
+        .detach();
     for _ in 0..4 {
         assert_eq!(rx.recv_timeout(TIMEOUT).unwrap(), [1, 2, 3]);
     }
@@ -53,22 +55,25 @@ fn retry_delivers_same_batch_despite_new_records() {
 #[test]
 fn subscription_stops_after_max_attempts() {
     let log = memory_log();
-    log.append(stream(1), &batch(0, 4, 20)).unwrap();
-    let hub = hub(&log);
+    log.stream(stream(1)).append(&batch(0, 4, 20)).unwrap();
+    let hub = log.hub();
     let calls = Arc::new(AtomicU32::new(0));
     let counter = Arc::clone(&calls);
     let id = hub
-        .subscribe(stream(1), fast_retries().max_attempts(Some(3)).max_batch_records(2), move |records| {
+        .log()
+        .stream(stream(1))
+        .subscribe(fast_retries().max_attempts(Some(3)).max_batch_records(2), move |records| {
             counter.fetch_add(1, Ordering::SeqCst);
             if records[0].seq_id.0 > 2 { Err("poison".into()) } else { Ok(()) }
         })
-        .unwrap();
+        .unwrap()
+        .detach();
     wait_for_state(&hub, &id, SubscriptionState::Stopped);
     let status = hub.status(&id).unwrap();
     assert_eq!(calls.load(Ordering::SeqCst), 4);
     assert_eq!((status.seq_id.0, status.lag_records, status.failures), (2, 2, 3));
     assert_eq!(status.last_error.as_deref(), Some("poison"));
-    log.append(stream(1), &batch(4, 1, 20)).unwrap();
+    log.stream(stream(1)).append(&batch(4, 1, 20)).unwrap();
     // Once a later subscription has received the record, the stopped one would have received it too.
     let (_, rx) = subscribe_channel(&hub, stream(1), from_start());
     recv_seq_ids(&rx, 5);
@@ -82,17 +87,20 @@ fn permanent_error_is_not_retried() {
         let calls = Arc::new(AtomicU32::new(0));
         let counter = Arc::clone(&calls);
         let id = hub
-            .subscribe(stream(1), fast_retries().max_attempts(None).delivery(delivery), move |_| {
+            .log()
+            .stream(stream(1))
+            .subscribe(fast_retries().max_attempts(None).delivery(delivery), move |_| {
                 counter.fetch_add(1, Ordering::SeqCst);
                 Err(PermanentError::new("fatal").into())
             })
-            .unwrap();
-        hub.append(stream(1), &batch(0, 2, 20)).unwrap();
+            .unwrap()
+            .detach();
+        hub.log().stream(stream(1)).append(&batch(0, 2, 20)).unwrap();
         wait_for_state(&hub, &id, SubscriptionState::Stopped);
         let status = hub.status(&id).unwrap();
         assert_eq!((status.seq_id.0, status.failures), (0, 1));
         assert_eq!(status.last_error.as_deref(), Some("fatal"));
-        hub.append(stream(1), &batch(2, 1, 20)).unwrap();
+        hub.log().stream(stream(1)).append(&batch(2, 1, 20)).unwrap();
         assert_eq!(calls.load(Ordering::SeqCst), 1);
     }
 }
@@ -100,16 +108,19 @@ fn permanent_error_is_not_retried() {
 #[test]
 fn success_resets_attempt_count() {
     let log = memory_log();
-    log.append(stream(1), &batch(0, 20, 20)).unwrap();
-    let hub = hub(&log);
+    log.stream(stream(1)).append(&batch(0, 20, 20)).unwrap();
+    let hub = log.hub();
     let mut calls = 0;
     let options = fast_retries().max_attempts(Some(2)).max_batch_records(1);
     let id = hub
-        .subscribe(stream(1), options, move |_| {
+        .log()
+        .stream(stream(1))
+        .subscribe(options, move |_| {
             calls += 1;
             if calls % 2 == 1 { Err("injected".into()) } else { Ok(()) }
         })
-        .unwrap();
+        .unwrap()
+        .detach();
     wait_for_state(&hub, &id, SubscriptionState::Tailing);
     assert_eq!(hub.status(&id).unwrap().failures, 20);
 }
@@ -120,12 +131,15 @@ fn callback_panic_is_retried() {
     for delivery in DELIVERY_MODES {
         let mut calls = 0;
         let id = hub
-            .subscribe(stream(1), fast_retries().delivery(delivery), move |_| {
+            .log()
+            .stream(stream(1))
+            .subscribe(fast_retries().delivery(delivery), move |_| {
                 calls += 1;
                 if calls <= 2 { panic_quietly(&format!("call {calls}")) } else { Ok(()) }
             })
-            .unwrap();
-        hub.append(stream(1), &batch(0, 1, 20)).unwrap();
+            .unwrap()
+            .detach();
+        hub.log().stream(stream(1)).append(&batch(0, 1, 20)).unwrap();
         let newest = log.committed();
         wait_until("the batch is consumed", || hub.status(&id).unwrap().seq_id == newest);
         let status = hub.status(&id).unwrap();
@@ -146,17 +160,20 @@ impl Drop for PanicOnDrop {
 #[test]
 fn panic_in_callback_destructor_is_contained() {
     let log = memory_log();
-    log.append(stream(1), &batch(0, 1, 20)).unwrap();
-    let hub = hub(&log);
+    log.stream(stream(1)).append(&batch(0, 1, 20)).unwrap();
+    let hub = log.hub();
     for k in 0..4 {
         let guard = PanicOnDrop;
         let options = fast_retries().max_attempts(Some(1)).id(format!("{k}"));
         let id = hub
-            .subscribe(stream(1), options, move |_| {
+            .log()
+            .stream(stream(1))
+            .subscribe(options, move |_| {
                 let _captured = &guard;
                 if k % 2 == 0 { std::panic::resume_unwind(Box::new(PanicOnDrop)) } else { Ok(()) }
             })
-            .unwrap();
+            .unwrap()
+            .detach();
         wait_until("the callback has run", || hub.status(&id).unwrap().lag_records == 0 || k % 2 == 0);
         if k == 1 {
             hub.unsubscribe(&id);
@@ -173,12 +190,16 @@ fn failing_subscriptions_do_not_delay_others() {
     let options = || SubscribeOptions::new().max_attempts(None).initial_backoff(Duration::from_secs(3600));
     let options = || options().max_backoff(Duration::from_secs(3600));
     for _ in 0..20 {
-        hub.subscribe(stream(1), options(), |_| Err("injected".into())).unwrap();
-        hub.subscribe(stream(1), options().delivery(Delivery::Inline), |_| Err("injected".into())).unwrap();
+        hub.log().stream(stream(1)).subscribe(options(), |_| Err("injected".into())).unwrap().detach();
+        hub.log()
+            .stream(stream(1))
+            .subscribe(options().delivery(Delivery::Inline), |_| Err("injected".into()))
+            .unwrap()
+            .detach();
     }
     let (id, rx) = subscribe_channel(&hub, stream(1), SubscribeOptions::new());
     for n in 0..50 {
-        hub.append(stream(1), &batch(n, 1, 20)).unwrap();
+        hub.log().stream(stream(1)).append(&batch(n, 1, 20)).unwrap();
         assert_eq!(recv_seq_ids(&rx, 1), [n + 1]);
     }
     let retrying = || hub.statuses().iter().filter(|s| s.state == SubscriptionState::Retrying).count();
@@ -194,17 +215,20 @@ fn inline_failure_is_retried_without_failing_append() {
     let (tx, rx) = mpsc::channel();
     let options = fast_retries().max_attempts(None).delivery(Delivery::Inline);
     let id = hub
-        .subscribe(stream(1), options, move |records| {
+        .log()
+        .stream(stream(1))
+        .subscribe(options, move |records| {
             if !is_healthy.load(Ordering::SeqCst) {
                 return Err("injected".into());
             }
             tx.send(seq_ids(records)).unwrap();
             Ok(())
         })
-        .unwrap();
-    hub.append(stream(1), &batch(0, 1, 20)).unwrap();
+        .unwrap()
+        .detach();
+    hub.log().stream(stream(1)).append(&batch(0, 1, 20)).unwrap();
     assert!(hub.status(&id).unwrap().failures >= 1, "the callback must run before append returns");
-    hub.append(stream(1), &batch(1, 1, 20)).unwrap();
+    hub.log().stream(stream(1)).append(&batch(1, 1, 20)).unwrap();
     healthy.store(true, Ordering::SeqCst);
     let mut seen = Vec::new();
     while seen.len() < 2 {
@@ -213,7 +237,7 @@ fn inline_failure_is_retried_without_failing_append() {
     assert_eq!(seen, [1, 2]);
     // After recovering, delivery is inline again.
     wait_for_state(&hub, &id, SubscriptionState::Tailing);
-    hub.append(stream(1), &batch(2, 1, 20)).unwrap();
+    hub.log().stream(stream(1)).append(&batch(2, 1, 20)).unwrap();
     assert_eq!(rx.try_recv().unwrap(), [3]);
 }
 
@@ -223,7 +247,7 @@ fn corruption_stops_subscription_without_skipping() {
     let options = buffered_options();
     let log = options.open(dir.path()).unwrap();
     for n in 0..6 {
-        log.append(stream(1), &batch(n, 1, 400)).unwrap();
+        log.stream(stream(1)).append(&batch(n, 1, 400)).unwrap();
     }
     log.close().unwrap();
     drop(log);
@@ -238,14 +262,14 @@ fn corruption_stops_subscription_without_skipping() {
     std::fs::write(&segment, bytes).unwrap();
 
     let log = options.open(dir.path()).unwrap();
-    let hub = hub(&log);
+    let hub = log.hub();
     let (id, rx) = subscribe_channel(&hub, stream(1), from_start());
     wait_for_state(&hub, &id, SubscriptionState::Stopped);
     assert_eq!(rx.iter().flat_map(|batch| seq_ids(&batch)).collect::<Vec<_>>(), [1, 2, 3]);
     let status = hub.status(&id).unwrap();
     assert!(status.last_error.unwrap().contains("is corrupt at position"));
     assert_eq!(status.seq_id.0, 3);
-    let mut pull = hub.pull(stream(1), PullOptions::new().start(SeqId(0))).unwrap();
+    let mut pull = hub.log().stream(stream(1)).pull(PullOptions::new().start(SeqId(0))).unwrap();
     assert_eq!(seq_ids(&pull.next_batch(None).unwrap()), [1, 2, 3]);
     assert!(pull.next_batch(None).unwrap_err().is_corruption());
     assert_eq!(seq_ids(&pull.next_batch(None).unwrap()), [5, 6]);

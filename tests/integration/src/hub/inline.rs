@@ -11,7 +11,7 @@ use stratalog::{Delivery, Hub, Record, SeqId, Start, SubscribeOptions, Subscript
 use testkit::wrapped::{Gate, Hook, HookedStorage, no_hook};
 use testkit::{TIMEOUT, batch, manual_options, open, small_options, stream, wait_until};
 
-use super::{hub, memory_log, seq_ids, setup, subscribe_channel, wait_for_state, with_timeout};
+use super::{memory_log, seq_ids, setup, subscribe_channel, wait_for_state, with_timeout};
 
 fn inline() -> SubscribeOptions {
     SubscribeOptions::new().delivery(Delivery::Inline)
@@ -27,17 +27,17 @@ fn record_calls(hub: &Hub, options: SubscribeOptions) -> Calls {
         sink.lock().unwrap().push((thread::current().id(), seq_ids(records)));
         Ok(())
     };
-    hub.subscribe(stream(1), options, consume).unwrap();
+    hub.log().stream(stream(1)).subscribe(options, consume).unwrap().detach();
     calls
 }
 
 #[test]
 fn append_delivers_on_calling_thread() {
     // A worker could win the race if a background thread performed the commit.
-    let hub = hub(&open(&manual_options(), &MemoryStorage::new()));
+    let hub = open(&manual_options(), &MemoryStorage::new()).hub();
     let calls = record_calls(&hub, inline());
     for n in 0..50 {
-        hub.append(stream(1), &batch(n, 1, 20)).unwrap();
+        hub.log().stream(stream(1)).append(&batch(n, 1, 20)).unwrap();
         assert_eq!(calls.lock().unwrap().last().unwrap().1, [n + 1]);
     }
     let count_inline =
@@ -48,8 +48,8 @@ fn append_delivers_on_calling_thread() {
 #[test]
 fn backfill_runs_inside_subscribe() {
     let log = memory_log();
-    log.append(stream(1), &batch(0, 5_000, 20)).unwrap();
-    let hub = hub(&log);
+    log.stream(stream(1)).append(&batch(0, 5_000, 20)).unwrap();
+    let hub = log.hub();
     let calls = record_calls(&hub, inline().start(Start::After(SeqId(0))));
     let calls = calls.lock().unwrap();
     assert_eq!(
@@ -65,29 +65,33 @@ fn concurrent_producers_read_their_writes() {
     let applied = Arc::new(AtomicU64::new(0));
     let running = Arc::new(AtomicBool::new(false));
     for _ in 0..3 {
-        hub.subscribe(stream(1), inline(), |_| Ok(())).unwrap();
+        hub.log().stream(stream(1)).subscribe(inline(), |_| Ok(())).unwrap().detach();
     }
     let (last_applied, busy) = (Arc::clone(&applied), Arc::clone(&running));
-    hub.subscribe(stream(1), inline(), move |records| {
-        // Violations are returned as errors and checked through the status below.
-        let exclusive = !busy.swap(true, Ordering::SeqCst);
-        let in_order = records
-            .iter()
-            .all(|record| last_applied.swap(record.seq_id.0, Ordering::SeqCst) < record.seq_id.0);
-        busy.store(false, Ordering::SeqCst);
-        if exclusive && in_order {
-            Ok(())
-        } else {
-            Err(format!("exclusive {exclusive}, in order {in_order}").into())
-        }
-    })
-    .unwrap();
+    hub.log()
+        .stream(stream(1))
+        .subscribe(inline(), move |records| {
+            // Violations are returned as errors and checked through the status below.
+            let exclusive = !busy.swap(true, Ordering::SeqCst);
+            let in_order = records
+                .iter()
+                .all(|record| last_applied.swap(record.seq_id.0, Ordering::SeqCst) < record.seq_id.0);
+            busy.store(false, Ordering::SeqCst);
+            if exclusive && in_order {
+                Ok(())
+            } else {
+                Err(format!("exclusive {exclusive}, in order {in_order}").into())
+            }
+        })
+        .unwrap()
+        .detach();
     let producers: Vec<_> = (0..8)
         .map(|_| {
             let (hub, applied) = (hub.clone(), Arc::clone(&applied));
             thread::spawn(move || {
                 for n in 0..200 {
-                    let last = hub.append(stream(1), &batch(n, 2, 20)).unwrap().last_seq_id().unwrap();
+                    let last =
+                        hub.log().stream(stream(1)).append(&batch(n, 2, 20)).unwrap().last_seq_id().unwrap();
                     assert!(applied.load(Ordering::SeqCst) >= last.0);
                 }
             })
@@ -99,23 +103,17 @@ fn concurrent_producers_read_their_writes() {
 }
 
 #[test]
-fn direct_log_appends_are_delivered() {
+fn submitted_batches_are_delivered() {
     let (log, hub) = setup();
     let calls = record_calls(&hub, inline());
-    log.append(stream(1), &batch(0, 2, 20)).unwrap();
+    log.stream(stream(1)).submit(&batch(0, 2, 20)).unwrap().wait().unwrap();
     wait_until("both records are delivered", || {
         calls.lock().unwrap().iter().map(|(_, seen)| seen.len()).sum::<usize>() == 2
     });
-    // `deliver` makes the delivery synchronous.
-    let last = log.submit(stream(1), &batch(2, 1, 20)).unwrap().wait().unwrap().last_seq_id().unwrap();
-    hub.deliver(stream(1), last);
-    assert_eq!(calls.lock().unwrap().last().unwrap().1, [3]);
-    hub.deliver(stream(1), SeqId::MAX);
-    hub.deliver(stream(7), SeqId::MAX);
 }
 
 #[test]
-fn concurrent_hub_and_log_appends_are_delivered() {
+fn concurrent_appends_and_submits_are_delivered() {
     for _ in 0..20 {
         let (log, hub) = setup();
         let calls = record_calls(&hub, inline());
@@ -124,12 +122,12 @@ fn concurrent_hub_and_log_appends_are_delivered() {
         let other = thread::spawn(move || {
             barrier.wait();
             for n in 0..20 {
-                producer.append(stream(1), &batch(n, 1, 20)).unwrap();
+                producer.stream(stream(1)).submit(&batch(n, 1, 20)).unwrap().wait().unwrap();
             }
         });
         start.wait();
         for n in 0..20 {
-            hub.append(stream(1), &batch(n, 1, 20)).unwrap();
+            hub.log().stream(stream(1)).append(&batch(n, 1, 20)).unwrap();
         }
         other.join().unwrap();
         wait_until("all records are delivered", || {
@@ -159,15 +157,15 @@ fn failed_append_does_not_lose_suppressed_wakeup() {
     let storage = HookedStorage::around(Arc::new(MemoryStorage::new()), before, no_hook());
     let options = small_options().idle_sync_delay(Duration::from_secs(3_600));
     let log = options.open_storage(Arc::new(storage)).unwrap();
-    log.append(stream(2), &batch(0, 1, 20)).unwrap();
-    let hub = hub(&log);
+    log.stream(stream(2)).append(&batch(0, 1, 20)).unwrap();
+    let hub = log.hub();
     let calls = record_calls(&hub, inline());
     gate.close();
     writes.store(0, Ordering::SeqCst);
-    let first = log.submit(stream(1), &batch(0, 1, 20)).unwrap();
+    let first = log.stream(stream(1)).submit(&batch(0, 1, 20)).unwrap();
     gate.wait_until_blocked();
     let producer = hub.clone();
-    let second = thread::spawn(move || producer.append(stream(1), &batch(1, 1, 20)));
+    let second = thread::spawn(move || producer.log().stream(stream(1)).append(&batch(1, 1, 20)));
     wait_until("the second append is in flight", || log.stats().watermarks.appended == SeqId(3));
     gate.open();
     first.wait().unwrap();
@@ -183,15 +181,18 @@ fn append_waits_for_delivery_on_other_thread() {
     let (release_tx, release_rx) = mpsc::channel::<()>();
     let options = inline().max_batch_records(1);
     let id = hub
-        .subscribe(stream(1), options, move |records| {
+        .log()
+        .stream(stream(1))
+        .subscribe(options, move |records| {
             entered_tx.send(records[0].seq_id.0)?;
             release_rx.recv()?;
             Ok(())
         })
-        .unwrap();
+        .unwrap()
+        .detach();
     let spawn = |n| {
         let hub = hub.clone();
-        thread::spawn(move || hub.append(stream(1), &batch(n, 1, 20)).unwrap())
+        thread::spawn(move || hub.log().stream(stream(1)).append(&batch(n, 1, 20)).unwrap())
     };
     let first = spawn(0);
     assert_eq!(entered_rx.recv_timeout(TIMEOUT).unwrap(), 1);
@@ -212,16 +213,19 @@ fn callback_can_append_to_own_stream() {
     let (_log, hub) = setup();
     let (tx, rx) = mpsc::channel();
     let hub_clone = hub.clone();
-    hub.subscribe(stream(1), inline(), move |records| {
-        if records[0].seq_id.0 < 5 {
-            hub_clone.append(stream(1), &batch(0, 1, 20))?;
-        }
-        tx.send(seq_ids(records))?;
-        Ok(())
-    })
-    .unwrap();
+    hub.log()
+        .stream(stream(1))
+        .subscribe(inline(), move |records| {
+            if records[0].seq_id.0 < 5 {
+                hub_clone.log().stream(stream(1)).append(&batch(0, 1, 20))?;
+            }
+            tx.send(seq_ids(records))?;
+            Ok(())
+        })
+        .unwrap()
+        .detach();
     let producer = hub.clone();
-    with_timeout("append", move || producer.append(stream(1), &batch(0, 1, 20)).unwrap());
+    with_timeout("append", move || producer.log().stream(stream(1)).append(&batch(0, 1, 20)).unwrap());
     let mut seen = Vec::new();
     while seen.len() < 5 {
         seen.extend(rx.recv_timeout(TIMEOUT).unwrap());
@@ -238,22 +242,25 @@ fn cross_stream_appends_from_callbacks_do_not_deadlock() {
     for (source, other) in [(1, 2), (2, 1)] {
         let (hub_clone, barrier, consumed) = (hub.clone(), Arc::clone(&barrier), Arc::clone(&consumed));
         let mut first = true;
-        hub.subscribe(stream(source), inline(), move |records| {
-            if std::mem::take(&mut first) {
-                // Wait until both callbacks are running.
-                barrier.wait();
-                hub_clone.append(stream(other), &batch(0, 1, 20))?;
-            }
-            consumed.fetch_add(records.len() as u64, Ordering::SeqCst);
-            Ok(())
-        })
-        .unwrap();
+        hub.log()
+            .stream(stream(source))
+            .subscribe(inline(), move |records| {
+                if std::mem::take(&mut first) {
+                    // Wait until both callbacks are running.
+                    barrier.wait();
+                    hub_clone.log().stream(stream(other)).append(&batch(0, 1, 20))?;
+                }
+                consumed.fetch_add(records.len() as u64, Ordering::SeqCst);
+                Ok(())
+            })
+            .unwrap()
+            .detach();
     }
     let appends: Vec<_> = [1, 2]
         .map(|n| {
             let hub = hub.clone();
             thread::spawn(move || {
-                with_timeout("append", move || hub.append(stream(n), &batch(0, 1, 20)).unwrap())
+                with_timeout("append", move || hub.log().stream(stream(n)).append(&batch(0, 1, 20)).unwrap())
             })
         })
         .into();
@@ -268,9 +275,9 @@ fn cross_stream_appends_from_callbacks_do_not_deadlock() {
 fn inline_subscription_stops_at_end() {
     let (_log, hub) = setup();
     let (id, rx) = subscribe_channel(&hub, stream(1), inline().end(SeqId(2)));
-    hub.append(stream(1), &batch(0, 3, 20)).unwrap();
+    hub.log().stream(stream(1)).append(&batch(0, 3, 20)).unwrap();
     assert_eq!(seq_ids(&rx.recv().unwrap()), [1, 2]);
     wait_for_state(&hub, &id, SubscriptionState::Ended);
-    hub.append(stream(1), &batch(3, 1, 20)).unwrap();
+    hub.log().stream(stream(1)).append(&batch(3, 1, 20)).unwrap();
     assert!(rx.recv().is_err());
 }

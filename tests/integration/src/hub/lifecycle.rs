@@ -5,13 +5,11 @@ use std::sync::{Arc, Barrier, mpsc};
 use std::thread;
 use std::time::Duration;
 
-use stratalog::{
-    Delivery, Error, Hub, HubOptions, PullOptions, Record, SeqId, SubscribeOptions, SubscriptionState,
-};
+use stratalog::{Delivery, Error, Hub, PullOptions, Record, SeqId, SubscribeOptions, SubscriptionState};
 use testkit::{TIMEOUT, batch, buffered_options, stream, wait_until};
 
 use super::{
-    DELIVERY_MODES, from_start, hub, memory_log, recv_seq_ids, setup, subscribe_channel, wait_for_state,
+    DELIVERY_MODES, from_start, memory_log, recv_seq_ids, setup, subscribe_channel, wait_for_state,
     with_timeout,
 };
 
@@ -23,48 +21,48 @@ fn close_stops_and_drops_all_callbacks() {
         for k in 0..10 {
             let calls = Arc::clone(&calls);
             let delivery = if k == 0 { Delivery::Inline } else { Delivery::Threaded };
-            hub.subscribe(stream(1), SubscribeOptions::new().delivery(delivery), move |_| {
-                calls.fetch_add(1, Ordering::SeqCst);
-                thread::sleep(Duration::from_millis(1));
-                calls.fetch_add(1, Ordering::SeqCst);
-                Ok(())
-            })
-            .unwrap();
+            hub.log()
+                .stream(stream(1))
+                .subscribe(SubscribeOptions::new().delivery(delivery), move |_| {
+                    calls.fetch_add(1, Ordering::SeqCst);
+                    thread::sleep(Duration::from_millis(1));
+                    calls.fetch_add(1, Ordering::SeqCst);
+                    Ok(())
+                })
+                .unwrap()
+                .detach();
         }
         for n in 0..20 {
-            log.append(stream(1), &batch(n, 1, 20)).unwrap();
+            log.stream(stream(1)).append(&batch(n, 1, 20)).unwrap();
         }
         wait_until("callbacks have run", || calls.load(Ordering::SeqCst) > 10);
         let retained_hub = (!dropped).then(|| hub.clone());
-        let handle = hub;
-        with_timeout("shutdown", move || if dropped { drop(handle) } else { handle.close() });
+        with_timeout("shutdown", move || if dropped { drop((hub, log)) } else { hub.close() });
         let seen = calls.load(Ordering::SeqCst);
         assert_eq!(seen % 2, 0, "a callback is still running");
         assert_eq!(Arc::strong_count(&calls), 1, "a callback was not dropped");
-        log.append(stream(1), &batch(0, 1, 20)).unwrap();
-        assert_eq!(calls.load(Ordering::SeqCst), seen);
         if let Some(hub) = retained_hub {
+            hub.log().stream(stream(1)).append(&batch(0, 1, 20)).unwrap();
+            assert_eq!(calls.load(Ordering::SeqCst), seen);
             assert!(hub.statuses().iter().all(|status| status.state == SubscriptionState::Closed));
             assert_eq!(hub.statuses().len(), 10);
-            let result = hub.subscribe(stream(1), SubscribeOptions::new(), |_| Ok(()));
+            let result = hub.log().stream(stream(1)).subscribe(SubscribeOptions::new(), |_| Ok(()));
             assert!(matches!(result, Err(Error::Closed)));
-            assert!(matches!(hub.append(stream(1), &batch(0, 1, 20)), Err(Error::Closed)));
-            assert!(matches!(hub.pull(stream(1), PullOptions::new()), Err(Error::Closed)));
+            assert!(matches!(hub.log().stream(stream(1)).pull(PullOptions::new()), Err(Error::Closed)));
             hub.close();
         }
     }
 }
 
 #[test]
-fn dropping_hub_releases_log() {
+fn detached_subscription_does_not_keep_log_open() {
     let dir = tempfile::tempdir().unwrap();
     for n in 0..30 {
         let log = buffered_options().open(dir.path()).unwrap();
-        let hub = Hub::new(log, HubOptions::new()).unwrap();
+        let hub = log.hub();
         let (_, rx) = subscribe_channel(&hub, stream(1), SubscribeOptions::new());
-        hub.append(stream(1), &batch(n, 1, 20)).unwrap();
+        hub.log().stream(stream(1)).append(&batch(n, 1, 20)).unwrap();
         assert_eq!(recv_seq_ids(&rx, 1), [n + 1]);
-        drop(hub);
     }
 }
 
@@ -76,16 +74,19 @@ fn close_from_callback_does_not_deadlock() {
         for _ in 0..3 {
             let (hub_clone, tx) = (hub.clone(), tx.clone());
             let options = SubscribeOptions::new().delivery(delivery);
-            hub.subscribe(stream(1), options, move |_| {
-                hub_clone.close();
-                tx.send(())?;
-                Ok(())
-            })
-            .unwrap();
+            hub.log()
+                .stream(stream(1))
+                .subscribe(options, move |_| {
+                    hub_clone.close();
+                    tx.send(())?;
+                    Ok(())
+                })
+                .unwrap()
+                .detach();
         }
         drop(tx);
         let producer = hub.clone();
-        with_timeout("append", move || producer.append(stream(1), &batch(0, 1, 20)).unwrap());
+        with_timeout("append", move || producer.log().stream(stream(1)).append(&batch(0, 1, 20)).unwrap());
         rx.recv_timeout(TIMEOUT).unwrap();
         // Outside a callback, `close` waits until all callbacks have been dropped.
         let handle = hub.clone();
@@ -100,17 +101,20 @@ fn callback_can_drop_last_handle() {
     let (log, hub) = setup();
     let (hub_tx, hub_rx) = mpsc::channel::<Hub>();
     let (tx, rx) = mpsc::channel();
-    hub.subscribe(stream(1), SubscribeOptions::new(), move |_| {
-        drop(hub_rx.recv()?);
-        tx.send(())?;
-        Ok(())
-    })
-    .unwrap();
-    log.append(stream(1), &batch(0, 1, 20)).unwrap();
+    hub.log()
+        .stream(stream(1))
+        .subscribe(SubscribeOptions::new(), move |_| {
+            drop(hub_rx.recv()?);
+            tx.send(())?;
+            Ok(())
+        })
+        .unwrap()
+        .detach();
+    log.stream(stream(1)).append(&batch(0, 1, 20)).unwrap();
+    drop(log);
     hub_tx.send(hub).unwrap();
     rx.recv_timeout(TIMEOUT).unwrap();
     assert!(rx.recv_timeout(TIMEOUT).is_err(), "the callback was not dropped");
-    with_timeout("close", move || log.close().unwrap());
 }
 
 #[test]
@@ -119,14 +123,17 @@ fn callback_holding_hub_is_dropped_at_end() {
     let retained_hub = hub.clone();
     let (tx, rx) = mpsc::channel();
     let options = SubscribeOptions::new().end(SeqId(1));
-    hub.subscribe(stream(1), options, move |_| {
-        let _ = &retained_hub;
-        tx.send(())?;
-        Ok(())
-    })
-    .unwrap();
+    hub.log()
+        .stream(stream(1))
+        .subscribe(options, move |_| {
+            let _ = &retained_hub;
+            tx.send(())?;
+            Ok(())
+        })
+        .unwrap()
+        .detach();
     drop(hub);
-    log.append(stream(1), &batch(0, 1, 20)).unwrap();
+    log.stream(stream(1)).append(&batch(0, 1, 20)).unwrap();
     rx.recv_timeout(TIMEOUT).unwrap();
     assert!(rx.recv_timeout(TIMEOUT).is_err());
 }
@@ -142,14 +149,17 @@ fn closing_log_closes_subscriptions() {
     let finished = Arc::new(AtomicBool::new(false));
     let finished_clone = Arc::clone(&finished);
     let running = hub
-        .subscribe(stream(2), SubscribeOptions::new().max_batch_records(1), move |_| {
+        .log()
+        .stream(stream(2))
+        .subscribe(SubscribeOptions::new().max_batch_records(1), move |_| {
             let _ = entered_tx.send(());
             let _ = release_rx.recv();
             finished_clone.store(true, Ordering::SeqCst);
             Ok(())
         })
-        .unwrap();
-    log.append(stream(2), &batch(0, 5, 20)).unwrap();
+        .unwrap()
+        .detach();
+    log.stream(stream(2)).append(&batch(0, 5, 20)).unwrap();
     entered_rx.recv_timeout(TIMEOUT).unwrap();
     let handle = log.clone();
     with_timeout("closing the log", move || handle.close().unwrap());
@@ -160,23 +170,10 @@ fn closing_log_closes_subscriptions() {
     wait_for_state(&hub, &running, SubscriptionState::Closed);
     assert!(finished.load(Ordering::SeqCst));
     assert_eq!(hub.status(&running).unwrap().delivered, 1);
-    assert!(matches!(hub.append(stream(1), &batch(0, 1, 20)), Err(Error::Closed)));
-    let result = hub.subscribe(stream(1), SubscribeOptions::new(), |_| Ok(()));
+    assert!(matches!(hub.log().stream(stream(1)).append(&batch(0, 1, 20)), Err(Error::Closed)));
+    let result = hub.log().stream(stream(1)).subscribe(SubscribeOptions::new(), |_| Ok(()));
     assert!(matches!(result, Err(Error::Closed)));
     with_timeout("close", move || hub.close());
-}
-
-#[test]
-fn two_hubs_serve_one_log() {
-    let log = memory_log();
-    let (hub_a, hub_b) = (hub(&log), hub(&log));
-    let (_, first) = subscribe_channel(&hub_a, stream(1), SubscribeOptions::new());
-    let (_, second) = subscribe_channel(&hub_b, stream(1), SubscribeOptions::new());
-    log.append(stream(1), &batch(0, 1, 20)).unwrap();
-    assert_eq!((recv_seq_ids(&first, 1), recv_seq_ids(&second, 1)), (vec![1], vec![1]));
-    drop(hub_a);
-    hub_b.append(stream(1), &batch(1, 1, 20)).unwrap();
-    assert_eq!(recv_seq_ids(&second, 1), [2]);
 }
 
 #[test]
@@ -189,7 +186,7 @@ fn no_callback_runs_after_unsubscribe() {
             if stopped.load(Ordering::SeqCst) {
                 return;
             }
-            log_clone.append(stream(1), &batch(n, 1, 20)).unwrap();
+            log_clone.stream(stream(1)).append(&batch(n, 1, 20)).unwrap();
         }
     });
     for round in 0..300 {
@@ -199,14 +196,17 @@ fn no_callback_runs_after_unsubscribe() {
         let (tx, rx) = mpsc::channel();
         let options = SubscribeOptions::new().delivery(delivery);
         let id = hub
-            .subscribe(stream(1), options, move |_| {
+            .log()
+            .stream(stream(1))
+            .subscribe(options, move |_| {
                 counter.fetch_add(1, Ordering::SeqCst);
                 let _ = tx.send(());
                 thread::yield_now();
                 counter.fetch_add(1, Ordering::SeqCst);
                 Ok(())
             })
-            .unwrap();
+            .unwrap()
+            .detach();
         rx.recv_timeout(TIMEOUT).unwrap();
         hub.unsubscribe(&id);
         let seen = transitions.load(Ordering::SeqCst);
@@ -222,15 +222,15 @@ fn no_callback_runs_after_unsubscribe() {
 
 #[test]
 fn unknown_id_is_ignored() {
-    let hub = hub(&memory_log());
+    let hub = memory_log().hub();
     hub.unsubscribe(&"unknown".into());
 }
 
 #[test]
 fn callback_can_unsubscribe_itself() {
     let log = memory_log();
-    log.append(stream(1), &batch(0, 5, 20)).unwrap();
-    let hub = hub(&log);
+    log.stream(stream(1)).append(&batch(0, 5, 20)).unwrap();
+    let hub = log.hub();
     for delivery in DELIVERY_MODES {
         let (tx, rx) = mpsc::channel();
         let hub_clone = hub.clone();
@@ -238,12 +238,15 @@ fn callback_can_unsubscribe_itself() {
         let id = with_timeout("unsubscribing from the callback", {
             let hub = hub.clone();
             move || {
-                hub.subscribe(stream(1), options, move |records| {
-                    hub_clone.unsubscribe(&"self".into());
-                    tx.send(records.len())?;
-                    Ok(())
-                })
-                .unwrap()
+                hub.log()
+                    .stream(stream(1))
+                    .subscribe(options, move |records| {
+                        hub_clone.unsubscribe(&"self".into());
+                        tx.send(records.len())?;
+                        Ok(())
+                    })
+                    .unwrap()
+                    .detach()
             }
         });
         assert_eq!(rx.recv_timeout(TIMEOUT).unwrap(), 1);
@@ -264,16 +267,19 @@ fn mutual_unsubscribe_does_not_deadlock() {
             let (hub_clone, barrier, tx) = (hub.clone(), Arc::clone(&barrier), tx.clone());
             let calls = Arc::clone(&calls);
             let options = SubscribeOptions::new().id(id).max_batch_records(1);
-            hub.subscribe(stream(1), options, move |_| {
-                calls.fetch_add(1, Ordering::SeqCst);
-                barrier.wait();
-                hub_clone.unsubscribe(&other.into());
-                tx.send(()).unwrap();
-                Ok(())
-            })
-            .unwrap();
+            hub.log()
+                .stream(stream(1))
+                .subscribe(options, move |_| {
+                    calls.fetch_add(1, Ordering::SeqCst);
+                    barrier.wait();
+                    hub_clone.unsubscribe(&other.into());
+                    tx.send(()).unwrap();
+                    Ok(())
+                })
+                .unwrap()
+                .detach();
         }
-        log.append(stream(1), &batch(0, 3, 20)).unwrap();
+        log.stream(stream(1)).append(&batch(0, 3, 20)).unwrap();
         rx.recv_timeout(TIMEOUT).expect("deadlock");
         rx.recv_timeout(TIMEOUT).expect("deadlock");
         wait_until("both are removed", || hub.statuses().is_empty());
@@ -289,15 +295,18 @@ fn unsubscribe_cycle_does_not_deadlock() {
     let (tx, rx) = mpsc::channel();
     for k in 0..N {
         let (hub_clone, barrier, tx) = (hub.clone(), Arc::clone(&barrier), tx.clone());
-        hub.subscribe(stream(1), SubscribeOptions::new().id(format!("{k}")), move |_| {
-            barrier.wait();
-            hub_clone.unsubscribe(&format!("{}", (k + 1) % N).into());
-            tx.send(()).unwrap();
-            Ok(())
-        })
-        .unwrap();
+        hub.log()
+            .stream(stream(1))
+            .subscribe(SubscribeOptions::new().id(format!("{k}")), move |_| {
+                barrier.wait();
+                hub_clone.unsubscribe(&format!("{}", (k + 1) % N).into());
+                tx.send(()).unwrap();
+                Ok(())
+            })
+            .unwrap()
+            .detach();
     }
-    log.append(stream(1), &batch(0, 1, 20)).unwrap();
+    log.stream(stream(1)).append(&batch(0, 1, 20)).unwrap();
     (0..N).for_each(|_| rx.recv_timeout(TIMEOUT).expect("deadlock"));
     wait_until("all are removed", || hub.statuses().is_empty());
 }
@@ -310,14 +319,17 @@ fn concurrent_unsubscribes_wait_for_callback() {
     let finished = Arc::new(AtomicBool::new(false));
     let done = Arc::clone(&finished);
     let id = hub
-        .subscribe(stream(1), SubscribeOptions::new(), move |_| {
+        .log()
+        .stream(stream(1))
+        .subscribe(SubscribeOptions::new(), move |_| {
             entered_tx.send(())?;
             release_rx.recv()?;
             done.store(true, Ordering::SeqCst);
             Ok(())
         })
-        .unwrap();
-    log.append(stream(1), &batch(0, 1, 20)).unwrap();
+        .unwrap()
+        .detach();
+    log.stream(stream(1)).append(&batch(0, 1, 20)).unwrap();
     entered_rx.recv().unwrap();
     let waiters: Vec<_> = (0..2)
         .map(|_| {
@@ -339,11 +351,11 @@ fn concurrent_unsubscribes_wait_for_callback() {
 #[test]
 fn unsubscribe_does_not_wait_for_backoff() {
     let log = memory_log();
-    log.append(stream(1), &batch(0, 1, 20)).unwrap();
-    let hub = hub(&log);
+    log.stream(stream(1)).append(&batch(0, 1, 20)).unwrap();
+    let hub = log.hub();
     let backoff = Duration::from_secs(3600);
     let options = from_start().initial_backoff(backoff).max_backoff(backoff);
-    let id = hub.subscribe(stream(1), options, |_| Err("injected".into())).unwrap();
+    let id = hub.log().stream(stream(1)).subscribe(options, |_| Err("injected".into())).unwrap().detach();
     wait_until("the callback fails", || hub.status(&id).unwrap().failures == 1);
     let hub_clone = hub.clone();
     with_timeout("unsubscribe", move || hub_clone.unsubscribe(&id));
@@ -357,25 +369,32 @@ fn callback_can_reenter_hub() {
     let (hub_clone, log_clone) = (hub.clone(), log.clone());
     let (other, _rx) = subscribe_channel(&hub, stream(3), SubscribeOptions::new());
     let mut calls = 0;
-    hub.subscribe(stream(1), SubscribeOptions::new().id("all"), move |records| {
-        calls += 1;
-        if calls == 1 {
-            // Append to another stream, and then to the callback's own stream.
-            hub_clone.append(stream(2), &batch(0, 1, 20))?;
-            log_clone.append(stream(1), &batch(0, 1, 20))?;
-            hub_clone.unsubscribe(&other);
-            assert!(hub_clone.status(&"all".into()).is_some());
-            let inner_tx = tx.clone();
-            hub_clone.subscribe(stream(2), from_start(), move |records| {
-                inner_tx.send(("inner", records.len()))?;
-                Ok(())
-            })?;
-        }
-        tx.send(("outer", records.len()))?;
-        Ok(())
-    })
-    .unwrap();
-    log.append(stream(1), &batch(0, 1, 20)).unwrap();
+    hub.log()
+        .stream(stream(1))
+        .subscribe(SubscribeOptions::new().id("all"), move |records| {
+            calls += 1;
+            if calls == 1 {
+                // Append to another stream, and then to the callback's own stream.
+                hub_clone.log().stream(stream(2)).append(&batch(0, 1, 20))?;
+                log_clone.stream(stream(1)).append(&batch(0, 1, 20))?;
+                hub_clone.unsubscribe(&other);
+                assert!(hub_clone.status(&"all".into()).is_some());
+                let inner_tx = tx.clone();
+                hub_clone
+                    .log()
+                    .stream(stream(2))
+                    .subscribe(from_start(), move |records| {
+                        inner_tx.send(("inner", records.len()))?;
+                        Ok(())
+                    })?
+                    .detach();
+            }
+            tx.send(("outer", records.len()))?;
+            Ok(())
+        })
+        .unwrap()
+        .detach();
+    log.stream(stream(1)).append(&batch(0, 1, 20)).unwrap();
     let mut seen = (0..3).map(|_| rx.recv_timeout(TIMEOUT).unwrap()).collect::<Vec<_>>();
     seen.sort_unstable();
     assert_eq!(seen, [("inner", 1), ("outer", 1), ("outer", 1)]);
@@ -411,7 +430,12 @@ fn concurrent_unsubscribes_wait_for_callback_drop() {
             let _captured = &guard;
             Ok(())
         };
-        let id = hub.subscribe(stream(1), SubscribeOptions::new().delivery(delivery), consume).unwrap();
+        let id = hub
+            .log()
+            .stream(stream(1))
+            .subscribe(SubscribeOptions::new().delivery(delivery), consume)
+            .unwrap()
+            .detach();
         let first = {
             let (hub, id) = (hub.clone(), id.clone());
             thread::spawn(move || hub.unsubscribe(&id))

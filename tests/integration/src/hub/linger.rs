@@ -47,14 +47,14 @@ fn linger_ends_for_full_batch_waiter_or_end_of_range() {
 #[test]
 fn inline_subscription_cannot_linger() {
     let options = from_start().linger(TIMEOUT).delivery(Delivery::Inline);
-    assert!(matches!(setup().1.subscribe(stream(1), options, noop), Err(Error::Invalid(_))));
+    assert!(matches!(setup().1.log().stream(stream(1)).subscribe(options, noop), Err(Error::Invalid(_))));
 }
 
 #[test]
 fn wait_accepts_any_committed_seq_id() {
     let (log, hub) = setup();
-    let id = hub.subscribe(stream(1), from_start(), noop).unwrap();
-    log.append(stream(2), &batch(0, 2, 20)).unwrap();
+    let id = hub.log().stream(stream(1)).subscribe(from_start(), noop).unwrap().detach();
+    log.stream(stream(2)).append(&batch(0, 2, 20)).unwrap();
     assert!(hub.wait_for(&id, SeqId(2), Some(Duration::MAX)).unwrap());
     assert!(matches!(hub.wait_for(&id, SeqId(3), None), Err(Error::NotCommitted { .. })));
     assert!(hub.wait_for(&"unknown".into(), SeqId(1), None).is_err());
@@ -64,10 +64,20 @@ fn wait_accepts_any_committed_seq_id() {
 fn wait_ends_on_timeout_failure_or_close() {
     let (log, hub) = setup();
     fill(&log, stream(1), 1);
-    let id = hub.subscribe(stream(1), from_start(), |_| Err(PermanentError::new("injected").into())).unwrap();
+    let id = hub
+        .log()
+        .stream(stream(1))
+        .subscribe(from_start(), |_| Err(PermanentError::new("injected").into()))
+        .unwrap()
+        .detach();
     assert!(hub.wait_for(&id, SeqId(1), Some(TIMEOUT)).unwrap_err().to_string().contains("injected"));
 
-    let id = hub.subscribe(stream(1), from_start().max_attempts(None), |_| Err("down".into())).unwrap();
+    let id = hub
+        .log()
+        .stream(stream(1))
+        .subscribe(from_start().max_attempts(None), |_| Err("down".into()))
+        .unwrap()
+        .detach();
     assert!(!hub.wait_for(&id, SeqId(1), Some(Duration::from_millis(5))).unwrap());
     let waiter = spawn_with(&hub, move |hub| hub.wait_for(&id, SeqId(1), None));
     hub.close();
@@ -78,10 +88,13 @@ fn wait_ends_on_timeout_failure_or_close() {
 fn callback_cannot_wait_for_itself() {
     let (log, hub) = setup();
     let ((tx, rx), inner) = (mpsc::channel(), hub.clone());
-    hub.subscribe(stream(1), from_start().id("self"), move |_| {
-        ignore_disconnect(tx.send(inner.wait_for(&"self".into(), SeqId(1), None)))
-    })
-    .unwrap();
+    hub.log()
+        .stream(stream(1))
+        .subscribe(from_start().id("self"), move |_| {
+            ignore_disconnect(tx.send(inner.wait_for(&"self".into(), SeqId(1), None)))
+        })
+        .unwrap()
+        .detach();
     fill(&log, stream(1), 1);
     assert!(matches!(rx.recv_timeout(TIMEOUT).unwrap(), Err(Error::Invalid(_))));
     hub.close();

@@ -16,8 +16,8 @@ mod stress;
 mod wakers;
 mod workers;
 
-use std::sync::mpsc;
 use std::sync::mpsc::Receiver;
+use std::sync::{Arc, mpsc};
 use std::thread;
 
 use stratalog::storage::MemoryStorage;
@@ -36,16 +36,17 @@ fn memory_log() -> Log {
 /// Returns an empty in-memory log and a hub for it.
 fn setup() -> (Log, Hub) {
     let log = memory_log();
-    let hub = hub(&log);
+    let hub = log.hub();
     (log, hub)
+}
+
+fn hub_with(options: HubOptions) -> stratalog::Result<(Log, Hub)> {
+    let log = buffered_options().hub(options).open_storage(Arc::new(MemoryStorage::new()))?;
+    Ok((log.clone(), log.hub()))
 }
 
 fn noop(_: &[Record]) -> Result<(), ConsumeError> {
     Ok(())
-}
-
-fn hub(log: &Log) -> Hub {
-    Hub::new(log.clone(), HubOptions::new()).unwrap()
 }
 
 fn from_start() -> SubscribeOptions {
@@ -59,7 +60,12 @@ fn subscribe_channel(
     options: SubscribeOptions,
 ) -> (SubscriptionId, Receiver<Vec<Record>>) {
     let (tx, rx) = mpsc::channel();
-    let id = hub.subscribe(stream, options, move |batch| ignore_disconnect(tx.send(batch.to_vec()))).unwrap();
+    let id = hub
+        .log()
+        .stream(stream)
+        .subscribe(options, move |batch| ignore_disconnect(tx.send(batch.to_vec())))
+        .unwrap()
+        .detach();
     (id, rx)
 }
 

@@ -5,13 +5,13 @@ use std::thread;
 use std::time::Duration;
 
 use stratalog::{
-    AppendOptions, Batch, Error, Hub, HubOptions, Log, LogOffset, ProducerId, PullOptions, Record, SeqId,
+    AppendOptions, Batch, Error, HubOptions, Log, LogOffset, ProducerId, PullOptions, Record, SeqId,
     SubscribeOptions, SubscriptionState,
 };
 use testkit::{batch, stream, wait_until};
 
 use super::{
-    DELIVERY_MODES, from_start, hub, memory_log, noop, recv_seq_ids, seq_ids, setup, subscribe_channel,
+    DELIVERY_MODES, from_start, hub_with, memory_log, noop, recv_seq_ids, seq_ids, setup, subscribe_channel,
     wait_for_state, with_timeout,
 };
 
@@ -21,7 +21,7 @@ fn log_with_sizes(sizes: &[usize]) -> Log {
     for sizes in sizes.chunks(3) {
         let mut batch = Batch::new();
         sizes.iter().for_each(|size| batch.push(&vec![7; *size]));
-        log.append(stream(1), &batch).unwrap();
+        log.stream(stream(1)).append(&batch).unwrap();
     }
     log
 }
@@ -37,7 +37,7 @@ fn assert_within_limit(calls: &[Vec<Record>], limit: u64) {
 fn record_exceeding_byte_limit_starts_next_batch() {
     let sizes = [700, 700, 229, 1_500, 1, 1_499, 4_000, 0, 0, 1_500, 3, 600, 600, 600];
     let log = log_with_sizes(&sizes);
-    let hub = hub(&log);
+    let hub = log.hub();
     let all: Vec<u64> = (1..=sizes.len() as u64).collect();
     for limit in [1, 600, 1_500, 1_629, u64::MAX] {
         for delivery in DELIVERY_MODES {
@@ -51,7 +51,7 @@ fn record_exceeding_byte_limit_starts_next_batch() {
             assert_within_limit(&calls, limit);
         }
         let options = PullOptions::new().start(SeqId(0)).end(SeqId(14)).max_batch_bytes(limit);
-        let mut pull = hub.pull(stream(1), options).unwrap();
+        let mut pull = hub.log().stream(stream(1)).pull(options).unwrap();
         let mut calls = Vec::new();
         while !pull.is_finished() {
             calls.push(pull.next_batch(None).unwrap());
@@ -64,7 +64,7 @@ fn record_exceeding_byte_limit_starts_next_batch() {
 #[test]
 fn batches_fill_up_to_byte_limit() {
     let log = log_with_sizes(&[500; 9]);
-    let hub = hub(&log);
+    let hub = log.hub();
     let (_, rx) = subscribe_channel(&hub, stream(1), from_start().end(SeqId(9)).max_batch_bytes(1_500));
     assert_eq!(rx.iter().map(|call| call.len()).collect::<Vec<_>>(), [3, 3, 3]);
 }
@@ -72,16 +72,19 @@ fn batches_fill_up_to_byte_limit() {
 #[test]
 fn retries_preserve_batch_boundaries() {
     let log = log_with_sizes(&[400; 7]);
-    let hub = hub(&log);
+    let hub = log.hub();
     let (tx, rx) = mpsc::channel();
     let mut calls = 0;
     let options = from_start().end(SeqId(7)).max_batch_bytes(1_000);
-    hub.subscribe(stream(1), options, move |records| {
-        calls += 1;
-        tx.send(seq_ids(records))?;
-        if calls % 2 == 1 { Err("injected".into()) } else { Ok(()) }
-    })
-    .unwrap();
+    hub.log()
+        .stream(stream(1))
+        .subscribe(options, move |records| {
+            calls += 1;
+            tx.send(seq_ids(records))?;
+            if calls % 2 == 1 { Err("injected".into()) } else { Ok(()) }
+        })
+        .unwrap()
+        .detach();
     let seen: Vec<Vec<u64>> = rx.iter().collect();
     assert_eq!(
         seen,
@@ -96,8 +99,8 @@ fn retries_preserve_batch_boundaries() {
 #[test]
 fn batches_are_bounded_by_records_and_by_bytes() {
     let log = memory_log();
-    log.append(stream(1), &batch(0, 10, 100)).unwrap();
-    let hub = hub(&log);
+    log.stream(stream(1)).append(&batch(0, 10, 100)).unwrap();
+    let hub = log.hub();
     let (_, rx) = subscribe_channel(&hub, stream(1), from_start().max_batch_records(4));
     let sizes: Vec<_> = (0..3).map(|_| rx.recv().unwrap().len()).collect();
     assert_eq!(sizes, [4, 4, 2]);
@@ -108,23 +111,26 @@ fn batches_are_bounded_by_records_and_by_bytes() {
 
 #[test]
 fn out_of_range_options_are_rejected() {
-    let (log, hub) = setup();
+    let (_log, hub) = setup();
     for options in [
         SubscribeOptions::new().max_batch_records(0),
         SubscribeOptions::new().max_batch_bytes(0),
         SubscribeOptions::new().max_attempts(Some(0)),
         SubscribeOptions::new().initial_backoff(Duration::from_secs(2)).max_backoff(Duration::from_secs(1)),
     ] {
-        assert!(matches!(hub.subscribe(stream(1), options, noop), Err(Error::OutOfRange { .. })));
+        assert!(matches!(
+            hub.log().stream(stream(1)).subscribe(options, noop),
+            Err(Error::OutOfRange { .. })
+        ));
     }
-    assert!(Hub::new(log.clone(), HubOptions::new().max_threads(0)).is_err());
+    assert!(hub_with(HubOptions::new().max_threads(0)).is_err());
 }
 
 #[test]
 fn zero_pull_limits_are_rejected() {
-    let hub = hub(&memory_log());
+    let hub = memory_log().hub();
     for options in [PullOptions::new().max_batch_records(0), PullOptions::new().max_batch_bytes(0)] {
-        let error = hub.pull(stream(1), options.clone()).unwrap_err();
+        let error = hub.log().stream(stream(1)).pull(options.clone()).unwrap_err();
         assert!(error.to_string().contains("at least 1, found 0"), "{options:?}: {error}");
     }
 }
@@ -132,8 +138,8 @@ fn zero_pull_limits_are_rejected() {
 #[test]
 fn extreme_options_deliver_all_records() {
     let log = memory_log();
-    log.append(stream(1), &batch(0, 3, 100)).unwrap();
-    let hub = hub(&log);
+    log.stream(stream(1)).append(&batch(0, 3, 100)).unwrap();
+    let hub = log.hub();
     let smallest = from_start().max_batch_records(1).max_batch_bytes(1).max_attempts(1);
     let smallest = smallest.initial_backoff(Duration::ZERO).max_backoff(Duration::ZERO);
     let largest = from_start().max_batch_records(usize::MAX).max_batch_bytes(u64::MAX).max_attempts(u32::MAX);
@@ -144,10 +150,13 @@ fn extreme_options_deliver_all_records() {
     }
     // An unbounded backoff must not block `close`.
     let always_fail = |_: &[Record]| Err("injected".into());
-    let id = hub.subscribe(stream(1), largest, always_fail).unwrap();
+    let id = hub.log().stream(stream(1)).subscribe(largest, always_fail).unwrap().detach();
     wait_for_state(&hub, &id, SubscriptionState::Retrying);
     let largest = PullOptions::new().start(SeqId(0)).max_batch_records(usize::MAX).max_batch_bytes(u64::MAX);
-    assert_eq!(hub.pull(stream(1), largest).unwrap().next_batch(Some(Duration::MAX)).unwrap().len(), 3);
+    assert_eq!(
+        hub.log().stream(stream(1)).pull(largest).unwrap().next_batch(Some(Duration::MAX)).unwrap().len(),
+        3
+    );
     hub.close();
 }
 
@@ -156,7 +165,7 @@ const DURATIONS: [Duration; 4] =
 
 fn seeded_log() -> Log {
     let log = memory_log();
-    log.append(stream(1), &batch(0, 3, 100)).unwrap();
+    log.stream(stream(1)).append(&batch(0, 3, 100)).unwrap();
     log
 }
 
@@ -165,10 +174,10 @@ fn extreme_backoffs_do_not_block_append_or_close() {
     for delivery in DELIVERY_MODES {
         for (first, max) in DURATIONS.into_iter().flat_map(|a| DURATIONS.map(|b| (a, b))) {
             let log = seeded_log();
-            let hub = hub(&log);
+            let hub = log.hub();
             let options = SubscribeOptions::new().delivery(delivery).max_attempts(None);
             let options = options.initial_backoff(first).max_backoff(max);
-            let result = hub.subscribe(stream(1), options, |_| Err("injected".into()));
+            let result = hub.log().stream(stream(1)).subscribe(options, |_| Err("injected".into()));
             if first > max {
                 assert!(matches!(result, Err(Error::OutOfRange { .. })), "{result:?}");
                 continue;
@@ -176,11 +185,11 @@ fn extreme_backoffs_do_not_block_append_or_close() {
             let id = result.unwrap();
             let (_, rx) = subscribe_channel(&hub, stream(1), SubscribeOptions::new().delivery(delivery));
             for n in 0..3 {
-                hub.append(stream(1), &batch(3 + n, 1, 20)).unwrap();
+                hub.log().stream(stream(1)).append(&batch(3 + n, 1, 20)).unwrap();
             }
             assert_eq!(recv_seq_ids(&rx, 3), [4, 5, 6], "backoff of {first:?} to {max:?}");
-            wait_for_state(&hub, &id, SubscriptionState::Retrying);
-            assert!(hub.status(&id).unwrap().last_error.is_some());
+            wait_for_state(&hub, id.id(), SubscriptionState::Retrying);
+            assert!(id.status().last_error.is_some());
             with_timeout("close", move || hub.close());
         }
     }
@@ -189,7 +198,7 @@ fn extreme_backoffs_do_not_block_append_or_close() {
 #[test]
 fn batch_and_attempt_limit_boundaries() {
     let log = seeded_log();
-    let hub = hub(&log);
+    let hub = log.hub();
     for delivery in DELIVERY_MODES {
         for records in [0, 1, usize::MAX] {
             for bytes in [0, 1, u64::MAX] {
@@ -198,20 +207,23 @@ fn batch_and_attempt_limit_boundaries() {
                 let pull =
                     PullOptions::new().start(SeqId(0)).max_batch_records(records).max_batch_bytes(bytes);
                 if records == 0 || bytes == 0 {
-                    let result = hub.subscribe(stream(1), options, |_| Ok(()));
+                    let result = hub.log().stream(stream(1)).subscribe(options, |_| Ok(()));
                     assert!(matches!(result, Err(Error::OutOfRange { .. })), "{result:?}");
-                    assert!(matches!(hub.pull(stream(1), pull), Err(Error::OutOfRange { .. })));
+                    assert!(matches!(hub.log().stream(stream(1)).pull(pull), Err(Error::OutOfRange { .. })));
                     continue;
                 }
                 let (id, rx) = subscribe_channel(&hub, stream(1), options);
                 assert_eq!(recv_seq_ids(&rx, 3), [1, 2, 3]);
                 hub.unsubscribe(&id);
-                assert!(!hub.pull(stream(1), pull).unwrap().next_batch(None).unwrap().is_empty());
+                assert!(
+                    !hub.log().stream(stream(1)).pull(pull).unwrap().next_batch(None).unwrap().is_empty()
+                );
             }
         }
         for attempts in [1, u32::MAX] {
             let options = from_start().delivery(delivery).max_attempts(attempts).id("one");
-            let id = hub.subscribe(stream(1), options, |_| Err("injected".into())).unwrap();
+            let id =
+                hub.log().stream(stream(1)).subscribe(options, |_| Err("injected".into())).unwrap().detach();
             let state = if attempts == 1 { SubscriptionState::Stopped } else { SubscriptionState::Retrying };
             wait_for_state(&hub, &id, state);
             hub.unsubscribe(&id);
@@ -222,19 +234,19 @@ fn batch_and_attempt_limit_boundaries() {
 #[test]
 fn range_boundaries() {
     let log = seeded_log();
-    let hub = hub(&log);
+    let hub = log.hub();
     for seq_id in [SeqId::MAX, SeqId(u64::MAX)] {
-        let result = hub.subscribe(stream(1), SubscribeOptions::new().start(seq_id), |_| Ok(()));
+        let result = hub.log().stream(stream(1)).subscribe(SubscribeOptions::new().start(seq_id), |_| Ok(()));
         assert!(matches!(result, Err(Error::NotCommitted { .. })), "{result:?}");
         let (id, rx) = subscribe_channel(&hub, stream(1), from_start().end(seq_id));
         assert_eq!(recv_seq_ids(&rx, 3), [1, 2, 3]);
         wait_until("the lag is zero", || hub.status(&id).unwrap().lag_records == 0);
-        hub.deliver(stream(1), seq_id);
-        let mut pull = hub.pull(stream(1), PullOptions::new().start(SeqId(0)).end(seq_id)).unwrap();
+        let mut pull =
+            hub.log().stream(stream(1)).pull(PullOptions::new().start(SeqId(0)).end(seq_id)).unwrap();
         assert_eq!(pull.next_batch(None).unwrap().len(), 3);
         assert!(pull.next_batch(Some(Duration::ZERO)).unwrap().is_empty() && !pull.is_finished());
     }
-    let result = hub.subscribe(stream(1), from_start().end(SeqId(0)), |_| Ok(()));
+    let result = hub.log().stream(stream(1)).subscribe(from_start().end(SeqId(0)), |_| Ok(()));
     assert!(matches!(result, Err(Error::OutOfRange { .. })), "{result:?}");
 }
 
@@ -242,13 +254,13 @@ fn range_boundaries() {
 fn pull_timeout_boundaries() {
     for timeout in DURATIONS {
         let log = seeded_log();
-        let hub = hub(&log);
-        let mut pull = hub.pull(stream(1), PullOptions::new()).unwrap();
+        let hub = log.hub();
+        let mut pull = hub.log().stream(stream(1)).pull(PullOptions::new()).unwrap();
         if timeout < Duration::from_secs(1) {
             assert!(pull.next_batch(Some(timeout)).unwrap().is_empty());
         }
         let waiter = thread::spawn(move || pull.next_batch(Some(timeout)).map(|batch| batch.len()));
-        hub.append(stream(1), &batch(3, 1, 20)).unwrap();
+        hub.log().stream(stream(1)).append(&batch(3, 1, 20)).unwrap();
         let consumed = with_timeout("the pull", move || waiter.join().unwrap().unwrap());
         assert!(consumed == 1 || timeout < Duration::from_secs(1), "{timeout:?}: {consumed}");
         hub.close();
@@ -257,7 +269,6 @@ fn pull_timeout_boundaries() {
 
 #[test]
 fn hub_option_boundaries() {
-    let log = seeded_log();
     for (threads, max_terminated, valid) in [
         (0, 1, false),
         (1, 0, true),
@@ -268,11 +279,12 @@ fn hub_option_boundaries() {
         (1, usize::MAX, false),
     ] {
         let options = HubOptions::new().max_threads(threads).max_terminated(max_terminated);
-        let Ok(hub) = Hub::new(log.clone(), options) else {
+        let Ok((log, hub)) = hub_with(options) else {
             assert!(!valid, "{threads} threads, {max_terminated} statuses");
             continue;
         };
         assert!(valid, "{threads} threads, {max_terminated} statuses");
+        log.stream(stream(1)).append(&batch(0, 3, 20)).unwrap();
         let (_, rx) = subscribe_channel(&hub, stream(1), from_start());
         assert_eq!(recv_seq_ids(&rx, 3), [1, 2, 3]);
         with_timeout("close", move || hub.close());
@@ -282,15 +294,16 @@ fn hub_option_boundaries() {
 #[test]
 fn append_option_boundaries() {
     let log = seeded_log();
-    let hub = hub(&log);
+    let hub = log.hub();
     let records = batch(3, 1, 20);
     for next in [LogOffset(0), LogOffset(1), LogOffset(u64::MAX)] {
-        let result = hub.append_with(stream(1), &records, &AppendOptions::new().first_log_offset(next));
+        let result =
+            hub.log().stream(stream(1)).append_with(&records, &AppendOptions::new().first_log_offset(next));
         assert!(matches!(result, Err(Error::Conflict { .. })), "{result:?}");
     }
     for (n, sequence) in [0, 1, u64::MAX].into_iter().enumerate() {
         let options = AppendOptions::new().producer(ProducerId::from_u128(n as u128), sequence);
-        let first = hub.append_with(stream(1), &records, &options).unwrap();
-        assert_eq!(hub.append_with(stream(1), &records, &options).unwrap(), first);
+        let first = hub.log().stream(stream(1)).append_with(&records, &options).unwrap();
+        assert_eq!(hub.log().stream(stream(1)).append_with(&records, &options).unwrap(), first);
     }
 }

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use stratalog::{Error, PullOptions, SeqId, Start};
 use testkit::{TIMEOUT, batch, stream, wait_until};
 
-use super::{hub, memory_log, seq_ids, setup, with_timeout};
+use super::{memory_log, seq_ids, setup, with_timeout};
 
 const FROM_START: Start = Start::After(SeqId(0));
 
@@ -27,9 +27,10 @@ impl Wake for CountingWaker {
 #[test]
 fn returns_backlog_then_new_records() {
     let log = memory_log();
-    log.append(stream(1), &batch(0, 10, 20)).unwrap();
-    let hub = hub(&log);
-    let mut pull = hub.pull(stream(1), PullOptions::new().start(FROM_START).max_batch_records(4)).unwrap();
+    log.stream(stream(1)).append(&batch(0, 10, 20)).unwrap();
+    let hub = log.hub();
+    let mut pull =
+        hub.log().stream(stream(1)).pull(PullOptions::new().start(FROM_START).max_batch_records(4)).unwrap();
     let mut seen = Vec::new();
     for _ in 0..3 {
         seen.push(seq_ids(&pull.next_batch(None).unwrap()));
@@ -39,29 +40,32 @@ fn returns_backlog_then_new_records() {
     assert_eq!(pull.seq_id(), SeqId(10));
     let producer = log.clone();
     let waiter = thread::spawn(move || seq_ids(&pull.next_batch(None).unwrap()));
-    producer.append(stream(1), &batch(10, 1, 20)).unwrap();
+    producer.stream(stream(1)).append(&batch(10, 1, 20)).unwrap();
     assert_eq!(waiter.join().unwrap(), [11]);
 }
 
 #[test]
 fn timeout_returns_empty_batch() {
     let (log, hub) = setup();
-    let mut pull = hub.pull(stream(1), PullOptions::new()).unwrap();
+    let mut pull = hub.log().stream(stream(1)).pull(PullOptions::new()).unwrap();
     let start = Instant::now();
     assert!(pull.next_batch(Some(Duration::from_millis(30))).unwrap().is_empty());
     assert!(start.elapsed() >= Duration::from_millis(30));
     assert!(!pull.is_finished());
-    log.append(stream(1), &batch(0, 1, 20)).unwrap();
+    log.stream(stream(1)).append(&batch(0, 1, 20)).unwrap();
     assert_eq!(seq_ids(&pull.next_batch(Some(Duration::from_millis(30))).unwrap()), [1]);
 }
 
 #[test]
 fn finishes_at_end_of_range() {
     let log = memory_log();
-    log.append(stream(1), &batch(0, 5, 20)).unwrap();
-    let hub = hub(&log);
-    let mut pull =
-        hub.pull(stream(1), PullOptions::new().start(Start::After(SeqId(1))).end(SeqId(3))).unwrap();
+    log.stream(stream(1)).append(&batch(0, 5, 20)).unwrap();
+    let hub = log.hub();
+    let mut pull = hub
+        .log()
+        .stream(stream(1))
+        .pull(PullOptions::new().start(Start::After(SeqId(1))).end(SeqId(3)))
+        .unwrap();
     assert_eq!(seq_ids(&pull.next_batch(None).unwrap()), [2, 3]);
     assert!(pull.is_finished());
     assert!(pull.next_batch(None).unwrap().is_empty());
@@ -70,17 +74,17 @@ fn finishes_at_end_of_range() {
 #[test]
 fn future_is_woken_only_by_own_stream() {
     let (log, hub) = setup();
-    let mut pull = hub.pull(stream(1), PullOptions::new()).unwrap();
+    let mut pull = hub.log().stream(stream(1)).pull(PullOptions::new()).unwrap();
     let count = Arc::new(CountingWaker::default());
     let waker = Waker::from(Arc::clone(&count));
     let mut context = Context::from_waker(&waker);
     let mut next = pin!(pull.next_batch_async());
     assert!(next.as_mut().poll(&mut context).is_pending());
     for n in 0..100 {
-        log.append(stream(2), &batch(n, 1, 20)).unwrap();
+        log.stream(stream(2)).append(&batch(n, 1, 20)).unwrap();
     }
     assert_eq!(count.0.load(Ordering::SeqCst), 0);
-    log.append(stream(1), &batch(0, 2, 20)).unwrap();
+    log.stream(stream(1)).append(&batch(0, 2, 20)).unwrap();
     wait_until("the pull is woken", || count.0.load(Ordering::SeqCst) > 0);
     let Poll::Ready(batch) = next.as_mut().poll(&mut context) else { panic!("not ready") };
     assert_eq!(seq_ids(&batch.unwrap()), [101, 102]);
@@ -93,23 +97,23 @@ fn idle_pulls_ignore_other_streams() {
     let waker = Waker::from(Arc::clone(&count));
     let mut context = Context::from_waker(&waker);
     let mut pulls: Vec<_> =
-        (0..1_000).map(|n| hub.pull(stream(10 + n), PullOptions::new()).unwrap()).collect();
+        (0..1_000).map(|n| hub.log().stream(stream(10 + n)).pull(PullOptions::new()).unwrap()).collect();
     let mut waiters: Vec<_> = pulls.iter_mut().map(|pull| Box::pin(pull.next_batch_async())).collect();
     assert!(waiters.iter_mut().all(|next| next.as_mut().poll(&mut context).is_pending()));
     for n in 0..1_000 {
-        log.append(stream(1), &batch(n, 1, 20)).unwrap();
+        log.stream(stream(1)).append(&batch(n, 1, 20)).unwrap();
     }
     assert_eq!(count.0.load(Ordering::SeqCst), 0);
-    log.append(stream(500), &batch(0, 1, 20)).unwrap();
+    log.stream(stream(500)).append(&batch(0, 1, 20)).unwrap();
     wait_until("one pull is woken", || count.0.load(Ordering::SeqCst) == 1);
 }
 
 #[test]
 fn next_batch_async_is_cancel_safe() {
     let log = memory_log();
-    log.append(stream(1), &batch(0, 2, 20)).unwrap();
-    let hub = hub(&log);
-    let mut pull = hub.pull(stream(1), PullOptions::new()).unwrap();
+    log.stream(stream(1)).append(&batch(0, 2, 20)).unwrap();
+    let hub = log.hub();
+    let mut pull = hub.log().stream(stream(1)).pull(PullOptions::new()).unwrap();
     for n in 0..10 {
         let count = Arc::new(CountingWaker::default());
         let waker = Waker::from(Arc::clone(&count));
@@ -117,7 +121,7 @@ fn next_batch_async_is_cancel_safe() {
             let mut next = pin!(pull.next_batch_async());
             assert!(next.as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
             if n % 2 == 0 {
-                log.append(stream(1), &batch(n, 1, 20)).unwrap();
+                log.stream(stream(1)).append(&batch(n, 1, 20)).unwrap();
                 wait_until("the pull is woken", || count.0.load(Ordering::SeqCst) > 0);
             }
         }
@@ -138,12 +142,12 @@ fn waker_panic_is_contained() {
         }
     }
     let (log, hub) = setup();
-    let mut pull = hub.pull(stream(1), PullOptions::new()).unwrap();
+    let mut pull = hub.log().stream(stream(1)).pull(PullOptions::new()).unwrap();
     let waker = Waker::from(Arc::new(PanickingWaker));
     let mut next = Box::pin(pull.next_batch_async());
     assert!(next.as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
-    log.append(stream(1), &batch(0, 1, 20)).unwrap();
-    log.append(stream(1), &batch(1, 1, 20)).unwrap();
+    log.stream(stream(1)).append(&batch(0, 1, 20)).unwrap();
+    log.stream(stream(1)).append(&batch(1, 1, 20)).unwrap();
     assert_eq!(seq_ids(&pollster::block_on(next).unwrap()), [1, 2]);
 }
 
@@ -152,7 +156,7 @@ fn concurrent_async_pulls_see_no_gaps() {
     let (log, hub) = setup();
     let consumers: Vec<_> = (0..4)
         .map(|_| {
-            let mut pull = hub.pull(stream(1), PullOptions::new().end(SeqId(4_000))).unwrap();
+            let mut pull = hub.log().stream(stream(1)).pull(PullOptions::new().end(SeqId(4_000))).unwrap();
             thread::spawn(move || {
                 let mut seen = Vec::new();
                 while !pull.is_finished() {
@@ -167,7 +171,7 @@ fn concurrent_async_pulls_see_no_gaps() {
             let log = log.clone();
             thread::spawn(move || {
                 for n in 0..1_000 {
-                    log.append(stream(1), &batch(n, 1, 20)).unwrap();
+                    log.stream(stream(1)).append(&batch(n, 1, 20)).unwrap();
                 }
             })
         })
@@ -183,7 +187,7 @@ fn concurrent_async_pulls_see_no_gaps() {
 fn commit_racing_with_wait_wakes_pull() {
     for use_async in [false, true] {
         let (log, hub) = setup();
-        let mut pull = hub.pull(stream(1), PullOptions::new()).unwrap();
+        let mut pull = hub.log().stream(stream(1)).pull(PullOptions::new()).unwrap();
         let (tx, rx) = mpsc::channel();
         let consumer = thread::spawn(move || {
             for n in 0..30_000u64 {
@@ -199,7 +203,7 @@ fn commit_racing_with_wait_wakes_pull() {
         for n in rx {
             // Vary the timing to cover the whole race window.
             (0..n % 64 * 4).for_each(|_| std::hint::spin_loop());
-            log.append(stream(1), &batch(n, 1, 16)).unwrap();
+            log.stream(stream(1)).append(&batch(n, 1, 16)).unwrap();
         }
         with_timeout("a pull", move || consumer.join().unwrap());
     }
@@ -209,15 +213,15 @@ fn commit_racing_with_wait_wakes_pull() {
 fn closing_hub_or_log_wakes_pulls() {
     for close_log in [false, true] {
         let (log, hub) = setup();
-        let mut blocking_pull = hub.pull(stream(1), PullOptions::new()).unwrap();
-        let mut async_pull = hub.pull(stream(1), PullOptions::new()).unwrap();
+        let mut blocking_pull = hub.log().stream(stream(1)).pull(PullOptions::new()).unwrap();
+        let mut async_pull = hub.log().stream(stream(1)).pull(PullOptions::new()).unwrap();
         let blocked = thread::spawn(move || blocking_pull.next_batch(None));
         let pending = thread::spawn(move || pollster::block_on(async_pull.next_batch_async()));
         thread::sleep(Duration::from_millis(20));
         if close_log {
             log.close().unwrap();
         } else {
-            drop(hub);
+            hub.close();
         }
         for waiter in [blocked, pending] {
             let outcome = with_timeout("a pull", move || waiter.join().unwrap());

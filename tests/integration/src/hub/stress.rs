@@ -16,7 +16,7 @@ use stratalog::{
 };
 use testkit::{TIMEOUT, batch, open, stream, wait_until};
 
-use super::{hub, with_timeout};
+use super::with_timeout;
 
 const STREAMS: u64 = 3;
 
@@ -55,9 +55,9 @@ fn produce(hub: &Hub, model: &Model, stop: &AtomicBool, seed: u64) {
         let stream = stream(u128::from(rng.u64(..STREAMS)));
         let batch = batch(0, 1 + rng.u64(..4), 16 + rng.u64(..200) as usize);
         let appended = match rng.u64(..3) {
-            0 => hub.append(stream, &batch),
-            1 => hub.log().append(stream, &batch),
-            _ => hub.log().submit(stream, &batch).and_then(PendingAppend::wait),
+            0 => hub.log().stream(stream).append(&batch),
+            1 => hub.log().stream(stream).append(&batch),
+            _ => hub.log().stream(stream).submit(&batch).and_then(PendingAppend::wait),
         };
         model.record(stream, appended.unwrap().seq_ids());
         if rng.u64(..4) == 0 {
@@ -99,7 +99,7 @@ fn run_session(hub: &Hub, rng: &mut Rng) -> Session {
     let (sink, active_clone) = (Arc::clone(&seen), Arc::clone(&active));
     let mut fault_rng = Rng::with_seed(rng.u64(..u64::MAX));
     let inject_faults = rng.u64(..3) == 0;
-    let id = match hub.subscribe(stream, options, move |records| {
+    let subscription = match hub.log().stream(stream).subscribe(options, move |records| {
         if active_clone.fetch_add(1, Ordering::SeqCst) != 0 {
             sink.lock().unwrap().push(u64::MAX);
         }
@@ -110,7 +110,7 @@ fn run_session(hub: &Hub, rng: &mut Rng) -> Session {
         active_clone.fetch_sub(1, Ordering::SeqCst);
         if fail { Err("injected".into()) } else { Ok(()) }
     }) {
-        Ok(id) => id,
+        Ok(subscription) => subscription,
         // The producers have passed the end already.
         Err(_) => return Session { stream, after: 0, up_to: 0, seen: Vec::new(), description },
     };
@@ -119,9 +119,7 @@ fn run_session(hub: &Hub, rng: &mut Rng) -> Session {
     let up_to = match (rng.u64(..3), end) {
         (0, _) => None,
         (_, Some(end)) => {
-            wait_until("the subscription ends", || {
-                hub.status(&id).unwrap().state == SubscriptionState::Ended
-            });
+            wait_until("the subscription ends", || subscription.status().state == SubscriptionState::Ended);
             Some(end)
         }
         (_, None) => {
@@ -129,7 +127,7 @@ fn run_session(hub: &Hub, rng: &mut Rng) -> Session {
             let start = explicit_start.unwrap_or(committed_after);
             let mut newest = 0;
             wait_until("a record", || {
-                newest = hub.log().stream(stream).unwrap().map_or(0, |stats| stats.last_seq_id.0);
+                newest = hub.log().stream(stream).stats().map_or(0, |stats| stats.last_seq_id.0);
                 newest > start
             });
             wait_until("the newest record", || {
@@ -138,7 +136,7 @@ fn run_session(hub: &Hub, rng: &mut Rng) -> Session {
             Some(newest)
         }
     };
-    hub.unsubscribe(&id);
+    drop(subscription);
     let seen = std::mem::take(&mut *seen.lock().unwrap());
     let last = seen.last().copied().unwrap_or(0);
     // `Start::Now` resolves to a SeqId between the watermarks read before and after subscribing.
@@ -168,7 +166,7 @@ fn run_with_deadline(seconds: u64, run: impl FnOnce() + Send + 'static) {
 }
 
 fn run_stress(log: &Log, seed: u64) {
-    let hub = hub(log);
+    let hub = log.hub();
     let (model, stop) = (Arc::new(Model::default()), Arc::new(AtomicBool::new(false)));
     let producers: Vec<_> = (0..8)
         .map(|k| {
@@ -210,16 +208,19 @@ fn run_stress(log: &Log, seed: u64) {
 #[test]
 fn commit_racing_with_idle_transition_is_delivered() {
     let log = open(&Options::new().durability(Durability::Buffered), &MemoryStorage::new());
-    let hub = hub(&log);
+    let hub = log.hub();
     let (tx, rx) = mpsc::channel();
-    hub.subscribe(stream(1), SubscribeOptions::new(), move |records| {
-        tx.send(records.len())?;
-        Ok(())
-    })
-    .unwrap();
+    hub.log()
+        .stream(stream(1))
+        .subscribe(SubscribeOptions::new(), move |records| {
+            tx.send(records.len())?;
+            Ok(())
+        })
+        .unwrap()
+        .detach();
     // Each append races with the subscription going idle after the previous record.
     for n in 0..20_000 {
-        log.append(stream(1), &batch(n, 1, 16)).unwrap();
+        log.stream(stream(1)).append(&batch(n, 1, 16)).unwrap();
         assert_eq!(rx.recv_timeout(TIMEOUT).expect("lost wakeup"), 1, "record {n}");
     }
 }

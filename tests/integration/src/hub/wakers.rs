@@ -7,12 +7,10 @@ use std::thread;
 
 use stratalog::storage::MemoryStorage;
 use stratalog::{
-    Delivery, Hub, HubOptions, Log, Maintenance, PullOptions, Record, Start, SubscribeOptions, SubscriptionId,
+    Delivery, Hub, Log, Maintenance, PullOptions, Record, Start, SubscribeOptions, SubscriptionId,
 };
 use testkit::wrapped::Gate;
 use testkit::{TIMEOUT, batch, open, small_options, stream};
-
-use super::hub;
 
 type Call = Box<dyn FnOnce() + Send>;
 
@@ -35,7 +33,7 @@ fn gated_log(maintenance: Maintenance) -> (Log, Gate) {
     let gate = Gate::default();
     let storage = gate.before("write", &MemoryStorage::new());
     let log = small_options().maintenance(maintenance).open_storage(storage).unwrap();
-    log.append(stream(3), &batch(0, 1, 20)).unwrap();
+    log.stream(stream(3)).append(&batch(0, 1, 20)).unwrap();
     (log, gate)
 }
 
@@ -43,7 +41,7 @@ fn gated_log(maintenance: Maintenance) -> (Log, Gate) {
 fn assert_returns_in_waker(call: fn(Hub, &SubscriptionId)) {
     for wake_pull in [false, true] {
         let (log, gate) = gated_log(Maintenance::Threads);
-        let hub = hub(&log);
+        let hub = log.hub();
         let (entered_tx, entered_rx) = mpsc::channel();
         let (release_tx, release_rx) = mpsc::channel::<()>();
         let consume = move |_: &[Record]| {
@@ -51,11 +49,15 @@ fn assert_returns_in_waker(call: fn(Hub, &SubscriptionId)) {
             release_rx.recv()?;
             Ok(())
         };
-        let id =
-            hub.subscribe(stream(1), SubscribeOptions::new().delivery(Delivery::Threaded), consume).unwrap();
-        log.append(stream(1), &batch(0, 1, 20)).unwrap();
+        let id = hub
+            .log()
+            .stream(stream(1))
+            .subscribe(SubscribeOptions::new().delivery(Delivery::Threaded), consume)
+            .unwrap()
+            .detach();
+        log.stream(stream(1)).append(&batch(0, 1, 20)).unwrap();
         entered_rx.recv_timeout(TIMEOUT).unwrap();
-        let mut pull = hub.pull(stream(2), PullOptions::new()).unwrap();
+        let mut pull = hub.log().stream(stream(2)).pull(PullOptions::new()).unwrap();
         let (tx, rx) = mpsc::channel();
         let waker = waker(move || {
             call(hub, &id);
@@ -64,7 +66,7 @@ fn assert_returns_in_waker(call: fn(Hub, &SubscriptionId)) {
         let mut context = Context::from_waker(&waker);
         let mut next = Box::pin(pull.next_batch_async());
         gate.close();
-        let mut pending = Box::pin(log.submit(stream(2), &batch(1, 1, 20)).unwrap());
+        let mut pending = Box::pin(log.stream(stream(2)).submit(&batch(1, 1, 20)).unwrap());
         if wake_pull {
             assert!(next.as_mut().poll(&mut context).is_pending());
         } else {
@@ -95,11 +97,11 @@ fn waker_can_unsubscribe() {
 #[test]
 fn waker_can_close_hub_during_subscribe() {
     let (log, gate) = gated_log(Maintenance::Caller);
-    let hub = hub(&log);
+    let hub = log.hub();
     gate.close();
     let hub_clone = hub.clone();
     let options = SubscribeOptions::new().start(Start::cursor("new"));
-    thread::spawn(move || hub_clone.subscribe(stream(1), options, |_| Ok(())));
+    thread::spawn(move || hub_clone.log().stream(stream(1)).subscribe(options, |_| Ok(())));
     gate.wait_until_blocked();
     let (tx, rx) = mpsc::channel();
     let waker = waker(move || {
@@ -107,7 +109,7 @@ fn waker_can_close_hub_during_subscribe() {
         tx.send(()).unwrap();
     });
     // The thread blocked at the gate is the leader, and will also commit this batch.
-    let mut pending = Box::pin(log.submit(stream(2), &batch(1, 1, 20)).unwrap());
+    let mut pending = Box::pin(log.stream(stream(2)).submit(&batch(1, 1, 20)).unwrap());
     assert!(pending.as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
     gate.open();
     rx.recv_timeout(TIMEOUT).unwrap_or_else(|_| panic!("the waker deadlocked"));
@@ -124,26 +126,26 @@ impl Drop for PanicOnDrop {
 #[test]
 fn panicking_payload_destructor_does_not_fail_append() {
     let (log, _gate) = gated_log(Maintenance::Caller);
-    let hub = hub(&log);
-    let mut pull = hub.pull(stream(1), PullOptions::new()).unwrap();
+    let hub = log.hub();
+    let mut pull = hub.log().stream(stream(1)).pull(PullOptions::new()).unwrap();
     let mut next = Box::pin(pull.next_batch_async());
     let waker = waker(|| panic_any(PanicOnDrop));
     assert!(next.as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
-    log.append(stream(1), &batch(0, 1, 20)).unwrap();
+    log.stream(stream(1)).append(&batch(0, 1, 20)).unwrap();
     assert_eq!(pollster::block_on(next).unwrap().len(), 1);
 }
 
 #[test]
 fn waker_can_create_hub() {
     let log = open(&small_options(), &MemoryStorage::new());
-    let hub = Hub::new(log.clone(), HubOptions::new()).unwrap();
+    let hub = log.hub();
     let (tx, rx) = mpsc::channel();
     let log_clone = log.clone();
-    let waker = waker(move || tx.send(Hub::new(log_clone, HubOptions::new()).unwrap()).unwrap());
-    let mut pull = hub.pull(stream(1), PullOptions::new()).unwrap();
+    let waker = waker(move || tx.send(log_clone.hub()).unwrap());
+    let mut pull = hub.log().stream(stream(1)).pull(PullOptions::new()).unwrap();
     let mut next = Box::pin(pull.next_batch_async());
     assert!(next.as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
-    let producer = thread::spawn(move || log.append(stream(1), &batch(1, 1, 10)).unwrap());
+    let producer = thread::spawn(move || log.stream(stream(1)).append(&batch(1, 1, 10)).unwrap());
     rx.recv_timeout(TIMEOUT).unwrap();
     producer.join().unwrap();
     assert_eq!(pollster::block_on(next).unwrap().len(), 1);

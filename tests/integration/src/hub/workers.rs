@@ -9,7 +9,7 @@ use std::time::Duration;
 use stratalog::{Durability, Hub, HubOptions, Log, PullOptions, SeqId, SubscribeOptions, SubscriptionId};
 use testkit::{TIMEOUT, batch, small_options, stream, wait_until};
 
-use super::{from_start, hub, memory_log, recv_seq_ids, setup, subscribe_channel, with_timeout};
+use super::{from_start, hub_with, memory_log, recv_seq_ids, setup, subscribe_channel, with_timeout};
 
 #[test]
 fn blocked_callbacks_do_not_delay_others() {
@@ -18,18 +18,21 @@ fn blocked_callbacks_do_not_delay_others() {
     let (release, receivers): (Vec<_>, Vec<_>) = (0..40).map(|_| mpsc::channel::<()>()).unzip();
     for release_rx in receivers {
         let entered_tx = entered_tx.clone();
-        hub.subscribe(stream(1), SubscribeOptions::new(), move |_| {
-            let _ = entered_tx.send(());
-            let _ = release_rx.recv();
-            Ok(())
-        })
-        .unwrap();
+        hub.log()
+            .stream(stream(1))
+            .subscribe(SubscribeOptions::new(), move |_| {
+                let _ = entered_tx.send(());
+                let _ = release_rx.recv();
+                Ok(())
+            })
+            .unwrap()
+            .detach();
     }
-    log.append(stream(1), &batch(0, 1, 20)).unwrap();
+    log.stream(stream(1)).append(&batch(0, 1, 20)).unwrap();
     (0..40).for_each(|_| entered_rx.recv_timeout(TIMEOUT).expect("callbacks did not run concurrently"));
     let (_, rx) = subscribe_channel(&hub, stream(1), from_start());
     for n in 1..20 {
-        log.append(stream(1), &batch(n, 1, 20)).unwrap();
+        log.stream(stream(1)).append(&batch(n, 1, 20)).unwrap();
     }
     assert_eq!(recv_seq_ids(&rx, 20).len(), 20);
     drop(release);
@@ -38,48 +41,52 @@ fn blocked_callbacks_do_not_delay_others() {
 
 #[test]
 fn max_threads_limits_concurrency() {
-    let log = memory_log();
-    let hub = Hub::new(log.clone(), HubOptions::new().max_threads(2)).unwrap();
+    let (log, hub) = hub_with(HubOptions::new().max_threads(2)).unwrap();
     let peak = Arc::new(AtomicU64::new(0));
     let active = Arc::new(AtomicU64::new(0));
     let (tx, rx) = mpsc::channel();
     for _ in 0..12 {
         let (peak, active, tx) = (Arc::clone(&peak), Arc::clone(&active), tx.clone());
-        hub.subscribe(stream(1), SubscribeOptions::new(), move |_| {
-            peak.fetch_max(active.fetch_add(1, Ordering::SeqCst) + 1, Ordering::SeqCst);
-            wait_until("two callbacks overlap", || peak.load(Ordering::SeqCst) >= 2);
-            thread::sleep(Duration::from_millis(5));
-            active.fetch_sub(1, Ordering::SeqCst);
-            let _ = tx.send(());
-            Ok(())
-        })
-        .unwrap();
+        hub.log()
+            .stream(stream(1))
+            .subscribe(SubscribeOptions::new(), move |_| {
+                peak.fetch_max(active.fetch_add(1, Ordering::SeqCst) + 1, Ordering::SeqCst);
+                wait_until("two callbacks overlap", || peak.load(Ordering::SeqCst) >= 2);
+                thread::sleep(Duration::from_millis(5));
+                active.fetch_sub(1, Ordering::SeqCst);
+                let _ = tx.send(());
+                Ok(())
+            })
+            .unwrap()
+            .detach();
     }
-    log.append(stream(1), &batch(0, 1, 20)).unwrap();
+    log.stream(stream(1)).append(&batch(0, 1, 20)).unwrap();
     (0..12).for_each(|_| rx.recv_timeout(TIMEOUT).unwrap());
     assert_eq!(peak.load(Ordering::SeqCst), 2);
 }
 
 #[test]
 fn long_backfill_yields_worker() {
-    let log = memory_log();
+    let (log, hub) = hub_with(HubOptions::new().max_threads(1)).unwrap();
     for n in 0..40 {
-        log.append(stream(1), &batch(n * 1_000, 1_000, 20)).unwrap();
+        log.stream(stream(1)).append(&batch(n * 1_000, 1_000, 20)).unwrap();
     }
-    let hub = Hub::new(log.clone(), HubOptions::new().max_threads(1)).unwrap();
     let consumed = Arc::new(AtomicU64::new(0));
     let (counter, (started_tx, started_rx)) = (Arc::clone(&consumed), mpsc::channel());
     let options = from_start().max_batch_records(10);
-    hub.subscribe(stream(1), options, move |records| {
-        counter.fetch_add(records.len() as u64, Ordering::SeqCst);
-        let _ = started_tx.send(());
-        thread::sleep(Duration::from_millis(2));
-        Ok(())
-    })
-    .unwrap();
+    hub.log()
+        .stream(stream(1))
+        .subscribe(options, move |records| {
+            counter.fetch_add(records.len() as u64, Ordering::SeqCst);
+            let _ = started_tx.send(());
+            thread::sleep(Duration::from_millis(2));
+            Ok(())
+        })
+        .unwrap()
+        .detach();
     started_rx.recv_timeout(TIMEOUT).unwrap();
     let (_, rx) = subscribe_channel(&hub, stream(2), SubscribeOptions::new());
-    log.append(stream(2), &batch(0, 1, 20)).unwrap();
+    log.stream(stream(2)).append(&batch(0, 1, 20)).unwrap();
     assert_eq!(recv_seq_ids(&rx, 1), [40_001]);
     assert!(consumed.load(Ordering::SeqCst) < 40_000, "the backfill never yielded");
     with_timeout("close", move || hub.close());
@@ -91,18 +98,21 @@ fn blocked_callback_does_not_block_producers() {
     let (entered_tx, entered_rx) = mpsc::channel();
     let (release, release_rx) = mpsc::channel::<()>();
     let id = hub
-        .subscribe(stream(1), SubscribeOptions::new(), move |_| {
+        .log()
+        .stream(stream(1))
+        .subscribe(SubscribeOptions::new(), move |_| {
             let _ = entered_tx.send(());
             let _ = release_rx.recv();
             Ok(())
         })
-        .unwrap();
-    log.append(stream(1), &batch(0, 1, 20)).unwrap();
+        .unwrap()
+        .detach();
+    log.stream(stream(1)).append(&batch(0, 1, 20)).unwrap();
     entered_rx.recv_timeout(TIMEOUT).unwrap();
     let producer = hub.clone();
     with_timeout("appends", move || {
         for n in 0..2_000 {
-            producer.append(stream(1), &batch(n, 1, 100)).unwrap();
+            producer.log().stream(stream(1)).append(&batch(n, 1, 100)).unwrap();
         }
     });
     let status = hub.status(&id).unwrap();
@@ -116,24 +126,27 @@ fn blocked_callback_does_not_block_producers() {
 fn idle_consumers_unmap_purged_segments() {
     let dir = tempfile::tempdir().unwrap();
     let log = small_options().durability(Durability::Buffered).open(dir.path()).unwrap();
-    let hub = hub(&log);
+    let hub = log.hub();
     let (id, rx) = subscribe_channel(&hub, stream(1), from_start());
-    let mut pull = hub.pull(stream(1), PullOptions::new().start(SeqId(0))).unwrap();
-    log.append(stream(1), &batch(0, 1, 1_000)).unwrap();
+    let mut pull = hub.log().stream(stream(1)).pull(PullOptions::new().start(SeqId(0))).unwrap();
+    log.stream(stream(1)).append(&batch(0, 1, 1_000)).unwrap();
     assert_eq!(recv_seq_ids(&rx, 1), [1]);
     assert_eq!(pull.next_batch(None).unwrap().len(), 1);
     let waiter = thread::spawn(move || pull.next_batch(None));
     for n in 0..400 {
-        log.append(stream(2), &batch(n, 1, 2_000)).unwrap();
+        log.stream(stream(2)).append(&batch(n, 1, 2_000)).unwrap();
     }
-    log.purge(stream(1), SeqId(1)).unwrap();
-    log.purge(stream(2), log.committed()).unwrap();
-    assert!(log.directory_stats().unwrap().segments[0].first_seq_id > SeqId(1), "no segment was reclaimed");
+    log.stream(stream(1)).purge(SeqId(1)).unwrap();
+    log.stream(stream(2)).purge(log.committed()).unwrap();
+    assert!(
+        log.admin().directory_stats().unwrap().segments[0].first_seq_id > SeqId(1),
+        "no segment was reclaimed"
+    );
     wait_until("deleted segments are unmapped", || {
         !testkit::mapped_files(dir.path()).iter().any(|line| line.ends_with("(deleted)"))
     });
     // Both consumers resume from their previous position.
-    let last = log.append(stream(1), &batch(400, 1, 1_000)).unwrap().last_seq_id().unwrap();
+    let last = log.stream(stream(1)).append(&batch(400, 1, 1_000)).unwrap().last_seq_id().unwrap();
     assert_eq!(recv_seq_ids(&rx, 1), [last.0]);
     assert_eq!(waiter.join().unwrap().unwrap()[0].seq_id, last);
     assert_eq!(hub.status(&id).unwrap().failures, 0);
@@ -150,28 +163,28 @@ fn block_workers(log: &Log, hub: &Hub, count: usize) -> (Receiver<()>, Vec<Sende
         let entered_tx = entered_tx.clone();
         let (sender, release_rx) = mpsc::channel::<()>();
         release.push(sender);
-        let id = hub.subscribe(stream(1), SubscribeOptions::new(), move |_| {
+        let id = hub.log().stream(stream(1)).subscribe(SubscribeOptions::new(), move |_| {
             let _ = entered_tx.send(());
             let _ = release_rx.recv();
             Ok(())
         });
-        ids.push(id.unwrap());
+        ids.push(id.unwrap().detach());
     }
-    log.append(stream(1), &batch(0, 1, 20)).unwrap();
+    log.stream(stream(1)).append(&batch(0, 1, 20)).unwrap();
     (entered_rx, release, ids)
 }
 
 #[test]
 fn pool_grows_past_400_blocked_callbacks() {
     let log = memory_log();
-    let hub = Hub::new(log.clone(), HubOptions::new()).unwrap();
+    let hub = log.hub();
     let (entered_rx, release, _) = block_workers(&log, &hub, 400);
     (0..400).for_each(|n| {
         entered_rx.recv_timeout(SPAWN_TIMEOUT).unwrap_or_else(|_| panic!("only {n} callbacks started"))
     });
     let (id, rx) = subscribe_channel(&hub, stream(1), from_start());
     assert_eq!(recv_seq_ids(&rx, 1), [1]);
-    log.append(stream(1), &batch(1, 1, 20)).unwrap();
+    log.stream(stream(1)).append(&batch(1, 1, 20)).unwrap();
     assert_eq!(recv_seq_ids(&rx, 1), [2]);
     assert!(!hub.status(&id).unwrap().waiting_for_worker);
     drop(release);
@@ -180,8 +193,7 @@ fn pool_grows_past_400_blocked_callbacks() {
 
 #[test]
 fn saturated_pool_is_reported_in_status() {
-    let log = memory_log();
-    let hub = Hub::new(log.clone(), HubOptions::new().max_threads(2)).unwrap();
+    let (log, hub) = hub_with(HubOptions::new().max_threads(2)).unwrap();
     let (entered_rx, release, blocked) = block_workers(&log, &hub, 2);
     (0..2).for_each(|_| entered_rx.recv_timeout(SPAWN_TIMEOUT).unwrap());
     let (id, rx) = subscribe_channel(&hub, stream(1), from_start());

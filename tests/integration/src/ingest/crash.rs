@@ -25,7 +25,8 @@ fn submit(ingest: &Ingest, sequence: u64) -> Vec<SeqId> {
         .map(|k| OperationRecord::upsert(format!("{sequence}.{k}")).embedding(vec![k as f32; 40]))
         .collect();
     ingest
-        .submit_with(COLLECTION, &batch, &SubmitOptions::new().producer(PRODUCER, sequence))
+        .collection(COLLECTION)
+        .append_with(&batch, &SubmitOptions::new().producer(PRODUCER, sequence))
         .unwrap()
         .seq_ids()
         .collect()
@@ -45,7 +46,7 @@ fn consume(ingest: &Ingest, delivery: Delivery) -> Arc<AtomicU64> {
 }
 
 fn ids(ingest: &Ingest) -> Vec<String> {
-    let records = ingest.log().unwrap().stream_reader(COLLECTION, ..).unwrap();
+    let records = ingest.log().unwrap().stream(COLLECTION).read(..).unwrap();
     records.map(|record| LogRecord::decode(record.unwrap()).unwrap().record.id().to_owned()).collect()
 }
 
@@ -104,7 +105,8 @@ fn idempotent_producer_writes_exactly_once_across_crashes() {
             (before..=last).contains(&recovered),
             "recovered {recovered} batches, expected {before} to {last}"
         );
-        let cursor = ingest.cursors(COLLECTION).unwrap().pop().map_or(SeqId(0), |cursor| cursor.seq_id);
+        let cursor =
+            ingest.collection(COLLECTION).cursors().unwrap().pop().map_or(SeqId(0), |cursor| cursor.seq_id);
         assert!(cursor.0 <= applied, "the cursor at {cursor} is ahead of its consumer at {applied}");
 
         advanced_cursors += usize::from(cursor > SeqId(0));
@@ -126,8 +128,8 @@ fn restored_producer_survives_power_cut() {
     let (source, storage) = (open(&SimulatedStorage::new(0)), SimulatedStorage::new(1));
     submit(&source, 7);
     let target = open(&storage);
-    target.continue_log(COLLECTION, stratalog::LogOffset(4)).unwrap();
-    target.restore_producers(&source.producers().unwrap()).unwrap();
+    target.collection(COLLECTION).continue_at(stratalog::LogOffset(4)).unwrap();
+    target.admin().restore_producers(&source.admin().producers().unwrap()).unwrap();
     let image = storage.after_kill().after_power_cut(Survives::Nothing, 0);
     testkit::assert_clean_with(&image, "after the power cut");
     let recovered = open(&image);

@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use stratalog::ingest::{
-    Consume, Consumer, Embedding, Error, Ingest, IngestOptions, OperationRecord, PendingSubmit, Producer,
-    Result, SubmitOptions,
+    Consume, Consumer, Embedding, Error, Ingest, IngestOptions, LogRecord, OperationRecord, PendingSubmit,
+    Producer, Result, SubmitOptions,
 };
 use stratalog::{
-    Appended, Cursor, Delivery, Options, Pull, PullOptions, PurgePoint, SeqId, Start, StreamId,
-    SubscribeOptions, SubscriptionId,
+    Appended, Cursor, Delivery, Options, PermanentError, Pull, PullOptions, PurgePoint, SeqId, Start,
+    StreamId, SubscribeOptions, SubscriptionId,
 };
 use testkit::conformance::{self, Backend, Interceptor};
 
@@ -26,7 +26,7 @@ enum Fault {
     LimitIgnored,
     StartZeroIgnored,
     StartInclusive,
-    EndExclusive,
+    EndIgnored,
     FutureStartClamped,
     DuplicateIdAccepted,
     DeliveredTwice,
@@ -56,7 +56,7 @@ const FAULTS: [(Fault, &str); 26] = [
     (Fault::LimitIgnored, "oversized_batch_is_rejected"),
     (Fault::StartZeroIgnored, "start_at_zero_delivers_all_records"),
     (Fault::StartInclusive, "start_is_exclusive_and_end_inclusive"),
-    (Fault::EndExclusive, "start_is_exclusive_and_end_inclusive"),
+    (Fault::EndIgnored, "start_is_exclusive_and_end_inclusive"),
     (Fault::FutureStartClamped, "start_past_newest_record_is_rejected"),
     (Fault::DuplicateIdAccepted, "subscription_ids_are_unique"),
     (Fault::DeliveredTwice, "submits_during_backfill_are_delivered_once"),
@@ -214,11 +214,11 @@ impl Interceptor for FaultyBackend {
         }
         if self.has(Fault::BatchSplit) && batch.len() > 1 {
             let (first, second) = batch.split_at(1);
-            let mut appended = self.inner.submit_with(collection, first, &forwarded)?;
-            appended.count += self.inner.submit_with(collection, second, &forwarded)?.count;
+            let mut appended = self.inner.collection(collection).append_with(first, &forwarded)?;
+            appended.count += self.inner.collection(collection).append_with(second, &forwarded)?.count;
             return Ok(appended);
         }
-        self.inner.submit_with(collection, &batch, &forwarded)
+        self.inner.collection(collection).append_with(&batch, &forwarded)
     }
 
     fn submit_async(
@@ -227,32 +227,41 @@ impl Interceptor for FaultyBackend {
         records: &[OperationRecord],
         options: &SubmitOptions,
     ) -> Result<PendingSubmit> {
-        let pending = self.inner.submit_async(collection, records, options)?;
+        let pending = self.inner.collection(collection).submit_with(records, options)?;
         Ok(if self.has(Fault::WakesUnderLock) { self.wake_under_lock(pending) } else { pending })
     }
 
     fn purge_log(&self, collection: StreamId) -> Result<Option<PurgePoint>> {
-        if self.has(Fault::PurgeLogWithoutCursors) && self.inner.cursors(collection)?.is_empty() {
-            return self.inner.purge_upto(collection, self.inner.log().unwrap().committed()).map(Some);
+        if self.has(Fault::PurgeLogWithoutCursors) && self.inner.collection(collection).cursors()?.is_empty()
+        {
+            return self.inner.collection(collection).purge(self.inner.log().unwrap().committed()).map(Some);
         }
         self.inner.purge_log(collection)
     }
 
     fn purge_upto(&self, collection: StreamId, seq_id: SeqId) -> Result<PurgePoint> {
         if self.has(Fault::PurgeIgnoresCursors) {
-            for cursor in self.inner.cursors(collection)?.into_iter().filter(|cursor| cursor.seq_id < seq_id)
+            for cursor in self
+                .inner
+                .collection(collection)
+                .cursors()?
+                .into_iter()
+                .filter(|cursor| cursor.seq_id < seq_id)
             {
-                self.inner.drop_cursor(collection, &cursor.name)?;
+                self.inner.collection(collection).cursor(&cursor.name).remove()?;
             }
         }
-        self.inner.purge_upto(collection, seq_id)
+        self.inner.collection(collection).purge(seq_id)
     }
 
     fn delete_log(&self, collection: StreamId) -> Result<()> {
-        let cursors = self.inner.cursors(collection)?;
+        let cursors = self.inner.collection(collection).cursors()?;
         self.inner.delete_log(collection)?;
         for cursor in cursors.iter().filter(|_| self.has(Fault::DeleteKeepsCursors)) {
-            self.inner.advance_cursor(collection, &cursor.name, self.inner.log().unwrap().committed())?;
+            self.inner
+                .collection(collection)
+                .cursor(&cursor.name)
+                .advance(self.inner.log().unwrap().committed())?;
         }
         Ok(())
     }
@@ -263,20 +272,28 @@ impl Interceptor for FaultyBackend {
         mut options: SubscribeOptions,
         mut consume: Consume,
     ) -> Result<SubscriptionId> {
-        let newest = self.inner.log().unwrap().committed();
-        let start = match options.get_start() {
-            Start::After(SeqId(0)) if self.has(Fault::StartZeroIgnored) => Start::Now,
-            Start::After(seq_id) if self.has(Fault::StartInclusive) => Start::After(seq_id.previous()),
-            Start::After(seq_id) if self.has(Fault::FutureStartClamped) => Start::After(*seq_id.min(&newest)),
-            start => start.clone(),
+        // A subscription that consumes nothing shows how the real backend treats the options.
+        let probe = || {
+            let reject = |_: &[LogRecord]| Err(PermanentError::new("probe").into());
+            self.inner
+                .collection(collection)
+                .subscribe(options.clone(), reject)
+                .map(|probe| probe.status().seq_id)
         };
-        options = options.start(start);
-        let end = options.get_end();
-        if self.has(Fault::EndExclusive) && end > Some(SeqId(1)) {
-            options = options.end(end.map(SeqId::previous));
-        }
-        if let (true, Some(id)) = (self.has(Fault::DuplicateIdAccepted), options.get_id()) {
-            self.inner.unsubscribe(id)?;
+        match self.fault {
+            Some(Fault::StartZeroIgnored) if matches!(probe(), Ok(SeqId(0))) => {
+                options = options.start(Start::Now)
+            }
+            Some(Fault::StartInclusive) => options = options.clone().start(probe()?.previous()),
+            Some(Fault::FutureStartClamped) if probe().is_err() => options = options.start(Start::Now),
+            Some(Fault::EndIgnored) => options = options.end(None),
+            Some(Fault::DuplicateIdAccepted) => {
+                if let Err(Error::Log(stratalog::Error::SubscriptionConflict { subscription, .. })) = probe()
+                {
+                    self.inner.unsubscribe(&subscription.into())?;
+                }
+            }
+            _ => {}
         }
         if self.has(Fault::InlineIgnored) {
             options = options.delivery(Delivery::Threaded);
@@ -321,14 +338,17 @@ impl Interceptor for FaultyBackend {
 
     fn pull(&self, collection: StreamId, options: PullOptions) -> Result<Pull> {
         let (options, newest) = (options.clone(), self.inner.log().unwrap().committed());
-        self.inner
-            .pull(collection, if self.has(Fault::PullEndsAtNewest) { options.end(newest) } else { options })
+        self.inner.collection(collection).pull(if self.has(Fault::PullEndsAtNewest) {
+            options.end(newest)
+        } else {
+            options
+        })
     }
 
     fn advance_cursor(&self, collection: StreamId, name: &str, seq_id: SeqId) -> Result<Cursor> {
-        match self.inner.advance_cursor(collection, name, seq_id) {
+        match self.inner.collection(collection).cursor(name).advance(seq_id) {
             Err(Error::Log(stratalog::Error::CursorDirection { .. })) if self.has(Fault::CursorMovesBack) => {
-                self.inner.rollback_cursor(collection, name, seq_id)
+                self.inner.collection(collection).cursor(name).rollback(seq_id)
             }
             outcome => outcome,
         }

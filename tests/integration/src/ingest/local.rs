@@ -75,7 +75,7 @@ fn direct_log_appends_are_delivered() {
     let (_, inline) = subscribe(&ingest, SubscribeOptions::new().delivery(Delivery::Inline)).unwrap();
     let mut batch = Batch::new();
     batch.try_push_with(|bytes| record(1).encode_into(bytes)).unwrap();
-    ingest.log().unwrap().append(COLLECTION, &batch).unwrap();
+    ingest.log().unwrap().stream(COLLECTION).append(&batch).unwrap();
     assert_eq!((take(&threaded, 1), take(&inline, 1)), (vec![1], vec![1]));
 }
 
@@ -86,8 +86,8 @@ fn deliver_waits_for_direct_log_appends() {
     let mut payload = Vec::new();
     record(1).encode_into(&mut payload).unwrap();
     for n in 1..=200 {
-        ingest.log().unwrap().append(COLLECTION, &Batch::one(&payload)).unwrap();
-        ingest.deliver(COLLECTION).unwrap();
+        ingest.log().unwrap().stream(COLLECTION).append(&Batch::one(&payload)).unwrap();
+        ingest.admin().deliver(COLLECTION).unwrap();
         assert_eq!(rx.try_iter().last(), Some(n));
     }
 }
@@ -108,7 +108,7 @@ fn purge_on_advance_reclaims_segments() {
     for (purge, by_subscription) in [(true, false), (true, true), (false, false), (false, true)] {
         let ingest =
             small_segments().consumers(ConsumerOptions::new().purge_on_advance(purge)).ephemeral().unwrap();
-        ingest.advance_cursor(COLLECTION, "c", SeqId(0)).unwrap();
+        ingest.collection(COLLECTION).cursor("c").advance(SeqId(0)).unwrap();
         let options =
             SubscribeOptions::new().start(Start::cursor("c")).advance_cursor(true).delivery(Delivery::Inline);
         let subscription = by_subscription.then(|| subscribe(&ingest, options).unwrap());
@@ -116,13 +116,15 @@ fn purge_on_advance_reclaims_segments() {
         for _ in 0..60 {
             let last = *ingest.submit_embeddings(COLLECTION, &records(50)).unwrap().last().unwrap();
             if !by_subscription {
-                ingest.advance_cursor(COLLECTION, "c", last).unwrap();
+                ingest.collection(COLLECTION).cursor("c").advance(last).unwrap();
             }
             max_segments = max_segments.max(ingest.log().unwrap().stats().segments);
         }
         if let Some((_, rx)) = &subscription {
             assert_eq!(take(rx, 3_000).len(), 3_000);
-            wait_until("the cursor catches up", || ingest.backlog(COLLECTION, "c").unwrap() == 0);
+            wait_until("the cursor catches up", || {
+                ingest.collection(COLLECTION).cursor("c").backlog().unwrap() == 0
+            });
         }
         // The test writes about 700 KiB into 64 KiB segments.
         assert_eq!(max_segments > 8, !purge, "{max_segments} segments, {purge}, {by_subscription}");
@@ -134,10 +136,10 @@ fn purge_on_advance_reclaims_segments() {
 fn retry_with_different_length_is_rejected() {
     let ingest = Ingest::ephemeral().unwrap();
     let options = SubmitOptions::new().producer(ProducerId::from_u128(1), 1);
-    ingest.submit_with(COLLECTION, &records(3), &options).unwrap();
+    ingest.collection(COLLECTION).append_with(&records(3), &options).unwrap();
     for retry in [
-        ingest.submit_with(COLLECTION, &records(2), &options),
-        ingest.submit_async(COLLECTION, &records(2), &options).and_then(|pending| pending.wait()),
+        ingest.collection(COLLECTION).append_with(&records(2), &options),
+        ingest.collection(COLLECTION).submit_with(&records(2), &options).and_then(|pending| pending.wait()),
     ] {
         assert!(
             matches!(&retry, Err(Error::Log(LogError::Invalid(message))) if message.contains("3 records")),
@@ -150,10 +152,12 @@ fn retry_with_different_length_is_rejected() {
 #[test]
 fn id_condition_fails_on_undecodable_record() {
     let ingest = Ingest::ephemeral().unwrap();
-    ingest.log().unwrap().append(COLLECTION, &Batch::one(b"not a record")).unwrap();
+    ingest.log().unwrap().stream(COLLECTION).append(["not a record"]).unwrap();
     let unwritten = |since| Condition::NoneWritten { ids: vec!["a".into()], since: LogOffset(since) };
     let submit = |since| {
-        ingest.submit_with(COLLECTION, &records(1), &SubmitOptions::new().condition(unwritten(since)))
+        ingest
+            .collection(COLLECTION)
+            .append_with(&records(1), &SubmitOptions::new().condition(unwritten(since)))
     };
     let error = submit(0).unwrap_err().to_string();
     assert!(error.contains("log offset 1") && error.contains("operation record"), "{error}");
@@ -167,13 +171,13 @@ fn id_condition_waits_for_batches_in_flight() {
         .condition(Condition::NoneWritten { ids: vec!["guarded".into()], since: LogOffset(0) });
     for round in 0..50u64 {
         // These batches are committed in the background.
-        let in_flight: Vec<_> = (0..10)
-            .map(|n| ingest.submit_async(COLLECTION, &[record(n)], &SubmitOptions::new()).unwrap())
-            .collect();
+        let in_flight: Vec<_> =
+            (0..10).map(|n| ingest.collection(COLLECTION).submit(&[record(n)]).unwrap()).collect();
         let collection = StreamId::from_u128(100 + u128::from(round));
-        drop(ingest.submit_async(collection, &[record(1)], &SubmitOptions::new()).unwrap());
-        ingest.submit_with(collection, &[OperationRecord::add("guarded")], &unwritten).unwrap();
-        let result = ingest.submit_with(collection, &[OperationRecord::add("guarded")], &unwritten);
+        drop(ingest.collection(collection).submit(&[record(1)]).unwrap());
+        ingest.collection(collection).append_with(&[OperationRecord::add("guarded")], &unwritten).unwrap();
+        let result =
+            ingest.collection(collection).append_with(&[OperationRecord::add("guarded")], &unwritten);
         assert!(matches!(result, Err(Error::IdConflict { log_offset: LogOffset(2), .. })), "{result:?}");
         in_flight.into_iter().for_each(|pending| assert_eq!(pending.wait().unwrap().count, 1));
     }
@@ -183,8 +187,8 @@ fn id_condition_waits_for_batches_in_flight() {
 fn async_submit_works_without_tokio() {
     let ingest = Ingest::ephemeral().unwrap();
     let seq_ids = pollster::block_on(async {
-        let first = ingest.submit_async(COLLECTION, &records(2), &SubmitOptions::new())?;
-        let second = ingest.submit_async(COLLECTION, &records(1), &SubmitOptions::new())?;
+        let first = ingest.collection(COLLECTION).submit(&records(2))?;
+        let second = ingest.collection(COLLECTION).submit(&records(1))?;
         Ok::<_, Error>((second.await?, first.await?))
     });
     let (second, first) = seq_ids.unwrap();
@@ -228,14 +232,14 @@ fn callback_can_close_log() {
 fn fork_supports_cursors_conditions_and_subscriptions() {
     let ingest = Ingest::ephemeral().unwrap();
     ingest.submit_embeddings(COLLECTION, &records(3)).unwrap();
-    ingest.advance_cursor(COLLECTION, "compaction", SeqId(2)).unwrap();
+    ingest.collection(COLLECTION).cursor("compaction").advance(SeqId(2)).unwrap();
     let fork = StreamId::from_u128(8);
-    ingest.log().unwrap().fork(COLLECTION, fork, LogOffset(1)).unwrap();
-    assert_eq!(ingest.backlog(fork, "compaction").unwrap(), 1);
+    ingest.log().unwrap().stream(COLLECTION).fork(fork, LogOffset(1)).unwrap();
+    assert_eq!(ingest.collection(fork).cursor("compaction").backlog().unwrap(), 1);
     let unwritten = |id: &str| Condition::NoneWritten { ids: vec![id.to_owned()], since: LogOffset(1) };
     let submit = |id: &str| {
         let options = SubmitOptions::new().condition(unwritten(id));
-        ingest.submit_with(fork, &[record(9)], &options)
+        ingest.collection(fork).append_with(&[record(9)], &options)
     };
     assert!(matches!(submit("id 2"), Err(Error::IdConflict { log_offset: LogOffset(3), .. })));
     submit("id 0").unwrap();
@@ -263,10 +267,10 @@ fn read_only_log_allows_subscriptions_but_not_writes() {
     assert_eq!(take(&rx, 3), [1, 2, 3]);
     let results = [
         ("submit", ingest.submit_embeddings(COLLECTION, &records(1)).map(drop)),
-        ("purge_upto", ingest.purge_upto(COLLECTION, SeqId(2)).map(drop)),
+        ("purge_upto", ingest.collection(COLLECTION).purge(SeqId(2)).map(drop)),
         ("delete_log", ingest.delete_log(COLLECTION)),
-        ("fork_log", ingest.fork_log(COLLECTION, StreamId::from_u128(8), LogOffset(1)).map(drop)),
-        ("advance_cursor", ingest.advance_cursor(COLLECTION, "c", SeqId(2)).map(drop)),
+        ("fork_log", ingest.collection(COLLECTION).fork(StreamId::from_u128(8), LogOffset(1)).map(drop)),
+        ("advance_cursor", ingest.collection(COLLECTION).cursor("c").advance(SeqId(2)).map(drop)),
         ("reset", ingest.reset()),
     ];
     for (method, result) in results {
@@ -278,7 +282,7 @@ fn read_only_log_allows_subscriptions_but_not_writes() {
 fn log_with_undecodable_record() -> Ingest {
     let ingest = Ingest::ephemeral().unwrap();
     ingest.submit_embeddings(COLLECTION, &records(3)).unwrap();
-    ingest.log().unwrap().append(COLLECTION, &Batch::one(b"not a record")).unwrap();
+    ingest.log().unwrap().stream(COLLECTION).append(["not a record"]).unwrap();
     ingest.submit_embeddings(COLLECTION, &records(2)).unwrap();
     ingest
 }
@@ -298,8 +302,8 @@ fn progress_before_undecodable_record_is_kept() {
         assert_eq!((status.seq_id, status.log_offset), (SeqId(3), LogOffset(3)));
         assert_eq!((status.delivered, status.lag_records, status.failures), (3, 3, 1));
         assert!(status.last_error.unwrap().contains("SeqId 4"));
-        assert_eq!(ingest.cursors(COLLECTION).unwrap()[0].seq_id, SeqId(3));
-        assert_eq!(ingest.backlog(COLLECTION, "c").unwrap(), 3);
+        assert_eq!(ingest.collection(COLLECTION).cursors().unwrap()[0].seq_id, SeqId(3));
+        assert_eq!(ingest.collection(COLLECTION).cursor("c").backlog().unwrap(), 3);
         assert_eq!(ingest.status().unwrap().subscriptions[0].delivered, 3);
     }
 }
@@ -324,7 +328,7 @@ fn wait_commits_without_background_threads() {
     with_timeout(|| {
         let directory = tempfile::tempdir().unwrap();
         let ingest = IngestOptions::new().log(manual_options()).open(directory.path()).unwrap();
-        let pending = ingest.submit_async(COLLECTION, &records(1), &SubmitOptions::new()).unwrap();
+        let pending = ingest.collection(COLLECTION).submit(&records(1)).unwrap();
         assert_eq!(pending.wait().unwrap().count, 1);
     });
 }
@@ -336,11 +340,13 @@ fn id_condition_sees_staged_batches_without_background_threads() {
         let ingest = IngestOptions::new().log(manual_options()).open(directory.path()).unwrap();
         let submit_if_new = |n| {
             let condition = Condition::NoneWritten { ids: vec![record(n).id], since: LogOffset(0) };
-            ingest.submit_with(COLLECTION, &[record(n)], &SubmitOptions::new().condition(condition))
+            ingest
+                .collection(COLLECTION)
+                .append_with(&[record(n)], &SubmitOptions::new().condition(condition))
         };
-        let _staged = ingest.submit_async(COLLECTION, &[record(1)], &SubmitOptions::new()).unwrap();
+        let _staged = ingest.collection(COLLECTION).submit(&[record(1)]).unwrap();
         assert_eq!(submit_if_new(2).unwrap().count, 1);
-        let _staged = ingest.submit_async(COLLECTION, &[record(3)], &SubmitOptions::new()).unwrap();
+        let _staged = ingest.collection(COLLECTION).submit(&[record(3)]).unwrap();
         assert!(matches!(submit_if_new(3), Err(Error::IdConflict { .. })));
     });
 }

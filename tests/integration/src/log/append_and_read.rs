@@ -15,7 +15,7 @@ use testkit::{
 fn seq_ids_and_log_offsets_are_contiguous() {
     let log = open(&small_options(), &MemoryStorage::new());
     for n in 0..300u64 {
-        let appended = log.append(stream(u128::from(n % 7)), &batch(n, 1 + n % 3, 50)).unwrap();
+        let appended = log.stream(stream(u128::from(n % 7))).append(&batch(n, 1 + n % 3, 50)).unwrap();
         assert_eq!(appended.count as u64, 1 + n % 3);
     }
     let records = read_all(&log);
@@ -31,23 +31,23 @@ fn seq_ids_and_log_offsets_are_contiguous() {
 fn lookup_by_seq_id_and_log_offset() {
     let log = open(&small_options(), &MemoryStorage::new());
     for n in 0..400 {
-        log.append(stream(u128::from(n % 3)), &batch(n * 2, 2, 300)).unwrap();
+        log.stream(stream(u128::from(n % 3))).append(&batch(n * 2, 2, 300)).unwrap();
     }
     for record in read_all(&log) {
         assert_eq!(log.record(record.seq_id).unwrap().unwrap(), record);
-        assert_eq!(log.record_at(record.stream, record.log_offset).unwrap().unwrap(), record);
+        assert_eq!(log.stream(record.stream).record(record.log_offset).unwrap().unwrap(), record);
     }
     assert_eq!(log.record(SeqId(0)).unwrap(), None);
     assert_eq!(log.record(SeqId(801)).unwrap(), None);
-    assert_eq!(log.record_at(stream(0), LogOffset(9_999)).unwrap(), None);
-    assert_eq!(log.record_at(stream(77), LogOffset(1)).unwrap(), None);
+    assert_eq!(log.stream(stream(0)).record(LogOffset(9_999)).unwrap(), None);
+    assert_eq!(log.stream(stream(77)).record(LogOffset(1)).unwrap(), None);
 }
 
 #[test]
 fn range_reads() {
     let log = open(&small_options(), &MemoryStorage::new());
     for n in 0..200 {
-        log.append(stream(u128::from(n % 4)), &batch(n * 5, 5, 200)).unwrap();
+        log.stream(stream(u128::from(n % 4))).append(&batch(n * 5, 5, 200)).unwrap();
     }
     let records = read_all(&log);
     let collect = |reader: stratalog::Result<Reader>| reader.unwrap().map(Result::unwrap).collect::<Vec<_>>();
@@ -58,11 +58,11 @@ fn range_reads() {
         assert_eq!(collect(log.reader(seq_ids.clone())), expected, "{from}..{to}");
 
         expected.retain(|record| record.stream == stream(2));
-        assert_eq!(collect(log.stream_reader_by_seq_id(stream(2), seq_ids)), expected, "{from}..{to}");
+        assert_eq!(collect(log.stream(stream(2)).read(seq_ids)), expected, "{from}..{to}");
 
         let mut expected = records.clone();
         expected.retain(|record| record.stream == stream(2) && offsets.contains(&record.log_offset));
-        match log.stream_reader(stream(2), offsets) {
+        match log.stream(stream(2)).read(offsets) {
             // The stream has 250 records.
             reader if from > 251 => assert!(matches!(reader, Err(stratalog::Error::OutOfRange { .. }))),
             reader => assert_eq!(collect(reader), expected, "{from}..{to}"),
@@ -73,9 +73,9 @@ fn range_reads() {
 #[test]
 fn empty_batch_and_empty_record() {
     let log = open(&small_options(), &MemoryStorage::new());
-    let appended = log.append(stream(1), &Batch::new()).unwrap();
+    let appended = log.stream(stream(1)).append(&Batch::new()).unwrap();
     assert_eq!((appended.count, log.committed()), (0, SeqId(0)));
-    log.append(stream(1), &Batch::one(b"")).unwrap();
+    log.stream(stream(1)).append([""]).unwrap();
     assert_eq!(read_all(&log)[0].payload, &b""[..]);
 }
 
@@ -83,9 +83,9 @@ fn empty_batch_and_empty_record() {
 fn batch_larger_than_segment() {
     let storage = MemoryStorage::new();
     let log = open(&small_options(), &storage);
-    log.append(stream(1), &batch(0, 3, 100)).unwrap();
-    log.append(stream(1), &batch(3, 100, 5_000)).unwrap();
-    log.append(stream(1), &batch(103, 3, 100)).unwrap();
+    log.stream(stream(1)).append(&batch(0, 3, 100)).unwrap();
+    log.stream(stream(1)).append(&batch(3, 100, 5_000)).unwrap();
+    log.stream(stream(1)).append(&batch(103, 3, 100)).unwrap();
     let before = read_all(&log);
     assert_eq!(before.len(), 106);
     log.close().unwrap();
@@ -101,12 +101,12 @@ fn oversized_batch_is_rejected_before_writing() {
         (batch(0, 11, 10), Resource::BatchRecords),
         (batch(0, 9, 1000), Resource::BatchBytes),
     ] {
-        match log.append(stream(1), &oversized) {
+        match log.stream(stream(1)).append(&oversized) {
             Err(Error::Limit { resource, .. }) => assert_eq!(resource, expected),
             other => panic!("{other:?}"),
         }
     }
-    assert_eq!(log.append(stream(1), &batch(0, 1, 1000)).unwrap().first_seq_id, SeqId(1));
+    assert_eq!(log.stream(stream(1)).append(&batch(0, 1, 1000)).unwrap().first_seq_id, SeqId(1));
 }
 
 #[test]
@@ -126,12 +126,12 @@ fn tailing_reader_receives_new_records() {
     let log = open(&buffered_options(), &MemoryStorage::new());
     let reader_log = log.clone();
     let reader = thread::spawn(move || {
-        let mut reader = reader_log.stream_reader(stream(5), ..).unwrap();
+        let mut reader = reader_log.stream(stream(5)).read(..).unwrap();
         (0..2_000).map(|_| reader.wait_record(Some(TIMEOUT)).unwrap().unwrap()).collect::<Vec<_>>()
     });
     for n in 0..2_000 {
-        log.append(stream(5), &batch(n, 1, 200)).unwrap();
-        log.append(stream(6), &batch(n, 1, 20)).unwrap();
+        log.stream(stream(5)).append(&batch(n, 1, 200)).unwrap();
+        log.stream(stream(6)).append(&batch(n, 1, 20)).unwrap();
     }
     let records = reader.join().unwrap();
     assert_eq!(records, read_stream(&log, stream(5)));
@@ -152,24 +152,24 @@ fn wait_record_returns_on_timeout_and_close() {
 #[test]
 fn calls_after_close_fail() {
     let log: Log = open(&small_options(), &MemoryStorage::new());
-    log.append(stream(1), &batch(0, 1, 10)).unwrap();
+    log.stream(stream(1)).append(&batch(0, 1, 10)).unwrap();
     log.close().unwrap();
     log.close().unwrap();
-    assert!(matches!(log.append(stream(1), &batch(0, 1, 10)), Err(Error::Closed)));
-    assert!(matches!(log.submit(stream(1), &batch(0, 1, 10)), Err(Error::Closed)));
+    assert!(matches!(log.stream(stream(1)).append(&batch(0, 1, 10)), Err(Error::Closed)));
+    assert!(matches!(log.stream(stream(1)).submit(&batch(0, 1, 10)), Err(Error::Closed)));
     assert!(matches!(log.reader(..), Err(Error::Closed)));
     assert!(matches!(log.record(SeqId(1)), Err(Error::Closed)));
     assert!(matches!(log.sync(), Err(Error::Closed)));
     assert!(matches!(log.checkpoint(), Err(Error::Closed)));
-    assert!(log.is_closed());
-    assert!(matches!(log.directory_stats(), Err(Error::Closed)));
+    assert!(log.admin().is_closed());
+    assert!(matches!(log.admin().directory_stats(), Err(Error::Closed)));
 }
 
 #[test]
 fn record_outlives_log() {
     let dir = tempfile::tempdir().unwrap();
     let log = small_options().open(dir.path()).unwrap();
-    log.append(stream(1), &batch(7, 1, 3_000)).unwrap();
+    log.stream(stream(1)).append(&batch(7, 1, 3_000)).unwrap();
     let record = log.record(SeqId(1)).unwrap().unwrap();
     log.close().unwrap();
     drop(log);
@@ -182,7 +182,7 @@ fn positioned_and_mapped_reads_agree() {
     let dir = tempfile::tempdir().unwrap();
     let log = small_options().open(dir.path()).unwrap();
     for n in 0..500 {
-        log.append(stream(u128::from(n % 5)), &batch(n * 3, 3, 400)).unwrap();
+        log.stream(stream(u128::from(n % 5))).append(&batch(n * 3, 3, 400)).unwrap();
     }
     let mapped = read_all(&log);
     log.close().unwrap();
@@ -196,14 +196,14 @@ fn tailing_reader_tolerates_checkpoints() {
     let log = open(&buffered_options(), &MemoryStorage::new());
     let reader_log = log.clone();
     let reader = thread::spawn(move || {
-        let mut reader = reader_log.stream_reader(stream(5), ..).unwrap();
+        let mut reader = reader_log.stream(stream(5)).read(..).unwrap();
         let mut count = 0;
         while count < 3_000 {
             count += u64::from(reader.next_record().unwrap().is_some());
         }
     });
     for n in 0..3_000 {
-        log.append(stream(5), &batch(n, 1, 100)).unwrap();
+        log.stream(stream(5)).append(&batch(n, 1, 100)).unwrap();
         if n % 3 == 0 {
             log.checkpoint().unwrap();
         }

@@ -7,7 +7,7 @@ use stratalog::{CompactOptions, Durability, Error, Log, StreamId};
 use testkit::{assert_clean, fill, manual_options, open, open_follower, read_all, run_threads, stream};
 
 fn vote(log: &Log) -> Option<Vec<u8>> {
-    log.attribute(stream(1), "vote")
+    log.stream(stream(1)).attribute("vote")
 }
 
 #[test]
@@ -19,13 +19,13 @@ fn changes_and_earlier_records_survive_a_power_cut_in_every_mode() {
         let log = open(&options, &storage);
         fill(&log, stream(1), 3);
         for value in ["first", "second"] {
-            log.set_attribute(stream(1), "vote", value).unwrap();
+            log.stream(stream(1)).set_attribute("vote", value).unwrap();
             assert_eq!((vote(&recover()), read_all(&recover()).len()), (Some(value.into()), 3));
         }
-        log.remove_attribute(stream(1), "vote").unwrap();
+        log.stream(stream(1)).remove_attribute("vote").unwrap();
         assert_eq!(vote(&recover()), None, "{durability:?}");
 
-        log.name_stream("orders").unwrap();
+        log.admin().name_stream("orders").unwrap();
         log.sync().unwrap();
         assert_eq!(recover().stream_names()[&StreamId::named("orders")], "orders");
     }
@@ -38,7 +38,7 @@ fn value_is_durable_after_a_retry_whichever_call_failed() {
         let storage = SimulatedStorage::new(1);
         let log = open(&options, &storage);
         storage.fail_call(storage.calls() + call);
-        let set = || log.set_attribute(stream(1), "vote", "first");
+        let set = || log.stream(stream(1)).set_attribute("vote", "first");
         let (result, has_failed) = (set().or_else(|_| set()), storage.injected() > 0);
         if result.is_ok() {
             assert_eq!(
@@ -58,18 +58,18 @@ fn attributes_outlive_their_control_records() {
     let (path, copy) = (directory.path().join("log"), directory.path().join("copy"));
     let log = manual_options().open(&path).unwrap();
     let follower = manual_options().open_read_only(&path).unwrap();
-    let deleted = log.name_stream("a deleted stream").unwrap();
-    log.set_attribute(deleted, "key", "a deleted value").unwrap();
-    log.set_attribute(stream(1), "vote", "kept").unwrap();
-    log.purge(stream(1), fill(&log, stream(1), 3)).unwrap();
-    log.delete_stream(deleted).unwrap();
+    let deleted = log.admin().name_stream("a deleted stream").unwrap();
+    log.stream(deleted).set_attribute("key", "a deleted value").unwrap();
+    log.stream(stream(1)).set_attribute("vote", "kept").unwrap();
+    log.stream(stream(1)).purge(fill(&log, stream(1), 3)).unwrap();
+    log.stream(deleted).delete().unwrap();
     log.compact(&CompactOptions::new()).unwrap();
     log.snapshot(&copy).unwrap();
     log.close().unwrap();
     follower.refresh().unwrap();
     for log in [follower, Log::open(&path).unwrap(), Log::open(&copy).unwrap()] {
         assert_eq!(vote(&log), Some("kept".into()));
-        assert!(log.attributes(deleted).is_empty() && log.stream_names().is_empty());
+        assert!(log.stream(deleted).attributes().is_empty() && log.stream_names().is_empty());
     }
     for (name, bytes) in testkit::files(&path) {
         assert!(!String::from_utf8_lossy(&bytes).contains("a deleted"), "{name}");
@@ -81,10 +81,10 @@ fn followers_see_changes_and_cannot_make_them() {
     let storage = MemoryStorage::new();
     let log = open(&manual_options().durability(Durability::Buffered), &storage);
     let follower = open_follower(&manual_options(), &storage);
-    log.set_attribute(stream(1), "vote", "first").unwrap();
+    log.stream(stream(1)).set_attribute("vote", "first").unwrap();
     follower.refresh().unwrap();
     assert_eq!(vote(&follower), Some("first".into()));
-    assert!(matches!(follower.set_attribute(stream(1), "vote", "first"), Err(Error::ReadOnly)));
+    assert!(matches!(follower.stream(stream(1)).set_attribute("vote", "first"), Err(Error::ReadOnly)));
     assert_clean(&storage);
 }
 
@@ -92,7 +92,7 @@ fn followers_see_changes_and_cannot_make_them() {
 fn concurrent_calls_do_not_exceed_the_limit() {
     let log = open(&manual_options(), &MemoryStorage::new());
     run_threads(4, |thread| {
-        (0..100).for_each(|n| drop(log.set_attribute(stream(1), &format!("{thread} {n}"), "")));
+        (0..100).for_each(|n| drop(log.stream(stream(1)).set_attribute(&format!("{thread} {n}"), "")));
     });
-    assert_eq!(log.attributes(stream(1)).len(), 256);
+    assert_eq!(log.stream(stream(1)).attributes().len(), 256);
 }

@@ -24,7 +24,7 @@ fn without_threads(options: Options) -> Options {
 
 fn fill_three_streams(log: &Log) {
     for n in 0..300 {
-        log.append(stream(n % 3), &batch(n as u64, 1, 1_500)).unwrap();
+        log.stream(stream(n % 3)).append(&batch(n as u64, 1, 1_500)).unwrap();
     }
 }
 
@@ -37,12 +37,12 @@ fn reclaims_garbage_and_keeps_live_records() {
     let storage = MemoryStorage::new();
     let log = open(&without_threads(eager_options()), &storage);
     fill_three_streams(&log);
-    log.delete_stream(stream(0)).unwrap();
+    log.stream(stream(0)).delete().unwrap();
     log.run_maintenance().unwrap();
     let before = segment_bytes(&storage);
     assert_eq!(log.stats().compaction.rewritten, 0, "one third garbage is below the threshold");
     assert!(log.stats().compaction.dead_bytes > before / 4);
-    log.delete_stream(stream(1)).unwrap();
+    log.stream(stream(1)).delete().unwrap();
     let expected = read_all(&log);
     log.run_maintenance().unwrap();
     let stats = log.stats().compaction;
@@ -62,9 +62,9 @@ fn skips_segments_that_are_purged_in_order() {
     let storage = MemoryStorage::new();
     let log = open(&without_threads(eager_options()).segment_bytes(4 << 20), &storage);
     for n in 0..1_000 {
-        let appended = log.append(stream(1), &batch(n, 1, 30_000)).unwrap();
+        let appended = log.stream(stream(1)).append(&batch(n, 1, 30_000)).unwrap();
         if n % 3 == 0 && appended.first_seq_id.0 > 200 {
-            log.purge(stream(1), SeqId(appended.first_seq_id.0 - 200)).unwrap();
+            log.stream(stream(1)).purge(SeqId(appended.first_seq_id.0 - 200)).unwrap();
             log.run_maintenance().unwrap();
         }
     }
@@ -79,9 +79,9 @@ fn copies_large_segment_in_chunks() {
     let storage = MemoryStorage::new();
     let log = open(&without_threads(eager_options()).segment_bytes(8 << 20), &storage);
     for n in 0..800 {
-        log.append(stream(n % 3), &batch(n as u64, 1, 12_000)).unwrap();
+        log.stream(stream(n % 3)).append(&batch(n as u64, 1, 12_000)).unwrap();
     }
-    (0..2).for_each(|id| log.delete_stream(stream(id)).unwrap());
+    (0..2).for_each(|id| log.stream(stream(id)).delete().unwrap());
     let expected = read_all(&log);
     log.run_maintenance().unwrap();
     assert!(log.stats().compaction.freed_bytes > 2 << 20, "{:?}", log.stats().compaction);
@@ -98,11 +98,11 @@ fn power_cut_loses_nothing() {
         let storage = SimulatedStorage::new(call);
         let log = open(&options, &storage);
         for n in 0..45 {
-            log.append(stream(n % 3), &batch(n as u64, 1, 6_000)).unwrap();
+            log.stream(stream(n % 3)).append(&batch(n as u64, 1, 6_000)).unwrap();
         }
         (0..2).for_each(|_| log.checkpoint().unwrap());
         log.run_maintenance().unwrap();
-        (0..2).for_each(|id| log.delete_stream(stream(id)).unwrap());
+        (0..2).for_each(|id| log.stream(stream(id)).delete().unwrap());
         storage.crash_at_call(storage.calls() + call);
         let result = log.run_maintenance();
         let Some(crashed) = storage.crashed() else {
@@ -128,7 +128,7 @@ fn respects_and_validates_options() {
         let storage = MemoryStorage::new();
         let log = open(&without_threads(small_options().compact_in_background(compaction)), &storage);
         fill_three_streams(&log);
-        (0..2).for_each(|id| log.delete_stream(stream(id)).unwrap());
+        (0..2).for_each(|id| log.stream(stream(id)).delete().unwrap());
         log.run_maintenance().unwrap();
         assert_eq!(log.stats().compaction.rewritten > 0, rewrites, "{compaction:?}");
     }
@@ -144,13 +144,13 @@ fn disk_full_is_reported_and_retried() {
     let storage = FaultyStorage::default();
     let log = open(&without_threads(eager_options()), &storage);
     fill_three_streams(&log);
-    (0..2).for_each(|id| log.delete_stream(stream(id)).unwrap());
+    (0..2).for_each(|id| log.stream(stream(id)).delete().unwrap());
     log.run_maintenance().unwrap();
     fill_three_streams(&log);
     let expected = read_all(&log);
     // Finish all other work, so that only compaction needs space.
     log.run_maintenance().unwrap();
-    (0..2).for_each(|id| log.delete_stream(stream(id)).unwrap());
+    (0..2).for_each(|id| log.stream(stream(id)).delete().unwrap());
     (0..2).for_each(|_| log.checkpoint().unwrap());
     storage.hooks.fail("create", ErrorKind::StorageFull);
     let result = log.run_maintenance();
@@ -159,7 +159,7 @@ fn disk_full_is_reported_and_retried() {
     let message = log.stats().background_error.unwrap();
     assert!(message.contains(".segment.tmp"), "{message}");
     assert!(storage.list().unwrap().iter().all(|file| !file.name.ends_with(".tmp")));
-    let next = log.append(stream(5), &batch(1, 1, 100)).unwrap();
+    let next = log.stream(stream(5)).append(&batch(1, 1, 100)).unwrap();
     assert!(next.first_seq_id > expected.last().unwrap().seq_id);
     let before = log.stats().compaction.rewritten;
     log.run_maintenance().unwrap();
@@ -178,7 +178,7 @@ fn corrupt_segment_is_skipped_and_reported() {
     let file = storage.open(&names[2], Access::Write).unwrap();
     file.write_at(b"!", 9_000).unwrap();
     let log = open(&without_threads(eager_options()), &storage);
-    (0..2).for_each(|id| log.delete_stream(stream(id)).unwrap());
+    (0..2).for_each(|id| log.stream(stream(id)).delete().unwrap());
     for _ in 0..2 {
         log.run_maintenance().unwrap();
         assert!(log.stats().compaction.rewritten > 2, "{:?}", log.stats());
@@ -193,16 +193,16 @@ fn runs_on_background_thread_and_backs_off_after_error() {
     let dir = tempfile::tempdir().unwrap();
     let log = eager_options().open(dir.path()).unwrap();
     fill_three_streams(&log);
-    (0..2).for_each(|id| log.delete_stream(stream(id)).unwrap());
+    (0..2).for_each(|id| log.stream(stream(id)).delete().unwrap());
     let storage = FaultyStorage::default();
     let full_log = open(&eager_options(), &storage);
     fill_three_streams(&full_log);
     (0..2).for_each(|_| full_log.checkpoint().unwrap());
     full_log.run_maintenance().unwrap();
     storage.hooks.fail("create", ErrorKind::StorageFull);
-    (0..2).for_each(|id| full_log.delete_stream(stream(id)).unwrap());
+    (0..2).for_each(|id| full_log.stream(stream(id)).delete().unwrap());
     wait_until("segments are compacted", || {
-        log.append(stream(2), &batch(1, 1, 100)).unwrap();
+        log.stream(stream(2)).append(&batch(1, 1, 100)).unwrap();
         log.stats().compaction.rewritten > 3
     });
     log.close().unwrap();
@@ -211,6 +211,6 @@ fn runs_on_background_thread_and_backs_off_after_error() {
     thread::sleep(Duration::from_millis(200));
     assert!(storage.hooks.calls() < calls + 300, "{} calls", storage.hooks.calls() - calls);
     storage.hooks.heal();
-    full_log.append(stream(2), &batch(1, 1, 100)).unwrap();
+    full_log.stream(stream(2)).append(&batch(1, 1, 100)).unwrap();
     full_log.close().unwrap();
 }

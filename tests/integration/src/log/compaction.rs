@@ -24,7 +24,7 @@ fn document(collection: u128, n: u64) -> Vec<u8> {
 fn append_interleaved(log: &Log, collections: u128, rounds: u64) {
     for n in 0..rounds {
         for collection in 1..=collections {
-            log.append(stream(collection), &Batch::one(&document(collection, n))).unwrap();
+            log.stream(stream(collection)).append(&Batch::one(&document(collection, n))).unwrap();
         }
     }
 }
@@ -53,7 +53,7 @@ fn deleted_collections_are_erased() {
         append_interleaved(&log, 100, 24);
         let expected = read_stream(&log, stream(7));
         for deleted in (1..=100).filter(|collection| *collection != 7) {
-            log.delete_stream(stream(deleted)).unwrap();
+            log.stream(stream(deleted)).delete().unwrap();
         }
         let storage = DiskStorage::existing(dir.path()).unwrap();
         assert_eq!(collections_on_disk(&storage).len(), 100);
@@ -69,9 +69,9 @@ fn deleted_collections_are_erased() {
 
         assert_eq!(read_stream(&log, stream(7)), expected);
         assert_eq!(read_all(&log), expected);
-        let next = log.append(stream(7), &Batch::one(b"next")).unwrap();
+        let next = log.stream(stream(7)).append(["next"]).unwrap();
         assert_eq!(next.first_log_offset, LogOffset(25));
-        assert_eq!(log.append(stream(8), &Batch::one(b"next")).unwrap().first_log_offset, LogOffset(25));
+        assert_eq!(log.stream(stream(8)).append(["next"]).unwrap().first_log_offset, LogOffset(25));
         assert_clean(&storage);
         log.close().unwrap();
         assert_clean(&storage);
@@ -86,7 +86,7 @@ fn second_compaction_is_a_no_op() {
     let storage = MemoryStorage::new();
     let log = open(&manual_options(), &storage);
     append_interleaved(&log, 4, 100);
-    log.delete_stream(stream(2)).unwrap();
+    log.stream(stream(2)).delete().unwrap();
     assert!(log.compact(&CompactOptions::new()).unwrap().rewritten > 0);
     let names = |storage: &MemoryStorage| read_files(storage).into_keys().collect::<Vec<_>>();
     let before = names(&storage);
@@ -104,7 +104,7 @@ fn second_compaction_after_reopen_is_a_no_op() {
     // Use one session per operation, as the CLI does.
     for deleted in 2..=4 {
         let log = open(&options, &storage);
-        log.delete_stream(stream(deleted)).unwrap();
+        log.stream(stream(deleted)).delete().unwrap();
         log.close().unwrap();
     }
     let compact = || {
@@ -124,10 +124,10 @@ fn segments_below_min_garbage_ratio_are_skipped() {
     let storage = MemoryStorage::new();
     let log = open(&small_options(), &storage);
     append_interleaved(&log, 4, 100);
-    log.delete_stream(stream(2)).unwrap();
+    log.stream(stream(2)).delete().unwrap();
     assert_eq!(log.compact(&CompactOptions::new().min_garbage_ratio(0.4)).unwrap().rewritten, 0);
     assert!(collections_on_disk(&storage).contains(&2));
-    log.delete_stream(stream(3)).unwrap();
+    log.stream(stream(3)).delete().unwrap();
     assert!(log.compact(&CompactOptions::new().min_garbage_ratio(0.4)).unwrap().rewritten > 0);
     assert_eq!(collections_on_disk(&storage), [1, 4]);
     for ratio in [-0.1, 1.1, f64::NAN] {
@@ -146,19 +146,18 @@ fn partly_purged_batch_keeps_remaining_records() {
     let mut batch = Batch::new();
     (0..10).for_each(|n| batch.push(&document(1, n)));
     for _ in 0..5 {
-        log.append(stream(1), &batch).unwrap();
-        log.append(stream(2), &batch).unwrap();
+        log.stream(stream(1)).append(&batch).unwrap();
+        log.stream(stream(2)).append(&batch).unwrap();
     }
-    log.purge(stream(1), SeqId(45)).unwrap();
+    log.stream(stream(1)).purge(SeqId(45)).unwrap();
     let (records, stream_records) = (read_all(&log), read_stream(&log, stream(1)));
     assert_eq!(stream_records[0].log_offset, LogOffset(26));
     assert!(log.compact(&CompactOptions::new()).unwrap().rewritten > 0);
     assert_eq!((read_all(&log), read_stream(&log, stream(1))), (records, stream_records));
     assert!(matches!(log.record(SeqId(45)), Err(Error::Gone { .. })));
     assert_eq!(log.record(SeqId(46)).unwrap().unwrap().log_offset, LogOffset(26));
-    assert!(matches!(log.record_at(stream(1), LogOffset(25)), Err(Error::Purged { .. })));
-    let by_seq: Vec<Record> =
-        log.stream_reader_by_seq_id(stream(1), SeqId(46)..).unwrap().map(Result::unwrap).collect();
+    assert!(matches!(log.stream(stream(1)).record(LogOffset(25)), Err(Error::Purged { .. })));
+    let by_seq: Vec<Record> = log.stream(stream(1)).read(SeqId(46)..).unwrap().map(Result::unwrap).collect();
     assert_eq!(by_seq, read_stream(&log, stream(1)));
     let mut reader = log.reader(SeqId(30)..=SeqId(47)).unwrap();
     assert!(matches!(reader.next_record(), Err(Error::Purged { .. })));
@@ -173,8 +172,8 @@ fn open_readers_see_every_record_once() {
         let options = small_options().read_mode(mode);
         let log = options.open(dir.path()).unwrap();
         append_interleaved(&log, 10, 80);
-        [2, 4, 5, 6, 7, 8, 9].into_iter().for_each(|id| log.delete_stream(stream(id)).unwrap());
-        log.append(stream(1), &Batch::one(b"later")).unwrap();
+        [2, 4, 5, 6, 7, 8, 9].into_iter().for_each(|id| log.stream(stream(id)).delete().unwrap());
+        log.stream(stream(1)).append(["later"]).unwrap();
         let (records, stream_records) = (read_all(&log), read_stream(&log, stream(3)));
         let follower = options.open_read_only(dir.path()).unwrap();
         // Pause readers at positions throughout the log.
@@ -184,7 +183,7 @@ fn open_readers_see_every_record_once() {
             .map(|(log, position)| {
                 let mut reader = log.reader(..).unwrap();
                 let seen: Vec<Record> = reader.by_ref().take(position).map(Result::unwrap).collect();
-                let mut stream_reader = log.stream_reader(stream(3), ..).unwrap();
+                let mut stream_reader = log.stream(stream(3)).read(..).unwrap();
                 let seen_in_stream: Vec<Record> =
                     stream_reader.by_ref().take(position / 2).map(Result::unwrap).collect();
                 (reader, seen, stream_reader, seen_in_stream)
@@ -211,7 +210,7 @@ fn corrupt_segment_is_skipped_and_reported() {
     let storage = MemoryStorage::new();
     let log = open(&small_options(), &storage);
     append_interleaved(&log, 3, 200);
-    log.delete_stream(stream(2)).unwrap();
+    log.stream(stream(2)).delete().unwrap();
     log.close().unwrap();
     let names = segment_names(&storage);
     let file = storage.open(&names[3], Access::Write).unwrap();
@@ -233,7 +232,7 @@ fn corrupt_segment_is_skipped_and_reported() {
     };
     let before = read_errors(&log);
     assert!(!before.is_empty());
-    log.delete_stream(stream(3)).unwrap();
+    log.stream(stream(3)).delete().unwrap();
     // The repair quarantined a copy of the corrupt file.
     let report = log.compact(&CompactOptions::new().remove_quarantined(true)).unwrap();
     assert!(report.corrupt_segments.is_empty(), "{report:?}");
@@ -252,7 +251,7 @@ fn quarantined_files_are_reported_and_removed_on_request() {
     storage.create(quarantined, 64).unwrap().write_at(&document(2, 1)[..64], 0).unwrap();
     let storage = storage.copy().unwrap();
     let log = open(&small_options(), &storage);
-    log.delete_stream(stream(2)).unwrap();
+    log.stream(stream(2)).delete().unwrap();
     assert_eq!(log.compact(&CompactOptions::new()).unwrap().quarantined, [quarantined]);
     assert_eq!(collections_on_disk(&storage), [1, 2]);
     assert!(log.compact(&CompactOptions::new().remove_quarantined(true)).unwrap().quarantined.is_empty());
@@ -271,11 +270,11 @@ fn concurrent_with_writers_and_readers() {
             scope.spawn(|| {
                 for n in 1..600 {
                     for collection in 1..=2 {
-                        log.append(stream(collection), &Batch::one(&document(collection, n))).unwrap();
+                        log.stream(stream(collection)).append(&Batch::one(&document(collection, n))).unwrap();
                     }
                     if n % 40 == 0 {
-                        let up_to = log.stream(stream(2)).unwrap().unwrap().last_seq_id;
-                        log.purge(stream(2), SeqId(up_to.0 - 20)).unwrap();
+                        let up_to = log.stream(stream(2)).stats().unwrap().last_seq_id;
+                        log.stream(stream(2)).purge(SeqId(up_to.0 - 20)).unwrap();
                     }
                 }
                 stop.store(true, Ordering::Relaxed);
@@ -306,7 +305,7 @@ fn read_until_stopped(log: &Log, dir: &Path, options: &Options, stop: &AtomicBoo
             follower.refresh().unwrap();
         }
         for log in [log, &follower] {
-            for (n, record) in (0..).zip(log.stream_reader(stream(1), ..).unwrap()) {
+            for (n, record) in (0..).zip(log.stream(stream(1)).read(..).unwrap()) {
                 let record = record.unwrap();
                 assert!(record.payload == document(1, n), "{}", record.log_offset);
             }
@@ -328,7 +327,7 @@ fn short_sessions_leave_few_files() {
         let sessions = if closed { 1_000 } else { 60 };
         for n in 0..sessions {
             let log = open(&options, &storage);
-            log.append(stream(1 + u128::from(n % 3 == 0)), &Batch::one(&document(1, n))).unwrap();
+            log.stream(stream(1 + u128::from(n % 3 == 0))).append(&Batch::one(&document(1, n))).unwrap();
             if closed {
                 log.close().unwrap();
             } else {
@@ -359,7 +358,7 @@ fn spare_is_no_larger_than_closed_log() {
     let dir = tempfile::tempdir().unwrap();
     for n in 0..6 {
         let log = Log::open(dir.path()).unwrap();
-        log.append(stream(1), &Batch::one(&document(1, n))).unwrap();
+        log.stream(stream(1)).append(&Batch::one(&document(1, n))).unwrap();
         // Give the log time to preallocate the next segment.
         thread::sleep(Duration::from_millis(30));
         log.close().unwrap();
@@ -382,7 +381,7 @@ fn concurrent_verify_is_clean() {
         scope.spawn(|| {
             for n in 0..20 {
                 append_interleaved(&log, 4, 12);
-                log.delete_stream(stream(1 + n % 3)).unwrap();
+                log.stream(stream(1 + n % 3)).delete().unwrap();
                 log.compact(&CompactOptions::new()).unwrap();
             }
             stop.store(true, Ordering::Relaxed);
@@ -404,7 +403,7 @@ fn concurrent_snapshot_is_consistent() {
         scope.spawn(|| {
             for n in 0..20 {
                 append_interleaved(&log, 4, 12);
-                log.delete_stream(stream(2 + n % 3)).unwrap();
+                log.stream(stream(2 + n % 3)).delete().unwrap();
                 log.compact(&CompactOptions::new()).unwrap();
             }
             stop.store(true, Ordering::Relaxed);
@@ -433,7 +432,7 @@ fn compaction_deletes_a_freed_segment_that_recovery_could_not_delete() {
     testkit::fill(&log, stream(1), 40);
     let first = testkit::segment_names(&storage).remove(0);
     storage.fail("remove", std::io::ErrorKind::Other);
-    log.delete_stream(stream(1)).unwrap_err();
+    log.stream(stream(1)).delete().unwrap_err();
     drop(log);
 
     let log = open(&options, &storage);

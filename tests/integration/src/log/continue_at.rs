@@ -30,8 +30,8 @@ fn new_log_starts_at_given_seq_id() {
         for first in [2, 3, 1_000, 1 << 50, LogOffset::MAX_START.0] {
             let storage = MemoryStorage::new();
             let log = open(&options, &storage);
-            log.continue_at(SeqId(first)).unwrap();
-            let appended = log.append(stream(1), &batch(0, 2, 9)).unwrap();
+            log.admin().continue_at(SeqId(first)).unwrap();
+            let appended = log.stream(stream(1)).append(&batch(0, 2, 9)).unwrap();
             // The control records consume two SeqIds.
             let first = if first == 3 { 4 } else { first };
             assert_eq!((appended.first_seq_id, appended.first_log_offset), (SeqId(first), LogOffset(1)));
@@ -51,10 +51,10 @@ fn continuing_at_next_position_is_a_no_op() {
     let log = open(&small_options(), &storage);
     let files = || storage.list().unwrap().len();
     let before = files();
-    log.continue_at(SeqId(1)).unwrap();
-    log.continue_stream_at(stream(1), LogOffset(1)).unwrap();
+    log.admin().continue_at(SeqId(1)).unwrap();
+    log.stream(stream(1)).continue_at(LogOffset(1)).unwrap();
     assert_eq!((log.committed(), files()), (SeqId(0), before));
-    assert_eq!(log.append(stream(1), &batch(0, 1, 9)).unwrap().first_seq_id, SeqId(1));
+    assert_eq!(log.stream(stream(1)).append(&batch(0, 1, 9)).unwrap().first_seq_id, SeqId(1));
 }
 
 #[test]
@@ -63,12 +63,12 @@ fn existing_records_are_kept() {
         let storage = MemoryStorage::new();
         let log = open(&options, &storage);
         for round in 1..=4u64 {
-            log.append(stream(1), &batch(round * 10, 3, 900)).unwrap();
-            log.continue_at(SeqId(round * 1_000)).unwrap();
+            log.stream(stream(1)).append(&batch(round * 10, 3, 900)).unwrap();
+            log.admin().continue_at(SeqId(round * 1_000)).unwrap();
         }
         // Skip twice with no append in between.
-        log.continue_at(SeqId(1 << 40)).unwrap();
-        let last = log.append(stream(2), &batch(0, 1, 5)).unwrap();
+        log.admin().continue_at(SeqId(1 << 40)).unwrap();
+        let last = log.stream(stream(2)).append(&batch(0, 1, 5)).unwrap();
         assert_eq!(last.first_seq_id, SeqId(1 << 40));
         let mut reader = log.reader(SeqId(3_000)..).unwrap();
         check_all_views(&options, &storage, log, |log, context| {
@@ -91,24 +91,24 @@ fn existing_records_are_kept() {
 #[test]
 fn moving_backwards_is_rejected() {
     let log = open(&small_options(), &MemoryStorage::new());
-    log.append(stream(1), &batch(0, 5, 9)).unwrap();
+    log.stream(stream(1)).append(&batch(0, 5, 9)).unwrap();
     let assert_rejected = |result: stratalog::Result<()>| {
         let error = result.unwrap_err();
         assert!(matches!(error, Error::OutOfRange { .. }), "{error}");
     };
     for invalid in [0, 1, 5, u64::MAX] {
-        assert_rejected(log.continue_at(SeqId(invalid)));
-        assert_rejected(log.continue_stream_at(stream(1), LogOffset(invalid)));
+        assert_rejected(log.admin().continue_at(SeqId(invalid)));
+        assert_rejected(log.stream(stream(1)).continue_at(LogOffset(invalid)));
     }
-    assert_rejected(log.continue_stream_at(stream(2), LogOffset(0)));
+    assert_rejected(log.stream(stream(2)).continue_at(LogOffset(0)));
     let before = log.committed();
-    log.continue_at(SeqId(6)).unwrap();
-    log.continue_stream_at(stream(1), LogOffset(6)).unwrap();
-    log.continue_stream_at(stream(2), LogOffset(1)).unwrap();
+    log.admin().continue_at(SeqId(6)).unwrap();
+    log.stream(stream(1)).continue_at(LogOffset(6)).unwrap();
+    log.stream(stream(2)).continue_at(LogOffset(1)).unwrap();
     assert_eq!(log.committed(), before, "a no-op wrote a control record");
-    let error = log.continue_stream_at(stream(1), LogOffset(9)).unwrap_err();
+    let error = log.stream(stream(1)).continue_at(LogOffset(9)).unwrap_err();
     assert!(error.to_string().contains("records starting at log offset 1;"), "{error}");
-    assert_eq!(log.append(stream(1), &batch(5, 1, 9)).unwrap().first_log_offset, LogOffset(6));
+    assert_eq!(log.stream(stream(1)).append(&batch(5, 1, 9)).unwrap().first_log_offset, LogOffset(6));
 }
 
 #[test]
@@ -116,31 +116,31 @@ fn continuing_one_stream_does_not_affect_others() {
     for options in [small_options(), buffered_options()] {
         let storage = MemoryStorage::new();
         let log = open(&options, &storage);
-        log.append(stream(1), &batch(0, 50, 100)).unwrap();
-        log.advance_cursor(stream(2), "index", SeqId(20)).unwrap();
+        log.stream(stream(1)).append(&batch(0, 50, 100)).unwrap();
+        log.stream(stream(2)).cursor("index").advance(SeqId(20)).unwrap();
         // One offset is below the next SeqId and the other is far above it.
-        log.continue_stream_at(stream(2), LogOffset(7)).unwrap();
-        log.continue_stream_at(stream(3), LogOffset(1_000_000)).unwrap();
+        log.stream(stream(2)).continue_at(LogOffset(7)).unwrap();
+        log.stream(stream(3)).continue_at(LogOffset(1_000_000)).unwrap();
         for (n, first) in [(2, 7), (3, 1_000_000)] {
-            let appended = log.append(stream(n), &batch(n as u64, 2, 9)).unwrap();
+            let appended = log.stream(stream(n)).append(&batch(n as u64, 2, 9)).unwrap();
             assert_eq!(appended.first_log_offset, LogOffset(first));
             assert!(appended.first_seq_id.0 >= first);
         }
         // This stream stays empty.
-        log.continue_stream_at(stream(4), LogOffset(2_000_000)).unwrap();
+        log.stream(stream(4)).continue_at(LogOffset(2_000_000)).unwrap();
         check_all_views(&options, &storage, log, |log, context| {
             assert_eq!(read_all(log).len(), 54, "{context}");
             for (n, first) in [(2, 7), (3, 1_000_000)] {
                 let offsets: Vec<u64> =
                     read_stream(log, stream(n)).iter().map(|record| record.log_offset.0).collect();
                 assert_eq!(offsets, [first, first + 1], "{context}");
-                let before = log.record_at(stream(n), LogOffset(first - 1));
+                let before = log.stream(stream(n)).record(LogOffset(first - 1));
                 assert!(matches!(before, Err(Error::Purged { .. })), "{context}: {before:?}");
             }
-            assert_eq!(log.backlog(stream(2), "index"), 2, "{context}");
-            let cursor = log.cursor(stream(2), "index").unwrap();
+            assert_eq!(log.stream(stream(2)).cursor("index").backlog(), 2, "{context}");
+            let cursor = log.stream(stream(2)).cursor("index").get().unwrap();
             assert_eq!(cursor.log_offset, LogOffset(6), "{context}");
-            let stats = log.stream(stream(4)).unwrap().unwrap();
+            let stats = log.stream(stream(4)).stats().unwrap();
             assert_eq!(stats.last_log_offset, LogOffset(1_999_999), "{context}");
         });
     }
@@ -150,32 +150,32 @@ fn continuing_one_stream_does_not_affect_others() {
 fn deleted_stream_never_reuses_offsets() {
     let storage = MemoryStorage::new();
     let mut log = open(&small_options(), &storage);
-    log.append(stream(1), &batch(0, 30, 9)).unwrap();
-    log.delete_stream(stream(1)).unwrap();
+    log.stream(stream(1)).append(&batch(0, 30, 9)).unwrap();
+    log.stream(stream(1)).delete().unwrap();
     for (offset, allowed) in [(30, false), (100, true), (99, false), (100, true), (101, true)] {
-        let result = log.continue_stream_at(stream(1), LogOffset(offset));
+        let result = log.stream(stream(1)).continue_at(LogOffset(offset));
         assert_eq!(result.is_ok(), allowed, "{offset}: {result:?}");
         log.close().unwrap();
         log = open(&small_options(), &storage);
     }
-    assert_eq!(log.append(stream(1), &batch(0, 1, 9)).unwrap().first_log_offset, LogOffset(101));
-    log.delete_stream(stream(1)).unwrap();
-    assert_eq!(log.append(stream(1), &batch(0, 1, 9)).unwrap().first_log_offset, LogOffset(102));
+    assert_eq!(log.stream(stream(1)).append(&batch(0, 1, 9)).unwrap().first_log_offset, LogOffset(101));
+    log.stream(stream(1)).delete().unwrap();
+    assert_eq!(log.stream(stream(1)).append(&batch(0, 1, 9)).unwrap().first_log_offset, LogOffset(102));
 }
 
 #[test]
 fn records_after_gap_can_be_purged() {
     let storage = MemoryStorage::new();
     let log = open(&small_options(), &storage);
-    log.append(stream(1), &Batch::one(&payload(1, 4_000))).unwrap();
-    log.continue_stream_at(stream(2), LogOffset(500)).unwrap();
+    log.stream(stream(1)).append(&Batch::one(&payload(1, 4_000))).unwrap();
+    log.stream(stream(2)).continue_at(LogOffset(500)).unwrap();
     let mut last = SeqId(0);
     for n in 0..60 {
-        last = log.append(stream(2), &Batch::one(&payload(n, 4_000))).unwrap().first_seq_id;
+        last = log.stream(stream(2)).append(&Batch::one(&payload(n, 4_000))).unwrap().first_seq_id;
     }
-    log.purge(stream(2), last).unwrap();
-    log.purge(stream(1), SeqId(1)).unwrap();
-    let segments = log.directory_stats().unwrap().segments.len();
+    log.stream(stream(2)).purge(last).unwrap();
+    log.stream(stream(1)).purge(SeqId(1)).unwrap();
+    let segments = log.admin().directory_stats().unwrap().segments.len();
     assert!(segments <= 2, "{segments}");
     check_all_views(&small_options(), &storage, log, |log, context| {
         assert_eq!(read_all(log), [], "{context}")
@@ -190,13 +190,13 @@ fn gap_is_atomic_under_io_errors() {
             for nth in 1.. {
                 let storage = FaultyStorage::default();
                 let log = open(&options, &storage);
-                log.append(stream(1), &batch(0, 3, 100)).unwrap();
+                log.stream(stream(1)).append(&batch(0, 3, 100)).unwrap();
                 let failing_call = storage.calls() + nth;
                 storage.fail_nth(failing_call, permanent);
-                let result = log.continue_stream_at(stream(2), LogOffset(900));
+                let result = log.stream(stream(2)).continue_at(LogOffset(900));
                 let mut acknowledged = 3;
                 for n in 0..3 {
-                    acknowledged += usize::from(log.append(stream(1), &batch(n, 1, 50)).is_ok());
+                    acknowledged += usize::from(log.stream(stream(1)).append(&batch(n, 1, 50)).is_ok());
                 }
                 let image = storage.inner.copy().unwrap();
                 abandon(log);
@@ -208,7 +208,7 @@ fn gap_is_atomic_under_io_errors() {
                     "{context}: {} of {acknowledged}",
                     read_all(&log).len()
                 );
-                let next = log.append(stream(2), &batch(0, 1, 9)).unwrap().first_log_offset.0;
+                let next = log.stream(stream(2)).append(&batch(0, 1, 9)).unwrap().first_log_offset.0;
                 assert!(next == 900 || (next == 1 && result.is_err()), "{context}: {next}");
                 log.close().unwrap();
                 assert_clean_with(&image, &context);
@@ -228,12 +228,12 @@ fn gap_after_torn_tail_survives_power_cut() {
         let log = open(&buffered_options(), &storage);
         // For some seeds the last segment is lost entirely and part of the previous one must be rewritten.
         for n in 0..seed / 10 {
-            log.append(stream(2), &batch(n, 1, 20_000)).unwrap();
+            log.stream(stream(2)).append(&batch(n, 1, 20_000)).unwrap();
         }
-        log.append(stream(1), &batch(0, 2, 30_000)).unwrap();
+        log.stream(stream(1)).append(&batch(0, 2, 30_000)).unwrap();
         let torn = storage.after_kill().after_power_cut(Survives::Chance(224), seed);
         let log = open(&small_options(), &torn);
-        log.continue_at(log.committed().next().next()).unwrap();
+        log.admin().continue_at(log.committed().next().next()).unwrap();
         let image = torn.after_kill().after_power_cut(Survives::Nothing, seed);
         assert_clean_with(&image, &format!("seed {seed}"));
     }
@@ -244,18 +244,18 @@ fn skipping_ahead_cannot_exhaust_seq_ids() {
     let (log, limit) = (open(&small_options(), &MemoryStorage::new()), 1 << 62);
     for n in 1..5 {
         for next in [limit + 1_000, LogOffset::MAX.0, SeqId::MAX.0] {
-            assert!(matches!(log.continue_at(SeqId(next)), Err(Error::OutOfRange { .. })));
+            assert!(matches!(log.admin().continue_at(SeqId(next)), Err(Error::OutOfRange { .. })));
         }
         for next in [limit + 1, LogOffset::MAX.0, SeqId::MAX.0] {
             assert!(matches!(
-                log.continue_stream_at(stream(n), LogOffset(next)),
+                log.stream(stream(n)).continue_at(LogOffset(next)),
                 Err(Error::OutOfRange { .. })
             ));
         }
-        log.continue_stream_at(stream(n), LogOffset(limit)).unwrap();
-        assert_eq!(log.append(stream(n), &batch(0, 5, 9)).unwrap().first_log_offset, LogOffset(limit));
+        log.stream(stream(n)).continue_at(LogOffset(limit)).unwrap();
+        assert_eq!(log.stream(stream(n)).append(&batch(0, 5, 9)).unwrap().first_log_offset, LogOffset(limit));
         // Passing the current next offset skips nothing, so it is allowed above the limit.
-        log.continue_stream_at(stream(n), LogOffset(limit + 5)).unwrap();
+        log.stream(stream(n)).continue_at(LogOffset(limit + 5)).unwrap();
     }
     assert!(log.committed().0 < limit + 100);
 }

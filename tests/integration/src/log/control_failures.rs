@@ -11,7 +11,7 @@ use testkit::{buffered_options, open, payload, read_stream, small_options, strea
 fn try_fill(log: &Log, n: u128, count: u64) -> stratalog::Result<SeqId> {
     let mut last = SeqId(0);
     for k in 0..count {
-        last = log.append(stream(n), &Batch::one(&payload(k, 9_000)))?.first_seq_id;
+        last = log.stream(stream(n)).append(&Batch::one(&payload(k, 9_000)))?.first_seq_id;
     }
     Ok(last)
 }
@@ -30,19 +30,19 @@ fn run_workload(log: &Log, acked: &mut Acknowledged, phase: &mut &'static str) -
     let last = try_fill(log, 1, 30)?;
     for offset in [3, 14, 22] {
         *phase = "advance";
-        let seq = log.record_at(stream(1), LogOffset(offset))?.map_or(SeqId(0), |record| record.seq_id);
-        log.advance_cursor(stream(1), "a", seq)?;
+        let seq = log.stream(stream(1)).record(LogOffset(offset))?.map_or(SeqId(0), |record| record.seq_id);
+        log.stream(stream(1)).cursor("a").advance(seq)?;
         acked.cursor = offset;
         *phase = "purge";
-        log.purge_consumed(stream(1))?;
+        log.stream(stream(1)).purge_consumed()?;
         acked.purged = offset;
         *phase = "keep";
-        log.append(stream(2), &Batch::one(b"kept"))?;
+        log.stream(stream(2)).append(["kept"])?;
         acked.kept += 1;
     }
     *phase = "delete";
     assert!(last > SeqId(0));
-    log.delete_stream(stream(1))?;
+    log.stream(stream(1)).delete()?;
     acked.deleted = true;
     *phase = "fill again";
     try_fill(log, 1, 2)?;
@@ -67,8 +67,8 @@ fn io_error_loses_nothing() {
             drop(log);
             let context = format!("call {nth} failed in {phase}: {result:?}, {acked:?}");
             let log = open(&options, &*storage.inner);
-            let cursor = log.cursor(stream(1), "a").map_or(0, |cursor| cursor.log_offset.0);
-            let purged = log.purge_point(stream(1)).map_or(0, |point| point.log_offset.0);
+            let cursor = log.stream(stream(1)).cursor("a").get().map_or(0, |cursor| cursor.log_offset.0);
+            let purged = log.stream(stream(1)).purge_point().map_or(0, |point| point.log_offset.0);
             let next = [3, 14, 22, 22];
             let same_or_next = |acked: u64| [acked, *next.iter().find(|to| **to > acked).unwrap_or(&acked)];
             let deleted = purged >= 30;
@@ -88,9 +88,9 @@ fn io_error_loses_nothing() {
             assert!(live.iter().all(|offset| *offset > purged), "{context}");
             assert!(live.is_sorted_by(|a, b| a + 1 == *b), "{context}: {live:?}");
             // The reopened log must accept writes.
-            log.append(stream(1), &Batch::one(b"again")).unwrap();
-            log.advance_cursor(stream(2), "b", SeqId(1)).unwrap();
-            log.delete_stream(stream(1)).unwrap();
+            log.stream(stream(1)).append(["again"]).unwrap();
+            log.stream(stream(2)).cursor("b").advance(SeqId(1)).unwrap();
+            log.stream(stream(1)).delete().unwrap();
             assert_eq!(read_stream(&log, stream(1)), [], "{context}");
             failures += u64::from(failed);
             if !failed && nth > 400 {
@@ -107,14 +107,14 @@ fn failed_append_does_not_consume_sequence() {
     let log = open(&small_options(), &storage);
     try_fill(&log, 1, 3).unwrap();
     let append_options = |sequence| AppendOptions::new().producer(ProducerId::from_u128(1), sequence);
-    log.append_with(stream(1), &Batch::one(b"one"), &append_options(1)).unwrap();
+    log.stream(stream(1)).append_with(["one"], &append_options(1)).unwrap();
     for sequence in [1, 2] {
         storage.fail("write", io::ErrorKind::StorageFull);
-        let result = log.append_with(stream(1), &Batch::one(b"two"), &append_options(2));
+        let result = log.stream(stream(1)).append_with(["two"], &append_options(2));
         assert!(result.is_err(), "{result:?}");
         storage.heal();
         // The failed sequence was rolled back, but the previous one is still deduplicated.
-        let retry = log.append_with(stream(1), &Batch::one(b"again"), &append_options(sequence)).unwrap();
+        let retry = log.stream(stream(1)).append_with(["again"], &append_options(sequence)).unwrap();
         assert_eq!(retry.first_log_offset, LogOffset(3 + sequence));
         assert_eq!(log.record(retry.first_seq_id).unwrap().unwrap().log_offset, retry.first_log_offset);
     }
@@ -126,17 +126,17 @@ fn failed_updates_leave_cursor_and_purge_point_unchanged() {
     let storage = FaultyStorage::default();
     let log = open(&small_options(), &storage);
     try_fill(&log, 1, 3).unwrap();
-    log.advance_cursor(stream(1), "a", SeqId(1)).unwrap();
+    log.stream(stream(1)).cursor("a").advance(SeqId(1)).unwrap();
     storage.fail("write", io::ErrorKind::StorageFull);
-    assert!(log.advance_cursor(stream(1), "a", SeqId(3)).is_err());
-    assert!(log.purge(stream(1), SeqId(1)).is_err());
-    assert!(log.delete_stream(stream(1)).is_err());
-    assert_eq!(log.cursor(stream(1), "a").unwrap().seq_id, SeqId(1));
-    assert_eq!(log.purge_point(stream(1)), None);
+    assert!(log.stream(stream(1)).cursor("a").advance(SeqId(3)).is_err());
+    assert!(log.stream(stream(1)).purge(SeqId(1)).is_err());
+    assert!(log.stream(stream(1)).delete().is_err());
+    assert_eq!(log.stream(stream(1)).cursor("a").get().unwrap().seq_id, SeqId(1));
+    assert_eq!(log.stream(stream(1)).purge_point(), None);
     storage.heal();
-    log.advance_cursor(stream(1), "a", SeqId(2)).unwrap();
+    log.stream(stream(1)).cursor("a").advance(SeqId(2)).unwrap();
     log.close().unwrap();
     let log = open(&small_options(), &*storage.inner);
-    assert_eq!(log.cursor(stream(1), "a").unwrap().seq_id, SeqId(2));
+    assert_eq!(log.stream(stream(1)).cursor("a").get().unwrap().seq_id, SeqId(2));
     assert_eq!(read_stream(&log, stream(1)).len(), 3);
 }

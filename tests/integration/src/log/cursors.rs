@@ -13,7 +13,7 @@ use testkit::{batch, buffered_options, open, read_all, read_stream, small_option
 fn populated_log(storage: &MemoryStorage) -> Log {
     let log = open(&small_options(), storage);
     for n in 0..10 {
-        log.append(stream(u128::from(n % 2)), &batch(n, 1, 100)).unwrap();
+        log.stream(stream(u128::from(n % 2))).append(&batch(n, 1, 100)).unwrap();
     }
     log
 }
@@ -25,21 +25,24 @@ fn cursor(n: u128, name: &str, seq_id: u64, log_offset: u64) -> Cursor {
 #[test]
 fn opened_cursor_does_not_overwrite_a_rollback() {
     let log = populated_log(&MemoryStorage::new());
-    assert_eq!(log.open_cursor(stream(0), "index").unwrap(), cursor(0, "index", 0, 0));
-    log.advance_cursor(stream(0), "index", SeqId(7)).unwrap();
-    log.clone().rollback_cursor(stream(0), "index", SeqId(1)).unwrap();
-    assert!(matches!(log.advance_cursor(stream(0), "index", SeqId(9)), Err(Error::CursorReset { .. })));
-    assert_eq!(log.open_cursor(stream(0), "index").unwrap(), cursor(0, "index", 1, 1));
-    assert_eq!(log.advance_cursor(stream(0), "index", SeqId(3)).unwrap(), cursor(0, "index", 3, 2));
+    assert_eq!(log.stream(stream(0)).cursor("index").open().unwrap(), cursor(0, "index", 0, 0));
+    log.stream(stream(0)).cursor("index").advance(SeqId(7)).unwrap();
+    log.clone().stream(stream(0)).cursor("index").rollback(SeqId(1)).unwrap();
+    assert!(matches!(
+        log.stream(stream(0)).cursor("index").advance(SeqId(9)),
+        Err(Error::CursorReset { .. })
+    ));
+    assert_eq!(log.stream(stream(0)).cursor("index").open().unwrap(), cursor(0, "index", 1, 1));
+    assert_eq!(log.stream(stream(0)).cursor("index").advance(SeqId(3)).unwrap(), cursor(0, "index", 3, 2));
 }
 
 #[test]
 fn cursor_survives_crash_and_close() {
     let storage = MemoryStorage::new();
     let log = populated_log(&storage);
-    log.advance_cursor(stream(0), "index", SeqId(5)).unwrap();
-    log.advance_cursor(stream(1), "index", SeqId(4)).unwrap();
-    log.advance_cursor(stream(1), "metadata", SeqId(0)).unwrap();
+    log.stream(stream(0)).cursor("index").advance(SeqId(5)).unwrap();
+    log.stream(stream(1)).cursor("index").advance(SeqId(4)).unwrap();
+    log.stream(stream(1)).cursor("metadata").advance(SeqId(0)).unwrap();
     let expected = [cursor(0, "index", 5, 3), cursor(1, "index", 4, 2), cursor(1, "metadata", 0, 0)];
     assert_eq!(log.cursors(), expected);
     let crashed = open(&small_options(), &storage.copy().unwrap());
@@ -49,7 +52,7 @@ fn cursor_survives_crash_and_close() {
     log.close().unwrap();
     let log = open(&small_options(), &storage);
     assert_eq!(log.cursors(), expected);
-    assert_eq!(log.stream_cursors(stream(1)), expected[1..]);
+    assert_eq!(log.stream(stream(1)).cursors(), expected[1..]);
 }
 
 #[test]
@@ -58,17 +61,17 @@ fn cursor_survives_session_without_appends() {
     populated_log(&storage).close().unwrap();
     for session in 1..=9u64 {
         let log = open(&small_options(), &storage);
-        log.advance_cursor(stream(0), "index", SeqId(session)).unwrap();
+        log.stream(stream(0)).cursor("index").advance(SeqId(session)).unwrap();
         if session % 2 == 0 {
             log.close().unwrap();
         } else {
             let crashed = open(&small_options(), &storage.copy().unwrap());
-            assert_eq!(crashed.cursor(stream(0), "index").unwrap().seq_id, SeqId(session));
+            assert_eq!(crashed.stream(stream(0)).cursor("index").get().unwrap().seq_id, SeqId(session));
             drop(log);
         }
     }
     let log = open(&small_options(), &storage);
-    assert_eq!(log.cursor(stream(0), "index").unwrap().seq_id, SeqId(9));
+    assert_eq!(log.stream(stream(0)).cursor("index").get().unwrap().seq_id, SeqId(9));
     assert_eq!(read_all(&log).len(), 10);
 }
 
@@ -76,40 +79,43 @@ fn cursor_survives_session_without_appends() {
 fn advance_rollback_and_drop() {
     let storage = MemoryStorage::new();
     let log = populated_log(&storage);
-    log.advance_cursor(stream(0), "a", SeqId(7)).unwrap();
-    let error = log.advance_cursor(stream(0), "a", SeqId(3)).unwrap_err().to_string();
+    log.stream(stream(0)).cursor("a").advance(SeqId(7)).unwrap();
+    let error = log.stream(stream(0)).cursor("a").advance(SeqId(3)).unwrap_err().to_string();
     assert!(error.contains("at least SeqId 7") && error.contains("found 3; use rollback_cursor"), "{error}");
-    assert!(log.rollback_cursor(stream(0), "a", SeqId(8)).is_err());
-    assert_eq!(log.rollback_cursor(stream(0), "a", SeqId(3)).unwrap(), cursor(0, "a", 3, 2));
-    assert!(matches!(log.rollback_cursor(stream(0), "b", SeqId(3)), Err(Error::CursorNotFound { .. })));
+    assert!(log.stream(stream(0)).cursor("a").rollback(SeqId(8)).is_err());
+    assert_eq!(log.stream(stream(0)).cursor("a").rollback(SeqId(3)).unwrap(), cursor(0, "a", 3, 2));
+    assert!(matches!(
+        log.stream(stream(0)).cursor("b").rollback(SeqId(3)),
+        Err(Error::CursorNotFound { .. })
+    ));
     let reopened = open(&small_options(), &storage.copy().unwrap());
-    assert_eq!(reopened.cursor(stream(0), "a").unwrap(), cursor(0, "a", 3, 2));
-    assert!(log.drop_cursor(stream(0), "a").unwrap());
-    assert!(!log.drop_cursor(stream(0), "a").unwrap());
+    assert_eq!(reopened.stream(stream(0)).cursor("a").get().unwrap(), cursor(0, "a", 3, 2));
+    assert!(log.stream(stream(0)).cursor("a").remove().unwrap());
+    assert!(!log.stream(stream(0)).cursor("a").remove().unwrap());
     assert_eq!(open(&small_options(), &storage.copy().unwrap()).cursors(), []);
 }
 
 #[test]
 fn invalid_position_or_name_is_rejected() {
     let log = populated_log(&MemoryStorage::new());
-    let error = log.advance_cursor(stream(0), "a", SeqId(11)).unwrap_err().to_string();
+    let error = log.stream(stream(0)).cursor("a").advance(SeqId(11)).unwrap_err().to_string();
     assert!(error.contains("at most SeqId 10") && error.contains("found 11"), "{error}");
-    assert!(log.advance_cursor(stream(0), "", SeqId(1)).is_err());
+    assert!(log.stream(stream(0)).cursor("").advance(SeqId(1)).is_err());
     let long_name = "x".repeat(256);
     assert!(matches!(
-        log.advance_cursor(stream(0), &long_name, SeqId(1)),
+        log.stream(stream(0)).cursor(&long_name).advance(SeqId(1)),
         Err(Error::Limit { limit: 255, .. })
     ));
-    log.advance_cursor(stream(0), &long_name[..255], SeqId(1)).unwrap();
+    log.stream(stream(0)).cursor(&long_name[..255]).advance(SeqId(1)).unwrap();
     assert_eq!(log.committed(), SeqId(11));
 }
 
 #[test]
 fn advancing_to_current_position_is_a_no_op() {
     let log = populated_log(&MemoryStorage::new());
-    log.advance_cursor(stream(0), "a", SeqId(3)).unwrap();
+    log.stream(stream(0)).cursor("a").advance(SeqId(3)).unwrap();
     let before = log.stats().commits.bytes;
-    log.advance_cursor(stream(0), "a", SeqId(3)).unwrap();
+    log.stream(stream(0)).cursor("a").advance(SeqId(3)).unwrap();
     assert_eq!(log.stats().commits.bytes, before);
 }
 
@@ -122,7 +128,7 @@ fn concurrent_updates_are_durable() {
             let log = &log;
             scope.spawn(move || {
                 for seq in 1..=10 {
-                    log.advance_cursor(stream(0), &format!("consumer {n}"), SeqId(seq)).unwrap();
+                    log.stream(stream(0)).cursor(&format!("consumer {n}")).advance(SeqId(seq)).unwrap();
                 }
             });
         }
@@ -140,16 +146,19 @@ fn concurrent_updates_are_durable() {
 #[test]
 fn backlog_counts_unconsumed_records() {
     let log = populated_log(&MemoryStorage::new());
-    assert_eq!(log.backlog(stream(0), "a"), 5);
-    log.advance_cursor(stream(0), "a", SeqId(3)).unwrap();
-    assert_eq!((log.backlog(stream(0), "a"), log.backlog(stream(1), "a")), (3, 5));
+    assert_eq!(log.stream(stream(0)).cursor("a").backlog(), 5);
+    log.stream(stream(0)).cursor("a").advance(SeqId(3)).unwrap();
+    assert_eq!(
+        (log.stream(stream(0)).cursor("a").backlog(), log.stream(stream(1)).cursor("a").backlog()),
+        (3, 5)
+    );
     let backlogs: Vec<_> =
         log.backlogs("a", 4).unwrap().iter().map(|backlog| (backlog.stream, backlog.records)).collect();
     assert_eq!(backlogs, [(stream(1), 5)]);
     let first = log.record(SeqId(5)).unwrap().unwrap().unix_micros;
     assert_eq!(log.backlogs("a", 1).unwrap()[0].first_unix_micros, first);
-    log.advance_cursor(stream(0), "a", SeqId(10)).unwrap();
-    assert_eq!(log.backlog(stream(0), "a"), 0);
+    log.stream(stream(0)).cursor("a").advance(SeqId(10)).unwrap();
+    assert_eq!(log.stream(stream(0)).cursor("a").backlog(), 0);
     assert_eq!(log.backlogs("a", 1).unwrap().len(), 1);
 }
 
@@ -157,9 +166,9 @@ fn backlog_counts_unconsumed_records() {
 fn control_records_are_hidden_from_readers() {
     let storage = MemoryStorage::new();
     let log = populated_log(&storage);
-    log.advance_cursor(stream(0), "a", SeqId(3)).unwrap();
+    log.stream(stream(0)).cursor("a").advance(SeqId(3)).unwrap();
     let control = log.committed();
-    let last = log.append(stream(0), &batch(10, 1, 100)).unwrap().first_seq_id;
+    let last = log.stream(stream(0)).append(&batch(10, 1, 100)).unwrap().first_seq_id;
     assert!(last > control);
     let seq_ids: Vec<u64> = read_all(&log).iter().map(|record| record.seq_id.0).collect();
     assert_eq!(seq_ids, [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 12]);
@@ -175,12 +184,12 @@ fn control_records_are_hidden_from_readers() {
 fn follower_sees_cursors() {
     let storage = MemoryStorage::new();
     let log = open(&buffered_options(), &storage);
-    log.append(stream(0), &batch(0, 5, 100)).unwrap();
+    log.stream(stream(0)).append(&batch(0, 5, 100)).unwrap();
     let follower = buffered_options().open_storage_read_only(Arc::new(storage)).unwrap();
-    log.advance_cursor(stream(0), "a", SeqId(3)).unwrap();
+    log.stream(stream(0)).cursor("a").advance(SeqId(3)).unwrap();
     follower.refresh().unwrap();
-    assert_eq!(follower.cursor(stream(0), "a").unwrap().seq_id, SeqId(3));
-    assert!(follower.advance_cursor(stream(0), "a", SeqId(4)).is_err());
+    assert_eq!(follower.stream(stream(0)).cursor("a").get().unwrap().seq_id, SeqId(3));
+    assert!(follower.stream(stream(0)).cursor("a").advance(SeqId(4)).is_err());
 }
 
 /// A checkpoint must not hold a cursor that points past the durable records.
@@ -197,8 +206,8 @@ fn checkpoint_excludes_cursor_advanced_after_its_sync() {
         if is_segment_sync && hook_armed.swap(false, Ordering::SeqCst) {
             // The segment is synced and the checkpoint not yet written.
             let log = hook_log.get().unwrap();
-            let appended = log.append(stream(1), &batch(5, 1, 100)).unwrap();
-            log.advance_cursor(stream(1), "late", appended.first_seq_id).unwrap();
+            let appended = log.stream(stream(1)).append(&batch(5, 1, 100)).unwrap();
+            log.stream(stream(1)).cursor("late").advance(appended.first_seq_id).unwrap();
         }
         Ok(())
     });
@@ -206,8 +215,8 @@ fn checkpoint_excludes_cursor_advanced_after_its_sync() {
     let options = buffered_options().idle_sync_delay(Duration::from_secs(3600));
     log.set(options.open_storage(Arc::new(hooked)).unwrap()).unwrap();
     let log = log.get().unwrap();
-    log.append(stream(1), &batch(0, 5, 100)).unwrap();
-    log.advance_cursor(stream(1), "early", SeqId(5)).unwrap();
+    log.stream(stream(1)).append(&batch(0, 5, 100)).unwrap();
+    log.stream(stream(1)).cursor("early").advance(SeqId(5)).unwrap();
     // Wait for preallocation to finish, so that the next sync is that of the active segment.
     wait_until("the spare exists", || storage.list().unwrap().iter().any(|entry| entry.name == "spare"));
     armed.store(true, Ordering::SeqCst);

@@ -34,7 +34,7 @@ fn failing_log(operation: &'static str, error: i32, mode: ReadMode) -> (Log, Arc
     let storage: Arc<dyn Storage> = Arc::new(storage);
     let log = options.open_storage(Arc::clone(&storage)).unwrap();
     for n in 0..20 {
-        log.append(stream(1), &batch(n, 1, 40_000)).unwrap();
+        log.stream(stream(1)).append(&batch(n, 1, 40_000)).unwrap();
     }
     log.close().unwrap();
     // Reopen the log so that no segment is open.
@@ -68,7 +68,7 @@ fn failed_mmap_falls_back_to_positioned_reads() {
 
     // Mapping keeps failing even after the idle segments are evicted.
     failures.store(i64::MAX, Ordering::Relaxed);
-    log.append(stream(1), &batch(20, 1, 40_000)).unwrap();
+    log.stream(stream(1)).append(&batch(20, 1, 40_000)).unwrap();
     assert!(log.stats().open_segments < 3, "idle segments were not unmapped");
     assert_eq!(read_all(&log)[..20], records);
     assert_eq!(read_stream(&log, stream(1)).len(), 21);
@@ -102,7 +102,7 @@ fn mapping_holds_file_lock_without_descriptor() {
 fn fill_with_maintenance(log: &Log, count: u64) -> SeqId {
     let mut last = SeqId(0);
     for n in 0..count {
-        last = log.append(stream(1), &Batch::one(&payload(n, 2_000))).unwrap().first_seq_id;
+        last = log.stream(stream(1)).append(&Batch::one(&payload(n, 2_000))).unwrap().first_seq_id;
         log.run_maintenance().unwrap();
     }
     last
@@ -120,7 +120,7 @@ fn assert_releases_freed_segments(new_reader: impl Fn(&Log) -> Reader) {
     let up_to = fill_with_maintenance(&log, 300);
     let mut reader = new_reader(&log);
     while reader.next_record().unwrap().is_some() {}
-    log.purge(stream(1), SeqId(up_to.0 - 40)).unwrap();
+    log.stream(stream(1)).purge(SeqId(up_to.0 - 40)).unwrap();
     log.run_maintenance().unwrap();
     assert!(log.stats().segments < 6);
     assert_eq!(deleted_files(directory.path()), Vec::<String>::new());
@@ -129,7 +129,7 @@ fn assert_releases_freed_segments(new_reader: impl Fn(&Log) -> Reader) {
     let last = fill_with_maintenance(&log, 100);
     let seq_ids: Vec<SeqId> = reader.by_ref().map(|record| record.unwrap().seq_id).collect();
     assert_eq!((seq_ids.len(), seq_ids.last()), (100, Some(&last)));
-    log.purge(stream(1), last).unwrap();
+    log.stream(stream(1)).purge(last).unwrap();
     log.run_maintenance().unwrap();
     assert_eq!(deleted_files(directory.path()), Vec::<String>::new());
     assert!(reader.next_record().unwrap().is_none());
@@ -142,7 +142,7 @@ fn idle_log_reader_releases_freed_segments() {
 
 #[test]
 fn idle_stream_reader_releases_freed_segments() {
-    assert_releases_freed_segments(|log| log.stream_reader(stream(1), ..).unwrap());
+    assert_releases_freed_segments(|log| log.stream(stream(1)).read(..).unwrap());
 }
 
 #[test]
@@ -151,14 +151,14 @@ fn purge_does_not_keep_segments_open() {
     let options = small_options().durability(Durability::Buffered);
     let log = options.open(dir.path()).unwrap();
     for n in 0..200 {
-        log.append(stream(n + 10), &batch(n as u64, 1, 50_000)).unwrap();
-        log.append(stream(1), &batch(n as u64, 1, 100)).unwrap();
+        log.stream(stream(n + 10)).append(&batch(n as u64, 1, 50_000)).unwrap();
+        log.stream(stream(1)).append(&batch(n as u64, 1, 100)).unwrap();
     }
     log.close().unwrap();
     drop(log);
     let log = options.open(dir.path()).unwrap();
     let before = open_files(dir.path()).len();
-    log.purge(stream(1), log.committed()).unwrap();
+    log.stream(stream(1)).purge(log.committed()).unwrap();
     let after = open_files(dir.path()).len();
     assert!(after < before + 50, "{before} open files before the purge, {after} after it");
 }

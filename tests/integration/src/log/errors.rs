@@ -5,7 +5,7 @@ use std::fs;
 use std::io;
 use std::sync::Arc;
 
-use stratalog::{Batch, Error, Log, SeqId, StreamId};
+use stratalog::{Error, Log, SeqId, StreamId};
 use testkit::remove_directory;
 
 fn io_error(source: io::Error) -> Error {
@@ -55,11 +55,11 @@ fn io_error_includes_directory() {
     assert!(matches!(error, Error::NotALog { .. }) && error.to_string().contains("found a file"), "{error}");
 
     let log = Log::open(dir.path().join("log")).unwrap();
-    log.append(StreamId::default(), &Batch::one(b"one")).unwrap();
+    log.stream(StreamId::default()).append(["one"]).unwrap();
     remove_directory(&dir.path().join("log"));
     for error in [
-        log.append(StreamId::default(), &Batch::one(b"two")).unwrap_err(),
-        log.append(StreamId::default(), &Batch::one(b"three")).unwrap_err(),
+        log.stream(StreamId::default()).append(["two"]).unwrap_err(),
+        log.stream(StreamId::default()).append(["three"]).unwrap_err(),
         log.checkpoint().unwrap_err(),
     ] {
         assert!(error.to_string().contains(&format!("{path}/log/")), "{error}");

@@ -27,7 +27,7 @@ struct Follower {
 
 /// Returns a reader for the whole log and one for each stream.
 fn readers(log: &Log) -> Vec<Reader> {
-    let stream_readers = (0..STREAMS).map(|n| log.stream_reader(stream(n.into()), ..));
+    let stream_readers = (0..STREAMS).map(|n| log.stream(stream(n.into())).read(..));
     std::iter::once(log.reader(..)).chain(stream_readers).map(|reader| reader.unwrap()).collect()
 }
 
@@ -46,7 +46,7 @@ fn read_seq_ids(log: &Log) -> Vec<Vec<SeqId>> {
 /// Describes everything that a log answers from its stream and producer tables.
 fn tables(log: &Log) -> String {
     let sequences = [1, 2, 3].map(|n| log.last_sequence(ProducerId::from_u128(n)));
-    let (streams, backlogs) = (log.streams().unwrap(), log.backlogs("index", 1).unwrap());
+    let (streams, backlogs) = (log.streams(), log.backlogs("index", 1).unwrap());
     format!("{streams:?} {backlogs:?} {sequences:?} {}", log.stats().producers)
 }
 
@@ -70,9 +70,13 @@ impl Follower {
         );
         drain(&mut self.readers, &mut self.seen);
         for (n, seen) in (0..).zip(&self.seen[1..]) {
-            let stats = self.log.stream(stream(n)).unwrap();
+            let stats = self.log.stream(stream(n)).stats();
             assert_eq!(stats.map(|stats| stats.last_seq_id), seen.last().copied(), "after {context}");
-            assert_eq!(self.log.backlog(stream(n), "none"), seen.len() as u64, "after {context}");
+            assert_eq!(
+                self.log.stream(stream(n)).cursor("none").backlog(),
+                seen.len() as u64,
+                "after {context}"
+            );
         }
         if committed.0 == committed.1 {
             assert_eq!(tables(&self.log), tables(&reopened), "after {context}");
@@ -127,8 +131,8 @@ fn random_operation(log: &Log, rng: &mut Rng) -> Result<()> {
     let id = stream(rng.u64(..STREAMS).into());
     match rng.u64(..24) {
         0 => log.checkpoint(),
-        1 => log.name_stream(&format!("collection {}", rng.u64(..3))).map(drop),
-        2 => log.advance_cursor(id, "index", log.committed()).map(drop),
+        1 => log.admin().name_stream(&format!("collection {}", rng.u64(..3))).map(drop),
+        2 => log.stream(id).cursor("index").advance(log.committed()).map(drop),
         3 => log.compact(&CompactOptions::new()).map(drop),
         4 | 5 => log.run_maintenance(),
         n => {
@@ -139,7 +143,7 @@ fn random_operation(log: &Log, rng: &mut Rng) -> Result<()> {
                 _ => AppendOptions::new()
                     .producer(producer, log.last_sequence(producer).unwrap_or_default() + 1),
             };
-            log.append_with(id, &batch(0, records, len), &options).map(drop)
+            log.stream(id).append_with(&batch(0, records, len), &options).map(drop)
         }
     }
 }
@@ -198,7 +202,7 @@ fn catches_up_after_many_short_sessions() {
     let mut followers = Vec::new();
     for n in 0..60 {
         let log = open(&manual_options(), &storage);
-        log.append(stream(u128::from(n % STREAMS)), &batch(n, 2, 300)).unwrap();
+        log.stream(stream(u128::from(n % STREAMS))).append(&batch(n, 2, 300)).unwrap();
         log.close().unwrap();
         followers.push(Follower::new(&storage));
     }
@@ -214,20 +218,20 @@ fn answers_from_the_same_state_as_the_writer() {
     let follower = open_follower(&manual_options(), &storage);
     let append = |id, producer, sequence| {
         let options = AppendOptions::new().producer(ProducerId::from_u128(producer), sequence);
-        log.append_with(stream(id), &batch(0, 3, 10), &options).map(drop)
+        log.stream(stream(id)).append_with(&batch(0, 3, 10), &options).map(drop)
     };
     let steps: [&dyn Fn() -> Result<()>; 11] = [
         &|| append(0, 1, 1),
-        &|| log.advance_cursor(stream(0), "index", log.committed()).map(drop),
-        &|| log.rollback_cursor(stream(0), "index", SeqId(1)).map(drop),
-        &|| log.fork(stream(0), stream(1), LogOffset(2)).map(drop),
+        &|| log.stream(stream(0)).cursor("index").advance(log.committed()).map(drop),
+        &|| log.stream(stream(0)).cursor("index").rollback(SeqId(1)).map(drop),
+        &|| log.stream(stream(0)).fork(stream(1), LogOffset(2)).map(drop),
         &|| append(1, 2, 7),
         &|| log.checkpoint(),
         &|| append(0, 1, 2),
-        &|| log.forget_producers(log.committed()).map(drop),
-        &|| log.continue_stream_at(stream(2), LogOffset(500)),
+        &|| log.admin().forget_producers(log.committed()).map(drop),
+        &|| log.stream(stream(2)).continue_at(LogOffset(500)),
         &|| append(2, 3, 1),
-        &|| log.delete_stream(stream(0)),
+        &|| log.stream(stream(0)).delete(),
     ];
     for (n, step) in steps.into_iter().enumerate() {
         step().unwrap();
@@ -244,10 +248,11 @@ fn does_not_count_unconfirmed_batches() {
     let follower = open_follower(&manual_options(), &storage);
     let producer = ProducerId::from_u128(1);
     for sequence in 1..=3 {
-        log.append_with(stream(0), &batch(0, 2, 10), &AppendOptions::new().producer(producer, sequence))
+        log.stream(stream(0))
+            .append_with(&batch(0, 2, 10), &AppendOptions::new().producer(producer, sequence))
             .unwrap();
-        assert_eq!(follower.unconfirmed_records().unwrap(), 2);
+        assert_eq!(follower.admin().unconfirmed_records().unwrap(), 2);
         assert_eq!(follower.last_sequence(producer).unwrap_or(0), sequence - 1);
-        assert_eq!(follower.backlog(stream(0), "index"), 2 * (sequence - 1));
+        assert_eq!(follower.stream(stream(0)).cursor("index").backlog(), 2 * (sequence - 1));
     }
 }

@@ -4,9 +4,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use stratalog::storage::MemoryStorage;
-use stratalog::{
-    Batch, CompactOptions, Error, Log, LogOffset, Maintenance, Options, Record, SeqId, StreamId,
-};
+use stratalog::{CompactOptions, Error, Log, LogOffset, Maintenance, Options, Record, SeqId, StreamId};
 use testkit::wrapped::{HookedStorage, no_hook};
 use testkit::{
     assert_clean_with, batch, buffered_options, log_offsets, manual_options, open, open_follower, payload,
@@ -22,7 +20,7 @@ fn check_all_views(options: &Options, storage: &MemoryStorage, log: Log, mut che
     log.run_maintenance().unwrap();
     let follower = open_follower(options, storage);
     // A follower sees a commit only once a later frame confirms it.
-    log.append(stream(99), &batch(0, 1, 9)).unwrap();
+    log.stream(stream(99)).append(&batch(0, 1, 9)).unwrap();
     follower.refresh().unwrap();
     check(&follower, "follower");
     let killed = storage.copy().unwrap();
@@ -45,8 +43,8 @@ fn contents(log: &Log, id: StreamId) -> Vec<(u64, u64, Vec<u8>)> {
 /// Appends three batches of three records to stream 1, interleaved with another stream.
 fn populate(log: &Log) {
     for n in 0..3 {
-        log.append(stream(1), &batch(n * 3 + 1, 3, 900)).unwrap();
-        log.append(stream(7), &batch(n, 1, 20)).unwrap();
+        log.stream(stream(1)).append(&batch(n * 3 + 1, 3, 900)).unwrap();
+        log.stream(stream(7)).append(&batch(n, 1, 20)).unwrap();
     }
 }
 
@@ -56,26 +54,26 @@ fn fork_shares_prefix_then_diverges() {
         let storage = MemoryStorage::new();
         let log = open(&options, &storage);
         populate(&log);
-        assert_eq!(log.fork(stream(1), stream(2), FIRST).unwrap(), LogOffset(9));
+        assert_eq!(log.stream(stream(1)).fork(stream(2), FIRST).unwrap(), LogOffset(9));
         let shared = contents(&log, stream(1));
         assert_eq!((shared.len(), contents(&log, stream(2))), (9, shared.clone()));
-        let appended = log.append(stream(2), &batch(100, 2, 30)).unwrap();
+        let appended = log.stream(stream(2)).append(&batch(100, 2, 30)).unwrap();
         assert_eq!(appended.first_log_offset, LogOffset(10));
-        log.append(stream(1), &batch(200, 3, 30)).unwrap();
+        log.stream(stream(1)).append(&batch(200, 3, 30)).unwrap();
         check_all_views(&options, &storage, log, |log, context| {
             let (source, fork) = (contents(log, stream(1)), contents(log, stream(2)));
             assert_eq!((&source[..9], &fork[..9]), (&shared[..], &shared[..]), "{context}");
             assert_eq!((source.len(), fork.len()), (12, 11), "{context}");
             assert_eq!(fork[9].2, payload(100, 30), "{context}");
             for (offset, seq_id, bytes) in fork {
-                let record = log.record_at(stream(2), LogOffset(offset)).unwrap().unwrap();
+                let record = log.stream(stream(2)).record(LogOffset(offset)).unwrap().unwrap();
                 assert_eq!((record.seq_id.0, &record.payload[..]), (seq_id, &bytes[..]), "{context}");
-                let first = log.stream_reader_by_seq_id(stream(2), SeqId(seq_id)..).unwrap().next().unwrap();
+                let first = log.stream(stream(2)).read(SeqId(seq_id)..).unwrap().next().unwrap();
                 assert_eq!(first.unwrap().log_offset, LogOffset(offset), "{context}");
             }
-            let stats = log.stream(stream(2)).unwrap().unwrap();
+            let stats = log.stream(stream(2)).stats().unwrap();
             assert_eq!((stats.first_seq_id, stats.last_log_offset), (SeqId(1), LogOffset(11)), "{context}");
-            assert!(log.streams().unwrap().contains(&stats), "{context}");
+            assert!(log.streams().contains(&stats), "{context}");
             // A log reader returns each shared record only once.
             assert!(read_all(log).windows(2).all(|pair| pair[0].seq_id < pair[1].seq_id), "{context}");
         });
@@ -87,18 +85,22 @@ fn fork_starts_at_requested_offset() {
     let storage = MemoryStorage::new();
     let log = open(&small_options(), &storage);
     populate(&log);
-    log.purge(stream(1), log.record_at(stream(1), LogOffset(2)).unwrap().unwrap().seq_id).unwrap();
+    log.stream(stream(1)).purge(log.stream(stream(1)).record(LogOffset(2)).unwrap().unwrap().seq_id).unwrap();
     for (target, from, first) in [(20, 0, 3), (21, 3, 3), (22, 5, 5), (23, 9, 9), (24, 10, 10)] {
-        assert_eq!(log.fork(stream(1), stream(target), LogOffset(from)).unwrap(), LogOffset(9), "{from}");
+        assert_eq!(
+            log.stream(stream(1)).fork(stream(target), LogOffset(from)).unwrap(),
+            LogOffset(9),
+            "{from}"
+        );
         assert_eq!(log_offsets(&log, stream(target)), (first..=9).collect::<Vec<_>>(), "{from}");
-        assert_eq!(log.append(stream(target), &Batch::one(b"next")).unwrap().first_log_offset, LogOffset(10));
+        assert_eq!(log.stream(stream(target)).append(["next"]).unwrap().first_log_offset, LogOffset(10));
     }
-    let error = log.fork(stream(1), stream(25), LogOffset(11)).unwrap_err();
+    let error = log.stream(stream(1)).fork(stream(25), LogOffset(11)).unwrap_err();
     assert!(matches!(error, Error::OutOfRange { .. }) && error.to_string().contains("at most 10"), "{error}");
     check_all_views(&small_options(), &storage, log, |log, context| {
         assert_eq!(log_offsets(log, stream(22)), [5, 6, 7, 8, 9, 10], "{context}");
         assert_eq!(log_offsets(log, stream(24)), [10], "{context}");
-        let purged = log.record_at(stream(22), LogOffset(4));
+        let purged = log.stream(stream(22)).record(LogOffset(4));
         assert!(
             matches!(purged, Err(Error::Purged { log_offset: LogOffset(4), .. })),
             "{context}: {purged:?}"
@@ -111,23 +113,23 @@ fn existing_target_is_rejected_and_empty_source_is_allowed() {
     let storage = MemoryStorage::new();
     let log = open(&small_options(), &storage);
     populate(&log);
-    log.advance_cursor(stream(3), "reader", SeqId(1)).unwrap();
-    log.append(stream(4), &Batch::one(b"gone")).unwrap();
-    log.delete_stream(stream(4)).unwrap();
-    log.fork(stream(1), stream(5), LogOffset(10)).unwrap();
+    log.stream(stream(3)).cursor("reader").advance(SeqId(1)).unwrap();
+    log.stream(stream(4)).append(["gone"]).unwrap();
+    log.stream(stream(4)).delete().unwrap();
+    log.stream(stream(1)).fork(stream(5), LogOffset(10)).unwrap();
     let before = log.committed();
     for target in [1, 3, 4, 5, 7] {
-        let result = log.fork(stream(1), stream(target), FIRST);
+        let result = log.stream(stream(1)).fork(stream(target), FIRST);
         assert!(
             matches!(result, Err(Error::StreamExists { stream: id }) if id == stream(target)),
             "{result:?}"
         );
     }
     for _ in 0..2 {
-        assert_eq!(log.fork(stream(50), stream(51), FIRST).unwrap(), LogOffset(0));
+        assert_eq!(log.stream(stream(50)).fork(stream(51), FIRST).unwrap(), LogOffset(0));
     }
     assert_eq!(log.committed(), before);
-    assert_eq!(log.append(stream(51), &Batch::one(b"first")).unwrap().first_log_offset, FIRST);
+    assert_eq!(log.stream(stream(51)).append(["first"]).unwrap().first_log_offset, FIRST);
 }
 
 #[test]
@@ -135,23 +137,28 @@ fn fork_inherits_cursors() {
     let storage = MemoryStorage::new();
     let log = open(&small_options(), &storage);
     populate(&log);
-    let seq_id = |offset| log.record_at(stream(1), LogOffset(offset)).unwrap().unwrap().seq_id;
-    log.advance_cursor(stream(1), "slow", seq_id(2)).unwrap();
-    log.advance_cursor(stream(1), "quick", seq_id(7)).unwrap();
-    log.fork(stream(1), stream(2), LogOffset(5)).unwrap();
+    let seq_id = |offset| log.stream(stream(1)).record(LogOffset(offset)).unwrap().unwrap().seq_id;
+    log.stream(stream(1)).cursor("slow").advance(seq_id(2)).unwrap();
+    log.stream(stream(1)).cursor("quick").advance(seq_id(7)).unwrap();
+    log.stream(stream(1)).fork(stream(2), LogOffset(5)).unwrap();
     // The cursors of an empty stream are inherited too.
-    log.advance_cursor(stream(60), "early", SeqId(3)).unwrap();
-    log.fork(stream(60), stream(61), FIRST).unwrap();
-    log.advance_cursor(stream(1), "slow", seq_id(9)).unwrap();
+    log.stream(stream(60)).cursor("early").advance(SeqId(3)).unwrap();
+    log.stream(stream(60)).fork(stream(61), FIRST).unwrap();
+    log.stream(stream(1)).cursor("slow").advance(seq_id(9)).unwrap();
     check_all_views(&small_options(), &storage, log, |log, context| {
-        let offset = |id, name: &str| log.cursor(stream(id), name).map(|cursor| cursor.log_offset.0);
+        let offset =
+            |id, name: &str| log.stream(stream(id)).cursor(name).get().map(|cursor| cursor.log_offset.0);
         assert_eq!(
             (offset(2, "slow"), offset(2, "quick"), offset(1, "slow")),
             (Some(4), Some(7), Some(9)),
             "{context}"
         );
-        assert_eq!((offset(61, "early"), log.backlog(stream(2), "quick")), (Some(0), 2), "{context}");
-        assert!(log.overrun_cursors().is_empty(), "{context}");
+        assert_eq!(
+            (offset(61, "early"), log.stream(stream(2)).cursor("quick").backlog()),
+            (Some(0), 2),
+            "{context}"
+        );
+        assert!(log.admin().overrun_cursors().is_empty(), "{context}");
     });
 }
 
@@ -163,15 +170,15 @@ fn shared_records_live_until_last_stream_is_deleted() {
         let storage = MemoryStorage::new();
         let log = open(&options, &storage);
         populate(&log);
-        log.fork(stream(1), stream(2), FIRST).unwrap();
-        log.append(stream(2), &batch(300, 2, 900)).unwrap();
-        log.append(stream(1), &batch(400, 1, 900)).unwrap();
-        log.fork(stream(2), stream(3), LogOffset(3)).unwrap();
-        log.append(stream(3), &batch(500, 1, 900)).unwrap();
+        log.stream(stream(1)).fork(stream(2), FIRST).unwrap();
+        log.stream(stream(2)).append(&batch(300, 2, 900)).unwrap();
+        log.stream(stream(1)).append(&batch(400, 1, 900)).unwrap();
+        log.stream(stream(2)).fork(stream(3), LogOffset(3)).unwrap();
+        log.stream(stream(3)).append(&batch(500, 1, 900)).unwrap();
         let mut expected: Vec<_> = [1, 2, 3].map(|id| (id, contents(&log, stream(id)))).into();
         assert_eq!(expected.iter().map(|(_, contents)| contents.len()).collect::<Vec<_>>(), [10, 11, 10]);
         for deleted in order {
-            log.delete_stream(stream(deleted)).unwrap();
+            log.stream(stream(deleted)).delete().unwrap();
             expected.retain(|(id, _)| *id != deleted);
             log.compact(&CompactOptions::default()).unwrap();
             let check = |log: &Log, context: &str| {
@@ -208,7 +215,7 @@ fn checkpoint_during_fork_of_purged_stream_is_valid() {
             // The hook runs under the log's locks, so another thread has to read the statistics.
             testkit::with_timeout(move || {
                 let before = log.stats().watermarks.appended;
-                testkit::spawn_with(&log, |log| log.fork(stream(1), stream(2), LogOffset(4)).unwrap());
+                testkit::spawn_with(&log, |log| log.stream(stream(1)).fork(stream(2), LogOffset(4)).unwrap());
                 testkit::wait_until("the fork is staged", || log.stats().watermarks.appended > before);
             });
         }
@@ -217,31 +224,31 @@ fn checkpoint_during_fork_of_purged_stream_is_valid() {
     let hooked = HookedStorage::around(storage.clone(), Arc::new(before), no_hook());
     let writer = manual_options().open_storage(Arc::new(hooked)).unwrap();
     let log = log.get_or_init(|| writer);
-    log.append(stream(1), &batch(0, 3, 100)).unwrap();
-    log.purge(stream(1), SeqId(3)).unwrap();
-    let _staged = log.submit(stream(3), &batch(3, 1, 100)).unwrap();
+    log.stream(stream(1)).append(&batch(0, 3, 100)).unwrap();
+    log.stream(stream(1)).purge(SeqId(3)).unwrap();
+    let _staged = log.stream(stream(3)).submit(&batch(3, 1, 100)).unwrap();
     fired.store(false, Ordering::SeqCst);
     log.checkpoint().unwrap();
-    assert!(log.stream(stream(2)).unwrap().is_some(), "the fork did not run during the checkpoint");
-    assert!(log.directory_stats().unwrap().corrupt_checkpoints.is_empty());
+    assert!(log.stream(stream(2)).stats().is_some(), "the fork did not run during the checkpoint");
+    assert!(log.admin().directory_stats().unwrap().corrupt_checkpoints.is_empty());
 }
 
 #[test]
 fn fork_depth_and_cursor_count_are_limited() {
     let log = open(&buffered_options().maintenance(Maintenance::Caller), &MemoryStorage::new());
-    let assert_limit = |from: u128, expected: u64| match log.fork(stream(from), stream(9_999), FIRST) {
+    let assert_limit = |from: u128, expected: u64| match log.stream(stream(from)).fork(stream(9_999), FIRST) {
         Err(Error::Limit { limit, .. }) => assert_eq!(limit, expected),
         other => panic!("expected a limit of {expected}, found {other:?}"),
     };
-    log.append(stream(0), &Batch::one(b"0")).unwrap();
+    log.stream(stream(0)).append(["0"]).unwrap();
     for n in 0..1_000 {
-        log.fork(stream(n), stream(n + 1), FIRST).unwrap();
-        log.append(stream(n + 1), &Batch::one(b"own")).unwrap();
+        log.stream(stream(n)).fork(stream(n + 1), FIRST).unwrap();
+        log.stream(stream(n + 1)).append(["own"]).unwrap();
     }
     assert_limit(1_000, 1_000);
     assert_eq!(log_offsets(&log, stream(1_000)), (1..=1_001).collect::<Vec<_>>());
     for n in 0..=65_536 {
-        log.advance_cursor(stream(0), &n.to_string(), SeqId(1)).unwrap();
+        log.stream(stream(0)).cursor(&n.to_string()).advance(SeqId(1)).unwrap();
     }
     assert_limit(0, 65_536);
 }

@@ -36,7 +36,7 @@ fn is_no_space(error: &Error) -> bool {
 fn fill_volume(log: &Log, streams: &[StreamId]) -> usize {
     let (mut appended, mut failed) = (0, 0);
     while failed < 10 {
-        match log.append(streams[appended % streams.len()], &Batch::one(&RECORD)) {
+        match log.stream(streams[appended % streams.len()]).append(&Batch::one(&RECORD)) {
             Ok(_) => appended += 1,
             Err(error) => {
                 assert!(is_no_space(&error), "{error}");
@@ -53,7 +53,7 @@ fn take_free_space(disk: &SimulatedStorage) {
 }
 
 fn count(log: &Log, stream: StreamId) -> usize {
-    log.stream_reader(stream, ..).unwrap().map(Result::unwrap).count()
+    log.stream(stream).read(..).unwrap().map(Result::unwrap).count()
 }
 
 #[test]
@@ -65,11 +65,11 @@ fn purge_delete_and_retention_free_a_full_volume_repeatedly() {
         assert!(appended > 370, "cycle {cycle}: {appended}");
         take_free_space(&disk);
         match cycle {
-            0 => drop(log.purge(A, log.committed()).unwrap()),
+            0 => drop(log.stream(A).purge(log.committed()).unwrap()),
             1 => log.run_maintenance().unwrap(),
-            _ => log.delete_stream(A).unwrap(),
+            _ => log.stream(A).delete().unwrap(),
         }
-        log.append(A, &Batch::one(&RECORD)).unwrap();
+        log.stream(A).append(&Batch::one(&RECORD)).unwrap();
         assert_eq!(size(&disk, RESERVE), VOLUME / 8);
         disk.set_capacity(Some(VOLUME));
     }
@@ -90,7 +90,7 @@ fn deleting_one_of_two_interleaved_streams_frees_its_space_after_a_restart() {
         let disk = disk.after_kill();
         take_free_space(&disk);
         let log = open(&options(), &disk);
-        log.delete_stream(A).unwrap();
+        log.stream(A).delete().unwrap();
         assert_eq!(count(&log, B), appended / 2);
         let more = fill_volume(&log, &[A]);
         assert!(more > appended / 3, "{more} after {appended}");
@@ -102,10 +102,10 @@ fn active_segment_is_freed() {
     let disk = volume();
     let log = open(&options(), &disk);
     for _ in 0..10 {
-        log.append(A, &Batch::one(&RECORD)).unwrap();
+        log.stream(A).append(&Batch::one(&RECORD)).unwrap();
     }
     take_free_space(&disk);
-    log.delete_stream(A).unwrap();
+    log.stream(A).delete().unwrap();
     assert_eq!(size(&disk, "00000000000000000001.segment"), 0);
 }
 
@@ -114,17 +114,17 @@ fn appends_resume_in_less_space_than_a_regular_segment() {
     for restart in [false, true] {
         let disk = SimulatedStorage::new(1);
         disk.set_capacity(Some(40 << 20));
-        open(&options(), &disk).append(A, &Batch::one(&vec![1; 800_000])).unwrap();
+        open(&options(), &disk).stream(A).append(&Batch::one(&vec![1; 800_000])).unwrap();
         let reserve = size(&disk, RESERVE);
         let other = disk.space().unwrap().available_bytes;
         disk.create("other", other).unwrap();
         let mut log = open(&options(), &disk);
-        log.delete_stream(A).unwrap();
+        log.stream(A).delete().unwrap();
         if restart {
             log.close().unwrap();
             log = open(&options(), &disk);
         }
-        log.append(A, &Batch::one(&RECORD)).unwrap();
+        log.stream(A).append(&Batch::one(&RECORD)).unwrap();
         assert_eq!(size(&disk, RESERVE), reserve);
     }
 }
@@ -138,16 +138,16 @@ fn cursor_updates_and_restarts_do_not_exhaust_the_reserve() {
     // Together these updates are twice as large as the reserve file.
     let name = "c".repeat(255);
     for update in 0..3_000 {
-        let position = log.advance_cursor(A, &name, log.committed()).unwrap();
+        let position = log.stream(A).cursor(&name).advance(log.committed()).unwrap();
         if update < 150 {
             log.close().unwrap();
             log = open(&options(), &disk);
-            assert_eq!(log.cursor(A, &name), Some(position));
+            assert_eq!(log.stream(A).cursor(&name).get(), Some(position));
         }
     }
-    assert!(is_no_space(&log.fork(A, B, LogOffset(1)).unwrap_err()));
+    assert!(is_no_space(&log.stream(A).fork(B, LogOffset(1)).unwrap_err()));
     assert_eq!((fill_volume(&log, &[A]), count(&log, A)), (0, appended));
-    log.purge_consumed(A).unwrap();
+    log.stream(A).purge_consumed().unwrap();
     assert!(fill_volume(&log, &[A]) > appended * 3 / 4);
 }
 
@@ -155,10 +155,10 @@ fn cursor_updates_and_restarts_do_not_exhaust_the_reserve() {
 fn control_record_survives_failed_batch_in_same_group() {
     let disk = volume();
     let log = open(&options(), &disk);
-    log.append(A, &Batch::one(&RECORD)).unwrap();
+    log.stream(A).append(&Batch::one(&RECORD)).unwrap();
     take_free_space(&disk);
-    let pending = log.submit(A, &Batch::one(&vec![1; 1 << 20])).unwrap();
-    assert_eq!(log.advance_cursor(A, "c", SeqId(1)).unwrap().log_offset, LogOffset(1));
+    let pending = log.stream(A).submit(&Batch::one(&vec![1; 1 << 20])).unwrap();
+    assert_eq!(log.stream(A).cursor("c").advance(SeqId(1)).unwrap().log_offset, LogOffset(1));
     assert!(is_no_space(&pending.wait().unwrap_err()));
 }
 
@@ -176,9 +176,9 @@ fn busy_producers_do_not_fail_cursor_updates_or_purges() {
             });
         }
         let result = (0..3).try_for_each(|_| {
-            while log.append(A, &Batch::one(&RECORD)).is_ok() {}
-            (0..50).try_for_each(|_| log.advance_cursor(A, "c", log.committed()).map(drop))?;
-            log.purge_consumed(A).map(drop)
+            while log.stream(A).append(&Batch::one(&RECORD)).is_ok() {}
+            (0..50).try_for_each(|_| log.stream(A).cursor("c").advance(log.committed()).map(drop))?;
+            log.stream(A).purge_consumed().map(drop)
         });
         stop.store(true, Ordering::Relaxed);
         result.unwrap();
@@ -188,12 +188,12 @@ fn busy_producers_do_not_fail_cursor_updates_or_purges() {
 #[test]
 fn existing_log_gets_reserve_on_open() {
     let disk = SimulatedStorage::new(1);
-    open(&options(), &disk).append(A, &Batch::one(&RECORD)).unwrap();
+    open(&options(), &disk).stream(A).append(&Batch::one(&RECORD)).unwrap();
     assert_eq!(size(&disk, RESERVE), 0);
     disk.set_capacity(Some(VOLUME));
     let log = open(&options(), &disk);
     assert_eq!(size(&disk, RESERVE), VOLUME / 8);
-    assert!(log.directory_stats().unwrap().foreign.is_empty());
+    assert!(log.admin().directory_stats().unwrap().foreign.is_empty());
 }
 
 #[test]
@@ -201,7 +201,7 @@ fn crash_while_freeing_space_loses_nothing() {
     let full = volume();
     let log = open(&options(), &full);
     for stream in [A, B].repeat(12) {
-        log.append(stream, &Batch::one(&RECORD)).unwrap();
+        log.stream(stream).append(&Batch::one(&RECORD)).unwrap();
     }
     log.close().unwrap();
     take_free_space(&full);
@@ -209,11 +209,11 @@ fn crash_while_freeing_space_loses_nothing() {
         let disk = full.after_kill();
         let log = open(&options(), &disk);
         disk.crash_at_call(disk.calls() + call);
-        let deleted = log.delete_stream(A);
+        let deleted = log.stream(A).delete();
         let Some(crashed) = disk.crashed() else { return deleted.unwrap() };
         for disk in [crashed.after_power_cut(Survives::Chance(128), call), crashed] {
             let log = open(&options(), &disk);
-            log.delete_stream(A).unwrap();
+            log.stream(A).delete().unwrap();
             assert_eq!((count(&log, A), count(&log, B)), (0, 12), "call {call}");
         }
     }

@@ -6,7 +6,7 @@ use std::thread;
 use std::time::Duration;
 
 use stratalog::storage::{MemoryStorage, Storage};
-use stratalog::{Batch, Delivery, Durability, Hub, HubOptions, Log, Options, SeqId, Start, SubscribeOptions};
+use stratalog::{Batch, Delivery, Durability, HubOptions, Log, Options, SeqId, Start, SubscribeOptions};
 use testkit::{assert_well_formed, batch, open, open_follower, read_all, read_stream, run_threads, stream};
 
 /// Disables the idle sync, whose timing is unpredictable under Miri.
@@ -21,7 +21,7 @@ fn concurrent_appends_get_unique_seq_ids() {
         let log = open(&miri_options().durability(durability), &storage);
         run_threads(3, |k| {
             for n in 0..4 {
-                let appended = log.append(stream(u128::from(k)), &batch(n, 2, 20)).unwrap();
+                let appended = log.stream(stream(u128::from(k))).append(&batch(n, 2, 20)).unwrap();
                 assert!(log.committed() >= appended.first_seq_id);
             }
         });
@@ -37,8 +37,8 @@ fn concurrent_appends_get_unique_seq_ids() {
 fn submitted_batches_are_committed_in_order() {
     let log = open(&miri_options(), &MemoryStorage::new());
     run_threads(2, |k| {
-        let first = log.submit(stream(u128::from(k)), &batch(0, 1, 20)).unwrap();
-        let second = log.submit(stream(u128::from(k)), &batch(1, 1, 20)).unwrap();
+        let first = log.stream(stream(u128::from(k))).submit(&batch(0, 1, 20)).unwrap();
+        let second = log.stream(stream(u128::from(k))).submit(&batch(1, 1, 20)).unwrap();
         assert!(pollster::block_on(second).unwrap().first_seq_id > first.wait().unwrap().first_seq_id);
     });
     assert_well_formed(&read_all(&log));
@@ -48,7 +48,7 @@ fn submitted_batches_are_committed_in_order() {
 fn tailing_readers_see_every_record() {
     let log = open(&miri_options(), &MemoryStorage::new());
     let mut reader = log.reader(..).unwrap();
-    let mut stream_reader = log.stream_reader(stream(1), ..).unwrap();
+    let mut stream_reader = log.stream(stream(1)).read(..).unwrap();
     let log_thread = thread::spawn(move || {
         for n in 1..=8 {
             assert_eq!(reader.wait_record(None).unwrap().unwrap().seq_id, SeqId(n));
@@ -60,7 +60,7 @@ fn tailing_readers_see_every_record() {
         }
     });
     for n in 0..8 {
-        log.append(stream(u128::from(n) % 2), &batch(n, 1, 20)).unwrap();
+        log.stream(stream(u128::from(n) % 2)).append(&batch(n, 1, 20)).unwrap();
     }
     log_thread.join().unwrap();
     stream_thread.join().unwrap();
@@ -71,13 +71,13 @@ fn records_outlive_purge_log_and_storage() {
     let storage = MemoryStorage::new();
     let log = open(&miri_options(), &storage);
     // Each record fills a segment.
-    log.append(stream(1), &Batch::one(&vec![1; 31_000])).unwrap();
-    log.append(stream(1), &Batch::one(&vec![2; 31_000])).unwrap();
+    log.stream(stream(1)).append(&Batch::one(&vec![1; 31_000])).unwrap();
+    log.stream(stream(1)).append(&Batch::one(&vec![2; 31_000])).unwrap();
     let records = read_all(&log);
     let copies: Vec<Vec<u8>> = records.iter().map(|record| record.payload.to_vec()).collect();
     log.checkpoint().unwrap();
-    log.append(stream(2), &Batch::one(&vec![3; 31_000])).unwrap();
-    log.purge(stream(1), SeqId(2)).unwrap();
+    log.stream(stream(2)).append(&Batch::one(&vec![3; 31_000])).unwrap();
+    log.stream(stream(1)).purge(SeqId(2)).unwrap();
     log.checkpoint().unwrap();
     log.close().unwrap();
     drop(log);
@@ -94,7 +94,7 @@ fn recovers_after_each_append() {
     let mut storage = MemoryStorage::new();
     for n in 0..2 {
         let log = open(&options, &storage);
-        log.append(stream(1), &batch(n, 1, 100)).unwrap();
+        log.stream(stream(1)).append(&batch(n, 1, 100)).unwrap();
         let image = storage.copy().unwrap();
         drop(log);
         storage = image;
@@ -106,12 +106,12 @@ fn recovers_after_each_append() {
 fn follower_reads_during_appends() {
     let storage = MemoryStorage::new();
     let log = open(&miri_options(), &storage);
-    log.append(stream(1), &batch(0, 1, 20)).unwrap();
+    log.stream(stream(1)).append(&batch(0, 1, 20)).unwrap();
     let follower: Log = open_follower(&miri_options(), &storage);
     let writer_log = log.clone();
     let writer = thread::spawn(move || {
         for n in 1..6 {
-            writer_log.append(stream(1), &batch(n, 1, 20)).unwrap();
+            writer_log.stream(stream(1)).append(&batch(n, 1, 20)).unwrap();
         }
         writer_log.close().unwrap();
     });
@@ -126,29 +126,34 @@ fn follower_reads_during_appends() {
 
 #[test]
 fn threaded_and_inline_subscribers_receive_concurrent_appends() {
-    let hub =
-        Hub::new(open(&miri_options(), &MemoryStorage::new()), HubOptions::new().max_threads(2)).unwrap();
-    hub.append(stream(1), &Batch::one(b"before")).unwrap();
+    let hub = open(&miri_options().hub(HubOptions::new().max_threads(2)), &MemoryStorage::new()).hub();
+    hub.log().stream(stream(1)).append(["before"]).unwrap();
     let (tx, rx) = mpsc::channel();
     let from_start = || SubscribeOptions::new().start(Start::After(SeqId(0)));
     let threaded = hub
-        .subscribe(stream(1), from_start(), move |batch| {
+        .log()
+        .stream(stream(1))
+        .subscribe(from_start(), move |batch| {
             let result: Result<(), _> = batch.iter().try_for_each(|record| tx.send(record.seq_id));
             Ok(result?)
         })
-        .unwrap();
+        .unwrap()
+        .detach();
     let count = Arc::new(AtomicU64::new(0));
     let callback_count = Arc::clone(&count);
     let inline = from_start().delivery(Delivery::Inline);
     let inline = hub
-        .subscribe(stream(1), inline, move |batch| {
+        .log()
+        .stream(stream(1))
+        .subscribe(inline, move |batch| {
             callback_count.fetch_add(batch.len() as u64, Ordering::Relaxed);
             Ok(())
         })
-        .unwrap();
+        .unwrap()
+        .detach();
     run_threads(2, |_| {
         for _ in 0..2 {
-            hub.append(stream(1), &Batch::one(b"after")).unwrap();
+            hub.log().stream(stream(1)).append(["after"]).unwrap();
         }
     });
     assert_eq!(count.load(Ordering::Relaxed), 5, "inline delivery should finish before append returns");
@@ -163,12 +168,12 @@ fn threaded_and_inline_subscribers_receive_concurrent_appends() {
 #[test]
 fn close_wakes_all_waiters() {
     let log = open(&miri_options(), &MemoryStorage::new());
-    log.append(stream(1), &batch(0, 1, 20)).unwrap();
+    log.stream(stream(1)).append(&batch(0, 1, 20)).unwrap();
     let mut reader = log.reader(SeqId(2)..).unwrap();
     let waiter = thread::spawn(move || reader.wait_record(None));
     let writer_log = log.clone();
     let writer = thread::spawn(move || {
-        let results = (0..3).map(|n| writer_log.append(stream(2), &batch(n, 1, 20)));
+        let results = (0..3).map(|n| writer_log.stream(stream(2)).append(&batch(n, 1, 20)));
         results.filter(Result::is_ok).count()
     });
     log.close().unwrap();

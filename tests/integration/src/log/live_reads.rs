@@ -34,12 +34,12 @@ impl Writer {
         let (log, rng) = (&self.log, &mut state.rng);
         for _ in 0..rng.u32(1..12) {
             match rng.u32(..10) {
-                0 => state.kept.extend(log.append(KEPT, &batch(0, 2, 100)).unwrap().seq_ids()),
-                1 | 2 => _ = log.purge(PURGED, SeqId(log.committed().0 - rng.u64(..3))).unwrap(),
+                0 => state.kept.extend(log.stream(KEPT).append(&batch(0, 2, 100)).unwrap().seq_ids()),
+                1 | 2 => _ = log.stream(PURGED).purge(SeqId(log.committed().0 - rng.u64(..3))).unwrap(),
                 3 => _ = log.compact(&CompactOptions::new()).unwrap(),
                 4 => log.checkpoint().unwrap(),
                 5 => log.run_maintenance().unwrap(),
-                _ => _ = log.append(PURGED, &batch(0, 2, rng.usize(..16_000))).unwrap(),
+                _ => _ = log.stream(PURGED).append(&batch(0, 2, rng.usize(..16_000))).unwrap(),
             }
         }
     }
@@ -82,7 +82,7 @@ fn beside_writer(read: impl Fn(&Log, &dyn Storage) -> Result<Option<Vec<SeqId>>>
         let files = MemoryStorage::new();
         let durability = [Durability::Sync, Durability::Buffered][seed as usize % 2];
         let log = open(&manual_options().durability(durability), &files);
-        let kept = log.append(KEPT, &batch(0, 3, 100)).unwrap().seq_ids().collect();
+        let kept = log.stream(KEPT).append(&batch(0, 3, 100)).unwrap().seq_ids().collect();
         let state = Mutex::new(WriterState { rng: Rng::with_seed(seed), interruptions: 0, kept });
         let storage = WrappedStorage::new(Arc::new(files), Writer { log, state });
         for round in 0..6 {
@@ -114,18 +114,18 @@ fn log_is_read() {
 
 #[test]
 fn kept_stream_is_read() {
-    beside_writer(|log, _| drain(&mut log.stream_reader(KEPT, ..)?).map(Some));
+    beside_writer(|log, _| drain(&mut log.stream(KEPT).read(..)?).map(Some));
 }
 
 #[test]
 fn purged_stream_is_read() {
-    beside_writer(|log, _| drain(&mut log.stream_reader(PURGED, ..)?).map(|_| None));
+    beside_writer(|log, _| drain(&mut log.stream(PURGED).read(..)?).map(|_| None));
 }
 
 #[test]
 fn log_is_followed() {
     beside_writer(|log, _| {
-        let mut readers = [log.reader(..)?, log.stream_reader(KEPT, ..)?, log.stream_reader(PURGED, ..)?];
+        let mut readers = [log.reader(..)?, log.stream(KEPT).read(..)?, log.stream(PURGED).read(..)?];
         let mut seen = [const { Vec::new() }; 3];
         for _ in 0..3 {
             log.refresh()?;
@@ -141,23 +141,23 @@ fn log_is_followed() {
 #[test]
 fn unconfirmed_records_are_counted() {
     beside_writer(|log, _| {
-        log.unconfirmed_records().map(|count| assert!(count <= 2, "{count}")).map(|()| None)
+        log.admin().unconfirmed_records().map(|count| assert!(count <= 2, "{count}")).map(|()| None)
     });
 }
 
 #[test]
 fn files_are_described() {
-    beside_writer(|log, _| log.directory_stats().map(|_| None));
+    beside_writer(|log, _| log.admin().directory_stats().map(|_| None));
 }
 
 #[test]
 fn streams_are_described() {
     beside_writer(|log, _| {
         let committed = log.committed();
-        log.stream(PURGED)?;
-        let listed = log.streams()?.into_iter().find(|stats| stats.stream == KEPT);
-        let kept = drain(&mut log.stream_reader_by_seq_id(KEPT, ..=committed)?)?;
-        for stats in [listed, log.stream(KEPT)?] {
+        let _ = log.stream(PURGED).stats();
+        let listed = log.streams().into_iter().find(|stats| stats.stream == KEPT);
+        let kept = drain(&mut log.stream(KEPT).read(..=committed)?)?;
+        for stats in [listed, log.stream(KEPT).stats()] {
             assert!(stats.map_or(0, |stats| stats.last_log_offset.0) >= kept.len() as u64, "{stats:?}");
         }
         Ok(Some(kept))
@@ -171,7 +171,7 @@ fn positions_are_looked_up() {
             assert_eq!(log.first_seq_id_since(0)?, SeqId(1));
             assert_eq!(log.record(SeqId(3))?.unwrap().stream, KEPT);
         }
-        log.first_log_offset_since(PURGED, 0).map(|_| None)
+        log.stream(PURGED).first_log_offset_since(0).map(|_| None)
     });
 }
 
@@ -197,7 +197,7 @@ fn log_is_copied() {
 fn growing_segment_is_inspected() {
     let files = MemoryStorage::new();
     let log = open(&manual_options().segment_bytes(4 << 20), &files);
-    let append = || log.append(KEPT, &batch(0, 1, 20_000)).unwrap().first_seq_id;
+    let append = || log.stream(KEPT).append(&batch(0, 1, 20_000)).unwrap().first_seq_id;
     // The first segments of a log are small.
     let is_large =
         |name: &String| files.open(name, Access::Read).is_ok_and(|file| file.size().unwrap() >= 2 << 20);

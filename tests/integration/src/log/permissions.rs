@@ -12,7 +12,7 @@ use testkit::{batch, files, manual_options, stream};
 
 fn write_two_streams(log: &Log) {
     for n in 0..40 {
-        log.append(stream(u128::from(n % 2)), &batch(n, 1, 4_000)).unwrap();
+        log.stream(stream(u128::from(n % 2))).append(&batch(n, 1, 4_000)).unwrap();
     }
 }
 
@@ -37,11 +37,11 @@ fn maintain(directory: &Path, mode: u32, group: u32) {
         }
     };
     let log = manual_options().recycle(true).open(directory).unwrap();
-    log.delete_stream(stream(0)).unwrap();
+    log.stream(stream(0)).delete().unwrap();
     assert!(log.compact(&CompactOptions::new()).unwrap().rewritten > 0);
     check("a compaction");
     write_two_streams(&log);
-    (0..2).for_each(|n| log.delete_stream(stream(n)).unwrap());
+    (0..2).for_each(|n| log.stream(stream(n)).delete().unwrap());
     log.run_maintenance().unwrap();
     write_two_streams(&log);
     check("recycling");

@@ -48,7 +48,7 @@ fn zero_fill_is_infrequent_and_never_overwrites_records() {
         // Include some batches that are too large to trigger a zero fill.
         let records = if n % 50 == 49 { 40 } else { 1 + n % 3 };
         let batch = batch(next, records, 4_000);
-        log.append(stream(1), &batch).unwrap();
+        log.stream(stream(1)).append(&batch).unwrap();
         appended.extend(batch.iter().map(<[u8]>::to_vec));
         next += records;
     }
@@ -63,7 +63,7 @@ fn segments_grow_and_fill_under_load() {
     let directory = tempfile::tempdir().unwrap();
     let log = Options::new().segment_bytes(16 << 20).open(directory.path()).unwrap();
     let batch = batch(0, 25, 4_000);
-    let pending: Vec<_> = (0..600).map(|_| log.submit(stream(1), &batch).unwrap()).collect();
+    let pending: Vec<_> = (0..600).map(|_| log.stream(stream(1)).submit(&batch).unwrap()).collect();
     for append in pending {
         append.wait().unwrap();
     }
@@ -94,7 +94,7 @@ fn file_sizes(storage: &MemoryStorage) -> (u64, u64) {
 
 fn append(log: &Log, records: u64, len: usize) {
     for n in 0..records {
-        log.append(stream(1), &batch(n, 1, len)).unwrap();
+        log.stream(stream(1)).append(&batch(n, 1, len)).unwrap();
         log.run_maintenance().unwrap();
     }
 }

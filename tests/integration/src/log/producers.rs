@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use stratalog::storage::MemoryStorage;
-use stratalog::{AppendOptions, Error, Log, Maintenance, ProducerId, SeqId};
+use stratalog::{AppendOptions, Error, Log, LogOffset, Maintenance, ProducerId, SeqId};
 use testkit::{batch, buffered_options, open, sampled_tests, stream};
 
 fn producer(n: u64) -> ProducerId {
@@ -16,7 +16,8 @@ fn with_sequence(n: u64, sequence: u64) -> AppendOptions {
 }
 
 fn append(log: &Log, n: u64, sequence: u64) -> Result<SeqId, Error> {
-    log.append_with(stream(1), &batch(n, 1, 20), &with_sequence(n, sequence))
+    log.stream(stream(1))
+        .append_with(&batch(n, 1, 20), &with_sequence(n, sequence))
         .map(|appended| appended.first_seq_id)
 }
 
@@ -72,11 +73,11 @@ fn new_producer_is_rejected_when_table_is_full() {
     // Existing producers and appends without a producer ID are unaffected.
     assert_eq!(append(&log, 0, 1).unwrap(), SeqId(1));
     assert_eq!(append(&log, 0, 2).unwrap(), SeqId(4));
-    log.append(stream(1), &batch(9, 1, 20)).unwrap();
+    log.stream(stream(1)).append(&batch(9, 1, 20)).unwrap();
 
-    let error = log.forget_producers(SeqId(9)).unwrap_err();
+    let error = log.admin().forget_producers(SeqId(9)).unwrap_err();
     assert!(matches!(error, Error::NotCommitted { .. }), "{error}");
-    assert_eq!(log.forget_producers(SeqId(2)).unwrap(), 1);
+    assert_eq!(log.admin().forget_producers(SeqId(2)).unwrap(), 1);
     assert_eq!((log.stats().producers, log.last_sequence(producer(1))), (2, None));
     append(&log, 3, 1).unwrap();
     assert!(append(&log, 1, 2).is_err());
@@ -91,8 +92,8 @@ fn new_producer_is_rejected_when_table_is_full() {
 fn rejected_append_does_not_register_producer() {
     let storage = MemoryStorage::new();
     let log = open(&buffered_options().max_producers(1), &storage);
-    let condition = with_sequence(1, 1).first_seq_id(SeqId(7));
-    assert!(log.append_with(stream(1), &batch(0, 1, 20), &condition).is_err());
+    let condition = with_sequence(1, 1).first_log_offset(LogOffset(7));
+    assert!(log.stream(stream(1)).append_with(&batch(0, 1, 20), &condition).is_err());
     assert_eq!(log.stats().producers, 0);
     append(&log, 2, 1).unwrap();
     assert_eq!(log.stats().producers, 1);
@@ -113,9 +114,9 @@ fn checkpoint_write_amplification_is_bounded(count: u64) {
         let before = log.stats().checkpoint_generation;
         let batch_bytes = 64 << 10;
         for n in 0..appended / batch_bytes {
-            log.append(stream(2), &batch(n, 1, batch_bytes as usize)).unwrap();
+            log.stream(stream(2)).append(&batch(n, 1, batch_bytes as usize)).unwrap();
             // Without throttling, each purge would write two checkpoints to free a segment or two.
-            log.purge(stream(2), log.committed()).unwrap();
+            log.stream(stream(2)).purge(log.committed()).unwrap();
             log.run_maintenance().unwrap();
         }
         (log.stats().checkpoint_generation - before) * size

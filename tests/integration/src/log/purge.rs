@@ -23,22 +23,22 @@ fn index_count(storage: &MemoryStorage) -> usize {
 fn read_below_purge_point_fails_then_resumes() {
     let log = open(&small_options(), &MemoryStorage::new());
     fill(&log, stream(1), 10);
-    let point = log.purge(stream(1), SeqId(4)).unwrap();
+    let point = log.stream(stream(1)).purge(SeqId(4)).unwrap();
     assert_eq!((point.seq_id, point.log_offset), (SeqId(4), LogOffset(4)));
-    assert_eq!(log.purge_point(stream(1)), Some(point));
+    assert_eq!(log.stream(stream(1)).purge_point(), Some(point));
 
     let is_purged =
         |error: Error| matches!(error, Error::Purged { seq_id: SeqId(4), log_offset: LogOffset(4), .. });
     for start in [1, 4] {
-        let mut reader = log.stream_reader(stream(1), LogOffset(start)..).unwrap();
+        let mut reader = log.stream(stream(1)).read(LogOffset(start)..).unwrap();
         assert!(is_purged(reader.next_record().unwrap_err()));
         assert_eq!(reader.next_record().unwrap().unwrap().log_offset, LogOffset(5));
-        let mut reader = log.stream_reader_by_seq_id(stream(1), SeqId(start)..).unwrap();
+        let mut reader = log.stream(stream(1)).read(SeqId(start)..).unwrap();
         assert!(is_purged(reader.next_record().unwrap_err()));
         assert_eq!(reader.next_record().unwrap().unwrap().seq_id, SeqId(5));
     }
     assert!(is_purged(log.record(SeqId(4)).unwrap_err()));
-    assert!(is_purged(log.record_at(stream(1), LogOffset(2)).unwrap_err()));
+    assert!(is_purged(log.stream(stream(1)).record(LogOffset(2)).unwrap_err()));
     assert_eq!(log.record(SeqId(5)).unwrap().unwrap().log_offset, LogOffset(5));
     // A reader with an unbounded range starts at the first live record.
     assert_eq!(read_stream(&log, stream(1)).len(), 6);
@@ -49,28 +49,28 @@ fn read_below_purge_point_fails_then_resumes() {
 fn purge_is_blocked_by_cursor() {
     let log = open(&small_options(), &MemoryStorage::new());
     fill(&log, stream(1), 10);
-    assert_eq!(log.purge_consumed(stream(1)).unwrap(), None);
-    log.advance_cursor(stream(1), "slow", SeqId(3)).unwrap();
-    log.advance_cursor(stream(1), "fast", SeqId(9)).unwrap();
-    let error = log.purge(stream(1), SeqId(4)).unwrap_err();
+    assert_eq!(log.stream(stream(1)).purge_consumed().unwrap(), None);
+    log.stream(stream(1)).cursor("slow").advance(SeqId(3)).unwrap();
+    log.stream(stream(1)).cursor("fast").advance(SeqId(9)).unwrap();
+    let error = log.stream(stream(1)).purge(SeqId(4)).unwrap_err();
     assert!(
         matches!(&error, Error::BlockedByCursor { cursor, current: SeqId(3), .. } if cursor == "slow"),
         "{error}"
     );
     assert_eq!(read_all(&log).len(), 10);
-    assert_eq!(log.purge_consumed(stream(1)).unwrap().unwrap().seq_id, SeqId(3));
+    assert_eq!(log.stream(stream(1)).purge_consumed().unwrap().unwrap().seq_id, SeqId(3));
     assert_eq!(read_all(&log).len(), 7);
     // A cursor cannot be placed before the purge point.
-    assert!(matches!(log.rollback_cursor(stream(1), "fast", SeqId(2)), Err(Error::Purged { .. })));
-    assert!(matches!(log.advance_cursor(stream(1), "new", SeqId(2)), Err(Error::Purged { .. })));
-    log.rollback_cursor(stream(1), "fast", SeqId(3)).unwrap();
+    assert!(matches!(log.stream(stream(1)).cursor("fast").rollback(SeqId(2)), Err(Error::Purged { .. })));
+    assert!(matches!(log.stream(stream(1)).cursor("new").advance(SeqId(2)), Err(Error::Purged { .. })));
+    log.stream(stream(1)).cursor("fast").rollback(SeqId(3)).unwrap();
 }
 
 #[test]
 fn purge_beyond_last_record_is_rejected() {
     let log = open(&small_options(), &MemoryStorage::new());
     fill(&log, stream(1), 3);
-    let error = log.purge(stream(1), SeqId(4)).unwrap_err().to_string();
+    let error = log.stream(stream(1)).purge(SeqId(4)).unwrap_err().to_string();
     assert!(error.contains("at most SeqId 3") && error.contains("found 4"), "{error}");
 }
 
@@ -81,11 +81,11 @@ fn fully_purged_segments_are_removed_immediately() {
     let last = fill(&log, stream(1), 100);
     let before = segment_names(&storage).len();
     assert!(before >= 6);
-    log.purge(stream(1), last).unwrap();
+    log.stream(stream(1)).purge(last).unwrap();
     assert_eq!(segment_names(&storage).len(), 1, "{:?}", segment_names(&storage));
     assert!(index_count(&storage) <= 1);
     assert_eq!(read_all(&log), []);
-    let next = log.append(stream(1), &batch(0, 1, 9)).unwrap();
+    let next = log.stream(stream(1)).append(&batch(0, 1, 9)).unwrap();
     assert_eq!(next.first_log_offset, LogOffset(101));
     assert!(next.first_seq_id > last);
     for reopened in [open(&small_options(), &storage.copy().unwrap()), {
@@ -93,7 +93,7 @@ fn fully_purged_segments_are_removed_immediately() {
         open(&small_options(), &storage)
     }] {
         assert_eq!(read_all(&reopened).len(), 1);
-        assert_eq!(reopened.stream(stream(1)).unwrap().unwrap().last_log_offset, LogOffset(101));
+        assert_eq!(reopened.stream(stream(1)).stats().unwrap().last_log_offset, LogOffset(101));
         assert!(matches!(reopened.record(SeqId(1)), Err(Error::Gone { .. })));
     }
 }
@@ -105,8 +105,8 @@ fn live_record_pins_only_its_segment() {
     fill(&log, stream(1), 40);
     let survivor = fill(&log, stream(2), 1);
     let last = fill(&log, stream(1), 60);
-    log.purge(stream(1), last).unwrap();
-    let segments = log.directory_stats().unwrap().segments;
+    log.stream(stream(1)).purge(last).unwrap();
+    let segments = log.admin().directory_stats().unwrap().segments;
     let pins: Vec<_> = segments.iter().filter_map(|segment| segment.pinned_by.as_ref()).collect();
     assert_eq!(pins.len(), 1);
     assert_eq!((pins[0].stream, pins[0].cursor.as_deref()), (stream(2), None));
@@ -123,9 +123,9 @@ fn live_record_pins_only_its_segment() {
     let log = open(&small_options(), &storage);
     assert_eq!(read_all(&log), expected);
     // Deleting the stream unpins the segment.
-    log.delete_stream(stream(2)).unwrap();
+    log.stream(stream(2)).delete().unwrap();
     fill(&log, stream(3), 20);
-    log.purge(stream(3), SeqId(survivor.0 + 61)).ok();
+    log.stream(stream(3)).purge(SeqId(survivor.0 + 61)).ok();
     assert_eq!(read_stream(&log, stream(2)), []);
 }
 
@@ -137,7 +137,7 @@ fn repeated_fill_and_purge_uses_constant_space() {
     for round in 0..20 {
         let last = fill(&log, stream(1), 150);
         peaks.push(segment_names(&storage).len());
-        log.purge(stream(1), last).unwrap();
+        log.stream(stream(1)).purge(last).unwrap();
         assert!(segment_names(&storage).len() <= 2, "round {round}: {:?}", segment_names(&storage));
         assert!(storage.list().unwrap().len() <= 10, "round {round}: {:?}", storage.list().unwrap());
         if round % 4 == 3 {
@@ -146,7 +146,7 @@ fn repeated_fill_and_purge_uses_constant_space() {
         }
     }
     assert!(peaks[19] <= peaks[0] + 3, "{peaks:?}");
-    assert_eq!(log.stream(stream(1)).unwrap().unwrap().last_log_offset, LogOffset(20 * 150));
+    assert_eq!(log.stream(stream(1)).stats().unwrap().last_log_offset, LogOffset(20 * 150));
 }
 
 #[test]
@@ -154,10 +154,10 @@ fn purged_active_segment_is_removed_after_roll() {
     let storage = MemoryStorage::new();
     let log = open(&small_options(), &storage);
     let last = fill(&log, stream(1), 5);
-    log.purge(stream(1), last).unwrap();
+    log.stream(stream(1)).purge(last).unwrap();
     let first = segment_names(&storage)[0].clone();
     // This record does not fit, so it starts a new segment.
-    log.append(stream(2), &Batch::one(&payload(0, 61_000))).unwrap();
+    log.stream(stream(2)).append(&Batch::one(&payload(0, 61_000))).unwrap();
     wait_until("the first segment is removed", || !segment_names(&storage).contains(&first));
     assert_eq!(read_stream(&log, stream(2)).first().unwrap().log_offset, LogOffset(1));
 }
@@ -168,22 +168,22 @@ fn deleted_stream_is_empty_and_keeps_its_offsets() {
     let log = open(&small_options(), &storage);
     fill(&log, stream(1), 30);
     fill(&log, stream(2), 5);
-    log.advance_cursor(stream(1), "a", SeqId(3)).unwrap();
-    log.delete_stream(stream(1)).unwrap();
+    log.stream(stream(1)).cursor("a").advance(SeqId(3)).unwrap();
+    log.stream(stream(1)).delete().unwrap();
     assert_eq!(log.cursors(), []);
     assert_eq!(read_stream(&log, stream(1)), []);
     assert_eq!(read_all(&log).len(), 5);
     let committed = log.committed();
-    log.delete_stream(stream(1)).unwrap();
-    log.delete_stream(stream(9)).unwrap();
+    log.stream(stream(1)).delete().unwrap();
+    log.stream(stream(9)).delete().unwrap();
     assert_eq!(log.committed(), committed, "a no-op deletion wrote a control record");
     log.close().unwrap();
     let log = open(&small_options(), &storage);
-    let appended = log.append(stream(1), &batch(0, 2, 10)).unwrap();
+    let appended = log.stream(stream(1)).append(&batch(0, 2, 10)).unwrap();
     assert_eq!(appended.first_log_offset, LogOffset(31));
     assert!(appended.first_seq_id > committed);
     assert_eq!(read_stream(&log, stream(1)).len(), 2);
-    assert_eq!(log.backlog(stream(1), "a"), 2);
+    assert_eq!(log.stream(stream(1)).cursor("a").backlog(), 2);
 }
 
 #[test]
@@ -192,11 +192,11 @@ fn overtaken_reader_fails_once_then_resumes() {
     let log = open(&small_options(), &storage);
     fill(&log, stream(1), 60);
     fill(&log, stream(2), 2);
-    let mut stream_reader = log.stream_reader(stream(1), ..).unwrap();
+    let mut stream_reader = log.stream(stream(1)).read(..).unwrap();
     let mut log_reader = log.reader(..).unwrap();
     let first = stream_reader.next_record().unwrap().unwrap();
     assert_eq!(log_reader.next_record().unwrap().unwrap(), first);
-    log.purge(stream(1), SeqId(50)).unwrap();
+    log.stream(stream(1)).purge(SeqId(50)).unwrap();
     // A record stays valid after its segment is freed.
     assert_eq!(first.payload, payload(0, 4_000));
     let mut offsets = Vec::new();
@@ -225,14 +225,14 @@ fn follower_sees_purges() {
     let reader = buffered_options().open_storage_read_only(Arc::new(storage)).unwrap();
     let mut slow_reader = reader.reader(..).unwrap();
     assert_eq!(slow_reader.next_record().unwrap().unwrap().seq_id, SeqId(1));
-    log.purge(stream(1), SeqId(60)).unwrap();
+    log.stream(stream(1)).purge(SeqId(60)).unwrap();
     // The reader skips the segments that were removed and still returns the live records.
     let rest: Vec<u64> = slow_reader.map(|record| record.unwrap().seq_id.0).collect();
     assert!(rest.ends_with(&[61, 62, 63]), "{rest:?}");
     reader.refresh().unwrap();
     assert_eq!(read_all(&reader).len(), 3);
-    assert_eq!(reader.streams().unwrap().len(), 2);
-    assert_eq!(reader.stream(stream(1)).unwrap().unwrap().last_log_offset, LogOffset(60));
+    assert_eq!(reader.streams().len(), 2);
+    assert_eq!(reader.stream(stream(1)).stats().unwrap().last_log_offset, LogOffset(60));
 }
 
 #[test]
@@ -245,7 +245,7 @@ fn concurrent_readers_see_live_records_in_order() {
         for _ in 0..3 {
             scope.spawn(|| {
                 let mut last = 0;
-                let mut reader = log.stream_reader(live, ..).unwrap();
+                let mut reader = log.stream(live).read(..).unwrap();
                 while !stop.load(Ordering::Relaxed) {
                     while let Some(record) = reader.next_record().unwrap() {
                         last += 1;
@@ -261,9 +261,9 @@ fn concurrent_readers_see_live_records_in_order() {
             });
         }
         for round in 0..30 {
-            log.append(live, &batch(round, 1, 50)).unwrap();
+            log.stream(live).append(&batch(round, 1, 50)).unwrap();
             let last = fill(&log, stream(1), 25);
-            log.purge(stream(1), last).unwrap();
+            log.stream(stream(1)).purge(last).unwrap();
         }
         stop.store(true, Ordering::Relaxed);
     });
@@ -275,7 +275,7 @@ fn corrupt_segment_with_live_record_is_not_freed() {
     let storage = MemoryStorage::new();
     let log = open(&small_options(), &storage);
     fill(&log, stream(1), 3);
-    log.append(stream(2), &Batch::one(b"live, and the only one of its stream here")).unwrap();
+    log.stream(stream(2)).append(["live, and the only one of its stream here"]).unwrap();
     fill(&log, stream(1), 40);
     let last = fill(&log, stream(1), 1);
     log.close().unwrap();
@@ -292,9 +292,9 @@ fn corrupt_segment_with_live_record_is_not_freed() {
         }
     }
     let log = open(&small_options(), &storage);
-    let result = log.stream_reader(stream(2), LogOffset(1)..).unwrap().next_record();
+    let result = log.stream(stream(2)).read(LogOffset(1)..).unwrap().next_record();
     assert!(result.is_err(), "{result:?}");
-    log.purge(stream(1), last).unwrap();
+    log.stream(stream(1)).purge(last).unwrap();
     assert!(segment_names(&storage).contains(&first), "a segment with a live record was freed");
 }
 
@@ -305,7 +305,7 @@ fn follower_continues_after_its_segment_is_freed() {
     fill(&log, stream(1), 5);
     let follower = open_follower(&quiet_options(), &storage);
     let last = fill(&log, stream(1), 60);
-    log.purge(stream(1), last).unwrap();
+    log.stream(stream(1)).purge(last).unwrap();
     let last = fill(&log, stream(1), 3);
     log.sync().unwrap();
     fill(&log, stream(1), 1);
@@ -319,7 +319,7 @@ fn follower_opens_after_purge() {
     let storage = MemoryStorage::new();
     let log = open(&quiet_options(), &storage);
     let last = fill(&log, stream(1), 60);
-    log.purge(stream(1), last).unwrap();
+    log.stream(stream(1)).purge(last).unwrap();
     open_follower(&quiet_options(), &storage);
 }
 
@@ -334,7 +334,7 @@ fn follower_opens_while_checkpointed_segment_is_freed() {
     let after: Hook = Arc::new(move |operation, name| {
         if operation == "open" && name.starts_with("checkpoint-1") && !done.swap(true, Ordering::SeqCst) {
             let last = fill(&hook_log, stream(1), 60);
-            hook_log.purge(stream(1), last).unwrap();
+            hook_log.stream(stream(1)).purge(last).unwrap();
             fill(&hook_log, stream(1), 2);
         }
         Ok(())
@@ -349,14 +349,14 @@ fn follower_opens_while_checkpointed_segment_is_freed() {
 fn finished_reader_ignores_purge() {
     let log = open(&small_options(), &MemoryStorage::new());
     fill(&log, stream(1), 10);
-    let mut by_offset = log.stream_reader(stream(1), LogOffset(1)..=LogOffset(5)).unwrap();
-    let mut by_seq_id = log.stream_reader_by_seq_id(stream(1), SeqId(1)..=SeqId(5)).unwrap();
+    let mut by_offset = log.stream(stream(1)).read(LogOffset(1)..=LogOffset(5)).unwrap();
+    let mut by_seq_id = log.stream(stream(1)).read(SeqId(1)..=SeqId(5)).unwrap();
     for _ in 0..5 {
         by_offset.next_record().unwrap().unwrap();
         by_seq_id.next_record().unwrap().unwrap();
     }
     assert!(by_offset.is_finished());
-    log.purge(stream(1), SeqId(8)).unwrap();
+    log.stream(stream(1)).purge(SeqId(8)).unwrap();
     assert!(by_seq_id.next_record().unwrap().is_none());
     assert!(by_offset.next_record().unwrap().is_none());
 }
@@ -368,12 +368,12 @@ fn failed_segment_removal_is_retried() {
     let log = open(&quiet_options(), &storage);
     let last = fill(&log, stream(1), 60);
     storage.fail("remove", io::ErrorKind::PermissionDenied);
-    let result = log.purge(stream(1), last);
+    let result = log.stream(stream(1)).purge(last);
     assert!(result.is_err());
     storage.heal();
     let last = fill(&log, stream(1), 30);
-    log.purge(stream(1), last).unwrap();
-    log.purge(stream(1), last).unwrap();
+    log.stream(stream(1)).purge(last).unwrap();
+    log.stream(stream(1)).purge(last).unwrap();
     assert!(segment_names(&memory).len() <= 2, "{:?}", segment_names(&memory));
 }
 
@@ -396,13 +396,13 @@ fn retry_of_committed_batch_is_not_reported_as_failed() {
         .open_storage(Arc::new(HookedStorage::around(Arc::new(memory), before, no_hook())))
         .unwrap();
     let append_options = AppendOptions::new().producer(ProducerId::from_u128(7), 1);
-    let first = log.append_with(stream(1), &batch(0, 1, 100), &append_options).unwrap();
+    let first = log.stream(stream(1)).append_with(&batch(0, 1, 100), &append_options).unwrap();
     gate.close();
-    let leader = spawn_with(&log, |log| log.append(stream(2), &batch(1, 1, 100)));
+    let leader = spawn_with(&log, |log| log.stream(stream(2)).append(&batch(1, 1, 100)));
     gate.wait_until_blocked();
     // Stage another append and a retry of the committed batch behind the blocked group.
-    let staged = log.submit(stream(2), &batch(2, 1, 100)).unwrap();
-    let retry = log.submit_with(stream(1), &batch(0, 1, 100), &append_options).unwrap();
+    let staged = log.stream(stream(2)).submit(&batch(2, 1, 100)).unwrap();
+    let retry = log.stream(stream(1)).submit_with(&batch(0, 1, 100), &append_options).unwrap();
     failing.store(true, Ordering::SeqCst);
     gate.open();
     assert!(leader.join().unwrap().is_err() && staged.wait().is_err());
@@ -419,12 +419,12 @@ fn repeated_purge_is_a_no_op() {
     let log = open(&quiet_options(), &MemoryStorage::new());
     fill(&log, stream(1), 3);
     let last = fill(&log, stream(2), 3);
-    log.advance_cursor(stream(1), "c", last).unwrap();
-    log.purge_consumed(stream(1)).unwrap();
+    log.stream(stream(1)).cursor("c").advance(last).unwrap();
+    log.stream(stream(1)).purge_consumed().unwrap();
     let before = log.committed();
     for _ in 0..10 {
-        log.purge_consumed(stream(1)).unwrap();
-        log.purge(stream(1), last).unwrap();
+        log.stream(stream(1)).purge_consumed().unwrap();
+        log.stream(stream(1)).purge(last).unwrap();
     }
     assert_eq!(log.committed(), before, "a no-op purge wrote a control record");
 }
@@ -438,7 +438,7 @@ fn follower_lookup_of_freed_record_fails_cleanly() {
     fill(&log, stream(1), 1);
     let follower = open_follower(&quiet_options(), &storage);
     let last = fill(&log, stream(1), 3);
-    log.purge(stream(1), last).unwrap();
+    log.stream(stream(1)).purge(last).unwrap();
     fill(&log, stream(1), 2);
     let result = follower.record(SeqId(3));
     assert!(matches!(result, Err(Error::Gone { .. } | Error::Purged { .. })), "{result:?}");
@@ -453,8 +453,8 @@ fn follower_readers_tolerate_freed_segments() {
     fill(&log, stream(1), 1);
     let follower = open_follower(&quiet_options(), &storage);
     let last = fill(&log, stream(1), 3);
-    log.purge(stream(1), last).unwrap();
-    let mut reader = follower.stream_reader(stream(1), ..).unwrap();
+    log.stream(stream(1)).purge(last).unwrap();
+    let mut reader = follower.stream(stream(1)).read(..).unwrap();
     let result = reader.next_record();
     assert!(matches!(result, Ok(_) | Err(Error::Gone { .. } | Error::Purged { .. })), "{result:?}");
     let mut reader = follower.reader(..).unwrap();
@@ -475,17 +475,17 @@ fn delete_racing_with_advance_leaves_valid_cursors() {
     });
     let log = open(&quiet_options(), &HookedStorage::around(Arc::new(memory.clone()), before, no_hook()));
     fill(&log, stream(1), 10);
-    log.advance_cursor(stream(1), "c", SeqId(2)).unwrap();
+    log.stream(stream(1)).cursor("c").advance(SeqId(2)).unwrap();
     gate.close();
-    let delete = spawn_with(&log, |log| log.delete_stream(stream(1)));
+    let delete = spawn_with(&log, |log| log.stream(stream(1)).delete());
     gate.wait_until_blocked();
-    let advance = spawn_with(&log, |log| log.advance_cursor(stream(1), "c", SeqId(5)));
+    let advance = spawn_with(&log, |log| log.stream(stream(1)).cursor("c").advance(SeqId(5)));
     thread::sleep(Duration::from_millis(200));
     gate.open();
     delete.join().unwrap().unwrap();
     // The update is either rejected or deleted along with the stream.
     drop(advance.join().unwrap());
-    let point = log.purge_point(stream(1)).unwrap().seq_id;
+    let point = log.stream(stream(1)).purge_point().unwrap().seq_id;
     assert!(log.cursors().iter().all(|cursor| cursor.seq_id >= point), "a cursor below the purge point");
     fill(&log, stream(1), 3);
     log.close().unwrap();

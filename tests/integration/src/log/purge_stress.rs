@@ -13,21 +13,21 @@ fn purge_or_advance(log: &Log, rng: &mut Rng) {
     let id = stream(rng.u128(1..=3));
     let position = SeqId(log.committed().0.saturating_sub(rng.u64(..40)));
     match rng.u8(..4) {
-        0 => match log.purge(id, position) {
+        0 => match log.stream(id).purge(position) {
             Ok(_) | Err(Error::BlockedByCursor { .. }) => {}
             Err(error) => panic!("{error}"),
         },
-        1 => drop(log.purge_consumed(id).unwrap()),
-        2 => match log.advance_cursor(id, "c", position) {
+        1 => drop(log.stream(id).purge_consumed().unwrap()),
+        2 => match log.stream(id).cursor("c").advance(position) {
             Ok(_) | Err(Error::CursorDirection { .. } | Error::Purged { .. }) => {}
             Err(error) => panic!("{error}"),
         },
-        _ if rng.u8(..10) == 0 => log.delete_stream(id).unwrap(),
+        _ if rng.u8(..10) == 0 => log.stream(id).delete().unwrap(),
         _ => {}
     }
     // A purge never passes a cursor. Only this thread moves either, so the check does not race.
     for cursor in log.cursors() {
-        let point = log.purge_point(cursor.stream);
+        let point = log.stream(cursor.stream).purge_point();
         assert!(point.is_none_or(|point| point.log_offset <= cursor.log_offset), "{point:?} {cursor:?}");
     }
 }
@@ -57,11 +57,11 @@ fn read_randomly(log: &Log, rng: &mut Rng) {
     let start = SeqId(log.committed().0.saturating_sub(rng.u64(..120)).max(1));
     match rng.u8(..5) {
         0 => assert_ascending(log.reader(start..).unwrap().skip_purged().take(60)),
-        1 | 2 => assert_contiguous(log.stream_reader_by_seq_id(id, start..).unwrap(), id),
+        1 | 2 => assert_contiguous(log.stream(id).read(start..).unwrap(), id),
         3 => {
-            let end = log.stream(id).unwrap().map_or(1, |stats| stats.last_log_offset.next().0);
+            let end = log.stream(id).stats().map_or(1, |stats| stats.last_log_offset.next().0);
             let start = LogOffset(end.saturating_sub(rng.u64(..50)).max(1));
-            assert_contiguous(log.stream_reader(id, start..).unwrap(), id);
+            assert_contiguous(log.stream(id).read(start..).unwrap(), id);
         }
         _ => match log.record(start) {
             Ok(_) | Err(Error::Purged { .. } | Error::Gone { .. }) => {}
@@ -69,9 +69,9 @@ fn read_randomly(log: &Log, rng: &mut Rng) {
         },
     }
     if rng.u8(..50) == 0 {
-        log.directory_stats().unwrap();
+        log.admin().directory_stats().unwrap();
         log.backlogs("c", 1).unwrap();
-        log.streams().unwrap();
+        let _ = log.streams();
     }
 }
 
@@ -89,7 +89,7 @@ fn stress(durability: Durability, mode: ReadMode, on_disk: bool, seconds: f64) {
     let options =
         small_options().durability(durability).read_mode(mode).idle_sync_delay(Duration::from_millis(1));
     let log = if on_disk { options.open(dir.path()).unwrap() } else { open(&options, &storage) };
-    log.append(stream(1), &batch(1, 1, 100)).unwrap();
+    log.stream(stream(1)).append(&batch(1, 1, 100)).unwrap();
     let seconds = std::env::var("STRESS_SECONDS").map_or(seconds, |value| value.parse().unwrap());
     let deadline = Instant::now() + Duration::from_secs_f64(seconds);
     run_threads(5, |role| {
@@ -97,7 +97,7 @@ fn stress(durability: Durability, mode: ReadMode, on_disk: bool, seconds: f64) {
         for n in (1..).take_while(|_| Instant::now() < deadline) {
             match role {
                 0 => {
-                    log.append(stream(rng.u128(1..=3)), &batch(n, 1, 3_000)).unwrap();
+                    log.stream(stream(rng.u128(1..=3))).append(&batch(n, 1, 3_000)).unwrap();
                     if on_disk || n % 50 == 0 {
                         thread::sleep(Duration::from_micros(300));
                     }

@@ -24,7 +24,7 @@ fn options() -> Options {
 fn append_range(log: &Log, range: Range<u64>) -> stratalog::Result<SeqId> {
     let mut last = SeqId(0);
     for n in range {
-        last = log.append(stream(1), &batch(n, 1, RECORD_BYTES))?.last_seq_id().unwrap();
+        last = log.stream(stream(1)).append(&batch(n, 1, RECORD_BYTES))?.last_seq_id().unwrap();
         log.run_maintenance()?;
     }
     Ok(last)
@@ -40,7 +40,7 @@ fn assert_records(records: &[Record], max_first_offset: u64) {
 }
 
 fn pool_size(log: &Log) -> usize {
-    log.directory_stats().unwrap().recycled.len()
+    log.admin().directory_stats().unwrap().recycled.len()
 }
 
 /// Counts the segments whose header marks the file as recycled.
@@ -62,7 +62,7 @@ fn assert_files_are_reused(storage: impl Storage + Clone + 'static) {
     for round in 0..5 {
         let up_to = append_range(&log, next..next + 150).unwrap();
         let files = log.stats().segments;
-        log.purge(stream(1), SeqId(up_to.0 - 75)).unwrap();
+        log.stream(stream(1)).purge(SeqId(up_to.0 - 75)).unwrap();
         let remaining = log.stats().segments;
         assert!(remaining < files);
         assert!(pool_size(&log) > 0 && pool_size(&log) < remaining, "round {round}");
@@ -73,7 +73,7 @@ fn assert_files_are_reused(storage: impl Storage + Clone + 'static) {
     assert!(reused_segments(&storage) >= 2);
     assert_records(&read_all(&log), next);
     assert_clean(&storage);
-    log.purge(stream(1), SeqId(log.committed().0 - 60)).unwrap();
+    log.stream(stream(1)).purge(SeqId(log.committed().0 - 60)).unwrap();
     assert!(pool_size(&log) > 0);
     let remaining = read_all(&log);
     log.close().unwrap();
@@ -94,7 +94,7 @@ fn freed_segments_are_reused_on_disk() {
     let directory = tempfile::tempdir().unwrap();
     let log = options().open(directory.path()).unwrap();
     let up_to = append_range(&log, 1..200).unwrap();
-    log.purge(stream(1), SeqId(up_to.0 - 100)).unwrap();
+    log.stream(stream(1)).purge(SeqId(up_to.0 - 100)).unwrap();
     assert!(pool_size(&log) > 0);
     append_range(&log, 200..400).unwrap();
     assert!(reused_segments(&DiskStorage::existing(directory.path()).unwrap()) > 0);
@@ -110,7 +110,7 @@ fn referenced_records_never_change() {
     let records = read_stream(&log, stream(1));
     let follower_records = read_all(&follower);
     assert_eq!(follower_records.len(), 399);
-    log.purge(stream(1), SeqId(up_to.0 - 40)).unwrap();
+    log.stream(stream(1)).purge(SeqId(up_to.0 - 40)).unwrap();
     assert_eq!(pool_size(&log), 0, "mapped segments must not be recycled");
     append_range(&log, 400..800).unwrap();
     assert_records(&records, 1);
@@ -122,9 +122,9 @@ fn referenced_records_never_change() {
     append_range(&log, 800..1200).unwrap();
     assert!(record.payload[..] == payload(11, RECORD_BYTES)[..]);
     let last = read_stream(&log, stream(1)).pop().unwrap();
-    log.purge(stream(1), SeqId(log.committed().0 - 1)).unwrap();
+    log.stream(stream(1)).purge(SeqId(log.committed().0 - 1)).unwrap();
     append_range(&log, 1200..1600).unwrap();
-    log.purge(stream(1), SeqId(log.committed().0 - 1)).unwrap();
+    log.stream(stream(1)).purge(SeqId(log.committed().0 - 1)).unwrap();
     append_range(&log, 1600..2000).unwrap();
     assert!(last.payload[..] == payload(1199, RECORD_BYTES)[..]);
 }
@@ -139,18 +139,18 @@ fn borrowed_record_never_changes() {
     let fill_and_purge = |range: Range<u64>| {
         let up_to = append_range(&log, range).unwrap();
         let reuses = reused_segments(&storage);
-        log.purge(stream(1), SeqId(up_to.0 - 40)).unwrap();
+        log.stream(stream(1)).purge(SeqId(up_to.0 - 40)).unwrap();
         reuses
     };
     append_range(&log, 1..200).unwrap();
-    let mut reader = log.stream_reader(stream(1), ..).unwrap();
+    let mut reader = log.stream(stream(1)).read(..).unwrap();
     let borrowed = reader.next_ref().unwrap().unwrap();
     assert!(fill_and_purge(200..400) + fill_and_purge(400..600) > 0);
     assert!(*borrowed.payload == payload(1, RECORD_BYTES)[..]);
     let owned = borrowed.to_record();
 
     assert!(matches!(reader.next_ref(), Err(Error::Purged { .. })));
-    let point = log.purge_point(stream(1)).unwrap();
+    let point = log.stream(stream(1)).purge_point().unwrap();
     assert_eq!(reader.next_ref().unwrap().unwrap().log_offset.0, point.log_offset.0 + 1);
     drop(reader);
     assert!(fill_and_purge(600..800) + fill_and_purge(800..1000) > 0);
@@ -169,13 +169,13 @@ fn follower_records_never_change() {
     assert!(follower_records.len() > 190);
     // The records keep the mapping alive after the file is closed.
     drop(follower);
-    log.purge(stream(1), SeqId(up_to.0 - 40)).unwrap();
+    log.stream(stream(1)).purge(SeqId(up_to.0 - 40)).unwrap();
     assert_eq!(pool_size(&log), 0);
     let mut reuses = 0;
     for round in 1..4 {
         append_range(&log, round * 200..(round + 1) * 200).unwrap();
         reuses += reused_segments(&DiskStorage::existing(directory.path()).unwrap());
-        log.purge(stream(1), SeqId(log.committed().0 - 40)).unwrap();
+        log.stream(stream(1)).purge(SeqId(log.committed().0 - 40)).unwrap();
     }
     assert!(reuses > 0);
     assert_records(&follower_records, 1);
@@ -200,7 +200,7 @@ fn hard_linked_file_is_not_reused() {
     // Skip the active segment, which still changes.
     contents.sort();
     contents.pop();
-    log.purge(stream(1), SeqId(up_to.0 - 40)).unwrap();
+    log.stream(stream(1)).purge(SeqId(up_to.0 - 40)).unwrap();
     assert_eq!(pool_size(&log), 0);
     append_range(&log, 200..400).unwrap();
     assert!(contents.len() > 3);
@@ -212,7 +212,7 @@ fn freed_segments_are_removed_when_recycling_is_off() {
     let original = SimulatedStorage::new(1);
     let log = open(&options(), &original);
     let up_to = append_range(&log, 1..200).unwrap();
-    log.purge(stream(1), SeqId(up_to.0 - 80)).unwrap();
+    log.stream(stream(1)).purge(SeqId(up_to.0 - 80)).unwrap();
     log.run_maintenance().unwrap();
     append_range(&log, 200..240).unwrap();
     let image = original.after_kill();
@@ -222,7 +222,7 @@ fn freed_segments_are_removed_when_recycling_is_off() {
         let before = reused_segments(&storage);
         let up_to = append_range(&log, 240..500).unwrap();
         assert!(reused_segments(&storage) <= before, "a file from the previous session was reused");
-        log.purge(stream(1), SeqId(up_to.0 - 1)).unwrap();
+        log.stream(stream(1)).purge(SeqId(up_to.0 - 1)).unwrap();
         assert_eq!(pool_size(&log), 0);
         append_range(&log, 500..600).unwrap();
         assert_eq!(reused_segments(&storage), 0);
@@ -234,9 +234,9 @@ fn purging_everything_empties_pool() {
     let storage = SimulatedStorage::new(1);
     let log = open(&options(), &storage);
     let up_to = append_range(&log, 1..400).unwrap();
-    log.purge(stream(1), SeqId(up_to.0 - 200)).unwrap();
+    log.stream(stream(1)).purge(SeqId(up_to.0 - 200)).unwrap();
     assert!((1..=4).contains(&pool_size(&log)));
-    log.purge(stream(1), up_to).unwrap();
+    log.stream(stream(1)).purge(up_to).unwrap();
     assert_eq!(log.stats().segments, 1);
     assert_eq!(pool_size(&log), 0);
 }
@@ -247,7 +247,7 @@ fn referenced_records_never_change_in_memory() {
     append_range(&log, 1..400).unwrap();
     let records = read_all(&log);
     for round in 1..5 {
-        log.purge(stream(1), SeqId(log.committed().0 - 1)).unwrap();
+        log.stream(stream(1)).purge(SeqId(log.committed().0 - 1)).unwrap();
         append_range(&log, round * 400..(round + 1) * 400).unwrap();
     }
     assert_records(&records, 1);
@@ -261,7 +261,7 @@ fn stale_frames_never_reappear() {
         let storage = SimulatedStorage::new(call);
         let log = open(&options(), &storage);
         let up_to = append_range(&log, 1..200).unwrap();
-        log.purge(stream(1), SeqId(up_to.0 - 80)).unwrap();
+        log.stream(stream(1)).purge(SeqId(up_to.0 - 80)).unwrap();
         let (acked, purged) = (AtomicU64::new(199), AtomicU64::new(120));
         storage.crash_at_call(storage.calls() + call);
         let _ = run_until_crash(&log, &acked, &purged);
@@ -295,14 +295,14 @@ fn stale_frames_never_reappear() {
 fn run_until_crash(log: &Log, acked: &AtomicU64, purged: &AtomicU64) -> stratalog::Result<()> {
     let mut seq_ids = Vec::new();
     for n in 200..330 {
-        seq_ids.push(log.append(stream(1), &batch(n, 1, RECORD_BYTES))?.last_seq_id().unwrap());
+        seq_ids.push(log.stream(stream(1)).append(&batch(n, 1, RECORD_BYTES))?.last_seq_id().unwrap());
         acked.store(n, Ordering::Relaxed);
         if n % 10 == 0 {
             log.run_maintenance()?;
         }
         if n % 60 == 0 {
             purged.store(n - 30, Ordering::Relaxed);
-            log.purge(stream(1), seq_ids[seq_ids.len() - 31])?;
+            log.stream(stream(1)).purge(seq_ids[seq_ids.len() - 31])?;
         }
     }
     Ok(())

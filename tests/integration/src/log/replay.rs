@@ -22,7 +22,7 @@ fn outcomes(reader: Reader) -> Vec<u64> {
 
 /// Appends one record to each of the given streams.
 fn append_to(log: &Log, streams: &[u128]) {
-    streams.iter().for_each(|n| _ = log.append(stream(*n), &batch(0, 1, 100)).unwrap());
+    streams.iter().for_each(|n| _ = log.stream(stream(*n)).append(&batch(0, 1, 100)).unwrap());
 }
 
 #[test]
@@ -41,21 +41,21 @@ fn read_from_a_position_lost_in_a_power_cut_fails() {
                 log.reader(SeqId(first)..),
                 log.reader(after),
                 log.reader(SeqId(first)..=SeqId(first)),
-                log.stream_reader_by_seq_id(stream(1), SeqId(first)..),
+                log.stream(stream(1)).read(SeqId(first)..),
             ];
             for error in readers.map(Result::unwrap_err) {
                 assert!(matches!(error, Error::NotCommitted { committed: SeqId(50), .. }), "{error}");
             }
-            let error = log.stream_reader(stream(1), LogOffset(first)..).unwrap_err();
+            let error = log.stream(stream(1)).read(LogOffset(first)..).unwrap_err();
             assert!(matches!(error, Error::OutOfRange { .. }) && error.to_string().contains("51"), "{error}");
         }
-        assert!(log.stream_reader(stream(2), LogOffset(2)..).is_err());
+        assert!(log.stream(stream(2)).read(LogOffset(2)..).is_err());
 
         // The position just after the last record is valid, and lookups still return `None`.
         assert_eq!(log.reader(SeqId(51)..).unwrap().count(), 0);
-        assert_eq!(log.stream_reader(stream(1), LogOffset(51)..).unwrap().count(), 0);
-        assert_eq!(log.stream_reader(stream(2), LogOffset(1)..).unwrap().count(), 0);
-        assert_eq!(log.record_at(stream(1), LogOffset(101)).unwrap(), None);
+        assert_eq!(log.stream(stream(1)).read(LogOffset(51)..).unwrap().count(), 0);
+        assert_eq!(log.stream(stream(2)).read(LogOffset(1)..).unwrap().count(), 0);
+        assert_eq!(log.stream(stream(1)).record(LogOffset(101)).unwrap(), None);
     }
 }
 
@@ -67,7 +67,7 @@ fn follower_catches_up_before_it_rejects_a_position() {
     append_to(&log, &[1; 3]);
     assert_eq!(outcomes(follower.reader(SeqId(3)..).unwrap()), [3]);
     append_to(&log, &[1; 3]);
-    assert_eq!(outcomes(follower.stream_reader(stream(1), LogOffset(6)..).unwrap()), [6]);
+    assert_eq!(outcomes(follower.stream(stream(1)).read(LogOffset(6)..).unwrap()), [6]);
 }
 
 #[test]
@@ -75,7 +75,7 @@ fn log_reader_reports_purged_records_after_its_start() {
     let storage = MemoryStorage::new();
     let log = open(&manual_options(), &storage);
     append_to(&log, &[1, 1, 2, 1, 2, 1]);
-    log.purge(stream(2), SeqId(3)).unwrap();
+    log.stream(stream(2)).purge(SeqId(3)).unwrap();
     let check = |log: &Log| {
         assert_eq!(outcomes(log.reader(SeqId(1)..).unwrap()), [0, 1, 2, 4, 5, 6]);
         assert_eq!(outcomes(log.reader(SeqId(3)..).unwrap()), [0, 4, 5, 6]);
@@ -83,7 +83,7 @@ fn log_reader_reports_purged_records_after_its_start() {
         assert_eq!(outcomes(log.reader(SeqId(4)..).unwrap()), [4, 5, 6]);
         assert_eq!(outcomes(log.reader(..).unwrap()), [1, 2, 4, 5, 6]);
         assert_eq!(outcomes(log.reader(SeqId(2)..).unwrap().skip_purged()), [2, 4, 5, 6]);
-        assert_eq!(outcomes(log.stream_reader(stream(2), LogOffset(1)..).unwrap().skip_purged()), [5]);
+        assert_eq!(outcomes(log.stream(stream(2)).read(LogOffset(1)..).unwrap().skip_purged()), [5]);
     };
     check(&log);
     assert_eq!(outcomes(log.reader(SeqId(1)..SeqId(3)).unwrap()), [1, 2]);
@@ -98,7 +98,7 @@ fn log_reader_reports_purged_records_after_its_start() {
 fn log_reader_reports_freed_segments() {
     let log = open(&manual_options(), &MemoryStorage::new());
     let last = fill(&log, stream(1), 100);
-    log.delete_stream(stream(1)).unwrap();
+    log.stream(stream(1)).delete().unwrap();
     assert_eq!(outcomes(log.reader(SeqId(50)..).unwrap()), [0]);
     assert_eq!(outcomes(log.reader(last.next()..).unwrap()), [0; 0]);
 }
@@ -109,11 +109,11 @@ fn log_reader_reports_each_purge_that_overtakes_it_once() {
     append_to(&log, &[1; 6]);
     let mut reader = log.reader(SeqId(1)..).unwrap();
     assert_eq!(reader.next().unwrap().unwrap().seq_id, SeqId(1));
-    log.purge(stream(1), SeqId(1)).unwrap();
+    log.stream(stream(1)).purge(SeqId(1)).unwrap();
     assert_eq!(reader.next().unwrap().unwrap().seq_id, SeqId(2));
-    log.purge(stream(1), SeqId(4)).unwrap();
+    log.stream(stream(1)).purge(SeqId(4)).unwrap();
     assert!(matches!(reader.next(), Some(Err(Error::Purged { seq_id: SeqId(4), .. }))));
-    log.advance_cursor(stream(1), "reader", SeqId(4)).unwrap();
+    log.stream(stream(1)).cursor("reader").advance(SeqId(4)).unwrap();
     assert_eq!(outcomes(reader), [5, 6]);
 }
 
@@ -121,21 +121,21 @@ fn log_reader_reports_each_purge_that_overtakes_it_once() {
 fn purging_inherited_records_affects_only_readers_of_the_fork() {
     let log = open(&manual_options(), &MemoryStorage::new());
     append_to(&log, &[1; 3]);
-    log.fork(stream(1), stream(2), LogOffset(3)).unwrap();
+    log.stream(stream(1)).fork(stream(2), LogOffset(3)).unwrap();
     assert_eq!(outcomes(log.reader(SeqId(1)..).unwrap()), [1, 2, 3]);
-    log.purge(stream(2), SeqId(3)).unwrap();
+    log.stream(stream(2)).purge(SeqId(3)).unwrap();
     assert_eq!(outcomes(log.reader(SeqId(1)..).unwrap()), [1, 2, 3]);
     log.checkpoint().unwrap();
-    assert_eq!(outcomes(log.stream_reader_by_seq_id(stream(2), SeqId(3)..).unwrap()), [0]);
+    assert_eq!(outcomes(log.stream(stream(2)).read(SeqId(3)..).unwrap()), [0]);
 }
 
 #[test]
 fn skipped_log_offsets_are_not_missing_records() {
     let log = open(&manual_options(), &MemoryStorage::new());
-    log.continue_stream_at(stream(1), LogOffset(100)).unwrap();
-    let seq_id = log.append(stream(1), &batch(0, 1, 100)).unwrap().first_seq_id;
+    log.stream(stream(1)).continue_at(LogOffset(100)).unwrap();
+    let seq_id = log.stream(stream(1)).append(&batch(0, 1, 100)).unwrap().first_seq_id;
     assert_eq!(outcomes(log.reader(SeqId(1)..).unwrap()), [seq_id.0]);
-    log.purge(stream(1), seq_id).unwrap();
+    log.stream(stream(1)).purge(seq_id).unwrap();
     assert_eq!(outcomes(log.reader(SeqId(1)..).unwrap()), [0]);
 }
 
@@ -150,7 +150,7 @@ fn repaired_storage() -> MemoryStorage {
     for streams in [&[1, 2, 1][..], &[1, 2, 1], &[3, 1, 1]] {
         // Every session starts a new segment. Large records keep the segments from being merged.
         let log = open(&manual_options(), &storage);
-        streams.iter().for_each(|n| _ = log.append(stream(*n), &batch(0, 1, 15_000)).unwrap());
+        streams.iter().for_each(|n| _ = log.stream(stream(*n)).append(&batch(0, 1, 15_000)).unwrap());
         log.close().unwrap();
     }
     storage.remove(&segment_names(&storage)[1]).unwrap();
@@ -171,7 +171,7 @@ fn io_error_does_not_hide_lost_records() {
             });
             let copy = HookedStorage::around(Arc::new(storage.copy().unwrap()), before, no_hook());
             let log = open(&manual_options(), &copy);
-            let mut reader = log.stream_reader_by_seq_id(stream(n), SeqId(first)..).unwrap();
+            let mut reader = log.stream(stream(n)).read(SeqId(first)..).unwrap();
             countdown.store(failing_call, Ordering::SeqCst);
             let results = std::iter::from_fn(|| reader.next_record().transpose());
             let results = results.filter(|result| !matches!(result, Err(Error::Io { .. })));
@@ -187,7 +187,7 @@ fn io_error_does_not_hide_lost_records() {
 #[test]
 fn stream_reader_by_seq_id_reports_records_lost_at_its_start() {
     let (log, first_lost, last_lost) = repaired_log();
-    let read = |n, first| outcomes(log.stream_reader_by_seq_id(stream(n), SeqId(first)..).unwrap());
+    let read = |n, first| outcomes(log.stream(stream(n)).read(SeqId(first)..).unwrap());
     assert_eq!(read(1, 3), [3, 0, 8, 9]);
     assert_eq!(read(1, first_lost), [0, 8, 9]);
     assert_eq!(read(1, last_lost), [0, 8, 9]);
@@ -195,10 +195,10 @@ fn stream_reader_by_seq_id_reports_records_lost_at_its_start() {
     assert_eq!(read(2, 3), [0]);
     assert_eq!(read(2, last_lost + 1), [0; 0]);
     assert_eq!(read(3, 1), [7]);
-    let bounded = log.stream_reader_by_seq_id(stream(1), SeqId(3)..=SeqId(last_lost)).unwrap();
+    let bounded = log.stream(stream(1)).read(SeqId(3)..=SeqId(last_lost)).unwrap();
     assert_eq!(outcomes(bounded), [3, 0]);
 
-    log.purge(stream(1), SeqId(1)).unwrap();
+    log.stream(stream(1)).purge(SeqId(1)).unwrap();
     log.compact(&CompactOptions::new()).unwrap();
     assert_eq!(read(1, first_lost), [0, 8, 9]);
     assert_eq!(read(1, last_lost + 1), [8, 9]);

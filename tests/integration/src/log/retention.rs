@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use stratalog::storage::MemoryStorage;
 use stratalog::{
-    Batch, CompactOptions, Error, Hub, HubOptions, Log, LogOffset, PullOptions, Record, Retention, SeqId,
-    Start, StreamId, check,
+    Batch, CompactOptions, Error, Log, LogOffset, PullOptions, Record, Retention, SeqId, Start, StreamId,
+    check,
 };
 use testkit::clock::ClockedStorage;
 use testkit::wrapped::{HookedStorage, no_hook};
@@ -28,7 +28,7 @@ fn fill_with_clock(log: &Log, clock: &ClockedStorage, streams: &[u128], rounds: 
     for n in 0..rounds {
         for id in streams {
             clock.advance(SECOND);
-            log.append(stream(*id), &Batch::one(&payload(n, 2_000))).unwrap();
+            log.stream(stream(*id)).append(&Batch::one(&payload(n, 2_000))).unwrap();
         }
     }
 }
@@ -39,9 +39,9 @@ fn age_limit_stops_at_slowest_cursor() {
     let options = manual_options().retention_up_to_cursors(max_age_secs(50));
     let log = open(&options, &clock);
     fill_with_clock(&log, &clock, &[1, 2, 3], 100);
-    log.advance_cursor(stream(2), "slow", SeqId(29)).unwrap();
-    log.advance_cursor(stream(2), "fast", SeqId(299)).unwrap();
-    log.advance_cursor(stream(3), "done", SeqId(300)).unwrap();
+    log.stream(stream(2)).cursor("slow").advance(SeqId(29)).unwrap();
+    log.stream(stream(2)).cursor("fast").advance(SeqId(299)).unwrap();
+    log.stream(stream(3)).cursor("done").advance(SeqId(300)).unwrap();
     log.run_maintenance().unwrap();
     // The clock is at 300 s, and a record that is exactly 50 s old is kept.
     let is_recent = |record: &&Record| record.unix_micros >= 250 * SECOND;
@@ -55,15 +55,15 @@ fn age_limit_stops_at_slowest_cursor() {
     }
     // The slow cursor is at log offset 10.
     assert_eq!(log_offsets(&log, stream(2)), (11..=100).collect::<Vec<_>>());
-    assert_eq!(log.overrun_cursors(), []);
+    assert_eq!(log.admin().overrun_cursors(), []);
     let stats = log.stats().retention;
     assert_eq!((stats.purged_records, stats.unconsumed_records), (83 + 83 + 10, 0));
-    log.advance_cursor(stream(2), "slow", SeqId(299)).unwrap();
+    log.stream(stream(2)).cursor("slow").advance(SeqId(299)).unwrap();
     clock.advance(1000 * SECOND);
     log.run_maintenance().unwrap();
     assert_eq!(read_all(&log).iter().map(|record| record.stream).collect::<Vec<_>>(), []);
-    assert!(log.directory_stats().unwrap().segments.len() <= 2);
-    assert!(log.append(stream(2), &batch(1, 1, 9)).unwrap().first_log_offset == LogOffset(101));
+    assert!(log.admin().directory_stats().unwrap().segments.len() <= 2);
+    assert!(log.stream(stream(2)).append(&batch(1, 1, 9)).unwrap().first_log_offset == LogOffset(101));
     log.close().unwrap();
     let report = check::verify(&clock, &mut |_| {}).unwrap();
     assert!(report.findings.is_empty(), "{report:?}");
@@ -75,15 +75,15 @@ fn overrun_is_reported_until_cursor_advances() {
     let options = manual_options().retention_past_cursors(max_age_secs(50));
     let log = open(&options, &clock);
     fill_with_clock(&log, &clock, &[1], 100);
-    log.advance_cursor(stream(1), "slow", SeqId(10)).unwrap();
-    log.advance_cursor(stream(1), "fast", SeqId(90)).unwrap();
+    log.stream(stream(1)).cursor("slow").advance(SeqId(10)).unwrap();
+    log.stream(stream(1)).cursor("fast").advance(SeqId(90)).unwrap();
     log.run_maintenance().unwrap();
     assert_eq!(log_offsets(&log, stream(1)), (50..=100).collect::<Vec<_>>());
     let stats = log.stats().retention;
     assert_eq!((stats.purged_records, stats.unconsumed_records), (49, 39));
 
     let assert_overrun = |log: &Log, context: &str| {
-        let overrun = log.overrun_cursors();
+        let overrun = log.admin().overrun_cursors();
         assert_eq!(overrun.len(), 1, "{context}");
         assert_eq!(
             (overrun[0].cursor.name.as_str(), overrun[0].cursor.seq_id),
@@ -91,7 +91,7 @@ fn overrun_is_reported_until_cursor_advances() {
             "{context}"
         );
         assert_eq!((overrun[0].purged.seq_id, overrun[0].lost_records), (SeqId(49), 39), "{context}");
-        let error = log.stream_reader(stream(1), LogOffset(11)..).unwrap().next_record().unwrap_err();
+        let error = log.stream(stream(1)).read(LogOffset(11)..).unwrap().next_record().unwrap_err();
         assert!(
             matches!(error, Error::Purged { past_cursor: true, seq_id: SeqId(49), .. }),
             "{context}: {error}"
@@ -116,18 +116,21 @@ fn overrun_is_reported_until_cursor_advances() {
     let log = open(&small_options(), &clock);
     assert_overrun(&log, "reopened");
     // A subscription must not silently skip the lost records.
-    let hub = Hub::new(log.clone(), HubOptions::default()).unwrap();
+    let hub = log.hub();
     let start = || PullOptions::new().start(Start::Cursor("slow".into()));
-    let result = hub.pull(stream(1), start()).map(drop);
+    let result = hub.log().stream(stream(1)).pull(start()).map(drop);
     assert!(matches!(result, Err(Error::Purged { past_cursor: true, .. })), "{result:?}");
-    let result = log.advance_cursor(stream(1), "slow", SeqId(48));
+    let result = log.stream(stream(1)).cursor("slow").advance(SeqId(48));
     assert!(matches!(result, Err(Error::Purged { past_cursor: true, .. })), "{result:?}");
     // The cursor still protects the remaining records from explicit purges.
-    assert!(matches!(log.purge(stream(1), SeqId(60)), Err(Error::BlockedByCursor { .. })));
-    assert_eq!(log.purge_consumed(stream(1)).unwrap().unwrap().seq_id, SeqId(49));
-    log.advance_cursor(stream(1), "slow", SeqId(49)).unwrap();
-    assert_eq!(log.overrun_cursors(), []);
-    assert_eq!(hub.pull(stream(1), start()).unwrap().next_batch(None).unwrap()[0].seq_id, SeqId(50));
+    assert!(matches!(log.stream(stream(1)).purge(SeqId(60)), Err(Error::BlockedByCursor { .. })));
+    assert_eq!(log.stream(stream(1)).purge_consumed().unwrap().unwrap().seq_id, SeqId(49));
+    log.stream(stream(1)).cursor("slow").advance(SeqId(49)).unwrap();
+    assert_eq!(log.admin().overrun_cursors(), []);
+    assert_eq!(
+        hub.log().stream(stream(1)).pull(start()).unwrap().next_batch(None).unwrap()[0].seq_id,
+        SeqId(50)
+    );
     let error = log.record(SeqId(49)).unwrap_err();
     assert!(matches!(error, Error::Purged { past_cursor: false, .. }), "{error}");
 }
@@ -146,7 +149,7 @@ fn stream_size_limit_keeps_newest_batch() {
     for n in 0..500 {
         for (id, count, len) in sizes {
             if n < count {
-                log.append(stream(id), &Batch::one(&payload(n, len))).unwrap();
+                log.stream(stream(id)).append(&Batch::one(&payload(n, len))).unwrap();
             }
         }
         if n % 90 == 0 {
@@ -171,7 +174,7 @@ fn stream_size_limit_keeps_newest_batch() {
     let log = open(&options, &storage);
     log.run_maintenance().unwrap();
     assert_eq!(read_all(&log), remaining);
-    let last = log.append(stream(4), &Batch::one(&payload(1, 9_000))).unwrap();
+    let last = log.stream(stream(4)).append(&Batch::one(&payload(1, 9_000))).unwrap();
     log.run_maintenance().unwrap();
     assert_eq!(log_offsets(&log, stream(4)), [last.first_log_offset.0]);
 }
@@ -188,10 +191,10 @@ fn log_size_limit_spans_streams() {
         let log = open(&options, &storage);
         let mut appended = Vec::new();
         for n in 0..600 {
-            let first = log.append(stream(n % 5), &batch(n as u64, 2, 1_000)).unwrap().first_seq_id;
+            let first = log.stream(stream(n % 5)).append(&batch(n as u64, 2, 1_000)).unwrap().first_seq_id;
             appended.extend([first, first.next()]);
             if n == 50 {
-                log.advance_cursor(stream(1), "slow", SeqId(4)).unwrap();
+                log.stream(stream(1)).cursor("slow").advance(SeqId(4)).unwrap();
             }
             if n % 100 == 0 {
                 log.run_maintenance().unwrap();
@@ -210,14 +213,14 @@ fn log_size_limit_spans_streams() {
         let bytes: usize = remaining.iter().map(|record| record.payload.len()).sum();
         if past_cursors {
             assert!((280_000..=300_000).contains(&bytes), "{bytes}");
-            assert_eq!(log.overrun_cursors().len(), 1);
+            assert_eq!(log.admin().overrun_cursors().len(), 1);
             assert!(remaining.iter().filter(is_pinned).count() <= 2);
             assert_eq!(log.stats().retention.purged_records, 1_200 - remaining.len() as u64);
         } else {
-            assert_eq!(log.overrun_cursors(), []);
+            assert_eq!(log.admin().overrun_cursors(), []);
             assert_eq!(log_offsets(&log, stream(1)), (3..=240).collect::<Vec<_>>());
         }
-        let segments = log.directory_stats().unwrap().segments;
+        let segments = log.admin().directory_stats().unwrap().segments;
         let on_disk: u64 = segments.iter().map(|segment| segment.live_bytes + segment.dead_bytes).sum();
         assert!(!past_cursors || on_disk < 300_000 + (64 << 10) * 2, "{on_disk}");
     }
@@ -228,8 +231,8 @@ fn retention_runs_in_background() {
     let storage = MemoryStorage::with_system_clock();
     let options = small_options().retention_past_cursors(Retention::new().max_age(Duration::from_millis(20)));
     let log = open(&options, &storage);
-    log.append(stream(1), &batch(0, 10, 9_000)).unwrap();
-    log.advance_cursor(stream(1), "none", SeqId(0)).unwrap();
+    log.stream(stream(1)).append(&batch(0, 10, 9_000)).unwrap();
+    log.stream(stream(1)).cursor("none").advance(SeqId(0)).unwrap();
     wait_until("the records are dropped", || log.stats().retention.purged_records == 10);
     assert_eq!(log.stats().retention.unconsumed_records, 10);
     assert_eq!(read_all(&log), []);
@@ -242,7 +245,7 @@ fn apply_retention_on_demand() {
     let clock = ClockedStorage::at(0);
     let log = open(&small_options(), &clock);
     fill_with_clock(&log, &clock, &[1, 2, 3], 100);
-    log.advance_cursor(stream(2), "slow", SeqId(29)).unwrap();
+    log.stream(stream(2)).cursor("slow").advance(SeqId(29)).unwrap();
     assert_eq!(log.apply_retention(&max_age_secs(50), Some(stream(1))).unwrap(), 83);
     assert_eq!((read_stream(&log, stream(1)).len(), read_stream(&log, stream(3)).len()), (17, 100));
     assert_eq!(log.apply_retention(&max_age_secs(50), Some(stream(1))).unwrap(), 0);
@@ -270,7 +273,7 @@ fn maximum_limits_keep_everything() {
     let limit = Retention::new().max_age(Duration::MAX).max_stream_bytes(u64::MAX).max_log_bytes(u64::MAX);
     let options = manual_options().retention_up_to_cursors(limit).retention_past_cursors(limit);
     let log = open(&options, &MemoryStorage::new());
-    log.append(stream(1), &batch(0, 100, 5_000)).unwrap();
+    log.stream(stream(1)).append(&batch(0, 100, 5_000)).unwrap();
     log.run_maintenance().unwrap();
     assert_eq!(read_all(&log).len(), 100);
     log.close().unwrap();
@@ -288,13 +291,13 @@ fn limits_apply_to_inherited_records() {
         let clock = ClockedStorage::at(0);
         let log = open(&manual_options().retention_up_to_cursors(limit), &clock);
         fill_with_clock(&log, &clock, &[1], 100);
-        log.fork(stream(1), stream(2), LogOffset(1)).unwrap();
+        log.stream(stream(1)).fork(stream(2), LogOffset(1)).unwrap();
         if deleted {
-            log.delete_stream(stream(1)).unwrap();
+            log.stream(stream(1)).delete().unwrap();
         }
         for _ in 0..3 {
             log.run_maintenance().unwrap();
-            log.append(stream(3), &Batch::one(b"news")).unwrap();
+            log.stream(stream(3)).append(["news"]).unwrap();
         }
         let (source, fork) = (log_offsets(&log, stream(1)), log_offsets(&log, stream(2)));
         let context = format!("{limit:?}, deleted: {deleted}: {fork:?}");
@@ -304,7 +307,7 @@ fn limits_apply_to_inherited_records() {
             is_newest_half(&fork) && (deleted && source.is_empty() || is_newest_half(&source)),
             "{context}: {source:?}"
         );
-        assert!(log.directory_stats().unwrap().segments.len() <= 3, "{context}");
+        assert!(log.admin().directory_stats().unwrap().segments.len() <= 3, "{context}");
     }
 }
 
@@ -324,7 +327,7 @@ fn slow_disk_does_not_delay_next_round() {
     for n in 0..2 {
         let before = log.stats().retention.purged_records;
         for k in 0..200 {
-            log.append(stream(1), &Batch::one(&payload(n * 200 + k, 2_000))).unwrap();
+            log.stream(stream(1)).append(&Batch::one(&payload(n * 200 + k, 2_000))).unwrap();
         }
         wait_until("records are dropped", || log.stats().retention.purged_records > before);
     }
@@ -353,17 +356,17 @@ fn deleted_records_after_a_fork_do_not_count_towards_a_size_limit() {
     for limit in size_limits(20_000) {
         for (batches, batch_bytes) in [(300, 400), (30, 10_000), (1, 50_000)] {
             let logs = after_retention(limit, |log| {
-                log.append(source, &batch(0, 1, 10)).unwrap();
-                log.fork(source, fork, LogOffset(1)).unwrap();
-                log.append(fork, &batch(0, 1, 10)).unwrap();
-                log.append(other, &batch(0, 100, 100)).unwrap();
+                log.stream(source).append(&batch(0, 1, 10)).unwrap();
+                log.stream(source).fork(fork, LogOffset(1)).unwrap();
+                log.stream(fork).append(&batch(0, 1, 10)).unwrap();
+                log.stream(other).append(&batch(0, 100, 100)).unwrap();
                 for n in 0..batches {
-                    log.append(source, &batch(n, 1, batch_bytes)).unwrap();
+                    log.stream(source).append(&batch(n, 1, batch_bytes)).unwrap();
                     if n % 5 == 0 {
-                        log.append(third, &batch(n, 1, 10)).unwrap();
+                        log.stream(third).append(&batch(n, 1, 10)).unwrap();
                     }
                 }
-                log.delete_stream(source).unwrap();
+                log.stream(source).delete().unwrap();
             });
             for log in logs {
                 let remaining = [fork, other, third].map(|id| log_offsets(&log, id).len() as u64);
@@ -379,10 +382,10 @@ fn purged_part_of_batch_does_not_count_towards_a_size_limit() {
         let logs = after_retention(limit, |log| {
             let mut uneven = Batch::one(&payload(0, 90_000));
             (1..10).for_each(|n| uneven.push(&payload(n, 10)));
-            let large = log.append(stream(1), &uneven).unwrap().first_seq_id;
+            let large = log.stream(stream(1)).append(&uneven).unwrap().first_seq_id;
             log.run_maintenance().unwrap();
-            log.purge(stream(1), large).unwrap();
-            log.append(stream(1), &batch(10, 1, 50_000)).unwrap();
+            log.stream(stream(1)).purge(large).unwrap();
+            log.stream(stream(1)).append(&batch(10, 1, 50_000)).unwrap();
         });
         for log in logs {
             assert_eq!(log_offsets(&log, stream(1)), (2..=11).collect::<Vec<_>>(), "{limit:?}");
@@ -397,10 +400,10 @@ fn size_limit_can_end_next_to_compacted_records() {
         for limit in size_limits(batches * 10_000 + 5_000) {
             let logs = after_retention(limit, |log| {
                 for n in 0..10 {
-                    log.append(kept, &batch(n, 1, 10_000)).unwrap();
-                    log.append(deleted, &batch(n, 1, 10_000)).unwrap();
+                    log.stream(kept).append(&batch(n, 1, 10_000)).unwrap();
+                    log.stream(deleted).append(&batch(n, 1, 10_000)).unwrap();
                 }
-                log.delete_stream(deleted).unwrap();
+                log.stream(deleted).delete().unwrap();
                 log.compact(&CompactOptions::new()).unwrap();
             });
             for log in logs {
@@ -414,11 +417,11 @@ fn size_limit_can_end_next_to_compacted_records() {
 fn cursor_updates_do_not_count_towards_a_size_limit() {
     for limit in size_limits(20_000) {
         let logs = after_retention(limit, |log| {
-            log.append(stream(1), &batch(0, 1, 10)).unwrap();
+            log.stream(stream(1)).append(&batch(0, 1, 10)).unwrap();
             for _ in 0..500 {
-                log.advance_cursor(stream(2), "busy", log.committed()).unwrap();
+                log.stream(stream(2)).cursor("busy").advance(log.committed()).unwrap();
             }
-            log.append(stream(1), &batch(1, 1, 10)).unwrap();
+            log.stream(stream(1)).append(&batch(1, 1, 10)).unwrap();
         });
         for log in logs {
             assert_eq!(log_offsets(&log, stream(1)), [1, 2], "{limit:?}");
@@ -429,14 +432,14 @@ fn cursor_updates_do_not_count_towards_a_size_limit() {
 #[test]
 fn forking_expired_records_held_by_a_cursor_does_not_evict_newer_ones() {
     let logs = after_retention(Retention::new().max_log_bytes(100_000), |log| {
-        log.advance_cursor(stream(1), "stalled", SeqId(0)).unwrap();
+        log.stream(stream(1)).cursor("stalled").advance(SeqId(0)).unwrap();
         for (id, batches) in [(1, 200), (2, 20)] {
             for n in 0..batches {
-                log.append(stream(id), &batch(n, 1, 2_000)).unwrap();
+                log.stream(stream(id)).append(&batch(n, 1, 2_000)).unwrap();
             }
         }
         log.run_maintenance().unwrap();
-        log.fork(stream(1), stream(3), LogOffset(1)).unwrap();
+        log.stream(stream(1)).fork(stream(3), LogOffset(1)).unwrap();
     });
     for log in logs {
         assert_eq!(log_offsets(&log, stream(2)).len(), 20);
@@ -449,13 +452,13 @@ fn fork_of_expired_records_is_purged() {
         let clock = ClockedStorage::at(0);
         let log = open(&manual_options().retention_up_to_cursors(retention), &clock);
         fill_with_clock(&log, &clock, &[1], 10);
-        log.advance_cursor(stream(1), "slow", SeqId(1)).unwrap();
+        log.stream(stream(1)).cursor("slow").advance(SeqId(1)).unwrap();
         fill_with_clock(&log, &clock, &[2], 100);
         log.run_maintenance().unwrap();
         assert_eq!(read_stream(&log, stream(1)).len(), 9);
 
-        log.fork(stream(1), stream(3), LogOffset(1)).unwrap();
-        log.drop_cursor(stream(3), "slow").unwrap();
+        log.stream(stream(1)).fork(stream(3), LogOffset(1)).unwrap();
+        log.stream(stream(3)).cursor("slow").remove().unwrap();
         log.run_maintenance().unwrap();
         assert_eq!(read_stream(&log, stream(3)).len(), 0, "{retention:?}");
         assert_eq!(read_stream(&log, stream(1)).len(), 9);

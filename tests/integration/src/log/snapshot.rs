@@ -8,9 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 
 use stratalog::storage::{DiskStorage, MemoryStorage, Storage};
-use stratalog::{
-    AppendOptions, Batch, Error, Log, LogOffset, Options, ProducerId, Record, SeqId, StreamId, check,
-};
+use stratalog::{AppendOptions, Error, Log, LogOffset, Options, ProducerId, Record, SeqId, StreamId, check};
 use testkit::wrapped::{HookedStorage, no_hook};
 use testkit::{batch, buffered_options, manual_options, open, read_all, read_stream, small_options, stream};
 
@@ -30,7 +28,7 @@ fn records_up_to(log: &Log, seq_id: SeqId) -> Vec<Record> {
 }
 
 fn purge_seq_id(log: &Log, id: StreamId) -> SeqId {
-    log.purge_point(id).map_or(SeqId(0), |point| point.seq_id)
+    log.stream(id).purge_point().map_or(SeqId(0), |point| point.seq_id)
 }
 
 #[test]
@@ -40,13 +38,13 @@ fn includes_committed_records_and_opens_without_scan() {
         let target = dir.path().join("copy");
         let log = options.open(dir.path().join("log")).unwrap();
         for n in 0..60 {
-            log.append(stream(n % 3), &batch(n as u64 * 5, 5, 1_000)).unwrap();
+            log.stream(stream(n % 3)).append(&batch(n as u64 * 5, 5, 1_000)).unwrap();
         }
         let report = log.snapshot(&target).unwrap();
         assert_eq!(report.seq_id, log.committed());
         assert!(report.segments > 3 && report.written_bytes < report.bytes, "{report:?}");
         assert_dir_clean(&target);
-        log.append(stream(0), &Batch::one(b"later")).unwrap();
+        log.stream(stream(0)).append(["later"]).unwrap();
 
         let copy = Log::open_read_only(&target).unwrap();
         assert!(read_all(&copy) == records_up_to(&log, report.seq_id) && copy.committed() == report.seq_id);
@@ -54,7 +52,7 @@ fn includes_committed_records_and_opens_without_scan() {
         let copy = options.open(&target).unwrap();
         assert!(copy.recovery().clean && copy.recovery().scanned_bytes == 0, "{:?}", copy.recovery());
         assert!(read_all(&copy) == records_up_to(&log, report.seq_id));
-        assert_eq!(copy.append(stream(0), &Batch::one(b"new")).unwrap().first_seq_id, report.seq_id.next());
+        assert_eq!(copy.stream(stream(0)).append(["new"]).unwrap().first_seq_id, report.seq_id.next());
     }
 }
 
@@ -64,21 +62,21 @@ fn captures_cursors_purge_points_and_producers() {
     let log = small_options().open(dir.path().join("log")).unwrap();
     let producer = |sequence| AppendOptions::new().producer(ProducerId::from_u128(7), sequence);
     for n in 0..100 {
-        log.append(stream(n % 2), &batch(n as u64, 1, 3_000)).unwrap();
+        log.stream(stream(n % 2)).append(&batch(n as u64, 1, 3_000)).unwrap();
     }
-    log.append_with(stream(2), &Batch::one(b"first"), &producer(1)).unwrap();
-    log.advance_cursor(stream(0), "index", SeqId(41)).unwrap();
+    log.stream(stream(2)).append_with(["first"], &producer(1)).unwrap();
+    log.stream(stream(0)).cursor("index").advance(SeqId(41)).unwrap();
     log.checkpoint().unwrap();
-    log.advance_cursor(stream(0), "index", SeqId(61)).unwrap();
-    log.purge_consumed(stream(0)).unwrap();
-    log.purge(stream(1), SeqId(50)).unwrap();
+    log.stream(stream(0)).cursor("index").advance(SeqId(61)).unwrap();
+    log.stream(stream(0)).purge_consumed().unwrap();
+    log.stream(stream(1)).purge(SeqId(50)).unwrap();
     let report = log.snapshot(dir.path().join("copy")).unwrap();
 
-    log.advance_cursor(stream(0), "index", SeqId(81)).unwrap();
-    log.advance_cursor(stream(0), "another", SeqId(81)).unwrap();
-    log.purge_consumed(stream(0)).unwrap();
-    log.delete_stream(stream(1)).unwrap();
-    log.append_with(stream(2), &Batch::one(b"second"), &producer(2)).unwrap();
+    log.stream(stream(0)).cursor("index").advance(SeqId(81)).unwrap();
+    log.stream(stream(0)).cursor("another").advance(SeqId(81)).unwrap();
+    log.stream(stream(0)).purge_consumed().unwrap();
+    log.stream(stream(1)).delete().unwrap();
+    log.stream(stream(2)).append_with(["second"], &producer(2)).unwrap();
     log.checkpoint().unwrap();
 
     assert_dir_clean(&dir.path().join("copy"));
@@ -88,9 +86,9 @@ fn captures_cursors_purge_points_and_producers() {
     assert_eq!((purge_seq_id(&copy, stream(0)), purge_seq_id(&copy, stream(1))), (SeqId(61), SeqId(50)));
     assert_eq!(read_stream(&copy, stream(1)).len(), 25);
     assert_eq!(copy.last_sequence(ProducerId::from_u128(7)), Some(1));
-    let retry = copy.append_with(stream(2), &Batch::one(b"first"), &producer(1)).unwrap();
+    let retry = copy.stream(stream(2)).append_with(["first"], &producer(1)).unwrap();
     assert!(retry.first_seq_id <= report.seq_id && retry.first_log_offset == LogOffset(1));
-    let next = copy.append(stream(0), &Batch::one(b"next")).unwrap();
+    let next = copy.stream(stream(0)).append(["next"]).unwrap();
     assert_eq!((next.first_seq_id, next.first_log_offset), (report.seq_id.next(), LogOffset(51)));
 }
 
@@ -108,7 +106,7 @@ fn snapshot_under_load(options: &Options, read_only: bool) {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("log");
     let log = options.open(&path).unwrap();
-    log.append(stream(0), &Batch::one(b"first")).unwrap();
+    log.stream(stream(0)).append(["first"]).unwrap();
     let done = AtomicBool::new(false);
     let mut snapshots = Vec::new();
     thread::scope(|scope| {
@@ -116,11 +114,15 @@ fn snapshot_under_load(options: &Options, read_only: bool) {
             let (log, done) = (&log, &done);
             scope.spawn(move || {
                 for n in 0_u64.. {
-                    let last =
-                        log.append(stream(producer), &batch(n, 3, 2_000)).unwrap().last_seq_id().unwrap();
+                    let last = log
+                        .stream(stream(producer))
+                        .append(&batch(n, 3, 2_000))
+                        .unwrap()
+                        .last_seq_id()
+                        .unwrap();
                     if n % 40 == 39 {
-                        log.advance_cursor(stream(producer), "reader", SeqId(last.0 - 60)).unwrap();
-                        log.purge_consumed(stream(producer)).unwrap();
+                        log.stream(stream(producer)).cursor("reader").advance(SeqId(last.0 - 60)).unwrap();
+                        log.stream(stream(producer)).purge_consumed().unwrap();
                     }
                     if done.load(Ordering::Relaxed) {
                         return;
@@ -191,14 +193,14 @@ fn empty_and_fully_purged_logs_can_be_copied() {
     log.close().unwrap();
     let log = small_options().open(dir.path().join("log")).unwrap();
     for n in 0..60 {
-        log.append(stream(1), &batch(n, 1, 4_000)).unwrap();
+        log.stream(stream(1)).append(&batch(n, 1, 4_000)).unwrap();
     }
-    log.delete_stream(stream(1)).unwrap();
+    log.stream(stream(1)).delete().unwrap();
     let report = log.snapshot(&target).unwrap();
     assert_dir_clean(&target);
     let copy = small_options().open(&target).unwrap();
     assert!(read_all(&copy).is_empty() && copy.committed() == report.seq_id);
-    let next = copy.append(stream(1), &Batch::one(b"next")).unwrap();
+    let next = copy.stream(stream(1)).append(["next"]).unwrap();
     assert_eq!((next.first_seq_id, next.first_log_offset), (report.seq_id.next(), LogOffset(61)));
 }
 
@@ -206,7 +208,7 @@ fn empty_and_fully_purged_logs_can_be_copied() {
 fn memory_log_can_be_copied() {
     let log = open(&small_options(), &MemoryStorage::new());
     for n in 0..60 {
-        log.append(stream(n % 3), &batch(n as u64, 2, 2_000)).unwrap();
+        log.stream(stream(n % 3)).append(&batch(n as u64, 2, 2_000)).unwrap();
     }
     let copy = MemoryStorage::new();
     let report = log.snapshot_to(&copy).unwrap();
@@ -229,13 +231,13 @@ fn files_are_copied_without_hard_link_support() {
     let log =
         small_options().open_storage(Arc::new(HookedStorage::around(disk, no_hook(), no_hook()))).unwrap();
     for n in 0..60 {
-        log.append(stream(1), &batch(n, 1, 4_000)).unwrap();
+        log.stream(stream(1)).append(&batch(n, 1, 4_000)).unwrap();
     }
     let (first, second) = (dir.path().join("first"), dir.path().join("second"));
     let report = log.snapshot(&first).unwrap();
     assert!(report.written_bytes > 200_000, "{report:?}");
     // The next snapshot reuses the files of the previous one.
-    log.append(stream(1), &batch(60, 1, 4_000)).unwrap();
+    log.stream(stream(1)).append(&batch(60, 1, 4_000)).unwrap();
     let incremental = log.snapshot(&first).unwrap();
     assert!(incremental.written_bytes < 100_000, "{incremental:?}");
     log.snapshot(&second).unwrap();
@@ -262,7 +264,7 @@ fn succeeds_after_segment_creation_failed_twice() {
     };
     let storage = HookedStorage::around(Arc::new(MemoryStorage::new()), Arc::new(before), no_hook());
     let log = manual_options().open_storage(Arc::new(storage)).unwrap();
-    (0..2).for_each(|n| assert!(log.append(stream(1), &batch(n, 1, 9)).is_err()));
+    (0..2).for_each(|n| assert!(log.stream(stream(1)).append(&batch(n, 1, 9)).is_err()));
     let dir = tempfile::tempdir().unwrap();
     log.snapshot(dir.path().join("copy")).unwrap();
 }
@@ -271,21 +273,21 @@ fn succeeds_after_segment_creation_failed_twice() {
 fn copy_gets_new_id_on_first_writable_open() {
     let dir = tempfile::tempdir().unwrap();
     let log = small_options().open(dir.path().join("log")).unwrap();
-    log.append(stream(1), &batch(0, 10, 100)).unwrap();
-    assert!(log.origin().is_none());
+    log.stream(stream(1)).append(&batch(0, 10, 100)).unwrap();
+    assert!(log.admin().origin().is_none());
     let copy = dir.path().join("copy");
     let report = log.snapshot(&copy).unwrap();
 
     let follower = Log::open_read_only(&copy).unwrap();
     assert_eq!(follower.id(), log.id());
-    let origin = follower.origin().unwrap();
+    let origin = follower.admin().origin().unwrap();
     assert_eq!((Some(origin.log_id), origin.seq_id), (log.id(), report.seq_id));
 
     let writer = small_options().open(&copy).unwrap();
     let copy_id = writer.id();
     assert!(copy_id.is_some() && copy_id != log.id());
-    assert_eq!(writer.origin(), Some(origin));
-    writer.append(stream(1), &Batch::one(b"more")).unwrap();
+    assert_eq!(writer.admin().origin(), Some(origin));
+    writer.stream(stream(1)).append(["more"]).unwrap();
     drop(writer);
     for _ in 0..2 {
         assert_eq!(small_options().open(&copy).unwrap().id(), copy_id);
@@ -296,7 +298,7 @@ fn copy_gets_new_id_on_first_writable_open() {
     Log::open_read_only(&copy).unwrap().snapshot(&second).unwrap();
     log.snapshot(&other).unwrap();
     let (second, other) = (small_options().open(&second).unwrap(), small_options().open(&other).unwrap());
-    assert_eq!(second.origin().map(|origin| origin.log_id), copy_id);
+    assert_eq!(second.admin().origin().map(|origin| origin.log_id), copy_id);
     let ids = [log.id(), copy_id, second.id(), other.id()];
     assert!((0..4).all(|a| (0..a).all(|b| ids[a] != ids[b])), "{ids:?}");
 }
@@ -305,7 +307,7 @@ fn copy_gets_new_id_on_first_writable_open() {
 fn corrupt_origin_file_changes_id_and_keeps_records() {
     let dir = tempfile::tempdir().unwrap();
     let log = small_options().open(dir.path().join("log")).unwrap();
-    log.append(stream(1), &batch(0, 10, 100)).unwrap();
+    log.stream(stream(1)).append(&batch(0, 10, 100)).unwrap();
     for repaired in [false, true] {
         let copy = dir.path().join(format!("copy {repaired}"));
         log.snapshot(&copy).unwrap();

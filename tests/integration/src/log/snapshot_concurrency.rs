@@ -37,11 +37,11 @@ impl Writer {
         let log = &self.log;
         let start = log.committed();
         for n in 0..6 {
-            log.append(stream(n % 2), &batch(start.0, 2, 6_000)).unwrap();
+            log.stream(stream(n % 2)).append(&batch(start.0, 2, 6_000)).unwrap();
         }
         self.appended.lock().extend(read_all(log).into_iter().map(|record| (record.seq_id, record)));
-        log.purge(stream(0), SeqId(start.0 + 5)).unwrap();
-        log.purge(stream(1), SeqId(start.0.saturating_sub(12))).unwrap();
+        log.stream(stream(0)).purge(SeqId(start.0 + 5)).unwrap();
+        log.stream(stream(1)).purge(SeqId(start.0.saturating_sub(12))).unwrap();
         log.compact(&CompactOptions::new()).unwrap();
     }
 
@@ -70,7 +70,7 @@ impl Writer {
         assert_clean(copy);
         let copy = open(&manual_options(), copy);
         let is_live = |record: &&Record| {
-            let purged = copy.purge_point(record.stream).map_or(SeqId(0), |point| point.seq_id);
+            let purged = copy.stream(record.stream).purge_point().map_or(SeqId(0), |point| point.seq_id);
             purged < record.seq_id && record.seq_id <= report.seq_id
         };
         let appended = self.appended.lock();
@@ -133,5 +133,5 @@ fn records_source_id_if_first_append_happens_during_snapshot() {
     follower
         .snapshot_to(&HookedStorage::around(Arc::new(copy.clone()), Arc::new(append), no_hook()))
         .unwrap();
-    assert_eq!(open(&manual_options(), &copy).origin().map(|origin| origin.log_id), log.id());
+    assert_eq!(open(&manual_options(), &copy).admin().origin().map(|origin| origin.log_id), log.id());
 }

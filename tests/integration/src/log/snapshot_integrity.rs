@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use stratalog::storage::DiskStorage;
-use stratalog::{Durability, Error, Log, Maintenance, Options, SeqId, SnapshotOptions, check};
+use stratalog::{Durability, Error, Log, Maintenance, Options, SeqId, check};
 use testkit::unprivileged::{mode, set_mode};
 use testkit::{assert_clean, batch, files, quiet_options, read_all, stream};
 
@@ -33,7 +33,7 @@ impl Fixture {
             let (source, backup) = (logs.path().join("log"), backups.path().join("backup"));
             let log = options().durability(Durability::Buffered).open(&source).unwrap();
             for n in 0..RECORDS {
-                log.append(stream(1), &batch(n, 1, 4_000)).unwrap();
+                log.stream(stream(1)).append(&batch(n, 1, 4_000)).unwrap();
             }
             log.checkpoint().unwrap();
             Fixture { log, source, backup, _directories: [logs, backups] }
@@ -209,7 +209,7 @@ fn includes_last_batch_of_live_or_killed_writer() {
             let [live, killed] = ["live", "killed"].map(|name| dir.path().join(name));
             let log = options().durability(durability).open(&live).unwrap();
             for first in [0, 500] {
-                log.append(stream(1), &batch(first, 500, record_bytes)).unwrap();
+                log.stream(stream(1)).append(&batch(first, 500, record_bytes)).unwrap();
             }
             // The files of an open log are exactly what `kill -9` leaves.
             let image = files(&live);
@@ -277,9 +277,11 @@ fn existing_backup_keeps_permissions() {
 fn staging_directory_is_private() {
     let fixture = Fixture::variants().next().unwrap();
     let Fixture { log, source, backup, .. } = &fixture;
-    // Copying a directory fails after the segments have been staged.
-    fs::create_dir(source.join("state")).unwrap();
-    log.snapshot_with(backup, &SnapshotOptions::new().file("state")).unwrap_err();
+    // Copying fails at this directory, which poses as an index, after the segments have been staged.
+    let index = source.join(format!("{:020}.index", 1));
+    let _ = fs::remove_file(&index);
+    fs::create_dir(index).unwrap();
+    log.snapshot(backup).unwrap_err();
     assert_eq!(mode(backup.with_extension("partial")), 0o700);
 }
 

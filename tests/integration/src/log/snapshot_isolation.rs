@@ -12,7 +12,7 @@ use testkit::{abandon, batch, buffered_options, files, read_all, small_options, 
 
 fn fill_two_streams(log: &Log, count: u64) {
     for n in 0..count {
-        log.append(stream(u128::from(n % 2)), &batch(n, 1, 4_000)).unwrap();
+        log.stream(stream(u128::from(n % 2))).append(&batch(n, 1, 4_000)).unwrap();
     }
 }
 
@@ -59,7 +59,7 @@ fn unchanged_by_appends_purges_and_reopen() {
         fill_two_streams(&log, 60);
         snapshot.assert_unchanged("appends");
         for n in 0..2 {
-            log.purge(stream(n), SeqId(log.committed().0 - 10)).unwrap();
+            log.stream(stream(n)).purge(SeqId(log.committed().0 - 10)).unwrap();
         }
         fill_two_streams(&log, 100);
         snapshot.assert_unchanged("purges");
@@ -136,7 +136,7 @@ fn unchanged_by_writes_to_restored_log() {
         let restored_log = options.open(&restored).unwrap();
         fill_two_streams(&restored_log, 100);
         for n in 0..2 {
-            restored_log.purge(stream(n), SeqId(restored_log.committed().0 - 10)).unwrap();
+            restored_log.stream(stream(n)).purge(SeqId(restored_log.committed().0 - 10)).unwrap();
         }
         fill_two_streams(&restored_log, 100);
         restored_log.close().unwrap();

@@ -8,12 +8,12 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 
 use stratalog::storage::DiskStorage;
-use stratalog::{Batch, Error, Log, Maintenance, SeqId, SnapshotOptions, check};
+use stratalog::{Error, Log, Maintenance, SeqId, check};
 use testkit::{batch, files, quiet_options, read_all, small_options, stream};
 
 fn append_records(log: &Log, from: u64, count: u64) {
     for n in from..from + count {
-        log.append(stream(1), &batch(n, 1, 4_000)).unwrap();
+        log.stream(stream(1)).append(&batch(n, 1, 4_000)).unwrap();
     }
 }
 
@@ -50,7 +50,7 @@ fn incremental_snapshot_matches_fresh_snapshot() {
     let old_snapshot = Log::open_read_only(&target).unwrap();
     let before = read_all(&old_snapshot);
     append_records(&log, 60, 40);
-    log.purge(stream(1), SeqId(30)).unwrap();
+    log.stream(stream(1)).purge(SeqId(30)).unwrap();
     let incremental = log.snapshot(&target).unwrap();
     let fresh = log.snapshot(dir.path().join("fresh")).unwrap();
     assert_eq!(
@@ -110,7 +110,7 @@ fn snapshot_opened_for_writing_is_not_replaced() {
     log.snapshot(&target).unwrap();
     let copy = small_options().open(&target).unwrap();
     assert!(rejection_reason(log.snapshot(&target)).contains("a log of its own"));
-    copy.append(stream(1), &Batch::one(b"new")).unwrap();
+    copy.stream(stream(1)).append(["new"]).unwrap();
     copy.close().unwrap();
     assert!(rejection_reason(log.snapshot(&target)).contains("a log of its own"));
 }
@@ -259,25 +259,9 @@ fn restore_creates_log_and_never_overwrites() {
     let restored_log = small_options().open(&restored).unwrap();
     assert!(read_all(&restored_log) == read_all(&log));
     append_records(&restored_log, 100, 60);
-    restored_log.purge(stream(1), SeqId(80)).unwrap();
+    restored_log.stream(stream(1)).purge(SeqId(80)).unwrap();
     restored_log.close().unwrap();
     assert!(files(&target) == before, "the snapshot changed");
     assert!(matches!(Log::restore(dir.path().join("none"), dir.path().join("new")), Err(Error::Io { .. })));
     assert!(!dir.path().join("new").exists());
-}
-
-#[test]
-fn extra_files_are_included_on_request() {
-    let (dir, log, target) = setup();
-    fs::write(dir.path().join("log/state"), "mine").unwrap();
-    let options = SnapshotOptions::new().file("state").file("missing");
-    for _ in 0..2 {
-        log.snapshot_with(&target, &options).unwrap();
-        assert_eq!(fs::read(target.join("state")).unwrap(), b"mine");
-    }
-    assert_eq!(rejection_reason(log.snapshot(&target)), "\"state\"");
-    for name in ["", "..", "../secret", "checkpoint-0", "ORIGIN.tmp"] {
-        let result = log.snapshot_with(&target, &SnapshotOptions::new().file(name));
-        assert!(matches!(result, Err(Error::OutOfRange { .. })), "{name:?}: {result:?}");
-    }
 }

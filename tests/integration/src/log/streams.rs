@@ -5,9 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use stratalog::storage::MemoryStorage;
-use stratalog::{
-    Batch, Error, Hub, HubOptions, Log, LogOffset, Maintenance, Options, SeqId, StreamId, SubscribeOptions,
-};
+use stratalog::{Error, Log, LogOffset, Maintenance, Options, SeqId, StreamId, SubscribeOptions};
 use testkit::wrapped::Gate;
 use testkit::{batch, buffered_options, open, read_all, stream};
 
@@ -52,25 +50,25 @@ fn names_map_to_uuid_v5_and_uuids_to_themselves() {
 fn names_are_visible_to_followers_and_survive_restart() {
     let storage = MemoryStorage::new();
     let log = open(&buffered_options(), &storage);
-    let debian = log.name_stream("debian").unwrap();
+    let debian = log.admin().name_stream("debian").unwrap();
     assert_eq!(debian, StreamId::named("debian"));
-    log.append(debian, &batch(0, 2, 20)).unwrap();
-    assert_eq!(log.name_stream("índex").unwrap(), StreamId::named("índex"));
-    log.name_stream("debian").unwrap();
+    log.stream(debian).append(&batch(0, 2, 20)).unwrap();
+    assert_eq!(log.admin().name_stream("índex").unwrap(), StreamId::named("índex"));
+    log.admin().name_stream("debian").unwrap();
     let expected = [(StreamId::named("índex"), "índex".to_owned()), (debian, "debian".to_owned())];
     let expected: Vec<_> = BTreeMap::from(expected).into_iter().collect();
     assert_eq!(names(&log), expected);
     assert_eq!(names(&testkit::open_follower(&buffered_options(), &storage)), expected);
     // Each name is written once, and is not listed as a cursor or an attribute.
     assert_eq!((log.cursors().len(), log.committed(), read_all(&log).len()), (0, SeqId(4), 2));
-    assert_eq!((log.attributes(debian).len(), log.attribute(debian, "")), (0, None));
+    assert_eq!((log.stream(debian).attributes().len(), log.stream(debian).attribute("")), (0, None));
     assert_eq!(names(&open(&buffered_options(), &storage.copy().unwrap())), expected);
     log.close().unwrap();
     let log = open(&buffered_options(), &storage);
     assert!(log.recovery().clean);
     assert_eq!(names(&log), expected);
     // A name is persisted even if the session appends nothing.
-    log.name_stream("late").unwrap();
+    log.admin().name_stream("late").unwrap();
     log.close().unwrap();
     assert_eq!(names(&open(&buffered_options(), &storage)).len(), 3);
 }
@@ -79,7 +77,7 @@ fn names_are_visible_to_followers_and_survive_restart() {
 fn name_persists_in_empty_log() {
     let storage = MemoryStorage::new();
     let log = open(&buffered_options().maintenance(Maintenance::Caller), &storage);
-    let early = log.name_stream("early").unwrap();
+    let early = log.admin().name_stream("early").unwrap();
     log.close().unwrap();
     assert_eq!(names(&open(&buffered_options(), &storage)), [(early, "early".to_owned())]);
 }
@@ -88,33 +86,38 @@ fn name_persists_in_empty_log() {
 fn invalid_names_are_rejected_and_uuids_are_not_stored() {
     let storage = MemoryStorage::new();
     let log = open(&buffered_options(), &storage);
-    assert!(matches!(log.name_stream(""), Err(Error::OutOfRange { .. })));
-    assert!(matches!(log.name_stream(&"x".repeat(256)), Err(Error::Limit { .. })));
-    assert_eq!(log.name_stream(&stream(7).to_string()).unwrap(), stream(7));
+    assert!(matches!(log.admin().name_stream(""), Err(Error::OutOfRange { .. })));
+    assert!(matches!(log.admin().name_stream(&"x".repeat(256)), Err(Error::Limit { .. })));
+    assert_eq!(log.admin().name_stream(&stream(7).to_string()).unwrap(), stream(7));
     assert_eq!(names(&log), []);
     let reader = buffered_options().open_storage_read_only(Arc::new(storage)).unwrap();
-    assert!(matches!(reader.name_stream("a"), Err(Error::ReadOnly)));
+    assert!(matches!(reader.admin().name_stream("a"), Err(Error::ReadOnly)));
 }
 
 #[test]
 fn stats_exclude_staged_batches() {
     let options = Options::new().maintenance(Maintenance::Caller);
     let log = options.open_storage(Arc::new(MemoryStorage::new())).unwrap();
-    let last = |n| log.stream(stream(n)).unwrap().map(|stats| stats.last_log_offset);
-    log.append(stream(1), &Batch::one(b"committed")).unwrap();
+    let last = |n| log.stream(stream(n)).stats().map(|stats| stats.last_log_offset);
+    log.stream(stream(1)).append(["committed"]).unwrap();
     // Without background threads, these batches are not committed until `wait` is called.
-    let in_flight: Vec<_> =
-        [1, 2, 1].map(|n| log.submit(stream(n), &Batch::one(b"in flight")).unwrap()).into();
+    let in_flight: Vec<_> = [1, 2, 1].map(|n| log.stream(stream(n)).submit(["in flight"]).unwrap()).into();
     assert_eq!((last(1), last(2)), (Some(LogOffset(1)), None));
     let last_offsets: Vec<_> =
-        log.streams().unwrap().iter().map(|stats| (stats.stream, stats.last_log_offset)).collect();
+        log.streams().iter().map(|stats| (stats.stream, stats.last_log_offset)).collect();
     assert_eq!(last_offsets, [(stream(1), LogOffset(1))]);
-    assert_eq!((log.backlog(stream(1), "reader"), log.backlogs("reader", 1).unwrap().len()), (1, 1));
+    assert_eq!(
+        (log.stream(stream(1)).cursor("reader").backlog(), log.backlogs("reader", 1).unwrap().len()),
+        (1, 1)
+    );
     for pending in in_flight {
         pending.wait().unwrap();
     }
     assert_eq!((last(1), last(2)), (Some(LogOffset(3)), Some(LogOffset(1))));
-    assert_eq!((log.backlog(stream(1), "reader"), log.backlogs("reader", 1).unwrap().len()), (3, 2));
+    assert_eq!(
+        (log.stream(stream(1)).cursor("reader").backlog(), log.backlogs("reader", 1).unwrap().len()),
+        (3, 2)
+    );
 }
 
 /// Opens the gate when dropped, so that a failing test does not leave threads blocked.
@@ -127,7 +130,7 @@ impl Drop for OpenOnDrop {
 }
 
 fn last_offset(log: &Log, n: u128) -> Option<u64> {
-    log.stream(stream(n)).unwrap().map(|stats| stats.last_log_offset.0)
+    log.stream(stream(n)).stats().map(|stats| stats.last_log_offset.0)
 }
 
 #[test]
@@ -135,29 +138,33 @@ fn stats_exclude_batches_awaiting_sync() {
     let gate = Gate::default();
     let options = Options::new().idle_sync_delay(Duration::from_secs(3_600));
     let log = options.open_storage(gate.before("sync", &MemoryStorage::new())).unwrap();
-    log.append(stream(1), &batch(0, 3, 20)).unwrap();
-    log.advance_cursor(stream(1), "c", SeqId(1)).unwrap();
-    let hub = Hub::new(log.clone(), HubOptions::new()).unwrap();
+    log.stream(stream(1)).append(&batch(0, 3, 20)).unwrap();
+    log.stream(stream(1)).cursor("c").advance(SeqId(1)).unwrap();
+    let hub = log.hub();
     // The callback always fails, so the lag equals the number of committed records.
     let options = SubscribeOptions::new()
         .start(SeqId(0))
         .initial_backoff(Duration::from_secs(60))
         .max_backoff(Duration::from_secs(60));
-    let id = hub.subscribe(stream(1), options, |_| Err("injected failure".into())).unwrap();
+    let id =
+        hub.log().stream(stream(1)).subscribe(options, |_| Err("injected failure".into())).unwrap().detach();
 
     let _guard = OpenOnDrop(gate.clone());
     gate.close();
-    let mut pending = vec![log.submit(stream(1), &batch(1, 4, 20)).unwrap()];
+    let mut pending = vec![log.stream(stream(1)).submit(&batch(1, 4, 20)).unwrap()];
     gate.wait_until_blocked();
     // These batches are staged behind the blocked group.
     for n in 2..40 {
-        pending.push(log.submit(stream(1), &batch(n, 5, 20)).unwrap());
-        pending.push(log.submit(stream(2), &batch(n, 1, 20)).unwrap());
+        pending.push(log.stream(stream(1)).submit(&batch(n, 5, 20)).unwrap());
+        pending.push(log.stream(stream(2)).submit(&batch(n, 1, 20)).unwrap());
     }
     assert_eq!((last_offset(&log, 1), last_offset(&log, 2)), (Some(3), None));
-    let last_offsets: Vec<_> = log.streams().unwrap().iter().map(|stats| stats.last_log_offset.0).collect();
+    let last_offsets: Vec<_> = log.streams().iter().map(|stats| stats.last_log_offset.0).collect();
     assert_eq!(last_offsets, [3]);
-    assert_eq!((log.backlog(stream(1), "c"), log.backlog(stream(2), "c")), (2, 0));
+    assert_eq!(
+        (log.stream(stream(1)).cursor("c").backlog(), log.stream(stream(2)).cursor("c").backlog()),
+        (2, 0)
+    );
     let backlogs = log.backlogs("c", 1).unwrap();
     assert_eq!(backlogs.iter().map(|backlog| backlog.records).collect::<Vec<_>>(), [2]);
     assert_eq!(hub.status(&id).unwrap().lag_records, 3);
@@ -165,6 +172,6 @@ fn stats_exclude_batches_awaiting_sync() {
     gate.open();
     pending.into_iter().for_each(|pending| assert!(pending.wait().is_ok()));
     assert_eq!((last_offset(&log, 1), last_offset(&log, 2)), (Some(3 + 4 + 38 * 5), Some(38)));
-    assert_eq!(log.backlog(stream(1), "c"), 2 + 4 + 38 * 5);
+    assert_eq!(log.stream(stream(1)).cursor("c").backlog(), 2 + 4 + 38 * 5);
     assert_eq!(hub.status(&id).unwrap().lag_records, 3 + 4 + 38 * 5);
 }

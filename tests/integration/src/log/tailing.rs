@@ -5,7 +5,7 @@ use std::thread;
 use std::time::Duration;
 
 use stratalog::storage::MemoryStorage;
-use stratalog::{Batch, Error, Hub, HubOptions, Log, LogOffset, Reader, SeqId, Start, SubscribeOptions};
+use stratalog::{Error, Hub, Log, LogOffset, Reader, SeqId, Start, SubscribeOptions};
 use testkit::faults::FaultyStorage;
 use testkit::{TIMEOUT, batch, buffered_options, fill, open, small_options, stream};
 
@@ -13,21 +13,21 @@ use testkit::{TIMEOUT, batch, buffered_options, fill, open, small_options, strea
 fn three_segment_log() -> (Log, SeqId) {
     let log = open(&small_options(), &MemoryStorage::new());
     fill(&log, stream(1), 40);
-    let first = log.append(stream(2), &Batch::one(b"one")).unwrap().first_seq_id;
+    let first = log.stream(stream(2)).append(["one"]).unwrap().first_seq_id;
     (log, first)
 }
 
 /// Frees the first two segments, and writes the second record of stream 2 to a fourth.
 fn free_and_roll(log: &Log, up_to: SeqId) -> SeqId {
-    log.purge(stream(1), up_to).unwrap();
+    log.stream(stream(1)).purge(up_to).unwrap();
     fill(log, stream(1), 14);
-    log.append(stream(2), &Batch::one(b"two")).unwrap().first_seq_id
+    log.stream(stream(2)).append(["two"]).unwrap().first_seq_id
 }
 
 #[test]
 fn stream_reader_continues_after_free_and_roll() {
     let (log, first) = three_segment_log();
-    let mut reader = log.stream_reader(stream(2), LogOffset(1)..).unwrap();
+    let mut reader = log.stream(stream(2)).read(LogOffset(1)..).unwrap();
     assert_eq!(reader.next_record().unwrap().unwrap().seq_id, first);
     assert!(reader.next_record().unwrap().is_none());
     let second = free_and_roll(&log, first);
@@ -37,7 +37,7 @@ fn stream_reader_continues_after_free_and_roll() {
 #[test]
 fn stream_reader_continues_after_free_roll_and_checkpoint() {
     let (log, first) = three_segment_log();
-    let mut reader = log.stream_reader(stream(2), LogOffset(1)..).unwrap();
+    let mut reader = log.stream(stream(2)).read(LogOffset(1)..).unwrap();
     assert_eq!(reader.next_record().unwrap().unwrap().seq_id, first);
     assert!(reader.next_record().unwrap().is_none());
     let second = free_and_roll(&log, first);
@@ -59,13 +59,16 @@ fn log_reader_continues_after_free_and_roll() {
 
 /// Subscribes to stream 2 and waits for `first`. The channel receives the SeqIds of later records.
 fn subscriber(log: &Log, first: SeqId) -> (Hub, mpsc::Receiver<SeqId>) {
-    let hub = Hub::new(log.clone(), HubOptions::new()).unwrap();
+    let hub = log.hub();
     let (tx, rx) = mpsc::channel();
-    hub.subscribe(stream(2), SubscribeOptions::new().start(Start::After(SeqId(0))), move |records| {
-        records.iter().for_each(|record| tx.send(record.seq_id).unwrap());
-        Ok(())
-    })
-    .unwrap();
+    hub.log()
+        .stream(stream(2))
+        .subscribe(SubscribeOptions::new().start(Start::After(SeqId(0))), move |records| {
+            records.iter().for_each(|record| tx.send(record.seq_id).unwrap());
+            Ok(())
+        })
+        .unwrap()
+        .detach();
     assert_eq!(rx.recv_timeout(TIMEOUT).unwrap(), first);
     // Give the subscription time to reach the tail.
     thread::sleep(Duration::from_millis(50));
@@ -79,7 +82,7 @@ fn idle_subscriber_skips_no_records() {
     let (_hub, rx) = subscriber(&log, first);
     let second = free_and_roll(&log, first);
     thread::sleep(Duration::from_millis(3_000));
-    let third = log.append(stream(2), &Batch::one(b"three")).unwrap().first_seq_id;
+    let third = log.stream(stream(2)).append(["three"]).unwrap().first_seq_id;
     let received = [(); 2].map(|()| rx.recv_timeout(TIMEOUT).unwrap());
     assert_eq!(received, [second, third]);
 }
@@ -105,13 +108,13 @@ fn reader_follows_segment_replaced_after_failed_append() {
         let storage = FaultyStorage::default();
         let log = open(&options, &storage);
         let (mut log_reader, mut stream_reader) =
-            (log.reader(..).unwrap(), log.stream_reader(stream(1), ..).unwrap());
+            (log.reader(..).unwrap(), log.stream(stream(1)).read(..).unwrap());
         let (mut seen, mut seen_in_stream) = (Vec::new(), Vec::new());
         storage.fail_nth(nth, false);
         let (mut appended, mut errors) = (0, Vec::new());
         for n in 0..8 {
             // Each record fills a segment.
-            match log.append(stream(1), &batch(n, 1, 50 << 10)) {
+            match log.stream(stream(1)).append(&batch(n, 1, 50 << 10)) {
                 Ok(_) => appended += 1,
                 Err(error) => errors.push(error),
             }

@@ -28,9 +28,9 @@ fn check_searches(log: &Log, context: &str) {
         let expected = first.map_or(log.committed().next(), |record| record.seq_id);
         assert_eq!(actual, expected, "{context}: since {instant}");
         for (id, records) in &streams {
-            let actual = log.first_log_offset_since(*id, instant).unwrap();
+            let actual = log.stream(*id).first_log_offset_since(instant).unwrap();
             let first = records.iter().find(|record| record.unix_micros >= instant);
-            let next = || log.stream(*id).unwrap().map_or(LogOffset(1), |stats| stats.last_log_offset.next());
+            let next = || log.stream(*id).stats().map_or(LogOffset(1), |stats| stats.last_log_offset.next());
             let expected = first.map_or_else(next, |record| record.log_offset);
             assert_eq!(actual, expected, "{context}: stream {id} since {instant}");
         }
@@ -54,15 +54,15 @@ fn search_matches_linear_scan() {
                     let mut batch = Batch::new();
                     let len = [10, 300, 5_000, 9_000][rng.usize(..4)];
                     (0..=rng.u64(..3)).for_each(|k| batch.push(&payload(k, len)));
-                    log.append(id, &batch).unwrap();
+                    log.stream(id).append(&batch).unwrap();
                 }
-                14 => drop(log.advance_cursor(id, "a", log.committed())),
+                14 => drop(log.stream(id).cursor("a").advance(log.committed())),
                 15..=16 => {
                     let up_to = SeqId(log.committed().0.saturating_sub(rng.u64(..12)));
-                    log.drop_cursor(id, "a").unwrap();
-                    log.purge(id, up_to).unwrap();
+                    log.stream(id).cursor("a").remove().unwrap();
+                    log.stream(id).purge(up_to).unwrap();
                 }
-                17 => log.continue_at(SeqId(log.committed().0 + 1 + rng.u64(..50))).unwrap(),
+                17 => log.admin().continue_at(SeqId(log.committed().0 + 1 + rng.u64(..50))).unwrap(),
                 18 => {
                     log.close().unwrap();
                     log = open(&options, &storage);
@@ -82,7 +82,7 @@ fn populated_log(options: &Options) -> (ClockedStorage, Log) {
     let storage = ClockedStorage::at(1);
     let log = open(options, &storage);
     for n in 0..240 {
-        log.append(stream(n % 3), &Batch::one(&payload(n as u64, 4_000))).unwrap();
+        log.stream(stream(n % 3)).append(&Batch::one(&payload(n as u64, 4_000))).unwrap();
         storage.advance(1);
     }
     (storage, log)
@@ -145,18 +145,18 @@ fn follower_search_tolerates_merged_segments() {
     let storage = Arc::new(MemoryStorage::new());
     let log = manual_options().open_storage(storage.clone()).unwrap();
     for n in 0..90 {
-        log.append(stream(n % 3), &Batch::one(&payload(n as u64, 4_000))).unwrap();
+        log.stream(stream(n % 3)).append(&Batch::one(&payload(n as u64, 4_000))).unwrap();
     }
     (0..2).for_each(|_| assert!(log.checkpoint().is_ok()));
     let followers = [(); 3].map(|()| small_options().open_storage_read_only(storage.clone()).unwrap());
-    (0..2).for_each(|n| assert!(log.delete_stream(stream(n)).is_ok()));
+    (0..2).for_each(|n| assert!(log.stream(stream(n)).delete().is_ok()));
     let report = log.compact(&CompactOptions::new()).unwrap();
     assert!(report.merged > 0, "{report:?}");
     let since = read_all(&log)[20].unix_micros;
     assert_eq!(followers[0].first_seq_id_since(since).unwrap(), log.first_seq_id_since(since).unwrap());
-    let search_stream = |log: &Log| log.first_log_offset_since(stream(2), since).unwrap();
+    let search_stream = |log: &Log| log.stream(stream(2)).first_log_offset_since(since).unwrap();
     assert_eq!(search_stream(&followers[1]), search_stream(&log));
-    let segments = |log: &Log| log.directory_stats().unwrap().segments.len();
+    let segments = |log: &Log| log.admin().directory_stats().unwrap().segments.len();
     assert_eq!(segments(&followers[2]), segments(&log));
 }
 
@@ -171,13 +171,13 @@ enum Step {
 fn timestamps(steps: &[Step]) -> Vec<i64> {
     let mut storage = ClockedStorage::at(5_000);
     let mut log = open(&small_options(), &storage);
-    log.append(stream(1), &Batch::one(b"first")).unwrap();
+    log.stream(stream(1)).append(["first"]).unwrap();
     for step in steps {
         let (Step::Append(time) | Step::Roll(time) | Step::Close(time) | Step::Crash(time)) = *step;
         match step {
             Step::Append(_) => {}
             Step::Roll(_) => {
-                log.append(stream(2), &Batch::one(&payload(1, 60_000))).unwrap();
+                log.stream(stream(2)).append(&Batch::one(&payload(1, 60_000))).unwrap();
             }
             Step::Close(_) => {
                 log.close().unwrap();
@@ -189,7 +189,7 @@ fn timestamps(steps: &[Step]) -> Vec<i64> {
             }
         }
         storage.set(time);
-        log.append(stream(1), &Batch::one(b"later")).unwrap();
+        log.stream(stream(1)).append(["later"]).unwrap();
     }
     let records = read_all(&log);
     assert_well_formed(&records);
@@ -229,14 +229,14 @@ fn clock_regression_across_crash() {
 #[test]
 fn reset_time_is_durable() {
     let storage = ClockedStorage::at(9_000_000);
-    let append = |log: &Log| log.append(stream(1), &Batch::one(b"one")).map(drop).unwrap();
+    let append = |log: &Log| log.stream(stream(1)).append(["one"]).map(drop).unwrap();
     let times = |log: &Log| read_all(log).iter().map(|record| record.unix_micros).collect::<Vec<_>>();
     let log = open(&small_options(), &storage);
     append(&log);
     storage.set(100);
     append(&log);
     assert_eq!(log.stats().newest_unix_micros, 9_000_000);
-    log.reset_time().unwrap();
+    log.admin().reset_time().unwrap();
     append(&log);
     storage.set(50);
     append(&log);

@@ -10,9 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
 
 use stratalog::storage::DiskStorage;
-use stratalog::{
-    Batch, Durability, Hub, HubOptions, LogOffset, Options, ReadMode, SeqId, Start, SubscribeOptions,
-};
+use stratalog::{Batch, Durability, LogOffset, Options, ReadMode, SeqId, Start, SubscribeOptions};
 use testkit::wrapped::{Hooks, WrappedStorage};
 use testkit::{TIMEOUT, payload, sampled_tests, stream, wait_until};
 
@@ -44,11 +42,11 @@ fn many_streams_use_little_heap_and_io(rounds: u64) {
         for n in 0..STREAMS {
             batch.clear();
             batch.push(&payload(round * STREAMS + n, RECORD_BYTES));
-            log.append(stream(u128::from(n)), &batch).unwrap();
+            log.stream(stream(u128::from(n))).append(&batch).unwrap();
         }
         peak = peak.max(heap_bytes() - before);
     }
-    assert_eq!(log.stream_reader(stream(4_321), ..).unwrap().count() as u64, rounds);
+    assert_eq!(log.stream(stream(4_321)).read(..).unwrap().count() as u64, rounds);
     peak = peak.max(heap_bytes() - before);
     log.close().unwrap();
     drop(log);
@@ -57,11 +55,11 @@ fn many_streams_use_little_heap_and_io(rounds: u64) {
     let storage = WrappedStorage::new(Arc::new(disk), ReadCounter::default());
     let counter = Arc::clone(&storage.hooks);
     let log = options.clone().read_mode(ReadMode::Positioned).open_storage(Arc::new(storage)).unwrap();
-    let mut warm_up = log.stream_reader(stream(77), ..).unwrap();
+    let mut warm_up = log.stream(stream(77)).read(..).unwrap();
     assert_eq!(warm_up.by_ref().count() as u64, rounds);
     let start = counter.0.load(Ordering::Relaxed);
     let records: Vec<_> =
-        log.stream_reader(stream(4_321), ..).unwrap().map(|record| record.unwrap().payload).collect();
+        log.stream(stream(4_321)).read(..).unwrap().map(|record| record.unwrap().payload).collect();
     let bytes_read = counter.0.load(Ordering::Relaxed) - start;
     assert_eq!(records.len() as u64, rounds);
     assert!(
@@ -99,8 +97,8 @@ fn repeated_fill_and_purge_uses_constant_space() {
         .durability(Durability::Buffered);
     let log = options.open(directory.path()).unwrap();
     // Keep one record live throughout.
-    log.append(stream(9), &Batch::one(&payload(0, 100_000))).unwrap();
-    log.advance_cursor(stream(9), "stalled", SeqId(0)).unwrap();
+    log.stream(stream(9)).append(&Batch::one(&payload(0, 100_000))).unwrap();
+    log.stream(stream(9)).cursor("stalled").advance(SeqId(0)).unwrap();
     let record = payload(1, 2_000);
     let (mut after_fill, mut after_purge, mut heap_sizes) = (Vec::new(), Vec::new(), Vec::new());
     for round in 0..20u64 {
@@ -108,11 +106,11 @@ fn repeated_fill_and_purge_uses_constant_space() {
         let mut batch = Batch::new();
         (0..50).for_each(|_| batch.push(&record));
         for _ in 0..105 {
-            last = log.append(stream(u128::from(round % 3)), &batch).unwrap().last_seq_id();
+            last = log.stream(stream(u128::from(round % 3))).append(&batch).unwrap().last_seq_id();
         }
         after_fill.push(disk_usage(directory.path()));
-        log.advance_cursor(stream(u128::from(round % 3)), "consumer", last.unwrap()).unwrap();
-        log.purge_consumed(stream(u128::from(round % 3))).unwrap();
+        log.stream(stream(u128::from(round % 3))).cursor("consumer").advance(last.unwrap()).unwrap();
+        log.stream(stream(u128::from(round % 3))).purge_consumed().unwrap();
         after_purge.push(disk_usage(directory.path()));
         heap_sizes.push(heap_bytes());
     }
@@ -123,7 +121,7 @@ fn repeated_fill_and_purge_uses_constant_space() {
     assert!(peak(&after_fill) <= 15 * SEGMENT_BYTES, "{after_fill:?}");
     // A background thread may briefly hold a buffer for an index or a checkpoint.
     wait_until("the heap returns to its baseline", || heap_bytes().saturating_sub(heap_sizes[3]) < 64 << 10);
-    assert_eq!(log.stream(stream(0)).unwrap().unwrap().last_log_offset, LogOffset(7 * 105 * 50));
+    assert_eq!(log.stream(stream(0)).stats().unwrap().last_log_offset, LogOffset(7 * 105 * 50));
     assert_eq!(log.reader(..).unwrap().count(), 1);
 }
 
@@ -132,26 +130,29 @@ fn slow_subscriber_does_not_grow_heap() {
     let _guard = serialize();
     let directory = tempfile::tempdir().unwrap();
     let options = Options::new().durability(Durability::Buffered).segment_bytes(8 << 20);
-    let hub = Hub::new(options.open(directory.path()).unwrap(), HubOptions::new()).unwrap();
+    let hub = options.open(directory.path()).unwrap().hub();
     let (resume_tx, resume_rx) = mpsc::channel::<()>();
     let (batch_tx, batch_rx) = mpsc::channel();
     let start = SubscribeOptions::new().start(Start::After(SeqId(0))).id("slow");
-    hub.subscribe(stream(1), start, move |records| {
-        batch_tx.send(records.len())?;
-        resume_rx.recv()?;
-        Ok(())
-    })
-    .unwrap();
+    hub.log()
+        .stream(stream(1))
+        .subscribe(start, move |records| {
+            batch_tx.send(records.len())?;
+            resume_rx.recv()?;
+            Ok(())
+        })
+        .unwrap()
+        .detach();
     let mut batch = Batch::new();
     (0..50).for_each(|n| batch.push(&payload(n, 2_000)));
     // Warm up until the buffers and segments have reached their full size.
     for _ in 0..200 {
-        hub.append(stream(1), &batch).unwrap();
+        hub.log().stream(stream(1)).append(&batch).unwrap();
     }
     batch_rx.recv_timeout(TIMEOUT).unwrap();
     let before = heap_bytes();
     for _ in 0..1_000 {
-        hub.append(stream(1), &batch).unwrap();
+        hub.log().stream(stream(1)).append(&batch).unwrap();
     }
     // Preallocation of the next segment may briefly hold a buffer.
     let growth = || heap_bytes().saturating_sub(before);

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
 use stratalog::{
-    AppendOptions, Batch, Durability, Error, Hub, HubOptions, Log, Options, PendingAppend, ProducerId,
-    PullOptions, Reader, SeqId, StreamId, SubscribeOptions,
+    AppendOptions, Batch, Durability, Error, Log, Options, PendingAppend, ProducerId, PullOptions, Reader,
+    SeqId, StreamId, SubscribeOptions,
 };
 
 const CHILDREN: usize = 200;
@@ -25,9 +25,9 @@ fn count_rejected_calls(log: &Log, pending: PendingAppend, mut reader: Reader) -
     let results = [
         pending.wait().map(drop),
         reader.wait_record(None).map(drop),
-        log.append(stream, &Batch::one(b"child")).map(drop),
-        log.advance_cursor(stream, "consumer", SeqId(1)).map(drop),
-        log.purge(stream, SeqId(1)).map(drop),
+        log.stream(stream).append(["child"]).map(drop),
+        log.stream(stream).cursor("consumer").advance(SeqId(1)).map(drop),
+        log.stream(stream).purge(SeqId(1)).map(drop),
         log.checkpoint(),
         log.sync(),
         log.close(),
@@ -67,7 +67,7 @@ fn log_calls_fail_in_child() {
             let (log, done) = (&log, &done);
             scope.spawn(move || {
                 while !done.load(Ordering::Relaxed) {
-                    log.append(StreamId::from_u128(n), &Batch::one(&[0; 2_000])).unwrap();
+                    log.stream(StreamId::from_u128(n)).append(&Batch::one(&[0; 2_000])).unwrap();
                 }
             });
         }
@@ -75,7 +75,7 @@ fn log_calls_fail_in_child() {
         let mut passing = true;
         let results = (1..=CHILDREN).map_while(|n| {
             let options = AppendOptions::new().producer(ProducerId::from_u128(1), n as u64);
-            let pending = log.submit_with(StreamId::from_u128(9), &Batch::one(b"parent"), &options).unwrap();
+            let pending = log.stream(StreamId::from_u128(9)).submit_with(["parent"], &options).unwrap();
             let reader = log.reader(..).unwrap();
             let result = passing.then(|| run_in_child(|| count_rejected_calls(&log, pending, reader)));
             passing = result == Some(Some(8));
@@ -86,7 +86,7 @@ fn log_calls_fail_in_child() {
         results
     });
     assert_eq!(results, vec![Some(8); CHILDREN]);
-    let newest = log.append(StreamId::from_u128(1), &Batch::one(b"parent")).unwrap().first_seq_id;
+    let newest = log.stream(StreamId::from_u128(1)).append(["parent"]).unwrap().first_seq_id;
     log.close().unwrap();
     assert!(Log::open(dir.path()).unwrap().record(newest).unwrap().is_some());
 }
@@ -94,16 +94,17 @@ fn log_calls_fail_in_child() {
 #[test]
 fn hub_calls_fail_in_child() {
     let dir = tempfile::tempdir().unwrap();
-    let hub = Hub::new(Log::open(dir.path()).unwrap(), HubOptions::new()).unwrap();
+    let hub = Log::open(dir.path()).unwrap().hub();
     let (stream, batch) = (StreamId::from_u128(1), Batch::one(b"record"));
-    let subscription = hub.subscribe(stream, SubscribeOptions::new(), |_| Ok(())).unwrap();
-    let pull = || hub.pull(stream, PullOptions::new());
+    let subscription =
+        hub.log().stream(stream).subscribe(SubscribeOptions::new(), |_| Ok(())).unwrap().detach();
+    let pull = || hub.log().stream(stream).pull(PullOptions::new());
     let done = AtomicBool::new(false);
     let results = thread::scope(|scope| {
         for _ in 0..2 {
             scope.spawn(|| {
                 while !done.load(Ordering::Relaxed) {
-                    hub.append(stream, &batch).unwrap();
+                    hub.log().stream(stream).append(&batch).unwrap();
                     drop(pull());
                 }
             });
@@ -113,9 +114,9 @@ fn hub_calls_fail_in_child() {
             run_in_child(|| {
                 let results = [
                     inherited_pull.next_batch(None).map(drop),
-                    hub.append(stream, &batch).map(drop),
-                    hub.log().submit(stream, &batch).map(drop),
-                    hub.subscribe(stream, SubscribeOptions::new(), |_| Ok(())).map(drop),
+                    hub.log().stream(stream).append(&batch).map(drop),
+                    hub.log().stream(stream).submit(&batch).map(drop),
+                    hub.log().stream(stream).subscribe(SubscribeOptions::new(), |_| Ok(())).map(drop),
                     pull().map(drop),
                 ];
                 drop(inherited_pull);

@@ -9,9 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use stratalog::storage::DiskStorage;
-use stratalog::{
-    Durability, Hub, HubOptions, Log, Maintenance, Options, ReadMode, Record, SeqId, SubscribeOptions,
-};
+use stratalog::{Durability, Log, Maintenance, Options, ReadMode, Record, SeqId, SubscribeOptions};
 use testkit::{
     assert_clean, batch, buffered_options, many_segments, mapped_files, open_files, payload, read_stream,
     sampled_tests, small_options, stream, wait_until,
@@ -98,7 +96,7 @@ fn read_and_measure(log: &Log, directory: &Path, segments: u64) -> (usize, usize
 fn follow(options: &Options, directory: &Path, segments: u64) {
     let log = options.open_read_only(directory).unwrap();
     let first = read_and_measure(&log, directory, segments);
-    assert_eq!(log.directory_stats().unwrap().segments.len() as u64, segments);
+    assert_eq!(log.admin().directory_stats().unwrap().segments.len() as u64, segments);
     let second = read_and_measure(&log, directory, segments);
     assert!(second.0 <= first.0 + 1 && second.1 <= first.1 + 2, "{first:?}, then {second:?}");
 }
@@ -118,7 +116,7 @@ fn writer(directory: &Path, segments: u64) {
             buffered_options().maintenance(maintenance).checkpoint_bytes(1 << 40).open(directory).unwrap();
         let (before, mut peak) = (log.committed().0, 0);
         for n in 1..=200 {
-            log.append(stream(3), &batch(n, 1, RECORD_BYTES)).unwrap();
+            log.stream(stream(3)).append(&batch(n, 1, RECORD_BYTES)).unwrap();
             peak = peak.max(usage(directory).0);
         }
         assert!(peak <= 40, "{peak} descriptors with {maintenance:?}");
@@ -131,19 +129,23 @@ fn writer(directory: &Path, segments: u64) {
 fn positioned_reader(directory: &Path, segments: u64) {
     let log = small_options().read_mode(ReadMode::Positioned).open(directory).unwrap();
     read_and_measure(&log, directory, segments);
-    log.append(stream(3), &batch(1, 1, RECORD_BYTES)).unwrap();
+    log.stream(stream(3)).append(&batch(1, 1, RECORD_BYTES)).unwrap();
 }
 
 fn subscriber(directory: &Path, segments: u64) {
     let log = small_options().open(directory).unwrap();
-    let hub = Hub::new(log, HubOptions::new()).unwrap();
+    let hub = log.hub();
     let seen = Arc::new(AtomicU64::new(0));
     let count = Arc::clone(&seen);
     let callback = move |records: &[Record]| {
         count.fetch_add(records.len() as u64, Ordering::Relaxed);
         Ok(())
     };
-    hub.subscribe(stream(1), SubscribeOptions::new().start(SeqId(0)), callback).unwrap();
+    hub.log()
+        .stream(stream(1))
+        .subscribe(SubscribeOptions::new().start(SeqId(0)), callback)
+        .unwrap()
+        .detach();
     wait_until("all records are delivered", || seen.load(Ordering::Relaxed) == segments / 2);
     assert!(usage(directory).0 <= 24);
     hub.close();
@@ -152,7 +154,7 @@ fn subscriber(directory: &Path, segments: u64) {
 fn purge_and_verify(directory: &Path, segments: u64) {
     let log = small_options().open(directory).unwrap();
     for id in [0, 1] {
-        log.purge(stream(id), log.committed()).unwrap();
+        log.stream(stream(id)).purge(log.committed()).unwrap();
     }
     log.run_maintenance().unwrap();
     assert!((log.stats().segments as u64) < 401 + segments / 4);
@@ -168,7 +170,7 @@ fn large_segments(directory: &Path, _segments: u64) {
     let directory = directory.join("large");
     let log = Options::new().durability(Durability::Buffered).open(&directory).unwrap();
     for n in 0..180 {
-        log.append(stream(1), &batch(n, 1, 1 << 20)).unwrap();
+        log.stream(stream(1)).append(&batch(n, 1, 1 << 20)).unwrap();
     }
     let count = log.reader(..).unwrap().map(|record| record.unwrap().payload.len()).sum::<usize>();
     assert_eq!(count, 180 << 20);

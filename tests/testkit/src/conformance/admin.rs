@@ -17,10 +17,10 @@ pub(super) fn collections_are_listed_in_pages(ingest: &Client) -> TestResult {
     let all = ingest.collections()?;
     assert!(all.iter().map(|entry| entry.id).eq((1..=5).map(collection)), "{all:?}");
     assert_eq!(all[2].status.log_offsets, LogOffset(3)..LogOffset(4));
-    assert_eq!(all[2].status.purged, ingest.collection(collection(3))?.purged);
+    assert_eq!(all[2].status.purged, ingest.collection(collection(3)).stats()?.purged);
     for (after, limit, expected) in [(None, 2, 0..2), (Some(2), 2, 2..4), (Some(4), 2, 4..5), (None, 0, 0..0)]
     {
-        let page = ingest.list_collections(after.map(collection), limit)?;
+        let page = ingest.admin().list_collections(after.map(collection), limit)?;
         assert!(page.iter().map(|entry| entry.id).eq(all[expected].iter().map(|entry| entry.id)), "{page:?}");
     }
     Ok(())
@@ -32,7 +32,7 @@ pub(super) fn sizes_cover_unpurged_records(ingest: &Client) -> TestResult {
         ingest.submit_embeddings(collection(n), &records)?;
     }
     ingest.delete_log(collection(3))?;
-    let sizes = ingest.collection_sizes()?.into_iter().map(|(id, bytes)| (id, bytes / 1_000));
+    let sizes = ingest.admin().collection_sizes()?.into_iter().map(|(id, bytes)| (id, bytes / 1_000));
     assert_eq!(sizes.collect::<Vec<_>>(), [(collection(1), 10), (collection(2), 20)]);
     Ok(())
 }
@@ -41,15 +41,15 @@ pub(super) fn names_survive_restart_but_not_deletion(backend: &mut dyn Backend) 
     let ingest = Client::new(backend);
     let (name, uuid) = ("caf\u{e9} 'menu'", collection(1).to_string());
     for name in [name, name, "fork", "unused", &uuid] {
-        assert_eq!(ingest.name_collection(name)?, StreamId::named(name));
+        assert_eq!(ingest.admin().name_collection(name)?, StreamId::named(name));
     }
     let (source, fork) = (StreamId::named(name), StreamId::named("fork"));
     ingest.submit_embedding(source, &record(0))?;
-    ingest.fork_log(source, fork, LogOffset(1))?;
-    ingest.fork_log(source, collection(1), LogOffset(1))?;
+    ingest.collection(source).fork(fork, LogOffset(1))?;
+    ingest.collection(source).fork(collection(1), LogOffset(1))?;
     ingest.delete_log(source)?;
     assert!(ingest.collections()?.iter().all(|entry| entry.name.as_deref() != Some(name)));
-    ingest.name_collection(name)?;
+    ingest.admin().name_collection(name)?;
     ingest.submit_embedding(source, &record(1))?;
 
     let listed = Client::restart(backend)?.unwrap_or(ingest).collections()?;
@@ -60,9 +60,9 @@ pub(super) fn names_survive_restart_but_not_deletion(backend: &mut dyn Backend) 
 }
 
 pub(super) fn invalid_names_are_rejected(ingest: &Client) -> TestResult {
-    assert_err!(ingest.name_collection(""), Error::Log(LogError::OutOfRange { .. }));
-    assert_err!(ingest.name_collection(&"n".repeat(256)), Error::Log(LogError::Limit { .. }));
-    ingest.name_collection(&"n".repeat(255))?;
+    assert_err!(ingest.admin().name_collection(""), Error::Log(LogError::OutOfRange { .. }));
+    assert_err!(ingest.admin().name_collection(&"n".repeat(256)), Error::Log(LogError::Limit { .. }));
+    ingest.admin().name_collection(&"n".repeat(255))?;
     Ok(())
 }
 
@@ -81,7 +81,7 @@ pub(super) fn last_sequence_tracks_producer(ingest: &Client) -> TestResult {
 }
 
 pub(super) fn seek_by_time_skips_purged_records(ingest: &Client) -> TestResult {
-    let seek = |time| ingest.first_log_offset_since(collection(1), time);
+    let seek = |time| ingest.collection(collection(1)).first_log_offset_since(time);
     assert_eq!(seek(0)?, LogOffset(1));
     for _ in 0..5 {
         ingest.submit(1, 0..2)?;
@@ -107,7 +107,7 @@ pub(super) fn retention_stops_at_cursors(ingest: &Client) -> TestResult {
     std::thread::sleep(Duration::from_millis(20));
     assert_eq!(ingest.apply_retention(&age(1), Some(collection(2)))?, 5);
     assert_eq!(ingest.apply_retention(&age(1), None)?, 7);
-    assert_eq!(ingest.log_offsets(collection(1))?, LogOffset(3)..LogOffset(6));
+    assert_eq!(ingest.collection(collection(1)).log_offsets()?, LogOffset(3)..LogOffset(6));
     Ok(())
 }
 

@@ -7,37 +7,43 @@ use super::support::*;
 use super::{Backend, TestResult};
 
 fn keys(ingest: &Client, id: StreamId) -> TestResult<Vec<String>> {
-    Ok(ingest.attributes(id)?.into_keys().collect())
+    Ok(ingest.collection(id).attributes()?.into_keys().collect())
 }
 
 pub(super) fn attributes_round_trip(backend: &mut dyn Backend) -> TestResult {
     let ingest = Client::new(backend);
-    let id = ingest.name_collection("named")?;
+    let id = ingest.admin().name_collection("named")?;
     let expected = [("caf\u{e9}\0", (0..=255).collect()), ("empty", vec![]), ("vote", vec![2])];
     for key in ["vote", "removed"] {
-        ingest.set_attribute(id, key, [1])?;
+        ingest.collection(id).set_attribute(key, [1])?;
     }
     for (key, value) in &expected {
-        ingest.set_attribute(id, key, value)?;
+        ingest.collection(id).set_attribute(key, value)?;
     }
     for key in ["removed", "removed", "missing"] {
-        ingest.remove_attribute(id, key)?;
+        ingest.collection(id).remove_attribute(key)?;
     }
     let ingest = Client::restart(backend)?.unwrap_or(ingest);
-    assert_eq!(ingest.attributes(id)?, expected.map(|(key, value)| (key.to_owned(), value)).into());
-    assert_eq!((ingest.attribute(id, "empty")?, ingest.attribute(id, "removed")?), (Some(vec![]), None));
+    assert_eq!(
+        ingest.collection(id).attributes()?,
+        expected.map(|(key, value)| (key.to_owned(), value)).into()
+    );
+    assert_eq!(
+        (ingest.collection(id).attribute("empty")?, ingest.collection(id).attribute("removed")?),
+        (Some(vec![]), None)
+    );
     assert!(keys(&ingest, collection(1))?.is_empty() && ingest.status()?.cursors.is_empty());
     Ok(())
 }
 
 pub(super) fn attribute_limits_are_enforced(ingest: &Client) -> TestResult {
     let (id, longest) = (collection(1), "k".repeat(255));
-    let exceeded = |key: &str, bytes: usize| match ingest.set_attribute(id, key, vec![7; bytes]) {
+    let exceeded = |key: &str, bytes: usize| match ingest.collection(id).set_attribute(key, vec![7; bytes]) {
         Err(Error::Log(LogError::Limit { resource, limit, .. })) => Some((resource, limit)),
         other => other.map(|()| None).unwrap(),
     };
-    assert_err!(ingest.set_attribute(id, "", "a"), Error::Log(LogError::OutOfRange { .. }));
-    assert_err!(ingest.remove_attribute(id, ""), Error::Log(LogError::OutOfRange { .. }));
+    assert_err!(ingest.collection(id).set_attribute("", "a"), Error::Log(LogError::OutOfRange { .. }));
+    assert_err!(ingest.collection(id).remove_attribute(""), Error::Log(LogError::OutOfRange { .. }));
     assert_eq!(exceeded(&"k".repeat(256), 0), Some((Resource::AttributeKeyBytes, 255)));
     assert_eq!(exceeded("key", 4097), Some((Resource::AttributeValueBytes, 4096)));
     assert_eq!(exceeded(&longest, 4096), None);
@@ -46,20 +52,20 @@ pub(super) fn attribute_limits_are_enforced(ingest: &Client) -> TestResult {
     }
     assert_eq!(exceeded("key", 0), Some((Resource::StreamAttributes, 256)));
     assert_eq!(exceeded(&longest, 1), None);
-    ingest.remove_attribute(id, &longest)?;
+    ingest.collection(id).remove_attribute(&longest)?;
     assert_eq!((exceeded("key", 0), keys(ingest, id)?.len()), (None, 256));
     Ok(())
 }
 
 pub(super) fn attributes_are_independent_of_records(ingest: &Client) -> TestResult {
     let (source, fork) = (collection(1), collection(2));
-    ingest.set_attribute(source, "source", "")?;
-    ingest.set_attribute(fork, "fork", "")?;
+    ingest.collection(source).set_attribute("source", "")?;
+    ingest.collection(fork).set_attribute("fork", "")?;
     let last = ingest.submit(1, 0..3)?[2];
-    ingest.fork_log(source, fork, LogOffset(1))?;
+    ingest.collection(source).fork(fork, LogOffset(1))?;
     assert_eq!(ingest.purge_log(source)?, None);
     assert_eq!(ingest.purge_upto(source, last)?.log_offset, LogOffset(3));
-    ingest.continue_log(source, LogOffset(10))?;
+    ingest.collection(source).continue_at(LogOffset(10))?;
     assert_eq!([keys(ingest, source)?, keys(ingest, fork)?], [["source"], ["fork"]]);
     Ok(())
 }
@@ -67,11 +73,11 @@ pub(super) fn attributes_are_independent_of_records(ingest: &Client) -> TestResu
 pub(super) fn attributes_are_deleted_with_their_collection(backend: &mut dyn Backend) -> TestResult {
     let ingest = Client::new(backend);
     let ids = [1, 2, 3].map(collection);
-    ingest.set_attribute_of_all(&ids, "old", Some(b""))?;
+    ingest.admin().set_attribute_of_all(&ids, "old", Some(b""))?;
     ingest.submit(1, 0..1)?;
     ingest.delete_log(ids[0])?;
     ingest.delete_log(ids[1])?;
-    ingest.set_attribute(ids[0], "new", "")?;
+    ingest.collection(ids[0]).set_attribute("new", "")?;
     let ingest = Client::restart(backend)?.unwrap_or(ingest);
     assert_eq!(ids.map(|id| keys(&ingest, id).unwrap().concat()), ["new", "", "old"]);
     ingest.reset()?;

@@ -237,11 +237,11 @@ pub(super) fn retry_of_removed_batch_is_idempotent(ingest: &Client) -> TestResul
             "deleted" => ingest.delete_log(collection(1))?,
             _ => ingest.reset()?,
         }
-        let offsets = ingest.log_offsets(collection(1))?;
+        let offsets = ingest.collection(collection(1)).log_offsets()?;
         assert!(offsets.is_empty(), "{offsets:?}");
         let retry = ingest.submit_with(collection(1), &records(0..3), &idempotent(PRODUCER, sequence))?;
         assert_eq!(retry, first, "removal = {removal}");
-        assert_eq!(ingest.log_offsets(collection(1))?, offsets);
+        assert_eq!(ingest.collection(collection(1)).log_offsets()?, offsets);
     }
     Ok(())
 }

@@ -266,7 +266,7 @@ pub(super) fn panicking_observer_is_isolated(ingest: &Client) -> TestResult {
     let (tx, rx) = mpsc::channel();
     let observers =
         [mpsc::channel().0, tx].map(|tx| Arc::new(PanickingObserver(tx)) as Arc<dyn CommitObserver>);
-    observers.iter().try_for_each(|observer| ingest.observe(Arc::downgrade(observer)))?;
+    observers.iter().try_for_each(|observer| ingest.admin().observe(Arc::downgrade(observer)))?;
     for n in 1..=2 {
         let mut subscriber = ingest.subscriber(n, SubscribeOptions::new())?;
         ingest.submit(n, 0..3)?;

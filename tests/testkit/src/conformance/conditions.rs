@@ -40,7 +40,7 @@ pub(super) fn sequence_condition_rejects_overlapping_batch(ingest: &Client) -> T
     }
     let without_producer = SubmitOptions::new().condition(Condition::LastSequence(None));
     assert_err!(upsert(ingest, "a", &without_producer), Error::Log(LogError::Invalid(_)));
-    assert_eq!(ingest.log_offsets(collection(1))?.end, LogOffset(4));
+    assert_eq!(ingest.collection(collection(1)).log_offsets()?.end, LogOffset(4));
     Ok(())
 }
 

@@ -13,22 +13,24 @@ fn cursor_seq_id(ingest: &Client, n: u64, name: &str) -> Result<Option<SeqId>, E
 
 /// Waits until the subscriber has advanced cursor "c" to the end of collection 1.
 fn wait_until_consumed(ingest: &Client, subscriber: &Subscriber) -> TestResult {
-    let is_consumed = |_: Option<&_>| ingest.backlog(collection(1), "c").is_ok_and(|records| records == 0);
+    let is_consumed = |_: Option<&_>| {
+        ingest.collection(collection(1)).cursor("c").backlog().is_ok_and(|records| records == 0)
+    };
     ingest.wait_for_status(&subscriber.id, is_consumed)
 }
 
 pub(super) fn create_list_and_drop_cursor(ingest: &Client) -> TestResult {
     ingest.submit(2, 0..2)?;
     ingest.submit(1, 0..5)?;
-    assert_eq!(ingest.cursors(collection(1))?, []);
+    assert_eq!(ingest.collection(collection(1)).cursors()?, []);
     let cursor = ingest.advance_cursor(collection(1), "indexer", SeqId(5))?;
     let log_offset = LogOffset(if ingest.has_global_order { 3 } else { 5 });
     let expected = Cursor::new(collection(1), "indexer", SeqId(5), log_offset);
     assert_eq!(cursor, expected);
-    assert_eq!(ingest.cursors(collection(1))?, [expected]);
-    assert!(ingest.drop_cursor(collection(1), "indexer")?);
-    assert!(!ingest.drop_cursor(collection(1), "indexer")?);
-    assert_eq!(ingest.cursors(collection(1))?, []);
+    assert_eq!(ingest.collection(collection(1)).cursors()?, [expected]);
+    assert!(ingest.collection(collection(1)).cursor("indexer").remove()?);
+    assert!(!ingest.collection(collection(1)).cursor("indexer").remove()?);
+    assert_eq!(ingest.collection(collection(1)).cursors()?, []);
     Ok(())
 }
 
@@ -49,17 +51,17 @@ pub(super) fn advance_cannot_move_cursor_back(ingest: &Client) -> TestResult {
 pub(super) fn rollback_moves_cursor_back(ingest: &Client) -> TestResult {
     ingest.submit(1, 0..5)?;
     assert_err!(
-        ingest.rollback_cursor(collection(1), "c", SeqId(1)),
+        ingest.collection(collection(1)).cursor("c").rollback(SeqId(1)),
         Error::Log(LogError::CursorNotFound { name, .. }) if name == "c"
     );
     ingest.advance_cursor(collection(1), "c", SeqId(4))?;
     assert_err!(
-        ingest.rollback_cursor(collection(1), "c", SeqId(5)),
+        ingest.collection(collection(1)).cursor("c").rollback(SeqId(5)),
         Error::Log(LogError::CursorDirection { .. })
     );
-    assert_eq!(ingest.rollback_cursor(collection(1), "c", SeqId(1))?.seq_id, SeqId(1));
-    assert_eq!(ingest.backlog(collection(1), "c")?, 4);
-    assert_eq!(ingest.rollback_cursor(collection(1), "c", SeqId(0))?.seq_id, SeqId(0));
+    assert_eq!(ingest.collection(collection(1)).cursor("c").rollback(SeqId(1))?.seq_id, SeqId(1));
+    assert_eq!(ingest.collection(collection(1)).cursor("c").backlog()?, 4);
+    assert_eq!(ingest.collection(collection(1)).cursor("c").rollback(SeqId(0))?.seq_id, SeqId(0));
     Ok(())
 }
 
@@ -71,7 +73,7 @@ pub(super) fn cursor_past_newest_record_is_rejected(ingest: &Client) -> TestResu
             Error::Log(LogError::NotCommitted { .. })
         );
     }
-    assert_eq!(ingest.cursors(collection(1))?, []);
+    assert_eq!(ingest.collection(collection(1)).cursors()?, []);
     Ok(())
 }
 
@@ -88,8 +90,8 @@ pub(super) fn cursors_are_independent(ingest: &Client) -> TestResult {
         assert_eq!(cursor_seq_id(ingest, 1, name)?, Some(SeqId(index)), "name = {name:?}");
         assert_eq!(cursor_seq_id(ingest, 2, name)?, Some(SeqId(index + base)), "name = {name:?}");
     }
-    ingest.drop_cursor(collection(1), "a")?;
-    assert_eq!(ingest.cursors(collection(1))?.len(), 4);
+    ingest.collection(collection(1)).cursor("a").remove()?;
+    assert_eq!(ingest.collection(collection(1)).cursors()?.len(), 4);
     assert_eq!(ingest.status()?.cursors.len(), 9);
     Ok(())
 }
@@ -161,13 +163,13 @@ pub(super) fn cursors_survive_restart(backend: &mut dyn Backend) -> TestResult {
     ingest.advance_cursor(collection(1), "kept", SeqId(2))?;
     ingest.advance_cursor(collection(1), "kept", SeqId(4))?;
     ingest.advance_cursor(collection(1), "back", SeqId(5))?;
-    ingest.rollback_cursor(collection(1), "back", SeqId(1))?;
+    ingest.collection(collection(1)).cursor("back").rollback(SeqId(1))?;
     ingest.advance_cursor(collection(1), "gone", SeqId(3))?;
-    ingest.drop_cursor(collection(1), "gone")?;
+    ingest.collection(collection(1)).cursor("gone").remove()?;
     drop(ingest);
     let Some(ingest) = Client::restart(backend)? else { return Ok(()) };
     let mut actual: Vec<_> =
-        ingest.cursors(collection(1))?.into_iter().map(|c| (c.name, c.seq_id.0)).collect();
+        ingest.collection(collection(1)).cursors()?.into_iter().map(|c| (c.name, c.seq_id.0)).collect();
     actual.sort_unstable();
     assert_eq!(actual, [("back".to_owned(), 1), ("kept".to_owned(), 4)]);
     Ok(())
@@ -193,11 +195,11 @@ pub(super) fn consumer_resumes_from_cursor_after_restart(backend: &mut dyn Backe
 }
 
 pub(super) fn backlog_counts_records_after_cursor(ingest: &Client) -> TestResult {
-    assert_eq!(ingest.backlog(collection(1), "c")?, 0);
+    assert_eq!(ingest.collection(collection(1)).cursor("c").backlog()?, 0);
     for n in 0..5 {
         ingest.submit(n % 2, 0..3)?;
     }
-    assert_eq!(ingest.backlog(collection(1), "c")?, 6);
+    assert_eq!(ingest.collection(collection(1)).cursor("c").backlog()?, 6);
     let cases = match ingest.has_global_order {
         // Collection 1 has SeqIds 4 to 6 and 10 to 12.
         true => vec![(0, 6), (3, 6), (4, 5), (8, 3), (11, 1), (12, 0), (15, 0)],
@@ -205,10 +207,10 @@ pub(super) fn backlog_counts_records_after_cursor(ingest: &Client) -> TestResult
     };
     for (seq_id, remaining) in cases {
         ingest.advance_cursor(collection(1), "c", SeqId(seq_id))?;
-        assert_eq!(ingest.backlog(collection(1), "c")?, remaining, "seq_id = {seq_id}");
+        assert_eq!(ingest.collection(collection(1)).cursor("c").backlog()?, remaining, "seq_id = {seq_id}");
     }
     ingest.submit_embedding(collection(1), &record(9))?;
-    assert_eq!(ingest.backlog(collection(1), "c")?, 1);
+    assert_eq!(ingest.collection(collection(1)).cursor("c").backlog()?, 1);
     Ok(())
 }
 
@@ -237,13 +239,13 @@ pub(super) fn backlogs_are_filtered_by_size(ingest: &Client) -> TestResult {
 /// Changes to cursor "c" of collection 1, which is at SeqId 4, each with the position that it leaves.
 type Reset = (fn(&Client) -> Result<(), Error>, Option<SeqId>);
 const RESETS: [Reset; 5] = [
-    (|ingest| ingest.rollback_cursor(collection(1), "c", SeqId(1)).map(drop), Some(SeqId(1))),
-    (|ingest| ingest.rollback_cursor(collection(1), "c", SeqId(4)).map(drop), Some(SeqId(4))),
-    (|ingest| ingest.drop_cursor(collection(1), "c").map(drop), None),
+    (|ingest| ingest.collection(collection(1)).cursor("c").rollback(SeqId(1)).map(drop), Some(SeqId(1))),
+    (|ingest| ingest.collection(collection(1)).cursor("c").rollback(SeqId(4)).map(drop), Some(SeqId(4))),
+    (|ingest| ingest.collection(collection(1)).cursor("c").remove().map(drop), None),
     (
         |ingest| {
-            ingest.drop_cursor(collection(1), "c")?;
-            ingest.open_cursor(collection(1), "c").map(drop)
+            ingest.collection(collection(1)).cursor("c").remove()?;
+            ingest.collection(collection(1)).cursor("c").open().map(drop)
         },
         Some(SeqId(0)),
     ),
@@ -252,7 +254,7 @@ const RESETS: [Reset; 5] = [
 
 /// Puts cursor "c" at SeqId 4, wherever it was.
 fn prepare_reset(ingest: &Client) -> Result<(), Error> {
-    ingest.drop_cursor(collection(1), "c")?;
+    ingest.collection(collection(1)).cursor("c").remove()?;
     ingest.advance_cursor(collection(1), "c", SeqId(4)).map(drop)
 }
 
@@ -262,7 +264,7 @@ fn assert_outdated(ingest: &Client, generations: &[u64], expected: Option<SeqId>
         for update in [CursorUpdate::Advance(SeqId(5)), CursorUpdate::Rollback(SeqId(0)), CursorUpdate::Drop]
         {
             assert_err!(
-                ingest.update_cursor(collection(1), "c", update, generation),
+                ingest.admin().update_cursor(collection(1), "c", update, generation),
                 Error::Log(LogError::CursorReset { .. })
             );
         }
@@ -274,10 +276,10 @@ fn assert_outdated(ingest: &Client, generations: &[u64], expected: Option<SeqId>
 pub(super) fn late_cursor_updates_are_rejected(backend: &mut dyn Backend) -> TestResult {
     let mut ingest = Client::new(backend);
     ingest.submit(1, 0..5)?;
-    let state = |ingest: &Client| ingest.cursor_state(collection(1), "c");
+    let state = |ingest: &Client| ingest.admin().cursor_state(collection(1), "c");
     // Even the removal of a missing cursor must stop a creation that is still in flight.
     let mut generations = vec![state(&ingest)?.generation];
-    assert!(!ingest.drop_cursor(collection(1), "c")?);
+    assert!(!ingest.collection(collection(1)).cursor("c").remove()?);
     assert_outdated(&ingest, &generations, None)?;
     for (reset, expected) in RESETS {
         prepare_reset(&ingest)?;
@@ -293,14 +295,14 @@ pub(super) fn late_cursor_updates_are_rejected(backend: &mut dyn Backend) -> Tes
 }
 
 pub(super) fn other_changes_keep_a_cursors_generation(ingest: &Client) -> TestResult {
-    let generation = ingest.cursor_state(collection(1), "c")?.generation;
+    let generation = ingest.admin().cursor_state(collection(1), "c")?.generation;
     ingest.advance_cursor(collection(1), "c", SeqId(0))?;
     ingest.advance_cursor(collection(1), "other", SeqId(0))?;
-    ingest.rollback_cursor(collection(1), "other", SeqId(0))?;
-    ingest.drop_cursor(collection(1), "other")?;
-    ingest.continue_log(collection(1), LogOffset(50))?;
+    ingest.collection(collection(1)).cursor("other").rollback(SeqId(0))?;
+    ingest.collection(collection(1)).cursor("other").remove()?;
+    ingest.collection(collection(1)).continue_at(LogOffset(50))?;
     let last = ingest.submit(1, 0..2)?[1];
-    let state = ingest.update_cursor(collection(1), "c", CursorUpdate::Advance(last), generation)?;
+    let state = ingest.admin().update_cursor(collection(1), "c", CursorUpdate::Advance(last), generation)?;
     assert_eq!(state.generation, generation);
     Ok(())
 }
@@ -346,14 +348,14 @@ pub(super) fn pull_consumer_does_not_overwrite_a_reset(ingest: &Client) -> TestR
 
 pub(super) fn opened_cursor_must_be_reopened_after_a_rollback(ingest: &Client) -> TestResult {
     ingest.submit(1, 0..5)?;
-    assert_eq!(ingest.open_cursor(collection(1), "c")?.seq_id, SeqId(0));
+    assert_eq!(ingest.collection(collection(1)).cursor("c").open()?.seq_id, SeqId(0));
     ingest.advance_cursor(collection(1), "c", SeqId(4))?;
-    ingest.rollback_cursor(collection(1), "c", SeqId(1))?;
+    ingest.collection(collection(1)).cursor("c").rollback(SeqId(1))?;
     assert_err!(
         ingest.advance_cursor(collection(1), "c", SeqId(5)),
         Error::Log(LogError::CursorReset { .. })
     );
-    assert_eq!(ingest.open_cursor(collection(1), "c")?.seq_id, SeqId(1));
+    assert_eq!(ingest.collection(collection(1)).cursor("c").open()?.seq_id, SeqId(1));
     ingest.advance_cursor(collection(1), "c", SeqId(2))?;
     Ok(())
 }

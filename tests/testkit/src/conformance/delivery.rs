@@ -155,7 +155,7 @@ pub(super) fn deliver_waits_for_inline_callbacks(ingest: &Client) -> TestResult 
     let stored = ingest.submit(1, 0..20)?;
     for _ in 0..20 {
         let mut subscriber = ingest.subscriber(1, inline().start(SeqId(0)))?;
-        ingest.deliver(collection(1))?;
+        ingest.admin().deliver(collection(1))?;
         assert_eq!(seq_ids(&subscriber.drain()), stored);
     }
     Ok(())

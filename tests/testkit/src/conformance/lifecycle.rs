@@ -25,10 +25,10 @@ pub(super) fn calls_after_close_fail(ingest: &Client) -> TestResult {
         ("unsubscribe", ingest.unsubscribe(&"unknown".into())),
         ("subscription", ingest.subscription(&"unknown".into()).map(drop)),
         ("advance_cursor", ingest.advance_cursor(id, name, SeqId(2)).map(drop)),
-        ("rollback_cursor", ingest.rollback_cursor(id, name, SeqId(0)).map(drop)),
-        ("drop_cursor", ingest.drop_cursor(id, name).map(drop)),
-        ("cursors", ingest.cursors(id).map(drop)),
-        ("backlog", ingest.backlog(id, name).map(drop)),
+        ("rollback_cursor", ingest.collection(id).cursor(name).rollback(SeqId(0)).map(drop)),
+        ("drop_cursor", ingest.collection(id).cursor(name).remove().map(drop)),
+        ("cursors", ingest.collection(id).cursors().map(drop)),
+        ("backlog", ingest.collection(id).cursor(name).backlog().map(drop)),
         ("backlogs", ingest.backlogs(name, 1).map(drop)),
         ("status", ingest.status().map(drop)),
         ("reset", ingest.reset()),
@@ -72,11 +72,11 @@ pub(super) fn fork_and_delete_follow_batches_in_flight(ingest: &Client) -> TestR
             .collect::<Result<Vec<_>, _>>()
     };
     let mut pending = submit(300)?;
-    assert_eq!(ingest.fork_log(collection(1), collection(2), LogOffset(1))?, LogOffset(300));
+    assert_eq!(ingest.collection(collection(1)).fork(collection(2), LogOffset(1))?, LogOffset(300));
     pending.extend(submit(300)?);
     ingest.delete_log(collection(1))?;
     pending.into_iter().try_for_each(|submit| submit.wait().map(drop))?;
-    assert_eq!(ingest.log_offsets(collection(1))?, LogOffset(601)..LogOffset(601));
+    assert_eq!(ingest.collection(collection(1)).log_offsets()?, LogOffset(601)..LogOffset(601));
     Ok(())
 }
 
@@ -96,8 +96,8 @@ pub(super) fn reset_drops_collections_cursors_and_subscriptions(ingest: &Client)
     ingest.reset()?;
     assert!(ingest.subscription(&subscriber.id)?.is_none());
     for n in 1..=3 {
-        assert_eq!(ingest.backlog(collection(n), "c")?, 0, "n = {n}");
-        assert_eq!(ingest.cursors(collection(n))?, [], "n = {n}");
+        assert_eq!(ingest.collection(collection(n)).cursor("c").backlog()?, 0, "n = {n}");
+        assert_eq!(ingest.collection(collection(n)).cursors()?, [], "n = {n}");
     }
     assert_eq!(ingest.backlogs("c", 1)?.len(), 0);
     ingest.submit_embedding(collection(1), &record(9))?;

@@ -100,18 +100,18 @@ const MAX_BYTES: u64 = 1 << 30;
 
 /// Returns the IDs of up to `max_records` records, starting at log offset `from`.
 fn read_ids(ingest: &Client, n: u64, from: u64, max_records: usize) -> TestResult<Vec<String>> {
-    Ok(ids(&ingest.read_log(collection(n), LogOffset(from), max_records, MAX_BYTES)?))
+    Ok(ids(&ingest.collection(collection(n)).read_page(LogOffset(from), max_records, MAX_BYTES)?))
 }
 
 pub(super) fn log_offsets_track_live_range(ingest: &Client) -> TestResult {
-    assert_eq!(ingest.log_offsets(collection(1))?, LogOffset(1)..LogOffset(1));
+    assert_eq!(ingest.collection(collection(1)).log_offsets()?, LogOffset(1)..LogOffset(1));
     ingest.submit(2, 0..2)?;
     ingest.submit(1, 0..5)?;
-    assert_eq!(ingest.log_offsets(collection(1))?, LogOffset(1)..LogOffset(6));
-    ingest.purge_upto(collection(1), ingest.seq_id_at(collection(1), LogOffset(2))?.unwrap())?;
-    assert_eq!(ingest.log_offsets(collection(1))?, LogOffset(3)..LogOffset(6));
+    assert_eq!(ingest.collection(collection(1)).log_offsets()?, LogOffset(1)..LogOffset(6));
+    ingest.purge_upto(collection(1), ingest.collection(collection(1)).seq_id_at(LogOffset(2))?.unwrap())?;
+    assert_eq!(ingest.collection(collection(1)).log_offsets()?, LogOffset(3)..LogOffset(6));
     ingest.delete_log(collection(1))?;
-    assert_eq!(ingest.log_offsets(collection(1))?, LogOffset(6)..LogOffset(6));
+    assert_eq!(ingest.collection(collection(1)).log_offsets()?, LogOffset(6)..LogOffset(6));
     Ok(())
 }
 
@@ -125,12 +125,12 @@ pub(super) fn read_log_respects_start_and_limits(ingest: &Client) -> TestResult 
     // The records before such a position are missing, so an empty result would hide their loss.
     for (n, from) in [(1, 12), (1, u64::MAX), (3, 2)] {
         assert_err!(
-            ingest.read_log(collection(n), LogOffset(from), 100, MAX_BYTES),
+            ingest.collection(collection(n)).read_page(LogOffset(from), 100, MAX_BYTES),
             Error::Log(LogError::OutOfRange { .. })
         );
     }
     // A read returns at least one record, regardless of the byte limit.
-    assert_eq!(ids(&ingest.read_log(collection(1), LogOffset(1), 100, 1)?), ["id 0"]);
+    assert_eq!(ids(&ingest.collection(collection(1)).read_page(LogOffset(1), 100, 1)?), ["id 0"]);
     Ok(())
 }
 
@@ -138,7 +138,7 @@ pub(super) fn reading_purged_offset_fails(ingest: &Client) -> TestResult {
     let seq_ids = ingest.submit(1, 0..5)?;
     ingest.purge_upto(collection(1), seq_ids[2])?;
     assert_err!(
-        ingest.read_log(collection(1), LogOffset(3), 10, MAX_BYTES),
+        ingest.collection(collection(1)).read_page(LogOffset(3), 10, MAX_BYTES),
         Error::Log(LogError::Purged { log_offset: LogOffset(3), .. })
     );
     assert_eq!(read_ids(ingest, 1, 4, 10)?.len(), 2);
@@ -148,14 +148,14 @@ pub(super) fn reading_purged_offset_fails(ingest: &Client) -> TestResult {
 pub(super) fn log_offset_maps_to_seq_id(ingest: &Client) -> TestResult {
     ingest.submit(2, 0..3)?;
     let assigned = ingest.submit(1, 0..5)?;
-    assert_eq!(ingest.seq_id_at(collection(1), LogOffset(0))?, Some(SeqId(0)));
-    assert_eq!(ingest.seq_id_at(collection(1), LogOffset(4))?, Some(assigned[3]));
-    assert_eq!(ingest.seq_id_at(collection(1), LogOffset(6))?, None);
+    assert_eq!(ingest.collection(collection(1)).seq_id_at(LogOffset(0))?, Some(SeqId(0)));
+    assert_eq!(ingest.collection(collection(1)).seq_id_at(LogOffset(4))?, Some(assigned[3]));
+    assert_eq!(ingest.collection(collection(1)).seq_id_at(LogOffset(6))?, None);
     ingest.advance_cursor(collection(1), "c", assigned[3])?;
     assert_eq!(ingest.cursor(1, "c")?, Some((assigned[3], LogOffset(4))));
     ingest.purge_log(collection(1))?;
     // A purged offset maps to the purge point.
-    assert_eq!(ingest.seq_id_at(collection(1), LogOffset(2))?, Some(assigned[3]));
+    assert_eq!(ingest.collection(collection(1)).seq_id_at(LogOffset(2))?, Some(assigned[3]));
     Ok(())
 }
 
@@ -163,7 +163,7 @@ pub(super) fn seq_id_maps_to_log_offset(ingest: &Client) -> TestResult {
     let first = ingest.submit(1, 0..3)?;
     let others = ingest.submit(2, 0..2)?;
     let second = ingest.submit(1, 3..5)?;
-    let offset_at = |seq_id| ingest.log_offset_at(collection(1), seq_id);
+    let offset_at = |seq_id| ingest.collection(collection(1)).log_offset_at(seq_id);
     assert_eq!(offset_at(SeqId(0))?, LogOffset(0));
     assert_eq!(offset_at(first[1])?, LogOffset(2));
     if ingest.has_global_order {
@@ -175,21 +175,21 @@ pub(super) fn seq_id_maps_to_log_offset(ingest: &Client) -> TestResult {
 }
 
 pub(super) fn collection_status_is_current(ingest: &Client) -> TestResult {
-    let before = ingest.collection(collection(1))?;
+    let before = ingest.collection(collection(1)).stats()?;
     assert_eq!((before.newest_seq_id, before.purged), (SeqId(0), None));
     let assigned = ingest.submit(1, 0..3)?;
     let others = ingest.submit(2, 0..2)?;
-    let status = ingest.collection(collection(1))?;
+    let status = ingest.collection(collection(1)).stats()?;
     assert_eq!(status.newest_seq_id, assigned[2]);
     assert_eq!(status.log_offsets, LogOffset(1)..LogOffset(4));
     assert!(status.committed >= assigned[2]);
     assert!(!status.is_fork);
     ingest.purge_upto(collection(1), assigned[1])?;
-    let purged = ingest.collection(collection(1))?;
+    let purged = ingest.collection(collection(1)).stats()?;
     assert_eq!(purged.purged.map(|point| point.log_offset), Some(LogOffset(2)));
     assert_eq!(purged.log_offsets, LogOffset(3)..LogOffset(4));
-    ingest.fork_log(collection(1), collection(3), LogOffset(3))?;
-    assert!(ingest.collection(collection(3))?.is_fork);
+    ingest.collection(collection(1)).fork(collection(3), LogOffset(3))?;
+    assert!(ingest.collection(collection(3)).stats()?.is_fork);
     assert!(purged.committed >= others[1]);
     Ok(())
 }
@@ -210,7 +210,7 @@ impl CommitObserver for ChannelObserver {
 pub(super) fn observer_is_notified_of_commits(ingest: &Client) -> TestResult {
     let (tx, rx) = mpsc::channel();
     let observer: Arc<dyn CommitObserver> = Arc::new(ChannelObserver(tx));
-    ingest.observe(Arc::downgrade(&observer))?;
+    ingest.admin().observe(Arc::downgrade(&observer))?;
     // A remote backend reports only the collections that have a subscription.
     let _subscribers =
         (1..3).map(|n| ingest.subscriber(n, SubscribeOptions::new())).collect::<Result<Vec<_>, _>>()?;
@@ -234,7 +234,7 @@ pub(super) fn backlog_reports_first_offset(ingest: &Client) -> TestResult {
     };
     ingest.submit(1, 0..5)?;
     assert_eq!(backlogs("c")?, [(collection(1), 1, 5)]);
-    let third = ingest.seq_id_at(collection(1), LogOffset(3))?.ok_or("expected a SeqId")?;
+    let third = ingest.collection(collection(1)).seq_id_at(LogOffset(3))?.ok_or("expected a SeqId")?;
     ingest.advance_cursor(collection(1), "c", third)?;
     assert_eq!(backlogs("c")?, [(collection(1), 4, 2)]);
     let newest = ingest.newest(1)?;
@@ -242,22 +242,22 @@ pub(super) fn backlog_reports_first_offset(ingest: &Client) -> TestResult {
     assert_eq!(backlogs("c")?, []);
     ingest.submit(2, 0..1)?;
     assert_eq!(backlogs("c")?, [(collection(2), 1, 1)]);
-    ingest.rollback_cursor(collection(1), "c", third)?;
+    ingest.collection(collection(1)).cursor("c").rollback(third)?;
     let expected = [(collection(1), 4, 2), (collection(2), 1, 1)];
     assert_eq!(backlogs("c")?, expected);
     ingest.advance_cursor(collection(1), "c", newest)?;
     backlogs("c")?;
-    ingest.drop_cursor(collection(1), "c")?;
+    ingest.collection(collection(1)).cursor("c").remove()?;
     let expected = [(collection(1), 1, 5), (collection(2), 1, 1)];
     assert_eq!(backlogs("c")?, expected);
-    ingest.fork_log(collection(2), collection(3), LogOffset(1))?;
+    ingest.collection(collection(2)).fork(collection(3), LogOffset(1))?;
     assert_eq!(backlogs("c")?.len(), 3);
     Ok(())
 }
 
 pub(super) fn fork_shares_records_then_diverges(ingest: &Client) -> TestResult {
     ingest.submit(1, 0..5)?;
-    assert_eq!(ingest.fork_log(collection(1), collection(2), LogOffset(3))?, LogOffset(5));
+    assert_eq!(ingest.collection(collection(1)).fork(collection(2), LogOffset(3))?, LogOffset(5));
     let mut subscriber =
         ingest.subscriber(2, SubscribeOptions::new().start(stratalog::Start::cursor("c")))?;
     assert_eq!(ids(&subscriber.take(3)?), ["id 2", "id 3", "id 4"]);
@@ -268,7 +268,7 @@ pub(super) fn fork_shares_records_then_diverges(ingest: &Client) -> TestResult {
     ingest.delete_log(collection(1))?;
     assert_eq!(read_ids(ingest, 2, 3, 9)?.len(), 4);
     assert_err!(
-        ingest.fork_log(collection(1), collection(2), LogOffset(1)),
+        ingest.collection(collection(1)).fork(collection(2), LogOffset(1)),
         Error::Log(LogError::StreamExists { stream }) if stream == collection(2)
     );
     Ok(())
@@ -276,16 +276,16 @@ pub(super) fn fork_shares_records_then_diverges(ingest: &Client) -> TestResult {
 
 pub(super) fn continue_log_sets_next_offset(ingest: &Client) -> TestResult {
     ingest.submit(2, 0..1)?;
-    ingest.continue_log(collection(1), LogOffset(5_001))?;
-    assert_eq!(ingest.log_offsets(collection(1))?, LogOffset(5_001)..LogOffset(5_001));
-    assert_eq!(ingest.backlog(collection(1), "c")?, 0);
+    ingest.collection(collection(1)).continue_at(LogOffset(5_001))?;
+    assert_eq!(ingest.collection(collection(1)).log_offsets()?, LogOffset(5_001)..LogOffset(5_001));
+    assert_eq!(ingest.collection(collection(1)).cursor("c").backlog()?, 0);
     let appended = ingest.submit_with(collection(1), &records(0..2), &Default::default())?;
     assert_eq!(appended.first_log_offset, LogOffset(5_001));
     let mut subscriber =
         ingest.subscriber(1, SubscribeOptions::new().start(SeqId(appended.first_seq_id.0 - 1)))?;
     assert_eq!(ids(&subscriber.take(2)?), ["id 0", "id 1"]);
-    assert!(ingest.continue_log(collection(1), LogOffset(9_000)).is_err());
+    assert!(ingest.collection(collection(1)).continue_at(LogOffset(9_000)).is_err());
     ingest.submit_embedding(collection(1), &OperationRecord::add("x"))?;
-    assert_eq!(ingest.log_offsets(collection(1))?.end, LogOffset(5_004));
+    assert_eq!(ingest.collection(collection(1)).log_offsets()?.end, LogOffset(5_004));
     Ok(())
 }

@@ -28,8 +28,8 @@ pub(super) fn purge_log_stops_at_slowest_cursor(ingest: &Client) -> TestResult {
     let remaining = ingest.read_after(1, SeqId(3))?;
     assert_eq!(seq_ids(&remaining), seq_range(4..=10));
     assert_eq!(remaining.first().map(|r| r.log_offset), Some(LogOffset(4)));
-    assert_eq!(ingest.backlog(collection(1), "unknown")?, 7);
-    ingest.drop_cursor(collection(1), "slow")?;
+    assert_eq!(ingest.collection(collection(1)).cursor("unknown").backlog()?, 7);
+    ingest.collection(collection(1)).cursor("slow").remove()?;
     assert_eq!(ingest.purge_log(collection(1))?, Some(point(8, 8)));
     Ok(())
 }
@@ -109,14 +109,14 @@ pub(super) fn cursor_before_purge_point_is_rejected(ingest: &Client) -> TestResu
     ingest.advance_cursor(collection(1), "c", SeqId(6))?;
     ingest.purge_log(collection(1))?;
     assert_err!(
-        ingest.rollback_cursor(collection(1), "c", SeqId(5)),
+        ingest.collection(collection(1)).cursor("c").rollback(SeqId(5)),
         Error::Log(LogError::Purged { seq_id: SeqId(6), .. })
     );
     assert_err!(
         ingest.advance_cursor(collection(1), "new", SeqId(2)),
         Error::Log(LogError::Purged { seq_id: SeqId(6), .. })
     );
-    assert_eq!(ingest.backlog(collection(1), "c")?, 4);
+    assert_eq!(ingest.collection(collection(1)).cursor("c").backlog()?, 4);
     Ok(())
 }
 
@@ -125,8 +125,8 @@ pub(super) fn delete_drops_records_and_cursors(ingest: &Client) -> TestResult {
     ingest.advance_cursor(collection(1), "c", SeqId(2))?;
     // A cursor blocks a purge, but not a delete.
     ingest.delete_log(collection(1))?;
-    assert_eq!(ingest.cursors(collection(1))?, []);
-    assert_eq!(ingest.backlog(collection(1), "c")?, 0);
+    assert_eq!(ingest.collection(collection(1)).cursors()?, []);
+    assert_eq!(ingest.collection(collection(1)).cursor("c").backlog()?, 0);
     let message = subscribe_error(ingest, SeqId(0))?;
     assert!(message.contains("purged"), "{message:?}");
     ingest.delete_log(collection(1))?;
@@ -143,7 +143,7 @@ pub(super) fn deleted_collection_accepts_new_records(ingest: &Client) -> TestRes
     assert_eq!(seq_ids(&live.take(2)?), assigned);
     let stored = ingest.read_after(1, start)?;
     assert_eq!(seq_ids(&stored), assigned);
-    assert_eq!(ingest.backlog(collection(1), "c")?, 2);
+    assert_eq!(ingest.collection(collection(1)).cursor("c").backlog()?, 2);
     Ok(())
 }
 
@@ -157,7 +157,7 @@ pub(super) fn purges_survive_restart(backend: &mut dyn Backend) -> TestResult {
     let Some(ingest) = Client::restart(backend)? else { return Ok(()) };
     check_purged(&ingest, SeqId(0), point(4, 4))?;
     assert_eq!(ingest.read_after(1, SeqId(4))?.len(), 6);
-    assert_eq!(ingest.backlog(collection(2), "c")?, 0);
+    assert_eq!(ingest.collection(collection(2)).cursor("c").backlog()?, 0);
     Ok(())
 }
 
@@ -169,9 +169,9 @@ pub fn check_purge_on_advance(backend: &dyn Backend) -> TestResult {
     let ingest = Client::new(backend);
     let seq_ids = ingest.submit(1, 0..5)?;
     ingest.advance_cursor(collection(1), "c", seq_ids[1])?;
-    assert_eq!(ingest.log_offsets(collection(1))?.start.0, 3);
+    assert_eq!(ingest.collection(collection(1)).log_offsets()?.start.0, 3);
     let options = SubscribeOptions::new().start(stratalog::Start::cursor("c")).end(seq_ids[3]);
     ingest.wait_until_ended(&ingest.subscriber(1, options.advance_cursor(true))?.id)?;
-    assert_eq!(ingest.log_offsets(collection(1))?.start.0, 5);
+    assert_eq!(ingest.collection(collection(1)).log_offsets()?.start.0, 5);
     Ok(())
 }

@@ -34,7 +34,7 @@ impl Deref for Client {
 }
 
 macro_rules! intercepted {
-    ($(fn $name:ident($($arg:ident: $type:ty),*) -> $output:ty;)*) => {
+    ($ingest:ident: $(fn $name:ident($($arg:ident: $type:ty),*) -> $output:ty = $call:expr;)*) => {
         /// Replaces methods of [`Ingest`], to verify that the suite detects faulty implementations.
         #[allow(missing_docs, clippy::missing_errors_doc)]
         pub trait Interceptor: Send + Sync {
@@ -43,9 +43,10 @@ macro_rules! intercepted {
 
         impl Client {
             $(pub(super) fn $name(&self, $($arg: $type),*) -> Result<$output> {
+                let $ingest = &self.ingest;
                 match &self.interceptor {
                     Some(interceptor) => interceptor.$name($($arg),*),
-                    None => self.ingest.$name($($arg),*),
+                    None => $call,
                 }
             })*
         }
@@ -53,19 +54,25 @@ macro_rules! intercepted {
 }
 
 intercepted! {
-    fn submit_embedding(id: StreamId, record: &OperationRecord) -> SeqId;
-    fn submit_embeddings(id: StreamId, records: &[OperationRecord]) -> Vec<SeqId>;
-    fn submit_with(id: StreamId, records: &[OperationRecord], options: &SubmitOptions) -> Appended;
-    fn submit_async(id: StreamId, records: &[OperationRecord], options: &SubmitOptions) -> PendingSubmit;
-    fn purge_log(id: StreamId) -> Option<PurgePoint>;
-    fn purge_upto(id: StreamId, seq_id: SeqId) -> PurgePoint;
-    fn delete_log(id: StreamId) -> ();
-    fn subscribe(id: StreamId, options: SubscribeOptions, consume: Consume) -> SubscriptionId;
-    fn unsubscribe(id: &SubscriptionId) -> ();
-    fn pull(id: StreamId, options: PullOptions) -> Pull;
-    fn advance_cursor(id: StreamId, name: &str, seq_id: SeqId) -> Cursor;
-    fn reset() -> ();
-    fn close() -> ();
+    ingest:
+    fn submit_embedding(id: StreamId, record: &OperationRecord) -> SeqId = ingest.submit_embedding(id, record);
+    fn submit_embeddings(id: StreamId, records: &[OperationRecord]) -> Vec<SeqId> =
+        ingest.submit_embeddings(id, records);
+    fn submit_with(id: StreamId, records: &[OperationRecord], options: &SubmitOptions) -> Appended =
+        ingest.collection(id).append_with(records, options);
+    fn submit_async(id: StreamId, records: &[OperationRecord], options: &SubmitOptions) -> PendingSubmit =
+        ingest.collection(id).submit_with(records, options);
+    fn purge_log(id: StreamId) -> Option<PurgePoint> = ingest.purge_log(id);
+    fn purge_upto(id: StreamId, seq_id: SeqId) -> PurgePoint = ingest.collection(id).purge(seq_id);
+    fn delete_log(id: StreamId) -> () = ingest.delete_log(id);
+    fn subscribe(id: StreamId, options: SubscribeOptions, consume: Consume) -> SubscriptionId =
+        ingest.subscribe(id, options, consume);
+    fn unsubscribe(id: &SubscriptionId) -> () = ingest.unsubscribe(id);
+    fn pull(id: StreamId, options: PullOptions) -> Pull = ingest.collection(id).pull(options);
+    fn advance_cursor(id: StreamId, name: &str, seq_id: SeqId) -> Cursor =
+        ingest.collection(id).cursor(name).advance(seq_id);
+    fn reset() -> () = ingest.reset();
+    fn close() -> () = ingest.close();
 }
 
 impl Client {
@@ -93,7 +100,7 @@ impl Client {
         Ok(if self.has_global_order {
             self.status()?.newest_seq_id
         } else {
-            self.collection(collection(n))?.newest_seq_id
+            self.collection(collection(n)).stats()?.newest_seq_id
         })
     }
 
@@ -199,7 +206,7 @@ impl Client {
 
     /// Returns the position of a cursor of collection `n`.
     pub(super) fn cursor(&self, n: u64, name: &str) -> Result<Option<(SeqId, LogOffset)>> {
-        let cursor = self.cursors(collection(n))?.into_iter().find(|cursor| cursor.name == name);
+        let cursor = self.collection(collection(n)).cursors()?.into_iter().find(|cursor| cursor.name == name);
         Ok(cursor.map(|cursor| (cursor.seq_id, cursor.log_offset)))
     }
 

@@ -128,7 +128,7 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
     let load = Load::find(args, &log, &mut chunks, encoder.clone(), &progress)?;
     let skipped = load.as_ref().map_or(0, |load| load.start.records());
     if let (Some(first), Some(name), 0) = (args.first_log_offset, &args.collection, skipped) {
-        log.continue_log(StreamId::named(name), LogOffset(first))?;
+        log.collection(StreamId::named(name)).continue_at(LogOffset(first))?;
     }
 
     let (baseline, started) = (log.log().map(|local| local.stats().commits), Instant::now());

@@ -175,7 +175,7 @@ impl<'a> Pipeline<'a> {
             marker.map_or((self.producer, load_sequence), |marker| (marker, None));
         let local = self.log.log();
         for batch in batches {
-            self.log.name_collection(&batch.collection).map_err(|error| batch_error(batch, error))?;
+            self.log.admin().name_collection(&batch.collection).map_err(|error| batch_error(batch, error))?;
         }
         let mut pending = Vec::with_capacity(batches.len());
         for batch in batches {
@@ -185,7 +185,7 @@ impl<'a> Pipeline<'a> {
             if let Some(local) = local {
                 // The condition lets the batch and its predecessor be in flight together.
                 let options = AppendOptions::new().producer(producer, sequence).last_sequence(last_sequence);
-                match local.submit_with(batch.stream, &batch.batch, &options) {
+                match local.stream(batch.stream).submit_with(&batch.batch, &options) {
                     Ok(submitted) => pending.push((submitted, started)),
                     // If a predecessor failed, its error is the cause of this one.
                     Err(error) => {
@@ -223,7 +223,7 @@ impl<'a> Pipeline<'a> {
     ) -> Result<Appended, CliError> {
         let options = SubmitOptions::new().producer(producer, sequence);
         let options = options.condition(Condition::LastSequence(last));
-        let error = match self.log.submit_batch(batch.stream, &batch.batch, &options) {
+        let error = match self.log.collection(batch.stream).append_encoded(&batch.batch, &options) {
             Ok(appended) => return Ok(appended),
             Err(error @ Error::OutcomeUnknown { .. }) => return Err(batch_error(batch, error)),
             Err(error) => error,

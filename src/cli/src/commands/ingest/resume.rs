@@ -192,13 +192,13 @@ fn identify(
 fn check_nothing_to_resume(args: &Args, log: &Ingest, stream: StreamId, input: &str) -> Result<(), CliError> {
     let (is_used, destination) = match &args.collection {
         Some(name) => {
-            let status = log.collection(stream)?;
+            let status = log.collection(stream).stats()?;
             // An attempt that ended before its first batch may have set the first offset.
             let is_at_first_offset = args.first_log_offset == Some(status.log_offsets.end.0);
             (collection::exists(&status) && !is_at_first_offset, format!("collection {name}"))
         }
         // The input can write to any collection.
-        None => (!log.list_collections(None, 1)?.is_empty(), "the log".to_owned()),
+        None => (!log.admin().list_collections(None, 1)?.is_empty(), "the log".to_owned()),
     };
     if is_used {
         let message = format!("{destination} has had records, but no earlier load of {input} is known");

@@ -24,7 +24,7 @@ pub(super) struct DirectoryReport<'a> {
 
 impl<'a> DirectoryReport<'a> {
     pub(super) fn read(log: &Log, path: &'a Path) -> stratalog::Result<Self> {
-        Ok(DirectoryReport { log: log.clone(), path, stats: log.directory_stats()? })
+        Ok(DirectoryReport { log: log.clone(), path, stats: log.admin().directory_stats()? })
     }
 
     /// Returns the number of complete records that the writer has not yet confirmed as durable.
@@ -187,7 +187,7 @@ fn list_segments<'a>(log: &Log, directory: &'a DirectoryStats, names: &'a Names)
     let segment = |stats: &'a SegmentStats| {
         let index = stats.name.strip_suffix(".segment").map(|base| format!("{base}.index"));
         let pin = stats.pinned_by.as_ref();
-        let cursor = pin.and_then(|pin| log.cursor(pin.stream, pin.cursor.as_ref()?));
+        let cursor = pin.and_then(|pin| log.stream(pin.stream).cursor(pin.cursor.as_ref()?).get());
         Segment {
             stats,
             names,

@@ -69,9 +69,10 @@ impl<'a> Report<'a> {
     fn read(args: &'a Args, log: &Ingest) -> stratalog::Result<Self> {
         let target = args.log.target();
         let directory = log.log().map(|local| DirectoryReport::read(local, target.location)).transpose()?;
-        let skipped = if log.shards().len() > 1 { log.status()?.unavailable_shards } else { Vec::new() };
+        let skipped =
+            if log.admin().shards().len() > 1 { log.status()?.unavailable_shards } else { Vec::new() };
         let collections = collection::list_available(log, &skipped)?;
-        let streams = log.log().filter(|_| args.streams).map(|local| local.streams()).transpose()?;
+        let streams = log.log().filter(|_| args.streams).map(stratalog::Log::streams);
         // Cursors are read after purge points, so that one that has just advanced does not look overrun.
         let mut status = log.status()?;
         status.unavailable_shards.retain(|shard| !skipped.contains(shard));
@@ -83,7 +84,7 @@ impl<'a> Report<'a> {
             names: Names::of(&collections),
             collections,
             directory,
-            sizes: if args.streams { log.collection_sizes()? } else { BTreeMap::new() },
+            sizes: if args.streams { log.admin().collection_sizes()? } else { BTreeMap::new() },
             first_seq_ids: streams
                 .iter()
                 .flatten()

@@ -236,7 +236,7 @@ impl Subscriber<'_> {
             Sink::File(file) => file.commit()?,
         }
         if let (Some(name), Some(last)) = (&self.args.cursor, self.last_written) {
-            self.log.advance_cursor(self.stream, name, last)?;
+            self.log.collection(self.stream).cursor(name).advance(last)?;
         }
         Ok(())
     }

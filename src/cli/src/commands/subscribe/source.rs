@@ -78,7 +78,7 @@ pub(super) fn check(
         // `start::resolve` reports this case.
         return Ok(());
     }
-    if last.log_offset >= log.log_offsets(stream)?.end {
+    if last.log_offset >= log.collection(stream).log_offsets()?.end {
         return Err(mismatch_error(output, last));
     }
     match RecordReader::open(log, Some(stream), Start::Offset(last.log_offset), None)?.next_record() {

@@ -19,7 +19,7 @@ pub(super) fn load_cursor(
     name: &str,
 ) -> Result<Cursor, CliError> {
     let (seq_id, log_offset) = purge_point(status);
-    let stored = log.cursors(stream)?.into_iter().find(|cursor| cursor.name == name);
+    let stored = log.collection(stream).cursors()?.into_iter().find(|cursor| cursor.name == name);
     Ok(stored.unwrap_or_else(|| Cursor::new(stream, name, seq_id, log_offset)))
 }
 
@@ -35,12 +35,12 @@ pub(super) fn persist_cursor(
     last: Option<&LastRecord>,
 ) -> stratalog::Result<()> {
     let Cursor { stream, name, .. } = cursor;
-    let opened = log.open_cursor(*stream, name)?;
+    let opened = log.collection(*stream).cursor(name).open()?;
     if opened.seq_id < cursor.seq_id {
         return Err(Error::CursorReset { stream: *stream, cursor: name.clone() });
     }
     let Some(last) = last.filter(|last| last.seq_id > opened.seq_id) else { return Ok(()) };
-    match log.advance_cursor(*stream, name, last.seq_id).map_err(Error::from) {
+    match log.collection(*stream).cursor(name).advance(last.seq_id).map_err(Error::from) {
         Ok(_) => output::note(format_args!(
             "moved cursor {name:?} from SeqId {} to {}, where the output ends; to deliver those records \
              again, roll it back and use a new --output file",
@@ -76,20 +76,21 @@ pub(super) fn resolve(
     }
     if let Some(from) = args.from.filter(|from| *from > newest.0 + 1) {
         log_directory::wait_for_last_commit(log)?;
-        let next = log.collection(stream)?.committed.next();
+        let next = log.collection(stream).stats()?.committed.next();
         if from > next.0 {
             return Err(CliError::new(Exit::Usage, format!("expected --from {next} or lower, found {from}"))
                 .help("a subscription starts at a committed record, or at the next one"));
         }
     }
     let position = cursor.map(|cursor| cursor.seq_id).max(last.map(|last| last.seq_id));
-    let requested = match args.since.map(|since| log.first_log_offset_since(stream, since)).transpose()? {
-        // The requested time may precede purged records. Do not skip ahead, so that a gap after the saved
-        // position is still reported.
-        Some(first) if first <= status.log_offsets.start => None,
-        Some(first) => log.seq_id_at(stream, first.previous())?,
-        None => args.from.map(|first| SeqId(first - 1)),
-    };
+    let requested =
+        match args.since.map(|since| log.collection(stream).first_log_offset_since(since)).transpose()? {
+            // The requested time may precede purged records. Do not skip ahead, so that a gap after the saved
+            // position is still reported.
+            Some(first) if first <= status.log_offsets.start => None,
+            Some(first) => log.collection(stream).seq_id_at(first.previous())?,
+            None => args.from.map(|first| SeqId(first - 1)),
+        };
     Ok(position.max(requested).map_or(Start::Oldest, |after| Start::SeqId(after.next())))
 }
 

@@ -179,7 +179,7 @@ fn open_writable(mut options: Options, storage: Arc<dyn Storage>) -> Result<Log>
     inner.compactor.add_obsolete_files(listing.obsolete_segments().filter(|name| !removed.contains(name)));
     telemetry::recovery_seconds(timer.seconds());
     let threads = maintenance::spawn_threads(&inner)?;
-    Ok(Log { owner: Arc::new(LogOwner::new(inner, threads)) })
+    Ok(Log::new(Arc::new(LogOwner::new(inner, threads))))
 }
 
 /// Repeats `attempt` while it returns `None` or an error that a concurrent writer can cause by freeing or
@@ -241,7 +241,7 @@ fn try_open_follower(options: Options, storage: Arc<dyn Storage>) -> Result<Log>
     inner.follower = Some(OrderedMutex::new(lock_order::FOLLOWER, tail));
     inner.recovery_report.last_seq_id = SeqId(inner.watermarks.committed());
     inner.origin = snapshot::load_origin(inner.storage(), &listing)?;
-    Ok(Log { owner: Arc::new(LogOwner::new(Arc::new(inner), Vec::new())) })
+    Ok(Log::new(Arc::new(LogOwner::new(Arc::new(inner), Vec::new()))))
 }
 
 fn new_checkpointer(checkpoints: &LoadedCheckpoints) -> Checkpointer {

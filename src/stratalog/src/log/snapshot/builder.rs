@@ -98,12 +98,8 @@ impl<'a> SnapshotBuilder<'a> {
         SnapshotBuilder { log, handle, last_seq, transfer, partial_segment: None }
     }
 
-    /// Copies the log and the application's `files`. The snapshot is marked complete only if `verify` passes.
-    pub(crate) fn run(
-        mut self,
-        files: &[String],
-        verify: fn(&dyn Storage) -> Result<()>,
-    ) -> Result<SnapshotReport> {
+    /// Copies the log. The snapshot is marked complete only if `verify` passes.
+    pub(crate) fn run(mut self, verify: fn(&dyn Storage) -> Result<()>) -> Result<SnapshotReport> {
         let target = self.transfer.target;
         let target_error = |error| with_target_path(target, error);
         snapshot::mark_incomplete(target).map_err(target_error)?;
@@ -127,14 +123,6 @@ impl<'a> SnapshotBuilder<'a> {
             let is_partial = self.partial_segment.is_some_and(|base| name == names::index(base));
             if is_partial || !self.transfer.link_or_copy_named(&name)? {
                 file_ops::remove(target, &name).map_err(target_error)?;
-            }
-        }
-        for name in files {
-            match file_ops::find(self.transfer.source, name)? {
-                Some(file) => {
-                    self.transfer.copy(file.as_ref(), name, file_ops::size(file.as_ref(), name)?)?
-                }
-                None => file_ops::remove(target, name).map_err(target_error)?,
             }
         }
         self.write_checkpoints(&mut state).map_err(target_error)?;

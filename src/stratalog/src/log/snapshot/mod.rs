@@ -22,55 +22,9 @@ use crate::format::origin::{ORIGIN_BYTES, OriginFile};
 use crate::ids::{LogId, SeqId};
 use crate::log::recovery::listing::DirectoryListing;
 use crate::log::recovery::random_log_id;
-use crate::segment::names::{self, FileKind, ORIGIN};
+use crate::segment::names::ORIGIN;
 use crate::storage::atomic_file::{self, temporary};
 use crate::storage::{Access, Storage, file_ops, read_full};
-
-/// Options for [`Log::snapshot_with`](crate::Log::snapshot_with).
-#[derive(Debug, Clone, Default)]
-pub struct SnapshotOptions {
-    pub(crate) files: Vec<String>,
-    pub(crate) create_new: bool,
-}
-
-impl SnapshotOptions {
-    /// Returns the default options.
-    #[must_use]
-    pub fn new() -> Self {
-        Self::default()
-    }
-
-    /// Includes an application file from the log's directory in the snapshot, if the file exists.
-    ///
-    /// The file is copied after the snapshot's last record was written. The application must update it by
-    /// atomic replacement rather than in place. By default, only the log's files are copied.
-    #[must_use]
-    pub fn file(mut self, name: impl Into<String>) -> Self {
-        self.files.push(name.into());
-        self
-    }
-
-    /// Rejects paths, which could escape the directory, and names that would overwrite a log file.
-    pub(crate) fn validate(&self) -> Result<()> {
-        let is_valid = |name: &str| {
-            !matches!(name, "" | "." | "..") && !name.contains('/') && names::parse(name) == FileKind::Foreign
-        };
-        match self.files.iter().find(|name| !is_valid(name)) {
-            None => Ok(()),
-            Some(name) => {
-                let expected = "the name of an application file in the log's directory";
-                Err(Error::out_of_range("file", expected, format_args!("{name:?}")))
-            }
-        }
-    }
-
-    /// Fails if the destination already contains a snapshot. By default, that snapshot is replaced.
-    #[must_use]
-    pub fn create_new(mut self) -> Self {
-        self.create_new = true;
-        self
-    }
-}
 
 /// A summary of a completed snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

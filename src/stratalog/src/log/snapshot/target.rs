@@ -8,7 +8,7 @@ use crate::format::origin::OriginFile;
 use crate::log::Log;
 use crate::log::recovery::listing::is_incomplete_snapshot;
 use crate::log::recovery::ownership::is_snapshot_marker;
-use crate::log::snapshot::{self, SnapshotOptions};
+use crate::log::snapshot;
 use crate::segment::names::{self, FileKind};
 use crate::storage::atomic_file::temporary;
 use crate::storage::{
@@ -30,7 +30,6 @@ pub(crate) struct Target {
     /// The directory that the files are written to.
     output: LockedDirectory,
     install: InstallMode,
-    files: Vec<String>,
     /// The owner and mode of the finished directory.
     permissions: Permissions,
 }
@@ -57,19 +56,13 @@ enum Contents {
 
 impl Target {
     /// Validates `path` and locks a directory for a snapshot of `log`, which ends at `last_seq`.
-    pub(crate) fn prepare(
-        log: &Log,
-        last_seq: u64,
-        path: &Path,
-        options: &SnapshotOptions,
-    ) -> Result<Target> {
+    pub(crate) fn prepare(log: &Log, last_seq: u64, path: &Path, create_new: bool) -> Result<Target> {
         let destination = DirectoryPath::resolve(path)?;
         check_name(log, &destination)?;
-        let files = options.files.clone();
         let existing = match destination.lock() {
             Err(locked @ Error::Locked { .. }) => {
                 // If the directory holds a running log, report that rather than the lock conflict.
-                has_snapshot(&DiskStorage::existing(&destination.path())?, log, last_seq, options)?;
+                has_snapshot(&DiskStorage::existing(&destination.path())?, log, last_seq, create_new)?;
                 return Err(locked);
             }
             existing => existing?,
@@ -77,12 +70,12 @@ impl Target {
         let existing_permissions = existing.as_ref().map(LockedDirectory::permissions).transpose()?;
         let (output, install) = match existing {
             None => {
-                let (staging, output) = create_staging(&destination, &files)?;
+                let (staging, output) = create_staging(&destination)?;
                 (output, InstallMode::Rename(staging))
             }
-            Some(previous) if has_snapshot(&previous.storage, log, last_seq, options)? => {
+            Some(previous) if has_snapshot(&previous.storage, log, last_seq, create_new)? => {
                 check_replaceable(&destination, &previous)?;
-                let (staging, output) = create_staging(&destination, &files)?;
+                let (staging, output) = create_staging(&destination)?;
                 (output, InstallMode::Exchange(staging, previous))
             }
             Some(empty) => (empty, InstallMode::InPlace),
@@ -101,7 +94,7 @@ impl Target {
         if !matches!(install, InstallMode::InPlace) {
             output.set_permissions(permissions.with_mode(PRIVATE_MODE))?;
         }
-        let target = Target { destination, output, install, files, permissions };
+        let target = Target { destination, output, install, permissions };
         target.init_file_permissions(source, existing_permissions)?;
         Ok(target)
     }
@@ -112,10 +105,8 @@ impl Target {
         for storage in std::iter::once(source).chain(self.previous()) {
             let entries = file_ops::list(storage)?.into_iter().filter(|entry| entry.is_file);
             let mut file_names: Vec<String> = entries.map(|entry| entry.name).collect();
-            file_names.retain(|name| {
-                matches!(names::parse(name), FileKind::Segment(_) | FileKind::Checkpoint)
-                    || self.files.contains(name)
-            });
+            file_names
+                .retain(|name| matches!(names::parse(name), FileKind::Segment(_) | FileKind::Checkpoint));
             // The oldest segment comes first and determines the owner.
             file_names.sort_unstable();
             for name in file_names {
@@ -167,7 +158,7 @@ impl Target {
                 // The old snapshot may be write-protected.
                 let _ = previous.set_permissions(self.permissions.with_mode(PRIVATE_MODE));
                 // If this fails, the next snapshot reuses the remaining files.
-                let _ = remove_all(&previous.storage, &self.files).and_then(|()| staging.remove());
+                let _ = remove_all(&previous.storage).and_then(|()| staging.remove());
                 Ok(())
             }
         }
@@ -213,22 +204,22 @@ fn check_name(log: &Log, destination: &DirectoryPath) -> Result<()> {
 ///
 /// # Errors
 /// Returns [`Error::InvalidDestination`] if it holds anything else.
-fn has_snapshot(storage: &DiskStorage, log: &Log, last_seq: u64, options: &SnapshotOptions) -> Result<bool> {
-    let conflict = match classify(storage, &options.files)? {
+fn has_snapshot(storage: &DiskStorage, log: &Log, last_seq: u64, create_new: bool) -> Result<bool> {
+    let conflict = match classify(storage)? {
         Contents::Empty | Contents::Incomplete => return Ok(false),
-        Contents::Snapshot(_) if options.create_new => Some("a copy of a log".to_owned()),
+        Contents::Snapshot(_) if create_new => Some("a copy of a log".to_owned()),
         Contents::Snapshot(existing) => replacement_conflict(log, last_seq, &existing),
         Contents::Other(found) => Some(found),
     };
-    let expected = if options.create_new { "a new or empty directory" } else { VALID_DESTINATIONS };
+    let expected = if create_new { "a new or empty directory" } else { VALID_DESTINATIONS };
     conflict.map_or(Ok(true), |found| Err(invalid_destination(storage, expected, found)))
 }
 
 /// Creates and locks the staging directory next to `destination`.
-fn create_staging(destination: &DirectoryPath, files: &[String]) -> Result<(DirectoryPath, LockedDirectory)> {
+fn create_staging(destination: &DirectoryPath) -> Result<(DirectoryPath, LockedDirectory)> {
     let staging = destination.with_suffix(STAGING_SUFFIX);
     let directory = staging.create_and_lock()?;
-    match classify(&directory.storage, files)? {
+    match classify(&directory.storage)? {
         // An earlier call was interrupted after the exchange, before it deleted the old snapshot.
         Contents::Snapshot(existing) if !existing.was_opened_for_writing() => {}
         other => check_reusable(&directory.storage, other)?,
@@ -248,7 +239,7 @@ fn check_reusable(storage: &dyn Storage, contents: Contents) -> Result<()> {
 
 /// Checks that `storage` is empty or holds only an incomplete snapshot.
 pub(crate) fn check_empty(storage: &dyn Storage) -> Result<()> {
-    check_reusable(storage, classify(storage, &[])?)
+    check_reusable(storage, classify(storage)?)
 }
 
 /// Returns whether the storage holds no files from an earlier attempt.
@@ -278,8 +269,8 @@ fn replacement_conflict(log: &Log, last_seq: u64, existing: &OriginFile) -> Opti
     }
 }
 
-/// Classifies the contents of `storage`. `files` names the application files that a snapshot may include.
-fn classify(storage: &dyn Storage, files: &[String]) -> Result<Contents> {
+/// Classifies the contents of `storage`.
+fn classify(storage: &dyn Storage) -> Result<Contents> {
     let mut entries = file_ops::list(storage)?;
     entries.retain(|entry| entry.name != names::LOST_AND_FOUND);
     let Some(first) = entries.first() else { return Ok(Contents::Empty) };
@@ -291,8 +282,7 @@ fn classify(storage: &dyn Storage, files: &[String]) -> Result<Contents> {
     if is_log && !is_snapshot {
         return Ok(Contents::Other("a log".to_owned()));
     }
-    let belongs =
-        |entry: &DirectoryEntry| is_snapshot && entry.is_file && is_snapshot_file(&entry.name, files);
+    let belongs = |entry: &DirectoryEntry| is_snapshot && entry.is_file && is_snapshot_file(&entry.name);
     if let Some(foreign) = entries.iter().find(|entry| !belongs(entry)) {
         return Ok(Contents::Other(format!("{:?}", foreign.name)));
     }
@@ -308,8 +298,8 @@ fn classify(storage: &dyn Storage, files: &[String]) -> Result<Contents> {
     })
 }
 
-fn is_snapshot_file(name: &str, files: &[String]) -> bool {
-    names::parse(name) != FileKind::Foreign || files.iter().any(|file| file == name)
+fn is_snapshot_file(name: &str) -> bool {
+    names::parse(name) != FileKind::Foreign
 }
 
 /// Deletes the log files that do not belong to a snapshot consisting of `segments`.
@@ -334,11 +324,11 @@ pub(crate) fn size(storage: &dyn Storage) -> Result<u64> {
 }
 
 /// Deletes a snapshot, marking it as incomplete first. Unrelated files are left in place.
-pub(crate) fn remove_all(storage: &dyn Storage, files: &[String]) -> Result<()> {
+pub(crate) fn remove_all(storage: &dyn Storage) -> Result<()> {
     snapshot::mark_incomplete(storage)?;
     let marker = temporary(names::ORIGIN);
     for DirectoryEntry { name, .. } in file_ops::list(storage)? {
-        if name != marker && is_snapshot_file(&name, files) {
+        if name != marker && is_snapshot_file(&name) {
             file_ops::remove(storage, &name)?;
         }
     }

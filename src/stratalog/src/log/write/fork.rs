@@ -48,7 +48,7 @@ fn fork_start(log: &Log, stream: StreamId, from: LogOffset) -> Result<Point> {
     if let Some((seq, log_offset)) = reader.peek_position()? {
         return Ok(Point { seq, log_offset });
     }
-    let next = log.stream(stream)?.map_or(LogOffset(1), |stats| stats.last_log_offset.next());
+    let next = log.stream_stats(stream).map_or(LogOffset(1), |stats| stats.last_log_offset.next());
     Err(Error::out_of_range("from", format_args!("at most {next} (the source's next log offset)"), from))
 }
 

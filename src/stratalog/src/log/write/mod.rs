@@ -43,7 +43,6 @@ use crate::sync::atomic::{AtomicBool, Ordering};
 /// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct AppendOptions {
-    pub(crate) first_seq_id: Option<SeqId>,
     pub(crate) first_log_offset: Option<LogOffset>,
     pub(crate) producer: Option<ProducerSequence>,
     pub(crate) last_sequence: Option<Option<u64>>,
@@ -55,17 +54,6 @@ impl AppendOptions {
     #[must_use]
     pub fn new() -> Self {
         AppendOptions::default()
-    }
-
-    /// Requires the first record to be assigned this SeqId, or the append fails with
-    /// [`Error::SeqIdMismatch`].
-    ///
-    /// Appends to other streams and the log's control records also use SeqIds. To order the batches of one
-    /// producer, use [`last_sequence`](Self::last_sequence) instead.
-    #[must_use]
-    pub fn first_seq_id(mut self, first: SeqId) -> Self {
-        self.first_seq_id = Some(first);
-        self
     }
 
     /// Requires the first record to be assigned this log offset, or the append fails with
@@ -148,6 +136,13 @@ impl Appended {
     pub fn log_offsets(&self) -> impl ExactSizeIterator<Item = LogOffset> + use<> {
         let first = self.first_log_offset.0;
         (0..self.count).map(move |i| LogOffset(first + u64::from(i)))
+    }
+
+    /// Returns the log offset of the last record, or `None` if the batch was empty.
+    #[must_use]
+    pub fn last_log_offset(&self) -> Option<LogOffset> {
+        let last_index = self.count.checked_sub(1)?;
+        Some(LogOffset(self.first_log_offset.0 + u64::from(last_index)))
     }
 
     /// Returns the SeqId of the last record, or `None` if the batch was empty.
@@ -253,11 +248,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn last_seq_id_matches_iterator() {
+    fn last_position_matches_iterator() {
         for count in [0, 1, 2, 100] {
             let (first_seq_id, first_log_offset) = (SeqId(7), LogOffset(3));
             let appended = Appended { first_seq_id, first_log_offset, count };
             assert_eq!(appended.last_seq_id(), appended.seq_ids().last(), "{count} records");
+            assert_eq!(appended.last_log_offset(), appended.log_offsets().last(), "{count} records");
         }
     }
 }

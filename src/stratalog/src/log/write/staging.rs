@@ -345,10 +345,6 @@ impl WriteState {
         options: &AppendOptions,
         max_producers: u64,
     ) -> Result<()> {
-        let next_seq = self.sequencer.next_seq;
-        if let Some(expected) = options.first_seq_id.filter(|expected| expected.0 != next_seq) {
-            return Err(Error::SeqIdMismatch { expected, next: SeqId(next_seq) });
-        }
         if let Some(expected) = options.last_sequence {
             self.sequencer.producers.check_last_sequence(options.producer, expected)?;
         }

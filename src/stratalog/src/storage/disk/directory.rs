@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
 use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags, RawMode, Timespec, Timestamps, UTIME_NOW};
@@ -27,6 +27,7 @@ pub(super) struct Directory {
     handle: File,
     /// The path at the time of opening, for error messages.
     display_path: String,
+    absolute_path: PathBuf,
     file_system: FileSystem,
     /// Makes sync failures sticky, since a retry could succeed without persisting anything. The lock is held
     /// during a sync because the kernel reports a failure to only one of several concurrent callers.
@@ -84,8 +85,8 @@ impl Directory {
 
     pub(super) fn open(path: &Path) -> Result<Self> {
         check_is_path(path)?;
-        let display_path =
-            std::path::absolute(path).unwrap_or_else(|_| path.to_owned()).display().to_string();
+        let absolute_path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
+        let display_path = absolute_path.display().to_string();
         let handle = File::open(path).map_err(|e| Error::io("open directory", &display_path, e))?;
         let metadata = handle.metadata().map_err(|e| Error::io("stat", &display_path, e))?;
         if !metadata.is_dir() {
@@ -96,10 +97,15 @@ impl Directory {
             file_system,
             counts_links,
             handle,
+            absolute_path,
             display_path,
             sync_failed: Mutex::new(false),
             file_permissions: OnceLock::new(),
         })
+    }
+
+    pub(super) fn path(&self) -> &Path {
+        &self.absolute_path
     }
 
     pub(super) fn display_path(&self) -> &str {

@@ -134,6 +134,10 @@ impl Storage for DiskStorage {
         self.directory.display_path().to_owned()
     }
 
+    fn path(&self) -> Option<&Path> {
+        Some(self.directory.path())
+    }
+
     fn lock(&self) -> Result<Box<dyn StorageLock>> {
         Ok(Box::new(DiskLock::acquire(&self.directory, &self.lock_state)?))
     }

@@ -1,0 +1,184 @@
+//! Operations on a log that few applications need.
+
+use std::path::Path;
+
+use crate::error::Result;
+use crate::ids::{ProducerId, SeqId, StreamId};
+use crate::log::Log;
+use crate::log::stats::{DirectoryStats, DiskUsage, OverrunCursor, SnapshotOrigin, SnapshotReport};
+
+impl Log {
+    /// Returns the operations for monitoring, migrating and serving the log.
+    #[must_use]
+    pub fn admin(&self) -> Admin<'_> {
+        Admin(self)
+    }
+}
+
+/// Operations for monitoring, migrating and serving a [`Log`], returned by [`Log::admin`].
+#[derive(Debug, Clone, Copy)]
+pub struct Admin<'a>(&'a Log);
+
+impl Admin<'_> {
+    /// Returns whether the log was closed through any of its handles.
+    #[must_use]
+    pub fn is_closed(&self) -> bool {
+        self.0.is_closed()
+    }
+
+    /// Returns the source of this log if it was created by [`snapshot`](Log::snapshot).
+    #[must_use]
+    pub fn origin(&self) -> Option<SnapshotOrigin> {
+        self.0.origin()
+    }
+
+    /// Checks that the log accepts appends and has space for another segment. Use it as a readiness probe.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the log is closed, read-only or poisoned, or if the [volume is full](Error::is_volume_full).
+    pub fn check_writable(&self) -> Result<()> {
+        self.0.check_writable()
+    }
+
+    /// Returns whether the volume is full or within a few segments of it, so that it is time to purge.
+    ///
+    /// This costs one system call, so it can precede each append.
+    #[must_use]
+    pub fn is_volume_low(&self) -> bool {
+        self.0.is_volume_low()
+    }
+
+    /// Returns the size of the log's files and the free space on its volume, without reading any file.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Io`](crate::Error::Io) if the directory cannot be listed, and [`Error::Closed`](crate::Error::Closed) if the log is closed.
+    pub fn disk_usage(&self) -> Result<DiskUsage> {
+        self.0.disk_usage()
+    }
+
+    /// Returns statistics about the files in the log's directory.
+    ///
+    /// This opens every file and reads each segment's index, or its frame headers if it has no index. A
+    /// read-only log also scans all data after the last checkpoint.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Corrupt`](crate::Error::Corrupt) if a segment header or the scanned data is corrupt, [`Error::Io`](crate::Error::Io) if
+    /// reading fails, and [`Error::Closed`](crate::Error::Closed) if the log is closed.
+    pub fn directory_stats(&self) -> Result<DirectoryStats> {
+        self.0.directory_stats()
+    }
+
+    /// Returns the cursors whose consumers lost records to [`Options::retention_past_cursors`](crate::Options::retention_past_cursors).
+    ///
+    /// A cursor is listed until it is advanced to at least its stream's purge point. This scans all cursors.
+    #[must_use]
+    pub fn overrun_cursors(&self) -> Vec<OverrunCursor> {
+        self.0.overrun_cursors()
+    }
+
+    /// [Refreshes](Log::refresh) a read-only log, and returns the number of complete records that it still
+    /// hides because they may not be durable.
+    ///
+    /// A running writer confirms such records shortly. If the writer has crashed, they are recovered when the
+    /// log is next opened for writing. A writable log always returns 0.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`refresh`](Log::refresh).
+    pub fn unconfirmed_records(&self) -> Result<u64> {
+        self.0.unconfirmed_records()
+    }
+
+    /// Sets the [gauges](crate::telemetry#gauges) of this log. Requires the `metrics` feature.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`disk_usage`](Self::disk_usage).
+    #[cfg(feature = "metrics")]
+    pub fn record_metrics(&self) -> Result<()> {
+        self.0.record_metrics()
+    }
+
+    /// Sets the gauge `stratalog_cursor_lag_records` for each cursor name. Requires the `metrics` feature.
+    ///
+    /// The gauge of a dropped cursor keeps its last value, unless the exporter has an idle timeout.
+    #[cfg(feature = "metrics")]
+    pub fn record_cursor_metrics(&self) {
+        self.0.record_cursor_metrics();
+    }
+
+    /// Forgets the producers that have not appended after `upto`, and returns how many were removed.
+    ///
+    /// Use this to stay below [`Options::max_producers`](crate::Options::max_producers). Only forget producers that will not retry, because
+    /// their retries would be appended as new batches.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::NotCommitted`](crate::Error::NotCommitted) if `upto` is not committed. Also fails if the
+    /// [checkpoint](Log::checkpoint) cannot be written, in which case the producers may reappear after a
+    /// crash.
+    pub fn forget_producers(&self, upto: SeqId) -> Result<u64> {
+        self.0.forget_producers(upto)
+    }
+
+    /// Like [`forget_producers`](Self::forget_producers), with a separate SeqId for each producer.
+    ///
+    /// `upto` must return the same SeqId each time it is called for a producer, and must not use the log.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the [checkpoint](Log::checkpoint) cannot be written.
+    pub fn forget_producers_by(&self, upto: impl Fn(ProducerId) -> SeqId) -> Result<u64> {
+        self.0.forget_producers_by(upto)
+    }
+
+    /// Registers a stream name and returns its ID, which equals [`StreamId::named(name)`](StreamId::named).
+    ///
+    /// A [handle](Log::stream) does this itself when it first writes. A new name is committed like an
+    /// append. Names that parse as UUIDs are not stored.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::OutOfRange`](crate::Error::OutOfRange) if the name is empty and [`Error::Limit`](crate::Error::Limit) if it exceeds 255 bytes. Also
+    /// fails if the log is closed, read-only or poisoned.
+    pub fn name_stream(&self, name: &str) -> Result<StreamId> {
+        self.0.name_stream(name)
+    }
+
+    /// Skips ahead to the SeqId `next`, so that this log can continue the numbering of another log.
+    ///
+    /// The next record is assigned `next`, or a later SeqId if the log first writes a control record. Skipped
+    /// SeqIds are never assigned. Does nothing if `next` is already the next SeqId.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::OutOfRange`](crate::Error::OutOfRange) if `next` was already assigned or would skip past
+    /// [`LogOffset::MAX_START`](crate::LogOffset::MAX_START), in addition to the errors of [`Stream::append`](crate::Stream::append).
+    pub fn continue_at(&self, next: SeqId) -> Result<()> {
+        self.0.continue_at(next)
+    }
+
+    /// Resets the timestamp of future records to the system clock.
+    ///
+    /// Timestamps normally never decrease, so a clock that was once far ahead pins all later records to that
+    /// time (see [`LogStats::newest_unix_micros`](crate::stats::LogStats::newest_unix_micros)). This method lets timestamps step back once.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`checkpoint`](Log::checkpoint).
+    pub fn reset_time(&self) -> Result<()> {
+        self.0.reset_time()
+    }
+
+    /// Writes a [snapshot](Log::snapshot) to `target`, but never replaces an earlier one.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`Log::snapshot`].
+    pub fn snapshot_new(&self, target: impl AsRef<Path>) -> Result<SnapshotReport> {
+        self.0.snapshot_in(target.as_ref(), true)
+    }
+}

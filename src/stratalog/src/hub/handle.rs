@@ -1,0 +1,85 @@
+//! The handle that owns a subscription.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::options::SubscribeOptions;
+use super::state::SharedHub;
+use super::subscription::{self, Consume, SubscriptionId, SubscriptionStatus};
+use crate::error::Result;
+use crate::ids::{SeqId, StreamId};
+
+/// A running subscription, created by [`Stream::subscribe`](crate::Stream::subscribe).
+///
+/// It keeps its log open, so dropping other handles does not affect it.
+///
+/// Dropping it unsubscribes, and blocks until a running callback has returned and been dropped. The callback
+/// must therefore not be waiting for the dropping thread. It may drop its own subscription.
+#[must_use = "dropping a `Subscription` ends it; keep it, or call `detach`"]
+pub struct Subscription {
+    hub: SharedHub,
+    shared: Arc<subscription::Subscription>,
+    is_detached: bool,
+}
+
+impl Subscription {
+    pub(crate) fn new(
+        hub: SharedHub,
+        stream: StreamId,
+        options: &SubscribeOptions,
+        consume: Consume,
+    ) -> Result<Self> {
+        let shared = hub.subscribe(stream, options, consume)?;
+        Ok(Subscription { hub, shared, is_detached: false })
+    }
+
+    /// Returns the subscription's ID.
+    #[must_use]
+    pub fn id(&self) -> &SubscriptionId {
+        &self.shared.id
+    }
+
+    /// Returns the subscription's state and progress, including the error that stopped it.
+    #[must_use]
+    pub fn status(&self) -> SubscriptionStatus {
+        self.hub.status_of(&self.shared, self.hub.scheduler().phase(&self.shared))
+    }
+
+    /// Blocks until the subscription has consumed its records through `seq_id`. Returns `false` on timeout.
+    ///
+    /// Those records are delivered without [lingering](SubscribeOptions::linger). The subscription's cursor
+    /// may be stored after this method returns.
+    ///
+    /// # Errors
+    /// Fails if the log is closed, `seq_id` is not committed, the subscription terminates before `seq_id`, or
+    /// the call would block a callback.
+    pub fn wait_for(&self, seq_id: SeqId, timeout: Option<Duration>) -> Result<bool> {
+        self.hub.wait_until_consumed(&self.shared, seq_id, timeout)
+    }
+
+    /// Lets the subscription run without this handle, and returns its ID for use with the [`Hub`](super::Hub).
+    ///
+    /// It no longer keeps the log open, and ends when it is unsubscribed or the log closes. If its
+    /// callback holds a handle to the log, the log must be closed explicitly.
+    #[allow(clippy::must_use_candidate, reason = "the ID is only needed to manage the subscription")]
+    pub fn detach(mut self) -> SubscriptionId {
+        self.is_detached = true;
+        self.shared.id.clone()
+    }
+}
+
+impl Drop for Subscription {
+    fn drop(&mut self) {
+        if !self.is_detached && self.hub.feed.check_process().is_ok() {
+            self.hub.stop(&self.shared);
+        }
+    }
+}
+
+impl fmt::Debug for Subscription {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let subscription::Subscription { id, stream, .. } = &*self.shared;
+        f.debug_struct("Subscription").field("id", id).field("stream", stream).finish_non_exhaustive()
+    }
+}

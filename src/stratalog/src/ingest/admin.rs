@@ -1,0 +1,257 @@
+//! Operations for servers and migration tools.
+
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::sync::Weak;
+
+use super::{CollectionInfo, Ingest, OperationRecord, PendingSubmit, Result, SubmitOptions};
+use crate::backend::{Attributes, CollectionStart, CursorState, CursorUpdate, ProducerState};
+use crate::log::metadata::attributes::check_attribute;
+use crate::log::metadata::cursors::check_cursor_name;
+use crate::{CommitObserver, Error as LogError, LogOffset, SeqId, StreamId};
+
+/// The maximum number of collections in one call to `Backend::continue_all`. A local log must fit their
+/// purge points and cursors in one frame.
+const CONTINUE_CHUNK: usize = 1 << 17;
+
+/// Operations for serving or migrating a log, returned by [`Ingest::admin`]. Applications do not need them.
+///
+/// Methods list only the errors that are not [common to all](Ingest#errors).
+#[derive(Debug, Clone, Copy)]
+pub struct Admin<'a>(pub(super) &'a Ingest);
+
+#[allow(clippy::missing_errors_doc, reason = "common errors are documented on `Ingest`")]
+impl Admin<'_> {
+    /// Returns whether status and cursor queries are served from memory, so that async code can call them.
+    ///
+    /// If so, [`Collection::submit_with`](super::Collection::submit_with) does not block either, provided that it uses
+    /// [`SubmitOptions::fail_if_full()`] and no [`NoneWritten`](super::Condition::NoneWritten).
+    #[must_use]
+    pub fn is_nonblocking(&self) -> bool {
+        // A read-only log has to read its newest records to count them.
+        self.0.log().is_some_and(|log| !log.is_read_only())
+    }
+
+    /// Returns the names of the log's shards. A log that is not sharded has at most one.
+    #[must_use]
+    pub fn shards(&self) -> &[String] {
+        &self.0.0.backend.info().shards
+    }
+
+    /// Ensures that the writes whose [`Cancellation`](super::Cancellation) has been cancelled take effect
+    /// before this process's next successful write to the same shard, or not at all.
+    ///
+    /// This does not block, and other writes in flight still complete. A write that has returned an error
+    /// needs no such call.
+    pub fn fence(&self) {
+        self.0.0.backend.fence();
+    }
+
+    /// Notifies `observer` of commits until it is dropped.
+    pub fn observe(&self, observer: Weak<dyn CommitObserver>) -> Result<()> {
+        self.0.0.backend.check_open()?;
+        self.0.feed().observe(observer);
+        Ok(())
+    }
+
+    /// Delivers all committed records to the collection's inline subscriptions before returning.
+    pub fn deliver(&self, collection: StreamId) -> Result<()> {
+        let _guard = self.0.watch(collection)?;
+        self.0.0.hub.deliver_committed(collection, SeqId::MAX);
+        Ok(())
+    }
+
+    /// Submits a batch unless it equals the collection's newest records, in which case it returns their
+    /// position. Records from before `since`, in microseconds since the Unix epoch, do not count.
+    ///
+    /// This detects the retries of clients that have no producer ID. It may block to read the records.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Collection::submit_with`](super::Collection::submit_with) with [`SubmitOptions::fail_if_full()`].
+    pub fn submit_unless_repeated(
+        &self,
+        collection: StreamId,
+        records: &[OperationRecord],
+        since: i64,
+    ) -> Result<PendingSubmit> {
+        let batch = self.0.encode(records)?;
+        if batch.is_empty() {
+            return self.0.collection(collection).submit_encoded(&batch, &SubmitOptions::new());
+        }
+        self.0.check_limits(&batch)?;
+        let pending = self.0.backend()?.submit_unless_repeated(collection, &batch, since)?;
+        Ok(self.0.deliver_on_commit(collection, pending, batch.len()))
+    }
+
+    /// Registers a name for listings and returns its ID, [`StreamId::named(name)`](StreamId::named).
+    ///
+    /// This does not create the collection, and deleting the collection removes its name. A name that is a
+    /// UUID is not stored.
+    /// A [`Collection`](super::Collection) does this itself when it first writes.
+    ///
+    /// # Errors
+    /// Returns [`LogError::OutOfRange`] if the name is empty, and [`LogError::Limit`] if it exceeds 255
+    /// bytes.
+    pub fn name_collection(&self, name: &str) -> Result<StreamId> {
+        let collection = self.0.collection(name);
+        self.0.0.backend.check_open()?;
+        collection.store_name().map(|()| collection.id())
+    }
+
+    /// Returns one page of [`Ingest::collections`]: the first `limit` whose IDs follow `after`.
+    pub fn list_collections(&self, after: Option<StreamId>, limit: usize) -> Result<Vec<CollectionInfo>> {
+        self.0.backend()?.list_collections(after, limit)
+    }
+
+    /// Like [`list_collections`](Self::list_collections), but omits the collections on the named shards, so
+    /// it succeeds while those are [unavailable](super::IngestStatus::unavailable_shards).
+    pub fn list_collections_except(
+        &self,
+        shards: &[String],
+        after: Option<StreamId>,
+        limit: usize,
+    ) -> Result<Vec<CollectionInfo>> {
+        self.0.backend()?.list_collections_except(shards, after, limit)
+    }
+
+    /// Returns the stored size of each collection's unpurged records, in bytes.
+    ///
+    /// Empty collections and those on unavailable shards are omitted. A directory reads all its indexes, and
+    /// counts the records that a fork shares under its source. PostgreSQL also counts purged records until
+    /// it has deleted their rows.
+    pub fn collection_sizes(&self) -> Result<BTreeMap<StreamId, u64>> {
+        self.0.backend()?.collection_sizes()
+    }
+
+    /// Sets the same attribute of many collections, or removes it if `value` is `None`, at a far lower cost
+    /// per collection. After an error, only some of them may have changed.
+    pub fn set_attribute_of_all(&self, ids: &[StreamId], key: &str, value: Option<&[u8]>) -> Result<()> {
+        let backend = self.0.backend()?;
+        check_attribute(key, value)?;
+        backend.set_attribute(ids, key, value)
+    }
+
+    /// Like [`Collection::attributes`](super::Collection::attributes), but faster, because it does not wait
+    /// for replication. A failover may undo a change that this has returned.
+    pub fn peek_attributes(&self, collection: StreamId) -> Result<Attributes> {
+        self.0.backend()?.peek_attributes(collection)
+    }
+
+    /// Returns the attributes whose keys start with `prefix`, for every collection on an available shard.
+    ///
+    /// # Errors
+    /// The log service does not support this method.
+    pub fn find_attributes(&self, prefix: &str) -> Result<BTreeMap<StreamId, Attributes>> {
+        self.0.backend()?.find_attributes(prefix)
+    }
+
+    /// Returns a cursor and its generation, for [`update_cursor`](Self::update_cursor).
+    pub fn cursor_state(&self, collection: StreamId, name: &str) -> Result<CursorState> {
+        self.0.backend()?.cursor_state(collection, name)
+    }
+
+    /// Durably changes a cursor, provided that it still has `generation`. Returns its new state, except that
+    /// a removal returns the removed cursor.
+    ///
+    /// The other cursor methods track generations for their handle. This one is for a server, which acts for
+    /// many consumers that each have their own.
+    ///
+    /// # Errors
+    /// Returns [`LogError::CursorReset`] if the generation differs, and otherwise the errors of
+    /// [`advance`](super::CollectionCursor::advance) or [`rollback`](super::CollectionCursor::rollback).
+    pub fn update_cursor(
+        &self,
+        collection: StreamId,
+        name: &str,
+        update: CursorUpdate,
+        generation: u64,
+    ) -> Result<CursorState> {
+        let state = self.0.backend()?.update_cursor(collection, name, update, generation)?;
+        if matches!(update, CursorUpdate::Advance(_)) {
+            self.0.purge_after_advance(collection);
+        }
+        Ok(state)
+    }
+
+    /// Returns the names of a collection's cursors.
+    ///
+    /// Unlike [`Collection::cursors`](super::Collection::cursors), this does not wait for replication, so it is cheap enough to call
+    /// before each submit.
+    pub fn cursor_names(&self, collection: StreamId) -> Result<Vec<String>> {
+        self.0.backend()?.cursor_names(collection)
+    }
+
+    /// Deletes the rows of purged records now, on backends that otherwise do so in the background.
+    ///
+    /// # Errors
+    /// Fails if a shard is unavailable, after deleting the rows of the other shards.
+    pub fn reclaim(&self) -> Result<()> {
+        self.0.backend()?.reclaim()
+    }
+
+    /// Like [`Collection::continue_at`](super::Collection::continue_at) for many collections, at a far lower cost per collection.
+    ///
+    /// An empty collection that is already past its start keeps its next offset. Collections that hold
+    /// records are left unchanged, and their sorted IDs are returned. Each collection changes atomically, so
+    /// an interrupted call can be repeated.
+    ///
+    /// # Errors
+    /// Fails without changing anything if an offset is 0 or exceeds [`LogOffset::MAX_START`], or if a cursor
+    /// name is invalid. The log service does not support this method.
+    pub fn continue_logs(&self, starts: BTreeMap<StreamId, CollectionStart>) -> Result<Vec<StreamId>> {
+        let backend = self.0.backend()?;
+        for CollectionStart { next, cursor } in starts.values() {
+            let max = LogOffset::MAX_START;
+            if !(LogOffset(1)..=max).contains(next) {
+                return Err(LogError::out_of_range("log_offset", format_args!("1 to {max}"), next).into());
+            }
+            cursor.as_deref().map_or(Ok(()), check_cursor_name)?;
+        }
+        let (mut starts, mut nonempty) = (starts.into_iter().peekable(), Vec::new());
+        while starts.peek().is_some() {
+            nonempty.extend(backend.continue_all(&starts.by_ref().take(CONTINUE_CHUNK).collect())?);
+        }
+        nonempty.sort_unstable();
+        Ok(nonempty)
+    }
+
+    /// Returns the last batch of every producer, sorted by producer and sequence number.
+    ///
+    /// A sharded log lists a producer once for each shard that it has written to.
+    ///
+    /// # Errors
+    /// The log service does not support this method.
+    pub fn producers(&self) -> Result<Vec<ProducerState>> {
+        let mut producers = self.0.backend()?.producers()?;
+        producers.sort_unstable_by_key(|state| (state.producer, state.sequence));
+        Ok(producers)
+    }
+
+    /// Durably adds the [`producers`](Self::producers) of another log, so that their retries are recognized.
+    ///
+    /// A producer that already has the same or a higher sequence number is left unchanged.
+    ///
+    /// # Errors
+    /// Returns [`LogError::Invalid`] if a collection ends before its producer's batch, so copy the records
+    /// first. The log service does not support this method.
+    pub fn restore_producers(&self, producers: &[ProducerState]) -> Result<()> {
+        let backend = self.0.backend()?;
+        let mut ends = BTreeMap::new();
+        for state in producers {
+            let end = match ends.entry(state.collection) {
+                Entry::Occupied(entry) => *entry.get(),
+                Entry::Vacant(entry) => *entry.insert(self.0.collection(state.collection).log_offsets()?.end),
+            };
+            state.check_before(end)?;
+        }
+        if producers.is_empty() { Ok(()) } else { backend.restore_producers(producers) }
+    }
+
+    /// Checks, without writing a record, that the backend, or at least one of its shards, can commit.
+    ///
+    /// # Errors
+    /// Returns the reason why it cannot, such as a full volume or an unreachable server.
+    pub fn check_ready(&self) -> Result<()> {
+        self.0.0.backend.check_ready()
+    }
+}

@@ -1,0 +1,392 @@
+//! The handle to one collection.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::future;
+use std::ops::{Bound, Range, RangeBounds};
+
+use super::handle::check_retry;
+use super::log_record::{decode_located, decode_prefix};
+use super::{
+    CollectionCursor, CollectionStatus, Condition, Error, Ingest, LogRecord, OperationRecord, PendingSubmit,
+    Producer, Result, SubmitOptions, condition,
+};
+use crate::backend::{ConditionSupport, ReadFrom};
+use crate::{
+    Appended, Batch, ConsumeError, Cursor, LogOffset, PermanentError, Position, Pull, PullOptions,
+    PurgePoint, ReadRange, Record, SeqId, Stream, StreamId, StreamName, SubscribeOptions, Subscription,
+};
+
+/// A handle to one collection of an [`Ingest`], created by [`Ingest::collection`].
+///
+/// This is the counterpart of a [`Stream`](crate::Stream) for operation records, on any backend. It keeps the
+/// backend open, and stores its [name](crate::Stream#names) with the first write. Methods list only the
+/// errors that are not [common to all](Ingest#errors).
+///
+/// # Examples
+///
+/// ```
+/// use stratalog::ingest::{Ingest, OperationRecord};
+///
+/// let packages = Ingest::ephemeral()?.collection("packages");
+/// packages.append(&[OperationRecord::add("libc6").embedding([0.5])])?;
+///
+/// let indexer = packages.cursor("indexer");
+/// for entry in indexer.read()? {
+///     let entry = entry?;
+///     println!("{}", entry.record.id());
+///     indexer.advance(entry.log_offset)?;
+/// }
+/// packages.purge_consumed()?;
+/// # Ok::<(), stratalog::ingest::Error>(())
+/// ```
+#[derive(Debug, Clone)]
+pub struct Collection {
+    pub(super) ingest: Ingest,
+    id: StreamId,
+    name: Option<Name>,
+}
+
+/// A collection's name, in the form that can tell most cheaply whether it is already stored.
+#[derive(Debug, Clone)]
+enum Name {
+    Local(Stream),
+    Remote(Box<str>),
+}
+
+#[allow(clippy::missing_errors_doc, reason = "common errors are documented on `Ingest`")]
+impl Collection {
+    pub(super) fn new(ingest: Ingest, name: StreamName) -> Self {
+        let id = name.id;
+        let name = match ingest.log() {
+            Some(log) if name.name.is_some() => Some(Name::Local(log.stream(name))),
+            _ => name.name.map(Name::Remote),
+        };
+        Collection { ingest, id, name }
+    }
+
+    /// Returns the ID of the collection.
+    #[must_use]
+    pub fn id(&self) -> StreamId {
+        self.id
+    }
+
+    /// Atomically appends a batch, and blocks until it is committed. An empty batch writes nothing.
+    ///
+    /// # Errors
+    /// See [`Producer::submit_embeddings`].
+    pub fn append(&self, records: &[OperationRecord]) -> Result<Appended> {
+        self.append_with(records, &SubmitOptions::new())
+    }
+
+    /// Appends a batch idempotently or conditionally. An empty batch succeeds regardless of `options`.
+    ///
+    /// # Errors
+    /// Returns the errors of [`append`](Self::append), [`SubmitOptions`] and [`Condition`].
+    pub fn append_with(&self, records: &[OperationRecord], options: &SubmitOptions) -> Result<Appended> {
+        self.append_encoded(&self.ingest.encode(records)?, options)
+    }
+
+    /// Like [`append_with`](Self::append_with), for records encoded with [`OperationRecord::encode_into`].
+    pub fn append_encoded(&self, batch: &Batch, options: &SubmitOptions) -> Result<Appended> {
+        let (backend, id) = (self.ingest.backend()?, self.id);
+        if batch.is_empty() {
+            return Ok(Appended::default());
+        }
+        self.ingest.check_limits(batch)?;
+        self.store_name()?;
+        let hub = &self.ingest.0.hub;
+        let appended = condition::enforce(backend, id, options, |options| {
+            hub.check_open()?;
+            hub.append(id, || backend.append(id, batch, options))
+        })?;
+        check_retry(appended, batch.len())
+    }
+
+    /// Enqueues a batch and returns a future for its result.
+    ///
+    /// This blocks only while the queue is full, while another handle is writing a batch to the collection
+    /// whose future was dropped, or to store the collection's name for the first time.
+    ///
+    /// # Errors
+    /// The errors of [`append`](Self::append) are returned either here or by the future.
+    pub fn submit(&self, records: &[OperationRecord]) -> Result<PendingSubmit> {
+        self.submit_with(records, &SubmitOptions::new())
+    }
+
+    /// Like [`submit`](Self::submit), with the given options.
+    ///
+    /// This also blocks to evaluate [`Condition::NoneWritten`], which on some backends takes until the batch
+    /// is committed.
+    ///
+    /// # Errors
+    /// The errors of [`append_with`](Self::append_with) are returned either here or by the future.
+    pub fn submit_with(&self, records: &[OperationRecord], options: &SubmitOptions) -> Result<PendingSubmit> {
+        self.submit_encoded(&self.ingest.encode(records)?, options)
+    }
+
+    /// Like [`submit_with`](Self::submit_with), for records encoded with [`OperationRecord::encode_into`].
+    pub fn submit_encoded(&self, batch: &Batch, options: &SubmitOptions) -> Result<PendingSubmit> {
+        let (backend, id) = (self.ingest.backend()?, self.id);
+        if batch.is_empty() {
+            return Ok(PendingSubmit::new(future::ready(Ok(Appended::default()))));
+        }
+        self.ingest.check_limits(batch)?;
+        self.store_name()?;
+        // A conflict must be detected and retried before returning, or later batches could overtake this one.
+        let must_wait = backend.info().conditions == ConditionSupport::OffsetOnCommit
+            && matches!(options.condition, Some(Condition::NoneWritten { .. }));
+        let pending = condition::enforce(backend, id, options, |options| {
+            if must_wait {
+                Ok(PendingSubmit::new(future::ready(Ok(backend.append(id, batch, options)?))))
+            } else {
+                backend.submit(id, batch, options)
+            }
+        })?;
+        Ok(self.ingest.deliver_on_commit(id, pending, batch.len()))
+    }
+
+    /// Returns an iterator over the records in a range of [`LogOffset`]s or [`SeqId`]s, in order.
+    ///
+    /// Use `..` to read the records that have not been purged.
+    ///
+    /// # Errors
+    /// Returns [`Purged`](crate::Error::Purged) if the start was purged, and
+    /// [`OutOfRange`](crate::Error::OutOfRange) if it is after the next log offset.
+    pub fn read(&self, range: impl Into<ReadRange>) -> Result<LogRecords> {
+        let range = range.into();
+        let from = match range {
+            ReadRange::LogOffsets(Bound::Included(offset), _) => ReadFrom::Offset(offset.max(LogOffset(1))),
+            ReadRange::LogOffsets(Bound::Excluded(offset), _) => ReadFrom::Offset(offset.next()),
+            ReadRange::SeqIds(Bound::Included(seq_id), _) => ReadFrom::After(seq_id.previous()),
+            ReadRange::SeqIds(Bound::Excluded(seq_id), _) => ReadFrom::After(seq_id),
+            _ => ReadFrom::Offset(self.log_offsets()?.start),
+        };
+        let mut records =
+            LogRecords { collection: self.clone(), range, next: Some(from), page: VecDeque::new() };
+        records.fetch()?;
+        Ok(records)
+    }
+
+    /// Reads up to `max_records` committed records with up to `max_bytes` of payload, starting at `from`.
+    ///
+    /// The first record is returned even if it exceeds `max_bytes`. The result is empty at the end of the
+    /// collection, and stops before a record that cannot be decoded.
+    ///
+    /// # Errors
+    /// Returns the errors of [`read`](Self::read), and [`Error::NotARecord`] if the first record cannot be
+    /// decoded.
+    pub fn read_page(&self, from: LogOffset, max_records: usize, max_bytes: u64) -> Result<Vec<LogRecord>> {
+        let records = self.ingest.backend()?.read(self.id, ReadFrom::Offset(from), max_records, max_bytes)?;
+        let mut decoded = Vec::with_capacity(records.len());
+        decode_prefix(records, &mut decoded).map_err(Error::NotARecord)?;
+        Ok(decoded)
+    }
+
+    /// Calls `consume` with the collection's records for as long as the returned [`Subscription`] is alive.
+    ///
+    /// This behaves like [`Stream::subscribe`](crate::Stream::subscribe), and also stops at a record that
+    /// cannot be decoded.
+    ///
+    /// # Errors
+    /// See [`Consumer::subscribe`](super::Consumer::subscribe).
+    pub fn subscribe<F>(&self, options: impl Into<SubscribeOptions>, mut consume: F) -> Result<Subscription>
+    where
+        F: FnMut(&[LogRecord]) -> Result<(), ConsumeError> + Send + 'static,
+    {
+        let (mut options, defaults) = (options.into(), &self.ingest.0.options);
+        if options.get_delivery().is_none() {
+            options = options.delivery(defaults.delivery);
+        }
+        if options.get_advance_cursor() && defaults.purge_on_advance {
+            options = options.purge(true);
+        }
+        let mut buffer = Vec::new();
+        let callback = move |records: &[Record]| {
+            decode_prefix(records.iter().cloned(), &mut buffer).map_err(PermanentError::new)?;
+            let result = consume(&buffer).map(|()| buffer.len());
+            // An idle subscription must not keep segments mapped.
+            buffer.clear();
+            result
+        };
+        let _guard = self.ingest.watch(self.id)?;
+        Ok(Subscription::new(self.ingest.0.hub.clone(), self.id, &options, Box::new(callback))?)
+    }
+
+    /// Creates a consumer that fetches batches on demand. Decode its records with [`LogRecord::decode`].
+    ///
+    /// # Errors
+    /// Rejects the same ranges as [`subscribe`](Self::subscribe).
+    pub fn pull(&self, options: impl Into<PullOptions>) -> Result<Pull> {
+        let _guard = self.ingest.watch(self.id)?;
+        Ok(Pull::new(self.ingest.0.hub.clone(), self.id, &options.into())?)
+    }
+
+    /// Returns a handle to the cursor `name`, which stores a consumer's position. This does no I/O.
+    #[must_use]
+    pub fn cursor(&self, name: impl Into<String>) -> CollectionCursor {
+        CollectionCursor::new(self.clone(), name.into())
+    }
+
+    /// Returns the positions of the collection's cursors.
+    pub fn cursors(&self) -> Result<Vec<Cursor>> {
+        self.ingest.backend()?.cursors(self.id)
+    }
+
+    /// Durably stores a small value with the collection. See [`Stream::set_attribute`] for its limits.
+    ///
+    /// The collection does not need to have records. Attributes never block a purge, are not inherited by
+    /// forks, and are deleted with their collection.
+    pub fn set_attribute(&self, key: &str, value: impl AsRef<[u8]>) -> Result<()> {
+        self.store_name()?;
+        self.ingest.admin().set_attribute_of_all(&[self.id], key, Some(value.as_ref()))
+    }
+
+    /// Durably removes an attribute, if it exists.
+    pub fn remove_attribute(&self, key: &str) -> Result<()> {
+        self.ingest.admin().set_attribute_of_all(&[self.id], key, None)
+    }
+
+    /// Returns the value of an [attribute](Self::set_attribute), if it exists.
+    pub fn attribute(&self, key: &str) -> Result<Option<Vec<u8>>> {
+        Ok(self.attributes()?.remove(key))
+    }
+
+    /// Returns the collection's [attributes](Self::set_attribute) by key.
+    pub fn attributes(&self) -> Result<BTreeMap<String, Vec<u8>>> {
+        self.ingest.backend()?.attributes(self.id)
+    }
+
+    /// Returns the status of the collection, which reflects every write that has completed.
+    pub fn stats(&self) -> Result<CollectionStatus> {
+        self.ingest.backend()?.collection(self.id)
+    }
+
+    /// Returns the log offsets of the committed, unpurged records.
+    pub fn log_offsets(&self) -> Result<Range<LogOffset>> {
+        Ok(self.stats()?.log_offsets)
+    }
+
+    /// Returns the log offset of the first unpurged record submitted at or after a time, or the next offset
+    /// if there is none. The time is in microseconds since the Unix epoch.
+    pub fn first_log_offset_since(&self, unix_micros: i64) -> Result<LogOffset> {
+        self.ingest.backend()?.first_log_offset_since(self.id, unix_micros)
+    }
+
+    /// Returns the log offset of the last record at or before `seq_id`, or 0 if there is none.
+    ///
+    /// The result is never before the purge point.
+    ///
+    /// # Errors
+    /// Returns [`NotCommitted`](crate::Error::NotCommitted) if `seq_id` is after the newest SeqId.
+    pub fn log_offset_at(&self, seq_id: SeqId) -> Result<LogOffset> {
+        self.ingest.backend()?.log_offset_at(self.id, seq_id)
+    }
+
+    /// Returns the SeqId at `log_offset`, the purge point if it was purged, or `None` if it is not committed.
+    ///
+    /// A record that was lost to corruption maps to the last readable record before it.
+    pub fn seq_id_at(&self, log_offset: LogOffset) -> Result<Option<SeqId>> {
+        self.ingest.backend()?.seq_id_at(self.id, log_offset)
+    }
+
+    /// Purges the records up to and including a log offset or SeqId, and returns the purge point.
+    ///
+    /// # Errors
+    /// Returns [`BlockedByCursor`](crate::Error::BlockedByCursor) and purges nothing if a cursor is before
+    /// `upto`.
+    pub fn purge(&self, upto: impl Into<Position>) -> Result<PurgePoint> {
+        let backend = self.ingest.backend()?;
+        let seq_id = self.ingest.feed().resolve(self.id, upto.into())?;
+        Ok(backend.purge(self.id, Some(seq_id))?.unwrap_or(PurgePoint::new(seq_id, LogOffset(0))))
+    }
+
+    /// Purges the records that every cursor has passed, and returns the purge point.
+    ///
+    /// If the collection has no cursor, this purges nothing and returns `None`.
+    pub fn purge_consumed(&self) -> Result<Option<PurgePoint>> {
+        self.ingest.purge_log(self.id)
+    }
+
+    /// Creates `target` from the records starting at `from`, with the same log offsets and cursors.
+    ///
+    /// The collections are independent afterwards. Returns the last log offset they share.
+    ///
+    /// # Errors
+    /// Returns [`StreamExists`](crate::Error::StreamExists) if `target` is this collection, has a cursor or
+    /// has ever had a record, and [`OutOfRange`](crate::Error::OutOfRange) if `from` is past the end.
+    pub fn fork(&self, target: impl Into<StreamName>, from: LogOffset) -> Result<LogOffset> {
+        let target = self.ingest.collection(target);
+        target.store_name()?;
+        self.ingest.backend()?.fork(self.id, target.id, from)
+    }
+
+    /// Sets the next log offset of an empty collection that is being migrated from another system.
+    ///
+    /// Does nothing if `next` is already the next offset.
+    ///
+    /// # Errors
+    /// Returns [`OutOfRange`](crate::Error::OutOfRange) if `next` was already assigned or exceeds
+    /// [`LogOffset::MAX_START`] (2^48 + 1 through the log service), and [`Invalid`](crate::Error::Invalid) if
+    /// the collection holds records.
+    pub fn continue_at(&self, next: LogOffset) -> Result<()> {
+        self.store_name()?;
+        self.ingest.backend()?.continue_at(self.id, next)
+    }
+
+    /// Deletes the collection's records, cursors, attributes and name. Its SeqIds and log offsets are never reused.
+    pub fn delete(&self) -> Result<()> {
+        self.ingest.delete_log(self.id)
+    }
+
+    /// Stores the handle's name, if it has one. Must precede each write that can create the collection.
+    pub(super) fn store_name(&self) -> Result<()> {
+        match &self.name {
+            Some(Name::Local(stream)) => Ok(stream.store_name()?),
+            Some(Name::Remote(name)) => self.ingest.store_name(self.id, name),
+            None => Ok(()),
+        }
+    }
+}
+
+/// An iterator over the records of a collection, created by [`Collection::read`].
+///
+/// It fetches a page at a time, and ends at the end of its range or of the committed records. It continues
+/// after [`Error::NotARecord`], and ends after any other error.
+#[derive(Debug)]
+#[must_use = "iterators are lazy and do nothing unless consumed"]
+pub struct LogRecords {
+    collection: Collection,
+    range: ReadRange,
+    /// The start of the next page, or `None` if there is none.
+    next: Option<ReadFrom>,
+    page: VecDeque<Record>,
+}
+
+impl LogRecords {
+    fn fetch(&mut self) -> Result<()> {
+        let Some(from) = self.next.take() else { return Ok(()) };
+        self.page = self.collection.ingest.backend()?.read_page(self.collection.id, from)?.into();
+        let range = self.range;
+        let is_before_end = |seq_id, log_offset| match range {
+            ReadRange::LogOffsets(_, end) => (Bound::Unbounded, end).contains(&log_offset),
+            ReadRange::SeqIds(_, end) => (Bound::Unbounded, end).contains(&seq_id),
+        };
+        let last = self.page.back().filter(|last| is_before_end(last.seq_id.next(), last.log_offset.next()));
+        self.next = last.map(|last| ReadFrom::Offset(last.log_offset.next()));
+        self.page.retain(|record| is_before_end(record.seq_id, record.log_offset));
+        Ok(())
+    }
+}
+
+impl Iterator for LogRecords {
+    type Item = Result<LogRecord>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        if self.page.is_empty()
+            && let Err(error) = self.fetch()
+        {
+            return Some(Err(error));
+        }
+        Some(decode_located(self.page.pop_front()?).map_err(Error::NotARecord))
+    }
+}

@@ -1,0 +1,112 @@
+//! The handle to a collection's cursor.
+
+use super::{Collection, LogRecords, Result};
+use crate::log::metadata::claims::ClaimedCursor;
+use crate::{Cursor, Position, SeqId};
+
+/// A handle to a named cursor, created by [`Collection::cursor`]. See [`Collection`] for an example.
+///
+/// A cursor durably stores how far a consumer has processed a collection. Purges never pass it. Methods list
+/// only the errors that are not [common to all](super::Ingest#errors).
+#[derive(Debug, Clone)]
+pub struct CollectionCursor {
+    collection: Collection,
+    name: String,
+}
+
+#[allow(clippy::missing_errors_doc, reason = "common errors are documented on `Ingest`")]
+impl CollectionCursor {
+    pub(super) fn new(collection: Collection, name: String) -> Self {
+        CollectionCursor { collection, name }
+    }
+
+    /// Returns the cursor's position, or `None` if it does not exist.
+    pub fn get(&self) -> Result<Option<Cursor>> {
+        Ok(self.collection.ingest.backend()?.cursor_state(self.collection.id(), &self.name)?.cursor)
+    }
+
+    /// Returns the position from which a consumer must resume. A missing cursor is created at the purge point.
+    ///
+    /// From then on, [`advance`](Self::advance) detects any rollback. [`read`](Self::read), subscriptions and
+    /// pull consumers open their cursor themselves.
+    pub fn open(&self) -> Result<Cursor> {
+        Ok(self.claim()?.open()?.0)
+    }
+
+    /// [Opens](Self::open) the cursor and returns the records after it. Reading does not move the cursor.
+    pub fn read(&self) -> Result<LogRecords> {
+        self.collection.read(self.open()?.log_offset.next()..)
+    }
+
+    /// Durably moves the cursor forward to a log offset or SeqId, creating it if necessary.
+    ///
+    /// On a remote backend, a log offset costs extra round trips.
+    ///
+    /// # Errors
+    /// Returns [`OutOfRange`](crate::Error::OutOfRange) or [`NotCommitted`](crate::Error::NotCommitted) if
+    /// `to` is not committed, and [`CursorDirection`](crate::Error::CursorDirection) if it is before the
+    /// cursor.
+    ///
+    /// Returns [`CursorReset`](crate::Error::CursorReset) if the cursor was rolled back or removed since this
+    /// [`Ingest`](super::Ingest) [opened](Self::open) or first advanced it. Its own rollback counts only if it
+    /// has opened the cursor, and its own removal only while a subscription or pull consumer is using the
+    /// cursor. To continue, end those consumers and open the cursor again.
+    pub fn advance(&self, to: impl Into<Position>) -> Result<Cursor> {
+        let cursor = self.claim()?.advance(self.resolve(to.into())?)?;
+        self.collection.ingest.purge_after_advance(self.collection.id());
+        Ok(cursor)
+    }
+
+    /// Like [`advance`](Self::advance), but does not block the executor. Requires the `async` feature.
+    ///
+    /// Cancellation behaves as in [`StreamCursor::advance_async`](crate::StreamCursor::advance_async).
+    #[cfg(feature = "async")]
+    pub async fn advance_async(&self, to: impl Into<Position>) -> Result<Cursor> {
+        use super::handle::Source;
+        use crate::hub::advance_cursor_async;
+
+        let (ingest, id, to) = (self.collection.ingest.clone(), self.collection.id(), to.into());
+        ingest.0.backend.check_open()?;
+        let cursor = match &ingest.0.source {
+            Source::Local(log) => advance_cursor_async(log.clone(), id, &self.name, to).await,
+            Source::Remote(feed) => advance_cursor_async(feed.clone(), id, &self.name, to).await,
+        }?;
+        if ingest.0.options.purge_on_advance {
+            blocking::unblock(move || ingest.purge_after_advance(id)).await;
+        }
+        Ok(cursor)
+    }
+
+    /// Durably moves the cursor back to a log offset or SeqId.
+    ///
+    /// A consumer that is already running fails with [`CursorReset`](crate::Error::CursorReset) at its next
+    /// advance.
+    ///
+    /// # Errors
+    /// Returns [`CursorNotFound`](crate::Error::CursorNotFound) if the cursor does not exist,
+    /// [`Purged`](crate::Error::Purged) if `to` is before the purge point, and
+    /// [`CursorDirection`](crate::Error::CursorDirection) if it is after the cursor.
+    pub fn rollback(&self, to: impl Into<Position>) -> Result<Cursor> {
+        Ok(self.claim()?.rollback(self.resolve(to.into())?)?)
+    }
+
+    /// Removes the cursor and returns whether it existed.
+    pub fn remove(&self) -> Result<bool> {
+        Ok(self.claim()?.remove()?)
+    }
+
+    /// Counts the records after the cursor, or all unpurged records if it does not exist.
+    pub fn backlog(&self) -> Result<u64> {
+        self.collection.ingest.backend()?.backlog(self.collection.id(), &self.name)
+    }
+
+    fn claim(&self) -> Result<ClaimedCursor<'_>> {
+        let ingest = &self.collection.ingest;
+        ingest.0.backend.check_open()?;
+        Ok(ClaimedCursor::new(ingest.feed(), self.collection.id(), &self.name))
+    }
+
+    fn resolve(&self, position: Position) -> Result<SeqId> {
+        Ok(self.collection.ingest.feed().resolve_for_cursor(self.collection.id(), &self.name, position)?)
+    }
+}

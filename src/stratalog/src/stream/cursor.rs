@@ -1,0 +1,145 @@
+//! The handle to a cursor.
+
+use super::Stream;
+use crate::error::{Error, Result};
+use crate::hub::Feed as _;
+use crate::ids::SeqId;
+use crate::log::{Cursor, Reader};
+use crate::position::Position;
+
+/// A handle to a named cursor, created by [`Stream::cursor`].
+///
+/// A cursor durably stores how far a consumer has processed a stream, and keeps later records from being
+/// purged. It exists from the time it is first opened or advanced. Its name must have 1 to 255 bytes.
+///
+/// # Examples
+///
+/// ```
+/// # let dir = tempfile::tempdir()?;
+/// # let orders = stratalog::Log::open(dir.path())?.stream("orders");
+/// orders.append(["created", "paid"])?;
+///
+/// let billing = orders.cursor("billing");
+/// for record in billing.read()? {
+///     let record = record?;
+///     // Process the record before saving the position, so that a crash cannot skip it.
+///     billing.advance(record.log_offset)?;
+/// }
+/// assert_eq!(billing.backlog(), 0);
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+#[derive(Debug, Clone)]
+pub struct StreamCursor {
+    stream: Stream,
+    name: String,
+}
+
+impl StreamCursor {
+    pub(super) fn new(stream: Stream, name: String) -> Self {
+        StreamCursor { stream, name }
+    }
+
+    /// Returns the cursor's position, or `None` if it does not exist.
+    #[must_use]
+    pub fn get(&self) -> Option<Cursor> {
+        self.stream.log.cursor(self.stream.id, &self.name)
+    }
+
+    /// Returns the position from which a consumer must resume. A missing cursor is created at the purge point.
+    ///
+    /// From then on, [`advance`](Self::advance) detects any rollback. [`read`](Self::read), subscriptions and
+    /// pull consumers open their cursor themselves.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the name is invalid, and returns any error of [`Stream::append`].
+    pub fn open(&self) -> Result<Cursor> {
+        self.stream.log.open_cursor(self.stream.id, &self.name)
+    }
+
+    /// [Opens](Self::open) the cursor and returns a reader over the records after it. Reading does not move
+    /// the cursor.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`open`](Self::open). A read-only log cannot create the cursor, and returns
+    /// [`Error::CursorNotFound`] if it is missing.
+    pub fn read(&self) -> Result<Reader> {
+        let missing = || Error::CursorNotFound { stream: self.stream.id, name: self.name.clone() };
+        let cursor =
+            if self.stream.log.is_read_only() { self.get().ok_or_else(missing) } else { self.open() };
+        self.stream.read(cursor?.log_offset.next()..)
+    }
+
+    /// Records that the consumer has processed the stream up to and including a log offset or SeqId.
+    ///
+    /// Creates the cursor if it does not exist, and does nothing if it is already at `to`. The update is
+    /// committed like an append: it has the same durability, and concurrent calls share one sync.
+    ///
+    /// # Errors
+    ///
+    /// * [`Error::OutOfRange`] or [`Error::NotCommitted`] if that log offset or SeqId is not committed.
+    /// * [`Error::CursorDirection`] if the cursor is past `to`. See [`rollback`](Self::rollback).
+    /// * [`Error::CursorReset`] if the cursor was rolled back since it was [opened](Self::open), or removed
+    ///   under a subscription or pull consumer. End its consumers, and open it again.
+    /// * [`Error::Purged`] if `to` is before the purge point.
+    /// * [`Error::OutOfRange`] if the name is empty, or [`Error::Limit`] if it exceeds 255 bytes.
+    /// * Any error of [`Stream::append`].
+    pub fn advance(&self, to: impl Into<Position>) -> Result<Cursor> {
+        self.stream.log.advance_cursor(self.stream.id, &self.name, self.resolve(to.into())?)
+    }
+
+    /// Like [`advance`](Self::advance), but waits for the commit on a thread pool instead of blocking the
+    /// executor. Requires the `async` feature.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`advance`](Self::advance).
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped after its first poll, the cursor may still advance, now or shortly afterwards.
+    /// That never undoes a later advance, rollback or removal.
+    #[cfg(feature = "async")]
+    pub async fn advance_async(&self, to: impl Into<Position>) -> Result<Cursor> {
+        self.stream.log.check_process()?;
+        let (log, to) = (self.stream.log.clone(), to.into());
+        crate::hub::advance_cursor_async(log, self.stream.id, &self.name, to).await
+    }
+
+    /// Moves the cursor back, so that its consumer receives the records after a log offset or SeqId again.
+    ///
+    /// A consumer that has already [opened](Self::open) the cursor fails with [`Error::CursorReset`] when it
+    /// next advances it.
+    ///
+    /// # Errors
+    ///
+    /// * [`Error::CursorNotFound`] if the cursor does not exist.
+    /// * [`Error::CursorDirection`] if `to` is ahead of the cursor.
+    /// * [`Error::Purged`] if `to` is before the purge point.
+    /// * Any error of [`Stream::append`].
+    pub fn rollback(&self, to: impl Into<Position>) -> Result<Cursor> {
+        self.stream.log.rollback_cursor(self.stream.id, &self.name, self.resolve(to.into())?)
+    }
+
+    /// Removes the cursor, so that it no longer blocks purges. Returns whether it existed.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`Stream::append`].
+    pub fn remove(&self) -> Result<bool> {
+        self.stream.log.drop_cursor(self.stream.id, &self.name)
+    }
+
+    /// Returns the number of records after the cursor, without reading them.
+    ///
+    /// If the cursor does not exist, all unpurged records are counted.
+    #[must_use]
+    pub fn backlog(&self) -> u64 {
+        self.stream.log.backlog(self.stream.id, &self.name)
+    }
+
+    fn resolve(&self, position: Position) -> Result<SeqId> {
+        self.stream.log.resolve_for_cursor(self.stream.id, &self.name, position)
+    }
+}

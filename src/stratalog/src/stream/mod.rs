@@ -1,0 +1,512 @@
+//! Handles to one stream and to its cursors.
+
+mod cursor;
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::Arc;
+
+pub use cursor::StreamCursor;
+
+use crate::batch::{Batch, IntoBatch};
+use crate::error::{Error, Result};
+use crate::hub::{ConsumeError, Feed as _, Hub, Pull, PullOptions, SubscribeOptions, Subscription};
+use crate::ids::{LogOffset, StreamId};
+use crate::log::stats::StreamStats;
+use crate::log::{AppendOptions, Appended, Cursor, Log, PendingAppend, PurgePoint, Reader, Record};
+use crate::position::{Position, ReadRange, StreamName};
+use crate::sync::atomic::{AtomicU64, Ordering};
+
+impl Log {
+    /// Returns a handle to a stream, given its name or its [`StreamId`].
+    ///
+    /// This is cheap and writes nothing, so it also works on a read-only log. A stream that has never been
+    /// written is empty. See [`Stream`] for an example.
+    #[must_use]
+    pub fn stream(&self, stream: impl Into<StreamName>) -> Stream {
+        let StreamName { id, name } = stream.into();
+        let name = name.map(|text| Arc::new(Name { text, stored_in_epoch: AtomicU64::new(u64::MAX) }));
+        Stream { log: self.clone(), id, name }
+    }
+}
+
+/// A handle to one stream of a [`Log`], created by [`Log::stream`].
+///
+/// A stream is a sequence of records whose [log offsets](LogOffset) count from 1. Handles are cheap to clone,
+/// can be shared between threads, and keep the log open.
+///
+/// # Names
+///
+/// A stream's ID is [derived from its name](StreamId::named). The first append through a handle that has a
+/// name also stores that name for [listings](Log::stream_names), which takes one more commit and SeqId. If the name is empty or longer than 255 bytes, the write fails with
+/// [`Error::OutOfRange`] or [`Error::Limit`].
+///
+/// # Examples
+///
+/// ```
+/// use stratalog::{Log, LogOffset};
+/// # let dir = tempfile::tempdir()?;
+/// let log = Log::open(dir.path())?;
+/// let orders = log.stream("orders");
+/// orders.append(["created", "paid", "shipped"])?;
+/// assert_eq!(orders.record(LogOffset(2))?.unwrap().payload, "paid");
+///
+/// orders.purge(LogOffset(1))?;
+/// assert_eq!(orders.read(..)?.count(), 2);
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+#[derive(Clone)]
+pub struct Stream {
+    log: Log,
+    id: StreamId,
+    name: Option<Arc<Name>>,
+}
+
+struct Name {
+    text: Box<str>,
+    /// The log's purge epoch when the name was last known to be stored. Deleting the stream changes the epoch.
+    stored_in_epoch: AtomicU64,
+}
+
+impl Stream {
+    /// Returns the ID of the stream.
+    #[must_use]
+    pub fn id(&self) -> StreamId {
+        self.id
+    }
+
+    /// Returns the log that contains the stream.
+    #[must_use]
+    pub fn log(&self) -> &Log {
+        &self.log
+    }
+
+    /// Appends records as one batch, and blocks until they are committed.
+    ///
+    /// `records` is an array or other iterator of byte strings, or a [`&Batch`](Batch), which can be reused
+    /// to append without allocating. Appending no records does nothing.
+    ///
+    /// The batch is atomic: after a crash, the log contains either all of its records or none. Batches from
+    /// concurrent calls are written together and share one sync.
+    ///
+    /// # Errors
+    ///
+    /// * [`Error::Limit`] if the batch or a record is too large, [`Error::Exhausted`] if no SeqIds are left,
+    ///   or [`Error::Closed`] if the log is closed. Nothing was written.
+    /// * [`Error::Io`] if a file operation fails. The batch does not become visible while the log stays open,
+    ///   but recovery may still find the complete batch.
+    /// * [`Error::Poisoned`] if the log is [poisoned](Log#poisoning). Reopen it to find out whether the batch
+    ///   was stored.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use stratalog::{Log, LogOffset};
+    /// # let dir = tempfile::tempdir()?;
+    /// # let log = Log::open(dir.path())?;
+    /// let ledger = log.stream("ledger");
+    /// ledger.append(["debit", "credit"])?;
+    /// let appended = ledger.append((0..3u64).map(u64::to_le_bytes))?;
+    /// assert_eq!(appended.last_log_offset(), Some(LogOffset(5)));
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn append(&self, records: impl IntoBatch) -> Result<Appended> {
+        self.append_with(records, &AppendOptions::default())
+    }
+
+    /// Appends a batch conditionally or idempotently. See [`AppendOptions`] for an example.
+    ///
+    /// # Errors
+    ///
+    /// In addition to the errors of [`append`](Self::append), the following reject the batch before it is
+    /// written:
+    ///
+    /// * [`Error::Conflict`] or [`Error::SequenceGap`] if a condition is not met.
+    /// * [`Error::StaleSequence`] if the producer has already appended a later batch.
+    /// * [`Error::Limit`] if a new producer would exceed [`max_producers`](crate::Options::max_producers).
+    /// * [`Error::QueueFull`] if the queue is full and [`AppendOptions::fail_if_full`] is set.
+    pub fn append_with(&self, records: impl IntoBatch, options: &AppendOptions) -> Result<Appended> {
+        self.append_batch(&records.into_batch(), options)
+    }
+
+    #[inline]
+    fn append_batch(&self, batch: &Batch, options: &AppendOptions) -> Result<Appended> {
+        if !batch.is_empty() {
+            self.store_name()?;
+        }
+        let append = || self.log.append_with(self.id, batch, options);
+        match Hub::with_inline_subscriptions(&self.log) {
+            Some(hub) => hub.append(self.id, append),
+            None => append(),
+        }
+    }
+
+    /// Queues a batch without waiting for it to be committed.
+    ///
+    /// Call [`PendingAppend::wait`] or `.await` the returned value to get the result. Batches are committed
+    /// in the order of submission. This method blocks while the [queue](crate::Options::queue_bytes) is full,
+    /// and once to store the [name](Stream#names) of a new stream. Unless the log uses `Durability::Sync`, it may commit the batch immediately.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`append`](Self::append) if the batch is rejected or an immediate commit
+    /// fails. The [`PendingAppend`] reports any later error.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # let dir = tempfile::tempdir()?;
+    /// # let orders = stratalog::Log::open(dir.path())?.stream("orders");
+    /// // Both batches are in flight together, so they can share a sync.
+    /// let first = orders.submit(["created"])?;
+    /// let second = orders.submit(["paid"])?;
+    /// assert!(first.wait()?.first_seq_id < second.wait()?.first_seq_id);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn submit(&self, records: impl IntoBatch) -> Result<PendingAppend> {
+        self.submit_with(records, &AppendOptions::default())
+    }
+
+    /// Queues a batch like [`submit`](Self::submit), with the given options.
+    ///
+    /// Conditions are evaluated as if all batches in flight were already committed.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`append_with`](Self::append_with).
+    pub fn submit_with(&self, records: impl IntoBatch, options: &AppendOptions) -> Result<PendingAppend> {
+        let batch = records.into_batch();
+        if !batch.is_empty() {
+            self.store_name()?;
+        }
+        self.log.submit_with(self.id, &batch, options)
+    }
+
+    /// Returns a reader over the records in a range of [`LogOffset`]s or [`SeqId`](crate::SeqId)s, in order.
+    ///
+    /// If the range has a start, the reader returns every record from there or
+    /// [reports](Reader#missing-records) that some are missing. Use `..` to read the records that remain.
+    ///
+    /// # Errors
+    ///
+    /// * [`Error::OutOfRange`] if the range starts after the stream's next log offset, or
+    ///   [`Error::NotCommitted`] if it starts after the log's next SeqId. A read-only log first
+    ///   [refreshes](Log::refresh), and waits up to a second for the writer to confirm its last commit.
+    /// * [`Error::Closed`] if the log is closed.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use stratalog::LogOffset;
+    /// # let dir = tempfile::tempdir()?;
+    /// # let orders = stratalog::Log::open(dir.path())?.stream("orders");
+    /// orders.append(["created", "paid"])?;
+    ///
+    /// let already_applied = LogOffset(1);
+    /// for record in orders.read(already_applied.next()..)? {
+    ///     assert_eq!(record?.payload, "paid");
+    /// }
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn read(&self, range: impl Into<ReadRange>) -> Result<Reader> {
+        match range.into() {
+            ReadRange::LogOffsets(start, end) => self.log.stream_reader(self.id, (start, end)),
+            ReadRange::SeqIds(start, end) => self.log.stream_reader_by_seq_id(self.id, (start, end)),
+        }
+    }
+
+    /// Returns the record at a log offset or SeqId, or `None` if the stream has committed no such record.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`Log::record`].
+    pub fn record(&self, position: impl Into<Position>) -> Result<Option<Record>> {
+        match position.into() {
+            Position::LogOffset(log_offset) => self.log.record_at(self.id, log_offset),
+            Position::SeqId(seq_id) => match self.read(seq_id..=seq_id) {
+                Err(Error::NotCommitted { .. }) => Ok(None),
+                reader => reader?.next_record(),
+            },
+        }
+    }
+
+    /// Returns the log offset of the first record appended at or after a time, or the next log offset if
+    /// there is none.
+    ///
+    /// The time is in microseconds since the Unix epoch. This checks the index of each segment from that time
+    /// onwards until it finds a record.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`Log::first_seq_id_since`].
+    pub fn first_log_offset_since(&self, unix_micros: i64) -> Result<LogOffset> {
+        self.log.first_log_offset_since(self.id, unix_micros)
+    }
+
+    /// Calls `consume` on a background thread with the stream's records, first those that are already
+    /// stored and then new ones as they commit.
+    ///
+    /// `options` is a [`Start`](crate::Start) or [`SubscribeOptions`]. Delivery continues for as long as the
+    /// returned [`Subscription`] is alive, until the log is [closed](Log::close). A read-only log is polled
+    /// for new commits.
+    ///
+    /// Records are delivered in order, without gaps and at least once, one batch at a time. The callback may
+    /// call any method of the log, and is dropped when the subscription terminates. A callback that blocks
+    /// does not delay other subscriptions, unless it is [inline](crate::Delivery::Inline) or the log has
+    /// reached [`max_threads`](crate::HubOptions::max_threads).
+    ///
+    /// If the callback fails or panics, the same batch is retried with exponential backoff. The subscription
+    /// stops if it runs out of attempts, the callback returns [`PermanentError`](crate::PermanentError), or a
+    /// record is corrupt or missing. [`Subscription::status`] then reports the error. Records are never
+    /// skipped, except those passed to a [`dead_letter`](SubscribeOptions::dead_letter) hook.
+    ///
+    /// # Errors
+    ///
+    /// On error, `consume` is dropped and no cursor is created.
+    ///
+    /// * [`Error::OutOfRange`] if an option is invalid, or the end is not after the start.
+    /// * [`Error::Invalid`] if two options conflict.
+    /// * [`Error::NotCommitted`] or [`Error::OutOfRange`] if the start is beyond the end of the stream.
+    /// * [`Error::Purged`] if the start is before the stream's purge point.
+    /// * [`Error::SubscriptionConflict`] if an active subscription has the same ID or advances the same cursor.
+    /// * [`Error::ReadOnly`] if `advance_cursor` is set and the log is read-only.
+    /// * [`Error::CursorNotFound`] if the cursor does not exist and the log is read-only.
+    /// * [`Error::Closed`] if the log or its [hub](Hub::close) is closed.
+    /// * [`Error::Io`] if a thread could not be spawned.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use std::sync::mpsc;
+    /// use stratalog::Start;
+    /// # let dir = tempfile::tempdir()?;
+    /// # let orders = stratalog::Log::open(dir.path())?.stream("orders");
+    /// orders.append(["created"])?;
+    ///
+    /// let (sender, receiver) = mpsc::channel();
+    /// let subscription = orders.subscribe(Start::Oldest, move |records| {
+    ///     for record in records {
+    ///         sender.send(record.payload.clone())?;
+    ///     }
+    ///     Ok(())
+    /// })?;
+    ///
+    /// orders.append(["paid"])?;
+    /// assert_eq!(receiver.recv()?, "created");
+    /// assert_eq!(receiver.recv()?, "paid");
+    /// drop(subscription);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn subscribe<F>(&self, options: impl Into<SubscribeOptions>, mut consume: F) -> Result<Subscription>
+    where
+        F: FnMut(&[Record]) -> Result<(), ConsumeError> + Send + 'static,
+    {
+        self.log.check_process()?;
+        let consume_all = move |records: &[Record]| consume(records).map(|()| records.len());
+        Subscription::new(Hub::of(&self.log), self.id, &options.into(), Box::new(consume_all))
+    }
+
+    /// Creates a consumer that fetches batches on demand, blocking or in async code.
+    ///
+    /// `options` is a [`Start`](crate::Start) or [`PullOptions`].
+    ///
+    /// # Errors
+    ///
+    /// Fails if the log is closed, or if the options or range are invalid. See [`subscribe`](Self::subscribe).
+    pub fn pull(&self, options: impl Into<PullOptions>) -> Result<Pull> {
+        self.log.check_process()?;
+        Pull::new(Hub::of(&self.log), self.id, &options.into())
+    }
+
+    /// Returns a handle to the cursor `name`, which stores a consumer's position. This writes nothing.
+    #[must_use]
+    pub fn cursor(&self, name: impl Into<String>) -> StreamCursor {
+        StreamCursor::new(self.clone(), name.into())
+    }
+
+    /// Returns the positions of the stream's cursors, sorted by name.
+    #[must_use]
+    pub fn cursors(&self) -> Vec<Cursor> {
+        self.log.stream_cursors(self.id)
+    }
+
+    /// Stores a small value with the stream, such as a Raft vote or the position of a snapshot.
+    ///
+    /// The attribute is durable when this returns, whatever the log's [`Durability`](crate::Durability), and
+    /// so is every record committed before it. The stream does not need to have records. Attributes never
+    /// block a purge, are not inherited by forks, and are deleted with their stream.
+    ///
+    /// # Errors
+    ///
+    /// * [`Error::OutOfRange`] if the key is empty.
+    /// * [`Error::Limit`] if the key exceeds 255 bytes, the value exceeds 4,096 bytes, the stream would have
+    ///   more than 256 attributes, or all attributes and names in the log would exceed 256 MiB.
+    /// * Any error of [`append`](Self::append) or [`Log::sync`].
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # let dir = tempfile::tempdir()?;
+    /// # let raft = stratalog::Log::open(dir.path())?.stream("raft");
+    /// raft.set_attribute("vote", "term 7, node 2")?;
+    /// assert_eq!(raft.attribute("vote").unwrap(), b"term 7, node 2");
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn set_attribute(&self, key: &str, value: impl AsRef<[u8]>) -> Result<()> {
+        self.store_name()?;
+        self.log.set_attribute(self.id, key, value)
+    }
+
+    /// Durably removes an attribute, if it exists.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`set_attribute`](Self::set_attribute).
+    pub fn remove_attribute(&self, key: &str) -> Result<()> {
+        self.log.remove_attribute(self.id, key)
+    }
+
+    /// Returns the value of an [attribute](Self::set_attribute), if it exists.
+    #[must_use]
+    pub fn attribute(&self, key: &str) -> Option<Vec<u8>> {
+        self.log.attribute(self.id, key)
+    }
+
+    /// Returns the stream's [attributes](Self::set_attribute) by key.
+    #[must_use]
+    pub fn attributes(&self) -> BTreeMap<String, Vec<u8>> {
+        self.log.attributes(self.id)
+    }
+
+    /// Purges the records up to and including a log offset or SeqId, and returns the purge point.
+    ///
+    /// Purged records can no longer be read. Segments without live records are freed immediately, and
+    /// [compaction](Log::compact) reclaims the remaining space. The purge point never moves back, so it may
+    /// be beyond `upto` after an earlier purge.
+    ///
+    /// # Errors
+    ///
+    /// * [`Error::BlockedByCursor`] if a cursor of the stream has not reached `upto`.
+    /// * [`Error::OutOfRange`] or [`Error::NotCommitted`] if that log offset or SeqId is not committed.
+    /// * [`Error::Io`] if freeing segments fails. The records stay purged, and the next purge tries again.
+    /// * Any error of [`append`](Self::append).
+    pub fn purge(&self, upto: impl Into<Position>) -> Result<PurgePoint> {
+        self.log.purge(self.id, self.log.resolve(self.id, upto.into())?)
+    }
+
+    /// Purges the stream up to its slowest cursor, and returns the purge point.
+    ///
+    /// If the stream has no cursors, this purges nothing and returns `None`.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`purge`](Self::purge), except for [`Error::BlockedByCursor`].
+    pub fn purge_consumed(&self) -> Result<Option<PurgePoint>> {
+        self.log.purge_consumed(self.id)
+    }
+
+    /// Returns the position up to which the stream is purged, or `None` if it has never been purged.
+    #[must_use]
+    pub fn purge_point(&self) -> Option<PurgePoint> {
+        self.log.purge_point(self.id)
+    }
+
+    /// Creates the stream `target` as a fork of this one, and returns the last log offset that they share.
+    ///
+    /// The fork inherits the unpurged records starting at `from`, with the same log offsets, SeqIds,
+    /// timestamps and payloads. No data is copied, so forking costs about as much as moving a cursor.
+    /// Afterwards the streams are independent: appending to, purging or deleting one does not affect the
+    /// other. If this stream has never had a record, `target` stays empty and can be the target of another
+    /// fork.
+    ///
+    /// All cursors are copied, so that purging the fork cannot remove records that a consumer still needs.
+    /// Remove any that are unnecessary. A cursor that is behind `from` is moved to just before `from`.
+    ///
+    /// Subscriptions that are waiting for the first record of `target` receive the inherited records. A
+    /// subscription that starts before the fork's purge point stops with [`Error::Purged`] and must be
+    /// recreated.
+    ///
+    /// [`Log::reader`] and [`Log::record`] return a record only for the stream it was appended to, and only
+    /// until that stream purges it. [`Reader::with_forks`] also returns it for each fork.
+    ///
+    /// # Errors
+    ///
+    /// * [`Error::StreamExists`] if `target` is this stream, has a cursor or has ever had a record.
+    /// * [`Error::OutOfRange`] if `from` is beyond the next log offset.
+    /// * [`Error::Limit`] if the stream has more than 65,536 cursors, or forks would nest more than 1,000 deep.
+    /// * Any error of [`append`](Self::append).
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use stratalog::{Log, LogOffset};
+    /// # let dir = tempfile::tempdir()?;
+    /// # let log = Log::open(dir.path())?;
+    /// let draft = log.stream("draft");
+    /// draft.append(["hello"])?;
+    /// draft.fork("published", LogOffset(1))?;
+    /// draft.append(["world"])?;
+    /// assert_eq!(log.stream("published").read(..)?.count(), 1);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn fork(&self, target: impl Into<StreamName>, from: LogOffset) -> Result<LogOffset> {
+        let target = self.log.stream(target);
+        target.store_name()?;
+        self.log.fork(self.id, target.id, from)
+    }
+
+    /// Skips ahead to the log offset `next`, typically to migrate a stream from another system.
+    ///
+    /// The stream must be new or fully purged. Its next record is assigned exactly `next`, and its cursors
+    /// move to just before that offset. Does nothing if `next` is already the stream's next log offset.
+    ///
+    /// A log offset never exceeds its record's SeqId, so SeqIds skip ahead too if necessary. A subscription
+    /// that is waiting for the stream's next record stops with [`Error::Purged`] and must be recreated.
+    ///
+    /// # Errors
+    ///
+    /// * [`Error::OutOfRange`] if `next` was already assigned or would skip past [`LogOffset::MAX_START`].
+    /// * [`Error::Invalid`] if the stream contains records.
+    /// * [`Error::Limit`] if the stream has more than 65,536 cursors.
+    /// * Any error of [`append`](Self::append).
+    pub fn continue_at(&self, next: LogOffset) -> Result<()> {
+        self.store_name()?;
+        self.log.continue_stream_at(self.id, next)
+    }
+
+    /// Deletes the records, cursors, attributes and name of the stream.
+    ///
+    /// Log offsets are not reused: a later append continues after the last deleted record.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`purge`](Self::purge), except that cursors never block a deletion.
+    pub fn delete(&self) -> Result<()> {
+        self.log.delete_stream(self.id)
+    }
+
+    /// Returns statistics about the committed records, or `None` if the stream has never had a record.
+    #[must_use]
+    pub fn stats(&self) -> Option<StreamStats> {
+        self.log.stream_stats(self.id)
+    }
+
+    /// Stores the handle's name, if it has one. Must precede each write that can create the stream.
+    #[inline]
+    pub(crate) fn store_name(&self) -> Result<()> {
+        let Some(name) = &self.name else { return Ok(()) };
+        let epoch = self.log.purge_epoch();
+        if name.stored_in_epoch.load(Ordering::Acquire) != epoch {
+            self.log.name_stream(&name.text)?;
+            name.stored_in_epoch.store(epoch, Ordering::Release);
+        }
+        Ok(())
+    }
+}
+
+impl fmt::Debug for Stream {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let name = self.name.as_ref().map(|name| &name.text);
+        f.debug_struct("Stream").field("id", &self.id).field("name", &name).finish_non_exhaustive()
+    }
+}
