@@ -461,7 +461,7 @@ async fn shutdown_refuses_waiting_requests() {
 #[tokio::test(flavor = "multi_thread")]
 async fn client_retries_until_memory_is_free() {
     let service = TestServer::with_config(small_budget(3_600)).await;
-    let (client, id) = (connect(service.address), new_id().parse().unwrap());
+    let (client, id) = (connect(service.address), stratalog::StreamId::named(&new_id()));
     let (mut stub, mut hog) = (service.ingest_client().await, Vec::new());
     let status = loop {
         let (tx, rx) = tokio::sync::mpsc::channel(1);
