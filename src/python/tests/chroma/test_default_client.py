@@ -1,4 +1,4 @@
-"""Tests that directories of Chroma's default client are rejected and remain usable by that client."""
+"""Tests that directories of Chroma's stock clients are rejected and remain usable by them."""
 
 import shutil
 from pathlib import Path
@@ -53,12 +53,10 @@ def test_legacy_directory_opened_by_default_client_is_rejected(tmp_path: Path) -
     assert_rejected(path)
 
 
-def test_service_rejects_legacy_directory_without_migrating_it(tmp_path: Path) -> None:
+def test_legacy_directory_is_rejected(tmp_path: Path, open_stock: ClientFactory) -> None:
     path = unpack_legacy_directory(tmp_path)
-    before = file_digests(path)
-    with pytest.raises(RuntimeError, match="records of another log"):
-        open_with_service(path)
-    assert file_digests(path) == before
+    assert_rejected(path, "SQLite queue.*stratalog.chroma.wrap")
+    assert_records(open_stock(path), "stored", range(95))
 
 
 @pytest.mark.parametrize("count", [10, 1100])
@@ -79,28 +77,16 @@ def test_leave_preserves_distance_function(tmp_path: Path, count: int) -> None:
     assert_records(PersistentClient(tmp_path), "notes", range(count + 1000))
 
 
-@pytest.mark.parametrize("feature", ["everything", "settings", "index", "lists"])
-def test_leave_recovers_wrongly_migrated_directory(
-    tmp_path: Path, open_stock: ClientFactory, monkeypatch: pytest.MonkeyPatch, feature: str
-) -> None:
-    if feature in ("index", "lists"):
-        open_stock(tmp_path).create_collection("notes")
-        close_all()
-    count = 1100 if feature in ("everything", "index") else 10
-    tags = ["x", "y"] if feature in ("everything", "lists") else "x"
-    collection = PersistentClient(tmp_path).get_or_create_collection("notes")
-    add(collection, range(count))
-    collection.update("0", metadatas={"tags": tags})
+def test_leave_recovers_collection_created_by_default_client(tmp_path: Path) -> None:
+    add(stratalog.chroma.client(tmp_path).create_collection("notes"), range(10))
     close_all()
-    with monkeypatch.context() as patch:
-        patch.setattr(stratalog.chroma.plugin.strata_log, "check_directory", lambda *_: None, raising=False)
-        stratalog.chroma.client(tmp_path)
-    assert_rejected(tmp_path, "notes.*stratalog.chroma.leave")
+    PersistentClient(tmp_path).create_collection("theirs")
+    assert_rejected(tmp_path, "theirs.*stratalog.chroma.leave")
     stratalog.chroma.leave(tmp_path)
     client = PersistentClient(tmp_path)
-    add(client.get_collection("notes"), range(count, count + 5))
-    assert_records(client, "notes", range(count + 5))
-    assert client.get_collection("notes").get("0")["metadatas"] == [{"k": 0, "tags": tags}]
+    add(client.get_collection("theirs"), range(5))
+    assert_records(client, "theirs", range(5))
+    assert_records(client, "notes", range(10))
 
 
 @pytest.mark.parametrize("count", [10, 1100])

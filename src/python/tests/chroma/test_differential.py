@@ -246,12 +246,13 @@ def test_concurrent_get_or_create_returns_one_collection(
 
 
 def test_query_rejects_index_with_wrong_distance_function(tmp_path: Path, open_stock: ClientFactory) -> None:
-    sample_collection(open_stock(tmp_path), configuration={"hnsw": {"space": "cosine"}})
+    open_stock(tmp_path).create_collection("notes", configuration={"hnsw": {"space": "cosine"}})
     close_all()
     collection = stratalog.chroma.client(tmp_path).get_collection("notes")
+    collection.add("a", [1, 0])
     with pytest.raises(ValueError, match="configured for cosine distance but its index was built for l2"):
         collection.query([[1, 0]])
-    assert len(collection.get(include=["embeddings"])["embeddings"]) == 5
+    assert len(collection.get(include=["embeddings"])["embeddings"]) == 1
 
 
 def test_duplicate_vectors_are_all_found(tmp_path: Path) -> None:

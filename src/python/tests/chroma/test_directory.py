@@ -1,10 +1,9 @@
-"""Tests that no records are lost in crashes or in migrations between SQLite's queue and the log."""
+"""Tests that no records are lost in crashes or when the log is moved back to SQLite's queue."""
 
 import multiprocessing
 import os
 import shutil
 import sqlite3
-import time
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
@@ -17,6 +16,7 @@ import stratalog.chroma
 from chromadb.api.models.Collection import Collection
 from chromadb.api.shared_system_client import SharedSystemClient
 from chromadb.base_types import SparseVector
+from chromadb.types import Operation, ScalarEncoding
 
 from ..conftest import files_containing
 from .conftest import close_all
@@ -55,27 +55,11 @@ def assert_records(client: chromadb.ClientAPI, name: str, indices: range) -> Non
     assert result["documents"] == [[f"document {k}"] for k in samples]
 
 
-def populate_sqlite_queue(path: Path, open_stock: ClientFactory) -> None:
-    """Create three collections with unpersisted vectors, and a fourth that is then deleted."""
-    client = open_stock(path)
-    for name, indices in {
-        "small": range(10),
-        "large": range(500),
-        "deleted": range(50),
-        "late": range(100),
-    }.items():
-        add(client.create_collection(name, metadata=FREQUENT_SAVES, embedding_function=None), indices)
-    client.delete_collection("deleted")
-    close_all()
-
-
-def test_migration_round_trip(tmp_path: Path, open_stock: ClientFactory) -> None:
-    populate_sqlite_queue(tmp_path, open_stock)
+def test_leave_moves_records_to_sqlite_queue(tmp_path: Path, open_stock: ClientFactory) -> None:
     client = stratalog.chroma.client(tmp_path)
-    for name, indices in {"small": range(10), "large": range(500), "late": range(100)}.items():
-        assert_records(client, name, indices)
-    add(client.get_collection("large", embedding_function=None), range(500, 560))
-    add(client.get_collection("small", embedding_function=None), range(10, 20))
+    for name, count in {"small": 20, "large": 560, "late": 100, "deleted": 200}.items():
+        add(client.create_collection(name, metadata=FREQUENT_SAVES, embedding_function=None), range(count))
+    client.delete_collection("deleted")
     close_all()
     assert stratalog.chroma.leave(tmp_path) > 0
     assert not (tmp_path / "stratalog").exists()
@@ -83,56 +67,7 @@ def test_migration_round_trip(tmp_path: Path, open_stock: ClientFactory) -> None
     assert_records(client, "small", range(20))
     assert_records(client, "large", range(560))
     add(client.get_collection("late", embedding_function=None), range(100, 200))
-    close_all()
-    client = stratalog.chroma.client(tmp_path)
     assert_records(client, "late", range(200))
-    assert_records(client, "large", range(560))
-
-
-def test_chroma_0_5_directory_is_migrated(tmp_path: Path, open_stock: ClientFactory) -> None:
-    # The fixture has SeqIds stored as bytes, unpersisted vectors and a deleted collection.
-    shutil.unpack_archive(Path(__file__).parent / "data" / "chroma-0.5.23.tar.xz", tmp_path)
-    path = tmp_path / "d05"
-    client = stratalog.chroma.client(path)
-    assert {collection.name for collection in client.list_collections()} == {"small", "stored"}
-    assert_records(client, "small", range(10))
-    assert_records(client, "stored", range(95))
-    add(client.get_collection("stored", embedding_function=None), range(95, 200))
-    close_all()
-    assert_records(stratalog.chroma.client(path), "stored", range(200))
-    close_all()
-    stratalog.chroma.leave(path)
-    client = open_stock(path)
-    assert_records(client, "small", range(10))
-    assert_records(client, "stored", range(200))
-
-
-def test_new_seq_ids_exceed_segment_positions(tmp_path: Path, open_stock: ClientFactory) -> None:
-    populate_sqlite_queue(tmp_path, open_stock)
-    with sqlite3.connect(tmp_path / "chroma.sqlite3") as db:
-        db.execute("DELETE FROM embeddings_queue")
-        db.execute("UPDATE max_seq_id SET seq_id = 5000000")
-    client = stratalog.chroma.client(tmp_path)
-    collection = client.get_collection("small", embedding_function=None)
-    collection.add(ids=["new"], embeddings=VECTORS[2999:])
-    assert "new" in collection.get()["ids"]
-
-
-def test_interrupted_migration_is_retried(tmp_path: Path, open_stock: ClientFactory) -> None:
-    populate_sqlite_queue(tmp_path / "template", open_stock)
-    for k in range(int(os.environ.get("KILLS", "4"))):
-        path = tmp_path / str(k)
-        shutil.copytree(tmp_path / "template", path)
-        child = spawn("import stratalog.chroma; stratalog.chroma.client(path)", path=path)
-        marker = path / ("stratalog.unfinished" if k % 2 else "stratalog")
-        while child.is_alive() and not marker.exists():
-            time.sleep(0.0005)
-        child.kill()
-        child.join()
-        client = stratalog.chroma.client(path)
-        assert_records(client, "large", range(500))
-        assert_records(client, "small", range(10))
-        close_all()
 
 
 def test_failed_leave_keeps_records(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -168,20 +103,6 @@ def test_rejected_client_does_not_affect_existing_client(tmp_path: Path) -> None
     assert_records(stratalog.chroma.client(tmp_path), "notes", range(10))
 
 
-def test_queue_of_large_vectors_is_migrated(tmp_path: Path, open_stock: ClientFactory) -> None:
-    add(open_stock(tmp_path).create_collection("notes", embedding_function=None), range(1))
-    close_all()
-    with sqlite3.connect(tmp_path / "chroma.sqlite3") as db:  # Together, these rows exceed the batch limit.
-        for k in range(1000):
-            db.execute(
-                "INSERT INTO embeddings_queue (operation, topic, id, vector, encoding) "
-                "SELECT operation, topic, ?, zeroblob(300000), encoding FROM embeddings_queue WHERE id = '0'",
-                [str(k + 1)],
-            )
-    log: Any = stratalog.chroma.client(tmp_path)._server._producer  # type: ignore[attr-defined]
-    assert list(log.counts().values()) == [1001]
-
-
 def test_sparse_vector_is_rejected(tmp_path: Path) -> None:
     collection = stratalog.chroma.client(tmp_path).create_collection("notes", embedding_function=None)
     sparse: Any = {"s": SparseVector(indices=[1], values=[0.5])}
@@ -212,10 +133,15 @@ def test_log_behind_segments_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(RuntimeError, match="applied SeqId 20, but the log ends at 10"):
         stratalog.chroma.client(data)
 
+    with pytest.raises(RuntimeError, match="would ignore later writes"):
+        stratalog.chroma.leave(data)
+
     # The documented way to accept the loss.
-    stratalog.chroma.leave(data)
+    close_all()
+    with sqlite3.connect(data / "chroma.sqlite3") as db:
+        db.execute("DROP TRIGGER stratalog_has_the_log")
     collection = stratalog.chroma.client(data).get_collection("notes")
-    collection.upsert([str(k) for k in range(10, 20)], VECTORS[10:20])
+    collection.upsert([str(k) for k in range(20)], VECTORS[:20])
     add(collection, range(20, 30))
     assert_records(stratalog.chroma.client(data), "notes", range(30))
 
@@ -329,11 +255,12 @@ def test_segment_does_not_skip_removed_records(tmp_path: Path) -> None:
 
 
 def test_leave_with_non_finite_metadata(tmp_path: Path, open_stock: ClientFactory) -> None:
-    add(notes := open_stock(tmp_path).create_collection("notes"), range(4))
-    notes.add("4", VECTORS[4], {"nan": np.nan, "high": np.inf, "low": -np.inf}, "document 4")
-    notes.update("0", metadatas={"k": np.nan})
-    close_all()
-    stratalog.chroma.client(tmp_path)
+    client: Any = stratalog.chroma.client(tmp_path)
+    add(notes := client.create_collection("notes"), range(4))
+    # The client rejects these values, but the producer accepts them.
+    metadata = {"nan": np.nan, "high": np.inf, "low": -np.inf, "chroma:document": "document 4"}
+    record = {"id": "4", "embedding": VECTORS[4], "encoding": ScalarEncoding.FLOAT32, "metadata": metadata}
+    client._server._producer.submit_embedding(notes.id, record | {"operation": Operation.ADD})
     close_all()
     stratalog.chroma.leave(tmp_path)
     for open_client in (open_stock, chromadb.PersistentClient):
@@ -342,12 +269,10 @@ def test_leave_with_non_finite_metadata(tmp_path: Path, open_stock: ClientFactor
 
 
 @pytest.mark.parametrize("removal", ["delete", "update", "delete_collection", "reset"])
-def test_removed_text_is_erased(tmp_path: Path, open_stock: ClientFactory, removal: str) -> None:
-    stock = open_stock(tmp_path)
-    add(stock.create_collection("other"), range(20))
-    stock.create_collection("notes").add("a", VECTORS[0], documents="confidential")
-    close_all()
+def test_removed_text_is_erased(tmp_path: Path, removal: str) -> None:
     client = stratalog.chroma.client(tmp_path, allow_reset=True)
+    add(client.create_collection("other"), range(20))
+    client.create_collection("notes").add("a", VECTORS[0], documents="confidential")
     assert files_containing(tmp_path / "stratalog", b"confidential")
     {
         "delete": lambda: (client.get_collection("notes").delete("a"), close_all(save=True)),
@@ -366,7 +291,7 @@ def test_removed_text_is_erased(tmp_path: Path, open_stock: ClientFactory, remov
         assert_records(stratalog.chroma.client(tmp_path), "other", range(20))
 
 
-def test_migrated_collections_report_their_distance(tmp_path: Path, open_stock: ClientFactory) -> None:
+def test_collections_of_a_stock_client_report_their_distance(tmp_path: Path, open_stock: ClientFactory) -> None:
     stock = open_stock(tmp_path)
     stock.create_collection("default", embedding_function=None)
     stock.create_collection("cosine", metadata={"hnsw:space": "cosine"}, embedding_function=None)

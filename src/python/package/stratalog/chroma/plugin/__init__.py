@@ -54,13 +54,12 @@ def client(
     """Return a Chroma client that uses stratalog as its write-ahead log.
 
     Args:
-        path: The database directory, or ``None`` for an in-memory database. A directory written by Chroma's
-            ``SegmentAPI`` is migrated automatically, and ``leave`` reverses the migration.
+        path: The database directory, or ``None`` for an in-memory database.
         service: The ``host:port`` of a log service. See ``ServiceLog``.
         **overrides: Additional Chroma settings.
 
     Raises:
-        RuntimeError: The directory belongs to another log or to Chroma's default client (1.0 or later).
+        RuntimeError: The directory belongs to another log, or a stock client has used it. See ``wrap``.
     """
     if reserved := {"is_persistent", "persist_directory"} & overrides.keys():
         raise ValueError(f"pass the directory as the first argument instead of setting {reserved.pop()}")

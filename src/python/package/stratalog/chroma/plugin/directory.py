@@ -1,10 +1,8 @@
-"""Binds a Chroma directory to a log, and migrates records to and from SQLite's queue.
+"""Binds a Chroma directory to a log, and moves the records back to SQLite's queue on request.
 
 A local log is stored in the ``stratalog`` subdirectory. A guard trigger in ``chroma.sqlite3`` rejects inserts
 into Chroma's queue, so the queue and the log never both accept records. The trigger's error message also
 identifies the log. It is persisted and parsed, so its wording must not change.
-
-Migration preserves SeqIds, because segments use them to track which records they have applied.
 """
 
 from __future__ import annotations
@@ -17,16 +15,14 @@ import shutil
 import sqlite3
 import sys
 import time
-from collections.abc import Iterator
-from contextlib import closing, suppress
+from contextlib import closing
 from typing import Any, NamedTuple
 from uuid import UUID
 
-import numpy as np
 from chromadb.base_types import SparseVector
 from chromadb.config import Settings
 from chromadb.db.impl.sqlite import SqliteDB
-from chromadb.ingest.impl.utils import create_topic_name, parse_topic_name
+from chromadb.ingest.impl.utils import create_topic_name
 from chromadb.types import Operation, ScalarEncoding
 
 from ... import _native
@@ -47,12 +43,10 @@ _DEFAULT_CLIENT_TABLES = {"acquire_write", "embedding_metadata_array"}
 """Tables that the default client of chromadb 1.5.9 always creates and ``SegmentAPI`` never does."""
 _BUSY_TIMEOUT = 1000
 """Seconds to wait for a locked database, the same as Chroma's own connections."""
-_PADDING_STREAM = UUID("6f1d2c1b-8f0e-5c57-9a53-1e7a7c0db1a7")
-"""A temporary stream whose empty records fill gaps between SeqIds."""
-_MAX_PADDING_RECORDS = 10_000
+_SCRATCH_STREAM = UUID("6f1d2c1b-8f0e-5c57-9a53-1e7a7c0db1a7")
+"""A stream without records, for a write that changes nothing."""
 _SIZE_LIMITS = {"max_batch_bytes": 256 << 20, "max_record_bytes": 256 << 20}
 """The highest supported limits, since Chroma's queue restricts only the number of records."""
-_MAX_RUN_BYTES = 16 << 20
 _OPERATIONS = [Operation.ADD, Operation.UPDATE, Operation.UPSERT, Operation.DELETE]
 
 
@@ -78,16 +72,13 @@ def check_directory(directory: str, uses_service: bool) -> None:
                     "stratalog.chroma cannot use. Nothing was changed. Keep using chromadb.PersistentClient, "
                     "or copy the records to a new directory with get() and add()"
                 )
-            if uses_service and any(
-                db.execute(f"SELECT 1 FROM {table}").fetchone()
-                for table in tables & {"embeddings_queue", "max_seq_id"}
-            ):
+            if "embeddings_queue" in tables:
+                _check_queue_is_empty(db, directory)
+            if uses_service and "max_seq_id" in tables and _max_applied_seq_id(db):
                 raise RuntimeError(
                     f"{directory} has records of another log; a log service needs a new directory"
                 )
-        elif tables & _DEFAULT_CLIENT_TABLES and (
-            names := _default_client_collections(db, directory, tables)
-        ):
+        elif tables & _DEFAULT_CLIENT_TABLES and (names := _default_client_collections(db)):
             advice = (
                 "Delete those collections with chromadb.PersistentClient"
                 if _SERVICE_OWNER in owner
@@ -99,28 +90,28 @@ def check_directory(directory: str, uses_service: bool) -> None:
             )
 
 
-def _default_client_collections(db: sqlite3.Connection, directory: str, tables: set[str]) -> set[str]:
-    """Return the collections whose settings, list metadata or index only the default client can read."""
+def _check_queue_is_empty(cursor: Any, directory: str) -> None:
+    """Reject a database that uses SQLite's queue, whose records the segments may not have persisted."""
+    if cursor.execute("SELECT 1 FROM embeddings_queue LIMIT 1").fetchone():
+        raise RuntimeError(
+            f"{directory} has records in Chroma's SQLite queue, which the plug-in cannot take over. Nothing "
+            "was changed. Open it with a stock client and pass that to stratalog.chroma.wrap, or copy the "
+            "records to a new directory with get() and add()"
+        )
+
+
+def _default_client_collections(db: sqlite3.Connection) -> set[str]:
+    """Return the collections whose settings only the default client can read."""
     db.row_factory = sqlite3.Row
-    list_segments = set()
-    if "embedding_metadata_array" in tables:
-        query = "SELECT DISTINCT segment_id FROM embedding_metadata_array JOIN embeddings USING (id)"
-        list_segments = {segment for (segment,) in db.execute(query)}
-    names = set()
-    query = "SELECT c.*, s.id AS segment FROM collections c JOIN segments s ON s.collection = c.id"
-    for row in map(dict, db.execute(query)):
-        configuration = json.loads(row["config_json_str"] or "{}")
-        if row.get("schema_str") or "vector_index" in configuration or row["segment"] in list_segments:
-            names.add(row["name"])
-        ids_path = os.path.join(directory, row["segment"], "index_metadata.pickle")
-        with suppress(FileNotFoundError), open(ids_path, "rb") as file:
-            if b"PersistentData" not in file.read(256):  # The default client pickles a plain dict instead.
-                names.add(row["name"])
-    return names
+    return {
+        row["name"]
+        for row in map(dict, db.execute("SELECT * FROM collections"))
+        if row.get("schema_str") or "vector_index" in json.loads(row["config_json_str"] or "{}")
+    }
 
 
 def open_store(settings: Settings, db: SqliteDB, max_batch_records: int) -> _native.Store:
-    """Open the local log of a running database, first importing SQLite's queue if necessary."""
+    """Open the local log of a running database, or create it if the database has none."""
     options = {"max_batch_records": max_batch_records} | _SIZE_LIMITS
     if not settings.is_persistent:
         return _native.Store.open(None, False, options)
@@ -133,23 +124,23 @@ def open_store(settings: Settings, db: SqliteDB, max_batch_records: int) -> _nat
             raise RuntimeError(f"{directory}: {owner}; open it with stratalog.chroma.ServiceLog")
         if in_use and not os.path.isdir(log_dir):
             raise RuntimeError(
-                f"the log {log_dir} is missing; restore it from a backup. To continue without records that "
-                f"Chroma's segments have not persisted, run DROP TRIGGER {_GUARD_TRIGGER} in "
-                f"{os.path.join(directory, 'chroma.sqlite3')}"
+                f"the log {log_dir} is missing; restore it from a backup. {_reset_advice(directory)}"
             )
+        applied = _max_applied_seq_id(cursor)
         if not in_use:
+            _check_queue_is_empty(cursor, directory)
             _quarantine_log(directory)
-            _import_queue(cursor, directory)
+            with closing(_native.Store.open(log_dir, False, options)) as store:
+                if applied:  # The segments would skip new records with lower SeqIds.
+                    store.continue_at(applied + 1)
             _write_guard(cursor, _LOCAL_OWNER)
         collections = {row[0] for row in cursor.execute("SELECT id FROM collections").fetchall()}
-        applied = _max_applied_seq_id(cursor)
     store = _native.Store.open(log_dir, False, options)
     try:
-        _check_not_behind(directory, store, applied)
+        _check_not_behind(directory, store, applied, _reset_advice(directory))
         for stream in record_counts(store):
             if stream not in collections:
                 store.delete(stream)  # A crash interrupted the deletion of this collection.
-        _erase_queue(db)
     except BaseException:
         store.close()
         raise
@@ -166,14 +157,6 @@ def storage_paths(directory: str) -> list[str]:
     return [os.path.join(directory, name) for name in ("chroma.sqlite3", _LOG_DIR)]
 
 
-def _erase_queue(db: SqliteDB) -> None:
-    """Erase the imported rows, which would otherwise keep the text of deleted records forever."""
-    with db.tx() as cursor:
-        if cursor.execute("SELECT 1 FROM embeddings_queue LIMIT 1").fetchone():
-            cursor.execute("PRAGMA secure_delete = ON").fetchall()
-            cursor.execute("DELETE FROM embeddings_queue")
-
-
 def connect_store(settings: Settings, db: SqliteDB, address: str, options: dict[str, Any]) -> _native.Store:
     """Connect a running database to a log service.
 
@@ -185,8 +168,8 @@ def connect_store(settings: Settings, db: SqliteDB, address: str, options: dict[
     directory = settings.persist_directory
     try:
         if store.committed() == 0:  # An empty log gets a new id at each restart, until its first write.
-            store.advance_cursor(_PADDING_STREAM, "identity", 0)
-            store.drop_cursor(_PADDING_STREAM, "identity")
+            store.advance_cursor(_SCRATCH_STREAM, "identity", 0)
+            store.drop_cursor(_SCRATCH_STREAM, "identity")
         log_id, source_id, last_common = store.identity()
         with db.tx() as cursor:
             owner = _read_guard(cursor)
@@ -205,13 +188,21 @@ def connect_store(settings: Settings, db: SqliteDB, address: str, options: dict[
     return store
 
 
-def _check_not_behind(directory: str, store: _native.Store, applied: int) -> None:
+def _check_not_behind(directory: str, store: _native.Store, applied: int, advice: str = "") -> None:
     """Reject a log that would reuse applied SeqIds, which would make the segments diverge silently."""
     if (committed := store.committed()) < applied:
         raise RuntimeError(
             f"Chroma's segments in {directory} have applied SeqId {applied}, but the log ends at "
             f"{committed}, so it has lost records. Restore the directory and its log from the same backup"
+            + (advice and f". {advice}")
         )
+
+
+def _reset_advice(directory: str) -> str:
+    return (
+        "To continue without records that Chroma's segments have not persisted, run DROP TRIGGER "
+        f"{_GUARD_TRIGGER} in {os.path.join(directory, 'chroma.sqlite3')}"
+    )
 
 
 def restore_guard(db: SqliteDB, service: str | None, store: _native.Store) -> None:
@@ -276,82 +267,12 @@ class Row(NamedTuple):
     encoding: str | None
     metadata: str | None
 
-    def record(self) -> dict[str, Any]:
-        """Convert the row to a Chroma ``OperationRecord``."""
-        encoding = None if self.encoding is None else ScalarEncoding(self.encoding)
-        dtype = np.int32 if encoding == ScalarEncoding.INT32 else np.float32
-        return {
-            "id": self.id,
-            "operation": _OPERATIONS[self.operation],
-            "embedding": np.frombuffer(self.vector, dtype) if self.vector else None,
-            "encoding": encoding,
-            "metadata": json.loads(self.metadata) if self.metadata else None,
-        }
-
-
-def _import_queue(cursor: Any, directory: str) -> None:
-    """Atomically create the log from the contents of SQLite's queue."""
-    temp_dir, log_dir = os.path.join(directory, _TEMP_DIR), os.path.join(directory, _LOG_DIR)
-    shutil.rmtree(temp_dir, ignore_errors=True)
-    store = _native.Store.open(temp_dir, False, {"durability": "buffered"} | _SIZE_LIMITS)
-    total = 0
-    with closing(store):
-        columns = ", ".join(Row._fields)
-        rows = map(Row._make, cursor.execute(f"SELECT {columns} FROM embeddings_queue ORDER BY seq_id"))
-        for run in _runs(rows):
-            _skip_to(store, run[0].seq_id)
-            batch = CODEC.batch([row.record() for row in run])
-            first, _, count = store.append(UUID(parse_topic_name(run[0].topic)[2]), batch)
-            if first != run[0].seq_id:
-                raise RuntimeError(f"cannot import the queue: expected SeqId {run[0].seq_id}, found {first}")
-            total += count
-        store.delete(_PADDING_STREAM)
-        # New records must come after every applied SeqId, or the segments would skip them.
-        newest = _max_applied_seq_id(cursor)
-        if store.committed() < newest:
-            store.continue_at(newest + 1)
-    os.rename(temp_dir, log_dir)
-    sync_directory(directory)
-    if total:
-        logger.info("imported %d records from the SQLite queue in %s", total, directory)
-
 
 def _max_applied_seq_id(cursor: Any) -> int:
     """Return the highest SeqId that any segment has persisted."""
-    return max(
-        (_decode_seq_id(row[0]) for row in cursor.execute("SELECT seq_id FROM max_seq_id").fetchall()),
-        default=0,
-    )
-
-
-def _runs(rows: Iterator[Row]) -> Iterator[list[Row]]:
-    """Group rows into bounded runs of consecutive SeqIds from the same collection."""
-    run: list[Row] = []
-    size = 0
-    for row in rows:
-        row_size = len(row.vector or b"") + len(row.metadata or "")
-        full = len(run) == 1000 or size + row_size > _MAX_RUN_BYTES
-        if run and (full or row.topic != run[0].topic or row.seq_id != run[-1].seq_id + 1):
-            yield run
-            run, size = [], 0
-        run.append(row)
-        size += row_size
-    if run:
-        yield run
-
-
-def _skip_to(store: _native.Store, next_seq_id: int) -> None:
-    """Skip SeqIds so that the next record is assigned ``next_seq_id``."""
-    gap = next_seq_id - store.committed() - 1
-    if gap > _MAX_PADDING_RECORDS:
-        store.continue_at(next_seq_id)
-    elif gap > 0:
-        store.append(_PADDING_STREAM, _native.Batch.from_bytes([b""] * gap))
-
-
-def _decode_seq_id(seq_id: int | bytes) -> int:
-    """Decode a SeqId, which older versions of Chroma stored as big-endian bytes."""
-    return int.from_bytes(seq_id, "big") if isinstance(seq_id, bytes) else seq_id
+    seq_ids = [row[0] for row in cursor.execute("SELECT seq_id FROM max_seq_id").fetchall()]
+    # Older versions of Chroma stored them as big-endian bytes.
+    return max((int.from_bytes(n, "big") if isinstance(n, bytes) else n for n in seq_ids), default=0)
 
 
 def sync_directory(directory: str) -> None:
@@ -371,7 +292,7 @@ def leave(path: str | os.PathLike[str]) -> int:
     Raises:
         LockedError: A client still has the directory open.
         FileNotFoundError: ``path`` is not a Chroma directory with a local log.
-        RuntimeError: The database no longer uses this log.
+        RuntimeError: The database no longer uses this log, or the log has lost records.
     """
     directory = os.fspath(path)
     log_dir = os.path.join(directory, _LOG_DIR)
@@ -406,6 +327,16 @@ def leave(path: str | os.PathLike[str]) -> int:
             while records := pull.try_next():
                 db.executemany(insert, [_to_row(topic, record) for record in CODEC.log_records(records)])
             total += count
+        # SQLite's queue continues after its last row, and segments skip the SeqIds that they have applied.
+        if db.execute(
+            "SELECT 1 FROM max_seq_id JOIN segments ON id = segment_id "
+            "WHERE seq_id > (SELECT ifnull(max(seq_id), 0) FROM embeddings_queue)"
+        ).fetchone():
+            raise RuntimeError(
+                f"the log {log_dir} lacks the newest record that Chroma's segments have applied, so they "
+                "would ignore later writes. Nothing was changed. Open the directory with "
+                "stratalog.chroma.client and write a record first"
+            )
         db.execute("COMMIT")
     _remove_log(directory)
     return total
