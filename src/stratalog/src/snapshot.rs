@@ -5,6 +5,7 @@ use std::path::Path;
 
 use crate::check::verify_copy;
 use crate::error::{Error, Result};
+use crate::log::snapshot::SnapshotSource;
 use crate::log::snapshot::builder::{SnapshotBuilder, last_seq};
 use crate::log::snapshot::target::{self, Target};
 use crate::log::{Log, SnapshotReport};
@@ -62,10 +63,10 @@ impl Log {
 
     /// Writes a snapshot to a directory. If `create_new` is set, it must not contain an earlier one.
     pub(crate) fn snapshot_in(&self, target: &Path, create_new: bool) -> Result<SnapshotReport> {
-        self.inner().check_open()?;
-        let last_seq = last_seq(self)?;
-        let target = Target::prepare(self, last_seq, target, create_new)?;
-        let result = copy(self, last_seq, target.storage(), target.previous());
+        let log = self.snapshot_source()?;
+        let last_seq = last_seq(log)?;
+        let target = Target::prepare(log, last_seq, target, create_new)?;
+        let result = copy(log, last_seq, target.storage(), target.previous());
         match result {
             Ok(_) => target.finish()?,
             Err(_) => target.abandon(),
@@ -81,9 +82,9 @@ impl Log {
     ///
     /// Returns the same errors as [`snapshot`](Log::snapshot).
     pub fn snapshot_to(&self, target: &dyn Storage) -> Result<SnapshotReport> {
-        self.inner().check_open()?;
+        let log = self.snapshot_source()?;
         target::check_empty(target)?;
-        copy(self, last_seq(self)?, target, None)
+        copy(log, last_seq(log)?, target, None)
     }
 
     /// Restores a snapshot into `directory`, which must be empty or not exist. The snapshot is not modified.
@@ -106,7 +107,7 @@ impl Log {
 /// Writes a verified copy of `log` to `storage`. A corrupt copy is removed, so that its files are never
 /// reused.
 fn copy(
-    log: &Log,
+    log: SnapshotSource<'_>,
     last_seq: u64,
     storage: &dyn Storage,
     previous: Option<&dyn Storage>,

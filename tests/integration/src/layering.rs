@@ -30,14 +30,59 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("fuzzing", &["format"]),
 ];
 
+/// The parts of `log`, lowest first. Each may depend only on those before it, so none can use `Log`, which
+/// assembles them.
+const LOG_PARTS: &[&str] = &[
+    "lock_order",
+    "cancellation",
+    "deferred",
+    "notify",
+    "observers",
+    "files",
+    "metadata",
+    "recovery",
+    "write",
+    "read",
+    "maintenance",
+    "control",
+    "snapshot",
+    "stats",
+    "engine",
+    "open",
+];
+
+#[test]
+fn parts_of_log_depend_only_on_lower_parts() {
+    let (crate_exports, log_exports) = (exports("lib.rs"), exports("log/mod.rs"));
+    assert_eq!(log_exports.get("Reader").map(String::as_str), Some("read"));
+    let rank = |part: &str| LOG_PARTS.iter().position(|name| *name == part);
+    for source in sources() {
+        let Some(path) = source.name.strip_prefix("log/").filter(|path| *path != "mod.rs") else { continue };
+        let part = path.split('/').next().unwrap().trim_end_matches(".rs");
+        let own_rank = rank(part).unwrap_or_else(|| panic!("{}: add {part} to LOG_PARTS", source.name));
+        let mut imports = source.imports_from(&["log"]);
+        let is_from_log = |name: &String| crate_exports.get(name).is_some_and(|module| module == "log");
+        imports.extend(source.imports_from(&[]).into_iter().filter(is_from_log));
+        for imported in imports {
+            let imported = log_exports.get(&imported).unwrap_or(&imported);
+            assert!(
+                rank(imported).is_some_and(|rank| rank <= own_rank),
+                "{} uses `{imported}`, which is not a part below `{part}`",
+                source.name
+            );
+        }
+    }
+}
+
 #[test]
 fn modules_depend_only_on_lower_layers() {
-    let exports = exports();
+    let exports = exports("lib.rs");
+    assert_eq!(exports.get("SeqId").map(String::as_str), Some("ids"));
     for source in sources() {
         let Some(module) = source.module() else { continue };
         let allowed = LAYERS.iter().find(|(name, _)| *name == module).map(|(_, dependencies)| *dependencies);
         let allowed = allowed.unwrap_or_else(|| panic!("{}: add {module} to LAYERS", source.name));
-        for imported in source.imports() {
+        for imported in source.imports_from(&[]) {
             let imported = layer(exports.get(&imported).unwrap_or(&imported));
             assert!(
                 imported == module || allowed.contains(&imported),
@@ -122,10 +167,10 @@ impl Source {
         (first != "lib").then(|| layer(first).to_owned())
     }
 
-    /// Returns the names imported from the crate root, through `crate::` or a chain of `super::`.
-    fn imports(&self) -> Vec<String> {
+    /// Returns the names imported from an enclosing module, through `crate::` or a chain of `super::`.
+    fn imports_from(&self, module: &[&str]) -> Vec<String> {
         let depth = self.name.split('/').count() - usize::from(self.name.ends_with("/mod.rs"));
-        let roots = ["crate::".to_owned(), "super::".repeat(depth)];
+        let roots = [[&["crate"], module, &[""]].concat().join("::"), "super::".repeat(depth - module.len())];
         let mut imported = Vec::new();
         for root in &roots {
             for (index, _) in self.code.match_indices(root.as_str()) {
@@ -174,15 +219,14 @@ fn first_segments(path: &str) -> Vec<String> {
     segments
 }
 
-/// Maps each name re-exported by `lib.rs` to its module, such as `SeqId` to `ids`.
-fn exports() -> BTreeMap<String, String> {
-    let code = strip_to_code(&fs::read_to_string(Path::new(LIBRARY).join("lib.rs")).unwrap());
+/// Maps each name re-exported by `file` to its module, such as `SeqId` to `ids`.
+fn exports(file: &str) -> BTreeMap<String, String> {
+    let code = strip_to_code(&fs::read_to_string(Path::new(LIBRARY).join(file)).unwrap());
     let mut exports = BTreeMap::new();
     for item in code.split(';').filter_map(|item| item.split_once("pub use ")) {
         let (module, path) = item.1.trim_start_matches("crate::").split_once("::").unwrap();
         exports.extend(first_segments(path).into_iter().map(|name| (name, module.to_owned())));
     }
-    assert_eq!(exports.get("SeqId").map(String::as_str), Some("ids"));
     exports
 }
 
@@ -269,5 +313,9 @@ fn scanner_ignores_comments_strings_and_tests() {
     let code = strip_to_code(source);
     assert_eq!(code, "let a = ; \nuse crate::{ids::SeqId, log};\n");
     let source = Source { name: "segment/view.rs".into(), code };
-    assert_eq!(source.imports(), ["ids", "log"]);
+    assert_eq!(source.imports_from(&[]), ["ids", "log"]);
+    let code =
+        "use crate::log::{Log, read::Reader};\nuse super::super::write;\nuse super::picker;".to_owned();
+    let source = Source { name: "log/files/reserve.rs".into(), code };
+    assert_eq!(source.imports_from(&["log"]), ["Log", "read", "write"]);
 }

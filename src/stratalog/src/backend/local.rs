@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::path::Path;
-use std::sync::Arc;
 use std::time::Duration;
 
 use super::{
@@ -14,14 +13,13 @@ use crate::ingest::{
     Cancellation, CollectionInfo, CollectionStatus, Condition, IngestStatus, PendingSubmit, Result,
     SubmitOptions,
 };
+use crate::log::SnapshotReport;
 use crate::log::metadata::attributes::NAME_KEY;
 use crate::log::metadata::claims::CursorStore;
-use crate::log::metadata::producers;
-use crate::log::stats::{CompactReport, StreamStats, stream_sizes};
-use crate::log::{SnapshotReport, attributes};
+use crate::log::stats::{CompactReport, StreamStats};
 use crate::{
     AppendOptions, Appended, Backlog, Batch, CompactOptions, Cursor, Error as LogError, Log, LogOffset,
-    ProducerId, PurgePoint, Reader, Record, Retention, SeqId, StreamId,
+    ProducerId, PurgePoint, Record, Retention, SeqId, StreamId,
 };
 
 /// How long a conditional submit competes with other writers before it reports a conflict.
@@ -73,7 +71,7 @@ impl Backend for LocalBackend {
 
     fn check_open(&self) -> Result<()> {
         // A poisoned log can still be read, so it counts as open.
-        Ok(self.log.inner().check_open()?)
+        Ok(self.log.check_open()?)
     }
 
     fn submit(&self, id: StreamId, batch: &Batch, options: &SubmitOptions) -> Result<PendingSubmit> {
@@ -107,7 +105,7 @@ impl Backend for LocalBackend {
 
     fn wait_for_commit(&self, id: StreamId, offset: LogOffset) -> Result<()> {
         // The records before `offset` may be in flight as well.
-        let mut reader = Reader::for_stream(Arc::clone(self.log.inner()), id, &(offset..));
+        let mut reader = self.log.reader_ahead(id, offset);
         Ok(reader.wait_record(Some(COMMIT_WAIT)).map(drop)?)
     }
 
@@ -131,7 +129,7 @@ impl Backend for LocalBackend {
     }
 
     fn collection_sizes(&self) -> Result<BTreeMap<StreamId, u64>> {
-        Ok(stream_sizes(&self.log)?)
+        Ok(self.log.stream_sizes()?)
     }
 
     fn name_collection(&self, name: &str) -> Result<()> {
@@ -175,7 +173,7 @@ impl Backend for LocalBackend {
 
     fn set_attribute(&self, ids: &[StreamId], key: &str, value: Option<&[u8]>) -> Result<()> {
         Cancellation::check_current()?;
-        Ok(attributes::set(self.log.inner(), ids, key, value)?)
+        Ok(self.log.update_attribute(ids, key, value)?)
     }
 
     fn attributes(&self, id: StreamId) -> Result<Attributes> {
@@ -183,7 +181,7 @@ impl Backend for LocalBackend {
     }
 
     fn find_attributes(&self, prefix: &str) -> Result<BTreeMap<StreamId, Attributes>> {
-        let (state, mut found) = (self.log.inner().metadata.read(), BTreeMap::<_, Attributes>::new());
+        let (state, mut found) = (self.log.control_state(), BTreeMap::<_, Attributes>::new());
         for (id, key, value) in state.attributes().iter() {
             if key != NAME_KEY && key.starts_with(prefix) {
                 found.entry(id).or_default().insert(key.to_owned(), value.to_vec());
@@ -228,11 +226,11 @@ impl Backend for LocalBackend {
     }
 
     fn producers(&self) -> Result<Vec<ProducerState>> {
-        Ok(producers::list(&self.log))
+        Ok(self.log.producers())
     }
 
     fn restore_producers(&self, states: &[ProducerState]) -> Result<()> {
-        Ok(producers::import(&self.log, states)?)
+        Ok(self.log.import_producers(states)?)
     }
 
     fn delete(&self, id: StreamId) -> Result<()> {
@@ -247,7 +245,7 @@ impl Backend for LocalBackend {
         on_accept();
         let mut ids: BTreeSet<_> = self.log.streams().iter().map(|stats| stats.stream).collect();
         // A collection can have cursors and attributes without ever having held a record.
-        ids.extend(self.log.inner().metadata.read().attributes().iter().map(|(id, ..)| id));
+        ids.extend(self.log.control_state().attributes().iter().map(|(id, ..)| id));
         ids.extend(self.log.cursors().iter().map(|cursor| cursor.stream));
         ids.into_iter().try_for_each(|id| self.delete(id))
     }

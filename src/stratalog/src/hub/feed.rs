@@ -156,7 +156,7 @@ impl Feed for Log {
     }
 
     fn newest(&self, stream: StreamId) -> Option<(SeqId, LogOffset)> {
-        self.cached_stream_stats(stream).map(|stats| (stats.last_seq_id, stats.last_log_offset))
+        self.stream_stats(stream).map(|stats| (stats.last_seq_id, stats.last_log_offset))
     }
 
     fn fetch_newest(&self, stream: StreamId) -> Result<Option<(SeqId, LogOffset)>> {

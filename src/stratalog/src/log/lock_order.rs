@@ -1,6 +1,6 @@
 //! Lock ranks. A thread must acquire locks in increasing order of rank, which debug builds verify.
 //!
-//! Some locks are unranked. [`LogOwner::threads`](super::inner::LogOwner) is acquired before all others,
+//! Some locks are unranked. [`Engine::threads`](super::engine::Engine) is acquired before all others,
 //! including a hub's locks. The locks inside a segment, notifier or group completion are acquired last,
 //! except that a segment may lock the control state to look up purge points.
 

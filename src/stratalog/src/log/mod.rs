@@ -1,27 +1,33 @@
 //! The log engine. It treats record payloads as opaque bytes.
 //!
-//! This file contains the public API. The implementation is divided as follows:
+//! This file contains the public API. The implementation is divided into parts, each of which depends only on
+//! those above it in this table:
 //!
 //! | Module | Responsibility |
 //! |---|---|
 //! | [`files`] | the segment list, segment allocation, reserved space and unsynced files |
-//! | [`metadata`] | streams, producers, cursors, purge points and forks |
+//! | [`metadata`] | the state of streams, producers, cursors, attributes, purge points and forks |
+//! | [`recovery`] | scanning the files, and crash recovery |
 //! | [`mod@write`] | staging, group commit and writing frames |
 //! | [`read`] | lookups, sequential readers and read-only followers |
-//! | [`recovery`] | opening a log and crash recovery |
-//! | [`snapshot`] | consistent copies of a running log |
 //! | [`maintenance`] | checkpoints, retention, space reclamation and compaction |
+//! | [`control`] | operations that commit control records, such as purges and cursor updates |
+//! | [`snapshot`] | consistent copies of a running log |
+//! | [`engine`], [`open`] | assembling the parts, and shutdown |
+//!
+//! A part that needs work from a later one raises a [signal](notify::Signals) instead of calling it.
 
-pub(crate) mod attributes;
 pub(crate) mod cancellation;
+mod control;
 pub(crate) mod deferred;
+mod engine;
 pub(crate) mod files;
-mod inner;
 mod lock_order;
 mod maintenance;
 pub(crate) mod metadata;
 mod notify;
 pub(crate) mod observers;
+mod open;
 mod read;
 pub(crate) mod recovery;
 pub(crate) mod snapshot;
@@ -31,31 +37,36 @@ mod write;
 use std::any::Any;
 use std::collections::BTreeMap;
 use std::fmt;
-use std::ops::RangeBounds;
+use std::ops::{Deref, RangeBounds};
+use std::path::Path;
 use std::sync::{Arc, OnceLock, Weak};
 
 use crate::batch::Batch;
-use crate::error::{Error, Result};
+use crate::error::Result;
 use crate::ids::{LogId, LogOffset, ProducerId, SeqId, StreamId};
-use crate::log::inner::{LogInner, LogOwner};
-use crate::log::maintenance::{compaction, retention};
-use crate::log::metadata::claims::ClaimedCursor;
-use crate::log::metadata::{cursors, purge};
-use crate::log::read::start;
-use crate::log::write::{fork, gap};
+use crate::log::control::{attributes, fork, producers};
+use crate::log::engine::Engine;
+use crate::log::maintenance::retention;
+use crate::log::metadata::claims::{ClaimedCursor, Claims, CursorStore};
+use crate::log::metadata::control_state::ControlState;
+use crate::log::metadata::producers::ProducerState;
+use crate::log::read::{backlog, lookup, start};
+use crate::log::snapshot::SnapshotSource;
 use crate::options::{CompactOptions, Options, Retention};
+use crate::storage::{DiskStorage, Storage};
 
-pub use metadata::cursors::{Backlog, Cursor, CursorState, CursorUpdate};
-pub use metadata::purge::PurgePoint;
+pub use control::gap::CollectionStart;
+pub use metadata::PurgePoint;
+pub use metadata::cursors::{Cursor, CursorState, CursorUpdate};
 pub use observers::CommitObserver;
 pub(crate) use observers::Observers;
+pub use read::backlog::Backlog;
 pub use read::reader::{Reader, WithForks};
 pub use read::{Record, RecordRef};
 pub(crate) use stats::{
     CompactReport, DirectoryStats, LogStats, OverrunCursor, RecoveryReport, SnapshotOrigin, SnapshotReport,
     StreamStats,
 };
-pub use write::gap::CollectionStart;
 pub use write::{AppendOptions, Appended, PendingAppend};
 
 /// A handle to an open write-ahead log.
@@ -93,12 +104,12 @@ pub use write::{AppendOptions, Appended, PendingAppend};
 pub struct Log {
     /// The log's hub, which a higher layer creates on first use. It is dropped before `owner`.
     hub: Arc<OnceLock<Box<dyn Any + Send + Sync>>>,
-    owner: Arc<LogOwner>,
+    engine: Arc<Engine>,
 }
 
 impl Log {
-    fn new(owner: Arc<LogOwner>) -> Log {
-        Log { hub: Arc::default(), owner }
+    fn new(engine: Arc<Engine>) -> Log {
+        Log { hub: Arc::default(), engine }
     }
 
     /// Opens the log in `directory` for reading and writing, with the default [`Options`].
@@ -128,7 +139,7 @@ impl Log {
     /// assert_eq!(log.reader(..)?.count(), 1);
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
-    pub fn open(directory: impl AsRef<std::path::Path>) -> Result<Log> {
+    pub fn open(directory: impl AsRef<Path>) -> Result<Log> {
         Options::default().open(directory)
     }
 
@@ -143,7 +154,7 @@ impl Log {
     /// # Errors
     ///
     /// Returns the same errors as [`open`](Log::open), except for [`Error::Locked`].
-    pub fn open_read_only(directory: impl AsRef<std::path::Path>) -> Result<Log> {
+    pub fn open_read_only(directory: impl AsRef<Path>) -> Result<Log> {
         Options::default().open_read_only(directory)
     }
 
@@ -157,11 +168,11 @@ impl Log {
     /// Reports failed batches as [`sync`](Log::sync) does, and any error that prevented a clean shutdown. The
     /// log is closed regardless, and the next open recovers it if necessary.
     pub fn close(&self) -> Result<()> {
-        self.owner.close()
+        self.engine.close()
     }
 
     pub(crate) fn is_closed(&self) -> bool {
-        self.inner().check_open().is_err()
+        self.check_open().is_err()
     }
 
     /// Returns the unique ID of the log, or `None` for a read-only log that has never been written.
@@ -169,32 +180,32 @@ impl Log {
     /// A [snapshot](Log::snapshot) is assigned its own ID when it is first opened for writing.
     #[must_use]
     pub fn id(&self) -> Option<LogId> {
-        match &self.inner().origin {
+        match &self.engine.origin {
             Some(origin) => origin.log_id(),
-            None => self.inner().context.known_log_id(),
+            None => self.engine.store.context.known_log_id(),
         }
     }
 
     pub(crate) fn origin(&self) -> Option<SnapshotOrigin> {
-        self.inner().origin.as_ref().map(SnapshotOrigin::from_file)
+        self.engine.origin.as_ref().map(SnapshotOrigin::from_file)
     }
 
     /// Returns the absolute path of the log's directory when it was opened, or `None` for other
     /// [storage](crate::storage).
     #[must_use]
-    pub fn path(&self) -> Option<&std::path::Path> {
-        self.inner().storage().path()
+    pub fn path(&self) -> Option<&Path> {
+        self.engine.store.storage().path()
     }
 
     /// Returns the report of the recovery that ran when the log was opened.
     #[must_use]
     pub fn recovery(&self) -> &RecoveryReport {
-        &self.inner().recovery_report
+        &self.engine.recovery_report
     }
 
     #[cfg(test)]
     pub(crate) fn append(&self, stream: StreamId, batch: &Batch) -> Result<Appended> {
-        self.inner().appender.append(stream, batch, &AppendOptions::default())
+        self.engine.appender.append(stream, batch, &AppendOptions::default())
     }
 
     pub(crate) fn append_with(
@@ -203,7 +214,7 @@ impl Log {
         batch: &Batch,
         options: &AppendOptions,
     ) -> Result<Appended> {
-        self.inner().appender.append(stream, batch, options)
+        self.engine.appender.append(stream, batch, options)
     }
 
     pub(crate) fn submit_with(
@@ -212,7 +223,7 @@ impl Log {
         batch: &Batch,
         options: &AppendOptions,
     ) -> Result<PendingAppend> {
-        self.inner().appender.submit(stream, batch, options)
+        self.engine.appender.submit(stream, batch, options)
     }
 
     /// Makes everything that was appended or submitted before the call durable, in every durability mode.
@@ -244,19 +255,19 @@ impl Log {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn sync(&self) -> Result<()> {
-        self.inner().appender.barrier(|| self.inner().appender.sync_all())
+        self.engine.appender.barrier(|| self.engine.appender.sync_all())
     }
 
     /// Returns the last committed SeqId, or 0 if nothing has been committed.
     #[must_use]
     pub fn committed(&self) -> SeqId {
-        SeqId(self.inner().last_visible_seq())
+        SeqId(self.engine.store.last_visible_seq())
     }
 
     /// Returns the SeqId up to which all records would survive a power loss.
     #[must_use]
     pub fn durable(&self) -> SeqId {
-        SeqId(self.inner().watermarks.durable())
+        SeqId(self.engine.store.watermarks.durable())
     }
 
     /// Returns the sequence number of a producer's last batch, or `None` if the producer is unknown.
@@ -265,31 +276,30 @@ impl Log {
     /// included.
     #[must_use]
     pub fn last_sequence(&self, producer: ProducerId) -> Option<u64> {
-        self.inner().appender.last_sequence(producer)
+        self.engine.appender.last_sequence(producer)
     }
 
     pub(crate) fn forget_producers(&self, upto: SeqId) -> Result<u64> {
-        let committed = SeqId(self.inner().last_visible_seq());
-        if upto > committed {
-            return Err(Error::NotCommitted { seq_id: upto, committed });
-        }
+        self.engine.source.check_committed(upto)?;
         self.forget_producers_by(|_| upto)
     }
 
     pub(crate) fn forget_producers_by(&self, upto: impl Fn(ProducerId) -> SeqId) -> Result<u64> {
-        self.inner().forget_producers(&upto)
+        producers::forget(&self.engine.appender, &self.engine.checkpointer, self.committed().0, &upto)
     }
 
     pub(crate) fn continue_at(&self, next: SeqId) -> Result<()> {
-        gap::continue_at(self, next)
+        self.engine.gap_writer().continue_at(next)
     }
 
     pub(crate) fn continue_stream_at(&self, stream: StreamId, next: LogOffset) -> Result<()> {
-        gap::continue_stream_at(self, stream, next)
+        self.engine.gap_writer().continue_stream_at(stream, next)
     }
 
     pub(crate) fn reset_time(&self) -> Result<()> {
-        self.inner().reset_time()
+        self.engine.appender.lock_running()?.sequencer.last_micros =
+            self.engine.store.storage().unix_micros();
+        self.engine.checkpointer.write(false)
     }
 
     /// Returns the record with the given SeqId, or `None` if no such record has been committed.
@@ -301,13 +311,13 @@ impl Log {
     /// * [`Error::Gone`] if its segment was freed or a repair removed the record.
     /// * [`Error::Io`] if reading fails, or [`Error::Closed`] if the log is closed.
     pub fn record(&self, seq_id: SeqId) -> Result<Option<Record>> {
-        self.inner().check_open()?;
-        read::read_record(self.inner(), seq_id)
+        self.check_open()?;
+        lookup::read_record(&self.engine.source, seq_id)
     }
 
     pub(crate) fn record_at(&self, stream: StreamId, log_offset: LogOffset) -> Result<Option<Record>> {
-        self.inner().check_open()?;
-        Reader::for_stream(Arc::clone(self.inner()), stream, &(log_offset..=log_offset)).next_record()
+        self.check_open()?;
+        Reader::for_stream(Arc::clone(&self.engine.source), stream, &(log_offset..=log_offset)).next_record()
     }
 
     /// Returns a reader over the records of all streams in a range of SeqIds, in order.
@@ -324,8 +334,8 @@ impl Log {
     ///   [refreshes](Log::refresh), and waits up to a second for the writer to confirm its last commit.
     /// * [`Error::Closed`] if the log is closed.
     pub fn reader(&self, range: impl RangeBounds<SeqId>) -> Result<Reader> {
-        start::check_seq_ids(self, &range)?;
-        Ok(Reader::for_log(Arc::clone(self.inner()), &range))
+        start::check_seq_ids(&self.engine.source, &range)?;
+        Ok(Reader::for_log(Arc::clone(&self.engine.source), &range))
     }
 
     pub(crate) fn stream_reader(
@@ -333,8 +343,8 @@ impl Log {
         stream: StreamId,
         range: impl RangeBounds<LogOffset>,
     ) -> Result<Reader> {
-        start::check_offsets(self, stream, &range)?;
-        Ok(Reader::for_stream(Arc::clone(self.inner()), stream, &range))
+        start::check_offsets(&self.engine.source, stream, &range)?;
+        Ok(Reader::for_stream(Arc::clone(&self.engine.source), stream, &range))
     }
 
     pub(crate) fn stream_reader_by_seq_id(
@@ -342,8 +352,8 @@ impl Log {
         stream: StreamId,
         range: impl RangeBounds<SeqId>,
     ) -> Result<Reader> {
-        start::check_seq_ids(self, &range)?;
-        Ok(Reader::for_stream_by_seq(Arc::clone(self.inner()), stream, &range))
+        start::check_seq_ids(&self.engine.source, &range)?;
+        Ok(Reader::for_stream_by_seq(Arc::clone(&self.engine.source), stream, &range))
     }
 
     /// Returns the SeqId of the first record appended at or after a time, or the next SeqId if there is none.
@@ -373,11 +383,11 @@ impl Log {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn first_seq_id_since(&self, unix_micros: i64) -> Result<SeqId> {
-        read::first_seq_id_since(self, unix_micros)
+        lookup::first_seq_id_since(&self.engine.source, unix_micros)
     }
 
     pub(crate) fn first_log_offset_since(&self, stream: StreamId, unix_micros: i64) -> Result<LogOffset> {
-        read::first_log_offset_since(self, stream, unix_micros)
+        lookup::first_log_offset_since(&self.engine.source, stream, unix_micros)
     }
 
     /// Updates a read-only log with the writer's latest commits, and returns whether there were any.
@@ -388,59 +398,61 @@ impl Log {
     ///
     /// Returns the same errors as [`open_read_only`](Log::open_read_only).
     pub fn refresh(&self) -> Result<bool> {
-        self.inner().check_open()?;
-        Ok(self.inner().refresh()?.has_new_records)
+        self.check_open()?;
+        Ok(self.engine.source.refresh()?.has_new_records)
     }
 
     pub(crate) fn unconfirmed_records(&self) -> Result<u64> {
-        self.inner().check_open()?;
-        Ok(self.inner().refresh()?.unconfirmed)
+        self.check_open()?;
+        Ok(self.engine.source.refresh()?.unconfirmed)
     }
 
     pub(crate) fn stream_stats(&self, stream: StreamId) -> Option<StreamStats> {
-        self.cached_stream_stats(stream)
+        self.engine.source.stream_stats(stream)
     }
 
     /// Returns statistics for every stream, sorted by ID.
     #[must_use]
     pub fn streams(&self) -> Vec<StreamStats> {
-        stats::all_stream_stats(self)
+        self.engine.source.all_stream_stats()
     }
 
     pub(crate) fn name_stream(&self, name: &str) -> Result<StreamId> {
-        attributes::name_stream(self.inner(), name)
+        let Engine { metadata, appender, reclaimer, .. } = &*self.engine;
+        attributes::name_stream(metadata, appender, reclaimer, name)
     }
 
     /// Returns the [names](crate::Stream#names) of the streams by ID.
     #[must_use]
     pub fn stream_names(&self) -> BTreeMap<StreamId, String> {
-        self.inner().metadata.read().attributes().names()
+        self.engine.metadata.read().attributes().names()
     }
 
     pub(crate) fn set_attribute(&self, stream: StreamId, key: &str, value: impl AsRef<[u8]>) -> Result<()> {
-        attributes::set(self.inner(), &[stream], key, Some(value.as_ref()))
+        self.update_attribute(&[stream], key, Some(value.as_ref()))
     }
 
     pub(crate) fn remove_attribute(&self, stream: StreamId, key: &str) -> Result<()> {
-        attributes::set(self.inner(), &[stream], key, None)
+        self.update_attribute(&[stream], key, None)
     }
 
     pub(crate) fn attribute(&self, stream: StreamId, key: &str) -> Option<Vec<u8>> {
-        let state = self.inner().metadata.read();
+        let state = self.engine.metadata.read();
         state.attributes().of(stream).find(|(stored, _)| *stored == key).map(|(_, value)| value.to_vec())
     }
 
     pub(crate) fn attributes(&self, stream: StreamId) -> BTreeMap<String, Vec<u8>> {
-        let state = self.inner().metadata.read();
+        let state = self.engine.metadata.read();
         state.attributes().of(stream).map(|(key, value)| (key.to_owned(), value.to_vec())).collect()
     }
 
     pub(crate) fn fork(&self, source: StreamId, target: StreamId, from: LogOffset) -> Result<LogOffset> {
-        fork::fork(self, source, target, from)
+        let Engine { metadata, appender, source: records, .. } = &*self.engine;
+        fork::fork(metadata, appender, records, source, target, from)
     }
 
     pub(crate) fn delete_stream(&self, stream: StreamId) -> Result<()> {
-        purge::delete_stream(self, stream)
+        self.engine.purger.delete_stream(stream)
     }
 
     pub(crate) fn open_cursor(&self, stream: StreamId, name: &str) -> Result<Cursor> {
@@ -460,33 +472,33 @@ impl Log {
     }
 
     fn claim_cursor<'a>(&'a self, stream: StreamId, name: &'a str) -> Result<ClaimedCursor<'a>> {
-        self.inner().appender.check_running()?;
+        self.engine.appender.check_running()?;
         Ok(ClaimedCursor::new(self, stream, name))
     }
 
     pub(crate) fn cursor(&self, stream: StreamId, name: &str) -> Option<Cursor> {
-        self.inner().metadata.cursor(stream, name).map(|point| Cursor::from_point(stream, name, point))
+        self.engine.metadata.cursor(stream, name).map(|point| Cursor::from_point(stream, name, point))
     }
 
     pub(crate) fn stream_cursors(&self, stream: StreamId) -> Vec<Cursor> {
-        let state = self.inner().metadata.read();
+        let state = self.engine.metadata.read();
         state.stream_cursors(&stream).map(|(name, point)| Cursor::from_point(stream, name, point)).collect()
     }
 
     /// Returns all cursors, sorted by stream and name.
     #[must_use]
     pub fn cursors(&self) -> Vec<Cursor> {
-        let state = self.inner().metadata.read();
+        let state = self.engine.metadata.read();
         state.cursors().map(|(stream, name, point)| Cursor::from_point(stream, name, point)).collect()
     }
 
     pub(crate) fn overrun_cursors(&self) -> Vec<OverrunCursor> {
-        retention::overrun_cursors(self)
+        retention::overrun_cursors(&self.engine.metadata.read())
     }
 
     pub(crate) fn backlog(&self, stream: StreamId, name: &str) -> u64 {
-        let last_offset = self.cached_stream_stats(stream).map_or(0, |stats| stats.last_log_offset.0);
-        last_offset.saturating_sub(self.inner().metadata.consumed_point(stream, name).log_offset)
+        let last_offset = self.engine.source.stream_stats(stream).map_or(0, |stats| stats.last_log_offset.0);
+        last_offset.saturating_sub(self.engine.metadata.consumed_point(stream, name).log_offset)
     }
 
     /// Returns the backlog of each stream that has at least `min_records` records after the cursor `name`.
@@ -501,15 +513,15 @@ impl Log {
     ///
     /// Returns [`Error::Closed`] if the log is closed.
     pub fn backlogs(&self, name: &str, min_records: u64) -> Result<Vec<Backlog>> {
-        cursors::backlogs(self, name, min_records)
+        backlog::backlogs(&self.engine.source, name, min_records)
     }
 
     pub(crate) fn purge(&self, stream: StreamId, upto: SeqId) -> Result<PurgePoint> {
-        purge::purge(self, stream, upto)
+        self.engine.purger.purge(stream, upto)
     }
 
     pub(crate) fn purge_consumed(&self, stream: StreamId) -> Result<Option<PurgePoint>> {
-        purge::purge_consumed(self, stream)
+        self.engine.purger.purge_consumed(stream)
     }
 
     /// Applies a retention policy once, and returns the number of records purged.
@@ -523,11 +535,11 @@ impl Log {
     /// * [`Error::Invalid`] if [`Retention::max_log_bytes`] is combined with a single stream.
     /// * Any error of [`purge`](Log::purge), except for [`Error::BlockedByCursor`].
     pub fn apply_retention(&self, retention: &Retention, stream: Option<StreamId>) -> Result<u64> {
-        retention::apply_retention(self, retention, stream)
+        self.engine.retention.apply(retention, stream)
     }
 
     pub(crate) fn purge_point(&self, stream: StreamId) -> Option<PurgePoint> {
-        self.inner().metadata.read().purge_point(&stream).map(PurgePoint::from_point)
+        self.engine.metadata.read().purge_point(&stream).map(PurgePoint::from_point)
     }
 
     /// Rewrites segments to reclaim the space of purged, deleted and obsolete control records.
@@ -544,7 +556,7 @@ impl Log {
     /// Returns [`Error::OutOfRange`] if an option is invalid, in addition to the errors of
     /// [`purge`](Log::purge). If a rewrite fails, the log remains usable and completed rewrites are kept.
     pub fn compact(&self, options: &CompactOptions) -> Result<CompactReport> {
-        compaction::compact(self, options)
+        self.engine.compactor.compact(options)
     }
 
     /// Writes a checkpoint, so that crash recovery only has to scan the records committed after this call.
@@ -556,7 +568,7 @@ impl Log {
     /// Returns [`Error::Io`] if writing fails, in which case the previous checkpoint remains valid. A
     /// checkpoint includes a [`sync`](Log::sync), and also returns its errors.
     pub fn checkpoint(&self) -> Result<()> {
-        self.inner().appender.barrier(|| self.inner().checkpoint(false))
+        self.engine.appender.barrier(|| self.engine.checkpointer.write(false))
     }
 
     /// Runs pending background work on the calling thread.
@@ -570,7 +582,7 @@ impl Log {
     /// Returns [`Error::Closed`], [`Error::Poisoned`] or [`Error::Io`]. The next call retries unfinished
     /// work.
     pub fn run_maintenance(&self) -> Result<()> {
-        maintenance::run_maintenance(self)
+        self.engine.scheduler.run_once()
     }
 
     /// Returns the current statistics of the log without performing any I/O.
@@ -579,34 +591,60 @@ impl Log {
     /// cost, see [`directory_stats`](Log::directory_stats) and [`streams`](Log::streams).
     #[must_use]
     pub fn stats(&self) -> LogStats {
-        stats::log_stats(self)
+        self.engine.stats()
     }
 
     pub(crate) fn directory_stats(&self) -> Result<DirectoryStats> {
-        self.inner().check_open()?;
-        recovery::retry_conflicts(self.inner().storage(), || stats::directory_stats(self))
+        self.check_open()?;
+        let Engine { store, metadata, source, .. } = &*self.engine;
+        recovery::retry_conflicts(store.storage(), || {
+            stats::directory_stats(store, metadata, source, &self.stats())
+        })
     }
 
     pub(crate) fn disk_usage(&self) -> Result<stats::DiskUsage> {
-        stats::disk_usage(self.inner())
+        self.check_open()?;
+        stats::disk_usage(self.engine.store.storage())
     }
 
     pub(crate) fn check_writable(&self) -> Result<()> {
-        self.inner().appender.check_writable()
+        self.engine.appender.check_writable()
     }
 
     pub(crate) fn is_volume_low(&self) -> bool {
-        self.inner().appender.is_volume_full() || self.inner().reserve.is_low()
+        self.engine.reclaimer.is_urgent()
     }
 
     #[cfg(feature = "metrics")]
     pub(crate) fn record_metrics(&self) -> Result<()> {
-        stats::record_metrics(self)
+        let set = |name: &'static str, help: &'static str, value: u64| {
+            metrics::gauge!(description: help, name).set(value as f64);
+        };
+        let is_full = self.check_writable().is_err_and(|error| error.is_volume_full());
+        let (stats, usage) = (self.stats(), self.disk_usage()?);
+        set("stratalog_log_bytes", "Size of the log", usage.log_bytes);
+        set("stratalog_segments", "Segments that contain records", stats.segments as u64);
+        set("stratalog_producers", "Producers tracked for deduplication", stats.producers);
+        set("stratalog_queued_bytes", "Size of the batches waiting to be committed", stats.queued_bytes);
+        set("stratalog_volume_full", "Whether the volume has no space for another segment", is_full.into());
+        if let Some(volume) = usage.volume {
+            set("stratalog_volume_bytes", "Size of the volume", volume.total_bytes);
+            set("stratalog_volume_available_bytes", "Free space on the volume", volume.available_bytes);
+        }
+        Ok(())
     }
 
     #[cfg(feature = "metrics")]
     pub(crate) fn record_cursor_metrics(&self) {
-        stats::record_cursor_metrics(self);
+        let mut lags = BTreeMap::<String, u64>::new();
+        for cursor in self.cursors() {
+            let lag = self.backlog(cursor.stream, &cursor.name);
+            *lags.entry(cursor.name).or_default() += lag;
+        }
+        metrics::describe_gauge!("stratalog_cursor_lag_records", "Unconsumed records, by cursor name");
+        for (name, lag) in lags {
+            metrics::gauge!("stratalog_cursor_lag_records", "name" => name).set(lag as f64);
+        }
     }
 
     pub(crate) fn hub_slot(&self) -> &OnceLock<Box<dyn Any + Send + Sync>> {
@@ -615,51 +653,89 @@ impl Log {
 
     /// Returns a handle that does not own the hub, so that the hub can hold it without forming a cycle.
     pub(crate) fn without_hub(&self) -> Log {
-        Log::new(Arc::clone(&self.owner))
+        Log::new(Arc::clone(&self.engine))
     }
 
     /// Returns a counter that changes whenever a stream is purged or deleted.
     pub(crate) fn purge_epoch(&self) -> u64 {
-        self.inner().metadata.purge_epoch()
+        self.engine.metadata.purge_epoch()
+    }
+
+    /// Fails if the log is closed. A poisoned log passes this check, because it can still be read.
+    pub(crate) fn check_open(&self) -> Result<()> {
+        self.engine.appender.check_open()
+    }
+
+    pub(crate) fn snapshot_source(&self) -> Result<SnapshotSource<'_>> {
+        self.check_open()?;
+        let Engine { store, appender, source, origin, .. } = &*self.engine;
+        Ok(SnapshotSource { store, appender, records: source, id: self.id(), origin: *origin })
+    }
+
+    /// Returns the last batch of every producer, including batches in flight.
+    pub(crate) fn producers(&self) -> Vec<ProducerState> {
+        producers::list(&self.engine.appender)
+    }
+
+    /// Durably adds the producers of another log.
+    pub(crate) fn import_producers(&self, states: &[ProducerState]) -> Result<()> {
+        let Engine { appender, source, checkpointer, options, .. } = &*self.engine;
+        producers::import(appender, source, checkpointer, options.max_producers, states)
+    }
+
+    /// Returns a reader that may start after records that are still in flight.
+    pub(crate) fn reader_ahead(&self, stream: StreamId, first: LogOffset) -> Reader {
+        Reader::for_stream(Arc::clone(&self.engine.source), stream, &(first..))
+    }
+
+    /// Locks the cursors, purge points, forks and attributes for reading.
+    pub(crate) fn control_state(&self) -> impl Deref<Target = ControlState> {
+        self.engine.metadata.read()
+    }
+
+    /// Durably sets an attribute of each of `streams`, or removes it if `value` is `None`.
+    pub(crate) fn update_attribute(
+        &self,
+        streams: &[StreamId],
+        key: &str,
+        value: Option<&[u8]>,
+    ) -> Result<()> {
+        let Engine { metadata, appender, reclaimer, .. } = &*self.engine;
+        attributes::set(metadata, appender, reclaimer, streams, key, value)
+    }
+
+    pub(crate) fn stream_sizes(&self) -> Result<BTreeMap<StreamId, u64>> {
+        stats::stream_sizes(&self.engine.store, &self.engine.metadata, &self.engine.source)
     }
 
     pub(crate) fn options(&self) -> &Options {
-        &self.inner().options
-    }
-
-    pub(crate) fn inner(&self) -> &Arc<LogInner> {
-        &self.owner.inner
+        &self.engine.options
     }
 
     /// Returns an unpredictable number that is suitable for generating IDs.
     pub(crate) fn random(&self) -> u64 {
-        self.inner().storage().random()
+        self.engine.store.storage().random()
     }
 
     /// Notifies `observer` of every commit until it is dropped. A read-only log never commits, so it must be
     /// polled with [`refresh`](Log::refresh) instead.
     pub(crate) fn observe(&self, observer: Weak<dyn CommitObserver>) {
-        self.inner().appender.observers.add(observer);
+        self.engine.appender.observers.add(observer);
     }
 
     /// Fails in a forked child of the process that opened the log for writing.
     pub(crate) fn check_process(&self) -> Result<()> {
-        self.inner().appender.check_process()
+        self.engine.appender.check_process()
     }
 
     pub(crate) fn is_read_only(&self) -> bool {
-        self.inner().follower.is_some()
+        self.engine.source.is_read_only()
     }
 
     /// Returns the log offset of the stream's last record at or before `seq_id`, or 0 if there is none.
     pub(crate) fn log_offset_at(&self, stream: StreamId, seq_id: SeqId) -> Result<LogOffset> {
-        read::log_offset_at(self, stream, seq_id)
-    }
-
-    /// Returns a stream's statistics from memory.
-    pub(crate) fn cached_stream_stats(&self, stream: StreamId) -> Option<StreamStats> {
-        let state = self.inner().committed_stream(stream)?;
-        (state.next_log_offset > 1).then(|| StreamStats::from_state(stream, state))
+        self.engine.source.check_committed(seq_id)?;
+        lookup::log_offset_at(&self.engine.source, stream, seq_id).map(LogOffset)
     }
 
     /// Atomically sets the next log offset of each empty stream in `starts`, and returns the non-empty ones.
@@ -668,40 +744,106 @@ impl Log {
         &self,
         starts: &BTreeMap<StreamId, CollectionStart>,
     ) -> Result<Vec<StreamId>> {
-        gap::continue_streams(self, starts)
+        self.engine.gap_writer().continue_streams(starts)
     }
 
     /// Returns the SeqId of a committed record, or the SeqId of the purge point if the record was purged.
     /// A record that was lost to corruption maps to the last readable record before it.
     pub(crate) fn seq_id_at(&self, stream: StreamId, log_offset: LogOffset) -> Result<Option<SeqId>> {
-        read::seq_id_at(self, stream, log_offset)
+        lookup::seq_id_at(&self.engine.source, stream, log_offset)
     }
 
     /// Fails if `seq_id` is before the stream's purge point.
     pub(crate) fn check_not_purged(&self, stream: StreamId, seq_id: SeqId) -> Result<()> {
-        self.inner().metadata.check_not_purged(stream, seq_id)
+        self.engine.metadata.check_not_purged(stream, seq_id)
     }
 
     /// Returns whether `upto` is in a later segment than the purge point, so that a purge might free a
     /// segment.
     pub(crate) fn purge_crosses_segment(&self, stream: StreamId, upto: SeqId) -> bool {
-        let log = self.inner();
-        let segments = log.segments();
+        let segments = self.engine.store.segments();
         let segment_index = |seq: u64| segments.partition_point(|segment| segment.base() <= seq);
-        segment_index(log.metadata.purge_point(stream).seq) < segment_index(upto.0)
+        segment_index(self.engine.metadata.purge_point(stream).seq) < segment_index(upto.0)
     }
 
     /// Returns whether the stream has inherited records from another stream.
     pub(crate) fn is_fork(&self, stream: StreamId) -> bool {
-        self.inner().metadata.inherited(stream).is_some()
+        self.engine.metadata.inherited(stream).is_some()
+    }
+}
+
+impl CursorStore for Log {
+    fn claims(&self) -> &Claims {
+        &self.engine.metadata.claims
+    }
+
+    fn cursor_state(&self, stream: StreamId, name: &str) -> Result<CursorState> {
+        Ok(self.engine.cursors.state(stream, name))
+    }
+
+    fn update_cursor(
+        &self,
+        stream: StreamId,
+        name: &str,
+        update: CursorUpdate,
+        generation: u64,
+    ) -> Result<CursorState> {
+        self.engine.cursors.update(stream, name, update, generation)
+    }
+
+    fn purge_point(&self, stream: StreamId) -> Result<Option<PurgePoint>> {
+        Ok(Log::purge_point(self, stream))
     }
 }
 
 impl fmt::Debug for Log {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Log")
-            .field("storage", &self.inner().storage().name())
+            .field("storage", &self.engine.store.storage().name())
             .field("committed", &self.committed())
             .finish_non_exhaustive()
+    }
+}
+
+impl Options {
+    /// Opens the log in `directory` for writing, creating or recovering it if necessary.
+    ///
+    /// # Errors
+    /// Returns [`Error::OutOfRange`] if an option is invalid. See [`Log::open`] for other errors.
+    pub fn open(&self, directory: impl AsRef<Path>) -> Result<Log> {
+        self.validate()?;
+        self.open_storage(Arc::new(DiskStorage::create(directory.as_ref())?))
+    }
+
+    /// Opens the log in `directory` in read-only mode.
+    ///
+    /// This takes no lock and modifies no files, so another process can write to the log concurrently.
+    ///
+    /// # Errors
+    /// See [`Log::open_read_only`].
+    pub fn open_read_only(&self, directory: impl AsRef<Path>) -> Result<Log> {
+        self.validate()?;
+        self.open_storage_read_only(Arc::new(DiskStorage::existing(directory.as_ref())?))
+    }
+
+    /// Opens the log in a custom [`Storage`] for writing.
+    ///
+    /// # Errors
+    /// See [`Log::open`].
+    pub fn open_storage(&self, storage: Arc<dyn Storage>) -> Result<Log> {
+        self.validate()?;
+        let result = open::open_writable(self.clone(), Arc::clone(&storage)).map(Arc::new).map(Log::new);
+        result.map_err(|error| error.in_directory(|| storage.name()))
+    }
+
+    /// Opens the log in a custom [`Storage`] in read-only mode.
+    ///
+    /// # Errors
+    /// See [`Log::open_read_only`].
+    pub fn open_storage_read_only(&self, storage: Arc<dyn Storage>) -> Result<Log> {
+        self.validate()?;
+        let attempt = || open::try_open_follower(self.clone(), Arc::clone(&storage)).map(Some);
+        let result = recovery::retry_conflicts(storage.as_ref(), attempt).map(Arc::new).map(Log::new);
+        result.map_err(|error| error.in_directory(|| storage.name()))
     }
 }

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use crate::error::{Error, Result};
 use crate::segment::{OpenSegment, Segment};
 use crate::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering, fence};
 use crate::sync::{Condvar, Instant, Mutex};
@@ -131,13 +130,6 @@ pub(crate) struct Signals {
     /// Wakes the maintenance thread. It is stopped when the log closes.
     pub(crate) maintenance: MaintenanceSignal,
     pub(crate) checkpoint: CheckpointTrigger,
-}
-
-impl Signals {
-    /// Fails if the log is closed. A poisoned log passes this check, because it can still be read.
-    pub(crate) fn check_open(&self) -> Result<()> {
-        if self.maintenance.is_stopped() { Err(Error::Closed) } else { Ok(()) }
-    }
 }
 
 /// Wakes a background thread. A notification sent while the thread is busy is kept for its next wait.

@@ -3,25 +3,25 @@
 use std::collections::BTreeMap;
 
 use crate::error::{Error, Result};
-use crate::format::checkpoint::{Checkpoint, StreamState};
-use crate::ids::{LogOffset, SeqId, StreamId};
-use crate::log::Log;
-use crate::log::inner::LogInner;
-use crate::log::maintenance::checkpoint;
-use crate::log::read::skip_unreadable;
+use crate::format::checkpoint::Checkpoint;
+use crate::ids::{SeqId, StreamId};
+use crate::log::files::SegmentStore;
+use crate::log::metadata::Metadata;
+use crate::log::read::source::RecordSource;
+use crate::log::recovery::checkpoints;
 use crate::log::recovery::listing::DirectoryListing;
 use crate::log::recovery::rule::ScanMode;
 use crate::log::recovery::scan::{Scan, ScanStart};
 use crate::segment::{Segment, names};
 use crate::storage::{Access, Space, Storage, file_ops};
-use crate::sync::atomic::Ordering;
 
 pub use crate::log::maintenance::compaction::{CompactReport, CompactionStats};
 pub use crate::log::maintenance::retention::{OverrunCursor, RetentionStats};
+pub use crate::log::read::source::StreamStats;
 pub use crate::log::recovery::apply::{RecoveryReport, TornTail};
 pub use crate::log::snapshot::{SnapshotOrigin, SnapshotReport};
 
-/// A snapshot of a log's in-memory statistics, returned by [`Log::stats`].
+/// A snapshot of a log's in-memory statistics, returned by [`Log::stats`](crate::Log::stats).
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct LogStats {
@@ -47,7 +47,7 @@ pub struct LogStats {
     /// [`Options::max_producers`](crate::Options::max_producers).
     pub producers: u64,
     /// The latest timestamp assigned, in microseconds since the Unix epoch. New records never get an earlier
-    /// timestamp, even if the clock steps back. See [`Log::reset_time`].
+    /// timestamp, even if the clock steps back. See [`Log::reset_time`](crate::Log::reset_time).
     pub newest_unix_micros: i64,
     /// The last error of a background task that will be retried.
     pub background_error: Option<String>,
@@ -80,40 +80,7 @@ pub struct CommitStats {
     pub syncs: u64,
 }
 
-/// Implements [`Log::stats`].
-pub(crate) fn log_stats(log: &Log) -> LogStats {
-    let inner = log.inner();
-    let (appended, queued_bytes, producers, newest_unix_micros) = {
-        let state = inner.appender.lock();
-        let sequencer = &state.sequencer;
-        let appended = SeqId(sequencer.next_seq).previous();
-        (appended, state.queued_bytes, sequencer.producers.count(), sequencer.last_micros)
-    };
-    let (counters, segments) = (&inner.appender.counters(), inner.segments());
-    let background_error = inner.background_error.lock().clone();
-    let background_error = background_error.or_else(|| inner.compactor.schedule.error());
-    LogStats {
-        watermarks: Watermarks { committed: log.committed(), durable: log.durable(), appended },
-        queued_bytes,
-        commits: CommitStats {
-            groups: counters.groups.load(Ordering::Relaxed),
-            records: counters.records.load(Ordering::Relaxed),
-            bytes: counters.bytes.load(Ordering::Relaxed),
-            syncs: counters.syncs.load(Ordering::Relaxed),
-        },
-        segments: segments.iter().filter(|segment| !segment.is_empty()).count(),
-        open_segments: segments.iter().filter(|segment| segment.is_open()).count(),
-        checkpoint_generation: inner.checkpointer.generation(),
-        bytes_since_checkpoint: inner.signals.checkpoint.bytes(),
-        retention: inner.retention.stats(),
-        compaction: inner.compactor.schedule.stats(),
-        producers,
-        newest_unix_micros,
-        background_error: background_error.as_ref().map(ToString::to_string),
-    }
-}
-
-/// The disk space that a log uses and has left, returned by [`Log::disk_usage`].
+/// The disk space that a log uses and has left, returned by [`Log::disk_usage`](crate::Log::disk_usage).
 #[derive(Debug, Clone, Copy)]
 #[non_exhaustive]
 pub struct DiskUsage {
@@ -123,10 +90,8 @@ pub struct DiskUsage {
     pub volume: Option<Space>,
 }
 
-/// Implements [`Log::disk_usage`].
-pub(crate) fn disk_usage(log: &LogInner) -> Result<DiskUsage> {
-    log.check_open()?;
-    let storage = log.storage();
+/// Implements [`Log::disk_usage`](crate::Log::disk_usage).
+pub(crate) fn disk_usage(storage: &dyn Storage) -> Result<DiskUsage> {
     let files =
         file_ops::list(storage)?.into_iter().filter(|entry| entry.is_file && entry.name != names::LOCK);
     // A file may have been removed since the listing, or belong to another user.
@@ -134,46 +99,12 @@ pub(crate) fn disk_usage(log: &LogInner) -> Result<DiskUsage> {
     Ok(DiskUsage { log_bytes, volume: storage.space() })
 }
 
-/// Implements [`Log::record_metrics`].
-#[cfg(feature = "metrics")]
-pub(crate) fn record_metrics(log: &Log) -> Result<()> {
-    let set = |name: &'static str, help: &'static str, value: u64| {
-        metrics::gauge!(description: help, name).set(value as f64);
-    };
-    let is_full = log.check_writable().is_err_and(|error| error.is_volume_full());
-    let (stats, usage) = (log.stats(), log.disk_usage()?);
-    set("stratalog_log_bytes", "Size of the log", usage.log_bytes);
-    set("stratalog_segments", "Segments that contain records", stats.segments as u64);
-    set("stratalog_producers", "Producers tracked for deduplication", stats.producers);
-    set("stratalog_queued_bytes", "Size of the batches waiting to be committed", stats.queued_bytes);
-    set("stratalog_volume_full", "Whether the volume has no space for another segment", is_full.into());
-    if let Some(volume) = usage.volume {
-        set("stratalog_volume_bytes", "Size of the volume", volume.total_bytes);
-        set("stratalog_volume_available_bytes", "Free space on the volume", volume.available_bytes);
-    }
-    Ok(())
-}
-
-/// Implements [`Log::record_cursor_metrics`].
-#[cfg(feature = "metrics")]
-pub(crate) fn record_cursor_metrics(log: &Log) {
-    let mut lags = BTreeMap::<String, u64>::new();
-    for cursor in log.cursors() {
-        let lag = log.backlog(cursor.stream, &cursor.name);
-        *lags.entry(cursor.name).or_default() += lag;
-    }
-    metrics::describe_gauge!("stratalog_cursor_lag_records", "Unconsumed records, by cursor name");
-    for (name, lag) in lags {
-        metrics::gauge!("stratalog_cursor_lag_records", "name" => name).set(lag as f64);
-    }
-}
-
-/// Statistics about the files of a log, returned by [`Log::directory_stats`].
+/// Statistics about the files of a log, returned by [`Log::directory_stats`](crate::Log::directory_stats).
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct DirectoryStats {
     /// The last appended, committed and durable SeqIds. In a read-only log, `appended` is the last complete
-    /// record in the files. See [`Log::unconfirmed_records`].
+    /// record in the files. See [`Log::unconfirmed_records`](crate::Log::unconfirmed_records).
     pub watermarks: Watermarks,
     /// The non-empty segments, oldest first.
     pub segments: Vec<SegmentStats>,
@@ -233,8 +164,8 @@ pub struct SegmentStats {
 pub struct SegmentPin {
     /// A stream with live records in the segment.
     pub stream: StreamId,
-    /// The name of the stream's slowest cursor. If the stream has no cursors, use [`Log::purge`] or
-    /// [`Log::delete_stream`] to remove its records.
+    /// The name of the stream's slowest cursor. If the stream has no cursors, use [`Log::purge`](crate::Log::purge) or
+    /// [`Log::delete_stream`](crate::Log::delete_stream) to remove its records.
     pub cursor: Option<String>,
 }
 
@@ -262,18 +193,22 @@ pub struct FileStats {
     pub bytes: u64,
 }
 
-/// Makes one attempt at [`Log::directory_stats`]. Returns `None` if a segment was replaced meanwhile.
-pub(crate) fn directory_stats(log: &Log) -> Result<Option<DirectoryStats>> {
-    let inner = log.inner();
-    let storage = inner.storage();
+/// Makes one attempt at [`Log::directory_stats`](crate::Log::directory_stats). Returns `None` if a segment was replaced meanwhile.
+pub(crate) fn directory_stats(
+    store: &SegmentStore,
+    metadata: &Metadata,
+    source: &RecordSource,
+    log_stats: &LogStats,
+) -> Result<Option<DirectoryStats>> {
+    let storage = store.storage();
     let listing = DirectoryListing::read(storage)?;
-    let checkpoints = checkpoint::load(storage, inner.context.read_mode, &listing)?;
-    let (watermarks, bytes_since_checkpoint) = if log.is_read_only() {
-        scan_tail(log, checkpoints.newest.as_ref(), &listing)?
+    let checkpoints = checkpoints::load(storage, store.context.read_mode, &listing)?;
+    let (watermarks, bytes_since_checkpoint) = if source.is_read_only() {
+        scan_tail(store, checkpoints.newest.as_ref(), &listing)?
     } else {
-        (log.stats().watermarks, inner.signals.checkpoint.bytes())
+        (log_stats.watermarks, log_stats.bytes_since_checkpoint)
     };
-    let Some(segments) = all_segment_stats(inner)? else { return Ok(None) };
+    let Some(segments) = all_segment_stats(store, metadata, source)? else { return Ok(None) };
     let mut stats = DirectoryStats {
         watermarks,
         segments,
@@ -311,14 +246,13 @@ pub(crate) fn directory_stats(log: &Log) -> Result<Option<DirectoryStats>> {
 /// Scans a read-only log from its checkpoint. Returns the writer's watermarks and the number of bytes
 /// scanned.
 fn scan_tail(
-    log: &Log,
+    store: &SegmentStore,
     checkpoint: Option<&Checkpoint>,
     listing: &DirectoryListing,
 ) -> Result<(Watermarks, u64)> {
-    let inner = log.inner();
     let start = checkpoint.map_or(ScanStart::FIRST, ScanStart::from_checkpoint);
-    let scan = Scan::run(inner.context.files(), &listing.segments, None, ScanMode::Poll, start)?;
-    let committed = log.committed();
+    let scan = Scan::run(store.context.files(), &listing.segments, None, ScanMode::Poll, start)?;
+    let committed = SeqId(store.last_visible_seq());
     let watermarks = Watermarks {
         committed,
         durable: SeqId(scan.end.durable).min(committed),
@@ -338,25 +272,29 @@ fn file_stats(storage: &dyn Storage, name: &str) -> Result<Option<FileStats>> {
     Ok(Some(FileStats { name: name.to_owned(), bytes }))
 }
 
-fn all_segment_stats(log: &LogInner) -> Result<Option<Vec<SegmentStats>>> {
+fn all_segment_stats(
+    store: &SegmentStore,
+    metadata: &Metadata,
+    source: &RecordSource,
+) -> Result<Option<Vec<SegmentStats>>> {
     let mut segments = Vec::new();
-    for segment in log.segments().iter().filter(|segment| !segment.is_empty()) {
-        match segment_stats(log, segment) {
+    for segment in store.segments().iter().filter(|segment| !segment.is_empty()) {
+        match segment_stats(store, metadata, segment) {
             // A concurrent purge freed the segment and may have removed its file.
             _ if segment.is_freed() => {}
-            Err(error) if error.is_not_found() && log.is_replaced(segment)? => return Ok(None),
+            Err(error) if error.is_not_found() && source.is_replaced(segment)? => return Ok(None),
             stats => segments.push(stats?),
         }
     }
     Ok(Some(segments))
 }
 
-fn segment_stats(log: &LogInner, segment: &Segment) -> Result<SegmentStats> {
+fn segment_stats(store: &SegmentStore, metadata: &Metadata, segment: &Segment) -> Result<SegmentStats> {
     let open = segment.open_uncached()?;
-    let file_bytes = file_ops::size_by_name(log.storage(), segment.name())?;
+    let file_bytes = file_ops::size_by_name(store.storage(), segment.name())?;
     let used_bytes = open.end().map_or_else(|| open.data_end(), |end| Ok(end.position))?.min(file_bytes);
-    let usage = open.usage(|stream| log.metadata.read().live_ranges(stream))?;
-    let control_state = log.metadata.read();
+    let usage = open.usage(|stream| metadata.read().live_ranges(stream))?;
+    let control_state = metadata.read();
     let pinned_by = usage.pinned_by.map(|stream| SegmentPin {
         stream,
         cursor: control_state.slowest_cursor(&stream).map(|(name, _)| name.to_owned()),
@@ -377,61 +315,24 @@ fn segment_stats(log: &LogInner, segment: &Segment) -> Result<SegmentStats> {
 }
 
 /// Returns the size of each stream's live batches, according to the indexes. Corrupt segments are left out.
-pub(crate) fn stream_sizes(log: &Log) -> Result<BTreeMap<StreamId, u64>> {
-    let log = log.inner();
+pub(crate) fn stream_sizes(
+    store: &SegmentStore,
+    metadata: &Metadata,
+    source: &RecordSource,
+) -> Result<BTreeMap<StreamId, u64>> {
     'restart: loop {
-        log.check_open()?;
+        source.check_open()?;
         let mut sizes = BTreeMap::new();
-        for segment in log.segments().iter().filter(|segment| !segment.is_empty()) {
-            let live_ranges = |stream: &StreamId| log.metadata.read().live_ranges(stream);
+        for segment in store.segments().iter().filter(|segment| !segment.is_empty()) {
+            let live_ranges = |stream: &StreamId| metadata.read().live_ranges(stream);
             let batches = segment.open_uncached().and_then(|open| open.live_batches(live_ranges));
-            if batches.as_ref().is_err_and(Error::is_not_found) && log.is_replaced(segment)? {
+            if batches.as_ref().is_err_and(Error::is_not_found) && source.is_replaced(segment)? {
                 continue 'restart;
             }
-            for batch in skip_unreadable(log, segment, batches.map(Some))?.unwrap_or_default() {
+            for batch in source.skip_unreadable(segment, batches.map(Some))?.unwrap_or_default() {
                 *sizes.entry(batch.stream).or_default() += batch.bytes;
             }
         }
         return Ok(sizes);
     }
-}
-
-/// Statistics about a stream, returned by [`Log::stream`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct StreamStats {
-    /// The stream ID.
-    pub stream: StreamId,
-    /// The log offset of the last record. Unless offsets were skipped, this is the number of records ever
-    /// added.
-    pub last_log_offset: LogOffset,
-    /// The SeqId of the first record, even if it has been purged.
-    pub first_seq_id: SeqId,
-    /// The SeqId of the last record.
-    pub last_seq_id: SeqId,
-}
-
-impl StreamStats {
-    pub(crate) fn from_state(id: StreamId, state: StreamState) -> StreamStats {
-        StreamStats {
-            stream: id,
-            last_log_offset: LogOffset(state.next_log_offset).previous(),
-            first_seq_id: SeqId(state.first_seq),
-            last_seq_id: SeqId(state.last_seq),
-        }
-    }
-}
-
-/// Implements [`Log::streams`].
-pub(crate) fn all_stream_stats(log: &Log) -> Vec<StreamStats> {
-    let inner = log.inner();
-    let mut states = inner.appender.lock().sequencer.committed_streams(inner.last_visible_seq());
-    let forks: Vec<_> = inner.metadata.read().forks().fork_points().map(|(id, _)| id).collect();
-    for id in forks {
-        let entry = states.binary_search_by_key(&id, |(id, _)| *id).ok().and_then(|i| states.get_mut(i));
-        if let Some(((_, entry), state)) = entry.zip(inner.committed_stream(id)) {
-            *entry = state;
-        }
-    }
-    states.into_iter().map(|(id, state)| StreamStats::from_state(id, state)).collect()
 }

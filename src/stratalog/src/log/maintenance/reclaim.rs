@@ -17,53 +17,60 @@ use std::sync::Arc;
 use crate::error::{Error, Result};
 use crate::format::control::Control;
 use crate::log::deferred::{self, DeferMutexGuard};
+use crate::log::files::SegmentStore;
 use crate::log::files::allocator::recycle_limit;
-use crate::log::inner::LogInner;
 use crate::log::lock_order;
+use crate::log::maintenance::checkpoint::Checkpointer;
+use crate::log::metadata::Metadata;
+use crate::log::write::group_commit::Appender;
+use crate::options::Options;
 use crate::segment::Segment;
 use crate::sync::OrderedMutex;
-
-/// Reclaims disk space after a purge, a stream deletion, a retention round or a segment roll.
-///
-/// Segments without live records are freed immediately. Partly dead segments are left to background
-/// compaction unless the volume is nearly full.
-pub(crate) fn reclaim_space(log: &LogInner) -> Result<()> {
-    log.compactor.schedule.request(log);
-    log.reclaimer.free_dead_segments(log)?;
-    if is_urgent(log) {
-        log.compactor.reclaim_now(log)?;
-    }
-    log.reserve.refill();
-    Ok(())
-}
-
-/// Frees the segments that cursor updates leave on a full volume, before they exhaust the reserved disk
-/// space. Background maintenance alone may fall behind, or never run in a short session.
-pub(crate) fn reclaim_control_segments(log: &LogInner) {
-    if log.reserve.take_control_segment_started() {
-        // The cursor update is already committed, so ignore errors. The next segment roll retries.
-        let _ = log.reclaimer.free_dead_segments(log);
-    }
-}
-
-fn is_urgent(log: &LogInner) -> bool {
-    log.appender.is_volume_full() || log.reserve.is_low()
-}
 
 /// Frees segments that have no live records and removes their files.
 #[derive(Debug)]
 pub(crate) struct Reclaimer {
+    options: Options,
+    store: Arc<SegmentStore>,
+    metadata: Arc<Metadata>,
+    appender: Arc<Appender>,
+    checkpointer: Arc<Checkpointer>,
     /// Freed segments whose files have yet to be removed. The lock also serializes reclamation.
     pending_removals: OrderedMutex<Vec<Arc<Segment>>>,
 }
 
-impl Default for Reclaimer {
-    fn default() -> Self {
-        Reclaimer { pending_removals: OrderedMutex::new(lock_order::RECLAIM, Vec::new()) }
-    }
-}
-
 impl Reclaimer {
+    pub(crate) fn new(
+        options: &Options,
+        store: &Arc<SegmentStore>,
+        metadata: &Arc<Metadata>,
+        appender: &Arc<Appender>,
+        checkpointer: &Arc<Checkpointer>,
+    ) -> Self {
+        Reclaimer {
+            options: options.clone(),
+            store: Arc::clone(store),
+            metadata: Arc::clone(metadata),
+            appender: Arc::clone(appender),
+            checkpointer: Arc::clone(checkpointer),
+            pending_removals: OrderedMutex::new(lock_order::RECLAIM, Vec::new()),
+        }
+    }
+
+    /// Returns whether the volume is full or nearly so.
+    pub(crate) fn is_urgent(&self) -> bool {
+        self.appender.is_volume_full() || self.store.reserve.is_low()
+    }
+
+    /// Frees the segments that cursor updates leave on a full volume, before they exhaust the reserved disk
+    /// space. Background maintenance alone may fall behind, or never run in a short session.
+    pub(crate) fn free_control_segments(&self) {
+        if self.store.reserve.take_control_segment_started() {
+            // The cursor update is already committed, so ignore errors. The next segment roll retries.
+            let _ = self.free_dead_segments();
+        }
+    }
+
     /// Prevents other threads from freeing or replacing segments until the guard is dropped.
     pub(crate) fn lock(&self) -> DeferMutexGuard<'_, Vec<Arc<Segment>>> {
         deferred::lock(&self.pending_removals)
@@ -75,98 +82,103 @@ impl Reclaimer {
     }
 
     /// Completes a reclamation that was interrupted by closing the log. The log must already be synced.
-    pub(crate) fn finish(&self, log: &LogInner) -> Result<()> {
+    pub(crate) fn finish(&self) -> Result<()> {
         let mut pending = deferred::lock(&self.pending_removals);
-        let mut freed = log.segments().to_vec();
+        let mut freed = self.store.segments().to_vec();
         freed.retain(|segment| {
-            let freed_range = log.metadata.read().freed_range_at(segment.base());
+            let freed_range = self.metadata.read().freed_range_at(segment.base());
             freed_range.is_some_and(|(_, end)| segment.end_seq() <= end)
         });
-        log.segments.remove(&freed);
+        self.store.segments.remove(&freed);
         pending.append(&mut freed);
-        remove_files(log, &mut pending)
+        self.remove_files(&mut pending)
     }
 
     /// Frees every sealed segment that has no live records.
-    pub(crate) fn free_dead_segments(&self, log: &LogInner) -> Result<()> {
+    pub(crate) fn free_dead_segments(&self) -> Result<()> {
         // Cursor updates leave dead segments even if nothing was ever purged.
-        let is_urgent = is_urgent(log);
-        if !is_urgent && !log.metadata.read().any_purged() {
+        let is_urgent = self.is_urgent();
+        if !is_urgent && !self.metadata.read().any_purged() {
             return Ok(());
         }
         let mut pending = deferred::lock(&self.pending_removals);
-        let mut dead = dead_segments(log)?;
+        let mut dead = self.dead_segments()?;
         // Large checkpoints are only written early if that frees enough space.
         let bytes =
-            |segment: &Arc<Segment>| segment.end().map_or(log.options.segment_bytes, |end| end.position);
+            |segment: &Arc<Segment>| segment.end().map_or(self.options.segment_bytes, |end| end.position);
         let should_checkpoint =
-            is_urgent || log.signals.checkpoint.is_worthwhile(dead.iter().map(bytes).sum());
+            is_urgent || self.appender.signals.checkpoint.is_worthwhile(dead.iter().map(bytes).sum());
         if should_checkpoint && let Some(last) = dead.last() {
-            log.checkpointer.advance_past(log, last.base())?;
+            self.checkpointer.advance_past(last.base())?;
         }
-        let scan_base = log.checkpointer.min_scan_base();
+        let scan_base = self.checkpointer.min_scan_base();
         dead.retain(|segment| segment.base() < scan_base);
         for run in dead.chunk_by(|a, b| a.end_seq() == b.base()) {
             if let (Some(first), Some(last)) = (run.first(), run.last()) {
-                log.appender.commit_control(Control::Freed { first: first.base(), end: last.end_seq() })?;
+                self.appender.commit_control(Control::Freed { first: first.base(), end: last.end_seq() })?;
             }
         }
         if let Some(last) = dead.last() {
-            if log.appender.syncs_each_group() {
+            if self.appender.syncs_each_group() {
                 // Followers only apply a control record once a later frame proves that it is durable.
                 // Repeat the record so that they see it before the files disappear.
-                log.appender.commit_control(Control::Freed { first: last.base(), end: last.end_seq() })?;
+                self.appender.commit_control(Control::Freed { first: last.base(), end: last.end_seq() })?;
             }
-            log.appender.sync_all()?;
+            self.appender.sync_all()?;
             // If the log was closed or poisoned, the sync guarantees nothing. Leave the files to recovery.
-            log.appender.check_running()?;
-            log.segments.remove(&dead);
-            log.metadata.bump_purge_epoch();
+            self.appender.check_running()?;
+            self.store.segments.remove(&dead);
+            self.metadata.bump_purge_epoch();
             pending.append(&mut dead);
         }
-        remove_files(log, &mut pending)
+        self.remove_files(&mut pending)
     }
-}
 
-/// Returns the sealed segments that have no live records.
-fn dead_segments(log: &LogInner) -> Result<Vec<Arc<Segment>>> {
-    let segments = log.segments();
-    let mut dead = Vec::new();
-    for (segment, next) in segments.iter().zip(segments.iter().skip(1)) {
-        // The last segment is excluded, because it receives appends and recovery has to scan it.
-        if is_dead(log, segment)? && segment.end_seq() <= next.base() {
-            dead.push(Arc::clone(segment));
+    /// Returns the sealed segments that have no live records.
+    fn dead_segments(&self) -> Result<Vec<Arc<Segment>>> {
+        let segments = self.store.segments();
+        let mut dead = Vec::new();
+        for (segment, next) in segments.iter().zip(segments.iter().skip(1)) {
+            // The last segment is excluded, because it receives appends and recovery has to scan it.
+            if self.is_dead(segment)? && segment.end_seq() <= next.base() {
+                dead.push(Arc::clone(segment));
+            }
+        }
+        Ok(dead)
+    }
+
+    fn is_dead(&self, segment: &Segment) -> Result<bool> {
+        match segment.is_dead(|stream| self.metadata.read().live_ranges(stream)) {
+            // The unreadable records may belong to a live stream.
+            Err(Error::Corrupt(_)) => Ok(false),
+            other => other,
         }
     }
-    Ok(dead)
-}
 
-fn is_dead(log: &LogInner, segment: &Segment) -> Result<bool> {
-    match segment.is_dead(|stream| log.metadata.read().live_ranges(stream)) {
-        // The unreadable records may belong to a live stream.
-        Err(Error::Corrupt(_)) => Ok(false),
-        other => other,
-    }
-}
-
-/// Deletes or recycles the files of freed segments. Segments that fail stay in `pending`.
-///
-/// No directory sync is needed, because recovery deletes a freed file that reappears after a power loss.
-fn remove_files(log: &LogInner, pending: &mut Vec<Arc<Segment>>) -> Result<()> {
-    let mut result = Ok(());
-    let max_recycled = if log.options.recycles() { recycle_limit(log.segments().len()) } else { 0 };
-    let recycled = &log.allocator.recycled;
-    pending.retain_mut(|segment| {
-        let removal =
-            match recycled.try_recycle(log.storage(), segment, log.options.segment_bytes, max_recycled) {
+    /// Deletes or recycles the files of freed segments. Segments that fail stay in `pending`.
+    ///
+    /// No directory sync is needed, because recovery deletes a freed file that reappears after a power loss.
+    fn remove_files(&self, pending: &mut Vec<Arc<Segment>>) -> Result<()> {
+        let mut result = Ok(());
+        let max_recycled =
+            if self.options.recycles() { recycle_limit(self.store.segments().len()) } else { 0 };
+        let recycled = &self.store.allocator.recycled;
+        pending.retain_mut(|segment| {
+            let removal = match recycled.try_recycle(
+                self.store.storage(),
+                segment,
+                self.options.segment_bytes,
+                max_recycled,
+            ) {
                 Ok(false) => segment.remove_files(),
                 other => other.map(drop),
             };
-        result = std::mem::replace(&mut result, Ok(())).and(removal.clone());
-        removal.is_err()
-    });
-    recycled.truncate(log.storage(), recycle_limit(log.segments().len()));
-    result
+            result = std::mem::replace(&mut result, Ok(())).and(removal.clone());
+            removal.is_err()
+        });
+        recycled.truncate(self.store.storage(), recycle_limit(self.store.segments().len()));
+        result
+    }
 }
 
 #[cfg(test)]
@@ -189,8 +201,8 @@ mod tests {
         let stream = StreamId::from_u128(1);
         (0..9).for_each(|_| assert!(log.append(stream, &Batch::one(&[1; 20_000])).is_ok()));
         log.run_maintenance().unwrap();
-        let inner = log.inner();
-        let first = (inner.segments()[0].base(), inner.segments()[0].end_seq());
+        let inner = &log.engine;
+        let first = (inner.store.segments()[0].base(), inner.store.segments()[0].end_seq());
         let upto = crate::format::control::Point { seq: 9, log_offset: 9 };
         inner.appender.commit_control(Control::Purge { stream, upto }).unwrap();
         (0..2).for_each(|_| assert!(log.checkpoint().is_ok()));

@@ -5,18 +5,22 @@
 //! their impact on appends. Unfinished work carries over to the next round.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::sync::Arc;
 use std::time::Duration;
 
 use crate::error::{Error, Result};
 use crate::format::control::{Control, Point};
 use crate::ids::StreamId;
-use crate::log::inner::LogInner;
-use crate::log::maintenance::reclaim;
+use crate::log::files::SegmentStore;
+use crate::log::maintenance::compaction::Compactor;
+use crate::log::metadata::Metadata;
+use crate::log::metadata::PurgePoint;
 use crate::log::metadata::control_state::{ControlState, StreamPart};
 use crate::log::metadata::cursors::Cursor;
-use crate::log::metadata::purge::{PurgePoint, purge_record};
-use crate::log::read::{first_batch_since, skip_unreadable};
-use crate::log::{Log, deferred, lock_order};
+use crate::log::read::lookup::{first_batch_since, purge_record};
+use crate::log::read::source::RecordSource;
+use crate::log::write::group_commit::Appender;
+use crate::log::{deferred, lock_order};
 use crate::options::{Options, Retention};
 use crate::segment::{OpenSegment, Segment};
 use crate::sync::atomic::{AtomicU64, Ordering};
@@ -47,6 +51,12 @@ pub struct RetentionStats {
 /// Enforces the retention policies in the log's options.
 #[derive(Debug)]
 pub(crate) struct RetentionEnforcer {
+    options: Options,
+    store: Arc<SegmentStore>,
+    metadata: Arc<Metadata>,
+    appender: Arc<Appender>,
+    source: Arc<RecordSource>,
+    compactor: Arc<Compactor>,
     state: OrderedMutex<RetentionState>,
     dropped: AtomicU64,
     unconsumed: AtomicU64,
@@ -62,17 +72,54 @@ struct RetentionState {
     next_round: Option<Instant>,
 }
 
-impl Default for RetentionEnforcer {
-    fn default() -> Self {
+impl RetentionEnforcer {
+    pub(crate) fn new(
+        options: &Options,
+        store: &Arc<SegmentStore>,
+        metadata: &Arc<Metadata>,
+        appender: &Arc<Appender>,
+        source: &Arc<RecordSource>,
+        compactor: &Arc<Compactor>,
+    ) -> Self {
         RetentionEnforcer {
+            options: options.clone(),
+            store: Arc::clone(store),
+            metadata: Arc::clone(metadata),
+            appender: Arc::clone(appender),
+            source: Arc::clone(source),
+            compactor: Arc::clone(compactor),
             state: OrderedMutex::new(lock_order::RETENTION, RetentionState::default()),
             dropped: AtomicU64::new(0),
             unconsumed: AtomicU64::new(0),
         }
     }
-}
 
-impl RetentionEnforcer {
+    /// Implements [`Log::apply_retention`](crate::Log::apply_retention).
+    pub(crate) fn apply(&self, retention: &Retention, stream: Option<StreamId>) -> Result<u64> {
+        self.appender.check_running()?;
+        retention.validate()?;
+        if stream.is_some() && retention.max_log_bytes.is_some() {
+            return Err(Error::Invalid(
+                "max_log_bytes cannot be applied to a single stream; use max_stream_bytes".to_owned(),
+            ));
+        }
+        let mut round = RetentionRound {
+            enforcer: self,
+            past_cursors: false,
+            only_stream: stream,
+            expired: &mut ExpiredRecords::default(),
+            should_yield: &|| false,
+            dropped: PurgeCounts::default(),
+        };
+        round.apply(retention, Some(&mut StreamSizes::new(&[*retention])))?;
+        let dropped = round.dropped.records;
+        // An earlier purge may have been interrupted before it freed its space.
+        if dropped > 0 || self.store.reserve.is_low() {
+            self.compactor.reclaim_space()?;
+        }
+        Ok(dropped)
+    }
+
     pub(crate) fn stats(&self) -> RetentionStats {
         RetentionStats {
             purged_records: self.dropped.load(Ordering::Relaxed),
@@ -81,24 +128,26 @@ impl RetentionEnforcer {
     }
 
     /// Returns the time until the next round, or `None` if no limits are configured.
-    pub(crate) fn next_run_in(&self, options: &Options) -> Option<Duration> {
-        check_interval(options)?;
+    pub(crate) fn next_run_in(&self) -> Option<Duration> {
+        check_interval(&self.options)?;
         let next = self.state.lock().next_round;
         Some(next.map_or(Duration::ZERO, |next| next.saturating_duration_since(Instant::now())))
     }
 
     /// Runs a round. With `time_sliced`, it runs only if it is due and yields after [`ROUND_TIME_BUDGET`].
-    pub(crate) fn run(&self, log: &LogInner, time_sliced: bool) -> Result<()> {
-        let options = &log.options;
+    pub(crate) fn run(&self, time_sliced: bool) -> Result<()> {
+        let options = &self.options;
         let Some(interval) = check_interval(options) else { return Ok(()) };
         let mut state = deferred::lock(&self.state);
         let start = Instant::now();
         if time_sliced && state.next_round.is_some_and(|next| start < next) {
             return Ok(());
         }
-        let should_yield =
-            || time_sliced && (start.elapsed() >= ROUND_TIME_BUDGET || log.signals.maintenance.is_stopped());
-        let committed = log.watermarks.committed();
+        let should_yield = || {
+            time_sliced
+                && (start.elapsed() >= ROUND_TIME_BUDGET || self.appender.signals.maintenance.is_stopped())
+        };
+        let committed = self.store.watermarks.committed();
         // Sizes and cursors only change with a commit.
         let has_new_commits = state.committed != Some(committed);
         let RetentionState { stream_sizes, up_to_cursors, past_cursors, .. } = &mut *state;
@@ -113,7 +162,7 @@ impl RetentionEnforcer {
         for (retention, expired, past_cursors) in policies {
             let dropped = PurgeCounts::default();
             let mut round = RetentionRound {
-                log,
+                enforcer: self,
                 past_cursors,
                 only_stream: None,
                 expired,
@@ -130,11 +179,16 @@ impl RetentionEnforcer {
                 event!(
                     WARN,
                     "retention purged unconsumed records",
-                    log = log.storage().name(),
+                    log = self.store.storage().name(),
                     records = unconsumed
                 );
             } else if records > 0 {
-                event!(DEBUG, "retention purged records", log = log.storage().name(), records = records);
+                event!(
+                    DEBUG,
+                    "retention purged records",
+                    log = self.store.storage().name(),
+                    records = records
+                );
             }
             any_purged |= round.dropped.records > 0;
             complete = complete.and_then(|complete| Ok(result? && complete));
@@ -146,7 +200,7 @@ impl RetentionEnforcer {
         drop(state);
         // Reclaiming waits for the disk. If that counted towards the round's duration, a slow disk would
         // delay the next round and fill up.
-        let reclaim_result = if any_purged { reclaim::reclaim_space(log) } else { Ok(()) };
+        let reclaim_result = if any_purged { self.compactor.reclaim_space() } else { Ok(()) };
         complete.and(reclaim_result)
     }
 }
@@ -157,7 +211,7 @@ fn check_interval(options: &Options) -> Option<Duration> {
     policies.iter().filter_map(Retention::check_interval).min()
 }
 
-/// A cursor whose unconsumed records were purged by retention. See [`Log::overrun_cursors`].
+/// A cursor whose unconsumed records were purged by retention. See [`Log::overrun_cursors`](crate::Log::overrun_cursors).
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct OverrunCursor {
@@ -169,41 +223,15 @@ pub struct OverrunCursor {
     pub lost_records: u64,
 }
 
-/// Implements [`Log::overrun_cursors`].
-pub(crate) fn overrun_cursors(log: &Log) -> Vec<OverrunCursor> {
-    let overrun = |cursor: Cursor| {
-        let purged = log.purge_point(cursor.stream).filter(|purged| cursor.seq_id < purged.seq_id)?;
-        let lost_records = purged.log_offset.0.saturating_sub(cursor.log_offset.0);
-        Some(OverrunCursor { cursor, purged, lost_records })
+/// Implements [`Log::overrun_cursors`](crate::Log::overrun_cursors).
+pub(crate) fn overrun_cursors(state: &ControlState) -> Vec<OverrunCursor> {
+    let overrun = |(stream, name, position): (StreamId, &str, Point)| {
+        let purged = state.purge_point(&stream).filter(|purged| position.seq < purged.seq)?;
+        let lost_records = purged.log_offset.saturating_sub(position.log_offset);
+        let cursor = Cursor::from_point(stream, name, position);
+        Some(OverrunCursor { cursor, purged: PurgePoint::from_point(purged), lost_records })
     };
-    log.cursors().into_iter().filter_map(overrun).collect()
-}
-
-/// Implements [`Log::apply_retention`].
-pub(crate) fn apply_retention(log: &Log, retention: &Retention, stream: Option<StreamId>) -> Result<u64> {
-    let inner = log.inner();
-    inner.appender.check_running()?;
-    retention.validate()?;
-    if stream.is_some() && retention.max_log_bytes.is_some() {
-        return Err(Error::Invalid(
-            "max_log_bytes cannot be applied to a single stream; use max_stream_bytes".to_owned(),
-        ));
-    }
-    let mut round = RetentionRound {
-        log: inner,
-        past_cursors: false,
-        only_stream: stream,
-        expired: &mut ExpiredRecords::default(),
-        should_yield: &|| false,
-        dropped: PurgeCounts::default(),
-    };
-    round.apply(retention, Some(&mut StreamSizes::new(&[*retention])))?;
-    let dropped = round.dropped.records;
-    // An earlier purge may have been interrupted before it freed its space.
-    if dropped > 0 || inner.reserve.is_low() {
-        reclaim::reclaim_space(inner)?;
-    }
-    Ok(dropped)
+    state.cursors().filter_map(overrun).collect()
 }
 
 /// Records that are marked for purging. This state carries over between rounds.
@@ -230,7 +258,7 @@ struct PurgeCounts {
 
 /// One round of enforcing a single policy.
 struct RetentionRound<'a> {
-    log: &'a LogInner,
+    enforcer: &'a RetentionEnforcer,
     /// Whether to purge records that a cursor has not consumed.
     past_cursors: bool,
     /// Restricts the round to one stream.
@@ -246,7 +274,8 @@ impl RetentionRound<'_> {
     /// needed.
     fn mark_by_log_size(&mut self, limit: u64) -> Result<bool> {
         let ExpiredRecords { purge_points, log_size, .. } = &mut *self.expired;
-        let is_current = log_size.update(self.log, limit, purge_points, self.should_yield)?;
+        let RetentionEnforcer { store, metadata, source, .. } = self.enforcer;
+        let is_current = log_size.update(store, metadata, source, limit, purge_points, self.should_yield)?;
         let cutoff = log_size.cutoff;
         Ok((cutoff <= self.expired.marked_end || self.mark_before(cutoff)?) && is_current)
     }
@@ -261,7 +290,7 @@ impl RetentionRound<'_> {
 
     /// Marks all records before SeqId `end`. Returns `false` if another round is needed.
     fn mark_before(&mut self, end: u64) -> Result<bool> {
-        let segments = self.log.segments();
+        let segments = self.enforcer.store.segments();
         for segment in segments.iter().take_while(|segment| segment.base() < end) {
             if segment.end_seq() <= self.expired.marked_end {
                 continue;
@@ -280,18 +309,18 @@ impl RetentionRound<'_> {
         let result = segment.open_uncached().and_then(|open| {
             open.last_before(end, |stream, point| {
                 self.mark(stream, point);
-                let forks = self.log.metadata.read().forks().descendants(&stream);
+                let forks = self.enforcer.metadata.read().forks().descendants(&stream);
                 forks.into_iter().for_each(|(fork, last)| self.mark(fork, point.min(last)));
             })
         });
-        skip_unreadable(self.log, segment, result.map(Some))?;
+        self.enforcer.source.skip_unreadable(segment, result.map(Some))?;
         self.expired.marked_end = self.expired.marked_end.max(end);
         Ok(())
     }
 
     /// Purges the marked records, oldest first. Returns `false` if another round is needed.
     fn purge(&mut self) -> Result<bool> {
-        let metadata = &self.log.metadata;
+        let metadata = &self.enforcer.metadata;
         self.expired
             .purge_points
             .retain(|stream, upto| upto.log_offset > metadata.purge_point(*stream).log_offset);
@@ -314,7 +343,7 @@ impl RetentionRound<'_> {
             for (stream, upto) in group {
                 controls.extend(self.prepare_purge(*stream, *upto, &mut dropped)?);
             }
-            self.log.appender.commit_controls(&controls, false)?;
+            self.enforcer.appender.commit_controls(&controls, false)?;
             self.dropped = dropped;
             drop(guard);
         }
@@ -324,7 +353,7 @@ impl RetentionRound<'_> {
     /// Returns the position of the slowest cursor that the round may not pass.
     fn blocking_cursor(&self, state: &ControlState, stream: &StreamId) -> Option<Point> {
         if self.past_cursors {
-            state.cursor(stream, self.log.options.retention_past_cursors.protected_cursor?)
+            state.cursor(stream, self.enforcer.options.retention_past_cursors.protected_cursor?)
         } else {
             state.slowest_cursor(stream).map(|(_, point)| point)
         }
@@ -337,12 +366,12 @@ impl RetentionRound<'_> {
         upto: Point,
         dropped: &mut PurgeCounts,
     ) -> Result<Option<Control>> {
-        let metadata = &self.log.metadata;
+        let metadata = &self.enforcer.metadata;
         let slowest = metadata.read().slowest_cursor(&stream).map(|(_, point)| point);
         let lagging_cursor = slowest.filter(|slowest| slowest.seq < upto.seq);
         let limit = self.blocking_cursor(&metadata.read(), &stream);
         let control = match limit {
-            Some(limit) if limit.seq < upto.seq => purge_record(self.log, stream, limit)?,
+            Some(limit) if limit.seq < upto.seq => purge_record(&self.enforcer.source, stream, limit)?,
             _ => Some(Control::Purge { stream, upto }),
         };
         let start = metadata.purge_point(stream).log_offset;
@@ -358,16 +387,16 @@ impl RetentionRound<'_> {
     fn apply(&mut self, retention: &Retention, sizes: Option<&mut StreamSizes>) -> Result<bool> {
         // A new fork may have inherited records that are marked as expired only in its source, so restart the
         // scan. Let an unfinished pass complete first, so that frequent forks cannot starve retention.
-        let generation = self.log.metadata.read().forks().generation();
+        let generation = self.enforcer.metadata.read().forks().generation();
         if self.expired.fork_generation != generation && !self.expired.is_unfinished {
             (self.expired.marked_end, self.expired.fork_generation) = (0, generation);
         }
         let mut complete = true;
         if let Some(age) = retention.max_age {
             let age = i64::try_from(age.as_micros()).unwrap_or(i64::MAX);
-            let cutoff_micros = self.log.storage().unix_micros().saturating_sub(age);
-            let committed = self.log.watermarks.committed();
-            let end = first_batch_since(self.log, cutoff_micros)?.unwrap_or(committed + 1);
+            let cutoff_micros = self.enforcer.store.storage().unix_micros().saturating_sub(age);
+            let committed = self.enforcer.store.watermarks.committed();
+            let end = first_batch_since(&self.enforcer.source, cutoff_micros)?.unwrap_or(committed + 1);
             complete = self.mark_before(end)?;
         }
         if let Some(sizes) = sizes {
@@ -385,15 +414,15 @@ impl RetentionRound<'_> {
 
     /// Brings `sizes` up to date. Returns `false` if the round ended first, which leaves the sizes too low.
     fn update_sizes(&self, sizes: &mut StreamSizes) -> Result<bool> {
-        let first_live = |stream: &StreamId| self.log.metadata.read().live_ranges(stream).first_live(1);
-        let segments = self.log.segments();
+        let first_live = |stream: &StreamId| self.enforcer.metadata.read().live_ranges(stream).first_live(1);
+        let segments = self.enforcer.store.segments();
         let mut complete = true;
         for segment in segments.iter() {
             if segment.is_empty() || sizes.has_counted(segment) {
                 continue;
             }
             let result = segment.open_uncached().and_then(|open| sizes.count(&open, first_live));
-            skip_unreadable(self.log, segment, result.map(Some))?;
+            self.enforcer.source.skip_unreadable(segment, result.map(Some))?;
             if (self.should_yield)() {
                 complete = false;
                 break;
@@ -405,7 +434,7 @@ impl RetentionRound<'_> {
 
     /// Marks the oldest records of each stream that exceeds `limit` bytes, including those it inherited.
     fn mark_by_stream_size(&mut self, sizes: &StreamSizes, limit: u64) -> Result<()> {
-        let metadata = &self.log.metadata;
+        let metadata = &self.enforcer.metadata;
         let forks: Vec<_> = metadata.read().forks().fork_points().map(|(fork, _)| fork).collect();
         for stream in sizes.larger_than(limit).chain(forks) {
             let state = metadata.read();
@@ -421,13 +450,13 @@ impl RetentionRound<'_> {
 
     /// Returns the size of the batch that contains SeqId `seq`, from `log_offset` on.
     fn tail_bytes(&self, seq: u64, log_offset: u64) -> Result<u64> {
-        let segments = self.log.segments();
+        let segments = self.enforcer.store.segments();
         let Some(segment) = segments.iter().find(|segment| segment.base() <= seq && seq < segment.end_seq())
         else {
             return Ok(0);
         };
         let bytes = segment.open_uncached().and_then(|open| open.batch_tail_bytes(seq, log_offset));
-        Ok(skip_unreadable(self.log, segment, bytes.map(Some))?.unwrap_or(0))
+        Ok(self.enforcer.source.skip_unreadable(segment, bytes.map(Some))?.unwrap_or(0))
     }
 }
 
@@ -470,22 +499,24 @@ impl LogSize {
     /// the cutoff is not up to date yet and another call is needed.
     fn update(
         &mut self,
-        log: &LogInner,
+        store: &SegmentStore,
+        metadata: &Metadata,
+        source: &RecordSource,
         limit: u64,
         expired: &HashMap<StreamId, Point>,
         should_yield: &dyn Fn() -> bool,
     ) -> Result<bool> {
-        let committed = log.watermarks.committed();
+        let committed = store.watermarks.committed();
         // Invalidating only between scans guarantees that a scan finishes, however often streams are purged.
         let mut scan = self.scan.take().unwrap_or_else(|| {
-            self.invalidate(log, expired);
+            self.invalidate(metadata, expired);
             SizeScan { committed, base: u64::MAX, live_bytes: 0 }
         });
         let live_ranges = |stream: &StreamId| {
             let expired = |stream: &StreamId| expired.get(stream).copied().unwrap_or_default();
-            log.metadata.read().live_ranges_after(stream, expired)
+            metadata.read().live_ranges_after(stream, expired)
         };
-        for segment in log.segments().iter().rev() {
+        for segment in store.segments().iter().rev() {
             let (base, end) = (segment.base(), segment.end_seq());
             if end > scan.base || end <= self.cutoff || segment.is_empty() {
                 continue;
@@ -502,10 +533,10 @@ impl LogSize {
             let result =
                 segment.open_uncached().and_then(|open| Ok(Some((open.live_batches(live_ranges)?, open))));
             // After a compaction, the file may also hold batches that have already been counted.
-            if log.is_replaced(segment)? {
+            if source.is_replaced(segment)? {
                 continue;
             }
-            let Some((batches, open)) = skip_unreadable(log, segment, result)? else { continue };
+            let Some((batches, open)) = source.skip_unreadable(segment, result)? else { continue };
             let live_bytes = batches.iter().map(|batch| batch.bytes).sum();
             self.evict(base, end - 1);
             self.segments.insert(end, SegmentSize { base, live_bytes });
@@ -529,8 +560,8 @@ impl LogSize {
     }
 
     /// Evicts the segments that were freed, or in which records were purged or expired, since the last call.
-    fn invalidate(&mut self, log: &LogInner, expired: &HashMap<StreamId, Point>) {
-        let state = log.metadata.read();
+    fn invalidate(&mut self, metadata: &Metadata, expired: &HashMap<StreamId, Point>) {
+        let state = metadata.read();
         self.segments.retain(|_, size| !state.is_freed(size.base));
         for (stream, point) in
             state.purge_points().chain(expired.iter().map(|(stream, point)| (*stream, *point)))
@@ -683,6 +714,7 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
+    use crate::log::Log;
     use crate::storage::MemoryStorage;
     use crate::{Batch, Maintenance, SeqId};
 
@@ -703,7 +735,7 @@ mod tests {
             (StreamSizes::new(&[*retention]), ExpiredRecords::default(), 1);
         let mut run_round = || {
             let mut round = RetentionRound {
-                log: log.inner(),
+                enforcer: &log.engine.retention,
                 past_cursors: false,
                 only_stream: None,
                 expired: &mut expired,

@@ -7,8 +7,8 @@
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 
+use super::PurgePoint;
 use super::cursors::{Cursor, CursorState, CursorUpdate, check_cursor_name};
-use super::purge::PurgePoint;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{SeqId, StreamId};
 use crate::log::lock_order;

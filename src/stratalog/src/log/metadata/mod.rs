@@ -6,7 +6,6 @@ pub(crate) mod claims;
 pub(crate) mod control_state;
 pub(crate) mod cursors;
 pub(crate) mod producers;
-pub(crate) mod purge;
 pub(crate) mod streams;
 
 use std::ops::{Deref, DerefMut};
@@ -22,6 +21,28 @@ use crate::log::metadata::control_state::{ControlState, StreamPart};
 use crate::log::metadata::cursors::{BacklogIndex, Generations};
 use crate::sync::atomic::{AtomicU64, Ordering};
 use crate::sync::{OrderedMutex, OrderedRwLock};
+
+/// The position up to which a stream has been purged.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub struct PurgePoint {
+    /// All records of the stream up to and including this SeqId are purged.
+    pub seq_id: SeqId,
+    /// The log offset of the last purged record, or 0 if there is none.
+    pub log_offset: LogOffset,
+}
+
+impl PurgePoint {
+    /// Creates a value for a custom backend to return. To purge records, use [`Log::purge`](crate::Log::purge).
+    #[must_use]
+    pub const fn new(seq_id: SeqId, log_offset: LogOffset) -> Self {
+        PurgePoint { seq_id, log_offset }
+    }
+
+    pub(crate) fn from_point(point: Point) -> Self {
+        PurgePoint { seq_id: SeqId(point.seq), log_offset: LogOffset(point.log_offset) }
+    }
+}
 
 /// The streams as of the last checkpoint, which let readers skip segments.
 #[derive(Debug, Default)]

@@ -10,9 +10,7 @@ use crate::error::{Error, Resource, Result};
 use crate::format::MAX_BATCH_RECORDS;
 use crate::format::checkpoint::ProducerTable;
 use crate::format::control::{Control, PRODUCER_ENTRY_BYTES, ProducerEntry, ProducerSequence};
-use crate::ids::{LogOffset, ProducerId, SeqId, StreamId};
-use crate::log::Log;
-use crate::log::write::Appended;
+use crate::ids::{LogOffset, ProducerId, StreamId};
 
 /// The last batch of a producer, which a log remembers in order to recognize a retry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -31,7 +29,7 @@ pub struct ProducerState {
 
 impl ProducerState {
     /// Returns the log offset of the batch's last record.
-    fn last_log_offset(&self) -> LogOffset {
+    pub(crate) fn last_log_offset(&self) -> LogOffset {
         LogOffset(self.first_log_offset.0.saturating_add(self.count.into()).saturating_sub(1))
     }
 
@@ -42,49 +40,13 @@ impl ProducerState {
         if is_valid && self.last_log_offset() < end { Ok(()) } else { Err(self.not_found()) }
     }
 
-    fn not_found(&self) -> Error {
+    pub(crate) fn not_found(&self) -> Error {
         let ProducerState { producer, collection, first_log_offset, count, .. } = self;
         Error::Invalid(format!(
             "cannot restore producer {producer}: collection {collection} has no batch of {count} records at \
              log offset {first_log_offset}; copy the records first"
         ))
     }
-}
-
-/// Returns the last batch of every producer, including batches in flight.
-pub(crate) fn list(log: &Log) -> Vec<ProducerState> {
-    let entries = log.inner().appender.lock().sequencer.producers.all();
-    let states = entries.into_values().flatten().map(|entry| ProducerState {
-        producer: entry.id.producer,
-        sequence: entry.id.sequence,
-        collection: entry.stream,
-        first_log_offset: LogOffset(entry.first_log_offset),
-        count: entry.count,
-    });
-    states.collect()
-}
-
-/// Durably adds the producers of another log. A producer's sequence number never decreases.
-pub(crate) fn import(log: &Log, states: &[ProducerState]) -> Result<()> {
-    let inner = log.inner();
-    for state in states {
-        let last_seq = log.seq_id_at(state.collection, state.last_log_offset())?.unwrap_or_default();
-        let first_seq = (last_seq.0 + 1).saturating_sub(state.count.into());
-        if first_seq < state.first_log_offset.0 {
-            return Err(state.not_found());
-        }
-        let id = ProducerSequence { producer: state.producer, sequence: state.sequence };
-        let (stream, first_log_offset, count) = (state.collection, state.first_log_offset.0, state.count);
-        let mut write_state = inner.appender.lock_running()?;
-        let producers = &mut write_state.sequencer.producers;
-        if producers.last_batch(&id.producer).is_none_or(|last| last.id.sequence < id.sequence) {
-            producers.check_capacity(id, inner.options.max_producers)?;
-            producers.set(ProducerEntry { id, stream, first_seq, first_log_offset, count });
-        }
-    }
-    // Recovery cannot rebuild these producers from frames, so write them to both checkpoint files.
-    inner.checkpoint(false)?;
-    inner.checkpoint(false)
 }
 
 /// Additional capacity for temporary producers, so that other producers cannot lock them out.
@@ -121,14 +83,18 @@ impl Producers {
     }
 
     /// Merges the three layers.
-    fn all(&self) -> LastBatches {
+    pub(crate) fn all(&self) -> LastBatches {
         let mut all: LastBatches = self.table.iter().map(|entry| (entry.id.producer, Some(entry))).collect();
         all.extend(self.frozen.as_deref().into_iter().flatten().chain(&self.live));
         all
     }
 
     /// Returns the original result if the batch `id` is a retry, or `None` if it is new.
-    pub(crate) fn find_duplicate(&self, id: ProducerSequence, stream: StreamId) -> Result<Option<Appended>> {
+    pub(crate) fn find_duplicate(
+        &self,
+        id: ProducerSequence,
+        stream: StreamId,
+    ) -> Result<Option<ProducerEntry>> {
         let Some(last) = self.last_batch(&id.producer) else { return Ok(None) };
         let producer = id.producer;
         if id.sequence > last.id.sequence {
@@ -144,11 +110,7 @@ impl Producers {
                 id.sequence, last.stream
             )));
         }
-        Ok(Some(Appended {
-            first_seq_id: SeqId(last.first_seq),
-            first_log_offset: LogOffset(last.first_log_offset),
-            count: last.count,
-        }))
+        Ok(Some(last))
     }
 
     /// Fails unless the producer's last batch has the sequence number `expected`.

@@ -12,18 +12,22 @@ use std::sync::Arc;
 
 use crate::error::{Error, Result};
 use crate::format::checkpoint::{Checkpoint, StreamTable};
-use crate::log::inner::LogInner;
-use crate::log::maintenance::checkpoint;
+use crate::log::files::SegmentStore;
+use crate::log::lock_order;
+use crate::log::metadata::Metadata;
 use crate::log::metadata::control_state::ControlState;
 use crate::log::metadata::producers::Producers;
 use crate::log::metadata::streams::Streams;
+use crate::log::recovery::checkpoints;
 use crate::log::recovery::listing::{CompactedRanges, DirectoryListing};
 use crate::log::recovery::rule::ScanMode;
 use crate::log::recovery::scan::{Replay, Scan, ScanStart};
 use crate::log::recovery::{checkpoint_state, retry_conflicts};
+use crate::log::write::group_commit::Appender;
 use crate::segment::scan::read_header;
 use crate::segment::{FileEnd, Segment, names};
 use crate::storage::file_ops;
+use crate::sync::OrderedMutex;
 
 /// The starting point and result of a scan.
 struct CompletedScan {
@@ -66,29 +70,54 @@ pub(crate) struct Refreshed {
 }
 
 /// Refreshes the segment list and metadata of a read-only log.
-pub(crate) struct Follower<'a> {
-    pub(crate) log: &'a LogInner,
+#[derive(Debug)]
+pub(crate) struct Follower {
+    store: Arc<SegmentStore>,
+    metadata: Arc<Metadata>,
+    appender: Arc<Appender>,
+    /// The position at which the next refresh starts.
+    tail: OrderedMutex<ScanStart>,
 }
 
-impl Follower<'_> {
-    /// Publishes the records committed after `tail` and advances it.
-    pub(crate) fn refresh(&self, tail: &mut ScanStart, mode: ScanMode) -> Result<Refreshed> {
-        retry_conflicts(self.log.storage(), || self.try_refresh(tail, mode).map(Some))
+impl Follower {
+    pub(crate) fn new(
+        store: &Arc<SegmentStore>,
+        metadata: &Arc<Metadata>,
+        appender: &Arc<Appender>,
+        tail: ScanStart,
+    ) -> Self {
+        Follower {
+            store: Arc::clone(store),
+            metadata: Arc::clone(metadata),
+            appender: Arc::clone(appender),
+            tail: OrderedMutex::new(lock_order::FOLLOWER, tail),
+        }
+    }
+
+    /// Makes one attempt at the first refresh. If it fails, the log must be opened again.
+    pub(crate) fn first_refresh(&self) -> Result<()> {
+        self.try_refresh(&mut self.tail.lock(), ScanMode::Follow).map(drop)
+    }
+
+    /// Publishes the records committed after the tail and advances it.
+    pub(crate) fn refresh(&self) -> Result<Refreshed> {
+        let mut tail = self.tail.lock();
+        retry_conflicts(self.store.storage(), || self.try_refresh(&mut tail, ScanMode::Poll).map(Some))
     }
 
     /// Like [`refresh`](Self::refresh), but may fail if the writer removes or replaces a file meanwhile.
-    pub(crate) fn try_refresh(&self, tail: &mut ScanStart, mode: ScanMode) -> Result<Refreshed> {
+    fn try_refresh(&self, tail: &mut ScanStart, mode: ScanMode) -> Result<Refreshed> {
         let CompletedScan { start, mut replay, restart } = self.scan_with_witnesses(*tail, mode)?;
         let ends = visible_ends(&replay, replay.end.confirmed());
         let Some(last) = ends.last() else { return Ok(Refreshed::default()) };
-        let has_new_records = last.end_seq > self.log.watermarks.committed() + 1;
+        let has_new_records = last.end_seq > self.store.watermarks.committed() + 1;
         let (generation, newer) = self.newer_checkpoint(start.generation, last.end_seq)?;
         replay.changes.confirm(last.end_seq - 1);
         let controls = replay.controls.partition_point(|(seq, _)| *seq < last.end_seq);
         let controls = replay.controls.get(..controls).unwrap_or_default();
 
         // The write lock guards the tables, so they never appear to be behind or ahead of the records.
-        let (metadata, sequencer) = (&self.log.metadata, &mut self.log.appender.lock().sequencer);
+        let (metadata, sequencer) = (&self.metadata, &mut self.appender.lock().sequencer);
         let mut sealed = None;
         if let Some(restart) = restart {
             *metadata.write() = restart.control;
@@ -118,7 +147,7 @@ impl Follower<'_> {
             clean: start.clean && last.base == start.base && !has_new_records,
             generation,
         };
-        self.log.watermarks.set(last.end_seq - 1, tail.durable);
+        self.store.watermarks.set(last.end_seq - 1, tail.durable);
         Ok(Refreshed { has_new_records, unconfirmed: end.next_seq.saturating_sub(last.end_seq) })
     }
 
@@ -127,13 +156,14 @@ impl Follower<'_> {
     /// No frame records that producers were forgotten or imported. Adopting the checkpoint's tables also
     /// bounds the follower's memory.
     fn newer_checkpoint(&self, known: u64, end_seq: u64) -> Result<(u64, Option<Checkpoint>)> {
-        let storage = self.log.storage();
-        let (generation, next_seq) = checkpoint::peek_newest(storage)?;
+        let storage = self.store.storage();
+        let (generation, next_seq) = checkpoints::peek_newest(storage)?;
         if generation == known || next_seq > end_seq {
             return Ok((known, None));
         }
         let newest =
-            checkpoint::load(storage, self.log.context.read_mode, &DirectoryListing::read(storage)?)?.newest;
+            checkpoints::load(storage, self.store.context.read_mode, &DirectoryListing::read(storage)?)?
+                .newest;
         let is_expected = |newest: &Checkpoint| newest.header.generation == generation && generation > known;
         Ok((generation, newest.filter(is_expected)))
     }
@@ -148,8 +178,9 @@ impl Follower<'_> {
         if visible + 1 >= end.next_seq {
             return Ok(scanned);
         }
-        let context = &self.log.context;
-        let Some(durable) = checkpoint::durable_after(self.log.storage(), context.read_mode, visible)? else {
+        let context = &self.store.context;
+        let Some(durable) = checkpoints::durable_after(self.store.storage(), context.read_mode, visible)?
+        else {
             return Ok(scanned);
         };
         // Scan again, because recovery may have replaced those frames before the checkpoint was written.
@@ -161,13 +192,13 @@ impl Follower<'_> {
 
     /// Runs the state machine to completion.
     fn scan_from(&self, tail: ScanStart, mode: ScanMode) -> Result<CompletedScan> {
-        let mut listing = DirectoryListing::read(self.log.storage())?;
+        let mut listing = DirectoryListing::read(self.store.storage())?;
         self.exclude_superseded(&mut listing, tail)?;
         let mut state = if self.is_replaced(&listing, tail)? { State::Replaced } else { State::Tailing };
         loop {
             state = match state {
                 State::Tailing => {
-                    match Scan::run(self.log.context.files(), &listing.segments, None, mode, tail) {
+                    match Scan::run(self.store.context.files(), &listing.segments, None, mode, tail) {
                         // A segment was freed or compacted after the listing, so there is a checkpoint past it.
                         Err(error) if error.is_not_found() => State::Replaced,
                         replay => {
@@ -200,14 +231,14 @@ impl Follower<'_> {
     /// Removes the leftovers of an interrupted compaction from `listing`, so that they are not mistaken for
     /// segments written by recovery.
     fn exclude_superseded(&self, listing: &mut DirectoryListing, tail: ScanStart) -> Result<()> {
-        let segments = self.log.segments();
+        let segments = self.store.segments();
         let is_known = |base: &u64| segments.binary_search_by_key(base, |segment| segment.base()).is_ok();
-        let state = self.log.metadata.read();
+        let state = self.metadata.read();
         let previous = listing.segments.iter().take_while(|base| **base < tail.base);
         if previous.into_iter().all(|base| is_known(base) || state.is_freed(*base)) {
             return Ok(());
         }
-        let compacted = CompactedRanges::read(self.log.context.files(), &listing.segments)?;
+        let compacted = CompactedRanges::read(self.store.context.files(), &listing.segments)?;
         listing.segments.retain(|base| is_known(base) || !compacted.supersedes(*base, &state));
         Ok(())
     }
@@ -215,42 +246,43 @@ impl Follower<'_> {
     /// Returns whether a new segment starts before the tail. The writer creates one when it rewrites or rolls
     /// back frames that this follower has already scanned.
     fn is_rewritten(&self, listing: &DirectoryListing, tail: ScanStart) -> bool {
-        let segments = self.log.segments();
+        let segments = self.store.segments();
         let is_new = |base: &u64| {
             let is_known = segments.iter().any(|segment| segment.base() == *base);
-            *base > tail.base || (*base < tail.base && !is_known && !self.log.metadata.read().is_freed(*base))
+            *base > tail.base || (*base < tail.base && !is_known && !self.metadata.read().is_freed(*base))
         };
         listing.segments.iter().any(|base| *base < tail.next_seq && is_new(base))
     }
 
     /// Returns whether the file of the tail's segment has been replaced since the last scan.
     fn has_new_file(&self, tail: ScanStart) -> Result<bool> {
-        let segments = self.log.segments();
+        let segments = self.store.segments();
         let Some(segment) = segments.iter().find(|segment| segment.base() == tail.base) else {
             return Ok(false);
         };
         let name = names::segment(tail.base);
-        let file = file_ops::open(self.log.storage(), &name)?;
+        let file = file_ops::open(self.store.storage(), &name)?;
         let header = read_header(file.as_ref(), &name)?;
         Ok(segment.salt().is_some_and(|salt| salt != header.salt))
     }
 
     /// Rebuilds the list of sealed segments from the directory, after the writer has merged some of them.
-    pub(crate) fn reload_segments(&self, tail: &mut ScanStart) -> Result<()> {
-        retry_conflicts(self.log.storage(), || {
+    pub(crate) fn reload_segments(&self) -> Result<()> {
+        let mut tail = self.tail.lock();
+        retry_conflicts(self.store.storage(), || {
             self.list_segments()?;
             // Until a freed segment is known as such, its predecessor appears to have absorbed it.
-            self.try_refresh(tail, ScanMode::Poll).map(|_| Some(()))
+            self.try_refresh(&mut tail, ScanMode::Poll).map(|_| Some(()))
         })
     }
 
     fn list_segments(&self) -> Result<()> {
-        let mut listing = DirectoryListing::read(self.log.storage())?;
-        let newest = checkpoint::load(self.log.storage(), self.log.context.read_mode, &listing)?.newest;
-        let previous = self.log.segments();
+        let mut listing = DirectoryListing::read(self.store.storage())?;
+        let newest = checkpoints::load(self.store.storage(), self.store.context.read_mode, &listing)?.newest;
+        let previous = self.store.segments();
         let Some((last, sealed)) = previous.split_last() else { return Ok(()) };
-        let state = self.log.metadata.read();
-        listing.exclude_superseded(self.log.context.files(), newest.as_ref(), &state)?;
+        let state = self.metadata.read();
+        listing.exclude_superseded(self.store.context.files(), newest.as_ref(), &state)?;
         let bases =
             listing.segments.iter().copied().filter(|base| *base < last.base() && !state.is_freed(*base));
         let bases: Vec<u64> = bases.collect();
@@ -258,11 +290,11 @@ impl Follower<'_> {
         let segments = bases.iter().zip(ends).map(|(base, next)| {
             let end = state.segment_end(*base, next);
             let existing = sealed.iter().find(|segment| segment.base() == *base && segment.end_seq() == end);
-            existing.cloned().unwrap_or_else(|| Arc::new(Segment::sealed(&self.log.context, *base, end)))
+            existing.cloned().unwrap_or_else(|| Arc::new(Segment::sealed(&self.store.context, *base, end)))
         });
         let segments = segments.chain([Arc::clone(last)]).collect();
         drop(state);
-        self.log.segments.replace(segments);
+        self.store.segments.replace(segments);
         Ok(())
     }
 
@@ -274,7 +306,7 @@ impl Follower<'_> {
         reached_seq: u64,
         tail: ScanStart,
     ) -> Result<Option<Box<Checkpoint>>> {
-        let loaded = checkpoint::load(self.log.storage(), self.log.context.read_mode, listing)?;
+        let loaded = checkpoints::load(self.store.storage(), self.store.context.read_mode, listing)?;
         let Some(newest) = loaded.newest else {
             return listing.check_present([1].into_iter()).map(|()| None);
         };
@@ -288,8 +320,8 @@ impl Follower<'_> {
 
     /// Scans from `newest`, or from SeqId 1 if there is no checkpoint.
     fn restart(&self, newest: Option<&Checkpoint>, mode: ScanMode) -> Result<CompletedScan> {
-        let context = &self.log.context;
-        let mut listing = DirectoryListing::read(self.log.storage())?;
+        let context = &self.store.context;
+        let mut listing = DirectoryListing::read(self.store.storage())?;
         let start = newest.map_or(ScanStart::FIRST, ScanStart::from_checkpoint);
         if listing.is_missing(start.base) {
             let error = io::Error::new(io::ErrorKind::NotFound, "freed concurrently by the writer");
@@ -310,7 +342,7 @@ impl Follower<'_> {
     /// Updates the segment list so that readers see the frames up to `ends`. After a restart, `sealed` holds
     /// the segments before them.
     fn publish_segments(&self, sealed: Option<Vec<Arc<Segment>>>, ends: &[VisibleEnd]) {
-        let previous = self.log.segments();
+        let previous = self.store.segments();
         let mut list = sealed.unwrap_or_else(|| previous.to_vec());
         for end in ends {
             // Drop the entry if its file was replaced. An entry without a salt was never opened, so it is
@@ -319,12 +351,12 @@ impl Follower<'_> {
             if let Some(segment) = list.iter().find(|segment| segment.base() == end.base) {
                 segment.set_end(end.end_seq, Some(end.end));
             } else {
-                let segment = Segment::sealed(&self.log.context, end.base, end.end_seq);
+                let segment = Segment::sealed(&self.store.context, end.base, end.end_seq);
                 segment.set_end(end.end_seq, Some(end.end));
                 list.push(Arc::new(segment));
             }
         }
-        let state = self.log.metadata.read();
+        let state = self.metadata.read();
         list.retain(|segment| !state.is_freed(segment.base()));
         list.sort_by_key(|segment| segment.base());
         // Readers may still hold the previous segments. One ends where the next segment or a freed range
@@ -339,7 +371,7 @@ impl Follower<'_> {
             }
         }
         drop(state);
-        self.log.segments.replace(list);
+        self.store.segments.replace(list);
     }
 }
 

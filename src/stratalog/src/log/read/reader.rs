@@ -11,9 +11,10 @@ use crate::format::control::Point;
 use crate::format::frame::{Kind, RecordEntry, padded};
 use crate::format::{ALIGNMENT, DATA_START, FormatError};
 use crate::ids::{LogOffset, SeqId, StreamId};
-use crate::log::inner::LogInner;
 use crate::log::metadata::control_state::StreamPart;
-use crate::log::read::{Record, RecordRef, is_freed, read_record};
+use crate::log::read::lookup::read_record;
+use crate::log::read::source::RecordSource;
+use crate::log::read::{Record, RecordRef};
 use crate::segment::{Frame, OpenSegment, Segment, StreamFrames, View};
 use crate::sync::Instant;
 
@@ -53,7 +54,7 @@ const PREFETCH_FRAMES: usize = 3;
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 pub struct Reader {
-    log: Arc<LogInner>,
+    source: Arc<RecordSource>,
     scope: Scope,
     /// The next SeqId to return. For a stream reader, this is a lower bound.
     next_seq: u64,
@@ -146,15 +147,19 @@ impl SegmentPosition {
 }
 
 impl Reader {
-    pub(crate) fn for_log(log: Arc<LogInner>, range: &impl RangeBounds<SeqId>) -> Self {
+    pub(crate) fn for_log(source: Arc<RecordSource>, range: &impl RangeBounds<SeqId>) -> Self {
         let (next, end) = bounds(range, |seq| seq.0);
         let accepted_purges = if range.start_bound() == Bound::Unbounded { u64::MAX } else { 0 };
-        Reader { accepted_purges, ..Self::new(log, Scope::Log, next, end) }.start_after_purge(true)
+        Reader { accepted_purges, ..Self::new(source, Scope::Log, next, end) }.start_after_purge(true)
     }
 
-    pub(crate) fn for_stream(log: Arc<LogInner>, id: StreamId, range: &impl RangeBounds<LogOffset>) -> Self {
+    pub(crate) fn for_stream(
+        source: Arc<RecordSource>,
+        id: StreamId,
+        range: &impl RangeBounds<LogOffset>,
+    ) -> Self {
         let (next, end) = bounds(range, |offset| offset.0);
-        let part = log.metadata.part(id, next);
+        let part = source.metadata.part(id, next);
         let scope = Scope::Stream {
             id,
             part,
@@ -163,17 +168,17 @@ impl Reader {
             offset_known: true,
             saw_rewritten: false,
         };
-        let first = log.metadata.first_seq_hint(&part.stream);
-        Self::new(log, scope, first, u64::MAX).start_after_purge(range.start_bound() != Bound::Unbounded)
+        let first = source.metadata.first_seq_hint(&part.stream);
+        Self::new(source, scope, first, u64::MAX).start_after_purge(range.start_bound() != Bound::Unbounded)
     }
 
     pub(crate) fn for_stream_by_seq(
-        log: Arc<LogInner>,
+        source: Arc<RecordSource>,
         id: StreamId,
         range: &impl RangeBounds<SeqId>,
     ) -> Self {
         let (next, end) = bounds(range, |seq| seq.0);
-        let part = log.metadata.part_by_seq(id, next);
+        let part = source.metadata.part_by_seq(id, next);
         let scope = Scope::Stream {
             id,
             part,
@@ -182,17 +187,17 @@ impl Reader {
             offset_known: false,
             saw_rewritten: false,
         };
-        let first = log.metadata.first_seq_hint(&part.stream);
+        let first = source.metadata.first_seq_hint(&part.stream);
         let reader =
-            Self::new(log, scope, next, end).start_after_purge(range.start_bound() != Bound::Unbounded);
+            Self::new(source, scope, next, end).start_after_purge(range.start_bound() != Bound::Unbounded);
         // The hint does not cover inherited records that were purged, so it is applied after that check.
         reader.skip_to(first)
     }
 
-    fn new(log: Arc<LogInner>, scope: Scope, next_seq: u64, end_seq: u64) -> Self {
-        let segments = log.segments();
+    fn new(source: Arc<RecordSource>, scope: Scope, next_seq: u64, end_seq: u64) -> Self {
+        let segments = source.store.segments();
         Reader {
-            log,
+            source,
             scope,
             next_seq,
             end_seq,
@@ -307,11 +312,11 @@ impl Reader {
     /// In addition to the errors of [`next_record`](Self::next_record), returns [`Error::Closed`] if the log
     /// is closed while waiting, and [`Error::Forked`] in a forked child process, which would never be woken.
     pub fn wait_record(&mut self, timeout: Option<Duration>) -> Result<Option<Record>> {
-        self.log.appender.check_process()?;
+        self.source.appender.check_process()?;
         let deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
         loop {
             // Load the watermark before reading, so that a concurrent commit is not missed.
-            let committed = self.log.watermarks.committed();
+            let committed = self.source.store.watermarks.committed();
             if let Some(record) = self.next_record()? {
                 return Ok(Some(record));
             }
@@ -319,7 +324,7 @@ impl Reader {
             if self.finished || remaining == Some(Duration::ZERO) {
                 return Ok(None);
             }
-            self.log.wait_for_commit(committed, remaining)?;
+            self.source.wait_for_commit(committed, remaining)?;
         }
     }
 
@@ -384,7 +389,7 @@ impl Reader {
             let Some(index) = self.locate_segment()? else { return Ok(false) };
             // Load both before searching. The search then sees everything up to `visible`, and if the segment
             // already has a successor, it cannot grow afterwards.
-            let visible = self.log.watermarks.committed();
+            let visible = self.source.store.watermarks.committed();
             let has_next = self.segments.get(index + 1).is_some();
             if !self.open_segment()? {
                 continue;
@@ -399,7 +404,7 @@ impl Reader {
                 self.location = next.map(|segment| SegmentPosition::new(segment, view));
                 continue;
             }
-            let segments = self.log.segments();
+            let segments = self.source.store.segments();
             if self.release_segments_if_at_tail(&segments) {
                 return self.missing_tail_error(visible).map_or(Ok(false), Err);
             }
@@ -525,7 +530,7 @@ impl Reader {
             return Ok(false);
         }
         let Some(open) = &location.open else { return Ok(false) };
-        let metadata = &self.log.metadata;
+        let metadata = &self.source.metadata;
         loop {
             let mut prefetched = PREFETCH_FRAMES - 1;
             if *next_log_offset > part.upto.log_offset {
@@ -577,7 +582,7 @@ impl Reader {
                 || *saw_rewritten || metadata.read().any_freed_in(self.next_seq, header.first_seq);
             let mut is_missing = gap && (*offset_known || corruption.is_some());
             if gap && !is_missing && may_follow_loss() {
-                let result = is_lost(&self.log, *id, first - 1, self.next_seq..header.first_seq);
+                let result = is_lost(&self.source, *id, first - 1, self.next_seq..header.first_seq);
                 is_missing = result.inspect_err(|_| {
                     // The next call examines this frame again.
                     location.frames.push_front(position);
@@ -586,13 +591,13 @@ impl Reader {
             }
             if is_missing {
                 let missing_offset = if *offset_known { *next_log_offset } else { first - 1 };
-                if self.log.metadata.purge_point(*id).log_offset >= missing_offset {
+                if self.source.metadata.purge_point(*id).log_offset >= missing_offset {
                     location.frames.push_front(position);
                     location.visited_upto = position - 1;
                     return self.pass_purge_point().map_or(Ok(true), Err);
                 }
                 // The records may have been lost earlier, in a segment that has since been freed.
-                let freed = self.log.metadata.read().any_freed_in(self.next_seq, header.first_seq);
+                let freed = self.source.metadata.read().any_freed_in(self.next_seq, header.first_seq);
                 let expected_offset = std::mem::replace(next_log_offset, first);
                 location.frames.push_front(position);
                 location.visited_upto = position - 1;
@@ -679,7 +684,7 @@ impl Reader {
                     *saw_rewritten |= open.header.rewritten;
                 }
                 let open = location.open.insert(open);
-                Ok(!self.log.load_purges_of(open)?)
+                Ok(!self.source.load_purges_of(open)?)
             }
             Err(error @ (Error::Corrupt(_) | Error::UnsupportedVersion { .. })) => {
                 location.unreadable = true;
@@ -691,7 +696,7 @@ impl Reader {
                 self.finished = self.next_seq >= self.end_seq;
                 Err(error)
             }
-            Err(error) if error.is_not_found() && is_freed(&self.log, &location.segment)? => {
+            Err(error) if error.is_not_found() && self.source.is_freed(&location.segment)? => {
                 location.unreadable = true;
                 if let Scope::Log = self.scope {
                     self.next_seq = self.next_seq.max(location.segment.end_seq());
@@ -699,7 +704,7 @@ impl Reader {
                 Ok(true)
             }
             // Compaction merged the segment into its predecessor.
-            Err(error) if error.is_not_found() && self.log.is_replaced(&location.segment)? => {
+            Err(error) if error.is_not_found() && self.source.is_replaced(&location.segment)? => {
                 self.location = None;
                 Ok(false)
             }
@@ -720,18 +725,18 @@ impl Reader {
             return corruption;
         }
         let stream_state = match &corruption {
-            None => self.log.metadata.hint(*id).0?,
+            None => self.source.metadata.hint(*id).0?,
             // Corruption may also affect records appended since the last checkpoint.
-            Some(_) => self.log.committed_stream(*id)?,
+            Some(_) => self.source.committed_stream(*id)?,
         };
-        if self.log.metadata.purge_point(*id).log_offset >= *next_log_offset && *offset_known {
+        if self.source.metadata.purge_point(*id).log_offset >= *next_log_offset && *offset_known {
             return self.pass_purge_point();
         }
         let missing = if *offset_known {
             *next_log_offset < stream_state.next_log_offset.min(*end_log_offset)
         } else {
             let unread = self.next_seq..stream_state.last_seq + 1;
-            match is_lost(&self.log, *id, stream_state.next_log_offset - 1, unread) {
+            match is_lost(&self.source, *id, stream_state.next_log_offset - 1, unread) {
                 Ok(is_lost) => is_lost,
                 Err(error) => return Some(error),
             }
@@ -748,7 +753,7 @@ impl Reader {
         }
         self.next_seq = self.next_seq.max(stream_state.last_seq + 1);
         // A point read of the last record produces a more specific error.
-        Some(match read_record(&self.log, SeqId(stream_state.last_seq)) {
+        Some(match read_record(&self.source, SeqId(stream_state.last_seq)) {
             Err(error) => error,
             Ok(_) => {
                 let newest = LogOffset(stream_state.next_log_offset - 1);
@@ -770,7 +775,7 @@ impl Reader {
     /// Returns the index of the current segment, first seeking to `next_seq` if the reader has no position.
     fn locate_segment(&mut self) -> Result<Option<usize>> {
         if self.location.is_none() {
-            self.segments = self.log.segments();
+            self.segments = self.source.store.segments();
             let next_seq = self.next_seq;
             let index = self.segments.partition_point(|segment| segment.base() <= next_seq);
             // SeqIds before the first segment have been purged, so start at that segment.
@@ -817,7 +822,7 @@ impl Reader {
     /// Returns `true` if there has been no purge since the last check and no error is pending.
     #[inline]
     fn is_up_to_date(&self) -> bool {
-        self.log.metadata.purge_epoch() == self.purge_epoch && self.first_error.is_none()
+        self.source.metadata.purge_epoch() == self.purge_epoch && self.first_error.is_none()
     }
 
     /// Returns an error, and skips ahead, if a purge has overtaken the reader.
@@ -843,7 +848,7 @@ impl Reader {
     /// Applies the purges and forks that happened since the last check.
     fn refresh_metadata(&mut self) -> Option<Error> {
         // Load the epoch first, so that a concurrent purge triggers another check.
-        self.purge_epoch = self.log.metadata.purge_epoch();
+        self.purge_epoch = self.source.metadata.purge_epoch();
         let purged = self.apply_purge_point();
         self.apply_fork();
         purged
@@ -855,7 +860,7 @@ impl Reader {
         if part.stream != *id {
             return;
         }
-        let metadata = &self.log.metadata;
+        let metadata = &self.source.metadata;
         *part = match *offset_known {
             true => metadata.part(*id, *next_log_offset),
             false => metadata.part_by_seq(*id, self.next_seq),
@@ -869,10 +874,11 @@ impl Reader {
 
     fn apply_purge_point(&mut self) -> Option<Error> {
         let Scope::Stream { id, next_log_offset, end_log_offset, offset_known, .. } = &mut self.scope else {
-            self.purge_cache = PurgeCache { any_purged: self.log.metadata.read().any_purged(), last: None };
+            self.purge_cache =
+                PurgeCache { any_purged: self.source.metadata.read().any_purged(), last: None };
             return self.purged_ahead_error();
         };
-        let Point { seq, log_offset } = self.log.metadata.purge_point(*id);
+        let Point { seq, log_offset } = self.source.metadata.purge_point(*id);
         // Compare SeqIds until the reader knows its log offset.
         let is_overtaken = if *offset_known { log_offset >= *next_log_offset } else { seq >= self.next_seq };
         if log_offset == 0 || !is_overtaken {
@@ -888,7 +894,7 @@ impl Reader {
         }
         self.corruption = None;
         let upto = Point { seq, log_offset };
-        (self.accepted_purges < u64::MAX).then(|| self.log.metadata.purged_error(stream, upto))
+        (self.accepted_purges < u64::MAX).then(|| self.source.metadata.purged_error(stream, upto))
     }
 
     /// Returns an error if any stream has purged records that a log reader has yet to reach.
@@ -897,12 +903,12 @@ impl Reader {
         if first >= self.end_seq {
             return None;
         }
-        let metadata = &self.log.metadata;
+        let metadata = &self.source.metadata;
         let mut candidates = metadata.read().purge_points_from(first);
         candidates.sort_unstable_by_key(|(stream, upto)| Reverse((upto.seq, *stream)));
         let (stream, upto) = candidates.into_iter().find(|(stream, upto)| {
             // A fork and a stream that skipped log offsets start with a purge point before their own records.
-            let state = self.log.appender.stream(*stream);
+            let state = self.source.appender.stream(*stream);
             let first_seq = state.map_or_else(|| metadata.first_seq_hint(stream), |state| state.first_seq);
             let has_own = first_seq < upto.seq || (first_seq == upto.seq && upto.log_offset == 1);
             has_own && first_seq < self.end_seq && metadata.inherited(*stream).is_none()
@@ -922,12 +928,17 @@ impl Reader {
         let header = &location.current.frame.header;
         let upto = match self.purge_cache.last.filter(|(last, _)| *last == header.stream) {
             Some((_, upto)) => upto,
-            None => self.log.metadata.purge_point(header.stream),
+            None => self.source.metadata.purge_point(header.stream),
         };
         self.purge_cache.last = Some((header.stream, upto));
         if upto.seq >= header.first_seq {
             let first_live = if self.include_inherited {
-                self.log.metadata.read().live_ranges(&header.stream).first_live_in(header).unwrap_or(u64::MAX)
+                self.source
+                    .metadata
+                    .read()
+                    .live_ranges(&header.stream)
+                    .first_live_in(header)
+                    .unwrap_or(u64::MAX)
             } else {
                 upto.seq + 1
             };
@@ -1002,19 +1013,24 @@ impl fmt::Debug for Reader {
 /// A reader that starts at a SeqId does not know which log offset to expect first, so this is its only way to
 /// detect a gap.
 #[cold]
-fn is_lost(log: &Arc<LogInner>, stream: StreamId, log_offset: u64, seq_ids: Range<u64>) -> Result<bool> {
+fn is_lost(
+    source: &Arc<RecordSource>,
+    stream: StreamId,
+    log_offset: u64,
+    seq_ids: Range<u64>,
+) -> Result<bool> {
     if seq_ids.is_empty() {
         return Ok(false);
     }
     let offset = LogOffset(log_offset);
-    match Reader::for_stream(Arc::clone(log), stream, &(offset..=offset)).peek_position() {
+    match Reader::for_stream(Arc::clone(source), stream, &(offset..=offset)).peek_position() {
         Err(Error::Gone { .. }) => {}
         Err(error @ Error::Io { .. }) => return Err(error),
         _ => return Ok(false),
     }
-    let is_freed = log.metadata.read().any_freed_in(seq_ids.start, seq_ids.end);
+    let is_freed = source.metadata.read().any_freed_in(seq_ids.start, seq_ids.end);
     let range = SeqId(seq_ids.start)..SeqId(seq_ids.end);
-    Ok(is_freed || Reader::for_log(Arc::clone(log), &range).skip_purged().any(|record| record.is_err()))
+    Ok(is_freed || Reader::for_log(Arc::clone(source), &range).skip_purged().any(|record| record.is_err()))
 }
 
 /// Converts a range of one-based positions to an inclusive start and an exclusive end.
@@ -1176,7 +1192,7 @@ impl WithForks {
         }
         while self.pending.is_empty() {
             let Some(record) = read(&mut self.reader)? else { return Ok(None) };
-            let state = self.reader.log.metadata.read();
+            let state = self.reader.source.metadata.read();
             let streams = state.streams_containing(&record.stream, record.log_offset.0);
             let copy = |stream| Record { stream, ..record.clone() };
             self.pending.extend(streams.rev().map(copy));
@@ -1214,7 +1230,7 @@ mod tests {
     fn replace_file(log: &Log, segment: &Segment) {
         let old = segment.open_uncached().unwrap();
         let header = crate::format::segment_header::SegmentHeader { salt: old.salt() ^ 1, ..old.header };
-        let storage = log.inner().storage();
+        let storage = log.engine.store.storage();
         let file = file_ops::open(storage, old.name()).unwrap();
         let mut scanner = Scanner::new(file.as_ref(), old.name(), old.salt()).unwrap();
         let mut writer = SegmentWriter::create(storage, &header, 0).unwrap();
@@ -1242,7 +1258,7 @@ mod tests {
             }
             let (all_records, stream) =
                 (read_all(log.reader(..).unwrap()), read_all(log.stream_reader(STREAM, ..).unwrap()));
-            let segments = log.inner().segments();
+            let segments = log.engine.store.segments();
             assert!(segments.len() > 3);
 
             // Advance each reader to the middle of the second segment.

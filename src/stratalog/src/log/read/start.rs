@@ -8,40 +8,44 @@ use std::time::Duration;
 
 use crate::error::{Error, Result};
 use crate::ids::{LogOffset, SeqId, StreamId};
-use crate::log::Log;
 use crate::log::read::reader::bounds;
+use crate::log::read::source::RecordSource;
 
 /// How long a follower waits for the writer to confirm the records before the start.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Fails if the log is closed, or if `range` starts after the next SeqId.
-pub(crate) fn check_seq_ids(log: &Log, range: &impl RangeBounds<SeqId>) -> Result<()> {
+pub(crate) fn check_seq_ids(source: &RecordSource, range: &impl RangeBounds<SeqId>) -> Result<()> {
     let (first, _) = bounds(range, |seq_id| seq_id.0);
-    if has_reached(log, || first - 1 <= log.committed().0)? {
+    if has_reached(source, || first - 1 <= source.committed().0)? {
         return Ok(());
     }
-    Err(Error::NotCommitted { seq_id: SeqId(first - 1), committed: log.committed() })
+    Err(Error::NotCommitted { seq_id: SeqId(first - 1), committed: source.committed() })
 }
 
 /// Fails if the log is closed, or if `range` starts after the stream's next log offset.
-pub(crate) fn check_offsets(log: &Log, stream: StreamId, range: &impl RangeBounds<LogOffset>) -> Result<()> {
+pub(crate) fn check_offsets(
+    source: &RecordSource,
+    stream: StreamId,
+    range: &impl RangeBounds<LogOffset>,
+) -> Result<()> {
     let first = LogOffset(bounds(range, |offset| offset.0).0);
-    let last = || log.cached_stream_stats(stream).map_or(LogOffset(0), |stats| stats.last_log_offset);
-    if has_reached(log, || first.previous() <= last())? {
+    let last = || source.stream_stats(stream).map_or(LogOffset(0), |stats| stats.last_log_offset);
+    if has_reached(source, || first.previous() <= last())? {
         return Ok(());
     }
     Err(Error::read_past_end(stream, first, last().next()))
 }
 
 /// Evaluates `condition`. A follower that is merely behind its writer catches up first.
-fn has_reached(log: &Log, condition: impl Fn() -> bool) -> Result<bool> {
-    log.inner().check_open()?;
+fn has_reached(source: &RecordSource, condition: impl Fn() -> bool) -> Result<bool> {
+    source.check_open()?;
     if condition() {
         return Ok(true);
     }
-    let has_unconfirmed = log.unconfirmed_records()? > 0;
+    let has_unconfirmed = source.refresh()?.unconfirmed > 0;
     if has_unconfirmed && !condition() {
-        log.inner().wait_for_commit(log.committed().0, Some(CONFIRMATION_TIMEOUT))?;
+        source.wait_for_commit(source.committed().0, Some(CONFIRMATION_TIMEOUT))?;
     }
     Ok(condition())
 }

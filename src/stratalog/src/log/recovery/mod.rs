@@ -1,4 +1,4 @@
-//! Opening a log and recovering it after a crash.
+//! Reads the state of a log from its files, and recovers it after a crash.
 //!
 //! Recovery has four phases, and only the last one modifies the log:
 //!
@@ -15,50 +15,31 @@
 //! Verification also calls [`recover_state`], so a log that passes verification can be opened.
 
 pub(crate) mod apply;
+pub(crate) mod checkpoints;
 pub(crate) mod listing;
 pub(crate) mod ownership;
 pub(crate) mod rule;
 pub(crate) mod scan;
 
-use std::collections::HashSet;
 use std::io;
-use std::path::Path;
 use std::sync::Arc;
 
 use byteorder::{ByteOrder, LittleEndian};
 
 use crate::error::{Error, Result};
 use crate::format::checkpoint::{Checkpoint, StreamTable};
-use crate::ids::{LogId, SeqId};
-use crate::log::files::SegmentStore;
-use crate::log::files::allocator::{self, CapacityPlan};
-use crate::log::files::reserve::SpaceReserve;
-use crate::log::inner::{LogInner, LogOwner};
-use crate::log::maintenance;
-use crate::log::maintenance::checkpoint::{self, CheckpointFiles, Checkpointer, LoadedCheckpoints};
-use crate::log::maintenance::compaction::Compactor;
-use crate::log::maintenance::reclaim::Reclaimer;
-use crate::log::maintenance::retention::RetentionEnforcer;
+use crate::ids::LogId;
 use crate::log::metadata::control_state::ControlState;
 use crate::log::metadata::producers::Producers;
 use crate::log::metadata::streams::Streams;
-use crate::log::metadata::{Metadata, StreamHints};
-use crate::log::notify::{CheckpointTrigger, MaintenanceSignal, Signals};
-use crate::log::read::follower::Follower;
-use crate::log::recovery::apply::RecoveryReport;
+use crate::log::recovery::checkpoints::LoadedCheckpoints;
 use crate::log::recovery::listing::DirectoryListing;
 use crate::log::recovery::rule::ScanMode;
 use crate::log::recovery::scan::{Replay, Scan, ScanStart};
-use crate::log::write::group_commit::Appender;
-use crate::log::write::staging::{Sequencer, WriteState};
-use crate::log::write::writer::GroupWriter;
-use crate::log::{Log, lock_order, snapshot};
 use crate::options::Options;
 use crate::segment::scan::read_header;
 use crate::segment::{LogContext, LogFiles, names};
-use crate::storage::{DiskStorage, Storage, file_ops};
-use crate::sync::OrderedMutex;
-use crate::telemetry::{self, Timer};
+use crate::storage::{Storage, file_ops};
 
 /// The maximum number of attempts in [`retry_conflicts`].
 const MAX_CONFLICTS: u32 = 50;
@@ -67,23 +48,27 @@ const MAX_CONFLICTS: u32 = 50;
 const PERSISTENT_ERROR_REPEATS: u32 = 10;
 
 /// The files and checkpoints of a log that has not been scanned yet.
-struct DiscoveredLog {
-    context: Arc<LogContext>,
-    listing: DirectoryListing,
-    checkpoints: LoadedCheckpoints,
-    start: ScanStart,
+pub(crate) struct DiscoveredLog {
+    pub(crate) context: Arc<LogContext>,
+    pub(crate) listing: DirectoryListing,
+    pub(crate) checkpoints: LoadedCheckpoints,
+    pub(crate) start: ScanStart,
 }
 
 #[derive(Debug, Clone, Copy)]
-enum OpenMode {
+pub(crate) enum OpenMode {
     Write,
     ReadOnly,
 }
 
 /// Lists the directory, loads the checkpoints and determines where the scan starts.
-fn discover(options: &Options, storage: Arc<dyn Storage>, mode: OpenMode) -> Result<DiscoveredLog> {
+pub(crate) fn discover(
+    options: &Options,
+    storage: Arc<dyn Storage>,
+    mode: OpenMode,
+) -> Result<DiscoveredLog> {
     let mut listing = DirectoryListing::read(storage.as_ref())?;
-    let checkpoints = checkpoint::load(storage.as_ref(), options.read_mode, &listing)?;
+    let checkpoints = checkpoints::load(storage.as_ref(), options.read_mode, &listing)?;
     let log_id = match (&checkpoints.newest, listing.segments.first()) {
         (Some(newest), _) => Some(newest.header.log_id),
         (None, Some(base)) => {
@@ -131,57 +116,6 @@ pub(crate) fn random_log_id(storage: &dyn Storage) -> LogId {
     LogId(id)
 }
 
-fn open_writable(mut options: Options, storage: Arc<dyn Storage>) -> Result<Log> {
-    let timer = Timer::start();
-    // Locking writes a file, so it must not happen in a directory that is not a log.
-    ownership::check(storage.as_ref())?;
-    let lock = storage.lock()?;
-    let DiscoveredLog { context, mut listing, checkpoints, start } =
-        discover(&options, Arc::clone(&storage), OpenMode::Write)?;
-    let newest = checkpoints.newest.as_ref();
-    let RecoveredState { streams, control_state: control, producers, mut replay } =
-        recover_state(context.files(), &mut listing, newest, ScanMode::Recover)?;
-    let mut report = RecoveryReport {
-        last_seq_id: SeqId(replay.end.next_seq - 1),
-        scanned_bytes: replay.bytes,
-        scanned_records: replay.records,
-        corrupt_checkpoints: checkpoints.corrupt.iter().map(ToString::to_string).collect(),
-        ..RecoveryReport::default()
-    };
-    let origin = snapshot::load_origin(storage.as_ref(), &listing)?;
-    let checkpoint_bytes = newest.map_or(0, |newest| newest.file_bytes);
-    let reserve = SpaceReserve::open(Arc::clone(&storage), options.segment_bytes, checkpoint_bytes);
-    options.segment_bytes = reserve.segment_bytes();
-    let segments = apply::apply(&context, &reserve, &listing, &control, &start, &mut replay, &mut report)?;
-    let origin = snapshot::assign_log_id(storage.as_ref(), origin)?;
-    let was_closed = newest.map_or(listing.is_new(), |newest| newest.header.clean);
-    report.clean = was_closed && replay.end.next_seq == start.next_seq && report.torn_tail.is_none();
-    report.emit(storage.as_ref());
-
-    let spare =
-        listing.spare.then(|| allocator::adopt_spare(storage.as_ref(), &options, &segments)).flatten();
-    reserve.refill();
-    let initial_bytes = allocator::initial_capacity(spare.as_ref(), options.segment_bytes);
-    let mut capacity = CapacityPlan::new(initial_bytes, options.segment_bytes);
-    let allowed_bytes = reserve.fit_segment(initial_bytes, &segments).unwrap_or(initial_bytes);
-    capacity.record_allocation(allowed_bytes, initial_bytes);
-    let hints = StreamHints { table: streams.table().clone(), next_seq: start.next_seq };
-    let write_state = WriteState::new(new_sequencer(&replay, streams, producers), capacity, Some(lock));
-    let metadata = Metadata::new(control, hints, write_state.sequencer.next_seq);
-    let store = SegmentStore::new(context, segments, replay.end.next_seq - 1, spare, reserve);
-    let inner = Arc::new(LogInner {
-        origin,
-        checkpointer: new_checkpointer(&checkpoints),
-        ..new_inner(options, store, &replay, metadata, write_state, report)
-    });
-    inner.signals.checkpoint.finish(checkpoint_bytes);
-    let removed: HashSet<_> = inner.recovery_report.removed_files.iter().collect();
-    inner.compactor.add_obsolete_files(listing.obsolete_segments().filter(|name| !removed.contains(name)));
-    telemetry::recovery_seconds(timer.seconds());
-    let threads = maintenance::spawn_threads(&inner)?;
-    Ok(Log::new(Arc::new(LogOwner::new(inner, threads))))
-}
-
 /// Repeats `attempt` while it returns `None` or an error that a concurrent writer can cause by freeing or
 /// replacing segments.
 ///
@@ -208,81 +142,6 @@ pub(crate) fn retry_conflicts<T>(
     }
     let message = "the writer replaced segments during every attempt; try again";
     Err(Error::io("read", storage.name(), io::Error::new(io::ErrorKind::ResourceBusy, message)))
-}
-
-fn try_open_follower(options: Options, storage: Arc<dyn Storage>) -> Result<Log> {
-    ownership::check(storage.as_ref())?;
-    let DiscoveredLog { context, mut listing, checkpoints, start } =
-        discover(&options, storage, OpenMode::ReadOnly)?;
-    let newest = checkpoints.newest.as_ref();
-    let (table, control, producers) = checkpoint_state(newest);
-    let segments = listing.sealed_before(&context, &control, start.base);
-    let replay = Scan::run(context.files(), &[], None, ScanMode::Follow, start)?;
-    let report = RecoveryReport {
-        clean: start.clean,
-        corrupt_checkpoints: checkpoints.corrupt.iter().map(ToString::to_string).collect(),
-        ..RecoveryReport::default()
-    };
-    let hints = StreamHints { table: table.clone(), next_seq: start.next_seq };
-    let sequencer = new_sequencer(&replay, Streams::new(table), producers);
-    let capacity = CapacityPlan::new(options.segment_bytes, options.segment_bytes);
-    let mut write_state = WriteState::new(sequencer, capacity, None);
-    write_state.stopped = Some(Error::ReadOnly);
-    let metadata = Metadata::new(control, hints, write_state.sequencer.next_seq);
-    let reserve = SpaceReserve::disabled(Arc::clone(&context.storage), options.segment_bytes);
-    let store = SegmentStore::new(context, segments, replay.end.next_seq - 1, None, reserve);
-    let mut inner = new_inner(options, store, &replay, metadata, write_state, report);
-    let (follower, mut tail) = (Follower { log: &inner }, start);
-    follower.try_refresh(&mut tail, ScanMode::Follow)?;
-    check_segments(inner.context.files(), &mut listing, newest, &inner.metadata.read())?;
-    if !listing.superseded.is_empty() {
-        follower.reload_segments(&mut tail)?;
-    }
-    inner.follower = Some(OrderedMutex::new(lock_order::FOLLOWER, tail));
-    inner.recovery_report.last_seq_id = SeqId(inner.watermarks.committed());
-    inner.origin = snapshot::load_origin(inner.storage(), &listing)?;
-    Ok(Log::new(Arc::new(LogOwner::new(Arc::new(inner), Vec::new()))))
-}
-
-fn new_checkpointer(checkpoints: &LoadedCheckpoints) -> Checkpointer {
-    let generation = checkpoints.newest.as_ref().map_or(0, |newest| newest.header.generation);
-    Checkpointer::new(CheckpointFiles { generation, scan_bases: checkpoints.scan_bases })
-}
-
-/// Builds the state common to writable and read-only logs. Everything in `replay` counts as durable.
-fn new_inner(
-    options: Options,
-    store: SegmentStore,
-    replay: &Replay,
-    metadata: Metadata,
-    write_state: WriteState,
-    report: RecoveryReport,
-) -> LogInner {
-    let compactor = Compactor::new(metadata.read().any_purged());
-    let (store, metadata) = (Arc::new(store), Arc::new(metadata));
-    let checkpoint = CheckpointTrigger::new(options.checkpoint_bytes, replay.bytes);
-    let signals = Arc::new(Signals { maintenance: MaintenanceSignal::default(), checkpoint });
-    let writer = GroupWriter::new(&store, &metadata, &signals, options.durability);
-    LogInner {
-        appender: Arc::new(Appender::new(&options, &store, &signals, writer, write_state)),
-        checkpointer: Checkpointer::new(CheckpointFiles::default()),
-        reclaimer: Reclaimer::default(),
-        retention: RetentionEnforcer::default(),
-        compactor,
-        background_error: OrderedMutex::new(lock_order::BACKGROUND_ERROR, None),
-        origin: None,
-        follower: None,
-        metadata,
-        recovery_report: report,
-        options,
-        store,
-        signals,
-    }
-}
-
-fn new_sequencer(replay: &Replay, streams: Streams, producers: Producers) -> Sequencer {
-    let (next_seq, last_micros) = (replay.end.next_seq, replay.end.last_micros);
-    Sequencer { next_seq, last_micros, streams, producers, uncommitted: Default::default(), rollbacks: 0 }
 }
 
 /// The metadata rebuilt from a checkpoint and the frames after it.
@@ -375,7 +234,7 @@ pub(crate) fn checkpoint_control_state(checkpoint: &Checkpoint) -> ControlState 
 }
 
 /// Checks for missing and unexpected segments, taking freed and superseded ones into account.
-fn check_segments(
+pub(crate) fn check_segments(
     files: LogFiles<'_>,
     listing: &mut DirectoryListing,
     checkpoint: Option<&Checkpoint>,
@@ -388,47 +247,4 @@ fn check_segments(
         |base: &u64| !control_state.is_freed(*base) && !compacted.supersedes(*base, control_state);
     listing.check_present(checkpoint.segments().filter(is_required))?;
     listing.check_no_unlisted(checkpoint)
-}
-
-impl Options {
-    /// Opens the log in `directory` for writing, creating or recovering it if necessary.
-    ///
-    /// # Errors
-    /// Returns [`Error::OutOfRange`] if an option is invalid. See [`Log::open`] for other errors.
-    pub fn open(&self, directory: impl AsRef<Path>) -> Result<Log> {
-        self.validate()?;
-        self.open_storage(Arc::new(DiskStorage::create(directory.as_ref())?))
-    }
-
-    /// Opens the log in `directory` in read-only mode.
-    ///
-    /// This takes no lock and modifies no files, so another process can write to the log concurrently.
-    ///
-    /// # Errors
-    /// See [`Log::open_read_only`].
-    pub fn open_read_only(&self, directory: impl AsRef<Path>) -> Result<Log> {
-        self.validate()?;
-        self.open_storage_read_only(Arc::new(DiskStorage::existing(directory.as_ref())?))
-    }
-
-    /// Opens the log in a custom [`Storage`] for writing.
-    ///
-    /// # Errors
-    /// See [`Log::open`].
-    pub fn open_storage(&self, storage: Arc<dyn Storage>) -> Result<Log> {
-        self.validate()?;
-        let result = open_writable(self.clone(), Arc::clone(&storage));
-        result.map_err(|error| error.in_directory(|| storage.name()))
-    }
-
-    /// Opens the log in a custom [`Storage`] in read-only mode.
-    ///
-    /// # Errors
-    /// See [`Log::open_read_only`].
-    pub fn open_storage_read_only(&self, storage: Arc<dyn Storage>) -> Result<Log> {
-        self.validate()?;
-        let attempt = || try_open_follower(self.clone(), Arc::clone(&storage)).map(Some);
-        let result = retry_conflicts(storage.as_ref(), attempt);
-        result.map_err(|error| error.in_directory(|| storage.name()))
-    }
 }

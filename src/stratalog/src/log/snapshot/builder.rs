@@ -24,15 +24,13 @@ use crate::format::control::Point;
 use crate::format::origin::OriginFile;
 use crate::format::{DATA_START, SEGMENT_HEADER_BYTES};
 use crate::ids::{LogId, SeqId};
-use crate::log::Log;
-use crate::log::inner::LogInner;
-use crate::log::maintenance::checkpoint::load;
+use crate::log::recovery::checkpoints::load;
 use crate::log::recovery::listing::DirectoryListing;
 use crate::log::recovery::rule::ScanMode;
 use crate::log::recovery::{RecoveredState, random_log_id, recover_state, retry_conflicts};
-use crate::log::snapshot::{self, SnapshotReport, target};
+use crate::log::snapshot::{self, SnapshotReport, SnapshotSource, target};
 use crate::segment::scan::read_header;
-use crate::segment::{LogFiles, names};
+use crate::segment::{LogContext, LogFiles, names};
 use crate::storage::atomic_file::{self, AtomicFile};
 use crate::storage::{Storage, StorageFile, file_ops};
 
@@ -48,8 +46,7 @@ const ACTIVE_CHUNK_BYTES: u64 = 256 << 10;
 
 /// Writes a snapshot of a log to a target storage.
 pub(crate) struct SnapshotBuilder<'a> {
-    log: &'a LogInner,
-    handle: &'a Log,
+    log: SnapshotSource<'a>,
     /// The result of [`last_seq`] when the snapshot was requested.
     last_seq: u64,
     transfer: Transfer<'a>,
@@ -88,14 +85,13 @@ struct SnapshotState {
 
 impl<'a> SnapshotBuilder<'a> {
     pub(crate) fn new(
-        log: &'a Log,
+        log: SnapshotSource<'a>,
         last_seq: u64,
         target: &'a dyn Storage,
         previous: Option<&'a dyn Storage>,
     ) -> Self {
-        let (handle, log) = (log, log.inner().as_ref());
-        let transfer = Transfer { source: log.storage(), target, previous, written_bytes: 0 };
-        SnapshotBuilder { log, handle, last_seq, transfer, partial_segment: None }
+        let transfer = Transfer { source: log.store.storage(), target, previous, written_bytes: 0 };
+        SnapshotBuilder { log, last_seq, transfer, partial_segment: None }
     }
 
     /// Copies the log. The snapshot is marked complete only if `verify` passes.
@@ -105,7 +101,8 @@ impl<'a> SnapshotBuilder<'a> {
         snapshot::mark_incomplete(target).map_err(target_error)?;
         // A log that lost its last segments and its checkpoints still looks valid, so check its length too.
         let snapshot = self.log.origin.filter(|origin| !origin.was_opened_for_writing());
-        let required_seq = self.log.last_visible_seq().max(snapshot.map_or(0, |origin| origin.last_seq));
+        let required_seq =
+            self.log.store.last_visible_seq().max(snapshot.map_or(0, |origin| origin.last_seq));
         let mut state = retry_conflicts(self.transfer.source, || self.try_capture())?;
         let (next_seq, _) = state.recovered.next_seq_and_time();
         if next_seq <= required_seq {
@@ -131,7 +128,7 @@ impl<'a> SnapshotBuilder<'a> {
         let bytes = target::size(target).map_err(target_error)?;
         let origin = OriginFile {
             // A follower that was opened on an empty log only learns the ID during the copy.
-            source: self.handle.id().unwrap_or_default(),
+            source: self.log.id.unwrap_or_default(),
             copy_id: LogId::default(),
             last_seq: next_seq - 1,
             unix_micros: self.transfer.source.unix_micros(),
@@ -147,9 +144,9 @@ impl<'a> SnapshotBuilder<'a> {
 
     /// Transfers the segments and captures the metadata. Returns `None` if the writer interfered.
     fn try_capture(&mut self) -> Result<Option<SnapshotState>> {
-        let (source, read_mode) = (self.transfer.source, self.log.context.read_mode);
-        self.log.check_open()?;
-        self.log.refresh()?;
+        let (source, read_mode) = (self.transfer.source, self.log.store.context.read_mode);
+        self.log.records.check_open()?;
+        self.log.records.refresh()?;
         let durable = self.sync_writer()?;
         let bases = DirectoryListing::read(source)?.segments;
         for (base, _) in bases.iter().zip(bases.iter().skip(1)).filter(|(_, next)| **next - 1 <= durable) {
@@ -197,14 +194,14 @@ impl<'a> SnapshotBuilder<'a> {
 
     /// Syncs the log if it is writable. Returns the highest durable SeqId.
     fn sync_writer(&self) -> Result<u64> {
-        if self.log.follower.is_none() {
+        if !self.log.records.is_read_only() {
             self.log.appender.check_running()?;
             self.log.appender.sync_all()?;
             // Write the indexes now so that the snapshot includes them. Errors are ignored, because a missing
             // index only slows reads.
-            let _ = self.log.segments.store_indexes();
+            let _ = self.log.store.segments.store_indexes();
         }
-        Ok(self.log.watermarks.durable())
+        Ok(self.log.store.watermarks.durable())
     }
 
     /// Adds the missing segments whose base is at least `first_base` to `segments`.
@@ -242,11 +239,11 @@ impl<'a> SnapshotBuilder<'a> {
     /// Returns the end of the committed records. A follower is refreshed.
     fn find_end(&self, newest: Option<&Checkpoint>) -> Result<SnapshotEnd> {
         let log = self.log;
-        log.refresh()?;
-        let (location, last_seq) = (log.segments.end(), Some(log.last_visible_seq()));
+        log.records.refresh()?;
+        let (location, last_seq) = (log.store.segments.end(), Some(log.store.last_visible_seq()));
         // Ignore the salt of an empty segment, whose file may be replaced by one with the same base.
         let last =
-            log.segments().last().filter(|last| last.base() == location.0 && !last.is_empty()).cloned();
+            log.store.segments().last().filter(|last| last.base() == location.0 && !last.is_empty()).cloned();
         let salt = last.and_then(|last| last.open_uncached().ok()).map(|open| open.salt());
         // In a follower, the checkpoint can be ahead of the visible frames.
         let checkpoint_end =
@@ -256,16 +253,16 @@ impl<'a> SnapshotBuilder<'a> {
                 let durable = newest.header.next_seq - 1;
                 SnapshotEnd { location, salt: None, durable, last_seq: Some(durable) }
             }
-            None => SnapshotEnd { location, salt, durable: log.watermarks.durable(), last_seq },
+            None => SnapshotEnd { location, salt, durable: log.store.watermarks.durable(), last_seq },
         })
     }
 
     /// Extends `end` over the frames that recovery would keep but that readers do not see yet.
     fn include_unconfirmed(&self, end: SnapshotEnd) -> Result<SnapshotEnd> {
-        if self.log.last_visible_seq() >= self.last_seq {
+        if self.log.store.last_visible_seq() >= self.last_seq {
             return Ok(end);
         }
-        let scanned = scan_tail(self.log)?.replay.segments;
+        let scanned = scan_tail(&self.log.store.context)?.replay.segments;
         Ok(match scanned.last().map(|last| ((last.base, last.end_position), Some(last.salt))) {
             Some((location, salt)) if location > end.location => {
                 SnapshotEnd { location, salt, last_seq: None, ..end }
@@ -329,7 +326,7 @@ impl<'a> SnapshotBuilder<'a> {
         let target = self.transfer.target;
         let (next_seq, last_micros) = state.recovered.next_seq_and_time();
         let (scan_base, scan_position) = state.recovered.end().unwrap_or((1, DATA_START));
-        let log_id = self.log.context.known_log_id();
+        let log_id = self.log.store.context.known_log_id();
         let header = CheckpointHeader {
             log_id: log_id.unwrap_or_else(|| random_log_id(target)),
             generation: 0,
@@ -356,19 +353,19 @@ impl<'a> SnapshotBuilder<'a> {
 ///
 /// A read-only log hides the writer's last commit until a later frame (a witness) proves it durable, which
 /// never happens if the writer was killed. A snapshot must include that commit.
-pub(crate) fn last_seq(log: &Log) -> Result<u64> {
-    let log = log.inner();
-    if log.follower.is_none() {
+pub(crate) fn last_seq(log: SnapshotSource<'_>) -> Result<u64> {
+    if !log.records.is_read_only() {
         log.appender.settle()?;
-        return Ok(log.last_visible_seq());
+        return Ok(log.store.last_visible_seq());
     }
-    let (next_seq, _) = retry_conflicts(log.storage(), || scan_tail(log).map(Some))?.next_seq_and_time();
+    let (next_seq, _) =
+        retry_conflicts(log.store.storage(), || scan_tail(&log.store.context).map(Some))?.next_seq_and_time();
     Ok(next_seq - 1)
 }
 
 /// Scans from the newest checkpoint to the last complete frame, as recovery does, without modifying the log.
-fn scan_tail(log: &LogInner) -> Result<RecoveredState> {
-    let (storage, context) = (log.storage(), &log.context);
+fn scan_tail(context: &LogContext) -> Result<RecoveredState> {
+    let storage = context.storage.as_ref();
     let newest = load(storage, context.read_mode, &DirectoryListing::read(storage)?)?.newest;
     // List again, because the checkpoint may be newer than the first listing.
     recover_state(context.files(), &mut DirectoryListing::read(storage)?, newest.as_ref(), ScanMode::Follow)

@@ -20,11 +20,25 @@ pub(crate) mod target;
 use crate::error::{CREATE, Error, Result};
 use crate::format::origin::{ORIGIN_BYTES, OriginFile};
 use crate::ids::{LogId, SeqId};
+use crate::log::files::SegmentStore;
+use crate::log::read::source::RecordSource;
 use crate::log::recovery::listing::DirectoryListing;
 use crate::log::recovery::random_log_id;
+use crate::log::write::group_commit::Appender;
 use crate::segment::names::ORIGIN;
 use crate::storage::atomic_file::{self, temporary};
 use crate::storage::{Access, Storage, file_ops, read_full};
+
+/// The log that a snapshot copies.
+#[derive(Clone, Copy)]
+pub(crate) struct SnapshotSource<'a> {
+    pub(crate) store: &'a SegmentStore,
+    pub(crate) appender: &'a Appender,
+    pub(crate) records: &'a RecordSource,
+    pub(crate) id: Option<LogId>,
+    /// Set if the log was itself created as a snapshot.
+    pub(crate) origin: Option<OriginFile>,
+}
 
 /// A summary of a completed snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

@@ -5,10 +5,9 @@ use std::path::Path;
 
 use crate::error::{Error, Result};
 use crate::format::origin::OriginFile;
-use crate::log::Log;
 use crate::log::recovery::listing::is_incomplete_snapshot;
 use crate::log::recovery::ownership::is_snapshot_marker;
-use crate::log::snapshot;
+use crate::log::snapshot::{self, SnapshotSource};
 use crate::segment::names::{self, FileKind};
 use crate::storage::atomic_file::temporary;
 use crate::storage::{
@@ -56,9 +55,14 @@ enum Contents {
 
 impl Target {
     /// Validates `path` and locks a directory for a snapshot of `log`, which ends at `last_seq`.
-    pub(crate) fn prepare(log: &Log, last_seq: u64, path: &Path, create_new: bool) -> Result<Target> {
+    pub(crate) fn prepare(
+        log: SnapshotSource<'_>,
+        last_seq: u64,
+        path: &Path,
+        create_new: bool,
+    ) -> Result<Target> {
         let destination = DirectoryPath::resolve(path)?;
-        check_name(log, &destination)?;
+        check_name(log.store.storage(), &destination)?;
         let existing = match destination.lock() {
             Err(locked @ Error::Locked { .. }) => {
                 // If the directory holds a running log, report that rather than the lock conflict.
@@ -80,7 +84,7 @@ impl Target {
             }
             Some(empty) => (empty, InstallMode::InPlace),
         };
-        let source = log.inner().storage();
+        let source = log.store.storage();
         let permissions = match (existing_permissions, source.os_directory()) {
             (Some(existing), _) => existing,
             (None, Some(directory)) => {
@@ -180,10 +184,10 @@ fn check_replaceable(destination: &DirectoryPath, previous: &LockedDirectory) ->
 }
 
 /// Rejects a destination inside the log's directory whose name is reserved for log files.
-fn check_name(log: &Log, destination: &DirectoryPath) -> Result<()> {
+fn check_name(source: &dyn Storage, destination: &DirectoryPath) -> Result<()> {
     let path = destination.path();
     let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    let log_directory = Path::new(&log.inner().storage().name()).canonicalize();
+    let log_directory = Path::new(&source.name()).canonicalize();
     let is_inside_log = log_directory
         .ok()
         .zip(parent.canonicalize().ok())
@@ -204,7 +208,12 @@ fn check_name(log: &Log, destination: &DirectoryPath) -> Result<()> {
 ///
 /// # Errors
 /// Returns [`Error::InvalidDestination`] if it holds anything else.
-fn has_snapshot(storage: &DiskStorage, log: &Log, last_seq: u64, create_new: bool) -> Result<bool> {
+fn has_snapshot(
+    storage: &DiskStorage,
+    log: SnapshotSource<'_>,
+    last_seq: u64,
+    create_new: bool,
+) -> Result<bool> {
     let conflict = match classify(storage)? {
         Contents::Empty | Contents::Incomplete => return Ok(false),
         Contents::Snapshot(_) if create_new => Some("a copy of a log".to_owned()),
@@ -252,11 +261,11 @@ fn invalid_destination(storage: &dyn Storage, expected: &'static str, found: Str
 }
 
 /// Returns the reason why a snapshot must not be replaced, if it may have records that `log` lacks.
-fn replacement_conflict(log: &Log, last_seq: u64, existing: &OriginFile) -> Option<String> {
-    let id = log.id().unwrap_or_default();
+fn replacement_conflict(log: SnapshotSource<'_>, last_seq: u64, existing: &OriginFile) -> Option<String> {
+    let id = log.id.unwrap_or_default();
     let is_prefix_of = |id, upto| existing.source == id && existing.last_seq <= upto;
     let covered = is_prefix_of(id, last_seq)
-        || log.origin().is_some_and(|origin| is_prefix_of(origin.log_id, origin.seq_id.0));
+        || log.origin.is_some_and(|origin| is_prefix_of(origin.source, origin.last_seq));
     if existing.was_opened_for_writing() {
         Some("a snapshot that has been opened for writing and is now a log of its own".to_owned())
     } else if covered || existing.last_seq == 0 {

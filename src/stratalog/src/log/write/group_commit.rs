@@ -132,7 +132,7 @@ pub(crate) type WriteGuard<'a> = OrderedMutexGuard<'a, WriteState>;
 pub(crate) struct Appender {
     options: Options,
     store: Arc<SegmentStore>,
-    signals: Arc<Signals>,
+    pub(crate) signals: Arc<Signals>,
     pub(super) writer: GroupWriter,
     pub(crate) observers: Observers,
     /// The process that opened the log for writing. `None` if the log is read-only.
@@ -219,6 +219,11 @@ impl Appender {
         if state.directory_lock.is_some() { Ok(state) } else { Err(Error::Closed) }
     }
 
+    /// Fails if the log is closed. A poisoned or read-only log passes this check, because it can be read.
+    pub(crate) fn check_open(&self) -> Result<()> {
+        if self.signals.maintenance.is_stopped() { Err(Error::Closed) } else { Ok(()) }
+    }
+
     /// Fails if the log does not accept writes.
     pub(crate) fn check_running(&self) -> Result<()> {
         self.lock_running().map(drop)
@@ -227,6 +232,11 @@ impl Appender {
     /// Returns the state of a stream, including batches in flight.
     pub(crate) fn stream(&self, stream: StreamId) -> Option<StreamState> {
         self.lock().sequencer.streams.find(&stream)
+    }
+
+    /// Returns the last log offset assigned in a stream, including records in flight.
+    pub(crate) fn last_assigned_offset(&self, stream: StreamId) -> u64 {
+        self.stream(stream).map_or(0, |state| state.next_log_offset - 1)
     }
 
     /// Returns the sequence number of a producer's last batch, including batches in flight.

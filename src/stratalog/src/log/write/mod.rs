@@ -1,8 +1,6 @@
 //! The write path, which stages, writes, syncs and publishes batches. See [`group_commit`] for an overview.
 
 pub(crate) mod completion;
-pub(crate) mod fork;
-pub(crate) mod gap;
 pub(crate) mod group_commit;
 pub(crate) mod group_delay;
 mod pauses;

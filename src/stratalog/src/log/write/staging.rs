@@ -19,7 +19,6 @@ use crate::log::files::allocator::{self, CapacityPlan};
 use crate::log::metadata::producers::Producers;
 use crate::log::metadata::streams::Streams;
 use crate::log::write::completion::{GroupCompletion, Ticket};
-use crate::log::write::gap::Gap;
 use crate::log::write::group_delay::LeaderState;
 use crate::log::write::pauses::PausePredictor;
 use crate::log::write::unreported::UnreportedFailures;
@@ -333,7 +332,8 @@ impl WriteState {
             return Ok(Some(Admission::Empty));
         }
         let Some(id) = options.producer else { return Ok(None) };
-        let Some(original) = self.sequencer.producers.find_duplicate(id, stream)? else { return Ok(None) };
+        let Some(last) = self.sequencer.producers.find_duplicate(id, stream)? else { return Ok(None) };
+        let original = Appended::new(SeqId(last.first_seq), LogOffset(last.first_log_offset), last.count);
         let ticket = self.ticket(original.last_seq_id().unwrap_or_default().0);
         Ok(Some(Admission::Retry(original, ticket)))
     }
@@ -444,35 +444,37 @@ impl WriteState {
         Ok(Some((LogOffset(upto.log_offset), ticket)))
     }
 
-    /// Stages `controls` as the first frame of a new segment that starts after the gap.
+    /// Stages `controls` as the first frame of a new segment that starts at the SeqId `end`. Each stream in
+    /// `starts` continues at the given log offset.
     pub(crate) fn stage_gap(
         &mut self,
-        gap: &Gap,
+        end: u64,
+        starts: &[(StreamId, u64)],
         controls: Vec<Control>,
         stamp: FrameStamp,
         new_salt: impl FnOnce() -> u32,
     ) -> Result<Ticket> {
         let gap_start = self.sequencer.next_seq;
-        let last = gap.end.saturating_add(controls.len() as u64).saturating_sub(1);
+        let last = end.saturating_add(controls.len() as u64).saturating_sub(1);
         if last > SeqId::MAX.0 {
             return Err(Error::Exhausted);
         }
-        self.sequencer.next_seq = gap.end;
+        self.sequencer.next_seq = end;
         self.target.position = None;
-        let stream = if let [(stream, _)] = gap.starts[..] { stream } else { StreamId::NIL };
+        let stream = if let [(stream, _)] = *starts { stream } else { StreamId::NIL };
         let ticket = self.stage_controls(stream, controls, stamp, new_salt);
         if let Some(roll) = self.group.rolls.last_mut() {
             roll.previous_end = gap_start;
         }
-        for &(stream, next) in &gap.starts {
+        for &(stream, next) in starts {
             let previous = self.sequencer.streams.find(&stream);
             self.sequencer.uncommitted.push_back(UndoEntry {
-                first_seq: gap.end,
+                first_seq: end,
                 stream,
                 previous,
                 producer: None,
             });
-            self.sequencer.streams.continue_at(&stream, next, gap.end - 1);
+            self.sequencer.streams.continue_at(&stream, next, end - 1);
         }
         Ok(ticket)
     }

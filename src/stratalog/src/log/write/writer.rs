@@ -515,7 +515,7 @@ mod tests {
             let log = open_log(Durability::Sync);
             let mut group = CommitGroup::default();
             (group.bytes, group.rolls, group.next_seq) = (vec![0; 128], rolls, 9);
-            let progress = log.inner().appender.writer.write_group(&mut None, &group, Ok(()));
+            let progress = log.engine.appender.writer.write_group(&mut None, &group, Ok(()));
             let failure = progress.failure.unwrap();
             assert!(failure.poison && matches!(failure.error, Error::Internal(_)), "{}", failure.error);
             assert!(progress.next_seq < group.next_seq && log.committed().0 < 4);
@@ -526,7 +526,7 @@ mod tests {
     fn forked_child_writes_nothing() {
         let log = open_log(Durability::Sync);
         let group = CommitGroup { bytes: vec![0; 128], next_seq: 1_000, ..CommitGroup::default() };
-        let writer = &log.inner().appender.writer;
+        let writer = &log.engine.appender.writer;
         let progress = writer.write_group(&mut None, &group, Err(Error::Forked { opened_by: 1 }));
         assert!(progress.failure.unwrap().poison && progress.next_seq == 2);
     }
@@ -535,7 +535,7 @@ mod tests {
     fn publish_rejects_stale_or_unsynced_seq_ids() {
         for durability in [Durability::Sync, Durability::Buffered] {
             let log = open_log(durability);
-            let inner = log.inner();
+            let inner = &log.engine;
             let writer = &inner.appender.writer;
             let active = inner.appender.lock().target.active.take().unwrap();
             for (next_seq, allowed) in

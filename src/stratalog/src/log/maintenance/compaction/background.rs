@@ -12,17 +12,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::error::{Error, Result};
-use crate::log::inner::LogInner;
 use crate::log::lock_order;
 use crate::log::maintenance::compaction::picker::{Candidate, pick_groups};
-use crate::log::maintenance::compaction::{Compaction, CompactionStats, Pass, Policy};
+use crate::log::maintenance::compaction::{CompactionStats, Compactor, Pass, Policy};
 use crate::log::maintenance::report_error;
 use crate::log::notify::MaintenanceSignal;
 use crate::options::CompactOptions;
 use crate::segment::Segment;
 use crate::storage::file_ops;
 use crate::sync::atomic::{AtomicBool, Ordering};
-use crate::sync::thread::{Builder, JoinHandle};
+use crate::sync::thread::{self, Builder, JoinHandle};
 use crate::sync::{Instant, OrderedMutex};
 
 /// Time spent analyzing segments between pauses.
@@ -47,27 +46,81 @@ const PASS_INTERVAL: Duration = Duration::from_secs(1);
 const ERROR_BACKOFF: Duration = Duration::from_secs(60);
 const THREAD_NAME: &str = "stratalog-compact";
 
-/// Runs a pass if automatic compaction is enabled and one was requested. A pass that fails or is cancelled
-/// is repeated later.
-///
-/// The pass calls `sleep` to pause.
-pub(crate) fn run(log: &LogInner, sleep: &dyn Fn(Duration)) -> Result<()> {
-    let Some(options) = log.options.compaction else { return Ok(()) };
-    log.appender.check_running()?;
-    let schedule = &log.compactor.schedule;
-    if !schedule.take_request() {
-        return Ok(());
+impl Compactor {
+    /// Requests a pass and wakes the maintenance thread.
+    pub(crate) fn request_pass(&self) {
+        let should_wake = self.options.compaction.is_some() && self.appender.has_committer();
+        if !self.schedule.requested.swap(true, Ordering::Relaxed) && should_wake {
+            self.appender.signals.maintenance.notify();
+        }
     }
-    let policy = Background { log, sleep, resumed_at: Instant::now(), committed: 0 };
-    let mut pass = Pass::new(Compaction { log }, options, policy);
-    pass.corrupt = schedule.state.lock().corrupt.clone();
-    let result = pass.plan().and_then(|plan| pass.execute(&plan));
-    schedule.finish_pass(result.map(drop), pass.corrupt)
+
+    /// Runs a pass if automatic compaction is enabled and one was requested. A pass that fails or is cancelled
+    /// is repeated later.
+    ///
+    /// The pass calls `sleep` to pause.
+    pub(crate) fn run_background_pass(&self, sleep: &dyn Fn(Duration)) -> Result<()> {
+        let Some(options) = self.options.compaction else { return Ok(()) };
+        self.appender.check_running()?;
+        let schedule = &self.schedule;
+        if !schedule.take_request() {
+            return Ok(());
+        }
+        let policy = Background { compactor: self, sleep, resumed_at: Instant::now(), committed: 0 };
+        let mut pass = Pass::new(self, options, policy);
+        pass.corrupt = schedule.state.lock().corrupt.clone();
+        let result = pass.plan().and_then(|plan| pass.execute(&plan));
+        schedule.finish_pass(result.map(drop), pass.corrupt)
+    }
+
+    /// Returns the time until the compaction thread is needed, or `None` if it is running or has no work.
+    pub(crate) fn thread_start_in(&self) -> Option<Duration> {
+        self.options.compaction?;
+        let schedule = &self.schedule;
+        let is_needed =
+            !schedule.running.load(Ordering::SeqCst) && schedule.requested.load(Ordering::Relaxed);
+        is_needed.then(|| schedule.state.lock().next_pass.saturating_duration_since(Instant::now()))
+    }
+
+    /// Starts the compaction thread if a pass is due and it is not already running.
+    pub(crate) fn start_thread_if_due(self: &Arc<Self>) -> Result<()> {
+        if self.thread_start_in() != Some(Duration::ZERO) {
+            return Ok(());
+        }
+        self.join_thread();
+        self.schedule.running.store(true, Ordering::SeqCst);
+        let compactor = Arc::clone(self);
+        let handle = Builder::new().name(THREAD_NAME.to_owned()).spawn(move || compactor.run_thread());
+        if handle.is_err() {
+            self.schedule.running.store(false, Ordering::SeqCst);
+        }
+        self.schedule.state.lock().thread =
+            Some(handle.map_err(|e| Error::io("start thread", THREAD_NAME, e))?);
+        Ok(())
+    }
+
+    /// Waits for the compaction thread, which abandons its pass once the log is closed.
+    pub(crate) fn join_thread(&self) {
+        let Some(handle) = self.schedule.state.lock().thread.take() else { return };
+        // The thread itself closes the log if it runs a waker that drops the last handle.
+        if handle.thread().id() != thread::current().id() {
+            // If the thread panicked, its unfinished work is abandoned.
+            let _ = handle.join();
+        }
+    }
+
+    fn run_thread(&self) {
+        // The schedule records any error and backs off.
+        let _ = self.run_background_pass(&|pause| self.schedule.signal.wait(Some(pause)));
+        self.schedule.running.store(false, Ordering::SeqCst);
+        // The maintenance thread handles any request that arrived during the pass.
+        self.appender.signals.maintenance.notify();
+    }
 }
 
 /// Rewrites the segments that are worth it, slowly, and gives way to every other compaction.
 struct Background<'a> {
-    log: &'a LogInner,
+    compactor: &'a Compactor,
     sleep: &'a dyn Fn(Duration),
     /// The end of the previous pause.
     resumed_at: Instant,
@@ -79,21 +132,21 @@ impl Policy for Background<'_> {
     const IS_FOREGROUND: bool = false;
 
     fn pick(&mut self, candidates: &[Candidate], options: &CompactOptions) -> Vec<Vec<Candidate>> {
-        let log = self.log;
+        let compactor = self.compactor;
         let eligible = {
-            let mut state = log.compactor.schedule.state.lock();
+            let mut state = compactor.schedule.state.lock();
             state.stats.dead_bytes = candidates.iter().map(Candidate::wasted_bytes).sum();
             exclude_draining(candidates, &mut state.draining)
         };
-        if log.reserve.is_low() {
+        if compactor.store.reserve.is_low() {
             return Vec::new();
         }
-        let mut groups = pick_groups(&eligible, options, log.options.segment_bytes);
+        let mut groups = pick_groups(&eligible, options, compactor.options.segment_bytes);
         // Rewriting the newest segments takes extra checkpoints, which the savings must justify.
-        let scan_base = log.checkpointer.min_scan_base();
+        let scan_base = compactor.checkpointer.min_scan_base();
         let old = groups.partition_point(|group| group.iter().all(|segment| segment.range.base < scan_base));
         let savings = groups.iter().skip(old).flatten().map(Candidate::wasted_bytes).sum();
-        if !log.signals.checkpoint.is_worthwhile(savings) {
+        if !compactor.appender.signals.checkpoint.is_worthwhile(savings) {
             groups.truncate(old);
         }
         groups
@@ -101,28 +154,28 @@ impl Policy for Background<'_> {
 
     fn should_continue(&mut self, _group: &[Candidate]) -> bool {
         // A slow copy would tie up the headroom. `Compactor::reclaim_now` does the work instead.
-        !self.log.reserve.is_low()
+        !self.compactor.store.reserve.is_low()
     }
 
     fn after_chunk(&mut self, read_bytes: u64) -> Result<()> {
-        let log = self.log;
-        let is_preempted = || log.compactor.waiters.load(Ordering::SeqCst) > 0;
-        log.compactor.schedule.state.lock().stats.read_bytes += read_bytes;
+        let compactor = self.compactor;
+        let is_preempted = || compactor.waiters.load(Ordering::SeqCst) > 0;
+        compactor.schedule.state.lock().stats.read_bytes += read_bytes;
         let elapsed = self.resumed_at.elapsed();
         if (read_bytes > 0 || elapsed >= SCAN_TIME_BUDGET) && !is_preempted() {
-            let committed = log.watermarks.committed();
+            let committed = compactor.store.watermarks.committed();
             let is_idle = std::mem::replace(&mut self.committed, committed) == committed;
             (self.sleep)(MAX_PAUSE.min(elapsed * if is_idle { IDLE_PAUSE_FACTOR } else { PAUSE_FACTOR }));
             self.resumed_at = Instant::now();
         }
-        if is_preempted() { Err(Error::Cancelled) } else { log.appender.check_running() }
+        if is_preempted() { Err(Error::Cancelled) } else { compactor.appender.check_running() }
     }
 
     fn after_rewrite(&mut self, group: &[Candidate], merged: &Segment) {
         // The new segment may have been freed already.
-        let new_bytes = file_ops::size_by_name(self.log.storage(), merged.name()).unwrap_or(0);
+        let new_bytes = file_ops::size_by_name(self.compactor.store.storage(), merged.name()).unwrap_or(0);
         let sum = |bytes: fn(&Candidate) -> u64| group.iter().map(bytes).sum::<u64>();
-        let stats = &mut self.log.compactor.schedule.state.lock().stats;
+        let stats = &mut self.compactor.schedule.state.lock().stats;
         stats.rewritten += group.len() as u64;
         stats.merged += group.len() as u64 - 1;
         stats.freed_bytes += sum(Candidate::file_bytes).saturating_sub(new_bytes);
@@ -176,6 +229,7 @@ struct ScheduleState {
     corrupt: BTreeMap<u64, Error>,
     stats: CompactionStats,
     error: Option<Error>,
+    thread: Option<JoinHandle<()>>,
 }
 
 impl Schedule {
@@ -188,20 +242,13 @@ impl Schedule {
             corrupt: BTreeMap::new(),
             stats: CompactionStats::default(),
             error: None,
+            thread: None,
         };
         Schedule {
             requested: AtomicBool::new(requested),
             running: AtomicBool::new(false),
             signal: MaintenanceSignal::default(),
             state: OrderedMutex::new(lock_order::COMPACTION_SCHEDULE, state),
-        }
-    }
-
-    /// Requests a pass and wakes the maintenance thread.
-    pub(crate) fn request(&self, log: &LogInner) {
-        let should_wake = log.options.compaction.is_some() && log.appender.has_committer();
-        if !self.requested.swap(true, Ordering::Relaxed) && should_wake {
-            log.signals.maintenance.notify();
         }
     }
 
@@ -213,24 +260,6 @@ impl Schedule {
     /// Clears the pending request and returns whether there was one.
     fn take_request(&self) -> bool {
         self.requested.swap(false, Ordering::Relaxed)
-    }
-
-    /// Returns the time until the compaction thread is needed, or `None` if it is running or has no work.
-    pub(crate) fn thread_start_in(&self, log: &LogInner) -> Option<Duration> {
-        log.options.compaction?;
-        let is_needed = !self.running.load(Ordering::SeqCst) && self.requested.load(Ordering::Relaxed);
-        is_needed.then(|| self.state.lock().next_pass.saturating_duration_since(Instant::now()))
-    }
-
-    /// Returns `true`, and marks the thread as running, if the caller should start it now.
-    fn try_start(&self, log: &LogInner) -> bool {
-        let should_start = self.thread_start_in(log) == Some(Duration::ZERO);
-        self.running.fetch_or(should_start, Ordering::SeqCst);
-        should_start
-    }
-
-    fn mark_stopped(&self) {
-        self.running.store(false, Ordering::SeqCst);
     }
 
     /// Records the result of a pass and schedules the next one. Cancellation is not an error.
@@ -263,53 +292,6 @@ impl Schedule {
     }
 }
 
-/// The handle of the compaction thread, owned by the maintenance thread.
-#[derive(Debug, Default)]
-pub(crate) struct CompactionThread(Option<JoinHandle<()>>);
-
-impl CompactionThread {
-    /// Starts the thread if a pass is due and it is not already running.
-    pub(crate) fn start_if_due(&mut self, log: &Arc<LogInner>) -> Result<()> {
-        if !log.compactor.schedule.try_start(log) {
-            return Ok(());
-        }
-        self.join();
-        let thread_log = Arc::clone(log);
-        let handle = Builder::new().name(THREAD_NAME.to_owned()).spawn(move || run_thread(&thread_log));
-        if handle.is_err() {
-            log.compactor.schedule.mark_stopped();
-        }
-        self.0 = Some(handle.map_err(|e| Error::io("start thread", THREAD_NAME, e))?);
-        Ok(())
-    }
-
-    /// Waits for the thread, which abandons its pass once the log is closed.
-    pub(crate) fn stop(mut self, log: &LogInner) {
-        log.compactor.schedule.wake();
-        // If the compaction thread ran a waker that is closing the log, joining it would deadlock.
-        let is_closing =
-            |thread: &JoinHandle<()>| log.compactor.closing_thread.get() == Some(&thread.thread().id());
-        match self.0.take_if(|thread| is_closing(thread)) {
-            Some(thread) => drop(thread),
-            None => self.join(),
-        }
-    }
-
-    fn join(&mut self) {
-        // If the thread panicked, its unfinished work is abandoned.
-        let _ = self.0.take().map(JoinHandle::join);
-    }
-}
-
-fn run_thread(log: &LogInner) {
-    let schedule = &log.compactor.schedule;
-    // The schedule records any error and backs off.
-    let _ = run(log, &|pause| schedule.signal.wait(Some(pause)));
-    schedule.mark_stopped();
-    // The maintenance thread handles any request that arrived during the pass.
-    log.signals.maintenance.notify();
-}
-
 #[cfg(test)]
 mod tests {
     use std::sync::mpsc;
@@ -340,9 +322,9 @@ mod tests {
         fn start(log: &Log) -> SleepingPass {
             let (thread_log, (tx, pauses)) = (log.clone(), mpsc::channel());
             std::thread::spawn(move || {
-                let _ = run(thread_log.inner(), &|_| {
+                let _ = thread_log.engine.compactor.run_background_pass(&|_| {
                     tx.send(()).unwrap();
-                    thread_log.inner().compactor.schedule.signal.wait(None);
+                    thread_log.engine.compactor.schedule.signal.wait(None);
                 });
             });
             pauses.recv().unwrap();
@@ -351,7 +333,7 @@ mod tests {
 
         /// Lets the pass run until its next pause. Returns `false` if it has ended instead.
         fn step(&self) -> bool {
-            self.log.inner().compactor.schedule.wake();
+            self.log.engine.compactor.schedule.wake();
             self.pauses.recv().is_ok()
         }
 
@@ -370,7 +352,7 @@ mod tests {
             log.append(stream, &Batch::one(&n.to_le_bytes().repeat(2_000))).unwrap();
         }
         log.delete_stream(DELETED).unwrap();
-        assert!(log.inner().segments().len() > 2);
+        assert!(log.engine.store.segments().len() > 2);
         let pass = SleepingPass::start(&log);
         while log.stats().compaction.read_bytes == 0 {
             assert!(pass.step(), "compaction finished too early");
@@ -442,7 +424,7 @@ mod tests {
     #[test]
     fn foreground_compaction_cancels_sleeping_pass() {
         let manual = |log: &Log| log.compact(&CompactOptions::new()).map(drop);
-        let low_space = |log: &Log| log.inner().compactor.reclaim_now(log.inner());
+        let low_space = |log: &Log| log.engine.compactor.reclaim_now();
         for compact in [manual, low_space] {
             let (storage, log, pass, expected) = start_compaction();
             compact(&log).unwrap();
@@ -461,7 +443,7 @@ mod tests {
     #[test]
     fn segment_freed_during_copy_is_not_merged() {
         let (storage, log, pass, expected) = start_compaction();
-        let (inner, first) = (log.inner(), Arc::clone(&log.inner().segments()[0]));
+        let (inner, first) = (&log.engine, Arc::clone(&log.engine.store.segments()[0]));
         let (purged, remaining): (Vec<_>, Vec<_>) =
             expected.into_iter().partition(|record| record.seq_id.0 < first.end_seq());
         let last = purged.last().unwrap();
@@ -481,9 +463,9 @@ mod tests {
     fn purge_can_free_segment_being_copied() {
         let (storage, log, pass, _) = start_compaction();
         log.append(DELETED, &Batch::one(b"last")).unwrap();
-        let before = log.inner().segments().len();
+        let before = log.engine.store.segments().len();
         log.delete_stream(KEPT).unwrap();
-        assert!(log.inner().segments().len() < before);
+        assert!(log.engine.store.segments().len() < before);
         pass.finish();
         assert_intact(&storage, &log, &[]);
         assert_eq!(read_all(log.reader(..).unwrap()).len(), 1);
@@ -520,7 +502,7 @@ mod tests {
         log.run_maintenance().unwrap();
         assert_eq!(log.stats().compaction.rewritten, 0);
         let expired = Instant::now().checked_sub(DRAIN_TIMEOUT).unwrap();
-        let mut state = log.inner().compactor.schedule.state.lock();
+        let mut state = log.engine.compactor.schedule.state.lock();
         assert_eq!(state.draining.len(), 1);
         state.draining.values_mut().for_each(|(_, since)| *since = expired);
         drop(state);

@@ -208,7 +208,7 @@ mod tests {
     }
 
     fn live_ranges(log: &Log) -> HashMap<StreamId, LiveRanges> {
-        log.inner().metadata.read().all_live_ranges().collect()
+        log.engine.metadata.read().all_live_ranges().collect()
     }
 
     fn assert_clean(storage: &MemoryStorage, context: &str) {

@@ -1,9 +1,9 @@
 //! Compaction on a nearly full volume, which runs before a purge or deletion returns.
 
 use crate::error::Result;
-use crate::log::inner::LogInner;
+use crate::log::files::SegmentStore;
 use crate::log::maintenance::compaction::picker::Candidate;
-use crate::log::maintenance::compaction::{Compaction, Compactor, Pass, Policy};
+use crate::log::maintenance::compaction::{Compactor, Pass, Policy};
 use crate::options::CompactOptions;
 use crate::segment::Segment;
 
@@ -17,13 +17,13 @@ const TARGET_SEGMENTS: u64 = 6;
 
 impl Compactor {
     /// Rewrites segments that have dead records, including the active one, as far as space allows.
-    pub(crate) fn reclaim_now(&self, log: &LogInner) -> Result<()> {
+    pub(crate) fn reclaim_now(&self) -> Result<()> {
         // With automatic compaction turned off, no live record is copied.
         let ratio =
-            log.options.compaction.map_or(1.0, |options| options.min_garbage_ratio.min(GARBAGE_RATIO));
+            self.options.compaction.map_or(1.0, |options| options.min_garbage_ratio.min(GARBAGE_RATIO));
         let options = CompactOptions::new().min_garbage_ratio(ratio).min_garbage_bytes(GARBAGE_BYTES);
-        let bytes_to_free = TARGET_BYTES.max(TARGET_SEGMENTS * log.options.segment_bytes);
-        let mut pass = Pass::new(Compaction { log }, options, LowSpace { log, bytes_to_free });
+        let bytes_to_free = TARGET_BYTES.max(TARGET_SEGMENTS * self.options.segment_bytes);
+        let mut pass = Pass::new(self, options, LowSpace { store: &self.store, bytes_to_free });
         let plan = pass.plan()?;
         match pass.execute(&plan) {
             Err(error) if error.is_out_of_space() => Ok(()),
@@ -34,7 +34,7 @@ impl Compactor {
 
 /// Rewrites one segment at a time. The cheapest goes first, so that each copy makes space for the next.
 struct LowSpace<'a> {
-    log: &'a LogInner,
+    store: &'a SegmentStore,
     bytes_to_free: u64,
 }
 
@@ -49,10 +49,10 @@ impl Policy for LowSpace<'_> {
     }
 
     fn should_continue(&mut self, group: &[Candidate]) -> bool {
-        let log = self.log;
-        let fits = || log.reserve.can_copy(group.iter().map(|segment| segment.live_bytes).sum());
+        let store = self.store;
+        let fits = || store.reserve.can_copy(group.iter().map(|segment| segment.live_bytes).sum());
         if !fits() {
-            log.allocator.discard(&mut log.allocator.lock_spare(), log.storage());
+            store.allocator.discard(&mut store.allocator.lock_spare(), store.storage());
         }
         fits() && self.bytes_to_free > 0
     }

@@ -30,37 +30,44 @@ mod low_space;
 pub(crate) mod picker;
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use crate::error::{Error, Result};
 use crate::format::control::Control;
 use crate::ids::StreamId;
 use crate::log::deferred::{self, DeferMutexGuard};
-use crate::log::inner::LogInner;
+use crate::log::files::SegmentStore;
+use crate::log::lock_order;
+use crate::log::maintenance::checkpoint::Checkpointer;
 use crate::log::maintenance::compaction::background::Schedule;
 use crate::log::maintenance::compaction::copy::{RecordFilter, SegmentRange, copy_segments};
 use crate::log::maintenance::compaction::picker::{Candidate, pick_groups};
+use crate::log::maintenance::reclaim::Reclaimer;
+use crate::log::metadata::Metadata;
 use crate::log::recovery::listing;
-use crate::log::{Log, lock_order};
-use crate::options::CompactOptions;
+use crate::log::write::group_commit::Appender;
+use crate::options::{CompactOptions, Options};
 use crate::segment::names::{self, FileKind};
 use crate::segment::{LiveRanges, Segment};
 use crate::storage::atomic_file::AtomicFile;
 use crate::storage::{Storage, file_ops};
 use crate::sync::OrderedMutex;
 use crate::sync::atomic::{AtomicUsize, Ordering};
-use crate::sync::thread::ThreadId;
 use crate::telemetry::{self, event};
 
 /// Serializes compactions and owns their shared state.
 #[derive(Debug)]
 pub(crate) struct Compactor {
+    options: Options,
+    store: Arc<SegmentStore>,
+    metadata: Arc<Metadata>,
+    appender: Arc<Appender>,
+    checkpointer: Arc<Checkpointer>,
+    reclaimer: Arc<Reclaimer>,
     state: OrderedMutex<CompactorState>,
     /// The number of threads that are waiting for `state`. Background compaction gives way to them.
     waiters: AtomicUsize,
     pub(crate) schedule: Schedule,
-    /// The thread that is closing the log, which must not be joined.
-    pub(crate) closing_thread: OnceLock<ThreadId>,
 }
 
 /// The state that one compaction leaves for the next.
@@ -83,12 +90,24 @@ impl CompactorState {
 }
 
 impl Compactor {
-    pub(crate) fn new(any_purged: bool) -> Self {
+    pub(crate) fn new(
+        options: &Options,
+        store: &Arc<SegmentStore>,
+        metadata: &Arc<Metadata>,
+        appender: &Arc<Appender>,
+        checkpointer: &Arc<Checkpointer>,
+        reclaimer: &Arc<Reclaimer>,
+    ) -> Self {
         Compactor {
+            options: options.clone(),
+            store: Arc::clone(store),
+            metadata: Arc::clone(metadata),
+            appender: Arc::clone(appender),
+            checkpointer: Arc::clone(checkpointer),
+            reclaimer: Arc::clone(reclaimer),
             state: OrderedMutex::new(lock_order::COMPACTION, CompactorState::default()),
             waiters: AtomicUsize::new(0),
-            schedule: Schedule::new(any_purged),
-            closing_thread: OnceLock::new(),
+            schedule: Schedule::new(metadata.read().any_purged()),
         }
     }
 
@@ -112,15 +131,229 @@ impl Compactor {
         self.state.try_lock().map(deferred::defer_while)
     }
 
-    /// Calls [`Compaction::merge_small_segments`], unless another compaction is running. Sealing the next
+    /// Calls [`merge_small_run`](Self::merge_small_run), unless another compaction is running. Sealing the next
     /// segment triggers another attempt.
-    pub(crate) fn merge_small_segments(&self, log: &LogInner, may_checkpoint: bool) -> Result<()> {
-        if log.appender.is_volume_full() {
+    pub(crate) fn merge_small_segments(&self, may_checkpoint: bool) -> Result<()> {
+        if self.appender.is_volume_full() {
             // Control-only segments could no longer be freed once they are merged with live records.
             return Ok(());
         }
         let Some(mut state) = self.try_lock() else { return Ok(()) };
-        Compaction { log }.merge_small_segments(&mut state, may_checkpoint)
+        self.merge_small_run(&mut state, may_checkpoint)
+    }
+
+    /// Reclaims disk space after a purge, a stream deletion, a retention round or a segment roll.
+    ///
+    /// Segments without live records are freed immediately. Partly dead segments are left to background
+    /// compaction unless the volume is nearly full.
+    pub(crate) fn reclaim_space(&self) -> Result<()> {
+        self.request_pass();
+        self.reclaimer.free_dead_segments()?;
+        if self.reclaimer.is_urgent() {
+            self.reclaim_now()?;
+        }
+        self.store.reserve.refill();
+        Ok(())
+    }
+
+    /// Implements [`Log::compact`](crate::Log::compact).
+    pub(crate) fn compact(&self, options: &CompactOptions) -> Result<CompactReport> {
+        options.validate()?;
+        self.appender.check_running()?;
+        let bytes_before = total_file_bytes(&self.store)?;
+        let policy = Manual { segment_bytes: self.options.segment_bytes };
+        let mut pass = Pass::new(self, *options, policy);
+        {
+            let (storage, allocator) = (self.store.storage(), &self.store.allocator);
+            // A recycled file would keep purged records on disk.
+            let _recycling_guard = allocator.recycled.suspend(storage);
+            allocator.remove_recycled(storage)?;
+            // The pool ignores failures to delete its files.
+            files_of_kind(self.store.storage(), FileKind::Recycled)?
+                .iter()
+                .try_for_each(|name| file_ops::remove(storage, name))?;
+            loop {
+                let plan = pass.plan()?;
+                if pass.execute(&plan)? {
+                    break;
+                }
+            }
+            // Publishing the purges may have started a new segment, which allows the previous one to be freed.
+            let _compaction_guard = pass.lock()?;
+            pass.report.freed += self.free_dead_segments()?;
+        }
+        let corrupt_segments = pass.corrupt.values().map(Error::to_string).collect();
+        let mut report = CompactReport { bytes_before, corrupt_segments, ..pass.report };
+        report.quarantined = files_of_kind(self.store.storage(), FileKind::Quarantined)?;
+        if options.remove_quarantined {
+            report.removed_quarantined = std::mem::take(&mut report.quarantined);
+            report
+                .removed_quarantined
+                .iter()
+                .try_for_each(|name| file_ops::remove(self.store.storage(), name))?;
+        }
+        report.bytes_after = total_file_bytes(&self.store)?;
+        Ok(report)
+    }
+
+    fn live_ranges(&self) -> LiveRangesByStream {
+        self.metadata.read().all_live_ranges().collect()
+    }
+
+    /// Returns the segment that covers exactly `range`, or `None` if it has been freed or merged.
+    fn find_segment(&self, range: SegmentRange) -> Option<Arc<Segment>> {
+        let segments = self.store.segments();
+        let index = segments.binary_search_by_key(&range.base, |segment| segment.base()).ok()?;
+        segments.get(index).filter(|segment| segment.end_seq() == range.end).cloned()
+    }
+
+    /// Merges the newest small segments, if there are enough of them, without dropping any records.
+    ///
+    /// `may_checkpoint` allows writing the required checkpoints, which are missing if earlier sessions were
+    /// killed before they wrote one.
+    fn merge_small_run(&self, state: &mut CompactorState, may_checkpoint: bool) -> Result<()> {
+        state.remove_obsolete_files(self.store.storage())?;
+        let segments = self.store.segments();
+        let scan_base = self.checkpointer.min_scan_base();
+        let (sealed, uncheckpointed) =
+            segments.split_at(segments.partition_point(|segment| segment.base() < scan_base));
+        if may_checkpoint && uncheckpointed.len() > picker::MERGE_FANOUT {
+            let sealed = segments.get(..segments.len() - 1).unwrap_or_default();
+            if let Some(last) = self.find_small_run(sealed)?.and_then(|run| run.last()) {
+                self.checkpointer.advance_past(last.base())?;
+                return self.merge_small_run(state, false);
+            }
+        }
+        let Some(run) = self.find_small_run(sealed)? else { return Ok(()) };
+        match self.merge(state, run, RecordFilter::All, &mut |_| Ok(())) {
+            // Readers and `verify` report the corruption.
+            Err(error) if error.is_corruption() => Ok(()),
+            result => result.map(drop),
+        }
+    }
+
+    /// Returns the suffix of `sealed` that is worth merging, if any.
+    fn find_small_run<'s>(&self, sealed: &'s [Arc<Segment>]) -> Result<Option<&'s [Arc<Segment>]>> {
+        let size = |index: usize| sealed.get(index).map_or(Ok(u64::MAX), |segment| self.file_bytes(segment));
+        match picker::pick_small_segments(&segment_ranges(sealed), self.options.segment_bytes, size) {
+            // A segment was freed concurrently. Sealing the next segment triggers another attempt.
+            Err(error) if error.is_not_found() => Ok(None),
+            result => Ok(result?.and_then(|run| sealed.get(run))),
+        }
+    }
+
+    /// Rolls over to a new segment if the last one has enough garbage. The last segment cannot be rewritten,
+    /// because it receives appends and recovery has to scan it.
+    fn seal_last(&self, options: &CompactOptions) -> Result<()> {
+        let segments = self.store.segments();
+        let live_ranges = self.live_ranges();
+        let Some(last) = segments.last().filter(|last| !last.is_empty() && !live_ranges.is_empty()) else {
+            return Ok(());
+        };
+        match Candidate::analyze(self.store.storage(), last, &live_ranges) {
+            Ok(candidate) if candidate.should_seal(options) => self.repeat_purge_record(true),
+            Ok(_) | Err(Error::Corrupt(_)) => Ok(()),
+            // The segment was freed concurrently, so it is no longer the last one.
+            Err(error) if error.is_not_found() => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Makes all purges durable and visible to followers before the purged records disappear.
+    fn publish_purges(&self) -> Result<()> {
+        if self.appender.syncs_each_group() {
+            // Followers only apply a control record once a later frame proves that it is durable.
+            self.repeat_purge_record(false)?;
+        }
+        self.appender.sync_all()?;
+        self.appender.check_running()
+    }
+
+    /// Appends a no-op frame by repeating an existing purge record.
+    fn repeat_purge_record(&self, in_next_segment: bool) -> Result<()> {
+        let purge_point = self.metadata.read().purge_points().next();
+        let Some((stream, upto)) = purge_point else { return Ok(()) };
+        self.appender.commit_controls(&[Control::Purge { stream, upto }], in_next_segment).map(drop)
+    }
+
+    /// Frees the segments that have no live records and returns their number.
+    fn free_dead_segments(&self) -> Result<u64> {
+        let before = self.store.segments();
+        self.reclaimer.free_dead_segments()?;
+        Ok(before.iter().filter(|segment| segment.is_freed()).count() as u64)
+    }
+
+    /// Replaces adjacent segments with one new segment (steps 2 to 4) and returns it. Returns `None` if they
+    /// have changed or recovery may still need to scan them.
+    fn merge(
+        &self,
+        state: &mut CompactorState,
+        segments: &[Arc<Segment>],
+        filter: RecordFilter<'_>,
+        after_chunk: &mut dyn FnMut(u64) -> Result<()>,
+    ) -> Result<Option<Arc<Segment>>> {
+        let (Some(first), Some(last)) = (segments.first(), segments.last()) else { return Ok(None) };
+        if self.checkpointer.min_scan_base() <= last.base() {
+            return Ok(None);
+        }
+        self.check_writable()?;
+        let file =
+            match copy_segments(self.store.context.files(), &segment_ranges(segments), filter, after_chunk) {
+                // The segment was freed concurrently.
+                Err(error) if error.is_not_found() => return Ok(None),
+                file => file?,
+            };
+        let merged = Arc::new(Segment::sealed(&self.store.context, first.base(), last.end_seq()));
+        if !self.replace(segments, &merged, file)? {
+            return Ok(None);
+        }
+        state.analyzed.remove(&first.base());
+        for base in segments.iter().skip(1).map(|segment| segment.base()) {
+            state.obsolete_files.extend([names::index(base), names::segment(base)]);
+        }
+        state.remove_obsolete_files(self.store.storage())?;
+        merged.store_index()?;
+        telemetry::compacted_segments(segments.len() as u64);
+        event!(DEBUG, "compacted segments", log = self.store.storage().name(), into = merged.name());
+        Ok(Some(merged))
+    }
+
+    fn file_bytes(&self, segment: &Segment) -> Result<u64> {
+        file_ops::size_by_name(self.store.storage(), segment.name())
+    }
+
+    /// Durably renames `file` over the first segment and updates the segment list (step 3).
+    fn replace(
+        &self,
+        segments: &[Arc<Segment>],
+        merged: &Arc<Segment>,
+        file: AtomicFile<'_>,
+    ) -> Result<bool> {
+        let _reclaim_guard = self.reclaimer.lock();
+        self.check_writable()?;
+        let current = self.store.segments();
+        // A freed segment can still be in the list. Recovery would treat a file with its name as freed too.
+        let is_current = |segment: &Arc<Segment>| {
+            !self.metadata.read().is_freed(segment.base())
+                && current.iter().any(|other| Arc::ptr_eq(other, segment))
+        };
+        if !segments.iter().all(is_current) {
+            return Ok(false);
+        }
+        file.commit_synced()?;
+        // Poison the log on failure, because later directory syncs could succeed without persisting anything.
+        file_ops::sync_directory(self.store.storage()).map_err(|e| self.appender.poison(e))?;
+        self.store.segments.replace_merged(segments, merged);
+        segments.iter().for_each(|segment| segment.set_replaced());
+        Ok(true)
+    }
+
+    /// Checks that the log still holds the directory lock and is not poisoned. This succeeds during shutdown.
+    fn check_writable(&self) -> Result<()> {
+        match &self.appender.lock_for_maintenance()?.stopped {
+            Some(error @ Error::Poisoned(_)) => Err(error.clone()),
+            _ => Ok(()),
+        }
     }
 }
 
@@ -151,7 +384,7 @@ trait Policy {
     fn after_rewrite(&mut self, _group: &[Candidate], _merged: &Segment) {}
 }
 
-/// The policy of [`Log::compact`], which rewrites every segment that meets the thresholds without pausing.
+/// The policy of [`Log::compact`](crate::Log::compact), which rewrites every segment that meets the thresholds without pausing.
 struct Manual {
     segment_bytes: u64,
 }
@@ -175,7 +408,7 @@ struct Plan {
 /// Commit callbacks are deferred while the compaction lock is held. The lock is therefore released after
 /// committing anything and before analyzing or copying, which can take long.
 struct Pass<'a, P> {
-    compaction: Compaction<'a>,
+    compactor: &'a Compactor,
     options: CompactOptions,
     policy: P,
     report: CompactReport,
@@ -184,43 +417,43 @@ struct Pass<'a, P> {
 }
 
 impl<'a, P: Policy> Pass<'a, P> {
-    fn new(compaction: Compaction<'a>, options: CompactOptions, policy: P) -> Self {
-        Pass { compaction, options, policy, report: CompactReport::default(), corrupt: BTreeMap::new() }
+    fn new(compactor: &'a Compactor, options: CompactOptions, policy: P) -> Self {
+        Pass { compactor, options, policy, report: CompactReport::default(), corrupt: BTreeMap::new() }
     }
 
     /// Acquires the compaction lock, which also keeps the log from closing. A background pass fails with
     /// [`Error::Cancelled`] instead of waiting.
     fn lock(&self) -> Result<DeferMutexGuard<'a, CompactorState>> {
-        let log = self.compaction.log;
-        let state = if P::IS_FOREGROUND { Some(log.compactor.lock()) } else { log.compactor.try_lock() };
-        log.check_open()?;
+        let compactor = self.compactor;
+        let state = if P::IS_FOREGROUND { Some(compactor.lock()) } else { compactor.try_lock() };
+        compactor.appender.check_open()?;
         state.ok_or(Error::Cancelled)
     }
 
     fn after_chunk(&mut self, read_bytes: u64) -> Result<()> {
         self.policy.after_chunk(read_bytes)?;
-        self.compaction.log.check_open()
+        self.compactor.appender.check_open()
     }
 
     /// Picks the segments to rewrite and performs step 1 of the module documentation.
     fn plan(&mut self) -> Result<Plan> {
-        let log = self.compaction.log;
+        let compactor = self.compactor;
         {
             let mut state = self.lock()?;
-            state.remove_obsolete_files(log.storage())?;
+            state.remove_obsolete_files(compactor.store.storage())?;
             if P::IS_FOREGROUND {
-                self.compaction.seal_last(&self.options)?;
-            } else if !log.metadata.read().any_purged() {
+                compactor.seal_last(&self.options)?;
+            } else if !compactor.metadata.read().any_purged() {
                 return Ok(Plan { groups: Vec::new(), live_ranges: HashMap::new() });
             }
-            self.report.freed += self.compaction.free_dead_segments()?;
+            self.report.freed += compactor.free_dead_segments()?;
         }
         let mut state = self.lock()?;
         let candidates = self.analyze(&mut state)?;
         let groups = self.policy.pick(&candidates, &self.options);
         if let Some(last) = groups.iter().flatten().map(|candidate| candidate.range.base).max() {
-            log.checkpointer.advance_past(log, last)?;
-            self.compaction.publish_purges()?;
+            compactor.checkpointer.advance_past(last)?;
+            compactor.publish_purges()?;
         }
         Ok(Plan { groups, live_ranges: state.live_ranges.clone() })
     }
@@ -228,13 +461,13 @@ impl<'a, P: Policy> Pass<'a, P> {
     /// Returns the space usage of the intact sealed segments. A background pass reuses earlier results until
     /// the next purge.
     fn analyze(&mut self, state: &mut CompactorState) -> Result<Vec<Candidate>> {
-        let log = self.compaction.log;
-        let live_ranges = self.compaction.live_ranges();
+        let compactor = self.compactor;
+        let live_ranges = compactor.live_ranges();
         if P::IS_FOREGROUND || live_ranges != state.live_ranges {
             state.analyzed.clear();
             state.live_ranges = live_ranges;
         }
-        let ranges = segment_ranges(&log.segments());
+        let ranges = segment_ranges(&compactor.store.segments());
         let sealed = ranges.split_last().map_or(&[][..], |(_, sealed)| sealed);
         let find = |base: u64| sealed.get(sealed.binary_search_by_key(&base, |range| range.base).ok()?);
         self.corrupt.retain(|base, _| find(*base).is_some());
@@ -244,8 +477,8 @@ impl<'a, P: Policy> Pass<'a, P> {
                 continue;
             }
             // Holding on to the segments during a pause would keep freed ones from being recycled.
-            let Some(segment) = self.compaction.find_segment(*range) else { continue };
-            match Candidate::analyze(log.storage(), &segment, &state.live_ranges) {
+            let Some(segment) = compactor.find_segment(*range) else { continue };
+            match Candidate::analyze(compactor.store.storage(), &segment, &state.live_ranges) {
                 Ok(candidate) => drop(state.analyzed.insert(range.base, candidate)),
                 // The segment was freed concurrently.
                 Err(error) if error.is_not_found() => {}
@@ -278,11 +511,11 @@ impl<'a, P: Policy> Pass<'a, P> {
         group: &[Candidate],
         filter: RecordFilter<'_>,
     ) -> Result<bool> {
-        let compaction = self.compaction;
-        let segments = group.iter().map(|candidate| compaction.find_segment(candidate.range));
+        let compactor = self.compactor;
+        let segments = group.iter().map(|candidate| compactor.find_segment(candidate.range));
         let Some(segments) = segments.collect::<Option<Vec<_>>>() else { return Ok(false) };
-        let mut merge = || compaction.merge(state, &segments, filter, &mut |bytes| self.after_chunk(bytes));
-        let result = if P::IS_FOREGROUND { compaction.log.reserve.with_fallback(merge) } else { merge() };
+        let mut merge = || compactor.merge(state, &segments, filter, &mut |bytes| self.after_chunk(bytes));
+        let result = if P::IS_FOREGROUND { compactor.store.reserve.with_fallback(merge) } else { merge() };
         match (result, group) {
             (Ok(Some(merged)), _) => {
                 self.report.rewritten += group.len() as u64;
@@ -308,227 +541,21 @@ impl<'a, P: Policy> Pass<'a, P> {
     }
 }
 
-/// The operations that a compaction performs on the log.
-#[derive(Clone, Copy)]
-struct Compaction<'a> {
-    log: &'a LogInner,
-}
-
-impl Compaction<'_> {
-    fn live_ranges(&self) -> LiveRangesByStream {
-        self.log.metadata.read().all_live_ranges().collect()
-    }
-
-    /// Returns the segment that covers exactly `range`, or `None` if it has been freed or merged.
-    fn find_segment(&self, range: SegmentRange) -> Option<Arc<Segment>> {
-        let segments = self.log.segments();
-        let index = segments.binary_search_by_key(&range.base, |segment| segment.base()).ok()?;
-        segments.get(index).filter(|segment| segment.end_seq() == range.end).cloned()
-    }
-
-    /// Merges the newest small segments, if there are enough of them, without dropping any records.
-    ///
-    /// `may_checkpoint` allows writing the required checkpoints, which are missing if earlier sessions were
-    /// killed before they wrote one.
-    fn merge_small_segments(&self, state: &mut CompactorState, may_checkpoint: bool) -> Result<()> {
-        state.remove_obsolete_files(self.log.storage())?;
-        let segments = self.log.segments();
-        let scan_base = self.log.checkpointer.min_scan_base();
-        let (sealed, uncheckpointed) =
-            segments.split_at(segments.partition_point(|segment| segment.base() < scan_base));
-        if may_checkpoint && uncheckpointed.len() > picker::MERGE_FANOUT {
-            let sealed = segments.get(..segments.len() - 1).unwrap_or_default();
-            if let Some(last) = self.find_small_run(sealed)?.and_then(|run| run.last()) {
-                self.log.checkpointer.advance_past(self.log, last.base())?;
-                return self.merge_small_segments(state, false);
-            }
-        }
-        let Some(run) = self.find_small_run(sealed)? else { return Ok(()) };
-        match self.merge(state, run, RecordFilter::All, &mut |_| Ok(())) {
-            // Readers and `verify` report the corruption.
-            Err(error) if error.is_corruption() => Ok(()),
-            result => result.map(drop),
-        }
-    }
-
-    /// Returns the suffix of `sealed` that is worth merging, if any.
-    fn find_small_run<'s>(&self, sealed: &'s [Arc<Segment>]) -> Result<Option<&'s [Arc<Segment>]>> {
-        let size = |index: usize| sealed.get(index).map_or(Ok(u64::MAX), |segment| self.file_bytes(segment));
-        match picker::pick_small_segments(&segment_ranges(sealed), self.log.options.segment_bytes, size) {
-            // A segment was freed concurrently. Sealing the next segment triggers another attempt.
-            Err(error) if error.is_not_found() => Ok(None),
-            result => Ok(result?.and_then(|run| sealed.get(run))),
-        }
-    }
-
-    /// Rolls over to a new segment if the last one has enough garbage. The last segment cannot be rewritten,
-    /// because it receives appends and recovery has to scan it.
-    fn seal_last(&self, options: &CompactOptions) -> Result<()> {
-        let segments = self.log.segments();
-        let live_ranges = self.live_ranges();
-        let Some(last) = segments.last().filter(|last| !last.is_empty() && !live_ranges.is_empty()) else {
-            return Ok(());
-        };
-        match Candidate::analyze(self.log.storage(), last, &live_ranges) {
-            Ok(candidate) if candidate.should_seal(options) => self.repeat_purge_record(true),
-            Ok(_) | Err(Error::Corrupt(_)) => Ok(()),
-            // The segment was freed concurrently, so it is no longer the last one.
-            Err(error) if error.is_not_found() => Ok(()),
-            Err(error) => Err(error),
-        }
-    }
-
-    /// Makes all purges durable and visible to followers before the purged records disappear.
-    fn publish_purges(&self) -> Result<()> {
-        if self.log.appender.syncs_each_group() {
-            // Followers only apply a control record once a later frame proves that it is durable.
-            self.repeat_purge_record(false)?;
-        }
-        self.log.appender.sync_all()?;
-        self.log.appender.check_running()
-    }
-
-    /// Appends a no-op frame by repeating an existing purge record.
-    fn repeat_purge_record(&self, in_next_segment: bool) -> Result<()> {
-        let purge_point = self.log.metadata.read().purge_points().next();
-        let Some((stream, upto)) = purge_point else { return Ok(()) };
-        self.log.appender.commit_controls(&[Control::Purge { stream, upto }], in_next_segment).map(drop)
-    }
-
-    /// Frees the segments that have no live records and returns their number.
-    fn free_dead_segments(&self) -> Result<u64> {
-        let before = self.log.segments();
-        self.log.reclaimer.free_dead_segments(self.log)?;
-        Ok(before.iter().filter(|segment| segment.is_freed()).count() as u64)
-    }
-
-    /// Replaces adjacent segments with one new segment (steps 2 to 4) and returns it. Returns `None` if they
-    /// have changed or recovery may still need to scan them.
-    fn merge(
-        &self,
-        state: &mut CompactorState,
-        segments: &[Arc<Segment>],
-        filter: RecordFilter<'_>,
-        after_chunk: &mut dyn FnMut(u64) -> Result<()>,
-    ) -> Result<Option<Arc<Segment>>> {
-        let (Some(first), Some(last)) = (segments.first(), segments.last()) else { return Ok(None) };
-        if self.log.checkpointer.min_scan_base() <= last.base() {
-            return Ok(None);
-        }
-        self.check_writable()?;
-        let file =
-            match copy_segments(self.log.context.files(), &segment_ranges(segments), filter, after_chunk) {
-                // The segment was freed concurrently.
-                Err(error) if error.is_not_found() => return Ok(None),
-                file => file?,
-            };
-        let merged = Arc::new(Segment::sealed(&self.log.context, first.base(), last.end_seq()));
-        if !self.replace(segments, &merged, file)? {
-            return Ok(None);
-        }
-        state.analyzed.remove(&first.base());
-        for base in segments.iter().skip(1).map(|segment| segment.base()) {
-            state.obsolete_files.extend([names::index(base), names::segment(base)]);
-        }
-        state.remove_obsolete_files(self.log.storage())?;
-        merged.store_index()?;
-        telemetry::compacted_segments(segments.len() as u64);
-        event!(DEBUG, "compacted segments", log = self.log.storage().name(), into = merged.name());
-        Ok(Some(merged))
-    }
-
-    fn file_bytes(&self, segment: &Segment) -> Result<u64> {
-        file_ops::size_by_name(self.log.storage(), segment.name())
-    }
-
-    /// Durably renames `file` over the first segment and updates the segment list (step 3).
-    fn replace(
-        &self,
-        segments: &[Arc<Segment>],
-        merged: &Arc<Segment>,
-        file: AtomicFile<'_>,
-    ) -> Result<bool> {
-        let _reclaim_guard = self.log.reclaimer.lock();
-        self.check_writable()?;
-        let current = self.log.segments();
-        // A freed segment can still be in the list. Recovery would treat a file with its name as freed too.
-        let is_current = |segment: &Arc<Segment>| {
-            !self.log.metadata.read().is_freed(segment.base())
-                && current.iter().any(|other| Arc::ptr_eq(other, segment))
-        };
-        if !segments.iter().all(is_current) {
-            return Ok(false);
-        }
-        file.commit_synced()?;
-        // Poison the log on failure, because later directory syncs could succeed without persisting anything.
-        file_ops::sync_directory(self.log.storage()).map_err(|e| self.log.appender.poison(e))?;
-        self.log.segments.replace_merged(segments, merged);
-        segments.iter().for_each(|segment| segment.set_replaced());
-        Ok(true)
-    }
-
-    /// Checks that the log still holds the directory lock and is not poisoned. This succeeds during shutdown.
-    fn check_writable(&self) -> Result<()> {
-        match &self.log.appender.lock_for_maintenance()?.stopped {
-            Some(error @ Error::Poisoned(_)) => Err(error.clone()),
-            _ => Ok(()),
-        }
-    }
-}
-
 fn segment_ranges(segments: &[Arc<Segment>]) -> Vec<SegmentRange> {
     segments.iter().map(|segment| SegmentRange { base: segment.base(), end: segment.end_seq() }).collect()
 }
 
-/// Implements [`Log::compact`].
-pub(crate) fn compact(log: &Log, options: &CompactOptions) -> Result<CompactReport> {
-    options.validate()?;
-    let inner = log.inner();
-    inner.appender.check_running()?;
-    let bytes_before = total_file_bytes(inner)?;
-    let policy = Manual { segment_bytes: inner.options.segment_bytes };
-    let mut pass = Pass::new(Compaction { log: inner }, *options, policy);
-    {
-        let (storage, allocator) = (inner.storage(), &inner.allocator);
-        // A recycled file would keep purged records on disk.
-        let _recycling_guard = allocator.recycled.suspend(storage);
-        allocator.remove_recycled(storage)?;
-        // The pool ignores failures to delete its files.
-        files_of_kind(inner, FileKind::Recycled)?
-            .iter()
-            .try_for_each(|name| file_ops::remove(storage, name))?;
-        loop {
-            let plan = pass.plan()?;
-            if pass.execute(&plan)? {
-                break;
-            }
-        }
-        // Publishing the purges may have started a new segment, which allows the previous one to be freed.
-        let _compaction_guard = pass.lock()?;
-        pass.report.freed += pass.compaction.free_dead_segments()?;
-    }
-    let corrupt_segments = pass.corrupt.values().map(Error::to_string).collect();
-    let mut report = CompactReport { bytes_before, corrupt_segments, ..pass.report };
-    report.quarantined = files_of_kind(inner, FileKind::Quarantined)?;
-    if options.remove_quarantined {
-        report.removed_quarantined = std::mem::take(&mut report.quarantined);
-        report.removed_quarantined.iter().try_for_each(|name| file_ops::remove(inner.storage(), name))?;
-    }
-    report.bytes_after = total_file_bytes(inner)?;
-    Ok(report)
-}
-
 /// Returns the total size of the log's files, excluding reserved and preallocated space.
-fn total_file_bytes(log: &LogInner) -> Result<u64> {
-    let (mut bytes, segments) = (0, log.segments());
+fn total_file_bytes(store: &SegmentStore) -> Result<u64> {
+    let (mut bytes, storage, segments) = (0, store.storage(), store.segments());
     let used: HashMap<_, _> =
         segments.iter().filter_map(|segment| Some((segment.name(), segment.end()?.position))).collect();
-    for file in listing::list_files(log.storage())?.iter().filter(|file| {
+    for file in listing::list_files(storage)?.iter().filter(|file| {
         !matches!(file.kind, FileKind::Foreign | FileKind::Reserve | FileKind::Spare | FileKind::Temporary)
             && file.is_file
     }) {
         // The file may have been removed since it was listed.
-        if let Some(handle) = file_ops::find(log.storage(), &file.name)? {
+        if let Some(handle) = file_ops::find(storage, &file.name)? {
             let size = file_ops::size(handle.as_ref(), &file.name)?;
             bytes += used.get(file.name.as_str()).map_or(size, |used| size.min(*used));
         }
@@ -537,12 +564,12 @@ fn total_file_bytes(log: &LogInner) -> Result<u64> {
 }
 
 /// Returns the names of the log's files of one kind.
-fn files_of_kind(log: &LogInner, kind: FileKind) -> Result<Vec<String>> {
-    let files = listing::list_files(log.storage())?.into_iter().filter(|file| file.kind == kind);
+fn files_of_kind(storage: &dyn Storage, kind: FileKind) -> Result<Vec<String>> {
+    let files = listing::list_files(storage)?.into_iter().filter(|file| file.kind == kind);
     Ok(files.map(|file| file.name).collect())
 }
 
-/// The result of [`Log::compact`].
+/// The result of [`Log::compact`](crate::Log::compact).
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct CompactReport {
@@ -579,6 +606,6 @@ pub struct CompactionStats {
     /// Number of bytes reclaimed.
     pub freed_bytes: u64,
     /// Number of dead bytes in sealed segments as of the last pass. This estimates the space that
-    /// [`Log::compact`] would reclaim.
+    /// [`Log::compact`](crate::Log::compact) would reclaim.
     pub dead_bytes: u64,
 }

@@ -8,10 +8,11 @@ use std::sync::Arc;
 use crate::error::{Error, Resource, Result};
 use crate::format::control::{Control, Fork, Point};
 use crate::ids::{LogOffset, StreamId};
-use crate::log::inner::LogInner;
+use crate::log::metadata::Metadata;
 use crate::log::metadata::cursors::check_cursor_count;
-use crate::log::metadata::purge::last_assigned_offset;
-use crate::log::{Log, Reader};
+use crate::log::read::reader::Reader;
+use crate::log::read::source::RecordSource;
+use crate::log::write::group_commit::Appender;
 
 /// The maximum number of cursors that a fork or gap can update, since all updates must fit in one frame.
 pub(super) const MAX_CURSORS_PER_FRAME: usize = 65_536;
@@ -19,44 +20,58 @@ pub(super) const MAX_CURSORS_PER_FRAME: usize = 65_536;
 /// The maximum number of ancestors of a fork, each of which needs a control record.
 const MAX_FORK_DEPTH: usize = 1_000;
 
-/// Implements [`Log::fork`].
-pub(crate) fn fork(log: &Log, source: StreamId, target: StreamId, from: LogOffset) -> Result<LogOffset> {
-    let inner = log.inner();
-    inner.appender.check_running()?;
-    let metadata = &inner.metadata;
+/// Implements [`Log::fork`](crate::Log::fork).
+pub(crate) fn fork(
+    metadata: &Metadata,
+    appender: &Appender,
+    records: &Arc<RecordSource>,
+    source: StreamId,
+    target: StreamId,
+    from: LogOffset,
+) -> Result<LogOffset> {
+    appender.check_running()?;
     let _guards = (metadata.lock_cursors_shared(), metadata.lock_purges());
     let has_cursors = metadata.read().slowest_cursor(&target).is_some();
-    if source == target || has_cursors || last_assigned_offset(inner, target) > 0 {
+    if source == target || has_cursors || appender.last_assigned_offset(target) > 0 {
         return Err(Error::StreamExists { stream: target });
     }
-    let start = fork_start(log, source, from)?;
-    let controls = fork_records(log, source, target, start)?;
-    let last_offset = commit_fork(inner, source, target, controls)?;
-    inner.appender.lock().sequencer.streams.mark_dirty(&target);
+    let start = fork_start(metadata, records, source, from)?;
+    let controls = fork_records(metadata, source, target, start)?;
+    let last_offset = commit_fork(appender, source, target, controls)?;
+    appender.lock().sequencer.streams.mark_dirty(&target);
     Ok(last_offset)
 }
 
 /// Returns the fork's initial purge point: the record before `from`, or the source's purge point if that is
 /// later.
-fn fork_start(log: &Log, stream: StreamId, from: LogOffset) -> Result<Point> {
-    let purge_point = log.inner().metadata.purge_point(stream);
+fn fork_start(
+    metadata: &Metadata,
+    records: &Arc<RecordSource>,
+    stream: StreamId,
+    from: LogOffset,
+) -> Result<Point> {
+    let purge_point = metadata.purge_point(stream);
     let last_offset = from.previous();
     if last_offset.0 <= purge_point.log_offset {
         return Ok(purge_point);
     }
-    let mut reader = Reader::for_stream(Arc::clone(log.inner()), stream, &(last_offset..=last_offset));
+    let mut reader = Reader::for_stream(Arc::clone(records), stream, &(last_offset..=last_offset));
     if let Some((seq, log_offset)) = reader.peek_position()? {
         return Ok(Point { seq, log_offset });
     }
-    let next = log.stream_stats(stream).map_or(LogOffset(1), |stats| stats.last_log_offset.next());
+    let next = records.stream_stats(stream).map_or(LogOffset(1), |stats| stats.last_log_offset.next());
     Err(Error::out_of_range("from", format_args!("at most {next} (the source's next log offset)"), from))
 }
 
 /// Returns the control records for the fork's purge point, its cursors and the parts that `source` inherited.
 ///
 /// The part for the source's own records is added later, under the write lock.
-fn fork_records(log: &Log, source: StreamId, target: StreamId, start: Point) -> Result<Vec<Control>> {
-    let metadata = &log.inner().metadata;
+fn fork_records(
+    metadata: &Metadata,
+    source: StreamId,
+    target: StreamId,
+    start: Point,
+) -> Result<Vec<Control>> {
     check_cursor_count(metadata)?;
     let state = metadata.read();
     Resource::StreamCursors.check(state.stream_cursors(&source).count(), MAX_CURSORS_PER_FRAME)?;
@@ -77,20 +92,20 @@ fn fork_records(log: &Log, source: StreamId, target: StreamId, start: Point) -> 
 
 /// Stages the fork and blocks until it is committed. Returns the last log offset that both streams share.
 fn commit_fork(
-    log: &LogInner,
+    appender: &Appender,
     source: StreamId,
     target: StreamId,
     controls: Vec<Control>,
 ) -> Result<LogOffset> {
-    let mut state = log.appender.lock_running()?;
+    let mut state = appender.lock_running()?;
     if state.target.volume_full {
         // A fork adds data, so it may not use the reserved disk space.
         drop(state);
-        state = log.appender.resume_appends(0)?;
+        state = appender.resume_appends(0)?;
     }
-    let stamp = log.appender.stamp();
-    let staged = state.stage_fork(source, target, controls, stamp, || log.appender.new_salt())?;
+    let stamp = appender.stamp();
+    let staged = state.stage_fork(source, target, controls, stamp, || appender.new_salt())?;
     let Some((last_offset, ticket)) = staged else { return Ok(LogOffset(0)) };
-    log.appender.request_witness(&mut state);
-    log.appender.commit(&ticket, state).map(|()| last_offset)
+    appender.request_witness(&mut state);
+    appender.commit(&ticket, state).map(|()| last_offset)
 }

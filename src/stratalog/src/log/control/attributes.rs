@@ -1,0 +1,57 @@
+//! Changing the attributes and names of streams.
+
+use crate::error::Result;
+use crate::ids::StreamId;
+use crate::log::maintenance::reclaim::Reclaimer;
+use crate::log::metadata::Metadata;
+use crate::log::metadata::attributes::{NAME_KEY, check_attribute, check_stream_name};
+use crate::log::write::group_commit::Appender;
+
+/// Durably sets an attribute of each of `streams`, or removes it if `value` is `None`.
+pub(crate) fn set(
+    metadata: &Metadata,
+    appender: &Appender,
+    reclaimer: &Reclaimer,
+    streams: &[StreamId],
+    key: &str,
+    value: Option<&[u8]>,
+) -> Result<()> {
+    check_attribute(key, value)?;
+    appender.check_running()?;
+    // Concurrent calls must not add more keys than a stream may have.
+    let guard = metadata.lock_purges();
+    commit(metadata, appender, streams, key, value)?;
+    drop(guard);
+    reclaimer.free_control_segments();
+    // Even an unchanged value may have been committed by another call that has yet to sync it.
+    appender.sync_all()
+}
+
+/// Stores the name of the stream [`StreamId::named(name)`](StreamId::named), unless it is a UUID.
+pub(crate) fn name_stream(
+    metadata: &Metadata,
+    appender: &Appender,
+    reclaimer: &Reclaimer,
+    name: &str,
+) -> Result<StreamId> {
+    check_stream_name(name)?;
+    appender.check_running()?;
+    let stream = StreamId::named(name);
+    if name.parse::<StreamId>().is_err() {
+        commit(metadata, appender, &[stream], NAME_KEY, Some(name.as_bytes()))?;
+        reclaimer.free_control_segments();
+    }
+    Ok(stream)
+}
+
+/// Commits a change to each stream whose attribute has another value.
+fn commit(
+    metadata: &Metadata,
+    appender: &Appender,
+    streams: &[StreamId],
+    key: &str,
+    value: Option<&[u8]>,
+) -> Result<()> {
+    let controls = metadata.read().attributes().plan(streams, key, value)?;
+    if controls.is_empty() { Ok(()) } else { appender.commit_controls(&controls, false).map(drop) }
+}

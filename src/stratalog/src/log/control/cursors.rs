@@ -1,0 +1,132 @@
+//! Advancing, rolling back and removing cursors.
+
+use std::sync::Arc;
+
+use crate::error::{Error, Result};
+use crate::format::control::{Control, Point};
+use crate::ids::{SeqId, StreamId};
+use crate::log::maintenance::reclaim::Reclaimer;
+use crate::log::metadata::Metadata;
+use crate::log::metadata::cursors::{
+    Cursor, CursorState, CursorUpdate, check_cursor_count, check_cursor_name,
+};
+use crate::log::read::lookup::log_offset_at;
+use crate::log::read::source::RecordSource;
+use crate::log::write::group_commit::Appender;
+
+/// Updates cursors, provided that they have the expected generation.
+#[derive(Debug)]
+pub(crate) struct Cursors {
+    pub(crate) metadata: Arc<Metadata>,
+    pub(crate) appender: Arc<Appender>,
+    pub(crate) source: Arc<RecordSource>,
+    pub(crate) reclaimer: Arc<Reclaimer>,
+}
+
+impl Cursors {
+    pub(crate) fn state(&self, stream: StreamId, name: &str) -> CursorState {
+        to_state(stream, name, read_cursor(&self.metadata, stream, name))
+    }
+
+    /// Applies `update`, or fails with [`Error::CursorReset`] if the cursor has a different generation.
+    pub(crate) fn update(
+        &self,
+        stream: StreamId,
+        name: &str,
+        update: CursorUpdate,
+        generation: u64,
+    ) -> Result<CursorState> {
+        let stored = match update {
+            CursorUpdate::Advance(seq_id) => self.advance(stream, name, seq_id, generation),
+            CursorUpdate::Rollback(seq_id) => self.rollback(stream, name, seq_id, generation),
+            CursorUpdate::Drop => self.remove(stream, name, generation),
+        }?;
+        self.reclaimer.free_control_segments();
+        Ok(to_state(stream, name, stored))
+    }
+
+    fn advance(&self, stream: StreamId, name: &str, to: SeqId, expected: u64) -> Result<Stored> {
+        let metadata = &*self.metadata;
+        self.check_update(name, to)?;
+        let _cursor_guard = metadata.lock_cursors_shared();
+        let (current, generation) = check_generation(metadata, stream, name, expected)?;
+        // A concurrent purge must not miss a new cursor. Read it again after taking the lock.
+        let _purge_guard = current.is_none().then(|| metadata.lock_purges());
+        match metadata.cursor(stream, name) {
+            Some(current) if to.0 < current.seq => {
+                return Err(Error::cursor_direction(stream, name, SeqId(current.seq), to));
+            }
+            Some(current) if to.0 == current.seq => return Ok((Some(current), generation)),
+            Some(_) => {}
+            None => check_cursor_count(metadata)?,
+        }
+        // Retention may have purged past the cursor.
+        metadata.check_not_purged(stream, to)?;
+        let to = Point { seq: to.0, log_offset: log_offset_at(&self.source, stream, to)? };
+        self.appender.commit_control(Control::Advance { stream, name: name.to_owned(), to, generation })?;
+        Ok(read_cursor(metadata, stream, name))
+    }
+
+    fn rollback(&self, stream: StreamId, name: &str, to: SeqId, expected: u64) -> Result<Stored> {
+        let metadata = &*self.metadata;
+        self.check_update(name, to)?;
+        let _guards = (metadata.lock_cursors_exclusive(), metadata.lock_purges());
+        let (current, _) = check_generation(metadata, stream, name, expected)?;
+        let current = current.ok_or_else(|| Error::CursorNotFound { stream, name: name.to_owned() })?;
+        let to = if to.0 > current.seq {
+            return Err(Error::cursor_direction(stream, name, SeqId(current.seq), to));
+        } else if to.0 == current.seq {
+            current
+        } else {
+            metadata.check_not_purged(stream, to)?;
+            Point { seq: to.0, log_offset: log_offset_at(&self.source, stream, to)? }
+        };
+        let generation = metadata.generations.next();
+        self.appender.commit_control(Control::Rollback { stream, name: name.to_owned(), to, generation })?;
+        self.appender.lock().sequencer.streams.mark_dirty(&stream);
+        Ok((Some(to), generation))
+    }
+
+    fn remove(&self, stream: StreamId, name: &str, expected: u64) -> Result<Stored> {
+        let metadata = &*self.metadata;
+        self.appender.check_running()?;
+        let _guard = metadata.lock_cursors_exclusive();
+        let (current, _) = check_generation(metadata, stream, name, expected)?;
+        metadata.generations.renew_missing(stream);
+        if current.is_some() {
+            self.appender.commit_control(Control::Drop { stream, name: name.to_owned() })?;
+            self.appender.lock().sequencer.streams.mark_dirty(&stream);
+        }
+        Ok((current, metadata.generations.of_missing(stream)))
+    }
+
+    fn check_update(&self, name: &str, seq_id: SeqId) -> Result<()> {
+        self.appender.check_running()?;
+        check_cursor_name(name)?;
+        self.source.check_committed(seq_id)
+    }
+}
+
+/// A cursor's position, if it exists, and its generation.
+type Stored = (Option<Point>, u32);
+
+fn to_state(stream: StreamId, name: &str, (point, generation): Stored) -> CursorState {
+    let cursor = point.map(|point| Cursor::from_point(stream, name, point));
+    CursorState { cursor, generation: generation.into() }
+}
+
+fn read_cursor(metadata: &Metadata, stream: StreamId, name: &str) -> Stored {
+    let state = metadata.read();
+    let generation = state.cursor_generation(&stream, name);
+    (state.cursor(&stream, name), generation.unwrap_or_else(|| metadata.generations.of_missing(stream)))
+}
+
+/// Reads a cursor, which must have the `expected` generation. The caller must hold the cursor lock.
+fn check_generation(metadata: &Metadata, stream: StreamId, name: &str, expected: u64) -> Result<Stored> {
+    let (point, generation) = read_cursor(metadata, stream, name);
+    if u64::from(generation) == expected {
+        Ok((point, generation))
+    } else {
+        Err(Error::cursor_reset(stream, name))
+    }
+}

@@ -1,0 +1,98 @@
+//! Purging and deleting streams. This hides records; [reclamation](crate::log::maintenance::reclaim) then frees the segments without live
+//! records.
+
+use std::sync::Arc;
+
+use crate::error::{Error, Result};
+use crate::format::control::{Control, Point};
+use crate::ids::{SeqId, StreamId};
+use crate::log::files::SegmentStore;
+use crate::log::maintenance::compaction::Compactor;
+use crate::log::metadata::Metadata;
+use crate::log::metadata::PurgePoint;
+use crate::log::read::lookup::{log_offset_at, purge_record};
+use crate::log::read::source::RecordSource;
+use crate::log::write::group_commit::Appender;
+use crate::telemetry::event;
+
+/// Commits purges and deletions, and reclaims their space.
+#[derive(Debug)]
+pub(crate) struct Purger {
+    pub(crate) store: Arc<SegmentStore>,
+    pub(crate) metadata: Arc<Metadata>,
+    pub(crate) appender: Arc<Appender>,
+    pub(crate) source: Arc<RecordSource>,
+    pub(crate) compactor: Arc<Compactor>,
+}
+
+impl Purger {
+    /// Implements [`Log::purge`](crate::Log::purge).
+    pub(crate) fn purge(&self, stream: StreamId, upto: SeqId) -> Result<PurgePoint> {
+        self.appender.check_running()?;
+        self.source.check_committed(upto)?;
+        let guard = self.metadata.lock_purges();
+        let slowest =
+            self.metadata.read().slowest_cursor(&stream).map(|(name, point)| (name.to_owned(), point));
+        if let Some((cursor, point)) = slowest.filter(|(_, point)| point.seq < upto.0) {
+            return Err(Error::BlockedByCursor {
+                stream,
+                cursor,
+                current: SeqId(point.seq),
+                requested: upto,
+            });
+        }
+        if self.metadata.purge_point(stream).seq < upto.0 {
+            let log_offset = log_offset_at(&self.source, stream, upto)?;
+            self.write_purge(stream, Point { seq: upto.0, log_offset })?;
+        }
+        drop(guard);
+        self.compactor.reclaim_space()?;
+        Ok(PurgePoint::from_point(self.metadata.purge_point(stream)))
+    }
+
+    /// Implements [`Log::purge_consumed`](crate::Log::purge_consumed).
+    pub(crate) fn purge_consumed(&self, stream: StreamId) -> Result<Option<PurgePoint>> {
+        self.appender.check_running()?;
+        let guard = self.metadata.lock_purges();
+        let slowest = self.metadata.read().slowest_cursor(&stream).map(|(_, point)| point);
+        let Some(slowest) = slowest else { return Ok(None) };
+        self.write_purge(stream, slowest)?;
+        drop(guard);
+        self.compactor.reclaim_space()?;
+        Ok(Some(PurgePoint::from_point(self.metadata.purge_point(stream))))
+    }
+
+    /// Implements [`Log::delete_stream`](crate::Log::delete_stream).
+    pub(crate) fn delete_stream(&self, stream: StreamId) -> Result<()> {
+        self.appender.check_running()?;
+        let guard = (self.metadata.lock_cursors_exclusive(), self.metadata.lock_purges());
+        let has_records =
+            self.appender.last_assigned_offset(stream) > self.metadata.purge_point(stream).log_offset;
+        let has_cursors = self.metadata.read().slowest_cursor(&stream).is_some();
+        let has_attributes = self.metadata.read().attributes().contains_stream(stream);
+        self.metadata.generations.renew_missing(stream);
+        if has_records || has_cursors || has_attributes {
+            // `upto` is filled in under the write lock, so that it covers concurrent appends.
+            let delete = Control::Delete { stream, upto: Point::default() };
+            self.appender.commit_control(delete)?;
+            event!(INFO, "deleted a stream", log = self.store.storage().name(), id = stream);
+        }
+        drop(guard);
+        self.metadata.claims.release(stream);
+        self.compactor.reclaim_space()
+    }
+
+    fn write_purge(&self, stream: StreamId, upto: Point) -> Result<()> {
+        if let Some(purge) = purge_record(&self.source, stream, upto)? {
+            self.appender.commit_control(purge)?;
+            event!(
+                DEBUG,
+                "purged a stream",
+                log = self.store.storage().name(),
+                id = stream,
+                upto = upto.log_offset
+            );
+        }
+        Ok(())
+    }
+}

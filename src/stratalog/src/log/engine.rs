@@ -1,0 +1,249 @@
+//! Assembles the components of an open log, and starts and stops them.
+
+use std::sync::{Arc, OnceLock};
+
+use crate::error::{Error, Result};
+use crate::format::origin::OriginFile;
+use crate::ids::SeqId;
+use crate::log::control::cursors::Cursors;
+use crate::log::control::gap::GapWriter;
+use crate::log::control::purge::Purger;
+use crate::log::deferred;
+use crate::log::files::SegmentStore;
+use crate::log::maintenance::Scheduler;
+use crate::log::maintenance::checkpoint::Checkpointer;
+use crate::log::maintenance::compaction::Compactor;
+use crate::log::maintenance::reclaim::Reclaimer;
+use crate::log::maintenance::retention::RetentionEnforcer;
+use crate::log::metadata::Metadata;
+use crate::log::notify::{CheckpointTrigger, MaintenanceSignal, Signals};
+use crate::log::read::source::RecordSource;
+use crate::log::recovery::apply::RecoveryReport;
+use crate::log::recovery::checkpoints::LoadedCheckpoints;
+use crate::log::recovery::scan::ScanStart;
+use crate::log::stats::{CommitStats, LogStats, Watermarks};
+use crate::log::write::group_commit::Appender;
+use crate::log::write::staging::WriteState;
+use crate::log::write::writer::GroupWriter;
+use crate::options::Options;
+use crate::sync::Mutex;
+use crate::sync::atomic::Ordering;
+use crate::sync::thread::{self, Builder, JoinHandle};
+
+/// An open log, which is closed when dropped.
+///
+/// Only `Log` handles own it. Readers and threads hold the components that they need, so they do not keep the
+/// log open. Each component has its own locks, which are ranked in [`lock_order`](super::lock_order).
+pub(crate) struct Engine {
+    pub(super) options: Options,
+    pub(super) store: Arc<SegmentStore>,
+    pub(super) metadata: Arc<Metadata>,
+    pub(super) appender: Arc<Appender>,
+    pub(super) source: Arc<RecordSource>,
+    pub(super) checkpointer: Arc<Checkpointer>,
+    pub(super) reclaimer: Arc<Reclaimer>,
+    pub(super) compactor: Arc<Compactor>,
+    pub(super) retention: Arc<RetentionEnforcer>,
+    pub(super) scheduler: Arc<Scheduler>,
+    pub(super) cursors: Cursors,
+    pub(super) purger: Purger,
+    pub(super) recovery_report: RecoveryReport,
+    /// Set if the log was created as a snapshot of another log.
+    pub(super) origin: Option<OriginFile>,
+    threads: Mutex<Vec<JoinHandle<()>>>,
+    /// The result of the first close. Every caller needs it, since any of them may have submitted batches.
+    close_result: OnceLock<Result<()>>,
+}
+
+impl Engine {
+    /// Builds the components, lowest first. `scanned_bytes` is the length of the log after the checkpoint.
+    /// A read-only log follows the files from `tail`.
+    pub(super) fn new(
+        options: Options,
+        store: SegmentStore,
+        metadata: Metadata,
+        write_state: WriteState,
+        checkpoints: &LoadedCheckpoints,
+        scanned_bytes: u64,
+        tail: Option<ScanStart>,
+    ) -> Self {
+        let (store, metadata) = (Arc::new(store), Arc::new(metadata));
+        let checkpoint = CheckpointTrigger::new(options.checkpoint_bytes, scanned_bytes);
+        let signals = Arc::new(Signals { maintenance: MaintenanceSignal::default(), checkpoint });
+        let writer = GroupWriter::new(&store, &metadata, &signals, options.durability);
+        let appender = Arc::new(Appender::new(&options, &store, &signals, writer, write_state));
+        let source = Arc::new(RecordSource::new(&store, &metadata, &appender, tail));
+        let checkpointer = Arc::new(Checkpointer::new(&store, &metadata, &appender, checkpoints));
+        let reclaimer = Arc::new(Reclaimer::new(&options, &store, &metadata, &appender, &checkpointer));
+        let compactor =
+            Arc::new(Compactor::new(&options, &store, &metadata, &appender, &checkpointer, &reclaimer));
+        let retention =
+            Arc::new(RetentionEnforcer::new(&options, &store, &metadata, &appender, &source, &compactor));
+        let scheduler =
+            Scheduler::new(&options, &store, &appender, &checkpointer, &reclaimer, &compactor, &retention);
+        Engine {
+            scheduler: Arc::new(scheduler),
+            cursors: Cursors {
+                metadata: Arc::clone(&metadata),
+                appender: Arc::clone(&appender),
+                source: Arc::clone(&source),
+                reclaimer: Arc::clone(&reclaimer),
+            },
+            purger: Purger {
+                store: Arc::clone(&store),
+                metadata: Arc::clone(&metadata),
+                appender: Arc::clone(&appender),
+                source: Arc::clone(&source),
+                compactor: Arc::clone(&compactor),
+            },
+            options,
+            store,
+            metadata,
+            appender,
+            source,
+            checkpointer,
+            reclaimer,
+            compactor,
+            retention,
+            recovery_report: RecoveryReport::default(),
+            origin: None,
+            threads: Mutex::default(),
+            close_result: OnceLock::new(),
+        }
+    }
+
+    /// Starts the committer and the maintenance thread, if the log is configured to use threads.
+    pub(super) fn start(&self) -> Result<()> {
+        if !self.appender.has_committer() {
+            return Ok(());
+        }
+        let (appender, scheduler) = (Arc::clone(&self.appender), Arc::clone(&self.scheduler));
+        self.spawn("stratalog-commit", move || appender.run_committer())?;
+        self.spawn("stratalog-maint", move || scheduler.run_thread())
+    }
+
+    fn spawn(&self, name: &str, run: impl FnOnce() + Send + 'static) -> Result<()> {
+        let thread = Builder::new()
+            .name(name.to_owned())
+            .spawn(run)
+            .map_err(|e| Error::io("start thread", name, e))?;
+        self.threads.lock().push(thread);
+        Ok(())
+    }
+
+    pub(super) fn gap_writer(&self) -> GapWriter<'_> {
+        let Engine { store, metadata, appender, checkpointer, .. } = self;
+        GapWriter { store, metadata, appender, checkpointer }
+    }
+
+    /// Implements [`Log::stats`](crate::Log::stats).
+    pub(crate) fn stats(&self) -> LogStats {
+        let (appended, queued_bytes, producers, newest_unix_micros) = {
+            let state = self.appender.lock();
+            let sequencer = &state.sequencer;
+            let appended = SeqId(sequencer.next_seq).previous();
+            (appended, state.queued_bytes, sequencer.producers.count(), sequencer.last_micros)
+        };
+        let (counters, segments) = (&self.appender.counters(), self.store.segments());
+        LogStats {
+            watermarks: Watermarks {
+                committed: self.source.committed(),
+                durable: SeqId(self.store.watermarks.durable()),
+                appended,
+            },
+            queued_bytes,
+            commits: CommitStats {
+                groups: counters.groups.load(Ordering::Relaxed),
+                records: counters.records.load(Ordering::Relaxed),
+                bytes: counters.bytes.load(Ordering::Relaxed),
+                syncs: counters.syncs.load(Ordering::Relaxed),
+            },
+            segments: segments.iter().filter(|segment| !segment.is_empty()).count(),
+            open_segments: segments.iter().filter(|segment| segment.is_open()).count(),
+            checkpoint_generation: self.checkpointer.generation(),
+            bytes_since_checkpoint: self.appender.signals.checkpoint.bytes(),
+            retention: self.retention.stats(),
+            compaction: self.compactor.schedule.stats(),
+            producers,
+            newest_unix_micros,
+            background_error: self.scheduler.error().map(|error| error.to_string()),
+        }
+    }
+
+    /// Commits pending batches, stops the background threads and releases the directory lock.
+    pub(crate) fn close(&self) -> Result<()> {
+        if let Err(error) = self.appender.check_process() {
+            // This is a forked child. The files belong to the parent, and the threads do not exist here.
+            if let Some(mut threads) = self.threads.try_lock() {
+                std::mem::take(&mut *threads).into_iter().for_each(std::mem::forget);
+            }
+            return Err(error);
+        }
+        deferred::check_not_in_waker()?;
+        let current_thread = thread::current().id();
+        let mut threads = self.threads.lock();
+        let flushed = (!self.source.is_read_only()).then(|| self.appender.begin_close()).flatten();
+        self.appender.signals.maintenance.stop();
+        self.appender.stop_committer();
+        for thread in threads.drain(..).filter(|thread| thread.thread().id() != current_thread) {
+            // A thread that panicked has poisoned the log already.
+            let _ = thread.join();
+        }
+        self.compactor.schedule.wake();
+        self.compactor.join_thread();
+        // The failure of one batch must not keep the others from becoming durable.
+        let result = flushed.map_or(Ok(()), |flushed| flushed.and(self.finish_clean_shutdown()));
+        let result = result.and_then(|()| self.appender.check_submitted());
+        // No write may be in progress when the directory is unlocked, because another writer could take over.
+        self.appender.await_leader();
+        self.store.allocator.stop();
+        self.appender.lock().stopped = Some(Error::Closed);
+        {
+            // A compaction on another thread stops at its next cancellation check.
+            let _compaction_guard = self.compactor.lock();
+            // A checkpoint in progress must also finish before the directory is unlocked.
+            let _checkpoint_guard = self.checkpointer.lock();
+            self.store.reserve.close();
+            let lock = self.appender.lock().directory_lock.take();
+            drop(lock);
+        }
+        self.store.watermarks.wake_waiters();
+        self.appender.observers.closed();
+        self.close_result.get_or_init(|| result).clone()
+    }
+
+    /// Syncs the log, writes the final checkpoint and indexes, and releases unused space.
+    fn finish_clean_shutdown(&self) -> Result<()> {
+        self.appender.sync_all()?;
+        let has_writes = self.appender.counters().groups.load(Ordering::Relaxed) > 0;
+        let is_dirty = !self.recovery_report.clean || has_writes || self.appender.signals.checkpoint.is_due();
+        if self.store.watermarks.committed() > 0 && is_dirty {
+            self.appender.write_witness();
+            self.checkpointer.write(true)?;
+        }
+        let active = self.appender.lock().target.active.take();
+        if let Some(active) = active {
+            // Release the unused preallocated space. Readers never access bytes beyond this position.
+            let result = active.file.set_len(active.position);
+            result.map_err(|e| Error::io("truncate", active.segment.name(), e))?;
+            self.store.segments.seal(active.segment);
+        }
+        self.store.unsynced.close();
+        // Reclaiming is best effort, because the next session retries it.
+        let _ = self.reclaimer.finish();
+        self.store.allocator.close(self.store.storage(), &self.store.segments(), &self.options);
+        self.store.segments.store_indexes()?;
+        // Every session starts a new segment, so small ones accumulate. Merging them is also best effort.
+        let _ = self.compactor.merge_small_segments(false);
+        self.store.reserve.refill();
+        Ok(())
+    }
+}
+
+impl Drop for Engine {
+    fn drop(&mut self) {
+        // A waker may drop the last handle. No other call can be in progress then, so blocking is safe.
+        // The error cannot be reported here. The next open recovers from an incomplete shutdown.
+        let _ = deferred::outside_waker(|| self.close());
+    }
+}

@@ -1,0 +1,114 @@
+//! Opens a log: runs [recovery](super::recovery) and builds an [`Engine`] from the result.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+
+use crate::error::{Error, Result};
+use crate::ids::SeqId;
+use crate::log::engine::Engine;
+use crate::log::files::SegmentStore;
+use crate::log::files::allocator::{self, CapacityPlan};
+use crate::log::files::reserve::SpaceReserve;
+use crate::log::metadata::producers::Producers;
+use crate::log::metadata::streams::Streams;
+use crate::log::metadata::{Metadata, StreamHints};
+use crate::log::recovery::apply::{self, RecoveryReport};
+use crate::log::recovery::rule::ScanMode;
+use crate::log::recovery::scan::{Replay, Scan};
+use crate::log::recovery::{
+    DiscoveredLog, OpenMode, RecoveredState, check_segments, checkpoint_state, discover, ownership,
+    recover_state,
+};
+use crate::log::snapshot;
+use crate::log::write::staging::{Sequencer, WriteState};
+use crate::options::Options;
+use crate::storage::Storage;
+use crate::telemetry::{self, Timer};
+
+/// Recovers the log and starts its background threads.
+pub(crate) fn open_writable(mut options: Options, storage: Arc<dyn Storage>) -> Result<Engine> {
+    let timer = Timer::start();
+    // Locking writes a file, so it must not happen in a directory that is not a log.
+    ownership::check(storage.as_ref())?;
+    let lock = storage.lock()?;
+    let DiscoveredLog { context, mut listing, checkpoints, start } =
+        discover(&options, Arc::clone(&storage), OpenMode::Write)?;
+    let newest = checkpoints.newest.as_ref();
+    let RecoveredState { streams, control_state: control, producers, mut replay } =
+        recover_state(context.files(), &mut listing, newest, ScanMode::Recover)?;
+    let mut report = RecoveryReport {
+        last_seq_id: SeqId(replay.end.next_seq - 1),
+        scanned_bytes: replay.bytes,
+        scanned_records: replay.records,
+        corrupt_checkpoints: checkpoints.corrupt.iter().map(ToString::to_string).collect(),
+        ..RecoveryReport::default()
+    };
+    let origin = snapshot::load_origin(storage.as_ref(), &listing)?;
+    let checkpoint_bytes = newest.map_or(0, |newest| newest.file_bytes);
+    let reserve = SpaceReserve::open(Arc::clone(&storage), options.segment_bytes, checkpoint_bytes);
+    options.segment_bytes = reserve.segment_bytes();
+    let segments = apply::apply(&context, &reserve, &listing, &control, &start, &mut replay, &mut report)?;
+    let origin = snapshot::assign_log_id(storage.as_ref(), origin)?;
+    let was_closed = newest.map_or(listing.is_new(), |newest| newest.header.clean);
+    report.clean = was_closed && replay.end.next_seq == start.next_seq && report.torn_tail.is_none();
+    report.emit(storage.as_ref());
+
+    let spare =
+        listing.spare.then(|| allocator::adopt_spare(storage.as_ref(), &options, &segments)).flatten();
+    reserve.refill();
+    let initial_bytes = allocator::initial_capacity(spare.as_ref(), options.segment_bytes);
+    let mut capacity = CapacityPlan::new(initial_bytes, options.segment_bytes);
+    let allowed_bytes = reserve.fit_segment(initial_bytes, &segments).unwrap_or(initial_bytes);
+    capacity.record_allocation(allowed_bytes, initial_bytes);
+    let hints = StreamHints { table: streams.table().clone(), next_seq: start.next_seq };
+    let write_state = WriteState::new(new_sequencer(&replay, streams, producers), capacity, Some(lock));
+    let metadata = Metadata::new(control, hints, write_state.sequencer.next_seq);
+    let store = SegmentStore::new(context, segments, replay.end.next_seq - 1, spare, reserve);
+    let mut engine = Engine::new(options, store, metadata, write_state, &checkpoints, replay.bytes, None);
+    engine.appender.signals.checkpoint.finish(checkpoint_bytes);
+    let removed: HashSet<_> = report.removed_files.iter().collect();
+    engine.compactor.add_obsolete_files(listing.obsolete_segments().filter(|name| !removed.contains(name)));
+    (engine.recovery_report, engine.origin) = (report, origin);
+    telemetry::recovery_seconds(timer.seconds());
+    engine.start()?;
+    Ok(engine)
+}
+
+/// Opens a read-only log. This may fail if the writer removes or replaces a file meanwhile.
+pub(crate) fn try_open_follower(options: Options, storage: Arc<dyn Storage>) -> Result<Engine> {
+    ownership::check(storage.as_ref())?;
+    let DiscoveredLog { context, mut listing, checkpoints, start } =
+        discover(&options, storage, OpenMode::ReadOnly)?;
+    let newest = checkpoints.newest.as_ref();
+    let (table, control, producers) = checkpoint_state(newest);
+    let segments = listing.sealed_before(&context, &control, start.base);
+    let replay = Scan::run(context.files(), &[], None, ScanMode::Follow, start)?;
+    let hints = StreamHints { table: table.clone(), next_seq: start.next_seq };
+    let sequencer = new_sequencer(&replay, Streams::new(table), producers);
+    let capacity = CapacityPlan::new(options.segment_bytes, options.segment_bytes);
+    let mut write_state = WriteState::new(sequencer, capacity, None);
+    write_state.stopped = Some(Error::ReadOnly);
+    let metadata = Metadata::new(control, hints, write_state.sequencer.next_seq);
+    let reserve = SpaceReserve::disabled(Arc::clone(&context.storage), options.segment_bytes);
+    let store = SegmentStore::new(context, segments, replay.end.next_seq - 1, None, reserve);
+    let mut engine = Engine::new(options, store, metadata, write_state, &checkpoints, 0, Some(start));
+    let Engine { store, metadata, source, .. } = &engine;
+    source.first_refresh()?;
+    check_segments(store.context.files(), &mut listing, newest, &metadata.read())?;
+    if !listing.superseded.is_empty() {
+        source.reload_segments()?;
+    }
+    engine.origin = snapshot::load_origin(engine.store.storage(), &listing)?;
+    engine.recovery_report = RecoveryReport {
+        clean: start.clean,
+        last_seq_id: SeqId(engine.store.watermarks.committed()),
+        corrupt_checkpoints: checkpoints.corrupt.iter().map(ToString::to_string).collect(),
+        ..RecoveryReport::default()
+    };
+    Ok(engine)
+}
+
+fn new_sequencer(replay: &Replay, streams: Streams, producers: Producers) -> Sequencer {
+    let (next_seq, last_micros) = (replay.end.next_seq, replay.end.last_micros);
+    Sequencer { next_seq, last_micros, streams, producers, uncommitted: Default::default(), rollbacks: 0 }
+}

@@ -1,0 +1,99 @@
+//! Finds the streams that have records after a cursor.
+
+use std::sync::Arc;
+
+use crate::error::{Error, Result};
+use crate::ids::{LogOffset, StreamId};
+use crate::log::read::reader::Reader;
+use crate::log::read::source::RecordSource;
+
+/// The maximum number of names in the backlog index. Queries for other names scan all streams.
+const MAX_INDEXED_CURSOR_NAMES: usize = 16;
+
+/// The records of a stream that a consumer has not processed yet. See [`Log::backlogs`](crate::Log::backlogs).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Backlog {
+    /// The stream ID.
+    pub stream: StreamId,
+    /// The number of unprocessed records.
+    pub records: u64,
+    /// The log offset of the first unprocessed record.
+    pub first_log_offset: LogOffset,
+    /// The timestamp of that record in microseconds since the Unix epoch, or 0 if the record is unreadable.
+    pub first_unix_micros: i64,
+}
+
+impl Backlog {
+    /// Creates a value for a custom backend to return.
+    #[must_use]
+    pub fn new(stream: StreamId, records: u64, first_log_offset: LogOffset, first_unix_micros: i64) -> Self {
+        Backlog { stream, records, first_log_offset, first_unix_micros }
+    }
+}
+
+/// Implements [`Log::backlogs`](crate::Log::backlogs).
+pub(crate) fn backlogs(source: &Arc<RecordSource>, name: &str, min_records: u64) -> Result<Vec<Backlog>> {
+    source.check_open()?;
+    let mut backlogs = Vec::new();
+    for stream in backlog_candidates(source, name) {
+        backlogs.extend(read_backlog(source, stream, name, min_records.max(1))?);
+    }
+    Ok(backlogs)
+}
+
+/// Returns the backlog of a cursor if it has at least `min_records` records.
+fn read_backlog(
+    source: &Arc<RecordSource>,
+    stream: StreamId,
+    name: &str,
+    min_records: u64,
+) -> Result<Option<Backlog>> {
+    let consumed = LogOffset(source.metadata.consumed_point(stream, name).log_offset);
+    let last_offset = source.stream_stats(stream).map_or(LogOffset(0), |stats| stats.last_log_offset);
+    if last_offset.0.saturating_sub(consumed.0) < min_records {
+        return Ok(None);
+    }
+    let mut reader = Reader::for_stream(Arc::clone(source), stream, &(consumed.next()..));
+    let (first_offset, unix_micros) = loop {
+        match reader.next_record() {
+            // After a concurrent purge, the reader resumes at the new purge point.
+            Err(Error::Purged { .. }) => {}
+            Err(Error::Closed) => return Err(Error::Closed),
+            // Report the backlog anyway, so that the consumer reads the record and sees the error.
+            Err(_) => break (consumed.next(), 0),
+            Ok(None) => return Ok(None),
+            Ok(Some(record)) => break (record.log_offset, record.unix_micros),
+        }
+    };
+    let records = last_offset.next().0.saturating_sub(first_offset.0);
+    Ok((records >= min_records).then(|| Backlog::new(stream, records, first_offset, unix_micros)))
+}
+
+/// Returns a sorted superset of the streams that have records after the cursor `name`.
+fn backlog_candidates(source: &Arc<RecordSource>, name: &str) -> Vec<StreamId> {
+    let mut index = source.metadata.backlog_index();
+    let dirty = source.appender.lock().sequencer.streams.take_dirty();
+    match dirty {
+        Some(dirty) => index.values_mut().for_each(|streams| streams.extend(dirty.iter().copied())),
+        // A follower has replaced its table.
+        None => index.clear(),
+    }
+    if !index.contains_key(name) {
+        let states = source.appender.lock().sequencer.streams.all();
+        let ids = states.into_iter().map(|(stream, _)| stream);
+        if index.len() >= MAX_INDEXED_CURSOR_NAMES {
+            return ids.collect();
+        }
+        index.insert(name.to_owned(), ids.collect());
+    }
+    let Some(streams) = index.get_mut(name) else { return Vec::new() };
+    // Include records in flight, because their stream is not marked dirty again when they commit.
+    streams.retain(|stream| {
+        source.appender.last_assigned_offset(*stream)
+            > source.metadata.consumed_point(*stream, name).log_offset
+    });
+    let mut streams: Vec<_> = streams.iter().copied().collect();
+    streams.sort_unstable();
+    streams
+}

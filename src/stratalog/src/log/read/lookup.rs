@@ -1,0 +1,240 @@
+//! Finds records by SeqId or timestamp, and converts between SeqIds and log offsets.
+
+use std::sync::Arc;
+
+use crate::error::{Error, Result};
+use crate::format::control::{Control, Point};
+use crate::format::frame::Kind;
+use crate::ids::{LogOffset, SeqId, StreamId};
+use crate::log::read::Record;
+use crate::log::read::reader::Reader;
+use crate::log::read::source::RecordSource;
+use crate::segment::{OpenSegment, Segment, View, search_first};
+
+/// Implements [`Log::record`](crate::Log::record).
+pub(crate) fn read_record(source: &RecordSource, seq_id: SeqId) -> Result<Option<Record>> {
+    let segments = source.store.segments();
+    let index = segments.partition_point(|segment| segment.base() <= seq_id.0);
+    let Some(segment) = index.checked_sub(1).and_then(|index| segments.get(index)) else {
+        let first = segments.first().map_or(1, |segment| segment.base());
+        let purged = seq_id.0 > 0 && seq_id.0 < first;
+        return if purged { Err(Error::Gone { first: seq_id, next: SeqId(first) }) } else { Ok(None) };
+    };
+    if !segment.has_records_from(seq_id.0) {
+        let next = segments.get(index).map(|next| SeqId(next.base()));
+        return next.map_or(Ok(None), |next| Err(Error::Gone { first: seq_id, next }));
+    }
+    if segment.is_freed() {
+        return Err(Error::Gone { first: seq_id, next: SeqId(segment.end_seq()) });
+    }
+    let open = match segment.open() {
+        Err(error) if error.is_not_found() && source.is_freed(segment)? => {
+            return Err(Error::Gone { first: seq_id, next: SeqId(segment.end_seq()) });
+        }
+        // Compaction merged the segment into its predecessor.
+        Err(error) if error.is_not_found() && source.is_replaced(segment)? => {
+            return read_record(source, seq_id);
+        }
+        open => open?,
+    };
+    source.load_purges_of(&open)?;
+    let mut view = View::random_access();
+    let frame = open.find_frame(&mut view, seq_id.0)?;
+    let header = &frame.header;
+    let stream = header.stream;
+    if header.kind != Kind::Batch {
+        return Ok(None);
+    }
+    let metadata = &source.metadata;
+    let purged = if metadata.purge_epoch() == 0 { Point::default() } else { metadata.purge_point(stream) };
+    if seq_id.0 <= purged.seq {
+        return Err(metadata.purged_error(stream, purged));
+    }
+    let index = seq_id.0 - header.first_seq;
+    let (start, len) = view
+        .nth_record(&frame, index as usize)
+        .map_err(|error| error.in_file(segment.name(), frame.position))?;
+    Ok(Some(Record {
+        seq_id,
+        stream,
+        log_offset: LogOffset(header.first_log_offset + index),
+        unix_micros: header.unix_micros,
+        payload: view.into_slice(&frame, start, len),
+    }))
+}
+
+/// Implements [`Log::seq_id_at`](crate::Log::seq_id_at).
+pub(crate) fn seq_id_at(
+    source: &Arc<RecordSource>,
+    stream: StreamId,
+    mut offset: LogOffset,
+) -> Result<Option<SeqId>> {
+    source.check_open()?;
+    loop {
+        let purge_point = source.metadata.purge_point(stream);
+        if offset.0 <= purge_point.log_offset {
+            return Ok(Some(SeqId(purge_point.seq)));
+        }
+        match Reader::for_stream(Arc::clone(source), stream, &(offset..=offset)).peek_position() {
+            // Callers advance cursors and purge up to the result, so it must never be too high.
+            Err(Error::Corrupt(_) | Error::Gone { .. } | Error::Purged { .. }) => offset = offset.previous(),
+            position => return Ok(position?.map(|(seq, _)| SeqId(seq))),
+        }
+    }
+}
+
+/// Implements [`Log::first_seq_id_since`](crate::Log::first_seq_id_since).
+pub(crate) fn first_seq_id_since(source: &Arc<RecordSource>, unix_micros: i64) -> Result<SeqId> {
+    source.check_open()?;
+    // Read the watermark first, so that the fallback cannot skip records committed during the search.
+    let next_seq = source.committed().next();
+    let result = search(source, unix_micros, u64::MAX, |segment| {
+        let mut first_live = None;
+        segment.batch_since(unix_micros, |header| {
+            first_live = source.metadata.read().live_ranges(&header.stream).first_live_in(header);
+            first_live.is_some()
+        })?;
+        Ok(first_live)
+    })?;
+    Ok(result.map_or(next_seq, SeqId))
+}
+
+/// Implements [`Log::first_log_offset_since`](crate::Log::first_log_offset_since).
+pub(crate) fn first_log_offset_since(
+    source: &Arc<RecordSource>,
+    stream: StreamId,
+    unix_micros: i64,
+) -> Result<LogOffset> {
+    source.check_open()?;
+    let stats = source.stream_stats(stream);
+    let last_seq = stats.map_or(0, |stats| stats.last_seq_id.0);
+    let mut after = source.metadata.purge_point(stream).log_offset;
+    let result = loop {
+        // A fork's inherited records are stored in its ancestors' frames. They are older, so they come first.
+        let part = source.metadata.part(stream, after + 1);
+        let result = search(source, unix_micros, part.upto.seq.min(last_seq), |segment| {
+            segment.log_offset_since(&part.stream, unix_micros, after)
+        })?;
+        let result = result.filter(|offset| *offset <= part.upto.log_offset);
+        if result.is_some() || part.upto == Point::MAX {
+            break result;
+        }
+        after = part.upto.log_offset;
+    };
+    Ok(result.map_or_else(|| stats.map_or(LogOffset(1), |stats| stats.last_log_offset.next()), LogOffset))
+}
+
+/// Returns the SeqId of the first batch appended at or after `unix_micros`, including purged batches.
+pub(crate) fn first_batch_since(source: &RecordSource, unix_micros: i64) -> Result<Option<u64>> {
+    let first = |segment: &OpenSegment| segment.batch_since(unix_micros, |_| true);
+    Ok(search(source, unix_micros, u64::MAX, first)?.map(|batch| batch.header.first_seq))
+}
+
+/// Returns the first match of `find` in the segments that may have records appended at or after
+/// `unix_micros`, up to SeqId `last_seq`. The search does not leave any segments open.
+fn search<T>(
+    source: &RecordSource,
+    unix_micros: i64,
+    last_seq: u64,
+    find: impl Fn(&OpenSegment) -> Result<Option<T>>,
+) -> Result<Option<T>> {
+    loop {
+        let segments = source.store.segments();
+        match search_in(source, &segments, unix_micros, last_seq, &find) {
+            // Compaction merged one of the segments, so retry with the current list.
+            Err(error) if error.is_not_found() && source.any_replaced(&segments)? => {}
+            result => return result,
+        }
+    }
+}
+
+fn search_in<T>(
+    source: &RecordSource,
+    segments: &[Arc<Segment>],
+    unix_micros: i64,
+    last_seq: u64,
+    find: impl Fn(&OpenSegment) -> Result<Option<T>>,
+) -> Result<Option<T>> {
+    let starts_at_or_after = |index: usize| {
+        let Some(segment) = segments.get(index) else { return Ok(None) };
+        let time = source.skip_unreadable(segment, segment.first_timestamp())?;
+        Ok(time.map(|first| first >= unix_micros))
+    };
+    // The last segment that starts before the timestamp may also contain a match.
+    let first = search_first(segments.len(), starts_at_or_after)?.saturating_sub(1);
+    for segment in segments.iter().skip(first).take_while(|segment| segment.base() <= last_seq) {
+        let result = source.skip_unreadable(segment, segment.open_uncached().and_then(|open| find(&open)))?;
+        if result.is_some() {
+            return Ok(result);
+        }
+    }
+    Ok(None)
+}
+
+/// Returns the log offset of the stream's last record at or before a committed SeqId, or 0 if there is none.
+pub(crate) fn log_offset_at(source: &Arc<RecordSource>, stream: StreamId, seq_id: SeqId) -> Result<u64> {
+    let state = source.committed_stream(stream);
+    let Some(state) = state.filter(|state| seq_id.0 >= state.first_seq) else {
+        // Once a fork has purged its inherited records, `first_seq` no longer covers them.
+        let purged = source.metadata.purge_point(stream);
+        return Ok(if seq_id.0 >= purged.seq { purged.log_offset } else { 0 });
+    };
+    if seq_id.0 >= state.last_seq {
+        return Ok(state.next_log_offset - 1);
+    }
+    let purge_point = source.metadata.purge_point(stream);
+    if seq_id.0 <= purge_point.seq {
+        return Ok(purge_point.log_offset);
+    }
+    let mut reader = Reader::for_stream_by_seq(Arc::clone(source), stream, &(seq_id.next()..));
+    match reader.peek_position() {
+        Ok(Some((_, log_offset))) => return Ok(log_offset - 1),
+        Ok(None) | Err(Error::Corrupt(_) | Error::Gone { .. }) => {}
+        Err(error) => return Err(error),
+    }
+    // The next record is unreadable, so scan from the start instead. This may underestimate the offset, which
+    // is safe because it never skips or purges an unprocessed record.
+    let mut last_offset = source.metadata.purge_point(stream).log_offset;
+    let mut reader = Reader::for_stream(Arc::clone(source), stream, &..);
+    loop {
+        match reader.next_record() {
+            Ok(Some(record)) if record.seq_id <= seq_id => last_offset = record.log_offset.0,
+            Ok(_) => return Ok(last_offset),
+            Err(Error::Corrupt(_) | Error::Gone { .. } | Error::Purged { .. }) => {}
+            Err(error) => return Err(error),
+        }
+    }
+}
+
+/// Returns the control record that purges a stream up to `upto`, or `None` if it is already purged that far.
+pub(crate) fn purge_record(source: &RecordSource, stream: StreamId, upto: Point) -> Result<Option<Control>> {
+    if upto.log_offset <= source.metadata.purge_point(stream).log_offset {
+        return Ok(None);
+    }
+    // Use the exact SeqId of the last purged record. With a later one, a cursor at that record would look
+    // overrun.
+    let upto = Point { seq: resolve_seq(source, stream, upto)?, ..upto };
+    Ok(Some(Control::Purge { stream, upto }))
+}
+
+/// Searches backwards for the SeqId of the record at `point.log_offset`. Returns `point.seq` if it is
+/// unreadable.
+fn resolve_seq(source: &RecordSource, stream: StreamId, point: Point) -> Result<u64> {
+    let purged_seq = source.metadata.purge_point(stream).seq;
+    let part = source.metadata.part(stream, point.log_offset);
+    let segments = source.store.segments();
+    let candidates = segments.iter().rev().skip_while(|segment| segment.base() > point.seq);
+    for segment in candidates.take_while(|segment| segment.end_seq() > purged_seq) {
+        match segment.seq_at(&part.stream, point.log_offset) {
+            Ok(Some(seq)) => return Ok(seq),
+            Ok(None) | Err(Error::Corrupt(_)) => {}
+            Err(error) if error.is_not_found() && segment.is_freed() => {}
+            // Start over if compaction has merged the segment into another one.
+            Err(error) if error.is_not_found() && source.is_replaced(segment)? => {
+                return resolve_seq(source, stream, point);
+            }
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(point.seq)
+}

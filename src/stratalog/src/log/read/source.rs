@@ -1,0 +1,221 @@
+//! The committed records and streams of a log, which is either writable or follows another process.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::error::{Error, Result};
+use crate::format::checkpoint::StreamState;
+use crate::ids::{LogOffset, SeqId, StreamId};
+use crate::log::files::SegmentStore;
+use crate::log::metadata::Metadata;
+use crate::log::metadata::streams::inherit;
+use crate::log::read::follower::{Follower, Refreshed};
+use crate::log::recovery::scan::ScanStart;
+use crate::log::write::group_commit::Appender;
+use crate::segment::{OpenSegment, Segment};
+use crate::sync::{Instant, thread};
+
+/// The interval at which a waiting follower checks the files for new commits.
+const FOLLOWER_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// What readers and lookups read from. Holding it does not keep the log open.
+#[derive(Debug)]
+pub(crate) struct RecordSource {
+    pub(super) store: Arc<SegmentStore>,
+    pub(super) metadata: Arc<Metadata>,
+    /// Owns the stream table.
+    pub(super) appender: Arc<Appender>,
+    /// `None` unless the log is read-only.
+    follower: Option<Follower>,
+}
+
+impl RecordSource {
+    /// Creates a source. That of a read-only log follows the files from `tail`.
+    pub(crate) fn new(
+        store: &Arc<SegmentStore>,
+        metadata: &Arc<Metadata>,
+        appender: &Arc<Appender>,
+        tail: Option<ScanStart>,
+    ) -> Self {
+        let follower = tail.map(|tail| Follower::new(store, metadata, appender, tail));
+        RecordSource {
+            store: Arc::clone(store),
+            metadata: Arc::clone(metadata),
+            appender: Arc::clone(appender),
+            follower,
+        }
+    }
+
+    pub(crate) fn check_open(&self) -> Result<()> {
+        self.appender.check_open()
+    }
+
+    pub(crate) fn is_read_only(&self) -> bool {
+        self.follower.is_some()
+    }
+
+    /// Returns the last SeqId that is visible to readers.
+    pub(crate) fn committed(&self) -> SeqId {
+        SeqId(self.store.last_visible_seq())
+    }
+
+    /// Fails if `seq_id` is not visible to readers yet.
+    pub(crate) fn check_committed(&self, seq_id: SeqId) -> Result<()> {
+        let committed = self.committed();
+        if seq_id > committed { Err(Error::NotCommitted { seq_id, committed }) } else { Ok(()) }
+    }
+
+    /// Makes one attempt to scan a read-only log that is being opened.
+    pub(crate) fn first_refresh(&self) -> Result<()> {
+        self.follower.as_ref().map_or(Ok(()), Follower::first_refresh)
+    }
+
+    /// Rebuilds the segment list of a read-only log from the directory.
+    pub(crate) fn reload_segments(&self) -> Result<()> {
+        self.follower.as_ref().map_or(Ok(()), Follower::reload_segments)
+    }
+
+    /// Returns whether a segment whose file is missing has been replaced by compaction.
+    pub(crate) fn is_replaced(&self, segment: &Arc<Segment>) -> Result<bool> {
+        self.any_replaced(std::slice::from_ref(segment))
+    }
+
+    /// Returns whether any of `segments` is no longer in the segment list. A follower reloads the list first.
+    pub(crate) fn any_replaced(&self, segments: &[Arc<Segment>]) -> Result<bool> {
+        self.reload_segments()?;
+        let current = self.store.segments();
+        Ok(segments.iter().any(|segment| !current.iter().any(|other| Arc::ptr_eq(other, segment))))
+    }
+
+    /// Scans a read-only log for new commits.
+    pub(crate) fn refresh(&self) -> Result<Refreshed> {
+        self.follower.as_ref().map_or(Ok(Refreshed::default()), Follower::refresh)
+    }
+
+    /// Refreshes a read-only log that has just opened a compacted file, which may lack records whose purge it
+    /// has not seen yet. Returns whether it did.
+    pub(crate) fn load_purges_of(&self, segment: &OpenSegment) -> Result<bool> {
+        if self.follower.is_none() || !segment.header.compacted || segment.purges_loaded.get().is_some() {
+            return Ok(false);
+        }
+        match self.refresh() {
+            // Corruption at the end of the log must not prevent reading what precedes it.
+            Err(error) if !error.is_corruption() => return Err(error),
+            _ => segment.purges_loaded.get_or_init(|| ()),
+        };
+        Ok(true)
+    }
+
+    /// Waits for a commit after the SeqId `last_seen`. Returns false if the timeout expires first.
+    pub(crate) fn wait_for_commit(&self, last_seen: u64, timeout: Option<Duration>) -> Result<bool> {
+        let watermarks = &self.store.watermarks;
+        let is_ready =
+            || watermarks.committed() > last_seen || self.appender.signals.maintenance.is_stopped();
+        if self.follower.is_some() {
+            self.poll_for_commit(timeout, is_ready)?;
+        } else {
+            if !self.appender.has_committer() {
+                // Without a committer thread, submitted batches might otherwise never be committed.
+                self.appender.assist();
+            }
+            watermarks.wait(timeout, is_ready);
+        }
+        self.check_open()?;
+        Ok(watermarks.committed() > last_seen)
+    }
+
+    fn poll_for_commit(&self, timeout: Option<Duration>, is_ready: impl Fn() -> bool) -> Result<()> {
+        let deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
+        loop {
+            self.refresh()?;
+            let remaining = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
+            if is_ready() || remaining == Some(Duration::ZERO) {
+                return Ok(());
+            }
+            thread::sleep(
+                remaining.map_or(FOLLOWER_POLL_INTERVAL, |remaining| remaining.min(FOLLOWER_POLL_INTERVAL)),
+            );
+        }
+    }
+
+    /// Returns the committed state of a stream, including any records it inherited as a fork.
+    pub(crate) fn committed_stream(&self, stream: StreamId) -> Option<StreamState> {
+        let lookup = |stream: StreamId| {
+            let state = self.appender.lock();
+            state.sequencer.committed_stream(&stream, self.store.last_visible_seq())
+        };
+        let mut state = lookup(stream);
+        if let Some((ancestor, fork_point)) = self.metadata.inherited(stream) {
+            inherit(&mut state, lookup(ancestor).map_or(fork_point.seq, |state| state.first_seq), fork_point);
+        }
+        state
+    }
+
+    /// Returns the statistics of a stream, or `None` if it has never had a record.
+    pub(crate) fn stream_stats(&self, stream: StreamId) -> Option<StreamStats> {
+        let state = self.committed_stream(stream)?;
+        (state.next_log_offset > 1).then(|| StreamStats::from_state(stream, state))
+    }
+
+    /// Converts `result` to `Ok(None)` if it failed because `segment` is freed, corrupt or unsupported.
+    pub(crate) fn skip_unreadable<T>(
+        &self,
+        segment: &Segment,
+        result: Result<Option<T>>,
+    ) -> Result<Option<T>> {
+        match result {
+            Err(Error::Corrupt(_) | Error::UnsupportedVersion { .. }) => Ok(None),
+            Err(error) if error.is_not_found() && self.is_freed(segment)? => Ok(None),
+            result => result,
+        }
+    }
+
+    /// Returns `true` if `segment` has been freed, which explains why its file is missing.
+    pub(crate) fn is_freed(&self, segment: &Segment) -> Result<bool> {
+        if !segment.is_freed() {
+            // A follower may not have seen the `Freed` record yet.
+            self.refresh()?;
+        }
+        // The flag is not set on a `Segment` that has been replaced in the list, so check the metadata too.
+        Ok(segment.is_freed() || self.metadata.read().is_freed(segment.base()))
+    }
+
+    /// Returns the statistics of every stream, sorted by ID.
+    pub(crate) fn all_stream_stats(&self) -> Vec<StreamStats> {
+        let mut states = self.appender.lock().sequencer.committed_streams(self.store.last_visible_seq());
+        let forks: Vec<_> = self.metadata.read().forks().fork_points().map(|(id, _)| id).collect();
+        for id in forks {
+            let entry = states.binary_search_by_key(&id, |(id, _)| *id).ok().and_then(|i| states.get_mut(i));
+            if let Some(((_, entry), state)) = entry.zip(self.committed_stream(id)) {
+                *entry = state;
+            }
+        }
+        states.into_iter().map(|(id, state)| StreamStats::from_state(id, state)).collect()
+    }
+}
+
+/// Statistics about a stream, returned by [`Log::stream`](crate::Log::stream).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct StreamStats {
+    /// The stream ID.
+    pub stream: StreamId,
+    /// The log offset of the last record. Unless offsets were skipped, this is the number of records ever
+    /// added.
+    pub last_log_offset: LogOffset,
+    /// The SeqId of the first record, even if it has been purged.
+    pub first_seq_id: SeqId,
+    /// The SeqId of the last record.
+    pub last_seq_id: SeqId,
+}
+
+impl StreamStats {
+    pub(crate) fn from_state(id: StreamId, state: StreamState) -> StreamStats {
+        StreamStats {
+            stream: id,
+            last_log_offset: LogOffset(state.next_log_offset).previous(),
+            first_seq_id: SeqId(state.first_seq),
+            last_seq_id: SeqId(state.last_seq),
+        }
+    }
+}

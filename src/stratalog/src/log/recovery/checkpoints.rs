@@ -1,0 +1,90 @@
+//! Loading checkpoints.
+
+use bytes::Bytes;
+
+use crate::error::{Error, Result};
+use crate::format::checkpoint::{self, Checkpoint};
+use crate::log::recovery::listing::DirectoryListing;
+use crate::options::ReadMode;
+use crate::segment::names;
+use crate::segment::scan::read_table;
+use crate::storage::{Storage, file_ops};
+
+/// The result of reading both checkpoint files.
+#[derive(Debug, Default)]
+pub(crate) struct LoadedCheckpoints {
+    pub(crate) newest: Option<Checkpoint>,
+    /// One error for each corrupt file.
+    pub(crate) corrupt: Vec<Error>,
+    /// The base of the segment in which each checkpoint's scan starts, or 0 if it is missing or corrupt.
+    pub(crate) scan_bases: [u64; 2],
+}
+
+/// Loads the checkpoints in `listing`.
+///
+/// A corrupt file is skipped, which only lengthens the scan. An I/O error or unsupported version is fatal.
+pub(crate) fn load(
+    storage: &dyn Storage,
+    mode: ReadMode,
+    listing: &DirectoryListing,
+) -> Result<LoadedCheckpoints> {
+    let mut loaded = LoadedCheckpoints::default();
+    for (name, scan_base) in names::CHECKPOINTS.into_iter().zip(&mut loaded.scan_bases) {
+        if !listing.checkpoints.iter().any(|listed| listed == name) {
+            continue;
+        }
+        let bytes = read_file(storage, mode, name)?;
+        match Checkpoint::decode(&bytes).map_err(|e| e.in_file(name)) {
+            Ok(checkpoint) => {
+                *scan_base = checkpoint.header.scan_base;
+                let is_older = |other: &Checkpoint| other.header.generation < checkpoint.header.generation;
+                if loaded.newest.as_ref().is_none_or(is_older) {
+                    loaded.newest = Some(checkpoint);
+                }
+            }
+            Err(error) if error.is_corruption() => loaded.corrupt.push(error),
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(loaded)
+}
+
+/// Returns the highest SeqId that a checkpoint proves durable, if it is greater than `known_durable`.
+///
+/// A checkpoint is read in full only if its header claims a SeqId above `known_durable`.
+pub(crate) fn durable_after(
+    storage: &dyn Storage,
+    mode: ReadMode,
+    known_durable: u64,
+) -> Result<Option<u64>> {
+    let mut durable = None;
+    for name in names::CHECKPOINTS {
+        let Some(file) = file_ops::find(storage, name)? else { continue };
+        let mut header = [0; checkpoint::HEADER_BYTES];
+        file_ops::read(file.as_ref(), name, &mut header, 0)?;
+        if checkpoint::unchecked_position(&header).1.saturating_sub(1) <= known_durable {
+            continue;
+        }
+        // A checkpoint that cannot be decoded proves nothing.
+        let decoded = Checkpoint::decode(&read_table(file.as_ref(), name, mode)?);
+        durable = durable.max(decoded.ok().map(|checkpoint| checkpoint.header.next_seq - 1));
+    }
+    Ok(durable)
+}
+
+/// Returns the generation and the next SeqId that the newest checkpoint claims, reading only the headers.
+pub(crate) fn peek_newest(storage: &dyn Storage) -> Result<(u64, u64)> {
+    let mut newest = (0, 0);
+    for name in names::CHECKPOINTS {
+        let Some(file) = file_ops::find(storage, name)? else { continue };
+        let mut header = [0; checkpoint::HEADER_BYTES];
+        file_ops::read(file.as_ref(), name, &mut header, 0)?;
+        newest = newest.max(checkpoint::unchecked_position(&header));
+    }
+    Ok(newest)
+}
+
+/// Reads an entire file, memory-mapping it if `mode` and the storage allow.
+pub(crate) fn read_file(storage: &dyn Storage, mode: ReadMode, name: &str) -> Result<Bytes> {
+    read_table(file_ops::open(storage, name)?.as_ref(), name, mode)
+}
