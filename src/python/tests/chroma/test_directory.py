@@ -291,7 +291,7 @@ def test_removed_text_is_erased(tmp_path: Path, removal: str) -> None:
         assert_records(stratalog.chroma.client(tmp_path), "other", range(20))
 
 
-def test_collections_of_a_stock_client_report_their_distance(tmp_path: Path, open_stock: ClientFactory) -> None:
+def test_stock_collections_report_their_distance(tmp_path: Path, open_stock: ClientFactory) -> None:
     stock = open_stock(tmp_path)
     stock.create_collection("default", embedding_function=None)
     stock.create_collection("cosine", metadata={"hnsw:space": "cosine"}, embedding_function=None)
