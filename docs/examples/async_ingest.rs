@@ -12,8 +12,8 @@ use std::error::Error;
 use std::time::Duration;
 
 use futures_util::TryStreamExt;
-use stratalog::ingest::{Ingest, LogRecord, OperationRecord, SubmitOptions};
-use stratalog::{BatchStream, PullOptions, Start, StreamId};
+use stratalog::ingest::{Collection, Ingest, LogRecord, OperationRecord, SubmitOptions};
+use stratalog::{BatchStream, Start, StreamId};
 
 type Result<T> = std::result::Result<T, Box<dyn Error + Send + Sync>>;
 
@@ -26,25 +26,26 @@ const BATCH_SIZE: usize = 8;
 async fn main() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let ingest = Ingest::open(directory.path())?;
-    let pull = ingest.collection(COLLECTION).pull(PullOptions::new().start(Start::cursor(CURSOR)))?;
+    let collection = ingest.collection(COLLECTION);
+    let pull = collection.pull(Start::cursor(CURSOR))?;
 
-    let consumer = tokio::spawn(consume(ingest.clone(), pull.into_stream()));
-    produce(&ingest).await?;
+    let consumer = tokio::spawn(consume(collection.clone(), pull.into_stream()));
+    produce(&collection).await?;
     consumer.await??;
 
-    assert_eq!(ingest.collection(COLLECTION).cursor(CURSOR).backlog()?, 0);
+    assert_eq!(collection.cursor(CURSOR).backlog()?, 0);
     Ok(ingest.close()?)
 }
 
-async fn produce(ingest: &Ingest) -> Result<()> {
-    // Without this option, `submit_async` would block the executor while the write queue is full.
+async fn produce(collection: &Collection) -> Result<()> {
+    // Without this option, `submit_with` would block the executor while the write queue is full.
     let options = SubmitOptions::new().fail_if_full();
     let mut in_flight = Vec::new();
     for n in 0..BATCHES {
         let batch: Vec<_> = (0..BATCH_SIZE)
             .map(|k| OperationRecord::upsert(format!("{n}/{k}")).embedding(vec![n as f32; 384]))
             .collect();
-        in_flight.push(ingest.collection(COLLECTION).submit_with(&batch, &options)?);
+        in_flight.push(collection.submit_with(&batch, &options)?);
     }
     for pending in in_flight {
         pending.await?;
@@ -52,7 +53,7 @@ async fn produce(ingest: &Ingest) -> Result<()> {
     Ok(())
 }
 
-async fn consume(ingest: Ingest, mut batches: BatchStream) -> Result<()> {
+async fn consume(collection: Collection, mut batches: BatchStream) -> Result<()> {
     let mut progress = tokio::time::interval(Duration::from_secs(1));
     let (mut records, mut bytes) = (0, 0);
     while records < BATCHES * BATCH_SIZE {
@@ -69,7 +70,7 @@ async fn consume(ingest: Ingest, mut batches: BatchStream) -> Result<()> {
             records += 1;
             bytes += decoded.record.embedding().map_or(0, |embedding| embedding.as_bytes().len());
         }
-        ingest.collection(COLLECTION).cursor(CURSOR).advance_async(batches.seq_id()).await?;
+        collection.cursor(CURSOR).advance_async(batches.seq_id()).await?;
     }
     println!("consumed {records} records with {bytes} bytes of embeddings");
     Ok(())

@@ -91,8 +91,8 @@ impl StreamId {
     /// Derives a stream ID from a name. The result is the same in every log.
     ///
     /// A name that is a UUID is used as is. Any other name is hashed to a version 5 UUID (RFC 9562) in the
-    /// namespace `6f1d2c1b-8f0e-5c57-9a53-1e7a7c0db1a6`. Use [`Log::name_stream`](crate::Log::name_stream) to
-    /// store the name for reverse lookups.
+    /// namespace `6f1d2c1b-8f0e-5c57-9a53-1e7a7c0db1a6`. A [handle](crate::Log::stream) that was created
+    /// from a name stores it for reverse lookups.
     ///
     /// # Examples
     ///

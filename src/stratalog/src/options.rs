@@ -324,13 +324,13 @@ impl Options {
 /// # Examples
 ///
 /// ```
-/// use stratalog::{Batch, CompactOptions, Log, StreamId};
+/// use stratalog::{CompactOptions, Log, StreamId};
 /// # let dir = tempfile::tempdir()?;
 /// let log = Log::open(dir.path())?;
 /// let stream = StreamId::from_u128(1);
-/// log.append(stream, &Batch::one(b"deleted"))?;
-/// log.append(StreamId::from_u128(2), &Batch::one(b"retained"))?;
-/// log.delete_stream(stream)?;
+/// log.stream(stream).append(["deleted"])?;
+/// log.stream(StreamId::from_u128(2)).append(["retained"])?;
+/// log.stream(stream).delete()?;
 /// let report = log.compact(&CompactOptions::new())?;
 /// assert_eq!(report.rewritten, 1);
 /// # Ok::<(), Box<dyn std::error::Error>>(())

@@ -46,11 +46,11 @@ impl Log {
     /// # Examples
     ///
     /// ```
-    /// # use stratalog::{Batch, Log, StreamId};
+    /// # use stratalog::Log;
     /// # let dir = tempfile::tempdir()?;
     /// # let [log_dir, backup_dir, restore_dir] = ["log", "backup", "restore"].map(|name| dir.path().join(name));
     /// let log = Log::open(&log_dir)?;
-    /// log.append(StreamId::named("orders"), &Batch::one(b"created"))?;
+    /// log.stream("orders").append(["created"])?;
     /// log.snapshot(&backup_dir)?;
     ///
     /// Log::restore(&backup_dir, &restore_dir)?;

@@ -15,7 +15,7 @@
 //! ```
 //! # #[cfg(feature = "metrics")] {
 //! use metrics_exporter_prometheus::PrometheusBuilder;
-//! use stratalog::{Batch, Log, SeqId, StreamId};
+//! use stratalog::Log;
 //!
 //! // Install the recorder first, so that it sees the log's recovery.
 //! let prometheus = PrometheusBuilder::new().install_recorder()?;
@@ -23,13 +23,13 @@
 //!
 //! # let dir = tempfile::tempdir()?;
 //! let log = Log::open(dir.path())?;
-//! let orders = StreamId::named("orders");
-//! log.append(orders, &Batch::one(b"created"))?;
-//! log.advance_cursor(orders, "billing", SeqId(0))?;
+//! let orders = log.stream("orders");
+//! orders.append(["created"])?;
+//! orders.cursor("billing").open()?;
 //!
 //! // Run this in the handler of `GET /metrics`.
-//! log.record_metrics()?;
-//! log.record_cursor_metrics();
+//! log.admin().record_metrics()?;
+//! log.admin().record_cursor_metrics();
 //! let body = prometheus.render();
 //!
 //! assert!(body.contains("stratalog_written_records_total 1\n"));
@@ -65,7 +65,7 @@
 //!
 //! # Gauges
 //!
-//! Gauges describe one log. `Log::record_cursor_metrics` sets the last one, and `Log::record_metrics` sets
+//! Gauges describe one log. `Admin::record_cursor_metrics` sets the last one, and `Admin::record_metrics` sets
 //! the others. To export several logs, wrap each call in `metrics::with_local_recorder`.
 //!
 //! | Name | Description |

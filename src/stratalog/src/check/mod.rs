@@ -34,11 +34,11 @@ use crate::storage::Storage;
 ///
 /// # Examples
 /// ```
-/// # use stratalog::{Batch, Options, StreamId, check, storage::MemoryStorage};
+/// # use stratalog::{Options, StreamId, check, storage::MemoryStorage};
 /// # use std::sync::Arc;
 /// let storage = MemoryStorage::new();
 /// let log = Options::new().open_storage(Arc::new(storage.clone()))?;
-/// log.append(StreamId::from_u128(1), &Batch::one(b"hello"))?;
+/// log.stream(StreamId::from_u128(1)).append(["hello"])?;
 /// let report = check::verify(&storage, &mut |_| {})?;
 /// assert!(report.is_clean());
 /// assert_eq!(report.records, 1);

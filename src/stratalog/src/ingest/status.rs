@@ -37,7 +37,7 @@ impl CollectionStatus {
 pub struct CollectionInfo {
     /// The collection's ID.
     pub id: StreamId,
-    /// The name, if one was [registered](super::Ingest::name_collection).
+    /// The name, if one was [registered](crate::ingest::Admin::name_collection).
     pub name: Option<String>,
     /// The collection's status.
     pub status: CollectionStatus,

@@ -17,7 +17,7 @@ pub trait Producer: Send + Sync {
     /// # Errors
     /// Returns [`BatchSize`](super::Error::BatchSize) or [`Limit`](crate::Error::Limit) if the batch is too
     /// large, and [`Record`](super::Error::Record) if a record cannot be encoded. Nothing is written in these
-    /// cases. See [`Log::append`](crate::Log::append) for storage errors.
+    /// cases. See [`Stream::append`](crate::Stream::append) for storage errors.
     fn submit_embeddings(&self, collection: StreamId, records: &[OperationRecord]) -> Result<Vec<SeqId>>;
 
     /// Appends a single record and returns its SeqId.

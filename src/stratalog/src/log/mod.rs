@@ -129,10 +129,10 @@ impl Log {
     /// # Examples
     ///
     /// ```
-    /// # use stratalog::{Batch, Log, StreamId};
+    /// # use stratalog::Log;
     /// # let dir = tempfile::tempdir()?;
     /// let log = Log::open(dir.path())?;
-    /// log.append(StreamId::named("orders"), &Batch::one(b"created"))?;
+    /// log.stream("orders").append(["created"])?;
     /// log.close()?;
     ///
     /// let log = Log::open(dir.path())?;
@@ -363,7 +363,7 @@ impl Log {
     /// one.
     ///
     /// The search assumes that timestamps never decrease, so it may miss records that were appended before a
-    /// call to [`reset_time`](Log::reset_time).
+    /// call to [`reset_time`](crate::Admin::reset_time).
     ///
     /// # Errors
     ///
@@ -372,10 +372,10 @@ impl Log {
     /// # Examples
     ///
     /// ```
-    /// # use stratalog::{Batch, Log, StreamId};
+    /// # use stratalog::{Log, StreamId};
     /// # let dir = tempfile::tempdir()?;
     /// # let log = Log::open(dir.path())?;
-    /// # log.append(StreamId::from_u128(1), &Batch::one(b"hello"))?;
+    /// # log.stream(StreamId::from_u128(1)).append(["hello"])?;
     /// let an_hour_ago = std::time::SystemTime::now() - std::time::Duration::from_secs(3600);
     /// let unix_micros = an_hour_ago.duration_since(std::time::UNIX_EPOCH)?.as_micros() as i64;
     /// let last_hour = log.reader(log.first_seq_id_since(unix_micros)?..)?.skip_purged();
@@ -533,7 +533,7 @@ impl Log {
     ///
     /// * [`Error::OutOfRange`] if a limit is zero.
     /// * [`Error::Invalid`] if [`Retention::max_log_bytes`] is combined with a single stream.
-    /// * Any error of [`purge`](Log::purge), except for [`Error::BlockedByCursor`].
+    /// * Any error of [`purge`](crate::Stream::purge), except for [`Error::BlockedByCursor`].
     pub fn apply_retention(&self, retention: &Retention, stream: Option<StreamId>) -> Result<u64> {
         self.engine.retention.apply(retention, stream)
     }
@@ -554,7 +554,7 @@ impl Log {
     /// # Errors
     ///
     /// Returns [`Error::OutOfRange`] if an option is invalid, in addition to the errors of
-    /// [`purge`](Log::purge). If a rewrite fails, the log remains usable and completed rewrites are kept.
+    /// [`purge`](crate::Stream::purge). If a rewrite fails, the log remains usable and completed rewrites are kept.
     pub fn compact(&self, options: &CompactOptions) -> Result<CompactReport> {
         self.engine.compactor.compact(options)
     }
@@ -588,7 +588,7 @@ impl Log {
     /// Returns the current statistics of the log without performing any I/O.
     ///
     /// A read-only log reports the checkpoint that it loaded when it was opened. For more detail at a higher
-    /// cost, see [`directory_stats`](Log::directory_stats) and [`streams`](Log::streams).
+    /// cost, see [`directory_stats`](crate::Admin::directory_stats) and [`streams`](Log::streams).
     #[must_use]
     pub fn stats(&self) -> LogStats {
         self.engine.stats()

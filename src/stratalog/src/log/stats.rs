@@ -47,7 +47,7 @@ pub struct LogStats {
     /// [`Options::max_producers`](crate::Options::max_producers).
     pub producers: u64,
     /// The latest timestamp assigned, in microseconds since the Unix epoch. New records never get an earlier
-    /// timestamp, even if the clock steps back. See [`Log::reset_time`](crate::Log::reset_time).
+    /// timestamp, even if the clock steps back. See [`Admin::reset_time`](crate::Admin::reset_time).
     pub newest_unix_micros: i64,
     /// The last error of a background task that will be retried.
     pub background_error: Option<String>,
@@ -80,7 +80,7 @@ pub struct CommitStats {
     pub syncs: u64,
 }
 
-/// The disk space that a log uses and has left, returned by [`Log::disk_usage`](crate::Log::disk_usage).
+/// The disk space that a log uses and has left, returned by [`Admin::disk_usage`](crate::Admin::disk_usage).
 #[derive(Debug, Clone, Copy)]
 #[non_exhaustive]
 pub struct DiskUsage {
@@ -99,12 +99,12 @@ pub(crate) fn disk_usage(storage: &dyn Storage) -> Result<DiskUsage> {
     Ok(DiskUsage { log_bytes, volume: storage.space() })
 }
 
-/// Statistics about the files of a log, returned by [`Log::directory_stats`](crate::Log::directory_stats).
+/// Statistics about the files of a log, returned by [`Admin::directory_stats`](crate::Admin::directory_stats).
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct DirectoryStats {
     /// The last appended, committed and durable SeqIds. In a read-only log, `appended` is the last complete
-    /// record in the files. See [`Log::unconfirmed_records`](crate::Log::unconfirmed_records).
+    /// record in the files. See [`Admin::unconfirmed_records`](crate::Admin::unconfirmed_records).
     pub watermarks: Watermarks,
     /// The non-empty segments, oldest first.
     pub segments: Vec<SegmentStats>,
@@ -164,8 +164,8 @@ pub struct SegmentStats {
 pub struct SegmentPin {
     /// A stream with live records in the segment.
     pub stream: StreamId,
-    /// The name of the stream's slowest cursor. If the stream has no cursors, use [`Log::purge`](crate::Log::purge) or
-    /// [`Log::delete_stream`](crate::Log::delete_stream) to remove its records.
+    /// The name of the stream's slowest cursor. If the stream has no cursors, use [`Stream::purge`](crate::Stream::purge) or
+    /// [`Stream::delete`](crate::Stream::delete) to remove its records.
     pub cursor: Option<String>,
 }
 

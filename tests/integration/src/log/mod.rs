@@ -17,6 +17,7 @@ mod follower;
 mod fork;
 mod full_volume;
 mod group_commit;
+mod handles;
 mod idle_fill;
 mod in_memory;
 mod live_reads;

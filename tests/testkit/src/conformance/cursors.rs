@@ -34,6 +34,30 @@ pub(super) fn create_list_and_drop_cursor(ingest: &Client) -> TestResult {
     Ok(())
 }
 
+pub(super) fn collection_handle_takes_log_offsets(ingest: &Client) -> TestResult {
+    let offsets = |records: stratalog::ingest::LogRecords| {
+        records.map(|entry| Ok(entry?.log_offset.0)).collect::<Result<Vec<_>, Error>>()
+    };
+    ingest.submit(2, 0..2)?;
+    let handle = ingest.collection("by offset");
+    let first = handle.append(&records(0..5))?.first_seq_id;
+    assert!(ingest.collections()?.iter().any(|info| info.name.as_deref() == Some("by offset")));
+    assert_eq!(offsets(handle.read(LogOffset(2)..LogOffset(4))?)?, [2, 3]);
+    assert_eq!(offsets(handle.read(first..=first.next())?)?, [1, 2]);
+
+    let cursor = handle.cursor("c");
+    assert_eq!(cursor.advance(LogOffset(2))?.seq_id, first.next());
+    assert_err!(cursor.advance(LogOffset(6)), Error::Log(LogError::OutOfRange { .. }));
+    assert_eq!(offsets(cursor.read()?)?, [3, 4, 5]);
+    assert_eq!(handle.purge(LogOffset(2))?.log_offset, LogOffset(2));
+    assert_err!(cursor.rollback(LogOffset(1)), Error::Log(LogError::Purged { .. }));
+    assert_eq!(offsets(handle.read(..)?)?, [3, 4, 5]);
+    for (start, expected) in [(Start::Oldest, 3), (Start::At(LogOffset(4)), 4)] {
+        assert_eq!(handle.pull(start)?.next_batch(Some(ingest.timeout))?[0].log_offset, LogOffset(expected));
+    }
+    Ok(())
+}
+
 pub(super) fn advance_cannot_move_cursor_back(ingest: &Client) -> TestResult {
     ingest.submit(1, 0..5)?;
     // Advancing to the current position is allowed.

@@ -275,6 +275,7 @@ cases! { $
         rollback_moves_cursor_back
         cursor_past_newest_record_is_rejected
         cursors_are_independent
+        collection_handle_takes_log_offsets
         subscription_starts_at_cursor
         subscription_creates_missing_cursor_at_purge_point
         auto_advance_requires_cursor_start

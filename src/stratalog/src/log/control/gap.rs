@@ -22,9 +22,7 @@ use crate::log::write::group_commit::WriteGuard;
 use crate::log::write::staging::WriteState;
 use crate::segment::Segment;
 
-/// The position at which an empty collection continues. See [`Ingest::continue_logs`].
-///
-/// [`Ingest::continue_logs`]: crate::ingest::Ingest::continue_logs
+/// The position at which an empty collection continues. See [`Admin::continue_logs`](crate::ingest::Admin::continue_logs).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CollectionStart {
     /// The lowest log offset that the next record may be assigned.

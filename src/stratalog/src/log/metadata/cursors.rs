@@ -11,7 +11,7 @@ use crate::sync::atomic::{AtomicU32, Ordering};
 /// The maximum number of cursors in a log. All cursors are held in memory.
 pub(crate) const MAX_CURSORS: usize = 4 << 20;
 
-/// The stored position of a consumer in a stream. See [`Log::advance_cursor`](crate::Log::advance_cursor).
+/// The stored position of a consumer in a stream. See [`StreamCursor::advance`](crate::StreamCursor::advance).
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Cursor {
@@ -26,7 +26,7 @@ pub struct Cursor {
 }
 
 impl Cursor {
-    /// Creates a value for a custom backend to return. To store a cursor, use [`Log::advance_cursor`](crate::Log::advance_cursor).
+    /// Creates a value for a custom backend to return. To store a cursor, use [`StreamCursor::advance`](crate::StreamCursor::advance).
     #[must_use]
     pub fn new(stream: StreamId, name: impl Into<String>, seq_id: SeqId, log_offset: LogOffset) -> Self {
         Cursor { stream, name: name.into(), seq_id, log_offset }
@@ -37,9 +37,7 @@ impl Cursor {
     }
 }
 
-/// A cursor, which may be missing, and its generation. See [`Ingest::update_cursor`].
-///
-/// [`Ingest::update_cursor`]: crate::ingest::Ingest::update_cursor
+/// A cursor, which may be missing, and its generation. See [`Admin::update_cursor`](crate::ingest::Admin::update_cursor).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CursorState {
     /// The cursor, if it exists.
@@ -51,7 +49,7 @@ pub struct CursorState {
     pub generation: u64,
 }
 
-/// A change to a cursor. See [`Ingest::update_cursor`](crate::ingest::Ingest::update_cursor).
+/// A change to a cursor. See [`Admin::update_cursor`](crate::ingest::Admin::update_cursor).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CursorUpdate {
     /// Moves the cursor forward, creating it if necessary.

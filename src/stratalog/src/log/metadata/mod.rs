@@ -33,7 +33,7 @@ pub struct PurgePoint {
 }
 
 impl PurgePoint {
-    /// Creates a value for a custom backend to return. To purge records, use [`Log::purge`](crate::Log::purge).
+    /// Creates a value for a custom backend to return. To purge records, use [`Stream::purge`](crate::Stream::purge).
     #[must_use]
     pub const fn new(seq_id: SeqId, log_offset: LogOffset) -> Self {
         PurgePoint { seq_id, log_offset }

@@ -44,10 +44,10 @@ const PREFETCH_FRAMES: usize = 3;
 /// # Examples
 ///
 /// ```
-/// # use stratalog::{Batch, Log, SeqId, StreamId};
+/// # use stratalog::{Log, SeqId, StreamId};
 /// # let dir = tempfile::tempdir()?;
 /// # let log = Log::open(dir.path())?;
-/// # log.append(StreamId::from_u128(1), &Batch::one(b"hello"))?;
+/// # log.stream(StreamId::from_u128(1)).append(["hello"])?;
 /// for record in log.reader(SeqId(1)..)? {
 ///     println!("{}", record?.seq_id);
 /// }
@@ -218,12 +218,12 @@ impl Reader {
     /// # Examples
     ///
     /// ```
-    /// # use stratalog::{Batch, Log, SeqId, StreamId};
+    /// # use stratalog::{Log, SeqId};
     /// # let dir = tempfile::tempdir()?;
     /// # let log = Log::open(dir.path())?;
-    /// log.append(StreamId::named("drafts"), &Batch::one(b"hello"))?;
-    /// log.append(StreamId::named("orders"), &Batch::one(b"created"))?;
-    /// log.delete_stream(StreamId::named("drafts"))?;
+    /// log.stream("drafts").append(["hello"])?;
+    /// log.stream("orders").append(["created"])?;
+    /// log.stream("drafts").delete()?;
     ///
     /// assert!(log.reader(SeqId(1)..)?.next_record().is_err());
     /// assert_eq!(log.reader(SeqId(1)..)?.skip_purged().next_record()?.unwrap().payload, "created");
@@ -243,19 +243,19 @@ impl Reader {
     /// # Examples
     ///
     /// ```
-    /// # use stratalog::{Batch, Log, LogOffset, StreamId};
+    /// # use stratalog::{Log, LogOffset, StreamId};
     /// # let dir = tempfile::tempdir()?;
     /// # let log = Log::open(dir.path())?;
     /// let (draft, published) = (StreamId::named("draft"), StreamId::named("published"));
-    /// log.append(draft, &Batch::one(b"hello"))?;
-    /// log.fork(draft, published, LogOffset(1))?;
+    /// log.stream(draft).append(["hello"])?;
+    /// log.stream(draft).fork(published, LogOffset(1))?;
     /// assert_eq!(log.reader(..)?.with_forks().count(), 2);
-    /// log.delete_stream(draft)?;
+    /// log.stream(draft).delete()?;
     /// assert_eq!(log.reader(..)?.with_forks().count(), 1);
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     ///
-    /// [forks]: crate::Log::fork
+    /// [forks]: crate::Stream::fork
     #[must_use]
     pub fn with_forks(mut self) -> WithForks {
         self.include_inherited = true;
@@ -281,10 +281,10 @@ impl Reader {
     /// # Examples
     ///
     /// ```
-    /// # use stratalog::{Batch, Log, StreamId};
+    /// # use stratalog::{Log, StreamId};
     /// # let dir = tempfile::tempdir()?;
     /// # let log = Log::open(dir.path())?;
-    /// # log.append(StreamId::from_u128(1), &Batch::one(b"hello"))?;
+    /// # log.stream(StreamId::from_u128(1)).append(["hello"])?;
     /// let (mut reader, mut matches, mut bytes) = (log.reader(..)?, Vec::new(), 0);
     /// while let Some(record) = reader.next_ref()? {
     ///     bytes += record.payload.len();

@@ -28,15 +28,15 @@ use crate::sync::atomic::{AtomicBool, Ordering};
 /// # Examples
 ///
 /// ```
-/// use stratalog::{AppendOptions, Batch, Log, LogOffset, ProducerId, StreamId};
+/// use stratalog::{AppendOptions, Log, LogOffset, ProducerId, StreamId};
 /// # let dir = tempfile::tempdir()?;
 /// # let log = Log::open(dir.path())?;
 /// # let stream = StreamId::from_u128(1);
 /// let options = AppendOptions::new().producer(ProducerId::from_u128(7), 1).first_log_offset(LogOffset(1));
-/// let appended = log.append_with(stream, &Batch::one(b"paid"), &options)?;
+/// let appended = log.stream(stream).append_with(["paid"], &options)?;
 ///
 /// // A retry returns the original result and writes nothing.
-/// assert_eq!(log.append_with(stream, &Batch::one(b"paid"), &options)?, appended);
+/// assert_eq!(log.stream(stream).append_with(["paid"], &options)?, appended);
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -74,7 +74,7 @@ impl AppendOptions {
     ///
     /// Producers are remembered across restarts. Once there are
     /// [`max_producers`](crate::Options::max_producers), new ones fail with [`Error::Limit`] until
-    /// [`Log::forget_producers`](crate::Log::forget_producers) is called.
+    /// [`Admin::forget_producers`](crate::Admin::forget_producers) is called.
     #[must_use]
     pub fn producer(mut self, producer: ProducerId, sequence: u64) -> Self {
         self.producer = Some(ProducerSequence { producer, sequence });
@@ -151,7 +151,7 @@ impl Appended {
     }
 }
 
-/// A batch in flight, returned by [`Log::submit`](crate::Log::submit).
+/// A batch in flight, returned by [`Stream::submit`](crate::Stream::submit).
 ///
 /// Call [`wait`](Self::wait) to block until the batch is committed, or `.await` it on any executor. With
 /// [`Maintenance::Caller`](crate::Maintenance::Caller), the thread that waits or polls performs the commit,

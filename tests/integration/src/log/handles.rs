@@ -1,0 +1,182 @@
+//! Stream, cursor and subscription handles: positions, names and lifetimes.
+
+use std::io;
+use std::sync::mpsc;
+
+use stratalog::storage::MemoryStorage;
+use stratalog::{
+    Batch, Bytes, Delivery, Error, HubOptions, Log, LogOffset, Reader, SeqId, Start, Stream, StreamId,
+    SubscribeOptions, Subscription, SubscriptionState,
+};
+use testkit::{TIMEOUT, buffered_options, open};
+
+/// Returns a stream with the records "1" to "4", whose SeqIds are 2, 4, 6 and 8.
+fn interleaved() -> Stream {
+    let log = open(&buffered_options(), &MemoryStorage::new());
+    let [stream, other] = [1, 2].map(|n| log.stream(StreamId::from_u128(n)));
+    for payload in ["1", "2", "3", "4"] {
+        other.append(["other"]).unwrap();
+        stream.append([payload]).unwrap();
+    }
+    stream
+}
+
+fn text(reader: stratalog::Result<Reader>) -> String {
+    reader.unwrap().map(|record| String::from_utf8(record.unwrap().payload.into()).unwrap()).collect()
+}
+
+fn forward(stream: &Stream, options: impl Into<SubscribeOptions>) -> (Subscription, mpsc::Receiver<Bytes>) {
+    let (tx, rx) = mpsc::channel();
+    let subscription = stream.subscribe(options, move |records| {
+        records.iter().try_for_each(|record| tx.send(record.payload.clone())).map_err(Into::into)
+    });
+    (subscription.unwrap(), rx)
+}
+
+#[test]
+fn append_accepts_batches_and_iterators() {
+    let stream = open(&buffered_options(), &MemoryStorage::new()).stream("s");
+    let batch: Batch = ["a", "b"].into_iter().collect();
+    stream.append(&batch).unwrap();
+    stream.append(batch).unwrap();
+    stream.append(&vec![b"c".to_vec()]).unwrap();
+    let appended = stream.append((1..3).map(|n| n.to_string())).unwrap();
+    assert_eq!(appended.last_log_offset(), Some(LogOffset(7)));
+    assert_eq!(text(stream.read(..)), "ababc12");
+}
+
+#[test]
+fn reads_take_offsets_or_seq_ids() {
+    let stream = interleaved();
+    assert_eq!(text(stream.read(LogOffset(2)..LogOffset(4))), "23");
+    assert_eq!(text(stream.read(SeqId(3)..=SeqId(6))), "23");
+    assert_eq!(stream.record(SeqId(4)).unwrap(), stream.record(LogOffset(2)).unwrap());
+    for seq_id in [0, 3, 9, 100] {
+        assert_eq!(stream.record(SeqId(seq_id)).unwrap(), None, "{seq_id}");
+    }
+}
+
+#[test]
+fn cursor_and_purge_take_offsets() {
+    let stream = interleaved();
+    let cursor = stream.cursor("c");
+    // SeqId 5 is past the record at offset 2, so advancing to that offset must not count as moving back.
+    cursor.advance(SeqId(5)).unwrap();
+    assert_eq!(cursor.advance(LogOffset(2)).unwrap().seq_id, SeqId(5));
+    assert!(matches!(cursor.advance(LogOffset(1)), Err(Error::CursorDirection { .. })));
+    assert!(matches!(cursor.advance(LogOffset(5)), Err(Error::OutOfRange { .. })));
+    assert!(matches!(stream.purge(LogOffset(3)), Err(Error::BlockedByCursor { .. })));
+    assert_eq!(text(cursor.read()), "34");
+
+    assert_eq!(stream.purge(LogOffset(2)).unwrap().seq_id, SeqId(4));
+    assert_eq!(stream.purge(LogOffset(1)).unwrap().log_offset, LogOffset(2));
+    for purged in [LogOffset(0), LogOffset(1)] {
+        assert!(matches!(cursor.rollback(purged), Err(Error::Purged { .. })));
+        assert!(matches!(stream.cursor("new").advance(purged), Err(Error::Purged { .. })));
+    }
+    assert_eq!(text(stream.cursor("new").read()), "34");
+}
+
+#[test]
+fn subscription_starts_at_offset_or_oldest_record() {
+    let stream = interleaved();
+    stream.purge(LogOffset(1)).unwrap();
+    for (start, first) in
+        [(Start::Oldest, "2"), (Start::At(LogOffset(2)), "2"), (Start::At(LogOffset(4)), "4")]
+    {
+        let (_subscription, rx) = forward(&stream, start);
+        assert_eq!(rx.recv_timeout(TIMEOUT).unwrap(), first);
+    }
+    assert!(matches!(stream.pull(Start::At(LogOffset(1))), Err(Error::Purged { .. })));
+    assert!(matches!(stream.pull(Start::At(LogOffset(6))), Err(Error::OutOfRange { .. })));
+    let mut pull = stream.pull(Start::At(LogOffset(5))).unwrap();
+    stream.append(["5"]).unwrap();
+    assert_eq!(pull.next_batch(None).unwrap()[0].payload, "5");
+}
+
+#[test]
+fn name_is_stored_once_by_the_first_append() {
+    let dir = tempfile::tempdir().unwrap();
+    let log = Log::open(dir.path()).unwrap();
+    assert_eq!(log.path(), Some(dir.path()));
+    let orders = log.stream("orders");
+    orders.append(Batch::new()).unwrap();
+    assert_eq!((text(orders.read(..)), log.committed()), (String::new(), SeqId(0)));
+
+    let first = orders.append(["a"]).unwrap().first_seq_id;
+    assert_eq!(log.stream("orders").append(["b"]).unwrap().first_seq_id, first.next());
+    assert_eq!(log.stream_names()[&orders.id()], "orders");
+
+    // A handle that has already stored the name stores it again after a deletion.
+    log.stream(orders.id()).delete().unwrap();
+    assert!(log.stream_names().is_empty());
+    orders.submit(["c"]).unwrap().wait().unwrap();
+    orders.fork("copy", LogOffset(3)).unwrap();
+    log.close().unwrap();
+
+    let follower = Log::open_read_only(dir.path()).unwrap();
+    assert_eq!(follower.stream_names().len(), 2);
+    assert_eq!(text(follower.stream("orders").read(..)), "c");
+    assert!(matches!(follower.stream("orders").cursor("c").read(), Err(Error::CursorNotFound { .. })));
+}
+
+#[test]
+fn invalid_name_rejects_the_append() {
+    let log = open(&buffered_options(), &MemoryStorage::new());
+    assert!(matches!(log.stream("x".repeat(256)).append(["a"]), Err(Error::Limit { .. })));
+    let error = io::Error::from(log.stream("").append(["a"]).unwrap_err());
+    assert_eq!(error.kind(), io::ErrorKind::InvalidInput);
+    assert!(matches!(error.downcast(), Ok(Error::OutOfRange { .. })));
+    assert_eq!((log.committed(), log.path()), (SeqId(0), None));
+}
+
+#[test]
+fn consumers_outlive_all_other_handles() {
+    let dir = tempfile::tempdir().unwrap();
+    let writer = Log::open(dir.path()).unwrap();
+    let follow = || Log::open_read_only(dir.path()).unwrap().stream("s");
+    let (_subscription, rx) = forward(&follow(), Start::Oldest);
+    let mut pull = follow().pull(Start::Oldest).unwrap();
+    writer.stream("s").append(["a"]).unwrap();
+    writer.close().unwrap();
+    assert_eq!(rx.recv_timeout(TIMEOUT).unwrap(), "a");
+    assert_eq!(pull.next_batch(Some(TIMEOUT)).unwrap()[0].payload, "a");
+}
+
+#[test]
+fn dropping_subscription_releases_log() {
+    let dir = tempfile::tempdir().unwrap();
+    let stream = Log::open(dir.path()).unwrap().stream("s");
+    let captured = stream.clone();
+    let subscription = stream.subscribe(Start::Now, move |_| Ok(captured.log().sync()?)).unwrap();
+    assert!(subscription.wait_for(stream.append(["a"]).unwrap().first_seq_id, Some(TIMEOUT)).unwrap());
+    drop(stream);
+    assert!(matches!(Log::open(dir.path()), Err(Error::Locked { .. })));
+    drop(subscription);
+    Log::open(dir.path()).unwrap();
+}
+
+#[test]
+fn closing_log_drops_callbacks() {
+    let stream = interleaved();
+    let (subscription, rx) = forward(&stream, Start::Now);
+    stream.log().close().unwrap();
+    assert_eq!(rx.recv_timeout(TIMEOUT), Err(mpsc::RecvTimeoutError::Disconnected));
+    testkit::wait_until("the subscription is closed", || {
+        subscription.status().state == SubscriptionState::Closed
+    });
+}
+
+#[test]
+fn handle_is_independent_of_its_reused_id() {
+    let options = buffered_options().hub(HubOptions::new().max_terminated(0));
+    let stream = open(&options, &MemoryStorage::new()).stream("s");
+    let end = stream.append(["a"]).unwrap().first_seq_id;
+    let inline = SubscribeOptions::new().id("id").delivery(Delivery::Inline);
+    let (ended, _first) = forward(&stream, inline.clone().start(Start::Oldest).end(end));
+    let (_successor, rx) = forward(&stream, inline);
+    assert_eq!(ended.status().state, SubscriptionState::Ended);
+    drop(ended);
+    stream.append(["b"]).unwrap();
+    assert_eq!(rx.try_recv().unwrap(), "b");
+}
