@@ -28,8 +28,7 @@ use crate::failure::{decode_error, invalid};
 use crate::fork::Fork;
 use crate::pool::Pool;
 use crate::query::{
-    Outcome, Param, Query, Response, decode_sequence, get, get_cursor_name, get_id, get_u64, params,
-    to_bigint, uuid,
+    Outcome, Param, Query, Response, decode_sequence, get, get_id, get_name, get_u64, params, to_bigint, uuid,
 };
 use crate::retention::Policy;
 use crate::schema::versioned;
@@ -52,7 +51,6 @@ const DELETE: &str = versioned!("delete_collections($1, $2, $3)");
 const CURSOR_STATE: &str = "
     select log_offset, coalesce(generation, cursor_generation)
     from collections left join cursors on collection = id and cursors.name = $2 where id = $1";
-const CURSOR_NAMES: &str = "select name from cursors where collection = $1 order by name";
 const ATTRIBUTES: &str = "select key, value from attributes where collection = $1";
 const FIND_ATTRIBUTES: &str =
     "select key, value, collection from attributes where substr(key, 1, length($1)) = $1";
@@ -343,11 +341,6 @@ impl Backend for PostgresBackend {
         self.store.run_on(self.store.shard(id), false, |store| async move { store.cursors(id).await })
     }
 
-    fn cursor_names(&self, id: StreamId) -> Result<Vec<String>> {
-        let response = self.store.call(self.store.shard(id), Query::read(CURSOR_NAMES, params![uuid(id)]))?;
-        response.rows.iter().map(|row| get_cursor_name(row, 0)).collect()
-    }
-
     fn cursor_state(&self, id: StreamId, name: &str) -> Result<CursorState> {
         let query = Query::read(CURSOR_STATE, params![uuid(id), name.as_bytes().to_vec()]);
         let response = self.store.run_on(self.store.shard(id), false, |store| async move {
@@ -429,6 +422,14 @@ impl Backend for PostgresBackend {
         response.rows.iter().map(decode_attribute).collect()
     }
 
+    fn peek_attributes_with_cursors(&self, id: StreamId) -> Result<(Attributes, Vec<Cursor>)> {
+        self.store.run_on(
+            self.store.shard(id),
+            false,
+            |store| async move { store.cursors_with(id, true).await },
+        )
+    }
+
     fn find_attributes(&self, prefix: &str) -> Result<BTreeMap<StreamId, Attributes>> {
         let query = Query::read(FIND_ATTRIBUTES, params![prefix.as_bytes().to_vec()]);
         self.store.run(|store| async move {
@@ -480,7 +481,7 @@ impl Backend for PostgresBackend {
                 Err(LogError::NotCommitted { seq_id: requested, committed: SeqId(newest) }.into())
             }
             (Outcome::CursorAt(offset), Some(row)) => {
-                let cursor = get_cursor_name(row, 1)?;
+                let cursor = get_name(row, 1)?;
                 Err(LogError::BlockedByCursor { stream: id, cursor, current: SeqId(offset), requested }
                     .into())
             }
@@ -594,8 +595,7 @@ fn check_cursor_name(name: &str) -> Result<()> {
 }
 
 fn decode_attribute(row: &Row) -> Result<(String, Vec<u8>)> {
-    let key = String::from_utf8(get(row, 0)?).map_err(|_| decode_error("an attribute key"))?;
-    Ok((key, get(row, 1)?))
+    Ok((get_name(row, 0)?, get(row, 1)?))
 }
 
 fn cursor_at(id: StreamId, name: &str, offset: u64) -> Cursor {

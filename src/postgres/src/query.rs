@@ -124,9 +124,9 @@ pub(crate) fn get_id(row: &Row, column: usize) -> Result<StreamId> {
     Ok(StreamId::from_bytes(id.into_bytes()))
 }
 
-pub(crate) fn get_cursor_name(row: &Row, column: usize) -> Result<String> {
+pub(crate) fn get_name(row: &Row, column: usize) -> Result<String> {
     let name = row.try_get(column).ok().and_then(|bytes| String::from_utf8(bytes).ok());
-    name.ok_or_else(|| decode_error("a cursor name"))
+    name.ok_or_else(|| decode_error("a name"))
 }
 
 pub(crate) fn uuid(id: StreamId) -> Uuid {

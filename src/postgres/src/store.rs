@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::{FutureExt as _, try_join_all};
 use parking_lot::Mutex;
-use stratalog::backend::{StatusCache, shard_index};
+use stratalog::backend::{Attributes, StatusCache, shard_index};
 use stratalog::ingest::{Cancellation, CollectionStatus, Error, Result};
 use stratalog::{Cursor, Error as LogError, ErrorKind, LogOffset, PurgePoint, Record, SeqId, StreamId};
 use stratalog_runtime::Runtime;
@@ -21,13 +21,16 @@ use uuid::Uuid;
 use crate::availability::on_available;
 use crate::failure::decode_error;
 use crate::payload;
-use crate::query::{Query, Response, get, get_cursor_name, get_id, get_u64, params, to_bigint, uuid};
+use crate::query::{Query, Response, get, get_id, get_name, get_u64, params, to_bigint, uuid};
 use crate::schema::versioned;
 use crate::shard::{CANCELLATION, Shard};
 
 /// `xmin` identifies the transaction that last wrote the row.
-const CURSORS: &str =
-    "select collection, name, log_offset, xmin::text from cursors where collection = $1 order by name";
+/// Returns a collection's cursors, and also its attributes if `$2` is set. Only the latter have a value.
+const CURSORS: &str = "
+    select collection, name, log_offset, xmin::text, null as value from cursors where collection = $1
+    union all select collection, key, 0, '', value from attributes where collection = $1 and $2
+    order by name";
 const COLLECTION: &str = "select next_offset, purged_offset, is_fork from collections where id = $1";
 
 /// Selects a collection and up to 1,000 of its rows from one snapshot. The rows start with the one that
@@ -348,12 +351,27 @@ impl Store {
 
     /// Returns the cursors of a collection once they have been replicated.
     pub(crate) async fn cursors(&self, id: StreamId) -> Result<Vec<Cursor>> {
+        Ok(self.cursors_with(id, false).await?.1)
+    }
+
+    /// Like [`cursors`](Self::cursors), but can also return the attributes, which may not be replicated.
+    pub(crate) async fn cursors_with(
+        &self,
+        id: StreamId,
+        with_attributes: bool,
+    ) -> Result<(Attributes, Vec<Cursor>)> {
         let (shard, deadline, query) =
-            (self.shard(id), self.deadline(), Query::read(CURSORS, params![uuid(id)]));
+            (self.shard(id), self.deadline(), Query::read(CURSORS, params![uuid(id), with_attributes]));
         loop {
             let response = shard.call(&query, deadline).await?;
             let mut hasher = DefaultHasher::new();
+            let (mut attributes, mut cursors) = (Attributes::new(), Vec::new());
             for row in &response.rows {
+                if let Some(value) = get(row, 4)? {
+                    attributes.insert(get_name(row, 1)?, value);
+                    continue;
+                }
+                cursors.push(decode_cursor(row)?);
                 (get::<&[u8]>(row, 1)?, get_u64(row, 2)?, get::<&str>(row, 3)?).hash(&mut hasher);
             }
             let is_unchanged = self.cursor_digests.lock().get(&id) == Some(&hasher.finish());
@@ -365,7 +383,7 @@ impl Store {
                     digests.clear();
                 }
                 digests.insert(id, hasher.finish());
-                return response.rows.iter().map(decode_cursor).collect();
+                return Ok((attributes, cursors));
             }
         }
     }
@@ -414,7 +432,7 @@ pub(crate) fn purged_error(stream: StreamId, upto: u64, cursors: &[Cursor]) -> L
 /// Decodes a row that starts with the columns of the `cursors` table.
 pub(crate) fn decode_cursor(row: &Row) -> Result<Cursor> {
     let offset = get_u64(row, 2)?;
-    Ok(Cursor::new(get_id(row, 0)?, get_cursor_name(row, 1)?, SeqId(offset), LogOffset(offset)))
+    Ok(Cursor::new(get_id(row, 0)?, get_name(row, 1)?, SeqId(offset), LogOffset(offset)))
 }
 
 /// Decodes the first log offset, record count, timestamp and payload from a row of [`RECORDS`].

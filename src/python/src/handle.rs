@@ -1,6 +1,6 @@
 //! Selects the thread on which each call to a log runs.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::pin::pin;
 use std::sync::{Arc, Mutex, PoisonError, Weak, mpsc};
 
@@ -16,7 +16,6 @@ use crate::pool::{self, Pool};
 use crate::store::Stream;
 
 const MAX_POLL_THREADS: usize = 16;
-const MAX_CACHED_NAMES: usize = 100_000;
 
 /// A batch's first SeqId, first log offset and record count.
 pub(crate) type AppendedTuple = (u64, u64, u64);
@@ -32,8 +31,6 @@ pub(crate) struct Handle {
     pub(crate) polls: Pool,
     /// The streams with inline subscriptions. An entry expires when the last one ends.
     inline: Mutex<HashMap<StreamId, Weak<Interrupt>>>,
-    /// The streams whose names are registered, which saves a request for each remote append.
-    named: Mutex<HashSet<StreamId>>,
 }
 
 impl Handle {
@@ -44,26 +41,7 @@ impl Handle {
             queued: Arc::default(),
             polls: Pool::new(MAX_POLL_THREADS)?,
             inline: Mutex::default(),
-            named: Mutex::default(),
         }))
-    }
-
-    /// Stores the name of a stream that is about to be written, so that it can be listed.
-    pub(crate) fn register(&self, stream: &Stream) -> ingest::Result<StreamId> {
-        let named = || self.named.lock().unwrap_or_else(PoisonError::into_inner);
-        let Some(name) = &stream.name else { return Ok(stream.id) };
-        if self.ingest.log().is_some() {
-            return self.ingest.admin().name_collection(name);
-        }
-        if !named().contains(&stream.id) {
-            self.ingest.admin().name_collection(name)?;
-            let mut named = named();
-            if named.len() >= MAX_CACHED_NAMES {
-                named.clear();
-            }
-            named.insert(stream.id);
-        }
-        Ok(stream.id)
     }
 
     /// Marks `stream` as having an inline subscription for as long as the result is alive.
@@ -126,8 +104,7 @@ impl Handle {
         options: SubmitOptions,
     ) -> Pending {
         let (id, this, batch) = (stream.id, Arc::clone(self), Arc::clone(&batch.0));
-        let submit =
-            move |options| this.ingest.collection(this.register(&stream)?).submit_encoded(&batch, &options);
+        let submit = move |options| this.ingest.collection(&stream).submit_encoded(&batch, &options);
         let is_first = self.ingest.admin().is_nonblocking() && Arc::strong_count(&self.queued) == 1;
         match is_first.then(|| py.detach(|| submit(options.clone().fail_if_full()))) {
             None | Some(Err(Error::Log(LogError::QueueFull { .. }))) => {

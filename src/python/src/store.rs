@@ -1,5 +1,6 @@
 //! The native handle to an open log.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,7 +10,7 @@ use pyo3::types::PyDict;
 use stratalog::ingest::Cancellation;
 use stratalog::ingest::{Consumer as _, Error, Ingest, LogRecord, Producer as _};
 use stratalog::storage::DiskStorage;
-use stratalog::{Error as LogError, Log, LogOffset, ProducerId, SeqId, StreamId, SubscriptionId};
+use stratalog::{Error as LogError, Log, LogOffset, ProducerId, SeqId, StreamId, StreamName, SubscriptionId};
 
 use crate::batch::Batch;
 use crate::callback::Callback;
@@ -86,11 +87,7 @@ impl Store {
     ) -> PyResult<AppendedTuple> {
         let (batch, options) = (Arc::clone(&batch.get().0), options::for_submit(producer, next_offset));
         self.handle()?.run_delivering(py, stream.id, move |handle| {
-            handle
-                .ingest
-                .collection(handle.register(&stream)?)
-                .append_encoded(&batch, &options)
-                .map(appended_tuple)
+            handle.ingest.collection(&stream).append_encoded(&batch, &options).map(appended_tuple)
         })
     }
 
@@ -270,6 +267,19 @@ impl Store {
             .collect())
     }
 
+    fn set_attribute(&self, py: Python<'_>, stream: Stream, key: String, value: &[u8]) -> PyResult<()> {
+        let value = value.to_vec();
+        self.run(py, move |ingest| ingest.collection(&stream).set_attribute(&key, value))
+    }
+
+    fn remove_attribute(&self, py: Python<'_>, stream: Stream, key: String) -> PyResult<()> {
+        self.run(py, move |ingest| ingest.collection(stream.id).remove_attribute(&key))
+    }
+
+    fn attributes(&self, py: Python<'_>, stream: Stream) -> PyResult<BTreeMap<String, Vec<u8>>> {
+        self.run(py, move |ingest| ingest.collection(stream.id).attributes())
+    }
+
     fn backlog(&self, py: Python<'_>, stream: Stream, name: String) -> PyResult<u64> {
         self.run(py, move |ingest| ingest.collection(stream.id).cursor(&name).backlog())
     }
@@ -311,7 +321,7 @@ impl Store {
         let wait_for_appends = self.handle()?.queue_barrier();
         self.handle()?.run(py, move |handle| {
             wait_for_appends();
-            handle.ingest.collection(source.id).fork(handle.register(&target)?, LogOffset(1)).map(drop)
+            handle.ingest.collection(source.id).fork(&target, LogOffset(1)).map(drop)
         })
     }
 
@@ -410,6 +420,12 @@ pub(crate) fn check_path(py: Python<'_>, path: PathBuf) -> PyResult<()> {
 pub(crate) struct Stream {
     pub(crate) id: StreamId,
     pub(crate) name: Option<String>,
+}
+
+impl From<&Stream> for StreamName {
+    fn from(stream: &Stream) -> Self {
+        stream.name.as_deref().map_or(stream.id.into(), Into::into)
+    }
 }
 
 impl FromPyObject<'_, '_> for Stream {

@@ -26,7 +26,7 @@ def test_concurrent_submits_spawn_no_threads(tmp_path: Path) -> None:
     with Ingest.open(tmp_path) as ingest:
         before = threading.active_count()
         ranges = asyncio.run(submit_all(ingest))
-        assert sorted(seq_id for seq_ids in ranges for seq_id in seq_ids) == list(range(1, 501))
+        assert sorted(seq_id for seq_ids in ranges for seq_id in seq_ids) == list(range(2, 502))
         assert threading.active_count() <= before
 
 
@@ -92,7 +92,7 @@ def test_append_async(tmp_path: Path) -> None:
         return await log.append_async("events", [b"a", b"b"])
 
     with stratalog.Log.open(tmp_path) as log:
-        assert asyncio.run(run(log)) == range(1, 3)
+        assert asyncio.run(run(log)) == range(2, 4)
 
 
 def test_appends_keep_their_order_under_backpressure(tmp_path: Path) -> None:
@@ -102,7 +102,7 @@ def test_appends_keep_their_order_under_backpressure(tmp_path: Path) -> None:
             appends = (log.append_async("events", bytes(k % 2 << 14), producer=(7, k)) for k in range(200))
             return await asyncio.gather(*appends)
 
-    assert [seq_ids[0] for seq_ids in asyncio.run(run())] == list(range(1, 201))
+    assert [seq_ids[0] for seq_ids in asyncio.run(run())] == list(range(2, 202))
 
 
 def test_cancelled_submits_do_not_reorder_others(ingest: Ingest) -> None:

@@ -44,13 +44,13 @@ def test_invalid_record_rejects_whole_batch(ingest: Ingest) -> None:
 
 def test_oversized_batch_fails_with_chroma_message() -> None:
     with Ingest.ephemeral(max_batch_records=3) as ingest:
-        ingest.submit("notes", ids("a", "b", "c"))
+        last = ingest.submit("notes", ids("a", "b", "c"))[-1]
         with pytest.raises(
             errors.BatchSizeError, match="Cannot submit more than 3 embeddings at once"
         ) as excinfo:
             ingest.submit("notes", ids("a", "b", "c", "d"))
         assert (excinfo.value.size, excinfo.value.limit) == (4, 3)
-        assert ingest.newest_seq_id == 3
+        assert ingest.newest_seq_id == last
 
 
 def test_no_gap_between_backfill_and_live_records(ingest: Ingest) -> None:
@@ -70,7 +70,7 @@ def test_no_gap_between_backfill_and_live_records(ingest: Ingest) -> None:
     finally:
         stop.set()
         producer.join()
-    wait_until(lambda: len(seen) == ingest.newest_seq_id)
+    wait_until(lambda: len(seen) == len(ingest.streams()[0].log_offsets))
     assert seen == list(range(1, len(seen) + 1))
 
 
@@ -178,14 +178,14 @@ def test_next_offset_mismatch_raises_conflict(ingest: Ingest) -> None:
 
 
 def test_purge_stops_at_slowest_cursor(ingest: Ingest) -> None:
-    ingest.submit("notes", ids("a", "b", "c"))
+    first, _, last = ingest.submit("notes", ids("a", "b", "c"))
     assert ingest.purge("notes") is None
-    ingest.advance_cursor("notes", "slow", 1)
-    ingest.advance_cursor("notes", "fast", 3)
-    assert ingest.purge("notes") == 1
+    ingest.advance_cursor("notes", "slow", first)
+    ingest.advance_cursor("notes", "fast", last)
+    assert ingest.purge("notes") == first
     assert [record.id for record in ingest.read("notes")] == ["b", "c"]
     with pytest.raises(errors.BlockedByCursorError) as excinfo:
-        ingest.purge("notes", 3)
+        ingest.purge("notes", last)
     assert excinfo.value.cursor == "slow"
     assert ingest.backlog("notes", "slow") == 2
     with pytest.raises(errors.PurgedError):
@@ -276,14 +276,27 @@ def test_calls_after_close_fail(ingest: Ingest) -> None:
 
 
 def test_names_producers_retention_and_compaction(ingest: Ingest) -> None:
-    for sequence in range(3):
-        ingest.submit("notes", ids("a"), producer=(7, sequence))
+    first, _, last = (ingest.submit("notes", ids("a"), producer=(7, n))[0] for n in range(3))
     assert (ingest.last_sequence(7), ingest.last_sequence(8)) == (2, None)
-    ingest.advance_cursor("notes", "index", 1)
+    ingest.advance_cursor("notes", "index", first)
     assert ingest.apply_retention("notes", max_stream_bytes=1) == 1
     ingest.compact()
     (notes,) = ingest.streams()
-    assert (notes.name, notes.newest_seq_id, notes.log_offsets) == ("notes", 3, range(2, 4))
+    assert (notes.name, notes.newest_seq_id, notes.log_offsets) == ("notes", last, range(2, 4))
+
+
+def test_attributes_and_name_last_until_deletion(ingest: Ingest) -> None:
+    for key in ("vote", "removed"):
+        ingest.set_attribute("notes", key, b"\0\xff")
+    ingest.remove_attribute("notes", "removed")
+    with pytest.raises(errors.InvalidArgumentError, match="4096"):
+        ingest.set_attribute("notes", "vote", bytes(4097))
+    assert ingest.attributes("notes") == {"vote": b"\0\xff"}
+    ingest.submit("notes", ids("a"))
+    ingest.delete("notes")
+    assert (ingest.attributes("notes"), ingest.stream_names()) == ({}, {})
+    ingest.submit("notes", ids("a"))
+    assert list(ingest.stream_names().values()) == ["notes"]
 
 
 def test_postgres_options() -> None:

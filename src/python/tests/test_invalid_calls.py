@@ -74,7 +74,7 @@ def test_invalid_call_is_rejected(ingest: Ingest, case: str) -> None:
     expected, call = INVALID_CALLS[case]
     with pytest.raises(errors.InvalidArgumentError, match=expected):
         call(ingest)
-    assert (ingest.newest_seq_id, ingest.cursors("notes")) == (4, [])
+    assert (ingest.newest_seq_id, ingest.cursors("notes")) == (5, [])
 
 
 def test_open_rejects_none() -> None:
@@ -83,7 +83,7 @@ def test_open_rejects_none() -> None:
 
 
 def test_purged_error_gives_resume_position(ingest: Ingest) -> None:
-    ingest.purge("notes", 2)
+    ingest.purge("notes", 3)
     with pytest.raises(errors.PurgedError) as excinfo:
         ingest.subscribe("notes", lambda _: None)
     seen: list[str] = []
@@ -103,7 +103,7 @@ def test_keyboard_interrupt_propagates_from_inline_callback(ingest: Ingest) -> N
         ingest.subscribe("other", consume, inline=True)
     with pytest.raises(KeyboardInterrupt):
         ingest.submit("other", [{"id": "a"}])
-    assert ingest.newest_seq_id == 5
+    assert ingest.newest_seq_id == 7
     with pytest.raises(KeyboardInterrupt):
         ingest.subscribe("notes", interrupt, inline=True)
     ingest.submit("third", [{"id": "a"}])

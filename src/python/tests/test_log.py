@@ -23,13 +23,14 @@ def payloads(log: Log, *args: object, **options: object) -> list[bytes]:
 
 def test_records_survive_reopen(tmp_path: Path) -> None:
     with Log.open(tmp_path / "log") as log:
-        assert log.append("events", [b"a", b"b"]) == range(1, 3)
-        assert log.append("others", b"c") == range(3, 4)
+        # A new name uses one SeqId.
+        assert log.append("events", [b"a", b"b"]) == range(2, 4)
+        assert log.append("others", b"c") == range(5, 6)
     with Log.open(tmp_path / "log") as log:
         assert payloads(log) == [b"a", b"b", b"c"]
         assert payloads(log, "events") == [b"a", b"b"]
-        assert payloads(log, "events", 1) == [b"b"]
-        assert payloads(log, None, 0, 2) == [b"a", b"b"]
+        assert payloads(log, "events", 2) == [b"b"]
+        assert payloads(log, None, 0, 3) == [b"a", b"b"]
 
 
 def test_sync_stat_and_stream_names(tmp_path: Path) -> None:
@@ -38,7 +39,7 @@ def test_sync_stat_and_stream_names(tmp_path: Path) -> None:
         log.sync()
         assert list(log.stream_names().values()) == ["events"]
         stat = log.stat()
-        assert stat["durable"] == stat["committed"] == 2
+        assert stat["durable"] == stat["committed"] == 3
 
 
 def test_acknowledged_records_survive_sigkill(tmp_path: Path) -> None:
@@ -138,7 +139,7 @@ def test_snapshot_restore_compact_and_verify(tmp_path: Path) -> None:
     with Log.open(tmp_path / "log") as log:
         log.append("events", [b"a" * 1000] * 1000)
         log.append("others", b"b")
-        assert log.snapshot(tmp_path / "copy")["seq_id"] == 1001
+        assert log.snapshot(tmp_path / "copy")["seq_id"] == 1003
         log.delete("events")
         assert log.compact()["freed"] + log.compact()["rewritten"] > 0
         assert payloads(log) == [b"b"]

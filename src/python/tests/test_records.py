@@ -139,7 +139,7 @@ def test_columns_round_trip() -> None:
         assert np.array_equal(batch.embeddings, vectors)
         assert batch.documents == ["first", None, "third"]
         assert batch.metadatas == [None, {}, {"k": 1}]
-        assert batch.seq_ids.tolist() == batch.log_offsets.tolist() == [1, 2, 3]
+        assert (batch.seq_ids.tolist(), batch.log_offsets.tolist()) == ([2, 3, 4], [1, 2, 3])
         assert (len(batch), batch[-1].id, [record.id for record in batch]) == (3, "c", ["a", "b", "c"])
 
 
@@ -190,8 +190,8 @@ def test_repr() -> None:
     with Ingest.ephemeral() as ingest:
         ingest.submit("notes", [{"id": "a", "embedding": [0.5]}])
         (batch,) = ingest.read_batches("notes")
-        assert repr(batch) == "Records(<1 records, SeqIds 1 to 1>)"
-        assert repr(batch[0]) == "LogRecord(seq_id=1, operation='upsert', id=\"a\", embedding=<1 dimensions>)"
+        assert repr(batch) == "Records(<1 records, SeqIds 2 to 2>)"
+        assert repr(batch[0]) == "LogRecord(seq_id=2, operation='upsert', id=\"a\", embedding=<1 dimensions>)"
         assert repr(ingest) == "<Ingest in memory, open>"
     assert repr(ingest) == "<Ingest in memory, closed>"
     assert stratalog.__version__

@@ -9,7 +9,7 @@ use std::ops::Range;
 use stratalog::ingest::{Error, Ingest, Result, SubmitOptions};
 use stratalog::{Batch, Cursor, Error as LogError, LogOffset, StreamId};
 
-use crate::markers::{self, MAX_POSITION, Markers};
+use crate::markers::{self, COMPACTION_CURSOR, MAX_POSITION, Markers};
 
 /// Limits on each batch of copied records.
 const BATCH_RECORDS: usize = 1_000;
@@ -94,14 +94,14 @@ pub fn run(
     let fenced = Markers::read(ingest, id)?;
     if is_behind {
         if !stored.is_empty() {
-            fenced.purge(ingest, stored.end.previous())?;
+            markers::purge(ingest, id, stored.end.previous())?;
         }
         ingest.collection(id).continue_at(position.next())?;
     }
     let next = skip_copied(ingest, saved, replayed.clone(), id, position.next().max(replayed.end))?;
     copy(ingest, saved, next..replayed.end, id)?;
-    markers::set_compacted(ingest, id, ingest.collection(id).seq_id_at(position)?.unwrap_or_default())?;
-    fenced.remove_fences(ingest)?;
+    markers::advance_to(ingest, id, COMPACTION_CURSOR, position)?;
+    fenced.remove_fence(ingest)?;
     Ok(AdvanceReport { saved: unread.map(|_| saved), replayed: replayed.end.0 - replayed.start.0 })
 }
 

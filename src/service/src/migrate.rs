@@ -1,22 +1,22 @@
 //! Migrates collections between logs, for example from a directory to PostgreSQL.
 //!
-//! Log offsets, cursors, names and producer sequence numbers are preserved. Nothing is deleted from the
-//! source until every collection has been copied and verified. Each step is idempotent, so an interrupted
-//! migration resumes when it is run again.
+//! Log offsets, cursors, attributes, names and producer sequence numbers are preserved. Nothing is deleted
+//! from the source until every collection has been copied and verified. Each step is idempotent, so an
+//! interrupted migration resumes when it is run again.
 //!
-//! Between runs, the source may purge records, and move back or remove cursors. The target follows only if it
-//! is an unused copy of the source, and otherwise the migration fails. A collection that was deleted looks
-//! like one that was moved, so both logs remember the progress of each collection in a note.
+//! Between runs, the source may purge records, and change cursors and attributes. The target follows only if
+//! it is an unused copy of the source, and otherwise the migration fails. A collection that was deleted looks
+//! like one that was moved, so both logs remember the progress of each collection in a note,
+//! which is one of its attributes.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use stratalog::backend::CollectionStart;
+use stratalog::backend::{Attributes, CollectionStart};
 use stratalog::ingest::{Condition, Error, Ingest, LogRecord, Producer as _, Result, SubmitOptions};
-use stratalog::{Batch, Cursor, Error as LogError, Location, Log, LogOffset, SeqId, StreamId};
+use stratalog::{Batch, Cursor, Error as LogError, Location, Log, LogOffset, StreamId};
 
-use crate::markers::{self, Marker};
-use crate::server::producers::is_clock_cursor;
+use crate::markers;
 
 /// Limits on each batch of copied records.
 const BATCH_RECORDS: usize = 10_000;
@@ -25,9 +25,10 @@ const BATCH_BYTES: u64 = 4 << 20;
 /// The maximum number of consecutive retries without progress.
 const MAX_RETRIES: u32 = 10;
 
-const NOTE_PREFIX: &str = "migration:";
+/// The prefix of the attributes that describe one particular log, and are therefore not copied.
+const LOCAL_PREFIX: &str = "stratalog.local.";
 /// The target's note from the start of a copy until its end.
-const COPYING: &str = "migration:copying";
+const COPYING: &str = "copying";
 
 /// The totals of a migration.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -99,11 +100,12 @@ pub fn run(
     if !keep_source {
         check_distinct(&from_id, &to_id)?;
     }
+    let (source_notes, target_notes) = (Notes::new(from, &to_id), Notes::new(to, &from_id));
     let (listed, targets) = (Collection::select(from, selected)?, Collection::list(to)?);
     let mut collections = listed.clone();
-    // A collection that had only cursors is no longer listed once they are removed.
+    // A collection that had only cursors or attributes is no longer listed once they are removed.
     for &id in targets.keys().filter(|id| selected.is_empty() && !listed.contains_key(id)) {
-        if !Note::read(to, &from_id, id)?.is_empty() {
+        if target_notes.get(id)?.is_some() {
             collections.insert(id, Collection::new(id));
         }
     }
@@ -125,13 +127,13 @@ pub fn run(
     for (&id, collection) in &collections {
         collection.check_cursors(from)?;
         let target = targets.get(&id).cloned().unwrap_or_else(|| Collection::new(id));
-        let moved = Note::read(from, &to_id, id)?.moved_end();
-        let note = Note::read(to, &from_id, id)?;
-        let is_copy = moved.is_none() && (target.is_empty() || note.is(COPYING) || note.is(&target.copied()));
+        let moved = source_notes.moved_end(id)?;
+        let is_unused = target_notes.get(id)?.is_some_and(|note| note == COPYING || note == target.copied());
+        let is_copy = moved.is_none() && (target.is_empty() || is_unused);
         collection.check_target(&target.offsets, moved)?;
         let difference = collection.find_stale(&target, moved);
         match &difference {
-            _ if is_copy => copies.push((collection, target, note, difference.is_some())),
+            _ if is_copy => copies.push((collection, target, difference.is_some())),
             Some(difference) => {
                 return Err(collection.error(&format!(
                     "{difference}, and the target is not an unused copy of the source; make the same change in \
@@ -142,10 +144,10 @@ pub fn run(
         }
     }
     let is_any_stale = copies.iter().any(|(.., is_stale)| *is_stale);
-    for (collection, mut target, note, is_stale) in copies {
-        note.replace(Some(COPYING))?;
+    for (collection, mut target, is_stale) in copies {
+        target_notes.set(collection.id, Some(COPYING))?;
         if is_stale {
-            // The source's cursors are copied again below.
+            // The source's cursors and attributes are copied again below.
             target.offsets.end = target.offsets.end.min(collection.offsets.start);
             target.delete(to)?;
         }
@@ -180,12 +182,11 @@ pub fn run(
     to.admin().restore_producers(&producers)?;
 
     for (&id, collection) in &collections {
-        let note = Note::read(to, &from_id, id)?;
         if !keep_source {
-            Note::read(from, &to_id, id)?.replace(Some(&collection.moved()))?;
-            note.replace(None)?;
-        } else if note.is(COPYING) {
-            note.replace(copies.get(&id).map(Collection::copied).as_deref())?;
+            source_notes.set(id, Some(&collection.moved()))?;
+            target_notes.set(id, None)?;
+        } else if target_notes.get(id)?.is_some_and(|note| note == COPYING) {
+            target_notes.set(id, copies.get(&id).map(Collection::copied).as_deref())?;
         }
     }
     if !keep_source {
@@ -226,48 +227,30 @@ fn check_unchanged(
     Ok(())
 }
 
-pub(crate) fn is_migration_cursor(name: &str) -> bool {
-    name.starts_with(NOTE_PREFIX)
-}
-
-/// What one log remembers about migrating a collection from or to another.
+/// What one log remembers about migrating collections from or to another.
 ///
-/// The target's note is [`COPYING`] or [`Collection::copied`], and the source's is [`Collection::moved`]. It
-/// is stored as the name of a cursor in a separate, empty collection, where it blocks no purge and is not
-/// inherited by forks.
-struct Note<'a> {
+/// The target's note is [`COPYING`] or [`Collection::copied`], and the source's is [`Collection::moved`].
+struct Notes<'a> {
     log: &'a Ingest,
-    stream: StreamId,
-    /// An interrupted replacement leaves both the old and the new value.
-    values: Vec<String>,
+    key: String,
 }
 
-impl<'a> Note<'a> {
-    fn read(log: &'a Ingest, other_log: &str, collection: StreamId) -> Result<Self> {
-        let stream = StreamId::named(&format!("{NOTE_PREFIX}{other_log}:{collection}"));
-        Ok(Note { log, stream, values: log.admin().cursor_names(stream)? })
+impl<'a> Notes<'a> {
+    fn new(log: &'a Ingest, other_log: &str) -> Self {
+        Notes { log, key: format!("{LOCAL_PREFIX}migration.{other_log}") }
     }
 
-    fn is_empty(&self) -> bool {
-        self.values.is_empty()
+    fn get(&self, id: StreamId) -> Result<Option<String>> {
+        Ok(self.log.collection(id).attribute(&self.key)?.and_then(|note| String::from_utf8(note).ok()))
     }
 
-    fn is(&self, value: &str) -> bool {
-        self.values.iter().any(|stored| stored == value)
+    fn set(&self, id: StreamId, note: Option<&str>) -> Result<()> {
+        self.log.admin().set_attribute_of_all(&[id], &self.key, note.map(str::as_bytes))
     }
 
     /// Returns the offset before which the source has handed its records over to the target.
-    fn moved_end(&self) -> Option<LogOffset> {
-        let end = |value: &String| value.strip_prefix(NOTE_PREFIX)?.strip_prefix("moved:")?.parse().ok();
-        self.values.iter().filter_map(end).max().map(LogOffset)
-    }
-
-    fn replace(self, value: Option<&str>) -> Result<()> {
-        if let Some(value) = value {
-            markers::advance_cursor(self.log, self.stream, value, SeqId(0))?;
-        }
-        let mut old = self.values.iter().filter(|old| Some(old.as_str()) != value);
-        old.try_for_each(|old| self.log.collection(self.stream).cursor(old).remove().map(drop))
+    fn moved_end(&self, id: StreamId) -> Result<Option<LogOffset>> {
+        Ok(self.get(id)?.and_then(|note| note.strip_prefix("moved ")?.parse().ok()).map(LogOffset))
     }
 }
 
@@ -280,15 +263,22 @@ struct Collection {
     name: Option<String>,
     offsets: Range<LogOffset>,
     cursors: Vec<Cursor>,
+    attributes: Attributes,
 }
 
 impl Collection {
     /// Returns a collection that has never been used.
     fn new(id: StreamId) -> Self {
-        Collection { id, name: None, offsets: LogOffset(1)..LogOffset(1), cursors: Vec::new() }
+        Collection {
+            id,
+            name: None,
+            offsets: LogOffset(1)..LogOffset(1),
+            cursors: Vec::new(),
+            attributes: Attributes::new(),
+        }
     }
 
-    /// Lists the collections that have a cursor or have ever had a record.
+    /// Lists the collections that have a cursor or an attribute, or have ever had a record.
     fn list(ingest: &Ingest) -> Result<Collections> {
         // The cursors are read first, so that none of them is past the end of its collection.
         let status = ingest.status()?;
@@ -297,15 +287,18 @@ impl Collection {
                 "cannot migrate while shard {shard:?} is unavailable; try again later"
             )));
         }
-        let new = |id, name, offsets| Collection { id, name, offsets, cursors: Vec::new() };
+        let new = |id, name, offsets| Collection { name, offsets, ..Collection::new(id) };
         let listed = ingest.collections()?.into_iter();
         let mut all: Collections =
             listed.map(|info| (info.id, new(info.id, info.name, info.status.log_offsets))).collect();
-        // Skip the notes and the producer expiry cursors, which would be meaningless in another log.
-        let is_copied =
-            |cursor: &Cursor| !is_clock_cursor(&cursor.name) && !is_migration_cursor(&cursor.name);
-        for cursor in status.cursors.into_iter().filter(is_copied) {
+        for cursor in status.cursors {
             all.entry(cursor.stream).or_insert_with(|| Collection::new(cursor.stream)).cursors.push(cursor);
+        }
+        for (id, mut attributes) in ingest.admin().find_attributes("")? {
+            attributes.retain(|key, _| !key.starts_with(LOCAL_PREFIX));
+            if !attributes.is_empty() {
+                all.entry(id).or_insert_with(|| Collection::new(id)).attributes = attributes;
+            }
         }
         Ok(all)
     }
@@ -320,32 +313,32 @@ impl Collection {
         selected.iter().map(|id| Ok((*id, all.get(id).ok_or_else(|| missing(id))?.clone()))).collect()
     }
 
-    /// Returns whether the collection has no records or cursors, as is the case after its migration.
+    /// Returns whether the collection has no records, cursors or attributes, as is the case after its migration.
     fn is_empty(&self) -> bool {
-        self.offsets.is_empty() && self.cursors.is_empty()
+        self.offsets.is_empty() && self.cursors.is_empty() && self.attributes.is_empty()
     }
 
-    /// Returns the note for a finished copy in this state. It has a digest of the offsets and cursors, so it
-    /// no longer matches once the copy has been used.
+    /// Returns the note for a finished copy in this state. It is a digest, so it no longer matches once
+    /// the copy has been used.
     fn copied(&self) -> String {
         let mut state: Vec<_> =
             self.cursors.iter().map(|cursor| format!("{} {}", cursor.log_offset, cursor.name)).collect();
         state.sort_unstable();
         state.push(format!("{} {}", self.offsets.start, self.offsets.end));
-        format!("{NOTE_PREFIX}copied:{}", StreamId::named(&state.join("\0")))
+        state.extend(self.attributes.iter().map(|attribute| format!("{attribute:?}")));
+        format!("copied {}", StreamId::named(&state.join("\0")))
     }
 
     /// Returns the note that precedes the deletion of this collection from the source.
     fn moved(&self) -> String {
-        format!("{NOTE_PREFIX}moved:{}", self.offsets.end.0)
+        format!("moved {}", self.offsets.end.0)
     }
 
     /// Rejects a cursor that retention has overrun. The target cannot place a cursor before its first record,
-    /// so the consumer would never learn of the loss. Markers are exempt, as they have no consumer.
+    /// so the consumer would never learn of the loss.
     fn check_cursors(&self, from: &Ingest) -> Result<()> {
         for Cursor { name, log_offset, seq_id, .. } in &self.cursors {
             if log_offset.next() < self.offsets.start
-                && Marker::parse(name).is_none()
                 && let Some(purged) = from.collection(self.id).stats()?.purged
                 && *seq_id < purged.seq_id
             {
@@ -385,6 +378,12 @@ impl Collection {
         let has_purged = offsets.start.max(moved.unwrap_or_default()) < source.start && !offsets.is_empty();
         if has_purged {
             return Some(format!("the source has purged or deleted the offsets before {}", source.start));
+        }
+        let is_stale = |(key, value): &(&String, _)| {
+            self.attributes.get(*key).map_or(moved.is_none(), |own| own != *value)
+        };
+        if let Some((key, _)) = target.attributes.iter().find(is_stale) {
+            return Some(format!("attribute {key:?} is different in the target"));
         }
         target.cursors.iter().find_map(|Cursor { name, log_offset, .. }| {
             match self.cursors.iter().find(|cursor| cursor.name == *name) {
@@ -444,25 +443,21 @@ impl Collection {
         }
     }
 
-    /// Copies the name and the cursors.
+    /// Copies the name, the cursors and the attributes.
     fn copy_metadata(&self, to: &Ingest) -> Result<()> {
         if let Some(name) = &self.name {
             to.admin().name_collection(name)?;
         }
         let id = self.id;
         for Cursor { name, log_offset, .. } in &self.cursors {
-            markers::advance_cursor(
-                to,
-                id,
-                name,
-                to.collection(id).seq_id_at(*log_offset)?.unwrap_or_default(),
-            )?;
+            markers::advance_to(to, id, name, *log_offset)?;
         }
-        Ok(())
+        self.attributes.iter().try_for_each(|(key, value)| to.collection(id).set_attribute(key, value))
     }
 
-    /// Removes only the cursors and records that were listed, so that a concurrent write is not lost.
+    /// Removes only what was listed, so that a concurrent write is not lost.
     fn delete(&self, log: &Ingest) -> Result<()> {
+        self.attributes.keys().try_for_each(|key| log.collection(self.id).remove_attribute(key))?;
         for cursor in &self.cursors {
             log.collection(self.id).cursor(&cursor.name).remove()?;
         }

@@ -8,9 +8,9 @@ use std::io::{self, BufRead, Read as _};
 
 use stratalog::backend::CollectionStart;
 use stratalog::ingest::{Ingest, Result};
-use stratalog::{Cursor, LogOffset, StreamId};
+use stratalog::{LogOffset, StreamId};
 
-use crate::markers::{self, MAX_POSITION, Marker, Markers};
+use crate::markers::{self, COMPACTION_CURSOR, MAX_POSITION, Markers};
 
 /// The position of each collection.
 pub type Positions = BTreeMap<StreamId, LogOffset>;
@@ -115,25 +115,26 @@ impl Line {
 /// # Errors
 /// Returns backend errors.
 pub fn import(ingest: &Ingest, positions: &Positions) -> Result<Positions> {
+    let mut cursors = ingest.status()?.cursors;
+    cursors.retain(|cursor| cursor.name == COMPACTION_CURSOR);
+    let compacted: Positions = cursors.iter().map(|cursor| (cursor.stream, cursor.log_offset)).collect();
     let (mut pending, mut behind) = (positions.clone(), Positions::new());
-    for Cursor { stream: id, name, log_offset, .. } in ingest.status()?.cursors {
+    for (id, markers) in Markers::read_all(ingest)? {
         let Some(&position) = positions.get(&id) else { continue };
-        match Marker::parse(&name) {
-            Some(Marker::Owner(owner)) if owner == id && log_offset >= position => {
-                pending.remove(&id);
-            }
-            // Only `advance` may remove a fence, because it may have records to replay.
-            Some(Marker::Fence(fenced, fence)) if fenced == id && fence <= position => {
-                behind.insert(id, position);
-                pending.remove(&id);
-            }
-            _ => {}
+        // Only `advance` may remove a fence, because it may have records to replay.
+        if markers.fence().is_some_and(|fence| fence <= position) {
+            behind.insert(id, position);
+            pending.remove(&id);
+        } else if markers.is_owned() && compacted.get(&id) >= Some(&position) {
+            pending.remove(&id);
         }
     }
-    let starts = pending.into_iter().map(|(id, position)| {
-        (id, CollectionStart { next: position.next(), cursor: Some(Marker::Owner(id).name()) })
+    let starts = pending.iter().map(|(id, position)| {
+        (*id, CollectionStart { next: position.next(), cursor: Some(COMPACTION_CURSOR.to_owned()) })
     });
     let nonempty = ingest.admin().continue_logs(starts.collect())?;
+    let continued: Vec<_> = pending.into_keys().filter(|id| nonempty.binary_search(id).is_err()).collect();
+    markers::mark_owned(ingest, &continued)?;
     for (&id, &position) in nonempty.iter().filter_map(|id| positions.get_key_value(id)) {
         if position > markers::compacted(ingest, id)? {
             behind.insert(id, position);

@@ -8,11 +8,11 @@
 
 use std::time::Duration;
 
-use stratalog::ingest::{Error, Ingest, Result};
-use stratalog::{Error as LogError, LogOffset, StreamId};
+use stratalog::ingest::{Ingest, Result};
+use stratalog::{LogOffset, StreamId};
 use tracing::info;
 
-use crate::markers::{self, COMPACTION_CURSOR, Deletion, Marker, Markers, Ownership, Timer};
+use crate::markers::{self, COMPACTION_CURSOR, Deletion, Markers, Timer};
 use crate::state::{State, now_micros, offsets_by_id};
 
 /// After this interval, a deleted collection is reported to the compactor again to reconfirm the deletion.
@@ -29,7 +29,7 @@ const TIMERS_PER_PERIOD: u64 = 10;
 pub(crate) fn schedule(state: &State, id: StreamId) -> Result<()> {
     let ingest = &state.ingest;
     let markers = Markers::read(ingest, id)?;
-    if markers.ownership() != Ownership::Chroma {
+    if !markers.is_owned() {
         return Ok(());
     }
     let compacted = markers::compacted(ingest, id)?;
@@ -39,11 +39,7 @@ pub(crate) fn schedule(state: &State, id: StreamId) -> Result<()> {
         return Ok(());
     }
     let millis = now_millis();
-    match markers.add_timer(ingest, Timer { millis, offset: compacted }) {
-        // Another replica has purged the records in the meantime.
-        Err(Error::Log(LogError::Purged { .. })) => return Ok(()),
-        result => result?,
-    }
+    markers.add_timer(ingest, Timer { millis, offset: compacted })?;
     state.space.note_compacted();
     let step = (state.config.retention.compacted_seconds * 1_000 / TIMERS_PER_PERIOD).max(1);
     markers.remove_timers(ingest, |timer| (millis - millis % step..millis).contains(&timer.millis))
@@ -63,10 +59,10 @@ pub(crate) fn schedule_missing(state: &State) -> Result<bool> {
         return Ok(false);
     }
     let mut cursors = status.cursors;
-    let markers = Markers::by_collection(&cursors);
+    let markers = Markers::read_all(&state.ingest)?;
     cursors.retain(|cursor| {
-        let is_covered = |markers: &Markers| markers.timers().any(|timer| timer.offset >= cursor.log_offset);
-        cursor.name == COMPACTION_CURSOR && !markers.get(&cursor.stream).is_some_and(is_covered)
+        let lacks_timer = |markers: &Markers| markers.timers().all(|timer| timer.offset < cursor.log_offset);
+        cursor.name == COMPACTION_CURSOR && markers.get(&cursor.stream).is_some_and(lacks_timer)
     });
     if cursors.is_empty() {
         return Ok(true);
@@ -81,7 +77,7 @@ pub(crate) fn schedule_missing(state: &State) -> Result<bool> {
 /// Purges the records that were compacted at least `age` ago. An error does not stop the other purges.
 pub(crate) fn purge_all_expired(state: &State, age: Duration) -> Result<()> {
     let mut result = Ok(());
-    for (id, markers) in Markers::by_collection(&state.ingest.status()?.cursors) {
+    for (id, markers) in Markers::read_all(&state.ingest)? {
         if markers.timers().any(|timer| elapsed(timer.millis) >= age) {
             result = result.and(purge_expired(state, id, age));
         }
@@ -105,7 +101,7 @@ pub(crate) fn purge_expired(state: &State, id: StreamId, age: Duration) -> Resul
             .iter()
             .map(|cursor| cursor.log_offset)
             .fold(last, LogOffset::min);
-        if markers.ownership() == Ownership::Chroma
+        if markers.is_owned()
             && let Some(seq_id) = ingest.collection(id).seq_id_at(last)?
         {
             ingest.collection(id).purge(seq_id)?;
@@ -122,9 +118,10 @@ pub(crate) fn purge_expired(state: &State, id: StreamId, age: Duration) -> Resul
 pub(crate) fn report_deleted(state: &State, id: StreamId) -> Result<()> {
     let ingest = &state.ingest;
     let (range, markers) = (ingest.collection(id).log_offsets()?, Markers::read(ingest, id)?);
-    let is_foreign = matches!(markers.ownership(), Ownership::Unmarked | Ownership::ForeignFork);
     // A collection with other cursors is still in use outside Chroma.
-    if range.is_empty() || is_foreign || markers.has_other_consumers() {
+    let is_shared =
+        ingest.collection(id).cursors()?.iter().any(|cursor| !markers::is_chroma_cursor(&cursor.name));
+    if range.is_empty() || !markers.is_known() || is_shared {
         return Ok(());
     }
     let (now, last) = (now_millis(), range.end.previous());
@@ -132,9 +129,9 @@ pub(crate) fn report_deleted(state: &State, id: StreamId) -> Result<()> {
         markers.deletion(range.end).filter(|deletion| elapsed(deletion.last_reported) <= RECONFIRM_TIMEOUT);
     let first_reported = pending.map_or(now, |deletion| deletion.first_reported);
     let period = state.config.retention.deleted_seconds;
-    let can_purge = period > 0 && markers.ownership() == Ownership::Chroma && markers.fence().is_none();
+    let can_purge = period > 0 && markers.is_owned() && markers.fence().is_none();
     if can_purge && pending.is_some() && elapsed(first_reported).as_secs() >= period {
-        markers.purge(ingest, last)?;
+        markers::purge(ingest, id, last)?;
         info!("purged collection {id} up to offset {last}, because Chroma has deleted it");
         // Records that were pushed in the meantime stay, and are still Chroma's.
         return if ingest.collection(id).log_offsets()?.is_empty() {
@@ -146,9 +143,7 @@ pub(crate) fn report_deleted(state: &State, id: StreamId) -> Result<()> {
     if pending.is_none() {
         info!("Chroma reported collection {id} as deleted");
     }
-    let new = Marker::Deleted(id, Deletion { end: range.end, first_reported, last_reported: now });
-    markers.write(ingest, new, last)?;
-    markers.remove(ingest, |marker| matches!(marker, Marker::Deleted(..)) && marker != new)
+    markers.set_deletion(ingest, Deletion { end: range.end, first_reported, last_reported: now })
 }
 
 /// Returns `true` if Chroma recently reported the collection, which ends at `end`, as deleted.

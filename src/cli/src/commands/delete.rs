@@ -51,7 +51,7 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
             done: args.yes,
             collection: name,
             records: collection::live_records(&status),
-            cursors: log.admin().cursor_names(stream)?,
+            cursors: log.collection(stream).cursors()?.into_iter().map(|cursor| cursor.name).collect(),
             last_seq_id: status.newest_seq_id.0,
             freed: None,
         })

@@ -62,7 +62,7 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
         to,
         records: last.0.saturating_sub(log.collection(stream).log_offsets()?.start.previous().0),
         last_log_offset: last.0,
-        cursors: log.admin().cursor_names(stream)?,
+        cursors: log.collection(stream).cursors()?.into_iter().map(|cursor| cursor.name).collect(),
     };
     log.close()?;
     out.result(args.log.json, &summary)?;

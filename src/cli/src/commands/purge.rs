@@ -82,7 +82,7 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
     let stream = StreamId::named(name);
     let ((before, point), freed) = args.log.target().remove_records(|log| {
         let before = collection::check_exists(log, name)?.log_offsets.start.previous().0;
-        if args.consumed && log.admin().cursor_names(stream)?.is_empty() {
+        if args.consumed && log.collection(stream).cursors()?.is_empty() {
             output::note(format_args!("collection {name} has no cursor, so --consumed purges nothing"));
         }
         match args.to {

@@ -159,7 +159,8 @@ fn stat_reports_live_dead_and_pinned_bytes() {
     let dir = multi_segment_log(&tmp);
     let stat = || run(&format!("stat --dir {dir} --json")).json();
     let before = stat();
-    assert_eq!((&before["dead_bytes"], &before["cursors"]), (&0.into(), &0.into()));
+    // Only the control records of the two names are not live.
+    assert_eq!((&before["dead_bytes"], &before["cursors"]), (&240.into(), &0.into()));
     run(&format!("cursors --dir {dir} --collection x --advance slow --to 600")).success();
     run(&format!("purge --dir {dir} --collection x --consumed")).success();
     let stat = stat();
@@ -170,7 +171,7 @@ fn stat_reports_live_dead_and_pinned_bytes() {
         (sum("live_bytes"), sum("dead_bytes")),
         (field(&stat, "live_bytes"), field(&stat, "dead_bytes"))
     );
-    assert!(field(&stat, "dead_bytes") > 0 && field(&stat, "live_bytes") < field(&before, "live_bytes"));
+    assert!(field(&stat, "dead_bytes") > 2_000 && field(&stat, "live_bytes") < field(&before, "live_bytes"));
     assert!(sum("used_bytes") >= sum("live_bytes") + sum("dead_bytes"));
     let oldest = &stat["segments"][0];
     assert_eq!(

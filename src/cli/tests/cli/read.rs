@@ -101,9 +101,13 @@ fn stat_is_accurate_with_and_without_writer() {
     let tmp = TestDir::new();
     let dir = two_collections(&tmp, 300);
     let stat = run(&format!("stat --dir {dir} --streams --json")).json();
-    for (field, expected) in
-        [("committed", 300), ("durable", 300), ("streams", 2), ("unconfirmed_records", 0), ("dead_bytes", 0)]
-    {
+    for (field, expected) in [
+        ("committed", 300),
+        ("durable", 300),
+        ("streams", 2),
+        ("unconfirmed_records", 0),
+        ("dead_bytes", 240),
+    ] {
         assert_eq!(stat[field], expected, "{field}");
     }
     assert_eq!(stat["checkpoint"]["last_seq_id"], 300);

@@ -147,7 +147,7 @@ fn checksum_detects_changes_to_purged_input() {
     let dir = tmp.arg("log");
     let file = tmp.file("input", &[numbered(0..20), b"?\n".to_vec()].concat());
     run(&format!("ingest {file} --dir {dir} --batch 5")).failure(3);
-    run(&format!("purge --dir {dir} --collection default --to 20")).success();
+    run(&format!("purge --dir {dir} --collection default --to 21")).success();
     tmp.file("input", &[numbered(0..7), numbered(107..140)].concat());
     run(&format!("ingest {file} --dir {dir} --resume")).fails_with(3, "checksum mismatch");
     assert!(collection_ids(&dir, "default").is_empty());

@@ -243,6 +243,22 @@ class BaseLog:
         """Return the number of records after a cursor, or in the stream if the cursor does not exist."""
         return self._store.backlog(stream, name)
 
+    def set_attribute(self, stream: StreamName, key: str, value: bytes) -> None:
+        """Durably store a small value with a stream, regardless of the ``durability`` option.
+
+        Attributes never block a purge, are not inherited by forks, and are deleted with their stream. A stream
+        can have 256 of them, with keys of 1 to 255 bytes and values of up to 4,096 bytes.
+        """
+        self._store.set_attribute(stream, key, value)
+
+    def remove_attribute(self, stream: StreamName, key: str) -> None:
+        """Durably remove an attribute, if it exists."""
+        self._store.remove_attribute(stream, key)
+
+    def attributes(self, stream: StreamName) -> dict[str, bytes]:
+        """Return the stream's attributes by key."""
+        return self._store.attributes(stream)
+
     def purge(self, stream: StreamName, upto: int | None = None) -> int | None:
         """Remove records through SeqId ``upto`` and return the SeqId of the stream's purge point.
 
@@ -254,7 +270,7 @@ class BaseLog:
         return self._store.purge(stream, upto)
 
     def delete(self, stream: StreamName) -> None:
-        """Remove a stream's records and cursors. Its SeqIds and log offsets are not reused."""
+        """Remove a stream's records, cursors, attributes and name. Its positions are not reused."""
         self._store.delete(stream)
 
     def fork(self, source: StreamName, target: StreamName) -> None:
@@ -262,10 +278,7 @@ class BaseLog:
         self._store.fork(source, target)
 
     def streams(self) -> list[StreamInfo]:
-        """List the streams or collections that have ever held a record, in order of ID.
-
-        A read-only log may lack the names that were first used after it was opened.
-        """
+        """List the streams or collections that have ever held a record, in order of ID."""
         return [
             StreamInfo(UUID(id), name, newest, range(first, end))
             for id, name, newest, first, end in self._store.streams()

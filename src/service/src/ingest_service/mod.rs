@@ -27,8 +27,6 @@ use crate::error::{RpcError, RpcResult, invalid_argument};
 use crate::limits::CallResources;
 use crate::markers::{MAX_POSITION, Markers, is_chroma_cursor};
 use crate::messages::{Messages, send_page, send_pages};
-use crate::migrate::is_migration_cursor;
-use crate::server::producers::is_clock_cursor;
 use crate::state::State;
 use crate::v1::locate_request::At;
 use crate::v1::*;
@@ -414,10 +412,9 @@ fn update_cursor(
     Ok(state.ingest.admin().update_cursor(id, name, update, generation)?.into())
 }
 
-/// Reserves the service's own cursors for admins, because they trigger purges and the expiry of producers.
+/// Reserves Chroma's cursors for admins, because they trigger purges.
 fn authorize_cursor<T>(request: &Request<T>, name: &str) -> Result<(), Status> {
-    let is_reserved = is_chroma_cursor(name) || is_clock_cursor(name) || is_migration_cursor(name);
-    if is_reserved { require_admin(request, "cursor", name) } else { Ok(()) }
+    if is_chroma_cursor(name) { require_admin(request, "cursor", name) } else { Ok(()) }
 }
 
 fn require_admin<T>(request: &Request<T>, kind: &str, name: &str) -> Result<(), Status> {

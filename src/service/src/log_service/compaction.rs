@@ -12,7 +12,7 @@ use crate::chroma::{
     PurgeDirtyForCollectionRequest, UpdateCollectionLogOffsetRequest,
 };
 use crate::error::{RpcError, RpcResult, invalid_argument};
-use crate::markers::{self, COMPACTION_CURSOR, MAX_POSITION, Marker, Markers, Ownership};
+use crate::markers::{self, COMPACTION_CURSOR, MAX_POSITION, Markers};
 use crate::purger;
 use crate::state::{State, now_micros};
 
@@ -38,7 +38,7 @@ pub(super) fn update_offset(state: &State, request: &UpdateCollectionLogOffsetRe
         {
             return Err(fence(state, id, position));
         }
-        markers.remove_fences(ingest)?;
+        markers.remove_fence(ingest)?;
         let last = range.end.previous();
         info!("collection {id} was empty at offset {last} and continues after Chroma's position {position}");
     }
@@ -48,12 +48,8 @@ pub(super) fn update_offset(state: &State, request: &UpdateCollectionLogOffsetRe
         return Ok(());
     }
     let seq_id = ingest.collection(id).seq_id_at(position)?.ok_or_else(|| fence(state, id, position))?;
-    // One report is not enough to allow purging records that another program may have written.
-    if matches!(markers.ownership(), Ownership::Chroma | Ownership::Unconfirmed) {
-        // The marker moves first, so that an interruption never leaves it holding back a purge.
-        markers::advance_cursor(ingest, id, &Marker::Owner(id).name(), seq_id)?;
-    }
     markers::advance_cursor_from(ingest, id, COMPACTION_CURSOR, seq_id, cursor)?;
+    markers.note_progress(ingest)?;
     state.scouted.lock().remove(&id);
     Ok(purger::schedule(state, id)?)
 }
@@ -153,16 +149,12 @@ pub(crate) fn backlogs(state: &State) -> RpcResult<Vec<Backlog>> {
             all_markers.insert(backlog.stream, Markers::read(&state.ingest, backlog.stream)?);
         }
     } else if !backlogs.is_empty() {
-        all_markers = Markers::by_collection(&state.ingest.status()?.cursors);
+        all_markers = Markers::read_all(&state.ingest)?;
     }
     backlogs.retain(|&Backlog { stream: id, first_log_offset, records, .. }| {
-        let markers = all_markers.remove(&id).unwrap_or_else(|| Markers::new(id, Vec::new()));
-        match markers.ownership() {
-            Ownership::Chroma | Ownership::Unconfirmed => {
-                !purger::is_recently_deleted(&markers, LogOffset(first_log_offset.0 + records))
-            }
-            Ownership::Unmarked => state.scouted.lock().contains(&id),
-            Ownership::ForeignFork => false,
+        match all_markers.get(&id).filter(|markers| markers.is_known()) {
+            Some(markers) => !purger::is_recently_deleted(markers, LogOffset(first_log_offset.0 + records)),
+            None => state.scouted.lock().contains(&id),
         }
     });
     Ok(backlogs)

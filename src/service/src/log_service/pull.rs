@@ -11,7 +11,7 @@ use super::{check_database, parse_collection, status};
 use crate::chroma::{PullLogsRequest, ScoutLogsRequest, ScoutLogsResponse};
 use crate::error::{RpcResult, invalid_argument};
 use crate::limits::{Page, PageSize, Queue};
-use crate::markers::{self, Markers, Ownership};
+use crate::markers::{self, Markers};
 use crate::state::State;
 
 /// The protobuf overhead allowed for each record, in addition to its stored size.
@@ -23,12 +23,11 @@ pub(super) fn scout(state: &State, request: &ScoutLogsRequest) -> RpcResult<Scou
     let id = parse_collection(&request.collection_id)?;
     check_database(&request.database_name)?;
     // Reading the cursors first guarantees `start <= end` despite concurrent pushes and compactions.
-    let cursors = state.ingest.collection(id).cursors()?;
+    let (markers, cursors) = Markers::read_with_cursors(&state.ingest, id)?;
     let offsets = state.ingest.collection(id).log_offsets()?;
     let (start, end) = (markers::compacted_in(&cursors, &offsets).next(), offsets.end);
-    let markers = Markers::new(id, cursors.into_iter().map(|cursor| cursor.name).collect());
     markers.cancel_deletion(&state.ingest)?;
-    if start < end && markers.ownership() == Ownership::Unmarked {
+    if start < end && !markers.is_known() {
         state.scouted.lock().insert(id);
     }
     Ok(ScoutLogsResponse {

@@ -13,7 +13,7 @@ use crate::chroma::{
     PushLogsResponse,
 };
 use crate::error::{RpcError, RpcResult, invalid_argument, invalid_record};
-use crate::markers::{self, COMPACTION_CURSOR, Markers, Ownership};
+use crate::markers::{self, COMPACTION_CURSOR, Markers};
 use crate::space;
 use crate::state::{CancelOnDrop, MAX_INLINE_RECORDS, State};
 
@@ -29,7 +29,7 @@ pub(super) async fn push(state: &Arc<State>, request: PushLogsRequest) -> RpcRes
         && !request.database_name.is_empty()
         && count <= MAX_INLINE_RECORDS
         && state.ingest.admin().is_nonblocking()
-        && Markers::read(&state.ingest, id)?.ownership() == Ownership::Chroma;
+        && Markers::read(&state.ingest, id)?.is_owned();
     let pending = if can_run_inline {
         submit(state, id, request)?
     } else {

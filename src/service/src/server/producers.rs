@@ -1,8 +1,8 @@
 //! Expires the deduplication state of idle producers in a log directory.
 //!
 //! The log stores the SeqId of each producer's last batch but not its time, and the batch may have been
-//! purged. The service therefore samples the newest SeqId at regular intervals, and stores the samples as
-//! cursors named `producer-clock:SECONDS`.
+//! purged. The service therefore samples the newest SeqId at regular intervals, and stores the samples in
+//! an attribute.
 //!
 //! The clock counts only the time during which the service runs. Neither an outage, during which no client
 //! can retry, nor a step of the system clock can make a producer expire early.
@@ -13,18 +13,15 @@ use std::time::Duration;
 use stratalog::{Log, Result, SeqId, StreamId};
 
 /// The collection that holds the samples. It has no records.
-pub(crate) const CLOCK: StreamId = StreamId::from_u128(0x9d5c_7e31_4c0c_4b5e_8a61_d1f0_53b7_e2c4);
-const PREFIX: &str = "producer-clock:";
+const CLOCK: StreamId = StreamId::from_u128(0x9d5c_7e31_4c0c_4b5e_8a61_d1f0_53b7_e2c4);
+/// The attribute that holds the samples, each a little-endian time and SeqId.
+const SAMPLES: &str = "stratalog.local.producer-clock";
 
 /// Samples are stored only if there are more producers than this, so that an idle log stays unchanged.
 const SMALL_TABLE: u64 = 256;
 /// An expiry scan rewrites the producer table, so the interval between scans grows with the table: by one
 /// tick per `ENTRIES_PER_TICK` producers.
 const ENTRIES_PER_TICK: u64 = 1 << 16;
-
-pub(crate) fn is_clock_cursor(name: &str) -> bool {
-    name.starts_with(PREFIX)
-}
 
 #[derive(Debug)]
 pub(super) struct IdleProducers {
@@ -38,10 +35,10 @@ pub(super) struct IdleProducers {
 
 impl IdleProducers {
     pub(super) fn load(log: Log, idle_timeout: Duration) -> Self {
-        let cursors = log.stream(CLOCK).cursors().into_iter();
-        let mut samples: BTreeMap<_, _> = cursors
-            .filter_map(|cursor| Some((cursor.name.strip_prefix(PREFIX)?.parse().ok()?, cursor.seq_id)))
-            .collect();
+        let stored = log.stream(CLOCK).attribute(SAMPLES).unwrap_or_default();
+        let numbers: Vec<_> = stored.as_chunks().0.iter().copied().map(u64::from_le_bytes).collect();
+        let pairs = numbers.as_chunks().0.iter();
+        let mut samples: BTreeMap<_, _> = pairs.map(|&[time, seq_id]| (time, SeqId(seq_id))).collect();
         samples.retain(|time, _| *time < u64::from(u32::MAX));
         IdleProducers { log, idle_timeout, samples, ticks_until_scan: 0 }
     }
@@ -49,7 +46,7 @@ impl IdleProducers {
     /// Advances the clock by `elapsed`, and forgets the producers whose time to live has expired.
     pub(super) fn tick(&mut self, elapsed: Duration) -> Result<()> {
         let now = self.samples.keys().next_back().unwrap_or(&0) + elapsed.as_secs();
-        let newest = *self.samples.entry(now).or_insert(self.log.committed());
+        self.samples.entry(now).or_insert(self.log.committed());
         if self.ticks_until_scan == 0 {
             self.log.admin().forget_producers_by(|id| {
                 let cutoff = now.checked_sub(id.time_to_live().unwrap_or(self.idle_timeout).as_secs());
@@ -59,25 +56,25 @@ impl IdleProducers {
         }
         let producers = self.log.stats().producers;
         self.ticks_until_scan = self.ticks_until_scan.checked_sub(1).unwrap_or(producers / ENTRIES_PER_TICK);
-        if producers > SMALL_TABLE {
-            self.log.stream(CLOCK).cursor(&format!("{PREFIX}{now}")).advance(newest)?;
+        self.thin(now);
+        if producers <= SMALL_TABLE {
+            return Ok(());
         }
-        self.thin(now)
+        let numbers = self.samples.iter().flat_map(|(time, seq_id)| [*time, seq_id.0]);
+        self.log.stream(CLOCK).set_attribute(SAMPLES, numbers.flat_map(u64::to_le_bytes).collect::<Vec<_>>())
     }
 
     /// Keeps the number of samples logarithmic, which delays an expiry by at most half of the time to live.
-    fn thin(&mut self, now: u64) -> Result<()> {
+    fn thin(&mut self, now: u64) {
         let times: Vec<_> = self.samples.keys().copied().collect();
         let mut older = times.first().copied().unwrap_or(0);
         for &[time, newer] in times.array_windows().skip(1) {
             if newer - older <= (now - newer) / 2 {
-                self.log.stream(CLOCK).cursor(&format!("{PREFIX}{time}")).remove()?;
                 self.samples.remove(&time);
             } else {
                 older = time;
             }
         }
-        Ok(())
     }
 }
 
@@ -114,7 +111,7 @@ mod tests {
                     None => assert!(age >= limit, "{id} was forgotten after {age:?}"),
                 }
             }
-            assert!(log.stream(CLOCK).cursors().len() < 25);
+            assert!(log.stream(CLOCK).attribute(SAMPLES).unwrap().len() < 25 * 16);
         }
     }
 }

@@ -16,8 +16,7 @@ use super::metrics::new_recorder;
 use crate::auth::Credentials;
 use crate::error::RpcResult;
 use crate::log_service::compaction;
-use crate::markers::{Marker, Markers};
-use crate::server::producers::CLOCK;
+use crate::markers::Markers;
 use crate::state::{Readiness, State, now_micros, offsets_by_id};
 
 /// The maximum number of collections and of backlogs to list.
@@ -78,7 +77,7 @@ pub(super) struct Stats {
 #[derive(Debug, Clone, Default, Serialize)]
 struct CursorStats {
     collections: u64,
-    /// The number of unconsumed records. `None` for markers, and while a shard is down.
+    /// The number of unconsumed records. `None` while a shard is down.
     lag_records: Option<u64>,
 }
 
@@ -122,7 +121,7 @@ impl Stats {
 
         let mut backlogs = compaction::backlogs(state)?;
         // Deleted collections are reported to the compactor periodically, but will never be compacted.
-        let markers = Markers::by_collection(&status.cursors);
+        let markers = Markers::read_all(&state.ingest)?;
         let deletion = |id| markers.get(&id)?.deletion(offsets.get(&id)?.end);
         backlogs.retain(|backlog| deletion(backlog.stream).is_none());
         backlogs.sort_by_key(|backlog| Reverse(backlog.records));
@@ -240,12 +239,7 @@ impl CursorStats {
         let offsets = collections.map(offsets_by_id);
         let (mut totals, mut consumers) =
             (BTreeMap::<_, CursorStats>::new(), BTreeMap::<_, CursorStats>::new());
-        for cursor in cursors.into_iter().filter(|cursor| cursor.stream != CLOCK) {
-            // Each marker has a unique name, which would create one time series per collection.
-            if let Some(marker) = Marker::parse(&cursor.name) {
-                totals.entry(marker.label().to_owned()).or_default().add(1, None);
-                continue;
-            }
+        for cursor in cursors {
             let next = cursor.log_offset.next();
             let lag = offsets.as_ref().map(|offsets| {
                 offsets

@@ -190,6 +190,7 @@ fn advance_resumes_after_crash() {
             ["b", "c"],
             "call {call}"
         );
-        assert_eq!(log.admin().cursor_names(id).unwrap(), [format!("chroma:{id}"), "compaction".to_owned()]);
+        assert!(log.collection(id).cursors().unwrap().iter().map(|cursor| &cursor.name).eq(["compaction"]));
+        assert!(log.collection(id).attributes().unwrap().keys().eq(["stratalog.chroma.owner"]));
     }
 }

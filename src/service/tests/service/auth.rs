@@ -155,22 +155,30 @@ async fn every_method_enforces_its_role() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn reserved_cursors_require_admin_rights() {
+async fn reserved_cursors_and_attributes_require_admin_rights() {
     let file = temp_file("write w\nadmin a\n");
     let service = TestServer::with_config(|config| config.token_file = Some(file.path().to_owned())).await;
     let id = StreamId::from_u128(1);
     service.ingest.submit_embedding(id, &OperationRecord::delete("a")).unwrap();
-    let (owner, timer) = (format!("chroma:{id}"), format!("chroma-compacted:{id}:{}:1", u64::MAX));
     for token in ["w", "a"] {
         let client =
             ClientOptions::new().token(token).connect(&format!("http://{}", service.address)).unwrap();
-        for name in ["index", "compaction", "producer-clock:1", &owner, &timer] {
+        for name in ["index", "compaction", "chroma-ahead"] {
             for error in [
                 client.collection(id).cursor(name).advance(SeqId(1)).err(),
                 client.collection(id).cursor(name).rollback(SeqId(0)).err(),
                 client.collection(id).cursor(name).remove().err(),
             ] {
                 assert_eq!(error.is_none(), token == "a" || name == "index", "{token} {name}: {error:?}");
+                assert!(error.is_none_or(|error| error.to_string().contains("requires admin rights")));
+            }
+        }
+        for key in ["vote", "stratalog.chroma.owner", "stratalog.local.producer-clock"] {
+            for error in [
+                client.collection(id).set_attribute(key, "").err(),
+                client.collection(id).remove_attribute(key).err(),
+            ] {
+                assert_eq!(error.is_none(), token == "a" || key == "vote", "{token} {key}: {error:?}");
                 assert!(error.is_none_or(|error| error.to_string().contains("requires admin rights")));
             }
         }

@@ -273,12 +273,13 @@ async fn unmarked_collections_are_still_compacted() {
     let (log, ids) = (TestLog::new(), [(); 4].map(|()| new_id()));
     let [compacted, imported, queried, pushed] = &ids;
     let handle = log.open();
-    ids.iter().for_each(|id| write(&handle, id, (id == compacted).then_some(2)));
+    ids.iter().for_each(|id| write(&handle, id, None));
     let table = [(StreamId::named(imported), LogOffset(0)), (StreamId::named(pushed), LogOffset(100))];
     assert_eq!(positions::import(&handle, &table.into()).unwrap(), [table[1]].into());
     handle.close().unwrap();
 
     let mut service = TestServer::with_log(&log, purge_promptly).await;
+    service.update(compacted, 2).await.unwrap();
     assert_eq!(dirty_ids(&mut service).await, ids[..2]);
     service.scout(queried).await;
     service.push(pushed, 1).await.unwrap();
@@ -328,8 +329,7 @@ async fn compaction_without_a_timer_is_purged() {
     let (log, id) = (TestLog::new(), new_id());
     let ingest = log.open();
     write(&ingest, &id, Some(2));
-    let cursor = ingest.collection(StreamId::named(&id)).cursors().unwrap().remove(0);
-    ingest.collection(cursor.stream).cursor(&format!("chroma:{id}")).advance(cursor.seq_id).unwrap();
+    ingest.collection(StreamId::named(&id)).set_attribute("stratalog.chroma.owner", "").unwrap();
     let service = TestServer::with_ingest(ingest, purge_promptly).await;
     testkit::wait_until("the records are purged", || record_count(&service, &id) == 3);
     service.shutdown().await;

@@ -396,12 +396,7 @@ impl<'a> Call<'a> {
                 let stream = self.ingest.watch(request.chain(tokio_stream::pending())).await?.into_inner();
                 describe(stream.map(Result::unwrap).filter(|response| response.requests > 0).next().await)
             }
-            "GetStatus" => {
-                let mut cursors = send!(self.ingest.get_status(GetStatusRequest {})).cursors;
-                // PostgreSQL expires producers without these cursors.
-                cursors.retain(|cursor| !cursor.name.starts_with("producer-clock:"));
-                describe(cursors)
-            }
+            "GetStatus" => describe(send!(self.ingest.get_status(GetStatusRequest {})).cursors),
             "VerifyHistory" => {
                 let (seq_id, log_offset) = (self.seq_id(), self.offset());
                 // Pairing a purged offset with an unrelated SeqId would expose the difference in `is_fork`.
@@ -445,6 +440,13 @@ impl<'a> Call<'a> {
             }
             "GetCursor" => {
                 reply!(self.ingest.get_cursor(GetCursorRequest { collection, name: self.cursor() }))
+            }
+            "GetSizes" => {
+                // The sizes include each backend's own overhead.
+                let sizes = send!(self.ingest.get_sizes(GetSizesRequest {})).bytes.into_iter();
+                let mut ids: Vec<_> = sizes.filter(|(_, bytes)| *bytes > 0).map(|(id, _)| id).collect();
+                ids.sort_unstable();
+                describe(ids)
             }
             "GetAttributes" => reply!(self.ingest.get_attributes(GetAttributesRequest { collection })),
             "SetAttribute" => {

@@ -30,7 +30,7 @@ fn offsets(ingest: &Ingest, id: StreamId) -> (u64, u64) {
 }
 
 #[test]
-fn names_cursors_and_producers_survive() {
+fn names_cursors_attributes_and_producers_survive() {
     let logs = [TestLog::directory_only(), TestLog::new(), TestLog::directory_only()];
     let source = logs[0].open();
     let id = source.admin().name_collection("packages").unwrap();
@@ -38,6 +38,8 @@ fn names_cursors_and_producers_survive() {
     let batches = [1, 2, 3].map(|producer| submit(&source, id, producer, 7).unwrap());
     source.collection(id).purge(batches[1].first_seq_id).unwrap();
     source.collection(id).cursor("index").advance(batches[2].first_seq_id).unwrap();
+    source.collection(id).set_attribute("vote", [7]).unwrap();
+    source.collection(A).set_attribute("without records", "").unwrap();
     source.close().unwrap();
     for pair in logs.windows(2) {
         let [from, to] = [&pair[0], &pair[1]].map(|log| log.arguments().remove(1));
@@ -58,6 +60,8 @@ fn names_cursors_and_producers_survive() {
         assert_eq!(offsets(&target, id), (5, 10));
         assert_eq!(target.collections().unwrap()[0].name.as_deref(), Some("packages"));
         assert_eq!(target.collection(id).cursors().unwrap()[0].log_offset, LogOffset(7));
+        assert_eq!(target.collection(id).attributes().unwrap(), [("vote".into(), vec![7])].into());
+        assert_eq!(target.collection(A).attribute("without records").unwrap(), Some(vec![]));
         target.close().unwrap();
     }
 }
@@ -87,7 +91,7 @@ fn source_is_intact_until_everything_is_copied() {
     assert_eq!([A, B].map(|id| offsets(&to, id)), [(1, 10), (1, 4)]);
 }
 
-/// Returns the offsets, record IDs and cursors of the collections numbered 1 to 7.
+/// Returns the offsets, record IDs, cursors and attributes of the collections numbered 1 to 7.
 fn contents(ingest: &Ingest) -> Vec<String> {
     let describe = |id| {
         let offsets = ingest.collection(id).log_offsets().unwrap();
@@ -99,7 +103,9 @@ fn contents(ingest: &Ingest) -> Vec<String> {
             .unwrap()
             .into_iter()
             .map(|cursor| (cursor.name, cursor.log_offset));
-        format!("{offsets:?} {ids:?} {:?}", cursors.collect::<Vec<_>>())
+        let mut attributes = ingest.collection(id).attributes().unwrap();
+        attributes.retain(|key, _| !key.starts_with("stratalog.local."));
+        format!("{offsets:?} {ids:?} {attributes:?} {:?}", cursors.collect::<Vec<_>>())
     };
     (1..=7).map(StreamId::from_u128).map(describe).collect()
 }
@@ -124,6 +130,7 @@ fn copy_follows_changes_to_source() {
         for (id, count) in [(deleted, 5), (purged, 100), (overtaken, 3), (consumed, 9), (refilled, 2)] {
             append(&from, id, count);
             from.collection(id).cursor("index").advance(seq_id(&from, id, 2)).unwrap();
+            from.collection(id).set_attribute("vote", "old").unwrap();
         }
         from.collection(consumed).cursor("dropped").advance(seq_id(&from, consumed, 1)).unwrap();
         from.collection(unwritten).cursor("index").advance(SeqId(0)).unwrap();
@@ -139,6 +146,8 @@ fn copy_follows_changes_to_source() {
         }
         from.collection(consumed).cursor("index").rollback(seq_id(&from, consumed, 1)).unwrap();
         from.collection(consumed).cursor("dropped").remove().unwrap();
+        from.collection(consumed).set_attribute("vote", "new").unwrap();
+        from.collection(purged).remove_attribute("vote").unwrap();
         [deleted, unwritten, refilled].into_iter().for_each(|id| from.delete_log(id).unwrap());
         append(&from, refilled, 4);
         let expected = contents(&from);
@@ -153,7 +162,12 @@ fn copy_follows_changes_to_source() {
 
 #[test]
 fn only_unused_copy_is_overwritten() {
-    let changes: [fn(&Ingest, &Ingest); 5] = [
+    let changes: [fn(&Ingest, &Ingest); 6] = [
+        |from, to| {
+            [(from, "a"), (to, "b")]
+                .iter()
+                .for_each(|(log, vote)| log.collection(A).set_attribute("vote", vote).unwrap())
+        },
         |_, to| drop(to.collection(A).cursor("index").advance(seq_id(to, A, 3)).unwrap()),
         |_, to| drop(to.collection(A).cursor("new").advance(seq_id(to, A, 1)).unwrap()),
         |from, to| {
@@ -187,7 +201,8 @@ fn only_unused_copy_is_overwritten() {
 
 #[test]
 fn change_during_migration_is_detected() {
-    let changes: [fn(&Ingest); 3] = [
+    let changes: [fn(&Ingest); 4] = [
+        |from| from.collection(A).set_attribute("vote", "new").unwrap(),
         |from| from.delete_log(A).unwrap(),
         |from| _ = from.collection(A).purge(seq_id(from, A, 1)).unwrap(),
         |from| drop(from.collection(A).cursor("index").rollback(seq_id(from, A, 1)).unwrap()),

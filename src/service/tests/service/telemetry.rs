@@ -46,7 +46,7 @@ async fn metrics_and_status_page_report_activity() {
         "stratalog_requests_total{method=\"Submit\",code=\"InvalidArgument\"} 1",
         // PostgreSQL numbers each collection separately, and its cursors use no SeqIds.
         if is_postgres() { "stratalog_newest_seq_id 3" } else { "stratalog_newest_seq_id 10" },
-        "stratalog_cursors{name=\"chroma\"} 2",
+        "stratalog_cursors{name=\"compaction\"} 2",
         r#"stratalog_cursors{name="a\"} 1\nb"} 1"#,
         "stratalog_cursor_lag_records{name=\"indexer\"} 2",
         "stratalog_requests_total{method=\"PushLogs\",code=\"Ok\"} 2",
@@ -180,13 +180,12 @@ fn daemon_counts_background_errors() {
     let (log, output) = (TestLog::directory_only(), temp_file(""));
     let (_daemon, address, status) = Daemon::spawn_logged(&mut Daemon::command(&log), output.path());
     wait_for_metric(status, "background_errors_total", 0);
-    // A new name is saved by a background checkpoint, which cannot replace a directory.
-    for path in ["checkpoint-0", "checkpoint-1"].map(|name| log.directory().join(name)) {
-        fs::create_dir(path).unwrap();
+    // A full segment is indexed in the background, but its index cannot replace a directory.
+    fs::create_dir(log.directory().join("00000000000000000001.index")).unwrap();
+    let (client, record) = (connect(address), OperationRecord::add("a").document("x".repeat(1 << 20)));
+    for _ in 0..4 {
+        client.submit_embedding(testkit::stream(1), &record).unwrap();
     }
-    let client = connect(address);
-    client.submit_embedding(testkit::stream(1), &OperationRecord::delete("a")).unwrap();
-    client.admin().name_collection("notes").unwrap();
     wait_until("the failure is counted", || metric(status, "background_errors_total") > Some(0));
 }
 

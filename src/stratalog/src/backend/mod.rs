@@ -197,11 +197,6 @@ pub trait Backend: Send + Sync {
     /// Returns the cursors of a collection.
     fn cursors(&self, id: StreamId) -> Result<Vec<Cursor>>;
 
-    /// Returns the names of a collection's cursors, without waiting for replication.
-    fn cursor_names(&self, id: StreamId) -> Result<Vec<String>> {
-        Ok(self.cursors(id)?.into_iter().map(|cursor| cursor.name).collect())
-    }
-
     /// Returns a cursor and its generation, as of one moment.
     fn cursor_state(&self, id: StreamId, name: &str) -> Result<CursorState>;
 
@@ -225,6 +220,11 @@ pub trait Backend: Send + Sync {
     /// Returns the attributes of a collection, without waiting for replication.
     fn peek_attributes(&self, id: StreamId) -> Result<Attributes> {
         self.attributes(id)
+    }
+
+    /// Combines [`peek_attributes`](Self::peek_attributes) and [`cursors`](Self::cursors).
+    fn peek_attributes_with_cursors(&self, id: StreamId) -> Result<(Attributes, Vec<Cursor>)> {
+        Ok((self.peek_attributes(id)?, self.cursors(id)?))
     }
 
     /// Returns the attributes whose keys start with `prefix`, by collection. Unsupported by default.

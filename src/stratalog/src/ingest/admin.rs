@@ -137,6 +137,15 @@ impl Admin<'_> {
         self.0.backend()?.peek_attributes(collection)
     }
 
+    /// Combines [`peek_attributes`](Self::peek_attributes) and
+    /// [`Collection::cursors`](super::Collection::cursors) in one round trip.
+    pub fn peek_attributes_with_cursors(
+        &self,
+        collection: StreamId,
+    ) -> Result<(Attributes, Vec<crate::Cursor>)> {
+        self.0.backend()?.peek_attributes_with_cursors(collection)
+    }
+
     /// Returns the attributes whose keys start with `prefix`, for every collection on an available shard.
     ///
     /// # Errors
@@ -171,14 +180,6 @@ impl Admin<'_> {
             self.0.purge_after_advance(collection);
         }
         Ok(state)
-    }
-
-    /// Returns the names of a collection's cursors.
-    ///
-    /// Unlike [`Collection::cursors`](super::Collection::cursors), this does not wait for replication, so it is cheap enough to call
-    /// before each submit.
-    pub fn cursor_names(&self, collection: StreamId) -> Result<Vec<String>> {
-        self.0.backend()?.cursor_names(collection)
     }
 
     /// Deletes the rows of purged records now, on backends that otherwise do so in the background.
