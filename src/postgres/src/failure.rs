@@ -69,7 +69,12 @@ impl Failure {
             "SL001" => remote(ErrorKind::Retry),
             // Corrupt data or index.
             "XX001" | "XX002" => remote(ErrorKind::Repair),
-            // Insufficient resources (such as a full disk), I/O errors and internal errors.
+            // The server's own message may be in any language.
+            "53100" => Failure::Fatal(Error::Remote {
+                kind: ErrorKind::Retry,
+                message: format!("the database's disk is full: {}", describe(error)),
+            }),
+            // Insufficient resources, I/O errors and internal errors.
             code if ["53", "58", "XX"].iter().any(|class| code.starts_with(class)) => {
                 remote(ErrorKind::Retry)
             }

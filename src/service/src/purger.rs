@@ -94,18 +94,19 @@ pub(crate) fn purge_expired(state: &State, id: StreamId, age: Duration) -> Resul
     let markers = Markers::read(ingest, id)?;
     let expired = markers.timers().filter(|timer| elapsed(timer.millis) >= age);
     if let Some(last) = expired.map(|timer| timer.offset).max() {
-        markers.remove_timers(ingest, |timer| timer.offset <= last)?;
-        let last = ingest
+        let upto = ingest
             .collection(id)
             .cursors()?
             .iter()
             .map(|cursor| cursor.log_offset)
             .fold(last, LogOffset::min);
         if markers.is_owned()
-            && let Some(seq_id) = ingest.collection(id).seq_id_at(last)?
+            && let Some(seq_id) = ingest.collection(id).seq_id_at(upto)?
         {
             ingest.collection(id).purge(seq_id)?;
         }
+        // The timers go last, so that a failed purge is retried.
+        markers.remove_timers(ingest, |timer| timer.offset <= last)?;
     }
     // Records that another consumer has held back need a new timer.
     schedule(state, id)

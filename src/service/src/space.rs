@@ -5,12 +5,12 @@
 
 use std::collections::HashSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
 use stratalog::StreamId;
-use stratalog::ingest::{Cancellation, Result};
+use stratalog::ingest::{Cancellation, Error, Result};
 use stratalog::telemetry::report_background_error;
 use tracing::warn;
 
@@ -27,6 +27,8 @@ pub(crate) struct Space {
     compactions: AtomicU64,
     /// The value of `compactions` before all of them were last purged.
     purged: AtomicU64,
+    /// Set by a failed write, which is the only sign that a database is out of space.
+    is_database_full: AtomicBool,
     /// Held while purging, so that concurrent writes wait for the space.
     purging: Mutex<()>,
     warnings: Throttle,
@@ -45,6 +47,12 @@ struct Exceeded {
 impl Space {
     pub(crate) fn note_compacted(&self) {
         self.compactions.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub(crate) fn note_error(&self, error: &Error) {
+        if matches!(error, Error::Remote { message, .. } if message.contains("the database's disk is full")) {
+            self.is_database_full.store(true, Ordering::Relaxed);
+        }
     }
 
     pub(crate) fn was_overrun(&self, id: StreamId) -> bool {
@@ -74,7 +82,9 @@ pub(crate) async fn make_room(state: &Arc<State>) {
 
 fn should_purge(State { ingest, space, .. }: &State) -> bool {
     space.compactions.load(Ordering::Relaxed) != space.purged.load(Ordering::Relaxed)
-        && ingest.log().is_some_and(|log| log.admin().is_volume_low())
+        && ingest
+            .log()
+            .map_or(space.is_database_full.load(Ordering::Relaxed), |log| log.admin().is_volume_low())
 }
 
 /// Shortens the retention period step by step, because query nodes are most likely to need the newest records.
@@ -97,6 +107,7 @@ fn purge_oldest(state: &State) -> Result<()> {
         let result = purger::purge_all_expired(state, age);
         if age.is_zero() {
             space.purged.store(compactions, Ordering::Relaxed);
+            space.is_database_full.store(false, Ordering::Relaxed);
             return result;
         }
         // The last step tries these collections again, and one failure must not keep the others from it.

@@ -66,8 +66,9 @@ impl State {
         })
     }
 
-    /// Starts a shutdown if `error` means that the log must be reopened.
+    /// Starts a shutdown if `error` means that the log must be reopened, and notes a full database.
     pub(crate) fn shut_down_if_fatal(&self, error: &ingest::Error) {
+        self.space.note_error(error);
         if error.kind() == ErrorKind::Reopen {
             self.log_failed.notify_one();
         }

@@ -10,6 +10,7 @@ use metrics::{gauge, with_local_recorder};
 use parking_lot::Mutex;
 use serde::Serialize;
 use stratalog::ingest::{CollectionInfo, Error};
+use stratalog::telemetry::report_background_error;
 use stratalog::{Cursor, StreamId};
 
 use super::metrics::new_recorder;
@@ -346,7 +347,10 @@ impl StatsCollector {
             return true;
         }
         let task = tokio::task::spawn_blocking(move || {
-            let Ok(stats) = Stats::query(&state, &sizes) else { return false };
+            let stats = Stats::query(&state, &sizes);
+            let Ok(stats) = stats.inspect_err(|error| report_background_error("statistics", error)) else {
+                return false;
+            };
             let cursors = stats.cursors.values().map(|cursor| cursor.collections);
             let size = cursors.chain(stats.collections).max().unwrap_or(0);
             *valid_until = Instant::now() + Duration::from_secs(size / COLLECTIONS_PER_SECOND);

@@ -97,6 +97,26 @@ async fn compacted_records_give_way_before_pushes_are_rejected() {
     service.shutdown().await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn compacted_records_give_way_when_the_database_is_full() {
+    let (log, id) = (TestLog::new(), new_id());
+    let Some(schema) = &log.schema else { return };
+    let mut service = TestServer::with_log(&log, |_| ()).await;
+    service.push(&id, 10).await.unwrap();
+    service.update(&id, 6).await.unwrap();
+    let fill = format!(
+        "create function {schema}.fail() returns trigger language plpgsql as 'begin raise disk_full; end';
+        create trigger fail before insert on {schema}.batches execute function {schema}.fail()"
+    );
+    assert!(psql(&fill).unwrap().success());
+    assert!(service.push(&id, 1).await.unwrap_err().message().contains("disk is full"));
+    assert!(psql(&format!("drop trigger fail on {schema}.batches")).unwrap().success());
+    service.push(&id, 1).await.unwrap();
+    assert_rejected(service.pull(&id, 6, 1).await, Code::NotFound, "purged");
+    assert_eq!(service.pull(&id, 7, 5).await.unwrap().len(), 5);
+    service.shutdown().await;
+}
+
 /// A cancelled request drops its pending batch, and so never receives the batch's error.
 #[tokio::test(flavor = "multi_thread")]
 async fn abandoned_batch_does_not_fail_the_shutdown() {

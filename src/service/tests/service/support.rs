@@ -86,8 +86,7 @@ impl TestLog {
             let tables = ["shard", "collections", "batches", "cursors", "requests"];
             let copy =
                 |table| format!("delete from {to}.{table}; insert into {to}.{table} table {from}.{table};");
-            let psql = PathBuf::from(std::env::var("TEST_POSTGRES_BIN").unwrap_or_default()).join("psql");
-            Command::new(psql).args(["-Xq", "-d", &postgres_url(), "-c", &tables.map(copy).concat()]).status()
+            psql(&tables.map(copy).concat())
         } else {
             if target.directory().exists() {
                 std::fs::remove_dir_all(target.directory()).unwrap();
@@ -110,6 +109,12 @@ impl TestLog {
             None => vec!["--dir".into(), self.directory().display().to_string()],
         }
     }
+}
+
+/// Runs `sql` in the test database.
+pub(crate) fn psql(sql: &str) -> std::io::Result<std::process::ExitStatus> {
+    let psql = PathBuf::from(std::env::var("TEST_POSTGRES_BIN").unwrap_or_default()).join("psql");
+    Command::new(psql).args(["-Xq", "-d", &postgres_url(), "-c", sql]).status()
 }
 
 fn postgres_url() -> String {
