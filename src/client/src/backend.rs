@@ -404,8 +404,11 @@ impl Backend for RemoteBackend {
     }
 
     fn compact(&self, options: &CompactOptions) -> Result<CompactReport> {
-        let CompactOptions { min_garbage_ratio, min_garbage_bytes, remove_quarantined, .. } = *options;
-        let request = v1::CompactRequest { min_garbage_ratio, min_garbage_bytes, remove_quarantined };
+        let CompactOptions {
+            min_garbage_ratio, min_garbage_bytes, remove_quarantined, drop_tombstones, ..
+        } = *options;
+        let request =
+            v1::CompactRequest { min_garbage_ratio, min_garbage_bytes, remove_quarantined, drop_tombstones };
         call!(self.rpc, Maintenance, compact(request)).map(Into::into)
     }
 

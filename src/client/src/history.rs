@@ -29,6 +29,8 @@ struct State {
     /// The verified service instances, newest first. Empty only until the first response.
     instances: Vec<String>,
     newest_seq_id: u64,
+    /// The value that preceded all observations. A dropped tombstone makes its collection look rolled back.
+    tombstone_generation: u64,
     collections: HashMap<StreamId, Entry>,
     /// A logical clock that orders the entries for eviction.
     clock: u64,
@@ -46,6 +48,7 @@ impl History {
         let mut state = self.state.lock();
         if state.instances.is_empty() {
             state.log_id.clone_from(&status.log_id);
+            state.tombstone_generation = status.tombstone_generation;
             state.instances.push(status.instance.clone());
         }
         state.newest_seq_id = state.newest_seq_id.max(status.newest_seq_id);
@@ -100,12 +103,17 @@ impl History {
             log_id: state.log_id.clone(),
             instances: state.instances.clone(),
             newest_seq_id: state.newest_seq_id,
+            tombstone_generation: state.tombstone_generation,
             observations: observations.collect(),
         }
     }
 
     pub(crate) fn add_instance(&self, verified: VerifyHistoryResponse) {
-        let State { log_id, instances, .. } = &mut *self.state.lock();
+        let State { log_id, instances, tombstone_generation, collections, .. } = &mut *self.state.lock();
+        if verified.tombstone_generation > *tombstone_generation {
+            *tombstone_generation = verified.tombstone_generation;
+            collections.clear();
+        }
         *log_id = verified.log_id;
         instances.retain(|other| !verified.exclusive && *other != verified.instance);
         instances.insert(0, verified.instance);

@@ -44,13 +44,15 @@ const MAX_IN_FLIGHT_BYTES: u32 = 256 << 20;
 
 const COLLECTIONS: &str = "
     select next_offset, purged_offset, is_fork, id, name from collections
-    where next_offset > 1 and id >= $1 order by id limit $2";
+    where next_offset - 1 > deleted_offset and id >= $1 order by id limit $2";
+const TOMBSTONES: &str =
+    "select id, next_offset from collections where deleted_offset > 0 and deleted_offset = next_offset - 1";
 const SIZES: &str = "select id, stored_bytes from collections where has_records";
 const LAST_SEQUENCE: &str = "select number from requests where caller = $1 and collection is not null";
 const DELETE: &str = versioned!("delete_collections($1, $2, $3)");
 const CURSOR_STATE: &str = "
-    select log_offset, coalesce(generation, cursor_generation)
-    from collections left join cursors on collection = id and cursors.name = $2 where id = $1";
+    select log_offset, coalesce(generation, cursor_generation, tombstone_generation)
+    from shard left join collections on id = $1 left join cursors on collection = id and cursors.name = $2";
 const ATTRIBUTES: &str = "select key, value from attributes where collection = $1";
 const FIND_ATTRIBUTES: &str =
     "select key, value, collection from attributes where substr(key, 1, length($1)) = $1";
@@ -346,7 +348,7 @@ impl Backend for PostgresBackend {
         let response = self.store.run_on(self.store.shard(id), false, |store| async move {
             store.shard(id).read_durable(&query, store.deadline()).await
         })?;
-        let Some(row) = response.rows.first() else { return Ok(CursorState { cursor: None, generation: 0 }) };
+        let row = response.row()?;
         let offset = get::<Option<i64>>(row, 0)?.map(i64::unsigned_abs);
         Ok(CursorState {
             cursor: offset.map(|offset| cursor_at(id, name, offset)),
@@ -542,6 +544,22 @@ impl Backend for PostgresBackend {
         self.refresh(id);
         self.spawn_reclaim(Some(id));
         Ok(())
+    }
+
+    fn delete_if_empty(&self, id: StreamId) -> Result<bool> {
+        self.wait_for_batches(id)?;
+        let sql = versioned!("delete_if_empty($1, $2, $3)");
+        let outcome = self.call_idempotent(self.store.shard(id), sql, params![uuid(id)])?.outcome()?;
+        Ok(matches!(outcome, Outcome::Done(..)))
+    }
+
+    fn tombstones(&self) -> Result<BTreeMap<StreamId, LogOffset>> {
+        let decode = |row: &_| Ok((get_id(row, 0)?, LogOffset(get_u64(row, 1)?)));
+        Ok(self.store.read_all(Query::read(TOMBSTONES, params![]), decode)?.into_iter().collect())
+    }
+
+    fn drop_tombstones(&self) -> Result<u64> {
+        self.store.run(|store| async move { store.drop_tombstones().await })
     }
 
     fn reset(&self, on_accept: &dyn Fn()) -> Result<()> {

@@ -13,14 +13,23 @@ create table shard (
     -- The names of all shards, sorted and separated by spaces.
     shard_names text not null,
     -- A random ID, used only during creation: `log_id` is the XOR of all shard IDs.
-    shard_id uuid not null
+    shard_id uuid not null,
+    -- Exceeds the cursor generations of all collections whose tombstones were dropped.
+    tombstone_generation bigint not null default 0
 );
+
+-- Returns the cursor generation of a collection that has no row.
+create function initial_generation() returns bigint language sql stable as $$
+    select tombstone_generation from shard
+$$;
 
 create table collections (
     id uuid primary key,
     next_offset bigint not null default 1,
     -- The last purged log offset.
     purged_offset bigint not null default 0,
+    -- The last deleted log offset. If that is the last one assigned, the row is only a tombstone.
+    deleted_offset bigint not null default 0,
     -- The newest batch's timestamp, which never decreases.
     newest_unix_micros bigint not null default 0,
     -- Whether any record is unpurged. Indexing the offsets instead would update the index on every append.
@@ -31,7 +40,7 @@ create table collections (
     -- The total size of the collection's `batches.records`, including purged rows that are not deleted yet.
     stored_bytes bigint not null default 0,
     -- Counts the rollbacks and removals of the collection's cursors. It is the generation of a missing cursor.
-    cursor_generation bigint not null default 0
+    cursor_generation bigint not null default initial_generation()
 ) with (fillfactor = 50);
 create index collections_with_records on collections (id) where has_records;
 
@@ -186,10 +195,11 @@ declare
     state collections;
 begin
     select * into state from collections where id = target for no key update;
-    if not found then
+    -- A row that another transaction has inserted may be dropped again before it is locked.
+    while not found loop
         insert into collections (id) values (target) on conflict do nothing;
         select * into state from collections where id = target for no key update;
-    end if;
+    end loop;
     return state;
 end $$;
 
@@ -621,10 +631,52 @@ begin
     delete from attributes where target is null or collection = target;
     update collections
     set purged_offset = next_offset - 1, has_records = false, cursor_generation = cursor_generation + 1,
-        name = null
+        name = null, deleted_offset = next_offset - 1, is_fork = false
     where target is null or id = target;
     return store_results(caller_id, request, array[0, 0, 0]);
 end $$;
+
+-- Deletes a collection unless it has unpurged records.
+create function delete_if_empty(target uuid, caller_id uuid, request bigint)
+returns bigint[] language plpgsql as $$
+declare
+    state collections := lock_collection(target);
+    results bigint[] := load_results(caller_id, request);
+begin
+    if results is not null then
+        return results;
+    elsif state.has_records then
+        return store_results(caller_id, request, array[7, 0, 0]);
+    end if;
+    return delete_collections(target, caller_id, request);
+end $$;
+
+-- Deletes up to `max_rows` rows of collections that are deleted or were never written, unless something refers
+-- to them. Returns each ID, and whether it was a tombstone.
+create function drop_tombstones(max_rows int) returns table (dropped uuid, had_records boolean)
+language plpgsql as $$
+declare
+    ids uuid[] := array(
+        select id from collections where is_unused(collections) order by id limit max_rows for update);
+begin
+    -- Check again, now that the locks keep cursors and attributes from being added.
+    return query with deleted as (
+        delete from collections where id = any(ids) and is_unused(collections)
+        returning id, deleted_offset, cursor_generation
+    ), renewed as (
+        update shard
+        set tombstone_generation = 1 + greatest(tombstone_generation, (select max(cursor_generation) from deleted))
+        where exists (select from deleted)
+    )
+    select id, deleted_offset > 0 from deleted;
+end $$;
+
+create function is_unused(state collections) returns boolean language sql stable as $$
+    select state.deleted_offset = state.next_offset - 1 and state.name is null
+        and not exists (select from batches where collection = state.id)
+        and not exists (select from cursors where collection = state.id)
+        and not exists (select from attributes where collection = state.id)
+$$;
 
 -- Copies the cursors of `source`, and its records from log offset `start`, to `target`. The copy is a single
 -- statement, so it sees a consistent snapshot without blocking appends to the source.

@@ -2,7 +2,7 @@
 //!
 //! The status cache holds only replicated state, so a failover never invalidates it.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::sync::Arc;
 use std::time::Duration;
@@ -227,7 +227,8 @@ impl Store {
     pub(crate) fn record_loss(&self, id: StreamId, expected_next: u64, actual_next: u64) -> Error {
         let message = format!(
             "collection {id}: expected newest log offset {}, found {}; the database has lost acknowledged \
-             writes and may have been restored from an older copy",
+             writes and may have been restored from an older copy; if instead the collection was deleted and \
+             its tombstone dropped, connect again",
             expected_next - 1,
             actual_next.saturating_sub(1)
         );
@@ -409,6 +410,27 @@ impl Store {
                 }),
             }
         })
+    }
+
+    /// Deletes the rows of deleted collections, whose records must have been reclaimed. Returns their number.
+    pub(crate) async fn drop_tombstones(&self) -> Result<u64> {
+        let (query, mut count) =
+            (Query::write(versioned!("drop_tombstones($1)"), params![MAX_RECLAIM_ROWS]), 0);
+        for shard in &self.shards {
+            loop {
+                let mut ids = HashSet::new();
+                for row in &shard.call(&query, self.deadline()).await?.rows {
+                    ids.insert(get_id(row, 0)?);
+                    count += u64::from(get::<bool>(row, 1)?);
+                }
+                if ids.is_empty() {
+                    break;
+                }
+                // Otherwise, they would seem to have lost their records.
+                self.cache.evict(0, |id| ids.contains(&id));
+            }
+        }
+        Ok(count)
     }
 
     async fn reclaim_shard(&self, shard: &Shard) -> Result<()> {

@@ -57,6 +57,7 @@ impl From<CompactReport> for v1::CompactResponse {
             corrupt_segments: report.corrupt_segments,
             quarantined: report.quarantined,
             removed_quarantined: report.removed_quarantined,
+            dropped_tombstones: report.dropped_tombstones,
         }
     }
 }
@@ -72,6 +73,7 @@ impl From<v1::CompactResponse> for CompactReport {
         report.corrupt_segments = response.corrupt_segments;
         report.quarantined = response.quarantined;
         report.removed_quarantined = response.removed_quarantined;
+        report.dropped_tombstones = response.dropped_tombstones;
         report
     }
 }

@@ -301,7 +301,7 @@ impl Store {
         })
     }
 
-    /// Lists the streams that have ever held a record.
+    /// Lists the streams that have held a record and are not deleted.
     fn streams(&self, py: Python<'_>) -> PyResult<Vec<StreamTuple>> {
         let streams = self.run(py, Ingest::collections)?.into_iter().map(|info| {
             let offsets = info.status.log_offsets;

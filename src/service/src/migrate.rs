@@ -144,6 +144,13 @@ pub fn run(
         }
     }
     let is_any_stale = copies.iter().any(|(.., is_stale)| *is_stale);
+    let is_newly_deleted = |source: &Collection, target: &Collection| {
+        source.is_deleted
+            && (target.offsets.end < source.offsets.end
+                || target.offsets.end == source.offsets.end && !target.is_deleted)
+    };
+    let deleted = copies.iter().filter(|(source, target, ..)| is_newly_deleted(source, target));
+    let deleted: Vec<_> = deleted.map(|(source, ..)| source.id).collect();
     for (collection, mut target, is_stale) in copies {
         target_notes.set(collection.id, Some(COPYING))?;
         if is_stale {
@@ -158,6 +165,11 @@ pub fn run(
     let start = |collection: &Collection| CollectionStart { next: collection.offsets.start, cursor: None };
     to.admin()
         .continue_logs(collections.iter().map(|(id, collection)| (*id, start(collection))).collect())?;
+    for id in deleted {
+        to.admin().delete_if_empty(id)?;
+        // The deletion has removed the note too.
+        target_notes.set(id, Some(COPYING))?;
+    }
 
     let total =
         collections.values().map(|collection| collection.offsets.end.0 - collection.offsets.start.0).sum();
@@ -177,7 +189,11 @@ pub fn run(
         collections.get(id).map_or(Ok(()), |collection| collection.check_retained(copy.offsets.start))?;
     }
     let mut producers = from.admin().producers()?;
-    producers.retain(|producer| collections.contains_key(&producer.collection));
+    // A producer's last batch is past the end if its collection has been forgotten and has started over.
+    producers.retain(|last| {
+        let end = LogOffset(last.first_log_offset.0 + u64::from(last.count));
+        collections.get(&last.collection).is_some_and(|collection| end <= collection.offsets.end)
+    });
     check_unchanged(from, selected, &listed, |old, new| old.copied() == new.copied())?;
     to.admin().restore_producers(&producers)?;
 
@@ -194,7 +210,10 @@ pub fn run(
         from.admin().reclaim()?;
         check_unchanged(from, selected, &listed, |old, new| old.offsets.end == new.offsets.end)?;
     }
-    Ok(MigrationStats { collections: collections.len() as u64, records })
+    Ok(MigrationStats {
+        collections: collections.values().filter(|collection| !collection.is_deleted).count() as u64,
+        records,
+    })
 }
 
 /// Rejects migrating a log to itself, which would pass verification and then delete the only copy.
@@ -262,6 +281,8 @@ struct Collection {
     id: StreamId,
     name: Option<String>,
     offsets: Range<LogOffset>,
+    /// Whether only a tombstone holds the offsets.
+    is_deleted: bool,
     cursors: Vec<Cursor>,
     attributes: Attributes,
 }
@@ -273,6 +294,7 @@ impl Collection {
             id,
             name: None,
             offsets: LogOffset(1)..LogOffset(1),
+            is_deleted: false,
             cursors: Vec::new(),
             attributes: Attributes::new(),
         }
@@ -291,6 +313,9 @@ impl Collection {
         let listed = ingest.collections()?.into_iter();
         let mut all: Collections =
             listed.map(|info| (info.id, new(info.id, info.name, info.status.log_offsets))).collect();
+        for (id, next) in ingest.admin().tombstones()? {
+            all.insert(id, Collection { is_deleted: true, ..new(id, None, next..next) });
+        }
         for cursor in status.cursors {
             all.entry(cursor.stream).or_insert_with(|| Collection::new(cursor.stream)).cursors.push(cursor);
         }

@@ -135,11 +135,7 @@ pub(crate) fn report_deleted(state: &State, id: StreamId) -> Result<()> {
         markers::purge(ingest, id, last)?;
         info!("purged collection {id} up to offset {last}, because Chroma has deleted it");
         // Records that were pushed in the meantime stay, and are still Chroma's.
-        return if ingest.collection(id).log_offsets()?.is_empty() {
-            markers.release(ingest)
-        } else {
-            markers.cancel_deletion(ingest)
-        };
+        return if ingest.admin().delete_if_empty(id)? { Ok(()) } else { markers.cancel_deletion(ingest) };
     }
     if pending.is_none() {
         info!("Chroma reported collection {id} as deleted");

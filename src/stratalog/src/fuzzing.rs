@@ -50,7 +50,13 @@ pub fn checkpoint(bytes: &[u8]) -> Option<Vec<u8>> {
     let mut controls = Vec::new();
     decoded.controls.iter().for_each(|control| control.encode_into(&mut controls));
     decoded.producers.iter().for_each(|entry| Control::Produced(entry).encode_into(&mut controls));
-    Some(checkpoint::encode(&decoded.header, &segments, decoded.streams.iter(), &controls))
+    let contents = checkpoint::Contents {
+        streams: decoded.streams.existing.iter().collect(),
+        tombstones: decoded.streams.tombstones.iter().collect(),
+        forgotten: decoded.forgotten,
+        controls,
+    };
+    Some(checkpoint::encode(&decoded.header, &segments, &contents))
 }
 
 /// Decodes and re-encodes a sequence of control records.

@@ -72,9 +72,14 @@ pub(crate) fn observe_and_seek(log: &Log, codec: Codec, seek: Option<i64>) -> Re
     let mut by_stream = Vec::new();
     for n in 0..STREAMS {
         let id = stream_id(n);
-        let last_offset = log.stream(id).stats().map_or(0, |stats| stats.last_log_offset.0);
-        let purged = log.stream(id).purge_point().map_or(0, |point| point.log_offset.0);
-        let mut stream = Stream { records: vec![None; last_offset as usize], purged, inherited: 0 };
+        let (stats, purged) =
+            (log.stream(id).stats(), log.stream(id).purge_point().map_or(0, |point| point.log_offset.0));
+        let listed = log.streams().into_iter().find(|listed| listed.stream == id);
+        check_equal("P19", "the listing to match the stream", &[stats], &[listed])?;
+        let (last_offset, is_deleted) =
+            stats.map_or((purged, purged > 0), |stats| (stats.last_log_offset.0, false));
+        let mut stream =
+            Stream { records: vec![None; last_offset as usize], purged, inherited: 0, is_deleted };
         let mut timestamps = Vec::new();
         let mut next_offset = purged + 1;
         for record in log.stream(id).read(..)? {
@@ -168,7 +173,11 @@ pub(crate) fn check_replays(log: &Log, previous: &State, observed: &State) -> Re
             let is_complete = is_reached && purge_point.is_none_or(|point| point.seq_id.0 <= seq);
             let later = now.visible().filter(|(_, entry)| entry.seq > Some(seq)).count() as u64;
             let by_seq = replay(log.stream(stream_id(n)).read(SeqId(seq + 1)..))?;
-            let whole_log = replay(log.reader(SeqId(seq + 1)..))?;
+            let whole_log = match replay(log.reader(SeqId(seq + 1)..)) {
+                // The streams of dropped tombstones had later records.
+                Err(Error::Gone { .. }) => None,
+                result => result?,
+            };
             // A background thread may have used more SeqIds since the log was observed.
             if log.committed().0 == observed.last_seq {
                 check_equal("P18", "a read from a SeqId", &[is_complete.then_some(later)], &[by_seq])?;

@@ -37,6 +37,8 @@ pub(crate) struct Stream {
     pub(crate) purged: u64,
     /// The last log offset inherited through a fork. An observed state only counts unpurged records.
     pub(crate) inherited: u64,
+    /// Whether the stream has had records, but none since it was deleted.
+    pub(crate) is_deleted: bool,
 }
 
 impl Stream {
@@ -99,6 +101,8 @@ pub(crate) enum Step {
     PartialRetention { upto: PerStream },
     /// Purges a whole stream and removes its cursors and attributes.
     Delete { stream: u64 },
+    /// Drops the tombstones of the streams whose entries are set.
+    Forget { streams: [bool; STREAMS as usize] },
     /// Creates `stream` from the records of `source`, starting at `from`.
     Fork { source: u64, stream: u64, from: u64 },
     /// Skips all SeqIds up to and including `seq`.
@@ -141,6 +145,7 @@ impl State {
     pub(crate) fn apply(&mut self, step: &Step) {
         match step {
             Step::Batch { stream, records, producer_sequence } => {
+                self.streams[*stream as usize].is_deleted = false;
                 let entries = &mut self.streams[*stream as usize].records;
                 let first_offset = entries.len() as u64 + 1;
                 entries.extend(records.iter().copied().map(Some));
@@ -173,8 +178,14 @@ impl State {
             Step::Delete { stream } => {
                 let last_offset = self.stream(*stream).last_offset();
                 self.streams[*stream as usize].purged = last_offset;
+                self.streams[*stream as usize].is_deleted = last_offset > 0;
                 self.cursors.retain(|(owner, _), _| owner != stream);
                 self.attributes.retain(|(owner, _), _| owner != stream);
+            }
+            Step::Forget { streams } => {
+                let forgotten =
+                    self.streams.iter_mut().zip(streams).filter(|(_, is_forgotten)| **is_forgotten);
+                forgotten.for_each(|(stream, _)| *stream = Stream::default());
             }
             Step::Fork { source, stream, from } => {
                 let parent = self.stream(*source).clone();
@@ -190,13 +201,14 @@ impl State {
                     self.cursors.insert((*stream, name), position);
                 }
                 let inherited = parent.last_offset();
-                self.streams[*stream as usize] = Stream { purged, inherited, ..parent };
+                self.streams[*stream as usize] = Stream { purged, inherited, is_deleted: false, ..parent };
             }
             Step::SkipSeqIds { seq } => self.last_seq = self.last_seq.max(*seq),
             Step::SkipOffsets { stream, offset } => {
                 let contents = &mut self.streams[*stream as usize];
                 contents.records.resize(*offset as usize, None);
                 contents.purged = *offset;
+                contents.is_deleted = false;
                 let cursors = self.cursors.iter_mut().filter(|((owner, _), _)| owner == stream);
                 cursors.for_each(|(_, position)| *position = *offset);
                 self.last_seq = self.last_seq.max(*offset);
@@ -206,6 +218,10 @@ impl State {
 
     /// Applies a step that may or may not have taken effect, taking any unknown outcome from `observed`.
     pub(crate) fn apply_as_observed(&mut self, step: &Step, observed: &State) {
+        if let Step::Forget { streams } = step {
+            let streams = std::array::from_fn(|n| streams[n] && observed.streams[n].records.is_empty());
+            return self.apply(&Step::Forget { streams });
+        }
         self.apply(step);
         if let Step::PartialRetention { upto } = step {
             for (stream, upto) in (0..STREAMS).zip(upto) {
@@ -235,6 +251,9 @@ impl State {
                     actual.last_offset(),
                     actual.purged
                 ));
+            }
+            if expected.is_deleted != actual.is_deleted {
+                return Some(format!("stream {n}: expected is_deleted to be {}", expected.is_deleted));
             }
             if expected.last_inherited() != actual.inherited {
                 return Some(format!(

@@ -74,6 +74,7 @@ pub struct Checkpoint {
     pub header: [u8; 128],
     pub bases: Vec<u64>,
     pub streams: Vec<Stream>,
+    tombstones: Vec<Stream>,
     pub controls: Vec<Control>,
 }
 
@@ -89,6 +90,7 @@ impl Checkpoint {
             last_seq: u64_at(entry, 32),
         };
         let streams = (0..u64_at(header, 88)).map(|_| stream(take(40))).collect();
+        let tombstones = (0..u64_at(header, 104)).map(|_| stream(take(40))).collect();
         let mut controls = Vec::new();
         while !rest.is_empty() {
             let fixed = rest.split_off(..40).unwrap();
@@ -103,7 +105,7 @@ impl Checkpoint {
                 name: name[..name_bytes].to_vec(),
             });
         }
-        Checkpoint { header: *header, bases, streams, controls }
+        Checkpoint { header: *header, bases, streams, tombstones, controls }
     }
 
     pub fn bytes(&self) -> Vec<u8> {
@@ -111,7 +113,7 @@ impl Checkpoint {
         for base in &self.bases {
             out.extend_from_slice(&base.to_le_bytes());
         }
-        for stream in &self.streams {
+        for stream in self.streams.iter().chain(&self.tombstones) {
             out.extend_from_slice(&stream.id);
             for number in [stream.next_log_offset, stream.first_seq, stream.last_seq] {
                 out.extend_from_slice(&number.to_le_bytes());

@@ -201,6 +201,12 @@ pub fn read_all(log: &Log) -> Vec<Record> {
     log.reader(..).unwrap().map(|record| record.unwrap()).collect()
 }
 
+/// Returns the last log offset that a stream has had, even if it is deleted.
+pub fn last_offset(log: &Log, stream: StreamId) -> Option<u64> {
+    let last = log.stream(stream).stats().map(|stats| stats.last_log_offset);
+    last.or_else(|| Some(log.stream(stream).purge_point()?.log_offset)).map(|offset| offset.0)
+}
+
 pub fn read_stream(log: &Log, stream: StreamId) -> Vec<Record> {
     log.stream(stream).read(..).unwrap().map(|record| record.unwrap()).collect()
 }

@@ -13,11 +13,11 @@ use crate::output::Output;
 use crate::target::ReportArgs;
 use crate::{collection, parse};
 
-/// Delete a collection, including its records and cursors.
+/// Delete a collection, including its records, cursors, attributes and name.
 ///
-/// SeqIds and log offsets are not reused if the collection is written to again. Without --yes, this is a
-/// dry run. With --yes, it takes the write lock of a directory. Run `compact` afterwards to erase the
-/// records from disk.
+/// Only a tombstone remains, so that log offsets are not reused if the collection is written to again.
+/// Without --yes, this is a dry run. With --yes, it takes the write lock of a directory. Run `compact`
+/// afterwards to erase the records from disk, with --drop-tombstones to remove the tombstone too.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     #[command(flatten)]

@@ -213,7 +213,7 @@ fn to_json(item: &InspectItem, records: bool) -> Value {
             "type": "checkpoint", "log_id": info.log_id.to_string(), "generation": info.generation,
             "next_seq_id": info.next_seq_id.0, "scan_segment": info.scan_segment.0,
             "scan_position": info.scan_position, "unix_micros": info.unix_micros, "clean": info.clean,
-            "streams": info.streams, "controls": info.controls,
+            "streams": info.streams, "tombstones": info.tombstones, "controls": info.controls,
         }),
         InspectItem::CheckpointControl(control) => {
             with_fields(control_to_json(control), [("type", json!("checkpoint_control"))])
@@ -298,6 +298,7 @@ fn control_to_json(control: &ControlInfo) -> Value {
         }
         ControlInfo::Purged { stream, upto } => purge("purged", stream, upto),
         ControlInfo::Deleted { stream, upto } => purge("deleted", stream, upto),
+        ControlInfo::Forgotten { stream } => json!({ "action": "forgotten", "stream": stream.to_string() }),
         ControlInfo::Named { stream, name } => {
             json!({ "action": "named", "stream": stream.to_string(), "name": name })
         }

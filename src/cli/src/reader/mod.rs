@@ -78,7 +78,8 @@ impl RecordReader {
                 from_seq_id(Some(log.first_seq_id_since(time)?)).map(Reader::skip_purged)
             }
             (Start::Last(count), Some(stream)) => {
-                let last = log.stream(stream).stats().map_or(0, |stats| stats.last_log_offset.0);
+                let purged = log.stream(stream).purge_point().map_or(0, |point| point.log_offset.0);
+                let last = log.stream(stream).stats().map_or(purged, |stats| stats.last_log_offset.0);
                 log.stream(stream).read(LogOffset(last.saturating_sub(count)).next()..)
             }
             (Start::Last(count), None) => {

@@ -53,6 +53,8 @@ class Compaction(TypedDict, total=False):
     """The amount of purged data below which a segment is skipped."""
     remove_quarantined: bool
     """Whether ``compact`` also deletes the files that recovery and repair have quarantined."""
+    drop_tombstones: bool
+    """Whether ``compact`` also forgets deleted streams, whose log offsets then start again at 1."""
 
 
 class CommonOptions(TypedDict, total=False):
@@ -278,7 +280,7 @@ class BaseLog:
         self._store.fork(source, target)
 
     def streams(self) -> list[StreamInfo]:
-        """List the streams or collections that have ever held a record, in order of ID."""
+        """List the streams or collections that have held a record and are not deleted, in order of ID."""
         return [
             StreamInfo(UUID(id), name, newest, range(first, end))
             for id, name, newest, first, end in self._store.streams()

@@ -62,6 +62,10 @@ impl Instance {
             instance: self.name.clone(),
             exclusive: self.is_exclusive,
             log_id: self.log_id.clone(),
+            tombstone_generation: ingest
+                .status()
+                .map_err(|error| status::to_status(&error))?
+                .tombstone_generation,
         };
         if request.instances.contains(&self.name) {
             return Ok(response);
@@ -81,6 +85,10 @@ impl Instance {
                 "the client has seen SeqId {}, but the service restarted at {}",
                 request.newest_seq_id, self.newest_at_start
             )));
+        }
+        if response.tombstone_generation > request.tombstone_generation {
+            // Any of the collections may have been deleted and forgotten.
+            return Ok(response);
         }
         for observed in &request.observations {
             let id = parse_collection(&observed.collection)?;

@@ -67,6 +67,23 @@ fn names_cursors_attributes_and_producers_survive() {
 }
 
 #[test]
+fn deleted_collection_stays_deleted_and_keeps_its_offsets() {
+    let logs = [TestLog::directory_only(), TestLog::new(), TestLog::directory_only()];
+    let ingests = logs.each_ref().map(TestLog::open);
+    for (id, producer) in [(A, 1), (B, 2)] {
+        submit(&ingests[0], id, producer, 1).unwrap();
+    }
+    assert!(!ingests[0].admin().delete_if_empty(A).unwrap());
+    ingests[0].delete_log(A).unwrap();
+    for pair in ingests.windows(2) {
+        assert_eq!(migrate::run(&pair[0], &pair[1], &[], false, |_, _| ()).unwrap().collections, 1);
+        assert!(pair[1].collections().unwrap().iter().map(|info| info.id).eq([B]));
+        assert!(!pair[1].admin().delete_if_empty(B).unwrap());
+        assert_eq!((offsets(&pair[1], A), offsets(&pair[1], B)), ((4, 4), (1, 4)));
+    }
+}
+
+#[test]
 fn source_is_intact_until_everything_is_copied() {
     let logs = [TestLog::new(), TestLog::new()];
     let [from, to] = logs.each_ref().map(TestLog::open);

@@ -7,8 +7,8 @@ use std::thread;
 
 use stratalog::ingest::{Consumer as _, Error, Ingest, LogRecord, OperationRecord, Producer as _};
 use stratalog::{
-    ErrorKind, Log, LogOffset, PullOptions, SeqId, StreamId, SubscribeOptions, SubscriptionId,
-    SubscriptionState,
+    CompactOptions, ErrorKind, Log, LogOffset, PullOptions, SeqId, StreamId, SubscribeOptions,
+    SubscriptionId, SubscriptionState,
 };
 use testkit::{TIMEOUT, wait_until};
 use tokio::runtime::Runtime;
@@ -338,4 +338,24 @@ fn large_submit_after_restart_is_written_once() {
     deployment.serve(&log);
     client.submit_embedding(A, &OperationRecord::add("a").embedding(vec![0.5f32; 1 << 20])).unwrap();
     assert_eq!(client.collection(A).log_offsets().unwrap().end, LogOffset(2));
+}
+
+#[test]
+fn dropped_tombstone_is_not_mistaken_for_a_rollback() {
+    let log = TestLog::new();
+    let mut deployment = Deployment::new(&log);
+    let (client, record) = (deployment.connect(), OperationRecord::delete("a"));
+    for id in [A, A, B] {
+        client.submit_embedding(id, &record).unwrap();
+    }
+    deployment.serve_after(&log, |ingest| {
+        ingest.delete_log(A).unwrap();
+        assert_eq!(
+            ingest.compact(&CompactOptions::new().drop_tombstones(true)).unwrap().dropped_tombstones,
+            1
+        );
+    });
+    client.submit_embedding(A, &record).unwrap();
+    deployment.serve(&log);
+    assert_eq!(client.collection(A).log_offsets().unwrap(), LogOffset(1)..LogOffset(2));
 }

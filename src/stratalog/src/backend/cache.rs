@@ -34,6 +34,10 @@ impl Entry {
     /// Updates can arrive out of order, so each field only moves forward. Returns whether records were added.
     fn merge(&mut self, update: &CollectionStatus) -> bool {
         let status = self.status.get_or_insert_with(|| CollectionStatus::new(SeqId(0)));
+        if update.newest_seq_id > status.newest_seq_id && update.log_offsets.end <= status.log_offsets.end {
+            // The collection's tombstone was dropped, and its ID has started over.
+            *status = CollectionStatus::new(status.committed);
+        }
         let has_grown = update.log_offsets.end > status.log_offsets.end;
         status.committed = status.committed.max(update.committed);
         status.newest_seq_id = status.newest_seq_id.max(update.newest_seq_id);

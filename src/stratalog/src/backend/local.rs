@@ -57,8 +57,7 @@ impl LocalBackend {
             committed,
             newest_seq_id: stats.map_or(SeqId(0), |stats| stats.last_seq_id),
             log_offsets: start..stats.map_or(start, |stats| stats.last_log_offset.next().max(start)),
-            // Deleting a collection that has only cursors leaves a purge point before the first record.
-            purged: purged.filter(|point| point.log_offset > LogOffset(0)),
+            purged,
             is_fork: self.log.is_fork(id),
         }
     }
@@ -238,6 +237,15 @@ impl Backend for LocalBackend {
         Ok(self.log.delete_stream(id)?)
     }
 
+    fn delete_if_empty(&self, id: StreamId) -> Result<bool> {
+        Cancellation::check_current()?;
+        Ok(self.log.delete_stream_if_empty(id)?)
+    }
+
+    fn tombstones(&self) -> Result<BTreeMap<StreamId, LogOffset>> {
+        Ok(self.log.tombstones())
+    }
+
     fn reset(&self, on_accept: &dyn Fn()) -> Result<()> {
         if self.log.is_read_only() {
             return Err(LogError::ReadOnly.into());
@@ -255,6 +263,7 @@ impl Backend for LocalBackend {
             cursors: self.log.cursors(),
             // Read after the cursors, so that none of them is ahead of it.
             newest_seq_id: self.log.committed(),
+            tombstone_generation: self.log.tombstone_generation(),
             log_id: self.log.id().map_or(String::new(), |id| id.to_string()),
             copy_of: self.log.origin().map(|origin| (origin.log_id.to_string(), origin.seq_id)),
             ..IngestStatus::default()

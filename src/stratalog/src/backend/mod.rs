@@ -145,7 +145,7 @@ pub trait Backend: Send + Sync {
         Ok(())
     }
 
-    /// Lists up to `limit` collections that have ever held a record, in order of ID, starting after `after`.
+    /// Lists up to `limit` collections that have held a record and are not deleted, in order of ID, starting after `after`.
     fn list_collections(&self, after: Option<StreamId>, limit: usize) -> Result<Vec<CollectionInfo>>;
 
     /// Like [`list_collections`](Self::list_collections), but does not contact the named shards.
@@ -251,12 +251,20 @@ pub trait Backend: Send + Sync {
         Err(self.info().unsupported("purging by age or size"))
     }
 
+    /// Drops the tombstones of the deleted collections that have no cursors, and returns their number.
+    /// Unsupported by default.
+    fn drop_tombstones(&self) -> Result<u64> {
+        Err(self.info().unsupported("dropping tombstones"))
+    }
+
     /// Erases purged records from storage. The default suits backends that have no segment files.
     fn compact(&self, options: &CompactOptions) -> Result<CompactReport> {
-        if *options != CompactOptions::new() {
+        if options.drop_tombstones(false) != CompactOptions::new() {
             return Err(self.info().unsupported("compaction options, because it has no segment files"));
         }
-        self.reclaim().map(|()| CompactReport::default())
+        self.reclaim()?;
+        let dropped_tombstones = if options.drop_tombstones { self.drop_tombstones()? } else { 0 };
+        Ok(CompactReport { dropped_tombstones, ..CompactReport::default() })
     }
 
     /// Creates `target` from the records of `source` starting at `from`. Returns the last shared log offset.
@@ -283,6 +291,17 @@ pub trait Backend: Send + Sync {
 
     /// Deletes a collection's records, cursors, attributes and name.
     fn delete(&self, id: StreamId) -> Result<()>;
+
+    /// Deletes a collection unless it has unpurged records, and returns whether it did. A concurrent batch
+    /// is never lost. Unsupported by default.
+    fn delete_if_empty(&self, _id: StreamId) -> Result<bool> {
+        Err(self.info().unsupported("conditional deletion"))
+    }
+
+    /// Returns the next log offset of each deleted collection. Unsupported by default.
+    fn tombstones(&self) -> Result<BTreeMap<StreamId, LogOffset>> {
+        Err(self.info().unsupported("listing tombstones"))
+    }
 
     /// Deletes all collections.
     ///

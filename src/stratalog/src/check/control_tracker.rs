@@ -7,11 +7,10 @@
 use std::collections::BTreeSet;
 
 use crate::StreamId;
-use crate::format::checkpoint::{Checkpoint, StreamState};
+use crate::format::checkpoint::{Checkpoint, Contents, StreamState};
 use crate::format::control::{Control, Point, ProducerEntry};
 use crate::log::metadata::control_state::ControlState;
 use crate::log::metadata::producers::Producers;
-use crate::log::recovery::checkpoint_control_state;
 
 type CursorKey = (StreamId, String);
 
@@ -36,7 +35,7 @@ pub(super) struct ControlTracker {
 impl ControlTracker {
     pub(super) fn new(newest: Option<&Checkpoint>) -> Self {
         let Some(newest) = newest else { return ControlTracker::default() };
-        let control_state = checkpoint_control_state(newest);
+        let control_state = ControlState::from_checkpoint(newest);
         let producers = Producers::new(newest.producers.clone());
         ControlTracker {
             checkpoint_end: newest.header.next_seq,
@@ -85,6 +84,7 @@ impl ControlTracker {
             | Control::Freed { .. }
             | Control::Produced(_)
             | Control::Fork(_)
+            | Control::Forget { .. }
             | Control::Attribute { .. } => {}
         }
         self.control_state.apply(control);
@@ -121,17 +121,19 @@ impl ControlTracker {
 
     /// Describes the first purge, fork or freed range that is in the frames but not in `checkpoint`.
     pub(super) fn find_missing_from(&self, checkpoint: &Checkpoint) -> Option<String> {
-        let stored = checkpoint_control_state(checkpoint);
+        let stored = ControlState::from_checkpoint(checkpoint);
         let freed = self.observed.freed_ranges().find(|(first, end)| {
             stored.freed_range_at(*first).is_none_or(|(_, stored_end)| stored_end < *end)
         });
         if let Some((first, end)) = freed {
             return Some(format!("SeqIds {first} to {} to be freed", end - 1));
         }
-        let purged = self
-            .observed
-            .purge_points()
-            .find(|(stream, upto)| stored.purge_point(stream).unwrap_or_default().seq < upto.seq);
+        let purged = self.observed.purge_points().find(|(stream, upto)| {
+            // A repair discards the purge point of a stream that has no trace before it.
+            let is_older = checkpoint.streams.find(stream).is_some_and(|state| state.first_seq <= upto.seq);
+            (is_older || stored.forks().fork_point(stream).is_some())
+                && stored.purge_point(stream).unwrap_or_default().seq < upto.seq
+        });
         if let Some((stream, upto)) = purged {
             return Some(format!("stream {stream} to be purged up to SeqId {}", upto.seq));
         }
@@ -152,6 +154,18 @@ impl ControlTracker {
     /// Records that `ranges` hold live records, even if a control record frees them.
     pub(super) fn mark_live(&mut self, ranges: &[(u64, u64)]) {
         self.live_ranges.extend(ranges);
+    }
+
+    /// Keeps a deleted stream deleted when it skips from `before` to `after` as a precaution.
+    pub(super) fn skip_offsets(&mut self, stream: &StreamId, before: StreamState, after: StreamState) {
+        if self.control_state.purged.is_deleted(stream, before) {
+            self.control_state.purged.set_tombstone(stream, after.end());
+        }
+    }
+
+    /// Returns the purge points in the frames scanned so far.
+    pub(super) fn observed_purges(&self) -> impl Iterator<Item = (StreamId, Point)> {
+        self.observed.purge_points()
     }
 
     pub(super) fn any_freed(&self) -> bool {
@@ -229,10 +243,10 @@ impl ControlTracker {
     }
 
     /// Encodes the state for a checkpoint.
-    pub(super) fn encode(&self) -> Vec<u8> {
-        let mut bytes = self.control_state.encode();
-        self.producers.encode_into(&mut bytes);
-        bytes
+    pub(super) fn encode(&self, streams: Vec<(StreamId, StreamState)>) -> Contents {
+        let mut contents = self.control_state.encode(streams);
+        self.producers.encode_into(&mut contents.controls);
+        contents
     }
 }
 

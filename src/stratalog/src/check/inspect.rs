@@ -204,6 +204,8 @@ pub struct CheckpointInfo {
     pub clean: bool,
     /// The number of streams.
     pub streams: u64,
+    /// The number of deleted streams, which `streams` does not include.
+    pub tombstones: u64,
     /// The number of cursor, attribute, purge, fork, freed range and producer entries.
     pub controls: u64,
 }
@@ -246,7 +248,13 @@ pub enum ControlInfo {
         /// The last purged position.
         upto: PurgePoint,
     },
-    /// A stream was deleted: purged, and its cursors, attributes and name removed.
+    /// The tombstone of a deleted stream was dropped.
+    Forgotten {
+        /// The stream.
+        stream: StreamId,
+    },
+    /// A stream was deleted: purged, and its cursors, attributes and name removed. In a checkpoint, this is
+    /// its tombstone.
     Deleted {
         /// The stream.
         stream: StreamId,
@@ -312,6 +320,7 @@ impl ControlInfo {
             },
             Control::Advance { stream, name, to, .. } => ControlInfo::Advanced(cursor(stream, name, to)),
             Control::Rollback { stream, name, to, .. } => ControlInfo::RolledBack(cursor(stream, name, to)),
+            Control::Forget { stream, .. } => ControlInfo::Forgotten { stream: *stream },
             Control::Drop { stream, name } => ControlInfo::Dropped { stream: *stream, name: name.clone() },
             Control::Purge { stream, upto } => ControlInfo::Purged { stream: *stream, upto: point(upto) },
             Control::Delete { stream, upto } => ControlInfo::Deleted { stream: *stream, upto: point(upto) },
@@ -347,6 +356,7 @@ impl fmt::Display for ControlInfo {
             ControlInfo::Advanced(Cursor { stream, name, seq_id, log_offset }) => {
                 write!(f, "cursor {name:?} of stream {stream} at {}", position(seq_id, log_offset))
             }
+            ControlInfo::Forgotten { stream } => write!(f, "tombstone of stream {stream} dropped"),
             ControlInfo::Named { stream, name } => write!(f, "stream {stream} named {name:?}"),
             ControlInfo::Attribute { stream, key, value: Some(value) } => {
                 write!(f, "attribute {key:?} of stream {stream} set to \"{}\"", value.escape_ascii())
@@ -564,14 +574,19 @@ fn inspect_checkpoint(checkpoint: &Checkpoint, visitor: Visitor<'_>) -> Result<(
         scan_position: header.scan_position,
         unix_micros: header.last_micros,
         clean: header.clean,
-        streams: checkpoint.streams.len() as u64,
+        streams: checkpoint.streams.existing.len() as u64,
+        tombstones: checkpoint.streams.tombstones.len() as u64,
         controls: (checkpoint.controls.len() + checkpoint.producers.len()) as u64,
     }))?;
     for base in checkpoint.segments() {
         visitor(InspectItem::CheckpointSegment(SeqId(base)))?;
     }
-    for (stream, state) in checkpoint.streams.iter() {
+    for (stream, state) in checkpoint.streams.existing.iter() {
         visitor(InspectItem::CheckpointStream(StreamStats::from_state(stream, state)))?;
+    }
+    for (stream, state) in checkpoint.streams.tombstones.iter() {
+        let deleted = ControlInfo::new(&Control::Delete { stream, upto: state.end() });
+        visitor(InspectItem::CheckpointControl(deleted))?;
     }
     for control in &checkpoint.controls {
         visitor(InspectItem::CheckpointControl(ControlInfo::new(control)))?;

@@ -353,7 +353,7 @@ impl<'a> Repair<'a> {
         let generation = self.scan.newest_checkpoint().map_or(0, |newest| newest.header.generation);
         let (streams, lost) = self.scan.stream_states();
         let changes = self.scan.controls.finish(lost, end, &streams);
-        let controls = self.scan.controls.encode();
+        let contents = self.scan.controls.encode(streams);
         let header = CheckpointHeader {
             log_id: self.scan.order.log_id,
             generation,
@@ -370,12 +370,7 @@ impl<'a> Repair<'a> {
             if !self.record_action(name, parts.collect::<Vec<_>>().join("; ")) {
                 continue;
             }
-            let bytes = checkpoint::encode(
-                &CheckpointHeader { generation, ..header },
-                &bases,
-                streams.iter().copied(),
-                &controls,
-            );
+            let bytes = checkpoint::encode(&CheckpointHeader { generation, ..header }, &bases, &contents);
             atomic_file::write(self.storage(), name, &bytes)?;
             file_ops::sync_directory(self.storage())?;
         }

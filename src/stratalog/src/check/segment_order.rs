@@ -327,9 +327,8 @@ fn find_freed_ranges(
     segments: &[(String, SegmentHeader)],
     checkpoint: Option<&Checkpoint>,
 ) -> Result<ControlState> {
-    let mut state = ControlState::default();
+    let mut state = checkpoint.map(ControlState::from_checkpoint).unwrap_or_default();
     let scan_base = checkpoint.map_or(0, |checkpoint| checkpoint.header.scan_base);
-    checkpoint.iter().flat_map(|checkpoint| &checkpoint.controls).for_each(|control| state.apply(control));
     let mut durable = checkpoint.map_or(0, Checkpoint::durable);
     let mut candidates = Vec::new();
     let mut expected_seq = scan_base;

@@ -35,6 +35,8 @@ pub(super) struct StreamTracker {
     start_offsets: HashMap<StreamId, u64>,
     /// Streams that may start at any log offset, because their fork record may be lost.
     possible_forks: HashSet<StreamId>,
+    /// The last SeqId of each stream whose tombstone was dropped. Earlier checkpoints still have it.
+    forgotten: HashMap<StreamId, u64>,
 }
 
 impl StreamTracker {
@@ -63,13 +65,35 @@ impl StreamTracker {
     /// Loads fully freed streams from an inconsistent checkpoint, which is the only source for them.
     pub(super) fn load_freed_streams(&mut self, table: &StreamTable) {
         for (stream, stored) in table.iter() {
-            if !self.streams.contains_key(&stream) && self.is_freed(stored.last_seq) {
+            if !self.streams.contains_key(&stream)
+                && self.is_freed(stored.last_seq)
+                && !self.is_forgotten(&stream, stored)
+            {
                 // The frames show no record of this stream, so it must have started in a freed range.
                 let first = self.freed.iter().find(|freed| freed.end > stored.first_seq);
                 let first_seq = first.map_or(stored.first_seq, |freed| freed.first.max(stored.first_seq));
                 self.streams.insert(stream, StreamState { first_seq, ..stored });
             }
         }
+    }
+
+    /// Adds a stream whose frames were all lost, but whose purge point shows how far it had come.
+    pub(super) fn add_purged(&mut self, stream: &StreamId, upto: Point) {
+        let index = self.lost.partition_point(|lost| lost.end <= upto.seq);
+        if !self.streams.contains_key(stream)
+            && self.lost.get(index).is_some_and(|lost| lost.first <= upto.seq)
+        {
+            self.continue_at(stream, upto);
+        }
+    }
+
+    /// Records that the tombstone of `stream`, which ended at `last_seq`, was dropped.
+    pub(super) fn forget(&mut self, stream: &StreamId, last_seq: u64) {
+        self.forgotten.insert(*stream, last_seq);
+    }
+
+    fn is_forgotten(&self, stream: &StreamId, stored: StreamState) -> bool {
+        self.forgotten.get(stream).is_some_and(|last_seq| stored.last_seq <= *last_seq)
     }
 
     fn is_freed(&self, seq: u64) -> bool {
@@ -190,13 +214,19 @@ impl StreamTracker {
 
     /// Returns the final state of every stream, sorted by ID, and whether control records may have been lost
     /// since the checkpoint. `table` is its stream table, which covers SeqIds before `checkpoint_end`.
+    ///
+    /// `on_skip` receives the old and new state of each stream that skips log offsets as a precaution.
     pub(super) fn finish(
         mut self,
         table: &StreamTable,
         checkpoint_end: u64,
+        mut on_skip: impl FnMut(&StreamId, StreamState, StreamState),
     ) -> (Vec<(StreamId, StreamState)>, bool) {
         let mut only_in_table = 0_u64;
         for (stream, stored) in table.iter() {
+            if self.is_forgotten(&stream, stored) {
+                continue;
+            }
             let state = self.streams.entry(stream).or_insert(StreamState { next_log_offset: 1, ..stored });
             only_in_table =
                 only_in_table.saturating_add(stored.next_log_offset.saturating_sub(state.next_log_offset));
@@ -213,9 +243,11 @@ impl StreamTracker {
         self.unattributed = self.unattributed.saturating_sub(attributed).min(lost_since_checkpoint);
         let controls_lost = self.apply_corrupt_headers(checkpoint_end);
         if let Some(last) = self.lost.last().filter(|_| self.unattributed > 0) {
-            for state in self.streams.values_mut().filter(|state| state.last_seq < last.first) {
+            for (stream, state) in self.streams.iter_mut().filter(|(_, state)| state.last_seq < last.first) {
+                let before = *state;
                 state.next_log_offset = state.next_log_offset.saturating_add(self.unattributed);
                 state.last_seq = last.end - 1;
+                on_skip(stream, before, *state);
             }
         }
         let mut states: Vec<_> = self.streams.into_iter().collect();
@@ -285,7 +317,7 @@ mod tests {
         tracker.add_batch(&frame(2, 3, 1, 2)).unwrap();
         tracker.mark_lost(5, 8);
         tracker.add_batch(&frame(1, 8, 6, 1)).unwrap();
-        let (states, _) = tracker.finish(&StreamTable::default(), 1);
+        let (states, _) = tracker.finish(&StreamTable::default(), 1, |_, _, _| ());
         assert_eq!((next_offset(&states, 1), next_offset(&states, 2)), (Some(7), Some(3)));
     }
 
@@ -295,7 +327,7 @@ mod tests {
         tracker.add_batch(&frame(1, 1, 1, 2)).unwrap();
         tracker.mark_lost(3, 6);
         tracker.add_batch(&frame(2, 6, 1, 2)).unwrap();
-        let (states, _) = tracker.finish(&StreamTable::default(), 1);
+        let (states, _) = tracker.finish(&StreamTable::default(), 1, |_, _, _| ());
         // Stream 2 starts at log offset 1 after the gap, so it lost nothing.
         assert_eq!((next_offset(&states, 1), next_offset(&states, 2)), (Some(6), Some(3)));
     }
@@ -306,7 +338,7 @@ mod tests {
         tracker.add_batch(&frame(1, 1, 1, 2)).unwrap();
         tracker.add_corrupt_header(frame(3, 3, 1, 3));
         tracker.mark_lost(3, 6);
-        let (states, _) = tracker.finish(&StreamTable::default(), 1);
+        let (states, _) = tracker.finish(&StreamTable::default(), 1, |_, _, _| ());
         assert_eq!((next_offset(&states, 1), next_offset(&states, 3)), (Some(3), Some(4)));
     }
 

@@ -1,14 +1,15 @@
 //! The checkpoint file, which stores the position where recovery starts and the state of the log up to it.
 //!
 //! ```text
-//!   0  magic "STRATCKP"       48  scan base      u64     80  segments       u64
-//!   8  version      u32       56  scan position  u64     88  streams        u64
-//!  12  checksum     u32       64  last time, us  i64
-//!  16  log id       16 bytes  72  flags          u32     96  controls bytes u64
-//!  32  generation   u64       76  0              u32    104  zeros up to 128
-//!  40  next SeqId   u64
+//!   0  magic "STRATCKP"       48  scan base      u64     88  streams              u64
+//!   8  version      u32       56  scan position  u64     96  controls bytes       u64
+//!  12  checksum     u32       64  last time, us  i64    104  tombstones           u64
+//!  16  log id       16 bytes  72  flags          u32    112  forgotten SeqId      u64
+//!  32  generation   u64       76  0              u32    120  forgotten generation u32
+//!  40  next SeqId   u64       80  segments       u64    124  0                    u32
 //! 128  segments x ( base SeqId u64 )                                             ascending
 //!      streams  x ( stream 16 | next log_offset u64 | first SeqId u64 | last SeqId u64 )    sorted
+//!      tombstones x ( the same fields, for streams that are deleted up to their end )       sorted
 //!      control records, with producer entries last
 //! ```
 //!
@@ -19,7 +20,7 @@ use std::collections::HashMap;
 use byteorder::{ByteOrder, LittleEndian};
 use bytes::Bytes;
 
-use super::control::{Control, PRODUCER_ENTRY_BYTES, ProducerEntry};
+use super::control::{Control, Forgotten, PRODUCER_ENTRY_BYTES, Point, ProducerEntry};
 use super::field::Field;
 use super::{
     ALIGNMENT, CHECKPOINT_MAGIC, DATA_START, FormatError, HeaderError, HeaderLogId, MAX_NEXT,
@@ -39,6 +40,9 @@ type Padding = Field<u32, { Flags::END }>;
 type Segments = Field<u64, { Padding::END }>;
 type Streams = Field<u64, { Segments::END }>;
 type ControlBytes = Field<u64, { Streams::END }>;
+type Tombstones = Field<u64, { ControlBytes::END }>;
+type ForgottenSeq = Field<u64, { Tombstones::END }>;
+type ForgottenGeneration = Field<u32, { ForgottenSeq::END }>;
 
 /// The size of an entry in the segment list.
 const SEGMENT_ENTRY_BYTES: usize = size_of::<u64>();
@@ -63,6 +67,11 @@ pub(crate) struct StreamState {
 impl StreamState {
     /// The state of a stream that has never been appended to.
     pub(crate) const EMPTY: StreamState = StreamState { next_log_offset: 1, first_seq: 0, last_seq: 0 };
+
+    /// Returns the position of the stream's last record.
+    pub(crate) fn end(self) -> Point {
+        Point { seq: self.last_seq, log_offset: self.next_log_offset - 1 }
+    }
 
     /// Returns the state after adding the records that `later` describes, unless it ends no later.
     pub(crate) fn followed_by(self, later: StreamState) -> StreamState {
@@ -122,6 +131,7 @@ pub(crate) struct Checkpoint {
     pub(crate) header: CheckpointHeader,
     segments: Bytes,
     pub(crate) streams: StreamTable,
+    pub(crate) forgotten: Forgotten,
     /// Cursors, attributes, purge points, forks and freed ranges.
     pub(crate) controls: Vec<Control>,
     pub(crate) producers: ProducerTable,
@@ -131,13 +141,13 @@ pub(crate) struct Checkpoint {
 impl Checkpoint {
     pub(crate) fn decode(bytes: &Bytes) -> Result<Checkpoint, HeaderError> {
         let (header, body) = check_header::<HEADER_BYTES>(bytes, CHECKPOINT_MAGIC)?;
-        let Some([segments, streams, _]) =
+        let Some([segments, tombstones, streams, _]) =
             section_ends(header).filter(|[.., end]| *end == bytes.len() as u64)
         else {
             let found = format!("{} bytes", body.len());
             return Err(FormatError::new(Segments::AT as u64, "counts that fit the file", found).into());
         };
-        let (segments, streams) = (segments as usize, streams as usize);
+        let [segments, tombstones, streams] = [segments, tombstones, streams].map(|offset| offset as usize);
         let rest = bytes.slice(streams..);
         let (controls, tail) = Control::decode_while(&rest, |rest| !ProducerEntry::is_next_in(rest))
             .map_err(|error| error.offset_by(streams as u64))?;
@@ -155,7 +165,14 @@ impl Checkpoint {
                 clean: Flags::get(header) & FLAG_CLEAN != 0,
             },
             segments: bytes.slice(HEADER_BYTES..segments),
-            streams: StreamTable(bytes.slice(segments..streams)),
+            streams: StreamTable {
+                existing: StreamEntries(bytes.slice(segments..tombstones)),
+                tombstones: StreamEntries(bytes.slice(tombstones..streams)),
+            },
+            forgotten: Forgotten {
+                seq: ForgottenSeq::get(header),
+                generation: ForgottenGeneration::get(header),
+            },
             controls,
             producers,
             file_bytes: bytes.len() as u64,
@@ -201,16 +218,23 @@ impl Checkpoint {
                 format!("an invalid list ending in {}", last.unwrap_or_default()),
             );
         }
-        let mut last = None;
-        for (id, state) in self.streams.iter() {
-            if last >= Some(id) || !state.is_valid(header.next_seq) {
-                let offset = HEADER_BYTES + self.segments.len();
-                let expected = format!("ascending streams with SeqIds below {}", header.next_seq);
-                return fail(offset, &expected, format!("{state:?}"));
-            }
-            last = Some(id);
+        if self.forgotten.seq >= header.next_seq {
+            return fail(ForgottenSeq::AT, "a SeqId below the next one", self.forgotten.seq.to_string());
         }
-        let offset = (HEADER_BYTES + self.segments.len() + self.streams.0.len()) as u64;
+        let StreamTable { existing, tombstones } = &self.streams;
+        let mut offset = HEADER_BYTES + self.segments.len();
+        for (entries, others) in [(existing, &StreamEntries::default()), (tombstones, existing)] {
+            let mut last = None;
+            for (id, state) in entries.iter() {
+                if last >= Some(id) || !state.is_valid(header.next_seq) || others.find(&id).is_some() {
+                    let expected =
+                        format!("distinct, ascending streams with SeqIds below {}", header.next_seq);
+                    return fail(offset, &expected, format!("{state:?}"));
+                }
+                last = Some(id);
+            }
+            offset += entries.0.len();
+        }
         let mut producers = self.producers.iter().map(Control::Produced);
         let mut forks = HashMap::new();
         for control in &self.controls {
@@ -223,7 +247,7 @@ impl Checkpoint {
             .iter()
             .try_for_each(|control| self.check_control(control, &forks))
             .and_then(|()| producers.try_for_each(|control| self.check_control(&control, &forks)))
-            .map_err(|error| error.offset_by(offset))
+            .map_err(|error| error.offset_by(offset as u64))
     }
 
     /// Checks that `control` only refers to records that can exist. `forks` maps each fork to the last log
@@ -239,16 +263,19 @@ impl Checkpoint {
             newest.saturating_add(MAX_SEGMENT_SEQS)
         })?;
         let point = match control {
-            Control::Advance { to: point, .. } | Control::Purge { upto: point, .. } => *point,
+            Control::Advance { to: point, .. }
+            | Control::Purge { upto: point, .. }
+            | Control::Delete { upto: point, .. } => *point,
             Control::Fork(fork) => fork.upto,
             Control::Freed { .. } | Control::Produced(_) | Control::Attribute { value: Some(_), .. } => {
                 return Ok(());
             }
             Control::Rollback { .. }
             | Control::Drop { .. }
-            | Control::Delete { .. }
+            | Control::Forget { .. }
             | Control::Attribute { value: None, .. } => {
-                let expected = "an advance, an attribute, a purge, freed SeqIds, a producer or a fork";
+                let expected =
+                    "an advance, an attribute, a purge, a deletion, freed SeqIds, a producer or a fork";
                 return Err(FormatError::new(0, expected, "another control record"));
             }
         };
@@ -265,12 +292,12 @@ impl Checkpoint {
     pub(crate) fn durable(&self) -> u64 {
         let upto = |control: &Control| match control {
             Control::Advance { to, .. } => to.seq,
-            Control::Purge { upto, .. } => upto.seq,
+            Control::Purge { upto, .. } | Control::Delete { upto, .. } => upto.seq,
             Control::Fork(fork) => fork.upto.seq,
             Control::Freed { end, .. } => end.saturating_sub(1),
             Control::Rollback { .. }
             | Control::Drop { .. }
-            | Control::Delete { .. }
+            | Control::Forget { .. }
             | Control::Attribute { .. }
             | Control::Produced(_) => 0,
         };
@@ -282,11 +309,33 @@ impl Checkpoint {
     }
 }
 
-/// The streams of a checkpoint, sorted by ID and searched without copying.
+/// The streams of a checkpoint, including the deleted ones.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct StreamTable(Bytes);
+pub(crate) struct StreamTable {
+    pub(crate) existing: StreamEntries,
+    /// The streams that have had no record since their deletion. Each is purged up to its end.
+    pub(crate) tombstones: StreamEntries,
+}
 
 impl StreamTable {
+    pub(crate) fn len(&self) -> usize {
+        self.existing.len() + self.tombstones.len()
+    }
+
+    pub(crate) fn find(&self, stream: &StreamId) -> Option<StreamState> {
+        self.existing.find(stream).or_else(|| self.tombstones.find(stream))
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (StreamId, StreamState)> + '_ {
+        self.existing.iter().chain(self.tombstones.iter())
+    }
+}
+
+/// Streams that are sorted by ID and searched without copying.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct StreamEntries(Bytes);
+
+impl StreamEntries {
     fn entries(&self) -> &[[u8; STREAM_ENTRY_BYTES]] {
         self.0.as_chunks().0
     }
@@ -306,23 +355,28 @@ impl StreamTable {
     }
 }
 
-pub(crate) fn encode(
-    header: &CheckpointHeader,
-    segments: &[u64],
-    streams: impl Iterator<Item = (StreamId, StreamState)>,
-    controls: &[u8],
-) -> Vec<u8> {
+/// The metadata to write to a checkpoint.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct Contents {
+    /// Sorted by ID, like `tombstones`.
+    pub(crate) streams: Vec<(StreamId, StreamState)>,
+    pub(crate) tombstones: Vec<(StreamId, StreamState)>,
+    pub(crate) forgotten: Forgotten,
+    /// Encoded control records, with producer entries last.
+    pub(crate) controls: Vec<u8>,
+}
+
+pub(crate) fn encode(header: &CheckpointHeader, segments: &[u64], contents: &Contents) -> Vec<u8> {
+    let Contents { streams, tombstones, forgotten, controls } = contents;
     let mut out = vec![0; HEADER_BYTES + segments.len() * SEGMENT_ENTRY_BYTES];
     LittleEndian::write_u64_into(segments, &mut out[HEADER_BYTES..]);
-    let mut count = 0u64;
-    for (id, state) in streams {
+    for &(id, state) in streams.iter().chain(tombstones) {
         let mut entry = [0; STREAM_ENTRY_BYTES];
         Stream::set(&mut entry, id);
         NextLogOffset::set(&mut entry, state.next_log_offset);
         FirstSeq::set(&mut entry, state.first_seq);
         LastSeq::set(&mut entry, state.last_seq);
         out.extend_from_slice(&entry);
-        count += 1;
     }
     out.extend_from_slice(controls);
     if let Some(bytes) = out.first_chunk_mut::<HEADER_BYTES>() {
@@ -334,19 +388,24 @@ pub(crate) fn encode(
         LastMicros::set(bytes, header.last_micros);
         Flags::set(bytes, if header.clean { FLAG_CLEAN } else { 0 });
         Segments::set(bytes, segments.len() as u64);
-        Streams::set(bytes, count);
+        Streams::set(bytes, streams.len() as u64);
+        Tombstones::set(bytes, tombstones.len() as u64);
+        ForgottenSeq::set(bytes, forgotten.seq);
+        ForgottenGeneration::set(bytes, forgotten.generation);
         ControlBytes::set(bytes, controls.len() as u64);
     }
     update_checksum(&mut out);
     out
 }
 
-/// Returns the end offsets of the segment list, the stream table and the control records.
-fn section_ends(header: &[u8]) -> Option<[u64; 3]> {
+/// Returns the end offsets of the segment list, the streams, the tombstones and the control records.
+fn section_ends(header: &[u8]) -> Option<[u64; 4]> {
     let segments = (HEADER_BYTES as u64)
         .checked_add(Segments::try_get(header)?.checked_mul(SEGMENT_ENTRY_BYTES as u64)?)?;
     let streams = segments.checked_add(Streams::try_get(header)?.checked_mul(STREAM_ENTRY_BYTES as u64)?)?;
-    Some([segments, streams, streams.checked_add(ControlBytes::try_get(header)?)?])
+    let tombstones =
+        streams.checked_add(Tombstones::try_get(header)?.checked_mul(STREAM_ENTRY_BYTES as u64)?)?;
+    Some([segments, streams, tombstones, tombstones.checked_add(ControlBytes::try_get(header)?)?])
 }
 
 /// Returns the file size declared by the header.
@@ -435,12 +494,10 @@ mod tests {
         let state = |n| StreamState { next_log_offset: n, first_seq: 1, last_seq: 50 };
         let mut controls = Vec::new();
         freed().encode_into(&mut controls);
-        encode(
-            &header,
-            &[1, 40],
-            [(StreamId([1; 16]), state(5)), (StreamId([8; 16]), state(46))].into_iter(),
-            &controls,
-        )
+        let streams = vec![(StreamId([1; 16]), state(5)), (StreamId([8; 16]), state(46))];
+        let (tombstones, forgotten) =
+            (vec![(StreamId([3; 16]), state(2))], Forgotten { seq: 7, generation: 2 });
+        encode(&header, &[1, 40], &Contents { streams, tombstones, forgotten, controls })
     }
 
     #[test]
@@ -454,6 +511,9 @@ mod tests {
         assert_eq!(checkpoint.streams.find(&StreamId([8; 16])).unwrap().next_log_offset, 46);
         assert!(checkpoint.streams.find(&StreamId([7; 16])).is_none());
         assert_eq!(checkpoint.controls, [freed()]);
+        assert_eq!(checkpoint.streams.tombstones.find(&StreamId([3; 16])).unwrap().next_log_offset, 2);
+        assert_eq!(checkpoint.forgotten, Forgotten { seq: 7, generation: 2 });
+        assert!(Checkpoint::decode(&patched(sample(), 224, &[8; 16])).is_err(), "a stream with a tombstone");
     }
 
     #[test]
@@ -463,8 +523,15 @@ mod tests {
         // Covers the generation, next SeqId, scan base, scan position, segment list and stream table.
         let malformed =
             [(32, max), (32, zero), (40, max), (40, zero), (48, max), (48, zero), (56, max), (56, zero)];
-        for (offset, value) in malformed.into_iter().chain([(128, max), (184, zero), (160, max), (168, max)])
-        {
+        for (offset, value) in malformed.into_iter().chain([
+            (128, max),
+            (184, zero),
+            (160, max),
+            (168, max),
+            (104, max),
+            (112, max),
+            (240, zero),
+        ]) {
             assert!(Checkpoint::decode(&patched(sample(), offset, &value)).is_err(), "{value:?} at {offset}");
         }
     }
@@ -480,12 +547,9 @@ mod tests {
         let decodes = |bases: &[u64], state: StreamState, control: Control, clean: bool| {
             let mut controls = Vec::new();
             control.encode_into(&mut controls);
-            let bytes = encode(
-                &CheckpointHeader { clean, ..header },
-                bases,
-                [(StreamId([1; 16]), state)].into_iter(),
-                &controls,
-            );
+            let contents =
+                Contents { streams: vec![(StreamId([1; 16]), state)], controls, ..Contents::default() };
+            let bytes = encode(&CheckpointHeader { clean, ..header }, bases, &contents);
             Checkpoint::decode(&Bytes::from(bytes)).is_ok()
         };
         let (bases, valid_state) = ([1, 40].as_slice(), stream(5, 1, 50));

@@ -4,7 +4,7 @@
 //!   0  kind         u8
 //!   1  0            u8
 //!   2  name bytes   u16
-//!   4  count        u32   a cursor's generation, or the length of a producer's batch or an attribute's value
+//!   4  count        u32   a generation, or the length of a producer's batch or an attribute's value
 //!   8  SeqId        u64
 //!  16  log_offset   u64
 //!  24  stream       16 bytes
@@ -50,7 +50,7 @@ type EntrySequence = Field<[u8; PRODUCER_SEQUENCE_BYTES], HEADER_BYTES>;
 const STREAM_BYTES: usize = size_of::<StreamId>();
 
 /// An inclusive position in a stream, as both a SeqId and a log offset.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub(crate) struct Point {
     pub(crate) seq: u64,
     /// The offset of the stream's last record at or before `seq`, or 0 if there is none.
@@ -145,6 +145,15 @@ pub(crate) struct Fork {
     pub(crate) upto: Point,
 }
 
+/// What remains of dropped tombstones.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(crate) struct Forgotten {
+    /// The last SeqId that their streams had.
+    pub(crate) seq: u64,
+    /// Increases with every frame that drops tombstones, so that readers can notice.
+    pub(crate) generation: u32,
+}
+
 /// The type tag in the first byte of a control record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
@@ -159,6 +168,7 @@ enum ControlKind {
     Fork = 8,
     Set = 9,
     Unset = 10,
+    Forget = 11,
 }
 
 impl ControlKind {
@@ -174,6 +184,7 @@ impl ControlKind {
             Self::Fork,
             Self::Set,
             Self::Unset,
+            Self::Forget,
         ]
         .into_iter()
         .find(|kind| *kind as u8 == byte)
@@ -188,6 +199,7 @@ impl ControlKind {
             ControlKind::Produced => {
                 (PRODUCER_SEQUENCE_BYTES..=PRODUCER_SEQUENCE_BYTES, 1..=MAX_BATCH_RECORDS as u32)
             }
+            ControlKind::Forget => (0..=0, 1..=u32::MAX),
             ControlKind::Fork => (STREAM_BYTES..=STREAM_BYTES, 0..=0),
             ControlKind::Set => (0..=MAX_ATTRIBUTE_KEY_BYTES, 0..=MAX_ATTRIBUTE_VALUE_BYTES as u32),
             ControlKind::Unset => (1..=MAX_ATTRIBUTE_KEY_BYTES, 0..=0),
@@ -205,8 +217,11 @@ pub(crate) enum Control {
     Drop { stream: StreamId, name: String },
     /// Purges the stream's records up to and including `upto`.
     Purge { stream: StreamId, upto: Point },
-    /// Like `Purge`, but also removes the stream's cursors and attributes.
+    /// Like `Purge`, but also removes the stream's cursors and attributes. Until the stream has another
+    /// record, only its position remains, as a *tombstone*.
     Delete { stream: StreamId, upto: Point },
+    /// Drops the tombstone of a stream, to which no earlier frame refers any more.
+    Forget { stream: StreamId, forgotten: Forgotten },
     /// Records that the segments with SeqIds `first..end` were fully purged and freed.
     Freed { first: u64, end: u64 },
     /// Records a producer's last batch. Only checkpoints use this, since frames identify their producer.
@@ -218,6 +233,11 @@ pub(crate) enum Control {
 }
 
 impl Control {
+    /// Returns a record that has no effect, for when the log needs a frame.
+    pub(crate) fn noop() -> Control {
+        Control::Purge { stream: StreamId::NIL, upto: Point::default() }
+    }
+
     pub(crate) fn encode_into(&self, out: &mut Vec<u8>) {
         let id;
         let no_name: &[u8] = &[];
@@ -233,6 +253,9 @@ impl Control {
             }
             Control::Purge { stream, upto } => (ControlKind::Purge, *stream, no_name, *upto, 0),
             Control::Delete { stream, upto } => (ControlKind::Delete, *stream, no_name, *upto, 0),
+            Control::Forget { stream, forgotten: Forgotten { seq, generation } } => {
+                (ControlKind::Forget, *stream, no_name, Point { seq: *seq, log_offset: 0 }, *generation)
+            }
             Control::Freed { first, end } => {
                 (ControlKind::Freed, StreamId::NIL, no_name, Point { seq: *first, log_offset: *end }, 0)
             }
@@ -287,12 +310,13 @@ impl Control {
         }
         let Some(kind) = ControlKind::from_byte(KindByte::get(header)) else {
             let found = format!("{}, which a newer version may have written", KindByte::get(header));
-            return Err(FormatError::new(KindByte::AT as u64, "a control record type from 1 to 10", found));
+            return Err(FormatError::new(KindByte::AT as u64, "a control record type from 1 to 11", found));
         };
         let (name_range, count_range) = kind.limits();
         let fields_ok = match kind {
             ControlKind::Drop | ControlKind::Set | ControlKind::Unset => point == Point::default(),
             ControlKind::Freed => stream == StreamId::NIL,
+            ControlKind::Forget => point.log_offset == 0,
             ControlKind::Fork => point.log_offset > 0,
             _ => true,
         };
@@ -317,6 +341,9 @@ impl Control {
             ControlKind::Drop => Control::Drop { stream, name: text()? },
             ControlKind::Purge => Control::Purge { stream, upto: point },
             ControlKind::Delete => Control::Delete { stream, upto: point },
+            ControlKind::Forget => {
+                Control::Forget { stream, forgotten: Forgotten { seq: point.seq, generation: count } }
+            }
             ControlKind::Freed if point.seq < point.log_offset => {
                 Control::Freed { first: point.seq, end: point.log_offset }
             }
@@ -367,6 +394,7 @@ impl Control {
             | Control::Purge { upto: point, .. }
             | Control::Delete { upto: point, .. } => point.seq,
             Control::Drop { .. } | Control::Attribute { .. } => 0,
+            Control::Forget { forgotten, .. } => forgotten.seq,
             Control::Freed { end, .. } => end.saturating_sub(1),
             Control::Produced(entry) => {
                 entry.first_seq.saturating_add(u64::from(entry.count)).saturating_sub(1)
@@ -413,6 +441,7 @@ impl Control {
             | Control::Purge { upto: point, .. }
             | Control::Delete { upto: point, .. } => *point,
             Control::Produced(entry) => Point { seq: entry.first_seq, log_offset: entry.first_log_offset },
+            Control::Forget { forgotten, .. } => Point { seq: forgotten.seq, log_offset: 0 },
             Control::Fork(fork) => fork.upto,
             Control::Drop { .. } | Control::Freed { .. } | Control::Attribute { .. } => Point::default(),
         }
@@ -447,6 +476,7 @@ impl Control {
             | Control::Drop { stream, .. }
             | Control::Purge { stream, .. }
             | Control::Delete { stream, .. }
+            | Control::Forget { stream, .. }
             | Control::Attribute { stream, .. } => *stream,
             Control::Produced(entry) => entry.stream,
             Control::Fork(fork) => fork.stream,
@@ -505,6 +535,7 @@ mod tests {
             Control::Fork(Fork { stream, source: StreamId([8; 16]), upto: to }),
             Control::Attribute { stream, key: "vote".into(), value: Some([0, 255, 1].into()) },
             Control::Attribute { stream, key: "vote".into(), value: Some([].into()) },
+            Control::Forget { stream, forgotten: Forgotten { seq: 9, generation: 2 } },
             Control::Attribute { stream, key: "vote".into(), value: None },
         ]
     }
@@ -543,7 +574,7 @@ mod tests {
             for len in 1..bytes.len() {
                 assert!(Control::decode_all(&bytes[..len]).is_err(), "{control:?} truncated to {len}");
             }
-            for (offset, value) in [(0, 0), (0, 11), (1, 1), (2, 200), (15, 0xff)] {
+            for (offset, value) in [(0, 0), (0, 12), (1, 1), (2, 200), (15, 0xff)] {
                 let mut corrupt = bytes.clone();
                 corrupt[offset] = value;
                 assert!(Control::decode_all(&corrupt).is_err(), "{control:?} with {value} at {offset}");

@@ -248,6 +248,23 @@ impl Admin<'_> {
         if producers.is_empty() { Ok(()) } else { backend.restore_producers(producers) }
     }
 
+    /// Deletes a collection unless it has unpurged records, and returns whether it did. A batch that is
+    /// submitted concurrently is never lost.
+    ///
+    /// # Errors
+    /// The log service does not support this method.
+    pub fn delete_if_empty(&self, collection: StreamId) -> Result<bool> {
+        self.0.backend()?.delete_if_empty(collection)
+    }
+
+    /// Returns the next log offset of each deleted collection whose tombstone has not been dropped.
+    ///
+    /// # Errors
+    /// The log service does not support this method.
+    pub fn tombstones(&self) -> Result<BTreeMap<StreamId, LogOffset>> {
+        self.0.backend()?.tombstones()
+    }
+
     /// Checks, without writing a record, that the backend, or at least one of its shards, can commit.
     ///
     /// # Errors

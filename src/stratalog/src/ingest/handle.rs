@@ -188,7 +188,7 @@ impl Ingest {
         Ok(self.0.hub.status(id))
     }
 
-    /// Lists the collections that have ever held a record, including deleted ones, in order of ID.
+    /// Lists the collections that have held a record and are not deleted, in order of ID.
     pub fn collections(&self) -> Result<Vec<CollectionInfo>> {
         self.admin().list_collections(None, u32::MAX as usize)
     }

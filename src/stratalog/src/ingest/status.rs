@@ -67,6 +67,8 @@ pub struct IngestStatus {
     pub log_id: String,
     /// If the log is a copy, the ID of the original and the last SeqId they share.
     pub copy_of: Option<(String, SeqId)>,
+    /// Increases whenever [tombstones are dropped](crate::CompactOptions::drop_tombstones).
+    pub tombstone_generation: u64,
     /// The shards that did not respond. The other fields do not cover their collections.
     pub unavailable_shards: Vec<String>,
     /// The version of the log service, if the log is behind one.

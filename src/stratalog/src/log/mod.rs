@@ -407,11 +407,16 @@ impl Log {
         Ok(self.engine.source.refresh()?.unconfirmed)
     }
 
+    pub(crate) fn existing_stream_stats(&self, stream: StreamId) -> Option<StreamStats> {
+        self.engine.source.existing_stream_stats(stream)
+    }
+
+    /// Returns the statistics of a stream, even if it is deleted.
     pub(crate) fn stream_stats(&self, stream: StreamId) -> Option<StreamStats> {
         self.engine.source.stream_stats(stream)
     }
 
-    /// Returns statistics for every stream, sorted by ID.
+    /// Returns statistics for every stream that has had a record and is not deleted, sorted by ID.
     #[must_use]
     pub fn streams(&self) -> Vec<StreamStats> {
         self.engine.source.all_stream_stats()
@@ -452,7 +457,24 @@ impl Log {
     }
 
     pub(crate) fn delete_stream(&self, stream: StreamId) -> Result<()> {
-        self.engine.purger.delete_stream(stream)
+        self.engine.purger.delete_stream(stream, true).map(drop)
+    }
+
+    /// Returns the next log offset of each deleted stream.
+    pub(crate) fn tombstones(&self) -> BTreeMap<StreamId, LogOffset> {
+        let tombstones: Vec<_> = self.engine.metadata.read().purged.tombstones().collect();
+        let next_offsets = tombstones.into_iter().map(|(id, upto)| (id, LogOffset(upto.log_offset).next()));
+        next_offsets.filter(|(id, _)| self.existing_stream_stats(*id).is_none()).collect()
+    }
+
+    /// Returns a number that increases whenever tombstones are dropped.
+    pub(crate) fn tombstone_generation(&self) -> u64 {
+        self.engine.metadata.forgotten().generation.into()
+    }
+
+    /// Deletes a stream unless it has unpurged records, and returns whether it did.
+    pub(crate) fn delete_stream_if_empty(&self, stream: StreamId) -> Result<bool> {
+        self.engine.purger.delete_stream(stream, false)
     }
 
     pub(crate) fn open_cursor(&self, stream: StreamId, name: &str) -> Result<Cursor> {

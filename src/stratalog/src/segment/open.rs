@@ -597,7 +597,8 @@ impl OpenSegment {
         Ok(end.checked_sub(1).map(get).transpose()?.and_then(|(_, entry)| entry))
     }
 
-    /// Returns the extents of one page of runs, starting at index `skip`.
+    /// Returns the extents of one page of runs, starting at index `skip`. An index in memory has a single
+    /// page, because its runs have to be sorted for each.
     pub(super) fn run_extents(&self, skip: usize) -> Result<Vec<RunExtent>> {
         self.with_index(|index| match index {
             SegmentIndex::Unloaded => Vec::new(),
@@ -613,7 +614,6 @@ impl OpenSegment {
                 .sorted_runs()
                 .into_iter()
                 .skip(skip)
-                .take(RUNS_PER_PAGE)
                 .filter_map(|run| {
                     let last = run.frames.last()?;
                     Some(RunExtent::new(run.stream, run.first_log_offset, last.position()))

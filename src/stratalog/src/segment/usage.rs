@@ -12,7 +12,7 @@ use crate::format::index::{IndexEntry, Run};
 use crate::ids::StreamId;
 
 /// The live records among those stored in one stream's frames.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub(crate) struct LiveRanges {
     /// The stream's purge point. All later records are live.
     pub(crate) purged: Point,
@@ -59,7 +59,7 @@ impl LiveRanges {
 }
 
 /// An inclusive range of log offsets that a fork has inherited and not yet purged.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) struct InheritedRange {
     pub(crate) fork: StreamId,
     pub(crate) first: u64,

@@ -474,9 +474,11 @@ impl Stream {
         self.log.continue_stream_at(self.id, next)
     }
 
-    /// Deletes the records, cursors, attributes and name of the stream.
+    /// Deletes the stream, with its records, cursors, attributes and name.
     ///
-    /// Log offsets are not reused: a later append continues after the last deleted record.
+    /// The stream is no longer [listed](Log::streams). Only a *tombstone* with its ID and
+    /// [purge point](Self::purge_point) remains, so that log offsets are not reused: a later append continues
+    /// after the last deleted record. See [`drop_tombstones`](crate::CompactOptions::drop_tombstones).
     ///
     /// # Errors
     ///
@@ -485,10 +487,11 @@ impl Stream {
         self.log.delete_stream(self.id)
     }
 
-    /// Returns statistics about the committed records, or `None` if the stream has never had a record.
+    /// Returns statistics about the committed records, or `None` if the stream has never had a record or is
+    /// deleted.
     #[must_use]
     pub fn stats(&self) -> Option<StreamStats> {
-        self.log.stream_stats(self.id)
+        self.log.existing_stream_stats(self.id)
     }
 
     /// Stores the handle's name, if it has one. Must precede each write that can create the stream.

@@ -43,9 +43,9 @@ impl Model {
     fn from_log(log: &Log) -> Model {
         let mut model = Model::default();
         for n in 0..STREAMS {
-            let Some(stats) = log.stream(stream(n.into())).stats() else { continue };
+            let Some(last_offset) = testkit::last_offset(log, stream(n.into())) else { continue };
             let records = model.records.entry(n).or_default();
-            records.resize(stats.last_log_offset.0 as usize, 0);
+            records.resize(last_offset as usize, 0);
             if let Some(point) = log.stream(stream(n.into())).purge_point() {
                 model.purged.insert(n, point.log_offset.0);
             }

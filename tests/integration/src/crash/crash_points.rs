@@ -155,8 +155,8 @@ impl State {
     fn from_log(log: &Log) -> State {
         let mut state = State::default();
         for n in 0..2u64 {
-            let Some(stats) = log.stream(stream(n.into())).stats() else { continue };
-            state.last_offset.insert(n, stats.last_log_offset.0);
+            let Some(last_offset) = testkit::last_offset(log, stream(n.into())) else { continue };
+            state.last_offset.insert(n, last_offset);
             if let Some(point) = log.stream(stream(n.into())).purge_point() {
                 state.purged.insert(n, point.log_offset.0);
             }

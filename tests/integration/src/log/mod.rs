@@ -41,4 +41,5 @@ mod streams;
 mod sync;
 mod tailing;
 mod timestamps;
+mod tombstones;
 mod wakers;

@@ -301,6 +301,8 @@ cases! { $
         cursor_before_purge_point_is_rejected
         delete_drops_records_and_cursors
         deleted_collection_accepts_new_records
+        deleted_collection_is_not_listed [restarts]
+        dropped_tombstone_frees_the_id [restarts]
         purges_survive_restart [restarts]
     }
     attributes {

@@ -1,7 +1,9 @@
 //! Purging and deleting collections.
 
 use stratalog::ingest::Error;
-use stratalog::{Error as LogError, LogOffset, PurgePoint, SeqId, SubscribeOptions};
+use stratalog::{
+    CompactOptions, Error as LogError, LogOffset, PurgePoint, SeqId, StreamId, SubscribeOptions,
+};
 
 use super::support::*;
 use super::{Backend, TestResult};
@@ -145,6 +147,56 @@ pub(super) fn deleted_collection_accepts_new_records(ingest: &Client) -> TestRes
     assert_eq!(seq_ids(&stored), assigned);
     assert_eq!(ingest.collection(collection(1)).cursor("c").backlog()?, 2);
     Ok(())
+}
+
+fn listed(ingest: &Client) -> TestResult<Vec<StreamId>> {
+    Ok(ingest.collections()?.iter().map(|entry| entry.id).collect())
+}
+
+pub(super) fn deleted_collection_is_not_listed(backend: &mut dyn Backend) -> TestResult {
+    let ingest = Client::new(backend);
+    for n in 1..=3 {
+        ingest.submit(n, 0..4)?;
+        ingest.purge_upto(collection(n), ingest.newest(n)?)?;
+    }
+    ingest.delete_log(collection(1))?;
+    ingest.delete_log(collection(3))?;
+    assert_eq!(listed(&ingest)?, [collection(2)], "a purge does not delete");
+    assert_eq!(ingest.admin().list_collections(None, 1)?[0].id, collection(2));
+    let Some(ingest) = Client::restart(backend)? else { return Ok(()) };
+    assert_eq!(listed(&ingest)?, [collection(2)]);
+    ingest.submit(3, 0..1)?;
+    assert_eq!(listed(&ingest)?, [collection(2), collection(3)]);
+    assert_eq!(ingest.collection(collection(3)).log_offsets()?, LogOffset(5)..LogOffset(6));
+    Ok(())
+}
+
+pub(super) fn dropped_tombstone_frees_the_id(backend: &mut dyn Backend) -> TestResult {
+    let ingest = Client::new(backend);
+    for n in 1..=4 {
+        ingest.submit(n, 0..4)?;
+    }
+    let generation = ingest.admin().cursor_state(collection(1), "c")?.generation;
+    (1..=4).try_for_each(|n| ingest.delete_log(collection(n)))?;
+    ingest.submit(3, 0..1)?;
+    ingest.collection(collection(4)).cursor("c").open()?;
+    assert_eq!(ingest.compact(&CompactOptions::new())?.dropped_tombstones, 0);
+    assert_eq!(ingest.compact(&CompactOptions::new().drop_tombstones(true))?.dropped_tombstones, 2);
+    assert_ne!(ingest.admin().cursor_state(collection(1), "c")?.generation, generation);
+    ingest.submit(1, 7..9)?;
+    let check = |ingest: &Client| -> TestResult {
+        for (n, start, end) in [(1, 1, 3), (2, 1, 1), (3, 5, 6), (4, 5, 5)] {
+            assert_eq!(
+                ingest.collection(collection(n)).log_offsets()?,
+                LogOffset(start)..LogOffset(end),
+                "{n}"
+            );
+        }
+        assert_eq!(ids(&ingest.read(1)?), [record(7).id, record(8).id]);
+        Ok(())
+    };
+    check(&ingest)?;
+    Client::restart(backend)?.as_ref().map_or(Ok(()), check)
 }
 
 pub(super) fn purges_survive_restart(backend: &mut dyn Backend) -> TestResult {

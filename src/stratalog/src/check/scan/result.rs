@@ -13,7 +13,7 @@ use crate::format::checkpoint::{Checkpoint, CheckpointHeader, StreamState, Strea
 use crate::format::control::Control;
 use crate::format::segment_header::SegmentHeader;
 use crate::ids::StreamId;
-use crate::log::recovery::checkpoint_control_state;
+use crate::log::metadata::control_state::ControlState;
 use crate::log::recovery::listing::ListedFile;
 use crate::log::recovery::scan::LogEnd;
 use crate::segment::names::{CHECKPOINTS, FileKind};
@@ -46,7 +46,7 @@ pub(crate) struct CheckpointFile {
 impl CheckpointFile {
     /// Returns a note if a stream is purged past one of its cursors.
     fn overrun_cursor(&self) -> Option<Finding> {
-        let control_state = checkpoint_control_state(&self.checkpoint);
+        let control_state = ControlState::from_checkpoint(&self.checkpoint);
         control_state.purge_points().find_map(|(stream, purged)| {
             let (name, cursor) =
                 control_state.slowest_cursor(&stream).filter(|(_, cursor)| cursor.seq < purged.seq)?;
@@ -107,13 +107,18 @@ impl ScanResult {
     /// Returns the final state of every stream, and whether control records may have been lost.
     pub(crate) fn stream_states(&mut self) -> (Vec<(StreamId, StreamState)>, bool) {
         let mut streams = std::mem::take(&mut self.streams);
-        let Some(newest) = self.newest_valid_checkpoint() else {
-            self.newest_checkpoint()
-                .into_iter()
-                .for_each(|invalid| streams.load_freed_streams(&invalid.streams));
-            return streams.finish(&StreamTable::default(), 1);
+        let (table, end) = match self.newest_valid_checkpoint() {
+            Some(newest) => (newest.streams.clone(), newest.header.next_seq),
+            None => {
+                self.newest_checkpoint()
+                    .into_iter()
+                    .for_each(|invalid| streams.load_freed_streams(&invalid.streams));
+                (StreamTable::default(), 1)
+            }
         };
-        streams.finish(&newest.streams, newest.header.next_seq)
+        let unlisted = self.controls.observed_purges().filter(|(stream, _)| table.find(stream).is_none());
+        unlisted.for_each(|(stream, upto)| streams.add_purged(&stream, upto));
+        streams.finish(&table, end, |stream, before, after| self.controls.skip_offsets(stream, before, after))
     }
 
     pub(super) fn add(&mut self, finding: Finding) {

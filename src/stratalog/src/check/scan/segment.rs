@@ -375,6 +375,9 @@ impl<'a> SegmentScan<'a> {
                 Ok(Control::Purge { stream, upto }) if after_gap => {
                     self.result.streams.continue_at(stream, *upto)
                 }
+                Ok(Control::Forget { stream, forgotten }) => {
+                    self.result.streams.forget(stream, forgotten.seq)
+                }
                 Ok(Control::Fork(fork)) => {
                     let upto = Point { seq, log_offset: fork.upto.log_offset };
                     self.result.streams.continue_at(&fork.stream, upto);

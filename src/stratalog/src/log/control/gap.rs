@@ -178,8 +178,7 @@ impl GapWriter<'_> {
     fn prepare_gap(&self) -> Result<()> {
         if is_last_segment_empty(&self.store.segments()) {
             // Recovery crosses a gap only from a non-empty segment, so write a control record that has no effect.
-            let noop = Control::Drop { stream: StreamId::NIL, name: "none".to_owned() };
-            self.appender.commit_control(noop)?;
+            self.appender.commit_control(Control::noop())?;
         }
         // Recovery treats freed SeqIds in a log without a checkpoint as a sign that the checkpoint was lost.
         if self.checkpointer.generation() == 0 { self.checkpointer.write(false) } else { Ok(()) }

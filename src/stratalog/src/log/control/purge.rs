@@ -62,24 +62,28 @@ impl Purger {
         Ok(Some(PurgePoint::from_point(self.metadata.purge_point(stream))))
     }
 
-    /// Implements [`Log::delete_stream`](crate::Log::delete_stream).
-    pub(crate) fn delete_stream(&self, stream: StreamId) -> Result<()> {
+    /// Deletes a stream. Unless `with_records` is set, this never removes a record, and returns `false` if
+    /// the stream has any.
+    pub(crate) fn delete_stream(&self, stream: StreamId, with_records: bool) -> Result<bool> {
         self.appender.check_running()?;
         let guard = (self.metadata.lock_cursors_exclusive(), self.metadata.lock_purges());
-        let has_records =
-            self.appender.last_assigned_offset(stream) > self.metadata.purge_point(stream).log_offset;
+        let state = self.appender.stream(stream).filter(|state| state.next_log_offset > 1);
+        // `Point::MAX` is replaced under the write lock, so that it covers concurrent appends.
+        let upto = if with_records { Point::MAX } else { state.map(|state| state.end()).unwrap_or_default() };
+        if !with_records && upto.log_offset > self.metadata.purge_point(stream).log_offset {
+            return Ok(false);
+        }
+        let exists = state.is_some_and(|state| !self.metadata.read().purged.is_deleted(&stream, state));
         let has_cursors = self.metadata.read().slowest_cursor(&stream).is_some();
         let has_attributes = self.metadata.read().attributes().contains_stream(stream);
         self.metadata.generations.renew_missing(stream);
-        if has_records || has_cursors || has_attributes {
-            // `upto` is filled in under the write lock, so that it covers concurrent appends.
-            let delete = Control::Delete { stream, upto: Point::default() };
-            self.appender.commit_control(delete)?;
+        if exists || has_cursors || has_attributes {
+            self.appender.commit_control(Control::Delete { stream, upto })?;
             event!(INFO, "deleted a stream", log = self.store.storage().name(), id = stream);
         }
         drop(guard);
         self.metadata.claims.release(stream);
-        self.compactor.reclaim_space()
+        self.compactor.reclaim_space().map(|()| true)
     }
 
     fn write_purge(&self, stream: StreamId, upto: Point) -> Result<()> {

@@ -127,12 +127,16 @@ impl SpaceReserve {
         result
     }
 
-    /// Grows the file as close to its target as possible. Returns false if there was not enough space.
+    /// Resizes the file as close to its target as possible. Returns false if there was not enough space.
     pub(crate) fn refill(&self) -> bool {
         if self.volume_bytes.is_none() {
             return true;
         }
         let mut file = self.file.lock();
+        if file.bytes / 2 > file.target_bytes {
+            // The checkpoints have shrunk.
+            self.release(&mut file);
+        }
         if file.bytes < file.target_bytes && file.borrowers == 0 && !file.closed {
             let mut bytes = round_down(file.target_bytes.min(self.available().saturating_add(file.bytes)));
             while bytes > file.bytes {

@@ -119,9 +119,10 @@ impl Checkpointer {
             if let Ok(Some(checkpoint)) = result {
                 self.appender.signals.checkpoint.finish(checkpoint.file_bytes);
                 self.metadata.set_hints(checkpoint.streams.clone(), next_seq);
-                state.sequencer.streams.install(checkpoint.streams);
-                state.sequencer.producers.install(checkpoint.producers);
+                state.sequencer.streams.install(checkpoint.streams.clone());
+                state.sequencer.producers.install(checkpoint.producers.clone());
                 drop(state);
+                self.metadata.write().purged.install(&checkpoint);
                 telemetry::checkpoint_seconds(timer.seconds());
                 event!(
                     DEBUG,
@@ -155,8 +156,9 @@ impl Checkpointer {
             pending;
         self.commit(&barrier, header.clean)?;
         // Encode before syncing, so that the checkpoint never refers to records that are not yet durable.
-        let mut controls = self.metadata.read().encode();
-        producers.encode_into(&mut controls);
+        let streams = merge(&dirty_streams, &table);
+        let mut contents = self.metadata.read().encode(streams);
+        producers.encode_into(&mut contents.controls);
         if !self.appender.syncs_each_group() {
             // A fork appears in the metadata just before its group can be synced, so wait for that group.
             let barrier = self.lock_for_barrier(header.clean)?.stage_barrier();
@@ -168,8 +170,7 @@ impl Checkpointer {
         let bases: Vec<u64> = bases.collect();
         let mut files = self.files.lock();
         header.generation = files.generation + 1;
-        let streams = merge(&dirty_streams, &table).into_iter();
-        let bytes = checkpoint::encode(&header, &bases, streams, &controls);
+        let bytes = checkpoint::encode(&header, &bases, &contents);
         let slot = (header.generation % 2) as usize;
         let name = names::CHECKPOINTS[slot];
         let bytes = Bytes::from(bytes);

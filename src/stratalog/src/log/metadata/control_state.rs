@@ -5,9 +5,11 @@
 
 use std::collections::{BTreeMap, HashMap};
 
+use crate::format::checkpoint::{Checkpoint, Contents, StreamState};
 use crate::format::control::{Control, Fork, Point};
 use crate::ids::StreamId;
 use crate::log::metadata::attributes::Attributes;
+use crate::log::metadata::purge_points::PurgePoints;
 use crate::segment::{InheritedRange, LiveRanges};
 
 /// The result of applying all committed control records.
@@ -16,9 +18,7 @@ pub(crate) struct ControlState {
     cursors: BTreeMap<StreamId, BTreeMap<String, StoredCursor>>,
     cursor_count: usize,
     attributes: Attributes,
-    purged: HashMap<StreamId, Point>,
-    /// An upper bound on the SeqIds of all purge points.
-    max_purged_seq: u64,
+    pub(crate) purged: PurgePoints,
     /// The SeqId ranges that no longer have a segment, as `first -> end`. Ranges never touch or overlap.
     freed: BTreeMap<u64, u64>,
     forks: Forks,
@@ -31,6 +31,12 @@ struct StoredCursor {
 }
 
 impl ControlState {
+    pub(crate) fn from_checkpoint(checkpoint: &Checkpoint) -> Self {
+        let mut state = ControlState { purged: PurgePoints::new(checkpoint), ..ControlState::default() };
+        checkpoint.controls.iter().for_each(|control| state.apply(control));
+        state
+    }
+
     pub(crate) fn apply(&mut self, control: &Control) {
         match control {
             Control::Advance { stream, name, to, generation } => {
@@ -56,9 +62,12 @@ impl ControlState {
                     self.cursors.remove(stream);
                 }
             }
-            Control::Purge { stream, upto } => self.purge(stream, *upto),
+            Control::Purge { stream, upto } => {
+                self.forks.purge(stream, self.purged.purge(stream, *upto, false))
+            }
+            Control::Forget { stream, forgotten } => self.purged.forget(stream, *forgotten),
             Control::Delete { stream, upto } => {
-                self.purge(stream, *upto);
+                self.forks.purge(stream, self.purged.purge(stream, *upto, true));
                 self.cursor_count -= self.cursors.remove(stream).map_or(0, |cursors| cursors.len());
                 self.attributes.clear(*stream);
             }
@@ -67,13 +76,6 @@ impl ControlState {
             Control::Produced(_) => {}
             Control::Fork(fork) => self.forks.add(fork, self.purge_point(&fork.stream).unwrap_or_default()),
         }
-    }
-
-    fn purge(&mut self, stream: &StreamId, upto: Point) {
-        let point = self.purged.entry(*stream).or_default();
-        *point = (*point).max(upto);
-        self.max_purged_seq = self.max_purged_seq.max(upto.seq);
-        self.forks.purge(stream, *point);
     }
 
     fn mark_freed(&mut self, mut first: u64, mut end: u64) {
@@ -103,7 +105,7 @@ impl ControlState {
     /// Applies `clamp` to every cursor and purge point, and drops fork parts that extend beyond the limit.
     pub(crate) fn clamp_points(&mut self, clamp: impl Fn(&StreamId, Point) -> Point) {
         self.forks.clamp_points(&clamp);
-        self.purged.iter_mut().for_each(|(stream, point)| *point = clamp(stream, *point));
+        self.purged.clamp(&clamp);
         for (stream, cursors) in &mut self.cursors {
             cursors.values_mut().for_each(|cursor| cursor.point = clamp(stream, cursor.point));
         }
@@ -139,19 +141,11 @@ impl ControlState {
 
     /// Returns the position of the stream's last purged record.
     pub(crate) fn purge_point(&self, stream: &StreamId) -> Option<Point> {
-        self.purged.get(stream).copied()
+        self.purged.get(stream)
     }
 
     pub(crate) fn purge_points(&self) -> impl Iterator<Item = (StreamId, Point)> {
-        self.purged.iter().map(|(stream, upto)| (*stream, *upto))
-    }
-
-    /// Returns the purge points at or after `seq`. This takes constant time if there are none.
-    pub(crate) fn purge_points_from(&self, seq: u64) -> Vec<(StreamId, Point)> {
-        if seq > self.max_purged_seq {
-            return Vec::new();
-        }
-        self.purge_points().filter(|(_, upto)| upto.seq >= seq && upto.log_offset > 0).collect()
+        self.purged.iter()
     }
 
     /// Returns the records appended to `stream` that the stream or its forks can still read.
@@ -171,7 +165,7 @@ impl ControlState {
 
     /// Returns the live ranges of every purged stream. All records of the other streams are live.
     pub(crate) fn all_live_ranges(&self) -> impl Iterator<Item = (StreamId, LiveRanges)> {
-        self.purged.keys().map(|stream| (*stream, self.live_ranges(stream)))
+        self.purged.iter().map(|(stream, _)| (stream, self.live_ranges(&stream)))
     }
 
     /// Returns the streams that can read the record appended to `stream` at `log_offset`: the stream itself,
@@ -208,7 +202,7 @@ impl ControlState {
     }
 
     pub(crate) fn any_purged(&self) -> bool {
-        !self.purged.is_empty()
+        self.purged.any_purged()
     }
 
     pub(crate) fn any_freed(&self) -> bool {
@@ -246,27 +240,24 @@ impl ControlState {
         self.next_freed(base).map_or(next, |start| start.min(next))
     }
 
-    /// Encodes the state as a sequence of control records that recreates it.
-    pub(crate) fn encode(&self) -> Vec<u8> {
-        let mut bytes = Vec::new();
+    /// Returns the contents of a checkpoint that has this state and the sorted `streams`, but no producers.
+    pub(crate) fn encode(&self, streams: Vec<(StreamId, StreamState)>) -> Contents {
+        // Deletions come first, because applying one removes its stream's cursors and attributes.
+        let mut contents = self.purged.encode(streams);
+        let bytes = &mut contents.controls;
         for (&stream, cursors) in &self.cursors {
             for (name, &StoredCursor { point: to, generation }) in cursors {
-                Control::Advance { stream, name: name.clone(), to, generation }.encode_into(&mut bytes);
+                Control::Advance { stream, name: name.clone(), to, generation }.encode_into(bytes);
             }
         }
-        self.attributes.encode_into(&mut bytes);
-        let mut purged: Vec<_> = self.purge_points().collect();
-        purged.sort_unstable();
-        for (stream, upto) in purged {
-            Control::Purge { stream, upto }.encode_into(&mut bytes);
-        }
+        self.attributes.encode_into(bytes);
         for fork in self.forks.to_records() {
-            Control::Fork(fork).encode_into(&mut bytes);
+            Control::Fork(fork).encode_into(bytes);
         }
         for (first, end) in &self.freed {
-            Control::Freed { first: *first, end: *end }.encode_into(&mut bytes);
+            Control::Freed { first: *first, end: *end }.encode_into(bytes);
         }
-        bytes
+        contents
     }
 }
 
@@ -456,7 +447,11 @@ mod tests {
         for start in 0..controls.len() {
             let expected = state_from(&controls);
             let replayed: Vec<Control> = controls.iter().chain(&controls[start..]).cloned().collect();
-            assert_eq!(state_from(&replayed).encode(), expected.encode(), "replay from record {start}");
+            assert_eq!(
+                state_from(&replayed).encode(Vec::new()),
+                expected.encode(Vec::new()),
+                "replay from record {start}"
+            );
             assert_eq!(state_from(&replayed).cursor_count(), 1);
         }
     }
@@ -468,8 +463,8 @@ mod tests {
             Control::Purge { stream: STREAM, upto: point(3) },
             Control::Freed { first: 1, end: 3 },
         ]);
-        let decoded = state_from(&Control::decode_all(&state.encode()).unwrap());
-        assert_eq!(decoded.encode(), state.encode());
+        let decoded = state_from(&Control::decode_all(&state.encode(Vec::new()).controls).unwrap());
+        assert_eq!(decoded.encode(Vec::new()), state.encode(Vec::new()));
     }
 
     #[test]

@@ -6,13 +6,14 @@ pub(crate) mod claims;
 pub(crate) mod control_state;
 pub(crate) mod cursors;
 pub(crate) mod producers;
+pub(crate) mod purge_points;
 pub(crate) mod streams;
 
 use std::ops::{Deref, DerefMut};
 
 use crate::error::{Error, Result};
 use crate::format::checkpoint::{StreamState, StreamTable};
-use crate::format::control::{Control, Point};
+use crate::format::control::{Control, Forgotten, Point};
 use crate::ids::{LogOffset, SeqId, StreamId};
 use crate::log::deferred::{self, DeferMutexGuard};
 use crate::log::lock_order;
@@ -103,7 +104,21 @@ impl Metadata {
         }
         let mut state = self.control.write();
         controls.iter().for_each(|(_, control)| state.apply(control));
-        drop(state);
+        // Under the lock, so that a reader that has seen the new state also sees the new epoch.
+        self.bump_purge_epoch();
+    }
+
+    /// Restores tombstones after the control records that dropped them were rolled back.
+    pub(crate) fn restore_tombstones<'a>(&self, tombstones: impl Iterator<Item = &'a (StreamId, Point)>) {
+        let mut state = self.control.write();
+        tombstones.for_each(|(stream, upto)| state.purged.set_tombstone(stream, *upto));
+        self.bump_purge_epoch();
+    }
+
+    /// Replaces the state of a follower.
+    pub(crate) fn replace(&self, control: ControlState) {
+        let mut state = self.control.write();
+        *state = control;
         self.bump_purge_epoch();
     }
 
@@ -165,8 +180,16 @@ impl Metadata {
 
     /// Returns the state of a stream in the last checkpoint, and the first SeqId after that checkpoint.
     pub(crate) fn hint(&self, stream: StreamId) -> (Option<StreamState>, u64) {
-        let hints = self.hints.read();
-        (hints.table.find(&stream), hints.next_seq)
+        let (control, hints) = (self.control.read(), self.hints.read());
+        (
+            hints.table.find(&stream).filter(|state| !control.purged.is_dropped(&stream, *state)),
+            hints.next_seq,
+        )
+    }
+
+    /// Returns what remains of the dropped tombstones.
+    pub(crate) fn forgotten(&self) -> Forgotten {
+        self.control.read().purged.forgotten()
     }
 
     /// Returns a lower bound for the SeqIds of the stream's records, excluding inherited ones.

@@ -104,6 +104,12 @@ impl Streams {
         self.live.insert(*stream, previous.unwrap_or(StreamState::EMPTY));
     }
 
+    /// Removes a stream whose tombstone the control record at `seq` drops.
+    pub(crate) fn forget(&mut self, stream: &StreamId, seq: u64) {
+        // The SeqId keeps the entry from being replaced with that of an earlier checkpoint.
+        self.live.insert(*stream, StreamState { last_seq: seq, ..StreamState::EMPTY });
+    }
+
     /// Freezes the current changes for a checkpoint. Returns `None` if a checkpoint is already in progress.
     pub(crate) fn freeze(&mut self) -> Option<(Arc<StreamStates>, StreamTable)> {
         if self.frozen.is_some() {
@@ -142,9 +148,21 @@ impl Streams {
 
     /// Returns all streams, sorted by ID.
     pub(crate) fn all(&self) -> Vec<(StreamId, StreamState)> {
+        merge(&self.changes(), &self.table)
+    }
+
+    /// Like [`all`](Self::all), but omits the last checkpoint's tombstones unless they have changed.
+    pub(crate) fn listed(&self) -> Vec<(StreamId, StreamState)> {
+        merge(
+            &self.changes(),
+            &StreamTable { existing: self.table.existing.clone(), ..StreamTable::default() },
+        )
+    }
+
+    fn changes(&self) -> StreamStates {
         let mut changes = self.frozen.as_deref().cloned().unwrap_or_default();
         changes.extend(self.live.iter());
-        merge(&changes, &self.table)
+        changes
     }
 }
 

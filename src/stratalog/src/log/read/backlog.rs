@@ -80,7 +80,7 @@ fn backlog_candidates(source: &Arc<RecordSource>, name: &str) -> Vec<StreamId> {
         None => index.clear(),
     }
     if !index.contains_key(name) {
-        let states = source.appender.lock().sequencer.streams.all();
+        let states = source.appender.lock().sequencer.streams.listed();
         let ids = states.into_iter().map(|(stream, _)| stream);
         if index.len() >= MAX_INDEXED_CURSOR_NAMES {
             return ids.collect();

@@ -157,6 +157,13 @@ impl RecordSource {
         (state.next_log_offset > 1).then(|| StreamStats::from_state(stream, state))
     }
 
+    /// Like [`stream_stats`](Self::stream_stats), but also returns `None` if the stream is deleted.
+    pub(crate) fn existing_stream_stats(&self, stream: StreamId) -> Option<StreamStats> {
+        let state = self.committed_stream(stream).filter(|state| state.next_log_offset > 1)?;
+        (!self.metadata.read().purged.is_deleted(&stream, state))
+            .then(|| StreamStats::from_state(stream, state))
+    }
+
     /// Converts `result` to `Ok(None)` if it failed because `segment` is freed, corrupt or unsupported.
     pub(crate) fn skip_unreadable<T>(
         &self,
@@ -180,7 +187,7 @@ impl RecordSource {
         Ok(segment.is_freed() || self.metadata.read().is_freed(segment.base()))
     }
 
-    /// Returns the statistics of every stream, sorted by ID.
+    /// Returns the statistics of every stream that is not deleted, sorted by ID.
     pub(crate) fn all_stream_stats(&self) -> Vec<StreamStats> {
         let mut states = self.appender.lock().sequencer.committed_streams(self.store.last_visible_seq());
         let forks: Vec<_> = self.metadata.read().forks().fork_points().map(|(id, _)| id).collect();
@@ -190,6 +197,8 @@ impl RecordSource {
                 *entry = state;
             }
         }
+        let control = self.metadata.read();
+        states.retain(|(id, state)| !control.purged.is_deleted(id, *state));
         states.into_iter().map(|(id, state)| StreamStats::from_state(id, state)).collect()
     }
 }

@@ -223,14 +223,7 @@ fn replay_from(
 pub(crate) fn checkpoint_state(checkpoint: Option<&Checkpoint>) -> (StreamTable, ControlState, Producers) {
     let Some(checkpoint) = checkpoint else { return Default::default() };
     let producers = Producers::new(checkpoint.producers.clone());
-    (checkpoint.streams.clone(), checkpoint_control_state(checkpoint), producers)
-}
-
-/// Rebuilds the control state from the control records in `checkpoint`.
-pub(crate) fn checkpoint_control_state(checkpoint: &Checkpoint) -> ControlState {
-    let mut control_state = ControlState::default();
-    checkpoint.controls.iter().for_each(|control| control_state.apply(control));
-    control_state
+    (checkpoint.streams.clone(), ControlState::from_checkpoint(checkpoint), producers)
 }
 
 /// Checks for missing and unexpected segments, taking freed and superseded ones into account.

@@ -189,7 +189,11 @@ impl<'a> SnapshotBuilder<'a> {
                 self.transfer.link_or_copy(file.as_ref(), &names::segment(base), next - 1 <= end.durable)?;
             }
         }
-        self.replay_snapshot(bases, newest.as_ref(), &end).map(Some)
+        let state = self.replay_snapshot(bases, newest.as_ref(), &end)?;
+        // A checkpoint is written after a stream has been erased and before its tombstone is dropped.
+        let may_have_erased = state.recovered.replay.drops_tombstones()
+            && load_newest()?.as_ref().map(generation) != newest.as_ref().map(generation);
+        Ok((!may_have_erased).then_some(state))
     }
 
     /// Syncs the log if it is writable. Returns the highest durable SeqId.
@@ -336,11 +340,10 @@ impl<'a> SnapshotBuilder<'a> {
             last_micros,
             clean: true,
         };
-        let controls = encode_controls(&mut state.recovered, next_seq - 1);
+        let contents = checkpoint_contents(&mut state.recovered, next_seq - 1);
         for generation in [1, 2] {
             let header = CheckpointHeader { generation, ..header };
-            let streams = state.recovered.streams.all().into_iter();
-            let bytes = checkpoint::encode(&header, &state.segments, streams, &controls);
+            let bytes = checkpoint::encode(&header, &state.segments, &contents);
             let name = names::checkpoint(generation);
             atomic_file::write(target, name, &bytes)?;
             self.transfer.written_bytes += bytes.len() as u64;
@@ -386,18 +389,18 @@ fn sync_segment(storage: &dyn Storage, base: u64) -> Result<()> {
     Err(Error::io("sync", &name, error))
 }
 
-/// Encodes the cursors, purge points, freed ranges and producers.
+/// Returns the metadata for the checkpoints of a snapshot.
 ///
 /// Positions are clamped to `last_seq`, because a concurrent writer's checkpoint can refer to later records.
-fn encode_controls(recovered: &mut RecoveredState, last_seq: u64) -> Vec<u8> {
+fn checkpoint_contents(recovered: &mut RecoveredState, last_seq: u64) -> checkpoint::Contents {
     let streams = &recovered.streams;
     recovered.control_state.clamp_points(|stream, point| Point {
         seq: point.seq.min(last_seq),
         log_offset: point.log_offset.min(streams.next_log_offset(stream) - 1),
     });
-    let mut controls = recovered.control_state.encode();
-    recovered.producers.encode_into(&mut controls);
-    controls
+    let mut contents = recovered.control_state.encode(streams.all());
+    recovered.producers.encode_into(&mut contents.controls);
+    contents
 }
 
 /// Hard-links or copies files from a log to a snapshot.

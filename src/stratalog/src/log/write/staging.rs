@@ -11,7 +11,7 @@ use std::time::Duration;
 use crate::batch::Batch;
 use crate::error::{Error, Resource, Result};
 use crate::format::checkpoint::StreamState;
-use crate::format::control::{Control, Fork, PRODUCER_SEQUENCE_BYTES, Point, ProducerEntry};
+use crate::format::control::{Control, Forgotten, Fork, PRODUCER_SEQUENCE_BYTES, Point, ProducerEntry};
 use crate::format::frame::{self, FrameHeader, Kind, RecordEntry};
 use crate::format::{DATA_START, MIN_SEGMENT_BYTES, RECORD_ENTRY_BYTES};
 use crate::ids::{LogOffset, ProducerId, SeqId, StreamId};
@@ -180,8 +180,8 @@ impl WriteState {
         self.sequencer.next_seq += count;
     }
 
-    /// Stages a control record and returns its SeqId. A deletion is extended to cover all records staged
-    /// before it.
+    /// Stages a control record and returns its SeqId. A deletion up to [`Point::MAX`] covers all records
+    /// staged before it.
     pub(crate) fn stage_control(
         &mut self,
         mut control: Control,
@@ -190,10 +190,8 @@ impl WriteState {
     ) -> Result<(u64, Ticket)> {
         self.sequencer.check_overflow(1, 1)?;
         let first_seq = self.sequencer.next_seq;
-        if let Control::Delete { stream, upto } = &mut control {
-            let log_offset = self.sequencer.streams.next_log_offset(stream) - 1;
-            let last_seq = self.sequencer.streams.find(stream).map_or(0, |state| state.last_seq);
-            *upto = Point { seq: last_seq, log_offset };
+        if let Control::Delete { stream, upto: upto @ Point::MAX } = &mut control {
+            *upto = self.sequencer.streams.find(stream).unwrap_or(StreamState::EMPTY).end();
         }
         Ok((first_seq, self.stage_controls(control.stream(), [control], stamp, new_salt)))
     }
@@ -444,6 +442,39 @@ impl WriteState {
         Ok(Some((LogOffset(upto.log_offset), ticket)))
     }
 
+    /// Stages a frame that drops `tombstones`, and removes their streams from the table. Tombstones whose
+    /// streams have been written again are skipped. Returns the control records, unless there are none.
+    pub(crate) fn stage_forget(
+        &mut self,
+        tombstones: &[(StreamId, Point)],
+        generation: u32,
+        stamp: FrameStamp,
+        new_salt: impl FnOnce() -> u32,
+    ) -> Result<Option<(Vec<(u64, Control)>, Ticket)>> {
+        self.sequencer.check_overflow(tombstones.len().max(1) as u64, 1)?;
+        let mut controls = Vec::new();
+        for &(stream, upto) in tombstones {
+            let Sequencer { streams, forgetting, next_seq, .. } = &mut self.sequencer;
+            let Some(state) = streams.find(&stream).filter(|state| state.end().log_offset == upto.log_offset)
+            else {
+                continue;
+            };
+            let (seq, forgotten) = (
+                *next_seq + controls.len() as u64,
+                Forgotten { seq: state.last_seq.max(upto.seq), generation },
+            );
+            streams.forget(&stream, seq);
+            forgetting.push((seq, stream, state));
+            controls.push((seq, Control::Forget { stream, forgotten }));
+        }
+        if controls.is_empty() {
+            return Ok(None);
+        }
+        let records = controls.iter().map(|(_, control)| control.clone());
+        let ticket = self.stage_controls(StreamId::NIL, records, stamp, new_salt);
+        Ok(Some((controls, ticket)))
+    }
+
     /// Stages `controls` as the first frame of a new segment that starts at the SeqId `end`. Each stream in
     /// `starts` continues at the given log offset.
     pub(crate) fn stage_gap(
@@ -592,6 +623,8 @@ pub(crate) struct Sequencer {
     pub(crate) producers: Producers,
     /// The undo log, which has an entry for each batch in flight, in SeqId order.
     pub(crate) uncommitted: VecDeque<UndoEntry>,
+    /// The undo log for tombstones that are being dropped. Unlike a batch, that takes effect when it is staged.
+    pub(crate) forgetting: Vec<(u64, StreamId, StreamState)>,
     /// The number of rollbacks so far, which lets a checkpoint detect that its snapshot is stale.
     pub(crate) rollbacks: u64,
 }
@@ -668,9 +701,9 @@ impl Sequencer {
         }
     }
 
-    /// Returns the state of every stream as of the SeqId `committed`, sorted by ID.
+    /// Returns the state of every stream as of the SeqId `committed`, sorted by ID. Deleted streams may be omitted.
     pub(crate) fn committed_streams(&self, committed: u64) -> Vec<(StreamId, StreamState)> {
-        let mut states = self.streams.all();
+        let mut states = self.streams.listed();
         // Undo in reverse order, so that each stream ends up in the state before its oldest batch in flight.
         for undo in self.uncommitted.iter().rev().take_while(|undo| undo.first_seq > committed) {
             let index = states.binary_search_by_key(&undo.stream, |(stream, _)| *stream);
@@ -689,6 +722,9 @@ impl Sequencer {
             if let Some((producer, last_batch)) = undo.producer {
                 self.producers.restore(producer, last_batch);
             }
+        }
+        for (_, stream, state) in self.forgetting.extract_if(.., |(seq, ..)| *seq >= next_seq) {
+            self.streams.restore(&stream, Some(state));
         }
         self.next_seq = next_seq;
         self.rollbacks += 1;
@@ -739,8 +775,9 @@ mod tests {
             clean: true,
         };
         let state = StreamState { next_log_offset, first_seq: next_seq - 1, last_seq: next_seq - 1 };
-        let streams = [(STREAM, state)].into_iter().filter(|_| next_log_offset > 1);
-        write(names::CHECKPOINTS[1], &checkpoint::encode(&checkpoint_header, &[next_seq], streams, &[]));
+        let streams = [(STREAM, state)].into_iter().filter(|_| next_log_offset > 1).collect();
+        let contents = checkpoint::Contents { streams, ..Default::default() };
+        write(names::CHECKPOINTS[1], &checkpoint::encode(&checkpoint_header, &[next_seq], &contents));
         storage
     }
 

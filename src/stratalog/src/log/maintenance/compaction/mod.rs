@@ -28,8 +28,10 @@ pub(crate) mod background;
 pub(crate) mod copy;
 mod low_space;
 pub(crate) mod picker;
+mod tombstones;
 
 use std::collections::{BTreeMap, HashMap};
+use std::hash::BuildHasher as _;
 use std::sync::Arc;
 
 use crate::error::{Error, Result};
@@ -75,8 +77,9 @@ pub(crate) struct Compactor {
 pub(crate) struct CompactorState {
     /// Files that have yet to be deleted, in order. They may contain purged records.
     obsolete_files: Vec<String>,
-    /// The live ranges that `analyzed` was computed from.
-    live_ranges: LiveRangesByStream,
+    /// A digest of the live ranges that `analyzed` was computed from. They have an entry for every tombstone,
+    /// so they are not kept.
+    live_ranges_digest: u64,
     /// The segments that have been analyzed, keyed by base.
     analyzed: BTreeMap<u64, Candidate>,
 }
@@ -161,7 +164,7 @@ impl Compactor {
         options.validate()?;
         self.appender.check_running()?;
         let bytes_before = total_file_bytes(&self.store)?;
-        let policy = Manual { segment_bytes: self.options.segment_bytes };
+        let policy = Manual { segment_bytes: self.options.segment_bytes, required: Vec::new() };
         let mut pass = Pass::new(self, *options, policy);
         {
             let (storage, allocator) = (self.store.storage(), &self.store.allocator);
@@ -172,15 +175,10 @@ impl Compactor {
             files_of_kind(self.store.storage(), FileKind::Recycled)?
                 .iter()
                 .try_for_each(|name| file_ops::remove(storage, name))?;
-            loop {
-                let plan = pass.plan()?;
-                if pass.execute(&plan)? {
-                    break;
-                }
+            pass.run()?;
+            if options.drop_tombstones {
+                pass.drop_tombstones()?;
             }
-            // Publishing the purges may have started a new segment, which allows the previous one to be freed.
-            let _compaction_guard = pass.lock()?;
-            pass.report.freed += self.free_dead_segments()?;
         }
         let corrupt_segments = pass.corrupt.values().map(Error::to_string).collect();
         let mut report = CompactReport { bytes_before, corrupt_segments, ..pass.report };
@@ -251,7 +249,9 @@ impl Compactor {
             return Ok(());
         };
         match Candidate::analyze(self.store.storage(), last, &live_ranges) {
-            Ok(candidate) if candidate.should_seal(options) => self.repeat_purge_record(true),
+            Ok(candidate) if candidate.should_seal(options) => {
+                self.appender.commit_controls(&[Control::noop()], true).map(drop)
+            }
             Ok(_) | Err(Error::Corrupt(_)) => Ok(()),
             // The segment was freed concurrently, so it is no longer the last one.
             Err(error) if error.is_not_found() => Ok(()),
@@ -263,17 +263,10 @@ impl Compactor {
     fn publish_purges(&self) -> Result<()> {
         if self.appender.syncs_each_group() {
             // Followers only apply a control record once a later frame proves that it is durable.
-            self.repeat_purge_record(false)?;
+            self.appender.commit_control(Control::noop())?;
         }
         self.appender.sync_all()?;
         self.appender.check_running()
-    }
-
-    /// Appends a no-op frame by repeating an existing purge record.
-    fn repeat_purge_record(&self, in_next_segment: bool) -> Result<()> {
-        let purge_point = self.metadata.read().purge_points().next();
-        let Some((stream, upto)) = purge_point else { return Ok(()) };
-        self.appender.commit_controls(&[Control::Purge { stream, upto }], in_next_segment).map(drop)
     }
 
     /// Frees the segments that have no live records and returns their number.
@@ -387,13 +380,36 @@ trait Policy {
 /// The policy of [`Log::compact`](crate::Log::compact), which rewrites every segment that meets the thresholds without pausing.
 struct Manual {
     segment_bytes: u64,
+    /// The sorted bases of segments to rewrite even if they have no purged records.
+    required: Vec<u64>,
 }
 
 impl Policy for Manual {
     const IS_FOREGROUND: bool = true;
 
     fn pick(&mut self, candidates: &[Candidate], options: &CompactOptions) -> Vec<Vec<Candidate>> {
-        pick_groups(candidates, options, self.segment_bytes)
+        let mut candidates = candidates.to_vec();
+        for Candidate { range, has_purged, .. } in &mut candidates {
+            let next = self.required.get(self.required.partition_point(|base| *base < range.base));
+            *has_purged |= next.is_some_and(|base| *base < range.end);
+        }
+        pick_groups(&candidates, options, self.segment_bytes)
+    }
+}
+
+impl Pass<'_, Manual> {
+    /// Plans and rewrites until no concurrent change gets in the way.
+    fn run(&mut self) -> Result<()> {
+        loop {
+            let plan = self.plan()?;
+            if self.execute(&plan)? {
+                break;
+            }
+        }
+        // Publishing the purges may have started a new segment, which allows the previous one to be freed.
+        let _compaction_guard = self.lock()?;
+        self.report.freed += self.compactor.free_dead_segments()?;
+        Ok(())
     }
 }
 
@@ -449,23 +465,29 @@ impl<'a, P: Policy> Pass<'a, P> {
             self.report.freed += compactor.free_dead_segments()?;
         }
         let mut state = self.lock()?;
-        let candidates = self.analyze(&mut state)?;
+        let live_ranges = compactor.live_ranges();
+        let candidates = self.analyze(&mut state, &live_ranges)?;
         let groups = self.policy.pick(&candidates, &self.options);
         if let Some(last) = groups.iter().flatten().map(|candidate| candidate.range.base).max() {
             compactor.checkpointer.advance_past(last)?;
             compactor.publish_purges()?;
         }
-        Ok(Plan { groups, live_ranges: state.live_ranges.clone() })
+        Ok(Plan { groups, live_ranges })
     }
 
     /// Returns the space usage of the intact sealed segments. A background pass reuses earlier results until
     /// the next purge.
-    fn analyze(&mut self, state: &mut CompactorState) -> Result<Vec<Candidate>> {
+    fn analyze(
+        &mut self,
+        state: &mut CompactorState,
+        live_ranges: &LiveRangesByStream,
+    ) -> Result<Vec<Candidate>> {
         let compactor = self.compactor;
-        let live_ranges = compactor.live_ranges();
-        if P::IS_FOREGROUND || live_ranges != state.live_ranges {
+        let hasher = foldhash::quality::FixedState::default();
+        let digest = live_ranges.iter().fold(0, |digest, entry| digest ^ hasher.hash_one(entry));
+        if P::IS_FOREGROUND || digest != state.live_ranges_digest {
             state.analyzed.clear();
-            state.live_ranges = live_ranges;
+            state.live_ranges_digest = digest;
         }
         let ranges = segment_ranges(&compactor.store.segments());
         let sealed = ranges.split_last().map_or(&[][..], |(_, sealed)| sealed);
@@ -478,7 +500,7 @@ impl<'a, P: Policy> Pass<'a, P> {
             }
             // Holding on to the segments during a pause would keep freed ones from being recycled.
             let Some(segment) = compactor.find_segment(*range) else { continue };
-            match Candidate::analyze(compactor.store.storage(), &segment, &state.live_ranges) {
+            match Candidate::analyze(compactor.store.storage(), &segment, live_ranges) {
                 Ok(candidate) => drop(state.analyzed.insert(range.base, candidate)),
                 // The segment was freed concurrently.
                 Err(error) if error.is_not_found() => {}
@@ -589,6 +611,8 @@ pub struct CompactReport {
     pub quarantined: Vec<String>,
     /// Names of the quarantined files that were deleted.
     pub removed_quarantined: Vec<String>,
+    /// Number of tombstones dropped. See [`CompactOptions::drop_tombstones`].
+    pub dropped_tombstones: u64,
 }
 
 /// Background compaction statistics since the log was opened.
