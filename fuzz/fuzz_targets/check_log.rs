@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use libfuzzer_sys::fuzz_target;
-use stratalog::{Batch, StreamId, check};
+use stratalog::{StreamId, check};
 use stratalog_fuzz::{files, history, open, options, read_all};
 
 fuzz_target!(|data: &[u8]| {

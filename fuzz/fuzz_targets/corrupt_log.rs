@@ -6,7 +6,7 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use stratalog::{Batch, SeqId, StreamId};
+use stratalog::{SeqId, StreamId};
 use stratalog_fuzz::{assert_reads_agree, files, history, open, open_read_only, options, read_all};
 
 fuzz_target!(|data: &[u8]| {

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use libfuzzer_sys::fuzz_target;
 use stratalog::storage::{MemoryStorage, Storage};
-use stratalog::{Batch, Error, Log, Options, Record, StreamId, check};
+use stratalog::{Error, Log, Options, Record, StreamId, check};
 use stratalog_fuzz::history::Model;
 use stratalog_fuzz::{files, forged, history, open, open_read_only, options, read_all};
 

@@ -7,7 +7,7 @@
 
 use libfuzzer_sys::fuzz_target;
 use stratalog::storage::MemoryStorage;
-use stratalog::{Batch, Error, Log, Record, StreamId};
+use stratalog::{Error, Log, Record, StreamId};
 use stratalog_fuzz::{assert_reads_agree, directory, files, open, open_read_only, options, read_all};
 
 fuzz_target!(|data: &[u8]| {

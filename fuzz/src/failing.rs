@@ -213,8 +213,7 @@ impl Run {
         for record in self.read(log) {
             self.identify(&record);
         }
-        for record in
-            log.stream(StreamId::from_u128(1)).read(..).into_iter().flatten().map_while(Result::ok)
+        for record in log.stream(StreamId::from_u128(1)).read(..).into_iter().flatten().map_while(Result::ok)
         {
             self.identify(&record);
         }

@@ -5,7 +5,7 @@ use std::sync::Barrier;
 use std::time::Duration;
 
 use anyhow::Result;
-use stratalog::{Batch, Durability, Log, Maintenance, Options};
+use stratalog::{Batch, Durability, Log, Maintenance, Options, Stream};
 
 use crate::payload::{STREAMS, batch, payload, stream};
 use crate::region::measure;
@@ -97,15 +97,20 @@ fn warm_up(log: &Log) -> Result<()> {
     Ok(())
 }
 
+fn handles(log: &Log) -> Vec<Stream> {
+    (0..STREAMS).map(|n| log.stream(stream(n))).collect()
+}
+
 fn append(params: &Params<'_>, durability: Durability, len: usize) -> Result<Outcome> {
     let log = open(params.directory, durability)?;
+    let streams = handles(&log);
     let record = payload(len);
     let mut batch = Batch::new();
     let mut run = |iterations: u64| -> Result<()> {
         for n in 0..iterations {
             batch.clear();
             (0..params.records).for_each(|_| batch.push(&record));
-            log.stream(stream(n % STREAMS)).append(&batch)?;
+            streams[(n % STREAMS) as usize].append(&batch)?;
         }
         Ok(())
     };
@@ -116,6 +121,7 @@ fn append(params: &Params<'_>, durability: Durability, len: usize) -> Result<Out
 /// Submits many appends from one thread before waiting for any of them.
 fn in_flight(params: &Params<'_>) -> Result<Outcome> {
     let log = open(params.directory, Durability::Sync)?;
+    let streams = handles(&log);
     let record = payload(256);
     let mut batch = Batch::new();
     let mut pending = Vec::with_capacity(params.records as usize);
@@ -124,7 +130,7 @@ fn in_flight(params: &Params<'_>) -> Result<Outcome> {
             for n in 0..params.records {
                 batch.clear();
                 batch.push(&record);
-                pending.push(log.stream(stream(n % STREAMS)).submit(&batch)?);
+                pending.push(streams[(n % STREAMS) as usize].submit(&batch)?);
             }
             for pending in pending.drain(..) {
                 pending.wait()?;
@@ -141,10 +147,10 @@ fn with_maintenance(params: &Params<'_>) -> Result<Outcome> {
         .segment_bytes(1 << 20)
         .checkpoint_bytes(2 << 20)
         .open(params.directory)?;
-    let batch = batch(1, 2048);
+    let (streams, batch) = (handles(&log), batch(1, 2048));
     let run = |iterations: u64| -> Result<()> {
         for n in 0..iterations {
-            log.stream(stream(n % STREAMS)).append(&batch)?;
+            streams[(n % STREAMS) as usize].append(&batch)?;
             if n % 100 == 0 {
                 log.run_maintenance()?;
             }
@@ -163,10 +169,8 @@ fn append_concurrently(params: &Params<'_>, durability: Durability) -> Result<Ou
     let per_producer = params.iterations / PRODUCERS;
     let [ready, begin, end, exit] = [(); 4].map(|()| Barrier::new(PRODUCERS as usize + 1));
     let produce = |producer: u64| -> Result<()> {
-        let batch = batch(1, 2048);
-        let run = |iterations: u64| {
-            (0..iterations).try_for_each(|_| log.stream(stream(producer % STREAMS)).append(&batch).map(drop))
-        };
+        let (stream, batch) = (log.stream(stream(producer % STREAMS)), batch(1, 2048));
+        let run = |iterations: u64| (0..iterations).try_for_each(|_| stream.append(&batch).map(drop));
         let warm_up_result = run(per_producer / 4);
         ready.wait();
         begin.wait();

@@ -7,7 +7,7 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use stratalog::{Delivery, Durability, Hub, Log, Options, PullOptions, SeqId, Start, SubscribeOptions};
+use stratalog::{Delivery, Durability, Log, Options, PullOptions, SeqId, Start, SubscribeOptions};
 
 use crate::append::open;
 use crate::payload::{batch, stream};
@@ -82,10 +82,9 @@ const RECORD_BYTES: usize = 512;
 struct DeliveryCounter(Arc<AtomicU64>);
 
 impl DeliveryCounter {
-    fn subscribe(&self, hub: &Hub, options: SubscribeOptions) -> Result<()> {
+    fn subscribe(&self, log: &Log, options: SubscribeOptions) -> Result<()> {
         let delivered = Arc::clone(&self.0);
-        hub.log()
-            .stream(stream(0))
+        log.stream(stream(0))
             .subscribe(options, move |records| {
                 delivered.fetch_add(black_box(records).len() as u64, Ordering::Relaxed);
                 Ok(())
@@ -101,40 +100,36 @@ impl DeliveryCounter {
     }
 }
 
-fn hub(log: Log) -> Result<Hub> {
-    Ok(log.hub())
-}
-
-fn populated_hub(params: &Params<'_>) -> Result<Hub> {
+fn populated_log(params: &Params<'_>) -> Result<Log> {
     let log = open(params.directory, Durability::Buffered)?;
     let batch = batch(1, RECORD_BYTES);
     for _ in 0..params.iterations {
         log.stream(stream(0)).append(&batch)?;
     }
-    hub(log)
+    Ok(log)
 }
 
 /// Uses an inline subscriber, so that the backfill runs on the calling thread.
 fn backfill(params: &Params<'_>) -> Result<Outcome> {
-    let hub = populated_hub(params)?;
+    let log = populated_log(params)?;
     let delivered = DeliveryCounter::default();
-    let newest = hub.log().committed().0;
+    let newest = log.committed().0;
     let options = || {
         let start = SeqId(newest - params.iterations);
         SubscribeOptions::new().start(Start::After(start)).delivery(Delivery::Inline)
     };
-    delivered.subscribe(&hub, options())?;
-    let stats = measure(|| delivered.subscribe(&hub, options()))?;
+    delivered.subscribe(&log, options())?;
+    let stats = measure(|| delivered.subscribe(&log, options()))?;
     delivered.verify(2 * params.iterations)?;
     Ok(stats.into())
 }
 
 fn pull(params: &Params<'_>) -> Result<Outcome> {
-    let hub = populated_hub(params)?;
-    let start = Start::After(SeqId(hub.log().committed().0 - params.iterations));
+    let log = populated_log(params)?;
+    let start = Start::After(SeqId(log.committed().0 - params.iterations));
     let drain = || -> Result<()> {
         let (mut pull, mut delivered) =
-            (hub.log().stream(stream(0)).pull(PullOptions::new().start(start.clone()))?, 0);
+            (log.stream(stream(0)).pull(PullOptions::new().start(start.clone()))?, 0);
         while delivered < params.iterations {
             delivered += black_box(pull.next_batch(Some(Duration::ZERO))?).len() as u64;
         }
@@ -145,17 +140,17 @@ fn pull(params: &Params<'_>) -> Result<Outcome> {
 }
 
 fn inline(params: &Params<'_>) -> Result<Outcome> {
-    let hub = hub(open(params.directory, Durability::Buffered)?)?;
+    let log = open(params.directory, Durability::Buffered)?;
     // The hub caches readers between deliveries only while it has a thread to evict them. This
     // subscription ensures that the thread exists.
-    hub.log().stream(stream(1)).subscribe(SubscribeOptions::new(), |_| Ok(()))?.detach();
+    log.stream(stream(1)).subscribe(SubscribeOptions::new(), |_| Ok(()))?.detach();
     let delivered = DeliveryCounter::default();
     for _ in 0..params.records {
-        delivered.subscribe(&hub, SubscribeOptions::new().delivery(Delivery::Inline))?;
+        delivered.subscribe(&log, SubscribeOptions::new().delivery(Delivery::Inline))?;
     }
-    let batch = batch(1, RECORD_BYTES);
+    let (stream, batch) = (log.stream(stream(0)), batch(1, RECORD_BYTES));
     let append = |iterations: u64| -> Result<()> {
-        (0..iterations).try_for_each(|_| hub.log().stream(stream(0)).append(&batch).map(drop))?;
+        (0..iterations).try_for_each(|_| stream.append(&batch).map(drop))?;
         Ok(())
     };
     append(20)?;
@@ -166,13 +161,13 @@ fn inline(params: &Params<'_>) -> Result<Outcome> {
 
 /// Appends while other streams have idle subscriptions.
 fn idle(params: &Params<'_>) -> Result<Outcome> {
-    let hub = hub(open(params.directory, Durability::Buffered)?)?;
+    let log = open(params.directory, Durability::Buffered)?;
     for n in 0..1_000 {
-        hub.log().stream(stream(1_000 + n)).subscribe(SubscribeOptions::new(), |_| Ok(()))?.detach();
+        log.stream(stream(1_000 + n)).subscribe(SubscribeOptions::new(), |_| Ok(()))?.detach();
     }
-    let batch = batch(1, RECORD_BYTES);
+    let (stream, batch) = (log.stream(stream(0)), batch(1, RECORD_BYTES));
     let append = |iterations: u64| -> Result<()> {
-        (0..iterations).try_for_each(|_| hub.log().stream(stream(0)).append(&batch).map(drop))?;
+        (0..iterations).try_for_each(|_| stream.append(&batch).map(drop))?;
         Ok(())
     };
     append(100)?;
@@ -182,18 +177,16 @@ fn idle(params: &Params<'_>) -> Result<Outcome> {
 /// Waits for each record to reach a subscriber on a worker thread.
 fn live(params: &Params<'_>) -> Result<Outcome> {
     let log = Options::new().durability(Durability::Buffered).open(params.directory)?;
-    let hub = hub(log)?;
     let (tx, rx) = mpsc::sync_channel(16);
-    hub.log()
-        .stream(stream(0))
+    log.stream(stream(0))
         .subscribe(SubscribeOptions::new(), move |records| {
             Ok(tx.send(records.last().map(|record| record.seq_id))?)
         })?
         .detach();
-    let batch = batch(1, RECORD_BYTES);
+    let (stream, batch) = (log.stream(stream(0)), batch(1, RECORD_BYTES));
     let append = |iterations: u64| -> Result<()> {
         for _ in 0..iterations {
-            let appended = hub.log().stream(stream(0)).append(&batch)?;
+            let appended = stream.append(&batch)?;
             while rx.recv()? != appended.last_seq_id() {}
         }
         Ok(())

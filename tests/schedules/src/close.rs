@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use shuttle::thread;
-use stratalog::{Error, Hub, HubOptions, SeqId, Start, SubscribeOptions};
+use stratalog::{Error, SeqId, Start, SubscribeOptions};
 
 use crate::harness::{
     Deliveries, assert_durable_prefix, batch, explore, join_all, new_log, open, options, payload, read_all,

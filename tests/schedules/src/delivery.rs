@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use shuttle::thread;
-use stratalog::{Delivery, Error, Hub, HubOptions, PullOptions, SeqId, SubscribeOptions};
+use stratalog::{Delivery, Error, PullOptions, SeqId, SubscribeOptions};
 
 use crate::harness::{Deliveries, batch, explore, join_all, new_log, spawn_producer, spawn_with, stream};
 

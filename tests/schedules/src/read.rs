@@ -1,7 +1,7 @@
 //! The visibility of records and the ordering of watermarks.
 
 use shuttle::thread;
-use stratalog::{Durability, Hub, HubOptions, PullOptions, Record, SeqId, Start, SubscribeOptions};
+use stratalog::{Durability, PullOptions, Record, SeqId, Start, SubscribeOptions};
 
 use crate::disk::Disk;
 use crate::harness::{

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use shuttle::thread;
-use stratalog::{Hub, HubOptions, SeqId, Start, SubscribeOptions, SubscriptionState};
+use stratalog::{HubOptions, SeqId, Start, SubscribeOptions, SubscriptionState};
 
 use crate::disk::Disk;
 use crate::harness::{

@@ -4,9 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use shuttle::thread;
-use stratalog::{
-    ConsumeError, Delivery, Hub, HubOptions, Record, SeqId, Start, SubscribeOptions, SubscriptionId,
-};
+use stratalog::{ConsumeError, Delivery, Record, SeqId, Start, SubscribeOptions, SubscriptionId};
 
 use crate::harness::{
     batch, explore, join_all, new_log, spawn_hub_producer, spawn_producer, spawn_with, stream,

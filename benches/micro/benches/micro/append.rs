@@ -60,10 +60,11 @@ pub(crate) fn benches(c: &mut Criterion) {
 pub(crate) fn append_concurrently(log: &Log, producers: u64, iterations: u64, batch: &Batch) -> Duration {
     let barrier = Barrier::new(producers as usize);
     let produce = |producer| {
+        let stream = log.stream(stream(producer));
         barrier.wait();
         let start = Instant::now();
         for _ in 0..iterations {
-            log.stream(stream(producer)).append(batch).unwrap();
+            stream.append(batch).unwrap();
         }
         (start, Instant::now())
     };
