@@ -183,7 +183,7 @@ impl From<Error> for CliError {
                 with_exit(Exit::BadInput)
             }
             Error::CursorDirection { .. } => {
-                let flags = [("advance_cursor", "--advance"), ("rollback_cursor", "--rollback")];
+                let flags = [("use advance", "use --advance"), ("use rollback", "use --rollback")];
                 let text = error.to_string();
                 let text = flags.into_iter().fold(text, |text, (method, flag)| text.replace(method, flag));
                 CliError::new(Exit::Usage, text)

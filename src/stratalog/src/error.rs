@@ -156,9 +156,9 @@ pub enum Error {
     },
     /// An advance would move the cursor backward, or a rollback would move it forward.
     #[error("cannot move cursor {cursor:?} of stream {stream}: {}", if requested < current {
-        format!("expected at least SeqId {current}, found {requested}; roll it back instead")
+        format!("expected at least SeqId {current}, found {requested}; use rollback")
     } else {
-        format!("expected at most SeqId {current}, found {requested}; advance it instead")
+        format!("expected at most SeqId {current}, found {requested}; use advance")
     })]
     CursorDirection {
         /// The cursor's stream.

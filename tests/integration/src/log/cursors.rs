@@ -81,7 +81,7 @@ fn advance_rollback_and_drop() {
     let log = populated_log(&storage);
     log.stream(stream(0)).cursor("a").advance(SeqId(7)).unwrap();
     let error = log.stream(stream(0)).cursor("a").advance(SeqId(3)).unwrap_err().to_string();
-    assert!(error.contains("at least SeqId 7") && error.contains("found 3; use rollback_cursor"), "{error}");
+    assert!(error.contains("at least SeqId 7") && error.contains("found 3; use rollback"), "{error}");
     assert!(log.stream(stream(0)).cursor("a").rollback(SeqId(8)).is_err());
     assert_eq!(log.stream(stream(0)).cursor("a").rollback(SeqId(3)).unwrap(), cursor(0, "a", 3, 2));
     assert!(matches!(

@@ -89,6 +89,6 @@ fn cursor_direction_error_suggests_other_method() {
         let (stream, cursor) = (StreamId::default(), "c".into());
         Error::CursorDirection { stream, cursor, current, requested }.to_string()
     };
-    assert!(message(9, 5).contains("at least SeqId 9") && message(9, 5).ends_with("use rollback_cursor"));
-    assert!(message(5, 9).contains("at most SeqId 5") && message(5, 9).ends_with("use advance_cursor"));
+    assert!(message(9, 5).contains("at least SeqId 9") && message(9, 5).ends_with("use rollback"));
+    assert!(message(5, 9).contains("at most SeqId 5") && message(5, 9).ends_with("use advance"));
 }

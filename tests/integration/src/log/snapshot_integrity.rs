@@ -1,11 +1,14 @@
 //! Snapshots and restores are verified, hold every acknowledged record, and preserve permissions.
 
 use std::fs;
+use std::sync::Arc;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use stratalog::storage::DiskStorage;
+use stratalog::storage::DiskStorage;
+use testkit::wrapped::{HookedStorage, no_hook};
 use stratalog::{Durability, Error, Log, Maintenance, Options, SeqId, check};
 use testkit::unprivileged::{mode, set_mode};
 use testkit::{assert_clean, batch, files, quiet_options, read_all, stream};
@@ -275,14 +278,23 @@ fn existing_backup_keeps_permissions() {
 
 #[test]
 fn staging_directory_is_private() {
-    let fixture = Fixture::variants().next().unwrap();
-    let Fixture { log, source, backup, .. } = &fixture;
-    // Copying fails at this directory, which poses as an index, after the segments have been staged.
-    let index = source.join(format!("{:020}.index", 1));
-    let _ = fs::remove_file(&index);
-    fs::create_dir(index).unwrap();
-    log.snapshot(backup).unwrap_err();
-    assert_eq!(mode(backup.with_extension("partial")), 0o700);
+    let dir = tempfile::tempdir().unwrap();
+    let backup = dir.path().join("backup");
+    let (staging, (tx, rx)) = (backup.with_extension("partial"), std::sync::mpsc::channel());
+    // Reports the mode of the staging directory whenever the log's own files are accessed.
+    let observe = move |_: &str, _: &str| {
+        let _ = staging.exists().then(|| tx.send(mode(&staging)));
+        Ok(())
+    };
+    let disk = Arc::new(DiskStorage::create(&dir.path().join("log")).unwrap());
+    let storage = HookedStorage::around(disk, Arc::new(observe), no_hook());
+    let log = options().open_storage(Arc::new(storage)).unwrap();
+    log.stream(stream(1)).append(&batch(0, 1, 4_000)).unwrap();
+    log.snapshot(&backup).unwrap();
+    set_modes(&backup, 0o755, 0o644);
+    log.snapshot(&backup).unwrap();
+    let modes: Vec<_> = rx.try_iter().collect();
+    assert!(!modes.is_empty() && modes.iter().all(|mode| *mode == 0o700), "{modes:?}");
 }
 
 #[test]
