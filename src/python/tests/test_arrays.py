@@ -39,7 +39,7 @@ def ingest() -> Iterator[Ingest]:
 
 
 def stored(ingest: Ingest, seq_ids: range) -> list[Any]:
-    vectors = [record.embedding for record in ingest.read("notes", seq_ids[0] - 1)]
+    vectors = [record.embedding for record in ingest.collection("notes").read(seq_ids[0] - 1)]
     return [None if vector is None else vector.tolist() for vector in vectors]
 
 
@@ -52,8 +52,11 @@ def test_every_numeric_dtype_and_layout_round_trips(ingest: Ingest, code: str) -
         for array in (base, unaligned, *views, np.ma.array(base), base.astype(object)):
             rows: Any = [{"id": "a", "embedding": row} for row in array]
             expected = array.astype(float).tolist()
-            assert stored(ingest, ingest.submit("notes", rows)) == expected
-            assert stored(ingest, ingest.submit_columns("notes", ["a", "b"], embeddings=array)) == expected
+            assert stored(ingest, ingest.collection("notes").append(rows)) == expected
+            assert (
+                stored(ingest, ingest.collection("notes").append_columns(["a", "b"], embeddings=array))
+                == expected
+            )
 
 
 def test_lossy_and_non_numeric_vectors_are_rejected(ingest: Any) -> None:
@@ -67,15 +70,15 @@ def test_lossy_and_non_numeric_vectors_are_rejected(ingest: Any) -> None:
         {1.0},
     ):
         with pytest.raises(InvalidArgumentError, match="embedding: expected"):
-            ingest.submit("notes", [{"id": "a", "embedding": vector}])
+            ingest.collection("notes").append([{"id": "a", "embedding": vector}])
         with pytest.raises(InvalidArgumentError, match="embeddings: expected"):
-            ingest.submit_columns("notes", ["a"], embeddings=[vector])
+            ingest.collection("notes").append_columns(["a"], embeddings=[vector])
     for vector in (np.array([2**31], np.uint32), [2**32], [0.5]):
         with pytest.raises(InvalidArgumentError, match="embedding: expected"):
-            ingest.submit("notes", [{"id": "a", "embedding": vector, "encoding": "int32"}])
+            ingest.collection("notes").append([{"id": "a", "embedding": vector, "encoding": "int32"}])
     for value in (np.datetime64(1, "ns"), np.timedelta64(1, "ns"), np.ma.masked, pd.NA):
         with pytest.raises(InvalidArgumentError, match="metadata"):
-            ingest.submit("notes", [{"id": "a", "metadata": {"k": value}}])
+            ingest.collection("notes").append([{"id": "a", "metadata": {"k": value}}])
     assert ingest.newest_seq_id == 0
 
 
@@ -84,35 +87,39 @@ def test_vector_columns(ingest: Ingest, make: Any) -> None:
     with_nulls = [] if make in TABLES else [[None, ROWS[0], None, ROWS[1], None], [None]]
     for rows in (ROWS, *with_nulls):
         assert (
-            stored(ingest, ingest.submit_columns("notes", ["a"] * len(rows), embeddings=make(rows))) == rows
+            stored(
+                ingest, ingest.collection("notes").append_columns(["a"] * len(rows), embeddings=make(rows))
+            )
+            == rows
         )
     with pytest.raises(InvalidArgumentError, match="null"):
-        ingest.submit_columns("notes", ["a", "b"], embeddings=make([ROWS[0], [1.0, None, 3.0]]))
+        ingest.collection("notes").append_columns(["a", "b"], embeddings=make([ROWS[0], [1.0, None, 3.0]]))
 
 
 @pytest.mark.parametrize(
     "make", [np.array, pd.Series, pd.Index, pd.Categorical, pd.array, pl.Series, pa.array, iter]
 )
 def test_string_columns(ingest: Ingest, make: Any) -> None:
-    ingest.submit_columns("notes", make(["b", "a"]), documents=make(["é", None]), uris=make([None, "x"]))
-    (records,) = ingest.read_batches("notes")
+    ingest.collection("notes").append_columns(
+        make(["b", "a"]), documents=make(["é", None]), uris=make([None, "x"])
+    )
+    (records,) = ingest.collection("notes").read_batches()
     assert (records.ids, records.documents, records.uris) == (["b", "a"], ["é", None], [None, "x"])
     for ids in (["a", None], [1, 2]):
         with pytest.raises(InvalidArgumentError, match=r"ids\[.\]: expected str"):
-            ingest.submit_columns("notes", make(ids))
+            ingest.collection("notes").append_columns(make(ids))
 
 
 def test_records_can_be_pickled_resubmitted_and_exported(ingest: Ingest) -> None:
     metadata: Any = {"k": None, "sparse": SparseVector([1], [0.5])}
-    ingest.submit(
-        "notes",
+    ingest.collection("notes").append(
         [
             {"id": "a", "embedding": [0.5, 1.0], "document": "text", "uri": "x", "metadata": metadata},
             {"id": "a", "operation": "delete"},
             {"id": "b", "embedding": [2**31 - 1], "encoding": "int32"},
-        ],
+        ]
     )
-    (records,) = ingest.read_batches("notes")
+    (records,) = ingest.collection("notes").read_batches()
     table, copy = records.to_arrow(), pickle.loads(pickle.dumps(records))
     assert table["embedding"].to_pylist() == [[0.5, 1.0], None, [2**31 - 1]]
     assert json.loads(table["metadata"][0].as_py())["sparse"]["values"] == [0.5]
@@ -120,14 +127,16 @@ def test_records_can_be_pickled_resubmitted_and_exported(ingest: Ingest) -> None
     assert pa.table(copy) == table
     assert pl.from_arrow(table)["operation"].to_list() == ["upsert", "delete", "upsert"]
 
-    ingest.submit("copy", copy)
+    ingest.collection("copy").append(copy)
     positions = ["seq_id", "time"]
-    assert Records(ingest.read("copy")).to_arrow().drop_columns(positions) == table.drop_columns(positions)
+    assert Records(ingest.collection("copy").read()).to_arrow().drop_columns(positions) == table.drop_columns(
+        positions
+    )
 
 
 def test_raw_record_can_be_pickled() -> None:
     with Log.ephemeral() as log:
-        log.append("events", b"a")
+        log.stream("events").append(b"a")
         (record,) = log.read()
     copy = pickle.loads(pickle.dumps(record))
     assert (repr(copy), copy.payload, copy.unix_micros) == (repr(record), b"a", record.unix_micros)

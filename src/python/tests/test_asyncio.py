@@ -21,7 +21,9 @@ from .conftest import service
 
 def test_concurrent_submits_spawn_no_threads(tmp_path: Path) -> None:
     async def submit_all(ingest: Ingest) -> list[range]:
-        return await asyncio.gather(*(ingest.submit_async("notes", [{"id": str(k)}]) for k in range(500)))
+        return await asyncio.gather(
+            *(ingest.collection("notes").append_async([{"id": str(k)}]) for k in range(500))
+        )
 
     with Ingest.open(tmp_path) as ingest:
         before = threading.active_count()
@@ -33,7 +35,7 @@ def test_concurrent_submits_spawn_no_threads(tmp_path: Path) -> None:
 def test_submit_waits_when_queue_is_full(tmp_path: Path) -> None:
     async def submit_all(ingest: Ingest) -> list[range]:
         records = [{"id": "a", "document": "x" * 100_000}]
-        return await asyncio.gather(*(ingest.submit_async("notes", records) for _ in range(200)))  # type: ignore[arg-type]
+        return await asyncio.gather(*(ingest.collection("notes").append_async(records) for _ in range(200)))  # type: ignore[arg-type]
 
     with Ingest.open(tmp_path, queue_bytes=1 << 20, max_batch_bytes=1 << 20) as ingest:
         assert len({seq_ids[0] for seq_ids in asyncio.run(submit_all(ingest))}) == 200
@@ -41,15 +43,15 @@ def test_submit_waits_when_queue_is_full(tmp_path: Path) -> None:
 
 def test_follow_yields_existing_then_new_records(ingest: Ingest) -> None:
     async def run() -> list[str]:
-        await ingest.submit_async("notes", [{"id": "a"}])
+        await ingest.collection("notes").append_async([{"id": "a"}])
 
         async def submit_later() -> None:
             await asyncio.sleep(0.02)
-            await ingest.submit_columns_async("notes", ["b", "c"])
+            await ingest.collection("notes").append_columns_async(["b", "c"])
 
         task = asyncio.create_task(submit_later())
         seen: list[str] = []
-        async for records in ingest.follow("notes"):
+        async for records in ingest.collection("notes").follow():
             seen += records.ids
             if len(seen) == 3:
                 break
@@ -61,13 +63,13 @@ def test_follow_yields_existing_then_new_records(ingest: Ingest) -> None:
 
 def test_cancelled_follow_loses_no_records(ingest: Ingest) -> None:
     async def run() -> list[str]:
-        follow = ingest.follow("notes", max_batch_records=1)
+        follow = ingest.collection("notes").follow(max_batch_records=1)
         try:
             await asyncio.wait_for(anext(follow), 0.02)
         except TimeoutError:
             pass
-        await ingest.submit_async("notes", [{"id": "a"}])
-        return (await anext(ingest.follow("notes"))).ids
+        await ingest.collection("notes").append_async([{"id": "a"}])
+        return (await anext(ingest.collection("notes").follow())).ids
 
     assert asyncio.run(run()) == ["a"]
 
@@ -77,7 +79,7 @@ def test_await_works_in_forked_child() -> None:
         import asyncio, os, sys, stratalog
         async def wait():
             with stratalog.Ingest.ephemeral() as ingest:
-                await asyncio.gather(anext(ingest.follow("c")), ingest.submit_async("c", [{"id": "a"}]))
+                await asyncio.gather(anext(ingest.collection("c").follow()), ingest.collection("c").append_async([{"id": "a"}]))
         asyncio.run(wait())
         child = os.fork()
         asyncio.run(asyncio.wait_for(wait(), 30))
@@ -89,7 +91,7 @@ def test_await_works_in_forked_child() -> None:
 
 def test_append_async(tmp_path: Path) -> None:
     async def run(log: stratalog.Log) -> range:
-        return await log.append_async("events", [b"a", b"b"])
+        return await log.stream("events").append_async([b"a", b"b"])
 
     with stratalog.Log.open(tmp_path) as log:
         assert asyncio.run(run(log)) == range(2, 4)
@@ -99,7 +101,9 @@ def test_appends_keep_their_order_under_backpressure(tmp_path: Path) -> None:
     async def run() -> list[range]:
         async with stratalog.Log.open(tmp_path, queue_bytes=1 << 16) as log:
             # A small batch could overtake a large one that is waiting for capacity.
-            appends = (log.append_async("events", bytes(k % 2 << 14), producer=(7, k)) for k in range(200))
+            appends = (
+                log.stream("events").append_async(bytes(k % 2 << 14), producer=(7, k)) for k in range(200)
+            )
             return await asyncio.gather(*appends)
 
     assert [seq_ids[0] for seq_ids in asyncio.run(run())] == list(range(2, 202))
@@ -107,7 +111,9 @@ def test_appends_keep_their_order_under_backpressure(tmp_path: Path) -> None:
 
 def test_cancelled_submits_do_not_reorder_others(ingest: Ingest) -> None:
     async def run() -> None:
-        submits = (ingest.submit_async("notes", [{"id": str(k)}], producer=(7, k)) for k in range(100))
+        submits = (
+            ingest.collection("notes").append_async([{"id": str(k)}], producer=(7, k)) for k in range(100)
+        )
         tasks = list(map(asyncio.create_task, submits))
         await asyncio.sleep(0)
         for task in tasks[::2]:
@@ -115,7 +121,7 @@ def test_cancelled_submits_do_not_reorder_others(ingest: Ingest) -> None:
         await asyncio.gather(*tasks[1::2])
 
     asyncio.run(run())
-    written = [int(record.id) for record in ingest.read("notes")]
+    written = [int(record.id) for record in ingest.collection("notes").read()]
     assert written == sorted({*written, *range(1, 100, 2)})
 
 
@@ -148,12 +154,12 @@ def test_cancelled_submit_does_not_follow_a_later_write(backend: str, deletes: b
                 with pytest.raises(TimeoutError):
                     async with asyncio.timeout(0):
                         await submit
-                direct.submit("notes", [{"id": "later"}])
+                direct.collection("notes").append([{"id": "later"}])
                 if deletes:
-                    direct.delete("notes")
+                    direct.collection("notes").delete()
                 resume.set()
             proxy.close()
-            return [record.id for record in direct.read("notes")]
+            return [record.id for record in direct.collection("notes").read()]
 
     with ExitStack() as stack:
         if backend == "service":
@@ -169,21 +175,23 @@ def test_cancelled_submit_does_not_follow_a_later_write(backend: str, deletes: b
 @pytest.mark.parametrize("barrier", ["delete", "close"])
 def test_barriers_cover_submits_that_have_started(ingest: Ingest, barrier: str) -> None:
     async def run() -> None:
-        tasks = [asyncio.create_task(ingest.submit_async("notes", [{"id": str(k)}])) for k in range(300)]
+        tasks = [
+            asyncio.create_task(ingest.collection("notes").append_async([{"id": str(k)}])) for k in range(300)
+        ]
         await asyncio.sleep(0)
         if barrier == "close":
             ingest.close()
         else:
-            ingest.delete("notes")
+            ingest.collection("notes").delete()
         await asyncio.gather(*tasks)
 
     asyncio.run(run())
-    assert barrier == "close" or list(ingest.read("notes")) == []
+    assert barrier == "close" or list(ingest.collection("notes").read()) == []
 
 
 def test_follow_continues_after_timeouts(ingest: Ingest) -> None:
     async def run() -> list[str]:
-        follow, seen = ingest.follow("notes", end=20, max_batch_records=1), []
+        follow, seen = ingest.collection("notes").follow(end=20, max_batch_records=1), []
         while len(seen) < 20:
             try:
                 async with asyncio.timeout(0):
@@ -194,16 +202,16 @@ def test_follow_continues_after_timeouts(ingest: Ingest) -> None:
         return seen
 
     ids = [str(k) for k in range(20)]
-    ingest.submit_columns("notes", ids)
+    ingest.collection("notes").append_columns(ids)
     assert asyncio.run(run()) == ids
 
 
 def test_follow_from_now_sees_the_next_submit(ingest: Ingest) -> None:
     async def run() -> list[str]:
-        first = anext(ingest.follow("notes", None))
-        return (await asyncio.gather(first, ingest.submit_async("notes", [{"id": "new"}])))[0].ids
+        first = anext(ingest.collection("notes").follow(None))
+        return (await asyncio.gather(first, ingest.collection("notes").append_async([{"id": "new"}])))[0].ids
 
-    ingest.submit("notes", [{"id": "old"}])
+    ingest.collection("notes").append([{"id": "old"}])
     assert asyncio.run(run()) == ["new"]
 
 
@@ -214,8 +222,8 @@ def test_inline_callback_does_not_block_the_loop(ingest: Ingest) -> None:
         def consume(records: stratalog.Records) -> None:
             seen.extend(asyncio.run_coroutine_threadsafe(asyncio.sleep(0, records.ids), loop).result(60))
 
-        ingest.subscribe("notes", consume, inline=True)
-        await ingest.submit_async("notes", [{"id": "a"}])
+        ingest.collection("notes").subscribe(consume, inline=True)
+        await ingest.collection("notes").append_async([{"id": "a"}])
         assert seen == ["a"]
 
     asyncio.run(run())
@@ -225,11 +233,11 @@ def test_outage_does_not_block_the_loop(tmp_path: Path) -> None:
     async def run() -> None:
         with service(tmp_path) as address:
             ingest = stratalog.connect(address, deadline=600)
-            started, new = ingest.follow("notes"), ingest.follow("notes", 1)
-            ingest.submit("notes", [{"id": "a"}])
+            started, new = ingest.collection("notes").follow(), ingest.collection("notes").follow(1)
+            ingest.collection("notes").append([{"id": "a"}])
             await anext(started)
-            ingest.submit("notes", [{"id": "b"}])
-        for call in (anext(started), anext(new), ingest.submit_async("other", [{"id": "a"}])):
+            ingest.collection("notes").append([{"id": "b"}])
+        for call in (anext(started), anext(new), ingest.collection("other").append_async([{"id": "a"}])):
             with pytest.raises(TimeoutError):
                 await asyncio.wait_for(call, 0.05)
         with service(tmp_path, address.removeprefix("http://")), ingest:
@@ -245,7 +253,7 @@ def test_barrier_covers_queued_appends(barrier: str, durability: str, tmp_path: 
         import asyncio, os, stratalog
         log = stratalog.Log.open(".", queue_bytes=1 << 16, durability={durability!r})
         async def start():
-            tasks = [asyncio.create_task(log.append_async("events", bytes(1 << 14))) for _ in range(300)]
+            tasks = [asyncio.create_task(log.stream("events").append_async(bytes(1 << 14))) for _ in range(300)]
             await asyncio.sleep(0)
             {barrier}
             return tasks
@@ -253,14 +261,14 @@ def test_barrier_covers_queued_appends(barrier: str, durability: str, tmp_path: 
     """
     subprocess.run([sys.executable, "-c", program], cwd=tmp_path, check=True, timeout=60)
     with stratalog.Log.open(tmp_path) as log:
-        assert sum(1 for _ in log.read("events")) == 300
+        assert sum(1 for _ in log.stream("events").read()) == 300
 
 
 @pytest.mark.parametrize("barrier", ["sync", "close", "async with"])
 def test_barrier_fails_if_an_append_in_progress_fails(barrier: str, tmp_path: Path) -> None:
     async def run(log: stratalog.Log) -> None:
-        tasks = [asyncio.create_task(log.append_async("events", bytes(1 << 14))) for _ in range(50)]
-        tasks.append(asyncio.create_task(log.append_async("events", b"late", next_offset=1)))
+        tasks = [asyncio.create_task(log.stream("events").append_async(bytes(1 << 14))) for _ in range(50)]
+        tasks.append(asyncio.create_task(log.stream("events").append_async(b"late", next_offset=1)))
         with pytest.raises(OffsetConflictError):
             if barrier == "async with":
                 await log.__aexit__(None, None, None)
@@ -278,7 +286,7 @@ def test_barrier_fails_if_an_append_in_progress_fails(barrier: str, tmp_path: Pa
 @pytest.mark.parametrize("asynchronous", [False, True])
 def test_leaving_a_block_finishes_its_submits(asynchronous: bool, ingest: Ingest) -> None:
     async def run() -> list[range]:
-        submits = (ingest.submit_async("notes", [{"id": str(k)}]) for k in range(100))
+        submits = (ingest.collection("notes").append_async([{"id": str(k)}]) for k in range(100))
         if asynchronous:
             async with ingest:
                 tasks = list(map(asyncio.create_task, submits))
@@ -295,7 +303,7 @@ def test_close_fails_if_a_submit_is_stalled(tmp_path: Path) -> None:
     async def run() -> None:
         with service(tmp_path) as address:
             ingest = stratalog.connect(address, deadline=600)
-        task = asyncio.create_task(ingest.submit_async("notes", [{"id": "a"}]))
+        task = asyncio.create_task(ingest.collection("notes").append_async([{"id": "a"}]))
         await asyncio.sleep(0)
         with pytest.raises(stratalog.Error):
             ingest.close(0.05)

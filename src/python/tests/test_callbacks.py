@@ -56,24 +56,26 @@ DEFERRING_CALLBACKS = [
 def test_asynchronous_callbacks_are_rejected(ingest: Ingest) -> None:
     for callback in ASYNC_CALLBACKS:
         with pytest.raises(InvalidArgumentError, match="before it returns"):
-            ingest.subscribe("notes", callback, "index", advance_cursor=True)
-    assert ingest.cursors("notes") == []
+            ingest.collection("notes").subscribe(callback, "index", advance_cursor=True)
+    assert ingest.collection("notes").cursors() == []
 
 
 @pytest.mark.parametrize("inline", [False, True])
 def test_deferred_result_stops_subscription_without_advancing_cursor(ingest: Ingest, inline: bool) -> None:
     for count, callback in enumerate(DEFERRING_CALLBACKS, 1):
-        with ingest.subscribe("notes", callback, "index", advance_cursor=True, inline=inline) as subscription:
-            ingest.submit("notes", [{"id": "a"}])
+        with ingest.collection("notes").subscribe(
+            callback, "index", advance_cursor=True, inline=inline
+        ) as subscription:
+            ingest.collection("notes").append([{"id": "a"}])
             deadline = time.monotonic() + 60
             while (status := subscription.status)["state"] != "stopped":
                 assert status["delivered"] == 0 and time.monotonic() < deadline
                 time.sleep(0.005)
         assert "before it returns" in status["last_error"]
-        assert ingest.backlog("notes", "index") == count
+        assert ingest.collection("notes").cursor("index").backlog() == count
 
 
 def test_other_return_values_are_ignored(ingest: Ingest) -> None:
-    with ingest.subscribe("notes", lambda records: records.ids, inline=True) as subscription:
-        ingest.submit("notes", [{"id": "a"}])
+    with ingest.collection("notes").subscribe(lambda records: records.ids, inline=True) as subscription:
+        ingest.collection("notes").append([{"id": "a"}])
         assert subscription.status["delivered"] == 1

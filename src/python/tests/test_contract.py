@@ -25,30 +25,30 @@ def ids(*names: str) -> list[stratalog.OperationRecord]:
 
 
 def test_seq_ids_follow_batch_order_with_duplicate_ids(ingest: Ingest) -> None:
-    seq_ids = ingest.submit("notes", ids("a", "a", "b"))
-    ids_by_seq_id = {record.seq_id: record.id for record in ingest.read("notes")}
+    seq_ids = ingest.collection("notes").append(ids("a", "a", "b"))
+    ids_by_seq_id = {record.seq_id: record.id for record in ingest.collection("notes").read()}
     assert [ids_by_seq_id[seq_id] for seq_id in seq_ids] == ["a", "a", "b"]
 
 
 def test_empty_batch_writes_nothing(ingest: Ingest) -> None:
-    assert list(ingest.submit("notes", [])) == []
+    assert list(ingest.collection("notes").append([])) == []
     assert ingest.newest_seq_id == 0
 
 
 def test_invalid_record_rejects_whole_batch(ingest: Ingest) -> None:
     with pytest.raises(errors.RecordError) as excinfo:
-        ingest.submit("notes", ids("a", "x" * 70_000))
+        ingest.collection("notes").append(ids("a", "x" * 70_000))
     assert excinfo.value.index == 1
     assert ingest.newest_seq_id == 0
 
 
 def test_oversized_batch_fails_with_chroma_message() -> None:
     with Ingest.ephemeral(max_batch_records=3) as ingest:
-        last = ingest.submit("notes", ids("a", "b", "c"))[-1]
+        last = ingest.collection("notes").append(ids("a", "b", "c"))[-1]
         with pytest.raises(
             errors.BatchSizeError, match="Cannot submit more than 3 embeddings at once"
         ) as excinfo:
-            ingest.submit("notes", ids("a", "b", "c", "d"))
+            ingest.collection("notes").append(ids("a", "b", "c", "d"))
         assert (excinfo.value.size, excinfo.value.limit) == (4, 3)
         assert ingest.newest_seq_id == last
 
@@ -59,13 +59,13 @@ def test_no_gap_between_backfill_and_live_records(ingest: Ingest) -> None:
 
     def produce() -> None:
         while not stop.is_set():
-            ingest.submit("notes", ids("x"))
+            ingest.collection("notes").append(ids("x"))
 
     producer = threading.Thread(target=produce)
     producer.start()
     try:
         wait_until(lambda: ingest.newest_seq_id > 20)
-        ingest.subscribe("notes", lambda records: seen.extend(records.log_offsets.tolist()))
+        ingest.collection("notes").subscribe(lambda records: seen.extend(records.log_offsets.tolist()))
         wait_until(lambda: len(seen) > 200)
     finally:
         stop.set()
@@ -76,30 +76,30 @@ def test_no_gap_between_backfill_and_live_records(ingest: Ingest) -> None:
 
 def test_collections_are_isolated(ingest: Ingest) -> None:
     other = uuid4()
-    ingest.submit("notes", ids("a"))
-    ingest.submit(other, ids("b"))
-    assert [record.id for record in ingest.read("notes")] == ["a"]
-    assert [record.id for record in ingest.read(str(other))] == ["b"]
+    ingest.collection("notes").append(ids("a"))
+    ingest.collection(other).append(ids("b"))
+    assert [record.id for record in ingest.collection("notes").read()] == ["a"]
+    assert [record.id for record in ingest.collection(str(other)).read()] == ["b"]
 
 
 def test_start_is_exclusive_and_end_is_inclusive(ingest: Ingest) -> None:
-    ingest.submit("notes", ids("a", "b", "c", "d"))
-    assert [record.id for record in ingest.read("notes", 1, 3)] == ["b", "c"]
+    ingest.collection("notes").append(ids("a", "b", "c", "d"))
+    assert [record.id for record in ingest.collection("notes").read(1, 3)] == ["b", "c"]
     seen: list[str] = []
-    subscription = ingest.subscribe("notes", lambda records: seen.extend(records.ids), 1, 3)
+    subscription = ingest.collection("notes").subscribe(lambda records: seen.extend(records.ids), 1, 3)
     wait_until(lambda: subscription.status["state"] == "ended")
     assert seen == ["b", "c"]
 
 
 def test_uncommitted_start_is_rejected(ingest: Ingest) -> None:
     with pytest.raises(errors.NotCommittedError):
-        ingest.subscribe("notes", print, 7)
+        ingest.collection("notes").subscribe(print, 7)
 
 
 def test_duplicate_subscription_id_is_rejected(ingest: Ingest) -> None:
-    with ingest.subscribe("notes", print, id="indexer"):
+    with ingest.collection("notes").subscribe(print, id="indexer"):
         with pytest.raises(errors.SubscriptionConflictError):
-            ingest.subscribe("notes", print, id="indexer")
+            ingest.collection("notes").subscribe(print, id="indexer")
 
 
 def test_failed_callback_is_retried(ingest: Ingest, caplog: pytest.LogCaptureFixture) -> None:
@@ -110,8 +110,8 @@ def test_failed_callback_is_retried(ingest: Ingest, caplog: pytest.LogCaptureFix
         if len(calls) < 3:
             raise OSError("index unavailable")
 
-    ingest.submit("notes", ids("a", "b"))
-    subscription = ingest.subscribe("notes", fail_twice, initial_backoff=0.001)
+    ingest.collection("notes").append(ids("a", "b"))
+    subscription = ingest.collection("notes").subscribe(fail_twice, initial_backoff=0.001)
     wait_until(lambda: subscription.status["delivered"] == 2)
     assert calls == [["a", "b"]] * 3
     assert subscription.status["failures"] == 2
@@ -125,8 +125,8 @@ def test_permanent_error_stops_subscription(ingest: Ingest) -> None:
     def fail_permanently(records: Records) -> None:
         raise PermanentError("unsupported record")
 
-    ingest.submit("notes", ids("a"))
-    subscription = ingest.subscribe("notes", fail_permanently)
+    ingest.collection("notes").append(ids("a"))
+    subscription = ingest.collection("notes").subscribe(fail_permanently)
     wait_until(lambda: subscription.status["state"] == "stopped")
     assert "unsupported record" in subscription.status["last_error"]
 
@@ -139,8 +139,8 @@ def test_unsubscribe_waits_for_running_callback(ingest: Ingest) -> None:
         release.wait(30)
         done.set()
 
-    ingest.submit("notes", ids("a"))
-    subscription = ingest.subscribe("notes", slow_callback)
+    ingest.collection("notes").append(ids("a"))
+    subscription = ingest.collection("notes").subscribe(slow_callback)
     assert running.wait(30)
     threading.Timer(0.05, release.set).start()
     subscription.unsubscribe()
@@ -149,136 +149,141 @@ def test_unsubscribe_waits_for_running_callback(ingest: Ingest) -> None:
 
 def test_inline_callback_runs_before_submit_returns(ingest: Ingest) -> None:
     seen: list[str] = []
-    ingest.subscribe("notes", lambda records: seen.extend(records.ids), None, inline=True)
-    ingest.submit("notes", ids("a"))
+    ingest.collection("notes").subscribe(lambda records: seen.extend(records.ids), None, inline=True)
+    ingest.collection("notes").append(ids("a"))
     assert seen == ["a"]
 
 
 def test_callback_can_submit(ingest: Ingest) -> None:
-    ingest.subscribe("notes", lambda records: ingest.submit("copies", ids(*records.ids)), inline=True)
-    ingest.submit("notes", ids("a"))
-    assert [record.id for record in ingest.read("copies")] == ["a"]
+    ingest.collection("notes").subscribe(
+        lambda records: ingest.collection("copies").append(ids(*records.ids)), inline=True
+    )
+    ingest.collection("notes").append(ids("a"))
+    assert [record.id for record in ingest.collection("copies").read()] == ["a"]
 
 
 def test_producer_retry_is_idempotent(ingest: Ingest) -> None:
     producer_id = UUID(int=7)
-    first = ingest.submit("notes", ids("a"), producer=(producer_id, 1))
-    assert ingest.submit("notes", ids("a"), producer=(producer_id, 1)) == first
-    assert len(list(ingest.read("notes"))) == 1
-    ingest.submit("notes", ids("b"), producer=(producer_id, 2))
+    first = ingest.collection("notes").append(ids("a"), producer=(producer_id, 1))
+    assert ingest.collection("notes").append(ids("a"), producer=(producer_id, 1)) == first
+    assert len(list(ingest.collection("notes").read())) == 1
+    ingest.collection("notes").append(ids("b"), producer=(producer_id, 2))
     with pytest.raises(errors.StaleSequenceError):
-        ingest.submit("notes", ids("a"), producer=(producer_id, 1))
+        ingest.collection("notes").append(ids("a"), producer=(producer_id, 1))
 
 
 def test_next_offset_mismatch_raises_conflict(ingest: Ingest) -> None:
-    ingest.submit("notes", ids("a"), next_offset=1)
+    ingest.collection("notes").append(ids("a"), next_offset=1)
     with pytest.raises(errors.OffsetConflictError) as excinfo:
-        ingest.submit("notes", ids("b"), next_offset=1)
+        ingest.collection("notes").append(ids("b"), next_offset=1)
     assert excinfo.value.next == 2
 
 
 def test_purge_stops_at_slowest_cursor(ingest: Ingest) -> None:
-    first, _, last = ingest.submit("notes", ids("a", "b", "c"))
-    assert ingest.purge("notes") is None
-    ingest.advance_cursor("notes", "slow", first)
-    ingest.advance_cursor("notes", "fast", last)
-    assert ingest.purge("notes") == first
-    assert [record.id for record in ingest.read("notes")] == ["b", "c"]
+    first, _, last = ingest.collection("notes").append(ids("a", "b", "c"))
+    assert ingest.collection("notes").purge_consumed() is None
+    ingest.collection("notes").cursor("slow").advance(first)
+    ingest.collection("notes").cursor("fast").advance(last)
+    assert ingest.collection("notes").purge_consumed() == first
+    assert [record.id for record in ingest.collection("notes").read()] == ["b", "c"]
     with pytest.raises(errors.BlockedByCursorError) as excinfo:
-        ingest.purge("notes", last)
+        ingest.collection("notes").purge(last)
     assert excinfo.value.cursor == "slow"
-    assert ingest.backlog("notes", "slow") == 2
+    assert ingest.collection("notes").cursor("slow").backlog() == 2
     with pytest.raises(errors.PurgedError):
-        ingest.subscribe("notes", print, 0)
+        ingest.collection("notes").subscribe(print, 0)
 
 
 @pytest.mark.parametrize("start", [0, 1])
 def test_read_from_a_purged_position_fails(ingest: Ingest, start: int) -> None:
     async def follow() -> None:
-        await anext(ingest.follow("notes", start))
+        await anext(ingest.collection("notes").follow(start))
 
-    ingest.purge("notes", ingest.submit("notes", ids("a", "b", "c"))[1])
+    ingest.collection("notes").purge(ingest.collection("notes").append(ids("a", "b", "c"))[1])
     with pytest.raises(errors.PurgedError):
-        next(ingest.read("notes", start))
+        next(ingest.collection("notes").read(start))
     with pytest.raises(errors.PurgedError):
         asyncio.run(follow())
-    assert [record.id for record in ingest.read("notes")] == ["c"]
+    assert [record.id for record in ingest.collection("notes").read()] == ["c"]
 
 
 def test_rollback_and_drop_cursor(ingest: Ingest) -> None:
-    first, *_, last = ingest.submit("notes", ids("a", "b", "c"))
-    assert ingest.advance_cursor("notes", "indexer", last) == ("indexer", last, 3)
-    assert ingest.rollback_cursor("notes", "indexer", first) == ("indexer", first, 1)
-    assert ingest.backlog("notes", "indexer") == 2
-    assert ingest.drop_cursor("notes", "indexer") is True
-    assert ingest.drop_cursor("notes", "indexer") is False
+    first, *_, last = ingest.collection("notes").append(ids("a", "b", "c"))
+    assert ingest.collection("notes").cursor("indexer").advance(last) == ("indexer", last, 3)
+    assert ingest.collection("notes").cursor("indexer").rollback(first) == ("indexer", first, 1)
+    assert ingest.collection("notes").cursor("indexer").backlog() == 2
+    assert ingest.collection("notes").cursor("indexer").remove() is True
+    assert ingest.collection("notes").cursor("indexer").remove() is False
 
 
 def test_reader_cannot_overwrite_a_rollback(ingest: Ingest) -> None:
-    first, second, last = ingest.submit("notes", ids("a", "b", "c"))
-    ingest.advance_cursor("notes", "indexer", second)
-    assert [record.id for record in ingest.read("notes", "indexer")] == ["c"]
-    ingest.rollback_cursor("notes", "indexer", first)
+    first, second, last = ingest.collection("notes").append(ids("a", "b", "c"))
+    ingest.collection("notes").cursor("indexer").advance(second)
+    assert [record.id for record in ingest.collection("notes").read("indexer")] == ["c"]
+    ingest.collection("notes").cursor("indexer").rollback(first)
     with pytest.raises(errors.CursorResetError) as excinfo:
-        ingest.advance_cursor("notes", "indexer", last)
+        ingest.collection("notes").cursor("indexer").advance(last)
     assert excinfo.value.cursor == "indexer"
-    assert ingest.open_cursor("notes", "indexer").seq_id == first
-    assert ingest.advance_cursor("notes", "indexer", last).seq_id == last
+    assert ingest.collection("notes").cursor("indexer").open().seq_id == first
+    assert ingest.collection("notes").cursor("indexer").advance(last).seq_id == last
 
 
 def test_subscription_cannot_overwrite_a_rollback(ingest: Ingest) -> None:
-    first, second, _ = ingest.submit("notes", ids("a", "b", "c"))
-    ingest.advance_cursor("notes", "indexer", second)
+    first, second, _ = ingest.collection("notes").append(ids("a", "b", "c"))
+    ingest.collection("notes").cursor("indexer").advance(second)
 
     def roll_back(_: Records) -> None:
-        ingest.rollback_cursor("notes", "indexer", first)
+        ingest.collection("notes").cursor("indexer").rollback(first)
 
-    with ingest.subscribe("notes", roll_back, "indexer", advance_cursor=True) as subscription:
+    with ingest.collection("notes").subscribe(roll_back, "indexer", advance_cursor=True) as subscription:
         wait_until(lambda: "rolled back" in str(subscription.status))
-    assert ingest.backlog("notes", "indexer") == 2
+    assert ingest.collection("notes").cursor("indexer").backlog() == 2
 
 
 def test_subscription_resumes_from_cursor(ingest: Ingest) -> None:
     seen: list[str] = []
     for name in "ab":
-        ingest.submit("notes", ids(name))
-        with ingest.subscribe(
-            "notes", lambda records: seen.extend(records.ids), "indexer", advance_cursor=True, inline=True
+        ingest.collection("notes").append(ids(name))
+        with ingest.collection("notes").subscribe(
+            lambda records: seen.extend(records.ids), "indexer", advance_cursor=True, inline=True
         ) as subscription:
             wait_until(lambda: subscription.status["delivered"] == 1)
     assert seen == ["a", "b"]
 
 
 def test_seq_ids_are_not_reused_after_delete_or_reset(ingest: Ingest) -> None:
-    last = ingest.submit("notes", ids("a", "b"))[-1]
-    ingest.delete("notes")
-    assert list(ingest.read("notes")) == []
-    after_delete = ingest.submit("notes", ids("c"))[0]
+    last = ingest.collection("notes").append(ids("a", "b"))[-1]
+    ingest.collection("notes").delete()
+    assert list(ingest.collection("notes").read()) == []
+    after_delete = ingest.collection("notes").append(ids("c"))[0]
     assert after_delete > last
     ingest.reset()
-    assert ingest.submit("notes", ids("d"))[0] > after_delete
+    assert ingest.collection("notes").append(ids("d"))[0] > after_delete
 
 
 def test_fork_inherits_source_records(ingest: Ingest) -> None:
-    ingest.submit("notes", ids("a", "b"))
-    ingest.fork("notes", "branch")
-    ingest.submit("branch", ids("c"))
-    assert [record.id for record in ingest.read("branch")] == ["a", "b", "c"]
-    assert [record.id for record in ingest.read("notes")] == ["a", "b"]
+    ingest.collection("notes").append(ids("a", "b"))
+    ingest.collection("notes").fork("branch")
+    ingest.collection("branch").append(ids("c"))
+    assert [record.id for record in ingest.collection("branch").read()] == ["a", "b", "c"]
+    assert [record.id for record in ingest.collection("notes").read()] == ["a", "b"]
 
 
 def test_calls_after_close_fail(ingest: Ingest) -> None:
     ingest.close()
     ingest.close()
-    for call in (lambda: ingest.submit("notes", ids("a")), lambda: ingest.subscribe("notes", print)):
+    for call in (
+        lambda: ingest.collection("notes").append(ids("a")),
+        lambda: ingest.collection("notes").subscribe(print),
+    ):
         with pytest.raises(errors.ClosedError):
             call()
 
 
 def test_names_producers_retention_and_compaction(ingest: Ingest) -> None:
-    first, _, last = (ingest.submit("notes", ids("a"), producer=(7, n))[0] for n in range(3))
+    first, _, last = (ingest.collection("notes").append(ids("a"), producer=(7, n))[0] for n in range(3))
     assert (ingest.last_sequence(7), ingest.last_sequence(8)) == (2, None)
-    ingest.advance_cursor("notes", "index", first)
+    ingest.collection("notes").cursor("index").advance(first)
     assert ingest.apply_retention("notes", max_stream_bytes=1) == 1
     ingest.compact()
     (notes,) = ingest.streams()
@@ -287,15 +292,15 @@ def test_names_producers_retention_and_compaction(ingest: Ingest) -> None:
 
 def test_attributes_and_name_last_until_deletion(ingest: Ingest) -> None:
     for key in ("vote", "removed"):
-        ingest.set_attribute("notes", key, b"\0\xff")
-    ingest.remove_attribute("notes", "removed")
+        ingest.collection("notes").set_attribute(key, b"\0\xff")
+    ingest.collection("notes").remove_attribute("removed")
     with pytest.raises(errors.InvalidArgumentError, match="4096"):
-        ingest.set_attribute("notes", "vote", bytes(4097))
-    assert ingest.attributes("notes") == {"vote": b"\0\xff"}
-    ingest.submit("notes", ids("a"))
-    ingest.delete("notes")
-    assert (ingest.attributes("notes"), ingest.stream_names()) == ({}, {})
-    ingest.submit("notes", ids("a"))
+        ingest.collection("notes").set_attribute("vote", bytes(4097))
+    assert ingest.collection("notes").attributes() == {"vote": b"\0\xff"}
+    ingest.collection("notes").append(ids("a"))
+    ingest.collection("notes").delete()
+    assert (ingest.collection("notes").attributes(), ingest.stream_names()) == ({}, {})
+    ingest.collection("notes").append(ids("a"))
     assert list(ingest.stream_names().values()) == ["notes"]
 
 
@@ -303,6 +308,6 @@ def test_postgres_options() -> None:
     with pytest.raises(errors.InvalidArgumentError, match="no log"):
         postgres(create=False)
     with postgres(retention_past_cursors={"max_age": 0.01}, idle_timeout=5) as ingest:
-        ingest.advance_cursor("notes", "index", 0)
-        ingest.submit("notes", ids("a"))
+        ingest.collection("notes").cursor("index").advance(0)
+        ingest.collection("notes").append(ids("a"))
         wait_until(lambda: not ingest.streams()[0].log_offsets)

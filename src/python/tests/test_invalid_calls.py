@@ -15,56 +15,64 @@ from .test_callbacks import coroutine, generator
 @pytest.fixture
 def ingest() -> Any:
     with Ingest.ephemeral() as ingest:
-        ingest.submit("notes", [{"id": str(k)} for k in range(4)])
+        ingest.collection("notes").append([{"id": str(k)} for k in range(4)])
         yield ingest
 
 
 INVALID_CALLS: dict[str, tuple[str, Callable[[Any], object]]] = {
     "bytes as an embedding": (
         "embedding: expected numbers",
-        lambda ingest: ingest.submit("a", [{"id": "b", "embedding": b"12"}]),
+        lambda ingest: ingest.collection("a").append([{"id": "b", "embedding": b"12"}]),
     ),
     "booleans as an embedding": (
         "embedding: expected a real numeric dtype, found bool",
-        lambda ingest: ingest.submit("a", [{"id": "b", "embedding": np.array([True])}]),
+        lambda ingest: ingest.collection("a").append([{"id": "b", "embedding": np.array([True])}]),
     ),
     "complex numbers as an embedding": (
         "embedding: expected a real numeric dtype, found complex",
-        lambda ingest: ingest.submit("a", [{"id": "b", "embedding": np.array([1 + 2j])}]),
+        lambda ingest: ingest.collection("a").append([{"id": "b", "embedding": np.array([1 + 2j])}]),
     ),
     "float32 overflow": (
         r"expected values in the float32 range, found 1e\+?300",
-        lambda ingest: ingest.submit("a", [{"id": "b", "embedding": [0.5, 1e300]}]),
+        lambda ingest: ingest.collection("a").append([{"id": "b", "embedding": [0.5, 1e300]}]),
     ),
     "float32 overflow in an array": (
         "expected values in the float32 range",
-        lambda ingest: ingest.submit("a", [{"id": "b", "embedding": np.array([1e300])}]),
+        lambda ingest: ingest.collection("a").append([{"id": "b", "embedding": np.array([1e300])}]),
     ),
     "float32 overflow in a column": (
         r"expected values in the float32 range, found 1e\+300",
-        lambda ingest: ingest.submit_columns("a", ["b"], embeddings=[[0.5, 1e300]]),
+        lambda ingest: ingest.collection("a").append_columns(["b"], embeddings=[[0.5, 1e300]]),
     ),
     "a scalar as a column": (
         "embeddings: expected values in the float32 range",
-        lambda ingest: ingest.submit_columns("a", ["b"], embeddings=1e300),
+        lambda ingest: ingest.collection("a").append_columns(["b"], embeddings=1e300),
     ),
     "an array as a value": (
         'record 1: metadata "x"',
-        lambda ingest: ingest.submit("a", [{"id": "b"}, {"id": "c", "metadata": {"x": np.ones(1)}}]),
+        lambda ingest: ingest.collection("a").append(
+            [{"id": "b"}, {"id": "c", "metadata": {"x": np.ones(1)}}]
+        ),
     ),
     "a missing ID": (
         "record 2: missing required key .id.",
-        lambda ingest: ingest.submit("a", [{"id": "b"}, {"id": "c"}, {}]),
+        lambda ingest: ingest.collection("a").append([{"id": "b"}, {"id": "c"}, {}]),
     ),
     "strings as numbers": (
         "a real numeric dtype",
-        lambda ingest: ingest.submit_columns("a", ["b"], embeddings=[["0.5"]]),
+        lambda ingest: ingest.collection("a").append_columns(["b"], embeddings=[["0.5"]]),
     ),
-    "a string as IDs": ("a sequence of str", lambda ingest: ingest.submit_columns("a", "bc")),
-    "a coroutine as a callback": ("use Ingest.follow", lambda ingest: ingest.subscribe("notes", coroutine)),
-    "a generator as a callback": ("before it returns", lambda ingest: ingest.subscribe("notes", generator)),
-    "a number as a callback": ("5 is not callable", lambda ingest: ingest.subscribe("notes", 5)),
-    "an unknown cursor": ("indxer", lambda ingest: list(ingest.read("notes", "indxer"))),
+    "a string as IDs": ("a sequence of str", lambda ingest: ingest.collection("a").append_columns("bc")),
+    "a coroutine as a callback": (
+        "use Collection.follow",
+        lambda ingest: ingest.collection("notes").subscribe(coroutine),
+    ),
+    "a generator as a callback": (
+        "before it returns",
+        lambda ingest: ingest.collection("notes").subscribe(generator),
+    ),
+    "a number as a callback": ("5 is not callable", lambda ingest: ingest.collection("notes").subscribe(5)),
+    "an unknown cursor": ("indxer", lambda ingest: list(ingest.collection("notes").read("indxer"))),
     "a boolean as durability": ("sync interval in seconds", lambda _: Ingest.ephemeral(durability=True)),
 }
 
@@ -74,7 +82,7 @@ def test_invalid_call_is_rejected(ingest: Ingest, case: str) -> None:
     expected, call = INVALID_CALLS[case]
     with pytest.raises(errors.InvalidArgumentError, match=expected):
         call(ingest)
-    assert (ingest.newest_seq_id, ingest.cursors("notes")) == (5, [])
+    assert (ingest.newest_seq_id, ingest.collection("notes").cursors()) == (5, [])
 
 
 def test_open_rejects_none() -> None:
@@ -83,12 +91,14 @@ def test_open_rejects_none() -> None:
 
 
 def test_purged_error_gives_resume_position(ingest: Ingest) -> None:
-    ingest.purge("notes", 3)
+    ingest.collection("notes").purge(3)
     with pytest.raises(errors.PurgedError) as excinfo:
-        ingest.subscribe("notes", lambda _: None)
+        ingest.collection("notes").subscribe(lambda _: None)
     seen: list[str] = []
-    ingest.subscribe("notes", lambda records: seen.extend(records.ids), excinfo.value.seq_id, inline=True)
-    ingest.submit("notes", [{"id": "new"}])
+    ingest.collection("notes").subscribe(
+        lambda records: seen.extend(records.ids), excinfo.value.seq_id, inline=True
+    )
+    ingest.collection("notes").append([{"id": "new"}])
     assert seen == ["2", "3", "new"]
 
 
@@ -100,22 +110,22 @@ def test_keyboard_interrupt_propagates_from_inline_callback(ingest: Ingest) -> N
         raise ValueError
 
     for consume in (interrupt, fail):
-        ingest.subscribe("other", consume, inline=True)
+        ingest.collection("other").subscribe(consume, inline=True)
     with pytest.raises(KeyboardInterrupt):
-        ingest.submit("other", [{"id": "a"}])
+        ingest.collection("other").append([{"id": "a"}])
     assert ingest.newest_seq_id == 7
     with pytest.raises(KeyboardInterrupt):
-        ingest.subscribe("notes", interrupt, inline=True)
-    ingest.submit("third", [{"id": "a"}])
+        ingest.collection("notes").subscribe(interrupt, inline=True)
+    ingest.collection("third").append([{"id": "a"}])
 
 
 def test_unsubscribe_after_close_succeeds(tmp_path: Path) -> None:
     log = Ingest.open(tmp_path)
-    with log.subscribe("notes", print):
+    with log.stream("notes").subscribe(print):
         log.close()
 
 
 def test_records_support_slicing(ingest: Ingest) -> None:
-    (records,) = ingest.read_batches("notes")
+    (records,) = ingest.collection("notes").read_batches()
     assert isinstance(records[1:3], stratalog.Records)
     assert (records[1:3].ids, records[::-2].ids, records[-1].id) == (["1", "2"], ["3", "1"], "3")

@@ -19,8 +19,8 @@ UNREFERENCED_LOG_SCRIPT = """if True:
         seen.extend(records.ids)
     def start(name):
         ingest = stratalog.Ingest.open(sys.argv[1] + name)
-        ingest.submit_columns("notes", [str(k) for k in range(200)])
-        return ingest.subscribe("notes", index, max_batch_records=1)
+        ingest.collection("notes").append_columns([str(k) for k in range(200)])
+        return ingest.collection("notes").subscribe(index, max_batch_records=1)
     start("a")
     gc.collect()
     deadline = time.monotonic() + 60
@@ -40,7 +40,7 @@ def test_subscription_keeps_log_open_until_exit(tmp_path: Path) -> None:
 
 def test_unreferenced_log_closes_after_last_unsubscribe(tmp_path: Path) -> None:
     ingest = Ingest.open(tmp_path)
-    with ingest.subscribe("notes", lambda _: None):
+    with ingest.collection("notes").subscribe(lambda _: None):
         pass
     del ingest
     gc.collect()
@@ -50,13 +50,13 @@ def test_unreferenced_log_closes_after_last_unsubscribe(tmp_path: Path) -> None:
 def test_connection_survives_restart_but_rejects_different_log(tmp_path: Path) -> None:
     with service(tmp_path / "log") as address:
         ingest = stratalog.connect(address)
-        ingest.submit("notes", [{"id": "a"}])
+        ingest.collection("notes").append([{"id": "a"}])
     listen = address.removeprefix("http://")
     with ingest:
         with service(tmp_path / "log", listen):
-            assert len(list(ingest.read("notes"))) == 1
+            assert len(list(ingest.collection("notes").read())) == 1
         with service(tmp_path / "other", listen):
             with pytest.raises(errors.RepairError, match="replaced or rolled back"):
-                list(ingest.read("notes"))
+                list(ingest.collection("notes").read())
             with pytest.raises(errors.RepairError, match="replaced or rolled back"):
-                ingest.submit("notes", [{"id": "b"}])
+                ingest.collection("notes").append([{"id": "b"}])

@@ -10,32 +10,32 @@ from pathlib import Path
 import numpy as np
 import pytest
 import stratalog
-from stratalog import Log, errors
+from stratalog import Log, errors, Stream
 
 from .conftest import files_containing
 from .test_contract import wait_until
 from .test_shutdown import interrupted
 
 
-def payloads(log: Log, *args: object, **options: object) -> list[bytes]:
-    return [record.payload for record in log.read(*args, **options)]  # type: ignore[arg-type]
+def payloads(source: Log | Stream, *args: object, **options: object) -> list[bytes]:
+    return [record.payload for record in source.read(*args, **options)]  # type: ignore[arg-type]
 
 
 def test_records_survive_reopen(tmp_path: Path) -> None:
     with Log.open(tmp_path / "log") as log:
         # A new name uses one SeqId.
-        assert log.append("events", [b"a", b"b"]) == range(2, 4)
-        assert log.append("others", b"c") == range(5, 6)
+        assert log.stream("events").append([b"a", b"b"]) == range(2, 4)
+        assert log.stream("others").append(b"c") == range(5, 6)
     with Log.open(tmp_path / "log") as log:
         assert payloads(log) == [b"a", b"b", b"c"]
-        assert payloads(log, "events") == [b"a", b"b"]
-        assert payloads(log, "events", 2) == [b"b"]
-        assert payloads(log, None, 0, 3) == [b"a", b"b"]
+        assert payloads(log.stream("events")) == [b"a", b"b"]
+        assert payloads(log.stream("events"), 2) == [b"b"]
+        assert payloads(log, 0, 3) == [b"a", b"b"]
 
 
 def test_sync_stat_and_stream_names(tmp_path: Path) -> None:
     with Log.open(tmp_path / "log", durability="buffered") as log:
-        log.append("events", [b"a", b"b"])
+        log.stream("events").append([b"a", b"b"])
         log.sync()
         assert list(log.stream_names().values()) == ["events"]
         stat = log.stat()
@@ -47,7 +47,7 @@ def test_acknowledged_records_survive_sigkill(tmp_path: Path) -> None:
         import os, signal, sys, stratalog
         log = stratalog.Log.open(sys.argv[1])
         for k in range(50):
-            log.append("events", str(k).encode())
+            log.stream("events").append(str(k).encode())
         os.kill(os.getpid(), signal.SIGKILL)
     """
     result = subprocess.run([sys.executable, "-c", program, str(tmp_path / "log")])
@@ -60,12 +60,12 @@ def test_log_is_closed_at_exit(tmp_path: Path) -> None:
     program = """if True:
         import sys, stratalog
         ingest = stratalog.Ingest.open(sys.argv[1], durability="buffered")
-        ingest.subscribe("notes", lambda records: None)
-        ingest.submit("notes", [{"id": "a"}])
+        ingest.collection("notes").subscribe(lambda records: None)
+        ingest.collection("notes").append([{"id": "a"}])
     """
     subprocess.run([sys.executable, "-c", program, str(tmp_path / "log")], check=True, timeout=60)
     with stratalog.Ingest.open(tmp_path / "log") as ingest:
-        assert [record.id for record in ingest.read("notes")] == ["a"]
+        assert [record.id for record in ingest.collection("notes").read()] == ["a"]
 
 
 def test_dropping_log_during_callback_does_not_deadlock() -> None:
@@ -73,8 +73,8 @@ def test_dropping_log_during_callback_does_not_deadlock() -> None:
         import sys, threading, stratalog
         called, resume = threading.Event(), threading.Event()
         ingest = stratalog.Ingest.ephemeral()
-        ingest.subscribe("notes", lambda records: (called.set(), resume.wait()))
-        ingest.submit("notes", [{"id": "a"}])
+        ingest.collection("notes").subscribe(lambda records: (called.set(), resume.wait()))
+        ingest.collection("notes").append([{"id": "a"}])
         called.wait()
         sys.setswitchinterval(1000)  # Keeps the callback waiting for the GIL.
         resume.set()
@@ -95,14 +95,14 @@ def test_close_stores_continues_after_failure() -> None:
 
 def test_writer_lock_allows_only_readers(tmp_path: Path) -> None:
     with Log.open(tmp_path / "log") as log:
-        log.append("events", b"a")
+        log.stream("events").append(b"a")
         with pytest.raises(errors.LockedError) as excinfo:
             Log.open(tmp_path / "log")
         assert excinfo.value.pid == os.getpid()
         with Log.open(tmp_path / "log", read_only=True) as reader:
             assert next(reader.read(wait=30)).payload == b"a"  # Visibility lags the append.
             with pytest.raises(errors.ReadOnlyError):
-                reader.append("events", b"b")
+                reader.stream("events").append(b"b")
 
 
 def test_append_in_forked_child_fails(tmp_path: Path) -> None:
@@ -110,18 +110,18 @@ def test_append_in_forked_child_fails(tmp_path: Path) -> None:
         child = os.fork()
         if child == 0:
             try:
-                log.append("events", b"a")
+                log.stream("events").append(b"a")
             except errors.ForkedError:
                 os._exit(7)
             os._exit(1)
         _, status = os.waitpid(child, 0)
         assert os.waitstatus_to_exitcode(status) == 7
-        log.append("events", b"b")
+        log.stream("events").append(b"b")
 
 
 def test_blocking_read_ends_on_timeout_or_sigint(tmp_path: Path) -> None:
     with Log.open(tmp_path / "log") as log:
-        log.append("events", b"a")
+        log.stream("events").append(b"a")
         assert payloads(log, wait=0.01) == [b"a"]
         with interrupted():
             payloads(log, wait=True)
@@ -129,18 +129,18 @@ def test_blocking_read_ends_on_timeout_or_sigint(tmp_path: Path) -> None:
 
 def test_memory_is_read_only_buffer() -> None:
     with Log.ephemeral() as log:
-        log.append("numbers", np.arange(4, dtype=np.int32).tobytes())
-        (record,) = log.read("numbers")
+        log.stream("numbers").append(np.arange(4, dtype=np.int32).tobytes())
+        (record,) = log.stream("numbers").read()
         assert np.frombuffer(record.memory, np.int32).tolist() == [0, 1, 2, 3]
         assert memoryview(record.memory).readonly
 
 
 def test_snapshot_restore_compact_and_verify(tmp_path: Path) -> None:
     with Log.open(tmp_path / "log") as log:
-        log.append("events", [b"a" * 1000] * 1000)
-        log.append("others", b"b")
+        log.stream("events").append([b"a" * 1000] * 1000)
+        log.stream("others").append(b"b")
         assert log.snapshot(tmp_path / "copy")["seq_id"] == 1003
-        log.delete("events")
+        log.stream("events").delete()
         assert log.compact()["freed"] + log.compact()["rewritten"] > 0
         assert payloads(log) == [b"b"]
         assert not files_containing(tmp_path / "log", b"a" * 1000)
@@ -152,7 +152,7 @@ def test_snapshot_restore_compact_and_verify(tmp_path: Path) -> None:
 
 def test_corruption_report_names_file(tmp_path: Path) -> None:
     with Log.open(tmp_path / "log") as log:
-        log.append("events", b"a" * 1000)
+        log.stream("events").append(b"a" * 1000)
     (segment,) = (tmp_path / "log").glob("*.segment")
     data = bytearray(segment.read_bytes())
     data[data.index(b"a" * 1000) + 500] ^= 1
@@ -168,7 +168,7 @@ def test_corruption_report_names_file(tmp_path: Path) -> None:
 def test_records_before_corruption_are_readable(tmp_path: Path) -> None:
     with Log.open(tmp_path / "log") as log:
         for payload in (b"a" * 1000, b"b" * 1000):
-            log.append("events", payload)
+            log.stream("events").append(payload)
     (segment,) = (tmp_path / "log").glob("*.segment")
     segment.write_bytes(segment.read_bytes().replace(b"b" * 1000, b"b" * 999 + b"c"))
     seen: list[bytes] = []
@@ -211,19 +211,19 @@ def test_every_error_has_exactly_one_category() -> None:
 def test_read_only_log_sees_new_commits(tmp_path: Path) -> None:
     queries = [
         lambda log: payloads(log),
-        lambda log: payloads(log, "events"),
+        lambda log: payloads(log.stream("events")),
         lambda log: log.newest_seq_id,
         lambda log: log.stat()["committed"],
-        lambda log: log.cursors("events"),
-        lambda log: log.backlog("events", "other"),
+        lambda log: log.stream("events").cursors(),
+        lambda log: log.stream("events").cursor("other").backlog(),
         lambda log: [(stream.id, stream.log_offsets) for stream in log.streams()],
     ]
     with Log.open(tmp_path) as writer:
-        writer.append("other", b"a")
+        writer.stream("other").append(b"a")
     with Log.open(tmp_path, read_only=True, read_mode="positioned") as reader:
         for query in queries:
             with Log.open(tmp_path) as writer:
-                writer.advance_cursor("events", "index", writer.append("events", b"a")[0])
+                writer.stream("events").cursor("index").advance(writer.stream("events").append(b"a")[0])
                 expected = query(writer)
             assert query(reader) == expected
     with pytest.raises(errors.InvalidArgumentError, match="found recycle"):
@@ -233,9 +233,9 @@ def test_read_only_log_sees_new_commits(tmp_path: Path) -> None:
 @pytest.mark.parametrize("recycle", [False, True])
 def test_compact_erases_small_deletions(tmp_path: Path, recycle: bool) -> None:
     with Log.open(tmp_path, recycle=recycle, compact_in_background=None) as log:
-        log.append("events", bytes(50_000))
-        log.append("private", b"confidential")
-        log.delete("private")
+        log.stream("events").append(bytes(50_000))
+        log.stream("private").append(b"confidential")
+        log.stream("private").delete()
         log.compact(min_garbage_ratio=0.5)
         assert files_containing(tmp_path, b"confidential")
         log.compact()
@@ -245,8 +245,8 @@ def test_compact_erases_small_deletions(tmp_path: Path, recycle: bool) -> None:
 @pytest.mark.parametrize(("policy", "kept"), [("retention_up_to_cursors", 1), ("retention_past_cursors", 0)])
 def test_retention_options(tmp_path: Path, policy: str, kept: int) -> None:
     with Log.open(tmp_path) as log:
-        log.advance_cursor("events", "index", log.append("events", b"a")[0])
-        log.append("events", b"b")
+        log.stream("events").cursor("index").advance(log.stream("events").append(b"a")[0])
+        log.stream("events").append(b"b")
     with Log.open(tmp_path, **{policy: {"max_age": 0.01}}) as log:  # type: ignore[arg-type]
         wait_until(lambda: len(log.streams()[0].log_offsets) == kept)
 
@@ -254,11 +254,12 @@ def test_retention_options(tmp_path: Path, policy: str, kept: int) -> None:
 @pytest.mark.parametrize("stream", [None, "events"])
 def test_read_from_a_position_never_skips_records(stream: str | None) -> None:
     with Log.ephemeral() as log:
-        log.append("events", [b"a", b"b", b"c"])
+        log.stream("events").append([b"a", b"b", b"c"])
+        source = log if stream is None else log.stream(stream)
         with pytest.raises(errors.NotCommittedError):
-            payloads(log, stream, 4)
-        log.purge("events", 2)
+            payloads(source, 4)
+        log.stream("events").purge(2)
         for start in (0, 1):
             with pytest.raises(errors.PurgedError):
-                payloads(log, stream, start)
-        assert payloads(log, stream, 2) == payloads(log, stream) == [b"c"]
+                payloads(source, start)
+        assert payloads(source, 2) == payloads(source) == [b"c"]

@@ -39,8 +39,8 @@ records = st.fixed_dictionaries(
 @given(st.lists(records, min_size=1, max_size=5))
 def test_records_round_trip(batch: list[Any]) -> None:
     with Ingest.ephemeral() as ingest:
-        ingest.submit("notes", batch)
-        for expected, record in zip(batch, ingest.read("notes"), strict=True):
+        ingest.collection("notes").append(batch)
+        for expected, record in zip(batch, ingest.collection("notes").read(), strict=True):
             assert (record.id, record.operation) == (expected["id"], expected["operation"])
             assert (record.document, record.uri) == (expected.get("document"), expected.get("uri"))
             assert record.metadata == expected.get("metadata")
@@ -51,8 +51,8 @@ def test_records_round_trip(batch: list[Any]) -> None:
 def test_metadata_types_are_preserved() -> None:
     metadata = {"bool": True, "int": 1, "float": 1.0, "sparse": SparseVector([1, 9], [0.5, 2.0], ["a", "b"])}
     with Ingest.ephemeral() as ingest:
-        ingest.submit("notes", [{"id": "a", "metadata": metadata}])
-        (record,) = ingest.read("notes")
+        ingest.collection("notes").append([{"id": "a", "metadata": metadata}])
+        (record,) = ingest.collection("notes").read()
         assert record.metadata == metadata
         assert [type(value) for value in record.metadata.values()] == [bool, int, float, SparseVector]
 
@@ -65,17 +65,17 @@ def test_numpy_scalars_and_array_likes_are_accepted() -> None:
         np.array([[1, 0], [2, 0]], dtype=np.float32)[:, 0],
     ]
     with Ingest.ephemeral() as ingest:
-        ingest.submit("notes", [{"id": "a", "embedding": vector} for vector in vectors])  # type: ignore[typeddict-item]
-        ingest.submit("notes", [{"id": "b", "metadata": {"n": np.float32(0.5), "i": np.int64(3)}}])  # type: ignore[dict-item]
-        *vector_records, scalar_record = ingest.read("notes")
+        ingest.collection("notes").append([{"id": "a", "embedding": vector} for vector in vectors])  # type: ignore[typeddict-item]
+        ingest.collection("notes").append([{"id": "b", "metadata": {"n": np.float32(0.5), "i": np.int64(3)}}])  # type: ignore[dict-item]
+        *vector_records, scalar_record = ingest.collection("notes").read()
         assert [record.embedding.tolist() for record in vector_records] == [[1.0, 2.0]] * 4
         assert scalar_record.metadata == {"n": 0.5, "i": 3}
 
 
 def test_int32_embeddings_round_trip() -> None:
     with Ingest.ephemeral() as ingest:
-        ingest.submit("notes", [{"id": "a", "embedding": [1, -(2**31)], "encoding": "int32"}])
-        (record,) = ingest.read("notes")
+        ingest.collection("notes").append([{"id": "a", "embedding": [1, -(2**31)], "encoding": "int32"}])
+        (record,) = ingest.collection("notes").read()
         assert (record.encoding, record.embedding.tolist(), record.embedding.dtype) == (
             "int32",
             [1, -(2**31)],
@@ -104,36 +104,35 @@ def test_int32_embeddings_round_trip() -> None:
 def test_invalid_record_is_rejected(record: Any, message: str) -> None:
     with Ingest.ephemeral() as ingest:
         with pytest.raises(errors.InvalidArgumentError, match=message):
-            ingest.submit("notes", [{"id": "good"}, record])
+            ingest.collection("notes").append([{"id": "good"}, record])
         assert ingest.newest_seq_id == 0
 
 
 def test_records_around_undecodable_payload_are_readable(tmp_path: Path) -> None:
     with Ingest.open(tmp_path) as ingest:
-        ingest.submit("notes", [{"id": "a"}, {"id": "b"}])
+        ingest.collection("notes").append([{"id": "a"}, {"id": "b"}])
     with stratalog.Log.open(tmp_path) as log:
-        log.append("notes", b"not a record")
+        log.stream("notes").append(b"not a record")
     with Ingest.open(tmp_path) as ingest:
-        ingest.submit("notes", [{"id": "c"}])
+        ingest.collection("notes").append([{"id": "c"}])
         seen: list[str] = []
         with pytest.raises(errors.DecodeError) as excinfo:
-            seen.extend(record.id for record in ingest.read("notes"))
+            seen.extend(record.id for record in ingest.collection("notes").read())
         assert seen == ["a", "b"]
-        assert [record.id for record in ingest.read("notes", excinfo.value.seq_id)] == ["c"]
+        assert [record.id for record in ingest.collection("notes").read(excinfo.value.seq_id)] == ["c"]
 
 
 def test_columns_round_trip() -> None:
     vectors = np.arange(6, dtype=np.float32).reshape(3, 2)
     with Ingest.ephemeral() as ingest:
-        ingest.submit_columns(
-            "notes",
+        ingest.collection("notes").append_columns(
             ["a", "b", "c"],
             embeddings=vectors,
             documents=["first", None, "third"],
             metadatas=[None, {}, {"k": 1}],
             operation="add",
         )
-        (batch,) = ingest.read_batches("notes")
+        (batch,) = ingest.collection("notes").read_batches()
         assert batch.ids == ["a", "b", "c"]
         assert batch.operations == ["add"] * 3
         assert np.array_equal(batch.embeddings, vectors)
@@ -145,8 +144,10 @@ def test_columns_round_trip() -> None:
 
 def test_missing_embedding_is_nan_row() -> None:
     with Ingest.ephemeral() as ingest:
-        ingest.submit("notes", [{"id": "a", "embedding": [1.0]}, {"id": "a", "operation": "delete"}])
-        (batch,) = ingest.read_batches("notes")
+        ingest.collection("notes").append(
+            [{"id": "a", "embedding": [1.0]}, {"id": "a", "operation": "delete"}]
+        )
+        (batch,) = ingest.collection("notes").read_batches()
         assert batch.embeddings[0, 0] == 1.0
         assert math.isnan(batch.embeddings[1, 0])
 
@@ -159,7 +160,7 @@ def test_mismatched_column_lengths_are_rejected() -> None:
             {"documents": ["one"]},
         ):
             with pytest.raises(errors.InvalidArgumentError):
-                ingest.submit_columns("notes", ["a", "b"], **columns)  # type: ignore[arg-type]
+                ingest.collection("notes").append_columns(["a", "b"], **columns)  # type: ignore[arg-type]
         assert ingest.newest_seq_id == 0
 
 
@@ -167,9 +168,9 @@ def test_submit_columns_does_not_copy_array() -> None:
     vectors = np.random.default_rng(7).random((2000, 1536), dtype=np.float32)
     ids = [str(k) for k in range(len(vectors))]
     with Ingest.ephemeral() as ingest:
-        ingest.submit_columns("warm", ids[:1], embeddings=vectors[:1])
+        ingest.collection("warm").append_columns(ids[:1], embeddings=vectors[:1])
         tracemalloc.start()
-        ingest.submit_columns("notes", ids, embeddings=vectors)
+        ingest.collection("notes").append_columns(ids, embeddings=vectors)
         _, peak = tracemalloc.get_traced_memory()
         tracemalloc.stop()
         assert peak < vectors.nbytes / 20
@@ -177,8 +178,8 @@ def test_submit_columns_does_not_copy_array() -> None:
 
 def test_embedding_view_outlives_log() -> None:
     with Ingest.ephemeral() as ingest:
-        ingest.submit("notes", [{"id": "a", "embedding": [0.5, 1.0]}])
-        (record,) = ingest.read("notes")
+        ingest.collection("notes").append([{"id": "a", "embedding": [0.5, 1.0]}])
+        (record,) = ingest.collection("notes").read()
         embedding = record.embedding
         assert not embedding.flags.owndata
         assert not embedding.flags.writeable
@@ -188,8 +189,8 @@ def test_embedding_view_outlives_log() -> None:
 
 def test_repr() -> None:
     with Ingest.ephemeral() as ingest:
-        ingest.submit("notes", [{"id": "a", "embedding": [0.5]}])
-        (batch,) = ingest.read_batches("notes")
+        ingest.collection("notes").append([{"id": "a", "embedding": [0.5]}])
+        (batch,) = ingest.collection("notes").read_batches()
         assert repr(batch) == "Records(<1 records, SeqIds 2 to 2>)"
         assert repr(batch[0]) == "LogRecord(seq_id=2, operation='upsert', id=\"a\", embedding=<1 dimensions>)"
         assert repr(ingest) == "<Ingest in memory, open>"

@@ -37,7 +37,7 @@ BUSY_DAEMONS = """if True:
         yield {"id": "a"}
 
     async def follow():
-        async for _ in ingest.follow("notes"):
+        async for _ in ingest.collection("notes").follow():
             pass
 
     async def gather(*coroutines):
@@ -54,15 +54,15 @@ BUSY_DAEMONS = """if True:
     sys.modules["slow"] = SlowFinalization()
     ingest = stratalog.connect(sys.argv[1]) if sys.argv[1:] else stratalog.Ingest.ephemeral()
     log, started = stratalog.Log.ephemeral(), threading.Semaphore(0)
-    ingest.subscribe("inline", lambda _: time.sleep(0.01), None, inline=True)
+    ingest.collection("inline").subscribe(lambda _: time.sleep(0.01), None, inline=True)
     for call in (
-        lambda: ingest.submit("notes", slow_records()),
-        lambda: ingest.submit("inline", [{"id": "a"}]),
-        lambda: ingest.submit("notes", [{"id": "a", "embedding": SlowVector()}]),
-        lambda: ingest.submit_columns("notes", ["a"], embeddings=[SlowVector()]),
+        lambda: ingest.collection("notes").append(slow_records()),
+        lambda: ingest.collection("inline").append([{"id": "a"}]),
+        lambda: ingest.collection("notes").append([{"id": "a", "embedding": SlowVector()}]),
+        lambda: ingest.collection("notes").append_columns(["a"], embeddings=[SlowVector()]),
         lambda: list(log.read(wait=True)),
         lambda: asyncio.run(gather(follow(), follow())),
-        lambda: asyncio.run(ingest.submit_async("notes", slow_records())),
+        lambda: asyncio.run(ingest.collection("notes").append_async(slow_records())),
     ):
         for ignored in ((), BaseException):
             threading.Thread(target=repeat, args=(call, ignored), daemon=True).start()
@@ -79,10 +79,10 @@ BLOCKED_CALLBACKS = """if True:
             time.sleep(0.001)
 
     ingest = stratalog.Ingest.open(sys.argv[1], durability="buffered")
-    ingest.submit_columns("notes", ["a", "b", "c"])
+    ingest.collection("notes").append_columns(["a", "b", "c"])
     bounded, polling = queue.Queue(1), threading.Event()
-    ingest.subscribe("notes", bounded.put, "queue", advance_cursor=True, max_batch_records=1).wait_for(1)
-    ingest.subscribe("notes", poll)
+    ingest.collection("notes").subscribe(bounded.put, "queue", advance_cursor=True, max_batch_records=1).wait_for(1)
+    ingest.collection("notes").subscribe(poll)
     polling.wait()
     sys.exit(7)
 """
@@ -123,15 +123,15 @@ def test_blocked_callbacks_do_not_prevent_exit(tmp_path: Path) -> None:
     result = run(BLOCKED_CALLBACKS, tmp_path)
     assert result.returncode == 7 and "stopped waiting" in result.stderr, result.stderr
     with Ingest.open(tmp_path) as ingest:
-        assert [record.id for record in ingest.read("notes", "queue")][-2:] == ["b", "c"]
+        assert [record.id for record in ingest.collection("notes").read("queue")][-2:] == ["b", "c"]
 
 
 @pytest.mark.parametrize("method", ["unsubscribe", "reset", "close"])
 def test_signal_interrupts_wait_for_callback(tmp_path: Path, method: str) -> None:
     running, release = threading.Event(), threading.Event()
     ingest = Ingest.open(tmp_path)
-    ingest.submit("notes", [{"id": "a"}])
-    subscription = ingest.subscribe("notes", lambda _: (running.set(), release.wait(600)))
+    ingest.collection("notes").append([{"id": "a"}])
+    subscription = ingest.collection("notes").subscribe(lambda _: (running.set(), release.wait(600)))
     assert running.wait(60)
     with interrupted():
         getattr(subscription if method == "unsubscribe" else ingest, method)()
@@ -144,10 +144,10 @@ def test_signal_interrupts_remote_calls_during_outage(tmp_path: Path) -> None:
     with service(tmp_path) as address:
         ingest = stratalog.connect(address, deadline=3600)
     for call in (
-        lambda: ingest.submit("notes", [{"id": "a"}]),
-        lambda: ingest.subscribe("notes", print),
-        lambda: ingest.cursors("notes"),
-        lambda: list(ingest.read("notes")),
+        lambda: ingest.collection("notes").append([{"id": "a"}]),
+        lambda: ingest.collection("notes").subscribe(print),
+        lambda: ingest.collection("notes").cursors(),
+        lambda: list(ingest.collection("notes").read()),
     ):
         with interrupted():
             call()
@@ -156,14 +156,16 @@ def test_signal_interrupts_remote_calls_during_outage(tmp_path: Path) -> None:
 
 def test_system_exit_propagates_from_inline_callback(ingest: Ingest) -> None:
     submits = {
-        "blocking": lambda: ingest.submit("blocking", [{"id": "a"}]),
-        "async": lambda: asyncio.run(ingest.submit_async("async", [{"id": "a"}])),
+        "blocking": lambda: ingest.collection("blocking").append([{"id": "a"}]),
+        "async": lambda: asyncio.run(ingest.collection("async").append_async([{"id": "a"}])),
     }
     for name, submit in submits.items():
-        with ingest.subscribe(name, lambda _: sys.exit(3), "index", inline=True, advance_cursor=True):
+        with ingest.collection(name).subscribe(
+            lambda _: sys.exit(3), "index", inline=True, advance_cursor=True
+        ):
             with pytest.raises(SystemExit, match="3"):
                 submit()
-        assert ingest.backlog(name, "index") == 1
+        assert ingest.collection(name).cursor("index").backlog() == 1
     with pytest.raises(SystemExit, match="4"):
-        ingest.subscribe("blocking", lambda _: sys.exit(4), id="backfill", inline=True)
-    ingest.subscribe("blocking", len, id="backfill")  # The failed call left no subscription.
+        ingest.collection("blocking").subscribe(lambda _: sys.exit(4), id="backfill", inline=True)
+    ingest.collection("blocking").subscribe(len, id="backfill")  # The failed call left no subscription.

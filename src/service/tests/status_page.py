@@ -81,8 +81,8 @@ def status_url(tmp_path: Path) -> Iterator[str]:
         port = server.stdout.readline().split("127.0.0.1:")[1].split(",")[0]
         address = server.stdout.readline().split("status page: ")[1].strip()
         with stratalog.connect(f"http://127.0.0.1:{port}") as ingest:
-            ingest.submit("notes", [{"id": str(k)} for k in range(RECORDS)])
-            ingest.advance_cursor("notes", "<b>indexer</b>", 234)
+            ingest.collection("notes").append([{"id": str(k)} for k in range(RECORDS)])
+            ingest.collection("notes").cursor("<b>indexer</b>").advance(234)
             yield address
         server.terminate()
         assert server.wait(20) == 0

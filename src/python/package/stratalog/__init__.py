@@ -4,22 +4,24 @@
 
 >>> import stratalog
 >>> with stratalog.Ingest.ephemeral() as ingest:
-...     seq_ids = ingest.submit("notes", [{"id": "a", "embedding": [0.5, 1.0], "document": "first"}])
-...     [record.document for record in ingest.read("notes")]
+...     notes = ingest.collection("notes")
+...     seq_ids = notes.append([{"id": "a", "embedding": [0.5, 1.0], "document": "first"}])
+...     [record.document for record in notes.read()]
 ['first']
 """
 
 from ._native import VERSION as __version__
 from ._native import LogRecord, Record, Records, restore, verify
-from .base import Cursor, Retention, StreamInfo
+from .base import Cursor, Retention, StreamCursor, StreamInfo
 from .errors import Error, PermanentError
-from .ingest import Ingest, Subscription
-from .log import Log
+from .ingest import Collection, Ingest, Subscription
+from .log import Log, Stream
 from .records import Metadata, MetadataValue, Operation, OperationRecord, SparseVector
 
 connect = Ingest.connect
 
 __all__ = [
+    "Collection",
     "Cursor",
     "Error",
     "Ingest",
@@ -34,6 +36,8 @@ __all__ = [
     "Records",
     "Retention",
     "SparseVector",
+    "Stream",
+    "StreamCursor",
     "StreamInfo",
     "Subscription",
     "__version__",

@@ -28,7 +28,7 @@ async def resolve(pending: _native.Pending | Append) -> Any:
 
 
 class Follower(AsyncIterator[_native.Records]):
-    """The iterator returned by ``Ingest.follow``.
+    """The iterator returned by ``Collection.follow``.
 
     Unlike an asynchronous generator, it can continue after a timeout, a cancellation or an error.
     """

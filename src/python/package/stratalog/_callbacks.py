@@ -17,7 +17,7 @@ logger = logging.getLogger("stratalog")
 
 P = ParamSpec("P")
 
-_ADVICE = "a callback must handle its records before it returns; use Ingest.follow in asynchronous code"
+_ADVICE = "a callback must handle its records before it returns; use Collection.follow in asynchronous code"
 
 _THREAD = local()
 

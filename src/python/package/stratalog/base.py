@@ -117,6 +117,113 @@ class Cursor(NamedTuple):
     log_offset: int
 
 
+class StreamCursor:
+    """A handle to a named cursor, which stores a consumer's position. Purges never pass it."""
+
+    def __init__(self, store: _native.Store, stream: StreamName, name: str) -> None:
+        self._store = store
+        self._stream = stream
+        self.name = name
+
+    def open(self) -> Cursor:
+        """Return the position from which a consumer must resume, creating the cursor if necessary.
+
+        :meth:`advance` then detects any later rollback. Starting from a cursor's name does the same.
+        """
+        return Cursor(*self._store.open_cursor(self._stream, self.name))
+
+    def advance(self, seq_id: int) -> Cursor:
+        """Durably move the cursor forward to ``seq_id``, creating it if necessary.
+
+        Raises:
+            CursorResetError: The cursor was rolled back or removed while it was in use. End the consumer, and
+                start again from the cursor or from :meth:`open`.
+        """
+        return Cursor(*self._store.advance_cursor(self._stream, self.name, seq_id))
+
+    def rollback(self, seq_id: int) -> Cursor:
+        """Move the cursor back to ``seq_id``, which must not precede the stream's purge point."""
+        return Cursor(*self._store.rollback_cursor(self._stream, self.name, seq_id))
+
+    def remove(self) -> bool:
+        """Remove the cursor so that it no longer blocks purging, and return whether it existed."""
+        return self._store.drop_cursor(self._stream, self.name)
+
+    def backlog(self) -> int:
+        """Return the number of records after the cursor, or in the stream if the cursor does not exist."""
+        return self._store.backlog(self._stream, self.name)
+
+
+class BaseStream:
+    """A handle to one stream or collection. Creating it writes nothing, and it keeps the log open."""
+
+    def __init__(self, store: _native.Store, name: StreamName) -> None:
+        self._store = store
+        self.name = name
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {self.name}>"
+
+    def cursor(self, name: str) -> StreamCursor:
+        """Return a handle to the cursor ``name``, which exists once it has been opened or advanced."""
+        return StreamCursor(self._store, self.name, name)
+
+    def cursors(self) -> list[Cursor]:
+        """Return the stream's cursors."""
+        return [Cursor(*cursor) for cursor in self._store.cursors(self.name)]
+
+    def set_attribute(self, key: str, value: bytes) -> None:
+        """Durably store a small value with the stream, regardless of the ``durability`` option.
+
+        Attributes never block a purge, are not inherited by forks, and are deleted with their stream. A stream
+        can have 256 of them, with keys of 1 to 255 bytes and values of up to 4,096 bytes.
+        """
+        self._store.set_attribute(self.name, key, value)
+
+    def remove_attribute(self, key: str) -> None:
+        """Durably remove an attribute, if it exists."""
+        self._store.remove_attribute(self.name, key)
+
+    def attributes(self) -> dict[str, bytes]:
+        """Return the stream's attributes by key."""
+        return self._store.attributes(self.name)
+
+    def purge(self, upto: int) -> int | None:
+        """Remove the records through SeqId ``upto``, and return the SeqId of the purge point.
+
+        Raises:
+            BlockedByCursorError: A cursor has not reached ``upto``.
+        """
+        return self._store.purge(self.name, upto)
+
+    def purge_consumed(self) -> int | None:
+        """Remove the records that every cursor has consumed, and return the SeqId of the purge point.
+
+        If there are no cursors, this removes nothing and returns ``None``.
+        """
+        return self._store.purge(self.name, None)
+
+    def delete(self) -> None:
+        """Remove the stream's records, cursors, attributes and name. Its positions are not reused."""
+        self._store.delete(self.name)
+
+    def fork(self, target: StreamName) -> None:
+        """Create the stream ``target`` with the records of this one, without copying them."""
+        self._store.fork(self.name, target)
+
+    def _append(self, batch: _native.Batch, producer: Producer | None, next_offset: int | None) -> range:
+        first, _, count = self._store.append(self.name, batch, _native_producer(producer), next_offset)
+        return range(first, first + count)
+
+    async def _append_async(
+        self, batch: _native.Batch, producer: Producer | None, next_offset: int | None
+    ) -> range:
+        pending = self._store.submit(self.name, batch, _native_producer(producer), next_offset)
+        with Append(self._store, pending) as append:
+            first, _, count = await resolve(append)
+        return range(first, first + count)
+
+
 class BaseLog:
     """An open log. It is closed by ``close``, on leaving a ``with`` block, or at interpreter exit."""
 
@@ -213,72 +320,6 @@ class BaseLog:
         # Any append that has not ended is durable, and is only running its inline callbacks.
         settle(appends, 0)
 
-    def open_cursor(self, stream: StreamName, name: str) -> Cursor:
-        """Return the position from which a consumer must resume, creating the cursor if necessary.
-
-        :meth:`advance_cursor` then detects any later rollback. Starting from a cursor's name does the same.
-        """
-        return Cursor(*self._store.open_cursor(stream, name))
-
-    def advance_cursor(self, stream: StreamName, name: str, seq_id: int) -> Cursor:
-        """Durably move a cursor forward to ``seq_id``, creating it if necessary.
-
-        Raises:
-            CursorResetError: The cursor was rolled back or removed while it was in use. End the consumer, and
-                start again from the cursor or from :meth:`open_cursor`.
-        """
-        return Cursor(*self._store.advance_cursor(stream, name, seq_id))
-
-    def rollback_cursor(self, stream: StreamName, name: str, seq_id: int) -> Cursor:
-        """Move a cursor back to ``seq_id``, which must not precede the stream's purge point."""
-        return Cursor(*self._store.rollback_cursor(stream, name, seq_id))
-
-    def drop_cursor(self, stream: StreamName, name: str) -> bool:
-        """Remove a cursor so that it no longer blocks purging, and return whether it existed."""
-        return self._store.drop_cursor(stream, name)
-
-    def cursors(self, stream: StreamName) -> list[Cursor]:
-        """Return the stream's cursors."""
-        return [Cursor(*cursor) for cursor in self._store.cursors(stream)]
-
-    def backlog(self, stream: StreamName, name: str) -> int:
-        """Return the number of records after a cursor, or in the stream if the cursor does not exist."""
-        return self._store.backlog(stream, name)
-
-    def set_attribute(self, stream: StreamName, key: str, value: bytes) -> None:
-        """Durably store a small value with a stream, regardless of the ``durability`` option.
-
-        Attributes never block a purge, are not inherited by forks, and are deleted with their stream. A stream
-        can have 256 of them, with keys of 1 to 255 bytes and values of up to 4,096 bytes.
-        """
-        self._store.set_attribute(stream, key, value)
-
-    def remove_attribute(self, stream: StreamName, key: str) -> None:
-        """Durably remove an attribute, if it exists."""
-        self._store.remove_attribute(stream, key)
-
-    def attributes(self, stream: StreamName) -> dict[str, bytes]:
-        """Return the stream's attributes by key."""
-        return self._store.attributes(stream)
-
-    def purge(self, stream: StreamName, upto: int | None = None) -> int | None:
-        """Remove records through SeqId ``upto`` and return the SeqId of the stream's purge point.
-
-        By default, this removes the records that every cursor has consumed, or none if there are no cursors.
-
-        Raises:
-            BlockedByCursorError: A cursor has not reached ``upto``.
-        """
-        return self._store.purge(stream, upto)
-
-    def delete(self, stream: StreamName) -> None:
-        """Remove a stream's records, cursors, attributes and name. Its positions are not reused."""
-        self._store.delete(stream)
-
-    def fork(self, source: StreamName, target: StreamName) -> None:
-        """Create the stream ``target`` with the records of ``source``, without copying them."""
-        self._store.fork(source, target)
-
     def streams(self) -> list[StreamInfo]:
         """List the streams or collections that have held a record and are not deleted, in order of ID."""
         return [
@@ -316,20 +357,6 @@ class BaseLog:
     def stat(self) -> dict[str, Any]:
         """Return the statistics of a local log."""
         return _native.stat(self._store)
-
-    def _append(
-        self, stream: StreamName, batch: _native.Batch, producer: Producer | None, next_offset: int | None
-    ) -> range:
-        first, _, count = self._store.append(stream, batch, _native_producer(producer), next_offset)
-        return range(first, first + count)
-
-    async def _append_async(
-        self, stream: StreamName, batch: _native.Batch, producer: Producer | None, next_offset: int | None
-    ) -> range:
-        pending = self._store.submit(stream, batch, _native_producer(producer), next_offset)
-        with Append(self._store, pending) as append:
-            first, _, count = await resolve(append)
-        return range(first, first + count)
 
 
 _OPEN_STORES: weakref.WeakValueDictionary[int, _native.Store] = weakref.WeakValueDictionary()

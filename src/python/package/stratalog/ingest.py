@@ -18,6 +18,7 @@ from ._callbacks import synchronous
 from .base import (
     _SUBSCRIPTIONS,
     BaseLog,
+    BaseStream,
     CommonOptions,
     Producer,
     StreamName,
@@ -54,7 +55,7 @@ class ClientOptions(CommonOptions, total=False):
 
 
 class Subscription:
-    """A handle returned by ``Ingest.subscribe``. As a context manager, it unsubscribes on exit."""
+    """A handle returned by ``Collection.subscribe``. As a context manager, it unsubscribes on exit."""
 
     def __init__(self, store: _native.Store, id: str) -> None:
         self._store = store
@@ -103,12 +104,167 @@ class Subscription:
         return f"<Subscription {self.id}, {self.status['state']}>"
 
 
+class Collection(BaseStream):
+    """A handle to one collection, returned by ``Ingest.collection``."""
+
+    def append(
+        self,
+        records: Iterable[OperationRecord | _native.LogRecord],
+        *,
+        producer: Producer | None = None,
+        next_offset: int | None = None,
+    ) -> range:
+        """Append records as one atomic batch and return their SeqIds.
+
+        When this returns, the records are on disk (with the default durability) and the collection's inline
+        subscriptions have been called.
+
+        Args:
+            records: The operations to store. Records that were read from a log are copied exactly.
+            producer: A producer ID and sequence number, which make it safe to retry the call.
+            next_offset: If set, the batch is written only if its first record gets this log offset.
+
+        Raises:
+            RecordError: A record is invalid. Nothing was written.
+            OffsetConflictError: ``next_offset`` did not match. Nothing was written.
+            OutcomeUnknownError: A remote log did not respond. Retry with the same ``producer``.
+        """
+        batch = _native.Batch.from_dicts(list(records))
+        return self._append(batch, producer, next_offset) if batch else range(0)
+
+    def append_columns(
+        self,
+        ids: Iterable[str],
+        *,
+        embeddings: npt.ArrayLike | None = None,
+        documents: Iterable[str | None] | None = None,
+        uris: Iterable[str | None] | None = None,
+        metadatas: Iterable[Metadata | None] | None = None,
+        operation: Operation = "upsert",
+        producer: Producer | None = None,
+        next_offset: int | None = None,
+    ) -> range:
+        """Append a batch given as columns, with the same guarantees as ``append``.
+
+        ``embeddings`` has shape ``(len(ids), dimensions)``, and the other columns have one item per ID. A
+        C-contiguous float32 array is read without copying, so it must not be modified during the call.
+        Other numeric arrays are converted to float32. Columns may also come from pandas, polars or pyarrow,
+        and a null row means that the record has no such field.
+        """
+        batch = _column_batch(operation, ids, embeddings, documents, uris, metadatas)
+        return self._append(batch, producer, next_offset) if batch else range(0)
+
+    async def append_async(
+        self,
+        records: Iterable[OperationRecord | _native.LogRecord],
+        *,
+        producer: Producer | None = None,
+        next_offset: int | None = None,
+    ) -> range:
+        """Append records without blocking the event loop.
+
+        Concurrent calls share a sync, and are written to a collection in the order in which they started. A
+        cancelled call writes its whole batch or nothing; use ``producer`` to retry it safely.
+        """
+        batch = _native.Batch.from_dicts(list(records))
+        return await self._append_async(batch, producer, next_offset) if batch else range(0)
+
+    async def append_columns_async(
+        self,
+        ids: Iterable[str],
+        *,
+        embeddings: npt.ArrayLike | None = None,
+        documents: Iterable[str | None] | None = None,
+        uris: Iterable[str | None] | None = None,
+        metadatas: Iterable[Metadata | None] | None = None,
+        operation: Operation = "upsert",
+        producer: Producer | None = None,
+        next_offset: int | None = None,
+    ) -> range:
+        """Append columns without blocking the event loop. See ``append_columns``."""
+        batch = _column_batch(operation, ids, embeddings, documents, uris, metadatas)
+        return await self._append_async(batch, producer, next_offset) if batch else range(0)
+
+    def read(self, start: int | str | None = None, end: int | None = None) -> Iterator[_native.LogRecord]:
+        """Yield existing records after ``start`` (a SeqId or cursor name), up to and including ``end``.
+
+        By default, the read begins at the oldest remaining record.
+
+        Raises:
+            PurgedError: Records after ``start`` have been purged.
+            NotCommittedError: The log ends before ``start``, for example because it lost unsynced records.
+        """
+        for batch in self.read_batches(start, end):
+            yield from batch
+
+    def read_batches(
+        self, start: int | str | None = None, end: int | None = None, *, max_batch_records: int = 1024
+    ) -> Iterator[_native.Records]:
+        """Yield the same records as ``read``, in batches that provide column access."""
+        if start is None:
+            start, _, _ = self._store.positions(self.name)
+        elif isinstance(start, str):
+            self._store.cursor(self.name, start)  # Raises if it is missing, whereas pull would create it.
+        pull = self._store.pull(self.name, start, end, max_batch_records)
+        while batch := pull.try_next():
+            yield batch
+
+    def follow(
+        self, start: int | str | None = 0, end: int | None = None, *, max_batch_records: int = 1024
+    ) -> Follower:
+        """Return an asynchronous iterator over batches of existing records and then new ones.
+
+        See ``subscribe`` for ``start``, which is resolved when the iteration begins. After a timeout, a
+        cancellation or a ``RetryError``, the same iterator continues without losing records.
+        """
+        return Follower(partial(self._store.pull_async, self.name, start, end, max_batch_records))
+
+    def subscribe(
+        self,
+        consume: Callable[[_native.Records], object],
+        start: int | str | None = 0,
+        end: int | None = None,
+        *,
+        dead_letter: Callable[[_native.LogRecord, str], object] | None = None,
+        **options: Any,
+    ) -> Subscription:
+        """Deliver the collection's records to ``consume`` in order, at least once.
+
+        If ``consume`` raises, the exception is logged and the batch is retried with backoff.
+        ``PermanentError`` stops the subscription instead. So does returning an awaitable, future or
+        generator: the cursor does not advance, and ``status["last_error"]`` gives the reason.
+
+        Args:
+            consume: A synchronous function that handles one batch.
+            start: An exclusive SeqId, a cursor name, or ``None`` for new records only.
+            end: The last SeqId to deliver.
+            dead_letter: If set, ``PermanentError`` splits the batch until a single record fails. This
+                function receives that record and the error message, and delivery continues after it.
+            **options: ``inline=True`` runs the callback before ``append`` returns. ``advance_cursor=True``
+                advances the ``start`` cursor after each successful call, and ``purge=True`` then purges
+                what all cursors have consumed. The others are ``id``,
+                ``max_batch_records``, ``max_batch_bytes``, ``max_attempts``, and ``initial_backoff`` and
+                ``max_backoff`` in seconds. ``linger`` is how many seconds a partial batch waits to fill.
+
+        Raises:
+            InvalidArgumentError: ``consume`` is a coroutine or generator function.
+            PurgedError: Records after ``start`` have been purged.
+        """
+        if dead_letter is not None:
+            options["dead_letter"] = synchronous(dead_letter)
+        subscription = self._store.subscribe(
+            self.name, synchronous(consume), {"start": start, "end": end} | options
+        )
+        _SUBSCRIPTIONS.add((self._store, subscription))
+        return Subscription(self._store, subscription)
+
+
 class Ingest(BaseLog):
     """A durable queue of operations on collections, which consumers receive in order.
 
     >>> with Ingest.ephemeral() as ingest:
-    ...     ingest.submit_columns("notes", ["a", "b"], embeddings=[[0.5, 1.0], [1.0, 0.5]])
-    ...     next(ingest.read_batches("notes")).embeddings.shape
+    ...     ingest.collection("notes").append_columns(["a", "b"], embeddings=[[0.5, 1.0], [1.0, 0.5]])
+    ...     next(ingest.collection("notes").read_batches()).embeddings.shape
     range(1, 3)
     (2, 2)
     """
@@ -128,175 +284,9 @@ class Ingest(BaseLog):
         ingest._attach(store, store.database_address() or address)
         return ingest
 
-    def submit(
-        self,
-        collection: StreamName,
-        records: Iterable[OperationRecord | _native.LogRecord],
-        *,
-        producer: Producer | None = None,
-        next_offset: int | None = None,
-    ) -> range:
-        """Submit records as one atomic batch and return their SeqIds.
-
-        When this returns, the records are on disk (with the default durability) and the collection's inline
-        subscriptions have been called.
-
-        Args:
-            collection: The collection's name or UUID.
-            records: The operations to store. Records that were read from a log are copied exactly.
-            producer: A producer ID and sequence number, which make it safe to retry the call.
-            next_offset: If set, the batch is written only if its first record gets this log offset.
-
-        Raises:
-            RecordError: A record is invalid. Nothing was written.
-            OffsetConflictError: ``next_offset`` did not match. Nothing was written.
-            OutcomeUnknownError: A remote log did not respond. Retry with the same ``producer``.
-        """
-        batch = _native.Batch.from_dicts(list(records))
-        return self._append(collection, batch, producer, next_offset) if batch else range(0)
-
-    def submit_columns(
-        self,
-        collection: StreamName,
-        ids: Iterable[str],
-        *,
-        embeddings: npt.ArrayLike | None = None,
-        documents: Iterable[str | None] | None = None,
-        uris: Iterable[str | None] | None = None,
-        metadatas: Iterable[Metadata | None] | None = None,
-        operation: Operation = "upsert",
-        producer: Producer | None = None,
-        next_offset: int | None = None,
-    ) -> range:
-        """Submit a batch given as columns, with the same guarantees as ``submit``.
-
-        ``embeddings`` has shape ``(len(ids), dimensions)``, and the other columns have one item per ID. A
-        C-contiguous float32 array is read without copying, so it must not be modified during the call.
-        Other numeric arrays are converted to float32. Columns may also come from pandas, polars or pyarrow,
-        and a null row means that the record has no such field.
-        """
-        batch = _column_batch(operation, ids, embeddings, documents, uris, metadatas)
-        return self._append(collection, batch, producer, next_offset) if batch else range(0)
-
-    async def submit_async(
-        self,
-        collection: StreamName,
-        records: Iterable[OperationRecord | _native.LogRecord],
-        *,
-        producer: Producer | None = None,
-        next_offset: int | None = None,
-    ) -> range:
-        """Submit records without blocking the event loop.
-
-        Concurrent calls share a sync, and are written to a collection in the order in which they started. A
-        cancelled call writes its whole batch or nothing; use ``producer`` to retry it safely.
-        """
-        batch = _native.Batch.from_dicts(list(records))
-        return await self._append_async(collection, batch, producer, next_offset) if batch else range(0)
-
-    async def submit_columns_async(
-        self,
-        collection: StreamName,
-        ids: Iterable[str],
-        *,
-        embeddings: npt.ArrayLike | None = None,
-        documents: Iterable[str | None] | None = None,
-        uris: Iterable[str | None] | None = None,
-        metadatas: Iterable[Metadata | None] | None = None,
-        operation: Operation = "upsert",
-        producer: Producer | None = None,
-        next_offset: int | None = None,
-    ) -> range:
-        """Submit columns without blocking the event loop. See ``submit_columns``."""
-        batch = _column_batch(operation, ids, embeddings, documents, uris, metadatas)
-        return await self._append_async(collection, batch, producer, next_offset) if batch else range(0)
-
-    def read(
-        self, collection: StreamName, start: int | str | None = None, end: int | None = None
-    ) -> Iterator[_native.LogRecord]:
-        """Yield existing records after ``start`` (a SeqId or cursor name), up to and including ``end``.
-
-        By default, the read begins at the oldest remaining record.
-
-        Raises:
-            PurgedError: Records after ``start`` have been purged.
-            NotCommittedError: The log ends before ``start``, for example because it lost unsynced records.
-        """
-        for batch in self.read_batches(collection, start, end):
-            yield from batch
-
-    def read_batches(
-        self,
-        collection: StreamName,
-        start: int | str | None = None,
-        end: int | None = None,
-        *,
-        max_batch_records: int = 1024,
-    ) -> Iterator[_native.Records]:
-        """Yield the same records as ``read``, in batches that provide column access."""
-        if start is None:
-            start, _, _ = self._store.positions(collection)
-        elif isinstance(start, str):
-            self._store.cursor(collection, start)  # Raises if it is missing, whereas pull would create it.
-        pull = self._store.pull(collection, start, end, max_batch_records)
-        while batch := pull.try_next():
-            yield batch
-
-    def follow(
-        self,
-        collection: StreamName,
-        start: int | str | None = 0,
-        end: int | None = None,
-        *,
-        max_batch_records: int = 1024,
-    ) -> Follower:
-        """Return an asynchronous iterator over batches of existing records and then new ones.
-
-        See ``subscribe`` for ``start``, which is resolved when the iteration begins. After a timeout, a
-        cancellation or a ``RetryError``, the same iterator continues without losing records.
-        """
-        return Follower(partial(self._store.pull_async, collection, start, end, max_batch_records))
-
-    def subscribe(
-        self,
-        collection: StreamName,
-        consume: Callable[[_native.Records], object],
-        start: int | str | None = 0,
-        end: int | None = None,
-        *,
-        dead_letter: Callable[[_native.LogRecord, str], object] | None = None,
-        **options: Any,
-    ) -> Subscription:
-        """Deliver the collection's records to ``consume`` in order, at least once.
-
-        If ``consume`` raises, the exception is logged and the batch is retried with backoff.
-        ``PermanentError`` stops the subscription instead. So does returning an awaitable, future or
-        generator: the cursor does not advance, and ``status["last_error"]`` gives the reason.
-
-        Args:
-            collection: The collection's name or UUID.
-            consume: A synchronous function that handles one batch.
-            start: An exclusive SeqId, a cursor name, or ``None`` for new records only.
-            end: The last SeqId to deliver.
-            dead_letter: If set, ``PermanentError`` splits the batch until a single record fails. This
-                function receives that record and the error message, and delivery continues after it.
-            **options: ``inline=True`` runs the callback before ``submit`` returns. ``advance_cursor=True``
-                advances the ``start`` cursor after each successful call, and ``purge=True`` then purges
-                what all cursors have consumed. The others are ``id``,
-                ``max_batch_records``, ``max_batch_bytes``, ``max_attempts``, and ``initial_backoff`` and
-                ``max_backoff`` in seconds. ``linger`` is how many seconds a partial batch waits to fill.
-
-        Raises:
-            InvalidArgumentError: ``consume`` is a coroutine or generator function.
-            PurgedError: Records after ``start`` have been purged.
-        """
-        if dead_letter is not None:
-            options["dead_letter"] = synchronous(dead_letter)
-        subscription = self._store.subscribe(
-            collection, synchronous(consume), {"start": start, "end": end} | options
-        )
-        _SUBSCRIPTIONS.add((self._store, subscription))
-        return Subscription(self._store, subscription)
+    def collection(self, name: StreamName) -> Collection:
+        """Return a handle to the collection with this name or UUID."""
+        return Collection(self._store, name)
 
     def reset(self) -> None:
         """Remove all collections, cursors and subscriptions. SeqIds are not reused."""

@@ -5,24 +5,16 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 from . import _native
-from .base import BaseLog, Producer, StreamName
+from .base import BaseLog, BaseStream, Producer, StreamName
 
 _READ_BATCH_RECORDS = 1024
 
 
-class Log(BaseLog):
-    """A log of byte records, grouped into streams.
-
-    >>> with Log.ephemeral() as log:
-    ...     log.append("events", [b"first", b"second"])
-    ...     [record.payload for record in log.read("events")]
-    range(1, 3)
-    [b'first', b'second']
-    """
+class Stream(BaseStream):
+    """A handle to one stream, returned by ``Log.stream``."""
 
     def append(
         self,
-        stream: StreamName,
         payloads: bytes | Iterable[bytes],
         *,
         producer: Producer | None = None,
@@ -31,44 +23,60 @@ class Log(BaseLog):
         """Append one or more records atomically and return their SeqIds.
 
         With the default durability, the records are on disk when this returns. ``producer`` and
-        ``next_offset`` work as in ``Ingest.submit``.
+        ``next_offset`` work as in ``Collection.append``.
         """
-        return self._append(stream, _batch(payloads), producer, next_offset)
+        return self._append(_batch(payloads), producer, next_offset)
 
     async def append_async(
         self,
-        stream: StreamName,
         payloads: bytes | Iterable[bytes],
         *,
         producer: Producer | None = None,
         next_offset: int | None = None,
     ) -> range:
-        """Append records without blocking the event loop. See ``Ingest.submit_async``."""
-        return await self._append_async(stream, _batch(payloads), producer, next_offset)
+        """Append records without blocking the event loop. See ``Collection.append_async``."""
+        return await self._append_async(_batch(payloads), producer, next_offset)
 
     def read(
-        self,
-        stream: StreamName | None = None,
-        start: int | None = None,
-        end: int | None = None,
-        *,
-        wait: bool | float = False,
+        self, start: int | None = None, end: int | None = None, *, wait: bool | float = False
     ) -> Iterator[_native.Record]:
         """Yield the committed records with SeqIds in ``(start, end]``.
 
-        By default, the read begins at the oldest remaining record. If ``stream`` is ``None``, all streams
-        are read, and a record shared by forks is yielded once for each stream that contains it. With
-        ``wait=True``, the iterator blocks for new records indefinitely. A number sets an idle timeout in
-        seconds.
+        By default, the read begins at the oldest remaining record. With ``wait=True``, the iterator blocks
+        for new records indefinitely. A number sets an idle timeout in seconds.
 
         Raises:
             PurgedError: Records after ``start`` have been purged.
             NotCommittedError: The log ends before ``start``, for example because it lost unsynced records.
         """
-        reader = self._store.read(stream, start, end)
-        timeout = None if wait is True else float(wait)
-        while records := reader.next(_READ_BATCH_RECORDS, timeout):
-            yield from records
+        yield from _records(self._store.read(self.name, start, end), wait)
+
+
+class Log(BaseLog):
+    """A log of byte records, grouped into streams.
+
+    >>> with Log.ephemeral() as log:
+    ...     log.stream("events").append([b"first", b"second"])
+    ...     [record.payload for record in log.stream("events").read()]
+    range(1, 3)
+    [b'first', b'second']
+    """
+
+    def stream(self, name: StreamName) -> Stream:
+        """Return a handle to the stream with this name or UUID."""
+        return Stream(self._store, name)
+
+    def read(
+        self, start: int | None = None, end: int | None = None, *, wait: bool | float = False
+    ) -> Iterator[_native.Record]:
+        """Like ``Stream.read``, for all streams. A record shared by forks is yielded for each of them."""
+        yield from _records(self._store.read(None, start, end), wait)
+
+
+def _records(reader: _native.Reader, wait: bool | float) -> Iterator[_native.Record]:
+    timeout = None if wait is True else float(wait)
+    while records := reader.next(_READ_BATCH_RECORDS, timeout):
+        yield from records
 
 
 def _batch(payloads: bytes | Iterable[bytes]) -> _native.Batch:

@@ -36,22 +36,22 @@ def test_records_survive_client_restart(tmp_path: Path) -> None:
         add(client.get_collection("notes", embedding_function=None), range(500, 510))
         assert_records(client, "notes", range(510))
         with stratalog.connect(url) as ingest:
-            assert [record.id for record in ingest.read(id)][-1] == "509"
+            assert [record.id for record in ingest.collection(id).read()][-1] == "509"
         client.delete_collection("notes")
         with stratalog.connect(url) as ingest:
-            assert list(ingest.read(id)) == []
+            assert list(ingest.collection(id).read()) == []
 
 
 def test_reset_deletes_only_own_collections(tmp_path: Path) -> None:
     with service(tmp_path / "log") as url, stratalog.connect(url) as ingest:
-        ingest.submit("others", [{"id": "a"}])
+        ingest.collection("others").append([{"id": "a"}])
         client = stratalog.chroma.client(tmp_path / "data", service=address(url))
         id = create_notes(client)
         close_all()
         client = stratalog.chroma.client(tmp_path / "data", service=address(url), allow_reset=True)
         client.reset()
-        assert list(ingest.read(id)) == []
-        assert len(list(ingest.read("others"))) == 1
+        assert list(ingest.collection(id).read()) == []
+        assert len(list(ingest.collection("others").read())) == 1
         create_notes(client)
         assert_records(client, "notes", range(10))
 
@@ -62,7 +62,7 @@ def test_directory_rejects_different_log(tmp_path: Path) -> None:
         add(client.create_collection("notes", metadata=FREQUENT_SAVES), range(500))
         close_all()
         with stratalog.connect(other_url) as ingest:  # Put this log ahead, so that only its ID is wrong.
-            ingest.submit("others", [{"id": str(k)} for k in range(9000)])
+            ingest.collection("others").append([{"id": str(k)} for k in range(9000)])
         with pytest.raises(RuntimeError, match="belongs to log"):
             stratalog.chroma.client(tmp_path / "data", service=address(other_url))
         with pytest.raises(RuntimeError, match="is kept by the log service at"):
@@ -77,7 +77,7 @@ def test_directory_rejects_different_log(tmp_path: Path) -> None:
 
 def test_rolled_back_service_is_rejected(tmp_path: Path) -> None:
     with service(tmp_path / "log") as url, stratalog.connect(url) as ingest:
-        ingest.submit("others", [{"id": "a"}])
+        ingest.collection("others").append([{"id": "a"}])
     shutil.copytree(tmp_path / "log", tmp_path / "backup")  # Unlike a snapshot, this keeps the log ID.
     with service(tmp_path / "log") as url:
         create_notes(stratalog.chroma.client(tmp_path / "data", service=address(url)))

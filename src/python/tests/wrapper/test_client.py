@@ -174,7 +174,7 @@ def test_applier_resumes_after_another_purged_past_it(server, ingest, monkeypatc
             for id in "abc":
                 busy.get_or_create_collection("main").add(id, [1, 2])
                 busy.flush()
-        assert len(list(ingest.read(WRITES))) == 1
+        assert len(list(ingest.collection(WRITES).read())) == 1
         idle.get_collection("main").add("d", [1, 2])
         assert idle.get_collection("main").count() == 4
 
@@ -195,10 +195,10 @@ def test_log_is_purged_only_after_index_is_synced(stock, tmp_path, monkeypatch):
         wait_until(lambda: len(attempts) > 1)
         with pytest.raises(RetryError, match="injected"):
             client.close(0)
-        assert sum(record.operation == "add" for record in log.read(WRITES)) == 3
+        assert sum(record.operation == "add" for record in log.collection(WRITES).read()) == 3
         monkeypatch.setattr(database, "_sync", synced.add)
         wrap(stock, log).close()
-        assert not list(log.read(WRITES))
+        assert not list(log.collection(WRITES).read())
     files = set(tmp_path.glob("chroma/*/*"))
     assert files and files <= synced
 

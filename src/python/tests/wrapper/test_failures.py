@@ -11,7 +11,7 @@ from chromadb.errors import ChromaError, InternalError, NotFoundError, RateLimit
 from stratalog.chroma import RejectedError
 from stratalog.chroma.wrapper import session, triage, validation
 from stratalog.errors import InvalidArgumentError, RetryError
-from stratalog.ingest import Ingest
+from stratalog.ingest import Collection
 
 from .conftest import kill, persistent, rebuild, wait_until, wrap
 from .workload import contents
@@ -35,9 +35,11 @@ ERRORS = [
 
 @pytest.fixture(autouse=True)
 def no_delays(monkeypatch):
-    subscribe = Ingest.subscribe
+    subscribe = Collection.subscribe
     backoff = {"initial_backoff": 0.001, "max_backoff": 0.001}
-    monkeypatch.setattr(Ingest, "subscribe", lambda *call, **options: subscribe(*call, **options | backoff))
+    monkeypatch.setattr(
+        Collection, "subscribe", lambda *call, **options: subscribe(*call, **options | backoff)
+    )
     monkeypatch.setattr(triage, "GRACE_SECONDS", 0)
 
 

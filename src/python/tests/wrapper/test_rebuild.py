@@ -223,8 +223,8 @@ def test_incomplete_history_is_refused(stock, fresh, ingest, monkeypatch):
     with wrap(stock, ingest) as client:
         client.get_collection("main").add("b", [1])
     assert_refused("no history", until=early)
-    ingest.drop_cursor(WRITES, "keep")
-    ingest.purge(WRITES)
+    ingest.collection(WRITES).cursor("keep").remove()
+    ingest.collection(WRITES).purge_consumed()
     assert_refused("purged")
     wrap(stock, ingest, resync=True).close()
     assert rebuild(fresh, ingest).collections == {"main": 2}

@@ -1,16 +1,14 @@
 //! Snapshots and restores are verified, hold every acknowledged record, and preserve permissions.
 
 use std::fs;
-use std::sync::Arc;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use stratalog::storage::DiskStorage;
-use stratalog::storage::DiskStorage;
-use testkit::wrapped::{HookedStorage, no_hook};
 use stratalog::{Durability, Error, Log, Maintenance, Options, SeqId, check};
 use testkit::unprivileged::{mode, set_mode};
+use testkit::wrapped::{HookedStorage, no_hook};
 use testkit::{assert_clean, batch, files, quiet_options, read_all, stream};
 
 const RECORDS: u64 = 40;

@@ -184,8 +184,7 @@ class Applier:
                 f"the writes after SeqId {position} were purged from {writes.name} before Chroma applied "
                 "them; restore the log from a backup, or use a new log"
             )
-        return writes.log.subscribe(
-            writes.name,
+        return writes.collection.subscribe(
             self._consume,
             start=position,
             dead_letter=self._dead_letter,

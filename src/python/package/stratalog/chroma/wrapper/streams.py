@@ -76,14 +76,15 @@ class Stream:
     def __init__(self, log: Ingest, name: str) -> None:
         self.log = log
         self.name = name
+        self.collection = log.collection(name)
         self._purge_failed = False
 
     def positions(self) -> Positions:
         return Positions(*self.log._store.positions(self.name))
 
     def append(self, records: Iterable[OperationRecord], next_offset: int | None = None) -> int:
-        """Append a non-empty batch and return its last SeqId. See ``Ingest.submit`` for ``next_offset``."""
-        return self.log.submit(self.name, records, next_offset=next_offset)[-1]
+        """Append a non-empty batch and return its last SeqId. See ``Collection.append`` for ``next_offset``."""
+        return self.collection.append(records, next_offset=next_offset)[-1]
 
     def append_in_parts(self, records: Sequence[OperationRecord]) -> int:
         """Like ``append``, but use several batches if the records exceed the log's limits for one."""
@@ -104,7 +105,7 @@ class Stream:
         if after >= last:
             return
         with suppress(PurgedError):  # It is raised again below, with advice.
-            for batch in self.log.read_batches(self.name, after, last):
+            for batch in self.collection.read_batches(after, last):
                 after = batch[-1].seq_id
                 yield batch
         if after < last:
@@ -120,22 +121,22 @@ class Stream:
             yield from batch
 
     def cursor(self, name: str) -> int | None:
-        return next((cursor.seq_id for cursor in self.log.cursors(self.name) if cursor.name == name), None)
+        return next((cursor.seq_id for cursor in self.collection.cursors() if cursor.name == name), None)
 
     def advance(self, cursor: str, seq_id: int) -> None:
         """Move a cursor to ``seq_id``, unless another client has moved it further, back or away."""
         with suppress(CursorDirectionError, CursorResetError, PurgedError):
-            self.log.advance_cursor(self.name, cursor, seq_id)
+            self.collection.cursor(cursor).advance(seq_id)
 
     def protect(self) -> None:
         """Keep retention and manual purges from removing the stream's records."""
-        self.log.open_cursor(self.name, "keep")
+        self.collection.cursor("keep").open()
 
     def purge(self, seq_id: int) -> None:
         """Purge through ``seq_id``, or as far as the cursors of other consumers allow."""
         self.advance("keep", seq_id)
         try:
-            self.log.purge(self.name)
+            self.collection.purge_consumed()
             self._purge_failed = False
         except Error as error:
             # A service requires admin rights for this. The cursor lets its retention remove the records.
