@@ -17,14 +17,15 @@ fn async_submits_preserve_order() {
     let ingest = open(&schema());
     let submit = |n: usize| {
         let (id, record) = (collection(n as u128 % 3), record(format!("{n:04}")));
-        ingest.submit_async(id, &[record], &SubmitOptions::new()).unwrap()
+        ingest.collection(id).submit(&[record]).unwrap()
     };
     let pending: Vec<_> = (0..3_000).map(submit).collect();
     for (n, pending) in pending.into_iter().enumerate() {
         assert_eq!(pending.wait().unwrap().first_log_offset, LogOffset(n as u64 / 3 + 1));
     }
     for k in 0..3 {
-        let ids = record_ids(&ingest.read_log(collection(k), LogOffset(1), 100_000, 1 << 30).unwrap());
+        let ids =
+            record_ids(&ingest.collection(collection(k)).read_page(LogOffset(1), 100_000, 1 << 30).unwrap());
         assert!(ids.len() == 1_000 && ids.is_sorted(), "missing or reordered records: {ids:?}");
     }
 }
@@ -63,7 +64,7 @@ fn exactly_one_conditional_submit_wins() {
     let handles = [open(&schema), open(&schema)];
     for offset in 1..=20 {
         let options = SubmitOptions::new().condition(Condition::NextOffset(LogOffset(offset)));
-        let submit = |ingest: &Ingest| ingest.submit_with(collection(1), &[record("a")], &options);
+        let submit = |ingest: &Ingest| ingest.collection(collection(1)).append_with(&[record("a")], &options);
         let results = thread::scope(|scope| {
             let writers = handles.each_ref().map(|ingest| scope.spawn(move || submit(ingest)));
             writers.map(|writer| writer.join().unwrap())
@@ -81,13 +82,14 @@ fn retry_through_another_handle_is_deduplicated() {
     let (first, second) = (open(&schema), open(&schema));
     for sequence in [0, 1, u64::MAX] {
         let options = SubmitOptions::new().producer(ProducerId::from_u128(7), sequence);
-        let original = first.submit_with(collection(1), &[record("a"), record("b")], &options).unwrap();
+        let original =
+            first.collection(collection(1)).append_with(&[record("a"), record("b")], &options).unwrap();
         assert_eq!(
-            second.submit_with(collection(1), &[record("a"), record("b")], &options).unwrap(),
+            second.collection(collection(1)).append_with(&[record("a"), record("b")], &options).unwrap(),
             original
         );
     }
-    assert_eq!(second.log_offsets(collection(1)).unwrap(), LogOffset(1)..LogOffset(7));
+    assert_eq!(second.collection(collection(1)).log_offsets().unwrap(), LogOffset(1)..LogOffset(7));
 }
 
 /// Opens a log whose server rejects large records as if its disk were full.
@@ -118,7 +120,7 @@ fn later_batches_fail_until_failed_batch_is_retried() {
     let submit = |sequence| {
         // A large batch is committed in its own transaction.
         let record = if sequence == 1 { large_record() } else { record("small") };
-        ingest.submit_async(collection(1), &[record], &with_sequence(sequence)).unwrap()
+        ingest.collection(collection(1)).submit_with(&[record], &with_sequence(sequence)).unwrap()
     };
     let mut pending = vec![submit(1), submit(2)];
     // This submit completes only after the first batch has failed.
@@ -135,16 +137,17 @@ fn later_batches_fail_until_failed_batch_is_retried() {
 #[test]
 fn producer_can_skip_batch_after_receiving_its_error() {
     let ingest = open_rejecting_large_records(&schema());
-    ingest.submit_with(collection(1), &[large_record()], &with_sequence(1)).unwrap_err();
-    ingest.submit_with(collection(1), &[record("c")], &with_sequence(2)).unwrap();
+    ingest.collection(collection(1)).append_with(&[large_record()], &with_sequence(1)).unwrap_err();
+    ingest.collection(collection(1)).append_with(&[record("c")], &with_sequence(2)).unwrap();
 }
 
 #[test]
 fn batch_cannot_overtake_unreceived_failure() {
     let schema = schema();
     let ingest = open_rejecting_large_records(&schema);
-    let submit =
-        |sequence| ingest.submit_async(collection(1), &[large_record()], &with_sequence(sequence)).unwrap();
+    let submit = |sequence| {
+        ingest.collection(collection(1)).submit_with(&[large_record()], &with_sequence(sequence)).unwrap()
+    };
     let [first, second] = [1, 2].map(submit);
     first.wait().unwrap_err();
     // This submit completes only after the second batch has failed too.
@@ -205,11 +208,15 @@ fn delayed_attempt_of_cancelled_batch_writes_nothing() {
         let (token, id) = (Cancellation::default(), collection(1));
         let (url, withheld) = start_proxy(token.clone());
         let ingest = options(&schema()).connect(&url).unwrap();
-        token.scope(|| ingest.submit_async(id, &[record(ABANDONED)], &submit)).unwrap().wait().unwrap_err();
+        token
+            .scope(|| ingest.collection(id).submit_with(&[record(ABANDONED)], &submit))
+            .unwrap()
+            .wait()
+            .unwrap_err();
         ingest.submit_embedding(id, &record("acknowledged")).unwrap();
 
         withheld.recv_timeout(Duration::from_secs(60)).unwrap()();
-        let records = ingest.read_log(id, LogOffset(1), 10, u64::MAX).unwrap();
+        let records = ingest.collection(id).read_page(LogOffset(1), 10, u64::MAX).unwrap();
         assert_eq!(record_ids(&records), ["acknowledged"]);
     }
 }
@@ -262,7 +269,7 @@ fn write_is_retried_after_an_error_that_ends_the_session() {
     for (severity, code) in [("PANIC", "58030"), ("FATAL", "25P03")] {
         let ingest = options(&schema()).connect(&start_failing_proxy(severity, code)).unwrap();
         ingest.submit_embedding(collection(1), &record(ABANDONED)).unwrap();
-        assert_eq!(ingest.log_offsets(collection(1)).unwrap().end, LogOffset(2));
+        assert_eq!(ingest.collection(collection(1)).log_offsets().unwrap().end, LogOffset(2));
     }
 }
 
@@ -271,7 +278,8 @@ fn repeated_batches_are_detected_as_on_a_directory() {
     let logs = [stratalog::ingest::Ingest::ephemeral().unwrap(), open(&schema())];
     for (log, is_pipelined, n) in [(&logs[0], false, 1), (&logs[1], false, 1), (&logs[1], true, 2)] {
         let submit = |ids: &str, since| {
-            log.submit_unless_repeated(collection(n), &ids.chars().map(record).collect::<Vec<_>>(), since)
+            log.admin()
+                .submit_unless_repeated(collection(n), &ids.chars().map(record).collect::<Vec<_>>(), since)
                 .unwrap()
         };
         let wait = |pending: stratalog::ingest::PendingSubmit| pending.wait().unwrap().first_log_offset.0;
@@ -284,7 +292,7 @@ fn repeated_batches_are_detected_as_on_a_directory() {
         };
         assert_eq!(offsets, [1, 2, 4, 3, 1, 5, 6, 7, 8, 3, 9]);
         assert_eq!(wait(submit("e", i64::MAX)), 10);
-        log.purge_upto(collection(n), stratalog::SeqId(9)).unwrap();
+        log.collection(collection(n)).purge(stratalog::SeqId(9)).unwrap();
         assert_eq!(wait(submit("ee", 0)), 11);
     }
 }

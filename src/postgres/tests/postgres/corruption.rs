@@ -24,7 +24,7 @@ fn corrupt_and_read(corruption: &str) -> Vec<Result<Vec<String>, String>> {
     }
     sql(&address(), &format!("update {schema}.batches set {corruption} where first_offset = 3"));
     let read = |from| {
-        let result = ingest.read_log(collection(1), LogOffset(from), 100, 1 << 20);
+        let result = ingest.collection(collection(1)).read_page(LogOffset(from), 100, 1 << 20);
         result.map(|records| record_ids(&records)).map_err(|error| {
             assert_eq!(error.kind(), ErrorKind::Repair, "{error}");
             error.to_string()
@@ -81,7 +81,7 @@ fn open_handle_detects_restore_from_older_backup() {
         ),
     );
     let submit = ingest.submit_embeddings(collection(1), &[record("new")]).map(drop);
-    let read = ingest.read_log(collection(1), LogOffset(1), 10, 1 << 20).map(drop);
+    let read = ingest.collection(collection(1)).read_page(LogOffset(1), 10, 1 << 20).map(drop);
     for result in [submit, read] {
         let error = result.unwrap_err();
         assert!(error.kind() == ErrorKind::Repair && error.to_string().contains("older copy"), "{error}");
@@ -131,7 +131,7 @@ fn bit_flip_in_data_file_never_returns_wrong_records() {
         server.control("start", 1);
         let ingest = connect();
         for from in (1..=RECORDS).step_by(7) {
-            match ingest.read_log(collection(1), LogOffset(from), 5, 1 << 20) {
+            match ingest.collection(collection(1)).read_page(LogOffset(from), 5, 1 << 20) {
                 Ok(records) => {
                     let ids: Vec<_> =
                         records.iter().map(|entry| entry.record.id().parse::<u64>().unwrap() + 1).collect();

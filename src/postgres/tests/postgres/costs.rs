@@ -61,9 +61,10 @@ fn operations_do_no_redundant_work() {
         assert!((1_199..1_199 + cost.background).contains(&count), "appends: {cost:?}");
     }
 
-    let cost = measure(&server, || assert_eq!(ingest.fork_log(NORTH, SOUTH, LogOffset(1)).unwrap().0, 1_200));
+    let cost =
+        measure(&server, || assert_eq!(ingest.collection(NORTH).fork(SOUTH, LogOffset(1)).unwrap().0, 1_200));
     assert!(cost.statements <= 10 + cost.background && cost.rows < 2_400, "fork: {cost:?}");
-    let read = |id| ingest.read_log(id, LogOffset(1), 2_000, 1 << 20).unwrap();
+    let read = |id| ingest.collection(id).read_page(LogOffset(1), 2_000, 1 << 20).unwrap();
     assert_eq!(read(SOUTH), read(NORTH));
 
     let limits = Retention::new().max_stream_bytes(1 << 30).max_log_bytes(1 << 30);
@@ -81,7 +82,7 @@ fn operations_do_no_redundant_work() {
     let cost = measure(&server, || {
         thread::scope(|scope| (0..16).for_each(|writer| drop(scope.spawn(move || push_all(writer)))));
     });
-    assert_eq!(ingest.log_offsets(id).unwrap().end, LogOffset(322));
+    assert_eq!(ingest.collection(id).log_offsets().unwrap().end, LogOffset(322));
     assert!(cost.commits <= 320 + cost.background, "pushes: {cost:?}");
     assert!(cost.statements <= 3 * 320 + cost.background, "pushes: {cost:?}");
 }

@@ -36,16 +36,19 @@ fn while_frozen<T>(server: &PrivateServer, task: impl FnOnce() -> T) -> T {
 fn check_late_writes(ingest: &Ingest, server: &PrivateServer) {
     let id = collection(1);
     let once = SubmitOptions::new().producer(ProducerId::from_u128(1), 1);
-    wait_until("a write succeeds", || ingest.submit_with(id, &[record("in time")], &once).is_ok());
+    wait_until("a write succeeds", || ingest.collection(id).append_with(&[record("in time")], &once).is_ok());
     let result = while_frozen(server, || ingest.submit_embedding(id, &record("late")));
     assert!(matches!(result, Err(Error::OutcomeUnknown { .. } | Error::Unreachable { .. })), "{result:?}");
     // This prepares the statement, so that the next call can send it to the frozen server. A successful
     // purge would start a background task, which could take the only connection.
     wait_until("a purge is rejected", || {
-        matches!(ingest.purge_upto(id, SeqId(9)), Err(Error::Log(stratalog::Error::NotCommitted { .. })))
+        matches!(
+            ingest.collection(id).purge(SeqId(9)),
+            Err(Error::Log(stratalog::Error::NotCommitted { .. }))
+        )
     });
-    while_frozen(server, || ingest.purge_upto(id, SeqId(1))).unwrap_err();
-    assert_eq!(retry(|| ingest.log_offsets(id)), LogOffset(1)..LogOffset(2));
+    while_frozen(server, || ingest.collection(id).purge(SeqId(1))).unwrap_err();
+    assert_eq!(retry(|| ingest.collection(id).log_offsets()), LogOffset(1)..LogOffset(2));
 }
 
 #[test]
@@ -84,7 +87,8 @@ fn steps_of_conditional_submit_share_one_deadline() {
         create view S.batches as select * from S.stored where S.slow() with check option";
     sql(&address(), &delays.replace('S', &schema));
     let condition = Condition::NoneWritten { ids: vec!["b".into()], since: LogOffset(0) };
-    let result =
-        ingest.submit_with(collection(1), &[record("b")], &SubmitOptions::new().condition(condition));
+    let result = ingest
+        .collection(collection(1))
+        .append_with(&[record("b")], &SubmitOptions::new().condition(condition));
     assert_ne!(result.unwrap_err().kind(), ErrorKind::InvalidArgument);
 }

@@ -56,7 +56,11 @@ fn append(log: &Ingest, id: StreamId, name: &str) -> Result<()> {
 }
 
 fn contents(log: &Ingest, id: StreamId) -> Vec<String> {
-    record_ids(&log.read_log(id, log.log_offsets(id).unwrap().start, 100, u64::MAX).unwrap())
+    record_ids(
+        &log.collection(id)
+            .read_page(log.collection(id).log_offsets().unwrap().start, 100, u64::MAX)
+            .unwrap(),
+    )
 }
 
 /// Cancels writes to `id`, which is stored in `schema`, on one handle, and follows each with a write on
@@ -74,7 +78,7 @@ fn check_cancelled_writes(schema: &str, id: StreamId, [first, second]: &[Ingest;
             let call = scope.spawn(|| token.scope(|| abandoned(first, id)));
             stall.wait();
             token.cancel();
-            first.fence();
+            first.admin().fence();
             later(second, id).unwrap();
             stall.resume();
             call.join().unwrap().unwrap_err();
@@ -112,7 +116,7 @@ fn first_attempt_does_not_follow_its_retry() {
     let stall = Stall::next(&schema, "purge_collection");
     assert_eq!(log.purge_log(NORTH).unwrap(), None);
     append(&log, NORTH, "new").unwrap();
-    log.advance_cursor(NORTH, "reader", SeqId(1)).unwrap();
+    log.collection(NORTH).cursor("reader").advance(SeqId(1)).unwrap();
     stall.resume();
     assert_eq!(contents(&log, NORTH), ["new"]);
 }
@@ -127,7 +131,7 @@ fn overtaken_writes_are_retried_if_they_are_still_wanted() {
         thread::scope(|scope| {
             let call = scope.spawn(|| write(log, NORTH));
             stall.wait();
-            log.fence();
+            log.admin().fence();
             // Unary calls reach both shards while the submit stream waits.
             (100..110).for_each(|n| log.delete_log(StreamId::from_u128(n)).unwrap());
             stall.resume();
@@ -138,7 +142,7 @@ fn overtaken_writes_are_retried_if_they_are_still_wanted() {
         overtake(log, Stall::next(&north, "append_batches"), |log, id| append(log, id, "slow"));
     }
     overtake(&client, Stall::next(&south, "begin_fork"), |log, id| {
-        log.fork_log(id, SOUTH, LogOffset(1)).map(drop)
+        log.collection(id).fork(SOUTH, LogOffset(1)).map(drop)
     });
     assert_eq!([contents(&log, NORTH), contents(&log, SOUTH)], [["slow"; 2]; 2]);
 }
@@ -153,7 +157,7 @@ fn only_abandoned_writes_leave_an_epoch_and_it_expires() {
     };
     assert_eq!(count_after_write(), "0");
     for _ in 0..2 {
-        log.fence();
+        log.admin().fence();
         assert_eq!(count_after_write(), "1");
     }
     for (days, expected) in [(29_i64, "1"), (2, "0")] {
@@ -161,7 +165,7 @@ fn only_abandoned_writes_leave_an_epoch_and_it_expires() {
             &address(),
             &format!("update {schema}.epochs set unix_micros = unix_micros - {}", days * 86_400_000_000),
         );
-        log.reclaim().unwrap();
+        log.admin().reclaim().unwrap();
         assert_eq!(sql(&address(), &format!("select count(*) from {schema}.epochs")), expected);
     }
 }

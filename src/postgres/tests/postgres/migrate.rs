@@ -12,8 +12,10 @@ use crate::support::{address, collection, open, record, schema, sql};
 
 /// Returns the log offset and ID of each record in a collection.
 fn read(ingest: &Ingest, id: StreamId) -> Vec<(u64, String)> {
-    let records =
-        ingest.read_log(id, ingest.log_offsets(id).unwrap().start, usize::MAX >> 1, 1 << 40).unwrap();
+    let records = ingest
+        .collection(id)
+        .read_page(ingest.collection(id).log_offsets().unwrap().start, usize::MAX >> 1, 1 << 40)
+        .unwrap();
     records.iter().map(|entry| (entry.log_offset.0, entry.record.id().to_owned())).collect()
 }
 
@@ -25,9 +27,9 @@ fn fill(ingest: &Ingest, records: u64) {
     }
     ingest.submit_embeddings(collection(3), &[record("a"), record("b")]).unwrap();
     let seq_id_at =
-        |id, log_offset| ingest.seq_id_at(collection(id), LogOffset(log_offset)).unwrap().unwrap();
-    ingest.advance_cursor(collection(1), "reader", seq_id_at(1, 30)).unwrap();
-    ingest.purge_upto(collection(2), seq_id_at(2, 50)).unwrap();
+        |id, log_offset| ingest.collection(collection(id)).seq_id_at(LogOffset(log_offset)).unwrap().unwrap();
+    ingest.collection(collection(1)).cursor("reader").advance(seq_id_at(1, 30)).unwrap();
+    ingest.collection(collection(2)).purge(seq_id_at(2, 50)).unwrap();
     ingest.delete_log(collection(3)).unwrap();
 }
 
@@ -39,7 +41,7 @@ fn round_trip_preserves_offsets_and_cursors() {
     let expected = [1, 2, 3].map(|n| read(&local, collection(n)));
     let (from, to) = (local.clone(), open(&schema));
     assert_eq!(migrate::run(&from, &to, &[], false, |_, _| {}).unwrap().records, 950);
-    assert_eq!(local.log_offsets(collection(1)).unwrap(), LogOffset(501)..LogOffset(501));
+    assert_eq!(local.collection(collection(1)).log_offsets().unwrap(), LogOffset(501)..LogOffset(501));
     // A second run has nothing left to migrate.
     migrate::run(&from, &to, &[], false, |_, _| {}).unwrap();
     // Log offsets are never reused, so a collection cannot return to its original log.
@@ -49,8 +51,8 @@ fn round_trip_preserves_offsets_and_cursors() {
     migrate::run(&to, &new_local, &[], true, |_, _| {}).unwrap();
     for ingest in [&to, &new_local] {
         assert_eq!([1, 2, 3].map(|n| read(ingest, collection(n))), expected);
-        assert_eq!(ingest.log_offsets(collection(3)).unwrap(), LogOffset(3)..LogOffset(3));
-        let cursors = ingest.cursors(collection(1)).unwrap();
+        assert_eq!(ingest.collection(collection(3)).log_offsets().unwrap(), LogOffset(3)..LogOffset(3));
+        let cursors = ingest.collection(collection(1)).cursors().unwrap();
         assert_eq!(
             cursors.iter().map(|cursor| (cursor.name.as_str(), cursor.log_offset.0)).collect::<Vec<_>>(),
             [("reader", 30)]
@@ -77,10 +79,10 @@ fn source_is_kept_if_the_target_purges_unconsumed_records() {
         let (from, to, id) = (Ingest::ephemeral().unwrap(), open(&schema()), collection(n));
         fill(&from, 200);
         let result = migrate::run(&from, &to, &[id], false, |_, _| {
-            to.purge_upto(id, SeqId(upto)).unwrap();
+            to.collection(id).purge(SeqId(upto)).unwrap();
         });
         assert_eq!(result.is_err_and(|error| error.to_string().contains("target purged")), loses_records);
-        assert_eq!(from.log_offsets(id).unwrap().contains(&LogOffset(upto)), loses_records);
+        assert_eq!(from.collection(id).log_offsets().unwrap().contains(&LogOffset(upto)), loses_records);
     }
 }
 

@@ -29,7 +29,10 @@ fn session_state_leaks_in_neither_direction() {
         ingest.submit_embedding(collection(1), &record(*id)).unwrap();
     }
     for (id, ingest) in &logs {
-        assert_eq!(record_ids(&ingest.read_log(collection(1), LogOffset(1), 9, 1 << 20).unwrap()), [*id]);
+        assert_eq!(
+            record_ids(&ingest.collection(collection(1)).read_page(LogOffset(1), 9, 1 << 20).unwrap()),
+            [*id]
+        );
     }
     assert_eq!(sql(&pooler.address, state), before);
 }
@@ -62,5 +65,5 @@ fn redirected_connection_does_not_write_to_another_log() {
     pooler.redirect(&other.address);
     let error = ingest.submit_embedding(collection(1), &record("a")).unwrap_err();
     assert!(error.to_string().contains("no longer holds the log"), "{error}");
-    assert_eq!(other_log.log_offsets(collection(1)).unwrap().end, LogOffset(1));
+    assert_eq!(other_log.collection(collection(1)).log_offsets().unwrap().end, LogOffset(1));
 }

@@ -111,7 +111,7 @@ fn cancelled_commit_is_not_acknowledged() {
     assert!(rx.recv_timeout(QUIET_PERIOD).is_err(), "acknowledged an unreplicated write");
     cluster.thaw_standby();
     assert_eq!(rx.recv_timeout(Duration::from_secs(20)).unwrap().unwrap(), SeqId(2));
-    assert_eq!(ingest.log_offsets(collection(1)).unwrap().end, LogOffset(3));
+    assert_eq!(ingest.collection(collection(1)).log_offsets().unwrap().end, LogOffset(3));
 }
 
 #[test]
@@ -130,7 +130,9 @@ fn deduplicated_retry_waits_for_standby() {
     let (tx, rx) = mpsc::channel();
     let submit = |ingest: Ingest| {
         let (tx, options) = (tx.clone(), options.clone());
-        thread::spawn(move || tx.send(ingest.submit_with(collection(1), &[record("a")], &options)).unwrap());
+        thread::spawn(move || {
+            tx.send(ingest.collection(collection(1)).append_with(&[record("a")], &options)).unwrap()
+        });
     };
     submit(first);
     cluster.cancel_commit("append");
@@ -196,11 +198,13 @@ fn unreplicated_record_is_invisible() {
     wait_until("the record is visible on the primary", || cluster.primary.sql(&next_offset) == "3");
     let (read_tx, count_tx, read_handle, count_handle) = (tx.clone(), tx, reader.clone(), reader.clone());
     thread::spawn(move || {
-        let records = read_handle.read_log(collection(1), LogOffset(2), 9, 1 << 20).unwrap();
+        let records = read_handle.collection(collection(1)).read_page(LogOffset(2), 9, 1 << 20).unwrap();
         read_tx.send(format!("read {}", records[0].record.id())).unwrap();
     });
     thread::spawn(move || {
-        count_tx.send(format!("counted {}", count_handle.log_offsets(collection(1)).unwrap().end)).unwrap();
+        count_tx
+            .send(format!("counted {}", count_handle.collection(collection(1)).log_offsets().unwrap().end))
+            .unwrap();
     });
     let event = rx.recv_timeout(QUIET_PERIOD);
     assert!(event.is_err(), "exposed an unreplicated record: {event:?}");
@@ -222,7 +226,7 @@ fn purge_deletes_rows_only_after_replication() {
     let rows = || cluster.primary.sql(&format!("select count(*) from {schema}.batches"));
     cluster.freeze_standby();
     let handle = ingest.clone();
-    let purge = thread::spawn(move || handle.purge_upto(collection(1), SeqId(3)));
+    let purge = thread::spawn(move || handle.collection(collection(1)).purge(SeqId(3)));
     // Make the purge's writes visible on the primary without replicating them.
     (0..3).for_each(|_| cluster.cancel_commit(""));
     thread::sleep(Duration::from_millis(500));
@@ -230,7 +234,7 @@ fn purge_deletes_rows_only_after_replication() {
     cluster.thaw_standby();
     assert_eq!(purge.join().unwrap().unwrap().seq_id, SeqId(3));
     wait_until("the purged rows are deleted", || rows() == "2");
-    assert_eq!(ingest.log_offsets(collection(1)).unwrap().start.0, 4);
+    assert_eq!(ingest.collection(collection(1)).log_offsets().unwrap().start.0, 4);
 }
 
 #[test]
@@ -271,7 +275,7 @@ fn clearing_standby_names_does_not_acknowledge_commit() {
     cluster.primary.set("synchronous_standby_names", STANDBY_NAMES);
     cluster.thaw_standby();
     assert_eq!(rx.recv_timeout(Duration::from_secs(30)).unwrap().unwrap(), SeqId(2));
-    assert_eq!(ingest.log_offsets(collection(1)).unwrap().end, LogOffset(3));
+    assert_eq!(ingest.collection(collection(1)).log_offsets().unwrap().end, LogOffset(3));
 }
 
 #[test]
@@ -360,7 +364,7 @@ fn single_node_mode_waits_for_standby_added_later() {
     drop(primary);
     promote(&directory);
     let promoted = options("log").connect(&directory.address()).unwrap();
-    assert_eq!(promoted.log_offsets(collection(1)).unwrap().end, LogOffset(3));
+    assert_eq!(promoted.collection(collection(1)).log_offsets().unwrap().end, LogOffset(3));
 }
 
 #[test]
@@ -414,8 +418,8 @@ fn check_connection_limit(cluster: &Cluster, address: &str) {
     let start_writer = |id| {
         spawn_with(&ingest, move |ingest| {
             let options = SubmitOptions::new().producer(ProducerId::from_u128(id), 1);
-            while ingest.submit_with(collection(id), &[record("a")], &options).is_err() {}
-            assert_eq!(ingest.log_offsets(collection(id)).unwrap().end, LogOffset(2));
+            while ingest.collection(collection(id)).append_with(&[record("a")], &options).is_err() {}
+            assert_eq!(ingest.collection(collection(id)).log_offsets().unwrap().end, LogOffset(2));
         })
     };
     let (writers, start) = ((1..=32).map(start_writer).collect::<Vec<_>>(), Instant::now());

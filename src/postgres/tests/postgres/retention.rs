@@ -45,7 +45,7 @@ fn concurrent_advance_never_moves_cursor_back() {
     let ingest = open(&schema);
     ingest.submit_embeddings(collection(1), &vec![record("a"); 9]).unwrap();
     let collection_lock = Transaction::begin(&format!("update {schema}.collections set name = name"));
-    let advance = thread::spawn(move || ingest.advance_cursor(collection(1), "a", SeqId(7)));
+    let advance = thread::spawn(move || ingest.collection(collection(1)).cursor("a").advance(SeqId(7)));
     collection_lock.wait_until_blocking();
     sql(&address(), &format!("insert into {schema}.cursors select id, 'a', 5, 0 from {schema}.collections"));
     let cursor_lock = Transaction::begin(&format!("update {schema}.cursors set log_offset = 9"));
@@ -68,7 +68,7 @@ fn only_fully_purged_rows_are_deleted() {
     let rows = || sql(&address(), &format!("select count(*) from {schema}.batches"));
     assert_eq!(rows(), "10");
     // The purge point falls inside the fourth row, which must be kept.
-    ingest.purge_upto(collection(1), SeqId(7)).unwrap();
+    ingest.collection(collection(1)).purge(SeqId(7)).unwrap();
     wait_until("the purged rows are deleted", || rows() == "7");
     ingest.delete_log(collection(1)).unwrap();
     wait_until("all rows are deleted", || rows() == "0");
@@ -103,14 +103,16 @@ fn size_limits_purge_the_same_records_as_a_directory() {
         let [action, id, n] = [16, 4, 30].map(|bound| rng.u64(..bound));
         let (id, limit) = (collection(id.into()), n * 10_000 + 8_000);
         let [expected, actual] = logs.each_ref().map(|log| {
-            let start = log.log_offsets(id).unwrap().start;
-            match (action, log.seq_id_at(id, start).unwrap()) {
+            let start = log.collection(id).log_offsets().unwrap().start;
+            match (action, log.collection(id).seq_id_at(start).unwrap()) {
                 (0, _) => log.apply_retention(&Retention::new().max_log_bytes(limit), None).ok(),
                 (1, _) => log.apply_retention(&Retention::new().max_stream_bytes(limit), None).ok(),
                 (2, _) => log.apply_retention(&Retention::new().max_stream_bytes(limit), Some(id)).ok(),
-                (3, Some(first)) => log.advance_cursor(id, "c", first).ok().map(|cursor| cursor.log_offset.0),
-                (4, Some(first)) => log.purge_upto(id, first).ok().map(|point| point.log_offset.0),
-                (5 | 6, _) => log.drop_cursor(id, "c").ok().map(u64::from),
+                (3, Some(first)) => {
+                    log.collection(id).cursor("c").advance(first).ok().map(|cursor| cursor.log_offset.0)
+                }
+                (4, Some(first)) => log.collection(id).purge(first).ok().map(|point| point.log_offset.0),
+                (5 | 6, _) => log.collection(id).cursor("c").remove().ok().map(u64::from),
                 _ => {
                     log.submit_embeddings(id, &vec![large_record(); 1 + n as usize % 4]).ok().map(|_| start.0)
                 }
@@ -119,7 +121,7 @@ fn size_limits_purge_the_same_records_as_a_directory() {
         assert_eq!(actual, expected, "step {step}: action {action}, limit {limit}");
     }
     for target in 4..8 {
-        logs[1].fork_log(NORTH, collection(target), LogOffset(1)).unwrap();
+        logs[1].collection(NORTH).fork(collection(target), LogOffset(1)).unwrap();
     }
     schemas.iter().for_each(|schema| assert_sizes_are_exact(schema));
 }
@@ -129,8 +131,9 @@ fn replicas_enforce_a_size_limit_without_purging_too_much() {
     let (shards, limits) = (two_shards(&[schema(), schema()]), Retention::new().max_log_bytes(105_000));
     let replicas =
         [(); 3].map(|()| options("unused").retention_up_to_cursors(limits).connect(&shards).unwrap());
-    let submit =
-        |n: usize| replicas[0].submit_async([NORTH, SOUTH][n % 2], &[large_record()], &Default::default());
+    let submit = |n: usize| {
+        replicas[0].collection([NORTH, SOUTH][n % 2]).submit_with(&[large_record()], &Default::default())
+    };
     for pending in (0..60).map(submit).collect::<Vec<_>>() {
         pending.unwrap().wait().unwrap();
     }
@@ -139,7 +142,12 @@ fn replicas_enforce_a_size_limit_without_purging_too_much() {
             scope.spawn(|| replica.apply_retention(&limits, None).unwrap());
         }
     });
-    let kept = || [NORTH, SOUTH].map(|id| replicas[0].backlog(id, "none").unwrap()).iter().sum::<u64>();
+    let kept = || {
+        [NORTH, SOUTH]
+            .map(|id| replicas[0].collection(id).cursor("none").backlog().unwrap())
+            .iter()
+            .sum::<u64>()
+    };
     assert_eq!(kept(), 10);
     submit(0).unwrap().wait().unwrap();
     wait_until("the limit is enforced in the background", || kept() == 10);
@@ -152,7 +160,7 @@ fn age_limits_stop_at_cursors_or_overrun_them() {
     for _ in 0..5 {
         ingest.submit_embedding(id, &record("a")).unwrap();
     }
-    ingest.advance_cursor(id, "slow", SeqId(2)).unwrap();
+    ingest.collection(id).cursor("slow").advance(SeqId(2)).unwrap();
     sql(
         &address(),
         &format!("update {schema}.batches set unix_micros = unix_micros - 7.2e9 where first_offset < 5"),
@@ -164,16 +172,16 @@ fn age_limits_stop_at_cursors_or_overrun_them() {
     let _enforcer = options(&schema).retention_past_cursors(limits).connect(&address()).unwrap();
     wait_until("unconsumed records expire", || rows() == "1");
 
-    assert_eq!(ingest.cursors(id).unwrap()[0].seq_id, SeqId(2));
+    assert_eq!(ingest.collection(id).cursors().unwrap()[0].seq_id, SeqId(2));
     for result in [
-        ingest.read_log(id, LogOffset(3), 1, 1).map(drop),
-        ingest.advance_cursor(id, "slow", SeqId(3)).map(drop),
-        ingest.pull(id, PullOptions::new().start(SeqId(2))).map(drop),
+        ingest.collection(id).read_page(LogOffset(3), 1, 1).map(drop),
+        ingest.collection(id).cursor("slow").advance(SeqId(3)).map(drop),
+        ingest.collection(id).pull(PullOptions::new().start(SeqId(2))).map(drop),
     ] {
         assert!(matches!(result, Err(Error::Log(LogError::Purged { past_cursor: true, .. }))), "{result:?}");
     }
-    ingest.purge_upto(id, SeqId(5)).unwrap_err();
-    ingest.advance_cursor(id, "slow", SeqId(4)).unwrap();
+    ingest.collection(id).purge(SeqId(5)).unwrap_err();
+    ingest.collection(id).cursor("slow").advance(SeqId(4)).unwrap();
     options(&schema)
         .retention_past_cursors(Retention::new().max_log_bytes(0))
         .connect(&address())

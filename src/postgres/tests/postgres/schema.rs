@@ -24,20 +24,20 @@ fn open_handle_stops_writing_when_the_version_rises() {
     let (schema, id) = (schema(), collection(1));
     let ingest = options(&schema).connect(&address()).unwrap();
     ingest.submit_embeddings(id, &[record("a"), record("b")]).unwrap();
-    ingest.advance_cursor(id, "reader", SeqId(1)).unwrap();
+    ingest.collection(id).cursor("reader").advance(SeqId(1)).unwrap();
     let monitor = connect_with_deadline(&schema, &crate::support::address(), Duration::from_secs(5));
     let before = contents(&schema);
     sql(&address(), &format!("update {schema}.shard set version = 99"));
     let results = [
         ingest.submit_embedding(id, &record("c")).map(drop),
-        ingest.advance_cursor(id, "reader", SeqId(2)).map(drop),
-        ingest.rollback_cursor(id, "reader", SeqId(0)).map(drop),
-        ingest.drop_cursor(id, "reader").map(drop),
+        ingest.collection(id).cursor("reader").advance(SeqId(2)).map(drop),
+        ingest.collection(id).cursor("reader").rollback(SeqId(0)).map(drop),
+        ingest.collection(id).cursor("reader").remove().map(drop),
         ingest.purge_log(id).map(drop),
-        ingest.fork_log(id, collection(2), LogOffset(1)).map(drop),
-        ingest.continue_log(collection(3), LogOffset(9)),
-        ingest.name_collection("name").map(drop),
-        ingest.set_attribute(id, "key", "value"),
+        ingest.collection(id).fork(collection(2), LogOffset(1)).map(drop),
+        ingest.collection(collection(3)).continue_at(LogOffset(9)),
+        ingest.admin().name_collection("name").map(drop),
+        ingest.collection(id).set_attribute("key", "value"),
         ingest.delete_log(id),
         ingest.reset(),
     ];
@@ -45,7 +45,7 @@ fn open_handle_stops_writing_when_the_version_rises() {
         let error = result.unwrap_err().to_string();
         assert!(error.contains("schema version 99"), "{error}");
     }
-    monitor.check_ready().unwrap_err();
+    monitor.admin().check_ready().unwrap_err();
     assert_eq!(contents(&schema), before);
 }
 
@@ -71,8 +71,8 @@ fn table_privileges_suffice() {
     let ((role, url), schema) = (create_role(), schema());
     let owner = open(&schema);
     owner.submit_embeddings(collection(1), &["a", "b", "c", "d"].map(record)).unwrap();
-    owner.advance_cursor(collection(1), "reader", SeqId(2)).unwrap();
-    owner.purge_upto(collection(1), SeqId(1)).unwrap();
+    owner.collection(collection(1)).cursor("reader").advance(SeqId(2)).unwrap();
+    owner.collection(collection(1)).purge(SeqId(1)).unwrap();
     let connect = || options(&schema).connect(&url);
     assert!(connect().unwrap_err().to_string().contains("grant usage"));
     let grants = format!(
@@ -81,14 +81,14 @@ fn table_privileges_suffice() {
     );
     sql(&address(), &grants);
     let ingest = connect().unwrap();
-    let id = ingest.name_collection("copy").unwrap();
-    ingest.fork_log(collection(1), id, LogOffset(2)).unwrap();
+    let id = ingest.admin().name_collection("copy").unwrap();
+    ingest.collection(collection(1)).fork(id, LogOffset(2)).unwrap();
     let seq_id = ingest.submit_embedding(id, &record("e")).unwrap();
-    ingest.advance_cursor(id, "reader", seq_id).unwrap();
+    ingest.collection(id).cursor("reader").advance(seq_id).unwrap();
     assert_eq!(ingest.apply_retention(&Retention::new().max_log_bytes(1), None).unwrap(), 4);
     ingest.status().unwrap();
     ingest.reset().unwrap();
-    ingest.reclaim().unwrap();
+    ingest.admin().reclaim().unwrap();
 }
 
 #[test]

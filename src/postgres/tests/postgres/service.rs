@@ -100,7 +100,7 @@ fn killed_service_writes_each_batch_once() {
     }
     is_stopped.store(true, Ordering::SeqCst);
     writers.into_iter().for_each(|writer| writer.join().unwrap());
-    let records = reader.read_log(collection(1), LogOffset(1), 1 << 20, 1 << 30).unwrap();
+    let records = reader.collection(collection(1)).read_page(LogOffset(1), 1 << 20, 1 << 30).unwrap();
     let ids = record_ids(&records);
     let unique: HashSet<_> = ids.iter().collect();
     let expected = 5 * acks.iter().map(|count| count.load(Ordering::SeqCst)).sum::<usize>();

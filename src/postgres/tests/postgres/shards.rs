@@ -113,17 +113,17 @@ fn detects_log_replaced_while_open() {
     let replacement = open(replaced);
     thread::scope(|scope| {
         let calls = [
-            scope.spawn(|| reader.log_offsets(collection(1)).map(drop)),
+            scope.spawn(|| reader.collection(collection(1)).log_offsets().map(drop)),
             scope.spawn(|| writer.submit_embedding(collection(2), &record("a")).map(drop)),
             scope.spawn(|| reconnected.submit_embedding(collection(3), &record("a")).map(drop)),
-            scope.spawn(|| emptied.check_ready()),
+            scope.spawn(|| emptied.admin().check_ready()),
         ];
         for call in calls {
             let error = call.join().unwrap().unwrap_err().to_string();
             assert!(error.contains("no longer holds"), "{error}");
         }
     });
-    assert!(replacement.log_offsets(collection(3)).unwrap().is_empty());
+    assert!(replacement.collection(collection(3)).log_offsets().unwrap().is_empty());
     assert!(!exists(dropped));
 }
 
@@ -147,7 +147,7 @@ fn placement_depends_on_shard_names() {
     // The order of the shards in the address does not matter.
     let ingest = open([1, 0]);
     for n in 0..20 {
-        assert_eq!(ingest.log_offsets(collection(n)).unwrap().end, LogOffset(n as u64 + 2));
+        assert_eq!(ingest.collection(collection(n)).log_offsets().unwrap().end, LogOffset(n as u64 + 2));
     }
     let backlogs = ingest.backlogs("nobody", 1).unwrap();
     assert_eq!(
@@ -163,10 +163,10 @@ fn fork_across_shards_preserves_records_and_timestamps() {
     for n in 0..5 {
         ingest.submit_embedding(collection(1), &record(format!("{n}"))).unwrap();
     }
-    let read = |id| ingest.read_log(id, LogOffset(2), 100, 1 << 20).unwrap();
+    let read = |id| ingest.collection(id).read_page(LogOffset(2), 100, 1 << 20).unwrap();
     // These targets cover both shards.
     for target in 100..110 {
-        ingest.fork_log(collection(1), collection(target), LogOffset(2)).unwrap();
+        ingest.collection(collection(1)).fork(collection(target), LogOffset(2)).unwrap();
         assert_eq!(read(collection(target)), read(collection(1)));
         ingest.submit_embedding(collection(target), &record("after")).unwrap();
         assert!(read(collection(target)).is_sorted_by_key(|entry| entry.unix_micros));
@@ -187,7 +187,7 @@ fn service_starts_and_runs_while_a_shard_is_down() {
     let daemon = Daemon::start(&ingest);
     let check_outage = |record_id| {
         daemon.push(NORTH, record_id);
-        ingest.check_ready().unwrap();
+        ingest.admin().check_ready().unwrap();
         assert_eq!(daemon.collections_to_compact(), [NORTH]);
         assert_eq!(ingest.status().unwrap().unavailable_shards, ["south"]);
     };
@@ -224,17 +224,17 @@ fn read_only_database_is_not_ready() {
     let sharded = options(&schema).deadline(Duration::from_secs(300)).connect(&shards).unwrap();
     south.set("default_transaction_read_only", "on");
     wait_until("readiness fails", || {
-        single.check_ready().is_err_and(|error| error.to_string().contains("read-only"))
+        single.admin().check_ready().is_err_and(|error| error.to_string().contains("read-only"))
     });
     wait_until("the shard is unavailable", || {
-        sharded.check_ready().unwrap();
+        sharded.admin().check_ready().unwrap();
         sharded.status().unwrap().unavailable_shards == ["south"]
     });
-    assert_eq!(sharded.log_offsets(SOUTH).unwrap().end, LogOffset(1));
+    assert_eq!(sharded.collection(SOUTH).log_offsets().unwrap().end, LogOffset(1));
     let reader = options(&schema).deadline(Duration::from_secs(300)).connect(&shards).unwrap();
-    assert_eq!(reader.log_offsets(SOUTH).unwrap().end, LogOffset(1));
+    assert_eq!(reader.collection(SOUTH).log_offsets().unwrap().end, LogOffset(1));
     south.set("default_transaction_read_only", "off");
-    wait_until("readiness recovers", || single.check_ready().is_ok());
+    wait_until("readiness recovers", || single.admin().check_ready().is_ok());
     wait_until("the shard is available", || sharded.status().unwrap().unavailable_shards.is_empty());
 }
 
@@ -260,7 +260,7 @@ fn concurrent_forks_across_shards_do_not_exhaust_the_pools() {
     thread::scope(|scope| {
         for (source, target) in [NORTH, SOUTH].into_iter().cycle().zip(100..132) {
             let ingest = &ingest;
-            scope.spawn(move || ingest.fork_log(source, collection(target), LogOffset(1)).unwrap());
+            scope.spawn(move || ingest.collection(source).fork(collection(target), LogOffset(1)).unwrap());
         }
     });
 }
@@ -276,8 +276,9 @@ fn client_uses_healthy_shards_while_one_is_down() {
 
     let subscriber = client.clone();
     let south_records = thread::spawn(move || subscribe(&subscriber, SOUTH));
-    let submit =
-        |id, n: u64| client.submit_async(id, &[record(n.to_string())], &SubmitOptions::new().fail_if_full());
+    let submit = |id, n: u64| {
+        client.collection(id).submit_with(&[record(n.to_string())], &SubmitOptions::new().fail_if_full())
+    };
     let stalled: Vec<_> = (1..).map_while(|n| submit(SOUTH, n).ok()).collect();
     assert_eq!(client.status().unwrap().unavailable_shards, ["south"]);
 
@@ -332,7 +333,7 @@ fn fork_on_an_unavailable_shard_fails_at_the_deadline() {
     options(&schema).connect(&shards).unwrap();
     let ingest = connect_with_deadline(&schema, &shards, Duration::from_secs(5));
     south.control("stop", 1);
-    let fork = thread::spawn(move || ingest.fork_log(SOUTH, collection(4), LogOffset(1)));
+    let fork = thread::spawn(move || ingest.collection(SOUTH).fork(collection(4), LogOffset(1)));
     wait_until("the fork gives up", || fork.is_finished());
     assert!(matches!(fork.join().unwrap(), Err(Error::Unreachable { .. })));
 }
@@ -343,6 +344,6 @@ fn fork_detects_records_lost_from_its_source() {
     let ingest = open(&schema);
     ingest.submit_embedding(collection(1), &record("a")).unwrap();
     sql(&address(), &format!("truncate {schema}.collections, {schema}.batches"));
-    let error = ingest.fork_log(collection(1), collection(2), LogOffset(1)).unwrap_err().to_string();
+    let error = ingest.collection(collection(1)).fork(collection(2), LogOffset(1)).unwrap_err().to_string();
     assert!(error.contains("lost acknowledged"), "{error}");
 }

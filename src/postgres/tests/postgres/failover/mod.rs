@@ -125,7 +125,7 @@ fn rolled_back_record_is_never_read() {
     let (tx, rx) = mpsc::channel();
     let handle = reader.clone();
     thread::spawn(move || {
-        tx.send(handle.read_log(collection(1), LogOffset(3), 9, 1 << 20)).unwrap();
+        tx.send(handle.collection(collection(1)).read_page(LogOffset(3), 9, 1 << 20)).unwrap();
     });
     // The reader has fetched the record and now blocks on its barrier.
     let barrier =

@@ -119,7 +119,7 @@ fn write(ingest: &Ingest, writer: u64, flags: &Flags, acks: &Mutex<(Instant, Dur
         let batch: Vec<_> = (0..BATCH_SIZE).map(|k| record(format!("{writer} {sequence} {k}"))).collect();
         let options = SubmitOptions::new().producer(ProducerId::from_u128(writer.into()), sequence);
         let appended = loop {
-            match ingest.submit_with(collection((writer % COLLECTIONS).into()), &batch, &options) {
+            match ingest.collection(collection((writer % COLLECTIONS).into())).append_with(&batch, &options) {
                 Ok(appended) => break appended,
                 Err(error) => println!("writer {writer}: {error}"),
             }
@@ -142,7 +142,7 @@ fn read_ids(ingest: &Ingest, n: u64) -> Vec<String> {
     let mut ids = Vec::new();
     loop {
         let from = LogOffset(ids.len() as u64 + 1);
-        let records = ingest.read_log(collection(n.into()), from, 10_000, 8 << 20).unwrap();
+        let records = ingest.collection(collection(n.into())).read_page(from, 10_000, 8 << 20).unwrap();
         if records.is_empty() {
             return ids;
         }
