@@ -116,8 +116,8 @@ class Round:
         with stratalog.Ingest.open(self.directory / f"columns-{dimensions}") as ingest:
 
             def submit() -> None:
-                ingest.submit_columns(
-                    "notes", ids, embeddings=vectors, documents=documents, metadatas=metadatas
+                ingest.collection("notes").append_columns(
+                    ids, embeddings=vectors, documents=documents, metadatas=metadatas
                 )
 
             submit()
@@ -158,7 +158,7 @@ class Round:
             vectors = np.random.default_rng(7).random((1000, 384), dtype=np.float32)
             ids = [f"id-{k}" for k in range(1000)]
             for _ in range(BACKFILL_RECORDS // 1000):
-                ingest.submit_columns("notes", ids, embeddings=vectors)
+                ingest.collection("notes").append_columns(ids, embeddings=vectors)
         with stratalog.Ingest.open(self.directory / "replay-columns") as ingest:
 
             def read() -> None:

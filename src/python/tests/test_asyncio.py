@@ -149,7 +149,7 @@ def test_cancelled_submit_does_not_follow_a_later_write(backend: str, deletes: b
         proxied = address.replace(f"{url.hostname}:{url.port}", f"127.0.0.1:{port}")
         with stratalog.connect(address, **options) as direct:
             async with await asyncio.to_thread(stratalog.connect, proxied, **options) as delayed:
-                submit = asyncio.create_task(delayed.submit_async("notes", [{"id": "abandoned"}]))
+                submit = asyncio.create_task(delayed.collection("notes").append_async([{"id": "abandoned"}]))
                 await is_held.wait()
                 with pytest.raises(TimeoutError):
                     async with asyncio.timeout(0):
@@ -191,7 +191,7 @@ def test_barriers_cover_submits_that_have_started(ingest: Ingest, barrier: str) 
 
 def test_follow_continues_after_timeouts(ingest: Ingest) -> None:
     async def run() -> list[str]:
-        follow, seen = ingest.collection("notes").follow(end=20, max_batch_records=1), []
+        follow, seen = ingest.collection("notes").follow(end=last, max_batch_records=1), []
         while len(seen) < 20:
             try:
                 async with asyncio.timeout(0):
@@ -202,7 +202,7 @@ def test_follow_continues_after_timeouts(ingest: Ingest) -> None:
         return seen
 
     ids = [str(k) for k in range(20)]
-    ingest.collection("notes").append_columns(ids)
+    last = ingest.collection("notes").append_columns(ids)[-1]
     assert asyncio.run(run()) == ids
 
 
@@ -233,8 +233,8 @@ def test_outage_does_not_block_the_loop(tmp_path: Path) -> None:
     async def run() -> None:
         with service(tmp_path) as address:
             ingest = stratalog.connect(address, deadline=600)
-            started, new = ingest.collection("notes").follow(), ingest.collection("notes").follow(1)
-            ingest.collection("notes").append([{"id": "a"}])
+            (first,) = ingest.collection("notes").append([{"id": "a"}])
+            started, new = ingest.collection("notes").follow(), ingest.collection("notes").follow(first)
             await anext(started)
             ingest.collection("notes").append([{"id": "b"}])
         for call in (anext(started), anext(new), ingest.collection("other").append_async([{"id": "a"}])):

@@ -83,10 +83,10 @@ def test_collections_are_isolated(ingest: Ingest) -> None:
 
 
 def test_start_is_exclusive_and_end_is_inclusive(ingest: Ingest) -> None:
-    ingest.collection("notes").append(ids("a", "b", "c", "d"))
-    assert [record.id for record in ingest.collection("notes").read(1, 3)] == ["b", "c"]
+    a, _, c, _ = ingest.collection("notes").append(ids("a", "b", "c", "d"))
+    assert [record.id for record in ingest.collection("notes").read(a, c)] == ["b", "c"]
     seen: list[str] = []
-    subscription = ingest.collection("notes").subscribe(lambda records: seen.extend(records.ids), 1, 3)
+    subscription = ingest.collection("notes").subscribe(lambda records: seen.extend(records.ids), a, c)
     wait_until(lambda: subscription.status["state"] == "ended")
     assert seen == ["b", "c"]
 

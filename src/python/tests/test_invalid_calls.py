@@ -121,7 +121,7 @@ def test_keyboard_interrupt_propagates_from_inline_callback(ingest: Ingest) -> N
 
 def test_unsubscribe_after_close_succeeds(tmp_path: Path) -> None:
     log = Ingest.open(tmp_path)
-    with log.stream("notes").subscribe(print):
+    with log.collection("notes").subscribe(print):
         log.close()
 
 

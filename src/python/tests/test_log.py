@@ -254,12 +254,12 @@ def test_retention_options(tmp_path: Path, policy: str, kept: int) -> None:
 @pytest.mark.parametrize("stream", [None, "events"])
 def test_read_from_a_position_never_skips_records(stream: str | None) -> None:
     with Log.ephemeral() as log:
-        log.stream("events").append([b"a", b"b", b"c"])
+        a, b, c = log.stream("events").append([b"a", b"b", b"c"])
         source = log if stream is None else log.stream(stream)
         with pytest.raises(errors.NotCommittedError):
-            payloads(source, 4)
-        log.stream("events").purge(2)
-        for start in (0, 1):
+            payloads(source, c + 1)
+        log.stream("events").purge(b)
+        for start in (0, a):
             with pytest.raises(errors.PurgedError):
                 payloads(source, start)
-        assert payloads(source, 2) == payloads(source) == [b"c"]
+        assert payloads(source, b) == payloads(source) == [b"c"]
