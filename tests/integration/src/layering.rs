@@ -243,7 +243,9 @@ fn exports(file: &str) -> BTreeMap<String, String> {
     let mut exports = BTreeMap::new();
     for item in code.split(';').filter_map(|item| item.split_once("pub use ")) {
         let (module, path) = item.1.trim_start_matches("crate::").split_once("::").unwrap();
-        exports.extend(first_segments(path).into_iter().map(|name| (name, module.to_owned())));
+        let names = path.split(',').filter_map(|path| path.rsplit("::").next());
+        let names = names.map(|name| name.trim_matches(|c: char| !c.is_alphanumeric()));
+        exports.extend(names.map(|name| (name.to_owned(), module.to_owned())));
     }
     exports
 }

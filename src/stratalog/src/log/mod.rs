@@ -691,7 +691,7 @@ impl Log {
     pub(crate) fn snapshot_source(&self) -> Result<SnapshotSource<'_>> {
         self.check_open()?;
         let Engine { store, appender, source, origin, .. } = &*self.engine;
-        Ok(SnapshotSource { store, appender, records: source, id: self.id(), origin: *origin })
+        Ok(SnapshotSource { store, appender, records: source, origin: *origin })
     }
 
     /// Returns the last batch of every producer, including batches in flight.

@@ -1,5 +1,4 @@
-//! Purging and deleting streams. This hides records; [reclamation](crate::log::maintenance::reclaim) then frees the segments without live
-//! records.
+//! Purging and deleting streams. This hides records, and then frees the segments without live records.
 
 use std::sync::Arc;
 
@@ -8,8 +7,7 @@ use crate::format::control::{Control, Point};
 use crate::ids::{SeqId, StreamId};
 use crate::log::files::SegmentStore;
 use crate::log::maintenance::compaction::Compactor;
-use crate::log::metadata::Metadata;
-use crate::log::metadata::PurgePoint;
+use crate::log::metadata::{Metadata, PurgePoint};
 use crate::log::read::lookup::{log_offset_at, purge_record};
 use crate::log::read::source::RecordSource;
 use crate::log::write::group_commit::Appender;

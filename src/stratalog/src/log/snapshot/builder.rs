@@ -128,7 +128,7 @@ impl<'a> SnapshotBuilder<'a> {
         let bytes = target::size(target).map_err(target_error)?;
         let origin = OriginFile {
             // A follower that was opened on an empty log only learns the ID during the copy.
-            source: self.log.id.unwrap_or_default(),
+            source: self.log.id().unwrap_or_default(),
             copy_id: LogId::default(),
             last_seq: next_seq - 1,
             unix_micros: self.transfer.source.unix_micros(),

@@ -35,9 +35,15 @@ pub(crate) struct SnapshotSource<'a> {
     pub(crate) store: &'a SegmentStore,
     pub(crate) appender: &'a Appender,
     pub(crate) records: &'a RecordSource,
-    pub(crate) id: Option<LogId>,
     /// Set if the log was itself created as a snapshot.
     pub(crate) origin: Option<OriginFile>,
+}
+
+impl SnapshotSource<'_> {
+    /// Returns the log's ID. A read-only log that was empty when it was opened learns it later.
+    pub(crate) fn id(&self) -> Option<LogId> {
+        self.origin.map_or_else(|| self.store.context.known_log_id(), |origin| origin.log_id())
+    }
 }
 
 /// A summary of a completed snapshot.

@@ -262,7 +262,7 @@ fn invalid_destination(storage: &dyn Storage, expected: &'static str, found: Str
 
 /// Returns the reason why a snapshot must not be replaced, if it may have records that `log` lacks.
 fn replacement_conflict(log: SnapshotSource<'_>, last_seq: u64, existing: &OriginFile) -> Option<String> {
-    let id = log.id.unwrap_or_default();
+    let id = log.id().unwrap_or_default();
     let is_prefix_of = |id, upto| existing.source == id && existing.last_seq <= upto;
     let covered = is_prefix_of(id, last_seq)
         || log.origin.is_some_and(|origin| is_prefix_of(origin.source, origin.last_seq));
