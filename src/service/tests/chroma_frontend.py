@@ -39,9 +39,9 @@ from google.protobuf.message_factory import GetMessageClass
 from grpc_tools import protoc
 
 ROOT = Path(__file__).resolve().parents[3]
-TIMEOUT = 120
-MAX_BACKLOG = 200
 FULL_SIZE = "FULL_SIZE" in os.environ
+TIMEOUT = 600 if FULL_SIZE else 120
+MAX_BACKLOG = 200
 ADD, UPDATE, UPSERT, DELETE = range(4)
 TENANT, DATABASE, DATABASE_ID = "default_tenant", "default_database", str(uuid.uuid4())
 

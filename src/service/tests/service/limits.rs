@@ -447,6 +447,36 @@ async fn idle_reader_gives_way_to_waiting_ones() {
 }
 
 #[tokio::test]
+async fn connection_that_keeps_reading_is_not_stalled() {
+    let service = TestServer::with_config(small_budget(600)).await;
+    let (pull, mut client) = (fill(&service.ingest, 2), service.ingest_client().await);
+    let id = StreamId::from_u128(2);
+    service.ingest.submit_embedding(id, &document(3 * MIB - 1_000)).unwrap();
+    let read =
+        |id: StreamId| v1::ReadRequest { collection: id.to_string(), max_records: 1, ..Default::default() };
+    // This page exceeds the stream's flow control window, so it keeps its memory.
+    let mut pages = client.subscribe(read(id)).await.unwrap().into_inner();
+    let status = service.status_address.unwrap();
+    let is_reserved = move || metric(status, "reserved_memory_bytes") > Some(5 * MIB as u64 / 2);
+    spawn_blocking(move || testkit::wait_until("the page is being sent", is_reserved)).await.unwrap();
+    let mut other = RawClient::connect(service.address).await;
+    let waiting = other.start(PULL, pull.clone(), pull.len()).await;
+    // The grace period is 100 seconds.
+    for _ in 0..5 {
+        for _ in 0..20 {
+            client.read(read(LARGE)).await.unwrap();
+        }
+        other.call(HEALTH, Bytes::new()).await.unwrap();
+        advance_clock(Duration::from_secs(40)).await;
+    }
+    assert_eq!(pages.message().await.unwrap().unwrap().records.len(), 1);
+    other.headers(waiting).await.unwrap();
+    other.connection.abort();
+    drop((client, pages));
+    service.shutdown().await;
+}
+
+#[tokio::test]
 async fn shutdown_refuses_waiting_requests() {
     let service = TestServer::with_config(small_budget(3_600)).await;
     let mut client = RawClient::connect(service.address).await;
