@@ -163,7 +163,8 @@ class Round:
 
             def read() -> None:
                 count = sum(
-                    len(batch.ids) and len(batch.embeddings) for batch in ingest.read_batches("notes")
+                    len(batch.ids) and len(batch.embeddings)
+                    for batch in ingest.collection("notes").read_batches()
                 )
                 assert count == BACKFILL_RECORDS
 

@@ -265,7 +265,7 @@ class Ingest(BaseLog):
     >>> with Ingest.ephemeral() as ingest:
     ...     ingest.collection("notes").append_columns(["a", "b"], embeddings=[[0.5, 1.0], [1.0, 0.5]])
     ...     next(ingest.collection("notes").read_batches()).embeddings.shape
-    range(1, 3)
+    range(2, 4)
     (2, 2)
     """
 

@@ -58,7 +58,7 @@ class Log(BaseLog):
     >>> with Log.ephemeral() as log:
     ...     log.stream("events").append([b"first", b"second"])
     ...     [record.payload for record in log.stream("events").read()]
-    range(1, 3)
+    range(2, 4)
     [b'first', b'second']
     """
 
