@@ -97,7 +97,9 @@ class Workers:
             self.pool.Add(file)
         self.collections: dict[str, dict[str, Any]] = {}
         self.compacted: dict[str, dict[str, Any]] = {}
-        self.server = grpc.server(ThreadPoolExecutor(4))
+        # By default, gRPC cancels a call that a busy interpreter does not accept within 30 seconds.
+        options = [("grpc.server_max_unrequested_time_in_server", TIMEOUT)]
+        self.server = grpc.server(ThreadPoolExecutor(4), options=options)
         for name in ["chroma.SysDB", "chroma.QueryExecutor"]:
             methods = {
                 method.name: self.handler(method) for method in self.pool.FindServiceByName(name).methods
