@@ -1,7 +1,7 @@
 //! Passes messages between the server's middleware and the handlers without tonic's codec.
 //!
-//! That codec copies each message into a buffer that never shrinks, so an idle stream would keep the memory of
-//! its largest message. It also cannot send a message before all of it has been encoded.
+//! That codec copies each message into a buffer that never shrinks, so an idle stream would keep the memory
+//! of its largest message. It also cannot send a message before all of it has been encoded.
 
 use std::marker::PhantomData;
 use std::pin::Pin;

@@ -119,7 +119,7 @@ impl Peers {
     pub(super) fn close_stalled(&self) {
         let is_expired = |since: Instant| since.elapsed() >= self.state.config.limits.client_timeout();
         let is_needed = |since| self.state.budget.is_needed(since);
-        // Responses wait for each other on a connection, which is not the client's fault while it keeps reading.
+        // Responses wait for each other on a connection, which is not the client's fault while it reads.
         let is_stalled = |activity: &Activity| {
             activity.unsent.values().any(|unsent| {
                 is_needed(unsent.since.max(activity.progressed))

@@ -182,7 +182,8 @@ async fn before_timeout<T>(call: &Call, read: impl Future<Output = Result<T, Sta
         biased;
         result = read => result,
         () = call.budget().stalled() => {
-            Err(with_backoff(Status::deadline_exceeded("timed out waiting for the rest of the request"), "timeout"))
+            let status = Status::deadline_exceeded("timed out waiting for the rest of the request");
+            Err(with_backoff(status, "timeout"))
         }
     }
 }
