@@ -36,7 +36,7 @@ impl Admin<'_> {
     ///
     /// # Errors
     ///
-    /// Fails if the log is closed, read-only or poisoned, or if the [volume is full](Error::is_volume_full).
+    /// Fails if the log is closed, read-only or poisoned, or if the [volume is full](crate::Error::is_volume_full).
     pub fn check_writable(&self) -> Result<()> {
         self.0.check_writable()
     }

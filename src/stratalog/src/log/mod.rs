@@ -42,6 +42,8 @@ use std::path::Path;
 use std::sync::{Arc, OnceLock, Weak};
 
 use crate::batch::Batch;
+#[cfg(doc)]
+use crate::error::Error;
 use crate::error::Result;
 use crate::ids::{LogId, LogOffset, ProducerId, SeqId, StreamId};
 use crate::log::control::{attributes, fork, producers};
