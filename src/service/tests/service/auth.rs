@@ -130,7 +130,7 @@ async fn every_method_enforces_its_role() {
     .await;
     let (main, chroma) = (channel(service.address), channel(service.chroma_address.unwrap()));
     let reads = ["Get", "Inspect", "List", "Locate", "Pull", "Read", "Scout", "Subscribe", "Verify", "Watch"];
-    let writes = ["Cursor", "Fork", "Name", "Push", "Submit"];
+    let writes = ["Attribute", "Cursor", "Fork", "Name", "Push", "Submit"];
     for path in methods() {
         let is_any = |names: &[&str]| names.iter().any(|name| path.contains(name));
         let code = async |channel, token| {

@@ -4,7 +4,7 @@
 //! `SEQUENCES` sets the number of sequences, and `SEED` the seed of the first. Odd seeds use two shards.
 //!
 //! SeqIds, timestamps and the wording of errors are not compared. Neither are `Snapshot`, which PostgreSQL
-//! does not support, the report of `Compact`, and size limits, which count each backend's own overhead.
+//! does not support, the report of `Compact`, and sizes, which count each backend's own overhead.
 
 use std::collections::BTreeSet;
 use std::fmt::Debug;
@@ -61,7 +61,8 @@ async fn find_differences(seed: u64) -> Vec<String> {
         if deck.is_empty() {
             deck.extend(methods(CHROMA_PROTO).chain(methods(INGEST_PROTO)).chain(FREQUENT.repeat(4)));
             deck.retain(|method| {
-                *method != "Snapshot" && (*method != "Reset" || step > CALLS_PER_SEQUENCE / 2)
+                !["Snapshot", "GetSizes"].contains(method)
+                    && (*method != "Reset" || step > CALLS_PER_SEQUENCE / 2)
             });
             rng.shuffle(&mut deck);
         }
@@ -440,13 +441,6 @@ impl<'a> Call<'a> {
             }
             "GetCursor" => {
                 reply!(self.ingest.get_cursor(GetCursorRequest { collection, name: self.cursor() }))
-            }
-            "GetSizes" => {
-                // The sizes include each backend's own overhead.
-                let sizes = send!(self.ingest.get_sizes(GetSizesRequest {})).bytes.into_iter();
-                let mut ids: Vec<_> = sizes.filter(|(_, bytes)| *bytes > 0).map(|(id, _)| id).collect();
-                ids.sort_unstable();
-                describe(ids)
             }
             "GetAttributes" => reply!(self.ingest.get_attributes(GetAttributesRequest { collection })),
             "SetAttribute" => {

@@ -1,9 +1,10 @@
 //! Tests for the durability of attributes. The conformance suite covers their behavior on every backend.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use stratalog::storage::{MemoryStorage, SimulatedStorage, Survives};
-use stratalog::{CompactOptions, Durability, Error, Log, StreamId};
+use stratalog::storage::{Access, MemoryStorage, SimulatedStorage, Storage, Survives};
+use stratalog::{CompactOptions, Durability, Error, Log, StreamId, check};
 use testkit::{assert_clean, fill, manual_options, open, open_follower, read_all, run_threads, stream};
 
 fn vote(log: &Log) -> Option<Vec<u8>> {
@@ -74,6 +75,24 @@ fn attributes_outlive_their_control_records() {
     for (name, bytes) in testkit::files(&path) {
         assert!(!String::from_utf8_lossy(&bytes).contains("a deleted"), "{name}");
     }
+}
+
+#[test]
+fn repair_keeps_intact_attributes_and_reports_a_lost_change() {
+    let (original, segment) = (MemoryStorage::new(), "00000000000000000001.segment");
+    let log = open(&manual_options(), &original);
+    for (key, value) in [("vote", "first"), ("vote", "corrupted"), ("later", "kept")] {
+        log.stream(stream(1)).set_attribute(key, value).unwrap();
+    }
+    let storage = original.copy().unwrap();
+    let position = testkit::read_file(&storage, segment).windows(9).position(|bytes| bytes == b"corrupted");
+    storage.open(segment, Access::Write).unwrap().write_at(b"C", position.unwrap() as u64).unwrap();
+    assert!(!check::verify(&storage, &mut |_| {}).unwrap().is_clean());
+
+    let actions = check::repair(Arc::new(storage.clone())).unwrap().actions;
+    assert!(actions.iter().any(|action| action.description.contains("attribute change")), "{actions:?}");
+    let attributes = open(&manual_options(), &storage).stream(stream(1)).attributes();
+    assert_eq!(attributes, [("later".into(), "kept".into()), ("vote".into(), "first".into())].into());
 }
 
 #[test]
