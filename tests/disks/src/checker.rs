@@ -255,7 +255,7 @@ fn check_order(records: &BTreeMap<u64, StoredRecord>, purged: &HashMap<u128, u64
 /// Appends a batch, checks that it reuses no acknowledged SeqId, and returns its last SeqId.
 fn append(log: &Log, expected: &Expected, report: &mut Report) -> u64 {
     let batch = BatchId { producer: PROBE_PRODUCER, number: 1 };
-    match log.stream(StreamId::from_u128(PROBE_STREAM)).append(&payload::batch(batch, 2)) {
+    match log.stream(StreamId::from_u128(PROBE_STREAM)).append(payload::batch(batch, 2)) {
         Ok(appended) => {
             let last_acked = expected.acknowledged.last_key_value().map_or(0, |(first, acknowledged)| {
                 let count = expected.submitted.get(&acknowledged.batch).map_or(1, |(count, _)| *count);

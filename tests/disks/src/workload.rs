@@ -216,7 +216,7 @@ impl Workload {
         for number in 0..3 {
             let batch = BatchId { producer: self.options.session * 1000 + 998, number };
             self.history.write(&Message::Append { batch, count: 1, stream: 1 })?;
-            match self.log.stream(StreamId::from_u128(1)).append(&payload::batch(batch, 1)) {
+            match self.log.stream(StreamId::from_u128(1)).append(payload::batch(batch, 1)) {
                 Ok(appended) => self.record_append(batch, Ok(appended), poisoned)?,
                 Err(error) => self.history.write(&Message::from(&error))?,
             }

@@ -98,8 +98,8 @@ impl Handle {
             append_options = append_options.producer(producer, sequence);
         }
         let appended = match self {
-            Handle::Log(log) => log.stream(id).append_with(&codec.batch(ids), &append_options)?,
-            Handle::Hub(hub, _) => hub.log().stream(id).append_with(&codec.batch(ids), &append_options)?,
+            Handle::Log(log) => log.stream(id).append_with(codec.batch(ids), &append_options)?,
+            Handle::Hub(hub, _) => hub.log().stream(id).append_with(codec.batch(ids), &append_options)?,
             Handle::Ingest(ingest) => {
                 let mut options = SubmitOptions::new();
                 if let Some((producer, sequence)) = conditions.producer {

@@ -158,7 +158,7 @@ pub fn batch(first: u64, count: u64, len: usize) -> Batch {
 
 /// Appends `count` 4 kB records, about 15 per small segment, and returns the last SeqId.
 pub fn fill(log: &Log, stream: StreamId, count: u64) -> SeqId {
-    (0..count).fold(SeqId(0), |_, n| log.stream(stream).append(&batch(n, 1, 4_000)).unwrap().first_seq_id)
+    (0..count).fold(SeqId(0), |_, n| log.stream(stream).append(batch(n, 1, 4_000)).unwrap().first_seq_id)
 }
 
 /// Returns options with 64 KiB segments and frequent checkpoints.

@@ -20,7 +20,7 @@ pub fn fill(directory: &Path, segments: u64, record: impl Fn(u64) -> (StreamId, 
     for n in 1..=segments {
         let (stream, payload) = record(n);
         assert!(payload.len() > 32 << 10);
-        log.stream(stream).append(&Batch::one(&payload)).unwrap();
+        log.stream(stream).append(Batch::one(&payload)).unwrap();
         if n == segments - 10 {
             log.sync().unwrap();
         }

@@ -66,7 +66,7 @@ fn tail_does_not_leak_descriptors() {
     let dir = tmp.path().display();
     let log =
         Options::new().segment_bytes(64 << 10).durability(Durability::Buffered).open(tmp.path()).unwrap();
-    log.stream(DENSE).append(&Batch::one(&record(0))).unwrap();
+    log.stream(DENSE).append(Batch::one(&record(0))).unwrap();
     let line = format!("tail --dir {dir} --follow --fields id");
     let mut command = limited("ulimit -n 64; ulimit -v 262144", &line);
     let mut tail = command.stdout(Stdio::piped()).spawn().unwrap();
@@ -78,7 +78,7 @@ fn tail_does_not_leak_descriptors() {
         if n == 100 {
             baseline = fd_count();
         }
-        log.stream(DENSE).append(&Batch::one(&record(n + 1))).unwrap();
+        log.stream(DENSE).append(Batch::one(&record(n + 1))).unwrap();
     }
     // Allow for descriptors that are open only briefly.
     assert!(fd_count() <= baseline + 2, "{baseline} descriptors, and {} after 100 more segments", fd_count());

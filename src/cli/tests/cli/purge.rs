@@ -48,7 +48,7 @@ fn only_read_only_commands_run_alongside_writer() {
     let stream = log.cursors()[0].stream;
     log.stream(stream).cursor("c").advance(stratalog::SeqId(6)).unwrap();
     for _ in 0..3 {
-        log.stream(stream).append(&stratalog::Batch::one(b"x")).unwrap();
+        log.stream(stream).append(stratalog::Batch::one(b"x")).unwrap();
     }
     eventually("the last commit becomes visible", || cursor(&dir, "c") == (6, 2, 31));
     for change in ["--advance c --to 9", "--rollback c --to 3", "--drop c"] {

@@ -87,7 +87,7 @@ fn closed_pipe_is_not_an_error() {
 fn undecodable_payload_requires_raw() {
     let tmp = TestDir::new();
     let log = stratalog::Log::open(tmp.path("log")).unwrap();
-    log.stream(stratalog::StreamId::from_u128(5)).append(&stratalog::Batch::one(b"\x00hello\xff")).unwrap();
+    log.stream(stratalog::StreamId::from_u128(5)).append(stratalog::Batch::one(b"\x00hello\xff")).unwrap();
     log.close().unwrap();
     let dir = tmp.arg("log");
     let stderr = run(&format!("cat --dir {dir}")).failure(1);
@@ -208,7 +208,7 @@ fn output_uses_collection_names() {
     }
     // Unnamed streams are shown by UUID.
     let log = stratalog::Log::open(tmp.path("other")).unwrap();
-    log.stream(stratalog::StreamId::named("b")).append(&stratalog::Batch::one(b"x")).unwrap();
+    log.stream(stratalog::StreamId::named("b")).append(stratalog::Batch::one(b"x")).unwrap();
     log.close().unwrap();
     let uuid = stratalog::StreamId::named("b").to_string();
     let other = tmp.arg("other");

@@ -234,9 +234,7 @@ fn resume_ignores_records_from_other_writers() {
     run(&format!("ingest {file} --dir {dir} --batch 5")).failure(3);
     {
         let log = stratalog::Log::open(tmp.path("log")).unwrap();
-        log.stream(stratalog::StreamId::from_u128(5))
-            .append(&stratalog::Batch::one(b"other writer"))
-            .unwrap();
+        log.stream(stratalog::StreamId::from_u128(5)).append(stratalog::Batch::one(b"other writer")).unwrap();
         log.close().unwrap();
     }
     tmp.file("input", &numbered(0..30));

@@ -15,7 +15,7 @@ fn small_segments() -> Options {
 
 fn fill(log: &Log, count: u64) {
     for n in 0..count {
-        log.stream(StreamId::from_u128(1)).append(&Batch::one(&[n as u8; 3_100])).unwrap();
+        log.stream(StreamId::from_u128(1)).append(Batch::one(&[n as u8; 3_100])).unwrap();
     }
 }
 
@@ -244,7 +244,7 @@ fn killed_snapshot_and_restore_are_atomic() {
     let source = dir.path().join("log");
     let log = Options::new().segment_bytes(64 << 10).open(&source).unwrap();
     let batch = |n: u64| Batch::one(&n.to_le_bytes().repeat(250));
-    let submit = |n| log.stream(StreamId::from_u128(1)).submit(&batch(n)).unwrap();
+    let submit = |n| log.stream(StreamId::from_u128(1)).submit(batch(n)).unwrap();
     for pending in (0..1_000).map(submit).collect::<Vec<_>>() {
         pending.wait().unwrap();
     }

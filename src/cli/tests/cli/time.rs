@@ -23,7 +23,7 @@ fn hour_long_log(tmp: &TestDir, noon: i64) -> String {
     for n in 1..=60 {
         clock.hooks.set(noon + n * MINUTE);
         let stream = StreamId::named(if n % 3 == 0 { "b" } else { "a" });
-        log.stream(stream).append(&Batch::one(&[7; 6_000])).unwrap();
+        log.stream(stream).append(Batch::one(&[7; 6_000])).unwrap();
     }
     log.close().unwrap();
     tmp.arg("log")

@@ -163,7 +163,7 @@ async fn continue_cannot_exhaust_seq_ids() {
         );
     }
     for next in EXTREMES {
-        let error = service.ingest.collection(&new_id()).continue_at(LogOffset(next)).unwrap_err();
+        let error = service.ingest.collection(new_id()).continue_at(LogOffset(next)).unwrap_err();
         assert_eq!(error.kind(), ErrorKind::InvalidArgument, "{error}");
     }
     assert_eq!(service.ingest.status().unwrap().newest_seq_id.0, 0);

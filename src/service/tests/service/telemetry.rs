@@ -88,7 +88,7 @@ async fn metrics_follow_subscriptions_purges_and_deletions() {
     for id in &ids {
         let seq_ids = service.ingest.submit_embeddings(*id, &vec![OperationRecord::delete("a"); 3]).unwrap();
         service.ingest.collection(*id).cursor("indexer").advance(seq_ids[0]).unwrap();
-        service.ingest.collection(*id).cursor(&format!("only {id}")).advance(seq_ids[1]).unwrap();
+        service.ingest.collection(*id).cursor(format!("only {id}")).advance(seq_ids[1]).unwrap();
     }
     let subscribe =
         |n: usize| client.subscribe(ids[n % 3], SubscribeOptions::new(), Box::new(|_| Ok(()))).unwrap();

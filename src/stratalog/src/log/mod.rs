@@ -73,9 +73,9 @@ pub use write::{AppendOptions, Appended, PendingAppend};
 
 /// A handle to an open write-ahead log.
 ///
-/// A log stores records in streams, which are appended to and read through [`stream`](Log::stream). Any number
-/// of threads can do so concurrently, but only one process at a time can open a directory for writing. See
-/// the [crate documentation](crate) for a tutorial.
+/// A log stores records in streams, which are appended to and read through [`stream`](Log::stream). Any
+/// number of threads can do so concurrently, but only one process at a time can open a directory for writing.
+/// See the [crate documentation](crate) for a tutorial.
 ///
 /// Cloning a `Log` is cheap and returns another handle to the same log. The log closes when the last handle
 /// is dropped, including those of its streams, cursors and subscriptions. Call [`close`](Log::close) instead
@@ -162,8 +162,9 @@ impl Log {
 
     /// Commits and syncs all submitted batches, writes a final checkpoint and unlocks the directory.
     ///
-    /// Later operations on any handle fail with [`Error::Closed`], but closing again repeats the first result.
-    /// Existing records stay valid, and existing readers can still read the records that were visible to them.
+    /// Later operations on any handle fail with [`Error::Closed`], but closing again repeats the first
+    /// result. Existing records stay valid, and existing readers can still read the records that were visible
+    /// to them.
     ///
     /// # Errors
     ///
@@ -578,7 +579,8 @@ impl Log {
     /// # Errors
     ///
     /// Returns [`Error::OutOfRange`] if an option is invalid, in addition to the errors of
-    /// [`purge`](crate::Stream::purge). If a rewrite fails, the log remains usable and completed rewrites are kept.
+    /// [`purge`](crate::Stream::purge). If a rewrite fails, the log remains usable and completed rewrites are
+    /// kept.
     pub fn compact(&self, options: &CompactOptions) -> Result<CompactReport> {
         self.engine.compactor.compact(options)
     }

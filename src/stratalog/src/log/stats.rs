@@ -99,7 +99,8 @@ pub(crate) fn disk_usage(storage: &dyn Storage) -> Result<DiskUsage> {
     Ok(DiskUsage { log_bytes, volume: storage.space() })
 }
 
-/// Statistics about the files of a log, returned by [`Admin::directory_stats`](crate::Admin::directory_stats).
+/// Statistics about the files of a log, returned by
+/// [`Admin::directory_stats`](crate::Admin::directory_stats).
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct DirectoryStats {
@@ -164,8 +165,9 @@ pub struct SegmentStats {
 pub struct SegmentPin {
     /// A stream with live records in the segment.
     pub stream: StreamId,
-    /// The name of the stream's slowest cursor. If the stream has no cursors, use [`Stream::purge`](crate::Stream::purge) or
-    /// [`Stream::delete`](crate::Stream::delete) to remove its records.
+    /// The name of the stream's slowest cursor. If the stream has no cursors, use
+    /// [`Stream::purge`](crate::Stream::purge) or [`Stream::delete`](crate::Stream::delete) to remove its
+    /// records.
     pub cursor: Option<String>,
 }
 
@@ -193,7 +195,8 @@ pub struct FileStats {
     pub bytes: u64,
 }
 
-/// Makes one attempt at [`Log::directory_stats`](crate::Log::directory_stats). Returns `None` if a segment was replaced meanwhile.
+/// Makes one attempt at [`Log::directory_stats`](crate::Log::directory_stats). Returns `None` if a segment
+/// was replaced meanwhile.
 pub(crate) fn directory_stats(
     store: &SegmentStore,
     metadata: &Metadata,

@@ -18,7 +18,7 @@ fn fill_segments(log: &Log) -> SeqId {
     // This record pins one segment between those that are freed.
     log.stream(stream(2)).append(["stays"]).unwrap();
     for n in 0..64 {
-        last = log.stream(stream(1)).append(&Batch::one(&testkit::payload(n, len))).unwrap().first_seq_id;
+        last = log.stream(stream(1)).append(Batch::one(&testkit::payload(n, len))).unwrap().first_seq_id;
     }
     last
 }

@@ -456,7 +456,7 @@ fn log_with_corrupt_record(at_log_end: bool) -> MemoryStorage {
     let storage = MemoryStorage::new();
     let log = open(&storage).unwrap();
     for n in 1..=3 {
-        log.stream(stream(1)).append(&Batch::one(format!("record number {n}").as_bytes())).unwrap();
+        log.stream(stream(1)).append(Batch::one(format!("record number {n}").as_bytes())).unwrap();
     }
     if !at_log_end {
         log.stream(stream(2)).append(["another stream"]).unwrap();
@@ -509,10 +509,10 @@ fn purge_is_idempotent() {
     let storage = MemoryStorage::new();
     let log = open(&storage).unwrap();
     for n in 1..=3u64 {
-        log.stream(stream(1)).append(&Batch::one(&n.to_le_bytes())).unwrap();
+        log.stream(stream(1)).append(Batch::one(&n.to_le_bytes())).unwrap();
     }
     for n in 4..=9u64 {
-        log.stream(stream(2)).append(&Batch::one(&n.to_le_bytes())).unwrap();
+        log.stream(stream(2)).append(Batch::one(&n.to_le_bytes())).unwrap();
     }
     log.stream(stream(1)).append(["tenth"]).unwrap();
     let first_purge = log.stream(stream(1)).purge(SeqId(9)).unwrap();

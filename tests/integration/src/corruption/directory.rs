@@ -139,7 +139,7 @@ fn unsynced_append_to_removed_directory_fails_eventually() {
         let log = Options::new().durability(durability).idle_sync_delay(idle).open(&path).unwrap();
         append(&log, 0);
         remove_directory(&path);
-        let append = |_| log.stream(stream(1)).append(&Batch::one(&vec![7; bytes]));
+        let append = |_| log.stream(stream(1)).append(Batch::one(&vec![7; bytes]));
         let errors: Vec<_> = (0..100).filter_map(|n| append(n).err()).collect();
         assert!(errors.len() >= 36, "{durability:?}, {bytes} bytes: {} acknowledged", 100 - errors.len());
         assert!(errors.iter().all(|error| error.to_string().contains("removed")), "{errors:?}");
@@ -194,7 +194,7 @@ fn run_load(log: &Log, trigger_count: u64, action: impl FnOnce()) -> LoadResult 
             }
             let mut payload = format!("{number} {n} ").into_bytes();
             payload.resize(20 + (n as usize * 997) % 3000, n as u8);
-            match log.stream(stream(number)).append(&Batch::one(&payload)) {
+            match log.stream(stream(number)).append(Batch::one(&payload)) {
                 Ok(appended) => drop(load.acknowledged.insert(appended.first_seq_id.0, payload)),
                 Err(error) => {
                     load.failure = Some(error);
@@ -344,7 +344,7 @@ fn write_to_sparse_or_reflinked_copy_under_load() {
 fn write_to_copy(copy: &Path) {
     if let Ok(other) = options().open(copy) {
         for _ in 0..40 {
-            other.stream(stream(3)).append(&Batch::one(&vec![3; 2000])).unwrap();
+            other.stream(stream(3)).append(Batch::one(&vec![3; 2000])).unwrap();
         }
         other.close().unwrap();
     }

@@ -353,7 +353,7 @@ fn foreign_directory_with_lock_file_is_untouched() {
 fn symlinked_lock_file_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let (log, target) = (dir.path().join("log"), dir.path().join("foreign"));
-    options().open(&log).unwrap().stream(stream(1)).append(&stratalog::Batch::one(b"a")).unwrap();
+    options().open(&log).unwrap().stream(stream(1)).append(stratalog::Batch::one(b"a")).unwrap();
     assert!(log.join("checkpoint-0").exists() || log.join("checkpoint-1").exists());
     std::fs::write(&target, "precious").unwrap();
     std::fs::remove_file(log.join("LOCK")).unwrap();

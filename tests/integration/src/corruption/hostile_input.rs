@@ -28,8 +28,8 @@ fn torn_record_of_fake_headers_is_recovered_quickly() {
     let storage = MemoryStorage::new();
     let options = Options::new().idle_sync_delay(Duration::from_secs(3600));
     let log = options.open_storage(Arc::new(storage.clone())).unwrap();
-    log.stream(stream(1)).append(&batch(0, 3, 100)).unwrap();
-    log.stream(stream(1)).append(&Batch::one(&fake_frame_headers(12 << 20))).unwrap();
+    log.stream(stream(1)).append(batch(0, 3, 100)).unwrap();
+    log.stream(stream(1)).append(Batch::one(&fake_frame_headers(12 << 20))).unwrap();
     let crashed = storage.copy().unwrap();
     drop(log);
     let last = crashed.open(&segments(&crashed).pop().unwrap(), Access::Write).unwrap();
@@ -55,9 +55,9 @@ fn frame_with_large_table_proves_earlier_frames_durable() {
     let storage = MemoryStorage::new();
     let options = Options::new().idle_sync_delay(Duration::from_secs(3600));
     let log = options.open_storage(Arc::new(storage.clone())).unwrap();
-    log.stream(stream(1)).append(&batch(0, 1, 100)).unwrap();
-    log.stream(stream(1)).append(&batch(1, 3, 100)).unwrap();
-    log.stream(stream(1)).append(&batch(4, 5_000, 10)).unwrap();
+    log.stream(stream(1)).append(batch(0, 1, 100)).unwrap();
+    log.stream(stream(1)).append(batch(1, 3, 100)).unwrap();
+    log.stream(stream(1)).append(batch(4, 5_000, 10)).unwrap();
     let crashed = storage.copy().unwrap();
     // Overwrites the header of the second frame.
     let corrupt_header =
@@ -78,7 +78,7 @@ fn huge_sparse_checkpoint_or_index_is_ignored() {
             let dir = tempfile::tempdir().unwrap();
             let log = small_options().open(dir.path()).unwrap();
             for n in 0..60 {
-                log.stream(stream(1)).append(&batch(n, 1, 4_000)).unwrap();
+                log.stream(stream(1)).append(batch(n, 1, 4_000)).unwrap();
             }
             log.checkpoint().unwrap();
             log.checkpoint().unwrap();

@@ -240,7 +240,7 @@ fn replaced_lock_file_blocks_segments_and_checkpoints() {
     let error = log.checkpoint().unwrap_err();
     assert!(error.to_string().contains("LOCK") && error.to_string().contains("writer"), "{error}");
     let large = vec![7; 200 << 10];
-    let error = log.stream(stream(1)).append(&stratalog::Batch::one(&large)).unwrap_err();
+    let error = log.stream(stream(1)).append(stratalog::Batch::one(&large)).unwrap_err();
     assert!(error.to_string().contains("LOCK"), "{error}");
     assert_eq!(fs::read(&lock).unwrap(), b"12345\n");
     // The writer resumes once its lock file is restored.

@@ -138,8 +138,7 @@ fn open_removes_unused_recycled_files() {
     let storage = MemoryStorage::new();
     let log = open(&storage).unwrap();
     let stream = StreamId::from_u128(1);
-    let append =
-        |log: &Log| log.stream(stream).append(&Batch::one(&[1; LEN])).unwrap().last_seq_id().unwrap();
+    let append = |log: &Log| log.stream(stream).append(Batch::one(&[1; LEN])).unwrap().last_seq_id().unwrap();
     let mut last = SeqId(0);
     (0..400).for_each(|_| last = append(&log));
     log.stream(stream).purge(SeqId(last.0 - 200)).unwrap();

@@ -307,7 +307,7 @@ fn tear_repeatedly(recover: impl Fn(&MemoryStorage)) {
         let log = options.open_storage(Arc::new(storage.clone())).unwrap();
         let first_seq_id = log.committed().0 + 1;
         for _ in 0..20 {
-            log.stream(stream(1)).append(&Batch::one(&[round; 9_000])).unwrap();
+            log.stream(stream(1)).append(Batch::one(&[round; 9_000])).unwrap();
         }
         storage = storage.copy().unwrap();
         let first = frames(&storage).into_iter().find(|frame| frame.seq_ids.contains(&first_seq_id)).unwrap();
@@ -388,7 +388,7 @@ fn single_frame_is_recovered_without_header() {
     let log = open(&storage).unwrap();
     for _ in 0..3 {
         // Each record is larger than a segment.
-        log.stream(stream(0)).append(&Batch::one(&[1; 70_000])).unwrap();
+        log.stream(stream(0)).append(Batch::one(&[1; 70_000])).unwrap();
     }
     log.close().unwrap();
     let name = segments(&storage).remove(0);

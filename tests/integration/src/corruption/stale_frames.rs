@@ -20,7 +20,7 @@ fn open(storage: &SimulatedStorage) -> Log {
 fn crashed_log(seed: u64, batches: u64) -> SimulatedStorage {
     let storage = SimulatedStorage::new(seed);
     let log = open(&storage);
-    (0..batches).for_each(|n| assert!(log.stream(stream(1)).append(&batch(n, 1, 300)).is_ok()));
+    (0..batches).for_each(|n| assert!(log.stream(stream(1)).append(batch(n, 1, 300)).is_ok()));
     storage.after_kill()
 }
 
@@ -43,7 +43,7 @@ fn frame_with_different_salt_is_ignored() {
         let log = open(&storage);
         assert_eq!(read_all(&log).len() as u64, batches, "stale frames were recovered");
         assert_eq!(log.recovery().torn_tail.as_ref().unwrap().position, end);
-        log.stream(stream(1)).append(&batch(9, 1, 300)).unwrap();
+        log.stream(stream(1)).append(batch(9, 1, 300)).unwrap();
         assert_eq!(read_all(&log).len() as u64, batches + 1);
     }
 }
@@ -70,7 +70,7 @@ fn torn_tail_is_truncated_after_interrupted_recovery() {
     let options = Options::new().maintenance(Maintenance::Caller).durability(Durability::Buffered);
     let log = options.open_storage(Arc::new(disk.clone())).unwrap();
     for n in 0..7 {
-        log.stream(stream(1)).append(&batch(n, 1, 300)).unwrap();
+        log.stream(stream(1)).append(batch(n, 1, 300)).unwrap();
         if n == 2 {
             log.sync().unwrap();
         }
@@ -113,16 +113,16 @@ fn failed_write_in_freed_segment_is_ignored() {
         let options =
             Options::new().segment_bytes(64 << 10).maintenance(Maintenance::Caller).durability(durability);
         let log = options.open_storage(Arc::new(storage)).unwrap();
-        log.stream(stream(1)).append(&batch(0, 3, 300)).unwrap();
+        log.stream(stream(1)).append(batch(0, 3, 300)).unwrap();
         log.sync().unwrap();
         let first = segments(&disk).pop().unwrap();
         fault.store(true, Ordering::Relaxed);
-        log.stream(stream(2)).append(&batch(0, 2, 300)).unwrap_err();
+        log.stream(stream(2)).append(batch(0, 2, 300)).unwrap_err();
         if retried {
-            log.stream(stream(2)).append(&batch(0, 2, 300)).unwrap();
+            log.stream(stream(2)).append(batch(0, 2, 300)).unwrap();
         }
         for n in 1..20 {
-            log.stream(stream(1)).append(&batch(n, 1, 9_000)).unwrap();
+            log.stream(stream(1)).append(batch(n, 1, 9_000)).unwrap();
         }
         log.stream(stream(1)).purge(log.committed()).unwrap();
         log.run_maintenance().unwrap();
@@ -152,11 +152,11 @@ fn failed_rollback_poisons_log() {
         let storage = HookedStorage::around(disk, Arc::new(before), no_hook());
         let options = Options::new().maintenance(Maintenance::Caller).durability(durability);
         let log = options.open_storage(Arc::new(storage)).unwrap();
-        log.stream(stream(1)).append(&batch(0, 1, 9_000)).unwrap();
+        log.stream(stream(1)).append(batch(0, 1, 9_000)).unwrap();
         fault.store(true, Ordering::Relaxed);
-        log.stream(stream(1)).append(&batch(1, 1, 9_000)).unwrap_err();
+        log.stream(stream(1)).append(batch(1, 1, 9_000)).unwrap_err();
         fault.store(false, Ordering::Relaxed);
-        let error = log.stream(stream(1)).append(&batch(2, 1, 9_000)).unwrap_err();
+        let error = log.stream(stream(1)).append(batch(2, 1, 9_000)).unwrap_err();
         assert!(matches!(error, Error::Poisoned(_)), "{operation} under {durability:?}: {error}");
     }
 }
@@ -166,7 +166,7 @@ fn index_with_different_salt_is_ignored() {
     let closed = |seed, len| {
         let storage = SimulatedStorage::new(seed);
         let log = open(&storage);
-        (0..9).for_each(|n| assert!(log.stream(stream(1)).append(&batch(n, 2, len)).is_ok()));
+        (0..9).for_each(|n| assert!(log.stream(stream(1)).append(batch(n, 2, len)).is_ok()));
         let records = read_all(&log);
         log.close().unwrap();
         (storage, records)

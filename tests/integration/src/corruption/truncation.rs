@@ -178,7 +178,7 @@ fn records_in_reused_empty_segment_survive_crash() {
     while segments(&storage).len() < 2 {
         // The checkpoint marks earlier records as durable, so recovery does not rewrite them.
         log.checkpoint().unwrap();
-        log.stream(stream(1)).append(&testkit::batch(written, 1, 900)).unwrap();
+        log.stream(stream(1)).append(testkit::batch(written, 1, 900)).unwrap();
         written += 1;
     }
     let crashed = storage.copy().unwrap();
@@ -191,7 +191,7 @@ fn records_in_reused_empty_segment_survive_crash() {
     log.close().unwrap();
 
     let log = testkit::open(&testkit::small_options(), &crashed);
-    log.stream(stream(1)).append(&testkit::batch(written - 1, 1, 900)).unwrap();
+    log.stream(stream(1)).append(testkit::batch(written - 1, 1, 900)).unwrap();
     let expected = read_all(&log);
     assert_eq!(expected.len() as u64, written);
     let second_crash = crashed.copy().unwrap();

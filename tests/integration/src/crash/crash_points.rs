@@ -215,7 +215,7 @@ fn run(program: &[Step], call: u64) -> Run {
             }
             Step::AppendPair(first, second) => {
                 let submit = |n: u64, len| {
-                    log.stream(stream(n.into())).submit(&Batch::one(&payload(number + n, len))).unwrap()
+                    log.stream(stream(n.into())).submit(Batch::one(&payload(number + n, len))).unwrap()
                 };
                 let pending = [submit(0, first), submit(1, second)];
                 state.append(0, &pending[0].tentative(), number, first);

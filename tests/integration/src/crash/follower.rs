@@ -29,7 +29,7 @@ fn continues_after_writer_recovers() {
     let options = quiet_options().durability(Durability::Buffered).maintenance(Maintenance::Caller);
     let writer = options.open_storage(storage()).unwrap();
     for n in 0..100 {
-        writer.stream(stream(1)).append(&batch(n, 1, 400)).unwrap();
+        writer.stream(stream(1)).append(batch(n, 1, 400)).unwrap();
         if n == 9 {
             writer.sync().unwrap();
         }
@@ -43,7 +43,7 @@ fn continues_after_writer_recovers() {
     // The follower's records stay valid although recovery rewrote them elsewhere.
     assert!(records.iter().enumerate().all(|(k, record)| record.payload == payload(k as u64, 400)));
     for n in 100..150 {
-        writer.stream(stream(1)).append(&batch(n, 1, 400)).unwrap();
+        writer.stream(stream(1)).append(batch(n, 1, 400)).unwrap();
     }
     follower.refresh().unwrap();
     assert_eq!(follower.committed(), SeqId(150));
@@ -54,14 +54,14 @@ fn continues_after_writer_recovers() {
 fn opens_during_segment_roll_and_checkpoint() {
     let memory = MemoryStorage::new();
     let writer = open(&quiet_options(), &memory);
-    writer.stream(stream(1)).append(&batch(0, 1, 1_000)).unwrap();
+    writer.stream(stream(1)).append(batch(0, 1, 1_000)).unwrap();
     writer.checkpoint().unwrap();
     writer.checkpoint().unwrap();
     let (hook_log, done) = (writer.clone(), AtomicBool::new(false));
     let after: Hook = Arc::new(move |operation, _| {
         if operation == "list" && !done.swap(true, Ordering::SeqCst) {
             for n in 0..20 {
-                hook_log.stream(stream(1)).append(&batch(n, 1, 30_000)).unwrap();
+                hook_log.stream(stream(1)).append(batch(n, 1, 30_000)).unwrap();
             }
             hook_log.checkpoint().unwrap();
         }
@@ -80,13 +80,13 @@ fn does_not_report_unsynced_records_as_durable() {
     let memory = MemoryStorage::new();
     let options = quiet_options().durability(Durability::Buffered);
     let writer = open(&options, &memory);
-    writer.stream(stream(1)).append(&batch(0, 10, 100)).unwrap();
+    writer.stream(stream(1)).append(batch(0, 10, 100)).unwrap();
     let follower = options.open_storage_read_only(Arc::new(memory)).unwrap();
     for _ in 0..3 {
         assert_eq!((follower.committed(), follower.durable()), (SeqId(10), SeqId(0)));
         follower.refresh().unwrap();
     }
-    assert!(matches!(follower.stream(stream(1)).append(&batch(0, 1, 1)), Err(Error::ReadOnly)));
+    assert!(matches!(follower.stream(stream(1)).append(batch(0, 1, 1)), Err(Error::ReadOnly)));
 }
 
 #[test]
@@ -94,7 +94,7 @@ fn detects_corrupt_last_segment_header() {
     let memory = MemoryStorage::new();
     let writer = open(&quiet_options(), &memory);
     for n in 0..40 {
-        writer.stream(stream(1)).append(&batch(n, 1, 5_000)).unwrap();
+        writer.stream(stream(1)).append(batch(n, 1, 5_000)).unwrap();
     }
     writer.close().unwrap();
     let last = segment_names(&memory).pop().unwrap();
@@ -121,7 +121,7 @@ fn follows_initially_empty_log() {
     let writer = open(&small_options().durability(Durability::Buffered), &storage);
     let follower = small_options().open_storage_read_only(Arc::new(storage)).unwrap();
     assert_eq!(read_all(&follower), []);
-    writer.stream(stream(1)).append(&batch(0, 3, 20)).unwrap();
+    writer.stream(stream(1)).append(batch(0, 3, 20)).unwrap();
     assert!(follower.refresh().unwrap());
     assert_eq!(read_all(&follower), read_all(&writer));
 }
@@ -145,11 +145,11 @@ fn rolls_back_when_writer_closes_after_failed_write() {
     let storage = Arc::new(HookedStorage::around(Arc::new(memory.clone()), no_hook(), after));
     // An idle sync writes a frame, which would trigger the injected failure too early.
     let log = buffered_options().idle_sync_delay(Duration::from_secs(3600)).open_storage(storage).unwrap();
-    log.stream(stream(1)).append(&batch(0, 3, 100)).unwrap();
+    log.stream(stream(1)).append(batch(0, 3, 100)).unwrap();
     let follower = open_follower(&buffered_options(), &memory);
     assert_eq!(follower.committed(), SeqId(3));
     *slot.lock() = Some(follower.clone());
-    log.stream(stream(1)).append(&batch(3, 1, 100)).unwrap_err();
+    log.stream(stream(1)).append(batch(3, 1, 100)).unwrap_err();
     slot.lock().take();
     assert_eq!(follower.committed(), SeqId(4), "the follower did not see the failed frame");
     log.close().unwrap();
@@ -159,7 +159,7 @@ fn rolls_back_when_writer_closes_after_failed_write() {
     assert_eq!(read_all(&follower).len(), 3);
     // The follower continues from the rolled-back position.
     let log = open(&buffered_options(), &memory);
-    log.stream(stream(1)).append(&batch(10, 2, 50)).unwrap();
+    log.stream(stream(1)).append(batch(10, 2, 50)).unwrap();
     follower.refresh().unwrap();
     assert_eq!(read_all(&follower), read_all(&log));
     assert_eq!(read_all(&follower).len(), 5);
@@ -174,20 +174,20 @@ fn reads_frames_rewritten_by_recovery() {
         let storage = SimulatedStorage::new(call);
         let log = open(&manual_options(), &storage);
         for n in 0..10 {
-            log.stream(stream(1)).append(&batch(n, 1, 5_000)).unwrap();
+            log.stream(stream(1)).append(batch(n, 1, 5_000)).unwrap();
         }
         let follower = open_follower(&manual_options(), &storage);
         storage.fail_call(storage.calls() + call);
         // This append starts a new segment, and may fail partway through.
-        let _ = log.stream(stream(1)).append(&batch(10, 1, 30_000));
+        let _ = log.stream(stream(1)).append(batch(10, 1, 30_000));
         let _ = follower.refresh();
         drop(log);
         storage.fail_call(0);
         let Ok(log) = manual_options().open_storage(Arc::new(storage.clone())) else { continue };
         rewritten += log.recovery().rewritten_records;
-        let last = log.stream(stream(1)).append(&batch(11, 1, 30_000)).unwrap().last_seq_id().unwrap();
+        let last = log.stream(stream(1)).append(batch(11, 1, 30_000)).unwrap().last_seq_id().unwrap();
         log.stream(stream(1)).purge(SeqId(9)).unwrap();
-        log.stream(stream(1)).append(&batch(12, 1, 30_000)).unwrap();
+        log.stream(stream(1)).append(batch(12, 1, 30_000)).unwrap();
         for _ in 0..3 {
             follower.refresh().unwrap();
         }
@@ -211,7 +211,7 @@ fn follow_two_recoveries(mode: ReadMode, read_before: bool) {
     let options = options.durability(Durability::Buffered).idle_sync_delay(Duration::from_secs(3600));
     let writer = options.open_storage(storage()).unwrap();
     for n in 0..400 {
-        writer.stream(stream(1)).append(&batch(n, 1, 400)).unwrap();
+        writer.stream(stream(1)).append(batch(n, 1, 400)).unwrap();
         if n == 9 {
             writer.sync().unwrap();
         }
@@ -222,7 +222,7 @@ fn follow_two_recoveries(mode: ReadMode, read_before: bool) {
     }
     for n in 0..2 {
         let writer = options.open_storage(storage()).unwrap();
-        writer.stream(stream(1)).append(&batch(400 + n, 1, 400)).unwrap();
+        writer.stream(stream(1)).append(batch(400 + n, 1, 400)).unwrap();
         abandon(writer);
         follower.refresh().unwrap();
     }
@@ -253,18 +253,18 @@ fn ignores_restored_torn_tail() {
     for seed in 0..60 {
         let storage = SimulatedStorage::new(seed);
         let log = open(&unsynced_options(), &storage);
-        log.stream(stream(1)).append(&batch(1, 1, 300)).unwrap();
+        log.stream(stream(1)).append(batch(1, 1, 300)).unwrap();
         log.sync().unwrap();
-        log.stream(stream(2)).append(&batch(100, 30, 300)).unwrap();
+        log.stream(stream(2)).append(batch(100, 30, 300)).unwrap();
         let storage = storage.after_power_cut(Survives::Chance(128), seed);
         let log = open(&unsynced_options().durability(Durability::Sync), &storage);
         if read_all(&log).len() != 1 {
             continue;
         }
-        log.stream(stream(3)).append(&batch(2, 1, 20)).unwrap();
+        log.stream(stream(3)).append(batch(2, 1, 20)).unwrap();
         drop(log);
         let log = open(&unsynced_options().durability(Durability::Sync), &storage);
-        log.stream(stream(1)).append(&batch(3, 1, 20)).unwrap();
+        log.stream(stream(1)).append(batch(3, 1, 20)).unwrap();
         drop(log);
         let log = open(&unsynced_options().durability(Durability::Sync), &storage);
         let last = log.stream(stream(3)).read(..).unwrap().last().unwrap().unwrap();
@@ -284,17 +284,17 @@ fn never_sees_batch_whose_write_failed() {
     for seed in 0..100 {
         let storage = SimulatedStorage::new(seed);
         let log = open(&unsynced_options(), &storage);
-        log.stream(stream(1)).append(&batch(1, 1, 100)).unwrap();
+        log.stream(stream(1)).append(batch(1, 1, 100)).unwrap();
         // A batch with a producer sequence is staged, so the next one joins its group.
         let idempotent = AppendOptions::new().producer(ProducerId::from_u128(1), 1);
-        let first = log.stream(stream(1)).submit_with(&batch(2, 1, 100), &idempotent).unwrap();
+        let first = log.stream(stream(1)).submit_with(batch(2, 1, 100), &idempotent).unwrap();
         // The seed determines how much of the group is written.
         storage.fail_call(storage.calls() + 1);
-        log.stream(stream(1)).append(&batch(3, 1, 100)).unwrap_err();
+        log.stream(stream(1)).append(batch(3, 1, 100)).unwrap_err();
         assert!(matches!(first.wait(), Err(Error::Io { .. })));
         let follower = open_follower(&unsynced_options(), &storage);
         assert_eq!(read_all(&follower).len(), 1, "seed {seed}");
-        log.stream(stream(1)).append(&batch(4, 1, 100)).unwrap();
+        log.stream(stream(1)).append(batch(4, 1, 100)).unwrap();
         assert_eq!(read_all(&log).len(), 2, "seed {seed}");
     }
 }
@@ -304,11 +304,11 @@ fn failed_rollback_poisons_writer() {
     for seed in 0..20 {
         let storage = SimulatedStorage::new(seed);
         let log = open(&unsynced_options(), &storage);
-        log.stream(stream(1)).append(&batch(1, 1, 100)).unwrap();
+        log.stream(stream(1)).append(batch(1, 1, 100)).unwrap();
         storage.fail_call(storage.calls() + 1);
         storage.fail_call(storage.calls() + 2);
-        log.stream(stream(1)).append(&batch(2, 1, 100)).unwrap_err();
-        assert!(matches!(log.stream(stream(1)).append(&batch(3, 1, 100)), Err(Error::Poisoned(_))));
+        log.stream(stream(1)).append(batch(2, 1, 100)).unwrap_err();
+        assert!(matches!(log.stream(stream(1)).append(batch(3, 1, 100)), Err(Error::Poisoned(_))));
     }
 }
 
@@ -316,23 +316,23 @@ fn failed_rollback_poisons_writer() {
 fn reloads_cursors_from_checkpoint() {
     let storage = MemoryStorage::new();
     let log = open(&small_options(), &storage);
-    log.stream(stream(2)).append(&batch(0, 5, 10)).unwrap();
+    log.stream(stream(2)).append(batch(0, 5, 10)).unwrap();
     for n in 0..40 {
-        log.stream(stream(1)).append(&batch(n, 1, 4_000)).unwrap();
+        log.stream(stream(1)).append(batch(n, 1, 4_000)).unwrap();
     }
     log.stream(stream(2)).cursor("rewound").advance(SeqId(5)).unwrap();
     log.stream(stream(2)).cursor("dropped").advance(SeqId(5)).unwrap();
-    log.stream(stream(1)).append(&batch(40, 1, 10)).unwrap();
+    log.stream(stream(1)).append(batch(40, 1, 10)).unwrap();
     let follower = small_options().open_storage_read_only(Arc::new(storage)).unwrap();
     assert_eq!(follower.cursors(), log.cursors());
     log.stream(stream(2)).cursor("rewound").rollback(SeqId(2)).unwrap();
     log.stream(stream(2)).cursor("dropped").remove().unwrap();
     for n in 0..100 {
-        log.stream(stream(1)).append(&batch(n, 1, 4_000)).unwrap();
+        log.stream(stream(1)).append(batch(n, 1, 4_000)).unwrap();
     }
     // Free the follower's current segment and the control records written above.
     log.stream(stream(1)).purge(SeqId(log.committed().0 - 1)).unwrap();
-    log.stream(stream(1)).append(&batch(0, 1, 10)).unwrap();
+    log.stream(stream(1)).append(batch(0, 1, 10)).unwrap();
     while follower.refresh().unwrap() {}
     assert_eq!(follower.cursors(), log.cursors());
 }

@@ -17,7 +17,7 @@ fn acknowledged_records_survive_crash() {
         let storage = MemoryStorage::new();
         let log = open(&options, &storage);
         for n in 0..600 {
-            log.stream(stream(u128::from(n % 9))).append(&batch(n * 2, 2, 250)).unwrap();
+            log.stream(stream(u128::from(n % 9))).append(batch(n * 2, 2, 250)).unwrap();
             if n % 97 == 0 {
                 let crashed = storage.copy().unwrap();
                 let recovered = open(&options, &crashed);
@@ -36,7 +36,7 @@ fn repeated_crashes_lose_nothing() {
         let log = open(&if session % 2 == 0 { small_options() } else { buffered_options() }, &storage);
         assert_eq!(log.committed(), SeqId(written));
         for n in 0..session * 3 {
-            log.stream(stream(u128::from(n % 2))).append(&batch(written, 1, 500)).unwrap();
+            log.stream(stream(u128::from(n % 2))).append(batch(written, 1, 500)).unwrap();
             written += 1;
         }
         storage = storage.copy().unwrap();
@@ -52,19 +52,19 @@ fn repeated_crashes_lose_nothing() {
 fn clean_close_needs_no_recovery() {
     let storage = MemoryStorage::new();
     let log = open(&small_options(), &storage);
-    log.stream(stream(1)).append(&batch(0, 100, 900)).unwrap();
+    log.stream(stream(1)).append(batch(0, 100, 900)).unwrap();
     log.close().unwrap();
     let log = open(&small_options(), &storage);
     assert!(log.recovery().clean);
     assert_eq!(log.recovery().scanned_bytes, 0);
-    assert_eq!(log.stream(stream(1)).append(&batch(100, 1, 9)).unwrap().first_log_offset.0, 101);
+    assert_eq!(log.stream(stream(1)).append(batch(100, 1, 9)).unwrap().first_log_offset.0, 101);
 }
 
 fn truncation_leaves_prefix(stride: usize) {
     let storage = MemoryStorage::new();
     let log = open(&small_options(), &storage);
     for n in 0..12 {
-        log.stream(stream(1)).append(&batch(n * 3, 3, 100 + n as usize)).unwrap();
+        log.stream(stream(1)).append(batch(n * 3, 3, 100 + n as usize)).unwrap();
     }
     let expected = read_all(&log);
     let crashed = storage.copy().unwrap();
@@ -80,7 +80,7 @@ fn truncation_leaves_prefix(stride: usize) {
                 assert_eq!(recovered, expected[..recovered.len()], "truncated to {len}");
                 assert_eq!(recovered.len() % 3, 0, "partial batch, truncated to {len}");
                 prefixes += 1;
-                log.stream(stream(2)).append(&batch(0, 1, 10)).unwrap();
+                log.stream(stream(2)).append(batch(0, 1, 10)).unwrap();
             }
             Err(error) => assert!(error.is_corruption(), "truncated to {len}: {error}"),
         }
@@ -94,7 +94,7 @@ fn recovery_is_idempotent() {
     let storage = MemoryStorage::new();
     let log = open(&buffered_options(), &storage);
     for n in 0..300 {
-        log.stream(stream(u128::from(n % 3))).append(&batch(n, 1, 700)).unwrap();
+        log.stream(stream(u128::from(n % 3))).append(batch(n, 1, 700)).unwrap();
     }
     let expected = read_all(&log);
     let mut crashed = storage.copy().unwrap();
@@ -113,7 +113,7 @@ fn stale_frames_in_reused_file_are_ignored() {
     let old = MemoryStorage::new();
     let log = open(&small_options(), &old);
     for n in 0..20 {
-        log.stream(stream(1)).append(&batch(n, 1, 300)).unwrap();
+        log.stream(stream(1)).append(batch(n, 1, 300)).unwrap();
     }
     let old = old.copy().unwrap();
     let bytes = read_file(&old, &segment_names(&old)[0]);
@@ -124,7 +124,7 @@ fn stale_frames_in_reused_file_are_ignored() {
     // Advance the generator so that this log gets a different salt.
     storage.random();
     let log = open(&small_options(), &storage);
-    log.stream(stream(1)).append(&batch(0, 1, 300)).unwrap();
+    log.stream(stream(1)).append(batch(0, 1, 300)).unwrap();
     let recovered = open(&small_options(), &storage.copy().unwrap());
     assert_eq!(recovered.committed(), SeqId(1));
     assert_eq!(read_all(&recovered), read_all(&log));
@@ -135,10 +135,10 @@ fn stale_frames_in_reused_file_are_ignored() {
 fn second_recovery_is_durable() {
     let storage = SimulatedStorage::new(1);
     let log = open(&unsynced_options(), &storage);
-    log.stream(stream(1)).append(&batch(1, 2, 300)).unwrap();
+    log.stream(stream(1)).append(batch(1, 2, 300)).unwrap();
     log.sync().unwrap();
-    log.stream(stream(1)).append(&batch(3, 2, 9_000)).unwrap();
-    log.stream(stream(2)).append(&batch(5, 1, 20)).unwrap();
+    log.stream(stream(1)).append(batch(3, 2, 9_000)).unwrap();
+    log.stream(stream(2)).append(batch(5, 1, 20)).unwrap();
     let killed = storage.after_kill();
     let mut crashes = 0;
     for call in 1..80 {

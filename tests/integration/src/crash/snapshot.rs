@@ -11,13 +11,13 @@ use testkit::{batch, manual_options, open, read_all, stream};
 fn populated_log(storage: &SimulatedStorage, durability: Durability) -> Log {
     let log = open(&manual_options().durability(durability), storage);
     for n in 0..50 {
-        log.stream(stream(n % 2)).append(&batch(n as u64, 1, 4_000)).unwrap();
+        log.stream(stream(n % 2)).append(batch(n as u64, 1, 4_000)).unwrap();
     }
     log.stream(stream(0)).cursor("reader").advance(SeqId(30)).unwrap();
     for n in 0..2 {
         log.stream(stream(n)).purge(SeqId(25)).unwrap();
     }
-    log.stream(stream(0)).append(&batch(50, 3, 700)).unwrap();
+    log.stream(stream(0)).append(batch(50, 3, 700)).unwrap();
     log
 }
 
@@ -111,7 +111,7 @@ fn retry_succeeds_after_io_error() {
             assert!(is_complete(&target, &records, &context));
         }
     }
-    log.stream(stream(0)).append(&batch(90, 1, 10)).unwrap();
+    log.stream(stream(0)).append(batch(90, 1, 10)).unwrap();
 }
 
 #[test]
@@ -135,7 +135,7 @@ fn source_survives_crash_during_snapshot() {
             let log = populated_log(&storage, durability);
             log.sync().unwrap();
             let records = read_all(&log);
-            log.stream(stream(1)).append(&batch(60, 1, 50)).unwrap();
+            log.stream(stream(1)).append(batch(60, 1, 50)).unwrap();
             storage.crash_at_call(storage.calls() + call);
             let target = SimulatedStorage::new(0);
             let result = log.snapshot_to(&target);

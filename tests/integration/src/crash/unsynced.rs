@@ -19,7 +19,7 @@ fn recovered_records_are_durable_after_a_failed_recovery() {
         let storage = SimulatedStorage::new(call);
         let log = open(&unsynced_options(), &storage);
         for n in 0..30 {
-            log.stream(stream(0)).append(&batch(n, 1, 3_000)).unwrap();
+            log.stream(stream(0)).append(batch(n, 1, 3_000)).unwrap();
         }
         let storage = storage.after_kill();
         storage.fail_call(storage.calls() + call);
@@ -37,7 +37,7 @@ fn power_cut_during_compaction_does_not_undo_the_purge() {
         let storage = SimulatedStorage::new(call);
         let log = open(&unsynced_options().compact_in_background(None), &storage);
         for n in 0..30 {
-            log.stream(stream((n < 5).into())).append(&batch(n, 1, 3_000)).unwrap();
+            log.stream(stream((n < 5).into())).append(batch(n, 1, 3_000)).unwrap();
         }
         // Otherwise compaction would write the checkpoints itself, which also syncs the purge.
         log.checkpoint().unwrap();

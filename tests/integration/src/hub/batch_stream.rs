@@ -24,15 +24,15 @@ async fn next(batches: &mut BatchStream) -> Result<Option<Vec<u64>>, Error> {
 #[tokio::test]
 async fn yields_stored_then_live_records_and_ends_with_its_range() {
     let (log, hub) = setup();
-    log.stream(stream(1)).append(&batch(0, 3, 20)).unwrap();
+    log.stream(stream(1)).append(batch(0, 3, 20)).unwrap();
     let mut batches = from_start(&hub, PullOptions::new().max_batch_records(2).end(SeqId(5)));
     assert_eq!(next(&mut batches).await.unwrap().unwrap(), [1, 2]);
     assert_eq!(next(&mut batches).await.unwrap().unwrap(), [3]);
     assert!(tokio::time::timeout(Duration::from_millis(10), batches.next()).await.is_err());
-    log.stream(stream(1)).append(&batch(3, 1, 20)).unwrap();
+    log.stream(stream(1)).append(batch(3, 1, 20)).unwrap();
     assert_eq!(next(&mut batches).await.unwrap().unwrap(), [4]);
     // The end of the range belongs to another stream.
-    log.stream(stream(2)).append(&batch(4, 1, 20)).unwrap();
+    log.stream(stream(2)).append(batch(4, 1, 20)).unwrap();
     assert_eq!(next(&mut batches).await.unwrap(), None);
     assert!(batches.is_terminated());
     assert_eq!(batches.seq_id(), SeqId(4));
@@ -61,7 +61,7 @@ async fn cancelled_reads_lose_no_records() {
     let mut batches = from_start(&hub, PullOptions::new().max_batch_records(1));
     let mut seen = Vec::new();
     for n in 0..200 {
-        log.stream(stream(1)).append(&batch(n, 1, 20)).unwrap();
+        log.stream(stream(1)).append(batch(n, 1, 20)).unwrap();
         // This starts a read and usually abandons it.
         seen.extend(batches.next().now_or_never().flatten().into_iter().flat_map(|r| seq_ids(&r.unwrap())));
         assert_eq!(batches.seq_id().0, seen.len() as u64);
@@ -76,7 +76,7 @@ async fn cancelled_reads_lose_no_records() {
 async fn cursor_update_does_not_block_and_survives_cancellation() {
     let (gate, storage) = (Gate::default(), MemoryStorage::new());
     let log = Options::new().open_storage(gate.before("sync", &storage)).unwrap();
-    log.stream(stream(1)).append(&batch(0, 3, 20)).unwrap();
+    log.stream(stream(1)).append(batch(0, 3, 20)).unwrap();
 
     gate.close();
     let cursor = log.stream(stream(1)).cursor("c");

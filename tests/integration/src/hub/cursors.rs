@@ -28,7 +28,7 @@ fn cursor(log: &Log) -> u64 {
 #[test]
 fn delivery_starts_after_cursor() {
     let log = memory_log();
-    log.stream(stream(1)).append(&batch(0, 5, 20)).unwrap();
+    log.stream(stream(1)).append(batch(0, 5, 20)).unwrap();
     log.stream(stream(1)).cursor("indexer").advance(SeqId(2)).unwrap();
     let hub = log.hub();
     let (_, rx) = subscribe_channel(&hub, stream(1), at_cursor());
@@ -42,7 +42,7 @@ fn delivery_starts_after_cursor() {
 #[test]
 fn missing_cursor_is_created_at_purge_point() {
     let log = memory_log();
-    log.stream(stream(1)).append(&batch(0, 5, 20)).unwrap();
+    log.stream(stream(1)).append(batch(0, 5, 20)).unwrap();
     log.stream(stream(1)).purge(SeqId(2)).unwrap();
     let hub = log.hub();
     let (_, rx) = subscribe_channel(&hub, stream(1), at_cursor());
@@ -61,7 +61,7 @@ fn subscription_resumes_from_cursor_after_restart() {
             let hub = log.hub();
             let options = at_cursor().advance_cursor(true).delivery(delivery).max_batch_records(2);
             let (id, rx) = subscribe_channel(&hub, stream(1), options);
-            let last = hub.log().stream(stream(1)).append(&batch(0, 5, 20)).unwrap().last_seq_id().unwrap();
+            let last = hub.log().stream(stream(1)).append(batch(0, 5, 20)).unwrap().last_seq_id().unwrap();
             let seen = recv_seq_ids(&rx, 5);
             assert!(seen[0] >= next_seq_id, "session {session}: duplicate delivery");
             next_seq_id = last.0 + 1;
@@ -81,7 +81,7 @@ fn subscription_resumes_from_cursor_after_restart() {
 #[test]
 fn cursor_does_not_advance_past_failed_batch() {
     let log = memory_log();
-    log.stream(stream(1)).append(&batch(0, 4, 20)).unwrap();
+    log.stream(stream(1)).append(batch(0, 4, 20)).unwrap();
     let hub = log.hub();
     let options = at_cursor().advance_cursor(true).max_batch_records(2).max_attempts(Some(3));
     let fail_second_batch = |records: &[Record]| match records[0].seq_id.0 {
@@ -96,7 +96,7 @@ fn cursor_does_not_advance_past_failed_batch() {
 #[test]
 fn externally_advanced_cursor_is_not_rewound() {
     let log = memory_log();
-    log.stream(stream(1)).append(&batch(0, 4, 20)).unwrap();
+    log.stream(stream(1)).append(batch(0, 4, 20)).unwrap();
     let hub = log.hub();
     let log_clone = log.clone();
     let options = at_cursor().advance_cursor(true).max_batch_records(2);
@@ -134,7 +134,7 @@ fn purge_follows_slowest_cursor() {
     log.stream(stream(1)).cursor("other").advance(SeqId(0)).unwrap();
     let hub = log.hub();
     let (id, rx) = subscribe_channel(&hub, stream(1), at_cursor().advance_cursor(true).purge(true));
-    let append = |n: u64| log.stream(stream(1)).append(&batch(n, 1, 4_000)).unwrap().last_seq_id().unwrap();
+    let append = |n: u64| log.stream(stream(1)).append(batch(n, 1, 4_000)).unwrap().last_seq_id().unwrap();
     for n in 0..100 {
         append(n);
     }
@@ -156,7 +156,7 @@ fn purge_follows_slowest_cursor() {
 #[test]
 fn start_before_purge_point_is_rejected() {
     let log = memory_log();
-    log.stream(stream(1)).append(&batch(0, 5, 20)).unwrap();
+    log.stream(stream(1)).append(batch(0, 5, 20)).unwrap();
     log.stream(stream(1)).purge(SeqId(3)).unwrap();
     let hub = log.hub();
     for start in [0, 2] {
@@ -175,7 +175,7 @@ fn start_before_purge_point_is_rejected() {
 #[test]
 fn purging_unconsumed_records_stops_subscription() {
     let log = memory_log();
-    log.stream(stream(1)).append(&batch(0, 6, 20)).unwrap();
+    log.stream(stream(1)).append(batch(0, 6, 20)).unwrap();
     let hub = log.hub();
     let overtaken = Arc::new(AtomicBool::new(false));
     let (log_clone, purged) = (log.clone(), Arc::clone(&overtaken));
@@ -201,7 +201,7 @@ fn purging_consumed_records_does_not_affect_subscription() {
     let (log, hub) = setup();
     let (id, rx) = subscribe_channel(&hub, stream(1), SubscribeOptions::new());
     for round in 0..3 {
-        let last = log.stream(stream(1)).append(&batch(0, 3, 20)).unwrap().last_seq_id().unwrap();
+        let last = log.stream(stream(1)).append(batch(0, 3, 20)).unwrap().last_seq_id().unwrap();
         assert_eq!(recv_seq_ids(&rx, 3).last(), Some(&last.0));
         if round == 1 {
             log.stream(stream(1)).delete().unwrap();
@@ -215,7 +215,7 @@ fn purging_consumed_records_does_not_affect_subscription() {
 #[test]
 fn cursor_update_completes_bounded_range() {
     let log = memory_log();
-    log.stream(stream(1)).append(&batch(0, 1, 20)).unwrap();
+    log.stream(stream(1)).append(batch(0, 1, 20)).unwrap();
     let hub = log.hub();
     let (id, _rx) = subscribe_channel(&hub, stream(1), SubscribeOptions::new().end(SeqId(2)));
     log.stream(stream(1)).cursor("other").advance(SeqId(1)).unwrap();
@@ -228,15 +228,15 @@ fn idempotent_append_is_delivered_once() {
     let (_log, hub) = setup();
     let (_, rx) = subscribe_channel(&hub, stream(1), SubscribeOptions::new().delivery(Delivery::Inline));
     let append_options = AppendOptions::new().producer(ProducerId::from_u128(1), 7);
-    let first = hub.log().stream(stream(1)).append_with(&batch(0, 2, 20), &append_options).unwrap();
+    let first = hub.log().stream(stream(1)).append_with(batch(0, 2, 20), &append_options).unwrap();
     assert_eq!(recv_seq_ids(&rx, 2), [1, 2]);
-    assert_eq!(hub.log().stream(stream(1)).append_with(&batch(0, 2, 20), &append_options).unwrap(), first);
+    assert_eq!(hub.log().stream(stream(1)).append_with(batch(0, 2, 20), &append_options).unwrap(), first);
     let conflict = hub
         .log()
         .stream(stream(1))
-        .append_with(&batch(0, 1, 20), &AppendOptions::new().first_log_offset(LogOffset(9)));
+        .append_with(batch(0, 1, 20), &AppendOptions::new().first_log_offset(LogOffset(9)));
     assert!(matches!(conflict, Err(Error::Conflict { .. })));
-    hub.log().stream(stream(1)).append(&batch(2, 1, 20)).unwrap();
+    hub.log().stream(stream(1)).append(batch(2, 1, 20)).unwrap();
     assert_eq!(recv_seq_ids(&rx, 1).len(), 1);
 }
 
@@ -244,7 +244,7 @@ fn idempotent_append_is_delivered_once() {
 #[test]
 fn only_one_subscription_can_advance_cursor() {
     let log = memory_log();
-    log.stream(stream(1)).append(&batch(0, 5, 20)).unwrap();
+    log.stream(stream(1)).append(batch(0, 5, 20)).unwrap();
     let hub = log.hub();
     let auto_advance = || at_cursor().advance_cursor(true);
     let id = hub.log().stream(stream(1)).subscribe(auto_advance().id("first"), |_| Ok(())).unwrap().detach();
@@ -269,7 +269,7 @@ fn only_one_subscription_can_advance_cursor() {
         hub.log().stream(stream(1)).subscribe(auto_advance(), |_| Ok(())),
         Err(Error::SubscriptionConflict { .. })
     ));
-    log.stream(stream(1)).append(&batch(0, 100, 20)).unwrap();
+    log.stream(stream(1)).append(batch(0, 100, 20)).unwrap();
     wait_for_state(&hub, &id, SubscriptionState::Ended);
     hub.log().stream(stream(1)).subscribe(auto_advance(), |_| Ok(())).unwrap().detach();
 }
@@ -291,9 +291,9 @@ fn failed_cursor_update_does_not_redeliver() {
     };
     let id =
         hub.log().stream(stream(1)).subscribe(at_cursor().advance_cursor(true), consume).unwrap().detach();
-    let first = log.stream(stream(1)).append(&batch(0, 1, 20)).unwrap().first_seq_id.0;
+    let first = log.stream(stream(1)).append(batch(0, 1, 20)).unwrap().first_seq_id.0;
     wait_until("the cursor update fails", || hub.status(&id).unwrap().failures == 1);
-    let second = log.stream(stream(1)).append(&batch(1, 1, 20)).unwrap().first_seq_id.0;
+    let second = log.stream(stream(1)).append(batch(1, 1, 20)).unwrap().first_seq_id.0;
     wait_until("the cursor advances", || {
         log.stream(stream(1)).cursor("indexer").get().is_some_and(|cursor| cursor.seq_id.0 == second)
     });
@@ -303,7 +303,7 @@ fn failed_cursor_update_does_not_redeliver() {
 
 fn seeded_log() -> Log {
     let log = memory_log();
-    log.stream(stream(1)).append(&batch(0, 5, 20)).unwrap();
+    log.stream(stream(1)).append(batch(0, 5, 20)).unwrap();
     log
 }
 

@@ -12,7 +12,7 @@ fn hook_receives_only_rejected_records_in_order() {
     let is_bad = |seq_id: &u64| [1, 7, 8, 20].contains(seq_id);
     for delivery in DELIVERY_MODES {
         let (log, hub) = setup();
-        log.stream(stream(1)).append(&batch(0, 20, 20)).unwrap();
+        log.stream(stream(1)).append(batch(0, 20, 20)).unwrap();
         let (tx, rx) = mpsc::channel();
         let rejected = tx.clone();
         let options = from_start().delivery(delivery).dead_letter(move |record, message| {

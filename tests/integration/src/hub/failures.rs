@@ -23,7 +23,7 @@ fn panic_quietly(message: &str) -> ! {
 #[test]
 fn retry_delivers_same_batch_despite_new_records() {
     let log = memory_log();
-    log.stream(stream(1)).append(&batch(0, 3, 20)).unwrap();
+    log.stream(stream(1)).append(batch(0, 3, 20)).unwrap();
     let hub = log.hub();
     let (tx, rx) = mpsc::channel();
     let producer = log.clone();
@@ -35,7 +35,7 @@ fn retry_delivers_same_batch_despite_new_records() {
             calls += 1;
             tx.send(seq_ids(records)).unwrap();
             if calls < 4 {
-                producer.stream(stream(1)).append(&batch(3, 1, 20))?;
+                producer.stream(stream(1)).append(batch(3, 1, 20))?;
                 return Err("injected".into());
             }
             Ok(())
@@ -55,7 +55,7 @@ fn retry_delivers_same_batch_despite_new_records() {
 #[test]
 fn subscription_stops_after_max_attempts() {
     let log = memory_log();
-    log.stream(stream(1)).append(&batch(0, 4, 20)).unwrap();
+    log.stream(stream(1)).append(batch(0, 4, 20)).unwrap();
     let hub = log.hub();
     let calls = Arc::new(AtomicU32::new(0));
     let counter = Arc::clone(&calls);
@@ -73,7 +73,7 @@ fn subscription_stops_after_max_attempts() {
     assert_eq!(calls.load(Ordering::SeqCst), 4);
     assert_eq!((status.seq_id.0, status.lag_records, status.failures), (2, 2, 3));
     assert_eq!(status.last_error.as_deref(), Some("poison"));
-    log.stream(stream(1)).append(&batch(4, 1, 20)).unwrap();
+    log.stream(stream(1)).append(batch(4, 1, 20)).unwrap();
     // Once a later subscription has received the record, the stopped one would have received it too.
     let (_, rx) = subscribe_channel(&hub, stream(1), from_start());
     recv_seq_ids(&rx, 5);
@@ -95,12 +95,12 @@ fn permanent_error_is_not_retried() {
             })
             .unwrap()
             .detach();
-        hub.log().stream(stream(1)).append(&batch(0, 2, 20)).unwrap();
+        hub.log().stream(stream(1)).append(batch(0, 2, 20)).unwrap();
         wait_for_state(&hub, &id, SubscriptionState::Stopped);
         let status = hub.status(&id).unwrap();
         assert_eq!((status.seq_id.0, status.failures), (0, 1));
         assert_eq!(status.last_error.as_deref(), Some("fatal"));
-        hub.log().stream(stream(1)).append(&batch(2, 1, 20)).unwrap();
+        hub.log().stream(stream(1)).append(batch(2, 1, 20)).unwrap();
         assert_eq!(calls.load(Ordering::SeqCst), 1);
     }
 }
@@ -108,7 +108,7 @@ fn permanent_error_is_not_retried() {
 #[test]
 fn success_resets_attempt_count() {
     let log = memory_log();
-    log.stream(stream(1)).append(&batch(0, 20, 20)).unwrap();
+    log.stream(stream(1)).append(batch(0, 20, 20)).unwrap();
     let hub = log.hub();
     let mut calls = 0;
     let options = fast_retries().max_attempts(Some(2)).max_batch_records(1);
@@ -139,7 +139,7 @@ fn callback_panic_is_retried() {
             })
             .unwrap()
             .detach();
-        hub.log().stream(stream(1)).append(&batch(0, 1, 20)).unwrap();
+        hub.log().stream(stream(1)).append(batch(0, 1, 20)).unwrap();
         let newest = log.committed();
         wait_until("the batch is consumed", || hub.status(&id).unwrap().seq_id == newest);
         let status = hub.status(&id).unwrap();
@@ -160,7 +160,7 @@ impl Drop for PanicOnDrop {
 #[test]
 fn panic_in_callback_destructor_is_contained() {
     let log = memory_log();
-    log.stream(stream(1)).append(&batch(0, 1, 20)).unwrap();
+    log.stream(stream(1)).append(batch(0, 1, 20)).unwrap();
     let hub = log.hub();
     for k in 0..4 {
         let guard = PanicOnDrop;
@@ -199,7 +199,7 @@ fn failing_subscriptions_do_not_delay_others() {
     }
     let (id, rx) = subscribe_channel(&hub, stream(1), SubscribeOptions::new());
     for n in 0..50 {
-        hub.log().stream(stream(1)).append(&batch(n, 1, 20)).unwrap();
+        hub.log().stream(stream(1)).append(batch(n, 1, 20)).unwrap();
         assert_eq!(recv_seq_ids(&rx, 1), [n + 1]);
     }
     let retrying = || hub.statuses().iter().filter(|s| s.state == SubscriptionState::Retrying).count();
@@ -226,9 +226,9 @@ fn inline_failure_is_retried_without_failing_append() {
         })
         .unwrap()
         .detach();
-    hub.log().stream(stream(1)).append(&batch(0, 1, 20)).unwrap();
+    hub.log().stream(stream(1)).append(batch(0, 1, 20)).unwrap();
     assert!(hub.status(&id).unwrap().failures >= 1, "the callback must run before append returns");
-    hub.log().stream(stream(1)).append(&batch(1, 1, 20)).unwrap();
+    hub.log().stream(stream(1)).append(batch(1, 1, 20)).unwrap();
     healthy.store(true, Ordering::SeqCst);
     let mut seen = Vec::new();
     while seen.len() < 2 {
@@ -237,7 +237,7 @@ fn inline_failure_is_retried_without_failing_append() {
     assert_eq!(seen, [1, 2]);
     // After recovering, delivery is inline again.
     wait_for_state(&hub, &id, SubscriptionState::Tailing);
-    hub.log().stream(stream(1)).append(&batch(2, 1, 20)).unwrap();
+    hub.log().stream(stream(1)).append(batch(2, 1, 20)).unwrap();
     assert_eq!(rx.try_recv().unwrap(), [3]);
 }
 
@@ -247,7 +247,7 @@ fn corruption_stops_subscription_without_skipping() {
     let options = buffered_options();
     let log = options.open(dir.path()).unwrap();
     for n in 0..6 {
-        log.stream(stream(1)).append(&batch(n, 1, 400)).unwrap();
+        log.stream(stream(1)).append(batch(n, 1, 400)).unwrap();
     }
     log.close().unwrap();
     drop(log);

@@ -37,7 +37,7 @@ fn append_delivers_on_calling_thread() {
     let hub = open(&manual_options(), &MemoryStorage::new()).hub();
     let calls = record_calls(&hub, inline());
     for n in 0..50 {
-        hub.log().stream(stream(1)).append(&batch(n, 1, 20)).unwrap();
+        hub.log().stream(stream(1)).append(batch(n, 1, 20)).unwrap();
         assert_eq!(calls.lock().unwrap().last().unwrap().1, [n + 1]);
     }
     let count_inline =
@@ -48,7 +48,7 @@ fn append_delivers_on_calling_thread() {
 #[test]
 fn backfill_runs_inside_subscribe() {
     let log = memory_log();
-    log.stream(stream(1)).append(&batch(0, 5_000, 20)).unwrap();
+    log.stream(stream(1)).append(batch(0, 5_000, 20)).unwrap();
     let hub = log.hub();
     let calls = record_calls(&hub, inline().start(Start::After(SeqId(0))));
     let calls = calls.lock().unwrap();
@@ -91,7 +91,7 @@ fn concurrent_producers_read_their_writes() {
             thread::spawn(move || {
                 for n in 0..200 {
                     let last =
-                        hub.log().stream(stream(1)).append(&batch(n, 2, 20)).unwrap().last_seq_id().unwrap();
+                        hub.log().stream(stream(1)).append(batch(n, 2, 20)).unwrap().last_seq_id().unwrap();
                     assert!(applied.load(Ordering::SeqCst) >= last.0);
                 }
             })
@@ -106,7 +106,7 @@ fn concurrent_producers_read_their_writes() {
 fn submitted_batches_are_delivered() {
     let (log, hub) = setup();
     let calls = record_calls(&hub, inline());
-    log.stream(stream(1)).submit(&batch(0, 2, 20)).unwrap().wait().unwrap();
+    log.stream(stream(1)).submit(batch(0, 2, 20)).unwrap().wait().unwrap();
     wait_until("both records are delivered", || {
         calls.lock().unwrap().iter().map(|(_, seen)| seen.len()).sum::<usize>() == 2
     });
@@ -122,12 +122,12 @@ fn concurrent_appends_and_submits_are_delivered() {
         let other = thread::spawn(move || {
             barrier.wait();
             for n in 0..20 {
-                producer.stream(stream(1)).submit(&batch(n, 1, 20)).unwrap().wait().unwrap();
+                producer.stream(stream(1)).submit(batch(n, 1, 20)).unwrap().wait().unwrap();
             }
         });
         start.wait();
         for n in 0..20 {
-            hub.log().stream(stream(1)).append(&batch(n, 1, 20)).unwrap();
+            hub.log().stream(stream(1)).append(batch(n, 1, 20)).unwrap();
         }
         other.join().unwrap();
         wait_until("all records are delivered", || {
@@ -157,15 +157,15 @@ fn failed_append_does_not_lose_suppressed_wakeup() {
     let storage = HookedStorage::around(Arc::new(MemoryStorage::new()), before, no_hook());
     let options = small_options().idle_sync_delay(Duration::from_secs(3_600));
     let log = options.open_storage(Arc::new(storage)).unwrap();
-    log.stream(stream(2)).append(&batch(0, 1, 20)).unwrap();
+    log.stream(stream(2)).append(batch(0, 1, 20)).unwrap();
     let hub = log.hub();
     let calls = record_calls(&hub, inline());
     gate.close();
     writes.store(0, Ordering::SeqCst);
-    let first = log.stream(stream(1)).submit(&batch(0, 1, 20)).unwrap();
+    let first = log.stream(stream(1)).submit(batch(0, 1, 20)).unwrap();
     gate.wait_until_blocked();
     let producer = hub.clone();
-    let second = thread::spawn(move || producer.log().stream(stream(1)).append(&batch(1, 1, 20)));
+    let second = thread::spawn(move || producer.log().stream(stream(1)).append(batch(1, 1, 20)));
     wait_until("the second append is in flight", || log.stats().watermarks.appended == SeqId(3));
     gate.open();
     first.wait().unwrap();
@@ -192,7 +192,7 @@ fn append_waits_for_delivery_on_other_thread() {
         .detach();
     let spawn = |n| {
         let hub = hub.clone();
-        thread::spawn(move || hub.log().stream(stream(1)).append(&batch(n, 1, 20)).unwrap())
+        thread::spawn(move || hub.log().stream(stream(1)).append(batch(n, 1, 20)).unwrap())
     };
     let first = spawn(0);
     assert_eq!(entered_rx.recv_timeout(TIMEOUT).unwrap(), 1);
@@ -217,7 +217,7 @@ fn callback_can_append_to_own_stream() {
         .stream(stream(1))
         .subscribe(inline(), move |records| {
             if records[0].seq_id.0 < 5 {
-                hub_clone.log().stream(stream(1)).append(&batch(0, 1, 20))?;
+                hub_clone.log().stream(stream(1)).append(batch(0, 1, 20))?;
             }
             tx.send(seq_ids(records))?;
             Ok(())
@@ -225,7 +225,7 @@ fn callback_can_append_to_own_stream() {
         .unwrap()
         .detach();
     let producer = hub.clone();
-    with_timeout("append", move || producer.log().stream(stream(1)).append(&batch(0, 1, 20)).unwrap());
+    with_timeout("append", move || producer.log().stream(stream(1)).append(batch(0, 1, 20)).unwrap());
     let mut seen = Vec::new();
     while seen.len() < 5 {
         seen.extend(rx.recv_timeout(TIMEOUT).unwrap());
@@ -248,7 +248,7 @@ fn cross_stream_appends_from_callbacks_do_not_deadlock() {
                 if std::mem::take(&mut first) {
                     // Wait until both callbacks are running.
                     barrier.wait();
-                    hub_clone.log().stream(stream(other)).append(&batch(0, 1, 20))?;
+                    hub_clone.log().stream(stream(other)).append(batch(0, 1, 20))?;
                 }
                 consumed.fetch_add(records.len() as u64, Ordering::SeqCst);
                 Ok(())
@@ -260,7 +260,7 @@ fn cross_stream_appends_from_callbacks_do_not_deadlock() {
         .map(|n| {
             let hub = hub.clone();
             thread::spawn(move || {
-                with_timeout("append", move || hub.log().stream(stream(n)).append(&batch(0, 1, 20)).unwrap())
+                with_timeout("append", move || hub.log().stream(stream(n)).append(batch(0, 1, 20)).unwrap())
             })
         })
         .into();
@@ -275,9 +275,9 @@ fn cross_stream_appends_from_callbacks_do_not_deadlock() {
 fn inline_subscription_stops_at_end() {
     let (_log, hub) = setup();
     let (id, rx) = subscribe_channel(&hub, stream(1), inline().end(SeqId(2)));
-    hub.log().stream(stream(1)).append(&batch(0, 3, 20)).unwrap();
+    hub.log().stream(stream(1)).append(batch(0, 3, 20)).unwrap();
     assert_eq!(seq_ids(&rx.recv().unwrap()), [1, 2]);
     wait_for_state(&hub, &id, SubscriptionState::Ended);
-    hub.log().stream(stream(1)).append(&batch(3, 1, 20)).unwrap();
+    hub.log().stream(stream(1)).append(batch(3, 1, 20)).unwrap();
     assert!(rx.recv().is_err());
 }

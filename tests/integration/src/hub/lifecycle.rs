@@ -33,7 +33,7 @@ fn close_stops_and_drops_all_callbacks() {
                 .detach();
         }
         for n in 0..20 {
-            log.stream(stream(1)).append(&batch(n, 1, 20)).unwrap();
+            log.stream(stream(1)).append(batch(n, 1, 20)).unwrap();
         }
         wait_until("callbacks have run", || calls.load(Ordering::SeqCst) > 10);
         let retained_hub = (!dropped).then(|| hub.clone());
@@ -42,7 +42,7 @@ fn close_stops_and_drops_all_callbacks() {
         assert_eq!(seen % 2, 0, "a callback is still running");
         assert_eq!(Arc::strong_count(&calls), 1, "a callback was not dropped");
         if let Some(hub) = retained_hub {
-            hub.log().stream(stream(1)).append(&batch(0, 1, 20)).unwrap();
+            hub.log().stream(stream(1)).append(batch(0, 1, 20)).unwrap();
             assert_eq!(calls.load(Ordering::SeqCst), seen);
             assert!(hub.statuses().iter().all(|status| status.state == SubscriptionState::Closed));
             assert_eq!(hub.statuses().len(), 10);
@@ -61,7 +61,7 @@ fn detached_subscription_does_not_keep_log_open() {
         let log = buffered_options().open(dir.path()).unwrap();
         let hub = log.hub();
         let (_, rx) = subscribe_channel(&hub, stream(1), SubscribeOptions::new());
-        hub.log().stream(stream(1)).append(&batch(n, 1, 20)).unwrap();
+        hub.log().stream(stream(1)).append(batch(n, 1, 20)).unwrap();
         assert_eq!(recv_seq_ids(&rx, 1), [n + 1]);
     }
 }
@@ -86,7 +86,7 @@ fn close_from_callback_does_not_deadlock() {
         }
         drop(tx);
         let producer = hub.clone();
-        with_timeout("append", move || producer.log().stream(stream(1)).append(&batch(0, 1, 20)).unwrap());
+        with_timeout("append", move || producer.log().stream(stream(1)).append(batch(0, 1, 20)).unwrap());
         rx.recv_timeout(TIMEOUT).unwrap();
         // Outside a callback, `close` waits until all callbacks have been dropped.
         let handle = hub.clone();
@@ -110,7 +110,7 @@ fn callback_can_drop_last_handle() {
         })
         .unwrap()
         .detach();
-    log.stream(stream(1)).append(&batch(0, 1, 20)).unwrap();
+    log.stream(stream(1)).append(batch(0, 1, 20)).unwrap();
     drop(log);
     hub_tx.send(hub).unwrap();
     rx.recv_timeout(TIMEOUT).unwrap();
@@ -133,7 +133,7 @@ fn callback_holding_hub_is_dropped_at_end() {
         .unwrap()
         .detach();
     drop(hub);
-    log.stream(stream(1)).append(&batch(0, 1, 20)).unwrap();
+    log.stream(stream(1)).append(batch(0, 1, 20)).unwrap();
     rx.recv_timeout(TIMEOUT).unwrap();
     assert!(rx.recv_timeout(TIMEOUT).is_err());
 }
@@ -159,7 +159,7 @@ fn closing_log_closes_subscriptions() {
         })
         .unwrap()
         .detach();
-    log.stream(stream(2)).append(&batch(0, 5, 20)).unwrap();
+    log.stream(stream(2)).append(batch(0, 5, 20)).unwrap();
     entered_rx.recv_timeout(TIMEOUT).unwrap();
     let handle = log.clone();
     with_timeout("closing the log", move || handle.close().unwrap());
@@ -170,7 +170,7 @@ fn closing_log_closes_subscriptions() {
     wait_for_state(&hub, &running, SubscriptionState::Closed);
     assert!(finished.load(Ordering::SeqCst));
     assert_eq!(hub.status(&running).unwrap().delivered, 1);
-    assert!(matches!(hub.log().stream(stream(1)).append(&batch(0, 1, 20)), Err(Error::Closed)));
+    assert!(matches!(hub.log().stream(stream(1)).append(batch(0, 1, 20)), Err(Error::Closed)));
     let result = hub.log().stream(stream(1)).subscribe(SubscribeOptions::new(), |_| Ok(()));
     assert!(matches!(result, Err(Error::Closed)));
     with_timeout("close", move || hub.close());
@@ -186,7 +186,7 @@ fn no_callback_runs_after_unsubscribe() {
             if stopped.load(Ordering::SeqCst) {
                 return;
             }
-            log_clone.stream(stream(1)).append(&batch(n, 1, 20)).unwrap();
+            log_clone.stream(stream(1)).append(batch(n, 1, 20)).unwrap();
         }
     });
     for round in 0..300 {
@@ -229,7 +229,7 @@ fn unknown_id_is_ignored() {
 #[test]
 fn callback_can_unsubscribe_itself() {
     let log = memory_log();
-    log.stream(stream(1)).append(&batch(0, 5, 20)).unwrap();
+    log.stream(stream(1)).append(batch(0, 5, 20)).unwrap();
     let hub = log.hub();
     for delivery in DELIVERY_MODES {
         let (tx, rx) = mpsc::channel();
@@ -279,7 +279,7 @@ fn mutual_unsubscribe_does_not_deadlock() {
                 .unwrap()
                 .detach();
         }
-        log.stream(stream(1)).append(&batch(0, 3, 20)).unwrap();
+        log.stream(stream(1)).append(batch(0, 3, 20)).unwrap();
         rx.recv_timeout(TIMEOUT).expect("deadlock");
         rx.recv_timeout(TIMEOUT).expect("deadlock");
         wait_until("both are removed", || hub.statuses().is_empty());
@@ -306,7 +306,7 @@ fn unsubscribe_cycle_does_not_deadlock() {
             .unwrap()
             .detach();
     }
-    log.stream(stream(1)).append(&batch(0, 1, 20)).unwrap();
+    log.stream(stream(1)).append(batch(0, 1, 20)).unwrap();
     (0..N).for_each(|_| rx.recv_timeout(TIMEOUT).expect("deadlock"));
     wait_until("all are removed", || hub.statuses().is_empty());
 }
@@ -329,7 +329,7 @@ fn concurrent_unsubscribes_wait_for_callback() {
         })
         .unwrap()
         .detach();
-    log.stream(stream(1)).append(&batch(0, 1, 20)).unwrap();
+    log.stream(stream(1)).append(batch(0, 1, 20)).unwrap();
     entered_rx.recv().unwrap();
     let waiters: Vec<_> = (0..2)
         .map(|_| {
@@ -351,7 +351,7 @@ fn concurrent_unsubscribes_wait_for_callback() {
 #[test]
 fn unsubscribe_does_not_wait_for_backoff() {
     let log = memory_log();
-    log.stream(stream(1)).append(&batch(0, 1, 20)).unwrap();
+    log.stream(stream(1)).append(batch(0, 1, 20)).unwrap();
     let hub = log.hub();
     let backoff = Duration::from_secs(3600);
     let options = from_start().initial_backoff(backoff).max_backoff(backoff);
@@ -375,8 +375,8 @@ fn callback_can_reenter_hub() {
             calls += 1;
             if calls == 1 {
                 // Append to another stream, and then to the callback's own stream.
-                hub_clone.log().stream(stream(2)).append(&batch(0, 1, 20))?;
-                log_clone.stream(stream(1)).append(&batch(0, 1, 20))?;
+                hub_clone.log().stream(stream(2)).append(batch(0, 1, 20))?;
+                log_clone.stream(stream(1)).append(batch(0, 1, 20))?;
                 hub_clone.unsubscribe(&other);
                 assert!(hub_clone.status(&"all".into()).is_some());
                 let inner_tx = tx.clone();
@@ -394,7 +394,7 @@ fn callback_can_reenter_hub() {
         })
         .unwrap()
         .detach();
-    log.stream(stream(1)).append(&batch(0, 1, 20)).unwrap();
+    log.stream(stream(1)).append(batch(0, 1, 20)).unwrap();
     let mut seen = (0..3).map(|_| rx.recv_timeout(TIMEOUT).unwrap()).collect::<Vec<_>>();
     seen.sort_unstable();
     assert_eq!(seen, [("inner", 1), ("outer", 1), ("outer", 1)]);

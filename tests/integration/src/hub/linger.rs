@@ -54,7 +54,7 @@ fn inline_subscription_cannot_linger() {
 fn wait_accepts_any_committed_seq_id() {
     let (log, hub) = setup();
     let id = hub.log().stream(stream(1)).subscribe(from_start(), noop).unwrap().detach();
-    log.stream(stream(2)).append(&batch(0, 2, 20)).unwrap();
+    log.stream(stream(2)).append(batch(0, 2, 20)).unwrap();
     assert!(hub.wait_for(&id, SeqId(2), Some(Duration::MAX)).unwrap());
     assert!(matches!(hub.wait_for(&id, SeqId(3), None), Err(Error::NotCommitted { .. })));
     assert!(hub.wait_for(&"unknown".into(), SeqId(1), None).is_err());

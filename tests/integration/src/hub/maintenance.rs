@@ -19,7 +19,7 @@ use super::{
 #[test]
 fn control_records_complete_bounded_ranges() {
     let log = open(&small_options(), &MemoryStorage::new());
-    log.stream(stream(1)).append(&batch(0, 3, 20)).unwrap();
+    log.stream(stream(1)).append(batch(0, 3, 20)).unwrap();
     let hub = log.hub();
     let subscribe_until =
         |end| hub.log().stream(stream(2)).subscribe(SubscribeOptions::new().end(SeqId(end)), |_| Ok(()));
@@ -47,10 +47,10 @@ fn records_committed_by_maintenance_are_delivered() {
         .subscribe(from_start(), move |records| ignore_disconnect(tx.send(records.to_vec())))
         .unwrap()
         .detach();
-    let first = log.stream(stream(1)).submit(&batch(0, 1, 20)).unwrap();
+    let first = log.stream(stream(1)).submit(batch(0, 1, 20)).unwrap();
     log.checkpoint().unwrap();
     assert_eq!(recv_seq_ids(&rx, 1), [1]);
-    let second = log.stream(stream(1)).submit(&batch(1, 1, 20)).unwrap();
+    let second = log.stream(stream(1)).submit(batch(1, 1, 20)).unwrap();
     log.stream(stream(1)).purge(SeqId(1)).unwrap();
     assert_eq!(recv_seq_ids(&rx, 1), [2]);
     assert!(first.wait().is_ok() && second.wait().is_ok());
@@ -59,7 +59,7 @@ fn records_committed_by_maintenance_are_delivered() {
 #[test]
 fn consumers_receive_inherited_records() {
     let log = memory_log();
-    log.stream(stream(1)).append(&batch(0, 3, 20)).unwrap();
+    log.stream(stream(1)).append(batch(0, 3, 20)).unwrap();
     let hub = log.hub();
     let threaded = subscribe_channel(&hub, stream(2), from_start());
     let inline = subscribe_channel(&hub, stream(2), from_start().delivery(Delivery::Inline));
@@ -68,10 +68,10 @@ fn consumers_receive_inherited_records() {
         hub.log().stream(stream(2)).pull(PullOptions::new().start(Start::After(SeqId(0)))).unwrap();
     assert!(pull.next_batch(Some(Duration::ZERO)).unwrap().is_empty());
     // The consumers are already positioned past the records that the fork will inherit.
-    log.stream(stream(3)).append(&batch(0, 4, 20)).unwrap();
-    log.stream(stream(1)).append(&batch(3, 1, 20)).unwrap();
+    log.stream(stream(3)).append(batch(0, 4, 20)).unwrap();
+    log.stream(stream(1)).append(batch(3, 1, 20)).unwrap();
     log.stream(stream(1)).fork(stream(2), LogOffset(1)).unwrap();
-    let appended = hub.log().stream(stream(2)).append(&batch(9, 1, 20)).unwrap().first_seq_id.0;
+    let appended = hub.log().stream(stream(2)).append(batch(9, 1, 20)).unwrap().first_seq_id.0;
     let expected = [1, 2, 3, 8, appended];
     assert_eq!(recv_seq_ids(&threaded.1, 5), expected);
     assert_eq!(recv_seq_ids(&inline.1, 5), expected);
@@ -84,7 +84,7 @@ fn consumers_receive_inherited_records() {
 #[test]
 fn fork_rewinds_subscription_position() {
     let log = memory_log();
-    log.stream(stream(1)).append(&batch(0, 3, 20)).unwrap();
+    log.stream(stream(1)).append(batch(0, 3, 20)).unwrap();
     let hub = log.hub();
     let backoff = Duration::from_secs(3_600);
     let options = from_start().max_batch_records(1).initial_backoff(backoff).max_backoff(backoff);
@@ -104,7 +104,7 @@ fn fork_rewinds_subscription_position() {
 #[test]
 fn start_before_inherited_range_stops_subscription() {
     let log = memory_log();
-    log.stream(stream(1)).append(&batch(0, 3, 20)).unwrap();
+    log.stream(stream(1)).append(batch(0, 3, 20)).unwrap();
     let hub = log.hub();
     let (id, rx) = subscribe_channel(&hub, stream(2), from_start());
     log.stream(stream(1)).fork(stream(2), LogOffset(3)).unwrap();
@@ -119,16 +119,16 @@ fn repeated_purge_does_not_stop_caught_up_subscription() {
     let log = open(&small_options(), &MemoryStorage::new());
     let hub = log.hub();
     let (id, rx) = subscribe_channel(&hub, stream(1), from_start());
-    log.stream(stream(1)).append(&batch(0, 3, 20)).unwrap();
+    log.stream(stream(1)).append(batch(0, 3, 20)).unwrap();
     recv_seq_ids(&rx, 3);
-    log.stream(stream(2)).append(&batch(3, 6, 20)).unwrap();
+    log.stream(stream(2)).append(batch(3, 6, 20)).unwrap();
     // The second iteration waits for the cached reader to expire, so that it has to be reopened.
     for delay in [Duration::ZERO, Duration::from_millis(1500)] {
         thread::sleep(delay);
         for _ in 0..2 {
             log.stream(stream(1)).purge(log.committed()).unwrap();
         }
-        let next = log.stream(stream(1)).append(&batch(9, 1, 20)).unwrap();
+        let next = log.stream(stream(1)).append(batch(9, 1, 20)).unwrap();
         assert_eq!(recv_seq_ids(&rx, 1), [next.first_seq_id.0]);
         assert_ne!(hub.status(&id).unwrap().state, SubscriptionState::Stopped);
     }
@@ -139,10 +139,10 @@ fn repeated_purge_does_not_stop_caught_up_subscription() {
 fn read_only_subscription_survives_segment_reclaim() {
     let storage = MemoryStorage::new();
     let log = open(&small_options(), &storage);
-    log.stream(stream(2)).append(&batch(0, 5, 4000)).unwrap();
+    log.stream(stream(2)).append(batch(0, 5, 4000)).unwrap();
     let follower = small_options().open_storage_read_only(Arc::new(storage.clone())).unwrap();
     for n in 0..60 {
-        log.stream(stream(2)).append(&batch(n, 1, 4000)).unwrap();
+        log.stream(stream(2)).append(batch(n, 1, 4000)).unwrap();
     }
     let segments = || log.stats().segments;
     let before = segments();
@@ -150,7 +150,7 @@ fn read_only_subscription_survives_segment_reclaim() {
     assert!(segments() < before, "no segment was reclaimed");
     let hub = follower.hub();
     let (_, rx) = subscribe_channel(&hub, stream(1), SubscribeOptions::new());
-    let appended = log.stream(stream(1)).append(&batch(0, 1, 10)).unwrap();
+    let appended = log.stream(stream(1)).append(batch(0, 1, 10)).unwrap();
     assert_eq!(recv_seq_ids(&rx, 1), [appended.first_seq_id.0]);
 }
 
@@ -159,7 +159,7 @@ fn read_only_log_is_polled() {
     let dir = tempfile::tempdir().unwrap();
     let options = buffered_options().durability(Durability::Sync).idle_sync_delay(Duration::from_millis(5));
     let writer = options.open(dir.path()).unwrap();
-    writer.stream(stream(1)).append(&batch(0, 2, 20)).unwrap();
+    writer.stream(stream(1)).append(batch(0, 2, 20)).unwrap();
     let follower = Log::open_read_only(dir.path()).unwrap();
     let hub = follower.hub();
     let (_, rx) = subscribe_channel(&hub, stream(1), from_start());
@@ -175,10 +175,10 @@ fn read_only_log_is_polled() {
         (vec![1, 2], vec![1, 2], vec![1, 2])
     );
     let waiter = thread::spawn(move || seq_ids(&pull.next_batch(Some(TIMEOUT)).unwrap()));
-    writer.stream(stream(1)).append(&batch(2, 1, 20)).unwrap();
+    writer.stream(stream(1)).append(batch(2, 1, 20)).unwrap();
     assert_eq!((recv_seq_ids(&rx, 1), recv_seq_ids(&inline, 1)), (vec![3], vec![3]));
     assert_eq!(with_timeout("a pull", move || waiter.join().unwrap()), [3]);
-    writer.stream(stream(2)).append(&batch(0, 2, 20)).unwrap();
+    writer.stream(stream(2)).append(batch(0, 2, 20)).unwrap();
     wait_for_state(&hub, &bounded, SubscriptionState::Ended);
     with_timeout("close", move || hub.close());
 }
@@ -188,7 +188,7 @@ fn external_refresh_does_not_hide_commits() {
     let dir = tempfile::tempdir().unwrap();
     let options = buffered_options().durability(Durability::Sync).idle_sync_delay(Duration::from_millis(1));
     let writer = options.open(dir.path()).unwrap();
-    writer.stream(stream(1)).append(&batch(0, 1, 20)).unwrap();
+    writer.stream(stream(1)).append(batch(0, 1, 20)).unwrap();
     let follower = Log::open_read_only(dir.path()).unwrap();
     let hub = follower.hub();
     let (_, rx) = subscribe_channel(&hub, stream(1), from_start());
@@ -196,7 +196,7 @@ fn external_refresh_does_not_hide_commits() {
     for n in 1..20 {
         assert_eq!(recv_seq_ids(&rx, 1), [n]);
         assert_eq!(seq_ids(&pull.next_batch(Some(TIMEOUT)).unwrap()), [n]);
-        writer.stream(stream(1)).append(&batch(n, 1, 20)).unwrap();
+        writer.stream(stream(1)).append(batch(n, 1, 20)).unwrap();
         wait_until("the record is visible", || {
             follower.refresh().unwrap();
             follower.committed().0 > n

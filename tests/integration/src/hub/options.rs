@@ -99,7 +99,7 @@ fn retries_preserve_batch_boundaries() {
 #[test]
 fn batches_are_bounded_by_records_and_by_bytes() {
     let log = memory_log();
-    log.stream(stream(1)).append(&batch(0, 10, 100)).unwrap();
+    log.stream(stream(1)).append(batch(0, 10, 100)).unwrap();
     let hub = log.hub();
     let (_, rx) = subscribe_channel(&hub, stream(1), from_start().max_batch_records(4));
     let sizes: Vec<_> = (0..3).map(|_| rx.recv().unwrap().len()).collect();
@@ -138,7 +138,7 @@ fn zero_pull_limits_are_rejected() {
 #[test]
 fn extreme_options_deliver_all_records() {
     let log = memory_log();
-    log.stream(stream(1)).append(&batch(0, 3, 100)).unwrap();
+    log.stream(stream(1)).append(batch(0, 3, 100)).unwrap();
     let hub = log.hub();
     let smallest = from_start().max_batch_records(1).max_batch_bytes(1).max_attempts(1);
     let smallest = smallest.initial_backoff(Duration::ZERO).max_backoff(Duration::ZERO);
@@ -165,7 +165,7 @@ const DURATIONS: [Duration; 4] =
 
 fn seeded_log() -> Log {
     let log = memory_log();
-    log.stream(stream(1)).append(&batch(0, 3, 100)).unwrap();
+    log.stream(stream(1)).append(batch(0, 3, 100)).unwrap();
     log
 }
 
@@ -185,7 +185,7 @@ fn extreme_backoffs_do_not_block_append_or_close() {
             let id = result.unwrap();
             let (_, rx) = subscribe_channel(&hub, stream(1), SubscribeOptions::new().delivery(delivery));
             for n in 0..3 {
-                hub.log().stream(stream(1)).append(&batch(3 + n, 1, 20)).unwrap();
+                hub.log().stream(stream(1)).append(batch(3 + n, 1, 20)).unwrap();
             }
             assert_eq!(recv_seq_ids(&rx, 3), [4, 5, 6], "backoff of {first:?} to {max:?}");
             wait_for_state(&hub, id.id(), SubscriptionState::Retrying);
@@ -260,7 +260,7 @@ fn pull_timeout_boundaries() {
             assert!(pull.next_batch(Some(timeout)).unwrap().is_empty());
         }
         let waiter = thread::spawn(move || pull.next_batch(Some(timeout)).map(|batch| batch.len()));
-        hub.log().stream(stream(1)).append(&batch(3, 1, 20)).unwrap();
+        hub.log().stream(stream(1)).append(batch(3, 1, 20)).unwrap();
         let consumed = with_timeout("the pull", move || waiter.join().unwrap().unwrap());
         assert!(consumed == 1 || timeout < Duration::from_secs(1), "{timeout:?}: {consumed}");
         hub.close();
@@ -284,7 +284,7 @@ fn hub_option_boundaries() {
             continue;
         };
         assert!(valid, "{threads} threads, {max_terminated} statuses");
-        log.stream(stream(1)).append(&batch(0, 3, 20)).unwrap();
+        log.stream(stream(1)).append(batch(0, 3, 20)).unwrap();
         let (_, rx) = subscribe_channel(&hub, stream(1), from_start());
         assert_eq!(recv_seq_ids(&rx, 3), [1, 2, 3]);
         with_timeout("close", move || hub.close());

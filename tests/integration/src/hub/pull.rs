@@ -27,7 +27,7 @@ impl Wake for CountingWaker {
 #[test]
 fn returns_backlog_then_new_records() {
     let log = memory_log();
-    log.stream(stream(1)).append(&batch(0, 10, 20)).unwrap();
+    log.stream(stream(1)).append(batch(0, 10, 20)).unwrap();
     let hub = log.hub();
     let mut pull =
         hub.log().stream(stream(1)).pull(PullOptions::new().start(FROM_START).max_batch_records(4)).unwrap();
@@ -40,7 +40,7 @@ fn returns_backlog_then_new_records() {
     assert_eq!(pull.seq_id(), SeqId(10));
     let producer = log.clone();
     let waiter = thread::spawn(move || seq_ids(&pull.next_batch(None).unwrap()));
-    producer.stream(stream(1)).append(&batch(10, 1, 20)).unwrap();
+    producer.stream(stream(1)).append(batch(10, 1, 20)).unwrap();
     assert_eq!(waiter.join().unwrap(), [11]);
 }
 
@@ -52,14 +52,14 @@ fn timeout_returns_empty_batch() {
     assert!(pull.next_batch(Some(Duration::from_millis(30))).unwrap().is_empty());
     assert!(start.elapsed() >= Duration::from_millis(30));
     assert!(!pull.is_finished());
-    log.stream(stream(1)).append(&batch(0, 1, 20)).unwrap();
+    log.stream(stream(1)).append(batch(0, 1, 20)).unwrap();
     assert_eq!(seq_ids(&pull.next_batch(Some(Duration::from_millis(30))).unwrap()), [1]);
 }
 
 #[test]
 fn finishes_at_end_of_range() {
     let log = memory_log();
-    log.stream(stream(1)).append(&batch(0, 5, 20)).unwrap();
+    log.stream(stream(1)).append(batch(0, 5, 20)).unwrap();
     let hub = log.hub();
     let mut pull = hub
         .log()
@@ -81,10 +81,10 @@ fn future_is_woken_only_by_own_stream() {
     let mut next = pin!(pull.next_batch_async());
     assert!(next.as_mut().poll(&mut context).is_pending());
     for n in 0..100 {
-        log.stream(stream(2)).append(&batch(n, 1, 20)).unwrap();
+        log.stream(stream(2)).append(batch(n, 1, 20)).unwrap();
     }
     assert_eq!(count.0.load(Ordering::SeqCst), 0);
-    log.stream(stream(1)).append(&batch(0, 2, 20)).unwrap();
+    log.stream(stream(1)).append(batch(0, 2, 20)).unwrap();
     wait_until("the pull is woken", || count.0.load(Ordering::SeqCst) > 0);
     let Poll::Ready(batch) = next.as_mut().poll(&mut context) else { panic!("not ready") };
     assert_eq!(seq_ids(&batch.unwrap()), [101, 102]);
@@ -101,17 +101,17 @@ fn idle_pulls_ignore_other_streams() {
     let mut waiters: Vec<_> = pulls.iter_mut().map(|pull| Box::pin(pull.next_batch_async())).collect();
     assert!(waiters.iter_mut().all(|next| next.as_mut().poll(&mut context).is_pending()));
     for n in 0..1_000 {
-        log.stream(stream(1)).append(&batch(n, 1, 20)).unwrap();
+        log.stream(stream(1)).append(batch(n, 1, 20)).unwrap();
     }
     assert_eq!(count.0.load(Ordering::SeqCst), 0);
-    log.stream(stream(500)).append(&batch(0, 1, 20)).unwrap();
+    log.stream(stream(500)).append(batch(0, 1, 20)).unwrap();
     wait_until("one pull is woken", || count.0.load(Ordering::SeqCst) == 1);
 }
 
 #[test]
 fn next_batch_async_is_cancel_safe() {
     let log = memory_log();
-    log.stream(stream(1)).append(&batch(0, 2, 20)).unwrap();
+    log.stream(stream(1)).append(batch(0, 2, 20)).unwrap();
     let hub = log.hub();
     let mut pull = hub.log().stream(stream(1)).pull(PullOptions::new()).unwrap();
     for n in 0..10 {
@@ -121,7 +121,7 @@ fn next_batch_async_is_cancel_safe() {
             let mut next = pin!(pull.next_batch_async());
             assert!(next.as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
             if n % 2 == 0 {
-                log.stream(stream(1)).append(&batch(n, 1, 20)).unwrap();
+                log.stream(stream(1)).append(batch(n, 1, 20)).unwrap();
                 wait_until("the pull is woken", || count.0.load(Ordering::SeqCst) > 0);
             }
         }
@@ -146,8 +146,8 @@ fn waker_panic_is_contained() {
     let waker = Waker::from(Arc::new(PanickingWaker));
     let mut next = Box::pin(pull.next_batch_async());
     assert!(next.as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
-    log.stream(stream(1)).append(&batch(0, 1, 20)).unwrap();
-    log.stream(stream(1)).append(&batch(1, 1, 20)).unwrap();
+    log.stream(stream(1)).append(batch(0, 1, 20)).unwrap();
+    log.stream(stream(1)).append(batch(1, 1, 20)).unwrap();
     assert_eq!(seq_ids(&pollster::block_on(next).unwrap()), [1, 2]);
 }
 
@@ -171,7 +171,7 @@ fn concurrent_async_pulls_see_no_gaps() {
             let log = log.clone();
             thread::spawn(move || {
                 for n in 0..1_000 {
-                    log.stream(stream(1)).append(&batch(n, 1, 20)).unwrap();
+                    log.stream(stream(1)).append(batch(n, 1, 20)).unwrap();
                 }
             })
         })
@@ -203,7 +203,7 @@ fn commit_racing_with_wait_wakes_pull() {
         for n in rx {
             // Vary the timing to cover the whole race window.
             (0..n % 64 * 4).for_each(|_| std::hint::spin_loop());
-            log.stream(stream(1)).append(&batch(n, 1, 16)).unwrap();
+            log.stream(stream(1)).append(batch(n, 1, 16)).unwrap();
         }
         with_timeout("a pull", move || consumer.join().unwrap());
     }

@@ -18,7 +18,7 @@ use super::{
 #[test]
 fn start_at_zero_delivers_all_records() {
     let log = memory_log();
-    log.stream(stream(1)).append(&batch(0, 3, 20)).unwrap();
+    log.stream(stream(1)).append(batch(0, 3, 20)).unwrap();
     let hub = log.hub();
     let (_, rx) = subscribe_channel(&hub, stream(1), from_start());
     assert_eq!(recv_seq_ids(&rx, 3), [1, 2, 3]);
@@ -27,7 +27,7 @@ fn start_at_zero_delivers_all_records() {
 #[test]
 fn start_is_exclusive_and_end_is_inclusive() {
     let log = memory_log();
-    log.stream(stream(1)).append(&batch(0, 9, 20)).unwrap();
+    log.stream(stream(1)).append(batch(0, 9, 20)).unwrap();
     let hub = log.hub();
     for delivery in DELIVERY_MODES {
         let options = SubscribeOptions::new().start(Start::After(SeqId(3))).end(SeqId(6)).delivery(delivery);
@@ -41,28 +41,28 @@ fn start_is_exclusive_and_end_is_inclusive() {
 #[test]
 fn default_start_skips_existing_records() {
     let log = memory_log();
-    log.stream(stream(1)).append(&batch(0, 3, 20)).unwrap();
+    log.stream(stream(1)).append(batch(0, 3, 20)).unwrap();
     let hub = log.hub();
     let (id, rx) = subscribe_channel(&hub, stream(1), SubscribeOptions::new());
     assert_eq!(hub.status(&id).unwrap().state, SubscriptionState::Tailing);
-    log.stream(stream(1)).append(&batch(3, 2, 20)).unwrap();
+    log.stream(stream(1)).append(batch(3, 2, 20)).unwrap();
     assert_eq!(recv_seq_ids(&rx, 2), [4, 5]);
 }
 
 #[test]
 fn start_at_last_record_waits_for_next() {
     let log = memory_log();
-    log.stream(stream(1)).append(&batch(0, 3, 20)).unwrap();
+    log.stream(stream(1)).append(batch(0, 3, 20)).unwrap();
     let hub = log.hub();
     let (_, rx) = subscribe_channel(&hub, stream(1), SubscribeOptions::new().start(Start::After(SeqId(3))));
-    log.stream(stream(1)).append(&batch(3, 1, 20)).unwrap();
+    log.stream(stream(1)).append(batch(3, 1, 20)).unwrap();
     assert_eq!(recv_seq_ids(&rx, 1), [4]);
 }
 
 #[test]
 fn uncommitted_start_is_rejected() {
     let log = memory_log();
-    log.stream(stream(1)).append(&batch(0, 3, 20)).unwrap();
+    log.stream(stream(1)).append(batch(0, 3, 20)).unwrap();
     let hub = log.hub();
     let options = SubscribeOptions::new().start(Start::After(SeqId(4)));
     let error = hub.log().stream(stream(1)).subscribe(options, noop).unwrap_err();
@@ -75,7 +75,7 @@ fn uncommitted_start_is_rejected() {
 #[test]
 fn empty_range_is_rejected() {
     let log = memory_log();
-    log.stream(stream(1)).append(&batch(0, 3, 20)).unwrap();
+    log.stream(stream(1)).append(batch(0, 3, 20)).unwrap();
     let hub = log.hub();
     for (start, end) in [(Start::After(SeqId(2)), 2), (Start::After(SeqId(3)), 1), (Start::Now, 3)] {
         let options = SubscribeOptions::new().start(start.clone()).end(SeqId(end));
@@ -89,9 +89,9 @@ fn empty_range_is_rejected() {
 fn subscription_ends_on_last_record() {
     let (log, hub) = setup();
     let (id, rx) = subscribe_channel(&hub, stream(1), SubscribeOptions::new().end(SeqId(2)));
-    log.stream(stream(1)).append(&batch(0, 1, 20)).unwrap();
+    log.stream(stream(1)).append(batch(0, 1, 20)).unwrap();
     assert_eq!(recv_seq_ids(&rx, 1), [1]);
-    log.stream(stream(1)).append(&batch(1, 1, 20)).unwrap();
+    log.stream(stream(1)).append(batch(1, 1, 20)).unwrap();
     assert_eq!(recv_seq_ids(&rx, 1), [2]);
     wait_for_state(&hub, &id, SubscriptionState::Ended);
 }
@@ -100,7 +100,7 @@ fn subscription_ends_on_last_record() {
 fn end_splits_batch() {
     let (log, hub) = setup();
     let (id, rx) = subscribe_channel(&hub, stream(1), SubscribeOptions::new().end(SeqId(2)));
-    log.stream(stream(1)).append(&batch(0, 5, 20)).unwrap();
+    log.stream(stream(1)).append(batch(0, 5, 20)).unwrap();
     assert_eq!(recv_seq_ids(&rx, 2), [1, 2]);
     wait_for_state(&hub, &id, SubscriptionState::Ended);
     assert!(rx.recv().is_err());
@@ -118,8 +118,8 @@ fn commit_to_other_stream_completes_range() {
         .collect();
     let (idle, _rx) = subscribe_channel(&hub, stream(3), SubscribeOptions::new().end(SeqId(5)));
     let mut pull = hub.log().stream(stream(1)).pull(PullOptions::new().end(SeqId(3))).unwrap();
-    log.stream(stream(1)).append(&batch(0, 1, 20)).unwrap();
-    log.stream(stream(2)).append(&batch(1, 2, 20)).unwrap();
+    log.stream(stream(1)).append(batch(0, 1, 20)).unwrap();
+    log.stream(stream(2)).append(batch(1, 2, 20)).unwrap();
     for id in &ended {
         wait_for_state(&hub, id, SubscriptionState::Ended);
         assert_eq!(hub.status(id).unwrap().delivered, 1);
@@ -128,14 +128,14 @@ fn commit_to_other_stream_completes_range() {
     assert!(pull.next_batch(None).unwrap().is_empty());
     assert!(pull.is_finished());
     assert_ne!(hub.status(&idle).unwrap().state, SubscriptionState::Ended);
-    log.stream(stream(2)).append(&batch(3, 2, 20)).unwrap();
+    log.stream(stream(2)).append(batch(3, 2, 20)).unwrap();
     wait_for_state(&hub, &idle, SubscriptionState::Ended);
 }
 
 #[test]
 fn empty_past_range_ends_immediately() {
     let log = memory_log();
-    log.stream(stream(2)).append(&batch(0, 5, 20)).unwrap();
+    log.stream(stream(2)).append(batch(0, 5, 20)).unwrap();
     let hub = log.hub();
     let (id, rx) = subscribe_channel(&hub, stream(1), from_start().end(SeqId(4)));
     wait_for_state(&hub, &id, SubscriptionState::Ended);
@@ -149,7 +149,7 @@ fn bounded_ranges_end_independently() {
         .map(|end| subscribe_channel(&hub, stream(7), SubscribeOptions::new().end(SeqId(end))).0)
         .collect();
     for n in 0..25 {
-        log.stream(stream(8)).append(&batch(n, 1, 20)).unwrap();
+        log.stream(stream(8)).append(batch(n, 1, 20)).unwrap();
     }
     for id in ids.iter().take(25) {
         wait_for_state(&hub, id, SubscriptionState::Ended);
@@ -157,7 +157,7 @@ fn bounded_ranges_end_independently() {
     for id in ids.iter().skip(25) {
         assert_ne!(hub.status(id).unwrap().state, SubscriptionState::Ended);
     }
-    log.stream(stream(8)).append(&batch(25, 25, 20)).unwrap();
+    log.stream(stream(8)).append(batch(25, 25, 20)).unwrap();
     wait_until("all ended", || hub.statuses().iter().all(|status| status.state == SubscriptionState::Ended));
 }
 
@@ -170,7 +170,7 @@ fn successive_ends_are_each_detected() {
         wait_for_state(&hub, id, SubscriptionState::Tailing);
     }
     for (n, id) in ids.iter().enumerate() {
-        log.stream(stream(8)).append(&batch(n as u64, 1, 20)).unwrap();
+        log.stream(stream(8)).append(batch(n as u64, 1, 20)).unwrap();
         wait_for_state(&hub, id, SubscriptionState::Ended);
     }
 }
@@ -193,7 +193,7 @@ fn subscribing_to_empty_stream_does_not_scan_log() {
     let options = buffered_options().read_mode(ReadMode::Positioned).maintenance(Maintenance::Caller);
     let log = options.open_storage(Arc::new(storage.clone())).unwrap();
     for n in 0..200 {
-        log.stream(stream(1)).append(&batch(n * 1000, 1000, 8)).unwrap();
+        log.stream(stream(1)).append(batch(n * 1000, 1000, 8)).unwrap();
     }
     let hub = log.hub();
     let before = storage.0.load(Ordering::Relaxed);

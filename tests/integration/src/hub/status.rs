@@ -17,7 +17,7 @@ use super::{
 #[test]
 fn empty_stream_tails_at_committed_seq_id() {
     let log = memory_log();
-    log.stream(stream(2)).append(&batch(0, 7, 20)).unwrap();
+    log.stream(stream(2)).append(batch(0, 7, 20)).unwrap();
     let hub = log.hub();
     for delivery in DELIVERY_MODES {
         for start in [0, 3, 7] {
@@ -33,8 +33,8 @@ fn empty_stream_tails_at_committed_seq_id() {
 #[test]
 fn tailing_is_not_reported_during_backfill() {
     let log = memory_log();
-    log.stream(stream(1)).append(&batch(0, 5_000, 20)).unwrap();
-    log.stream(stream(2)).append(&batch(0, 10, 20)).unwrap();
+    log.stream(stream(1)).append(batch(0, 5_000, 20)).unwrap();
+    log.stream(stream(2)).append(batch(0, 10, 20)).unwrap();
     let hub = log.hub();
     for round in 0..50 {
         let options = from_start().max_batch_records(500).delivery(DELIVERY_MODES[round % 2]);
@@ -56,7 +56,7 @@ fn zero_lag_is_reported_as_tailing() {
     let options = SubscribeOptions::new().max_batch_records(1);
     let (id, _rx) = subscribe_channel(&hub, stream(1), options);
     for n in 0..20_000 {
-        hub.log().stream(stream(1)).append(&batch(n, 1, 20)).unwrap();
+        hub.log().stream(stream(1)).append(batch(n, 1, 20)).unwrap();
         let status = hub.status(&id).unwrap();
         assert!(status.lag_records > 0 || status.state == SubscriptionState::Tailing, "{status:?}");
     }
@@ -65,7 +65,7 @@ fn zero_lag_is_reported_as_tailing() {
 #[test]
 fn terminated_statuses_are_retained() {
     let log = memory_log();
-    log.stream(stream(1)).append(&batch(0, 1, 20)).unwrap();
+    log.stream(stream(1)).append(batch(0, 1, 20)).unwrap();
     let hub = log.hub();
     for n in 0..2_000 {
         let options = from_start().end(SeqId(1)).id(format!("{n}")).delivery(Delivery::Inline);
@@ -79,7 +79,7 @@ fn terminated_statuses_are_retained() {
 fn oldest_statuses_are_evicted_and_counted() {
     for limit in [0, 3] {
         let (log, hub) = hub_with(HubOptions::new().max_terminated(limit)).unwrap();
-        log.stream(stream(1)).append(&batch(0, 1, 20)).unwrap();
+        log.stream(stream(1)).append(batch(0, 1, 20)).unwrap();
         for n in 0..5 {
             let options = from_start().end(SeqId(1)).id(format!("{n}")).delivery(Delivery::Inline);
             hub.log().stream(stream(1)).subscribe(options, |_| Ok(())).unwrap().detach();
@@ -95,7 +95,7 @@ fn oldest_statuses_are_evicted_and_counted() {
 #[test]
 fn unsubscribed_status_does_not_count_towards_limit() {
     let (log, hub) = hub_with(HubOptions::new().max_terminated(2)).unwrap();
-    log.stream(stream(1)).append(&batch(0, 1, 20)).unwrap();
+    log.stream(stream(1)).append(batch(0, 1, 20)).unwrap();
     for name in ["removed", "kept", "kept too"] {
         let options = from_start().end(SeqId(1)).id(name).delivery(Delivery::Inline);
         let id = hub.log().stream(stream(1)).subscribe(options, |_| Ok(())).unwrap().detach();
@@ -121,7 +121,7 @@ fn generated_ids_differ_between_hubs() {
 fn position_stops_at_end_of_range() {
     let (log, hub) = setup();
     let (id, _rx) = subscribe_channel(&hub, stream(1), SubscribeOptions::new().end(SeqId(3)));
-    log.stream(stream(2)).append(&batch(0, 9, 20)).unwrap();
+    log.stream(stream(2)).append(batch(0, 9, 20)).unwrap();
     wait_for_state(&hub, &id, SubscriptionState::Ended);
     assert_eq!(hub.status(&id).unwrap().seq_id, SeqId(3));
 }
@@ -129,8 +129,8 @@ fn position_stops_at_end_of_range() {
 #[test]
 fn status_reports_position_and_lag() {
     let log = memory_log();
-    log.stream(stream(2)).append(&batch(0, 5, 100)).unwrap();
-    log.stream(stream(1)).append(&batch(5, 10, 100)).unwrap();
+    log.stream(stream(2)).append(batch(0, 5, 100)).unwrap();
+    log.stream(stream(1)).append(batch(5, 10, 100)).unwrap();
     let hub = log.hub();
     let (entered_tx, entered_rx) = mpsc::channel();
     let (release_tx, release_rx) = mpsc::channel::<()>();
@@ -168,7 +168,7 @@ fn status_reports_position_and_lag() {
 fn lag_is_limited_to_range() {
     let log = memory_log();
     for n in 0..10 {
-        log.stream(stream(n % 2)).append(&batch(0, 2, 100)).unwrap();
+        log.stream(stream(n % 2)).append(batch(0, 2, 100)).unwrap();
     }
     let hub = log.hub();
     let always_fail = |_: &[Record]| Err("injected".into());
@@ -193,14 +193,14 @@ fn id_is_reserved_until_termination() {
     let (id, rx) = subscribe_channel(&hub, stream(1), options());
     let error = hub.log().stream(stream(2)).subscribe(options(), noop).unwrap_err();
     assert!(error.to_string().contains("\"one\""), "{error}");
-    log.stream(stream(1)).append(&batch(0, 1, 20)).unwrap();
+    log.stream(stream(1)).append(batch(0, 1, 20)).unwrap();
     assert_eq!(recv_seq_ids(&rx, 1), [1]);
     hub.unsubscribe(&id);
     let (id, _rx) = subscribe_channel(&hub, stream(1), options().start(Start::After(SeqId(0))).end(SeqId(1)));
     wait_for_state(&hub, &id, SubscriptionState::Ended);
     // The ID of a terminated subscription can be reused.
     let (_, rx) = subscribe_channel(&hub, stream(1), options());
-    log.stream(stream(1)).append(&batch(1, 1, 20)).unwrap();
+    log.stream(stream(1)).append(batch(1, 1, 20)).unwrap();
     assert_eq!(recv_seq_ids(&rx, 1), [2]);
     assert_eq!(hub.statuses().len(), 1);
 }

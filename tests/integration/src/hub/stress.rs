@@ -220,7 +220,7 @@ fn commit_racing_with_idle_transition_is_delivered() {
         .detach();
     // Each append races with the subscription going idle after the previous record.
     for n in 0..20_000 {
-        log.stream(stream(1)).append(&batch(n, 1, 16)).unwrap();
+        log.stream(stream(1)).append(batch(n, 1, 16)).unwrap();
         assert_eq!(rx.recv_timeout(TIMEOUT).expect("lost wakeup"), 1, "record {n}");
     }
 }

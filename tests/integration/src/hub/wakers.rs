@@ -33,7 +33,7 @@ fn gated_log(maintenance: Maintenance) -> (Log, Gate) {
     let gate = Gate::default();
     let storage = gate.before("write", &MemoryStorage::new());
     let log = small_options().maintenance(maintenance).open_storage(storage).unwrap();
-    log.stream(stream(3)).append(&batch(0, 1, 20)).unwrap();
+    log.stream(stream(3)).append(batch(0, 1, 20)).unwrap();
     (log, gate)
 }
 
@@ -55,7 +55,7 @@ fn assert_returns_in_waker(call: fn(Hub, &SubscriptionId)) {
             .subscribe(SubscribeOptions::new().delivery(Delivery::Threaded), consume)
             .unwrap()
             .detach();
-        log.stream(stream(1)).append(&batch(0, 1, 20)).unwrap();
+        log.stream(stream(1)).append(batch(0, 1, 20)).unwrap();
         entered_rx.recv_timeout(TIMEOUT).unwrap();
         let mut pull = hub.log().stream(stream(2)).pull(PullOptions::new()).unwrap();
         let (tx, rx) = mpsc::channel();
@@ -66,7 +66,7 @@ fn assert_returns_in_waker(call: fn(Hub, &SubscriptionId)) {
         let mut context = Context::from_waker(&waker);
         let mut next = Box::pin(pull.next_batch_async());
         gate.close();
-        let mut pending = Box::pin(log.stream(stream(2)).submit(&batch(1, 1, 20)).unwrap());
+        let mut pending = Box::pin(log.stream(stream(2)).submit(batch(1, 1, 20)).unwrap());
         if wake_pull {
             assert!(next.as_mut().poll(&mut context).is_pending());
         } else {
@@ -109,7 +109,7 @@ fn waker_can_close_hub_during_subscribe() {
         tx.send(()).unwrap();
     });
     // The thread blocked at the gate is the leader, and will also commit this batch.
-    let mut pending = Box::pin(log.stream(stream(2)).submit(&batch(1, 1, 20)).unwrap());
+    let mut pending = Box::pin(log.stream(stream(2)).submit(batch(1, 1, 20)).unwrap());
     assert!(pending.as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
     gate.open();
     rx.recv_timeout(TIMEOUT).unwrap_or_else(|_| panic!("the waker deadlocked"));
@@ -131,7 +131,7 @@ fn panicking_payload_destructor_does_not_fail_append() {
     let mut next = Box::pin(pull.next_batch_async());
     let waker = waker(|| panic_any(PanicOnDrop));
     assert!(next.as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
-    log.stream(stream(1)).append(&batch(0, 1, 20)).unwrap();
+    log.stream(stream(1)).append(batch(0, 1, 20)).unwrap();
     assert_eq!(pollster::block_on(next).unwrap().len(), 1);
 }
 
@@ -145,7 +145,7 @@ fn waker_can_create_hub() {
     let mut pull = hub.log().stream(stream(1)).pull(PullOptions::new()).unwrap();
     let mut next = Box::pin(pull.next_batch_async());
     assert!(next.as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
-    let producer = thread::spawn(move || log.stream(stream(1)).append(&batch(1, 1, 10)).unwrap());
+    let producer = thread::spawn(move || log.stream(stream(1)).append(batch(1, 1, 10)).unwrap());
     rx.recv_timeout(TIMEOUT).unwrap();
     producer.join().unwrap();
     assert_eq!(pollster::block_on(next).unwrap().len(), 1);

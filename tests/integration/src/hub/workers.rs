@@ -28,11 +28,11 @@ fn blocked_callbacks_do_not_delay_others() {
             .unwrap()
             .detach();
     }
-    log.stream(stream(1)).append(&batch(0, 1, 20)).unwrap();
+    log.stream(stream(1)).append(batch(0, 1, 20)).unwrap();
     (0..40).for_each(|_| entered_rx.recv_timeout(TIMEOUT).expect("callbacks did not run concurrently"));
     let (_, rx) = subscribe_channel(&hub, stream(1), from_start());
     for n in 1..20 {
-        log.stream(stream(1)).append(&batch(n, 1, 20)).unwrap();
+        log.stream(stream(1)).append(batch(n, 1, 20)).unwrap();
     }
     assert_eq!(recv_seq_ids(&rx, 20).len(), 20);
     drop(release);
@@ -60,7 +60,7 @@ fn max_threads_limits_concurrency() {
             .unwrap()
             .detach();
     }
-    log.stream(stream(1)).append(&batch(0, 1, 20)).unwrap();
+    log.stream(stream(1)).append(batch(0, 1, 20)).unwrap();
     (0..12).for_each(|_| rx.recv_timeout(TIMEOUT).unwrap());
     assert_eq!(peak.load(Ordering::SeqCst), 2);
 }
@@ -69,7 +69,7 @@ fn max_threads_limits_concurrency() {
 fn long_backfill_yields_worker() {
     let (log, hub) = hub_with(HubOptions::new().max_threads(1)).unwrap();
     for n in 0..40 {
-        log.stream(stream(1)).append(&batch(n * 1_000, 1_000, 20)).unwrap();
+        log.stream(stream(1)).append(batch(n * 1_000, 1_000, 20)).unwrap();
     }
     let consumed = Arc::new(AtomicU64::new(0));
     let (counter, (started_tx, started_rx)) = (Arc::clone(&consumed), mpsc::channel());
@@ -86,7 +86,7 @@ fn long_backfill_yields_worker() {
         .detach();
     started_rx.recv_timeout(TIMEOUT).unwrap();
     let (_, rx) = subscribe_channel(&hub, stream(2), SubscribeOptions::new());
-    log.stream(stream(2)).append(&batch(0, 1, 20)).unwrap();
+    log.stream(stream(2)).append(batch(0, 1, 20)).unwrap();
     assert_eq!(recv_seq_ids(&rx, 1), [40_001]);
     assert!(consumed.load(Ordering::SeqCst) < 40_000, "the backfill never yielded");
     with_timeout("close", move || hub.close());
@@ -107,12 +107,12 @@ fn blocked_callback_does_not_block_producers() {
         })
         .unwrap()
         .detach();
-    log.stream(stream(1)).append(&batch(0, 1, 20)).unwrap();
+    log.stream(stream(1)).append(batch(0, 1, 20)).unwrap();
     entered_rx.recv_timeout(TIMEOUT).unwrap();
     let producer = hub.clone();
     with_timeout("appends", move || {
         for n in 0..2_000 {
-            producer.log().stream(stream(1)).append(&batch(n, 1, 100)).unwrap();
+            producer.log().stream(stream(1)).append(batch(n, 1, 100)).unwrap();
         }
     });
     let status = hub.status(&id).unwrap();
@@ -129,12 +129,12 @@ fn idle_consumers_unmap_purged_segments() {
     let hub = log.hub();
     let (id, rx) = subscribe_channel(&hub, stream(1), from_start());
     let mut pull = hub.log().stream(stream(1)).pull(PullOptions::new().start(SeqId(0))).unwrap();
-    log.stream(stream(1)).append(&batch(0, 1, 1_000)).unwrap();
+    log.stream(stream(1)).append(batch(0, 1, 1_000)).unwrap();
     assert_eq!(recv_seq_ids(&rx, 1), [1]);
     assert_eq!(pull.next_batch(None).unwrap().len(), 1);
     let waiter = thread::spawn(move || pull.next_batch(None));
     for n in 0..400 {
-        log.stream(stream(2)).append(&batch(n, 1, 2_000)).unwrap();
+        log.stream(stream(2)).append(batch(n, 1, 2_000)).unwrap();
     }
     log.stream(stream(1)).purge(SeqId(1)).unwrap();
     log.stream(stream(2)).purge(log.committed()).unwrap();
@@ -146,7 +146,7 @@ fn idle_consumers_unmap_purged_segments() {
         !testkit::mapped_files(dir.path()).iter().any(|line| line.ends_with("(deleted)"))
     });
     // Both consumers resume from their previous position.
-    let last = log.stream(stream(1)).append(&batch(400, 1, 1_000)).unwrap().last_seq_id().unwrap();
+    let last = log.stream(stream(1)).append(batch(400, 1, 1_000)).unwrap().last_seq_id().unwrap();
     assert_eq!(recv_seq_ids(&rx, 1), [last.0]);
     assert_eq!(waiter.join().unwrap().unwrap()[0].seq_id, last);
     assert_eq!(hub.status(&id).unwrap().failures, 0);
@@ -170,7 +170,7 @@ fn block_workers(log: &Log, hub: &Hub, count: usize) -> (Receiver<()>, Vec<Sende
         });
         ids.push(id.unwrap().detach());
     }
-    log.stream(stream(1)).append(&batch(0, 1, 20)).unwrap();
+    log.stream(stream(1)).append(batch(0, 1, 20)).unwrap();
     (entered_rx, release, ids)
 }
 
@@ -184,7 +184,7 @@ fn pool_grows_past_400_blocked_callbacks() {
     });
     let (id, rx) = subscribe_channel(&hub, stream(1), from_start());
     assert_eq!(recv_seq_ids(&rx, 1), [1]);
-    log.stream(stream(1)).append(&batch(1, 1, 20)).unwrap();
+    log.stream(stream(1)).append(batch(1, 1, 20)).unwrap();
     assert_eq!(recv_seq_ids(&rx, 1), [2]);
     assert!(!hub.status(&id).unwrap().waiting_for_worker);
     drop(release);

@@ -86,7 +86,7 @@ fn deliver_waits_for_direct_log_appends() {
     let mut payload = Vec::new();
     record(1).encode_into(&mut payload).unwrap();
     for n in 1..=200 {
-        ingest.log().unwrap().stream(COLLECTION).append(&Batch::one(&payload)).unwrap();
+        ingest.log().unwrap().stream(COLLECTION).append(Batch::one(&payload)).unwrap();
         ingest.admin().deliver(COLLECTION).unwrap();
         assert_eq!(rx.try_iter().last(), Some(n));
     }

@@ -15,7 +15,7 @@ use testkit::{
 fn seq_ids_and_log_offsets_are_contiguous() {
     let log = open(&small_options(), &MemoryStorage::new());
     for n in 0..300u64 {
-        let appended = log.stream(stream(u128::from(n % 7))).append(&batch(n, 1 + n % 3, 50)).unwrap();
+        let appended = log.stream(stream(u128::from(n % 7))).append(batch(n, 1 + n % 3, 50)).unwrap();
         assert_eq!(appended.count as u64, 1 + n % 3);
     }
     let records = read_all(&log);
@@ -31,7 +31,7 @@ fn seq_ids_and_log_offsets_are_contiguous() {
 fn lookup_by_seq_id_and_log_offset() {
     let log = open(&small_options(), &MemoryStorage::new());
     for n in 0..400 {
-        log.stream(stream(u128::from(n % 3))).append(&batch(n * 2, 2, 300)).unwrap();
+        log.stream(stream(u128::from(n % 3))).append(batch(n * 2, 2, 300)).unwrap();
     }
     for record in read_all(&log) {
         assert_eq!(log.record(record.seq_id).unwrap().unwrap(), record);
@@ -47,7 +47,7 @@ fn lookup_by_seq_id_and_log_offset() {
 fn range_reads() {
     let log = open(&small_options(), &MemoryStorage::new());
     for n in 0..200 {
-        log.stream(stream(u128::from(n % 4))).append(&batch(n * 5, 5, 200)).unwrap();
+        log.stream(stream(u128::from(n % 4))).append(batch(n * 5, 5, 200)).unwrap();
     }
     let records = read_all(&log);
     let collect = |reader: stratalog::Result<Reader>| reader.unwrap().map(Result::unwrap).collect::<Vec<_>>();
@@ -73,7 +73,7 @@ fn range_reads() {
 #[test]
 fn empty_batch_and_empty_record() {
     let log = open(&small_options(), &MemoryStorage::new());
-    let appended = log.stream(stream(1)).append(&Batch::new()).unwrap();
+    let appended = log.stream(stream(1)).append(Batch::new()).unwrap();
     assert_eq!((appended.count, log.committed()), (0, SeqId(0)));
     log.stream(stream(1)).append([""]).unwrap();
     assert_eq!(read_all(&log)[0].payload, &b""[..]);
@@ -83,9 +83,9 @@ fn empty_batch_and_empty_record() {
 fn batch_larger_than_segment() {
     let storage = MemoryStorage::new();
     let log = open(&small_options(), &storage);
-    log.stream(stream(1)).append(&batch(0, 3, 100)).unwrap();
-    log.stream(stream(1)).append(&batch(3, 100, 5_000)).unwrap();
-    log.stream(stream(1)).append(&batch(103, 3, 100)).unwrap();
+    log.stream(stream(1)).append(batch(0, 3, 100)).unwrap();
+    log.stream(stream(1)).append(batch(3, 100, 5_000)).unwrap();
+    log.stream(stream(1)).append(batch(103, 3, 100)).unwrap();
     let before = read_all(&log);
     assert_eq!(before.len(), 106);
     log.close().unwrap();
@@ -106,7 +106,7 @@ fn oversized_batch_is_rejected_before_writing() {
             other => panic!("{other:?}"),
         }
     }
-    assert_eq!(log.stream(stream(1)).append(&batch(0, 1, 1000)).unwrap().first_seq_id, SeqId(1));
+    assert_eq!(log.stream(stream(1)).append(batch(0, 1, 1000)).unwrap().first_seq_id, SeqId(1));
 }
 
 #[test]
@@ -130,8 +130,8 @@ fn tailing_reader_receives_new_records() {
         (0..2_000).map(|_| reader.wait_record(Some(TIMEOUT)).unwrap().unwrap()).collect::<Vec<_>>()
     });
     for n in 0..2_000 {
-        log.stream(stream(5)).append(&batch(n, 1, 200)).unwrap();
-        log.stream(stream(6)).append(&batch(n, 1, 20)).unwrap();
+        log.stream(stream(5)).append(batch(n, 1, 200)).unwrap();
+        log.stream(stream(6)).append(batch(n, 1, 20)).unwrap();
     }
     let records = reader.join().unwrap();
     assert_eq!(records, read_stream(&log, stream(5)));
@@ -152,11 +152,11 @@ fn wait_record_returns_on_timeout_and_close() {
 #[test]
 fn calls_after_close_fail() {
     let log: Log = open(&small_options(), &MemoryStorage::new());
-    log.stream(stream(1)).append(&batch(0, 1, 10)).unwrap();
+    log.stream(stream(1)).append(batch(0, 1, 10)).unwrap();
     log.close().unwrap();
     log.close().unwrap();
-    assert!(matches!(log.stream(stream(1)).append(&batch(0, 1, 10)), Err(Error::Closed)));
-    assert!(matches!(log.stream(stream(1)).submit(&batch(0, 1, 10)), Err(Error::Closed)));
+    assert!(matches!(log.stream(stream(1)).append(batch(0, 1, 10)), Err(Error::Closed)));
+    assert!(matches!(log.stream(stream(1)).submit(batch(0, 1, 10)), Err(Error::Closed)));
     assert!(matches!(log.reader(..), Err(Error::Closed)));
     assert!(matches!(log.record(SeqId(1)), Err(Error::Closed)));
     assert!(matches!(log.sync(), Err(Error::Closed)));
@@ -169,7 +169,7 @@ fn calls_after_close_fail() {
 fn record_outlives_log() {
     let dir = tempfile::tempdir().unwrap();
     let log = small_options().open(dir.path()).unwrap();
-    log.stream(stream(1)).append(&batch(7, 1, 3_000)).unwrap();
+    log.stream(stream(1)).append(batch(7, 1, 3_000)).unwrap();
     let record = log.record(SeqId(1)).unwrap().unwrap();
     log.close().unwrap();
     drop(log);
@@ -182,7 +182,7 @@ fn positioned_and_mapped_reads_agree() {
     let dir = tempfile::tempdir().unwrap();
     let log = small_options().open(dir.path()).unwrap();
     for n in 0..500 {
-        log.stream(stream(u128::from(n % 5))).append(&batch(n * 3, 3, 400)).unwrap();
+        log.stream(stream(u128::from(n % 5))).append(batch(n * 3, 3, 400)).unwrap();
     }
     let mapped = read_all(&log);
     log.close().unwrap();
@@ -203,7 +203,7 @@ fn tailing_reader_tolerates_checkpoints() {
         }
     });
     for n in 0..3_000 {
-        log.stream(stream(5)).append(&batch(n, 1, 100)).unwrap();
+        log.stream(stream(5)).append(batch(n, 1, 100)).unwrap();
         if n % 3 == 0 {
             log.checkpoint().unwrap();
         }

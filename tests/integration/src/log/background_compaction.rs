@@ -24,7 +24,7 @@ fn without_threads(options: Options) -> Options {
 
 fn fill_three_streams(log: &Log) {
     for n in 0..300 {
-        log.stream(stream(n % 3)).append(&batch(n as u64, 1, 1_500)).unwrap();
+        log.stream(stream(n % 3)).append(batch(n as u64, 1, 1_500)).unwrap();
     }
 }
 
@@ -62,7 +62,7 @@ fn skips_segments_that_are_purged_in_order() {
     let storage = MemoryStorage::new();
     let log = open(&without_threads(eager_options()).segment_bytes(4 << 20), &storage);
     for n in 0..1_000 {
-        let appended = log.stream(stream(1)).append(&batch(n, 1, 30_000)).unwrap();
+        let appended = log.stream(stream(1)).append(batch(n, 1, 30_000)).unwrap();
         if n % 3 == 0 && appended.first_seq_id.0 > 200 {
             log.stream(stream(1)).purge(SeqId(appended.first_seq_id.0 - 200)).unwrap();
             log.run_maintenance().unwrap();
@@ -79,7 +79,7 @@ fn copies_large_segment_in_chunks() {
     let storage = MemoryStorage::new();
     let log = open(&without_threads(eager_options()).segment_bytes(8 << 20), &storage);
     for n in 0..800 {
-        log.stream(stream(n % 3)).append(&batch(n as u64, 1, 12_000)).unwrap();
+        log.stream(stream(n % 3)).append(batch(n as u64, 1, 12_000)).unwrap();
     }
     (0..2).for_each(|id| log.stream(stream(id)).delete().unwrap());
     let expected = read_all(&log);
@@ -98,7 +98,7 @@ fn power_cut_loses_nothing() {
         let storage = SimulatedStorage::new(call);
         let log = open(&options, &storage);
         for n in 0..45 {
-            log.stream(stream(n % 3)).append(&batch(n as u64, 1, 6_000)).unwrap();
+            log.stream(stream(n % 3)).append(batch(n as u64, 1, 6_000)).unwrap();
         }
         (0..2).for_each(|_| log.checkpoint().unwrap());
         log.run_maintenance().unwrap();
@@ -159,7 +159,7 @@ fn disk_full_is_reported_and_retried() {
     let message = log.stats().background_error.unwrap();
     assert!(message.contains(".segment.tmp"), "{message}");
     assert!(storage.list().unwrap().iter().all(|file| !file.name.ends_with(".tmp")));
-    let next = log.stream(stream(5)).append(&batch(1, 1, 100)).unwrap();
+    let next = log.stream(stream(5)).append(batch(1, 1, 100)).unwrap();
     assert!(next.first_seq_id > expected.last().unwrap().seq_id);
     let before = log.stats().compaction.rewritten;
     log.run_maintenance().unwrap();
@@ -202,7 +202,7 @@ fn runs_on_background_thread_and_backs_off_after_error() {
     storage.hooks.fail("create", ErrorKind::StorageFull);
     (0..2).for_each(|id| full_log.stream(stream(id)).delete().unwrap());
     wait_until("segments are compacted", || {
-        log.stream(stream(2)).append(&batch(1, 1, 100)).unwrap();
+        log.stream(stream(2)).append(batch(1, 1, 100)).unwrap();
         log.stats().compaction.rewritten > 3
     });
     log.close().unwrap();
@@ -211,6 +211,6 @@ fn runs_on_background_thread_and_backs_off_after_error() {
     thread::sleep(Duration::from_millis(200));
     assert!(storage.hooks.calls() < calls + 300, "{} calls", storage.hooks.calls() - calls);
     storage.hooks.heal();
-    full_log.stream(stream(2)).append(&batch(1, 1, 100)).unwrap();
+    full_log.stream(stream(2)).append(batch(1, 1, 100)).unwrap();
     full_log.close().unwrap();
 }

@@ -23,7 +23,7 @@ fn explicit_sync_options() -> Options {
 
 fn append_mib(log: &Log, mib: u64) {
     for n in 0..mib * 4 {
-        log.stream(stream(1)).append(&batch(n, 1, 256 << 10)).unwrap();
+        log.stream(stream(1)).append(batch(n, 1, 256 << 10)).unwrap();
     }
 }
 
@@ -95,7 +95,7 @@ fn large_sync_flushes_contiguous_chunks_then_syncs() {
 #[test]
 fn small_sync_is_not_chunked() {
     let calls = record_calls(Arc::new(MemoryStorage::new()), &explicit_sync_options(), |log, reset| {
-        log.stream(stream(1)).append(&batch(0, 1, 256 << 10)).unwrap();
+        log.stream(stream(1)).append(batch(0, 1, 256 << 10)).unwrap();
         reset();
         log.sync().unwrap();
     });
@@ -117,7 +117,7 @@ fn failed_chunk_poisons_log() {
     assert!(log.sync().is_err());
     storage.heal();
     assert!(matches!(log.sync(), Err(Error::Poisoned(_))));
-    assert!(matches!(log.stream(stream(1)).append(&batch(0, 1, 10)), Err(Error::Poisoned(_))));
+    assert!(matches!(log.stream(stream(1)).append(batch(0, 1, 10)), Err(Error::Poisoned(_))));
     assert_eq!(log.durable(), before);
     assert_well_formed(&read_all(&log));
     assert_eq!(log.committed(), SeqId(before.0 + 9 * 4));

@@ -24,7 +24,7 @@ fn document(collection: u128, n: u64) -> Vec<u8> {
 fn append_interleaved(log: &Log, collections: u128, rounds: u64) {
     for n in 0..rounds {
         for collection in 1..=collections {
-            log.stream(stream(collection)).append(&Batch::one(&document(collection, n))).unwrap();
+            log.stream(stream(collection)).append(Batch::one(&document(collection, n))).unwrap();
         }
     }
 }
@@ -270,7 +270,7 @@ fn concurrent_with_writers_and_readers() {
             scope.spawn(|| {
                 for n in 1..600 {
                     for collection in 1..=2 {
-                        log.stream(stream(collection)).append(&Batch::one(&document(collection, n))).unwrap();
+                        log.stream(stream(collection)).append(Batch::one(&document(collection, n))).unwrap();
                     }
                     if n % 40 == 0 {
                         let up_to = log.stream(stream(2)).stats().unwrap().last_seq_id;
@@ -327,7 +327,7 @@ fn short_sessions_leave_few_files() {
         let sessions = if closed { 1_000 } else { 60 };
         for n in 0..sessions {
             let log = open(&options, &storage);
-            log.stream(stream(1 + u128::from(n % 3 == 0))).append(&Batch::one(&document(1, n))).unwrap();
+            log.stream(stream(1 + u128::from(n % 3 == 0))).append(Batch::one(&document(1, n))).unwrap();
             if closed {
                 log.close().unwrap();
             } else {
@@ -358,7 +358,7 @@ fn spare_is_no_larger_than_closed_log() {
     let dir = tempfile::tempdir().unwrap();
     for n in 0..6 {
         let log = Log::open(dir.path()).unwrap();
-        log.stream(stream(1)).append(&Batch::one(&document(1, n))).unwrap();
+        log.stream(stream(1)).append(Batch::one(&document(1, n))).unwrap();
         // Give the log time to preallocate the next segment.
         thread::sleep(Duration::from_millis(30));
         log.close().unwrap();

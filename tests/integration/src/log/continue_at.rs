@@ -31,7 +31,7 @@ fn new_log_starts_at_given_seq_id() {
             let storage = MemoryStorage::new();
             let log = open(&options, &storage);
             log.admin().continue_at(SeqId(first)).unwrap();
-            let appended = log.stream(stream(1)).append(&batch(0, 2, 9)).unwrap();
+            let appended = log.stream(stream(1)).append(batch(0, 2, 9)).unwrap();
             // The control records consume two SeqIds.
             let first = if first == 3 { 4 } else { first };
             assert_eq!((appended.first_seq_id, appended.first_log_offset), (SeqId(first), LogOffset(1)));
@@ -54,7 +54,7 @@ fn continuing_at_next_position_is_a_no_op() {
     log.admin().continue_at(SeqId(1)).unwrap();
     log.stream(stream(1)).continue_at(LogOffset(1)).unwrap();
     assert_eq!((log.committed(), files()), (SeqId(0), before));
-    assert_eq!(log.stream(stream(1)).append(&batch(0, 1, 9)).unwrap().first_seq_id, SeqId(1));
+    assert_eq!(log.stream(stream(1)).append(batch(0, 1, 9)).unwrap().first_seq_id, SeqId(1));
 }
 
 #[test]
@@ -63,12 +63,12 @@ fn existing_records_are_kept() {
         let storage = MemoryStorage::new();
         let log = open(&options, &storage);
         for round in 1..=4u64 {
-            log.stream(stream(1)).append(&batch(round * 10, 3, 900)).unwrap();
+            log.stream(stream(1)).append(batch(round * 10, 3, 900)).unwrap();
             log.admin().continue_at(SeqId(round * 1_000)).unwrap();
         }
         // Skip twice with no append in between.
         log.admin().continue_at(SeqId(1 << 40)).unwrap();
-        let last = log.stream(stream(2)).append(&batch(0, 1, 5)).unwrap();
+        let last = log.stream(stream(2)).append(batch(0, 1, 5)).unwrap();
         assert_eq!(last.first_seq_id, SeqId(1 << 40));
         let mut reader = log.reader(SeqId(3_000)..).unwrap();
         check_all_views(&options, &storage, log, |log, context| {
@@ -91,7 +91,7 @@ fn existing_records_are_kept() {
 #[test]
 fn moving_backwards_is_rejected() {
     let log = open(&small_options(), &MemoryStorage::new());
-    log.stream(stream(1)).append(&batch(0, 5, 9)).unwrap();
+    log.stream(stream(1)).append(batch(0, 5, 9)).unwrap();
     let assert_rejected = |result: stratalog::Result<()>| {
         let error = result.unwrap_err();
         assert!(matches!(error, Error::OutOfRange { .. }), "{error}");
@@ -108,7 +108,7 @@ fn moving_backwards_is_rejected() {
     assert_eq!(log.committed(), before, "a no-op wrote a control record");
     let error = log.stream(stream(1)).continue_at(LogOffset(9)).unwrap_err();
     assert!(error.to_string().contains("records starting at log offset 1;"), "{error}");
-    assert_eq!(log.stream(stream(1)).append(&batch(5, 1, 9)).unwrap().first_log_offset, LogOffset(6));
+    assert_eq!(log.stream(stream(1)).append(batch(5, 1, 9)).unwrap().first_log_offset, LogOffset(6));
 }
 
 #[test]
@@ -116,13 +116,13 @@ fn continuing_one_stream_does_not_affect_others() {
     for options in [small_options(), buffered_options()] {
         let storage = MemoryStorage::new();
         let log = open(&options, &storage);
-        log.stream(stream(1)).append(&batch(0, 50, 100)).unwrap();
+        log.stream(stream(1)).append(batch(0, 50, 100)).unwrap();
         log.stream(stream(2)).cursor("index").advance(SeqId(20)).unwrap();
         // One offset is below the next SeqId and the other is far above it.
         log.stream(stream(2)).continue_at(LogOffset(7)).unwrap();
         log.stream(stream(3)).continue_at(LogOffset(1_000_000)).unwrap();
         for (n, first) in [(2, 7), (3, 1_000_000)] {
-            let appended = log.stream(stream(n)).append(&batch(n as u64, 2, 9)).unwrap();
+            let appended = log.stream(stream(n)).append(batch(n as u64, 2, 9)).unwrap();
             assert_eq!(appended.first_log_offset, LogOffset(first));
             assert!(appended.first_seq_id.0 >= first);
         }
@@ -150,7 +150,7 @@ fn continuing_one_stream_does_not_affect_others() {
 fn deleted_stream_never_reuses_offsets() {
     let storage = MemoryStorage::new();
     let mut log = open(&small_options(), &storage);
-    log.stream(stream(1)).append(&batch(0, 30, 9)).unwrap();
+    log.stream(stream(1)).append(batch(0, 30, 9)).unwrap();
     log.stream(stream(1)).delete().unwrap();
     for (offset, allowed) in [(30, false), (100, true), (99, false), (100, true), (101, true)] {
         let result = log.stream(stream(1)).continue_at(LogOffset(offset));
@@ -158,20 +158,20 @@ fn deleted_stream_never_reuses_offsets() {
         log.close().unwrap();
         log = open(&small_options(), &storage);
     }
-    assert_eq!(log.stream(stream(1)).append(&batch(0, 1, 9)).unwrap().first_log_offset, LogOffset(101));
+    assert_eq!(log.stream(stream(1)).append(batch(0, 1, 9)).unwrap().first_log_offset, LogOffset(101));
     log.stream(stream(1)).delete().unwrap();
-    assert_eq!(log.stream(stream(1)).append(&batch(0, 1, 9)).unwrap().first_log_offset, LogOffset(102));
+    assert_eq!(log.stream(stream(1)).append(batch(0, 1, 9)).unwrap().first_log_offset, LogOffset(102));
 }
 
 #[test]
 fn records_after_gap_can_be_purged() {
     let storage = MemoryStorage::new();
     let log = open(&small_options(), &storage);
-    log.stream(stream(1)).append(&Batch::one(&payload(1, 4_000))).unwrap();
+    log.stream(stream(1)).append(Batch::one(&payload(1, 4_000))).unwrap();
     log.stream(stream(2)).continue_at(LogOffset(500)).unwrap();
     let mut last = SeqId(0);
     for n in 0..60 {
-        last = log.stream(stream(2)).append(&Batch::one(&payload(n, 4_000))).unwrap().first_seq_id;
+        last = log.stream(stream(2)).append(Batch::one(&payload(n, 4_000))).unwrap().first_seq_id;
     }
     log.stream(stream(2)).purge(last).unwrap();
     log.stream(stream(1)).purge(SeqId(1)).unwrap();
@@ -190,13 +190,13 @@ fn gap_is_atomic_under_io_errors() {
             for nth in 1.. {
                 let storage = FaultyStorage::default();
                 let log = open(&options, &storage);
-                log.stream(stream(1)).append(&batch(0, 3, 100)).unwrap();
+                log.stream(stream(1)).append(batch(0, 3, 100)).unwrap();
                 let failing_call = storage.calls() + nth;
                 storage.fail_nth(failing_call, permanent);
                 let result = log.stream(stream(2)).continue_at(LogOffset(900));
                 let mut acknowledged = 3;
                 for n in 0..3 {
-                    acknowledged += usize::from(log.stream(stream(1)).append(&batch(n, 1, 50)).is_ok());
+                    acknowledged += usize::from(log.stream(stream(1)).append(batch(n, 1, 50)).is_ok());
                 }
                 let image = storage.inner.copy().unwrap();
                 abandon(log);
@@ -208,7 +208,7 @@ fn gap_is_atomic_under_io_errors() {
                     "{context}: {} of {acknowledged}",
                     read_all(&log).len()
                 );
-                let next = log.stream(stream(2)).append(&batch(0, 1, 9)).unwrap().first_log_offset.0;
+                let next = log.stream(stream(2)).append(batch(0, 1, 9)).unwrap().first_log_offset.0;
                 assert!(next == 900 || (next == 1 && result.is_err()), "{context}: {next}");
                 log.close().unwrap();
                 assert_clean_with(&image, &context);
@@ -228,9 +228,9 @@ fn gap_after_torn_tail_survives_power_cut() {
         let log = open(&buffered_options(), &storage);
         // For some seeds the last segment is lost entirely and part of the previous one must be rewritten.
         for n in 0..seed / 10 {
-            log.stream(stream(2)).append(&batch(n, 1, 20_000)).unwrap();
+            log.stream(stream(2)).append(batch(n, 1, 20_000)).unwrap();
         }
-        log.stream(stream(1)).append(&batch(0, 2, 30_000)).unwrap();
+        log.stream(stream(1)).append(batch(0, 2, 30_000)).unwrap();
         let torn = storage.after_kill().after_power_cut(Survives::Chance(224), seed);
         let log = open(&small_options(), &torn);
         log.admin().continue_at(log.committed().next().next()).unwrap();
@@ -253,7 +253,7 @@ fn skipping_ahead_cannot_exhaust_seq_ids() {
             ));
         }
         log.stream(stream(n)).continue_at(LogOffset(limit)).unwrap();
-        assert_eq!(log.stream(stream(n)).append(&batch(0, 5, 9)).unwrap().first_log_offset, LogOffset(limit));
+        assert_eq!(log.stream(stream(n)).append(batch(0, 5, 9)).unwrap().first_log_offset, LogOffset(limit));
         // Passing the current next offset skips nothing, so it is allowed above the limit.
         log.stream(stream(n)).continue_at(LogOffset(limit + 5)).unwrap();
     }

@@ -11,7 +11,7 @@ use testkit::{buffered_options, open, payload, read_stream, small_options, strea
 fn try_fill(log: &Log, n: u128, count: u64) -> stratalog::Result<SeqId> {
     let mut last = SeqId(0);
     for k in 0..count {
-        last = log.stream(stream(n)).append(&Batch::one(&payload(k, 9_000)))?.first_seq_id;
+        last = log.stream(stream(n)).append(Batch::one(&payload(k, 9_000)))?.first_seq_id;
     }
     Ok(last)
 }

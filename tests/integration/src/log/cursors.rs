@@ -13,7 +13,7 @@ use testkit::{batch, buffered_options, open, read_all, read_stream, small_option
 fn populated_log(storage: &MemoryStorage) -> Log {
     let log = open(&small_options(), storage);
     for n in 0..10 {
-        log.stream(stream(u128::from(n % 2))).append(&batch(n, 1, 100)).unwrap();
+        log.stream(stream(u128::from(n % 2))).append(batch(n, 1, 100)).unwrap();
     }
     log
 }
@@ -128,7 +128,7 @@ fn concurrent_updates_are_durable() {
             let log = &log;
             scope.spawn(move || {
                 for seq in 1..=10 {
-                    log.stream(stream(0)).cursor(&format!("consumer {n}")).advance(SeqId(seq)).unwrap();
+                    log.stream(stream(0)).cursor(format!("consumer {n}")).advance(SeqId(seq)).unwrap();
                 }
             });
         }
@@ -168,7 +168,7 @@ fn control_records_are_hidden_from_readers() {
     let log = populated_log(&storage);
     log.stream(stream(0)).cursor("a").advance(SeqId(3)).unwrap();
     let control = log.committed();
-    let last = log.stream(stream(0)).append(&batch(10, 1, 100)).unwrap().first_seq_id;
+    let last = log.stream(stream(0)).append(batch(10, 1, 100)).unwrap().first_seq_id;
     assert!(last > control);
     let seq_ids: Vec<u64> = read_all(&log).iter().map(|record| record.seq_id.0).collect();
     assert_eq!(seq_ids, [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 12]);
@@ -184,7 +184,7 @@ fn control_records_are_hidden_from_readers() {
 fn follower_sees_cursors() {
     let storage = MemoryStorage::new();
     let log = open(&buffered_options(), &storage);
-    log.stream(stream(0)).append(&batch(0, 5, 100)).unwrap();
+    log.stream(stream(0)).append(batch(0, 5, 100)).unwrap();
     let follower = buffered_options().open_storage_read_only(Arc::new(storage)).unwrap();
     log.stream(stream(0)).cursor("a").advance(SeqId(3)).unwrap();
     follower.refresh().unwrap();
@@ -206,7 +206,7 @@ fn checkpoint_excludes_cursor_advanced_after_its_sync() {
         if is_segment_sync && hook_armed.swap(false, Ordering::SeqCst) {
             // The segment is synced and the checkpoint not yet written.
             let log = hook_log.get().unwrap();
-            let appended = log.stream(stream(1)).append(&batch(5, 1, 100)).unwrap();
+            let appended = log.stream(stream(1)).append(batch(5, 1, 100)).unwrap();
             log.stream(stream(1)).cursor("late").advance(appended.first_seq_id).unwrap();
         }
         Ok(())
@@ -215,7 +215,7 @@ fn checkpoint_excludes_cursor_advanced_after_its_sync() {
     let options = buffered_options().idle_sync_delay(Duration::from_secs(3600));
     log.set(options.open_storage(Arc::new(hooked)).unwrap()).unwrap();
     let log = log.get().unwrap();
-    log.stream(stream(1)).append(&batch(0, 5, 100)).unwrap();
+    log.stream(stream(1)).append(batch(0, 5, 100)).unwrap();
     log.stream(stream(1)).cursor("early").advance(SeqId(5)).unwrap();
     // Wait for preallocation to finish, so that the next sync is that of the active segment.
     wait_until("the spare exists", || storage.list().unwrap().iter().any(|entry| entry.name == "spare"));

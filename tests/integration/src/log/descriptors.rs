@@ -34,7 +34,7 @@ fn failing_log(operation: &'static str, error: i32, mode: ReadMode) -> (Log, Arc
     let storage: Arc<dyn Storage> = Arc::new(storage);
     let log = options.open_storage(Arc::clone(&storage)).unwrap();
     for n in 0..20 {
-        log.stream(stream(1)).append(&batch(n, 1, 40_000)).unwrap();
+        log.stream(stream(1)).append(batch(n, 1, 40_000)).unwrap();
     }
     log.close().unwrap();
     // Reopen the log so that no segment is open.
@@ -68,7 +68,7 @@ fn failed_mmap_falls_back_to_positioned_reads() {
 
     // Mapping keeps failing even after the idle segments are evicted.
     failures.store(i64::MAX, Ordering::Relaxed);
-    log.stream(stream(1)).append(&batch(20, 1, 40_000)).unwrap();
+    log.stream(stream(1)).append(batch(20, 1, 40_000)).unwrap();
     assert!(log.stats().open_segments < 3, "idle segments were not unmapped");
     assert_eq!(read_all(&log)[..20], records);
     assert_eq!(read_stream(&log, stream(1)).len(), 21);
@@ -102,7 +102,7 @@ fn mapping_holds_file_lock_without_descriptor() {
 fn fill_with_maintenance(log: &Log, count: u64) -> SeqId {
     let mut last = SeqId(0);
     for n in 0..count {
-        last = log.stream(stream(1)).append(&Batch::one(&payload(n, 2_000))).unwrap().first_seq_id;
+        last = log.stream(stream(1)).append(Batch::one(&payload(n, 2_000))).unwrap().first_seq_id;
         log.run_maintenance().unwrap();
     }
     last
@@ -151,8 +151,8 @@ fn purge_does_not_keep_segments_open() {
     let options = small_options().durability(Durability::Buffered);
     let log = options.open(dir.path()).unwrap();
     for n in 0..200 {
-        log.stream(stream(n + 10)).append(&batch(n as u64, 1, 50_000)).unwrap();
-        log.stream(stream(1)).append(&batch(n as u64, 1, 100)).unwrap();
+        log.stream(stream(n + 10)).append(batch(n as u64, 1, 50_000)).unwrap();
+        log.stream(stream(1)).append(batch(n as u64, 1, 100)).unwrap();
     }
     log.close().unwrap();
     drop(log);

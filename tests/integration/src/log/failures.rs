@@ -23,12 +23,12 @@ fn open_faulty(options: &Options, storage: &FaultyStorage) -> stratalog::Result<
 fn failed_sync_poisons_log_and_fails_all_waiters() {
     let storage = FaultyStorage::default();
     let log = open_faulty(&small_options(), &storage).unwrap();
-    log.stream(stream(1)).append(&batch(0, 1, 100)).unwrap();
+    log.stream(stream(1)).append(batch(0, 1, 100)).unwrap();
     storage.fail("sync", ErrorKind::Other);
     let threads: Vec<_> = (0..16)
         .map(|n| {
             let log = log.clone();
-            thread::spawn(move || log.stream(stream(2)).append(&batch(n, 1, 100)))
+            thread::spawn(move || log.stream(stream(2)).append(batch(n, 1, 100)))
         })
         .collect();
     for thread in threads {
@@ -36,8 +36,8 @@ fn failed_sync_poisons_log_and_fails_all_waiters() {
     }
     storage.heal();
     // A later sync could succeed even though the data was lost.
-    assert!(matches!(log.stream(stream(1)).append(&batch(1, 1, 100)), Err(Error::Poisoned(_))));
-    assert!(matches!(log.stream(stream(1)).submit(&batch(1, 1, 100)), Err(Error::Poisoned(_))));
+    assert!(matches!(log.stream(stream(1)).append(batch(1, 1, 100)), Err(Error::Poisoned(_))));
+    assert!(matches!(log.stream(stream(1)).submit(batch(1, 1, 100)), Err(Error::Poisoned(_))));
     assert_eq!(log.committed(), SeqId(1));
     assert_eq!(read_all(&log).len(), 1, "committed records should stay readable");
     assert!(log.close().is_err());
@@ -55,7 +55,7 @@ fn appends_resume_after_disk_full() {
         storage.fail("create", ErrorKind::StorageFull);
         let mut rejected = 0;
         for n in 0..40 {
-            match log.stream(stream(1)).append(&batch(acknowledged, 1, 8_000)) {
+            match log.stream(stream(1)).append(batch(acknowledged, 1, 8_000)) {
                 Ok(_) => acknowledged += 1,
                 Err(Error::Io { source, .. }) => {
                     assert_eq!(source.kind(), ErrorKind::StorageFull);
@@ -103,11 +103,11 @@ fn failed_write_to_new_segment_does_not_break_sync() {
     };
     let storage = HookedStorage::around(disk.clone(), Arc::new(before), no_hook());
     let log = buffered_options().open_storage(Arc::new(storage)).unwrap();
-    assert!(matches!(log.stream(stream(1)).append(&batch(0, 1, 100)), Err(Error::Io { .. })));
+    assert!(matches!(log.stream(stream(1)).append(batch(0, 1, 100)), Err(Error::Io { .. })));
     // The retry replaces the segment file.
-    log.stream(stream(1)).append(&batch(0, 1, 100)).unwrap();
+    log.stream(stream(1)).append(batch(0, 1, 100)).unwrap();
     log.sync().unwrap();
-    log.stream(stream(1)).append(&batch(1, 1, 100)).unwrap();
+    log.stream(stream(1)).append(batch(1, 1, 100)).unwrap();
     log.close().unwrap();
     assert_eq!(read_all(&buffered_options().open_storage(disk).unwrap()).len(), 2);
 }
@@ -119,7 +119,7 @@ fn segments_shrink_when_space_is_low() {
     let log = open_faulty(&Options::new(), &storage).unwrap();
     let mut acknowledged = 0;
     for _ in 0..60 {
-        if log.stream(stream(1)).append(&batch(acknowledged, 1, 8_000)).is_ok() {
+        if log.stream(stream(1)).append(batch(acknowledged, 1, 8_000)).is_ok() {
             acknowledged += 1;
         }
     }
@@ -131,18 +131,18 @@ fn segments_shrink_when_space_is_low() {
 fn failed_appends_do_not_reappear_after_close() {
     let storage = FaultyStorage::default();
     let log = open_faulty(&small_options(), &storage).unwrap();
-    log.stream(stream(1)).append(&batch(0, 1, 100)).unwrap();
+    log.stream(stream(1)).append(batch(0, 1, 100)).unwrap();
     storage.fail("write", ErrorKind::Other);
-    assert!(matches!(log.stream(stream(1)).append(&batch(66, 2, 100)), Err(Error::Io { .. })));
-    assert!(matches!(log.stream(stream(3)).append(&batch(77, 2, 100)), Err(Error::Io { .. })));
+    assert!(matches!(log.stream(stream(1)).append(batch(66, 2, 100)), Err(Error::Io { .. })));
+    assert!(matches!(log.stream(stream(3)).append(batch(77, 2, 100)), Err(Error::Io { .. })));
     storage.heal();
     log.close().unwrap();
     let log = open(&small_options(), &*storage.inner);
     assert_eq!(log.committed(), SeqId(1));
     // The SeqIds and offsets of the failed appends are reassigned.
-    let appended = log.stream(stream(1)).append(&batch(1, 1, 100)).unwrap();
+    let appended = log.stream(stream(1)).append(batch(1, 1, 100)).unwrap();
     assert_eq!((appended.first_seq_id.0, appended.first_log_offset.0), (2, 2));
-    assert_eq!(log.stream(stream(3)).append(&batch(2, 1, 100)).unwrap().first_log_offset.0, 1);
+    assert_eq!(log.stream(stream(3)).append(batch(2, 1, 100)).unwrap().first_log_offset.0, 1);
     assert_well_formed(&read_all(&log));
 }
 
@@ -153,7 +153,7 @@ fn run_workload(storage: &FaultyStorage, options: &Options) -> u64 {
     run_threads(2, |producer| {
         for n in 0..12 {
             if let Ok(appended) =
-                log.stream(stream(producer.into())).append(&batch(producer * 1000 + n * 2, 2, 3_000))
+                log.stream(stream(producer.into())).append(batch(producer * 1000 + n * 2, 2, 3_000))
             {
                 acknowledged.fetch_max(appended.last_seq_id().unwrap().0, Ordering::SeqCst);
             }
@@ -210,7 +210,7 @@ fn fail_each_call(permanent: bool) {
                 .unwrap_or_else(|error| panic!("call {n}: {error}"));
             assert!(log.committed().0 >= acknowledged, "call {n}: {} < {acknowledged}", log.committed());
             assert_batches_in_order(&log);
-            let next = log.stream(stream(9)).append(&batch(0, 1, 10)).unwrap();
+            let next = log.stream(stream(9)).append(batch(0, 1, 10)).unwrap();
             assert_eq!(next.first_seq_id.0, log.committed().0);
             drop(log);
             assert_well_formed(&read_all(&open(&options, &crashed)));
@@ -224,7 +224,7 @@ fn failed_recovery_can_be_retried() {
         let storage = MemoryStorage::new();
         let log = open(&options, &storage);
         for n in 0..80 {
-            log.stream(stream(u128::from(n % 3))).append(&batch(n, 1, 2_500)).unwrap();
+            log.stream(stream(u128::from(n % 3))).append(batch(n, 1, 2_500)).unwrap();
         }
         let expected = read_all(&log);
         let crashed = storage.copy().unwrap();
@@ -249,14 +249,14 @@ fn failed_recovery_can_be_retried() {
 fn pending_append_reports_result_to_wait_and_await() {
     let storage = FaultyStorage::default();
     let log = open_faulty(&small_options(), &storage).unwrap();
-    let pending: Vec<_> = (0..50).map(|n| log.stream(stream(1)).submit(&batch(n, 1, 100)).unwrap()).collect();
+    let pending: Vec<_> = (0..50).map(|n| log.stream(stream(1)).submit(batch(n, 1, 100)).unwrap()).collect();
     for (n, pending) in pending.into_iter().enumerate() {
         let appended = if n % 2 == 0 { pollster::block_on(pending) } else { pending.wait() };
         assert_eq!(appended.unwrap().first_seq_id, SeqId(n as u64 + 1));
     }
     storage.fail("sync", ErrorKind::Other);
     let pending: Vec<_> =
-        (0..50).filter_map(|n| log.stream(stream(1)).submit(&batch(n, 1, 100)).ok()).collect();
+        (0..50).filter_map(|n| log.stream(stream(1)).submit(batch(n, 1, 100)).ok()).collect();
     assert!(!pending.is_empty());
     for pending in pending {
         assert!(pollster::block_on(pending).is_err());
@@ -272,7 +272,7 @@ fn full_queue_applies_backpressure() {
     let mut rejections = 0;
     let mut pending = Vec::new();
     for n in 0..100 {
-        match log.stream(stream(1)).submit_with(&batch(n, 1, 1_000), &AppendOptions::new().fail_if_full()) {
+        match log.stream(stream(1)).submit_with(batch(n, 1, 1_000), &AppendOptions::new().fail_if_full()) {
             Ok(append) => pending.push(append),
             Err(Error::QueueFull { queued_bytes, limit }) => {
                 assert!(queued_bytes <= limit && limit == 8_192);
@@ -287,7 +287,7 @@ fn full_queue_applies_backpressure() {
         append.wait().unwrap();
     }
     for n in 0..200 {
-        drop(log.stream(stream(1)).submit(&batch(n, 1, 1_000)).unwrap());
+        drop(log.stream(stream(1)).submit(batch(n, 1, 1_000)).unwrap());
         assert!(log.stats().queued_bytes <= 8_192);
     }
 }
@@ -296,10 +296,10 @@ fn full_queue_applies_backpressure() {
 fn pending_appends_share_syncs() {
     let storage = FaultyStorage::default();
     let log = open_faulty(&Options::new(), &storage).unwrap();
-    log.stream(stream(1)).append(&batch(0, 1, 100)).unwrap();
+    log.stream(stream(1)).append(batch(0, 1, 100)).unwrap();
     let before = log.stats().commits;
     let pending: Vec<_> =
-        (0..1_000).map(|n| log.stream(stream(1)).submit(&batch(n, 1, 100)).unwrap()).collect();
+        (0..1_000).map(|n| log.stream(stream(1)).submit(batch(n, 1, 100)).unwrap()).collect();
     for append in pending {
         append.wait().unwrap();
     }

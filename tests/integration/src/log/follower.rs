@@ -143,7 +143,7 @@ fn random_operation(log: &Log, rng: &mut Rng) -> Result<()> {
                 _ => AppendOptions::new()
                     .producer(producer, log.last_sequence(producer).unwrap_or_default() + 1),
             };
-            log.stream(id).append_with(&batch(0, records, len), &options).map(drop)
+            log.stream(id).append_with(batch(0, records, len), &options).map(drop)
         }
     }
 }
@@ -202,7 +202,7 @@ fn catches_up_after_many_short_sessions() {
     let mut followers = Vec::new();
     for n in 0..60 {
         let log = open(&manual_options(), &storage);
-        log.stream(stream(u128::from(n % STREAMS))).append(&batch(n, 2, 300)).unwrap();
+        log.stream(stream(u128::from(n % STREAMS))).append(batch(n, 2, 300)).unwrap();
         log.close().unwrap();
         followers.push(Follower::new(&storage));
     }
@@ -218,7 +218,7 @@ fn answers_from_the_same_state_as_the_writer() {
     let follower = open_follower(&manual_options(), &storage);
     let append = |id, producer, sequence| {
         let options = AppendOptions::new().producer(ProducerId::from_u128(producer), sequence);
-        log.stream(stream(id)).append_with(&batch(0, 3, 10), &options).map(drop)
+        log.stream(stream(id)).append_with(batch(0, 3, 10), &options).map(drop)
     };
     let steps: [&dyn Fn() -> Result<()>; 11] = [
         &|| append(0, 1, 1),
@@ -249,7 +249,7 @@ fn does_not_count_unconfirmed_batches() {
     let producer = ProducerId::from_u128(1);
     for sequence in 1..=3 {
         log.stream(stream(0))
-            .append_with(&batch(0, 2, 10), &AppendOptions::new().producer(producer, sequence))
+            .append_with(batch(0, 2, 10), &AppendOptions::new().producer(producer, sequence))
             .unwrap();
         assert_eq!(follower.admin().unconfirmed_records().unwrap(), 2);
         assert_eq!(follower.last_sequence(producer).unwrap_or(0), sequence - 1);

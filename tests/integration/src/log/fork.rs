@@ -20,7 +20,7 @@ fn check_all_views(options: &Options, storage: &MemoryStorage, log: Log, mut che
     log.run_maintenance().unwrap();
     let follower = open_follower(options, storage);
     // A follower sees a commit only once a later frame confirms it.
-    log.stream(stream(99)).append(&batch(0, 1, 9)).unwrap();
+    log.stream(stream(99)).append(batch(0, 1, 9)).unwrap();
     follower.refresh().unwrap();
     check(&follower, "follower");
     let killed = storage.copy().unwrap();
@@ -43,8 +43,8 @@ fn contents(log: &Log, id: StreamId) -> Vec<(u64, u64, Vec<u8>)> {
 /// Appends three batches of three records to stream 1, interleaved with another stream.
 fn populate(log: &Log) {
     for n in 0..3 {
-        log.stream(stream(1)).append(&batch(n * 3 + 1, 3, 900)).unwrap();
-        log.stream(stream(7)).append(&batch(n, 1, 20)).unwrap();
+        log.stream(stream(1)).append(batch(n * 3 + 1, 3, 900)).unwrap();
+        log.stream(stream(7)).append(batch(n, 1, 20)).unwrap();
     }
 }
 
@@ -57,9 +57,9 @@ fn fork_shares_prefix_then_diverges() {
         assert_eq!(log.stream(stream(1)).fork(stream(2), FIRST).unwrap(), LogOffset(9));
         let shared = contents(&log, stream(1));
         assert_eq!((shared.len(), contents(&log, stream(2))), (9, shared.clone()));
-        let appended = log.stream(stream(2)).append(&batch(100, 2, 30)).unwrap();
+        let appended = log.stream(stream(2)).append(batch(100, 2, 30)).unwrap();
         assert_eq!(appended.first_log_offset, LogOffset(10));
-        log.stream(stream(1)).append(&batch(200, 3, 30)).unwrap();
+        log.stream(stream(1)).append(batch(200, 3, 30)).unwrap();
         check_all_views(&options, &storage, log, |log, context| {
             let (source, fork) = (contents(log, stream(1)), contents(log, stream(2)));
             assert_eq!((&source[..9], &fork[..9]), (&shared[..], &shared[..]), "{context}");
@@ -171,10 +171,10 @@ fn shared_records_live_until_last_stream_is_deleted() {
         let log = open(&options, &storage);
         populate(&log);
         log.stream(stream(1)).fork(stream(2), FIRST).unwrap();
-        log.stream(stream(2)).append(&batch(300, 2, 900)).unwrap();
-        log.stream(stream(1)).append(&batch(400, 1, 900)).unwrap();
+        log.stream(stream(2)).append(batch(300, 2, 900)).unwrap();
+        log.stream(stream(1)).append(batch(400, 1, 900)).unwrap();
         log.stream(stream(2)).fork(stream(3), LogOffset(3)).unwrap();
-        log.stream(stream(3)).append(&batch(500, 1, 900)).unwrap();
+        log.stream(stream(3)).append(batch(500, 1, 900)).unwrap();
         let mut expected: Vec<_> = [1, 2, 3].map(|id| (id, contents(&log, stream(id)))).into();
         assert_eq!(expected.iter().map(|(_, contents)| contents.len()).collect::<Vec<_>>(), [10, 11, 10]);
         for deleted in order {
@@ -224,9 +224,9 @@ fn checkpoint_during_fork_of_purged_stream_is_valid() {
     let hooked = HookedStorage::around(storage.clone(), Arc::new(before), no_hook());
     let writer = manual_options().open_storage(Arc::new(hooked)).unwrap();
     let log = log.get_or_init(|| writer);
-    log.stream(stream(1)).append(&batch(0, 3, 100)).unwrap();
+    log.stream(stream(1)).append(batch(0, 3, 100)).unwrap();
     log.stream(stream(1)).purge(SeqId(3)).unwrap();
-    let _staged = log.stream(stream(3)).submit(&batch(3, 1, 100)).unwrap();
+    let _staged = log.stream(stream(3)).submit(batch(3, 1, 100)).unwrap();
     fired.store(false, Ordering::SeqCst);
     log.checkpoint().unwrap();
     assert!(log.stream(stream(2)).stats().is_some(), "the fork did not run during the checkpoint");
@@ -248,7 +248,7 @@ fn fork_depth_and_cursor_count_are_limited() {
     assert_limit(1_000, 1_000);
     assert_eq!(log_offsets(&log, stream(1_000)), (1..=1_001).collect::<Vec<_>>());
     for n in 0..=65_536 {
-        log.stream(stream(0)).cursor(&n.to_string()).advance(SeqId(1)).unwrap();
+        log.stream(stream(0)).cursor(n.to_string()).advance(SeqId(1)).unwrap();
     }
     assert_limit(0, 65_536);
 }

@@ -20,7 +20,7 @@ fn concurrent_appends_share_syncs() {
         let mut trace = File::options().write(true).open("/dev/null").unwrap();
         for n in 0..APPENDS_PER_THREAD {
             let appended =
-                log.stream(stream(id.into())).append(&batch(id * APPENDS_PER_THREAD + n, 1, 2048)).unwrap();
+                log.stream(stream(id.into())).append(batch(id * APPENDS_PER_THREAD + n, 1, 2048)).unwrap();
             assert!(log.durable() >= appended.first_seq_id);
             trace.write_all(format!("ack {}\n", appended.first_seq_id).as_bytes()).unwrap();
         }
@@ -42,7 +42,7 @@ fn run_producers(n: u64, appends: impl Fn(u64) -> u64) {
         let (log, tx, appends) = (log.clone(), tx.clone(), appends(k));
         thread::spawn(move || {
             for i in 0..appends {
-                log.stream(stream(u128::from(k))).append(&batch(i, 1, 100)).unwrap();
+                log.stream(stream(u128::from(k))).append(batch(i, 1, 100)).unwrap();
             }
             tx.send(k).unwrap();
         });

@@ -39,7 +39,7 @@ fn append_accepts_batches_and_iterators() {
     let batch: Batch = ["a", "b"].into_iter().collect();
     stream.append(&batch).unwrap();
     stream.append(batch).unwrap();
-    stream.append(&vec![b"c".to_vec()]).unwrap();
+    stream.append(vec![b"c".to_vec()]).unwrap();
     let appended = stream.append((1..3).map(|n| n.to_string())).unwrap();
     assert_eq!(appended.last_log_offset(), Some(LogOffset(7)));
     assert_eq!(text(stream.read(..)), "ababc12");

@@ -45,7 +45,7 @@ impl Producer {
     }
 
     fn append(&mut self) -> Result<Appended> {
-        let appended = self.log.stream(stream(1)).append(&batch(self.batches, 1, RECORD_BYTES))?;
+        let appended = self.log.stream(stream(1)).append(batch(self.batches, 1, RECORD_BYTES))?;
         self.batches += 1;
         Ok(appended)
     }

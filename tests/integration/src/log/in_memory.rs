@@ -21,7 +21,7 @@ fn concurrent_appends_get_unique_seq_ids() {
         let log = open(&miri_options().durability(durability), &storage);
         run_threads(3, |k| {
             for n in 0..4 {
-                let appended = log.stream(stream(u128::from(k))).append(&batch(n, 2, 20)).unwrap();
+                let appended = log.stream(stream(u128::from(k))).append(batch(n, 2, 20)).unwrap();
                 assert!(log.committed() >= appended.first_seq_id);
             }
         });
@@ -37,8 +37,8 @@ fn concurrent_appends_get_unique_seq_ids() {
 fn submitted_batches_are_committed_in_order() {
     let log = open(&miri_options(), &MemoryStorage::new());
     run_threads(2, |k| {
-        let first = log.stream(stream(u128::from(k))).submit(&batch(0, 1, 20)).unwrap();
-        let second = log.stream(stream(u128::from(k))).submit(&batch(1, 1, 20)).unwrap();
+        let first = log.stream(stream(u128::from(k))).submit(batch(0, 1, 20)).unwrap();
+        let second = log.stream(stream(u128::from(k))).submit(batch(1, 1, 20)).unwrap();
         assert!(pollster::block_on(second).unwrap().first_seq_id > first.wait().unwrap().first_seq_id);
     });
     assert_well_formed(&read_all(&log));
@@ -60,7 +60,7 @@ fn tailing_readers_see_every_record() {
         }
     });
     for n in 0..8 {
-        log.stream(stream(u128::from(n) % 2)).append(&batch(n, 1, 20)).unwrap();
+        log.stream(stream(u128::from(n) % 2)).append(batch(n, 1, 20)).unwrap();
     }
     log_thread.join().unwrap();
     stream_thread.join().unwrap();
@@ -71,12 +71,12 @@ fn records_outlive_purge_log_and_storage() {
     let storage = MemoryStorage::new();
     let log = open(&miri_options(), &storage);
     // Each record fills a segment.
-    log.stream(stream(1)).append(&Batch::one(&vec![1; 31_000])).unwrap();
-    log.stream(stream(1)).append(&Batch::one(&vec![2; 31_000])).unwrap();
+    log.stream(stream(1)).append(Batch::one(&vec![1; 31_000])).unwrap();
+    log.stream(stream(1)).append(Batch::one(&vec![2; 31_000])).unwrap();
     let records = read_all(&log);
     let copies: Vec<Vec<u8>> = records.iter().map(|record| record.payload.to_vec()).collect();
     log.checkpoint().unwrap();
-    log.stream(stream(2)).append(&Batch::one(&vec![3; 31_000])).unwrap();
+    log.stream(stream(2)).append(Batch::one(&vec![3; 31_000])).unwrap();
     log.stream(stream(1)).purge(SeqId(2)).unwrap();
     log.checkpoint().unwrap();
     log.close().unwrap();
@@ -94,7 +94,7 @@ fn recovers_after_each_append() {
     let mut storage = MemoryStorage::new();
     for n in 0..2 {
         let log = open(&options, &storage);
-        log.stream(stream(1)).append(&batch(n, 1, 100)).unwrap();
+        log.stream(stream(1)).append(batch(n, 1, 100)).unwrap();
         let image = storage.copy().unwrap();
         drop(log);
         storage = image;
@@ -106,12 +106,12 @@ fn recovers_after_each_append() {
 fn follower_reads_during_appends() {
     let storage = MemoryStorage::new();
     let log = open(&miri_options(), &storage);
-    log.stream(stream(1)).append(&batch(0, 1, 20)).unwrap();
+    log.stream(stream(1)).append(batch(0, 1, 20)).unwrap();
     let follower: Log = open_follower(&miri_options(), &storage);
     let writer_log = log.clone();
     let writer = thread::spawn(move || {
         for n in 1..6 {
-            writer_log.stream(stream(1)).append(&batch(n, 1, 20)).unwrap();
+            writer_log.stream(stream(1)).append(batch(n, 1, 20)).unwrap();
         }
         writer_log.close().unwrap();
     });
@@ -168,12 +168,12 @@ fn threaded_and_inline_subscribers_receive_concurrent_appends() {
 #[test]
 fn close_wakes_all_waiters() {
     let log = open(&miri_options(), &MemoryStorage::new());
-    log.stream(stream(1)).append(&batch(0, 1, 20)).unwrap();
+    log.stream(stream(1)).append(batch(0, 1, 20)).unwrap();
     let mut reader = log.reader(SeqId(2)..).unwrap();
     let waiter = thread::spawn(move || reader.wait_record(None));
     let writer_log = log.clone();
     let writer = thread::spawn(move || {
-        let results = (0..3).map(|n| writer_log.stream(stream(2)).append(&batch(n, 1, 20)));
+        let results = (0..3).map(|n| writer_log.stream(stream(2)).append(batch(n, 1, 20)));
         results.filter(Result::is_ok).count()
     });
     log.close().unwrap();

@@ -34,12 +34,12 @@ impl Writer {
         let (log, rng) = (&self.log, &mut state.rng);
         for _ in 0..rng.u32(1..12) {
             match rng.u32(..10) {
-                0 => state.kept.extend(log.stream(KEPT).append(&batch(0, 2, 100)).unwrap().seq_ids()),
+                0 => state.kept.extend(log.stream(KEPT).append(batch(0, 2, 100)).unwrap().seq_ids()),
                 1 | 2 => _ = log.stream(PURGED).purge(SeqId(log.committed().0 - rng.u64(..3))).unwrap(),
                 3 => _ = log.compact(&CompactOptions::new()).unwrap(),
                 4 => log.checkpoint().unwrap(),
                 5 => log.run_maintenance().unwrap(),
-                _ => _ = log.stream(PURGED).append(&batch(0, 2, rng.usize(..16_000))).unwrap(),
+                _ => _ = log.stream(PURGED).append(batch(0, 2, rng.usize(..16_000))).unwrap(),
             }
         }
     }
@@ -82,7 +82,7 @@ fn beside_writer(read: impl Fn(&Log, &dyn Storage) -> Result<Option<Vec<SeqId>>>
         let files = MemoryStorage::new();
         let durability = [Durability::Sync, Durability::Buffered][seed as usize % 2];
         let log = open(&manual_options().durability(durability), &files);
-        let kept = log.stream(KEPT).append(&batch(0, 3, 100)).unwrap().seq_ids().collect();
+        let kept = log.stream(KEPT).append(batch(0, 3, 100)).unwrap().seq_ids().collect();
         let state = Mutex::new(WriterState { rng: Rng::with_seed(seed), interruptions: 0, kept });
         let storage = WrappedStorage::new(Arc::new(files), Writer { log, state });
         for round in 0..6 {
@@ -197,7 +197,7 @@ fn log_is_copied() {
 fn growing_segment_is_inspected() {
     let files = MemoryStorage::new();
     let log = open(&manual_options().segment_bytes(4 << 20), &files);
-    let append = || log.stream(KEPT).append(&batch(0, 1, 20_000)).unwrap().first_seq_id;
+    let append = || log.stream(KEPT).append(batch(0, 1, 20_000)).unwrap().first_seq_id;
     // The first segments of a log are small.
     let is_large =
         |name: &String| files.open(name, Access::Read).is_ok_and(|file| file.size().unwrap() >= 2 << 20);

@@ -15,9 +15,9 @@ fn smoke_test(options: &Options) {
     let mut reader = log.stream(stream(1)).read(..).unwrap();
     let waiter = thread::spawn(move || reader.wait_record(Some(Duration::MAX)).unwrap().unwrap());
     for n in 0..20 {
-        log.stream(stream(1)).append(&batch(n, 1, 20)).unwrap();
+        log.stream(stream(1)).append(batch(n, 1, 20)).unwrap();
     }
-    log.stream(stream(1)).submit(&batch(20, 1, 20)).unwrap().wait().unwrap();
+    log.stream(stream(1)).submit(batch(20, 1, 20)).unwrap().wait().unwrap();
     assert_eq!(waiter.join().unwrap().seq_id.0, 1);
     assert_eq!(read_all(&log).len(), 21);
     log.checkpoint().unwrap();
@@ -65,7 +65,7 @@ fn extreme_sizes() {
             match result {
                 Err(error) => assert!(matches!(error, Error::OutOfRange { .. }), "{error}"),
                 // The limit may be too small for the test record.
-                Ok(log) if value < 20 => match log.stream(stream(1)).append(&batch(0, 1, 20)) {
+                Ok(log) if value < 20 => match log.stream(stream(1)).append(batch(0, 1, 20)) {
                     Ok(_) => with_timeout(move || smoke_test(&options)),
                     Err(error) => assert!(matches!(error, Error::Limit { .. }), "{error}"),
                 },

@@ -12,7 +12,7 @@ use testkit::{batch, files, manual_options, stream};
 
 fn write_two_streams(log: &Log) {
     for n in 0..40 {
-        log.stream(stream(u128::from(n % 2))).append(&batch(n, 1, 4_000)).unwrap();
+        log.stream(stream(u128::from(n % 2))).append(batch(n, 1, 4_000)).unwrap();
     }
 }
 

@@ -94,7 +94,7 @@ fn file_sizes(storage: &MemoryStorage) -> (u64, u64) {
 
 fn append(log: &Log, records: u64, len: usize) {
     for n in 0..records {
-        log.stream(stream(1)).append(&batch(n, 1, len)).unwrap();
+        log.stream(stream(1)).append(batch(n, 1, len)).unwrap();
         log.run_maintenance().unwrap();
     }
 }

@@ -17,7 +17,7 @@ fn with_sequence(n: u64, sequence: u64) -> AppendOptions {
 
 fn append(log: &Log, n: u64, sequence: u64) -> Result<SeqId, Error> {
     log.stream(stream(1))
-        .append_with(&batch(n, 1, 20), &with_sequence(n, sequence))
+        .append_with(batch(n, 1, 20), &with_sequence(n, sequence))
         .map(|appended| appended.first_seq_id)
 }
 
@@ -73,7 +73,7 @@ fn new_producer_is_rejected_when_table_is_full() {
     // Existing producers and appends without a producer ID are unaffected.
     assert_eq!(append(&log, 0, 1).unwrap(), SeqId(1));
     assert_eq!(append(&log, 0, 2).unwrap(), SeqId(4));
-    log.stream(stream(1)).append(&batch(9, 1, 20)).unwrap();
+    log.stream(stream(1)).append(batch(9, 1, 20)).unwrap();
 
     let error = log.admin().forget_producers(SeqId(9)).unwrap_err();
     assert!(matches!(error, Error::NotCommitted { .. }), "{error}");
@@ -93,7 +93,7 @@ fn rejected_append_does_not_register_producer() {
     let storage = MemoryStorage::new();
     let log = open(&buffered_options().max_producers(1), &storage);
     let condition = with_sequence(1, 1).first_log_offset(LogOffset(7));
-    assert!(log.stream(stream(1)).append_with(&batch(0, 1, 20), &condition).is_err());
+    assert!(log.stream(stream(1)).append_with(batch(0, 1, 20), &condition).is_err());
     assert_eq!(log.stats().producers, 0);
     append(&log, 2, 1).unwrap();
     assert_eq!(log.stats().producers, 1);
@@ -114,7 +114,7 @@ fn checkpoint_write_amplification_is_bounded(count: u64) {
         let before = log.stats().checkpoint_generation;
         let batch_bytes = 64 << 10;
         for n in 0..appended / batch_bytes {
-            log.stream(stream(2)).append(&batch(n, 1, batch_bytes as usize)).unwrap();
+            log.stream(stream(2)).append(batch(n, 1, batch_bytes as usize)).unwrap();
             // Without throttling, each purge would write two checkpoints to free a segment or two.
             log.stream(stream(2)).purge(log.committed()).unwrap();
             log.run_maintenance().unwrap();

@@ -85,7 +85,7 @@ fn fully_purged_segments_are_removed_immediately() {
     assert_eq!(segment_names(&storage).len(), 1, "{:?}", segment_names(&storage));
     assert!(index_count(&storage) <= 1);
     assert_eq!(read_all(&log), []);
-    let next = log.stream(stream(1)).append(&batch(0, 1, 9)).unwrap();
+    let next = log.stream(stream(1)).append(batch(0, 1, 9)).unwrap();
     assert_eq!(next.first_log_offset, LogOffset(101));
     assert!(next.first_seq_id > last);
     for reopened in [open(&small_options(), &storage.copy().unwrap()), {
@@ -157,7 +157,7 @@ fn purged_active_segment_is_removed_after_roll() {
     log.stream(stream(1)).purge(last).unwrap();
     let first = segment_names(&storage)[0].clone();
     // This record does not fit, so it starts a new segment.
-    log.stream(stream(2)).append(&Batch::one(&payload(0, 61_000))).unwrap();
+    log.stream(stream(2)).append(Batch::one(&payload(0, 61_000))).unwrap();
     wait_until("the first segment is removed", || !segment_names(&storage).contains(&first));
     assert_eq!(read_stream(&log, stream(2)).first().unwrap().log_offset, LogOffset(1));
 }
@@ -179,7 +179,7 @@ fn deleted_stream_is_empty_and_keeps_its_offsets() {
     assert_eq!(log.committed(), committed, "a no-op deletion wrote a control record");
     log.close().unwrap();
     let log = open(&small_options(), &storage);
-    let appended = log.stream(stream(1)).append(&batch(0, 2, 10)).unwrap();
+    let appended = log.stream(stream(1)).append(batch(0, 2, 10)).unwrap();
     assert_eq!(appended.first_log_offset, LogOffset(31));
     assert!(appended.first_seq_id > committed);
     assert_eq!(read_stream(&log, stream(1)).len(), 2);
@@ -261,7 +261,7 @@ fn concurrent_readers_see_live_records_in_order() {
             });
         }
         for round in 0..30 {
-            log.stream(live).append(&batch(round, 1, 50)).unwrap();
+            log.stream(live).append(batch(round, 1, 50)).unwrap();
             let last = fill(&log, stream(1), 25);
             log.stream(stream(1)).purge(last).unwrap();
         }
@@ -396,13 +396,13 @@ fn retry_of_committed_batch_is_not_reported_as_failed() {
         .open_storage(Arc::new(HookedStorage::around(Arc::new(memory), before, no_hook())))
         .unwrap();
     let append_options = AppendOptions::new().producer(ProducerId::from_u128(7), 1);
-    let first = log.stream(stream(1)).append_with(&batch(0, 1, 100), &append_options).unwrap();
+    let first = log.stream(stream(1)).append_with(batch(0, 1, 100), &append_options).unwrap();
     gate.close();
-    let leader = spawn_with(&log, |log| log.stream(stream(2)).append(&batch(1, 1, 100)));
+    let leader = spawn_with(&log, |log| log.stream(stream(2)).append(batch(1, 1, 100)));
     gate.wait_until_blocked();
     // Stage another append and a retry of the committed batch behind the blocked group.
-    let staged = log.stream(stream(2)).submit(&batch(2, 1, 100)).unwrap();
-    let retry = log.stream(stream(1)).submit_with(&batch(0, 1, 100), &append_options).unwrap();
+    let staged = log.stream(stream(2)).submit(batch(2, 1, 100)).unwrap();
+    let retry = log.stream(stream(1)).submit_with(batch(0, 1, 100), &append_options).unwrap();
     failing.store(true, Ordering::SeqCst);
     gate.open();
     assert!(leader.join().unwrap().is_err() && staged.wait().is_err());

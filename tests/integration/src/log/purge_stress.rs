@@ -89,7 +89,7 @@ fn stress(durability: Durability, mode: ReadMode, on_disk: bool, seconds: f64) {
     let options =
         small_options().durability(durability).read_mode(mode).idle_sync_delay(Duration::from_millis(1));
     let log = if on_disk { options.open(dir.path()).unwrap() } else { open(&options, &storage) };
-    log.stream(stream(1)).append(&batch(1, 1, 100)).unwrap();
+    log.stream(stream(1)).append(batch(1, 1, 100)).unwrap();
     let seconds = std::env::var("STRESS_SECONDS").map_or(seconds, |value| value.parse().unwrap());
     let deadline = Instant::now() + Duration::from_secs_f64(seconds);
     run_threads(5, |role| {
@@ -97,7 +97,7 @@ fn stress(durability: Durability, mode: ReadMode, on_disk: bool, seconds: f64) {
         for n in (1..).take_while(|_| Instant::now() < deadline) {
             match role {
                 0 => {
-                    log.stream(stream(rng.u128(1..=3))).append(&batch(n, 1, 3_000)).unwrap();
+                    log.stream(stream(rng.u128(1..=3))).append(batch(n, 1, 3_000)).unwrap();
                     if on_disk || n % 50 == 0 {
                         thread::sleep(Duration::from_micros(300));
                     }

@@ -34,7 +34,7 @@ fn checkpoint_during_close_does_not_deadlock() {
         Ok(())
     });
     let log = open_with_hook(&quiet_options(), before);
-    log.stream(stream(1)).append(&batch(0, 1, 100)).unwrap();
+    log.stream(stream(1)).append(batch(0, 1, 100)).unwrap();
     gate.close();
     let first = spawn_with(&log, Log::checkpoint);
     gate.wait_until_blocked();
@@ -66,7 +66,7 @@ fn sync_concurrent_with_failed_sync_fails() {
     // A background sync of the spare file would consume the injected failure.
     let options = quiet_options().durability(Durability::Buffered).maintenance(Maintenance::Caller);
     let log = open_with_hook(&options, before);
-    log.stream(stream(1)).append(&batch(0, 1, 3_000)).unwrap();
+    log.stream(stream(1)).append(batch(0, 1, 3_000)).unwrap();
     gate.close();
     phase.store(1, Ordering::SeqCst);
     let first = spawn_with(&log, Log::sync);
@@ -84,15 +84,15 @@ fn panicking_waker_does_not_affect_other_waiters() {
     let gate = Gate::default();
     let log = quiet_options().open_storage(gate.before("write", &MemoryStorage::new())).unwrap();
     gate.close();
-    let _first = log.stream(stream(1)).submit(&batch(9, 1, 10)).unwrap();
+    let _first = log.stream(stream(1)).submit(batch(9, 1, 10)).unwrap();
     gate.wait_until_blocked();
-    let mut pending = log.stream(stream(1)).submit(&batch(0, 1, 10)).unwrap();
-    let other = log.stream(stream(1)).submit(&batch(1, 1, 10)).unwrap();
+    let mut pending = log.stream(stream(1)).submit(batch(0, 1, 10)).unwrap();
+    let other = log.stream(stream(1)).submit(batch(1, 1, 10)).unwrap();
     on_wake(&mut pending, || panic!("injected panic"));
     let waiter = thread::spawn(move || other.wait());
     gate.open();
     with_timeout(|| waiter.join().unwrap()).unwrap();
-    log.stream(stream(1)).append(&batch(2, 1, 10)).unwrap();
+    log.stream(stream(1)).append(batch(2, 1, 10)).unwrap();
 }
 
 #[test]
@@ -106,7 +106,7 @@ fn failed_checkpoint_is_retried() {
         if is_first { Err(io::Error::other("injected failure")) } else { Ok(()) }
     });
     let log = open_with_hook(&small_options(), before);
-    log.stream(stream(1)).append(&batch(0, 3, 30_000)).unwrap();
+    log.stream(stream(1)).append(batch(0, 3, 30_000)).unwrap();
     wait_until("a checkpoint is written", || log.stats().checkpoint_generation > 0);
     assert!(attempts.load(Ordering::SeqCst) > 1);
 }
@@ -119,7 +119,7 @@ fn compaction_tolerates_last_segment_being_freed() {
     let before: Hook = Arc::new(move |operation, name| {
         let log = hook_slot.lock().clone().filter(|_| operation == "open" && name.ends_with(".segment"));
         if let Some(log) = log.filter(|_| opens.fetch_add(1, Ordering::SeqCst) == 1) {
-            (0..9).for_each(|n| assert!(log.stream(stream(2)).append(&batch(n, 1, 20_000)).is_ok()));
+            (0..9).for_each(|n| assert!(log.stream(stream(2)).append(batch(n, 1, 20_000)).is_ok()));
             for id in [1, 2] {
                 log.stream(stream(id)).purge(log.committed()).unwrap();
             }
@@ -135,7 +135,7 @@ fn compaction_tolerates_last_segment_being_freed() {
         Ok(())
     });
     let log = open_with_hook(&quiet_options(), before);
-    log.stream(stream(1)).append(&batch(0, 3, 100)).unwrap();
+    log.stream(stream(1)).append(batch(0, 3, 100)).unwrap();
     log.stream(stream(1)).purge(SeqId(1)).unwrap();
     *slot.lock() = Some(log.clone());
     log.compact(&CompactOptions::new()).unwrap();
@@ -167,7 +167,7 @@ fn closing_poisoned_log_waits_for_group_in_flight() {
     let storage = HookedStorage::around(Arc::new(MemoryStorage::new()), Arc::new(before), Arc::new(after));
     let options = small_options().durability(Durability::Buffered).maintenance(Maintenance::Caller);
     let log = options.open_storage(Arc::new(storage)).unwrap();
-    log.stream(stream(1)).append(&batch(0, 1, 40_000)).unwrap();
+    log.stream(stream(1)).append(batch(0, 1, 40_000)).unwrap();
     gate.close();
     renamed.store(false, Ordering::SeqCst);
     thread::scope(|scope| {
@@ -176,7 +176,7 @@ fn closing_poisoned_log_waits_for_group_in_flight() {
         fail.store(true, Ordering::SeqCst);
         let sync = scope.spawn(|| log.sync());
         sync_gate.wait_until_blocked();
-        let appender = scope.spawn(|| log.stream(stream(1)).append(&batch(1, 1, 40_000)));
+        let appender = scope.spawn(|| log.stream(stream(1)).append(batch(1, 1, 40_000)));
         gate.wait_until_blocked();
         sync_gate.open();
         sync.join().unwrap().unwrap_err();
@@ -198,7 +198,7 @@ fn storage_rejects_directory_changes_after_close() {
     let storage = Arc::new(DiskStorage::existing(dir.path()).unwrap());
     let log = small_options().open_storage(storage.clone()).unwrap();
     storage.create("before", 1).unwrap();
-    log.stream(stream(1)).append(&batch(0, 1, 100)).unwrap();
+    log.stream(stream(1)).append(batch(0, 1, 100)).unwrap();
     log.close().unwrap();
     let changes =
         [storage.create("after", 1).map(drop), storage.rename("before", "after"), storage.remove("before")];

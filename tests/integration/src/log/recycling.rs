@@ -24,7 +24,7 @@ fn options() -> Options {
 fn append_range(log: &Log, range: Range<u64>) -> stratalog::Result<SeqId> {
     let mut last = SeqId(0);
     for n in range {
-        last = log.stream(stream(1)).append(&batch(n, 1, RECORD_BYTES))?.last_seq_id().unwrap();
+        last = log.stream(stream(1)).append(batch(n, 1, RECORD_BYTES))?.last_seq_id().unwrap();
         log.run_maintenance()?;
     }
     Ok(last)
@@ -295,7 +295,7 @@ fn stale_frames_never_reappear() {
 fn run_until_crash(log: &Log, acked: &AtomicU64, purged: &AtomicU64) -> stratalog::Result<()> {
     let mut seq_ids = Vec::new();
     for n in 200..330 {
-        seq_ids.push(log.stream(stream(1)).append(&batch(n, 1, RECORD_BYTES))?.last_seq_id().unwrap());
+        seq_ids.push(log.stream(stream(1)).append(batch(n, 1, RECORD_BYTES))?.last_seq_id().unwrap());
         acked.store(n, Ordering::Relaxed);
         if n % 10 == 0 {
             log.run_maintenance()?;

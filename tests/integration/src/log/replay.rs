@@ -22,7 +22,7 @@ fn outcomes(reader: Reader) -> Vec<u64> {
 
 /// Appends one record to each of the given streams.
 fn append_to(log: &Log, streams: &[u128]) {
-    streams.iter().for_each(|n| _ = log.stream(stream(*n)).append(&batch(0, 1, 100)).unwrap());
+    streams.iter().for_each(|n| _ = log.stream(stream(*n)).append(batch(0, 1, 100)).unwrap());
 }
 
 #[test]
@@ -133,7 +133,7 @@ fn purging_inherited_records_affects_only_readers_of_the_fork() {
 fn skipped_log_offsets_are_not_missing_records() {
     let log = open(&manual_options(), &MemoryStorage::new());
     log.stream(stream(1)).continue_at(LogOffset(100)).unwrap();
-    let seq_id = log.stream(stream(1)).append(&batch(0, 1, 100)).unwrap().first_seq_id;
+    let seq_id = log.stream(stream(1)).append(batch(0, 1, 100)).unwrap().first_seq_id;
     assert_eq!(outcomes(log.reader(SeqId(1)..).unwrap()), [seq_id.0]);
     log.stream(stream(1)).purge(seq_id).unwrap();
     assert_eq!(outcomes(log.reader(SeqId(1)..).unwrap()), [0]);
@@ -150,7 +150,7 @@ fn repaired_storage() -> MemoryStorage {
     for streams in [&[1, 2, 1][..], &[1, 2, 1], &[3, 1, 1]] {
         // Every session starts a new segment. Large records keep the segments from being merged.
         let log = open(&manual_options(), &storage);
-        streams.iter().for_each(|n| _ = log.stream(stream(*n)).append(&batch(0, 1, 15_000)).unwrap());
+        streams.iter().for_each(|n| _ = log.stream(stream(*n)).append(batch(0, 1, 15_000)).unwrap());
         log.close().unwrap();
     }
     storage.remove(&segment_names(&storage)[1]).unwrap();

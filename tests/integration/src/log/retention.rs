@@ -28,7 +28,7 @@ fn fill_with_clock(log: &Log, clock: &ClockedStorage, streams: &[u128], rounds: 
     for n in 0..rounds {
         for id in streams {
             clock.advance(SECOND);
-            log.stream(stream(*id)).append(&Batch::one(&payload(n, 2_000))).unwrap();
+            log.stream(stream(*id)).append(Batch::one(&payload(n, 2_000))).unwrap();
         }
     }
 }
@@ -63,7 +63,7 @@ fn age_limit_stops_at_slowest_cursor() {
     log.run_maintenance().unwrap();
     assert_eq!(read_all(&log).iter().map(|record| record.stream).collect::<Vec<_>>(), []);
     assert!(log.admin().directory_stats().unwrap().segments.len() <= 2);
-    assert!(log.stream(stream(2)).append(&batch(1, 1, 9)).unwrap().first_log_offset == LogOffset(101));
+    assert!(log.stream(stream(2)).append(batch(1, 1, 9)).unwrap().first_log_offset == LogOffset(101));
     log.close().unwrap();
     let report = check::verify(&clock, &mut |_| {}).unwrap();
     assert!(report.findings.is_empty(), "{report:?}");
@@ -149,7 +149,7 @@ fn stream_size_limit_keeps_newest_batch() {
     for n in 0..500 {
         for (id, count, len) in sizes {
             if n < count {
-                log.stream(stream(id)).append(&Batch::one(&payload(n, len))).unwrap();
+                log.stream(stream(id)).append(Batch::one(&payload(n, len))).unwrap();
             }
         }
         if n % 90 == 0 {
@@ -174,7 +174,7 @@ fn stream_size_limit_keeps_newest_batch() {
     let log = open(&options, &storage);
     log.run_maintenance().unwrap();
     assert_eq!(read_all(&log), remaining);
-    let last = log.stream(stream(4)).append(&Batch::one(&payload(1, 9_000))).unwrap();
+    let last = log.stream(stream(4)).append(Batch::one(&payload(1, 9_000))).unwrap();
     log.run_maintenance().unwrap();
     assert_eq!(log_offsets(&log, stream(4)), [last.first_log_offset.0]);
 }
@@ -191,7 +191,7 @@ fn log_size_limit_spans_streams() {
         let log = open(&options, &storage);
         let mut appended = Vec::new();
         for n in 0..600 {
-            let first = log.stream(stream(n % 5)).append(&batch(n as u64, 2, 1_000)).unwrap().first_seq_id;
+            let first = log.stream(stream(n % 5)).append(batch(n as u64, 2, 1_000)).unwrap().first_seq_id;
             appended.extend([first, first.next()]);
             if n == 50 {
                 log.stream(stream(1)).cursor("slow").advance(SeqId(4)).unwrap();
@@ -231,7 +231,7 @@ fn retention_runs_in_background() {
     let storage = MemoryStorage::with_system_clock();
     let options = small_options().retention_past_cursors(Retention::new().max_age(Duration::from_millis(20)));
     let log = open(&options, &storage);
-    log.stream(stream(1)).append(&batch(0, 10, 9_000)).unwrap();
+    log.stream(stream(1)).append(batch(0, 10, 9_000)).unwrap();
     log.stream(stream(1)).cursor("none").advance(SeqId(0)).unwrap();
     wait_until("the records are dropped", || log.stats().retention.purged_records == 10);
     assert_eq!(log.stats().retention.unconsumed_records, 10);
@@ -273,7 +273,7 @@ fn maximum_limits_keep_everything() {
     let limit = Retention::new().max_age(Duration::MAX).max_stream_bytes(u64::MAX).max_log_bytes(u64::MAX);
     let options = manual_options().retention_up_to_cursors(limit).retention_past_cursors(limit);
     let log = open(&options, &MemoryStorage::new());
-    log.stream(stream(1)).append(&batch(0, 100, 5_000)).unwrap();
+    log.stream(stream(1)).append(batch(0, 100, 5_000)).unwrap();
     log.run_maintenance().unwrap();
     assert_eq!(read_all(&log).len(), 100);
     log.close().unwrap();
@@ -327,7 +327,7 @@ fn slow_disk_does_not_delay_next_round() {
     for n in 0..2 {
         let before = log.stats().retention.purged_records;
         for k in 0..200 {
-            log.stream(stream(1)).append(&Batch::one(&payload(n * 200 + k, 2_000))).unwrap();
+            log.stream(stream(1)).append(Batch::one(&payload(n * 200 + k, 2_000))).unwrap();
         }
         wait_until("records are dropped", || log.stats().retention.purged_records > before);
     }
@@ -356,14 +356,14 @@ fn deleted_records_after_a_fork_do_not_count_towards_a_size_limit() {
     for limit in size_limits(20_000) {
         for (batches, batch_bytes) in [(300, 400), (30, 10_000), (1, 50_000)] {
             let logs = after_retention(limit, |log| {
-                log.stream(source).append(&batch(0, 1, 10)).unwrap();
+                log.stream(source).append(batch(0, 1, 10)).unwrap();
                 log.stream(source).fork(fork, LogOffset(1)).unwrap();
-                log.stream(fork).append(&batch(0, 1, 10)).unwrap();
-                log.stream(other).append(&batch(0, 100, 100)).unwrap();
+                log.stream(fork).append(batch(0, 1, 10)).unwrap();
+                log.stream(other).append(batch(0, 100, 100)).unwrap();
                 for n in 0..batches {
-                    log.stream(source).append(&batch(n, 1, batch_bytes)).unwrap();
+                    log.stream(source).append(batch(n, 1, batch_bytes)).unwrap();
                     if n % 5 == 0 {
-                        log.stream(third).append(&batch(n, 1, 10)).unwrap();
+                        log.stream(third).append(batch(n, 1, 10)).unwrap();
                     }
                 }
                 log.stream(source).delete().unwrap();
@@ -385,7 +385,7 @@ fn purged_part_of_batch_does_not_count_towards_a_size_limit() {
             let large = log.stream(stream(1)).append(&uneven).unwrap().first_seq_id;
             log.run_maintenance().unwrap();
             log.stream(stream(1)).purge(large).unwrap();
-            log.stream(stream(1)).append(&batch(10, 1, 50_000)).unwrap();
+            log.stream(stream(1)).append(batch(10, 1, 50_000)).unwrap();
         });
         for log in logs {
             assert_eq!(log_offsets(&log, stream(1)), (2..=11).collect::<Vec<_>>(), "{limit:?}");
@@ -400,8 +400,8 @@ fn size_limit_can_end_next_to_compacted_records() {
         for limit in size_limits(batches * 10_000 + 5_000) {
             let logs = after_retention(limit, |log| {
                 for n in 0..10 {
-                    log.stream(kept).append(&batch(n, 1, 10_000)).unwrap();
-                    log.stream(deleted).append(&batch(n, 1, 10_000)).unwrap();
+                    log.stream(kept).append(batch(n, 1, 10_000)).unwrap();
+                    log.stream(deleted).append(batch(n, 1, 10_000)).unwrap();
                 }
                 log.stream(deleted).delete().unwrap();
                 log.compact(&CompactOptions::new()).unwrap();
@@ -417,11 +417,11 @@ fn size_limit_can_end_next_to_compacted_records() {
 fn cursor_updates_do_not_count_towards_a_size_limit() {
     for limit in size_limits(20_000) {
         let logs = after_retention(limit, |log| {
-            log.stream(stream(1)).append(&batch(0, 1, 10)).unwrap();
+            log.stream(stream(1)).append(batch(0, 1, 10)).unwrap();
             for _ in 0..500 {
                 log.stream(stream(2)).cursor("busy").advance(log.committed()).unwrap();
             }
-            log.stream(stream(1)).append(&batch(1, 1, 10)).unwrap();
+            log.stream(stream(1)).append(batch(1, 1, 10)).unwrap();
         });
         for log in logs {
             assert_eq!(log_offsets(&log, stream(1)), [1, 2], "{limit:?}");
@@ -435,7 +435,7 @@ fn forking_expired_records_held_by_a_cursor_does_not_evict_newer_ones() {
         log.stream(stream(1)).cursor("stalled").advance(SeqId(0)).unwrap();
         for (id, batches) in [(1, 200), (2, 20)] {
             for n in 0..batches {
-                log.stream(stream(id)).append(&batch(n, 1, 2_000)).unwrap();
+                log.stream(stream(id)).append(batch(n, 1, 2_000)).unwrap();
             }
         }
         log.run_maintenance().unwrap();

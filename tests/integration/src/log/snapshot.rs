@@ -38,7 +38,7 @@ fn includes_committed_records_and_opens_without_scan() {
         let target = dir.path().join("copy");
         let log = options.open(dir.path().join("log")).unwrap();
         for n in 0..60 {
-            log.stream(stream(n % 3)).append(&batch(n as u64 * 5, 5, 1_000)).unwrap();
+            log.stream(stream(n % 3)).append(batch(n as u64 * 5, 5, 1_000)).unwrap();
         }
         let report = log.snapshot(&target).unwrap();
         assert_eq!(report.seq_id, log.committed());
@@ -62,7 +62,7 @@ fn captures_cursors_purge_points_and_producers() {
     let log = small_options().open(dir.path().join("log")).unwrap();
     let producer = |sequence| AppendOptions::new().producer(ProducerId::from_u128(7), sequence);
     for n in 0..100 {
-        log.stream(stream(n % 2)).append(&batch(n as u64, 1, 3_000)).unwrap();
+        log.stream(stream(n % 2)).append(batch(n as u64, 1, 3_000)).unwrap();
     }
     log.stream(stream(2)).append_with(["first"], &producer(1)).unwrap();
     log.stream(stream(0)).cursor("index").advance(SeqId(41)).unwrap();
@@ -116,7 +116,7 @@ fn snapshot_under_load(options: &Options, read_only: bool) {
                 for n in 0_u64.. {
                     let last = log
                         .stream(stream(producer))
-                        .append(&batch(n, 3, 2_000))
+                        .append(batch(n, 3, 2_000))
                         .unwrap()
                         .last_seq_id()
                         .unwrap();
@@ -193,7 +193,7 @@ fn empty_and_fully_purged_logs_can_be_copied() {
     log.close().unwrap();
     let log = small_options().open(dir.path().join("log")).unwrap();
     for n in 0..60 {
-        log.stream(stream(1)).append(&batch(n, 1, 4_000)).unwrap();
+        log.stream(stream(1)).append(batch(n, 1, 4_000)).unwrap();
     }
     log.stream(stream(1)).delete().unwrap();
     let report = log.snapshot(&target).unwrap();
@@ -208,7 +208,7 @@ fn empty_and_fully_purged_logs_can_be_copied() {
 fn memory_log_can_be_copied() {
     let log = open(&small_options(), &MemoryStorage::new());
     for n in 0..60 {
-        log.stream(stream(n % 3)).append(&batch(n as u64, 2, 2_000)).unwrap();
+        log.stream(stream(n % 3)).append(batch(n as u64, 2, 2_000)).unwrap();
     }
     let copy = MemoryStorage::new();
     let report = log.snapshot_to(&copy).unwrap();
@@ -231,13 +231,13 @@ fn files_are_copied_without_hard_link_support() {
     let log =
         small_options().open_storage(Arc::new(HookedStorage::around(disk, no_hook(), no_hook()))).unwrap();
     for n in 0..60 {
-        log.stream(stream(1)).append(&batch(n, 1, 4_000)).unwrap();
+        log.stream(stream(1)).append(batch(n, 1, 4_000)).unwrap();
     }
     let (first, second) = (dir.path().join("first"), dir.path().join("second"));
     let report = log.snapshot(&first).unwrap();
     assert!(report.written_bytes > 200_000, "{report:?}");
     // The next snapshot reuses the files of the previous one.
-    log.stream(stream(1)).append(&batch(60, 1, 4_000)).unwrap();
+    log.stream(stream(1)).append(batch(60, 1, 4_000)).unwrap();
     let incremental = log.snapshot(&first).unwrap();
     assert!(incremental.written_bytes < 100_000, "{incremental:?}");
     log.snapshot(&second).unwrap();
@@ -264,7 +264,7 @@ fn succeeds_after_segment_creation_failed_twice() {
     };
     let storage = HookedStorage::around(Arc::new(MemoryStorage::new()), Arc::new(before), no_hook());
     let log = manual_options().open_storage(Arc::new(storage)).unwrap();
-    (0..2).for_each(|n| assert!(log.stream(stream(1)).append(&batch(n, 1, 9)).is_err()));
+    (0..2).for_each(|n| assert!(log.stream(stream(1)).append(batch(n, 1, 9)).is_err()));
     let dir = tempfile::tempdir().unwrap();
     log.snapshot(dir.path().join("copy")).unwrap();
 }
@@ -273,7 +273,7 @@ fn succeeds_after_segment_creation_failed_twice() {
 fn copy_gets_new_id_on_first_writable_open() {
     let dir = tempfile::tempdir().unwrap();
     let log = small_options().open(dir.path().join("log")).unwrap();
-    log.stream(stream(1)).append(&batch(0, 10, 100)).unwrap();
+    log.stream(stream(1)).append(batch(0, 10, 100)).unwrap();
     assert!(log.admin().origin().is_none());
     let copy = dir.path().join("copy");
     let report = log.snapshot(&copy).unwrap();
@@ -307,7 +307,7 @@ fn copy_gets_new_id_on_first_writable_open() {
 fn corrupt_origin_file_changes_id_and_keeps_records() {
     let dir = tempfile::tempdir().unwrap();
     let log = small_options().open(dir.path().join("log")).unwrap();
-    log.stream(stream(1)).append(&batch(0, 10, 100)).unwrap();
+    log.stream(stream(1)).append(batch(0, 10, 100)).unwrap();
     for repaired in [false, true] {
         let copy = dir.path().join(format!("copy {repaired}"));
         log.snapshot(&copy).unwrap();

@@ -37,7 +37,7 @@ impl Writer {
         let log = &self.log;
         let start = log.committed();
         for n in 0..6 {
-            log.stream(stream(n % 2)).append(&batch(start.0, 2, 6_000)).unwrap();
+            log.stream(stream(n % 2)).append(batch(start.0, 2, 6_000)).unwrap();
         }
         self.appended.lock().extend(read_all(log).into_iter().map(|record| (record.seq_id, record)));
         log.stream(stream(0)).purge(SeqId(start.0 + 5)).unwrap();

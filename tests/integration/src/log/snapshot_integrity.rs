@@ -34,7 +34,7 @@ impl Fixture {
             let (source, backup) = (logs.path().join("log"), backups.path().join("backup"));
             let log = options().durability(Durability::Buffered).open(&source).unwrap();
             for n in 0..RECORDS {
-                log.stream(stream(1)).append(&batch(n, 1, 4_000)).unwrap();
+                log.stream(stream(1)).append(batch(n, 1, 4_000)).unwrap();
             }
             log.checkpoint().unwrap();
             Fixture { log, source, backup, _directories: [logs, backups] }
@@ -210,7 +210,7 @@ fn includes_last_batch_of_live_or_killed_writer() {
             let [live, killed] = ["live", "killed"].map(|name| dir.path().join(name));
             let log = options().durability(durability).open(&live).unwrap();
             for first in [0, 500] {
-                log.stream(stream(1)).append(&batch(first, 500, record_bytes)).unwrap();
+                log.stream(stream(1)).append(batch(first, 500, record_bytes)).unwrap();
             }
             // The files of an open log are exactly what `kill -9` leaves.
             let image = files(&live);
@@ -287,7 +287,7 @@ fn staging_directory_is_private() {
     let disk = Arc::new(DiskStorage::create(&dir.path().join("log")).unwrap());
     let storage = HookedStorage::around(disk, Arc::new(observe), no_hook());
     let log = options().open_storage(Arc::new(storage)).unwrap();
-    log.stream(stream(1)).append(&batch(0, 1, 4_000)).unwrap();
+    log.stream(stream(1)).append(batch(0, 1, 4_000)).unwrap();
     log.snapshot(&backup).unwrap();
     set_modes(&backup, 0o755, 0o644);
     log.snapshot(&backup).unwrap();

@@ -12,7 +12,7 @@ use testkit::{abandon, batch, buffered_options, files, read_all, small_options, 
 
 fn fill_two_streams(log: &Log, count: u64) {
     for n in 0..count {
-        log.stream(stream(u128::from(n % 2))).append(&batch(n, 1, 4_000)).unwrap();
+        log.stream(stream(u128::from(n % 2))).append(batch(n, 1, 4_000)).unwrap();
     }
 }
 

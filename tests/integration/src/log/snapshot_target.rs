@@ -13,7 +13,7 @@ use testkit::{batch, files, quiet_options, read_all, small_options, stream};
 
 fn append_records(log: &Log, from: u64, count: u64) {
     for n in from..from + count {
-        log.stream(stream(1)).append(&batch(n, 1, 4_000)).unwrap();
+        log.stream(stream(1)).append(batch(n, 1, 4_000)).unwrap();
     }
 }
 

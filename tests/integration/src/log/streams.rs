@@ -52,7 +52,7 @@ fn names_are_visible_to_followers_and_survive_restart() {
     let log = open(&buffered_options(), &storage);
     let debian = log.admin().name_stream("debian").unwrap();
     assert_eq!(debian, StreamId::named("debian"));
-    log.stream(debian).append(&batch(0, 2, 20)).unwrap();
+    log.stream(debian).append(batch(0, 2, 20)).unwrap();
     assert_eq!(log.admin().name_stream("índex").unwrap(), StreamId::named("índex"));
     log.admin().name_stream("debian").unwrap();
     let expected = [(StreamId::named("índex"), "índex".to_owned()), (debian, "debian".to_owned())];
@@ -138,7 +138,7 @@ fn stats_exclude_batches_awaiting_sync() {
     let gate = Gate::default();
     let options = Options::new().idle_sync_delay(Duration::from_secs(3_600));
     let log = options.open_storage(gate.before("sync", &MemoryStorage::new())).unwrap();
-    log.stream(stream(1)).append(&batch(0, 3, 20)).unwrap();
+    log.stream(stream(1)).append(batch(0, 3, 20)).unwrap();
     log.stream(stream(1)).cursor("c").advance(SeqId(1)).unwrap();
     let hub = log.hub();
     // The callback always fails, so the lag equals the number of committed records.
@@ -151,12 +151,12 @@ fn stats_exclude_batches_awaiting_sync() {
 
     let _guard = OpenOnDrop(gate.clone());
     gate.close();
-    let mut pending = vec![log.stream(stream(1)).submit(&batch(1, 4, 20)).unwrap()];
+    let mut pending = vec![log.stream(stream(1)).submit(batch(1, 4, 20)).unwrap()];
     gate.wait_until_blocked();
     // These batches are staged behind the blocked group.
     for n in 2..40 {
-        pending.push(log.stream(stream(1)).submit(&batch(n, 5, 20)).unwrap());
-        pending.push(log.stream(stream(2)).submit(&batch(n, 1, 20)).unwrap());
+        pending.push(log.stream(stream(1)).submit(batch(n, 5, 20)).unwrap());
+        pending.push(log.stream(stream(2)).submit(batch(n, 1, 20)).unwrap());
     }
     assert_eq!((last_offset(&log, 1), last_offset(&log, 2)), (Some(3), None));
     let last_offsets: Vec<_> = log.streams().iter().map(|stats| stats.last_log_offset.0).collect();

@@ -21,13 +21,13 @@ fn all_options() -> impl Iterator<Item = Options> {
 }
 
 fn submit_and_forget(log: &Log, count: u64) {
-    (0..count).for_each(|n| drop(log.stream(stream(1)).submit(&batch(n, 1, 100)).unwrap()));
+    (0..count).for_each(|n| drop(log.stream(stream(1)).submit(batch(n, 1, 100)).unwrap()));
 }
 
 /// Submits a batch that needs a new segment, and lets it fail without receiving the error.
 fn submit_to_full_volume(log: &Log, storage: &FaultyStorage) -> PendingAppend {
     storage.fail("create", StorageFull);
-    let pending = log.stream(stream(1)).submit(&batch(0, 1, 200_000)).unwrap();
+    let pending = log.stream(stream(1)).submit(batch(0, 1, 200_000)).unwrap();
     let _ = log.run_maintenance();
     storage.heal();
     pending
@@ -80,8 +80,8 @@ fn sync_fails_with_a_batch_in_flight_but_syncs_the_others() {
     for durability in DURABILITIES {
         let storage = FaultyStorage::default();
         let log = open(&manual_options().durability(durability), &storage);
-        log.stream(stream(1)).append(&batch(0, 1, 100)).unwrap();
-        let pending = log.stream(stream(1)).submit(&batch(1, 1, 200_000)).unwrap();
+        log.stream(stream(1)).append(batch(0, 1, 100)).unwrap();
+        let pending = log.stream(stream(1)).submit(batch(1, 1, 200_000)).unwrap();
         storage.fail("create", StorageFull);
         assert!(log.sync().unwrap_err().is_volume_full());
         assert_eq!(log.durable(), SeqId(1));
@@ -118,7 +118,7 @@ fn every_barrier_reports_a_failed_batch_that_nobody_waits_for() {
         let (storage, options) = (FaultyStorage::default(), manual_options().durability(durability));
         let log = open(&options, &storage);
         drop(submit_to_full_volume(&log, &storage));
-        log.stream(stream(2)).append(&batch(0, 1, 100)).unwrap();
+        log.stream(stream(2)).append(batch(0, 1, 100)).unwrap();
         for barrier in [Log::sync, Log::sync, Log::checkpoint, Log::close, Log::close] {
             assert_reports_failed_batch(barrier(&log));
             assert_eq!(log.durable(), SeqId(1));
@@ -133,8 +133,8 @@ fn every_barrier_reports_a_failed_batch_that_nobody_waits_for() {
 fn close_syncs_committed_records_even_if_a_batch_in_flight_fails() {
     let (storage, options) = (FaultyStorage::default(), manual_options().durability(Durability::Buffered));
     let log = open(&options, &storage);
-    log.stream(stream(1)).append(&batch(0, 1, 100)).unwrap();
-    drop(log.stream(stream(1)).submit(&batch(1, 1, 200_000)).unwrap());
+    log.stream(stream(1)).append(batch(0, 1, 100)).unwrap();
+    drop(log.stream(stream(1)).submit(batch(1, 1, 200_000)).unwrap());
     storage.limit_file_size(100_000);
     assert!(log.close().unwrap_err().is_volume_full());
     assert_eq!(log.durable(), SeqId(1));
@@ -147,7 +147,7 @@ fn failed_blocking_append_does_not_affect_sync() {
     storage.limit_file_size(100_000);
     // This batch is in the same group, but is committed before the next segment is needed.
     submit_and_forget(&log, 1);
-    assert!(log.stream(stream(1)).append(&batch(1, 1, 200_000)).is_err());
+    assert!(log.stream(stream(1)).append(batch(1, 1, 200_000)).is_err());
     log.sync().unwrap();
     assert_eq!(log.durable(), SeqId(1));
 }

@@ -114,7 +114,7 @@ fn reader_follows_segment_replaced_after_failed_append() {
         let (mut appended, mut errors) = (0, Vec::new());
         for n in 0..8 {
             // Each record fills a segment.
-            match log.stream(stream(1)).append(&batch(n, 1, 50 << 10)) {
+            match log.stream(stream(1)).append(batch(n, 1, 50 << 10)) {
                 Ok(_) => appended += 1,
                 Err(error) => errors.push(error),
             }

@@ -82,7 +82,7 @@ fn populated_log(options: &Options) -> (ClockedStorage, Log) {
     let storage = ClockedStorage::at(1);
     let log = open(options, &storage);
     for n in 0..240 {
-        log.stream(stream(n % 3)).append(&Batch::one(&payload(n as u64, 4_000))).unwrap();
+        log.stream(stream(n % 3)).append(Batch::one(&payload(n as u64, 4_000))).unwrap();
         storage.advance(1);
     }
     (storage, log)
@@ -145,7 +145,7 @@ fn follower_search_tolerates_merged_segments() {
     let storage = Arc::new(MemoryStorage::new());
     let log = manual_options().open_storage(storage.clone()).unwrap();
     for n in 0..90 {
-        log.stream(stream(n % 3)).append(&Batch::one(&payload(n as u64, 4_000))).unwrap();
+        log.stream(stream(n % 3)).append(Batch::one(&payload(n as u64, 4_000))).unwrap();
     }
     (0..2).for_each(|_| assert!(log.checkpoint().is_ok()));
     let followers = [(); 3].map(|()| small_options().open_storage_read_only(storage.clone()).unwrap());
@@ -177,7 +177,7 @@ fn timestamps(steps: &[Step]) -> Vec<i64> {
         match step {
             Step::Append(_) => {}
             Step::Roll(_) => {
-                log.stream(stream(2)).append(&Batch::one(&payload(1, 60_000))).unwrap();
+                log.stream(stream(2)).append(Batch::one(&payload(1, 60_000))).unwrap();
             }
             Step::Close(_) => {
                 log.close().unwrap();

@@ -26,7 +26,7 @@ fn offsets(reader: impl Iterator<Item = stratalog::Result<stratalog::Record>>) -
 }
 
 fn append(log: &Log, id: StreamId, records: u64) -> u64 {
-    log.stream(id).append(&batch(0, records, 100)).unwrap().first_log_offset.0
+    log.stream(id).append(batch(0, records, 100)).unwrap().first_log_offset.0
 }
 
 fn checkpoints(storage: &MemoryStorage) -> Vec<String> {
@@ -161,7 +161,7 @@ fn open_readers_do_not_return_records_of_a_dropped_tombstone() {
     let readers = [start(&log), start(&follower)];
     log.stream(DELETED).delete().unwrap();
     assert_eq!(drop_tombstones(&log), 1);
-    let new = log.stream(DELETED).append(&batch(0, 3, 100)).unwrap().first_seq_id;
+    let new = log.stream(DELETED).append(batch(0, 3, 100)).unwrap().first_seq_id;
     log.checkpoint().unwrap();
     follower.refresh().unwrap();
     for [all, mut deleted, kept] in readers {
@@ -215,7 +215,7 @@ fn failure_or_crash_either_keeps_or_drops_a_tombstone() {
         assert_eq!(log.reader(..).unwrap().map(Result::unwrap).count(), 105);
         let expected = log.stream(DELETED).purge_point().map_or(1, |_| 6);
         assert_eq!(log.stream(DELETED).read(..).unwrap().count(), 0);
-        match log.stream(DELETED).append(&batch(0, 1, 100)) {
+        match log.stream(DELETED).append(batch(0, 1, 100)) {
             Err(Error::Poisoned(_)) => return,
             appended => assert_eq!(appended.unwrap().first_log_offset.0, expected),
         }
@@ -249,7 +249,7 @@ fn repair_keeps_streams_deleted_when_they_skip_lost_offsets() {
     let log = log_with_deletion(&storage);
     log.close().unwrap();
     let log = open(&manual_options(), &storage);
-    let lost = log.stream(KEPT).append(&batch(0, 1, 100)).unwrap().first_seq_id;
+    let lost = log.stream(KEPT).append(batch(0, 1, 100)).unwrap().first_seq_id;
     (0..2).for_each(|_| assert!(append(&log, stream(3), 1) > 0));
     let crashed = storage.copy().unwrap();
     let segment = crashed.open(&format!("{:020}.segment", lost.0), Access::Write).unwrap();

@@ -36,19 +36,19 @@ fn wake_from(commit: fn(&Log) -> Result<()>) {
     let storage = gate.before("write", &MemoryStorage::new());
     // Without background threads, only `commit` can commit the batches.
     let log = manual_options().open_storage(storage).unwrap();
-    log.stream(stream(1)).append(&batch(0, 3, 100)).unwrap();
-    let _staged = log.stream(stream(1)).submit(&batch(3, 1, 100)).unwrap();
+    log.stream(stream(1)).append(batch(0, 3, 100)).unwrap();
+    let _staged = log.stream(stream(1)).submit(batch(3, 1, 100)).unwrap();
     gate.close();
     let committer = spawn_with(&log, commit);
     gate.wait_until_blocked();
     // The blocked thread also becomes the leader for this batch.
-    let mut pending = log.stream(stream(1)).submit(&batch(4, 1, 100)).unwrap();
+    let mut pending = log.stream(stream(1)).submit(batch(4, 1, 100)).unwrap();
     let (waker_log, (tx, rx)) = (log.clone(), mpsc::channel());
     on_wake(&mut pending, move || {
         let log = &waker_log;
         let refused = [
-            is_refused(log.stream(stream(1)).append(&batch(5, 1, 100))),
-            is_refused(log.stream(stream(1)).submit(&batch(5, 1, 100))),
+            is_refused(log.stream(stream(1)).append(batch(5, 1, 100))),
+            is_refused(log.stream(stream(1)).submit(batch(5, 1, 100))),
             is_refused(log.stream(stream(1)).cursor("waker").advance(SeqId(2))),
             is_refused(log.stream(stream(1)).purge(SeqId(1))),
             is_refused(log.checkpoint()),
@@ -61,7 +61,7 @@ fn wake_from(commit: fn(&Log) -> Result<()>) {
     let (refused, can_read) = rx.recv_timeout(TIMEOUT).unwrap();
     assert_eq!((refused, can_read), ([true; 7], true));
     committer.join().unwrap().unwrap();
-    assert_eq!(log.stream(stream(1)).append(&batch(5, 1, 100)).unwrap().first_log_offset, LogOffset(6));
+    assert_eq!(log.stream(stream(1)).append(batch(5, 1, 100)).unwrap().first_log_offset, LogOffset(6));
 }
 
 #[test]
@@ -70,7 +70,7 @@ fn waker_can_read_but_not_write() {
     wake_from(Log::run_maintenance);
     wake_from(|log| log.stream(stream(1)).purge(SeqId(1)).map(drop));
     wake_from(|log| log.stream(stream(1)).cursor("c").advance(SeqId(1)).map(drop));
-    wake_from(|log| log.stream(stream(2)).append(&batch(9, 1, 100)).map(drop));
+    wake_from(|log| log.stream(stream(2)).append(batch(9, 1, 100)).map(drop));
 }
 
 /// The committer is busy running the waker, so it cannot commit the batch that the waker waits for.
@@ -79,9 +79,9 @@ fn waker_can_wait_for_submitted_batch() {
     let gate = Gate::default();
     let log = small_options().open_storage(gate.before("write", &MemoryStorage::new())).unwrap();
     gate.close();
-    let mut first = log.stream(stream(1)).submit(&batch(0, 1, 100)).unwrap();
+    let mut first = log.stream(stream(1)).submit(batch(0, 1, 100)).unwrap();
     gate.wait_until_blocked();
-    let second = Mutex::new(Some(log.stream(stream(1)).submit(&batch(1, 1, 100)).unwrap()));
+    let second = Mutex::new(Some(log.stream(stream(1)).submit(batch(1, 1, 100)).unwrap()));
     let (tx, rx) = mpsc::channel();
     on_wake(&mut first, move || tx.send(second.lock().take().unwrap().wait()).unwrap());
     gate.open();
@@ -93,7 +93,7 @@ fn waker_can_drop_last_handle() {
     let (storage, gate) = (MemoryStorage::new(), Gate::default());
     let log = buffered_options().open_storage(gate.before("write", &storage)).unwrap();
     gate.close();
-    let mut pending = log.stream(stream(1)).submit(&batch(0, 3, 100)).unwrap();
+    let mut pending = log.stream(stream(1)).submit(batch(0, 3, 100)).unwrap();
     let (slot, (tx, rx)) = (Mutex::new(Some(log)), mpsc::channel());
     on_wake(&mut pending, move || {
         drop(slot.lock().take());

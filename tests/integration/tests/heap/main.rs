@@ -97,7 +97,7 @@ fn repeated_fill_and_purge_uses_constant_space() {
         .durability(Durability::Buffered);
     let log = options.open(directory.path()).unwrap();
     // Keep one record live throughout.
-    log.stream(stream(9)).append(&Batch::one(&payload(0, 100_000))).unwrap();
+    log.stream(stream(9)).append(Batch::one(&payload(0, 100_000))).unwrap();
     log.stream(stream(9)).cursor("stalled").advance(SeqId(0)).unwrap();
     let record = payload(1, 2_000);
     let (mut after_fill, mut after_purge, mut heap_sizes) = (Vec::new(), Vec::new(), Vec::new());

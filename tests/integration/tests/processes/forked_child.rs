@@ -67,7 +67,7 @@ fn log_calls_fail_in_child() {
             let (log, done) = (&log, &done);
             scope.spawn(move || {
                 while !done.load(Ordering::Relaxed) {
-                    log.stream(StreamId::from_u128(n)).append(&Batch::one(&[0; 2_000])).unwrap();
+                    log.stream(StreamId::from_u128(n)).append(Batch::one(&[0; 2_000])).unwrap();
                 }
             });
         }

@@ -28,7 +28,7 @@ fn in_child_process(body: impl FnOnce()) {
 fn write_and_read(options: &Options, count: u64) {
     let directory = tempfile::tempdir().unwrap();
     let log = options.open(directory.path()).unwrap();
-    (0..count).for_each(|n| _ = log.stream(stream(1)).append(&batch(n, 1, 4_000)).unwrap());
+    (0..count).for_each(|n| _ = log.stream(stream(1)).append(batch(n, 1, 4_000)).unwrap());
     log.sync().unwrap();
     assert_eq!(read_all(&log).len() as u64, count);
     log.close().unwrap();
@@ -62,7 +62,7 @@ fn segments_may_exceed_the_limit_on_locked_memory() {
         let directory = tempfile::tempdir().unwrap();
         let options = Options::new().durability(Durability::Buffered).maintenance(Maintenance::Caller);
         let log = options.open(directory.path()).unwrap();
-        (0..4_000).for_each(|n| _ = log.stream(stream(1)).append(&batch(n, 1, 4_000)).unwrap());
+        (0..4_000).for_each(|n| _ = log.stream(stream(1)).append(batch(n, 1, 4_000)).unwrap());
         log.sync().unwrap();
         assert_eq!(log.reader(..).unwrap().map(Result::unwrap).count(), 4_000);
         log.close().unwrap();
@@ -76,7 +76,7 @@ fn positioned_mode_maps_no_file() {
             let directory = tempfile::tempdir().unwrap();
             let options = Options::new().durability(durability).read_mode(ReadMode::Positioned);
             let log = options.maintenance(Maintenance::Caller).open(directory.path()).unwrap();
-            (0..2_000).for_each(|n| _ = log.stream(stream(1)).append(&batch(n, 1, 4_000)).unwrap());
+            (0..2_000).for_each(|n| _ = log.stream(stream(1)).append(batch(n, 1, 4_000)).unwrap());
             log.checkpoint().unwrap();
             let _records = read_all(&log);
             assert_eq!(mapped_files(directory.path()), [""; 0]);
@@ -85,7 +85,7 @@ fn positioned_mode_maps_no_file() {
             for entry in fs::read_dir(directory.path()).unwrap() {
                 fs::File::create(entry.unwrap().path()).unwrap();
             }
-            let _ = log.stream(stream(1)).append(&batch(0, 1, 100));
+            let _ = log.stream(stream(1)).append(batch(0, 1, 100));
             assert!(log.reader(..).unwrap().next().unwrap().is_err());
         }
     });

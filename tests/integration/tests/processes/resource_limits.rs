@@ -116,7 +116,7 @@ fn writer(directory: &Path, segments: u64) {
             buffered_options().maintenance(maintenance).checkpoint_bytes(1 << 40).open(directory).unwrap();
         let (before, mut peak) = (log.committed().0, 0);
         for n in 1..=200 {
-            log.stream(stream(3)).append(&batch(n, 1, RECORD_BYTES)).unwrap();
+            log.stream(stream(3)).append(batch(n, 1, RECORD_BYTES)).unwrap();
             peak = peak.max(usage(directory).0);
         }
         assert!(peak <= 40, "{peak} descriptors with {maintenance:?}");
@@ -129,7 +129,7 @@ fn writer(directory: &Path, segments: u64) {
 fn positioned_reader(directory: &Path, segments: u64) {
     let log = small_options().read_mode(ReadMode::Positioned).open(directory).unwrap();
     read_and_measure(&log, directory, segments);
-    log.stream(stream(3)).append(&batch(1, 1, RECORD_BYTES)).unwrap();
+    log.stream(stream(3)).append(batch(1, 1, RECORD_BYTES)).unwrap();
 }
 
 fn subscriber(directory: &Path, segments: u64) {
@@ -170,7 +170,7 @@ fn large_segments(directory: &Path, _segments: u64) {
     let directory = directory.join("large");
     let log = Options::new().durability(Durability::Buffered).open(&directory).unwrap();
     for n in 0..180 {
-        log.stream(stream(1)).append(&batch(n, 1, 1 << 20)).unwrap();
+        log.stream(stream(1)).append(batch(n, 1, 1 << 20)).unwrap();
     }
     let count = log.reader(..).unwrap().map(|record| record.unwrap().payload.len()).sum::<usize>();
     assert_eq!(count, 180 << 20);

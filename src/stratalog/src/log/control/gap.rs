@@ -22,7 +22,8 @@ use crate::log::write::group_commit::WriteGuard;
 use crate::log::write::staging::WriteState;
 use crate::segment::Segment;
 
-/// The position at which an empty collection continues. See [`Admin::continue_logs`](crate::ingest::Admin::continue_logs).
+/// The position at which an empty collection continues. See
+/// [`Admin::continue_logs`](crate::ingest::Admin::continue_logs).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CollectionStart {
     /// The lowest log offset that the next record may be assigned.
@@ -86,7 +87,8 @@ impl GapWriter<'_> {
         })
     }
 
-    /// Implements [`Log::continue_streams`](crate::Log::continue_streams). All streams share one gap, and therefore one checkpoint.
+    /// Implements [`Log::continue_streams`](crate::Log::continue_streams). All streams share one gap, and
+    /// therefore one checkpoint.
     pub(crate) fn continue_streams(
         &self,
         starts: &BTreeMap<StreamId, CollectionStart>,
@@ -177,7 +179,8 @@ impl GapWriter<'_> {
     /// Ensures that a record and a checkpoint precede the gap, as recovery requires.
     fn prepare_gap(&self) -> Result<()> {
         if is_last_segment_empty(&self.store.segments()) {
-            // Recovery crosses a gap only from a non-empty segment, so write a control record that has no effect.
+            // Recovery crosses a gap only from a non-empty segment, so write a control record that has no
+            // effect.
             self.appender.commit_control(Control::noop())?;
         }
         // Recovery treats freed SeqIds in a log without a checkpoint as a sign that the checkpoint was lost.

@@ -332,7 +332,8 @@ mod tests {
         });
     }
 
-    /// Repeats a race that correct code loses only if its thread stalls, and that incorrect code always loses.
+    /// Repeats a race that correct code loses only if its thread stalls, and that incorrect code always
+    /// loses.
     fn assert_ever(race: impl Fn() -> bool) {
         assert!((0..5).any(|_| race()));
     }

@@ -189,7 +189,8 @@ impl Checkpointer {
 
     /// Locks the write state in order to stage a barrier.
     ///
-    /// Once the log has stopped, only the closing thread (`clean`) can commit a barrier, so others get an error.
+    /// Once the log has stopped, only the closing thread (`clean`) can commit a barrier, so others get an
+    /// error.
     fn lock_for_barrier(&self, clean: bool) -> Result<WriteGuard<'_>> {
         let state = self.appender.lock_for_maintenance()?;
         if !clean {

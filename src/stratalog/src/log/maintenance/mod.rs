@@ -1,6 +1,7 @@
 //! Background work that is kept off the commit path.
 //!
-//! A writable log has two threads, unless the application calls [`Log::run_maintenance`](crate::Log::run_maintenance) instead:
+//! A writable log has two threads, unless the application calls
+//! [`Log::run_maintenance`](crate::Log::run_maintenance) instead:
 //!
 //! * The *committer* commits batches whose callers are not blocked waiting for them. When the log becomes
 //!   idle, it zero-fills ahead of the next group and writes a witness, an empty frame which records that the

@@ -211,7 +211,8 @@ fn check_interval(options: &Options) -> Option<Duration> {
     policies.iter().filter_map(Retention::check_interval).min()
 }
 
-/// A cursor whose unconsumed records were purged by retention. See [`Admin::overrun_cursors`](crate::Admin::overrun_cursors).
+/// A cursor whose unconsumed records were purged by retention. See
+/// [`Admin::overrun_cursors`](crate::Admin::overrun_cursors).
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct OverrunCursor {

@@ -11,7 +11,8 @@ use crate::sync::atomic::{AtomicU32, Ordering};
 /// The maximum number of cursors in a log. All cursors are held in memory.
 pub(crate) const MAX_CURSORS: usize = 4 << 20;
 
-/// The stored position of a consumer in a stream. See [`StreamCursor::advance`](crate::StreamCursor::advance).
+/// The stored position of a consumer in a stream. See
+/// [`StreamCursor::advance`](crate::StreamCursor::advance).
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Cursor {
@@ -26,7 +27,8 @@ pub struct Cursor {
 }
 
 impl Cursor {
-    /// Creates a value for a custom backend to return. To store a cursor, use [`StreamCursor::advance`](crate::StreamCursor::advance).
+    /// Creates a value for a custom backend to return. To store a cursor, use
+    /// [`StreamCursor::advance`](crate::StreamCursor::advance).
     #[must_use]
     pub fn new(stream: StreamId, name: impl Into<String>, seq_id: SeqId, log_offset: LogOffset) -> Self {
         Cursor { stream, name: name.into(), seq_id, log_offset }
@@ -37,7 +39,8 @@ impl Cursor {
     }
 }
 
-/// A cursor, which may be missing, and its generation. See [`Admin::update_cursor`](crate::ingest::Admin::update_cursor).
+/// A cursor, which may be missing, and its generation. See
+/// [`Admin::update_cursor`](crate::ingest::Admin::update_cursor).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CursorState {
     /// The cursor, if it exists.

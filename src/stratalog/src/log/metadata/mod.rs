@@ -34,7 +34,8 @@ pub struct PurgePoint {
 }
 
 impl PurgePoint {
-    /// Creates a value for a custom backend to return. To purge records, use [`Stream::purge`](crate::Stream::purge).
+    /// Creates a value for a custom backend to return. To purge records, use
+    /// [`Stream::purge`](crate::Stream::purge).
     #[must_use]
     pub const fn new(seq_id: SeqId, log_offset: LogOffset) -> Self {
         PurgePoint { seq_id, log_offset }

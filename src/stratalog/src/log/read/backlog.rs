@@ -10,7 +10,8 @@ use crate::log::read::source::RecordSource;
 /// The maximum number of names in the backlog index. Queries for other names scan all streams.
 const MAX_INDEXED_CURSOR_NAMES: usize = 16;
 
-/// The records of a stream that a consumer has not processed yet. See [`Log::backlogs`](crate::Log::backlogs).
+/// The records of a stream that a consumer has not processed yet. See
+/// [`Log::backlogs`](crate::Log::backlogs).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Backlog {

@@ -198,7 +198,8 @@ impl Follower {
             state = match state {
                 State::Tailing => {
                     match Scan::run(self.store.context.files(), &listing.segments, None, mode, tail) {
-                        // A segment was freed or compacted after the listing, so there is a checkpoint past it.
+                        // A segment was freed or compacted after the listing, so there is a checkpoint past
+                        // it.
                         Err(error) if error.is_not_found() => State::Replaced,
                         Ok(replay) if replay.drops_tombstones() => State::Replaced,
                         replay => {

@@ -31,9 +31,9 @@ const PREFETCH_FRAMES: usize = 3;
 /// # Missing records
 ///
 /// A reader whose range has a start never omits a record silently. It returns [`Error::Purged`] if records at
-/// or after its position have been purged, and [`Error::Gone`] or [`Error::Corrupt`] if they were lost. If the
-/// range also has an end, the missing records may lie beyond it. Call [`skip_purged`](Self::skip_purged) to
-/// accept purges.
+/// or after its position have been purged, and [`Error::Gone`] or [`Error::Corrupt`] if they were lost. If
+/// the range also has an end, the missing records may lie beyond it. Call [`skip_purged`](Self::skip_purged)
+/// to accept purges.
 ///
 /// A range without a start begins at the oldest remaining record. A reader of one stream then still reports a
 /// purge that overtakes it, whereas a reader of the whole log skips all purged records.
@@ -359,7 +359,8 @@ impl Reader {
     /// Advances to the next record. Returns `false` if there is none.
     fn advance(&mut self) -> Result<bool> {
         loop {
-            // This also follows loading a frame, whose tombstone may have been dropped before it was looked up.
+            // This also follows loading a frame, whose tombstone may have been dropped before it was looked
+            // up.
             self.check_purges()?;
             if !self.finished && self.advance_in_frame()? {
                 return Ok(true);

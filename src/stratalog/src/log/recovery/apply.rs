@@ -298,8 +298,8 @@ fn quarantine(storage: &dyn Storage, bases: &[u64]) -> Result<()> {
     if bases.is_empty() { Ok(()) } else { file_ops::sync_directory(storage) }
 }
 
-/// Deletes obsolete files and returns their names. A file that cannot be deleted is left for compaction or the
-/// next open.
+/// Deletes obsolete files and returns their names. A file that cannot be deleted is left for compaction or
+/// the next open.
 fn remove_orphans(
     context: &LogContext,
     listing: &DirectoryListing,

@@ -612,8 +612,8 @@ impl Appender {
         drop(state);
 
         let error = progress.failure.map(|failure| failure.error);
-        // Complete both groups before running any waker. A waker may drop the last handle, which joins threads
-        // that may be waiting for the second group.
+        // Complete both groups before running any waker. A waker may drop the last handle, which joins
+        // threads that may be waiting for the second group.
         let defer_wakers = failed_next_group.is_some().then(|| deferred::defer_while(()));
         for completion in [Some(&group.completion), failed_next_group.as_ref()].into_iter().flatten() {
             completion.complete(progress.next_seq, error.clone());

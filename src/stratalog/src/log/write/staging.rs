@@ -30,6 +30,9 @@ use crate::storage::StorageLock;
 /// The maximum buffer capacity that is kept for reuse after a group has been written.
 const MAX_RETAINED_BUFFER_BYTES: usize = 8 << 20;
 
+/// Control records and their SeqIds.
+type Controls = Vec<(u64, Control)>;
+
 /// The segment and file position of the next frame. The segment's file may not exist yet.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct WritePosition {
@@ -74,7 +77,8 @@ pub(crate) struct WriteState {
     /// An exponential moving average of the duration of a sync.
     pub(crate) sync_time: Duration,
     pub(super) pauses: PausePredictor,
-    /// Whether frames have been staged since the last [witness](super::group_commit::Appender::write_witness).
+    /// Whether frames have been staged since the last
+    /// [witness](super::group_commit::Appender::write_witness).
     pub(crate) needs_witness: bool,
     pub(super) unreported: UnreportedFailures,
     /// The error to return for writes if the log is closed, read-only or poisoned.
@@ -450,7 +454,7 @@ impl WriteState {
         generation: u32,
         stamp: FrameStamp,
         new_salt: impl FnOnce() -> u32,
-    ) -> Result<Option<(Vec<(u64, Control)>, Ticket)>> {
+    ) -> Result<Option<(Controls, Ticket)>> {
         self.sequencer.check_overflow(tombstones.len().max(1) as u64, 1)?;
         let mut controls = Vec::new();
         for &(stream, upto) in tombstones {
@@ -567,7 +571,7 @@ pub(crate) struct CommitGroup {
     /// The stream of each committed batch, in order. The leader fills this in to notify observers.
     pub(crate) streams: Vec<StreamId>,
     /// The control records to apply on commit, with their SeqIds.
-    pub(crate) controls: Vec<(u64, Control)>,
+    pub(crate) controls: Controls,
     /// The SeqId after the last one in the group.
     pub(crate) next_seq: u64,
     pub(crate) records: u64,
@@ -623,7 +627,8 @@ pub(crate) struct Sequencer {
     pub(crate) producers: Producers,
     /// The undo log, which has an entry for each batch in flight, in SeqId order.
     pub(crate) uncommitted: VecDeque<UndoEntry>,
-    /// The undo log for tombstones that are being dropped. Unlike a batch, that takes effect when it is staged.
+    /// The undo log for tombstones that are being dropped. Unlike a batch, that takes effect when it is
+    /// staged.
     pub(crate) forgetting: Vec<(u64, StreamId, StreamState)>,
     /// The number of rollbacks so far, which lets a checkpoint detect that its snapshot is stale.
     pub(crate) rollbacks: u64,
@@ -701,7 +706,8 @@ impl Sequencer {
         }
     }
 
-    /// Returns the state of every stream as of the SeqId `committed`, sorted by ID. Deleted streams may be omitted.
+    /// Returns the state of every stream as of the SeqId `committed`, sorted by ID. Deleted streams may be
+    /// omitted.
     pub(crate) fn committed_streams(&self, committed: u64) -> Vec<(StreamId, StreamState)> {
         let mut states = self.streams.listed();
         // Undo in reverse order, so that each stream ends up in the state before its oldest batch in flight.

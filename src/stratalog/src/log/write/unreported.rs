@@ -6,8 +6,8 @@ use crate::error::{Error, Result};
 
 /// The failed batches whose [`PendingAppend`](super::PendingAppend) has not returned the error.
 ///
-/// A barrier such as `sync` does not clear them. It cannot tell whose batches they are, so reporting a failure
-/// only once would let one caller consume the error of another.
+/// A barrier such as `sync` does not clear them. It cannot tell whose batches they are, so reporting a
+/// failure only once would let one caller consume the error of another.
 #[derive(Debug, Default)]
 pub(crate) struct UnreportedFailures {
     batches: u64,

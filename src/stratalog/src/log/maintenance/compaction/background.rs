@@ -55,8 +55,8 @@ impl Compactor {
         }
     }
 
-    /// Runs a pass if automatic compaction is enabled and one was requested. A pass that fails or is cancelled
-    /// is repeated later.
+    /// Runs a pass if automatic compaction is enabled and one was requested. A pass that fails or is
+    /// cancelled is repeated later.
     ///
     /// The pass calls `sleep` to pause.
     pub(crate) fn run_background_pass(&self, sleep: &dyn Fn(Duration)) -> Result<()> {
@@ -343,7 +343,8 @@ mod tests {
         }
     }
 
-    /// Returns a half-purged log whose compaction sleeps in the middle of a copy, along with its live records.
+    /// Returns a half-purged log whose compaction sleeps in the middle of a copy, along with its live
+    /// records.
     fn start_compaction() -> (MemoryStorage, Log, SleepingPass, Vec<Record>) {
         let storage = MemoryStorage::new();
         let log = options().open_storage(Arc::new(storage.clone())).unwrap();

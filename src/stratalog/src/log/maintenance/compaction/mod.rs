@@ -134,8 +134,8 @@ impl Compactor {
         self.state.try_lock().map(deferred::defer_while)
     }
 
-    /// Calls [`merge_small_run`](Self::merge_small_run), unless another compaction is running. Sealing the next
-    /// segment triggers another attempt.
+    /// Calls [`merge_small_run`](Self::merge_small_run), unless another compaction is running. Sealing the
+    /// next segment triggers another attempt.
     pub(crate) fn merge_small_segments(&self, may_checkpoint: bool) -> Result<()> {
         if self.appender.is_volume_full() {
             // Control-only segments could no longer be freed once they are merged with live records.
@@ -377,7 +377,8 @@ trait Policy {
     fn after_rewrite(&mut self, _group: &[Candidate], _merged: &Segment) {}
 }
 
-/// The policy of [`Log::compact`](crate::Log::compact), which rewrites every segment that meets the thresholds without pausing.
+/// The policy of [`Log::compact`](crate::Log::compact), which rewrites every segment that meets the
+/// thresholds without pausing.
 struct Manual {
     segment_bytes: u64,
     /// The sorted bases of segments to rewrite even if they have no purged records.
