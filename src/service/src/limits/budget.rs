@@ -237,13 +237,15 @@ impl Budget {
         self.last_shortage.lock().is_some_and(|shortage| shortage > since + self.grace_period())
     }
 
-    /// Completes after the client timeout, or after the grace period if memory is short.
-    pub(crate) async fn stalled(&self) {
+    /// Completes after the client timeout that began at `since`, or after the grace period if memory is short.
+    pub(crate) async fn stalled(&self, since: Instant) {
         let needed = async {
-            time::sleep(self.grace_period()).await;
-            self.shortage.notified().await;
+            time::sleep(self.grace_period().saturating_sub(since.elapsed())).await;
+            if !self.is_needed(since) {
+                self.shortage.notified().await;
+            }
         };
-        let _ = time::timeout(self.client_timeout, needed).await;
+        let _ = time::timeout(self.client_timeout.saturating_sub(since.elapsed()), needed).await;
     }
 
     fn report_shortage(&self) {

@@ -7,6 +7,7 @@ use axum::extract::Request;
 use bytes::Bytes;
 use futures_util::stream;
 use stratalog_proto::status::with_backoff;
+use tokio::time::Instant;
 use tokio_stream::StreamExt as _;
 use tonic::Status;
 
@@ -71,7 +72,9 @@ impl RequestBody {
     async fn next_message(&mut self) -> Result<Bytes, Status> {
         let message = self.receive().await?;
         let (call, contents) = (&self.call, &message[HEADER_BYTES..]);
-        if !call.method.streams_requests && before_timeout(call, self.input.has_more()).await? {
+        if !call.method.streams_requests
+            && before_timeout(call, Instant::now(), self.input.has_more()).await?
+        {
             return Err(malformed("this method takes only one message"));
         }
         let cost = call.method.decode_cost.estimate(contents, call.budget().max_reservation(Queue::Writes));
@@ -92,7 +95,7 @@ impl RequestBody {
 
     async fn receive(&mut self) -> Result<Vec<u8>, Status> {
         let (call, mut message) = (Arc::clone(&self.call), Vec::new());
-        before_timeout(&call, self.input.read(&mut message, HEADER_BYTES)).await?;
+        before_timeout(&call, Instant::now(), self.input.read(&mut message, HEADER_BYTES)).await?;
         let len = u64::from(message.last_chunk().copied().map_or(0, u32::from_be_bytes));
         let limit = call.method.max_request_bytes;
         if len > limit {
@@ -103,17 +106,21 @@ impl RequestBody {
         if message.first() != Some(&0) {
             return Err(Status::unimplemented("compressed messages are not supported"));
         }
+        let mut since = Instant::now();
         let _turn = if len > INCLUDED_BYTES { Some(self.reserve_upload(len).await?) } else { None };
         message.reserve_exact(len as usize);
-        for start in (0..len as usize).step_by(PROGRESS_BYTES) {
-            before_timeout(&call, self.input.read(&mut message, PROGRESS_BYTES.min(len as usize - start)))
-                .await?;
+        // The client can send this much while the call waits, so idle clients time out together instead of each
+        // holding the memory in turn. Flow control may withhold half of the window.
+        let mut step = call.budget().stream_window() as usize / 4;
+        while let missing @ 1.. = HEADER_BYTES + len as usize - message.len() {
+            before_timeout(&call, since, self.input.read(&mut message, step.min(missing))).await?;
+            (since, step) = (Instant::now(), PROGRESS_BYTES);
         }
         Ok(message)
     }
 
     /// Waits for the memory to receive `len` bytes, and returns the message's place among its connection's
-    /// uploads. The client timeout does not apply meanwhile.
+    /// uploads.
     async fn reserve_upload(&mut self, len: u64) -> Result<Reservation, Status> {
         let call = Arc::clone(&self.call);
         let (budget, uploads) = (call.budget(), &call.guard.peer().uploads);
@@ -177,11 +184,15 @@ impl Input {
     }
 }
 
-async fn before_timeout<T>(call: &Call, read: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
+async fn before_timeout<T>(
+    call: &Call,
+    since: Instant,
+    read: impl Future<Output = Result<T, Status>>,
+) -> Result<T, Status> {
     tokio::select! {
         biased;
         result = read => result,
-        () = call.budget().stalled() => {
+        () = call.budget().stalled(since) => {
             let status = Status::deadline_exceeded("timed out waiting for the rest of the request");
             Err(with_backoff(status, "timeout"))
         }

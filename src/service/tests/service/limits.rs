@@ -433,6 +433,26 @@ async fn idle_upload_gives_way_to_waiting_ones() {
 }
 
 #[tokio::test]
+async fn idle_uploads_in_the_queue_time_out_together() {
+    let service = TestServer::with_config(small_budget(3_000)).await;
+    let mut idle = Vec::new();
+    for _ in 0..10 {
+        let mut client = RawClient::connect(service.address).await;
+        idle.push((client.start(PUSH, Bytes::from(vec![0; 1_000]), 3 * MIB).await, client));
+    }
+    let (mut client, push) = (RawClient::connect(service.address).await, push_of(2 * MIB).encode_to_vec());
+    let waiting = client.start(PUSH, push.clone().into(), push.len()).await;
+    // This is one grace period.
+    advance_clock(Duration::from_secs(501)).await;
+    client.headers(waiting).await.unwrap();
+    for (unfinished, mut client) in idle {
+        assert_rejected(client.headers(unfinished).await, Code::DeadlineExceeded, "backoff-reason");
+    }
+    drop(client);
+    service.shutdown().await;
+}
+
+#[tokio::test]
 async fn idle_reader_gives_way_to_waiting_ones() {
     let service = TestServer::with_config(small_budget(3_000)).await;
     let (pull, mut idle) = (fill(&service.ingest, 2), RawClient::connect(service.address).await);
