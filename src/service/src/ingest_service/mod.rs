@@ -144,7 +144,7 @@ impl ingest_server::Ingest for IngestService {
     async fn get_collection(&self, request: Request<GetCollectionRequest>) -> Reply<Collection> {
         let request = request.into_inner();
         let lookup = self.state.lookup(move |state| {
-            let id = touch_collection(state, &request.collection)?;
+            let id = parse_collection(&request.collection)?;
             let mut collection = Collection::new(id, &state.ingest.collection(id).stats()?);
             if request.with_cursors {
                 collection.cursors =
@@ -229,7 +229,7 @@ impl ingest_server::Ingest for IngestService {
     async fn get_cursor(&self, request: Request<GetCursorRequest>) -> Reply<CursorState> {
         let request = request.into_inner();
         let lookup = self.state.lookup(move |state| {
-            let id = touch_collection(state, &request.collection)?;
+            let id = parse_collection(&request.collection)?;
             Ok(state.ingest.admin().cursor_state(id, &request.name)?.into())
         });
         self.reply(lookup.await)
@@ -261,8 +261,7 @@ impl ingest_server::Ingest for IngestService {
 
     async fn get_attributes(&self, request: Request<GetAttributesRequest>) -> Reply<GetAttributesResponse> {
         self.handle(request, |state, request| {
-            let attributes =
-                state.ingest.collection(touch_collection(state, &request.collection)?).attributes()?;
+            let attributes = state.ingest.collection(parse_collection(&request.collection)?).attributes()?;
             let attributes =
                 attributes.into_iter().map(|(key, value)| Attribute { key, value: value.into() });
             Ok(GetAttributesResponse { attributes: attributes.collect() })
@@ -295,7 +294,7 @@ impl ingest_server::Ingest for IngestService {
                 });
                 return Ok(ListBacklogsResponse { backlogs: backlogs.collect() });
             }
-            let id = touch_collection(state, &request.collection)?;
+            let id = parse_collection(&request.collection)?;
             let records = state.ingest.collection(id).cursor(&request.cursor).backlog()?;
             if records < request.min_records.max(1) {
                 return Ok(ListBacklogsResponse::default());
@@ -436,7 +435,8 @@ fn parse_optional_collection(id: &str) -> Result<Option<StreamId>, Status> {
     (!id.is_empty()).then(|| parse_collection(id)).transpose()
 }
 
-/// Parses a collection ID and records the access, which cancels a pending deletion.
+/// Parses a collection ID and records the access, which cancels a pending deletion. Calls that only inspect a
+/// collection must not use it, or monitoring would keep deleted collections forever.
 fn touch_collection(state: &State, id: &str) -> RpcResult<StreamId> {
     let id = parse_collection(id)?;
     Markers::read(&state.ingest, id)?.cancel_deletion(&state.ingest)?;
