@@ -13,6 +13,10 @@ use crate::output::Output;
 use crate::target::ReportArgs;
 use crate::{collection, parse};
 
+/// The attributes in which the log service records that a Chroma cluster uses a collection, and has deleted it.
+const CHROMA_OWNER: &str = "stratalog.chroma.owner";
+const CHROMA_DELETED: &str = "stratalog.chroma.deleted";
+
 /// Delete a collection, including its records, cursors, attributes and name.
 ///
 /// Only a tombstone remains, so that log offsets are not reused if the collection is written to again.
@@ -28,6 +32,9 @@ pub(crate) struct Args {
     /// Delete the collection instead of doing a dry run
     #[arg(long)]
     yes: bool,
+    /// Delete it even if a Chroma cluster may still use it
+    #[arg(long)]
+    force: bool,
 }
 
 #[derive(Debug, Serialize)]
@@ -47,6 +54,16 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
     let stream = StreamId::named(name);
     let summarize = |log: &Ingest| {
         let status = collection::check_exists(log, name)?;
+        let attributes = log.collection(stream).attributes()?;
+        if !args.force && attributes.contains_key(CHROMA_OWNER) && !attributes.contains_key(CHROMA_DELETED) {
+            let name = escape_control(name);
+            let message = format!(
+                "collection {name} belongs to a Chroma cluster, which has not reported it as deleted"
+            );
+            return Err(CliError::failed(message)
+                .help("delete it in Chroma first, or Chroma may lose its records and later writes")
+                .help("if it is no longer in Chroma's system database, pass --force"));
+        }
         Ok::<_, CliError>(Summary {
             done: args.yes,
             collection: name,

@@ -64,6 +64,22 @@ fn only_read_only_commands_run_alongside_writer() {
 }
 
 #[test]
+fn collection_that_chroma_still_uses_is_not_deleted() {
+    let tmp = TestDir::new();
+    let dir = two_collections(&tmp, 90);
+    let log = stratalog::Log::open(tmp.path("log")).unwrap();
+    for (name, marker) in [("a", "owner"), ("b", "owner"), ("b", "deleted")] {
+        log.stream(name).set_attribute(&format!("stratalog.chroma.{marker}"), "").unwrap();
+    }
+    log.close().unwrap();
+    let delete = |arguments: &str| run(&format!("delete --dir {dir} --collection {arguments}"));
+    delete("a").fails_with(1, "Chroma");
+    delete("a --yes").fails_with(1, "--force");
+    delete("a --yes --force").success();
+    delete("b --yes").success();
+}
+
+#[test]
 fn invalid_arguments_change_nothing() {
     let tmp = TestDir::new();
     let dir = two_collections(&tmp, 90);
