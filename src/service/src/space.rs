@@ -50,7 +50,7 @@ impl Space {
     }
 
     pub(crate) fn note_error(&self, error: &Error) {
-        if matches!(error, Error::Remote { message, .. } if message.contains("the database's disk is full")) {
+        if is_database_full(error) {
             self.is_database_full.store(true, Ordering::Relaxed);
         }
     }
@@ -66,6 +66,12 @@ impl Space {
         let log = exceeded.log.then_some("retention.past_cursors.max_log_bytes");
         log.or(collection.then_some("retention.past_cursors.max_collection_bytes"))
     }
+}
+
+/// Returns whether PostgreSQL rolled back a write for lack of space. If an earlier attempt may have committed,
+/// the backend returns [`Error::OutcomeUnknown`] instead.
+pub(crate) fn is_database_full(error: &Error) -> bool {
+    matches!(error, Error::Remote { message, .. } if message.starts_with("the database's disk is full"))
 }
 
 /// Purges compacted records ahead of time if the volume is low. Call it before a write.

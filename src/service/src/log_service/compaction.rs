@@ -42,8 +42,10 @@ pub(super) fn update_offset(state: &State, request: &UpdateCollectionLogOffsetRe
         let last = range.end.previous();
         info!("collection {id} was empty at offset {last} and continues after Chroma's position {position}");
     }
-    if position <= markers::compacted(ingest, id)?
-        && ingest.collection(id).cursors()?.iter().any(|cursor| cursor.name == COMPACTION_CURSOR)
+    // A new cursor cannot precede the purge point, so it would hide a gap after the position.
+    if position.next() < range.start
+        || position <= markers::compacted(ingest, id)?
+            && ingest.collection(id).cursors()?.iter().any(|cursor| cursor.name == COMPACTION_CURSOR)
     {
         return Ok(());
     }
@@ -88,9 +90,9 @@ fn fence(state: &State, id: StreamId, position: LogOffset) -> RpcError {
 }
 
 /// Fails if uncompacted records have been purged, because Chroma cannot skip them.
-pub(super) fn check_readable(state: &State, id: StreamId) -> RpcResult<()> {
+pub(super) fn check_readable(state: &State, id: StreamId, markers: &Markers) -> RpcResult<()> {
     // Asking a database would slow down every push.
-    if !state.ingest.admin().is_nonblocking() && !state.space.was_overrun(id) {
+    if markers.is_owned() && !state.ingest.admin().is_nonblocking() && !state.space.was_overrun(id) {
         return Ok(());
     }
     // The cursor is read second, so that one that has just advanced does not look overrun.
@@ -98,6 +100,10 @@ pub(super) fn check_readable(state: &State, id: StreamId) -> RpcResult<()> {
     match state.ingest.admin().cursor_state(id, COMPACTION_CURSOR)?.cursor {
         Some(cursor) if cursor.log_offset < purged => {
             Err(status::overrun(id, cursor.log_offset, purged).into())
+        }
+        // Deleting a collection removes its cursor and its markers, and leaves only its offsets.
+        None if !markers.is_owned() && purged > LogOffset(0) => {
+            Err(status::overrun(id, LogOffset(0), purged).into())
         }
         _ => Ok(()),
     }

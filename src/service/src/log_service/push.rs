@@ -96,7 +96,7 @@ fn admit(state: &State, id: StreamId) -> RpcResult<Markers> {
     if let Some(position) = markers.fence() {
         return Err(status::fenced(id, position).into());
     }
-    compaction::check_readable(state, id)?;
+    compaction::check_readable(state, id, &markers)?;
     if let Some(setting) = state.space.exceeded_limit(id) {
         return Err(status::over_size_limit(setting).into());
     }

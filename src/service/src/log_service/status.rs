@@ -1,6 +1,7 @@
 //! Maps errors to the status codes, messages and metadata that Chroma's clients expect.
 //!
-//! The clients retry after `UNAVAILABLE` and `UNKNOWN`, so those codes are safe only if nothing was written.
+//! The clients retry after `UNAVAILABLE`, `UNKNOWN` and any status [`with_backoff`], so those are safe only if
+//! nothing was written.
 
 use stratalog::ingest::Error;
 use stratalog::{Error as LogError, ErrorKind, LogOffset, StreamId};
@@ -8,7 +9,7 @@ use stratalog_proto::status::{to_status, with_backoff};
 use tonic::Status;
 use tonic::metadata::MetadataValue;
 
-use crate::advance;
+use crate::{advance, space};
 
 const PULL_LOGS_REASON: &str = "pull-logs-reason";
 
@@ -27,9 +28,9 @@ pub(super) fn over_size_limit(setting: &str) -> Status {
 /// Reports that records after Chroma's `position` have been purged.
 pub(super) fn overrun(id: StreamId, position: LogOffset, purged: LogOffset) -> Status {
     Status::failed_precondition(format!(
-        "offsets {} to {purged} of collection {id} were purged before Chroma compacted them. Pushes are \
-         rejected because Chroma cannot read past the gap. To give up those records, set the collection's \
-         log_position to {purged}; {}",
+        "offsets {} to {purged} of collection {id} were purged or deleted, but Chroma is not known to have \
+         compacted them. Pushes are rejected because Chroma cannot read past a gap. To give up those records, \
+         set the collection's log_position to {purged}; {}",
         position.next(),
         advance::instructions(id, purged)
     ))
@@ -58,6 +59,9 @@ pub(super) fn from_error(error: &Error) -> Status {
             with_backoff(Status::resource_exhausted(message), "batching")
         }
         Error::Log(cause) if cause.is_volume_full() => with_backoff(to_status(error), "volume-full"),
+        _ if space::is_database_full(error) => {
+            with_backoff(Status::resource_exhausted(message), "volume-full")
+        }
         Error::Log(LogError::Purged { .. } | LogError::Gone { .. }) => purged(&message),
         Error::Log(LogError::StreamExists { .. }) => Status::already_exists(message),
         Error::Log(LogError::CursorNotFound { .. }) => Status::not_found(message),
@@ -85,14 +89,33 @@ pub(super) fn from_push_error(error: &Error) -> Status {
         Error::Log(LogError::Purged { .. }) => {
             Status::failed_precondition(format!("observed_log_offset is too old: {error}"))
         }
-        Error::Log(LogError::QueueFull { .. } | LogError::Closed) | Error::Unreachable { .. } => {
-            from_error(error)
-        }
+        // `Closed` is not among these, because closing a database connection abandons the commits in flight.
+        Error::Log(LogError::QueueFull { .. }) | Error::Unreachable { .. } => from_error(error),
         Error::Log(cause) if cause.is_volume_full() => from_error(error),
+        _ if space::is_database_full(error) => from_error(error),
         Error::OutcomeUnknown { .. } => Status::internal(error.to_string()),
         _ if matches!(error.kind(), ErrorKind::Retry | ErrorKind::Reopen) => {
             Status::internal(format!("the outcome of the push is unknown: {error}"))
         }
         _ => from_error(error),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn push_that_may_have_committed_is_not_retried() {
+        let reason = "the database's disk is full".to_owned();
+        for error in [
+            Error::Log(LogError::Closed),
+            Error::OutcomeUnknown { address: "db".into(), reason },
+            Error::Remote { kind: ErrorKind::Retry, message: "I/O error".into() },
+        ] {
+            let status = from_push_error(&error);
+            assert_eq!(status.code(), tonic::Code::Internal, "{error}");
+            assert!(status.metadata().is_empty(), "{error}");
+        }
     }
 }

@@ -297,7 +297,7 @@ async fn unmarked_collections_are_still_compacted() {
 #[tokio::test(flavor = "multi_thread")]
 async fn timers_and_deletion_marks_survive_restarts() {
     let (log, ids) = (TestLog::new(), [(); 5].map(|()| new_id()));
-    let [compacted, _deleted, scouted, read, written] = &ids;
+    let [compacted, deleted, scouted, read, written] = &ids;
     let mut service = TestServer::with_log(&log, |_| ()).await;
     for id in &ids {
         service.push(id, 5).await.unwrap();
@@ -311,6 +311,13 @@ async fn timers_and_deletion_marks_survive_restarts() {
     service.scout(scouted).await;
     connect(service.address).collection(StreamId::named(read)).read_page(LogOffset(1), 1, 1).unwrap();
     write(&service.ingest, written, None);
+    // Inspecting a collection does not count as using it.
+    let inspected = connect(service.address).collection(StreamId::named(deleted));
+    inspected.stats().unwrap();
+    inspected.cursors().unwrap();
+    inspected.cursor(COMPACTION_CURSOR).backlog().unwrap();
+    assert!(inspected.attribute("stratalog.chroma.deleted").unwrap().is_some());
+    drop(inspected);
     service.shutdown().await;
 
     tokio::time::sleep(Duration::from_millis(1_100)).await;
@@ -422,6 +429,23 @@ async fn collection_that_lost_uncompacted_records_rejects_pushes_until_advanced(
         assert!(Instant::now() < deadline, "the loss was not detected");
     }
     assert_rejected(service.push(&id, 1).await, Code::FailedPrecondition, "--position 5");
+    stratalog_service::advance::run(&service.ingest, stream, LogOffset(5), None).unwrap();
+    assert_eq!(service.push(&id, 1).await.unwrap().first_inserted_record_offset, Some(6));
+    service.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn collection_that_was_deleted_from_the_log_rejects_pushes_until_advanced() {
+    let (mut service, id) = (TestServer::start().await, new_id());
+    let stream = StreamId::named(&id);
+    service.push(&id, 5).await.unwrap();
+    service.update(&id, 2).await.unwrap();
+    connect(service.address).delete_log(stream).unwrap();
+    assert_rejected(service.push(&id, 1).await, Code::FailedPrecondition, "--position 5");
+    // A job that was running during the deletion does not close the gap.
+    service.update(&id, 4).await.unwrap();
+    assert_rejected(service.push(&id, 1).await, Code::FailedPrecondition, "--position 5");
+    assert_rejected(service.fork(&id, &new_id()).await, Code::FailedPrecondition, "--position 5");
     stratalog_service::advance::run(&service.ingest, stream, LogOffset(5), None).unwrap();
     assert_eq!(service.push(&id, 1).await.unwrap().first_inserted_record_offset, Some(6));
     service.shutdown().await;

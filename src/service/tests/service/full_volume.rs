@@ -109,7 +109,8 @@ async fn compacted_records_give_way_when_the_database_is_full() {
         create trigger fail before insert on {schema}.batches execute function {schema}.fail()"
     );
     assert!(psql(&fill).unwrap().success());
-    assert!(service.push(&id, 1).await.unwrap_err().message().contains("disk is full"));
+    assert_rejected(service.push(&id, 1).await, Code::ResourceExhausted, "disk is full");
+    assert_rejected(service.push(&id, 1).await, Code::ResourceExhausted, "backoff-reason");
     assert!(psql(&format!("drop trigger fail on {schema}.batches")).unwrap().success());
     service.push(&id, 1).await.unwrap();
     assert_rejected(service.pull(&id, 6, 1).await, Code::NotFound, "purged");

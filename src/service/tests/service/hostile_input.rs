@@ -170,6 +170,7 @@ async fn continue_cannot_exhaust_seq_ids() {
     for _ in 0..5 {
         let id = new_id();
         client.r#continue(request(&id, limit)).await.unwrap();
+        service.update(&id, limit as i64 - 1).await.unwrap();
         assert_eq!(service.push(&id, 1).await.unwrap().first_inserted_record_offset, Some(limit as i64));
     }
     assert!(service.ingest.status().unwrap().newest_seq_id.0 < limit + 100, "the jumps must not add up");
