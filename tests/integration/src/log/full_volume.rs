@@ -218,3 +218,19 @@ fn crash_while_freeing_space_loses_nothing() {
         }
     }
 }
+
+#[test]
+fn rejected_appends_do_not_spend_the_reserve_on_names() {
+    let disk = volume();
+    let log = open(&options(), &disk);
+    fill_volume(&log, &[A]);
+    take_free_space(&disk);
+    for n in 0..3_000 {
+        let error = log.stream(format!("{n:0255}")).append([RECORD]).unwrap_err();
+        assert!(is_no_space(&error), "{error}");
+    }
+    let names = log.stream_names().len();
+    log.stream(A).delete().unwrap();
+    assert_eq!(names, 0);
+    log.stream("new").append([RECORD]).unwrap();
+}

@@ -37,7 +37,12 @@ pub(crate) fn name_stream(
     check_stream_name(name)?;
     appender.check_running()?;
     let stream = StreamId::named(name);
-    if name.parse::<StreamId>().is_err() {
+    let is_stored = metadata.read().attributes().get(stream, NAME_KEY) == Some(name.as_bytes());
+    if !is_stored && name.parse::<StreamId>().is_err() {
+        if appender.is_volume_full() {
+            // Every rejected append can bring a new name, so names may not use the reserved disk space.
+            drop(appender.resume_appends(0)?);
+        }
         commit(metadata, appender, &[stream], NAME_KEY, Some(name.as_bytes()))?;
         reclaimer.free_control_segments();
     }
