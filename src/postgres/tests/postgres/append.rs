@@ -77,6 +77,17 @@ fn exactly_one_conditional_submit_wins() {
 }
 
 #[test]
+fn subscription_waits_for_append_through_another_handle() {
+    let schema = schema();
+    let [reader, writer] = [(); 2].map(|()| open(&schema).collection(collection(1)));
+    let subscription = reader.subscribe(stratalog::Start::Oldest, |_| Ok(())).unwrap();
+    for _ in 0..20 {
+        let seq_id = writer.append(&[record("a")]).unwrap().first_seq_id;
+        assert!(subscription.wait_for(seq_id, Some(testkit::TIMEOUT)).unwrap());
+    }
+}
+
+#[test]
 fn retry_through_another_handle_is_deduplicated() {
     let schema = schema();
     let (first, second) = (open(&schema), open(&schema));

@@ -58,7 +58,8 @@ impl Subscription {
         self.hub.wait_until_consumed(&self.shared, seq_id, timeout)
     }
 
-    /// Lets the subscription run without this handle, and returns its ID for use with the [`Hub`](super::Hub).
+    /// Lets the subscription run without this handle, and returns its ID for use with the
+    /// [`Hub`](super::Hub).
     ///
     /// It no longer keeps the log open, and ends when it is unsubscribed or the log closes. If its
     /// callback holds a handle to the log, the log must be closed explicitly.

@@ -20,6 +20,7 @@ mod state;
 mod subscription;
 mod threads;
 
+use std::any::Any;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,7 +38,7 @@ pub use subscription::{ConsumeError, PermanentError, SubscriptionId, Subscriptio
 
 use crate::error::Result;
 use crate::ids::SeqId;
-use crate::log::Log;
+use crate::log::{Log, LogHub};
 
 /// Ranks of the hub's locks, outermost first. All of them are acquired before any lock of the log.
 ///
@@ -92,13 +93,15 @@ impl Hub {
     /// Returns the state of a log's hub, creating it on first use.
     pub(crate) fn of(log: &Log) -> SharedHub {
         let create = || SharedHub::new(Arc::new(log.without_hub()), &log.options().hub);
-        log.hub_slot().get_or_init(|| Box::new(create())).downcast_ref().cloned().unwrap_or_else(create)
+        let hub: &dyn Any = log.hub_slot().get_or_init(|| Box::new(create())).as_ref();
+        hub.downcast_ref().cloned().unwrap_or_else(create)
     }
 
     /// Returns the state of a log's hub if appends must go through it.
     #[inline]
     pub(crate) fn with_inline_subscriptions(log: &Log) -> Option<&SharedHub> {
-        log.hub_slot().get()?.downcast_ref::<SharedHub>().filter(|hub| hub.delivers_inline())
+        let hub: &dyn Any = log.hub_slot().get()?.as_ref();
+        hub.downcast_ref::<SharedHub>().filter(|hub| hub.delivers_inline())
     }
 
     /// Returns the underlying log.
@@ -143,7 +146,8 @@ impl Hub {
         self.state.statuses()
     }
 
-    /// Returns the number of statuses evicted because of [`max_terminated`](crate::HubOptions::max_terminated).
+    /// Returns the number of statuses evicted because of
+    /// [`max_terminated`](crate::HubOptions::max_terminated).
     #[must_use]
     pub fn evicted_statuses(&self) -> u64 {
         self.state.evicted_statuses()
@@ -155,6 +159,12 @@ impl Hub {
     /// subscribing and pulling fail with [`Error::Closed`](crate::Error::Closed).
     pub fn close(&self) {
         self.state.close();
+    }
+}
+
+impl LogHub for SharedHub {
+    fn close(&self) {
+        state::HubState::close(self);
     }
 }
 

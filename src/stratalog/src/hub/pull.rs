@@ -99,7 +99,8 @@ impl Pull {
         NextBatch { pull: self }
     }
 
-    /// Converts this consumer into a [`Stream`](futures_core::Stream) of batches. Requires the `async` feature.
+    /// Converts this consumer into a [`Stream`](futures_core::Stream) of batches. Requires the `async`
+    /// feature.
     #[cfg(feature = "async")]
     pub fn into_stream(self) -> super::BatchStream {
         super::BatchStream::new(self)
@@ -117,7 +118,8 @@ impl Pull {
         self.finished
     }
 
-    /// Reads a batch without waiting for a commit. After `None`, use [`poll_commit`](Self::poll_commit) to wait.
+    /// Reads a batch without waiting for a commit. After `None`, use [`poll_commit`](Self::poll_commit) to
+    /// wait.
     pub(super) fn read_or_suspend(&mut self) -> Option<Result<Vec<Record>>> {
         loop {
             self.waker.reset();

@@ -332,7 +332,12 @@ impl HubState {
         if self.feed.is_read_only() {
             self.feed.refresh()?;
         }
-        let committed = self.feed.committed(subscription.stream);
+        let mut committed = self.feed.committed(subscription.stream);
+        if seq_id > committed {
+            // The cached status of a remote stream may not include another client's write yet.
+            let (newest, _) = self.feed.fetch_newest(subscription.stream)?.unwrap_or_default();
+            committed = newest.max(self.feed.committed(subscription.stream));
+        }
         if seq_id > committed {
             return Err(Error::NotCommitted { seq_id, committed });
         }
@@ -364,11 +369,6 @@ impl HubState {
 
     pub(crate) fn evicted_statuses(&self) -> u64 {
         self.scheduler().evicted_statuses()
-    }
-
-    /// Returns the stream that a subscription delivers, or `None` if the ID is unknown.
-    pub(crate) fn stream_of(&self, id: &SubscriptionId) -> Option<StreamId> {
-        self.scheduler().find(id).map(|(subscription, _)| subscription.stream)
     }
 
     pub(super) fn status_of(&self, subscription: &Subscription, phase: Phase) -> SubscriptionStatus {
@@ -481,7 +481,8 @@ impl Dispatcher {
 
     fn clear(&self) {
         let all = std::mem::take(&mut *self.by_stream.write());
-        drop(all);
+        // A hub thread can get here before the closing thread has woken the pull consumers.
+        all.values().flat_map(|subscribers| &subscribers.pulls).for_each(|pull| pull.wake());
     }
 
     fn update(&self, stream: StreamId, update: impl FnOnce(&mut Subscribers)) {

@@ -28,8 +28,8 @@ const MAX_CACHED_NAMES: usize = 100_000;
 
 /// A handle to a log of operation records, stored locally, in the log service or in PostgreSQL.
 ///
-/// Records are appended and read through [`collection`](Self::collection), or through Chroma's [`Producer`] and
-/// [`Consumer`] interfaces. Methods block unless documented otherwise, and may be called from any thread.
+/// Records are appended and read through [`collection`](Self::collection), or through Chroma's [`Producer`]
+/// and [`Consumer`] interfaces. Methods block unless documented otherwise, and may be called from any thread.
 ///
 /// Clones share one backend, which closes on [`close`](Self::close) or when the last handle is dropped,
 /// including those of its collections, cursors and subscriptions.
@@ -176,9 +176,6 @@ impl Ingest {
     /// See [`Subscription::wait_for`](crate::Subscription::wait_for).
     pub fn wait_for(&self, id: &SubscriptionId, seq_id: SeqId, timeout: Option<Duration>) -> Result<bool> {
         self.0.backend.check_open()?;
-        // The cached status of a remote collection may not include another client's write yet.
-        let stale = self.0.hub.stream_of(id).filter(|stream| self.feed().committed(*stream) < seq_id);
-        let _guard = stale.map(|stream| self.watch(stream)).transpose()?;
         Ok(self.0.hub.wait_for(id, seq_id, timeout)?)
     }
 
@@ -198,7 +195,8 @@ impl Ingest {
         self.backend()?.last_sequence(producer)
     }
 
-    /// Lists the collections whose [backlog](super::CollectionCursor::backlog) is nonzero and at least `min_records`.
+    /// Lists the collections whose [backlog](super::CollectionCursor::backlog) is nonzero and at least
+    /// `min_records`.
     ///
     /// Collections on [unavailable shards](IngestStatus::unavailable_shards) are omitted.
     pub fn backlogs(&self, name: &str, min_records: u64) -> Result<Vec<Backlog>> {

@@ -104,9 +104,15 @@ pub use write::{AppendOptions, Appended, PendingAppend};
 /// ```
 #[derive(Clone)]
 pub struct Log {
-    /// The log's hub, which a higher layer creates on first use. It is dropped before `owner`.
-    hub: Arc<OnceLock<Box<dyn Any + Send + Sync>>>,
+    /// The log's hub, which a higher layer creates on first use. It is dropped before `engine`.
+    hub: Arc<OnceLock<Box<dyn LogHub>>>,
     engine: Arc<Engine>,
+}
+
+/// What a log knows of its hub.
+pub(crate) trait LogHub: Any + Send + Sync {
+    /// Ends all subscriptions, and waits for running callbacks unless called from one.
+    fn close(&self);
 }
 
 impl Log {
@@ -162,6 +168,9 @@ impl Log {
 
     /// Commits and syncs all submitted batches, writes a final checkpoint and unlocks the directory.
     ///
+    /// Subscriptions end first. Unless it is called from a callback, this waits until running callbacks have
+    /// returned and their cursors are stored, so a callback must not be waiting for the closing thread.
+    ///
     /// Later operations on any handle fail with [`Error::Closed`], but closing again repeats the first
     /// result. Existing records stay valid, and existing readers can still read the records that were visible
     /// to them.
@@ -171,6 +180,10 @@ impl Log {
     /// Reports failed batches as [`sync`](Log::sync) does, and any error that prevented a clean shutdown. The
     /// log is closed regardless, and the next open recovers it if necessary.
     pub fn close(&self) -> Result<()> {
+        if let Some(hub) = self.hub.get() {
+            deferred::check_not_in_waker()?;
+            hub.close();
+        }
         self.engine.close()
     }
 
@@ -673,7 +686,7 @@ impl Log {
         }
     }
 
-    pub(crate) fn hub_slot(&self) -> &OnceLock<Box<dyn Any + Send + Sync>> {
+    pub(crate) fn hub_slot(&self) -> &OnceLock<Box<dyn LogHub>> {
         &self.hub
     }
 

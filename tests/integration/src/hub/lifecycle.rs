@@ -61,7 +61,7 @@ fn detached_subscription_does_not_keep_log_open() {
         let log = buffered_options().open(dir.path()).unwrap();
         let hub = log.hub();
         let (_, rx) = subscribe_channel(&hub, stream(1), SubscribeOptions::new());
-        hub.log().stream(stream(1)).append(batch(n, 1, 20)).unwrap();
+        log.stream(stream(1)).append(batch(n, 1, 20)).unwrap();
         assert_eq!(recv_seq_ids(&rx, 1), [n + 1]);
     }
 }
@@ -162,12 +162,13 @@ fn closing_log_closes_subscriptions() {
     log.stream(stream(2)).append(batch(0, 5, 20)).unwrap();
     entered_rx.recv_timeout(TIMEOUT).unwrap();
     let handle = log.clone();
-    with_timeout("closing the log", move || handle.close().unwrap());
+    let closing = thread::spawn(move || handle.close().unwrap());
     for id in &ids {
-        assert_eq!(hub.status(id).unwrap().state, SubscriptionState::Closed);
+        wait_for_state(&hub, id, SubscriptionState::Closed);
     }
     release_tx.send(()).unwrap();
-    wait_for_state(&hub, &running, SubscriptionState::Closed);
+    with_timeout("closing the log", move || closing.join().unwrap());
+    assert_eq!(hub.status(&running).unwrap().state, SubscriptionState::Closed);
     assert!(finished.load(Ordering::SeqCst));
     assert_eq!(hub.status(&running).unwrap().delivered, 1);
     assert!(matches!(hub.log().stream(stream(1)).append(batch(0, 1, 20)), Err(Error::Closed)));
@@ -267,8 +268,7 @@ fn mutual_unsubscribe_does_not_deadlock() {
             let (hub_clone, barrier, tx) = (hub.clone(), Arc::clone(&barrier), tx.clone());
             let calls = Arc::clone(&calls);
             let options = SubscribeOptions::new().id(id).max_batch_records(1);
-            hub.log()
-                .stream(stream(1))
+            log.stream(stream(1))
                 .subscribe(options, move |_| {
                     calls.fetch_add(1, Ordering::SeqCst);
                     barrier.wait();
@@ -295,8 +295,7 @@ fn unsubscribe_cycle_does_not_deadlock() {
     let (tx, rx) = mpsc::channel();
     for k in 0..N {
         let (hub_clone, barrier, tx) = (hub.clone(), Arc::clone(&barrier), tx.clone());
-        hub.log()
-            .stream(stream(1))
+        log.stream(stream(1))
             .subscribe(SubscribeOptions::new().id(format!("{k}")), move |_| {
                 barrier.wait();
                 hub_clone.unsubscribe(&format!("{}", (k + 1) % N).into());
@@ -369,8 +368,7 @@ fn callback_can_reenter_hub() {
     let (hub_clone, log_clone) = (hub.clone(), log.clone());
     let (other, _rx) = subscribe_channel(&hub, stream(3), SubscribeOptions::new());
     let mut calls = 0;
-    hub.log()
-        .stream(stream(1))
+    log.stream(stream(1))
         .subscribe(SubscribeOptions::new().id("all"), move |records| {
             calls += 1;
             if calls == 1 {

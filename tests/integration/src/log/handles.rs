@@ -1,7 +1,8 @@
 //! Stream, cursor and subscription handles: positions, names and lifetimes.
 
-use std::io;
 use std::sync::mpsc;
+use std::time::Duration;
+use std::{io, thread};
 
 use stratalog::storage::MemoryStorage;
 use stratalog::{
@@ -158,13 +159,43 @@ fn dropping_subscription_releases_log() {
 
 #[test]
 fn closing_log_drops_callbacks() {
+    for delivery in [Delivery::Threaded, Delivery::Inline] {
+        let stream = interleaved();
+        let (subscription, rx) = forward(&stream, SubscribeOptions::new().delivery(delivery));
+        stream.log().close().unwrap();
+        assert_eq!(rx.try_recv(), Err(mpsc::TryRecvError::Disconnected));
+        assert_eq!(subscription.status().state, SubscriptionState::Closed);
+    }
+}
+
+#[test]
+fn closing_log_stores_the_cursor_of_a_running_callback() {
     let stream = interleaved();
-    let (subscription, rx) = forward(&stream, Start::Now);
-    stream.log().close().unwrap();
-    assert_eq!(rx.recv_timeout(TIMEOUT), Err(mpsc::RecvTimeoutError::Disconnected));
-    testkit::wait_until("the subscription is closed", || {
-        subscription.status().state == SubscriptionState::Closed
+    let (mut idle, (tx, started)) = (stream.pull(Start::Now).unwrap(), mpsc::channel());
+    let options = SubscribeOptions::new().start(Start::cursor("c")).advance_cursor(true);
+    let subscription = stream.subscribe(options, move |_| {
+        tx.send(())?;
+        // This returns once the log has begun to close.
+        idle.next_batch(Some(TIMEOUT)).unwrap_err();
+        Ok(())
     });
+    started.recv_timeout(TIMEOUT).unwrap();
+    stream.log().close().unwrap();
+    assert_eq!(stream.cursor("c").backlog(), 0, "{:?}", subscription.unwrap().status());
+}
+
+#[test]
+fn closing_log_wakes_pull_next_to_subscription() {
+    // The subscription's timer thread races with the closing thread.
+    for _ in 0..300 {
+        let stream = open(&buffered_options(), &MemoryStorage::new()).stream("s");
+        let _subscription = forward(&stream, Start::Now);
+        let mut pull = stream.pull(Start::Now).unwrap();
+        let waiting = thread::spawn(move || pull.next_batch(Some(TIMEOUT)));
+        thread::sleep(Duration::from_millis(1));
+        stream.log().close().unwrap();
+        assert!(matches!(waiting.join().unwrap(), Err(Error::Closed)));
+    }
 }
 
 #[test]
