@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use pyo3::prelude::*;
 use pyo3::types::PyList;
-use stratalog::{SeqId, StreamId};
+use stratalog::{Position, StreamId};
 
 use crate::errors::exception;
 use crate::pool::SIGNAL_CHECK_INTERVAL;
@@ -24,26 +24,48 @@ struct ReaderState {
 }
 
 impl Reader {
-    /// Opens a reader for the SeqIds in `(start, end]` of one stream, or of all streams. Without a `start`, it
-    /// begins at the oldest remaining record.
+    /// Opens a reader for the records in `(start, end]` of one stream, or of all streams. Without a `start`,
+    /// it begins at the oldest remaining record.
     pub(crate) fn open(
         log: &stratalog::Log,
         stream: Option<StreamId>,
-        start: Option<u64>,
-        end: Option<u64>,
+        start: Option<Position>,
+        end: Option<Position>,
     ) -> stratalog::Result<Reader> {
         log.refresh()?;
-        let start = start.map_or(ops::Bound::Unbounded, |start| ops::Bound::Excluded(SeqId(start)));
-        let range = (start, ops::Bound::Included(end.map_or(SeqId::MAX, SeqId)));
-        let reader = match stream {
-            Some(stream) => log.stream(stream).read(range)?,
-            None => log.reader(range)?,
+        let seq_ids = range(start, end, |position| match position {
+            Position::SeqId(seq_id) => Some(seq_id),
+            Position::LogOffset(_) => None,
+        });
+        let log_offsets = range(start, end, |position| match position {
+            Position::LogOffset(log_offset) => Some(log_offset),
+            Position::SeqId(_) => None,
+        });
+        let reader = match (stream, seq_ids, log_offsets) {
+            (Some(stream), Some(seq_ids), _) => log.stream(stream).read(seq_ids)?,
+            (Some(stream), _, Some(log_offsets)) => log.stream(stream).read(log_offsets)?,
+            (None, Some(seq_ids), _) => log.reader(seq_ids)?,
+            _ => {
+                let message = "`start` and `end` must both be SeqIds, or both be log offsets of one stream";
+                return Err(stratalog::Error::Invalid(message.to_owned()));
+            }
         };
         Ok(Reader(ProcessLocal::new(Mutex::new(ReaderState {
             reader: reader.with_forks(),
             deferred_error: None,
         }))))
     }
+}
+
+/// Returns the range `(start, end]`, or `None` if `convert` rejects either position.
+fn range<T>(
+    start: Option<Position>,
+    end: Option<Position>,
+    convert: fn(Position) -> Option<T>,
+) -> Option<(ops::Bound<T>, ops::Bound<T>)> {
+    let start =
+        start.map_or(Some(ops::Bound::Unbounded), |start| convert(start).map(ops::Bound::Excluded))?;
+    Some((start, end.map_or(Some(ops::Bound::Unbounded), |end| convert(end).map(ops::Bound::Included))?))
 }
 
 impl ReaderState {

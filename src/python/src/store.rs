@@ -16,6 +16,7 @@ use crate::batch::Batch;
 use crate::callback::Callback;
 use crate::errors::{exception, invalid_argument, unexpected_value};
 use crate::handle::{AppendedTuple, Handle, appended_tuple};
+use crate::options::Position;
 use crate::pending::Pending;
 use crate::pool::{interruptible, with_timeout};
 use crate::process::ProcessLocal;
@@ -109,12 +110,13 @@ impl Store {
         &self,
         py: Python<'_>,
         stream: Option<Stream>,
-        start: Option<u64>,
-        end: Option<u64>,
+        start: Option<Position>,
+        end: Option<Position>,
     ) -> PyResult<Reader> {
         let log = self.log()?;
         let stream = stream.map(|stream| stream.id);
-        py.detach(|| Reader::open(log, stream, start, end)).map_err(exception)
+        py.detach(|| Reader::open(log, stream, start.map(|start| start.0), end.map(|end| end.0)))
+            .map_err(exception)
     }
 
     /// Opens a reader for the decoded records of a collection.
@@ -231,10 +233,9 @@ impl Store {
         py: Python<'_>,
         stream: Stream,
         name: String,
-        seq_id: u64,
+        to: Position,
     ) -> PyResult<CursorTuple> {
-        self.run(py, move |ingest| ingest.collection(stream.id).cursor(&name).advance(SeqId(seq_id)))
-            .map(cursor_tuple)
+        self.run(py, move |ingest| ingest.collection(stream.id).cursor(&name).advance(to.0)).map(cursor_tuple)
     }
 
     fn rollback_cursor(
@@ -242,9 +243,9 @@ impl Store {
         py: Python<'_>,
         stream: Stream,
         name: String,
-        seq_id: u64,
+        to: Position,
     ) -> PyResult<CursorTuple> {
-        self.run(py, move |ingest| ingest.collection(stream.id).cursor(&name).rollback(SeqId(seq_id)))
+        self.run(py, move |ingest| ingest.collection(stream.id).cursor(&name).rollback(to.0))
             .map(cursor_tuple)
     }
 
@@ -285,9 +286,9 @@ impl Store {
     }
 
     /// Purges through `upto`, or through the slowest cursor, and returns the SeqId of the purge point.
-    fn purge(&self, py: Python<'_>, stream: Stream, upto: Option<u64>) -> PyResult<Option<u64>> {
+    fn purge(&self, py: Python<'_>, stream: Stream, upto: Option<Position>) -> PyResult<Option<u64>> {
         let point = self.run(py, move |ingest| match upto {
-            Some(upto) => ingest.collection(stream.id).purge(SeqId(upto)).map(Some),
+            Some(upto) => ingest.collection(stream.id).purge(upto.0).map(Some),
             None => ingest.purge_log(stream.id),
         })?;
         Ok(point.map(|point| point.seq_id.0))
@@ -299,6 +300,13 @@ impl Store {
             wait_for_appends();
             ingest.delete_log(stream.id)
         })
+    }
+
+    /// Returns the stream's newest SeqId, and its first and next log offsets.
+    fn stats(&self, py: Python<'_>, stream: Stream) -> PyResult<(u64, u64, u64)> {
+        let status = self.run(py, move |ingest| ingest.collection(stream.id).stats())?;
+        let offsets = status.log_offsets;
+        Ok((status.newest_seq_id.0, offsets.start.0, offsets.end.0))
     }
 
     /// Lists the streams that have held a record and are not deleted.

@@ -8,7 +8,7 @@ from uuid import UUID, uuid4
 
 import pytest
 import stratalog
-from stratalog import PermanentError, Ingest, Records, errors
+from stratalog import PermanentError, Ingest, LogOffset, Records, errors
 
 from .conftest import postgres
 
@@ -205,6 +205,19 @@ def test_read_from_a_purged_position_fails(ingest: Ingest, start: int) -> None:
     with pytest.raises(errors.PurgedError):
         asyncio.run(follow())
     assert [record.id for record in ingest.collection("notes").read()] == ["c"]
+
+
+def test_positions_can_be_log_offsets(ingest: Ingest) -> None:
+    notes = ingest.collection("notes")
+    assert notes.stats() == (0, range(1, 1))
+    first, second, last = notes.append(ids("a", "b", "c"))
+    assert [record.id for record in notes.read(LogOffset(1))] == ["b", "c"]
+    assert notes.cursor("indexer").advance(LogOffset(3)).seq_id == last
+    assert notes.cursor("indexer").rollback(LogOffset(2)).seq_id == second
+    assert notes.purge(LogOffset(1)) == first
+    assert notes.stats() == (last, range(2, 4))
+    with pytest.raises(errors.PurgedError):
+        next(notes.read(LogOffset(0)))
 
 
 def test_rollback_and_drop_cursor(ingest: Ingest) -> None:

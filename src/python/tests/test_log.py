@@ -10,7 +10,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import stratalog
-from stratalog import Log, errors, Stream
+from stratalog import Log, LogOffset, errors, Stream
 
 from .conftest import files_containing
 from .test_contract import wait_until
@@ -263,3 +263,12 @@ def test_read_from_a_position_never_skips_records(stream: str | None) -> None:
             with pytest.raises(errors.PurgedError):
                 payloads(source, start)
         assert payloads(source, b) == payloads(source) == [b"c"]
+
+
+def test_read_by_log_offset() -> None:
+    with Log.ephemeral() as log:
+        events = log.stream("events")
+        events.append([b"a", b"b", b"c"])
+        assert [record.payload for record in events.read(LogOffset(1), LogOffset(2))] == [b"b"]
+        with pytest.raises(errors.InvalidArgumentError):
+            next(events.read(LogOffset(1), 3))

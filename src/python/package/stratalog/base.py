@@ -10,6 +10,7 @@ import threading
 import weakref
 from collections.abc import Iterable
 from contextlib import suppress
+from dataclasses import dataclass
 from typing import Any, Literal, NamedTuple, TypedDict
 from uuid import UUID
 
@@ -31,6 +32,17 @@ Producer = tuple[int | UUID, int]
 
 _EXIT_TIMEOUT = 2.0
 """Seconds that an exiting program waits for the callbacks of each log."""
+
+
+@dataclass(frozen=True)
+class LogOffset:
+    """Marks a position as a log offset, which counts the records of one stream from 1."""
+
+    log_offset: int
+
+
+Position = int | LogOffset
+"""A position in a stream. A plain integer is a SeqId."""
 
 
 class Retention(TypedDict, total=False):
@@ -109,6 +121,13 @@ class StreamInfo(NamedTuple):
     log_offsets: range
 
 
+class StreamStats(NamedTuple):
+    """The newest SeqId of a stream or collection, and the log offsets of its unpurged records."""
+
+    newest_seq_id: int
+    log_offsets: range
+
+
 class Cursor(NamedTuple):
     """A consumer's durable position. All records up to and including ``seq_id`` have been consumed."""
 
@@ -132,18 +151,18 @@ class StreamCursor:
         """
         return Cursor(*self._store.open_cursor(self._stream, self.name))
 
-    def advance(self, seq_id: int) -> Cursor:
-        """Durably move the cursor forward to ``seq_id``, creating it if necessary.
+    def advance(self, to: Position) -> Cursor:
+        """Durably move the cursor forward to a SeqId or ``LogOffset``, creating it if necessary.
 
         Raises:
             CursorResetError: The cursor was rolled back or removed while it was in use. End the consumer, and
                 start again from the cursor or from :meth:`open`.
         """
-        return Cursor(*self._store.advance_cursor(self._stream, self.name, seq_id))
+        return Cursor(*self._store.advance_cursor(self._stream, self.name, to))
 
-    def rollback(self, seq_id: int) -> Cursor:
-        """Move the cursor back to ``seq_id``, which must not precede the stream's purge point."""
-        return Cursor(*self._store.rollback_cursor(self._stream, self.name, seq_id))
+    def rollback(self, to: Position) -> Cursor:
+        """Move the cursor back to a SeqId or ``LogOffset``, which must not precede the purge point."""
+        return Cursor(*self._store.rollback_cursor(self._stream, self.name, to))
 
     def remove(self) -> bool:
         """Remove the cursor so that it no longer blocks purging, and return whether it existed."""
@@ -163,6 +182,11 @@ class BaseStream:
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.name}>"
+
+    def stats(self) -> StreamStats:
+        """Return the stream's current extent. A stream that has never been written is empty."""
+        newest, first, end = self._store.stats(self.name)
+        return StreamStats(newest, range(first, end))
 
     def cursor(self, name: str) -> StreamCursor:
         """Return a handle to the cursor ``name``, which exists once it has been opened or advanced."""
@@ -188,8 +212,8 @@ class BaseStream:
         """Return the stream's attributes by key."""
         return self._store.attributes(self.name)
 
-    def purge(self, upto: int) -> int | None:
-        """Remove the records through SeqId ``upto``, and return the SeqId of the purge point.
+    def purge(self, upto: Position) -> int | None:
+        """Remove the records through a SeqId or ``LogOffset``, and return the SeqId of the purge point.
 
         Raises:
             BlockedByCursorError: A cursor has not reached ``upto``.

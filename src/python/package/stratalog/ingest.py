@@ -20,6 +20,7 @@ from .base import (
     BaseLog,
     BaseStream,
     CommonOptions,
+    Position,
     Producer,
     StreamName,
     forget_subscriptions,
@@ -185,8 +186,8 @@ class Collection(BaseStream):
         batch = _column_batch(operation, ids, embeddings, documents, uris, metadatas)
         return await self._append_async(batch, producer, next_offset) if batch else range(0)
 
-    def read(self, start: int | str | None = None, end: int | None = None) -> Iterator[_native.LogRecord]:
-        """Yield existing records after ``start`` (a SeqId or cursor name), up to and including ``end``.
+    def read(self, start: Position | str | None = None, end: int | None = None) -> Iterator[_native.LogRecord]:
+        """Yield records after ``start`` (a SeqId, ``LogOffset`` or cursor name), through SeqId ``end``.
 
         By default, the read begins at the oldest remaining record.
 
@@ -198,7 +199,7 @@ class Collection(BaseStream):
             yield from batch
 
     def read_batches(
-        self, start: int | str | None = None, end: int | None = None, *, max_batch_records: int = 1024
+        self, start: Position | str | None = None, end: int | None = None, *, max_batch_records: int = 1024
     ) -> Iterator[_native.Records]:
         """Yield the same records as ``read``, in batches that provide column access."""
         if start is None:
@@ -210,7 +211,7 @@ class Collection(BaseStream):
             yield batch
 
     def follow(
-        self, start: int | str | None = 0, end: int | None = None, *, max_batch_records: int = 1024
+        self, start: Position | str | None = 0, end: int | None = None, *, max_batch_records: int = 1024
     ) -> Follower:
         """Return an asynchronous iterator over batches of existing records and then new ones.
 
@@ -222,7 +223,7 @@ class Collection(BaseStream):
     def subscribe(
         self,
         consume: Callable[[_native.Records], object],
-        start: int | str | None = 0,
+        start: Position | str | None = 0,
         end: int | None = None,
         *,
         dead_letter: Callable[[_native.LogRecord, str], object] | None = None,
@@ -236,7 +237,7 @@ class Collection(BaseStream):
 
         Args:
             consume: A synchronous function that handles one batch.
-            start: An exclusive SeqId, a cursor name, or ``None`` for new records only.
+            start: An exclusive SeqId or ``LogOffset``, a cursor name, or ``None`` for new records only.
             end: The last SeqId to deliver.
             dead_letter: If set, ``PermanentError`` splits the batch until a single record fails. This
                 function receives that record and the error message, and delivery continues after it.

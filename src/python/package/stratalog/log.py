@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 from . import _native
-from .base import BaseLog, BaseStream, Producer, StreamName
+from .base import BaseLog, BaseStream, Position, Producer, StreamName
 
 _READ_BATCH_RECORDS = 1024
 
@@ -38,9 +38,9 @@ class Stream(BaseStream):
         return await self._append_async(_batch(payloads), producer, next_offset)
 
     def read(
-        self, start: int | None = None, end: int | None = None, *, wait: bool | float = False
+        self, start: Position | None = None, end: Position | None = None, *, wait: bool | float = False
     ) -> Iterator[_native.Record]:
-        """Yield the committed records with SeqIds in ``(start, end]``.
+        """Yield the committed records in ``(start, end]``, which are SeqIds or ``LogOffset`` values.
 
         By default, the read begins at the oldest remaining record. With ``wait=True``, the iterator blocks
         for new records indefinitely. A number sets an idle timeout in seconds.
