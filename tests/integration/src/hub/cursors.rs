@@ -35,7 +35,7 @@ fn delivery_starts_after_cursor() {
     assert_eq!(recv_seq_ids(&rx, 3), [3, 4, 5]);
     assert_eq!(cursor(&log), 2, "the cursor must not advance by default");
     let mut pull =
-        hub.log().stream(stream(1)).pull(PullOptions::new().start(Start::Cursor("indexer".into()))).unwrap();
+        log.stream(stream(1)).pull(PullOptions::new().start(Start::Cursor("indexer".into()))).unwrap();
     assert_eq!(seq_ids(&pull.next_batch(None).unwrap()), [3, 4, 5]);
 }
 
@@ -61,7 +61,7 @@ fn subscription_resumes_from_cursor_after_restart() {
             let hub = log.hub();
             let options = at_cursor().advance_cursor(true).delivery(delivery).max_batch_records(2);
             let (id, rx) = subscribe_channel(&hub, stream(1), options);
-            let last = hub.log().stream(stream(1)).append(batch(0, 5, 20)).unwrap().last_seq_id().unwrap();
+            let last = log.stream(stream(1)).append(batch(0, 5, 20)).unwrap().last_seq_id().unwrap();
             let seen = recv_seq_ids(&rx, 5);
             assert!(seen[0] >= next_seq_id, "session {session}: duplicate delivery");
             next_seq_id = last.0 + 1;
@@ -88,7 +88,7 @@ fn cursor_does_not_advance_past_failed_batch() {
         1 => Ok(()),
         _ => Err("injected".into()),
     };
-    let id = hub.log().stream(stream(1)).subscribe(options, fail_second_batch).unwrap().detach();
+    let id = log.stream(stream(1)).subscribe(options, fail_second_batch).unwrap().detach();
     wait_for_state(&hub, &id, SubscriptionState::Stopped);
     assert_eq!((cursor(&log), hub.status(&id).unwrap().seq_id), (2, SeqId(2)));
 }
@@ -100,8 +100,7 @@ fn externally_advanced_cursor_is_not_rewound() {
     let hub = log.hub();
     let log_clone = log.clone();
     let options = at_cursor().advance_cursor(true).max_batch_records(2);
-    let id = hub
-        .log()
+    let id = log
         .stream(stream(1))
         .subscribe(options, move |_| {
             log_clone.stream(stream(1)).cursor("indexer").advance(SeqId(4))?;
@@ -115,14 +114,14 @@ fn externally_advanced_cursor_is_not_rewound() {
 
 #[test]
 fn cursor_options_require_valid_cursor() {
-    let (_log, hub) = setup();
+    let log = memory_log();
     for options in [
         SubscribeOptions::new().advance_cursor(true),
         from_start().advance_cursor(true),
         at_cursor().purge(true),
         SubscribeOptions::new().start(Start::Cursor(String::new())),
     ] {
-        let result = hub.log().stream(stream(1)).subscribe(options, |_| Ok(()));
+        let result = log.stream(stream(1)).subscribe(options, |_| Ok(()));
         assert!(matches!(result, Err(Error::Invalid(_) | Error::OutOfRange { .. })), "{result:?}");
     }
 }
@@ -161,10 +160,10 @@ fn start_before_purge_point_is_rejected() {
     let hub = log.hub();
     for start in [0, 2] {
         let options = SubscribeOptions::new().start(Start::After(SeqId(start)));
-        let result = hub.log().stream(stream(1)).subscribe(options, |_| Ok(()));
+        let result = log.stream(stream(1)).subscribe(options, |_| Ok(()));
         assert!(matches!(result, Err(Error::Purged { seq_id: SeqId(3), .. })), "{result:?}");
         assert!(matches!(
-            hub.log().stream(stream(1)).pull(PullOptions::new().start(Start::After(SeqId(start)))),
+            log.stream(stream(1)).pull(PullOptions::new().start(Start::After(SeqId(start)))),
             Err(Error::Purged { .. })
         ));
     }
@@ -179,8 +178,7 @@ fn purging_unconsumed_records_stops_subscription() {
     let hub = log.hub();
     let overtaken = Arc::new(AtomicBool::new(false));
     let (log_clone, purged) = (log.clone(), Arc::clone(&overtaken));
-    let id = hub
-        .log()
+    let id = log
         .stream(stream(1))
         .subscribe(from_start().max_batch_records(2), move |_| {
             if !purged.swap(true, Ordering::SeqCst) {
@@ -225,18 +223,17 @@ fn cursor_update_completes_bounded_range() {
 
 #[test]
 fn idempotent_append_is_delivered_once() {
-    let (_log, hub) = setup();
+    let (log, hub) = setup();
     let (_, rx) = subscribe_channel(&hub, stream(1), SubscribeOptions::new().delivery(Delivery::Inline));
     let append_options = AppendOptions::new().producer(ProducerId::from_u128(1), 7);
-    let first = hub.log().stream(stream(1)).append_with(batch(0, 2, 20), &append_options).unwrap();
+    let first = log.stream(stream(1)).append_with(batch(0, 2, 20), &append_options).unwrap();
     assert_eq!(recv_seq_ids(&rx, 2), [1, 2]);
-    assert_eq!(hub.log().stream(stream(1)).append_with(batch(0, 2, 20), &append_options).unwrap(), first);
-    let conflict = hub
-        .log()
+    assert_eq!(log.stream(stream(1)).append_with(batch(0, 2, 20), &append_options).unwrap(), first);
+    let conflict = log
         .stream(stream(1))
         .append_with(batch(0, 1, 20), &AppendOptions::new().first_log_offset(LogOffset(9)));
     assert!(matches!(conflict, Err(Error::Conflict { .. })));
-    hub.log().stream(stream(1)).append(batch(2, 1, 20)).unwrap();
+    log.stream(stream(1)).append(batch(2, 1, 20)).unwrap();
     assert_eq!(recv_seq_ids(&rx, 1).len(), 1);
 }
 
@@ -247,31 +244,29 @@ fn only_one_subscription_can_advance_cursor() {
     log.stream(stream(1)).append(batch(0, 5, 20)).unwrap();
     let hub = log.hub();
     let auto_advance = || at_cursor().advance_cursor(true);
-    let id = hub.log().stream(stream(1)).subscribe(auto_advance().id("first"), |_| Ok(())).unwrap().detach();
-    let result = hub.log().stream(stream(1)).subscribe(auto_advance(), |_| Ok(())).unwrap_err();
+    let id = log.stream(stream(1)).subscribe(auto_advance().id("first"), |_| Ok(())).unwrap().detach();
+    let result = log.stream(stream(1)).subscribe(auto_advance(), |_| Ok(())).unwrap_err();
     let names_owner = matches!(&result, Error::SubscriptionConflict { cursor: Some(cursor), subscription }
         if cursor == "indexer" && subscription == "first");
     assert!(names_owner, "{result}");
     // Starting from the cursor without advancing it is allowed, as is advancing a different cursor.
-    hub.log().stream(stream(1)).subscribe(at_cursor(), |_| Ok(())).unwrap().detach();
-    hub.log()
-        .stream(stream(1))
+    log.stream(stream(1)).subscribe(at_cursor(), |_| Ok(())).unwrap().detach();
+    log.stream(stream(1))
         .subscribe(SubscribeOptions::new().start(Start::cursor("other")).advance_cursor(true), |_| Ok(()))
         .unwrap()
         .detach();
-    hub.log().stream(stream(2)).subscribe(auto_advance(), |_| Ok(())).unwrap().detach();
+    log.stream(stream(2)).subscribe(auto_advance(), |_| Ok(())).unwrap().detach();
     // Unsubscribing or reaching the end releases the cursor.
     hub.unsubscribe(&id);
     // Cursor updates also consume SeqIds, but far fewer than 100.
-    let id =
-        hub.log().stream(stream(1)).subscribe(auto_advance().end(SeqId(100)), |_| Ok(())).unwrap().detach();
+    let id = log.stream(stream(1)).subscribe(auto_advance().end(SeqId(100)), |_| Ok(())).unwrap().detach();
     assert!(matches!(
-        hub.log().stream(stream(1)).subscribe(auto_advance(), |_| Ok(())),
+        log.stream(stream(1)).subscribe(auto_advance(), |_| Ok(())),
         Err(Error::SubscriptionConflict { .. })
     ));
     log.stream(stream(1)).append(batch(0, 100, 20)).unwrap();
     wait_for_state(&hub, &id, SubscriptionState::Ended);
-    hub.log().stream(stream(1)).subscribe(auto_advance(), |_| Ok(())).unwrap().detach();
+    log.stream(stream(1)).subscribe(auto_advance(), |_| Ok(())).unwrap().detach();
 }
 
 #[test]
@@ -289,8 +284,7 @@ fn failed_cursor_update_does_not_redeliver() {
         }
         ignore_disconnect(tx.send(records.to_vec()))
     };
-    let id =
-        hub.log().stream(stream(1)).subscribe(at_cursor().advance_cursor(true), consume).unwrap().detach();
+    let id = log.stream(stream(1)).subscribe(at_cursor().advance_cursor(true), consume).unwrap().detach();
     let first = log.stream(stream(1)).append(batch(0, 1, 20)).unwrap().first_seq_id.0;
     wait_until("the cursor update fails", || hub.status(&id).unwrap().failures == 1);
     let second = log.stream(stream(1)).append(batch(1, 1, 20)).unwrap().first_seq_id.0;
@@ -322,7 +316,7 @@ fn duplicate_id_creates_no_cursor() {
     let log = seeded_log();
     let hub = log.hub();
     let (_, _rx) = subscribe_channel(&hub, stream(2), SubscribeOptions::new().id("used"));
-    let result = hub.log().stream(stream(1)).subscribe(at_new_cursor().id("used"), noop);
+    let result = log.stream(stream(1)).subscribe(at_new_cursor().id("used"), noop);
     assert!(matches!(result, Err(Error::SubscriptionConflict { .. })), "{result:?}");
     assert_no_cursor(&log);
     assert_eq!(hub.statuses().len(), 1);
@@ -334,10 +328,10 @@ fn invalid_range_creates_no_cursor() {
     log.stream(stream(1)).purge(SeqId(3)).unwrap();
     let hub = log.hub();
     for end in [0, 2, 3] {
-        let result = hub.log().stream(stream(1)).subscribe(at_new_cursor().id("one").end(SeqId(end)), noop);
+        let result = log.stream(stream(1)).subscribe(at_new_cursor().id("one").end(SeqId(end)), noop);
         assert!(matches!(result, Err(Error::OutOfRange { .. })), "{result:?}");
         let options = PullOptions::new().start(Start::cursor("new")).end(SeqId(end));
-        let result = hub.log().stream(stream(1)).pull(options);
+        let result = log.stream(stream(1)).pull(options);
         assert!(matches!(result, Err(Error::OutOfRange { .. })), "{result:?}");
         assert_no_cursor(&log);
         assert!(hub.statuses().is_empty(), "the subscription was not removed");
@@ -353,16 +347,15 @@ fn invalid_options_or_closed_hub_create_no_cursor() {
     let hub = log.hub();
     for options in [at_new_cursor().max_batch_records(0), at_new_cursor().purge(true), at_new_cursor().id("")]
     {
-        hub.log().stream(stream(1)).subscribe(options, noop).unwrap_err();
+        log.stream(stream(1)).subscribe(options, noop).unwrap_err();
     }
-    hub.log()
-        .stream(stream(1))
+    log.stream(stream(1))
         .pull(PullOptions::new().start(Start::cursor("new")).max_batch_bytes(0))
         .unwrap_err();
     hub.close();
-    assert!(matches!(hub.log().stream(stream(1)).subscribe(at_new_cursor(), noop), Err(Error::Closed)));
+    assert!(matches!(log.stream(stream(1)).subscribe(at_new_cursor(), noop), Err(Error::Closed)));
     assert!(matches!(
-        hub.log().stream(stream(1)).pull(PullOptions::new().start(Start::cursor("new"))),
+        log.stream(stream(1)).pull(PullOptions::new().start(Start::cursor("new"))),
         Err(Error::Closed)
     ));
     assert_no_cursor(&log);
@@ -375,7 +368,7 @@ fn failed_cursor_creation_rolls_back_subscription() {
     let token = Arc::new(());
     let captured = Arc::clone(&token);
     let options = SubscribeOptions::new().start(Start::cursor("")).id("one");
-    let result = hub.log().stream(stream(1)).subscribe(options, move |_| {
+    let result = log.stream(stream(1)).subscribe(options, move |_| {
         let _captured = &captured;
         Ok(())
     });

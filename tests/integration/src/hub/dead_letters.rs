@@ -19,7 +19,7 @@ fn hook_receives_only_rejected_records_in_order() {
             assert_eq!(message, "bad");
             Ok(rejected.send((record.seq_id.0, true))?)
         });
-        let id = hub.log().stream(stream(1)).subscribe(options, move |records| {
+        let id = log.stream(stream(1)).subscribe(options, move |records| {
             if seq_ids(records).iter().any(is_bad) {
                 return Err(PermanentError::new("bad").into());
             }
@@ -43,7 +43,7 @@ fn record_is_not_skipped_after_temporary_error_or_failed_hook() {
         let (log, hub) = setup();
         fill(&log, stream(1), 2);
         let options = from_start().max_attempts(2).dead_letter(move |_, _| hook());
-        let id = hub.log().stream(stream(1)).subscribe(options, move |_| callback()).unwrap().detach();
+        let id = log.stream(stream(1)).subscribe(options, move |_| callback()).unwrap().detach();
         wait_for_state(&hub, &id, SubscriptionState::Stopped);
         assert_eq!(hub.status(&id).unwrap().seq_id, SeqId(0));
     }

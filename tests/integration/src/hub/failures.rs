@@ -28,8 +28,7 @@ fn retry_delivers_same_batch_despite_new_records() {
     let (tx, rx) = mpsc::channel();
     let producer = log.clone();
     let mut calls = 0;
-    let id = hub
-        .log()
+    let id = log
         .stream(stream(1))
         .subscribe(fast_retries(), move |records| {
             calls += 1;
@@ -59,8 +58,7 @@ fn subscription_stops_after_max_attempts() {
     let hub = log.hub();
     let calls = Arc::new(AtomicU32::new(0));
     let counter = Arc::clone(&calls);
-    let id = hub
-        .log()
+    let id = log
         .stream(stream(1))
         .subscribe(fast_retries().max_attempts(Some(3)).max_batch_records(2), move |records| {
             counter.fetch_add(1, Ordering::SeqCst);
@@ -83,11 +81,10 @@ fn subscription_stops_after_max_attempts() {
 #[test]
 fn permanent_error_is_not_retried() {
     for delivery in DELIVERY_MODES {
-        let (_log, hub) = setup();
+        let (log, hub) = setup();
         let calls = Arc::new(AtomicU32::new(0));
         let counter = Arc::clone(&calls);
-        let id = hub
-            .log()
+        let id = log
             .stream(stream(1))
             .subscribe(fast_retries().max_attempts(None).delivery(delivery), move |_| {
                 counter.fetch_add(1, Ordering::SeqCst);
@@ -95,12 +92,12 @@ fn permanent_error_is_not_retried() {
             })
             .unwrap()
             .detach();
-        hub.log().stream(stream(1)).append(batch(0, 2, 20)).unwrap();
+        log.stream(stream(1)).append(batch(0, 2, 20)).unwrap();
         wait_for_state(&hub, &id, SubscriptionState::Stopped);
         let status = hub.status(&id).unwrap();
         assert_eq!((status.seq_id.0, status.failures), (0, 1));
         assert_eq!(status.last_error.as_deref(), Some("fatal"));
-        hub.log().stream(stream(1)).append(batch(2, 1, 20)).unwrap();
+        log.stream(stream(1)).append(batch(2, 1, 20)).unwrap();
         assert_eq!(calls.load(Ordering::SeqCst), 1);
     }
 }
@@ -112,8 +109,7 @@ fn success_resets_attempt_count() {
     let hub = log.hub();
     let mut calls = 0;
     let options = fast_retries().max_attempts(Some(2)).max_batch_records(1);
-    let id = hub
-        .log()
+    let id = log
         .stream(stream(1))
         .subscribe(options, move |_| {
             calls += 1;
@@ -130,8 +126,7 @@ fn callback_panic_is_retried() {
     let (log, hub) = setup();
     for delivery in DELIVERY_MODES {
         let mut calls = 0;
-        let id = hub
-            .log()
+        let id = log
             .stream(stream(1))
             .subscribe(fast_retries().delivery(delivery), move |_| {
                 calls += 1;
@@ -139,7 +134,7 @@ fn callback_panic_is_retried() {
             })
             .unwrap()
             .detach();
-        hub.log().stream(stream(1)).append(batch(0, 1, 20)).unwrap();
+        log.stream(stream(1)).append(batch(0, 1, 20)).unwrap();
         let newest = log.committed();
         wait_until("the batch is consumed", || hub.status(&id).unwrap().seq_id == newest);
         let status = hub.status(&id).unwrap();
@@ -165,8 +160,7 @@ fn panic_in_callback_destructor_is_contained() {
     for k in 0..4 {
         let guard = PanicOnDrop;
         let options = fast_retries().max_attempts(Some(1)).id(format!("{k}"));
-        let id = hub
-            .log()
+        let id = log
             .stream(stream(1))
             .subscribe(options, move |_| {
                 let _captured = &guard;
@@ -186,20 +180,19 @@ fn panic_in_callback_destructor_is_contained() {
 
 #[test]
 fn failing_subscriptions_do_not_delay_others() {
-    let (_log, hub) = setup();
+    let (log, hub) = setup();
     let options = || SubscribeOptions::new().max_attempts(None).initial_backoff(Duration::from_secs(3600));
     let options = || options().max_backoff(Duration::from_secs(3600));
     for _ in 0..20 {
-        hub.log().stream(stream(1)).subscribe(options(), |_| Err("injected".into())).unwrap().detach();
-        hub.log()
-            .stream(stream(1))
+        log.stream(stream(1)).subscribe(options(), |_| Err("injected".into())).unwrap().detach();
+        log.stream(stream(1))
             .subscribe(options().delivery(Delivery::Inline), |_| Err("injected".into()))
             .unwrap()
             .detach();
     }
     let (id, rx) = subscribe_channel(&hub, stream(1), SubscribeOptions::new());
     for n in 0..50 {
-        hub.log().stream(stream(1)).append(batch(n, 1, 20)).unwrap();
+        log.stream(stream(1)).append(batch(n, 1, 20)).unwrap();
         assert_eq!(recv_seq_ids(&rx, 1), [n + 1]);
     }
     let retrying = || hub.statuses().iter().filter(|s| s.state == SubscriptionState::Retrying).count();
@@ -209,13 +202,12 @@ fn failing_subscriptions_do_not_delay_others() {
 
 #[test]
 fn inline_failure_is_retried_without_failing_append() {
-    let (_log, hub) = setup();
+    let (log, hub) = setup();
     let healthy = Arc::new(AtomicBool::new(false));
     let is_healthy = Arc::clone(&healthy);
     let (tx, rx) = mpsc::channel();
     let options = fast_retries().max_attempts(None).delivery(Delivery::Inline);
-    let id = hub
-        .log()
+    let id = log
         .stream(stream(1))
         .subscribe(options, move |records| {
             if !is_healthy.load(Ordering::SeqCst) {
@@ -226,9 +218,9 @@ fn inline_failure_is_retried_without_failing_append() {
         })
         .unwrap()
         .detach();
-    hub.log().stream(stream(1)).append(batch(0, 1, 20)).unwrap();
+    log.stream(stream(1)).append(batch(0, 1, 20)).unwrap();
     assert!(hub.status(&id).unwrap().failures >= 1, "the callback must run before append returns");
-    hub.log().stream(stream(1)).append(batch(1, 1, 20)).unwrap();
+    log.stream(stream(1)).append(batch(1, 1, 20)).unwrap();
     healthy.store(true, Ordering::SeqCst);
     let mut seen = Vec::new();
     while seen.len() < 2 {
@@ -237,7 +229,7 @@ fn inline_failure_is_retried_without_failing_append() {
     assert_eq!(seen, [1, 2]);
     // After recovering, delivery is inline again.
     wait_for_state(&hub, &id, SubscriptionState::Tailing);
-    hub.log().stream(stream(1)).append(batch(2, 1, 20)).unwrap();
+    log.stream(stream(1)).append(batch(2, 1, 20)).unwrap();
     assert_eq!(rx.try_recv().unwrap(), [3]);
 }
 

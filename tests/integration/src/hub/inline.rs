@@ -273,11 +273,11 @@ fn cross_stream_appends_from_callbacks_do_not_deadlock() {
 
 #[test]
 fn inline_subscription_stops_at_end() {
-    let (_log, hub) = setup();
+    let (log, hub) = setup();
     let (id, rx) = subscribe_channel(&hub, stream(1), inline().end(SeqId(2)));
-    hub.log().stream(stream(1)).append(batch(0, 3, 20)).unwrap();
+    log.stream(stream(1)).append(batch(0, 3, 20)).unwrap();
     assert_eq!(seq_ids(&rx.recv().unwrap()), [1, 2]);
     wait_for_state(&hub, &id, SubscriptionState::Ended);
-    hub.log().stream(stream(1)).append(batch(3, 1, 20)).unwrap();
+    log.stream(stream(1)).append(batch(3, 1, 20)).unwrap();
     assert!(rx.recv().is_err());
 }

@@ -53,7 +53,7 @@ fn inline_subscription_cannot_linger() {
 #[test]
 fn wait_accepts_any_committed_seq_id() {
     let (log, hub) = setup();
-    let id = hub.log().stream(stream(1)).subscribe(from_start(), noop).unwrap().detach();
+    let id = log.stream(stream(1)).subscribe(from_start(), noop).unwrap().detach();
     log.stream(stream(2)).append(batch(0, 2, 20)).unwrap();
     assert!(hub.wait_for(&id, SeqId(2), Some(Duration::MAX)).unwrap());
     assert!(matches!(hub.wait_for(&id, SeqId(3), None), Err(Error::NotCommitted { .. })));
@@ -88,8 +88,7 @@ fn wait_ends_on_timeout_failure_or_close() {
 fn callback_cannot_wait_for_itself() {
     let (log, hub) = setup();
     let ((tx, rx), inner) = (mpsc::channel(), hub.clone());
-    hub.log()
-        .stream(stream(1))
+    log.stream(stream(1))
         .subscribe(from_start().id("self"), move |_| {
             ignore_disconnect(tx.send(inner.wait_for(&"self".into(), SeqId(1), None)))
         })

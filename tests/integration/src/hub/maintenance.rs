@@ -22,7 +22,7 @@ fn control_records_complete_bounded_ranges() {
     log.stream(stream(1)).append(batch(0, 3, 20)).unwrap();
     let hub = log.hub();
     let subscribe_until =
-        |end| hub.log().stream(stream(2)).subscribe(SubscribeOptions::new().end(SeqId(end)), |_| Ok(()));
+        |end| log.stream(stream(2)).subscribe(SubscribeOptions::new().end(SeqId(end)), |_| Ok(()));
     let ends = [4, 5, 6].map(|end| subscribe_until(end).unwrap().detach());
     let commits: [&dyn Fn() -> stratalog::Result<()>; 3] = [
         &|| log.stream(stream(1)).purge(SeqId(1)).map(|_| ()),
@@ -64,14 +64,13 @@ fn consumers_receive_inherited_records() {
     let threaded = subscribe_channel(&hub, stream(2), from_start());
     let inline = subscribe_channel(&hub, stream(2), from_start().delivery(Delivery::Inline));
     let newest = subscribe_channel(&hub, stream(2), SubscribeOptions::new());
-    let mut pull =
-        hub.log().stream(stream(2)).pull(PullOptions::new().start(Start::After(SeqId(0)))).unwrap();
+    let mut pull = log.stream(stream(2)).pull(PullOptions::new().start(Start::After(SeqId(0)))).unwrap();
     assert!(pull.next_batch(Some(Duration::ZERO)).unwrap().is_empty());
     // The consumers are already positioned past the records that the fork will inherit.
     log.stream(stream(3)).append(batch(0, 4, 20)).unwrap();
     log.stream(stream(1)).append(batch(3, 1, 20)).unwrap();
     log.stream(stream(1)).fork(stream(2), LogOffset(1)).unwrap();
-    let appended = hub.log().stream(stream(2)).append(batch(9, 1, 20)).unwrap().first_seq_id.0;
+    let appended = log.stream(stream(2)).append(batch(9, 1, 20)).unwrap().first_seq_id.0;
     let expected = [1, 2, 3, 8, appended];
     assert_eq!(recv_seq_ids(&threaded.1, 5), expected);
     assert_eq!(recv_seq_ids(&inline.1, 5), expected);
@@ -92,7 +91,7 @@ fn fork_rewinds_subscription_position() {
         SeqId(1) => Ok(()),
         _ => Err("injected".into()),
     };
-    let id = hub.log().stream(stream(2)).subscribe(options, fail_second_record).unwrap().detach();
+    let id = log.stream(stream(2)).subscribe(options, fail_second_record).unwrap().detach();
     assert_eq!(hub.status(&id).unwrap().seq_id, SeqId(3));
     log.stream(stream(1)).fork(stream(2), LogOffset(1)).unwrap();
     wait_until("the second record fails", || hub.status(&id).unwrap().failures == 1);

@@ -11,7 +11,7 @@ use stratalog::{
 use testkit::{batch, stream, wait_until};
 
 use super::{
-    DELIVERY_MODES, from_start, hub_with, memory_log, noop, recv_seq_ids, seq_ids, setup, subscribe_channel,
+    DELIVERY_MODES, from_start, hub_with, memory_log, noop, recv_seq_ids, seq_ids, subscribe_channel,
     wait_for_state, with_timeout,
 };
 
@@ -51,7 +51,7 @@ fn record_exceeding_byte_limit_starts_next_batch() {
             assert_within_limit(&calls, limit);
         }
         let options = PullOptions::new().start(SeqId(0)).end(SeqId(14)).max_batch_bytes(limit);
-        let mut pull = hub.log().stream(stream(1)).pull(options).unwrap();
+        let mut pull = log.stream(stream(1)).pull(options).unwrap();
         let mut calls = Vec::new();
         while !pull.is_finished() {
             calls.push(pull.next_batch(None).unwrap());
@@ -111,17 +111,14 @@ fn batches_are_bounded_by_records_and_by_bytes() {
 
 #[test]
 fn out_of_range_options_are_rejected() {
-    let (_log, hub) = setup();
+    let log = memory_log();
     for options in [
         SubscribeOptions::new().max_batch_records(0),
         SubscribeOptions::new().max_batch_bytes(0),
         SubscribeOptions::new().max_attempts(Some(0)),
         SubscribeOptions::new().initial_backoff(Duration::from_secs(2)).max_backoff(Duration::from_secs(1)),
     ] {
-        assert!(matches!(
-            hub.log().stream(stream(1)).subscribe(options, noop),
-            Err(Error::OutOfRange { .. })
-        ));
+        assert!(matches!(log.stream(stream(1)).subscribe(options, noop), Err(Error::OutOfRange { .. })));
     }
     assert!(hub_with(HubOptions::new().max_threads(0)).is_err());
 }
@@ -150,11 +147,11 @@ fn extreme_options_deliver_all_records() {
     }
     // An unbounded backoff must not block `close`.
     let always_fail = |_: &[Record]| Err("injected".into());
-    let id = hub.log().stream(stream(1)).subscribe(largest, always_fail).unwrap().detach();
+    let id = log.stream(stream(1)).subscribe(largest, always_fail).unwrap().detach();
     wait_for_state(&hub, &id, SubscriptionState::Retrying);
     let largest = PullOptions::new().start(SeqId(0)).max_batch_records(usize::MAX).max_batch_bytes(u64::MAX);
     assert_eq!(
-        hub.log().stream(stream(1)).pull(largest).unwrap().next_batch(Some(Duration::MAX)).unwrap().len(),
+        log.stream(stream(1)).pull(largest).unwrap().next_batch(Some(Duration::MAX)).unwrap().len(),
         3
     );
     hub.close();
@@ -207,23 +204,20 @@ fn batch_and_attempt_limit_boundaries() {
                 let pull =
                     PullOptions::new().start(SeqId(0)).max_batch_records(records).max_batch_bytes(bytes);
                 if records == 0 || bytes == 0 {
-                    let result = hub.log().stream(stream(1)).subscribe(options, |_| Ok(()));
+                    let result = log.stream(stream(1)).subscribe(options, |_| Ok(()));
                     assert!(matches!(result, Err(Error::OutOfRange { .. })), "{result:?}");
-                    assert!(matches!(hub.log().stream(stream(1)).pull(pull), Err(Error::OutOfRange { .. })));
+                    assert!(matches!(log.stream(stream(1)).pull(pull), Err(Error::OutOfRange { .. })));
                     continue;
                 }
                 let (id, rx) = subscribe_channel(&hub, stream(1), options);
                 assert_eq!(recv_seq_ids(&rx, 3), [1, 2, 3]);
                 hub.unsubscribe(&id);
-                assert!(
-                    !hub.log().stream(stream(1)).pull(pull).unwrap().next_batch(None).unwrap().is_empty()
-                );
+                assert!(!log.stream(stream(1)).pull(pull).unwrap().next_batch(None).unwrap().is_empty());
             }
         }
         for attempts in [1, u32::MAX] {
             let options = from_start().delivery(delivery).max_attempts(attempts).id("one");
-            let id =
-                hub.log().stream(stream(1)).subscribe(options, |_| Err("injected".into())).unwrap().detach();
+            let id = log.stream(stream(1)).subscribe(options, |_| Err("injected".into())).unwrap().detach();
             let state = if attempts == 1 { SubscriptionState::Stopped } else { SubscriptionState::Retrying };
             wait_for_state(&hub, &id, state);
             hub.unsubscribe(&id);
@@ -236,17 +230,16 @@ fn range_boundaries() {
     let log = seeded_log();
     let hub = log.hub();
     for seq_id in [SeqId::MAX, SeqId(u64::MAX)] {
-        let result = hub.log().stream(stream(1)).subscribe(SubscribeOptions::new().start(seq_id), |_| Ok(()));
+        let result = log.stream(stream(1)).subscribe(SubscribeOptions::new().start(seq_id), |_| Ok(()));
         assert!(matches!(result, Err(Error::NotCommitted { .. })), "{result:?}");
         let (id, rx) = subscribe_channel(&hub, stream(1), from_start().end(seq_id));
         assert_eq!(recv_seq_ids(&rx, 3), [1, 2, 3]);
         wait_until("the lag is zero", || hub.status(&id).unwrap().lag_records == 0);
-        let mut pull =
-            hub.log().stream(stream(1)).pull(PullOptions::new().start(SeqId(0)).end(seq_id)).unwrap();
+        let mut pull = log.stream(stream(1)).pull(PullOptions::new().start(SeqId(0)).end(seq_id)).unwrap();
         assert_eq!(pull.next_batch(None).unwrap().len(), 3);
         assert!(pull.next_batch(Some(Duration::ZERO)).unwrap().is_empty() && !pull.is_finished());
     }
-    let result = hub.log().stream(stream(1)).subscribe(from_start().end(SeqId(0)), |_| Ok(()));
+    let result = log.stream(stream(1)).subscribe(from_start().end(SeqId(0)), |_| Ok(()));
     assert!(matches!(result, Err(Error::OutOfRange { .. })), "{result:?}");
 }
 

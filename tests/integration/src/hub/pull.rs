@@ -46,8 +46,8 @@ fn returns_backlog_then_new_records() {
 
 #[test]
 fn timeout_returns_empty_batch() {
-    let (log, hub) = setup();
-    let mut pull = hub.log().stream(stream(1)).pull(PullOptions::new()).unwrap();
+    let log = memory_log();
+    let mut pull = log.stream(stream(1)).pull(PullOptions::new()).unwrap();
     let start = Instant::now();
     assert!(pull.next_batch(Some(Duration::from_millis(30))).unwrap().is_empty());
     assert!(start.elapsed() >= Duration::from_millis(30));
@@ -73,8 +73,8 @@ fn finishes_at_end_of_range() {
 
 #[test]
 fn future_is_woken_only_by_own_stream() {
-    let (log, hub) = setup();
-    let mut pull = hub.log().stream(stream(1)).pull(PullOptions::new()).unwrap();
+    let log = memory_log();
+    let mut pull = log.stream(stream(1)).pull(PullOptions::new()).unwrap();
     let count = Arc::new(CountingWaker::default());
     let waker = Waker::from(Arc::clone(&count));
     let mut context = Context::from_waker(&waker);
@@ -92,12 +92,12 @@ fn future_is_woken_only_by_own_stream() {
 
 #[test]
 fn idle_pulls_ignore_other_streams() {
-    let (log, hub) = setup();
+    let log = memory_log();
     let count = Arc::new(CountingWaker::default());
     let waker = Waker::from(Arc::clone(&count));
     let mut context = Context::from_waker(&waker);
     let mut pulls: Vec<_> =
-        (0..1_000).map(|n| hub.log().stream(stream(10 + n)).pull(PullOptions::new()).unwrap()).collect();
+        (0..1_000).map(|n| log.stream(stream(10 + n)).pull(PullOptions::new()).unwrap()).collect();
     let mut waiters: Vec<_> = pulls.iter_mut().map(|pull| Box::pin(pull.next_batch_async())).collect();
     assert!(waiters.iter_mut().all(|next| next.as_mut().poll(&mut context).is_pending()));
     for n in 0..1_000 {
@@ -141,8 +141,8 @@ fn waker_panic_is_contained() {
             std::panic::resume_unwind(Box::new("panic in waker"));
         }
     }
-    let (log, hub) = setup();
-    let mut pull = hub.log().stream(stream(1)).pull(PullOptions::new()).unwrap();
+    let log = memory_log();
+    let mut pull = log.stream(stream(1)).pull(PullOptions::new()).unwrap();
     let waker = Waker::from(Arc::new(PanickingWaker));
     let mut next = Box::pin(pull.next_batch_async());
     assert!(next.as_mut().poll(&mut Context::from_waker(&waker)).is_pending());

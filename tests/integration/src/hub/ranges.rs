@@ -65,10 +65,10 @@ fn uncommitted_start_is_rejected() {
     log.stream(stream(1)).append(batch(0, 3, 20)).unwrap();
     let hub = log.hub();
     let options = SubscribeOptions::new().start(Start::After(SeqId(4)));
-    let error = hub.log().stream(stream(1)).subscribe(options, noop).unwrap_err();
+    let error = log.stream(stream(1)).subscribe(options, noop).unwrap_err();
     assert!(matches!(error, Error::NotCommitted { .. }), "{error}");
     assert!(error.to_string().contains("at most SeqId 3"), "{error}");
-    assert!(hub.log().stream(stream(1)).pull(PullOptions::new().start(Start::After(SeqId(4)))).is_err());
+    assert!(log.stream(stream(1)).pull(PullOptions::new().start(Start::After(SeqId(4)))).is_err());
     assert!(hub.statuses().is_empty());
 }
 
@@ -117,7 +117,7 @@ fn commit_to_other_stream_completes_range() {
         })
         .collect();
     let (idle, _rx) = subscribe_channel(&hub, stream(3), SubscribeOptions::new().end(SeqId(5)));
-    let mut pull = hub.log().stream(stream(1)).pull(PullOptions::new().end(SeqId(3))).unwrap();
+    let mut pull = log.stream(stream(1)).pull(PullOptions::new().end(SeqId(3))).unwrap();
     log.stream(stream(1)).append(batch(0, 1, 20)).unwrap();
     log.stream(stream(2)).append(batch(1, 2, 20)).unwrap();
     for id in &ended {

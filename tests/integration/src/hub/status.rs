@@ -52,11 +52,11 @@ fn tailing_is_not_reported_during_backfill() {
 /// Every batch is full here, which must not be mistaken for a backlog.
 #[test]
 fn zero_lag_is_reported_as_tailing() {
-    let (_log, hub) = setup();
+    let (log, hub) = setup();
     let options = SubscribeOptions::new().max_batch_records(1);
     let (id, _rx) = subscribe_channel(&hub, stream(1), options);
     for n in 0..20_000 {
-        hub.log().stream(stream(1)).append(batch(n, 1, 20)).unwrap();
+        log.stream(stream(1)).append(batch(n, 1, 20)).unwrap();
         let status = hub.status(&id).unwrap();
         assert!(status.lag_records > 0 || status.state == SubscriptionState::Tailing, "{status:?}");
     }
@@ -69,7 +69,7 @@ fn terminated_statuses_are_retained() {
     let hub = log.hub();
     for n in 0..2_000 {
         let options = from_start().end(SeqId(1)).id(format!("{n}")).delivery(Delivery::Inline);
-        hub.log().stream(stream(1)).subscribe(options, |_| Ok(())).unwrap().detach();
+        log.stream(stream(1)).subscribe(options, |_| Ok(())).unwrap().detach();
     }
     wait_until("all ended", || hub.statuses().iter().all(|status| status.state == SubscriptionState::Ended));
     assert_eq!((hub.statuses().len(), hub.evicted_statuses()), (2_000, 0));
@@ -82,7 +82,7 @@ fn oldest_statuses_are_evicted_and_counted() {
         log.stream(stream(1)).append(batch(0, 1, 20)).unwrap();
         for n in 0..5 {
             let options = from_start().end(SeqId(1)).id(format!("{n}")).delivery(Delivery::Inline);
-            hub.log().stream(stream(1)).subscribe(options, |_| Ok(())).unwrap().detach();
+            log.stream(stream(1)).subscribe(options, |_| Ok(())).unwrap().detach();
         }
         let names: Vec<_> = hub.statuses().iter().map(|status| status.id.as_str().to_owned()).collect();
         assert_eq!(names, ["2", "3", "4"][..limit]);
@@ -98,7 +98,7 @@ fn unsubscribed_status_does_not_count_towards_limit() {
     log.stream(stream(1)).append(batch(0, 1, 20)).unwrap();
     for name in ["removed", "kept", "kept too"] {
         let options = from_start().end(SeqId(1)).id(name).delivery(Delivery::Inline);
-        let id = hub.log().stream(stream(1)).subscribe(options, |_| Ok(())).unwrap().detach();
+        let id = log.stream(stream(1)).subscribe(options, |_| Ok(())).unwrap().detach();
         if name == "removed" {
             hub.unsubscribe(&id);
         }
@@ -135,8 +135,7 @@ fn status_reports_position_and_lag() {
     let (entered_tx, entered_rx) = mpsc::channel();
     let (release_tx, release_rx) = mpsc::channel::<()>();
     let options = SubscribeOptions::new().start(Start::After(SeqId(7))).max_batch_records(3).id("status");
-    let id = hub
-        .log()
+    let id = log
         .stream(stream(1))
         .subscribe(options, move |records| {
             entered_tx.send(records.len())?;
@@ -176,8 +175,7 @@ fn lag_is_limited_to_range() {
     for (start, end, lag) in [(0, 12, 6), (3, 11, 4), (4, 14, 4), (0, 2, 0), (8, 20, 6), (12, 100, 4)] {
         let options =
             SubscribeOptions::new().start(SeqId(start)).end(SeqId(end)).initial_backoff(Duration::MAX);
-        let id = hub
-            .log()
+        let id = log
             .stream(stream(1))
             .subscribe(options.max_backoff(Duration::MAX), always_fail)
             .unwrap()
@@ -191,7 +189,7 @@ fn id_is_reserved_until_termination() {
     let (log, hub) = setup();
     let options = || SubscribeOptions::new().id("one");
     let (id, rx) = subscribe_channel(&hub, stream(1), options());
-    let error = hub.log().stream(stream(2)).subscribe(options(), noop).unwrap_err();
+    let error = log.stream(stream(2)).subscribe(options(), noop).unwrap_err();
     assert!(error.to_string().contains("\"one\""), "{error}");
     log.stream(stream(1)).append(batch(0, 1, 20)).unwrap();
     assert_eq!(recv_seq_ids(&rx, 1), [1]);

@@ -49,15 +49,14 @@ fn assert_returns_in_waker(call: fn(Hub, &SubscriptionId)) {
             release_rx.recv()?;
             Ok(())
         };
-        let id = hub
-            .log()
+        let id = log
             .stream(stream(1))
             .subscribe(SubscribeOptions::new().delivery(Delivery::Threaded), consume)
             .unwrap()
             .detach();
         log.stream(stream(1)).append(batch(0, 1, 20)).unwrap();
         entered_rx.recv_timeout(TIMEOUT).unwrap();
-        let mut pull = hub.log().stream(stream(2)).pull(PullOptions::new()).unwrap();
+        let mut pull = log.stream(stream(2)).pull(PullOptions::new()).unwrap();
         let (tx, rx) = mpsc::channel();
         let waker = waker(move || {
             call(hub, &id);

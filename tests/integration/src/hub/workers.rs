@@ -41,14 +41,13 @@ fn blocked_callbacks_do_not_delay_others() {
 
 #[test]
 fn max_threads_limits_concurrency() {
-    let (log, hub) = hub_with(HubOptions::new().max_threads(2)).unwrap();
+    let (log, _) = hub_with(HubOptions::new().max_threads(2)).unwrap();
     let peak = Arc::new(AtomicU64::new(0));
     let active = Arc::new(AtomicU64::new(0));
     let (tx, rx) = mpsc::channel();
     for _ in 0..12 {
         let (peak, active, tx) = (Arc::clone(&peak), Arc::clone(&active), tx.clone());
-        hub.log()
-            .stream(stream(1))
+        log.stream(stream(1))
             .subscribe(SubscribeOptions::new(), move |_| {
                 peak.fetch_max(active.fetch_add(1, Ordering::SeqCst) + 1, Ordering::SeqCst);
                 wait_until("two callbacks overlap", || peak.load(Ordering::SeqCst) >= 2);
