@@ -124,7 +124,8 @@ impl Policy {
         }
     }
 
-    /// Returns the name of the only cursor that limits a purge, or `None` if all do. No cursor's name is empty.
+    /// Returns the name of the only cursor that limits a purge, or `None` if all do. No cursor's name is
+    /// empty.
     fn only_cursor(&self) -> Option<Vec<u8>> {
         self.past_cursors.then(|| self.limits.protected_cursor.unwrap_or_default().into())
     }

@@ -261,7 +261,8 @@ fn open(config: &Config) -> Result<(Ingest, String)> {
     }
 }
 
-/// Returns whether `directory` is what a missing or new volume leaves. Opening the log reports other problems.
+/// Returns whether `directory` is what a missing or new volume leaves. Opening the log reports other
+/// problems.
 fn is_missing_or_empty(directory: &Path) -> bool {
     match std::fs::read_dir(directory) {
         Ok(mut entries) => entries.all(|entry| entry.is_ok_and(|entry| entry.file_name() == "lost+found")),

@@ -338,7 +338,8 @@ impl Collection {
         selected.iter().map(|id| Ok((*id, all.get(id).ok_or_else(|| missing(id))?.clone()))).collect()
     }
 
-    /// Returns whether the collection has no records, cursors or attributes, as is the case after its migration.
+    /// Returns whether the collection has no records, cursors or attributes, as is the case after its
+    /// migration.
     fn is_empty(&self) -> bool {
         self.offsets.is_empty() && self.cursors.is_empty() && self.attributes.is_empty()
     }

@@ -93,7 +93,8 @@ fn should_purge(State { ingest, space, .. }: &State) -> bool {
             .map_or(space.is_database_full.load(Ordering::Relaxed), |log| log.admin().is_volume_low())
 }
 
-/// Shortens the retention period step by step, because query nodes are most likely to need the newest records.
+/// Shortens the retention period step by step, because query nodes are most likely to need the newest
+/// records.
 fn purge_oldest(state: &State) -> Result<()> {
     let (space, period) = (&state.space, state.config.retention.compacted());
     let _guard = space.purging.lock();

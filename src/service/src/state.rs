@@ -37,7 +37,8 @@ pub(crate) struct State {
     epochs: Epochs,
     pub(crate) metrics: Arc<Metrics>,
     /// Unmarked collections for which Chroma has called `ScoutLogs`. They are also reported to the compactor.
-    /// Another program has written their records. Losing an entry only delays compaction until the next query.
+    /// Another program has written their records. Losing an entry only delays compaction until the next
+    /// query.
     pub(crate) scouted: Mutex<HashSet<StreamId>>,
     pub(crate) readiness: Mutex<Readiness>,
     /// Notified when the log can no longer accept writes.

@@ -36,7 +36,8 @@ impl Admin<'_> {
     ///
     /// # Errors
     ///
-    /// Fails if the log is closed, read-only or poisoned, or if the [volume is full](crate::Error::is_volume_full).
+    /// Fails if the log is closed, read-only or poisoned, or if the
+    /// [volume is full](crate::Error::is_volume_full).
     pub fn check_writable(&self) -> Result<()> {
         self.0.check_writable()
     }
@@ -53,7 +54,8 @@ impl Admin<'_> {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Io`](crate::Error::Io) if the directory cannot be listed, and [`Error::Closed`](crate::Error::Closed) if the log is closed.
+    /// Returns [`Error::Io`](crate::Error::Io) if the directory cannot be listed, and
+    /// [`Error::Closed`](crate::Error::Closed) if the log is closed.
     pub fn disk_usage(&self) -> Result<DiskUsage> {
         self.0.disk_usage()
     }
@@ -65,13 +67,15 @@ impl Admin<'_> {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Corrupt`](crate::Error::Corrupt) if a segment header or the scanned data is corrupt, [`Error::Io`](crate::Error::Io) if
-    /// reading fails, and [`Error::Closed`](crate::Error::Closed) if the log is closed.
+    /// Returns [`Error::Corrupt`](crate::Error::Corrupt) if a segment header or the scanned data is corrupt,
+    /// [`Error::Io`](crate::Error::Io) if reading fails, and [`Error::Closed`](crate::Error::Closed) if the
+    /// log is closed.
     pub fn directory_stats(&self) -> Result<DirectoryStats> {
         self.0.directory_stats()
     }
 
-    /// Returns the cursors whose consumers lost records to [`Options::retention_past_cursors`](crate::Options::retention_past_cursors).
+    /// Returns the cursors whose consumers lost records to
+    /// [`Options::retention_past_cursors`](crate::Options::retention_past_cursors).
     ///
     /// A cursor is listed until it is advanced to at least its stream's purge point. This scans all cursors.
     #[must_use]
@@ -112,13 +116,13 @@ impl Admin<'_> {
 
     /// Forgets the producers that have not appended after `upto`, and returns how many were removed.
     ///
-    /// Use this to stay below [`Options::max_producers`](crate::Options::max_producers). Only forget producers that will not retry, because
-    /// their retries would be appended as new batches.
+    /// Use this to stay below [`Options::max_producers`](crate::Options::max_producers). Only forget
+    /// producers that will not retry, because their retries would be appended as new batches.
     ///
     /// # Errors
     ///
-    /// Returns [`Error::NotCommitted`](crate::Error::NotCommitted) if `upto` is not committed. Also fails if the
-    /// [checkpoint](Log::checkpoint) cannot be written, in which case the producers may reappear after a
+    /// Returns [`Error::NotCommitted`](crate::Error::NotCommitted) if `upto` is not committed. Also fails if
+    /// the [checkpoint](Log::checkpoint) cannot be written, in which case the producers may reappear after a
     /// crash.
     pub fn forget_producers(&self, upto: SeqId) -> Result<u64> {
         self.0.forget_producers(upto)
@@ -142,8 +146,9 @@ impl Admin<'_> {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::OutOfRange`](crate::Error::OutOfRange) if the name is empty and [`Error::Limit`](crate::Error::Limit) if it exceeds 255 bytes. Also
-    /// fails if the log is closed, read-only or poisoned.
+    /// Returns [`Error::OutOfRange`](crate::Error::OutOfRange) if the name is empty and
+    /// [`Error::Limit`](crate::Error::Limit) if it exceeds 255 bytes. Also fails if the log is closed,
+    /// read-only or poisoned.
     pub fn name_stream(&self, name: &str) -> Result<StreamId> {
         self.0.name_stream(name)
     }
@@ -155,8 +160,9 @@ impl Admin<'_> {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::OutOfRange`](crate::Error::OutOfRange) if `next` was already assigned or would skip past
-    /// [`LogOffset::MAX_START`](crate::LogOffset::MAX_START), in addition to the errors of [`Stream::append`](crate::Stream::append).
+    /// Returns [`Error::OutOfRange`](crate::Error::OutOfRange) if `next` was already assigned or would skip
+    /// past [`LogOffset::MAX_START`](crate::LogOffset::MAX_START), in addition to the errors of
+    /// [`Stream::append`](crate::Stream::append).
     pub fn continue_at(&self, next: SeqId) -> Result<()> {
         self.0.continue_at(next)
     }
@@ -164,7 +170,8 @@ impl Admin<'_> {
     /// Resets the timestamp of future records to the system clock.
     ///
     /// Timestamps normally never decrease, so a clock that was once far ahead pins all later records to that
-    /// time (see [`LogStats::newest_unix_micros`](crate::stats::LogStats::newest_unix_micros)). This method lets timestamps step back once.
+    /// time (see [`LogStats::newest_unix_micros`](crate::stats::LogStats::newest_unix_micros)). This method
+    /// lets timestamps step back once.
     ///
     /// # Errors
     ///

@@ -273,8 +273,8 @@ pub enum Error {
     /// readers may have seen it.
     #[error("the log stopped accepting writes after a failure ({0}); close and reopen it to recover")]
     Poisoned(Arc<Error>),
-    /// A submitted batch was not written, and its [`PendingAppend`](crate::PendingAppend) has not returned the
-    /// error. See [`Log::sync`](crate::Log::sync).
+    /// A submitted batch was not written, and its [`PendingAppend`](crate::PendingAppend) has not returned
+    /// the error. See [`Log::sync`](crate::Log::sync).
     #[error(
         "{batches} of the submitted batches failed ({cause}); wait for each pending append to receive its \
          error, or close and reopen the log if they were dropped"
@@ -512,7 +512,8 @@ impl Error {
         Error::OutOfRange { name: name.into(), expected: expected.to_string(), found: found.to_string() }
     }
 
-    /// Creates the [`Error::OutOfRange`] for a read from `offset` in a stream whose next log offset is `next`.
+    /// Creates the [`Error::OutOfRange`] for a read from `offset` in a stream whose next log offset is
+    /// `next`.
     #[must_use]
     pub fn read_past_end(stream: StreamId, offset: LogOffset, next: LogOffset) -> Self {
         let expected = format_args!("at most {next}, the next log offset of stream {stream}");

@@ -32,15 +32,15 @@
 //! # Durability
 //!
 //! Batches are atomic: after a crash, [`Log::open`] recovers either all records of a batch or none. By
-//! default [`Stream::append`] returns once the batch is synced to disk, and concurrent appends share one sync.
-//! Use [`Stream::submit`] to keep several batches in flight or to await a commit in async code. To trade
-//! protection against power loss for speed, choose another [`Durability`] in the [`Options`].
+//! default [`Stream::append`] returns once the batch is synced to disk, and concurrent appends share one
+//! sync. Use [`Stream::submit`] to keep several batches in flight or to await a commit in async code. To
+//! trade protection against power loss for speed, choose another [`Durability`] in the [`Options`].
 //!
 //! # Tracking progress and reclaiming space
 //!
-//! A consumer stores its position in a named [cursor](StreamCursor) and resumes from there after a restart. Records can
-//! be purged once every cursor of their stream has passed them. [`Retention`] purges automatically by age or
-//! size.
+//! A consumer stores its position in a named [cursor](StreamCursor) and resumes from there after a restart.
+//! Records can be purged once every cursor of their stream has passed them. [`Retention`] purges
+//! automatically by age or size.
 //!
 //! ```
 //! # let dir = tempfile::tempdir()?;

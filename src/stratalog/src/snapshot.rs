@@ -16,9 +16,9 @@ impl Log {
     /// Writes a consistent, durable copy of the log to the directory `target`, without blocking appends.
     ///
     /// The snapshot contains everything committed before the call, including cursors, purge points and
-    /// producers. It first waits for the batches that are in flight. A read-only log copies every batch that recovery would keep, including a last commit that
-    /// its readers do not see yet. The whole copy is verified before it is published. Corrupt index files are
-    /// omitted.
+    /// producers. It first waits for the batches that are in flight. A read-only log copies every batch that
+    /// recovery would keep, including a last commit that its readers do not see yet. The whole copy is
+    /// verified before it is published. Corrupt index files are omitted.
     ///
     /// On the same file system, the snapshot shares immutable files with the log. An earlier snapshot in
     /// `target` is updated incrementally and replaced atomically, which requires write access to the parent

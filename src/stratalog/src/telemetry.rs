@@ -65,8 +65,8 @@
 //!
 //! # Gauges
 //!
-//! Gauges describe one log. `Admin::record_cursor_metrics` sets the last one, and `Admin::record_metrics` sets
-//! the others. To export several logs, wrap each call in `metrics::with_local_recorder`.
+//! Gauges describe one log. `Admin::record_cursor_metrics` sets the last one, and `Admin::record_metrics`
+//! sets the others. To export several logs, wrap each call in `metrics::with_local_recorder`.
 //!
 //! | Name | Description |
 //! |---|---|

@@ -119,8 +119,8 @@ fn deduplicated_retry_waits_for_standby() {
     let (cluster, schema) = (Cluster::start(), schema());
     let (first, second) = (cluster.connect(&schema), cluster.connect(&schema));
     first.submit_embedding(collection(1), &record("before")).unwrap();
-    // Both handles share this process's epoch. Storing it would make the retry wait for a reason that does not
-    // apply to a retry from another process.
+    // Both handles share this process's epoch. Storing it would make the retry wait for a reason that does
+    // not apply to a retry from another process.
     cluster.primary.sql(&format!(
         "create or replace function {schema}.check_epochs(writers uuid[], numbers bigint[]) returns boolean \
          language sql as 'select true'"

@@ -329,7 +329,8 @@ impl ingest_server::Ingest for IngestService {
                 .max_stream_bytes(request.max_collection_bytes)
                 .max_log_bytes(request.max_log_bytes);
             let id = parse_optional_collection(&request.collection)?;
-            // Retention commits in steps. If a disconnect interrupted it, the retry would report too few records.
+            // Retention commits in steps. If a disconnect interrupted it, the retry would report too few
+            // records.
             let token = Cancellation::default().in_epoch(Cancellation::current().epoch());
             let purged_records = token.scope(|| state.ingest.apply_retention(&retention, id))?;
             info!(collection = id.map(field::display), purged_records, "a client purged by age or size");

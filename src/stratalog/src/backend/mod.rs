@@ -145,7 +145,8 @@ pub trait Backend: Send + Sync {
         Ok(())
     }
 
-    /// Lists up to `limit` collections that have held a record and are not deleted, in order of ID, starting after `after`.
+    /// Lists up to `limit` collections that have held a record and are not deleted, in order of ID, starting
+    /// after `after`.
     fn list_collections(&self, after: Option<StreamId>, limit: usize) -> Result<Vec<CollectionInfo>>;
 
     /// Like [`list_collections`](Self::list_collections), but does not contact the named shards.

@@ -24,8 +24,8 @@ pub struct Admin<'a>(pub(super) &'a Ingest);
 impl Admin<'_> {
     /// Returns whether status and cursor queries are served from memory, so that async code can call them.
     ///
-    /// If so, [`Collection::submit_with`](super::Collection::submit_with) does not block either, provided that it uses
-    /// [`SubmitOptions::fail_if_full()`] and no [`NoneWritten`](super::Condition::NoneWritten).
+    /// If so, [`Collection::submit_with`](super::Collection::submit_with) does not block either, provided
+    /// that it uses [`SubmitOptions::fail_if_full()`] and no [`NoneWritten`](super::Condition::NoneWritten).
     #[must_use]
     pub fn is_nonblocking(&self) -> bool {
         // A read-only log has to read its newest records to count them.
@@ -67,7 +67,8 @@ impl Admin<'_> {
     /// This detects the retries of clients that have no producer ID. It may block to read the records.
     ///
     /// # Errors
-    /// Returns the errors of [`Collection::submit_with`](super::Collection::submit_with) with [`SubmitOptions::fail_if_full()`].
+    /// Returns the errors of [`Collection::submit_with`](super::Collection::submit_with) with
+    /// [`SubmitOptions::fail_if_full()`].
     pub fn submit_unless_repeated(
         &self,
         collection: StreamId,
@@ -190,7 +191,8 @@ impl Admin<'_> {
         self.0.backend()?.reclaim()
     }
 
-    /// Like [`Collection::continue_at`](super::Collection::continue_at) for many collections, at a far lower cost per collection.
+    /// Like [`Collection::continue_at`](super::Collection::continue_at) for many collections, at a far lower
+    /// cost per collection.
     ///
     /// An empty collection that is already past its start keeps its next offset. Collections that hold
     /// records are left unchanged, and their sorted IDs are returned. Each collection changes atomically, so

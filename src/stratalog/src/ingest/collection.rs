@@ -333,7 +333,8 @@ impl Collection {
         self.ingest.backend()?.continue_at(self.id, next)
     }
 
-    /// Deletes the collection's records, cursors, attributes and name. Its SeqIds and log offsets are never reused.
+    /// Deletes the collection's records, cursors, attributes and name. Its SeqIds and log offsets are never
+    /// reused.
     pub fn delete(&self) -> Result<()> {
         self.ingest.delete_log(self.id)
     }

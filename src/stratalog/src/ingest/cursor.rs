@@ -25,7 +25,8 @@ impl CollectionCursor {
         Ok(self.collection.ingest.backend()?.cursor_state(self.collection.id(), &self.name)?.cursor)
     }
 
-    /// Returns the position from which a consumer must resume. A missing cursor is created at the purge point.
+    /// Returns the position from which a consumer must resume. A missing cursor is created at the purge
+    /// point.
     ///
     /// From then on, [`advance`](Self::advance) detects any rollback. [`read`](Self::read), subscriptions and
     /// pull consumers open their cursor themselves.
@@ -48,8 +49,8 @@ impl CollectionCursor {
     /// cursor.
     ///
     /// Returns [`CursorReset`](crate::Error::CursorReset) if the cursor was rolled back or removed since this
-    /// [`Ingest`](super::Ingest) [opened](Self::open) or first advanced it. Its own rollback counts only if it
-    /// has opened the cursor, and its own removal only while a subscription or pull consumer is using the
+    /// [`Ingest`](super::Ingest) [opened](Self::open) or first advanced it. Its own rollback counts only if
+    /// it has opened the cursor, and its own removal only while a subscription or pull consumer is using the
     /// cursor. To continue, end those consumers and open the cursor again.
     pub fn advance(&self, to: impl Into<Position>) -> Result<Cursor> {
         let cursor = self.claim()?.advance(self.resolve(to.into())?)?;

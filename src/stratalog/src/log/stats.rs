@@ -90,7 +90,7 @@ pub struct DiskUsage {
     pub volume: Option<Space>,
 }
 
-/// Implements [`Log::disk_usage`](crate::Log::disk_usage).
+/// Implements [`Admin::disk_usage`](crate::Admin::disk_usage).
 pub(crate) fn disk_usage(storage: &dyn Storage) -> Result<DiskUsage> {
     let files =
         file_ops::list(storage)?.into_iter().filter(|entry| entry.is_file && entry.name != names::LOCK);
@@ -195,8 +195,8 @@ pub struct FileStats {
     pub bytes: u64,
 }
 
-/// Makes one attempt at [`Log::directory_stats`](crate::Log::directory_stats). Returns `None` if a segment
-/// was replaced meanwhile.
+/// Makes one attempt at [`Admin::directory_stats`](crate::Admin::directory_stats). Returns `None` if a
+/// segment was replaced meanwhile.
 pub(crate) fn directory_stats(
     store: &SegmentStore,
     metadata: &Metadata,

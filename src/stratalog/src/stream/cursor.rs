@@ -45,7 +45,8 @@ impl StreamCursor {
         self.stream.log.cursor(self.stream.id, &self.name)
     }
 
-    /// Returns the position from which a consumer must resume. A missing cursor is created at the purge point.
+    /// Returns the position from which a consumer must resume. A missing cursor is created at the purge
+    /// point.
     ///
     /// From then on, [`advance`](Self::advance) detects any rollback. [`read`](Self::read), subscriptions and
     /// pull consumers open their cursor themselves.
@@ -98,8 +99,8 @@ impl StreamCursor {
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped after its first poll, the cursor may still advance, now or shortly afterwards.
-    /// That never undoes a later advance, rollback or removal.
+    /// If the future is dropped after its first poll, the cursor may still advance, now or shortly
+    /// afterwards. That never undoes a later advance, rollback or removal.
     #[cfg(feature = "async")]
     pub async fn advance_async(&self, to: impl Into<Position>) -> Result<Cursor> {
         self.stream.log.check_process()?;

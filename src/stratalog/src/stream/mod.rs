@@ -38,8 +38,9 @@ impl Log {
 /// # Names
 ///
 /// A stream's ID is [derived from its name](StreamId::named). The first append through a handle that has a
-/// name also stores that name for [listings](Log::stream_names), which takes one more commit and SeqId. If the name is empty or longer than 255 bytes, the write fails with
-/// [`Error::OutOfRange`] or [`Error::Limit`].
+/// name also stores that name for [listings](Log::stream_names), which takes one more commit and SeqId. If
+/// the name is empty or longer than 255 bytes, the write fails with [`Error::OutOfRange`] or
+/// [`Error::Limit`].
 ///
 /// # Examples
 ///
@@ -64,7 +65,7 @@ pub struct Stream {
 
 struct Name {
     text: Box<str>,
-    /// The log's purge epoch when the name was last known to be stored. Deleting the stream changes the epoch.
+    /// The log's purge epoch when the name was last known to be stored. Deleting the stream changes it.
     stored_in_epoch: AtomicU64,
 }
 
@@ -145,7 +146,8 @@ impl Stream {
     ///
     /// Call [`PendingAppend::wait`] or `.await` the returned value to get the result. Batches are committed
     /// in the order of submission. This method blocks while the [queue](crate::Options::queue_bytes) is full,
-    /// and once to store the [name](Stream#names) of a new stream. Unless the log uses `Durability::Sync`, it may commit the batch immediately.
+    /// and once to store the [name](Stream#names) of a new stream. Unless the log uses `Durability::Sync`, it
+    /// may commit the batch immediately.
     ///
     /// # Errors
     ///
@@ -268,7 +270,8 @@ impl Stream {
     /// * [`Error::Invalid`] if two options conflict.
     /// * [`Error::NotCommitted`] or [`Error::OutOfRange`] if the start is beyond the end of the stream.
     /// * [`Error::Purged`] if the start is before the stream's purge point.
-    /// * [`Error::SubscriptionConflict`] if an active subscription has the same ID or advances the same cursor.
+    /// * [`Error::SubscriptionConflict`] if an active subscription has the same ID or advances the same
+    ///   cursor.
     /// * [`Error::ReadOnly`] if `advance_cursor` is set and the log is read-only.
     /// * [`Error::CursorNotFound`] if the cursor does not exist and the log is read-only.
     /// * [`Error::Closed`] if the log or its [hub](Hub::close) is closed.
@@ -312,7 +315,8 @@ impl Stream {
     ///
     /// # Errors
     ///
-    /// Fails if the log is closed, or if the options or range are invalid. See [`subscribe`](Self::subscribe).
+    /// Fails if the log is closed, or if the options or range are invalid. See
+    /// [`subscribe`](Self::subscribe).
     pub fn pull(&self, options: impl Into<PullOptions>) -> Result<Pull> {
         self.log.check_process()?;
         Pull::new(Hub::of(&self.log), self.id, &options.into())
@@ -433,7 +437,8 @@ impl Stream {
     ///
     /// * [`Error::StreamExists`] if `target` is this stream, has a cursor or has ever had a record.
     /// * [`Error::OutOfRange`] if `from` is beyond the next log offset.
-    /// * [`Error::Limit`] if the stream has more than 65,536 cursors, or forks would nest more than 1,000 deep.
+    /// * [`Error::Limit`] if the stream has more than 65,536 cursors, or forks would nest more than 1,000
+    ///   deep.
     /// * Any error of [`append`](Self::append).
     ///
     /// # Examples

@@ -20,7 +20,7 @@ pub(super) const MAX_CURSORS_PER_FRAME: usize = 65_536;
 /// The maximum number of ancestors of a fork, each of which needs a control record.
 const MAX_FORK_DEPTH: usize = 1_000;
 
-/// Implements [`Log::fork`](crate::Log::fork).
+/// Implements [`Stream::fork`](crate::Stream::fork).
 pub(crate) fn fork(
     metadata: &Metadata,
     appender: &Appender,

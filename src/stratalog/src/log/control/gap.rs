@@ -51,7 +51,7 @@ pub(crate) struct GapWriter<'a> {
 }
 
 impl GapWriter<'_> {
-    /// Implements [`Log::continue_at`](crate::Log::continue_at).
+    /// Implements [`Admin::continue_at`](crate::Admin::continue_at).
     pub(crate) fn continue_at(&self, next: SeqId) -> Result<()> {
         let state = self.appender.lock_running()?;
         check_jump("SeqId", state.sequencer.next_seq, next.0)?;
@@ -64,7 +64,7 @@ impl GapWriter<'_> {
         })
     }
 
-    /// Implements [`Log::continue_stream_at`](crate::Log::continue_stream_at).
+    /// Implements [`Stream::continue_at`](crate::Stream::continue_at).
     pub(crate) fn continue_stream_at(&self, stream: StreamId, next: LogOffset) -> Result<()> {
         self.appender.check_running()?;
         let metadata = self.metadata;

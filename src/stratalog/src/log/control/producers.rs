@@ -52,7 +52,7 @@ pub(crate) fn import(
     checkpointer.write(false)
 }
 
-/// Implements [`Log::forget_producers_by`](crate::Log::forget_producers_by).
+/// Implements [`Admin::forget_producers_by`](crate::Admin::forget_producers_by).
 pub(crate) fn forget(
     appender: &Appender,
     checkpointer: &Checkpointer,

@@ -24,7 +24,7 @@ pub(crate) struct Purger {
 }
 
 impl Purger {
-    /// Implements [`Log::purge`](crate::Log::purge).
+    /// Implements [`Stream::purge`](crate::Stream::purge).
     pub(crate) fn purge(&self, stream: StreamId, upto: SeqId) -> Result<PurgePoint> {
         self.appender.check_running()?;
         self.source.check_committed(upto)?;
@@ -48,7 +48,7 @@ impl Purger {
         Ok(PurgePoint::from_point(self.metadata.purge_point(stream)))
     }
 
-    /// Implements [`Log::purge_consumed`](crate::Log::purge_consumed).
+    /// Implements [`Stream::purge_consumed`](crate::Stream::purge_consumed).
     pub(crate) fn purge_consumed(&self, stream: StreamId) -> Result<Option<PurgePoint>> {
         self.appender.check_running()?;
         let guard = self.metadata.lock_purges();

@@ -224,7 +224,7 @@ pub struct OverrunCursor {
     pub lost_records: u64,
 }
 
-/// Implements [`Log::overrun_cursors`](crate::Log::overrun_cursors).
+/// Implements [`Admin::overrun_cursors`](crate::Admin::overrun_cursors).
 pub(crate) fn overrun_cursors(state: &ControlState) -> Vec<OverrunCursor> {
     let overrun = |(stream, name, position): (StreamId, &str, Point)| {
         let purged = state.purge_point(&stream).filter(|purged| position.seq < purged.seq)?;

@@ -107,7 +107,7 @@ pub(crate) fn first_seq_id_since(source: &Arc<RecordSource>, unix_micros: i64) -
     Ok(result.map_or(next_seq, SeqId))
 }
 
-/// Implements [`Log::first_log_offset_since`](crate::Log::first_log_offset_since).
+/// Implements [`Stream::first_log_offset_since`](crate::Stream::first_log_offset_since).
 pub(crate) fn first_log_offset_since(
     source: &Arc<RecordSource>,
     stream: StreamId,

@@ -394,7 +394,7 @@ impl Appender {
         self.lock().target.volume_full
     }
 
-    /// Implements [`Log::check_writable`](crate::Log::check_writable).
+    /// Implements [`Admin::check_writable`](crate::Admin::check_writable).
     pub(crate) fn check_writable(&self) -> Result<()> {
         // Once an append has been rejected, space for a small segment does not show that a retry would fit.
         let was_rejected = self.lock_running()?.target.volume_full;
