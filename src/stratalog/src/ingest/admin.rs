@@ -118,8 +118,8 @@ impl Admin<'_> {
     /// Returns the stored size of each collection's unpurged records, in bytes.
     ///
     /// Empty collections and those on unavailable shards are omitted. A directory reads all its indexes, and
-    /// counts the records that a fork shares under its source. PostgreSQL also counts purged records until
-    /// it has deleted their rows.
+    /// counts the records that a fork shares only once: under its source until that purges them. PostgreSQL
+    /// also counts purged records until it has deleted their rows.
     pub fn collection_sizes(&self) -> Result<BTreeMap<StreamId, u64>> {
         self.0.backend()?.collection_sizes()
     }

@@ -333,7 +333,9 @@ pub(crate) fn stream_sizes(
                 continue 'restart;
             }
             for batch in source.skip_unreadable(segment, batches.map(Some))?.unwrap_or_default() {
-                *sizes.entry(batch.stream).or_default() += batch.bytes;
+                // Once the source has purged a batch, it is a fork that keeps it on disk.
+                let holder = metadata.read().streams_containing(&batch.stream, batch.first_live).next();
+                *sizes.entry(holder.unwrap_or(batch.stream)).or_default() += batch.bytes;
             }
         }
         return Ok(sizes);

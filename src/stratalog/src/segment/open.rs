@@ -762,7 +762,7 @@ impl OpenSegment {
                     frame.map_or(0, |frame| tail_bytes(&view, &frame, first_live))
                 };
                 if bytes > 0 {
-                    batches.push(LiveBatch { stream: run.stream, entry: *entry, bytes });
+                    batches.push(LiveBatch { stream: run.stream, entry: *entry, first_live, bytes });
                 }
             }
         }

@@ -107,6 +107,8 @@ impl BatchSizes {
 #[derive(Debug)]
 pub(crate) struct LiveBatch {
     pub(crate) stream: StreamId,
+    /// The log offset of the first record that the stream or one of its forks can read.
+    pub(crate) first_live: u64,
     pub(crate) entry: IndexEntry,
     /// Size on disk, excluding purged records.
     pub(crate) bytes: u64,
