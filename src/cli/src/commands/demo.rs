@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use signal_hook::consts::SIGKILL;
 use stratalog::storage::DiskStorage;
-use stratalog::{Log, SeqId, StreamId, check};
+use stratalog::{Log, SeqId, check};
 
 use super::ingest::encoder::Encoder;
 use super::ingest::input::Lines;
@@ -117,10 +117,14 @@ impl Demo {
              acknowledging it"
         )?;
         out.flush()?;
-        let acked = self.ingest_and_kill()?;
+        let last_acked = self.ingest_and_kill()?;
+        let log = log_directory::open_writable(&self.log)?;
+        let Some(last_record) = log.record(last_acked)? else {
+            return Err(CliError::failed(format!("the acknowledged SeqId {last_acked} was not recovered")));
+        };
+        let acked = last_record.log_offset.0;
         writeln!(out, "kill -9  killed the writer after {} records were acknowledged", count(acked))?;
 
-        let log = log_directory::open_writable(&self.log)?;
         for (index, line) in RecoverySummary(log.recovery()).to_string().lines().enumerate() {
             writeln!(out, "{:<9}{line}", if index == 0 { "recover" } else { "" })?;
         }
@@ -158,8 +162,8 @@ impl Demo {
         writeln!(out, "verify   {}", self.verify()?)
     }
 
-    /// Starts an ingest and kills it partway through. Returns the number of acknowledged records.
-    fn ingest_and_kill(&self) -> Result<u64, CliError> {
+    /// Starts an ingest and kills it partway through. Returns the last acknowledged SeqId.
+    fn ingest_and_kill(&self) -> Result<SeqId, CliError> {
         let total = self.input.len() as u64;
         let mut child = self.start_ingest(false)?;
         // Withhold the last quarter of the input so that the writer cannot finish before it is killed.
@@ -186,7 +190,7 @@ impl Demo {
             status.signal() == Some(SIGKILL),
             format!("the writer exited before it was killed ({status})"),
         )?;
-        self.acknowledged()
+        self.acknowledged().map(SeqId)
     }
 
     /// Returns the highest acknowledged SeqId.
@@ -224,11 +228,7 @@ impl Demo {
         self.consume_and_kill()?;
         let written = self.read_output()?.iter().filter(|byte| **byte == b'\n').count() as u64;
         let log = log_directory::open_writable(&self.log)?;
-        let offset = log
-            .stream(StreamId::named(COLLECTION))
-            .cursor(CURSOR)
-            .get()
-            .map_or(0, |cursor| cursor.log_offset.0);
+        let offset = log.stream(COLLECTION).cursor(CURSOR).get().map_or(0, |cursor| cursor.log_offset.0);
         log.close()?;
         ensure(offset <= written, format!("the cursor is at {offset}, but the file ends at {written}"))?;
         let (written, offset) = (count(written), count(offset));
@@ -269,7 +269,7 @@ impl Demo {
 
     fn reset_consumer(&self) -> Result<(), CliError> {
         let log = log_directory::open_writable(&self.log)?;
-        log.stream(StreamId::named(COLLECTION)).cursor(CURSOR).rollback(SeqId(0))?;
+        log.stream(COLLECTION).cursor(CURSOR).rollback(SeqId(0))?;
         log.close()?;
         fs::remove_file(&self.output_file).map_err(CliError::io("remove", &self.output_file))
     }
@@ -282,9 +282,8 @@ impl Demo {
     }
 
     fn purge(&self, out: &mut Output) -> Result<(), CliError> {
-        let stream = StreamId::named(COLLECTION);
         let (point, freed) =
-            FreedSpace::measure(&self.log, |log| Ok(log.stream(stream).purge_consumed()?))?;
+            FreedSpace::measure(&self.log, |log| Ok(log.stream(COLLECTION).purge_consumed()?))?;
         let purged = point.map_or(0, |point| point.log_offset.0);
         ensure(purged == self.input.len() as u64, format!("only {purged} records were purged"))?;
         ensure(freed.bytes_after < freed.bytes_before, "the purge did not free any space".to_owned())?;
