@@ -127,6 +127,11 @@ impl Model {
 
     /// Completes every ingest and subscription, then compares the results with the model.
     fn check(&mut self) {
+        // A deleted collection is listed again only once it has a new record.
+        let junk_lines = self.lines["d"];
+        while self.lines["d"] == junk_lines {
+            self.grow("d");
+        }
         for file in FILES {
             let command = self.ingest(file);
             self.complete(&command);

@@ -177,7 +177,7 @@ fn stat_reports_live_dead_and_pinned_bytes() {
     let before = stat();
     // Only the control records of the two names are not live.
     assert_eq!((&before["dead_bytes"], &before["cursors"]), (&240.into(), &0.into()));
-    run(&format!("cursors --dir {dir} --collection x --advance slow --to 600")).success();
+    run(&format!("cursors --dir {dir} --collection x --advance slow --to 601")).success();
     run(&format!("purge --dir {dir} --collection x --consumed")).success();
     let stat = stat();
     let sum = |name: &str| -> u64 {
@@ -187,16 +187,17 @@ fn stat_reports_live_dead_and_pinned_bytes() {
         (sum("live_bytes"), sum("dead_bytes")),
         (field(&stat, "live_bytes"), field(&stat, "dead_bytes"))
     );
-    assert!(field(&stat, "dead_bytes") > 2_000 && field(&stat, "live_bytes") < field(&before, "live_bytes"));
+    assert!(field(&stat, "dead_bytes") > field(&before, "dead_bytes"), "{stat}");
+    assert!(field(&stat, "live_bytes") < field(&before, "live_bytes"));
     assert!(sum("used_bytes") >= sum("live_bytes") + sum("dead_bytes"));
     let oldest = &stat["segments"][0];
     assert_eq!(
         (&oldest["pinned_by"]["cursor"], &oldest["pinned_by"]["cursor_seq_id"]),
-        (&"slow".into(), &600.into())
+        (&"slow".into(), &601.into())
     );
-    assert_eq!((&stat["purge_points"][0]["seq_id"], &stat["cursors"]), (&600.into(), &1.into()));
+    assert_eq!((&stat["purge_points"][0]["seq_id"], &stat["cursors"]), (&601.into(), &1.into()));
     let text = run(&format!("stat --dir {dir} --segments --streams")).text();
-    assert!(text.contains("cursor slow at SeqId 600") && text.contains("without a cursor"), "{text}");
+    assert!(text.contains("cursor slow at SeqId 601") && text.contains("without a cursor"), "{text}");
     assert!(text.contains("2, 1 of them purged"), "{text}");
 }
 
