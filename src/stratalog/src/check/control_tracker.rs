@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use crate::StreamId;
 use crate::format::checkpoint::{Checkpoint, Contents, StreamState};
-use crate::format::control::{Control, Point, ProducerEntry};
+use crate::format::control::{Control, Forgotten, Point, ProducerEntry};
 use crate::log::metadata::control_state::ControlState;
 use crate::log::metadata::producers::Producers;
 
@@ -24,7 +24,8 @@ pub(super) struct ControlTracker {
     possibly_stale: BTreeSet<CursorKey>,
     /// Cursors to reset because a control record of their stream is known to be lost.
     stale: BTreeSet<CursorKey>,
-    any_lost: bool,
+    /// The streams that are known to have lost a control record.
+    lost: BTreeSet<StreamId>,
     /// SeqId ranges that hold live records although they are marked as freed.
     live_ranges: Vec<(u64, u64)>,
     /// The purges, forks and freed ranges in the frames scanned so far. Any later checkpoint must include
@@ -112,7 +113,7 @@ impl ControlTracker {
     /// Records the loss of control record `seq`, which applied to `stream`.
     pub(super) fn mark_control_lost(&mut self, seq: u64, stream: &StreamId) {
         if seq >= self.checkpoint_end {
-            self.any_lost = true;
+            self.lost.insert(*stream);
             let cursors =
                 self.control_state.stream_cursors(stream).map(|(name, _)| (*stream, name.to_owned()));
             self.stale.extend(cursors);
@@ -156,6 +157,19 @@ impl ControlTracker {
         self.live_ranges.extend(ranges);
     }
 
+    /// Drops the tombstone of `stream` if it would hide a later `record`, and returns its SeqId.
+    ///
+    /// Such a record belongs to a new stream, so a `Forget` record must have been lost.
+    pub(super) fn infer_forget(&mut self, stream: &StreamId, record: Point) -> Option<u64> {
+        let purged = &mut self.control_state.purged;
+        let upto = purged.get(stream).filter(|_| purged.has_tombstone(stream))?;
+        (upto.seq < record.seq && record.log_offset <= upto.log_offset).then(|| {
+            let generation = purged.forgotten().generation.saturating_add(1);
+            purged.forget(stream, Forgotten { seq: upto.seq, generation });
+            upto.seq
+        })
+    }
+
     /// Keeps a deleted stream deleted when it skips from `before` to `after` as a precaution.
     pub(super) fn skip_offsets(&mut self, stream: &StreamId, before: StreamState, after: StreamState) {
         if self.control_state.purged.is_deleted(stream, before) {
@@ -196,10 +210,12 @@ impl ControlTracker {
             self.control_state.unmark_freed(first, end);
             changes.push(format!("mark SeqIds {first} to {} as live", end - 1));
         }
-        if lost || self.any_lost {
-            changes.push(
-                "a lost control record may have held a cursor or attribute change, purge or fork".to_owned(),
-            );
+        let known = self.lost.iter().map(|stream| format!("a lost control record of stream {stream}"));
+        for record in known.chain(lost.then(|| "any lost control record of any stream".to_owned())) {
+            changes.push(format!(
+                "discard {record}; if it was a deletion or purge, the records become readable again until \
+                 you repeat it; a fork or a cursor or attribute change is undone too"
+            ));
         }
         let mut to_reset = std::mem::take(&mut self.stale);
         if lost {

@@ -363,11 +363,13 @@ impl<'a> Repair<'a> {
             last_micros: self.scan.end.last_micros,
             clean: true,
         };
+        for change in changes {
+            self.record_action(names::checkpoint(generation + 1), change);
+        }
         for generation in [generation + 1, generation + 2] {
             let name = names::checkpoint(generation);
-            let description = "rewrite with the recovered streams, cursors, purges and producers";
-            let parts = std::iter::once(description).chain(changes.iter().map(String::as_str));
-            if !self.record_action(name, parts.collect::<Vec<_>>().join("; ")) {
+            if !self.record_action(name, "rewrite with the recovered streams, cursors, purges and producers")
+            {
                 continue;
             }
             let bytes = checkpoint::encode(&CheckpointHeader { generation, ..header }, &bases, &contents);

@@ -276,6 +276,71 @@ fn repair_without_checkpoints_rebuilds_a_tombstone_from_the_deletion() {
     assert_eq!((listed(&log), append(&log, DELETED, 1)), (vec![KEPT], 6));
 }
 
+/// Returns the file and position of the last occurrence of `id` in a segment.
+fn last_mention(storage: &MemoryStorage, id: StreamId) -> (String, u64) {
+    let segments = read_files(storage).into_iter().filter(|(name, _)| name.ends_with(".segment"));
+    let mentions = segments.filter_map(|(name, bytes)| {
+        Some((name, bytes.windows(16).rposition(|window| window == id.as_bytes())? as u64))
+    });
+    mentions.max().unwrap()
+}
+
+fn corrupt(storage: &MemoryStorage, (name, position): &(String, u64)) {
+    storage.open(name, Access::Write).unwrap().write_at(b"XX", *position).unwrap();
+}
+
+#[test]
+fn repair_warns_that_a_lost_deletion_revives_records() {
+    let storage = MemoryStorage::new();
+    let log = log_with_deletion(&storage);
+    append(&log, KEPT, 1);
+    let crashed = storage.copy().unwrap();
+    corrupt(&crashed, &last_mention(&crashed, DELETED));
+    let plan = check::plan_repair(Arc::new(crashed)).unwrap();
+    let warning =
+        format!("stream {DELETED}; if it was a deletion or purge, the records become readable again");
+    assert!(plan.actions.iter().any(|action| action.description.contains(&warning)), "{plan:?}");
+}
+
+/// Allows only the given number of checkpoints.
+struct LimitCheckpoints(Arc<AtomicU64>);
+
+impl Hooks for LimitCheckpoints {
+    fn before(&self, operation: &str, file: &str) -> io::Result<()> {
+        let is_checkpoint = operation == "create" && file.contains("checkpoint");
+        let is_allowed =
+            || self.0.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |n| n.checked_sub(1)).is_ok();
+        if is_checkpoint && !is_allowed() { Err(io::Error::other("injected")) } else { Ok(()) }
+    }
+}
+
+#[test]
+fn repair_keeps_the_records_of_a_reused_id_if_the_forget_record_is_lost() {
+    let original = MemoryStorage::new();
+    log_with_deletion(&original).close().unwrap();
+    for checkpoints in 0.. {
+        let (storage, allowed) = (original.copy().unwrap(), Arc::new(AtomicU64::new(u64::MAX)));
+        let inner = Arc::new(storage.clone()) as Arc<dyn Storage>;
+        let wrapped = WrappedStorage::new(inner, LimitCheckpoints(Arc::clone(&allowed)));
+        let log = manual_options().open_storage(Arc::new(wrapped)).unwrap();
+        allowed.store(checkpoints, Ordering::SeqCst);
+        log.compact(&CompactOptions::new().drop_tombstones(true)).unwrap_err();
+        if log.stream(DELETED).purge_point().is_some() {
+            continue;
+        }
+        let forget = last_mention(&storage, DELETED);
+        assert_eq!((append(&log, DELETED, 3), append(&log, KEPT, 1)), (1, 6));
+        let crashed = storage.copy().unwrap();
+        corrupt(&crashed, &forget);
+        assert_eq!(check::repair(Arc::new(crashed.clone())).unwrap().lost_records, 1);
+        assert_clean(&crashed);
+        let log = open(&manual_options(), &crashed);
+        assert_eq!(offsets(log.stream(DELETED).read(..).unwrap()), [1, 2, 3]);
+        assert_eq!(append(&log, DELETED, 1), 4);
+        break;
+    }
+}
+
 #[test]
 fn dropping_is_always_explicit_and_complete() {
     let options = CompactOptions::new().drop_tombstones(true);
