@@ -110,9 +110,9 @@ impl History {
 
     pub(crate) fn add_instance(&self, verified: VerifyHistoryResponse) {
         let State { log_id, instances, tombstone_generation, collections, .. } = &mut *self.state.lock();
-        if verified.tombstone_generation > *tombstone_generation {
-            *tombstone_generation = verified.tombstone_generation;
-            collections.clear();
+        *tombstone_generation = verified.tombstone_generation;
+        for id in verified.dropped.iter().filter_map(|id| id.parse::<StreamId>().ok()) {
+            collections.remove(&id);
         }
         *log_id = verified.log_id;
         instances.retain(|other| !verified.exclusive && *other != verified.instance);
@@ -150,6 +150,10 @@ impl State {
             }
         }
         let entry = self.collections.entry(id).or_default();
+        if seq_id > entry.observation.seq_id && log_offset < entry.observation.log_offset {
+            // The collection's tombstone was dropped, and its ID has started over.
+            entry.observation = Observation::default();
+        }
         entry.observation.seq_id = entry.observation.seq_id.max(seq_id);
         if log_offset > entry.observation.log_offset {
             self.clock += 1;

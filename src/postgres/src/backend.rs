@@ -43,7 +43,7 @@ const MAX_IN_FLIGHT_BATCHES: u32 = 256 << 10;
 const MAX_IN_FLIGHT_BYTES: u32 = 256 << 20;
 
 const COLLECTIONS: &str = "
-    select next_offset, purged_offset, is_fork, id, name from collections
+    select next_offset, purged_offset, is_fork, incarnation, id, name from collections
     where next_offset - 1 > deleted_offset and id >= $1 order by id limit $2";
 const TOMBSTONES: &str =
     "select id, next_offset from collections where deleted_offset > 0 and deleted_offset = next_offset - 1";
@@ -51,7 +51,7 @@ const SIZES: &str = "select id, stored_bytes from collections where has_records"
 const LAST_SEQUENCE: &str = "select number from requests where caller = $1 and collection is not null";
 const DELETE: &str = versioned!("delete_collections($1, $2, $3)");
 const CURSOR_STATE: &str = "
-    select log_offset, coalesce(generation, cursor_generation, tombstone_generation)
+    select log_offset, coalesce(generation, cursor_generation, tombstone_generation), coalesce(incarnation, 0)
     from shard left join collections on id = $1 left join cursors on collection = id and cursors.name = $2";
 const ATTRIBUTES: &str = "select key, value from attributes where collection = $1";
 const FIND_ATTRIBUTES: &str =
@@ -297,8 +297,8 @@ impl Backend for PostgresBackend {
         };
         let query = Query::read(COLLECTIONS, params![Uuid::from_u128(first), to_bigint(limit as u64)]);
         let mut page = self.store.read_all_except(shards, query, |row| {
-            let name = get::<Option<&[u8]>>(row, 4)?.map(|name| String::from_utf8_lossy(name).into_owned());
-            Ok(CollectionInfo::new(get_id(row, 3)?, name, Collection::from_row(row)?.status()))
+            let name = get::<Option<&[u8]>>(row, 5)?.map(|name| String::from_utf8_lossy(name).into_owned());
+            Ok(CollectionInfo::new(get_id(row, 4)?, name, Collection::from_row(row)?.status()))
         })?;
         page.sort_by_key(|info| info.id);
         page.truncate(limit);
@@ -349,6 +349,7 @@ impl Backend for PostgresBackend {
             store.shard(id).read_durable(&query, store.deadline()).await
         })?;
         let row = response.row()?;
+        self.store.cache.check_incarnation(id, get_u64(row, 2)?)?;
         let offset = get::<Option<i64>>(row, 0)?.map(i64::unsigned_abs);
         Ok(CursorState {
             cursor: offset.map(|offset| cursor_at(id, name, offset)),
@@ -468,14 +469,15 @@ impl Backend for PostgresBackend {
 
     fn purge(&self, id: StreamId, upto: Option<SeqId>) -> Result<Option<PurgePoint>> {
         self.store.check_history(id)?;
-        let params = params![uuid(id), upto.map(|upto| to_bigint(upto.0))];
-        let query = Query::write(versioned!("purge_collection($1, $2)"), params);
+        let incarnation = to_bigint(self.store.cached(id).incarnation);
+        let params = params![uuid(id), upto.map(|upto| to_bigint(upto.0)), incarnation];
+        let query = Query::write(versioned!("purge_collection($1, $2, $3)"), params);
         let response = self.store.call(self.store.shard(id), query)?;
         let requested = upto.unwrap_or_default();
         match (response.outcome()?, response.rows.first()) {
             (Outcome::Done(_, 0), _) if upto.is_none() => Ok(None),
             (Outcome::Done(purged, _), _) => {
-                self.store.publish(id, Collection { next: purged + 1, purged, is_fork: false });
+                self.store.publish(id, Collection { next: purged + 1, purged, ..Collection::default() });
                 self.spawn_reclaim(Some(id));
                 Ok(Some(PurgePoint::new(SeqId(purged), LogOffset(purged))))
             }
@@ -487,6 +489,7 @@ impl Backend for PostgresBackend {
                 Err(LogError::BlockedByCursor { stream: id, cursor, current: SeqId(offset), requested }
                     .into())
             }
+            (Outcome::Incarnation(other), _) => Err(self.store.record_reuse(id, other)),
             _ => Err(decode_error("a purge point")),
         }
     }

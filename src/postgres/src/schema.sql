@@ -40,7 +40,9 @@ create table collections (
     -- The total size of the collection's `batches.records`, including purged rows that are not deleted yet.
     stored_bytes bigint not null default 0,
     -- Counts the rollbacks and removals of the collection's cursors. It is the generation of a missing cursor.
-    cursor_generation bigint not null default initial_generation()
+    cursor_generation bigint not null default initial_generation(),
+    -- Tells this row from an earlier one with the same ID, whose tombstone was dropped. It is never 0.
+    incarnation bigint not null default (extract(epoch from clock_timestamp()) * 1000000)::bigint
 ) with (fillfactor = 50);
 create index collections_with_records on collections (id) where has_records;
 
@@ -116,6 +118,7 @@ create table epochs (
 --   7  collection not empty
 --   8  the original batch was written to another collection
 --   9  acknowledged records were lost (next log offset)
+--  10  the collection has another incarnation (that incarnation)
 --  11  too many attributes
 --  20  the cursor has a different generation
 
@@ -282,12 +285,13 @@ end $$;
 -- skipped if it equals the newest records and none predates that time. `row_sizes` and `row_counts` split
 -- `payload` into rows, so that a small read does not have to fetch a large group. `known_next_offset` is the
 -- end of the collection that the client has already seen. A batch is rejected if its producer has reached its
--- entry in `conflicting_sequences`.
+-- entry in `conflicting_sequences`. `known_incarnation` is the one that the client has seen, or 0. The
+-- results end with an extra triple, which holds the current one.
 create function append_batches(
     target uuid, caller_id uuid, request bigint, payload bytea,
     sizes int[], counts int[], producers uuid[], sequences bigint[], required_offsets bigint[],
     repeat_since bigint[], row_sizes int[], row_counts int[], known_next_offset bigint,
-    conflicting_sequences bigint[] default null
+    conflicting_sequences bigint[] default null, known_incarnation bigint default 0
 ) returns bigint[] language plpgsql as $$
 declare
     state collections := lock_collection(target);
@@ -305,6 +309,8 @@ declare
 begin
     if state.next_offset < known_next_offset then
         return array[9, state.next_offset, 0];
+    elsif known_incarnation not in (0, state.incarnation) then
+        return array[10, state.incarnation, 0];
     elsif results is not null then
         return results;
     end if;
@@ -374,7 +380,7 @@ begin
             stored_bytes = stored_bytes + length(payload)
         where id = target;
     end if;
-    return store_results(caller_id, request, results);
+    return store_results(caller_id, request, results || array[10, state.incarnation, 0]);
 end $$;
 
 -- Stores a collection's name. The row is rewritten even if it has one, so that a retry waits for a standby.
@@ -503,15 +509,18 @@ end $$;
 
 -- Moves the purge point to `upto`, or to the slowest cursor if `upto` is null. Returns the purge point and
 -- whether any cursor exists.
-create function purge_collection(target uuid, upto bigint, out result bigint[], out blocking_cursor bytea)
-language plpgsql as $$
+create function purge_collection(
+    target uuid, upto bigint, known_incarnation bigint, out result bigint[], out blocking_cursor bytea
+) language plpgsql as $$
 declare
     state collections := lock_collection(target);
     slowest cursors;
 begin
     select * into slowest from cursors where collection = target order by log_offset, name limit 1;
     upto := coalesce(upto, slowest.log_offset, state.purged_offset);
-    if upto >= state.next_offset then
+    if known_incarnation not in (0, state.incarnation) then
+        result := array[10, state.incarnation, 0];
+    elsif upto >= state.next_offset then
         result := array[3, state.next_offset - 1, 0];
     elsif slowest.log_offset < upto then
         result := array[5, slowest.log_offset, 0];

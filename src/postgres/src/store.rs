@@ -31,12 +31,13 @@ const CURSORS: &str = "
     select collection, name, log_offset, xmin::text, null as value from cursors where collection = $1
     union all select collection, key, 0, '', value from attributes where collection = $1 and $2
     order by name";
-const COLLECTION: &str = "select next_offset, purged_offset, is_fork from collections where id = $1";
+const COLLECTION: &str =
+    "select next_offset, purged_offset, is_fork, incarnation from collections where id = $1";
 
 /// Selects a collection and up to 1,000 of its rows from one snapshot. The rows start with the one that
 /// contains log offset $2, and end before log offset $3 or after $4 bytes.
 const RECORDS: &str = "
-    select next_offset, purged_offset, is_fork, first_offset, record_count, unix_micros, records
+    select next_offset, purged_offset, is_fork, incarnation, first_offset, record_count, unix_micros, records
     from collections left join lateral (
         select * from (
             select *, sum(octet_length(records)) over (order by first_offset) as total_bytes
@@ -68,19 +69,24 @@ pub(crate) struct Collection {
     /// The last purged log offset.
     pub(crate) purged: u64,
     pub(crate) is_fork: bool,
+    /// 0 until the first record, since no position depends on it before that.
+    pub(crate) incarnation: u64,
 }
 
 impl Default for Collection {
     fn default() -> Self {
-        Collection { next: 1, purged: 0, is_fork: false }
+        Collection { next: 1, purged: 0, is_fork: false, incarnation: 0 }
     }
 }
 
 impl Collection {
-    /// Decodes the first three columns of `row`.
+    /// Decodes the first four columns of `row`.
     pub(crate) fn from_row(row: &Row) -> Result<Self> {
         match (get_u64(row, 0)?, get_u64(row, 1)?, row.try_get(2)) {
-            (next, purged, Ok(is_fork)) if next > purged => Ok(Collection { next, purged, is_fork }),
+            (next, purged, Ok(is_fork)) if next > purged => {
+                let incarnation = if next > 1 { get_u64(row, 3)? } else { 0 };
+                Ok(Collection { next, purged, is_fork, incarnation })
+            }
             _ => Err(decode_error("the state of a collection")),
         }
     }
@@ -92,6 +98,7 @@ impl Collection {
         status.purged =
             (self.purged > 0).then(|| PurgePoint::new(SeqId(self.purged), LogOffset(self.purged)));
         status.is_fork = self.is_fork;
+        status.incarnation = self.incarnation;
         status
     }
 }
@@ -213,6 +220,7 @@ impl Store {
             next: status.log_offsets.end.0,
             purged: status.log_offsets.start.previous().0,
             is_fork: status.is_fork,
+            incarnation: status.incarnation,
         })
     }
 
@@ -238,9 +246,19 @@ impl Store {
         error
     }
 
-    /// Fails if the collection has ever lost records, even if other writers have refilled it since.
+    /// Fails a collection for which the database has refused a write because it now has `incarnation`.
+    pub(crate) fn record_reuse(&self, id: StreamId, incarnation: u64) -> Error {
+        // The cache has no error to offer if it evicted the entry during the write.
+        let message = format!("collection {id} has started over; discard its saved positions");
+        let result = self.cache.check_incarnation(id, incarnation);
+        result.err().unwrap_or(Error::Remote { kind: ErrorKind::Repair, message })
+    }
+
+    /// Fails if the collection has ever lost records, even if other writers have refilled it since, or if
+    /// its ID has been reused.
     pub(crate) fn check_history(&self, id: StreamId) -> Result<()> {
-        self.losses.lock().get(&id).cloned().map_or(Ok(()), Err)
+        self.losses.lock().get(&id).cloned().map_or(Ok(()), Err)?;
+        self.cache.check_incarnation(id, 0)
     }
 
     /// Fetches the state of a collection, which includes every acknowledged append.
@@ -259,6 +277,7 @@ impl Store {
             if current.next < before.next {
                 return Err(self.record_loss(id, before.next, current.next));
             }
+            self.cache.check_incarnation(id, current.incarnation)?;
             let is_replicated = current == self.cached(id) && shard.is_recently_confirmed(&response);
             // A barrier commit confirms that these rows are replicated only if no failover happened since.
             if is_replicated || shard.barrier(deadline).await? == response.timeline {
@@ -459,6 +478,6 @@ pub(crate) fn decode_cursor(row: &Row) -> Result<Cursor> {
 
 /// Decodes the first log offset, record count, timestamp and payload from a row of [`RECORDS`].
 fn decode_batch(row: &Row) -> Option<(u64, u64, i64, Bytes)> {
-    let count = u64::try_from(row.try_get::<_, i32>(4).ok()?).ok()?;
-    Some((get_u64(row, 3).ok()?, count, row.try_get(5).ok()?, Bytes::copy_from_slice(row.try_get(6).ok()?)))
+    let count = u64::try_from(row.try_get::<_, i32>(5).ok()?).ok()?;
+    Some((get_u64(row, 4).ok()?, count, row.try_get(6).ok()?, Bytes::copy_from_slice(row.try_get(7).ok()?)))
 }

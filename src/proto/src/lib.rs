@@ -142,6 +142,7 @@ impl v1::Collection {
             next_log_offset: status.log_offsets.end.0,
             purged: status.purged.map(Into::into),
             is_fork: status.is_fork,
+            incarnation: status.incarnation,
             cursors: Vec::new(),
             name: None,
         }
@@ -155,6 +156,7 @@ impl v1::Collection {
         status.log_offsets = LogOffset(self.first_log_offset)..LogOffset(self.next_log_offset);
         status.purged = self.purged.map(Into::into);
         status.is_fork = self.is_fork;
+        status.incarnation = self.incarnation;
         status
     }
 }

@@ -82,15 +82,8 @@ impl Feed for CachedFeed {
     }
 
     fn read(&self, stream: StreamId, after: SeqId, end: Option<SeqId>) -> Result<Box<dyn FeedReader>> {
-        let (next, end) = (ReadFrom::After(after), end.unwrap_or(SeqId::MAX));
-        Ok(Box::new(PagedReader {
-            feed: self.clone(),
-            stream,
-            next,
-            position: after,
-            end,
-            page: VecDeque::new(),
-        }))
+        let end = end.unwrap_or(SeqId::MAX);
+        Ok(Box::new(PagedReader { feed: self.clone(), stream, position: after, end, page: VecDeque::new() }))
     }
 
     fn is_fork(&self, stream: StreamId) -> bool {
@@ -121,7 +114,8 @@ impl Feed for CachedFeed {
     }
 
     fn check_history(&self, stream: StreamId) -> Result<()> {
-        Ok(self.backend.check_history(stream)?)
+        self.backend.check_history(stream)?;
+        Ok(self.cache.check_incarnation(stream, 0)?)
     }
 
     fn observe(&self, observer: Weak<dyn CommitObserver>) {
@@ -148,8 +142,7 @@ fn newest(status: &CollectionStatus) -> Option<(SeqId, LogOffset)> {
 struct PagedReader {
     feed: CachedFeed,
     stream: StreamId,
-    next: ReadFrom,
-    /// All records up to this SeqId have been fetched.
+    /// All records up to this SeqId have been fetched. A log offset could skip records of a reused ID.
     position: SeqId,
     end: SeqId,
     page: VecDeque<Record>,
@@ -158,20 +151,17 @@ struct PagedReader {
 impl PagedReader {
     fn is_caught_up(&self) -> bool {
         self.position >= self.end
-            || self.feed.cache.get(self.stream).is_some_and(|status| match self.next {
-                ReadFrom::Offset(next) => status.log_offsets.end <= next,
-                ReadFrom::After(seq_id) => status.newest_seq_id <= seq_id,
-            })
+            || self.feed.cache.get(self.stream).is_some_and(|status| status.newest_seq_id <= self.position)
     }
 }
 
 impl FeedReader for PagedReader {
     fn next_record(&mut self) -> Result<Option<Record>> {
         if self.page.is_empty() && !self.is_caught_up() {
-            let read = || self.feed.backend.read_page(self.stream, self.next);
+            let read = || self.feed.backend.read_page(self.stream, ReadFrom::After(self.position));
             self.page = self.feed.request(self.stream, read)?.into();
             if let Some(last) = self.page.back() {
-                (self.next, self.position) = (ReadFrom::Offset(last.log_offset.next()), last.seq_id);
+                self.position = last.seq_id;
             }
         }
         Ok(self.page.pop_front_if(|record| record.seq_id <= self.end))

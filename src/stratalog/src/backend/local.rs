@@ -54,6 +54,7 @@ impl LocalBackend {
     ) -> CollectionStatus {
         let start = purged.map_or(LogOffset(1), |point| point.log_offset.next());
         CollectionStatus {
+            incarnation: 0,
             committed,
             newest_seq_id: stats.map_or(SeqId(0), |stats| stats.last_seq_id),
             log_offsets: start..stats.map_or(start, |stats| stats.last_log_offset.next().max(start)),

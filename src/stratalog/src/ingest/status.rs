@@ -20,6 +20,9 @@ pub struct CollectionStatus {
     ///
     /// A log in a directory clears the flag once those records are purged.
     pub is_fork: bool,
+    /// Distinguishes the collection from an earlier one with the same ID and the same SeqIds, whose tombstone
+    /// was dropped. It is 0 if the collection has never had a record, or if the log never reuses SeqIds.
+    pub incarnation: u64,
 }
 
 impl CollectionStatus {
@@ -27,7 +30,14 @@ impl CollectionStatus {
     #[must_use]
     pub fn new(committed: SeqId) -> Self {
         let log_offsets = LogOffset(1)..LogOffset(1);
-        CollectionStatus { committed, newest_seq_id: SeqId(0), log_offsets, purged: None, is_fork: false }
+        CollectionStatus {
+            committed,
+            newest_seq_id: SeqId(0),
+            log_offsets,
+            purged: None,
+            is_fork: false,
+            incarnation: 0,
+        }
     }
 }
 
