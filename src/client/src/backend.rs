@@ -241,6 +241,11 @@ impl Backend for RemoteBackend {
         let records: Vec<_> =
             call!(self.rpc, ReadOnly, read(request))?.records.into_iter().map(decode).collect();
         if let Some(last) = records.last() {
+            if self.cache.get(id).is_some_and(|status| status.incarnation != 0) {
+                // The watch stream may not have reported yet that these records belong to a new collection.
+                self.get_collection(id, false)?;
+                self.cache.check_incarnation(id, 0)?;
+            }
             self.rpc.history.record_read(last);
         }
         Ok(records)
