@@ -34,7 +34,7 @@ fuzz_target!(|data: &[u8]| {
     let bytes = files(&storage).iter().map(|(_, content)| content.len()).sum();
     let (records, _) = read_all(&log, bytes);
     records.iter().for_each(|record| model.assert_contains(record));
-    model.assert_valid_metadata(&log);
+    model.assert_valid_metadata(&log, &repair.lost);
     for n in 1..5 {
         let stream = StreamId::from_u128(n);
         let appended = log.stream(stream).append(["one more"]).unwrap();

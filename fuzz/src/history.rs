@@ -1,6 +1,7 @@
 //! Builds a small log and its model from a sequence of operations, and corrupts its files.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 
 use stratalog::storage::{MemoryStorage, Storage};
 use stratalog::{
@@ -44,8 +45,9 @@ impl Model {
     }
 
     /// Asserts that each cursor is at a former position or at the purge point (where a repair resets it), and
-    /// that no purge point is past a cursor or the requested position.
-    pub fn assert_valid_metadata(&self, log: &Log) {
+    /// that no purge point is past a cursor or the requested position. A tombstone may also cover the
+    /// offsets that a repair skipped because of the `lost` SeqIds.
+    pub fn assert_valid_metadata(&self, log: &Log, lost: &[RangeInclusive<SeqId>]) {
         for cursor in log.cursors() {
             let purged = log.stream(cursor.stream).purge_point().map_or(SeqId(0), |point| point.seq_id);
             let valid = self
@@ -59,8 +61,15 @@ impl Model {
             let stream = StreamId::from_u128(n);
             let purged = log.stream(stream).purge_point().map_or(SeqId(0), |purged| purged.seq_id);
             let requested = self.purged.get(&stream).copied().unwrap_or_default();
+            let is_lost = |seq_id: &SeqId| lost.iter().any(|range| range.contains(seq_id));
+            let mut hidden = self
+                .records
+                .range(..=purged)
+                .filter(|(seq_id, entry)| entry.stream == stream && **seq_id > requested);
+            let is_deleted = log.stream(stream).stats().is_none();
             assert!(
-                purged <= requested,
+                purged <= requested
+                    || is_deleted && is_lost(&purged) && hidden.all(|(seq_id, _)| is_lost(seq_id)),
                 "stream {stream} is purged to {purged}, but only {requested} was requested"
             );
         }

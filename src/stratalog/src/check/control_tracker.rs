@@ -170,9 +170,11 @@ impl ControlTracker {
         })
     }
 
-    /// Keeps a deleted stream deleted when it skips from `before` to `after` as a precaution.
+    /// Keeps a deleted stream deleted when it skips from `before` to `after` as a precaution, unless it
+    /// has a cursor again, which a purge point must not pass.
     pub(super) fn skip_offsets(&mut self, stream: &StreamId, before: StreamState, after: StreamState) {
-        if self.control_state.purged.is_deleted(stream, before) {
+        let has_cursor = self.control_state.slowest_cursor(stream).is_some();
+        if self.control_state.purged.is_deleted(stream, before) && !has_cursor {
             self.control_state.purged.set_tombstone(stream, after.end());
         }
     }
