@@ -140,10 +140,11 @@ impl Fixture {
 
     /// Recovers the log, checks it against the input, and returns its record count.
     fn recover_and_check(&self, min_records: u64) -> Result<u64> {
-        let acknowledged = self.acknowledged()?.max(min_records);
+        let acknowledged = self.acknowledged()?;
+        let may_be_missing = acknowledged == 0 && min_records == 0;
         let files = fs::read_dir(&self.log).map_or(0, |files| files.count());
-        if files == 0 || (acknowledged == 0 && !self.has_segment()) {
-            ensure!(acknowledged == 0, "{acknowledged} records were acknowledged, but the log is missing");
+        if files == 0 || (may_be_missing && !self.has_segment()) {
+            ensure!(may_be_missing, "records were acknowledged, but the log is missing");
             return Ok(0);
         }
         let log = self.log.display().to_string();
@@ -151,7 +152,7 @@ impl Fixture {
         run(&cli, ["verify", "--dir", &log]).context("verify before recovery")?;
         run(&cli, ["recover", "--dir", &log]).context("recover")?;
         run(&cli, ["verify", "--dir", &log]).context("verify after recovery")?;
-        let stdout = run(&cli, ["cat", "--dir", &log])?;
+        let stdout = run(&cli, ["cat", "--dir", &log, "--fields", "seq_id,id"])?;
         let mut count = 0;
         for text in stdout.lines() {
             let id = format!("\"record-{count}\"");
@@ -159,9 +160,11 @@ impl Fixture {
             count += 1;
         }
         ensure!(
-            count >= acknowledged,
-            "lost: {acknowledged} records were acknowledged, but only {count} remain"
+            count >= min_records,
+            "lost: {min_records} records were recovered earlier, but only {count} remain"
         );
+        let has_acknowledged = acknowledged == 0 || stdout.contains(&format!("\"seq_id\":{acknowledged},"));
+        ensure!(has_acknowledged, "lost: SeqId {acknowledged} was acknowledged, but is not in the log");
         ensure!(count % BATCH_SIZE == 0, "incomplete batch: the log has {count} records");
         Ok(count)
     }
