@@ -82,7 +82,7 @@ def status_url(tmp_path: Path) -> Iterator[str]:
         address = server.stdout.readline().split("status page: ")[1].strip()
         with stratalog.connect(f"http://127.0.0.1:{port}") as ingest:
             ingest.collection("notes").append([{"id": str(k)} for k in range(RECORDS)])
-            ingest.collection("notes").cursor("<b>indexer</b>").advance(234)
+            ingest.collection("notes").cursor("<b>indexer</b>").advance(stratalog.LogOffset(234))
             yield address
         server.terminate()
         assert server.wait(20) == 0
@@ -95,7 +95,7 @@ def test_status_page_shows_live_stats(page: Page, status_url: str, width: int) -
     )
     page.call("Page.navigate", url=status_url)
     # The page shows zeros until the first statistics have been collected.
-    newest = "newest SeqId\n1,235"
+    newest = "newest SeqId\n1,236"  # The name and the cursor take one SeqId each.
     text = wait_for(lambda: newest in (body := page.evaluate("document.body.innerText") or "") and body)
     assert "As of" in text
     assert "\nrecords\n1,234" in text
