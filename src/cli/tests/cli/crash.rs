@@ -44,8 +44,9 @@ fn killed_ingest_keeps_acked_records_and_resumes_without_duplicates() {
                 && run(&format!("recover --dir {dir}")).code == Some(0)
             {
                 let actual = strip_timestamps(&run(&format!("cat --dir {dir}")).success());
-                let context = format!("round {round}, attempt {attempt}, {acked} acknowledged");
-                assert!(line_count(&actual) as u64 >= acked, "{context}: {} found", line_count(&actual));
+                let context = format!("round {round}, attempt {attempt}, SeqId {acked} acknowledged");
+                let seq_ids = json_lines(&run(&format!("cat --dir {dir} --fields seq_id")).success());
+                assert!(acked == 0 || seq_ids.iter().any(|line| line["seq_id"] == acked), "{context}: lost");
                 assert_eq!(line_count(&actual) % BATCH, 0, "{context}: partial batch");
                 assert!(reference.starts_with(&actual), "{context}: not a prefix of the input");
                 // `--resume` also works if the process was killed before its first batch.

@@ -37,7 +37,10 @@ fn payload(stream: u128, offset: u64) -> Vec<u8> {
 }
 
 fn last_offset(log: &Log, stream: u128) -> u64 {
-    log.stream(StreamId::from_u128(stream)).stats().map_or(0, |stats| stats.last_log_offset.0)
+    let stream = log.stream(StreamId::from_u128(stream));
+    // A deleted stream has no statistics, and continues after its purge point.
+    let last = stream.stats().map(|stats| stats.last_log_offset);
+    last.or_else(|| Some(stream.purge_point()?.log_offset)).map_or(0, |offset| offset.0)
 }
 
 /// A record of the workload's operations, written one whole line at a time.
