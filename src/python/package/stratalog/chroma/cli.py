@@ -1,0 +1,28 @@
+"""The ``stratalog-chroma`` command."""
+
+from __future__ import annotations
+
+import argparse
+import logging
+import sys
+from collections.abc import Sequence
+
+from chromadb.errors import ChromaError
+
+from ..errors import Error
+
+
+def main(arguments: Sequence[str] | None = None) -> int:
+    """Run a subcommand and return the exit status: 0 on success, 1 on failure and 2 for a usage error."""
+    parser = argparse.ArgumentParser(
+        prog="stratalog-chroma", description="A write-ahead log in front of a Chroma database."
+    )
+    commands = parser.add_subparsers(required=True, metavar="COMMAND")
+    options = parser.parse_args(arguments)
+    logging.basicConfig(format="%(asctime)s %(levelname)s %(message)s")
+    logging.getLogger("stratalog").setLevel(logging.INFO)
+    try:
+        return options.run(options) or 0
+    except (Error, ChromaError, OSError) as error:
+        print(f"error: {error}", file=sys.stderr)
+        return 1
