@@ -235,7 +235,7 @@ pub use hub::{
 pub use ids::{LogId, LogOffset, ParseIdError, ProducerId, SeqId, StreamId};
 pub use log::{
     AppendOptions, Appended, Backlog, CommitObserver, Cursor, Log, PendingAppend, PurgePoint, Reader, Record,
-    RecordRef, WithForks, stats,
+    RecordRef, ReverseReader, WithForks, stats,
 };
 pub use options::{CompactOptions, Durability, HubOptions, Maintenance, Options, ReadMode, Retention};
 pub use position::{Position, ReadRange, StreamName};

@@ -55,6 +55,7 @@ use crate::log::metadata::producers::ProducerState;
 use crate::log::read::{backlog, lookup, start};
 use crate::log::snapshot::SnapshotSource;
 use crate::options::{CompactOptions, Options, Retention};
+use crate::position::ReadRange;
 use crate::storage::{DiskStorage, Storage};
 
 pub use control::gap::CollectionStart;
@@ -64,6 +65,7 @@ pub use observers::CommitObserver;
 pub(crate) use observers::Observers;
 pub use read::backlog::Backlog;
 pub use read::reader::{Reader, WithForks};
+pub use read::reverse::ReverseReader;
 pub use read::{Record, RecordRef};
 pub(crate) use stats::{
     CompactReport, DirectoryStats, LogStats, OverrunCursor, RecoveryReport, SnapshotOrigin, SnapshotReport,
@@ -370,6 +372,10 @@ impl Log {
     ) -> Result<Reader> {
         start::check_seq_ids(&self.engine.source, &range)?;
         Ok(Reader::for_stream_by_seq(Arc::clone(&self.engine.source), stream, &range))
+    }
+
+    pub(crate) fn reverse_reader(&self, stream: StreamId, range: ReadRange) -> Result<ReverseReader> {
+        ReverseReader::new(&self.engine.source, stream, range)
     }
 
     /// Returns the SeqId of the first record appended at or after a time, or the next SeqId if there is none.

@@ -13,7 +13,9 @@ use crate::error::{Error, Result};
 use crate::hub::{ConsumeError, Feed as _, Hub, Pull, PullOptions, SubscribeOptions, Subscription};
 use crate::ids::{LogOffset, StreamId};
 use crate::log::stats::StreamStats;
-use crate::log::{AppendOptions, Appended, Cursor, Log, PendingAppend, PurgePoint, Reader, Record};
+use crate::log::{
+    AppendOptions, Appended, Cursor, Log, PendingAppend, PurgePoint, Reader, Record, ReverseReader,
+};
 use crate::position::{Position, ReadRange, StreamName};
 use crate::sync::atomic::{AtomicU64, Ordering};
 
@@ -214,6 +216,49 @@ impl Stream {
         match range.into() {
             ReadRange::LogOffsets(start, end) => self.log.stream_reader(self.id, (start, end)),
             ReadRange::SeqIds(start, end) => self.log.stream_reader_by_seq_id(self.id, (start, end)),
+        }
+    }
+
+    /// Returns an iterator over the records in a range, from newest to oldest.
+    ///
+    /// It begins with the last record in the range that is committed now. If the range has no start, it ends
+    /// with the oldest record that remains. Otherwise it ends with [`Error::Purged`] if a purge keeps it from
+    /// reaching the start.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`read`](Self::read).
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # let dir = tempfile::tempdir()?;
+    /// # let orders = stratalog::Log::open(dir.path())?.stream("orders");
+    /// orders.append(["created", "paid", "shipped"])?;
+    /// let latest = orders.read_rev(..)?.take(2).collect::<Result<Vec<_>, _>>()?;
+    /// assert_eq!([&latest[0].payload, &latest[1].payload], ["shipped", "paid"]);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn read_rev(&self, range: impl Into<ReadRange>) -> Result<ReverseReader> {
+        self.log.reverse_reader(self.id, range.into())
+    }
+
+    /// Returns the last committed record, or `None` if the stream is empty or fully purged.
+    ///
+    /// The cost does not depend on the length of the stream.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Corrupt`] or [`Error::Gone`] if that record is unreadable, [`Error::Io`] if reading
+    /// fails, and [`Error::Closed`] if the log is closed.
+    pub fn last_record(&self) -> Result<Option<Record>> {
+        loop {
+            let stats = self.stats();
+            match self.read_rev(..)?.next() {
+                // The record may have been purged because a newer one was appended.
+                None if self.stats() != stats => {}
+                last => return last.transpose(),
+            }
         }
     }
 

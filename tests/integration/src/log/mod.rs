@@ -32,6 +32,7 @@ mod races;
 mod recycling;
 mod replay;
 mod retention;
+mod reverse;
 mod snapshot;
 mod snapshot_concurrency;
 mod snapshot_integrity;

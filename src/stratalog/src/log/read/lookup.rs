@@ -221,22 +221,23 @@ pub(crate) fn purge_record(source: &RecordSource, stream: StreamId, upto: Point)
     }
     // Use the exact SeqId of the last purged record. With a later one, a cursor at that record would look
     // overrun.
-    let upto = Point { seq: resolve_seq(source, stream, upto)?, ..upto };
+    let upto = Point { seq: resolve_seq(source, stream, upto)?.unwrap_or(upto.seq), ..upto };
     Ok(Some(Control::Purge { stream, upto }))
 }
 
-/// Searches backwards for the SeqId of the record at `point.log_offset`. Returns `point.seq` if it is
-/// unreadable.
-fn resolve_seq(source: &RecordSource, stream: StreamId, point: Point) -> Result<u64> {
+/// Searches backwards from `point.seq` for the SeqId of the record at `point.log_offset`. Returns `None` if it
+/// is unreadable.
+pub(super) fn resolve_seq(source: &RecordSource, stream: StreamId, point: Point) -> Result<Option<u64>> {
     let purged_seq = source.metadata.purge_point(stream).seq;
     let part = source.metadata.part(stream, point.log_offset);
     let segments = source.store.segments();
-    let candidates = segments.iter().rev().skip_while(|segment| segment.base() > point.seq);
+    let candidates =
+        segments.iter().rev().skip_while(|segment| segment.base() > point.seq.min(part.upto.seq));
     for segment in candidates.take_while(|segment| segment.end_seq() > purged_seq) {
         match segment.seq_at(&part.stream, point.log_offset) {
-            Ok(Some(seq)) => return Ok(seq),
+            Ok(Some(seq)) => return Ok(Some(seq)),
             Ok(None) | Err(Error::Corrupt(_)) => {}
-            Err(error) if error.is_not_found() && segment.is_freed() => {}
+            Err(error) if error.is_not_found() && source.is_freed(segment)? => {}
             // Start over if compaction has merged the segment into another one.
             Err(error) if error.is_not_found() && source.is_replaced(segment)? => {
                 return resolve_seq(source, stream, point);
@@ -244,5 +245,5 @@ fn resolve_seq(source: &RecordSource, stream: StreamId, point: Point) -> Result<
             Err(error) => return Err(error),
         }
     }
-    Ok(point.seq)
+    Ok(None)
 }

@@ -4,6 +4,7 @@ pub(crate) mod backlog;
 mod follower;
 pub(crate) mod lookup;
 pub(crate) mod reader;
+pub(crate) mod reverse;
 pub(crate) mod source;
 pub(crate) mod start;
 

@@ -825,7 +825,8 @@ impl Reader {
         self
     }
 
-    fn skip_to(self, seq: u64) -> Self {
+    /// Skips to a SeqId that is known not to come after the first record.
+    pub(super) fn skip_to(self, seq: u64) -> Self {
         Reader { next_seq: self.next_seq.max(seq), finished: self.finished || seq >= self.end_seq, ..self }
     }
 

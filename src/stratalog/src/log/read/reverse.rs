@@ -1,0 +1,168 @@
+//! Reads a stream backwards.
+//!
+//! Frames have no backward links, so this reads short ranges forwards and reverses each. That way, forks,
+//! compaction and corruption need no handling beyond that of [`Reader`].
+
+use std::fmt;
+use std::ops::{Bound, Range};
+use std::sync::Arc;
+
+use crate::error::{Error, Result};
+use crate::format::checkpoint::StreamState;
+use crate::format::control::Point;
+use crate::ids::{LogOffset, SeqId, StreamId};
+use crate::log::read::lookup::{log_offset_at, resolve_seq};
+use crate::log::read::reader::{Reader, bounds};
+use crate::log::read::source::RecordSource;
+use crate::log::read::{Record, start};
+use crate::position::ReadRange;
+
+const MAX_CHUNK_RECORDS: u64 = 256;
+/// The maximum total size of a chunk's payloads, unless it has only one.
+const MAX_CHUNK_BYTES: usize = 1 << 20;
+
+/// An iterator over a stream's records from newest to oldest, created by
+/// [`Stream::read_rev`](crate::Stream::read_rev).
+///
+/// It reads ahead by at most 256 records or 1 MiB. As with a [`Reader`], iteration continues after an error
+/// for corrupt or lost records, and the next call retries after an [`Error::Io`].
+pub struct ReverseReader {
+    source: Arc<RecordSource>,
+    stream: StreamId,
+    /// The log offsets that have yet to be loaded.
+    offsets: Range<u64>,
+    /// The SeqIds that those records can have.
+    seq_ids: Range<u64>,
+    /// The stream's last SeqId and the generation of dropped tombstones when the reader was created.
+    last_seq: u64,
+    generation: u32,
+    /// Whether the range has a start, which makes it an error to reach purged records.
+    has_start: bool,
+    /// The loaded records, oldest first.
+    chunk: Vec<Result<Record>>,
+    /// The number of records to load next. It starts at 1, since many callers need only the last few.
+    chunk_records: u64,
+    is_finished: bool,
+}
+
+impl ReverseReader {
+    pub(crate) fn new(source: &Arc<RecordSource>, stream: StreamId, range: ReadRange) -> Result<Self> {
+        let has_start = match range {
+            ReadRange::LogOffsets(start, end) => {
+                start::check_offsets(source, stream, &(start, end))?;
+                start != Bound::Unbounded
+            }
+            ReadRange::SeqIds(start, end) => {
+                start::check_seq_ids(source, &(start, end))?;
+                start != Bound::Unbounded
+            }
+        };
+        let generation = source.metadata.forgotten().generation;
+        let last = source.committed_stream(stream).map(|state| state.end()).unwrap_or_default();
+        let ((first, end), (first_seq, end_seq)) = match range {
+            ReadRange::LogOffsets(start, end) => (bounds(&(start, end), |offset| offset.0), (1, u64::MAX)),
+            ReadRange::SeqIds(start, end) => {
+                let (first, end) = bounds(&(start, end), |seq_id| seq_id.0);
+                let purged = source.metadata.purge_point(stream);
+                let offset_at = |seq: u64| {
+                    let before = SeqId(seq.saturating_sub(1).min(last.seq));
+                    log_offset_at(source, stream, before).map(|offset| offset + 1)
+                };
+                // The log offsets of purged SeqIds are unknown, so the last one stands for all of them.
+                let first_offset = if first <= purged.seq { purged.log_offset } else { offset_at(first)? };
+                let end_offset = if first < end { offset_at(end)?.max(purged.log_offset + 1) } else { 0 };
+                ((first_offset.max(1), end_offset), (first, end))
+            }
+        };
+        Ok(ReverseReader {
+            source: Arc::clone(source),
+            stream,
+            offsets: first..end.min(last.log_offset + 1),
+            seq_ids: first_seq..end_seq.min(last.seq + 1),
+            last_seq: last.seq,
+            generation,
+            has_start,
+            chunk: Vec::new(),
+            chunk_records: 1,
+            is_finished: first >= end,
+        })
+    }
+
+    /// Loads the newest remaining records that come after the log offset `purged`.
+    fn load_chunk(&mut self, purged: u64) -> Result<()> {
+        let end = self.offsets.end;
+        let mut first = end.saturating_sub(self.chunk_records).max(self.offsets.start).max(purged + 1);
+        // Without this hint, the reader would search every segment since the start of the stream.
+        let upper = self.seq_ids.end.saturating_sub(1);
+        let hint = resolve_seq(&self.source, self.stream, Point { seq: upper, log_offset: first })?;
+        let range = LogOffset(first)..LogOffset(end);
+        let reader = Reader::for_stream(Arc::clone(&self.source), self.stream, &range);
+        let (mut chunk, mut bytes, mut end_seq) = (Vec::new(), 0, self.seq_ids.end);
+        for result in reader.skip_to(hint.unwrap_or(0)).skip_purged() {
+            match &result {
+                Ok(record) if !self.seq_ids.contains(&record.seq_id.0) => continue,
+                Ok(record) => {
+                    bytes += record.payload.len();
+                    if bytes > MAX_CHUNK_BYTES && record.log_offset.0 > first {
+                        chunk.clear();
+                        (first, bytes) = (record.log_offset.0, record.payload.len());
+                    }
+                    if chunk.is_empty() {
+                        end_seq = record.seq_id.0;
+                    }
+                }
+                Err(Error::Corrupt(_) | Error::Gone { .. } | Error::UnsupportedVersion { .. }) => {}
+                Err(error) => return Err(error.clone()),
+            }
+            chunk.push(result);
+        }
+        if self.is_forgotten() {
+            self.is_finished = true;
+            return Err(Error::Gone { first: SeqId(self.seq_ids.start), next: SeqId(upper + 1) });
+        }
+        let growth = if 2 * bytes <= MAX_CHUNK_BYTES { 2 } else { 1 };
+        self.chunk_records = ((end - first) * growth).min(MAX_CHUNK_RECORDS);
+        (self.chunk, self.offsets.end, self.seq_ids.end) = (chunk, first, end_seq);
+        Ok(())
+    }
+
+    /// Returns whether the stream's tombstone has been dropped, so that its log offsets may be reused.
+    fn is_forgotten(&self) -> bool {
+        let is_new = |state: StreamState| state.first_seq > self.last_seq;
+        self.source.metadata.forgotten().generation != self.generation
+            && self.source.committed_stream(self.stream).is_none_or(is_new)
+    }
+}
+
+impl Iterator for ReverseReader {
+    type Item = Result<Record>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        while !self.is_finished {
+            // This also follows loading a chunk, which omits the records that are purged meanwhile.
+            let purged = self.source.metadata.purge_point(self.stream);
+            match self.chunk.pop() {
+                Some(Ok(record)) if record.log_offset.0 <= purged.log_offset => self.chunk.clear(),
+                Some(result) => return Some(result),
+                None if self.offsets.end > self.offsets.start.max(purged.log_offset + 1) => {
+                    if let Err(error) = self.load_chunk(purged.log_offset) {
+                        return Some(Err(error));
+                    }
+                    continue;
+                }
+                None => {}
+            }
+            self.is_finished = true;
+            if self.has_start && self.offsets.start <= purged.log_offset {
+                return Some(Err(self.source.metadata.purged_error(self.stream, purged)));
+            }
+        }
+        None
+    }
+}
+
+impl fmt::Debug for ReverseReader {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ReverseReader").field("stream", &self.stream).finish_non_exhaustive()
+    }
+}

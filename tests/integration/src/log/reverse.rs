@@ -1,0 +1,158 @@
+//! Tests for reading a stream in reverse.
+
+use std::ops::Bound;
+
+use fastrand::Rng;
+use stratalog::storage::{Access, MemoryStorage, Storage};
+use stratalog::{CompactOptions, Error, Log, LogOffset, ReadMode, ReadRange, Record, Result, SeqId};
+use testkit::clock::ClockedStorage;
+use testkit::{batch, manual_options, open, open_follower, payload, read_file, segment_names, stream};
+
+/// Reduces a result to its SeqId, or to `None` if it reports a purge.
+fn seq_id(result: Result<Record>) -> Option<SeqId> {
+    match result {
+        Err(Error::Purged { .. }) => None,
+        result => Some(result.unwrap().seq_id),
+    }
+}
+
+fn random_bound<T>(rng: &mut Rng, max: u64, wrap: fn(u64) -> T) -> Bound<T> {
+    match rng.u8(..4) {
+        0 => Bound::Unbounded,
+        1 => Bound::Excluded(wrap(rng.u64(..=max))),
+        _ => Bound::Included(wrap(rng.u64(..=max))),
+    }
+}
+
+fn check_against_forward_reads(log: &Log, rng: &mut Rng, context: &str) {
+    for stream in (0..6).map(|n| log.stream(stream(n))) {
+        let last = stream.read(..).unwrap().last().transpose().unwrap();
+        assert_eq!(stream.last_record().unwrap(), last, "{context}");
+        let (offsets, seq_ids) =
+            (stream.stats().map_or(0, |stats| stats.last_log_offset.0), log.committed().0);
+        for _ in 0..6 {
+            let range = if rng.bool() {
+                let start = random_bound(rng, offsets, LogOffset);
+                ReadRange::LogOffsets(start, random_bound(rng, 2 * offsets, LogOffset))
+            } else {
+                ReadRange::SeqIds(random_bound(rng, seq_ids, SeqId), random_bound(rng, 2 * seq_ids, SeqId))
+            };
+            let mut forward: Vec<_> = stream.read(range).unwrap().map(seq_id).collect();
+            let mut reversed: Vec<_> = stream.read_rev(range).unwrap().map(seq_id).collect();
+            reversed.reverse();
+            // A range without records need not report a purge.
+            if forward.iter().all(Option::is_none) {
+                forward.clear();
+                reversed.retain(Option::is_some);
+            }
+            assert_eq!(reversed, forward, "{context}: {range:?} of {stream:?}");
+        }
+    }
+}
+
+#[test]
+fn matches_forward_reads_across_forks_purges_gaps_and_compaction() {
+    for seed in 0..6 {
+        let (mut rng, storage) = (Rng::with_seed(seed), MemoryStorage::new());
+        let options = manual_options().read_mode([ReadMode::Mapped, ReadMode::Positioned][seed as usize % 2]);
+        let log = open(&options, &storage);
+        log.stream(stream(1)).continue_at(LogOffset(500)).unwrap();
+        let follower = open_follower(&options, &storage);
+        for step in 0..90 {
+            let source = log.stream(stream(rng.u128(..3 + step / 30)));
+            let last = source.stats().map_or(0, |stats| stats.last_log_offset.0);
+            match rng.u8(..16) {
+                _ if step % 30 == 29 => {
+                    drop(source.fork(stream(3 + step / 30), LogOffset(last / 2)).unwrap())
+                }
+                0 => drop(source.purge(LogOffset(rng.u64(..=last))).unwrap()),
+                1 => log.admin().continue_at(SeqId(log.committed().0 + 50)).unwrap(),
+                2 => drop(log.compact(&CompactOptions::new()).unwrap()),
+                3 => {
+                    check_against_forward_reads(&log, &mut rng, &format!("seed {seed}, step {step}"));
+                    follower.refresh().unwrap();
+                }
+                _ => drop(source.append(batch(0, rng.u64(1..40), rng.usize(..600))).unwrap()),
+            }
+        }
+        log.close().unwrap();
+        follower.refresh().unwrap();
+        check_against_forward_reads(&follower, &mut rng, &format!("seed {seed}, follower"));
+    }
+}
+
+#[test]
+fn large_records_are_all_returned() {
+    let log = open(&manual_options(), &MemoryStorage::new());
+    let sizes = [700_000, 10, 1_200_000, 400_000, 700_000, 10, 10, 10, 10, 10, 10, 10];
+    log.stream(stream(1)).append(sizes.map(|size| vec![7; size])).unwrap();
+    let read = log.stream(stream(1)).read_rev(..).unwrap().map(|record| record.unwrap().payload.len());
+    assert!(read.eq(sizes.into_iter().rev()));
+}
+
+#[test]
+fn concurrent_purge_and_compaction_end_the_read_at_the_purge_point() {
+    let storage = MemoryStorage::new();
+    let log = open(&manual_options(), &storage);
+    for n in 0..200 {
+        log.stream(stream(n % 2)).append(batch(0, 1, 2_000)).unwrap();
+    }
+    log.checkpoint().unwrap();
+    log.run_maintenance().unwrap();
+    let follower = open_follower(&manual_options(), &storage);
+    let mut readers = [&log, &follower].map(|log| log.stream(stream(1)).read_rev(LogOffset(1)..).unwrap());
+    readers.iter_mut().for_each(|reader| assert_eq!(reader.nth(9).unwrap().unwrap().log_offset.0, 91));
+    log.stream(stream(0)).delete().unwrap();
+    log.stream(stream(1)).purge(LogOffset(30)).unwrap();
+    log.compact(&CompactOptions::new()).unwrap();
+    for reader in readers {
+        let expected = (31..=90).rev().map(|offset| Some(SeqId(2 * offset))).chain([None]);
+        assert_eq!(reader.map(seq_id).collect::<Vec<_>>(), expected.collect::<Vec<_>>());
+    }
+}
+
+#[test]
+fn does_not_continue_in_a_new_stream_with_the_same_id() {
+    let log = open(&manual_options(), &MemoryStorage::new());
+    let events = log.stream(stream(1));
+    events.append(["old"; 9]).unwrap();
+    let mut reader = events.read_rev(..).unwrap();
+    reader.next().unwrap().unwrap();
+    events.delete().unwrap();
+    log.compact(&CompactOptions::new().drop_tombstones(true)).unwrap();
+    assert_eq!(events.append(["new"; 9]).unwrap().first_log_offset, LogOffset(1));
+    assert!(matches!(reader.next(), Some(Err(Error::Gone { .. }))));
+    assert!(reader.next().is_none());
+}
+
+#[test]
+fn corrupt_record_is_reported_in_its_place() {
+    for corrupt in [1, 12, 20] {
+        let storage = MemoryStorage::new();
+        let log = open(&manual_options(), &storage);
+        (1..=20).for_each(|n| assert!(log.stream(stream(1)).append([payload(n, 100)]).is_ok()));
+        let name = &segment_names(&storage)[0];
+        let position =
+            read_file(&storage, name).windows(100).position(|bytes| bytes == payload(corrupt, 100));
+        storage.open(name, Access::Write).unwrap().write_at(&[0xee; 8], position.unwrap() as u64).unwrap();
+        let read = log.stream(stream(1)).read_rev(..).unwrap().map(|result| Some(result.ok()?.log_offset.0));
+        assert!(read.eq((1..=20).rev().map(|n| (n != corrupt).then_some(n))), "record {corrupt}");
+        assert_eq!(log.stream(stream(1)).last_record().is_err(), corrupt == 20);
+    }
+}
+
+#[test]
+fn last_record_opens_only_its_segment() {
+    let storage = ClockedStorage::at(1);
+    let log = open(&manual_options(), &storage);
+    for n in 0..400 {
+        log.stream(stream(n / 200)).append(batch(0, 1, 4_000)).unwrap();
+    }
+    log.close().unwrap();
+    let log = open(&manual_options(), &storage);
+    for n in 0..2 {
+        storage.take_open_count();
+        assert_eq!(log.stream(stream(n)).last_record().unwrap().unwrap().log_offset, LogOffset(200));
+        assert!(storage.take_open_count() <= 4);
+    }
+}
