@@ -5,25 +5,42 @@ import os
 import socket
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
+from math import inf
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import chromadb
 import chromadb_rust_bindings
 import pytest
 import stratalog.chroma
+from stratalog.chroma.wrapper.applier import Applier
+from stratalog.chroma.wrapper.session import Session
+from stratalog.errors import RetryError
 
 TIMEOUT = 300
 
 # Writes stay in the backlog until a test waits for them.
-wrap = partial(stratalog.chroma.wrap, linger=3600, timeout=TIMEOUT)
+wrap = partial(stratalog.chroma.wrap, linger=3600, max_lag=inf, timeout=TIMEOUT)
 rebuild = partial(stratalog.chroma.rebuild, progress=False)
 
 # A fork server imports chromadb once for all child processes.
 PROCESSES = multiprocessing.get_context("forkserver")
 PROCESSES.set_forkserver_preload(["pytest", "stratalog.chroma", "chromadb.api.rust", "chromadb.api.fastapi"])
+
+
+@contextmanager
+def unapplied(stock: Any, log: Any, **options: Any) -> Iterator[Any]:
+    """Yield a client that leaves all writes in the backlog, like one that crashes during an outage."""
+    with (
+        patch.object(Applier, "_apply"),
+        patch.object(Session, "wait_for", side_effect=RetryError("outage")),
+        patch.object(Session, "drain"),
+        wrap(stock, log, **options) as client,
+    ):
+        yield client
 
 
 def wait_until(condition: Callable[[], Any]) -> Any:

@@ -13,7 +13,7 @@ from stratalog.chroma.wrapper import original, survey
 from stratalog.chroma.wrapper.applier import Applier
 from stratalog.errors import ConflictError, RetryError
 
-from .conftest import kill, persistent, rebuild, wait_until, wrap
+from .conftest import kill, persistent, rebuild, unapplied, wait_until, wrap
 from .workload import contents
 
 CHANGES = {
@@ -108,7 +108,7 @@ def test_rebuild_surveys_again_if_the_backlog_was_applied_meanwhile(stock, fresh
 
 
 def test_interrupted_batch_explains_only_its_own_records(stock, fresh, log, monkeypatch):
-    with wrap(stock, log, history=True, apply=False) as client:
+    with unapplied(stock, log, history=True) as client:
         fill(client, "clean", "changed")
     monkeypatch.setattr(Applier, "_advance", Mock(side_effect=OSError))
     client = wrap(stock, log, linger=0)

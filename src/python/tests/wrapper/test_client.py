@@ -12,13 +12,13 @@ import numpy as np
 import pytest
 import stratalog
 from stratalog.chroma import RejectedError
-from stratalog.chroma.wrapper import applier, database
+from stratalog.chroma.wrapper import database
 from stratalog.chroma.wrapper.session import Session
 from stratalog.chroma.wrapper.streams import Stream
 from stratalog.errors import ClosedError, ConflictError, InvalidArgumentError, RetryError
 
 from ..conftest import service
-from .conftest import TIMEOUT, kill, rebuild, wait_until, wrap
+from .conftest import TIMEOUT, kill, rebuild, unapplied, wait_until, wrap
 from .workload import FULL_SIZE, contents, execute, operations, predict
 
 WRITES = "chroma/default_tenant/default_database/writes"
@@ -128,7 +128,7 @@ def test_databases_are_separate(stock, log):
 def test_backlog_of_other_tenants_is_recovered(stock, ingest):
     stock._admin_client.create_tenant("acme")
     stock._admin_client.create_database("other", "acme")
-    with wrap(stock, ingest, apply=False) as client:
+    with unapplied(stock, ingest) as client:
         client.set_tenant("acme", "other")
         client.create_collection("main").add("a", [1])
     wrap(stock, ingest).close()
@@ -167,18 +167,6 @@ def test_clients_agree_on_dimension_and_deletion(server, ingest):
             other.add("c", [1, 2])
 
 
-def test_applier_resumes_after_another_purged_past_it(server, ingest, monkeypatch):
-    monkeypatch.setattr(applier, "SERVER_PURGE_DELAY", 0)
-    with wrap(server.client, ingest) as idle:
-        with wrap(server.client, ingest) as busy:
-            for id in "abc":
-                busy.get_or_create_collection("main").add(id, [1, 2])
-                busy.flush()
-        assert len(list(ingest.collection(WRITES).read())) == 1
-        idle.get_collection("main").add("d", [1, 2])
-        assert idle.get_collection("main").count() == 4
-
-
 def test_log_is_purged_only_after_index_is_synced(stock, tmp_path, monkeypatch):
     attempts, synced = [], set()
 
@@ -214,7 +202,7 @@ def test_token_that_cannot_purge(stock, log, tmp_path, monkeypatch, caplog):
 
 
 def test_other_database_is_refused(stock, fresh, log):
-    with wrap(stock, log, apply=False) as client:
+    with unapplied(stock, log) as client:
         client.create_collection("main").add("a", [1, 2])
     fresh.create_collection("main")
     with pytest.raises(ConflictError, match="another Chroma database"):
@@ -232,6 +220,17 @@ def test_invalid_arguments(stock, log, tmp_path):
             wrap(*arguments)
     with wrap(stock, log) as client, pytest.raises(InvalidArgumentError, match="unwrapped"):
         wrap(client, tmp_path / "other")
+
+
+@pytest.mark.parametrize("limit", [{}, {"max_batch_records": 4000}])
+def test_call_larger_than_chromas_limit_is_split(limit, stock):
+    ids = list(map(str, range(stock.get_max_batch_size() + 2)))
+    with stratalog.Ingest.ephemeral(**limit) as log, wrap(stock, log) as client:
+        collection = client.create_collection("main")
+        with pytest.raises(chromadb.errors.InvalidArgumentError):
+            collection.add([*ids, ""], np.ones((len(ids) + 1, 1)))
+        collection.add(ids, np.arange(len(ids), dtype="f")[:, None])
+        assert collection.get(include=[])["ids"] == ids
 
 
 def test_exit_drains_backlog_and_plugin_is_not_needed(stock, tmp_path):

@@ -166,7 +166,6 @@ EDGE_CASES = [
     *({column: [value]} for column in ("ids", "documents", "uris") for value in ["", 1, "\ud800"]),
     {"ids": ["a", "a"], "embeddings": [[1, 2], [1, 2]]},
     {"ids": ["a", "b"], "embeddings": [[1, 2], [1]]},
-    {"ids": list(map(str, range(6000))), "embeddings": np.ones((6000, 2))},
 ]
 
 

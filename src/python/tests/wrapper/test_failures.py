@@ -10,10 +10,10 @@ import pytest
 from chromadb.errors import ChromaError, InternalError, NotFoundError, RateLimitError
 from stratalog.chroma import RejectedError
 from stratalog.chroma.wrapper import session, triage, validation
-from stratalog.errors import InvalidArgumentError, RetryError
+from stratalog.errors import RetryError
 from stratalog.ingest import Collection
 
-from .conftest import kill, persistent, rebuild, wait_until, wrap
+from .conftest import kill, persistent, rebuild, unapplied, wait_until, wrap
 from .workload import contents
 
 COMPLEX_FILTER = {"$or": [{"k": number} for number in range(1000)]}
@@ -77,7 +77,7 @@ def test_complex_filter_in_the_backlog(recovery, stock, fresh, ingest, monkeypat
     monkeypatch.setattr(session, "MAX_DEFERRED_CLAUSES", 1000)
     with wrap(stock, ingest, history=True) as client:
         client.create_collection("main").add("a", [1], {"k": 1})
-    with wrap(stock, ingest, apply=False) as client:
+    with unapplied(stock, ingest) as client:
         assert client.get_collection("main").delete(where=COMPLEX_FILTER) == {"deleted": None}
         client.get_collection("main").add("b", [2])
     if recovery == "rebuild":
@@ -93,10 +93,10 @@ def test_filter_that_would_crash_chroma_is_not_deferred(stock, log):
     nested = {"k": 1}
     for operator in ["$and", "$or"] * 150:
         nested = {operator: [nested, {"k": 2}]}
-    with wrap(stock, log, apply=False) as client:
+    with unapplied(stock, log) as client:
         collection = client.create_collection("main")
         for where in (nested, {"$or": [{"k": 1}] * 30_000}):
-            with pytest.raises(InvalidArgumentError, match="100 clauses"):
+            with pytest.raises(RetryError, match="100 clauses"):
                 collection.delete(where=where)
     wrap(stock, log).close()
 
@@ -210,7 +210,7 @@ def test_resync_with_only_a_damaged_collection(tmp_path, log, fresh):
         with wrap(stock, log, history=True) as client:
             collection = client.create_collection("main", configuration={"hnsw": {"sync_threshold": 2}})
             collection.add(list("abc"), np.eye(3))
-        with wrap(stock, log, apply=False) as client:
+        with unapplied(stock, log) as client:
             client.get_collection("main").add("d", [1, 2, 3])
     os.truncate(*tmp_path.glob("chroma/*/index_metadata.pickle"), 10)
     with persistent(tmp_path / "chroma") as stock, pytest.raises(RejectedError):

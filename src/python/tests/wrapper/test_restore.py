@@ -6,7 +6,7 @@ from shutil import copytree
 import pytest
 from stratalog.errors import ConflictError
 
-from .conftest import persistent, rebuild, wrap
+from .conftest import persistent, rebuild, unapplied, wrap
 from .workload import contents
 
 
@@ -43,19 +43,21 @@ def test_older_database_is_refused_until_resync(change, tmp_path, log, fresh):
 
 @pytest.mark.parametrize("history", [False, True])
 def test_older_log_does_not_overwrite_newer_records(history, stock, tmp_path, log):
-    def upsert(log, id, value, **options):
-        with wrap(stock, log, **options) as client:
+    def upsert(log, id, value, open=wrap, **options):
+        with open(stock, log, **options) as client:
             client.get_or_create_collection("main").upsert(id, [value])
 
     upsert(log, "a", 1, history=history)
-    upsert(log, "a", 2, apply=False)
+    upsert(log, "a", 2, unapplied)
     backup = copytree(log, tmp_path / "backup")
     upsert(log, "a", 3)
-    upsert(backup, "b", 4, apply=False)  # Reuses a SeqId that Chroma has passed.
     if history:
         with pytest.raises(ConflictError, match="log is older"):
             wrap(stock, backup)
-    wrap(stock, backup, resync=history).close()
+        upsert(backup, "b", 4, resync=True)
+    else:
+        upsert(backup, "b", 4, unapplied)  # Reuses a SeqId that Chroma has passed.
+        wrap(stock, backup).close()
     assert stock.get_collection("main").peek()["embeddings"].tolist() == [[3], [4]]
     upsert(tmp_path / "new", "c", 5)
     with pytest.raises(ConflictError):

@@ -4,26 +4,26 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from typing import Any
 
 import numpy as np
 from chromadb.errors import ChromaError, NotFoundError
 
 from ..._native import LogRecord, Records
-from ...errors import ClosedError, ConflictError, Error, InvalidArgumentError, PermanentError, RetryError
-from ...ingest import Subscription
+from ...errors import ClosedError, ConflictError, Error, PermanentError, RetryError
 from ...records import OperationRecord
 from .batching import INSERTS, Request, steps
 from .binding import Binding
 from .catalog import Base, Catalog
 from .checkpoint import Checkpoint
-from .database import Database, is_corruption, is_rejection
+from .database import Database, is_rejection
 from .dead_letters import DeadLetters
 from .options import Options
-from .progress import Progress
-from .streams import Streams, split_id
+from .owner import Owner
+from .pace import Pace
+from .progress import OwnedProgress
+from .streams import Streams
 from .triage import Triage
 
 EMBEDDED_PURGE_DELAY = 1.0
@@ -32,20 +32,24 @@ SERVER_PURGE_DELAY = 300.0
 
 
 class Applier:
-    """Applies the ``writes`` stream to Chroma. ``Progress.lock`` admits one client's applier at a time."""
+    """Applies the ``writes`` stream to Chroma."""
 
     def __init__(
         self,
         streams: Streams,
         database: Database,
         catalog: Catalog,
-        progress: Progress,
+        owner: Owner,
+        progress: OwnedProgress,
         binding: Binding,
         dead_letters: DeadLetters,
         options: Options,
     ) -> None:
         self.error: Exception | None = None
         """The reason why the current batch is being retried."""
+        self.closing = threading.Event()
+        self.pace = Pace(options.max_lag)
+        self._owner = owner
         self._streams = streams
         self._database = database
         self._catalog = catalog
@@ -53,8 +57,6 @@ class Applier:
         self._binding = binding
         self._dead_letters = dead_letters
         self._options = options
-        self._restart_lock = threading.Lock()
-        self._checked_at = time.monotonic()
         self._triage = Triage(database, lambda: list(map(binding.id, catalog.existing())))
         self._resync_through = streams.writes.positions().newest if options.resync else 0
         self._suspects: set[str] = set()
@@ -62,36 +64,39 @@ class Applier:
         self._collection_failed = False
         """Whether the latest ``PermanentError`` was due to the collection rather than the write."""
         self._measured: set[str] = set()
-        self._unconfirmed: Request | None = None
-        """The request in flight. It stays set if this client lost the lock before the request finished."""
         self._checkpoint = None
         if database.directory:
             self._checkpoint = Checkpoint(database.directory, streams.writes, progress)
-            with self._locked():
-                self._checkpoint.recover(catalog.history and options.history is not False, options.resync)
-                database.sync()
-                progress.save(checkpoint_id=self._checkpoint.id)
+            self._checkpoint.recover(progress, catalog.history and options.history is not False, options.resync)
+            database.sync()
+            progress.save(checkpoint_id=self._checkpoint.id)
 
     def start(self) -> None:
-        if self._progress.refresh().location != self._database.location:
-            self._progress.set_location(self._database.location)
-        self._subscription = self._subscribe()
+        if self._progress.state.location != self._database.location:
+            self._progress.save(location=self._database.location)
+        writes = self._streams.writes
+        if writes.positions().purged > (position := self._progress.state.position):
+            raise ConflictError(
+                f"the writes after SeqId {position} were purged from {writes.name} before Chroma applied "
+                "them; restore the log from a backup, or use a new log"
+            )
+        self._subscription = writes.collection.subscribe(
+            self._consume,
+            start=position,
+            dead_letter=self._dead_letter,
+            linger=self._options.linger,
+            max_batch_records=self._database.max_batch_size,
+            max_attempts=None,
+            initial_backoff=0.1,
+            max_backoff=2.0,
+        )
 
     def wait_for(self, seq_id: int, timeout: float) -> None:
         """Apply the writes through ``seq_id`` without lingering, and wait up to ``timeout`` seconds."""
-        try:
-            self._subscription.wait_for(seq_id, timeout)
-        except InvalidArgumentError:
-            if not self._restart():
-                raise
-
-    def keep_running(self) -> None:
-        """Check, at most once a second, that the subscription has not stopped."""
-        if time.monotonic() - self._checked_at > 1:
-            self._checked_at = time.monotonic()
-            self._restart()
+        self._subscription.wait_for(seq_id, timeout)
 
     def stop(self) -> None:
+        self.closing.set()
         self._subscription.unsubscribe()
 
     def check_collection(self, key: str) -> None:
@@ -106,23 +111,10 @@ class Applier:
                 self._catalog.set_space(key, space)
                 self._measured.add(key)
 
-    def repair(self) -> None:
-        """Undo the effect of a request that may have reached Chroma after another applier took over."""
-        if self._unconfirmed and not self._progress.wait_unlocked(self._options.timeout):
-            raise RetryError("Chroma has not responded to this client's last request")
-        if self._unconfirmed is None:
-            return
-        with self._locked():
-            if (late := self._unconfirmed) and not self._replay_from(late):
-                message = "ConflictError: a paused applier may have repeated this write after later ones"
-                for record in late.records:
-                    self._dead_letters.add(record, message, in_history=True)
-            self._unconfirmed = None
-
     def copy(self, key: str) -> None:
         """Start a collection's history with a copy of the records that Chroma has."""
         copies = self._streams.copies
-        with self._locked():
+        with self._progress.lock():
             if self._catalog.entries[key].base is not None:
                 return
             after = last = copies.positions().newest
@@ -139,88 +131,15 @@ class Applier:
                     for index, id in enumerate(page["ids"])
                 ]
                 last = copies.append_in_parts(records) if records else last
-                self._progress.save()  # Tells waiting clients that the lock's owner is making progress.
             self.measure(key)
             base = Base(position=self._progress.state.position, after=after, last=last)
             self._catalog.update(key, lambda entry: entry._replace(base=base))
 
-    def _replay_from(self, late: Request) -> bool:
-        """Repeat a request and the later writes to its IDs. Returns whether that restored their state."""
-        writes, first, position = self._streams.writes, late.records[0], self._progress.state.position
-        starts = {record.id: record.seq_id for record in late.records}
-        if position <= first.seq_id:
-            return True
-        if writes.positions().purged >= first.seq_id:
-            return False
-
-        def affected() -> Iterator[LogRecord]:
-            for batch in writes.batches(first.seq_id - 1, position):
-                for record in batch:
-                    is_filter = split_id(record) == (late.key, None)
-                    if is_filter or record.seq_id >= starts.get(record.id, position + 1):
-                        yield record
-
-        # `Step` explains why a filter, or an update followed by an insert, cannot be repeated exactly.
-        exact = True
-        for record in affected():
-            if split_id(record)[1] is None:
-                return False
-            exact &= first.operation != "update" or record.operation not in INSERTS
-        try:
-            for step in steps(affected(), self._database.max_batch_size):
-                for request in step.requests:
-                    self._database.write(self._binding.id(late.key), request.records)
-                    self._progress.check_owner()
-        except Exception as error:
-            if isinstance(error, Error) or not (is_rejection(error) or is_corruption(error)):
-                raise
-            return False
-        return exact
-
-    def _subscribe(self) -> Subscription:
-        writes = self._streams.writes
-        if writes.positions().purged > (position := self._progress.refresh().position):
-            raise ConflictError(
-                f"the writes after SeqId {position} were purged from {writes.name} before Chroma applied "
-                "them; restore the log from a backup, or use a new log"
-            )
-        return writes.collection.subscribe(
-            self._consume,
-            start=position,
-            dead_letter=self._dead_letter,
-            linger=self._options.linger,
-            max_batch_records=self._database.max_batch_size,
-            max_attempts=None,
-            initial_backoff=0.1,
-            max_backoff=2.0,
-        )
-
-    def _restart(self) -> bool:
-        """Resubscribe if another applier purged unread records. Returns whether this one is running."""
-        with self._restart_lock:
-            status = self._subscription.status
-            if status["state"] != "stopped":
-                return not self._progress.closing.is_set()
-            if self._progress.refresh().position <= status["seq_id"]:
-                return False
-            stopped, self._subscription = self._subscription, self._subscribe()
-            stopped.unsubscribe()
-            return True
-
-    @contextmanager
-    def _locked(self, sending: int = 0) -> Iterator[None]:
-        self._binding.check()
-        with self._progress.lock(self._options.timeout, sending):
-            self._binding.check()
-            self._catalog.refresh()
-            yield
-
     def _consume(self, records: Records) -> None:
         try:
-            # The position is stored separately, so returning early during a close acknowledges nothing.
+            # The position is stored separately, so returning early acknowledges nothing.
             with suppress(ClosedError):
-                if not self._progress.closing.is_set():
-                    self.repair()
+                if not (self.closing.is_set() or self._owner.deposed):
                     self._apply(records)
         except PermanentError:
             self.error = None
@@ -232,15 +151,16 @@ class Applier:
         self.error = None
 
     def _apply(self, records: Records) -> None:
-        if self._progress.refresh().position >= records[-1].seq_id:
-            return
-        with self._locked(sending=records[-1].seq_id):
+        self._binding.check()
+        with self._progress.lock(sending=records[-1].seq_id):
             position = self._progress.state.position
             pending = (record for record in records if record.seq_id > position)
             for step in steps(pending, self._database.max_batch_size):
+                started = time.monotonic()
                 for request in step.requests:
                     self._send(request, alone=len(records) == 1)
                 self._database.sync()
+                self.pace.observe(step.requests, time.monotonic() - started)
                 self._advance(step.last, release=step.last.seq_id == records[-1].seq_id)
 
     def _send(self, request: Request, alone: bool) -> None:
@@ -263,7 +183,6 @@ class Applier:
             raise
         except Exception as error:
             if isinstance(error, NotFoundError) and id not in self._database.models():
-                self._catalog.refresh()
                 if entry is not None and self._catalog.entries[key].state != "live":
                     return
                 self._collection_failed = True
@@ -286,18 +205,13 @@ class Applier:
             self.measure(key)
 
     def _write(self, id: str, request: Request) -> None:
-        if self._progress.closing.is_set():
+        if self.closing.is_set():
             raise ClosedError("the client was closed")
-        self._progress.check_owner()
-        self._unconfirmed = request
-        try:
-            self._database.write(id, request.records)
-        finally:
-            self._progress.check_owner()
-            self._unconfirmed = None
+        self._owner.check()
+        self._database.write(id, request.records)
 
     def _dead_letter(self, record: LogRecord, message: str) -> None:
-        with self._locked():
+        with self._progress.lock():
             if record.seq_id > self._progress.state.position:
                 error = message.removeprefix("PermanentError: ")
                 self._dead_letters.add(record, error, in_history=self._collection_failed)
@@ -311,7 +225,7 @@ class Applier:
         else:
             changes["checkpoint_id"] = None  # A server may be running on a formerly embedded database.
         if release:
-            changes["owner"] = None
+            changes["sender"] = None
         if not self._catalog.history and now >= state.purge_time:
             self._streams.writes.purge(state.purge_position)
             delay = SERVER_PURGE_DELAY if self._database.remote else EMBEDDED_PURGE_DELAY

@@ -8,7 +8,7 @@ from ...errors import ConflictError
 from .catalog import Catalog, Rebuild
 from .database import Database
 from .options import Options
-from .progress import Progress
+from .progress import OwnedProgress
 
 ADVICE = (
     "use stratalog.chroma.rebuild to restore the log's contents, or wrap with resync=True to accept the "
@@ -19,16 +19,15 @@ ADVICE = (
 class Binding:
     """Maps catalog keys to Chroma's collection IDs, which differ from them after a rebuild."""
 
-    def __init__(self, database: Database, catalog: Catalog, progress: Progress, options: Options) -> None:
+    def __init__(
+        self, database: Database, catalog: Catalog, progress: OwnedProgress, options: Options
+    ) -> None:
         """If ``database`` is an up-to-date rebuild, this attaches the log to it."""
         self._database = database
         self._catalog = catalog
-        self._progress = progress
-        self._generation = progress.state.generation
         self.verified = options.resync
-        catalog.refresh()
         present = database.models()
-        current = catalog.generations[self._generation]["ids"]
+        current = catalog.generations[progress.state.generation]["ids"]
         if options.resync and any(current.get(id, id) != id for id in present):
             # This is a backup from before a rebuild, so its collections have their first IDs.
             state, ids = progress.state, {id: id for id in present}
@@ -36,21 +35,18 @@ class Binding:
                 Rebuild(position=state.position, offset=state.offset, revision=catalog.revision, ids=ids)
             )
         for index, rebuild in enumerate(catalog.generations):
-            is_current = index > self._generation and rebuild["revision"] == catalog.revision
+            is_current = index > progress.state.generation and rebuild["revision"] == catalog.revision
             if is_current and not present.keys().isdisjoint(rebuild["ids"].values()):
-                with progress.lock(options.timeout):
-                    if progress.state.generation < index:
-                        progress.save(
-                            generation=index,
-                            position=rebuild["position"],
-                            offset=rebuild["offset"],
-                            sent=0,
-                            location=database.location,
-                            purge_position=0,
-                            checkpoint_id=None,
-                        )
-                self._generation = index
-        self._ids = catalog.generations[self._generation]["ids"]
+                progress.save(
+                    generation=index,
+                    position=rebuild["position"],
+                    offset=rebuild["offset"],
+                    sent=0,
+                    location=database.location,
+                    purge_position=0,
+                    checkpoint_id=None,
+                )
+        self._ids = catalog.generations[progress.state.generation]["ids"]
         self._keys = {id: key for key, id in self._ids.items()}
         for id, model in present.items():
             entry = catalog.entries.get(self.key(id))
@@ -72,17 +68,10 @@ class Binding:
 
     def check(self) -> None:
         """Raise if the log belongs to another database, which would miss the writes applied to this one."""
-        if self._progress.state.generation != self._generation:
-            raise ConflictError(
-                "the log now belongs to a rebuilt database; close this client and wrap that one"
-            )
-        if self.verified:
-            return
-        self._catalog.refresh()
-        if not (expected := self._catalog.existing()):
+        if self.verified or not (expected := self._catalog.existing()):
             return
         self.verified = not self._database.models().keys().isdisjoint(map(self.id, expected))
-        self._catalog.refresh()  # Another client may have been deleting the collections.
+        # Another thread may have been deleting the collections.
         missing = [
             entry.name for key, entry in expected.items() if self._catalog.entries[key].state == "live"
         ]

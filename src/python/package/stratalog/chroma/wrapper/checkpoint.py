@@ -12,7 +12,7 @@ from uuid import NAMESPACE_URL, uuid4, uuid5
 
 from ...errors import ConflictError
 from .binding import ADVICE
-from .progress import Progress
+from .progress import OwnedProgress, Progress
 from .streams import Stream
 
 FORMAT = struct.Struct("<16sQq")
@@ -20,7 +20,7 @@ FORMAT = struct.Struct("<16sQq")
 
 
 class Checkpoint:
-    """The checkpoint file, saved after Chroma's files and before ``Progress``. Requires ``Progress.lock``."""
+    """The checkpoint file, saved after Chroma's files and before ``Progress``. Saving needs its lock."""
 
     def __init__(self, directory: Path, writes: Stream, progress: Progress) -> None:
         self._path = directory / f"stratalog-{uuid5(NAMESPACE_URL, writes.name).hex}.checkpoint"
@@ -40,9 +40,9 @@ class Checkpoint:
         id, seq_id, _ = self._read()
         return id.hex() == self.id and seq_id >= position
 
-    def recover(self, history: bool, resync: bool) -> None:
+    def recover(self, progress: OwnedProgress, history: bool, resync: bool) -> None:
         """Skip the writes that Chroma already has. Unless ``resync`` is set, raise if writes were lost."""
-        state = self._progress.state
+        state = progress.state
         if not self.is_current():
             if state.checkpoint_id is not None and not resync:
                 raise ConflictError(
@@ -62,7 +62,7 @@ class Checkpoint:
                 f"the log is older than the database in {self._path.parent}, so its history is incomplete; "
                 f"{ADVICE}"
             )
-        self._progress.save(position=position, offset=offset)
+        progress.save(position=position, offset=offset)
         self.save(position, unix_micros)
 
     def _read(self) -> tuple[bytes, int, int]:

@@ -16,13 +16,15 @@ from chromadb.api import ClientAPI, ServerAPI
 from chromadb.api.client import Client
 from overrides import override
 
-from ...errors import InvalidArgumentError
-from .database import check_client, directory_of, lock_directory
+from ...errors import InvalidArgumentError, LockedError
+from ...ingest import Ingest
+from .database import check_client, directory_of, identify, lock_directory
 from .dead_letters import DeadLetter
 from .options import Options, check_number
+from .owner import Owner, read_owner
 from .server import LoggedServer
 from .session import Session
-from .streams import LogSource, is_directory, open_log
+from .streams import LogSource, is_directory, is_remote, open_log
 
 logger = logging.getLogger("stratalog")
 
@@ -40,14 +42,17 @@ def wrap(
     read_your_writes: bool = True,
     linger: float = 0.5,
     max_backlog: int = 100_000,
+    max_lag: float = 0.3,
     timeout: float = 30.0,
-    apply: bool = True,
-    takeover_after: float | None = 20.0,
+    takeover: bool | str = False,
     resync: bool = False,
 ) -> WrappedClient:
     """Return a Chroma client whose writes return once they are durable in ``log``.
 
     A background thread applies the writes to Chroma in batches, starting with any that a crash left behind.
+
+    A log has one owning process. Within it, clients of the same Chroma and log share their backlog, and the
+    last ``close`` releases the log.
 
     Args:
         client: A ``chromadb.PersistentClient`` or ``HttpClient``. Closing the result does not close it.
@@ -59,22 +64,28 @@ def wrap(
         linger: How many seconds a write waits for others to share its batch, unless a read needs it.
         max_backlog: The number of unapplied records at which writes start to wait. Each concurrent writer can
             exceed it by one batch.
+        max_lag: Writes slow down when Chroma would need more than about this many seconds to apply the
+            backlog, which is how long a read can wait. This does not apply while Chroma is down.
         timeout: A waiting call raises ``RetryError`` if nothing is applied for this many seconds.
-        apply: Whether this client applies writes, or leaves that to another client of the same log.
-        takeover_after: The number of seconds without a heartbeat after which an applier on another host or
-            container is presumed to have died in the middle of a batch. Heartbeats are 2 seconds apart.
-            ``None`` waits indefinitely.
+        takeover: Whether to replace the owner of a remote log, for example after its crash. If that owner has
+            an unfinished request to a Chroma server, this waits up to ``timeout`` seconds for the request or
+            the process to end, and then raises ``RetryError`` with a token. Pass that token once you know
+            that the process has ended.
         resync: Whether to accept a database that was replaced, or changed by writes that bypassed the log.
 
     Raises:
         ConflictError: The database does not match the log.
-        LockedError: Another client uses the log's directory, or applies writes to the same embedded database.
+        LockedError: Another process owns the log or the embedded database.
     """
-    shared = not is_directory(log)
-    options = Options(
-        history, read_your_writes, linger, max_backlog, timeout, apply, takeover_after, resync, shared
-    )
-    return WrappedClient(check_client(client), log, options)
+    options = Options(history, read_your_writes, linger, max_backlog, max_lag, timeout, takeover, resync)
+    stock = check_client(client)
+    with _opening, ExitStack() as resources:
+        if isinstance(log, str) and not is_directory(log):
+            log = resources.enter_context(open_log(log))
+        shared = _SHARED.get(_key(log))
+        if shared is None or not shared.join(stock, options):
+            shared = _SharedLog(stock, log, options, resources)
+    return WrappedClient(shared, stock.tenant, stock.database)
 
 
 class _Collection(Collection):
@@ -100,6 +111,97 @@ def _caching_schema(method: Method) -> Method:
     return cast(Method, wrapper)
 
 
+def _key(log: LogSource) -> object:
+    """Return a value that identifies a log, however it was opened. For a remote log, that is its owner."""
+    if not isinstance(log, Ingest):
+        return os.path.realpath(log) if is_directory(log) else None
+    if is_remote(log):
+        return (owner := read_owner(log)) and owner["token"]
+    return os.path.realpath(log._location) if os.path.isdir(log._location) else log._store
+
+
+class _SharedLog:
+    """A log that this process owns, and the number of clients that use it."""
+
+    def __init__(self, client: Client, log: LogSource, options: Options, resources: ExitStack) -> None:
+        """Open the log. On success, this takes over the contents of ``resources``."""
+        self.attributes = vars(client).copy()
+        # Share the original's connection, and keep it open even if the original is closed first.
+        client._increment_refcount(client._identifier)
+        resources.callback(client._release_system, client._identifier)
+        if directory := directory_of(client):
+            if is_directory(log) and _key(log) == str(directory.resolve()):
+                raise InvalidArgumentError(f"the log needs its own directory, but {directory} is Chroma's")
+            resources.enter_context(lock_directory(directory))
+        ingest = resources.enter_context(open_log(log))
+        owner = Owner(ingest)
+        resources.enter_context(owner.claim(bool(options.takeover)))
+        self.logged = LoggedServer(client, ingest, owner, options)
+        self.logged.recover_others(client.tenant, client.database)
+        self.logged.session(client.tenant, client.database)
+        self._key = owner.identity["token"] if is_remote(ingest) else _key(ingest)
+        self._chroma = identify(client)
+        self._options = options
+        self._clients = 1
+        self._lock = threading.Lock()
+        self._released = threading.Event()
+        self._resources = resources.pop_all()
+        _SHARED[self._key] = self
+
+    def join(self, client: Client, options: Options) -> bool:
+        """Add a client, or return ``False`` if the log has been released."""
+        with self._lock:
+            if self._clients and identify(client) == self._chroma:
+                options.check_compatible(self._options)
+                self.logged.session(client.tenant, client.database)
+                self._clients += 1
+                return True
+        if self._clients or not self._released.wait(min(options.timeout, threading.TIMEOUT_MAX)):
+            raise LockedError(
+                "this process is using the log with another Chroma database or other credentials, or is "
+                "still closing it; close the other clients first",
+                {"directory": None, "pid": os.getpid()},
+            )
+        return False
+
+    def leave(self, timeout: float | None, everyone: bool = False) -> None:
+        """Remove a client and apply the backlog. The last client releases the log."""
+        with self._lock:
+            if not self._clients:
+                return
+            self._clients = remaining = 0 if everyone else self._clients - 1
+        if remaining:
+            return self.flush(timeout)
+        self.logged.closed = True
+        with ExitStack() as stack:
+            stack.callback(self._stop)
+            for session in self.logged.sessions():
+                stack.callback(session.drain, timeout)
+
+    def flush(self, timeout: float | None) -> None:
+        for session in self.logged.sessions():
+            session.wait_for(session.newest(), timeout)
+        for session in self.logged.sessions():
+            session.dead_letters.report()
+
+    def _stop(self) -> None:
+        sessions = self.logged.sessions()
+        for session in sessions:
+            self._resources.callback(session.stop)
+        if all([session.interrupt(REQUEST_GRACE_SECONDS) for session in sessions]):
+            self._release()
+        else:
+            # Chroma's requests have no timeout. The locks must be held until the one in flight has ended.
+            threading.Thread(target=self._release, name="stratalog-close", daemon=True).start()
+
+    def _release(self) -> None:
+        try:
+            self._resources.close()
+        finally:
+            del _SHARED[self._key]
+            self._released.set()
+
+
 class WrappedClient(Client):
     """A Chroma client that writes through a log. It is thread-safe, and is closed at interpreter exit."""
 
@@ -107,28 +209,13 @@ class WrappedClient(Client):
     get_collection = _caching_schema(Client.get_collection)
     get_or_create_collection = _caching_schema(Client.get_or_create_collection)
 
-    def __init__(self, client: Client, log: LogSource, options: Options) -> None:
-        with ExitStack() as resources:
-            # Share the original's connection, and keep it open even if the original is closed first.
-            vars(self).update(vars(client))
-            self._increment_refcount(self._identifier)
-            resources.callback(self._release_system, self._identifier)
-            directory = directory_of(client)
-            if (
-                directory
-                and not options.shared
-                and os.path.realpath(cast(str, log)) == str(directory.resolve())
-            ):
-                raise InvalidArgumentError(f"the log needs its own directory, but {directory} is Chroma's")
-            if directory and options.apply:
-                resources.enter_context(lock_directory(directory))
-            self._logged = LoggedServer(client, resources.enter_context(open_log(log)), options)
-            self._server = cast(ServerAPI, self._logged)
-            self._logged.recover_others(self.tenant, self.database)
-            self._session()
-            self._resources = resources.pop_all()
+    def __init__(self, shared: _SharedLog, tenant: str, database: str) -> None:
+        vars(self).update(shared.attributes, tenant=tenant, database=database)
+        self._shared = shared
+        self._logged = shared.logged
+        self._server = cast(ServerAPI, shared.logged)
         self._close_lock = threading.RLock()
-        _OPEN_CLIENTS.add(self)
+        self._pid = os.getpid()
 
     @property
     def backlog(self) -> int:
@@ -147,10 +234,7 @@ class WrappedClient(Client):
         if timeout is not None:
             check_number("timeout", timeout)
         seq_id = self._session().newest()
-        for session in self._logged.sessions():
-            session.wait_for(session.newest(), timeout)
-        for session in self._logged.sessions():
-            session.dead_letters.report()
+        self._shared.flush(timeout)
         return seq_id
 
     def dead_letters(self) -> Iterator[DeadLetter]:
@@ -159,45 +243,41 @@ class WrappedClient(Client):
 
     @override
     def close(self, timeout: float | None = None) -> None:
-        """Apply the backlog and release the log. This is idempotent.
+        """Apply the backlog, and release the log unless another client shares it. This is idempotent.
 
         The client is closed even if this raises one of the errors of ``flush``. The next ``wrap`` applies any
-        writes that remain. A client with ``apply=False`` does not wait for them.
+        writes that remain.
 
         With history, this also reads every record, within ``timeout``, and stores checksums for ``rebuild``.
         """
         if timeout is not None:
             check_number("timeout", timeout)
-        with self._close_lock, ExitStack() as stack:
-            if self in _OPEN_CLIENTS:
-                _OPEN_CLIENTS.remove(self)
-                self._logged.closed = True
-                stack.callback(self._release)
-                for session in self._logged.sessions():
-                    stack.callback(session.drain, timeout)
+        with self._close_lock:
+            if not self._closed and self._pid == os.getpid():
+                self._closed = True
+                self._shared.leave(timeout)
 
     def _session(self) -> Session:
         return self._logged.session(self.tenant, self.database)
 
-    def _release(self) -> None:
-        sessions = self._logged.sessions()
-        for session in sessions:
-            self._resources.callback(session.stop)
-        if all([session.interrupt(REQUEST_GRACE_SECONDS) for session in sessions]):
-            self._resources.close()
-        else:
-            # Chroma's requests have no timeout. The locks must be held until the one in flight has ended.
-            threading.Thread(target=self._resources.close, name="stratalog-close", daemon=True).start()
+
+_SHARED: dict[object, _SharedLog] = {}
+_opening = threading.RLock()
 
 
-_OPEN_CLIENTS: set[WrappedClient] = set()
-os.register_at_fork(after_in_child=_OPEN_CLIENTS.clear)
+def _after_fork() -> None:
+    global _opening
+    _opening = threading.RLock()
+    _SHARED.clear()
+
+
+os.register_at_fork(after_in_child=_after_fork)
 
 
 @atexit.register
 def _close_all() -> None:
-    for client in list(_OPEN_CLIENTS):
+    for shared in list(_SHARED.values()):
         try:
-            client.close()
+            shared.leave(None, everyone=True)
         except Exception:
             logger.exception("failed to apply all writes to Chroma before exiting; they remain in the log")

@@ -23,7 +23,7 @@ from chromadb.types import Collection as Model
 from ..._native import LogRecord
 from ...errors import InvalidArgumentError, LockedError
 from ...records import Operation
-from .streams import split_id
+from .streams import SHARING_ADVICE, split_id
 
 PAGE_RECORDS = 1000
 MIN_FREE_BYTES = 64 << 20
@@ -47,6 +47,13 @@ def directory_of(client: Client) -> Path | None:
     # The client's settings are unreliable: Chroma overwrites them if they are passed to a second client.
     persistent = isinstance(client._server, RustBindingsAPI) and client._identifier != "ephemeral"
     return Path(client._identifier).absolute() if persistent else None
+
+
+def identify(client: Client) -> object:
+    """Return a value that is equal for clients that reach the same Chroma with the same credentials."""
+    if isinstance(server := client._server, FastAPI):
+        return server.get_api_url(), server.get_request_headers()
+    return server
 
 
 def is_rejection(error: Exception) -> bool:
@@ -240,7 +247,7 @@ _LOCKS: set[int] = set()
 
 @contextmanager
 def lock_directory(directory: Path) -> Iterator[None]:
-    """Exclude other appliers. Each process caches the vector indexes, so two would overwrite each other's."""
+    """Exclude other users. Each process caches Chroma's vector indexes, so two would overwrite each other's."""
     descriptor = os.open(directory, os.O_RDONLY)
     _LOCKS.add(descriptor)
     try:
@@ -248,8 +255,7 @@ def lock_directory(directory: Path) -> Iterator[None]:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             raise LockedError(
-                f"another client is applying writes to {directory}; close it, pass apply=False to only "
-                "write, or share the database through a Chroma server",
+                f"another client is applying writes to {directory}; {SHARING_ADVICE}",
                 {"directory": str(directory), "pid": None},
             ) from None
         yield

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass
 
 from ...errors import InvalidArgumentError
@@ -15,25 +16,35 @@ class Options:
     read_your_writes: bool
     linger: float
     max_backlog: int
+    max_lag: float
     timeout: float
-    apply: bool
-    takeover_after: float | None
+    takeover: bool | str
     resync: bool
-    shared: bool
-    """Whether other clients can use the log at the same time."""
 
     def __post_init__(self) -> None:
-        for name in ("history", "read_your_writes", "apply", "resync"):
+        for name in ("history", "read_your_writes", "resync"):
             value = getattr(self, name)
             if not isinstance(value, bool) and (name, value) != ("history", None):
                 raise InvalidArgumentError(f"{name}: expected True or False, found {value!r}")
-        check_number("linger", self.linger)
+        for name in ("linger", "max_lag", "timeout"):
+            check_number(name, getattr(self, name))
         check_number("max_backlog", self.max_backlog, minimum=1)
-        check_number("timeout", self.timeout)
-        if self.takeover_after is not None:
-            check_number("takeover_after", self.takeover_after)
-        if not self.apply and self.resync:
-            raise InvalidArgumentError("resync requires apply=True")
+        if not isinstance(self.takeover, bool) and not (
+            isinstance(self.takeover, str) and re.fullmatch("[0-9a-f]{32}", self.takeover)
+        ):
+            raise InvalidArgumentError(
+                f"takeover: expected True, False or the token from an error, found {self.takeover!r}"
+            )
+
+    def check_compatible(self, first: Options) -> None:
+        """Raise unless a client with these options can share the log that was opened with ``first``."""
+        for name, value in vars(self).items():
+            is_neutral = name == "takeover" or (name, value) in (("history", None), ("resync", False))
+            if not is_neutral and value != getattr(first, name):
+                raise InvalidArgumentError(
+                    f"{name}: this process has already wrapped the log with {getattr(first, name)!r}; pass "
+                    "the same value, or close the other clients first"
+                )
 
 
 def check_number(name: str, value: object, minimum: int = 0) -> None:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import logging
 import threading
-from contextlib import ExitStack, nullcontext
+from contextlib import ExitStack
 from dataclasses import replace
 from functools import partialmethod
 from typing import Any
@@ -20,8 +20,9 @@ from chromadb.types import Collection as Model
 from ...errors import ClosedError
 from ...ingest import Ingest
 from ...records import Operation
-from .database import Database, directory_of
+from .database import Database
 from .options import Options
+from .owner import Owner
 from .progress import Progress
 from .session import Session
 from .streams import Streams, databases
@@ -33,11 +34,12 @@ logger = logging.getLogger("stratalog")
 class LoggedServer:
     """Sends writes to the log, and everything else to Chroma."""
 
-    def __init__(self, client: Client, log: Ingest, options: Options) -> None:
+    def __init__(self, client: Client, log: Ingest, owner: Owner, options: Options) -> None:
         self.closed = False
         self._client = client
         self._server = client._server
         self._log = log
+        self._owner = owner
         self._options = options
         self._lock = threading.Lock()
         self._sessions: dict[tuple[str, str], Session] = {}
@@ -52,20 +54,18 @@ class LoggedServer:
             with self._lock:
                 if (tenant, database) not in self._sessions:
                     target = Database(self._client, tenant, database)
-                    self._sessions[tenant, database] = Session(self._log, target, self._options)
+                    self._sessions[tenant, database] = Session(self._owner, target, self._options)
         return self._sessions[tenant, database]
 
     def recover_others(self, tenant: str, database: str) -> None:
-        """Apply the backlog of every other database, unless it may have an applier of its own."""
-        if not self._options.apply or (self._options.shared and not directory_of(self._client)):
-            return
+        """Apply the backlog of every other database."""
         options = replace(self._options, history=None, resync=False)
         for scope in databases(self._log) - {(tenant, database)}:
             try:
                 streams = Streams.of(self._log, *scope)
                 newest = streams.writes.positions().newest
                 if Progress(streams.progress).state.position < newest:
-                    session = Session(self._log, Database(self._client, *scope), options)
+                    session = Session(self._owner, Database(self._client, *scope), options)
                     try:
                         session.wait_for(newest)
                     finally:
@@ -131,8 +131,7 @@ class LoggedServer:
 
     def _modify(self, **arguments: Any) -> None:
         session = self.session(arguments["tenant"], arguments["database"])
-        # An embedded Chroma fails with "database is locked" if this overlaps with a batch.
-        with nullcontext() if session.database.remote else session.paused():
+        with session.paused():
             self._server._modify(**arguments)
         session.describe(arguments["id"])
 
@@ -145,7 +144,5 @@ class LoggedServer:
         with ExitStack() as stack:
             for scope in list(self._sessions):
                 session = self.session(*scope)
-                # A reset drops Chroma's tables, so it must not overlap with a batch.
-                stack.enter_context(session.paused())
                 stack.enter_context(session.deleting(session.database.models().values()))
             return self._server.reset()

@@ -8,7 +8,7 @@ import math
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from copy import deepcopy
 from typing import Any
 from uuid import UUID
@@ -18,7 +18,6 @@ from chromadb import errors as chroma
 from chromadb.types import Collection as Model
 
 from ...errors import ClosedError, Error, InvalidArgumentError, OffsetConflictError, RetryError
-from ...ingest import Ingest
 from ...records import OperationRecord
 from .applier import Applier
 from .binding import Binding
@@ -26,13 +25,15 @@ from .catalog import Catalog, Entry
 from .database import Database
 from .dead_letters import DeadLetters
 from .options import Options
-from .progress import Progress, poll_interval
-from .streams import Streams
+from .owner import Owner
+from .progress import OwnedProgress
 from .survey import Surveyor
 from .validation import count_clauses, to_records
 
 logger = logging.getLogger("stratalog")
 
+STALL_SECONDS = 10.0
+"""If Chroma neither responds nor fails for this long, writers stop waiting for it, as in an outage."""
 MAX_DELETE_BATCH = 100_000
 MAX_DEFERRED_CLAUSES = 100
 """Chroma fails on very large filters, or overflows its stack, which a logged one would do on every start."""
@@ -41,19 +42,21 @@ MAX_DEFERRED_CLAUSES = 100
 class Session:
     """Appends writes, waits for them to be applied, and keeps the catalog up to date."""
 
-    def __init__(self, log: Ingest, database: Database, options: Options) -> None:
+    def __init__(self, owner: Owner, database: Database, options: Options) -> None:
         self.database = database
         self._draining = False
         self._options = options
-        self._streams = streams = Streams.of(log, database.tenant, database.name)
+        self._owner = owner
+        self._streams = streams = owner.streams(database.tenant, database.name)
+        self._progress = OwnedProgress(streams.progress, owner)
+        dead = options.takeover if isinstance(options.takeover, str) else None
+        self._progress.take_over(database.remote, dead, options.timeout)
         self._catalog = Catalog(streams)
         history = self._catalog.history if options.history is None else options.history
         if not (history or database.remote or database.directory):
             raise InvalidArgumentError("an in-memory Chroma stores nothing durably; pass history=True")
         for stream in streams:
             stream.protect()
-        exclusive = not options.shared or (options.apply and database.directory is not None)
-        self._progress = Progress(streams.progress, exclusive, database.remote, options.takeover_after)
         self._binding = Binding(database, self._catalog, self._progress, options)
         self._binding.check()
         self._surveyor = Surveyor(streams, database, self._catalog, self._progress, self._binding)
@@ -61,14 +64,15 @@ class Session:
         self._lock = threading.Lock()
         self._opened_at = self._newest = self.newest()
         self._last_write: dict[str, int] = {}
-        self._applier = None
-        if options.apply:
-            self._applier = Applier(
-                streams, database, self._catalog, self._progress, self._binding, self.dead_letters, options
-            )
-            if history and self._catalog.history and not options.resync:
-                self._surveyor.check()
-            self._applier.start()
+        self._waiting = 0
+        """The number of records whose writers are in ``_keep_pace``."""
+        self._stalled_at: int | None = None
+        self._applier = Applier(
+            streams, database, self._catalog, owner, self._progress, self._binding, self.dead_letters, options
+        )
+        if history and self._catalog.history and not options.resync:
+            self._surveyor.check()
+        self._applier.start()
         try:
             self._reconcile(options.resync, options.history)
         except BaseException:
@@ -79,21 +83,16 @@ class Session:
         return self._streams.writes.positions().newest
 
     def backlog(self) -> int:
-        applied = self._progress.refresh().offset
+        applied = self._progress.state.offset
         return self._streams.writes.positions().next_offset - 1 - applied
 
     def write(self, id: UUID, records: list[OperationRecord], next_offset: int | None = None) -> None:
         """Append validated records. A record without an ID is a delete by filter."""
         key = self._binding.key(id)
-        if self._options.shared:
-            self._catalog.refresh()
-            if self._applier:
-                self._applier.keep_running()
         entry = self._catalog.entries.get(key)
         if entry is None or entry.state == "deleted":
             raise chroma.NotFoundError(f"Collection [{id}] does not exist.")
-        if self._applier:
-            self._applier.check_collection(key)
+        self._applier.check_collection(key)
         self._wait_for_room(len(records))
         if (embedding := records[0].get("embedding")) is not None:
             self._check_dimension(key, len(embedding))
@@ -101,13 +100,23 @@ class Session:
             record["id"] = "/".join((key, record["id"])) if "id" in record else key
         if self._draining:
             raise ClosedError("the client was closed, so this write was not stored")
-        seq_id = self._streams.writes.append(records, next_offset)
+        if next_offset is None and len(records) > self.database.max_batch_size:
+            seq_id = self._streams.writes.append_in_parts(records)
+        else:
+            seq_id = self._streams.writes.append(records, next_offset)
         if self._draining:
             # `drain` may have missed this write. Do not acknowledge it, because every acknowledged write
             # must be in Chroma when `close` returns.
             raise ClosedError("the client was closed during this write, which the next wrap applies")
         with self._lock:
-            self._newest = self._last_write[key] = max(self._newest, seq_id)
+            self._newest = max(self._newest, seq_id)
+        try:
+            # If the wait fails, the write is durable all the same.
+            with suppress(Error):
+                self._keep_pace(seq_id, len(records))
+        finally:
+            with self._lock:
+                self._last_write[key] = max(self._last_write.get(key, 0), seq_id)
 
     def delete(self, id: UUID, ids: list[str] | None, limit: int | None, **filters: Any) -> int | None:
         """Delete records and return their number, or ``None`` if the filter will be evaluated later."""
@@ -115,7 +124,6 @@ class Session:
             return self._delete_ids(id, ids or [])
         _, newest, next_offset = self._streams.writes.positions()
         try:
-            self.before_read(id, wait=False)
             self.wait_for(newest, retry=limit is not None)
             matches = self.database.collection(str(id)).get(ids, limit=limit, include=[], **filters)["ids"]
         except Exception as error:
@@ -136,25 +144,19 @@ class Session:
             self._delete_later(id, ids if limit is None else matches, filters)
             return len(matches)
 
-    def before_read(self, id: UUID, wait: bool, retry: bool = True) -> None:
-        """If ``wait`` is set, wait for the collection's acknowledged writes, including other clients'.
-
-        Unless ``retry`` is set, the wait fails as soon as Chroma is unreachable.
-        """
-        if not self._can_read():
-            raise InvalidArgumentError(
-                "a PersistentClient with apply=False cannot read records, because it does not see another "
-                "process's index; share the database through a Chroma server"
-            )
+    def before_read(self, id: UUID, wait: bool) -> None:
+        """If ``wait`` is set, wait for the collection's acknowledged writes."""
         if wait:
-            own = self._last_write.get(self._binding.key(id), self._opened_at)
-            self.wait_for(self.newest() if self._options.shared else own, retry=retry)
+            self._owner.check()
+            self.wait_for(self._last_write.get(self._binding.key(id), self._opened_at))
 
     def wait_for(self, seq_id: int, timeout: float | None = None, retry: bool = True) -> None:
+        """Wait until Chroma has the writes through ``seq_id``. Without ``retry``, an outage ends the wait."""
+
         def is_applied() -> bool:
             if not retry:
                 self.database.server.heartbeat()
-            return self._progress.refresh().position >= seq_id
+            return self._progress.state.position >= seq_id
 
         if self._progress.state.position < seq_id:
             self._wait(seq_id, is_applied, timeout)
@@ -171,7 +173,7 @@ class Session:
             self.database.sync()  # The collection must be as durable as the writes that follow.
             self._catalog.add(key, model)
             self._binding.verified = True
-        if self._catalog.history and self._applier and self._catalog.entries[key].base is None:
+        if self._catalog.history and self._catalog.entries[key].base is None:
             try:
                 self._applier.copy(key)
             except chroma.InternalError as error:
@@ -180,7 +182,6 @@ class Session:
 
     def lookup(self, name: str) -> Model | None:
         """Find a collection without contacting Chroma."""
-        self._catalog.refresh()
         for key, entry in reversed(self._catalog.existing().items()):
             if entry.name == name:
                 description = deepcopy((entry.configuration, entry.schema, entry.metadata, entry.dimension))
@@ -203,51 +204,50 @@ class Session:
     @contextmanager
     def deleting(self, models: Iterable[Model]) -> Iterator[None]:
         """Record the intent first, so that the collections are not mistaken for lost ones after a crash."""
-        keys = []
-        for model in models:
-            keys.append(key := self._binding.key(model.id))
-            self._catalog.add(key, model)
-            self._catalog.update(key, lambda entry: entry._replace(state="deleting"))
-        try:
-            yield
-        except Exception:
-            with suppress(Exception):  # If Chroma is unreachable, the next `wrap` determines the outcome.
-                for key in keys:
-                    self.describe(key)
-            raise
-        self.database.sync()
-        for key in keys:
-            self._catalog.update(key, lambda entry: entry._replace(state="deleted"))
+        with self.paused():
+            keys = []
+            for model in models:
+                keys.append(key := self._binding.key(model.id))
+                self._catalog.add(key, model)
+                self._catalog.update(key, lambda entry: entry._replace(state="deleting"))
+            try:
+                yield
+            except Exception:
+                with suppress(Exception):  # If Chroma is unreachable, the next `wrap` determines the outcome.
+                    for key in keys:
+                        self.describe(key)
+                raise
+            self.database.sync()
+            for key in keys:
+                self._catalog.update(key, lambda entry: entry._replace(state="deleted"))
 
-    def paused(self) -> AbstractContextManager[None]:
-        """Keep every applier from writing to Chroma."""
-        return self._progress.lock(self._options.timeout)
+    @contextmanager
+    def paused(self) -> Iterator[None]:
+        """Let the caller change Chroma directly. Neither a batch nor a takeover overlaps with that."""
+        with self._progress.lock(timeout=self._options.timeout):
+            yield
 
     def drain(self, timeout: float | None) -> None:
-        """Apply the backlog before closing. A client that only writes leaves that to the applier."""
+        """Apply the backlog before closing."""
         self._draining = True
-        if self._applier:
-            deadline = time.monotonic() + (math.inf if timeout is None else timeout)
-            self.wait_for(self.newest(), timeout)
-            self._applier.repair()
-            position = self._progress.state.position
-            self._catalog.refresh()
-            if self._catalog.history:
-                self._survey(self._applier, deadline)
-            elif not self.database.remote:
-                self._streams.writes.advance("applied", position)
-                self._streams.writes.purge(position)
+        deadline = time.monotonic() + (math.inf if timeout is None else timeout)
+        self._owner.check()
+        self.wait_for(self.newest(), timeout)
+        position = self._progress.state.position
+        if self._catalog.history:
+            self._survey(deadline)
+        elif not self.database.remote:
+            self._streams.writes.advance("applied", position)
+            self._streams.writes.purge(position)
         self.dead_letters.report()
 
     def interrupt(self, timeout: float) -> bool:
         """Stop applying, and return whether the request in flight, if any, ended within ``timeout``."""
-        self._progress.closing.set()
+        self._applier.closing.set()
         return not self.database.remote or self._progress.wait_unlocked(timeout)
 
     def stop(self) -> None:
-        self._progress.closing.set()
-        if self._applier:
-            self._applier.stop()
+        self._applier.stop()
 
     def _reconcile(self, resync: bool = False, history: bool | None = None) -> None:
         """Record the changes to collections that a crash interrupted, or that bypassed the log."""
@@ -277,14 +277,14 @@ class Session:
             with suppress(chroma.NotFoundError):
                 self.track(model)
 
-    def _survey(self, applier: Applier, deadline: float) -> None:
+    def _survey(self, deadline: float) -> None:
         """Record what Chroma contains, so that ``rebuild`` can tell whether the history is complete."""
         try:
             self._reconcile()
             for key, entry in self._catalog.existing().items():
                 # Chroma drops an old collection's settings after a change of its configuration.
                 if entry.legacy or key in self._catalog.spaces:
-                    applier.measure(key)
+                    self._applier.measure(key)
             self._surveyor.record(deadline)
         except Error:
             raise
@@ -301,9 +301,6 @@ class Session:
 
     def _is_outage(self, error: Exception) -> bool:
         return isinstance(error, httpx.ConnectError) or not self.database.is_reachable()
-
-    def _can_read(self) -> bool:
-        return self._options.apply or self.database.remote
 
     def _delete_ids(self, id: UUID, ids: list[str], next_offset: int | None = None) -> int:
         records = to_records(self.database, "delete", ids)
@@ -332,6 +329,34 @@ class Session:
             except RetryError as error:
                 raise RetryError(f"the backlog is full, so this write was not stored: {error}") from error
 
+    def _keep_pace(self, seq_id: int, count: int) -> None:
+        """Delay the acknowledgement of ``count`` records until a read would not have to wait long for them."""
+        applier, state = self._applier, self._progress.state
+        limit = applier.pace.limit
+        if seq_id - state.position <= limit / 2:
+            return
+        end = self._streams.writes.positions().next_offset - 1
+        if end - state.offset <= limit / 2:
+            return
+        applier.wait_for(seq_id, 0)  # Chroma works on these writes while the caller prepares the next ones.
+        with self._lock:
+            self._waiting += count
+            # After an outage, the backlog only has to shrink.
+            target = min(end - limit, state.offset + 2 * self._waiting)
+        try:
+            offset, deadline, patience = -1, math.inf, min(STALL_SECONDS, self._options.timeout)
+            while (applied := self._progress.state.offset) < target and applied != self._stalled_at:
+                if applier.error or applier.closing.is_set() or self._owner.deposed:
+                    return
+                if applied != offset:
+                    offset, deadline = applied, time.monotonic() + patience
+                elif time.monotonic() > deadline:
+                    self._stalled_at = applied
+                self._progress.wait_past(applied, 0.05)
+        finally:
+            with self._lock:
+                self._waiting -= count
+
     def _wait(self, seq_id: int | None, done: Callable[[], bool], timeout: float | None) -> None:
         """Apply writes through ``seq_id``, or all of them, until ``done`` returns true.
 
@@ -340,19 +365,16 @@ class Session:
         started = time.monotonic()
         position, deadline = -1, started + (math.inf if timeout is None else timeout)
         while not done():
+            self._owner.check(cached=True)
             self._binding.check()
             if timeout is None and position != self._progress.state.position:
                 position, deadline = self._progress.state.position, time.monotonic() + self._options.timeout
             elif time.monotonic() >= deadline:
-                cause = self._applier.error if self._applier else None
-                idle = "Chroma has not responded" if self._applier else "no client with apply=True is running"
-                reason = self._progress.lock_status() or (repr(cause) if cause else idle)
+                cause = self._applier.error
+                reason = repr(cause) if cause else "Chroma has not responded"
                 raise RetryError(
                     f"timed out with {self.backlog()} record(s) in the log still to be applied: {reason}"
                 ) from cause
-            if self._progress.closing.is_set():
+            if self._applier.closing.is_set():
                 raise ClosedError("the client was closed")
-            if self._applier:
-                self._applier.wait_for(seq_id or self.newest(), 0.05)
-            else:
-                time.sleep(poll_interval(started))
+            self._applier.wait_for(seq_id or self.newest(), 0.05)

@@ -18,6 +18,7 @@ from ...errors import (
     Error,
     InvalidArgumentError,
     LimitError,
+    LockedError,
     PurgedError,
     RetryError,
 )
@@ -29,7 +30,9 @@ logger = logging.getLogger("stratalog")
 LogSource = str | os.PathLike[str] | Ingest
 
 MARKER = "#"
-"""The ID of a record that only reserves a SeqId for a catalog change."""
+"""The ID of a record that only reserves a SeqId for a catalog change, or marks a takeover."""
+
+SHARING_ADVICE = "to write from several processes, run `stratalog-chroma serve` and connect them to it"
 
 
 def is_directory(log: LogSource) -> bool:
@@ -40,13 +43,20 @@ def is_directory(log: LogSource) -> bool:
     return isinstance(log, os.PathLike)
 
 
+def is_remote(log: Ingest) -> bool:
+    return not is_directory(log._location)
+
+
 def open_log(log: LogSource) -> AbstractContextManager[Ingest]:
     """Open a directory or URL. A log that the caller opened is left open on exit."""
     if isinstance(log, Ingest):
         return nullcontext(log)
     if is_directory(log):
-        # Chroma's largest batch exceeds the default limit at about 3,000 dimensions.
-        return Ingest.open(log, max_batch_bytes=256 << 20, max_record_bytes=256 << 20)
+        try:
+            # Chroma's largest batch exceeds the default limit at about 3,000 dimensions.
+            return Ingest.open(log, max_batch_bytes=256 << 20, max_record_bytes=256 << 20)
+        except LockedError as error:
+            raise LockedError(f"{error}; {SHARING_ADVICE}", vars(error)) from None
     if isinstance(log, str):
         return Ingest.connect(log)
     raise InvalidArgumentError(f"log: expected a directory, a URL or an Ingest, found {type(log).__name__}")
@@ -119,6 +129,17 @@ class Stream:
     def records(self, after: int) -> Iterator[LogRecord]:
         for batch in self.batches(after, self.positions().newest):
             yield from batch
+
+    def last(self) -> LogRecord | None:
+        """Return the newest record, or ``None`` if there never was one."""
+        while (positions := self.positions()).newest:
+            try:
+                ((record,),) = self.batches(positions.newest - 1, positions.newest)
+                return record
+            except PurgedError:  # Usually, a newer record has replaced this one.
+                if positions.purged >= positions.newest:
+                    raise
+        return None
 
     def cursor(self, name: str) -> int | None:
         return next((cursor.seq_id for cursor in self.collection.cursors() if cursor.name == name), None)

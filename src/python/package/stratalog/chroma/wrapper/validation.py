@@ -36,9 +36,6 @@ def to_records(
     records = [OperationRecord(id=_text(id, remote), operation=operation) for id in ids]
     if operation == "delete":
         return records
-    if len(ids) > database.max_batch_size:
-        message = f"Batch size {len(ids)} exceeds the limit of {database.max_batch_size}"
-        raise (ValueError if remote else InternalError)(message)
     if any(column is not None and len(column) != len(ids) for column in (embeddings, metadatas)):
         raise InvalidArgumentError(f"The embedding function must return {len(ids)} embeddings, one per ID")
     for index, record in enumerate(records):
