@@ -1,20 +1,18 @@
-"""A pytest plug-in that runs Chroma's unmodified tests on stratalog. See ``../chroma_suite`` for usage."""
+"""Runs Chroma's tests on its legacy engine, with the plug-in or with SQLite's queue."""
 
 import os
-
-# The SegmentAPI fixtures in Chroma's wheel are broken, so reuse the Rust API fixtures with other settings.
-os.environ.setdefault("CHROMA_RUST_BINDINGS_TEST_ONLY", "1")
 
 import chromadb.config
 import pytest
 
 RUST_API = "chromadb.api.rust.RustBindingsAPI"
 SEGMENT_API = "chromadb.api.segment.SegmentAPI"
-LOG_IMPL = None if os.environ.get("LOG_IMPL") == "stock" else "stratalog.chroma.StrataLog"
+LOG_IMPL = None if "SUITE_STOCK" in os.environ else "stratalog.chroma.StrataLog"
 
 _original_init = chromadb.config.Settings.__init__
 
 
+# The SegmentAPI fixtures in Chroma's wheel are broken, so reuse the Rust API fixtures with other settings.
 def _patched_init(self: chromadb.config.Settings, *args: object, **kwargs: object) -> None:
     if kwargs.get("chroma_api_impl", RUST_API) == RUST_API:
         kwargs["chroma_api_impl"] = SEGMENT_API
