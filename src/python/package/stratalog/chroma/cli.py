@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from chromadb.errors import ChromaError
 
 from ..errors import Error
+from .server import command as server
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -18,6 +19,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         prog="stratalog-chroma", description="A write-ahead log in front of a Chroma database."
     )
     commands = parser.add_subparsers(required=True, metavar="COMMAND")
+    server.add_command(commands)
     options = parser.parse_args(arguments)
     logging.basicConfig(format="%(asctime)s %(levelname)s %(message)s")
     logging.getLogger("stratalog").setLevel(logging.INFO)

@@ -228,7 +228,7 @@ class Applier:
             changes["sender"] = None
         if not self._catalog.history and now >= state.purge_time:
             self._streams.writes.purge(state.purge_position)
-            delay = SERVER_PURGE_DELAY if self._database.remote else EMBEDDED_PURGE_DELAY
+            delay = EMBEDDED_PURGE_DELAY if self._database.directory else SERVER_PURGE_DELAY
             changes |= {"purge_position": last.seq_id, "purge_time": now + delay}
         self._progress.save(**changes)
         if release:

@@ -130,6 +130,8 @@ class Catalog:
         self.spaces: dict[str, str] = {}
         """The measured distance functions that differ from what the entries say."""
         self.history = False
+        self.dropped = False
+        """Whether the database was deleted. Collections that were added later show that it exists again."""
         self.revision = 0
         self.generations = [Rebuild(position=0, offset=0, revision=0, ids={})]
         """The original database, followed by each rebuild of it."""
@@ -193,6 +195,9 @@ class Catalog:
     def set_history(self, history: bool) -> None:
         self._commit(lambda: None if history == self.history else {"history": history})
 
+    def set_dropped(self, dropped: bool) -> None:
+        self._commit(lambda: None if dropped == self.dropped else {"dropped": dropped})
+
     def add_generation(self, rebuild: Rebuild) -> None:
         self._commit(lambda: {"rebuild": rebuild})
 
@@ -214,6 +219,9 @@ class Catalog:
             return
         if "space" in event:
             self.spaces[event["key"]] = event["space"]
+            return
+        if "dropped" in event:
+            self.dropped = event["dropped"]
             return
         self.revision += 1
         if "history" in event:

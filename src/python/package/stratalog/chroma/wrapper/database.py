@@ -19,6 +19,7 @@ from chromadb.api.client import Client
 from chromadb.api.fastapi import FastAPI
 from chromadb.api.rust import RustBindingsAPI
 from chromadb.types import Collection as Model
+from overrides import override
 
 from ..._native import LogRecord
 from ...errors import InvalidArgumentError, LockedError
@@ -28,6 +29,17 @@ from .streams import SHARING_ADVICE, split_id
 PAGE_RECORDS = 1000
 MIN_FREE_BYTES = 64 << 20
 """With less free space, a failure is attributed to the disk. Chroma does not always report the cause."""
+
+
+class ServerClient(Client):
+    """The client of ``stratalog-chroma serve``, which does not require the default database to exist."""
+
+    directory: Path | None = None
+    """The files of a Chroma server that this process has started and locked."""
+
+    @override
+    def _validate_tenant_database(self, tenant: str, database: str) -> None:
+        pass
 
 
 def check_client(client: object) -> Client:
@@ -102,7 +114,7 @@ class Database:
         self.tenant = tenant
         self.name = name
         self.remote = isinstance(server, FastAPI)
-        self.directory = directory_of(client)
+        self.directory = client.directory if isinstance(client, ServerClient) else directory_of(client)
         self.location = str(self.directory) if self.directory else None
         """The directory or the server's URL, without credentials."""
         if isinstance(server, FastAPI):
@@ -148,8 +160,7 @@ class Database:
             # Deleting an unused ID exercises the storage, and an empty request the route and permissions.
             self.collection(id).delete([uuid4().hex])
             if operation != "delete":
-                scope = {"collection_id": UUID(id), "tenant": self.tenant, "database": self.name}
-                getattr(self.server, f"_{operation}")(ids=[], embeddings=[], **scope)
+                getattr(self.server, f"_{operation}")(ids=[], embeddings=[], **self._target(id))
         except Exception as error:
             if not is_rejection(error) or isinstance(error, errors.NotFoundError):
                 raise
@@ -185,25 +196,31 @@ class Database:
     @convert_panics()
     def write(self, id: str, records: Sequence[LogRecord]) -> None:
         """Send the records of one ``Request`` to the collection ``id``."""
-        collection, first = self.collection(id), records[0]
+        # `Collection` would refuse some writes that Chroma accepts from clients in other languages.
+        first, target = records[0], self._target(id)
         ids: list[Any] = [split_id(record)[1] for record in records]
         if ids[0] is None:
-            collection.delete(**json.loads(first.document or "{}"))
+            self.server._delete(**json.loads(first.document or "{}"), **target)
         elif first.operation == "delete":
-            collection.delete(ids)
+            self.server._delete(ids=ids, **target)
         else:
             if first.operation == "update" and first.encoding is not None:
                 # Chroma 1.5.9 can replay its own queue over its index, and then applies the embedding of an
                 # ignored update to a later add. An unused ID prevents that, but still sets the dimension.
-                present = set(collection.get(ids, include=[])["ids"])
+                present = set(self.select(id, ids=ids))
                 ids = [id if id in present else uuid4().hex for id in ids]
-            getattr(collection, first.operation)(
-                ids,
+            getattr(self.server, f"_{first.operation}")(
+                ids=ids,
                 embeddings=_column([record.embedding for record in records]),
                 metadatas=_column([record.metadata or None for record in records]),
                 documents=_column([record.document for record in records]),
                 uris=_column([record.uri for record in records]),
+                **target,
             )
+
+    def select(self, id: str, **selection: Any) -> list[str]:
+        """Return the IDs of the records that match the arguments of ``Collection.get``."""
+        return self.server._get(include=[], **selection, **self._target(id))["ids"]
 
     def sync(self) -> None:
         """Make the completed writes of an embedded database survive a power failure.
@@ -224,6 +241,9 @@ class Database:
                     self._synced[name] = version
         # This also completes SQLite's last commit, which consists of removing its journal.
         _sync(self.directory)
+
+    def _target(self, id: str) -> dict[str, Any]:
+        return {"collection_id": UUID(id), "tenant": self.tenant, "database": self.name}
 
 
 def _column(values: list[Any]) -> list[Any] | None:

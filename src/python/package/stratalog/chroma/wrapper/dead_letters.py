@@ -59,6 +59,9 @@ class DeadLetters:
         purged, newest, _ = self._stream.positions()
         return self._read(purged, newest)
 
+    def __len__(self) -> int:
+        return self._stream.positions().next_offset - 1
+
     def report(self) -> None:
         """Raise ``RejectedError`` if there are dead letters that the caller has not been told about."""
         purged, newest, _ = self._stream.positions()

@@ -66,14 +66,14 @@ class Owner:
         """The progress streams that may name this process as their ``State.sender``."""
         self._log = log
         self._stream = Stream(log, STREAM)
-        self._remote = is_remote(log)
+        self.remote = is_remote(log)
         self._next_offset = 0
 
     @contextmanager
     def claim(self, takeover: bool) -> Iterator[None]:
         """Own the log. Unless ``takeover`` is set, raise ``LockedError`` if it has an owner."""
         with ExitStack() as stack:
-            if self._remote:
+            if self.remote:
                 stack.enter_context(self._prove_life())
                 self._acquire(takeover)
                 stack.callback(self._release)
@@ -81,11 +81,11 @@ class Owner:
 
     def streams(self, tenant: str, database: str) -> Streams:
         streams = Streams.of(self._log, tenant, database)
-        return streams._replace(writes=FencedStream(streams.writes, self)) if self._remote else streams
+        return streams._replace(writes=FencedStream(streams.writes, self)) if self.remote else streams
 
     def check(self, cached: bool = False) -> None:
         """Raise if the log was taken over. ``cached`` accepts the result of an earlier check."""
-        if self._remote and not (cached or self.deposed):
+        if self.remote and not (cached or self.deposed):
             if self._stream.positions().next_offset != self._next_offset:
                 self.deposed = True
         if self.deposed:
@@ -96,7 +96,7 @@ class Owner:
 
     def has_outlived(self, other: Identity) -> bool:
         """Return whether an earlier owner has provably ended."""
-        if not self._remote or other == self.identity:
+        if not self.remote or other == self.identity:
             return True
         with suppress(OSError, LockedError), lock_directory(_witness(other)):
             return True

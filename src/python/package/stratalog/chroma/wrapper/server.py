@@ -73,6 +73,14 @@ class LoggedServer:
             except Exception as error:
                 logger.warning("the writes to database %s/%s remain in the log: %r", *scope, error)
 
+    def open_all(self) -> None:
+        """Open a session for every database in the log."""
+        for scope in databases(self._log):
+            self.session(*scope)
+
+    def opened(self, tenant: str, database: str) -> Session | None:
+        return self._sessions.get((tenant, database))
+
     def sessions(self) -> list[Session]:
         return list(self._sessions.values())
 

@@ -94,7 +94,8 @@ class Session:
             raise chroma.NotFoundError(f"Collection [{id}] does not exist.")
         self._applier.check_collection(key)
         self._wait_for_room(len(records))
-        if (embedding := records[0].get("embedding")) is not None:
+        embeddings = (record.get("embedding") for record in records)
+        if (embedding := next((vector for vector in embeddings if vector is not None), None)) is not None:
             self._check_dimension(key, len(embedding))
         for record in records:
             record["id"] = "/".join((key, record["id"])) if "id" in record else key
@@ -125,7 +126,7 @@ class Session:
         _, newest, next_offset = self._streams.writes.positions()
         try:
             self.wait_for(newest, retry=limit is not None)
-            matches = self.database.collection(str(id)).get(ids, limit=limit, include=[], **filters)["ids"]
+            matches = self.database.select(str(id), ids=ids, limit=limit, **filters)
         except Exception as error:
             # A filter with a limit cannot be deferred, because a replay would delete more records.
             if limit is not None or not (isinstance(error, Error) or self._is_outage(error)):
@@ -143,6 +144,15 @@ class Session:
             # A concurrent write may have changed a match so that the filter no longer selects it.
             self._delete_later(id, ids if limit is None else matches, filters)
             return len(matches)
+
+    def has(self, id: UUID) -> bool:
+        """Return whether the catalog has a collection, which may have been deleted. This does not block."""
+        return self._binding.key(id) in self._catalog.entries
+
+    def is_applied(self, id: UUID) -> bool:
+        """Return whether ``before_read`` is known to be unnecessary. This does not block."""
+        last = self._last_write.get(self._binding.key(id), self._opened_at)
+        return not self._owner.remote and self._progress.state.position >= last
 
     def before_read(self, id: UUID, wait: bool) -> None:
         """If ``wait`` is set, wait for the collection's acknowledged writes."""
@@ -221,6 +231,10 @@ class Session:
             for key in keys:
                 self._catalog.update(key, lambda entry: entry._replace(state="deleted"))
 
+    def set_dropped(self, dropped: bool) -> None:
+        """Record that the database itself was deleted or created."""
+        self._catalog.set_dropped(dropped)
+
     @contextmanager
     def paused(self) -> Iterator[None]:
         """Let the caller change Chroma directly. Neither a batch nor a takeover overlaps with that."""
@@ -236,7 +250,7 @@ class Session:
         position = self._progress.state.position
         if self._catalog.history:
             self._survey(deadline)
-        elif not self.database.remote:
+        elif self.database.directory:
             self._streams.writes.advance("applied", position)
             self._streams.writes.purge(position)
         self.dead_letters.report()

@@ -54,7 +54,7 @@ def to_records(
         _check_size(record)
     for metadata in metadatas or ():
         for key in metadata or ():
-            if key[:1] in ("", "#", "$"):
+            if not is_valid_key(key):
                 raise InvalidArgumentError(f"Metadata key {key!r} must not be empty or start with # or $")
     if embeddings is not None:
         for record, row in zip(records, _matrix(embeddings)):
@@ -62,6 +62,10 @@ def to_records(
     if "" in ids:
         raise InvalidArgumentError("An ID must not be empty")
     return records
+
+
+def is_valid_key(key: str) -> bool:
+    return key[:1] not in ("", "#", "$")
 
 
 def count_clauses(filters: dict[str, Any]) -> int:

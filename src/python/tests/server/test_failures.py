@@ -1,0 +1,169 @@
+"""Outages, crashes and shutdown."""
+
+import time
+from itertools import islice
+from random import Random
+
+import chromadb
+import httpx
+import pytest
+from chromadb.errors import ChromaError, NotFoundError
+
+from ..wrapper.conftest import PROCESSES, TIMEOUT, kill, persistent, rebuild, wait_until
+from ..wrapper.workload import FULL_SIZE, contents, execute, operations, predict
+from .conftest import COLLECTIONS
+
+CLIENTS = 8
+
+
+def test_outage(serve, server):
+    known = server.client.create_collection("existing")
+    front = serve(upstream=f"http://127.0.0.1:{server.port}", max_backlog=10, timeout=1)
+    assert front.client().create_collection("notes").count() == 0
+    kill(server.process)
+
+    client = front.client()
+    client.heartbeat()
+    notes = client.get_or_create_collection("notes")
+    notes.add(["a", "b"], [[1, 2], [3, 4]], [{"k": 1}, {"k": 2}])
+    notes.delete(where={"k": 1})
+    client.get_collection(known.name).add("c", [[1]])
+    with pytest.raises(chromadb.errors.InvalidArgumentError):
+        notes.add("d", [[1]])
+    path = f"{COLLECTIONS}/{notes.id}"
+    assert front.http.post(f"{path}/delete", json={"where": {"k": {"$bad": 1}}}).status_code == 503
+    room = 10 - front.status()["backlog"]
+    notes.delete([f"missing-{number}" for number in range(room)])
+    for reply in (
+        front.http.post(f"{path}/add", json={"ids": ["refused"], "embeddings": [[1, 2]]}),
+        front.http.get(f"{path}/count"),
+        front.http.delete(f"{COLLECTIONS}/notes"),
+        front.http.post(COLLECTIONS, json={"name": "notes"}),
+        front.http.get("/api/v2/healthcheck"),
+    ):
+        assert reply.status_code == 503
+    metrics = front.http.get("/metrics").text.splitlines()
+    assert {"stratalog_chroma_up 0", "stratalog_chroma_backlog_records 10"} <= set(metrics)
+
+    # The backlog outlives a shutdown, and the next server waits for Chroma.
+    assert front.stop() == 1
+    front = serve(wait=False, upstream=f"http://127.0.0.1:{server.port}")
+    server.start()
+    assert wait_until(front.status)["dead_letters"] == 0
+    assert front.client().get_collection("notes").get()["ids"] == ["b"]
+    assert known.count() == 1
+
+
+def test_collections_of_other_clients(serve, server):
+    front = serve(upstream=f"http://127.0.0.1:{server.port}")
+    front.client().create_collection("witness")
+    path = f"{COLLECTIONS}/{server.client.create_collection('notes').id}"
+    assert front.http.post(f"{path}/add", json={"ids": ["a"], "embeddings": [[1]]}).status_code == 201
+    server.client.delete_collection("notes")
+    assert front.http.get(f"{path}/count").status_code == 404
+    assert "stratalog_chroma_dead_letters 1" in front.http.get("/metrics").text.splitlines()
+
+
+def test_child_process(serve, tmp_path):
+    front = serve()
+    notes = front.client().create_collection("notes")
+    front.chroma().kill()
+    notes.add("a", [[1]])
+    assert notes.count() == 1
+
+    # A Chroma that outlives its server keeps the next one out, until it has stopped by itself.
+    notes.add("b", [[2]])
+    (orphan := front.chroma()).suspend()
+    try:
+        kill(front.process)
+        second = serve(wait=False, timeout=0.2)
+        second.process.join(TIMEOUT)
+        assert second.process.exitcode == 1
+    finally:
+        orphan.resume()
+    front.start()
+
+    notes.add("c", [[3]])
+    child = front.chroma()
+    assert front.stop() == 0
+    assert not child.is_running()
+    with persistent(tmp_path / "chroma") as stock:
+        assert stock.get_collection("notes").get()["ids"] == ["a", "b", "c"]
+
+
+def test_bad_options(serve, tmp_path):
+    (config := tmp_path / "config.yaml").write_text("max_payload_size_bytes: many\n")
+    for options, status in [
+        ({"chroma_config": config}, 1),
+        ({"log": tmp_path / "chroma"}, 1),
+        ({"credentials": config}, 1),
+        ({"upstream": "localhost:8000"}, 2),
+    ]:
+        process = serve(wait=False, **options).process
+        process.join(TIMEOUT)
+        assert process.exitcode == status
+
+
+def workload(seed):
+    """Two clients share each collection, with their own IDs and metadata keys."""
+    for name, method, arguments in operations(seed, f"shared-{seed // 2}", manage_collections=seed < 2):
+        for values in (*arguments.get("metadatas", ()), arguments.get("where", {})):
+            values.update({f"{key}{seed}": values.pop(key) for key in list(values)})
+        yield name, method, arguments
+
+
+def write(port, seed, acknowledged, permitted):
+    """Repeat each operation until it is acknowledged. That does not change its result."""
+    client = None
+    for number, operation in enumerate(workload(seed)):
+        wait_until(lambda: number < permitted.value or permitted.value < 0)
+        if permitted.value < 0:
+            return
+        deadline, repeated = time.monotonic() + TIMEOUT, False
+        while True:
+            try:
+                client = client or chromadb.HttpClient("127.0.0.1", port)
+                execute(client, operation)
+                break
+            except (ChromaError, httpx.TransportError, ValueError) as error:
+                if repeated and operation[1] in ("create_collection", "modify", "delete_collection"):
+                    if isinstance(error, NotFoundError) or "already exists" in str(error):
+                        break
+                assert time.monotonic() < deadline and not isinstance(error, NotFoundError)
+                repeated = True
+                time.sleep(0.3)
+        acknowledged[seed] = number + 1
+
+
+def test_kills(serve, spawn, tmp_path):
+    front = serve(history=True, linger=0.05)
+    for number in range(CLIENTS // 2):
+        front.client().create_collection(f"shared-{number}")
+    acknowledged, permitted = PROCESSES.RawArray("q", CLIENTS), PROCESSES.RawValue("q", 0)
+    clients = [spawn(write, front.port, seed, acknowledged, permitted) for seed in range(CLIENTS)]
+    random = Random(1)
+    for number in range(100 if FULL_SIZE else 3):
+        # The limit bounds the work on a fast machine. The clients are still short of it at the kill.
+        total = sum(acknowledged) + random.randrange(40, 120)
+        permitted.value = max(acknowledged) + 40
+        wait_until(lambda: sum(acknowledged) >= total or not all(client.is_alive() for client in clients))
+        assert wait_until(lambda: front.status()["chroma_up"])
+        if number % 3 != 0:
+            front.chroma().kill()
+        if number % 3 != 1:
+            kill(front.process)
+            front.start()
+    permitted.value = -1
+    for client in clients:
+        client.join(TIMEOUT)
+        assert client.exitcode == 0
+    assert front.stop() == 0
+
+    history = [step for seed in range(CLIENTS) for step in islice(workload(seed), acknowledged[seed])]
+    expected = predict({}, history)
+    with persistent(tmp_path / "rebuilt") as target:
+        report = rebuild(target, tmp_path / "log", allow_incomplete=True)
+        assert contents(target) == expected
+    with persistent(tmp_path / "chroma") as stock:
+        assert contents(stock) == expected
+    assert not report.warnings

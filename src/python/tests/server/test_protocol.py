@@ -1,0 +1,184 @@
+"""Compares the server's replies to raw requests with those of a stock Chroma server."""
+
+import base64
+import json
+import re
+import struct
+from uuid import uuid4
+
+import chromadb
+import httpx
+import pytest
+
+from ..wrapper.conftest import kill, persistent, rebuild
+from ..wrapper.workload import contents
+from .conftest import COLLECTIONS
+
+
+def encoded(*values):
+    return base64.b64encode(struct.pack(f"<{len(values)}f", *values)).decode()
+
+
+def one(**fields):
+    return {"ids": ["x"], "embeddings": [[1, 2]]} | fields
+
+
+METADATAS = [{}, None, {"": 1}, {"#a": 1}, {"$a": 1}, {"a": None}, {"a": {"b": 1}}, {"a": [1, "b"]}, [1]]
+METADATAS += [{"a": [1, 2.5]}, {"a": [[1]]}, {"a": [None]}, {"a": 2**63}, {"a": 2**70}, {"a": True, "b": 1.0}]
+METADATAS += [{"a": []}, {"chroma:document": "d"}, {"chroma:uri": "u"}, {"chroma:other": 1}, {"a": "\0"}]
+EMBEDDINGS = [[encoded(3, 4)], [encoded(3)], [encoded(1, float("nan"))], ["AAA="], ["?"], [""], [[]], [None]]
+EMBEDDINGS += [None, [], [[1e39, 1]], [[True, 1]], [["1", 2]], [[1, 2, 3]], [1, 2], "x"]
+WRITES = [
+    *(one(metadatas=[metadata]) for metadata in METADATAS),
+    *(one(embeddings=embeddings) for embeddings in EMBEDDINGS),
+    *(one(ids=ids) for ids in ([], [""], [1], [None], None, "x", ["x", "y"], ["a/b"])),
+    *(one(documents=documents) for documents in ([], [""], [None], [1], ["a", "b"])),
+    one(uris=["u"], unknown=1),
+    one(ids=["x", "x"], embeddings=[[1, 2], [3, 4]]),
+    one(ids=["x", "old"], embeddings=[[1, 2], [3]]),
+    one(ids=["x", "old"], embeddings=[None, [5, 6]], documents=["a", None]),
+    one(ids=["x", "old"], embeddings=[None, [5, 6, 7]]),
+    one(ids=["x", "old"], embeddings=[[1, 2], encoded(3, 4)]),
+    {"ids": ["old"], "documents": ["text without an embedding"]},
+    {"ids": ["old"]},
+    {"ids": [], "embeddings": []},
+    {},
+    b"{",
+    b"",
+    b'{"ids": ["x"], "embeddings": [[NaN, 1]]}',
+    b'{"ids": ["\\ud800"], "embeddings": [[1, 1]]}',
+]
+DELETES = [
+    *({"ids": ids} for ids in ([], None, ["old", "old", "missing"], [""], [1])),
+    *({"where": where} for where in ({}, [], 0, "a", {"a": 1}, {"a": 1, "b": 2}, {"a": {"$bad": 1}})),
+    *({"where": {"a": 1}, "limit": limit} for limit in (0, 1, -1)),
+    *({"where": where, "ids": ids} for where in ({}, {"a": 1}, {"a": 2}) for ids in ([], ["old"])),
+    *({"where_document": where} for where in ({}, {"$contains": "ex"}, {"$contains": ""}, {"$regex": "("})),
+    {"where": {"$and": [{"a": 1}]}},
+    {"where": {"$and": []}},
+    {"ids": ["old"], "limit": 1},
+    {},
+    b"[",
+]
+
+
+@pytest.mark.parametrize("operation", ["add", "update", "upsert", "delete"])
+def test_writes_match_stock(serve, server, operation):
+    front = serve(upstream=f"http://127.0.0.1:{server.port}")
+    stock = httpx.Client(base_url=f"http://127.0.0.1:{server.port}", timeout=None)
+    paths = {}
+    for name, http in (("stock", stock), ("front", front.http)):
+        paths[http] = f"{COLLECTIONS}/{http.post(COLLECTIONS, json={'name': name}).json()['id']}"
+
+    def attempt(http, body, restore):
+        path = paths[http]
+        if restore:
+            http.post(f"{path}/delete", json={"ids": ["old", "x", "a/b"]}).raise_for_status()
+            seed = one(
+                ids=["x" if operation == "update" else "old"], metadatas=[{"a": 1}], documents=["text"]
+            )
+            http.post(f"{path}/add", json=seed).raise_for_status()
+        reply = http.post(
+            f"{path}/{operation}", content=body if isinstance(body, bytes) else json.dumps(body)
+        )
+        state = http.post(f"{path}/get", json={"include": ["embeddings", "metadatas", "documents", "uris"]})
+        # The rest of this message comes from the Base64 library.
+        text = re.sub('(Invalid base64 string)[^"]*', r"\1", reply.text)
+        return reply.status_code, json.loads(text), state.json()
+
+    differences, restore = [], True
+    for body in DELETES if operation == "delete" else WRITES:
+        expected, found = (attempt(http, body, restore) for http in paths)
+        restore = min(expected[0], found[0]) < 300
+        if found != expected:
+            differences.append(f"{body}: {[pair for pair in zip(expected, found) if pair[0] != pair[1]]}")
+    assert not differences, "\n".join(differences)
+    for path, headers in [(uuid4(), {}), ("name", {}), (uuid4(), {"content-type": "text/plain"})]:
+        expected, found = (
+            http.post(f"{COLLECTIONS}/{path}/{operation}", json=one(), headers=headers) for http in paths
+        )
+        assert (found.status_code, found.json()) == (expected.status_code, expected.json())
+    assert front.status() == {"chroma_up": True, "backlog": 0, "dead_letters": 0}
+
+
+def test_routes_limits_and_cors(serve, tmp_path):
+    (config := tmp_path / "config.yaml").write_text('cors_allow_origins: ["http://app"]\n')
+    front = serve(chroma_config=config, max_body_bytes=1000)
+    path = f"{COLLECTIONS}/{front.client().create_collection('notes').id}"
+    for origin, allowed in (("http://app", "http://app"), ("http://other", None)):
+        headers = {"origin": origin}
+        replies = [
+            front.http.options(f"{path}/add", headers=headers | {"access-control-request-method": "POST"}),
+            front.http.post(f"{path}/add", json=one(), headers=headers),
+            front.http.post(f"{path}/add", json=one(embeddings=[[1]]), headers=headers),
+            front.http.get(f"{path}/count", headers=headers),
+        ]
+        assert [reply.status_code for reply in replies] == [200, 201, 400, 200]
+        assert {reply.headers.get("access-control-allow-origin") for reply in replies} == {allowed}
+
+    large = json.dumps(one(ids=["y"], documents=["d" * 1000])).encode()
+    for content in (large, iter([large[:600], large[600:]])):
+        assert front.http.post(f"{path}/add", content=content).status_code == 413
+    for route in (f"{path}/functions/attach", f"{path}/add/", f"{path}/new", "/api/v1/reset"):
+        assert front.http.post(route, json=one(ids=["y"])).status_code == 501
+    assert front.http.get("/api/v1/heartbeat").status_code == 410
+    assert front.http.get("/api/v2/healthcheck").status_code == 200
+    assert front.http.get(f"{path}/count").json() == 1
+
+
+def test_tenants_and_databases(serve, tmp_path):
+    front = serve(history=True)
+    admin = front.client()._admin_client
+    admin.create_tenant("acme")
+    for name in ("kept", "dropped"):
+        admin.create_database(name, "acme")
+        front.client(tenant="acme", database=name).create_collection("notes").add(name, [[1, 2]])
+    kept = front.client(tenant="acme", database="kept").get_collection("notes")
+    # Chroma ignores the database in these paths, and the spelling of the ID.
+    alias = f"{COLLECTIONS}/{kept.id.hex.upper()}"
+    assert front.http.post(f"{alias}/add", json=one()).status_code == 201
+    assert front.http.get(f"{alias}/count").json() == 2
+    front.http.post(f"{alias}/delete", json={"ids": ["x"]})
+
+    dropped = front.client(tenant="acme", database="dropped").get_collection("notes")
+    admin.delete_database("dropped", "acme")
+    admin.delete_database("default_database")
+    with pytest.raises(chromadb.errors.NotFoundError):
+        dropped.add("late", [[1, 2]])
+    files = {path: path.read_bytes() for path in (tmp_path / "log").rglob("*") if path.is_file()}
+    assert front.http.get("/api/v2/tenants/nobody/databases/nothing/collections").json() == []
+    assert not any(b"nobody" in path.read_bytes() for path in files if path.exists())
+
+    kill(front.process)
+    front.start()
+    assert kept.get()["ids"] == ["kept"]
+    admin.create_database("dropped", "acme")
+    again = front.client(tenant="acme", database="dropped")
+    assert again.list_collections() == []
+    again.create_collection("notes").add("new", [[1, 2, 3]])
+    assert front.stop() == 0
+    with persistent(tmp_path / "rebuilt") as target:
+        target._admin_client.create_tenant("acme")
+        for name, id in (("kept", "kept"), ("dropped", "new")):
+            target._admin_client.create_database(name, "acme")
+            target.set_tenant("acme", name)
+            rebuild(target, tmp_path / "log")
+            assert list(contents(target)["notes"]) == [id]
+
+
+def test_changes_to_collections_with_queued_writes(serve):
+    front = serve()
+    client = front.client()
+    notes = client.create_collection("notes")
+    notes.add("a", [[1, 2]])
+    notes.modify(name="renamed")
+    client.create_collection("notes").add("b", [[1, 2, 3]])
+    client.delete_collection("notes")
+    assert client.create_collection("notes").count() == 0
+    assert client.get_collection("renamed").get()["ids"] == ["a"]
+    notes.add("c", [[1, 2]])
+    client.reset()
+    with pytest.raises(chromadb.errors.NotFoundError):
+        notes.add("d", [[1, 2]])
+    assert client.list_collections() == []
+    assert front.stop() == 0
