@@ -214,6 +214,7 @@ mod ids;
 pub mod ingest;
 mod log;
 mod options;
+mod pool;
 mod position;
 mod segment;
 mod snapshot;

@@ -21,11 +21,13 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("batch", &["format", "error", "ids"]),
     ("options", &["format", "error", "ids"]),
     ("storage", &["sync", "error", "ids"]),
+    ("pool", &["storage", "sync", "error"]),
     ("segment", &["format", "storage", "batch", "options", "sync", "error", "ids"]),
     (
         "log",
         &[
             "segment",
+            "pool",
             "position",
             "telemetry",
             "format",
@@ -40,7 +42,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("position", &["ids"]),
     ("stream", &["hub", "log", "position", "batch", "sync", "error", "ids"]),
     ("admin", &["log", "error", "ids"]),
-    ("hub", &["log", "position", "batch", "options", "sync", "error", "ids"]),
+    ("hub", &["log", "pool", "position", "batch", "options", "sync", "error", "ids"]),
     (
         "ingest",
         &[

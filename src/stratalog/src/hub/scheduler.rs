@@ -20,21 +20,18 @@ use std::time::Duration;
 use super::pull::PullWaker;
 use super::reader::{BatchReader, ReaderCache};
 use super::subscription::{Subscription, SubscriptionId, Task};
-use super::threads::{Role, STALL_TIMEOUT, TimerState, WorkerPool, WorkerWaker};
+use super::threads::{Role, STALL_TIMEOUT, TimerState, Workers};
 use super::{Feed, FeedReader, delivery, lock_order};
 use crate::error::{Error, Result};
 use crate::ids::{SeqId, StreamId};
 use crate::options::HubOptions;
+use crate::pool::{self, Pool};
 use crate::sync::atomic::{AtomicBool, AtomicUsize, Ordering, fence};
-use crate::sync::thread::{self, Builder, ThreadId};
+use crate::sync::thread::{self, ThreadId};
 use crate::sync::{Condvar, Instant, OrderedMutex};
 
-/// How long a worker waits for a job before it exits.
-const WORKER_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay between worker spawns, since one more worker may be enough to drain the queue.
 const SPAWN_INTERVAL: Duration = Duration::from_millis(1);
-/// Delay after a failure to spawn a worker.
-const SPAWN_BACKOFF: Duration = Duration::from_millis(20);
 /// The maximum delay in detecting that commits to other streams have reached the end of a range.
 const END_CHECK_DELAY: Duration = Duration::from_millis(2);
 
@@ -108,9 +105,9 @@ pub(super) enum CancelOutcome {
 
 pub(super) struct Scheduler {
     state: OrderedMutex<State>,
-    /// Signaled when a subscription stops running, an awaited position advances or a thread exits.
+    /// Signaled when a subscription stops running, an awaited position advances or a worker finishes.
     changed: Condvar,
-    timer_woken: Condvar,
+    timer: pool::Task,
     /// Set, under the lock, when the hub or the log is closed.
     closed: AtomicBool,
     /// The number of threads blocked in `claim_or_wait` or `wait_for`.
@@ -126,7 +123,7 @@ impl Scheduler {
         Arc::new_cyclic(|this| Scheduler {
             state: OrderedMutex::new(lock_order::SCHEDULER, State::new(options)),
             changed: Condvar::new(),
-            timer_woken: Condvar::new(),
+            timer: pool::Task::default(),
             closed: AtomicBool::new(false),
             position_waiters: AtomicUsize::new(0),
             has_end_waiters: AtomicBool::new(false),
@@ -255,11 +252,11 @@ impl Scheduler {
             Yield::Backoff(delay) => {
                 let deadline = Instant::now() + delay;
                 self.wake_timer(&mut state, deadline);
-                if state.timer.running {
+                if state.pool.is_some() {
                     state.set_phase(key, Phase::Backoff(deadline));
                     state.timer.retries.insert((deadline, key));
                 } else {
-                    // The timer thread could not be spawned, so let the next commit trigger the retry.
+                    // The timer could not be started, so let the next commit trigger the retry.
                     subscription.notified.swap(false, Ordering::AcqRel);
                     state.set_phase(key, Phase::Idle);
                 }
@@ -304,7 +301,7 @@ impl Scheduler {
         cache: &Arc<ReaderCache>,
     ) -> Option<Box<dyn FeedReader>> {
         reader.suspend(cache);
-        if !state.timer.running || self.is_closed() {
+        if state.pool.is_none() || self.is_closed() {
             return cache.take();
         }
         if cache.mark_for_expiry() {
@@ -495,97 +492,94 @@ impl Scheduler {
         }
     }
 
-    /// Cancels all subscriptions and signals the threads to exit. Does not wait or drop any callback.
+    /// Cancels all subscriptions and tells the workers and the timer to finish. Does not wait or drop any callback.
     pub(super) fn close(&self) {
         let mut state = self.state.lock();
         self.closed.store(true, Ordering::SeqCst);
         state.close();
         drop(state);
-        self.timer_woken.notify_all();
+        self.timer.notify();
         self.changed.notify_all();
     }
 
-    /// Blocks until all callbacks have returned and all threads have exited.
+    /// Blocks until all callbacks have returned, and neither a worker nor the timer is running.
     pub(super) fn join(&self) {
+        self.stop_timer();
         let mut state = self.state.lock();
-        while state.threads > 0 || state.slots.values().any(Slot::is_running) {
+        while state.running_workers > 0 || state.slots.values().any(Slot::is_running) {
             state.wait(&self.changed);
         }
     }
 
-    /// Waits for a queued subscription and claims it. Returns `None` if the calling worker should exit.
-    pub(super) fn next_job(&self, waker: &Arc<WorkerWaker>) -> Option<Arc<Subscription>> {
-        let current = thread::current().id();
+    /// Claims a queued subscription. Returns `None` if the calling worker should finish.
+    pub(super) fn next_job(&self) -> Option<Arc<Subscription>> {
         let mut state = self.state.lock();
-        while !self.is_closed() {
-            if let Some(job) = state.take_job(current) {
-                self.dispatch(&mut state);
-                return Some(job);
-            }
-            state.workers.push_idle(waker);
-            let deadline = Instant::now() + WORKER_IDLE_TIMEOUT;
-            while !waker.is_woken() && !state.wait_until(&waker.condvar, deadline) {}
-            if !waker.is_woken() {
-                state.workers.remove_idle(waker);
-                break;
-            }
+        let job = state.take_job(thread::current().id());
+        match job {
+            Some(_) => self.dispatch(&mut state),
+            None => state.workers.record_finish(),
         }
-        state.workers.count -= 1;
-        // A job may have been queued while this worker was timing out.
-        self.dispatch(&mut state);
-        None
+        job
     }
 
     /// Finds a worker for the oldest queued job, if any. That worker then dispatches the next job.
     fn dispatch(&self, state: &mut State) {
         let Some(progress) = state.last_queue_progress() else { return };
-        if state.workers.wake_one() {
-            return;
+        if state.workers.can_add_now() {
+            self.add_worker(state);
+        } else {
+            self.wake_timer(state, progress + STALL_TIMEOUT);
         }
-        // The timer spawns the first worker immediately, and more only if the queue stalls.
-        let deadline = if state.workers.count == 0 { Instant::now() } else { progress + STALL_TIMEOUT };
-        self.wake_timer(state, deadline);
     }
 
-    fn spawn(&self, state: &mut State, role: Role) -> Result<()> {
-        let Some(scheduler) = self.this.upgrade() else { return Err(Error::Closed) };
-        let run = move || {
-            (scheduler.thread_main)(role);
-            scheduler.state.lock().threads -= 1;
-            scheduler.changed.notify_all();
-        };
-        let name = match role {
-            Role::Worker => "stratalog-hub",
-            Role::Timer => "stratalog-timer",
-        };
-        let result = Builder::new().name(name.to_owned()).spawn(run);
-        if role == Role::Worker {
-            state.workers.record_spawn(result.is_ok());
+    fn add_worker(&self, state: &mut State) {
+        // If this fails, jobs stay queued and the next call tries again.
+        let _ = self.start_timer(state);
+        let (Some(pool), Some(scheduler)) = (&state.pool, self.this.upgrade()) else { return };
+        let has_thread = pool.spawn(move || scheduler.run_worker());
+        state.workers.add(has_thread);
+    }
+
+    fn run_worker(&self) {
+        let mut state = self.state.lock();
+        state.workers.record_start();
+        // `join` does not wait for a worker that has no thread yet, so this one must not touch the log.
+        if self.is_closed() {
+            return;
         }
-        result.map_err(|error| Error::io("start thread", name, error))?;
-        state.threads += 1;
-        if role == Role::Timer {
-            state.timer.running = true;
-            state.timer.wakeup = Some(Instant::now());
+        state.running_workers += 1;
+        drop(state);
+        (self.thread_main)(Role::Worker);
+        self.state.lock().running_workers -= 1;
+        self.changed.notify_all();
+    }
+
+    /// Joins the thread pool and starts the timer, unless that has already happened.
+    fn start_timer(&self, state: &mut State) -> Result<()> {
+        if state.pool.is_some() || self.is_closed() {
+            return Ok(());
         }
+        let scheduler = self.this.upgrade().ok_or(Error::Closed)?;
+        self.timer.start(state.pool.insert(Pool::shared()?), move || {
+            let was_closed = scheduler.is_closed();
+            (scheduler.thread_main)(Role::Timer);
+            if was_closed {
+                scheduler.stop_timer();
+            }
+            None
+        });
+        state.timer.wakeup = Some(Instant::now());
+        self.timer.notify();
         Ok(())
     }
 
-    /// Spawns the timer thread unless it is already running.
-    fn start_timer(&self, state: &mut State) -> Result<()> {
-        if state.timer.running || self.is_closed() {
-            return Ok(());
-        }
-        self.spawn(state, Role::Timer)
-    }
-
-    /// Ensures that the timer thread wakes no later than `deadline`.
+    /// Ensures that the timer runs no later than `deadline`.
     fn wake_timer(&self, state: &mut State, deadline: Instant) {
-        // If the spawn fails, jobs stay queued and the next call tries again.
+        // If this fails, the next call tries again.
         let _ = self.start_timer(state);
         if state.timer.wakeup.is_none_or(|wakeup| deadline < wakeup) {
             state.timer.wakeup = Some(deadline);
-            self.timer_woken.notify_one();
+            self.timer.notify_at(deadline);
         }
     }
 
@@ -614,34 +608,27 @@ impl Scheduler {
         true
     }
 
-    /// Spawns a worker if one is needed, then blocks the timer thread until its next deadline or `next_poll`.
-    pub(super) fn park_timer(&self, next_poll: Option<Instant>) {
+    /// Adds a worker if one is needed, and schedules the timer for its next deadline or `next_poll`.
+    pub(super) fn schedule_timer(&self, next_poll: Option<Instant>) {
         let mut state = self.state.lock();
-        // The notification from `close` is missed if it arrived after `fire_timers` released the lock.
-        if self.is_closed() {
-            return;
-        }
-        if state.workers.has_idle() {
-            self.dispatch(&mut state);
-        }
         let now = Instant::now();
-        let mut next_spawn = state.spawn_deadline();
-        if next_spawn.is_some_and(|deadline| deadline <= now) {
-            state.timer.spawn_retry = self.spawn(&mut state, Role::Worker).err().map(|_| now + SPAWN_BACKOFF);
-            next_spawn = state.spawn_deadline().map(|deadline| deadline.max(now + SPAWN_INTERVAL));
+        let is_stalled = state.spawn_deadline().is_some_and(|deadline| deadline <= now);
+        if is_stalled || (!state.queue.is_empty() && state.workers.can_add_now()) {
+            self.add_worker(&mut state);
+            state.timer.next_spawn = Some(now + SPAWN_INTERVAL);
         }
-        let deadline = [next_spawn, state.timer.next_deadline(), next_poll].into_iter().flatten().min();
-        state.timer.wakeup = deadline;
-        match deadline {
-            Some(deadline) => drop(state.wait_until(&self.timer_woken, deadline)),
-            None => state.wait(&self.timer_woken),
+        let deadlines = [state.spawn_deadline(), state.timer.next_deadline(), next_poll];
+        state.timer.wakeup = deadlines.into_iter().flatten().min();
+        if let Some(deadline) = state.timer.wakeup {
+            self.timer.notify_at(deadline);
         }
     }
 
-    /// Marks the timer thread as stopped and drops the cached readers, which would otherwise never expire.
+    /// Stops the timer of a closed hub, and drops the cached readers, which would otherwise never expire.
     pub(super) fn stop_timer(&self) {
+        self.timer.join();
         let mut state = self.state.lock();
-        state.timer.running = false;
+        let _pool = state.pool.take();
         let expiries = std::mem::take(&mut state.timer.reader_expiries);
         drop(state);
         expiries.iter().filter_map(|(_, cache)| cache.upgrade()?.take()).for_each(drop);
@@ -690,15 +677,17 @@ struct State {
     end_waiters: BTreeMap<(SeqId, u64), EndWaiter>,
     /// The subscription that each thread in `unsubscribe` is waiting for. Used to detect deadlocks.
     waits_for: HashMap<ThreadId, u64>,
-    workers: WorkerPool,
+    workers: Workers,
     timer: TimerState,
-    /// The number of live threads, including the timer.
-    threads: usize,
+    /// The number of workers that have a reference to the hub.
+    running_workers: usize,
+    /// Set while the timer is active.
+    pool: Option<Pool>,
 }
 
 impl State {
     fn new(options: &HubOptions) -> Self {
-        let workers = WorkerPool::new(options.max_threads);
+        let workers = Workers::new(options.max_threads);
         State { workers, max_terminated: options.max_terminated, ..State::default() }
     }
 
@@ -786,7 +775,7 @@ impl State {
     fn spawn_deadline(&self) -> Option<Instant> {
         let &(_, queued_at) = self.queue.front()?;
         let deadline = self.workers.spawn_deadline(queued_at, self.last_queue_progress()?)?;
-        self.timer.spawn_retry.max(Some(deadline))
+        self.timer.next_spawn.max(Some(deadline))
     }
 
     /// Returns `true` if the thread running `key` is `waiter`, or is waiting for it directly or indirectly.
@@ -834,7 +823,6 @@ impl State {
         self.timer.retries.clear();
         self.end_waiters.clear();
         self.queue.clear();
-        self.workers.wake_all();
     }
 
     fn remove_end_waiter(&mut self, key: u64) {

@@ -10,6 +10,7 @@ use super::options::{MAX_DELAY, Start, SubscribeOptions};
 use super::pull::PullWaker;
 use super::scheduler::{CancelOutcome, Phase, Scheduler, Suspend, Termination, Yield};
 use super::subscription::{Consume, Subscription, SubscriptionId, SubscriptionStatus, Task};
+use super::threads::Poller;
 use super::{Feed, lock_order, threads};
 use crate::error::{Error, Result};
 use crate::ids::{SeqId, StreamId};
@@ -18,7 +19,7 @@ use crate::log::metadata::claims::{ClaimedCursor, Lease};
 use crate::log::{Appended, CommitObserver};
 use crate::options::HubOptions;
 use crate::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use crate::sync::{Instant, OrderedRwLock};
+use crate::sync::{Instant, Mutex, OrderedRwLock};
 
 static NEXT_HUB_ID: std::sync::atomic::AtomicU64 = std::sync::atomic::AtomicU64::new(1);
 
@@ -59,6 +60,8 @@ pub(crate) struct HubState {
     id: u64,
     pub(super) feed: Arc<dyn Feed>,
     pub(super) dispatcher: Arc<Dispatcher>,
+    /// Set if the log is read-only. Only the timer uses it.
+    pub(super) poller: Option<Mutex<Poller>>,
     next_key: AtomicU64,
     /// Whether there has ever been an inline subscription. Until then, appends can bypass the hub.
     has_inline: AtomicBool,
@@ -78,7 +81,15 @@ impl HubState {
                 }
             };
             let dispatcher = Arc::new(Dispatcher::new(Scheduler::new(options, Box::new(run))));
-            HubState { id, feed, dispatcher, next_key: AtomicU64::new(1), has_inline: AtomicBool::new(false) }
+            let poller = feed.is_read_only().then(|| Mutex::new(Poller::new()));
+            HubState {
+                id,
+                feed,
+                dispatcher,
+                poller,
+                next_key: AtomicU64::new(1),
+                has_inline: AtomicBool::new(false),
+            }
         });
         let observer = Arc::clone(&state.dispatcher) as Arc<dyn CommitObserver>;
         state.feed.observe(Arc::downgrade(&observer));

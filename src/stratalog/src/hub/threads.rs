@@ -1,8 +1,8 @@
-//! The hub's worker and timer threads.
+//! The hub's workers and timer, which run on the shared [thread pool](crate::pool).
 //!
-//! Workers run callbacks. A worker that takes a job wakes another if more jobs are queued, and exits after an
-//! idle timeout. The single timer thread spawns workers when the queue stalls, schedules retries, detects the
-//! end of bounded ranges, expires cached readers and polls read-only logs.
+//! Workers run callbacks. A worker that takes a job starts another if more jobs are queued, and finishes when
+//! the queue is empty. The timer adds workers when the queue stalls, schedules retries, detects the end of
+//! bounded ranges, expires cached readers and polls read-only logs.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::{Arc, Weak};
@@ -14,8 +14,7 @@ use super::state::HubState;
 use super::{FeedReader, delivery};
 use crate::error::Error;
 use crate::ids::SeqId;
-use crate::sync::atomic::{AtomicBool, Ordering};
-use crate::sync::{Condvar, Instant};
+use crate::sync::Instant;
 
 /// If no job is dequeued for this long, the workers are assumed to be blocked and another is spawned.
 pub(super) const STALL_TIMEOUT: Duration = Duration::from_millis(2);
@@ -24,6 +23,9 @@ const WORKERS_PER_STALL_STEP: u32 = 512;
 /// A job queued for this long triggers a spawn even if the queue is moving. The limit grows with the pool,
 /// because adding threads does not help workers that are merely busy.
 const MAX_QUEUE_DELAY: Duration = Duration::from_millis(4);
+
+/// For this long after a worker has finished, it is replaced without waiting for a stall.
+const WORKER_TTL: Duration = Duration::from_secs(5);
 
 /// How long an idle consumer keeps its reader.
 const READER_TTL: Duration = Duration::from_secs(1);
@@ -41,102 +43,72 @@ pub(super) enum Role {
     Timer,
 }
 
-/// The entry point of every hub thread.
+/// Runs a worker until the queue is empty, or the timer once.
 pub(super) fn run(state: &HubState, role: Role) {
     let scheduler = state.scheduler();
     match role {
         Role::Worker => {
-            let waker = Arc::default();
-            while let Some(subscription) = scheduler.next_job(&waker) {
+            while let Some(subscription) = scheduler.next_job() {
                 delivery::run(state, &subscription, None);
             }
         }
-        Role::Timer => {
-            let mut poller = state.feed.is_read_only().then(Poller::new);
-            while scheduler.fire_timers(state.feed.as_ref()) {
-                scheduler.park_timer(poller.as_mut().map(|poller| poller.poll(state)));
-            }
-            scheduler.stop_timer();
-            // Closing the log runs no user code, and a callback may hold the last handle to the log.
-            if scheduler.is_closed() {
-                state.drop_callbacks();
-            }
+        Role::Timer if scheduler.fire_timers(state.feed.as_ref()) => {
+            scheduler.schedule_timer(state.poller.as_ref().map(|poller| poller.lock().poll(state)));
         }
+        // Closing the log runs no user code, and a callback may hold the last handle to the log.
+        Role::Timer => state.drop_callbacks(),
     }
 }
 
-/// Wakes one idle worker. Only accessed under the scheduler's lock.
+/// Counts the workers and decides when to add one. Protected by the scheduler's lock.
 #[derive(Default)]
-pub(super) struct WorkerWaker {
-    woken: AtomicBool,
-    pub(super) condvar: Condvar,
-}
-
-impl WorkerWaker {
-    fn wake(&self) {
-        self.woken.store(true, Ordering::Relaxed);
-        self.condvar.notify_one();
-    }
-
-    pub(super) fn is_woken(&self) -> bool {
-        self.woken.load(Ordering::Relaxed)
-    }
-}
-
-/// Tracks the worker threads and decides when to add one. Protected by the scheduler's lock.
-#[derive(Default)]
-pub(super) struct WorkerPool {
-    /// Idle workers, woken in LIFO order so that surplus ones time out.
-    idle: Vec<Arc<WorkerWaker>>,
-    pub(super) count: usize,
+pub(super) struct Workers {
+    count: usize,
     max: usize,
-    spawn_failed: bool,
+    /// The number of workers that are not running yet.
+    starting: usize,
+    /// Whether the last worker has to wait for a thread.
+    lacks_thread: bool,
+    /// When recent workers finished. The last one is replaced first, so that surplus ones expire.
+    finished: Vec<Instant>,
 }
 
-impl WorkerPool {
+impl Workers {
     pub(super) fn new(max: usize) -> Self {
-        WorkerPool { max, ..WorkerPool::default() }
+        Workers { max, ..Workers::default() }
     }
 
-    pub(super) fn has_idle(&self) -> bool {
-        !self.idle.is_empty()
-    }
-
-    /// Returns `true` if all workers are busy and the pool cannot grow.
+    /// Returns `true` if no worker can be added.
     pub(super) fn is_saturated(&self) -> bool {
-        self.idle.is_empty() && (self.count >= self.max || self.spawn_failed)
+        self.count >= self.max || (self.lacks_thread && self.starting > 0)
     }
 
-    pub(super) fn record_spawn(&mut self, success: bool) {
-        self.count += usize::from(success);
-        self.spawn_failed = !success;
+    /// Returns whether to add a worker even though the queue has not stalled.
+    pub(super) fn can_add_now(&self) -> bool {
+        let was_needed = self.finished.last().is_some_and(|finished| finished.elapsed() < WORKER_TTL);
+        self.count == 0 || (was_needed && !self.is_saturated())
     }
 
-    pub(super) fn push_idle(&mut self, waker: &Arc<WorkerWaker>) {
-        waker.woken.store(false, Ordering::Relaxed);
-        self.idle.push(Arc::clone(waker));
+    pub(super) fn add(&mut self, has_thread: bool) {
+        self.finished.pop();
+        self.count += 1;
+        self.starting += 1;
+        self.lacks_thread = !has_thread;
     }
 
-    pub(super) fn remove_idle(&mut self, waker: &Arc<WorkerWaker>) {
-        self.idle.retain(|other| !Arc::ptr_eq(other, waker));
+    pub(super) fn record_start(&mut self) {
+        self.starting -= 1;
     }
 
-    /// Wakes an idle worker. Returns `false` if there is none.
-    pub(super) fn wake_one(&mut self) -> bool {
-        self.idle.pop().inspect(|worker| worker.wake()).is_some()
+    pub(super) fn record_finish(&mut self) {
+        self.count -= 1;
+        self.finished.push(Instant::now());
     }
 
-    pub(super) fn wake_all(&mut self) {
-        self.idle.drain(..).for_each(|worker| worker.wake());
-    }
-
-    /// Returns when to spawn another worker, given when the oldest job was queued and the queue last moved.
+    /// Returns when to add a worker, given when the oldest job was queued and the queue last moved.
     pub(super) fn spawn_deadline(&self, queued_at: Instant, progress: Instant) -> Option<Instant> {
-        if self.has_idle() || self.count >= self.max {
+        if self.is_saturated() {
             return None;
-        }
-        if self.count == 0 {
-            return Some(queued_at);
         }
         let overdue = queued_at + MAX_QUEUE_DELAY.saturating_mul(1 + self.count as u32 / 4);
         let stall = STALL_TIMEOUT.saturating_mul(1 + self.count as u32 / WORKERS_PER_STALL_STEP);
@@ -144,18 +116,17 @@ impl WorkerPool {
     }
 }
 
-/// The timer thread's deadlines. Protected by the scheduler's lock.
+/// The timer's deadlines. Protected by the scheduler's lock.
 #[derive(Default)]
 pub(super) struct TimerState {
-    pub(super) running: bool,
-    /// The thread's next wakeup, or `None` if it sleeps until notified.
+    /// The time of the next run, or `None` if the timer waits for a notification.
     pub(super) wakeup: Option<Instant>,
     /// The deadline and key of each subscription that is backing off or lingering.
     pub(super) retries: BTreeSet<(Instant, u64)>,
     /// When to check whether the log has reached the end of a bounded range.
     pub(super) end_check: Option<Instant>,
-    /// The earliest time to spawn a worker after a failed spawn.
-    pub(super) spawn_retry: Option<Instant>,
+    /// The earliest time to add another worker because of a stall.
+    pub(super) next_spawn: Option<Instant>,
     pub(super) reader_expiries: VecDeque<(Instant, Weak<ReaderCache>)>,
 }
 
@@ -194,7 +165,7 @@ impl TimerState {
 }
 
 /// Polls a read-only log, which sends no commit notifications.
-struct Poller {
+pub(super) struct Poller {
     deadline: Instant,
     /// The committed SeqId at the last notification. The result of a refresh cannot be used instead, because
     /// another thread may have refreshed the log first.
@@ -203,7 +174,7 @@ struct Poller {
 }
 
 impl Poller {
-    fn new() -> Self {
+    pub(super) fn new() -> Self {
         Poller { deadline: Instant::now(), last_notified: SeqId(0), failures: 0 }
     }
 

@@ -16,7 +16,7 @@ use crate::log::maintenance::compaction::Compactor;
 use crate::log::maintenance::reclaim::Reclaimer;
 use crate::log::maintenance::retention::RetentionEnforcer;
 use crate::log::metadata::Metadata;
-use crate::log::notify::{CheckpointTrigger, MaintenanceSignal, Signals};
+use crate::log::notify::{CheckpointTrigger, Signals};
 use crate::log::read::source::RecordSource;
 use crate::log::recovery::apply::RecoveryReport;
 use crate::log::recovery::checkpoints::LoadedCheckpoints;
@@ -26,13 +26,13 @@ use crate::log::write::group_commit::Appender;
 use crate::log::write::staging::WriteState;
 use crate::log::write::writer::GroupWriter;
 use crate::options::Options;
+use crate::pool::{Pool, Task};
 use crate::sync::Mutex;
 use crate::sync::atomic::Ordering;
-use crate::sync::thread::{self, Builder, JoinHandle};
 
 /// An open log, which is closed when dropped.
 ///
-/// Only `Log` handles own it. Readers and threads hold the components that they need, so they do not keep the
+/// Only `Log` handles own it. Readers and tasks hold the components that they need, so they do not keep the
 /// log open. Each component has its own locks, which are ranked in [`lock_order`](super::lock_order).
 pub(crate) struct Engine {
     pub(super) options: Options,
@@ -50,7 +50,8 @@ pub(crate) struct Engine {
     pub(super) recovery_report: RecoveryReport,
     /// Set if the log was created as a snapshot of another log.
     pub(super) origin: Option<OriginFile>,
-    threads: Mutex<Vec<JoinHandle<()>>>,
+    /// Serializes calls to `close`.
+    closing: Mutex<()>,
     /// The result of the first close. Every caller needs it, since any of them may have submitted batches.
     close_result: OnceLock<Result<()>>,
 }
@@ -69,7 +70,7 @@ impl Engine {
     ) -> Self {
         let (store, metadata) = (Arc::new(store), Arc::new(metadata));
         let checkpoint = CheckpointTrigger::new(options.checkpoint_bytes, scanned_bytes);
-        let signals = Arc::new(Signals { maintenance: MaintenanceSignal::default(), checkpoint });
+        let signals = Arc::new(Signals { maintenance: Task::default(), checkpoint });
         let writer = GroupWriter::new(&store, &metadata, &signals, options.durability);
         let appender = Arc::new(Appender::new(&options, &store, &signals, writer, write_state));
         let source = Arc::new(RecordSource::new(&store, &metadata, &appender, tail));
@@ -107,27 +108,19 @@ impl Engine {
             retention,
             recovery_report: RecoveryReport::default(),
             origin: None,
-            threads: Mutex::default(),
+            closing: Mutex::default(),
             close_result: OnceLock::new(),
         }
     }
 
-    /// Starts the committer and the maintenance thread, if the log is configured to use threads.
+    /// Starts the background tasks, if the log is configured to use threads.
     pub(super) fn start(&self) -> Result<()> {
-        if !self.appender.has_committer() {
-            return Ok(());
+        if self.appender.has_committer() {
+            let pool = Pool::shared()?;
+            self.appender.start_committer(&pool);
+            self.compactor.start(&pool);
+            self.scheduler.start(&pool);
         }
-        let (appender, scheduler) = (Arc::clone(&self.appender), Arc::clone(&self.scheduler));
-        self.spawn("stratalog-commit", move || appender.run_committer())?;
-        self.spawn("stratalog-maint", move || scheduler.run_thread())
-    }
-
-    fn spawn(&self, name: &str, run: impl FnOnce() + Send + 'static) -> Result<()> {
-        let thread = Builder::new()
-            .name(name.to_owned())
-            .spawn(run)
-            .map_err(|e| Error::io("start thread", name, e))?;
-        self.threads.lock().push(thread);
         Ok(())
     }
 
@@ -170,27 +163,17 @@ impl Engine {
         }
     }
 
-    /// Commits pending batches, stops the background threads and releases the directory lock.
+    /// Commits pending batches, stops the background tasks and releases the directory lock.
     pub(crate) fn close(&self) -> Result<()> {
-        if let Err(error) = self.appender.check_process() {
-            // This is a forked child. The files belong to the parent, and the threads do not exist here.
-            if let Some(mut threads) = self.threads.try_lock() {
-                std::mem::take(&mut *threads).into_iter().for_each(std::mem::forget);
-            }
-            return Err(error);
-        }
+        // In a forked child, the files belong to the parent and the threads do not exist.
+        self.appender.check_process()?;
         deferred::check_not_in_waker()?;
-        let current_thread = thread::current().id();
-        let mut threads = self.threads.lock();
+        let _closing = self.closing.lock();
         let flushed = (!self.source.is_read_only()).then(|| self.appender.begin_close()).flatten();
         self.appender.signals.maintenance.stop();
         self.appender.stop_committer();
-        for thread in threads.drain(..).filter(|thread| thread.thread().id() != current_thread) {
-            // A thread that panicked has poisoned the log already.
-            let _ = thread.join();
-        }
-        self.compactor.schedule.wake();
-        self.compactor.join_thread();
+        self.appender.signals.maintenance.join();
+        self.compactor.schedule.stop();
         // The failure of one batch must not keep the others from becoming durable.
         let result = flushed.map_or(Ok(()), |flushed| flushed.and(self.finish_clean_shutdown()));
         let result = result.and_then(|()| self.appender.check_submitted());

@@ -1,7 +1,7 @@
 //! Lock ranks. A thread must acquire locks in increasing order of rank, which debug builds verify.
 //!
-//! Some locks are unranked. [`Engine::threads`](super::engine::Engine) is acquired before all others,
-//! including a hub's locks. The locks inside a segment, notifier or group completion are acquired last,
+//! Some locks are unranked. [`Engine::closing`](super::engine::Engine) is acquired before all others,
+//! including a hub's locks. The locks inside a segment, notifier, task or group completion are acquired last,
 //! except that a segment may lock the control state to look up purge points.
 
 use crate::sync::{Layer, Rank};

@@ -1,9 +1,10 @@
-//! Commit watermarks, and the signals that wake tailing readers and background threads.
+//! Commit watermarks, and the signals that wake tailing readers and background tasks.
 
 use std::time::Duration;
 
+use crate::pool::Task;
 use crate::segment::{OpenSegment, Segment};
-use crate::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering, fence};
+use crate::sync::atomic::{AtomicU64, AtomicUsize, Ordering, fence};
 use crate::sync::{Condvar, Instant, Mutex};
 
 /// Minimum number of bytes appended between checkpoints, as a multiple of the checkpoint's size. This bounds
@@ -127,46 +128,9 @@ impl TailNotifier {
 /// Lets the write path ask for maintenance without depending on the components that perform it.
 #[derive(Debug)]
 pub(crate) struct Signals {
-    /// Wakes the maintenance thread. It is stopped when the log closes.
-    pub(crate) maintenance: MaintenanceSignal,
+    /// The maintenance task, which is stopped when the log closes.
+    pub(crate) maintenance: Task,
     pub(crate) checkpoint: CheckpointTrigger,
-}
-
-/// Wakes a background thread. A notification sent while the thread is busy is kept for its next wait.
-#[derive(Debug, Default)]
-pub(crate) struct MaintenanceSignal {
-    notified: Mutex<bool>,
-    condvar: Condvar,
-    stopped: AtomicBool,
-}
-
-impl MaintenanceSignal {
-    pub(crate) fn notify(&self) {
-        *self.notified.lock() = true;
-        self.condvar.notify_one();
-    }
-
-    /// Tells the thread to exit.
-    pub(crate) fn stop(&self) {
-        self.stopped.store(true, Ordering::SeqCst);
-        self.notify();
-    }
-
-    pub(crate) fn is_stopped(&self) -> bool {
-        self.stopped.load(Ordering::SeqCst)
-    }
-
-    /// Blocks until a notification arrives or the timeout expires.
-    pub(crate) fn wait(&self, timeout: Option<Duration>) {
-        let mut notified = self.notified.lock();
-        if !*notified {
-            match timeout {
-                Some(timeout) => drop(self.condvar.wait_for(&mut notified, timeout)),
-                None => self.condvar.wait(&mut notified),
-            }
-        }
-        *notified = false;
-    }
 }
 
 /// Decides when to write a checkpoint, based on the number of bytes that recovery would have to scan.

@@ -24,7 +24,9 @@ pub(crate) use disk::{DirectoryPath, LockedDirectory, Permissions};
 pub use mapping::Mapping;
 pub(crate) use mapping::{MappedFile, prefetch};
 pub use memory::MemoryStorage;
-pub(crate) use os::{ForkGuard, is_out_of_descriptors, max_descriptors, max_file_bytes, no_space};
+pub(crate) use os::{
+    ForkGuard, check_thread_memory, is_out_of_descriptors, max_descriptors, max_file_bytes, no_space,
+};
 pub(crate) use platform::minimize_timer_slack;
 #[cfg(feature = "test-util")]
 pub use simulated::{SimulatedStorage, Survives};

@@ -6,6 +6,7 @@ use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use memmap2::MmapMut;
 use rustix::io::Errno;
 use rustix::process::{Resource, getrlimit};
 
@@ -59,6 +60,20 @@ impl Drop for AddressSpace {
     fn drop(&mut self) {
         MAPPED_BYTES.fetch_sub(self.bytes, Ordering::Relaxed);
     }
+}
+
+/// Fails if a new thread could run out of address space or memory maps.
+///
+/// The standard library reports a failure to map a thread's stack, but aborts the process if the thread then
+/// cannot map its signal stack or allocate memory.
+pub(crate) fn check_thread_memory() -> io::Result<()> {
+    if cfg!(any(miri, shuttle)) {
+        return Ok(());
+    }
+    // Alternating the protection keeps the kernel from merging adjacent maps.
+    let map_pair =
+        |_| io::Result::Ok((MmapMut::map_anon(1 << 20)?.make_read_only()?, MmapMut::map_anon(1 << 12)?));
+    (0..6).map(map_pair).collect::<io::Result<Vec<_>>>().map(drop)
 }
 
 /// Returns the maximum number of file descriptors that the process may open.

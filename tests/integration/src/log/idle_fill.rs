@@ -19,7 +19,7 @@ struct CommitterFault(Mutex<Option<&'static str>>);
 
 impl Hooks for CommitterFault {
     fn before(&self, operation: &str, _file: &str) -> io::Result<()> {
-        let is_committer = std::thread::current().name() == Some("stratalog-commit");
+        let is_committer = std::thread::current().name() == Some("stratalog");
         let fault = self.0.lock().unwrap().take_if(|failing| is_committer && *failing == operation);
         fault.map_or(Ok(()), |_| Err(io::Error::other("injected")))
     }

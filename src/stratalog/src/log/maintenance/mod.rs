@@ -1,15 +1,14 @@
 //! Background work that is kept off the commit path.
 //!
-//! A writable log has two threads, unless the application calls
+//! A writable log has three [tasks](crate::pool::Task), unless the application calls
 //! [`Log::run_maintenance`](crate::Log::run_maintenance) instead:
 //!
 //! * The *committer* commits batches whose callers are not blocked waiting for them. When the log becomes
 //!   idle, it zero-fills ahead of the next group and writes a witness, an empty frame which records that the
 //!   preceding frames are durable.
-//! * The *maintenance thread* preallocates segments, writes indexes and checkpoints, performs periodic syncs
+//! * The *maintenance task* preallocates segments, writes indexes and checkpoints, performs periodic syncs
 //!   and enforces retention.
-//!
-//! A third thread runs during [background compaction](compaction::background).
+//! * The *compaction task* runs [background compaction](compaction::background).
 
 pub(crate) mod checkpoint;
 pub(crate) mod compaction;
@@ -28,7 +27,8 @@ use crate::log::maintenance::reclaim::Reclaimer;
 use crate::log::maintenance::retention::RetentionEnforcer;
 use crate::log::write::group_commit::Appender;
 use crate::options::{Durability, Options};
-use crate::sync::OrderedMutex;
+use crate::pool::Pool;
+use crate::sync::{Instant, OrderedMutex};
 use crate::telemetry;
 
 /// Delay before failed maintenance is retried.
@@ -44,7 +44,7 @@ pub(crate) struct Scheduler {
     reclaimer: Arc<Reclaimer>,
     compactor: Arc<Compactor>,
     retention: Arc<RetentionEnforcer>,
-    /// The most recent error of the maintenance thread that did not poison the log.
+    /// The most recent error of the maintenance task that did not poison the log.
     error: OrderedMutex<Option<Error>>,
 }
 
@@ -79,7 +79,7 @@ impl Scheduler {
     /// Implements [`Log::run_maintenance`](crate::Log::run_maintenance).
     pub(crate) fn run_once(&self) -> Result<()> {
         self.appender.settle()?;
-        let maintenance_result = self.maintain(matches!(self.options.durability, Durability::SyncEvery(_)));
+        let maintenance_result = self.maintain();
         // Run these even if `maintain` failed, because they can free space on a full disk.
         let retention_result = self.retention.run(false);
         let compaction_result = self.compactor.run_background_pass(&|_| {});
@@ -88,41 +88,46 @@ impl Scheduler {
         self.appender.check_running()
     }
 
-    /// Runs the maintenance thread.
-    pub(crate) fn run_thread(&self) {
-        let sync_interval = match self.options.durability {
-            Durability::SyncEvery(interval) => Some(interval),
-            _ => None,
-        };
-        let (mut retry, mut stopped) = (false, false);
-        let signal = &self.appender.signals.maintenance;
-        while !signal.is_stopped() {
-            let delays = [self.retention.next_run_in(), self.compactor.thread_start_in()];
-            let delays = delays.into_iter().flatten().filter(|_| !stopped);
-            signal.wait(delays.chain(sync_interval).chain(retry.then_some(RETRY_INTERVAL)).min());
-            if signal.is_stopped() || self.appender.check_running().is_err() {
-                // A poisoned log needs no maintenance, so just wait for the stop signal.
-                (retry, stopped) = (false, true);
-                continue;
-            }
-            // These run first because they can free space on a full disk, and `maintain` may block in a long
-            // sync.
-            let spawn_result = self.compactor.start_thread_if_due();
-            let retention_result = self.retention.run(true);
-            let result = self.maintain(sync_interval.is_some()).and(retention_result).and(spawn_result);
-            retry = result.is_err();
-            if let Err(error) = &result {
-                report_error("maintenance", error);
-            }
-            *self.error.lock() = result.err();
+    pub(crate) fn start(self: &Arc<Self>, pool: &Pool) {
+        let (scheduler, task) = (Arc::clone(self), &self.appender.signals.maintenance);
+        task.start(pool, move || scheduler.run_task());
+        if let Some(deadline) = self.next_run_in().and_then(|delay| Instant::now().checked_add(delay)) {
+            task.notify_at(deadline);
         }
     }
 
+    fn sync_interval(&self) -> Option<Duration> {
+        match self.options.durability {
+            Durability::SyncEvery(interval) => Some(interval),
+            _ => None,
+        }
+    }
+
+    /// Returns the time until periodic work or a retry is due.
+    fn next_run_in(&self) -> Option<Duration> {
+        let retry = self.error.lock().is_some().then_some(RETRY_INTERVAL);
+        [self.retention.next_run_in(), self.sync_interval(), retry].into_iter().flatten().min()
+    }
+
+    /// Runs the maintenance task once, and returns the time until its next run.
+    fn run_task(&self) -> Option<Duration> {
+        // A poisoned log needs no maintenance.
+        self.appender.check_running().ok()?;
+        // This runs first because it can free space on a full disk, and `maintain` may block in a long sync.
+        let retention_result = self.retention.run(true);
+        let result = self.maintain().and(retention_result);
+        if let Err(error) = &result {
+            report_error("maintenance", error);
+        }
+        *self.error.lock() = result.err();
+        self.next_run_in()
+    }
+
     /// Syncs, preallocates, checkpoints, indexes and reclaims as needed.
-    fn maintain(&self, periodic_sync: bool) -> Result<()> {
+    fn maintain(&self) -> Result<()> {
         let checkpoint_is_due = self.appender.signals.checkpoint.is_due();
         // A checkpoint syncs everything, too.
-        if periodic_sync || self.store.unsynced.should_sync() && !checkpoint_is_due {
+        if self.sync_interval().is_some() || self.store.unsynced.should_sync() && !checkpoint_is_due {
             self.appender.sync_all()?;
         }
         let spare_result = self.prepare_spare();

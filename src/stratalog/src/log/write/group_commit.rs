@@ -28,10 +28,10 @@
 //! # Choosing the leader
 //!
 //! A thread that is about to block usually leads, because that saves a context switch. After one group it
-//! returns to its caller and leaves the next group to the *committer*, a background thread. The committer
+//! returns to its caller and leaves the next group to the *committer*, a background task. The committer
 //! also leads for submitted batches that no thread is blocked on, and when it is worth
-//! [waiting](super::group_delay) for a larger group. In a log without background threads, the leader
-//! continues until nothing is staged.
+//! [waiting](super::group_delay) for a larger group. In a log without background threads, or if no thread
+//! can be started, the leader continues until nothing is staged.
 //!
 //! # Failures
 //!
@@ -42,6 +42,7 @@
 
 use std::mem;
 use std::sync::Arc;
+use std::time::Duration;
 
 use crate::batch::Batch;
 use crate::error::{Error, Result};
@@ -63,8 +64,9 @@ use crate::log::write::staging::{
 use crate::log::write::writer::{Counters, GroupWriter, WriteFailure, WriteProgress};
 use crate::log::write::{AppendOptions, Appended, PendingAppend};
 use crate::options::{Maintenance, Options};
+use crate::pool::{Pool, Task};
 use crate::storage::ForkGuard;
-use crate::sync::{Condvar, OrderedMutex, OrderedMutexGuard, thread};
+use crate::sync::{Condvar, Instant, OrderedMutex, OrderedMutexGuard, thread};
 use crate::telemetry::event;
 
 /// The maximum number of attempts to commit control records on a full volume. Two suffice unless appends
@@ -140,7 +142,8 @@ pub(crate) struct Appender {
     state: OrderedMutex<WriteState>,
     /// Notified when a leader finishes, which frees queue capacity, and when the log is closed or poisoned.
     group_finished: Condvar,
-    /// Wakes the committer.
+    committer: Task,
+    /// Ends the committer's group delay.
     work_available: Condvar,
 }
 
@@ -161,6 +164,7 @@ impl Appender {
             owner: state.directory_lock.as_ref().map(|_| ForkGuard::new()),
             state: OrderedMutex::new(lock_order::WRITE_STATE, state),
             group_finished: Condvar::new(),
+            committer: Task::default(),
             work_available: Condvar::new(),
         }
     }
@@ -251,6 +255,7 @@ impl Appender {
         let mut state = self.lock();
         let blocked = state.group.blocked_threads;
         if let Some(delay) = state.leader.group_delay(blocked, state.sync_time) {
+            crate::storage::minimize_timer_slack();
             state.wait_for(&self.work_available, delay);
             let has_grown = state.group.blocked_threads > blocked;
             state.leader.finish_delay(has_grown);
@@ -258,26 +263,46 @@ impl Appender {
         state
     }
 
-    /// Wakes the committer, unless there is a leader or a wakeup is already pending.
-    fn wake_committer(&self, state: &mut WriteState) {
+    /// Wakes the committer, unless there is a leader or a wakeup is already pending. Returns `false` if the
+    /// committer cannot run.
+    fn wake_committer(&self, state: &mut WriteState) -> bool {
         if state.leader.request_wakeup() {
             self.work_available.notify_one();
+            if !self.committer.run_now() {
+                state.leader.clear_wakeup();
+                return false;
+            }
         }
+        true
+    }
+
+    /// Leaves the staged group to the committer. If that cannot run, this thread commits the group.
+    fn delegate<'a>(&'a self, mut state: WriteGuard<'a>) -> WriteGuard<'a> {
+        while self.has_committer() && state.needs_leader() && !self.wake_committer(&mut state) {
+            state = self.lead(state);
+        }
+        state
     }
 
     /// Asks the committer to write a [witness](Self::write_witness) when the log next becomes idle.
     pub(crate) fn request_witness(&self, state: &mut WriteState) {
         if !state.needs_witness {
             state.needs_witness = true;
-            self.work_available.notify_one();
+            self.committer.notify();
         }
     }
 
-    /// Wakes the committer so that it exits. The maintenance signal must already be stopped.
+    pub(crate) fn start_committer(self: &Arc<Self>, pool: &Pool) {
+        let appender = Arc::clone(self);
+        self.committer.start(pool, move || appender.run_committer());
+    }
+
+    /// Stops the committer, and commits the group that was left to it.
     pub(crate) fn stop_committer(&self) {
-        // Taking the lock ensures that the committer is not between checking the stop flag and waiting.
-        drop(self.lock());
-        self.work_available.notify_all();
+        self.committer.join();
+        let mut state = self.lock();
+        state.leader.clear_wakeup();
+        drop(self.delegate(state));
     }
 
     /// Rejects new appends and commits the submitted ones. Returns `None` if the log was already closed.
@@ -579,15 +604,15 @@ impl Appender {
                 while !has_committer && state.needs_leader() {
                     state = self.lead(state);
                 }
-                if !state.group.is_empty() && !matches!(caller, Caller::Committer) {
-                    self.wake_committer(&mut state);
+                if !matches!(caller, Caller::Committer) {
+                    state = self.delegate(state);
                 }
             }
-            Some(Role::Delegate) => self.wake_committer(&mut state),
-            Some(Role::AwaitLeader) => {
-                self.wake_committer(&mut state);
+            Some(Role::Delegate) => state = self.delegate(state),
+            Some(Role::AwaitLeader) if state.leader.has_leader() || self.wake_committer(&mut state) => {
                 state.wait(&self.group_finished);
             }
+            Some(Role::AwaitLeader) => state = self.delegate(self.lead(state)),
             None => {}
         }
         state
@@ -696,10 +721,9 @@ impl Appender {
         }
     }
 
-    /// Runs the committer thread, which commits delegated groups. When the log is idle, it zero-fills ahead
-    /// of the next group and writes a witness.
-    pub(crate) fn run_committer(&self) {
-        crate::storage::minimize_timer_slack();
+    /// Commits delegated groups until the log is idle, then zero-fills ahead of the next group. Returns the
+    /// time until a witness is due.
+    fn run_committer(&self) -> Option<Duration> {
         let mut state = self.lock();
         loop {
             if state.leader.should_delay(state.group.blocked_threads) {
@@ -708,21 +732,26 @@ impl Appender {
             state.leader.clear_wakeup();
             if state.needs_leader() {
                 state = self.drive(state, Caller::Committer);
-            } else if self.signals.maintenance.is_stopped() {
-                return;
             } else if state.needs_idle_fill() {
                 self.fill_while_idle(state);
                 state = self.lock();
             } else if state.needs_witness && state.stopped.is_none() {
-                let next_seq = state.sequencer.next_seq;
-                let timed_out = state.wait_for(&self.work_available, self.options.idle_sync_delay);
-                if timed_out && state.sequencer.next_seq == next_seq && state.is_idle() {
-                    drop(state);
-                    self.write_witness();
-                    state = self.lock();
+                let (next_seq, delay) = (state.sequencer.next_seq, self.options.idle_sync_delay);
+                let unchanged = state.quiet_since.filter(|(seq, _)| *seq == next_seq && state.is_idle());
+                let Some((_, since)) = unchanged else {
+                    state.quiet_since = Some((next_seq, Instant::now()));
+                    return Some(delay);
+                };
+                let remaining = delay.saturating_sub(since.elapsed());
+                if !remaining.is_zero() {
+                    return Some(remaining);
                 }
+                state.quiet_since = None;
+                drop(state);
+                self.write_witness();
+                state = self.lock();
             } else {
-                state.wait(&self.work_available);
+                return None;
             }
         }
     }

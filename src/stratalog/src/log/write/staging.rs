@@ -26,6 +26,7 @@ use crate::log::write::writer::{ActiveSegment, GroupWriter, WriteFailure};
 use crate::log::write::{AppendOptions, Appended};
 use crate::options::Options;
 use crate::storage::StorageLock;
+use crate::sync::Instant;
 
 /// The maximum buffer capacity that is kept for reuse after a group has been written.
 const MAX_RETAINED_BUFFER_BYTES: usize = 8 << 20;
@@ -80,6 +81,8 @@ pub(crate) struct WriteState {
     /// Whether frames have been staged since the last
     /// [witness](super::group_commit::Appender::write_witness).
     pub(crate) needs_witness: bool,
+    /// The next SeqId when the committer last found the log idle, and since when it has been unchanged.
+    pub(super) quiet_since: Option<(u64, Instant)>,
     pub(super) unreported: UnreportedFailures,
     /// The error to return for writes if the log is closed, read-only or poisoned.
     pub(crate) stopped: Option<Error>,
@@ -103,6 +106,7 @@ impl WriteState {
             sync_time: Duration::ZERO,
             pauses: PausePredictor::default(),
             needs_witness: false,
+            quiet_since: None,
             unreported: UnreportedFailures::default(),
             stopped: None,
         }

@@ -4,8 +4,7 @@
 //! impact on appends. It holds the compaction lock meanwhile. A thread that needs the lock wakes the pass,
 //! which then discards its temporary file and starts again later.
 //!
-//! Each pass runs on a dedicated thread so that it never delays preallocation or checkpoints. The maintenance
-//! thread starts it on demand.
+//! Passes run in a task of their own, so that they never delay preallocation or checkpoints.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,13 +15,12 @@ use crate::log::lock_order;
 use crate::log::maintenance::compaction::picker::{Candidate, pick_groups};
 use crate::log::maintenance::compaction::{CompactionStats, Compactor, Pass, Policy};
 use crate::log::maintenance::report_error;
-use crate::log::notify::MaintenanceSignal;
 use crate::options::CompactOptions;
+use crate::pool::{Pool, Task};
 use crate::segment::Segment;
 use crate::storage::file_ops;
 use crate::sync::atomic::{AtomicBool, Ordering};
-use crate::sync::thread::{self, Builder, JoinHandle};
-use crate::sync::{Instant, OrderedMutex};
+use crate::sync::{Condvar, Instant, OrderedMutex};
 
 /// Time spent analyzing segments between pauses.
 const SCAN_TIME_BUDGET: Duration = Duration::from_millis(1);
@@ -44,14 +42,20 @@ const PASS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Delay after an error, which avoids immediately refilling a full disk.
 const ERROR_BACKOFF: Duration = Duration::from_secs(60);
-const THREAD_NAME: &str = "stratalog-compact";
 
 impl Compactor {
-    /// Requests a pass and wakes the maintenance thread.
+    /// Starts the compaction task, if automatic compaction is enabled.
+    pub(crate) fn start(self: &Arc<Self>, pool: &Pool) {
+        if self.options.compaction.is_some() {
+            let compactor = Arc::clone(self);
+            self.schedule.task.start(pool, move || compactor.run_task());
+            self.schedule.notify_if_requested();
+        }
+    }
+
     pub(crate) fn request_pass(&self) {
-        let should_wake = self.options.compaction.is_some() && self.appender.has_committer();
-        if !self.schedule.requested.swap(true, Ordering::Relaxed) && should_wake {
-            self.appender.signals.maintenance.notify();
+        if !self.schedule.requested.swap(true, Ordering::Relaxed) {
+            self.schedule.notify_if_requested();
         }
     }
 
@@ -73,48 +77,15 @@ impl Compactor {
         schedule.finish_pass(result.map(drop), pass.corrupt)
     }
 
-    /// Returns the time until the compaction thread is needed, or `None` if it is running or has no work.
-    pub(crate) fn thread_start_in(&self) -> Option<Duration> {
-        self.options.compaction?;
+    /// Runs a pass if one is due, and returns the time until the next one.
+    fn run_task(&self) -> Option<Duration> {
+        self.appender.check_running().ok()?;
         let schedule = &self.schedule;
-        let is_needed =
-            !schedule.running.load(Ordering::SeqCst) && schedule.requested.load(Ordering::Relaxed);
-        is_needed.then(|| schedule.state.lock().next_pass.saturating_duration_since(Instant::now()))
-    }
-
-    /// Starts the compaction thread if a pass is due and it is not already running.
-    pub(crate) fn start_thread_if_due(self: &Arc<Self>) -> Result<()> {
-        if self.thread_start_in() != Some(Duration::ZERO) {
-            return Ok(());
+        if schedule.next_pass()? <= Instant::now() {
+            // The schedule records any error and backs off.
+            let _ = self.run_background_pass(&|pause| schedule.pause(pause));
         }
-        self.join_thread();
-        self.schedule.running.store(true, Ordering::SeqCst);
-        let compactor = Arc::clone(self);
-        let handle = Builder::new().name(THREAD_NAME.to_owned()).spawn(move || compactor.run_thread());
-        if handle.is_err() {
-            self.schedule.running.store(false, Ordering::SeqCst);
-        }
-        self.schedule.state.lock().thread =
-            Some(handle.map_err(|e| Error::io("start thread", THREAD_NAME, e))?);
-        Ok(())
-    }
-
-    /// Waits for the compaction thread, which abandons its pass once the log is closed.
-    pub(crate) fn join_thread(&self) {
-        let Some(handle) = self.schedule.state.lock().thread.take() else { return };
-        // The thread itself closes the log if it runs a waker that drops the last handle.
-        if handle.thread().id() != thread::current().id() {
-            // If the thread panicked, its unfinished work is abandoned.
-            let _ = handle.join();
-        }
-    }
-
-    fn run_thread(&self) {
-        // The schedule records any error and backs off.
-        let _ = self.run_background_pass(&|pause| self.schedule.signal.wait(Some(pause)));
-        self.schedule.running.store(false, Ordering::SeqCst);
-        // The maintenance thread handles any request that arrived during the pass.
-        self.appender.signals.maintenance.notify();
+        Some(schedule.next_pass()?.saturating_duration_since(Instant::now()))
     }
 }
 
@@ -213,10 +184,8 @@ fn exclude_draining(
 pub(crate) struct Schedule {
     /// Set when a stream is purged or a segment is sealed.
     requested: AtomicBool,
-    /// Set while the compaction thread is running.
-    running: AtomicBool,
-    /// Ends a pause of the compaction thread.
-    signal: MaintenanceSignal,
+    task: Task,
+    pause_ended: Condvar,
     state: OrderedMutex<ScheduleState>,
 }
 
@@ -229,7 +198,8 @@ struct ScheduleState {
     corrupt: BTreeMap<u64, Error>,
     stats: CompactionStats,
     error: Option<Error>,
-    thread: Option<JoinHandle<()>>,
+    /// Whether the current or next pause must end at once.
+    woken: bool,
 }
 
 impl Schedule {
@@ -242,19 +212,45 @@ impl Schedule {
             corrupt: BTreeMap::new(),
             stats: CompactionStats::default(),
             error: None,
-            thread: None,
+            woken: false,
         };
         Schedule {
             requested: AtomicBool::new(requested),
-            running: AtomicBool::new(false),
-            signal: MaintenanceSignal::default(),
+            task: Task::default(),
+            pause_ended: Condvar::new(),
             state: OrderedMutex::new(lock_order::COMPACTION_SCHEDULE, state),
         }
     }
 
-    /// Ends the current or next pause of the compaction thread.
+    /// Returns when the next pass is due, or `None` if none was requested.
+    fn next_pass(&self) -> Option<Instant> {
+        self.requested.load(Ordering::Relaxed).then(|| self.state.lock().next_pass)
+    }
+
+    fn notify_if_requested(&self) {
+        if let Some(deadline) = self.next_pass() {
+            self.task.notify_at(deadline);
+        }
+    }
+
+    fn pause(&self, duration: Duration) {
+        let mut state = self.state.lock();
+        if !state.woken {
+            state.wait_for(&self.pause_ended, duration);
+        }
+        state.woken = false;
+    }
+
+    /// Ends the current or next pause of a pass.
     pub(crate) fn wake(&self) {
-        self.signal.notify();
+        self.state.lock().woken = true;
+        self.pause_ended.notify_one();
+    }
+
+    /// Stops the compaction task. The log must be closed, which makes the task abandon its pass.
+    pub(crate) fn stop(&self) {
+        self.wake();
+        self.task.join();
     }
 
     /// Clears the pending request and returns whether there was one.
@@ -324,7 +320,7 @@ mod tests {
             std::thread::spawn(move || {
                 let _ = thread_log.engine.compactor.run_background_pass(&|_| {
                     tx.send(()).unwrap();
-                    thread_log.engine.compactor.schedule.signal.wait(None);
+                    thread_log.engine.compactor.schedule.pause(Duration::from_secs(3600));
                 });
             });
             pauses.recv().unwrap();
