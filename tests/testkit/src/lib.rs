@@ -83,6 +83,11 @@ pub fn open_files(path: &Path) -> Vec<String> {
     targets.filter(|target| target.starts_with(path)).map(|target| target.display().to_string()).collect()
 }
 
+/// Returns the number of threads in this process. Linux only.
+pub fn thread_count() -> usize {
+    std::fs::read_dir("/proc/self/task").unwrap().count()
+}
+
 /// Returns this process's memory mappings of files under `path`. Linux only.
 pub fn mapped_files(path: &Path) -> Vec<String> {
     let maps = std::fs::read_to_string("/proc/self/maps").unwrap();

@@ -3,23 +3,24 @@
 use std::io;
 use std::sync::{Arc, Mutex};
 
-use stratalog::storage::{SimulatedStorage, Survives};
+use stratalog::storage::{Access, SimulatedStorage, Storage, Survives};
 use stratalog::{Appended, Error, Log, Result};
 use testkit::wrapped::{Hooks, WrappedStorage};
-use testkit::{assert_clean, batch, open, payload, quiet_options, read_all, stream, wait_until};
+use testkit::{assert_clean, batch, open, payload, quiet_options, read_stream, stream, wait_until};
 
 /// Too large for a zero-fill within the commit, so that each batch needs one fill during the pause before it.
 const RECORD_BYTES: usize = 70_001;
 /// Enough batches for the log to expect pauses.
-const TRAINING_BATCHES: u64 = 5;
+const TRAINING_BATCHES: u64 = 4;
 const HOUR_MICROS: i64 = 3_600_000_000;
 
-/// Fails the first call of the given operation that the committer makes.
-struct CommitterFault(Mutex<Option<&'static str>>);
+/// Fails the next call of the given operation that the committer makes.
+struct CommitterFault(Arc<Mutex<Option<&'static str>>>);
 
 impl Hooks for CommitterFault {
-    fn before(&self, operation: &str, _file: &str) -> io::Result<()> {
-        let is_committer = std::thread::current().name() == Some("stratalog");
+    fn before(&self, operation: &str, file: &str) -> io::Result<()> {
+        // A wrapped segment keeps the name under which it was created.
+        let is_committer = std::thread::current().name() == Some("stratalog") && file == "spare.tmp";
         let fault = self.0.lock().unwrap().take_if(|failing| is_committer && *failing == operation);
         fault.map_or(Ok(()), |_| Err(io::Error::other("injected")))
     }
@@ -30,18 +31,25 @@ struct Producer {
     disk: SimulatedStorage,
     log: Log,
     batches: u64,
+    initial_syncs: u64,
 }
 
 impl Producer {
     fn new(fault: Option<&'static str>) -> Producer {
         let disk = SimulatedStorage::new(1);
-        let storage = WrappedStorage::new(Arc::new(disk.clone()), CommitterFault(Mutex::new(fault)));
+        let armed = Arc::default();
+        let storage = WrappedStorage::new(Arc::new(disk.clone()), CommitterFault(Arc::clone(&armed)));
         let log = quiet_options()
             .segment_bytes(1 << 20)
             .checkpoint_bytes(1 << 30)
             .open_storage(Arc::new(storage))
             .unwrap();
-        Producer { disk, log, batches: 0 }
+        // Start a segment of the full size, and let maintenance finish with the next one.
+        log.stream(stream(2)).append(batch(0, 1, 1 << 20)).unwrap();
+        log.stream(stream(2)).append(batch(1, 1, 1)).unwrap();
+        wait_until("the spare exists", || disk.open("spare", Access::Read).is_ok());
+        *armed.lock().unwrap() = fault;
+        Producer { disk, initial_syncs: log.stats().commits.syncs, log, batches: 0 }
     }
 
     fn append(&mut self) -> Result<Appended> {
@@ -62,15 +70,14 @@ impl Producer {
     }
 
     fn fills(&self) -> u64 {
-        // Creating the segment takes two syncs.
-        self.log.stats().commits.syncs - self.batches - 2
+        self.log.stats().commits.syncs - self.batches - self.initial_syncs
     }
 
     fn assert_survives_power_cut(&self) {
         for survives in [Survives::Nothing, Survives::Chance(128), Survives::Everything] {
             let disk = self.disk.after_power_cut(survives, self.batches);
             let log = open(&quiet_options(), &disk);
-            let payloads = read_all(&log).into_iter().map(|record| record.payload);
+            let payloads = read_stream(&log, stream(1)).into_iter().map(|record| record.payload);
             assert!(payloads.eq((0..self.batches).map(|n| payload(n, RECORD_BYTES))));
             log.close().unwrap();
             assert_clean(&disk);

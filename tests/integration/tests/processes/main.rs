@@ -8,12 +8,28 @@ mod forked_child;
 mod memory_maps;
 #[cfg(target_os = "linux")]
 mod resource_limits;
+#[cfg(target_os = "linux")]
+mod threads;
 
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
 use stratalog::Log;
+
+/// Runs the calling test again in a new process, which calls `test`.
+#[cfg(target_os = "linux")]
+fn in_own_process(test: impl FnOnce()) {
+    const IS_CHILD: &str = "STRATALOG_TEST_CHILD";
+    if std::env::var_os(IS_CHILD).is_some() {
+        return test();
+    }
+    let mut command = Command::new(std::env::current_exe().unwrap());
+    command.args(["--exact", thread::current().name().unwrap(), "--nocapture"]).env(IS_CHILD, "1");
+    let output = command.output().unwrap();
+    let passed = String::from_utf8_lossy(&output.stdout).contains("1 passed");
+    assert!(passed, "{}\n{}", output.status, String::from_utf8_lossy(&output.stderr));
+}
 
 #[test]
 fn close_releases_lock_while_processes_are_spawned() {

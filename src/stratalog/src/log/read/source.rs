@@ -115,7 +115,7 @@ impl RecordSource {
             self.poll_for_commit(timeout, is_ready)?;
         } else {
             if !self.appender.has_committer() {
-                // Without a committer thread, submitted batches might otherwise never be committed.
+                // Without a committer, submitted batches might otherwise never be committed.
                 self.appender.assist();
             }
             watermarks.wait(timeout, is_ready);

@@ -6,7 +6,7 @@
 //!
 //! So after a group with several waiters, the same number is expected again, and the last one to arrive
 //! leads. If they do not all arrive within the *group delay*, a fraction of the average sync time, the
-//! background committer thread leads instead. If no thread arrives during a delay, the delay is disabled for
+//! background committer leads instead. If no thread arrives during a delay, the delay is disabled for
 //! an exponentially growing number of groups.
 
 use std::time::Duration;

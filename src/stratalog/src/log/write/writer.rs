@@ -155,7 +155,7 @@ impl GroupWriter {
         Ok(())
     }
 
-    /// Updates the counters after a write, and wakes the maintenance thread if a checkpoint is needed.
+    /// Updates the counters after a write, and wakes the maintenance task if a checkpoint is needed.
     pub(crate) fn record_write(&self, records: u64, bytes: u64) {
         self.counters.record_group(records, bytes);
         telemetry::written_records(records);
