@@ -4,9 +4,12 @@ They need Haystack and ``npm``, so pytest collects this file only if it is named
 """
 
 import asyncio
+import os
 import shutil
 import subprocess
 from pathlib import Path
+
+os.environ["HAYSTACK_TELEMETRY_ENABLED"] = "False"  # Haystack reads this on import.
 
 import chromadb
 from haystack import Document

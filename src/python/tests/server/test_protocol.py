@@ -3,14 +3,16 @@
 import base64
 import json
 import re
+import socket
 import struct
+from contextlib import ExitStack
 from uuid import uuid4
 
 import chromadb
 import httpx
 import pytest
 
-from ..wrapper.conftest import kill, persistent, rebuild
+from ..wrapper.conftest import kill, persistent, rebuild, wait_until
 from ..wrapper.workload import contents
 from .conftest import COLLECTIONS
 
@@ -119,6 +121,16 @@ def test_routes_limits_and_cors(serve, tmp_path):
     large = json.dumps(one(ids=["y"], documents=["d" * 1000])).encode()
     for content in (large, iter([large[:600], large[600:]])):
         assert front.http.post(f"{path}/add", content=content).status_code == 413
+    with ExitStack() as uploads:
+
+        def is_full():
+            upload = uploads.enter_context(socket.create_connection(("127.0.0.1", front.port)))
+            upload.sendall(f"POST {path}/add HTTP/1.1\r\nhost: h\r\ncontent-length: 1000\r\n\r\n".encode())
+            upload.sendall(b" " * 999)
+            return front.http.post(f"{path}/add", json=one()).status_code == 503
+
+        assert any(is_full() for _ in range(100))
+    wait_until(lambda: front.http.post(f"{path}/add", json=one()).status_code == 201)
     for route in (f"{path}/functions/attach", f"{path}/add/", f"{path}/new", "/api/v1/reset"):
         assert front.http.post(route, json=one(ids=["y"])).status_code == 501
     assert front.http.get("/api/v1/heartbeat").status_code == 410
@@ -171,6 +183,7 @@ def test_changes_to_collections_with_queued_writes(serve):
     client = front.client()
     notes = client.create_collection("notes")
     notes.add("a", [[1, 2]])
+    assert client.get_collection("notes").get_model().dimension == 2
     notes.modify(name="renamed")
     client.create_collection("notes").add("b", [[1, 2, 3]])
     client.delete_collection("notes")
@@ -180,5 +193,6 @@ def test_changes_to_collections_with_queued_writes(serve):
     client.reset()
     with pytest.raises(chromadb.errors.NotFoundError):
         notes.add("d", [[1, 2]])
-    assert client.list_collections() == []
     assert front.stop() == 0
+    front.start()
+    assert client.list_collections() == []

@@ -112,8 +112,8 @@ class Api:
             except Exception as error:
                 reply = self._explain(error)
             headers = reply.headers
-            if call.header("origin") and not any(name == "vary" for name, _ in headers):
-                headers = (*dict(headers + await self._upstream.cors_headers(call)).items(),)
+            if call.header("origin") and "access-control-allow-origin" not in dict(headers):
+                headers += await self._upstream.cors_headers(call)
             response = Response(reply.body, reply.status)
             response.raw_headers += [(name.encode(), value.encode("latin-1")) for name, value in headers]
             return response
@@ -215,9 +215,7 @@ class Api:
 
     async def _describe(self, call: Call, **_: str) -> Reply:
         """Forward a request that returns collections, and add them to the catalog."""
-        reply = await self._upstream.send(call)
-        await self._track(reply)
-        return reply
+        return await self._track(await self._upstream.send(call))
 
     async def _get_collection(self, call: Call, collection: str, **scope: str) -> Reply:
         return await self._open(call, Scope(**scope), collection)
@@ -234,15 +232,16 @@ class Api:
             model = await _run(self._writers, self._backend.look_up, scope, name)
             return Reply.json(model) if model else None
 
-        reply = await self._upstream.recall(call, look_up)
-        await self._track(reply)
-        return reply
+        return await self._track(await self._upstream.recall(call, look_up))
 
-    async def _track(self, reply: Reply) -> None:
-        if reply.ok and reply.body:
+    async def _track(self, reply: Reply) -> Reply:
+        def track() -> bytes:
             found = orjson.loads(reply.body)
-            models = map(Model.from_json, found if isinstance(found, list) else [found])
-            await _run(self._writers, self._backend.track, models)
+            for fields in found if isinstance(found, list) else [found]:
+                fields["dimension"] = self._backend.track(Model.from_json(fields))
+            return orjson.dumps(found)
+
+        return reply._replace(body=await _run(self._writers, track)) if reply.ok and reply.body else reply
 
     async def _change(
         self, recording: Callable[..., AbstractContextManager[None]], call: Call, **names: str
@@ -264,7 +263,7 @@ class Api:
 
         # The lock keeps the names in a request from changing their meaning before Chroma has it.
         async with self._catalog_lock:
-            return await _run(self._waiters, change)
+            return await _run(None, change)
 
     async def _create_database(self, call: Call, tenant: str) -> Reply:
         database = _field(call, "name")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -48,15 +48,19 @@ class Backend:
     def session(self, scope: Scope, id: UUID) -> Session:
         """Like ``find``, but ask Chroma about a collection that the log has not seen, or raise."""
         if not (session := self.find(scope, id)):
-            self.track(model for model in self._chroma.list_collections(None, None, *scope) if model.id == id)
+            for model in self._chroma.list_collections(None, None, *scope):
+                if model.id == id:
+                    self.track(model)
         if not (session := session or self.find(scope, id)):
             raise NotFoundError(f"Collection [{id}] does not exist.")
         return session
 
-    def track(self, models: Iterable[Model]) -> None:
-        for model in models:
-            with suppress(NotFoundError):  # It was deleted before it could be copied.
-                self._logged.session(model.tenant, model.database).track(model)
+    def track(self, model: Model) -> int | None:
+        """Add a collection to the catalog. Returns its dimension, which a write in the backlog may have set."""
+        session = self._logged.session(model.tenant, model.database)
+        with suppress(NotFoundError):  # It was deleted before it could be copied.
+            session.track(model)
+        return model.dimension or session.dimension(model.id)
 
     def look_up(self, scope: Scope, name: str | None) -> dict[str, Any] | None:
         """Describe a collection without contacting Chroma."""

@@ -149,6 +149,9 @@ class Session:
         """Return whether the catalog has a collection, which may have been deleted. This does not block."""
         return self._binding.key(id) in self._catalog.entries
 
+    def dimension(self, id: UUID) -> int | None:
+        return self._catalog.entries[self._binding.key(id)].dimension
+
     def is_applied(self, id: UUID) -> bool:
         """Return whether ``before_read`` is known to be unnecessary. This does not block."""
         last = self._last_write.get(self._binding.key(id), self._opened_at)
