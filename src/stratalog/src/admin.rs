@@ -50,7 +50,7 @@ impl Admin<'_> {
         self.0.is_volume_low()
     }
 
-    /// Returns the size of the log's files and the free space on its volume, without reading any file.
+    /// Returns the space that the log occupies, by purpose, and the free space on its volume.
     ///
     /// # Errors
     ///

@@ -44,7 +44,7 @@ pub enum ReadMode {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub enum Maintenance {
-    /// The log runs two background threads, and a third while it [compacts](Options::compact_in_background).
+    /// The work runs on a pool of threads that all logs in the process share. An idle log has no thread.
     #[default]
     Threads,
     /// The log starts no threads, and the application calls
@@ -439,7 +439,7 @@ impl HubOptions {
     ///
     /// Workers start when slow callbacks would delay other subscriptions, and exit when idle. At the limit,
     /// delayed subscriptions report [`waiting_for_worker`](crate::SubscriptionStatus::waiting_for_worker).
-    /// The hub's timer thread does not count towards the limit.
+    /// The threads are shared with other logs, and exit when they are idle.
     #[must_use]
     pub fn max_threads(mut self, threads: usize) -> Self {
         self.max_threads = threads;

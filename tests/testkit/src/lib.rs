@@ -4,6 +4,7 @@
 pub mod clock;
 pub mod conformance;
 pub mod faults;
+pub mod footprint;
 pub mod forge;
 pub mod many_segments;
 pub mod unprivileged;

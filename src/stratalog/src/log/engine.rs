@@ -218,7 +218,7 @@ impl Engine {
         self.store.segments.store_indexes()?;
         // Every session starts a new segment, so small ones accumulate. Merging them is also best effort.
         let _ = self.compactor.merge_small_segments(false);
-        self.store.reserve.refill();
+        self.store.reserve.resize_for(&self.store.segments());
         Ok(())
     }
 }

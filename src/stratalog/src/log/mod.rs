@@ -649,7 +649,7 @@ impl Log {
 
     pub(crate) fn disk_usage(&self) -> Result<stats::DiskUsage> {
         self.check_open()?;
-        stats::disk_usage(self.engine.store.storage())
+        stats::disk_usage(&self.engine.store)
     }
 
     pub(crate) fn check_writable(&self) -> Result<()> {

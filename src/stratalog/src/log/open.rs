@@ -55,7 +55,7 @@ pub(crate) fn open_writable(mut options: Options, storage: Arc<dyn Storage>) -> 
 
     let spare =
         listing.spare.then(|| allocator::adopt_spare(storage.as_ref(), &options, &segments)).flatten();
-    reserve.refill();
+    reserve.resize_for(&segments);
     let initial_bytes = allocator::initial_capacity(spare.as_ref(), options.segment_bytes);
     let mut capacity = CapacityPlan::new(initial_bytes, options.segment_bytes);
     let allowed_bytes = reserve.fit_segment(initial_bytes, &segments).unwrap_or(initial_bytes);

@@ -9,11 +9,12 @@ use crate::log::files::SegmentStore;
 use crate::log::metadata::Metadata;
 use crate::log::read::source::RecordSource;
 use crate::log::recovery::checkpoints;
-use crate::log::recovery::listing::DirectoryListing;
+use crate::log::recovery::listing::{self, DirectoryListing};
 use crate::log::recovery::rule::ScanMode;
 use crate::log::recovery::scan::{Scan, ScanStart};
-use crate::segment::{Segment, names};
-use crate::storage::{Access, Space, Storage, file_ops};
+use crate::segment::Segment;
+use crate::segment::names::{self, FileKind};
+use crate::storage::{self, Access, Space, Storage, file_ops};
 
 pub use crate::log::maintenance::compaction::{CompactReport, CompactionStats};
 pub use crate::log::maintenance::retention::{OverrunCursor, RetentionStats};
@@ -81,22 +82,55 @@ pub struct CommitStats {
 }
 
 /// The disk space that a log uses and has left, returned by [`Admin::disk_usage`](crate::Admin::disk_usage).
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Default)]
 #[non_exhaustive]
 pub struct DiskUsage {
-    /// The size in bytes of the files in the log's directory, including preallocated space.
+    /// All the space that the log occupies, in bytes. This is the sum of the next five fields.
     pub log_bytes: u64,
+    /// The used part of the segments, including purged records that have not been compacted.
+    /// [`DirectoryStats::segments`] shows which stream, fork or cursor keeps each segment.
+    pub segment_bytes: u64,
+    /// The space for future records: the unused part of the segments, the spare and the recycled files. A
+    /// read-only log counts the unused part of segments that it has not scanned as used.
+    pub preallocated_bytes: u64,
+    /// The space that is reserved for purges and recovery on a full volume.
+    pub reserve_bytes: u64,
+    /// Removed files that are still held by a reader, a [`Record`](crate::Record) or a snapshot in progress.
+    /// The space is freed when they are dropped.
+    ///
+    /// This is 0 except on Linux, where it covers the processes that the caller may inspect. A mapped file
+    /// counts with the size that it had when it was mapped.
+    pub pinned_bytes: u64,
+    /// Indexes, checkpoints, and temporary, quarantined and foreign files.
+    pub other_bytes: u64,
     /// The size and free space of the volume, if the storage reports them.
     pub volume: Option<Space>,
 }
 
 /// Implements [`Admin::disk_usage`](crate::Admin::disk_usage).
-pub(crate) fn disk_usage(storage: &dyn Storage) -> Result<DiskUsage> {
-    let files =
-        file_ops::list(storage)?.into_iter().filter(|entry| entry.is_file && entry.name != names::LOCK);
-    // A file may have been removed since the listing, or belong to another user.
-    let log_bytes = files.filter_map(|file| file_ops::size_by_name(storage, &file.name).ok()).sum();
-    Ok(DiskUsage { log_bytes, volume: storage.space() })
+pub(crate) fn disk_usage(store: &SegmentStore) -> Result<DiskUsage> {
+    let (storage, segments) = (store.storage(), store.segments());
+    let pinned_bytes = storage.os_directory().map_or(0, storage::pinned_bytes);
+    let mut usage =
+        DiskUsage { log_bytes: pinned_bytes, pinned_bytes, volume: storage.space(), ..DiskUsage::default() };
+    let ends: BTreeMap<_, _> =
+        segments.iter().filter_map(|segment| Some((segment.base(), segment.end()?.position))).collect();
+    for file in listing::list_files(storage)?.iter().filter(|file| file.is_file && file.name != names::LOCK) {
+        // A file may have been removed since the listing, or belong to another user.
+        let bytes = file_ops::size_by_name(storage, &file.name).unwrap_or(0);
+        usage.log_bytes += bytes;
+        match file.kind {
+            FileKind::Segment(base) => {
+                let used = ends.get(&base).map_or(bytes, |end| bytes.min(*end));
+                usage.segment_bytes += used;
+                usage.preallocated_bytes += bytes - used;
+            }
+            FileKind::Spare | FileKind::Recycled => usage.preallocated_bytes += bytes,
+            FileKind::Reserve => usage.reserve_bytes += bytes,
+            _ => usage.other_bytes += bytes,
+        }
+    }
+    Ok(usage)
 }
 
 /// Statistics about the files of a log, returned by

@@ -27,7 +27,7 @@ pub use memory::MemoryStorage;
 pub(crate) use os::{
     ForkGuard, check_thread_memory, is_out_of_descriptors, max_descriptors, max_file_bytes, no_space,
 };
-pub(crate) use platform::minimize_timer_slack;
+pub(crate) use platform::{minimize_timer_slack, pinned_bytes};
 #[cfg(feature = "test-util")]
 pub use simulated::{SimulatedStorage, Survives};
 

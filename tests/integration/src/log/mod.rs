@@ -11,6 +11,7 @@ mod control_failures;
 mod cursors;
 #[cfg(target_os = "linux")]
 mod descriptors;
+mod disk_usage;
 mod errors;
 mod failures;
 mod follower;

@@ -92,6 +92,26 @@ fn log_calls_fail_in_child() {
 }
 
 #[test]
+fn child_runs_its_own_logs_on_its_own_threads() {
+    // Threads of other tests could hold a lock of the standard library during the fork.
+    crate::in_own_process(|| {
+        let dir = tempfile::tempdir().unwrap();
+        let submit =
+            |log: &Log| pollster::block_on(log.stream("stream").submit(["record"]).unwrap()).unwrap();
+        let parent = Log::open(dir.path().join("parent")).unwrap();
+        submit(&parent);
+        parent.run_maintenance().unwrap();
+        let count = run_in_child(|| {
+            let log = Log::open(dir.path().join("child")).unwrap();
+            let count = submit(&log).count;
+            log.close().map_or(0, |()| count as usize)
+        });
+        assert_eq!(count, Some(1));
+        submit(&parent);
+    });
+}
+
+#[test]
 fn hub_calls_fail_in_child() {
     let dir = tempfile::tempdir().unwrap();
     let hub = Log::open(dir.path()).unwrap().hub();

@@ -5,6 +5,8 @@
 #[cfg(target_os = "linux")]
 mod forked_child;
 #[cfg(target_os = "linux")]
+mod idle_logs;
+#[cfg(target_os = "linux")]
 mod memory_maps;
 #[cfg(target_os = "linux")]
 mod resource_limits;

@@ -17,7 +17,7 @@ use std::sync::Arc;
 
 use crate::error::{Error, Result};
 use crate::format::{ALIGNMENT, DATA_START, MIN_SEGMENT_BYTES, SEGMENT_HEADER_BYTES};
-use crate::log::files::reserve::SpaceReserve;
+use crate::log::files::reserve::{SpaceReserve, recent_sizes};
 use crate::log::lock_order;
 use crate::options::Options;
 use crate::segment::Segment;
@@ -28,13 +28,10 @@ use crate::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use crate::sync::{OrderedMutex, OrderedMutexGuard};
 
 /// The size of the first segment if there is no spare. It is small to keep opening and small logs cheap.
-const INITIAL_SEGMENT_BYTES: u64 = 1 << 20;
+pub(crate) const INITIAL_SEGMENT_BYTES: u64 = 256 << 10;
 
 /// The factor by which successive segments grow until they reach the configured size.
 const GROWTH_FACTOR: u64 = 4;
-
-/// The number of recent segments that [`shrink_spare`] uses to estimate the size of the log.
-const MAX_SEGMENTS_SAMPLED: usize = 64;
 
 const MAX_RECYCLED_FILES: usize = 4;
 
@@ -119,15 +116,19 @@ impl SegmentAllocator {
     /// Preallocates the next spare and returns its size, which is less than `capacity` if space is short.
     ///
     /// Returns `None` if a spare already exists or the log is closed.
-    pub(crate) fn preallocate(&self, storage: &dyn Storage, mut capacity: u64) -> Result<Option<u64>> {
-        let mut slot = self.spare.lock();
+    pub(crate) fn preallocate(
+        &self,
+        slot: &mut SpareSlot<'_>,
+        storage: &dyn Storage,
+        mut capacity: u64,
+    ) -> Result<Option<u64>> {
         if slot.is_some() || self.stopped.load(Ordering::Relaxed) {
             return Ok(None);
         }
-        *slot = self.recycled.take(storage, capacity);
+        **slot = self.recycled.take(storage, capacity);
         while slot.is_none() {
             match self.create_spare(storage, capacity) {
-                Ok(spare) => *slot = Some(spare),
+                Ok(spare) => **slot = Some(spare),
                 Err(error) if is_allocation_failure(&error) && reduced_capacity(capacity) < capacity => {
                     capacity = reduced_capacity(capacity)
                 }
@@ -178,9 +179,7 @@ pub(crate) struct SpareFile {
 }
 
 impl SpareFile {
-    /// Shrinks the file to the capacity that was chosen when the segment's first frame was staged.
-    ///
-    /// Any excess would never be used. Errors are ignored, because they only waste that space.
+    /// Shrinks the file to at most `capacity` bytes. Errors are ignored, because they only waste space.
     pub(crate) fn truncate(self, capacity: u64) -> SpareFile {
         let truncated = capacity < self.capacity && self.file.set_len(capacity).is_ok();
         if truncated { SpareFile { capacity, ..self } } else { self }
@@ -227,14 +226,11 @@ fn shrink_spare(
     options: &Options,
 ) -> Option<SpareFile> {
     let mut bytes = 0;
-    for segment in segments.iter().rev().take(MAX_SEGMENTS_SAMPLED) {
+    for size in recent_sizes(storage, segments) {
+        bytes += size;
         if bytes >= spare.capacity {
-            break;
+            return Some(spare);
         }
-        bytes += storage.open(segment.name(), Access::Read).and_then(|file| file.size()).unwrap_or(0);
-    }
-    if bytes >= spare.capacity {
-        return Some(spare);
     }
     let capacity = bytes - bytes % ALIGNMENT;
     let fits =
@@ -258,24 +254,36 @@ pub(crate) struct CapacityPlan {
     /// The current size limit: `segment_bytes`, or less while space is short.
     max: u64,
     segment_bytes: u64,
+    /// The number of segments to start before a spare is preallocated.
+    rolls_until_spare: u8,
 }
 
 impl CapacityPlan {
     pub(crate) fn new(initial: u64, segment_bytes: u64) -> Self {
-        CapacityPlan { next: initial, max: segment_bytes, segment_bytes }
+        // Many logs never outgrow their first segment.
+        let rolls_until_spare = if initial < segment_bytes { 2 } else { 0 };
+        CapacityPlan { next: initial, max: segment_bytes, segment_bytes, rolls_until_spare }
     }
 
     /// Returns the capacity for a new segment whose first frame is `len` bytes long.
     pub(crate) fn next_capacity(&mut self, len: u64) -> u64 {
         let capacity = self.next.max(DATA_START + len);
         self.next = capacity_after(self.next, self.max);
+        let is_small = capacity <= INITIAL_SEGMENT_BYTES;
+        self.rolls_until_spare = if is_small { self.rolls_until_spare.saturating_sub(1) } else { 0 };
         capacity
     }
 
     /// Returns the size to preallocate after a segment of `capacity` bytes. This ignores `max`, so that
     /// segments can grow again when space becomes available.
-    pub(crate) fn spare_capacity(&self, capacity: u64) -> u64 {
-        capacity_after(capacity, self.segment_bytes).max(self.next)
+    pub(crate) fn spare_capacity(&self, capacity: u64) -> Option<u64> {
+        (self.rolls_until_spare == 0).then(|| capacity_after(capacity, self.segment_bytes).max(self.next))
+    }
+
+    /// Limits the next segment to `capacity` bytes, and preallocates nothing until it starts.
+    pub(crate) fn slow_down(&mut self, capacity: u64) {
+        self.next = self.next.min(capacity);
+        self.rolls_until_spare = self.rolls_until_spare.max(1);
     }
 
     /// Records the size of a new spare, which is less than `requested` if space is short.
@@ -416,7 +424,11 @@ mod tests {
         assert_eq!((next(&mut plan), next(&mut plan), next(&mut plan)), ([1, 4], [16, 64], [64, 64]));
         plan.record_allocation(4 * MIB, 64 * MIB);
         assert_eq!(next(&mut plan), [4, 4]);
-        assert_eq!(plan.spare_capacity(4 * MIB), 16 * MIB, "preallocation should try a larger size again");
+        assert_eq!(
+            plan.spare_capacity(4 * MIB),
+            Some(16 * MIB),
+            "preallocation should try a larger size again"
+        );
         plan.record_allocation(16 * MIB, 16 * MIB);
         assert_eq!(next(&mut plan), [16, 64]);
         plan.record_failure(16 * MIB);

@@ -3,7 +3,8 @@
 //! Freeing space takes space: recovery rewrites the unsynced tail, a purge writes control records and two
 //! checkpoints, and compaction copies a segment's live records. The log keeps space available in two ways:
 //!
-//! * The *reserve file* holds a few megabytes that other programs cannot take. An operation that runs out of
+//! * The *reserve file* holds space that other programs cannot take, and grows with the log up to a few
+//!   megabytes. An operation that runs out of
 //!   space deletes it, retries, and then allocates as much of it as fits. Its content is never read, so it
 //!   needs no crash ordering.
 //! * *Headroom* is free space for rewriting two segments. A segment for appends is allocated only if the
@@ -22,8 +23,20 @@ use crate::storage::{self, Access, Space, Storage, file_ops, max_file_bytes};
 use crate::sync::Mutex;
 use crate::sync::atomic::{AtomicBool, Ordering};
 
-/// Size of the reserve file for a log with small checkpoints on a volume of 32 MiB or more.
+/// Size of the reserve file for a large log with small checkpoints on a volume of 32 MiB or more.
 const BASE_BYTES: u64 = 4 << 20;
+
+/// The reserve file suffices for copying a segment of this size.
+pub(crate) const MAX_COPY_BYTES: u64 = BASE_BYTES / 2;
+
+/// A small log reserves its own size, plus this much for control records.
+const CONTROL_BYTES: u64 = 4 * MIN_SEGMENT_BYTES;
+
+/// A small log reserves a multiple of this size, which leaves room for its first segment.
+const GROWTH_BYTES: u64 = 640 << 10;
+
+/// The number of recent segments from which the size of the log is estimated.
+const MAX_SEGMENTS_SAMPLED: usize = 64;
 
 /// Granularity of the reserve file, so that small changes do not reallocate it.
 const STEP_BYTES: u64 = 16 << 10;
@@ -53,6 +66,9 @@ pub(crate) struct SpaceReserve {
 struct ReserveFile {
     bytes: u64,
     target_bytes: u64,
+    checkpoint_bytes: u64,
+    /// The total size of the segment files. Beyond [`BASE_BYTES`], it is only a lower bound.
+    log_bytes: u64,
     /// The number of operations using the reserved space. The file is not reallocated until they finish.
     borrowers: usize,
     /// Set when the log closes, after which the directory may belong to another writer.
@@ -80,7 +96,9 @@ impl SpaceReserve {
         let limit =
             round_down(max_file_bytes().min(total_bytes / SEGMENTS_PER_VOLUME)).max(MIN_SEGMENT_BYTES);
         reserve.segment_bytes = segment_bytes.min(limit);
-        reserve.set_checkpoint_bytes(checkpoint_bytes);
+        // Until recovery has found the segments, assume that the log is large.
+        reserve
+            .update_target(|file| (file.checkpoint_bytes, file.log_bytes) = (checkpoint_bytes, BASE_BYTES));
         {
             // In a copied directory the file may be hard-linked, which fails the open, or sparse, which
             // `reuse` repairs.
@@ -100,9 +118,36 @@ impl SpaceReserve {
 
     /// Sizes the file for the two checkpoints that a purge writes, plus a replaced one that is still mapped.
     pub(crate) fn set_checkpoint_bytes(&self, bytes: u64) {
+        self.update_target(|file| file.checkpoint_bytes = bytes);
+    }
+
+    /// Resizes the file for a log that consists of `segments`.
+    pub(crate) fn resize_for(&self, segments: &[Arc<Segment>]) {
+        let (mut sizes, mut log_bytes) = (recent_sizes(self.storage.as_ref(), segments), 0);
+        while self.volume_bytes.is_some()
+            && log_bytes < BASE_BYTES
+            && let Some(size) = sizes.next()
+        {
+            log_bytes += size;
+        }
+        self.update_target(|file| file.log_bytes = log_bytes);
+        self.refill();
+    }
+
+    /// Enlarges the file for a new segment of `capacity` bytes, for which the headroom has left space.
+    pub(crate) fn grow(&self, capacity: u64) {
+        self.update_target(|file| file.log_bytes = file.log_bytes.saturating_add(capacity));
+        self.refill();
+    }
+
+    fn update_target(&self, update: impl FnOnce(&mut ReserveFile)) {
         let Some(volume) = self.volume_bytes else { return };
-        let target = BASE_BYTES.min(volume / 8).saturating_add(bytes.saturating_mul(3));
-        self.file.lock().target_bytes = round_down(target.min(volume / 4));
+        let mut file = self.file.lock();
+        update(&mut file);
+        let base = (file.log_bytes.min(BASE_BYTES) + CONTROL_BYTES).next_multiple_of(GROWTH_BYTES);
+        let target =
+            base.min(BASE_BYTES).min(volume / 8).saturating_add(file.checkpoint_bytes.saturating_mul(3));
+        file.target_bytes = round_down(target.min(volume / 4));
     }
 
     /// Returns whether `error` is an out-of-space error that releasing the reserve may resolve.
@@ -134,7 +179,7 @@ impl SpaceReserve {
         }
         let mut file = self.file.lock();
         if file.bytes / 2 > file.target_bytes {
-            // The checkpoints have shrunk.
+            // The log or its checkpoints have shrunk.
             self.release(&mut file);
         }
         if file.bytes < file.target_bytes && file.borrowers == 0 && !file.closed {
@@ -184,7 +229,7 @@ impl SpaceReserve {
     ) -> Result<()> {
         let has_headroom = |free_bytes: u64| {
             // Recovery may have to copy a batch that is larger than a regular segment.
-            if free_bytes >= (2 * self.segment_bytes).max(capacity.saturating_sub(BASE_BYTES / 2)) {
+            if free_bytes >= (2 * self.segment_bytes).max(capacity.saturating_sub(MAX_COPY_BYTES)) {
                 return true;
             }
             // A small log never needs more than its own size.
@@ -252,6 +297,12 @@ impl SpaceReserve {
     pub(crate) fn close(&self) {
         self.file.lock().closed = true;
     }
+}
+
+/// Returns the file sizes of the most recent segments, newest first.
+pub(crate) fn recent_sizes(storage: &dyn Storage, segments: &[Arc<Segment>]) -> impl Iterator<Item = u64> {
+    let size = |segment: &Arc<Segment>| file_ops::size_by_name(storage, segment.name()).unwrap_or(0);
+    segments.iter().rev().take(MAX_SEGMENTS_SAMPLED).map(size)
 }
 
 fn round_down(bytes: u64) -> u64 {

@@ -12,6 +12,7 @@
 
 pub(crate) mod checkpoint;
 pub(crate) mod compaction;
+pub(crate) mod preallocation;
 pub(crate) mod reclaim;
 pub(crate) mod retention;
 
@@ -20,15 +21,18 @@ use std::time::Duration;
 
 use crate::error::{Error, Result};
 use crate::log::files::SegmentStore;
+use crate::log::files::allocator::INITIAL_SEGMENT_BYTES;
 use crate::log::lock_order;
 use crate::log::maintenance::checkpoint::Checkpointer;
 use crate::log::maintenance::compaction::Compactor;
+use crate::log::maintenance::preallocation::WriteRate;
 use crate::log::maintenance::reclaim::Reclaimer;
 use crate::log::maintenance::retention::RetentionEnforcer;
 use crate::log::write::group_commit::Appender;
 use crate::options::{Durability, Options};
 use crate::pool::Pool;
-use crate::sync::{Instant, OrderedMutex};
+use crate::sync::atomic::Ordering;
+use crate::sync::{Instant, Mutex, OrderedMutex};
 use crate::telemetry;
 
 /// Delay before failed maintenance is retried.
@@ -46,6 +50,8 @@ pub(crate) struct Scheduler {
     retention: Arc<RetentionEnforcer>,
     /// The most recent error of the maintenance task that did not poison the log.
     error: OrderedMutex<Option<Error>>,
+    /// No other lock is acquired while this one is held.
+    write_rate: Mutex<WriteRate>,
 }
 
 impl Scheduler {
@@ -67,6 +73,7 @@ impl Scheduler {
             compactor: Arc::clone(compactor),
             retention: Arc::clone(retention),
             error: OrderedMutex::new(lock_order::BACKGROUND_ERROR, None),
+            write_rate: Mutex::default(),
         }
     }
 
@@ -106,7 +113,9 @@ impl Scheduler {
     /// Returns the time until periodic work or a retry is due.
     fn next_run_in(&self) -> Option<Duration> {
         let retry = self.error.lock().is_some().then_some(RETRY_INTERVAL);
-        [self.retention.next_run_in(), self.sync_interval(), retry].into_iter().flatten().min()
+        let rate = *self.write_rate.lock();
+        let period = rate.remaining(self.store.storage());
+        [self.retention.next_run_in(), self.sync_interval(), retry, period].into_iter().flatten().min()
     }
 
     /// Runs the maintenance task once, and returns the time until its next run.
@@ -130,7 +139,8 @@ impl Scheduler {
         if self.sync_interval().is_some() || self.store.unsynced.should_sync() && !checkpoint_is_due {
             self.appender.sync_all()?;
         }
-        let spare_result = self.prepare_spare();
+        let spare_result =
+            preallocation::prepare_spare(&self.store, &self.appender).and(self.release_space());
         if checkpoint_is_due {
             self.checkpointer.write(false)?;
         }
@@ -145,28 +155,15 @@ impl Scheduler {
         Ok(())
     }
 
-    /// Preallocates the file for the next segment, provided that there is an active segment.
-    fn prepare_spare(&self) -> Result<()> {
-        let desired_bytes = {
-            let target = &self.appender.lock().target;
-            target
-                .position
-                .filter(|_| !target.volume_full)
-                .map(|position| target.capacity.spare_capacity(position.capacity))
-        };
-        let Some(desired_bytes) = desired_bytes else { return Ok(()) };
-        if self.store.allocator.lock_spare().is_some() {
+    /// Gives back preallocated space if the write rate has dropped.
+    fn release_space(&self) -> Result<()> {
+        if self.options.segment_bytes <= INITIAL_SEGMENT_BYTES {
             return Ok(());
         }
-        // If the volume is too full, the append that needs the segment reports the error.
-        let Some(allowed_bytes) = self.store.reserve.fit_segment(desired_bytes, &self.store.segments())
-        else {
-            return Ok(());
-        };
-        if let Some(capacity) = self.store.allocator.preallocate(self.store.storage(), allowed_bytes)? {
-            self.appender.lock().target.capacity.record_allocation(capacity, desired_bytes);
-        }
-        Ok(())
+        let now = self.store.storage().unix_micros();
+        let recent =
+            self.write_rate.lock().update(now, self.appender.counters().bytes.load(Ordering::Relaxed));
+        recent.map_or(Ok(()), |bytes| preallocation::release_space(&self.store, &self.appender, bytes))
     }
 }
 

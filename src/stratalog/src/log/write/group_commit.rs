@@ -59,9 +59,9 @@ use crate::log::notify::Signals;
 use crate::log::observers::Observers;
 use crate::log::write::completion::{GroupCompletion, Ticket};
 use crate::log::write::staging::{
-    Admission, CommitGroup, FrameStamp, WriteState, check_limits, queued_bytes,
+    Admission, CommitGroup, FrameStamp, WritePosition, WriteState, check_limits, queued_bytes,
 };
-use crate::log::write::writer::{Counters, GroupWriter, WriteFailure, WriteProgress};
+use crate::log::write::writer::{ActiveSegment, Counters, GroupWriter, WriteFailure, WriteProgress};
 use crate::log::write::{AppendOptions, Appended, PendingAppend};
 use crate::options::{Maintenance, Options};
 use crate::pool::{Pool, Task};
@@ -700,15 +700,42 @@ impl Appender {
         }
     }
 
-    /// Zero-fills ahead of the next group. Becoming the leader keeps other threads away from the file.
-    fn fill_while_idle(&self, mut state: WriteGuard<'_>) {
+    /// Zero-fills ahead of the next group.
+    fn fill_while_idle(&self, state: WriteGuard<'_>) {
+        self.with_active_segment(state, |active| {
+            self.writer.counters.record_syncs(1);
+            active.fill_while_idle().map_err(|error| self.poison(error))
+        });
+    }
+
+    /// Truncates the active segment to `unused_bytes` of free space, if it has more than twice as much and
+    /// no group is in flight. Errors are ignored, because they only waste that space.
+    pub(crate) fn truncate_active(&self, unused_bytes: u64) -> Result<()> {
+        let mut state = self.lock_running()?;
+        let is_idle = state.is_idle();
+        let has_excess = |tail: &&mut WritePosition| tail.capacity - tail.position > 2 * unused_bytes;
+        if let Some(tail) = state.target.position.as_mut().filter(|tail| is_idle && has_excess(tail)) {
+            let capacity = tail.position + unused_bytes;
+            tail.capacity = capacity;
+            self.with_active_segment(state, |active| active.truncate(capacity).or(Ok(())));
+            drop(self.drive(self.lock(), Caller::Opportunistic));
+        }
+        Ok(())
+    }
+
+    /// Modifies the file of an idle log. Becoming the leader keeps other threads away from it. `modify` must
+    /// poison the log if it fails, and the caller must see to any group that was staged meanwhile.
+    fn with_active_segment(
+        &self,
+        mut state: WriteGuard<'_>,
+        modify: impl FnOnce(&mut ActiveSegment) -> Result<()>,
+    ) {
         let Some(mut active) = state.target.active.take() else { return };
         state.leader.begin();
         drop(state);
 
         let guard = PanicGuard { appender: self, group: None };
-        self.writer.counters.record_syncs(1);
-        let error = active.fill_while_idle().err().map(|error| self.poison(error));
+        let error = modify(&mut active).err();
         mem::forget(guard);
 
         let mut state = self.lock();

@@ -307,6 +307,9 @@ impl GroupWriter {
         };
         let may_map = store.context.read_mode == ReadMode::Mapped;
         *active = Some(ActiveSegment { segment, open, file, position: DATA_START, zero_filler, may_map });
+        if !roll.control_only {
+            store.reserve.grow(spare.capacity);
+        }
         self.signals.maintenance.notify();
         telemetry::segment_rolls(1);
         event!(DEBUG, "started a segment", log = storage.name(), file = name);
@@ -380,6 +383,12 @@ impl ActiveSegment {
         self.file.write_at(bytes, self.position)?;
         self.zero_filler.write(self.file.as_ref(), bytes.len(), self.position + bytes.len() as u64);
         Ok(())
+    }
+
+    /// Releases the preallocated space beyond `capacity`, which must not precede the position.
+    pub(crate) fn truncate(&mut self, capacity: u64) -> Result<()> {
+        self.zero_filler.capacity = self.zero_filler.capacity.min(capacity);
+        self.file.set_len(capacity).map_err(|e| Error::io("truncate", self.segment.name(), e))
     }
 
     /// Returns the unwritten bytes that the next group would reach if it were as large as the last one.

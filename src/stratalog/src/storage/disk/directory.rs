@@ -5,7 +5,7 @@ use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 
 use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags, RawMode, Timespec, Timestamps, UTIME_NOW};
 use rustix::io::{Errno, retry_on_intr};
@@ -14,7 +14,7 @@ use super::file_system::FileSystem;
 use super::permissions::Permissions;
 use crate::error::{Error, Result};
 use crate::storage::location::check_is_path;
-use crate::storage::{DirectoryEntry, platform};
+use crate::storage::{DirectoryEntry, ForkGuard, platform};
 use crate::sync::Mutex;
 
 /// The default mode of a new file, before the umask is applied.
@@ -24,7 +24,8 @@ const DIRECTORY_SYNC: &str = "fsync on directories";
 
 #[derive(Debug)]
 pub(super) struct Directory {
-    handle: File,
+    handle: Arc<File>,
+    process: ForkGuard,
     /// The path at the time of opening, for error messages.
     display_path: String,
     absolute_path: PathBuf,
@@ -96,7 +97,8 @@ impl Directory {
         Ok(Directory {
             file_system,
             counts_links,
-            handle,
+            handle: Arc::new(handle),
+            process: ForkGuard::new(),
             absolute_path,
             display_path,
             sync_failed: Mutex::new(false),
@@ -119,6 +121,15 @@ impl Directory {
     /// Returns the device and inode numbers.
     pub(super) fn identity(&self) -> io::Result<(u64, u64)> {
         self.handle.metadata().map(|metadata| (metadata.dev(), metadata.ino()))
+    }
+
+    /// Returns a handle for the writer's lock. A forked child must not share its parent's.
+    pub(super) fn handle_for_lock(&self) -> io::Result<Arc<File>> {
+        if self.process.is_same_process() {
+            Ok(Arc::clone(&self.handle))
+        } else {
+            self.reopen().map(Arc::new)
+        }
     }
 
     /// Opens an independent handle to the directory, for locking.

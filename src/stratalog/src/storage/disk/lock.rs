@@ -48,14 +48,13 @@ impl DirectoryLock {
             let file = format!("{}/{NAME}", directory.display_path());
             move |e| Error::io(operation, file, e)
         };
-        let locked_error =
-            || Error::Locked { directory: directory.display_path().to_owned(), pid: holder(directory) };
-        let directory_lock =
-            directory.reopen().map_err(|e| Error::io("open directory", directory.display_path(), e))?;
+        let directory_lock = directory
+            .handle_for_lock()
+            .map_err(|e| Error::io("open directory", directory.display_path(), e))?;
         // Lock the directory before modifying anything in it.
         let directory_lock = match FileLock::try_lock(directory_lock, process) {
             Ok(lock) => Some(lock),
-            Err(TryLockError::WouldBlock) => return Err(locked_error()),
+            Err(TryLockError::WouldBlock) => return Err(locked_error(directory)),
             Err(TryLockError::Error(_)) => None,
         };
         for _ in 0..MAX_ATTEMPTS {
@@ -69,7 +68,7 @@ impl DirectoryLock {
             };
             let file = match FileLock::try_lock(file, process) {
                 Ok(file) => file,
-                Err(TryLockError::WouldBlock) => return Err(locked_error()),
+                Err(TryLockError::WouldBlock) => return Err(locked_error(directory)),
                 Err(TryLockError::Error(error)) => {
                     return Err(io_error("lock")(
                         directory.file_system().explain(error, "file locking (flock)"),
@@ -91,7 +90,7 @@ impl DirectoryLock {
             file.write_holder(directory).map_err(io_error("write"))?;
             return Ok(DirectoryLock { directory: directory_lock, file });
         }
-        Err(locked_error())
+        Err(locked_error(directory))
     }
 
     /// Checks that this writer still owns the directory. If `LOCK` was removed while the directory lock
@@ -155,6 +154,10 @@ fn file_mode(mode: u32) -> u32 {
     (mode & 0o666) | 0o600
 }
 
+fn locked_error(directory: &Directory) -> Error {
+    Error::Locked { directory: directory.display_path().to_owned(), pid: holder(directory) }
+}
+
 fn lock_lost_error() -> io::Error {
     io::Error::other(
         "the LOCK file was removed or replaced, so another writer may be using this directory; close the log \
@@ -182,12 +185,13 @@ fn read_content(file: &File) -> io::Result<Vec<u8>> {
 /// An exclusive `flock`, which the operating system releases when the process exits.
 #[derive(Debug)]
 struct FileLock {
-    file: File,
+    file: Arc<File>,
     process: ForkGuard,
 }
 
 impl FileLock {
-    fn try_lock(file: File, process: ForkGuard) -> Result<Self, TryLockError> {
+    fn try_lock(file: impl Into<Arc<File>>, process: ForkGuard) -> Result<Self, TryLockError> {
+        let file = file.into();
         file.try_lock()?;
         Ok(FileLock { file, process })
     }
@@ -228,8 +232,12 @@ impl DiskLock {
     /// Acquires both locks and stores them in `lock_state`.
     pub(super) fn acquire(directory: &Directory, lock_state: &SharedLockState) -> Result<Self> {
         let process = ForkGuard::new();
-        let lock = DirectoryLock::acquire(directory, process)?;
-        *lock_state.lock() = LockState::Held(lock);
+        let mut state = lock_state.lock();
+        // A second lock on the directory's own handle would succeed, and release the first when dropped.
+        if matches!(&*state, LockState::Held(lock) if lock.file.process.is_same_process()) {
+            return Err(locked_error(directory));
+        }
+        *state = LockState::Held(DirectoryLock::acquire(directory, process)?);
         Ok(DiskLock { lock_state: Arc::clone(lock_state), process })
     }
 }

@@ -2,9 +2,13 @@
 
 #![allow(unsafe_code)]
 
-use std::fs::File;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File};
 use std::io;
 use std::num::NonZeroU64;
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 use std::ptr::null_mut;
 use std::sync::atomic::{AtomicBool, AtomicPtr, AtomicU32, Ordering};
 
@@ -123,7 +127,45 @@ fn load_pid() -> u32 {
 }
 
 pub(crate) fn pid_namespace() -> String {
-    std::fs::read_link("/proc/self/ns/pid").map_or(String::new(), |link| link.display().to_string())
+    fs::read_link("/proc/self/ns/pid").map_or(String::new(), |link| link.display().to_string())
+}
+
+/// Searches this process, and those that hold a shared lock as readers do. See `proc_locks(5)`,
+/// `proc_pid_fd(5)` and `proc_pid_maps(5)`.
+pub(crate) fn pinned_bytes(directory: &File) -> u64 {
+    let Ok(directory) = fs::read_link(format!("/proc/self/fd/{}", directory.as_raw_fd())) else { return 0 };
+    let is_removed = |path: &Path| {
+        path.parent() == Some(&directory) && path.as_os_str().as_encoded_bytes().ends_with(b" (deleted)")
+    };
+    let read = |path: &str| String::from_utf8_lossy(&fs::read(path).unwrap_or_default()).into_owned();
+    let locks = read("/proc/locks");
+    let readers =
+        locks.lines().filter_map(|line| line.split_once(" READ ").filter(|_| line.contains("FLOCK")));
+    let processes: BTreeSet<_> =
+        readers.filter_map(|(_, rest)| rest.split_whitespace().next()).chain(["self"]).collect();
+    // The size of an open file is exact, whereas a mapping may be longer or shorter than its file.
+    let (mut mapped, mut open) = (BTreeMap::new(), BTreeMap::new());
+    for process in processes {
+        let maps = read(&format!("/proc/{process}/maps"));
+        for (inode, len, _) in maps.lines().filter_map(parse_mapping).filter(|(.., path)| is_removed(path)) {
+            mapped.entry(inode).and_modify(|longest| *longest = len.max(*longest)).or_insert(len);
+        }
+        let links = fs::read_dir(format!("/proc/{process}/fd")).into_iter().flatten().flatten();
+        let removed = links
+            .map(|link| link.path())
+            .filter(|link| fs::read_link(link).is_ok_and(|path| is_removed(&path)));
+        open.extend(removed.flat_map(fs::metadata).map(|metadata| (metadata.ino(), metadata.len())));
+    }
+    mapped.extend(open);
+    mapped.into_values().sum()
+}
+
+/// Returns the inode, length and path of a line such as `7f00-7f80 r--s 0000 08:01 42   /log/file`.
+fn parse_mapping(line: &str) -> Option<(u64, u64, &Path)> {
+    let mut fields = line.splitn(6, ' ');
+    let (start, end) = fields.next()?.split_once('-')?;
+    let len = u64::from_str_radix(end, 16).ok()?.checked_sub(u64::from_str_radix(start, 16).ok()?)?;
+    Some((fields.nth(3)?.parse().ok()?, len, Path::new(fields.next()?.trim_start())))
 }
 
 /// By default, Linux delays timeouts by up to 50 µs to coalesce wakeups.

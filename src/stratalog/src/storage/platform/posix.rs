@@ -73,5 +73,11 @@ pub(crate) fn pid_namespace() -> String {
     String::new()
 }
 
+/// Returns the size of the files that were removed from `directory`, but that a process still has open or
+/// mapped. Returns 0 if that is unknown.
+pub(crate) fn pinned_bytes(_directory: &File) -> u64 {
+    0
+}
+
 /// Makes the current thread's timeouts as precise as possible.
 pub(crate) fn minimize_timer_slack() {}

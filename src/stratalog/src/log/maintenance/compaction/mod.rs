@@ -44,6 +44,7 @@ use crate::log::maintenance::checkpoint::Checkpointer;
 use crate::log::maintenance::compaction::background::Schedule;
 use crate::log::maintenance::compaction::copy::{RecordFilter, SegmentRange, copy_segments};
 use crate::log::maintenance::compaction::picker::{Candidate, pick_groups};
+use crate::log::maintenance::preallocation;
 use crate::log::maintenance::reclaim::Reclaimer;
 use crate::log::metadata::Metadata;
 use crate::log::recovery::listing;
@@ -151,11 +152,16 @@ impl Compactor {
     /// compaction unless the volume is nearly full.
     pub(crate) fn reclaim_space(&self) -> Result<()> {
         self.request_pass();
+        let before = self.store.segments().len();
         self.reclaimer.free_dead_segments()?;
         if self.reclaimer.is_urgent() {
             self.reclaim_now()?;
         }
         self.store.reserve.refill();
+        // A smaller log keeps less preallocated space.
+        if before > self.store.segments().len() {
+            self.appender.signals.maintenance.notify();
+        }
         Ok(())
     }
 
@@ -190,6 +196,7 @@ impl Compactor {
                 .iter()
                 .try_for_each(|name| file_ops::remove(self.store.storage(), name))?;
         }
+        preallocation::release_space(&self.store, &self.appender, 0)?;
         report.bytes_after = total_file_bytes(&self.store)?;
         Ok(report)
     }
