@@ -47,6 +47,7 @@ def pytest_collection(session):
     hypothesis.settings.load_profile("bounded")
 
 
+@pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(items):
     items[:] = [item for item in items if PUBLIC_SERVERS.isdisjoint(item.fixturenames)]
     if STOCK:
