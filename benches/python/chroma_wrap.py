@@ -15,6 +15,7 @@ import json
 import tempfile
 import time
 from collections.abc import Callable, Iterable
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from itertools import cycle, islice
 from pathlib import Path
@@ -75,25 +76,55 @@ def measure(client: Any, flush: Callable[[], object], columns: dict[str, Any]) -
     return results
 
 
-def run(wrapped: bool, directory: str, columns: dict[str, Any]) -> dict[str, float]:
+def measure_import(
+    client: Any, flush: Callable[[], object], columns: dict[str, Any], size: int
+) -> dict[str, float]:
+    """Query every 50 ms while another thread adds batches. Latency includes any wait for the GIL."""
+    collection, count, times = client.create_collection(f"import-{size}"), len(columns["ids"]), []
+
+    def add_all() -> float:
+        started = time.perf_counter()
+        for start in range(0, count, size):
+            collection.add(**{name: column[start : start + size] for name, column in columns.items()})
+        flush()
+        return count / (time.perf_counter() - started)
+
+    with ThreadPoolExecutor(1) as pool:
+        rate = pool.submit(add_all)
+        while not (times and rate.done()):
+            due = time.perf_counter() + 0.05
+            time.sleep(0.05)
+            collection.query(columns["embeddings"][0])
+            times.append((time.perf_counter() - due) * 1000)
+    return {
+        f"Import in batches of {size}, until applied (records/s)": rate.result(),
+        f"Query during the import in batches of {size}, maximum (ms)": max(times),
+    }
+
+
+def run(wrapped: bool, directory: str, columns: dict[str, Any], bulk: dict[str, Any]) -> dict[str, float]:
     with ExitStack() as stack:
         path = stack.enter_context(tempfile.TemporaryDirectory(dir=directory))
-        stock = stack.enter_context(chromadb.PersistentClient(f"{path}/chroma"))
-        if not wrapped:
-            return measure(stock, lambda: None, columns)
-        client = stack.enter_context(stratalog.chroma.wrap(stock, f"{path}/log"))
-        return measure(client, client.flush, columns)
+        client: Any = stack.enter_context(chromadb.PersistentClient(f"{path}/chroma"))
+        if wrapped:
+            client = stack.enter_context(stratalog.chroma.wrap(client, f"{path}/log"))
+        flush = client.flush if wrapped else lambda: None
+        results = measure(client, flush, columns)
+        for size in (100, 1000):
+            results |= measure_import(client, flush, bulk, size)
+        return results
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("--records", type=int, default=1200)
+    parser.add_argument("--import-records", type=int, default=15_000)
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--directory", default=".", help="a directory on the disk to measure")
     options = parser.parse_args()
-    columns = load(options.records)
+    data = load(options.records), load(options.import_records)
     orders = islice(cycle([(False, True), (True, False)]), options.rounds)
-    rounds = [{wrapped: run(wrapped, options.directory, columns) for wrapped in order} for order in orders]
+    rounds = [{wrapped: run(wrapped, options.directory, *data) for wrapped in order} for order in orders]
     print("| | Stock | Wrapped | Speedup |\n|---|--:|--:|--:|")
     for label in rounds[0][False]:
         stock, wrapped = ([results[side][label] for results in rounds] for side in (False, True))

@@ -25,9 +25,10 @@ class WrappingCreator:
         return self._wrap(Client.from_system(*arguments, **options))
 
     def _wrap(self, client):
-        history = None if client.get_settings().is_persistent else True
-        log = self._directory / str(id(client._server))
-        return self.clients.enter_context(stratalog.chroma.wrap(client, log, history=history))
+        # An in-memory database needs history.
+        persistent = client.get_settings().is_persistent
+        log = self._directory / ("log" if persistent else str(id(client._server)))
+        return self.clients.enter_context(stratalog.chroma.wrap(client, log, history=not persistent))
 
 
 @pytest.hookimpl(tryfirst=True)

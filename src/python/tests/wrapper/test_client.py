@@ -1,14 +1,18 @@
 """Visibility, dead letters, purging and memory use of a wrapped client."""
 
 import re
+import socket
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from itertools import islice
 from pathlib import Path
+from shutil import copytree
 
 import chromadb
+import httpx
 import numpy as np
+import psutil
 import pytest
 import stratalog
 from stratalog.chroma import RejectedError
@@ -18,7 +22,8 @@ from stratalog.chroma.wrapper.streams import Stream
 from stratalog.errors import ClosedError, ConflictError, InvalidArgumentError, RetryError
 
 from ..conftest import service
-from .conftest import TIMEOUT, kill, rebuild, unapplied, wait_until, wrap
+from ..test_docs import CODE_BLOCK, ROOT
+from .conftest import TIMEOUT, kill, persistent, rebuild, unapplied, wait_until, wrap
 from .workload import FULL_SIZE, contents, execute, operations, predict
 
 WRITES = "chroma/default_tenant/default_database/writes"
@@ -153,6 +158,20 @@ def test_rejected_writes_are_kept_and_reported_once(stock, ingest):
         assert found == [("resized", "b", {"k": 1}), ("removed", "d", {"k": 1})]
 
 
+@pytest.mark.parametrize("discovery", ["lookup", "dead letter"])
+def test_writes_to_a_deleted_database_are_refused_once_that_is_known(discovery, stock, log):
+    stock._admin_client.create_database("other")
+    stock.set_database("other")
+    with wrap(stock, log) as client:
+        collection = client.create_collection("main")
+        stock._admin_client.delete_database("other")
+        with pytest.raises(chromadb.errors.NotFoundError if discovery == "lookup" else RejectedError):
+            client.get_collection("main") if discovery == "lookup" else collection.add("a", [1])
+            client.flush()
+        with pytest.raises(chromadb.errors.NotFoundError):
+            collection.add("b", [1])
+
+
 def test_clients_agree_on_dimension_and_deletion(server, ingest):
     with wrap(server.client, ingest) as first, wrap(server.client, ingest) as second:
         one, other = first.create_collection("main"), second.get_collection("main")
@@ -243,6 +262,39 @@ def test_exit_drains_backlog_and_plugin_is_not_needed(stock, tmp_path):
     """
     subprocess.run([sys.executable, "-c", script], cwd=tmp_path, check=True, timeout=TIMEOUT)
     assert stock.get_collection("main").count() == 1
+
+
+def test_lifespan_example_applies_the_backlog_on_sigterm(stock, tmp_path):
+    guide = (ROOT / "docs/guide/chroma.md").read_text()
+    (example,) = (block for block in CODE_BLOCK.findall(guide) if "lifespan" in block)
+    patient = "stratalog.chroma.wrap = functools.partial(stratalog.chroma.wrap, linger=3600, timeout=300)"
+    (tmp_path / "app.py").write_text(f"import chromadb, functools, stratalog.chroma\n{patient}\n{example}")
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        command = [sys.executable, "-m", "uvicorn", "app:app", "--fd", str(listener.fileno())]
+        with subprocess.Popen(command, cwd=tmp_path, pass_fds=[listener.fileno()]) as server:
+            try:
+                url = f"http://127.0.0.1:{listener.getsockname()[1]}/notes/a"
+                httpx.put(url, json=[1, 2], timeout=TIMEOUT).raise_for_status()
+            finally:
+                server.terminate()
+    assert stock.get_collection("notes").count() == 1
+
+
+@pytest.mark.parametrize("history", [False, True])
+def test_unused_collections_are_not_loaded(history, tmp_path, log):
+    def open_indexes():
+        return {Path(file.path).parent for file in psutil.Process().open_files() if file.path.endswith(".bin")}
+
+    with persistent(tmp_path / "chroma") as stock, wrap(stock, log, history=history) as client:
+        for name in ("one", "two", "three"):
+            client.create_collection(name).add("a", [1])
+    before = open_indexes()
+    with persistent(copytree(tmp_path / "chroma", tmp_path / "copy")) as stock:
+        with wrap(stock, log) as client:
+            assert len(client.list_collections()) == 3
+            assert open_indexes() <= before
+            client.get_collection("one").add("b", [2])
+        assert len(open_indexes() - before) == 1
 
 
 def anonymous_mib():

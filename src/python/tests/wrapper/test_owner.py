@@ -89,7 +89,7 @@ def test_clients_of_one_process_share_the_log(source, server, log, tmp_path, mon
 def test_embedded_clients_share_the_log_but_not_their_database(stock, tmp_path, log, monkeypatch):
     stock._admin_client.create_database("other")
     monkeypatch.chdir(tmp_path)
-    with wrap(stock, log) as first, persistent(tmp_path / "chroma") as again:
+    with wrap(stock, log) as first, persistent("chroma") as again:
         again.set_database("other")
         with wrap(again, "log") as second:
             second.create_collection("main").add("a", [1])

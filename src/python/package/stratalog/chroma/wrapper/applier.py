@@ -104,6 +104,10 @@ class Applier:
         if self._triage.is_abandoned(id := self._binding.id(key)):
             self._triage.check(id, "delete")
 
+    def suspect_missing(self, key: str) -> None:
+        """Make ``check_collection`` ask Chroma whether the collection still exists."""
+        self._triage.abandon(self._binding.id(key))
+
     def measure(self, key: str) -> None:
         """Record the collection's distance function, which Chroma can misreport."""
         with suppress(ChromaError):  # The next insert tries again.
@@ -185,6 +189,7 @@ class Applier:
             if isinstance(error, NotFoundError) and id not in self._database.models():
                 if entry is not None and self._catalog.entries[key].state != "live":
                     return
+                self._triage.abandon(id)
                 self._collection_failed = True
             elif suspect and not checked:
                 if not self._triage.is_abandoned(id):

@@ -248,7 +248,7 @@ class WrappedClient(Client):
         The client is closed even if this raises one of the errors of ``flush``. The next ``wrap`` applies any
         writes that remain.
 
-        With history, this also reads every record, within ``timeout``, and stores checksums for ``rebuild``.
+        With history, this also stores checksums for ``rebuild``, of the records it can read within ``timeout``.
         """
         if timeout is not None:
             check_number("timeout", timeout)

@@ -65,7 +65,7 @@ def identify(client: Client) -> object:
     """Return a value that is equal for clients that reach the same Chroma with the same credentials."""
     if isinstance(server := client._server, FastAPI):
         return server.get_api_url(), server.get_request_headers()
-    return server
+    return directory.resolve() if (directory := directory_of(client)) else server
 
 
 def is_rejection(error: Exception) -> bool:
@@ -275,7 +275,7 @@ def lock_directory(directory: Path) -> Iterator[None]:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             raise LockedError(
-                f"another client is applying writes to {directory}; {SHARING_ADVICE}",
+                f"{directory} is in use by another process, or with another log; {SHARING_ADVICE}",
                 {"directory": str(directory), "pid": None},
             ) from None
         yield

@@ -37,6 +37,31 @@ def stamp(directory: Path) -> list[int]:
     return [status.st_ino, status.st_size, status.st_mtime_ns]
 
 
+def versions(directory: Path) -> dict[str, str]:
+    """Return, by collection ID, a value that changes with every write to it, or nothing on failure.
+
+    Any read through Chroma would load the collection's index. This queries the tables of Chroma 1.5.9
+    instead, in a child process, because closing the file here would release SQLite's locks.
+    """
+    query = """
+        select collection, quote(applied.seq_id) || ' ' || quote(queued.seq_id) from segments
+        left join max_seq_id applied on id = segment_id
+        left join (select topic, max(seq_id) seq_id from embeddings_queue group by topic) queued
+            on substr(topic, -36) = collection
+        where scope = 'METADATA'
+    """
+    program = (
+        "import json, sqlite3, sys; "
+        "print(json.dumps(sqlite3.connect(sys.argv[1], uri=True).execute(sys.argv[2]).fetchall()))"
+    )
+    uri = f"{(directory / 'chroma.sqlite3').absolute().as_uri()}?mode=ro"
+    with suppress(OSError, ValueError, subprocess.SubprocessError):
+        command = [sys.executable, "-I", "-S", "-c", program, uri, query]
+        output = subprocess.check_output(command, stderr=subprocess.DEVNULL, timeout=SILENCE_SECONDS)
+        return dict(json.loads(output))
+    return {}
+
+
 def is_serving(url: str) -> bool:
     try:
         httpx.get(f"{url}/heartbeat", timeout=SILENCE_SECONDS)

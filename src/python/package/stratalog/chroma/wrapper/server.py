@@ -15,6 +15,7 @@ from uuid import UUID
 
 import httpx
 from chromadb.api.client import Client
+from chromadb.errors import NotFoundError
 from chromadb.types import Collection as Model
 
 from ...errors import ClosedError
@@ -114,6 +115,9 @@ class LoggedServer:
         try:
             session.check()
             model = getattr(self._server, method)(**arguments)
+        except NotFoundError:
+            session.not_found(arguments.get("name", ""))
+            raise
         except httpx.TransportError:
             # Many applications look up their collection before every write.
             if arguments.get("get_or_create", True) and (known := session.lookup(arguments.get("name", ""))):

@@ -202,6 +202,12 @@ class Session:
                 return Model(id, name, *description, self.database.tenant, self.database.name)
         return None
 
+    def not_found(self, name: str) -> None:
+        """Note that Chroma has no such collection, for example because an ``AdminClient`` deleted it."""
+        for key, entry in self._catalog.existing().items():
+            if entry.name == name:
+                self._applier.suspect_missing(key)
+
     def describe(self, id: object) -> None:
         """Update a collection's entry from Chroma, and finish or cancel an interrupted deletion."""
         key = self._binding.key(id)

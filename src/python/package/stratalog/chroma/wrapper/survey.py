@@ -24,7 +24,7 @@ from .catalog import Catalog
 from .checkpoint import Checkpoint
 from .database import Database
 from .fingerprint import Fingerprint
-from .original import inspect, is_serving, stamp
+from .original import inspect, is_serving, stamp, versions
 from .progress import Progress, State
 from .streams import Stream, Streams, split_id
 
@@ -53,6 +53,8 @@ class Survey(NamedTuple):
     """The ``stamp`` of an embedded database, if the survey is complete."""
     conflict: str | None = None
     """A change that was found later, before any other write was applied."""
+    versions: dict[str, str] = {}
+    """The ``versions`` of an embedded database. A collection is not read again while its version lasts."""
 
 
 def _read(stream: Stream, after: int = 0) -> Iterator[Survey]:
@@ -194,8 +196,10 @@ class Surveyor:
             version = stamp(self._database.directory)
             time.sleep(CLOCK_TICK_SECONDS)  # Any write that the survey misses then has a later time.
         keys = [key for key, entry in self._catalog.existing().items() if entry.base is not None]
-        found = self._take(keys, state, lambda id: Fingerprint.of(self._database, id, check_time))
-        survey = Survey(state.position, state.generation, found, version if len(found) == len(keys) else None)
+        current = self._versions()
+        found = self._take(keys, state, current, lambda id: Fingerprint.of(self._database, id, check_time))
+        version = version if len(found) == len(keys) else None
+        survey = Survey(state.position, state.generation, found, version, versions=current)
         if found and survey != self._latest():
             self._store(survey)
 
@@ -214,7 +218,7 @@ class Surveyor:
 
         conflict = None
         keys = [key for key, expected in last.collections.items() if expected]
-        for key, found in self._take(keys, state, fingerprint).items():
+        for key, found in self._take(keys, state, self._versions(), fingerprint).items():
             expected = last.collections[key]
             if difference := found.difference(expected) if found and expected else "been deleted":
                 name = self._catalog.entries[key].name
@@ -231,18 +235,28 @@ class Surveyor:
             self._store(Survey(state.position, state.generation, {}))
 
     def _take(
-        self, keys: list[str], state: State, fingerprint: Callable[[str], Fingerprint]
+        self, keys: list[str], state: State, current: dict[str, str], fingerprint: Callable[[str], Fingerprint]
     ) -> dict[str, Fingerprint | None]:
         present = self._binding.models()
         found: dict[str, Fingerprint | None] = {}
+        last = self._latest() or Survey(0, 0, {})
         for key in keys:
+            id, known = self._binding.id(key), last.collections.get(key)
             try:
-                found[key] = fingerprint(self._binding.id(key)) if key in present else None
+                if key not in present:
+                    found[key] = None
+                elif known and known.vectors and id in current and current[id] == last.versions.get(id):
+                    found[key] = known
+                else:
+                    found[key] = fingerprint(id)
             except (ChromaError, TimeoutError) as error:
                 name = self._catalog.entries[key].name
                 logger.warning("could not check collection %r for writes outside the log: %s", name, error)
         settled = _live(self._catalog) - _uncertainty(state, self._streams.writes, self._progress).keys()
         return {key: value for key, value in found.items() if key in settled}
+
+    def _versions(self) -> dict[str, str]:
+        return versions(self._database.directory) if self._database.directory else {}
 
     def _latest(self) -> Survey | None:
         stream = self._streams.surveys

@@ -50,6 +50,10 @@ class Triage:
         """Return whether writes to the collection should no longer be retried."""
         return id in self._abandoned
 
+    def abandon(self, id: str) -> None:
+        """Note that the collection is missing. The next successful ``check`` reverts this."""
+        self._abandoned.add(id)
+
     def check(self, id: str, operation: Operation, resync: bool = False) -> None:
         """Raise Chroma's error unless the collection accepts writes.
 

@@ -1,0 +1,93 @@
+"""A writer that outruns Chroma is slowed down instead of its readers, except during an outage."""
+
+from concurrent.futures import ThreadPoolExecutor
+from threading import Event
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+from stratalog.chroma.wrapper import session
+from stratalog.chroma.wrapper.batching import Request
+from stratalog.chroma.wrapper.pace import MIN_RECORDS, Pace
+
+from .conftest import TIMEOUT, wrap
+
+
+@pytest.fixture(autouse=True)
+def patient(monkeypatch):
+    monkeypatch.setattr(session, "STALL_SECONDS", TIMEOUT)
+
+
+def add(collection, prefix, count):
+    collection.add([f"{prefix}-{number}" for number in range(count)], np.ones((count, 1)))
+
+
+def intercept(monkeypatch, stock, before):
+    original = stock._server._add
+    monkeypatch.setattr(stock._server, "_add", lambda **call: (before(), original(**call)))
+
+
+def settle(pace, fixed, per_record, encoding="float32", requests=1):
+    """Simulate an import, and return the time that Chroma needs for the resulting limit."""
+    for _ in range(20):
+        request = Request("key", [SimpleNamespace(encoding=encoding)] * max(int(pace.limit / requests), 1))
+        pace.observe([request] * requests, requests * (fixed + per_record * len(request.records)))
+    return fixed + per_record * pace.limit
+
+
+def test_limit_follows_the_speed_of_chroma():
+    pace = Pace(0.3)
+    for per_record in (0.0005, 0.004, 0.001):
+        assert settle(pace, 0.02, per_record) == pytest.approx(0.3, rel=0.05)
+    limit = pace.limit
+    settle(pace, 0.02, 1e-6, encoding=None)  # Quick deletions say nothing about the next import.
+    pace.observe([Request("key", [SimpleNamespace(encoding="float32")])], 0.02)
+    assert pace.limit == limit
+    settle(pace, 0.5, 0.001)  # A distant server still gets batches.
+    assert pace.limit == MIN_RECORDS
+    settle(pace, 0.05, 0, requests=16)  # These writes cannot be batched.
+    assert pace.limit == pytest.approx(0.3 / 0.05)
+
+
+def test_acknowledged_backlog_is_bounded_for_concurrent_writers(stock, ingest):
+    def write(writer):
+        for batch in range(3):
+            add(collection, f"{writer}-{batch}", 50)
+            acknowledged.append(50)
+            assert sum(acknowledged) - stock.get_collection("main").count() <= MIN_RECORDS
+
+    with wrap(stock, ingest, max_lag=0) as client, ThreadPoolExecutor(4) as pool:
+        collection, acknowledged = client.create_collection("main"), []
+        list(pool.map(write, range(4)))
+
+
+def test_read_does_not_wait_for_an_unacknowledged_write(stock, log, monkeypatch):
+    entered, release = Event(), Event()
+    with wrap(stock, log, max_lag=0) as client, ThreadPoolExecutor(1) as pool:
+        collection = client.create_collection("main")
+        intercept(monkeypatch, stock, lambda: (entered.set(), release.wait(TIMEOUT)))
+        write = pool.submit(add, collection, "a", 200)
+        assert entered.wait(TIMEOUT)
+        assert (collection.count(), write.done()) == (0, False)
+        release.set()
+        write.result()
+        assert collection.count() == 200
+
+
+@pytest.mark.parametrize("outage", ["fails", "hangs"])
+def test_outage_suspends_the_limit(outage, stock, log, monkeypatch):
+    def block():
+        if not recovered.wait(TIMEOUT if outage == "hangs" else 0):
+            raise OSError("injected")
+
+    if outage == "hangs":
+        monkeypatch.setattr(session, "STALL_SECONDS", 0.01)
+    recovered = Event()
+    intercept(monkeypatch, stock, block)
+    with wrap(stock, log, max_lag=0) as client:
+        collection = client.create_collection("main")
+        for batch in range(5):
+            add(collection, batch, 100)
+        assert client.backlog >= 500
+        recovered.set()
+        assert collection.count() == 500
