@@ -130,6 +130,7 @@ def stop_before_append(port, remote):
         lambda: collection.delete(where={"version": 2}),
         lambda: collection.modify("renamed"),
         lambda: client.delete_collection("main"),
+        lambda: client.create_collection("late"),
         collection.count,
         client.close,
     ):
@@ -137,19 +138,22 @@ def stop_before_append(port, remote):
             call()
 
 
-def test_deposed_owner_changes_nothing(server, remote, spawn, fresh):
+@pytest.mark.parametrize("idle", [False, True])
+def test_deposed_owner_changes_nothing(idle, server, remote, spawn, fresh):
     first = spawn(stop_before_append, server.port, remote)
     wait_until(lambda: is_stopped(first))
     with connect(remote) as log:
         with pytest.raises(LockedError, match=f"process {first.pid} .*takeover=True"):
             wrap(server.client, log)
         with wrap(server.client, log, takeover=True) as second:
-            second.get_collection("main").upsert("a", [2], {"version": 2})
+            if not idle:
+                second.get_collection("main").upsert("a", [2], {"version": 2})
             second.flush()
             resume(first)
             second.get_collection("main").upsert("c", [2], {"version": 2})
         rebuild(fresh, log)
-    assert versions(server.client) == versions(fresh) == {"a": 2, "b": 1, "c": 2}
+    assert server.client.count_collections() == 1
+    assert versions(server.client) == versions(fresh) == {"a": 1 if idle else 2, "b": 1, "c": 2}
 
 
 def stop_before_request(port, remote):

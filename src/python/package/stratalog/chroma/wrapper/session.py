@@ -176,6 +176,8 @@ class Session:
         self._binding.check()
 
     def check(self) -> None:
+        """Raise if the log has another owner, or belongs to another database."""
+        self._owner.check()
         self._binding.check()
 
     def track(self, model: Model) -> Model:
