@@ -1,0 +1,113 @@
+//! A key-value store that is correct in every durability mode.
+//!
+//! The data lives in a *memtable*, and each write goes to the log first. From time to time the store saves a
+//! snapshot of the memtable and purges the records that it covers. To recover, the store loads the snapshot
+//! and replays the records after it.
+//!
+//! ```sh
+//! cargo run --example kv_store
+//! ```
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+
+use stratalog::storage::{Access, DiskStorage, Storage};
+use stratalog::{Durability, LogOffset, Options, Stream};
+
+fn main() -> io::Result<()> {
+    let directory = tempfile::tempdir()?;
+    let open = || {
+        let log = Options::new().durability(Durability::Buffered).open(directory.path().join("log"))?;
+        Store::open(log.stream("writes"), Arc::new(DiskStorage::create(&directory.path().join("data"))?))
+    };
+
+    let mut store = open()?;
+    store.write(&[("alice", Some("100")), ("bob", Some("20"))])?;
+    store.snapshot()?;
+    store.write(&[("alice", Some("120")), ("bob", None)])?;
+    drop(store);
+
+    // The first write is recovered from the snapshot, and the second from the log.
+    println!("{:?}", open()?.memtable());
+    Ok(())
+}
+
+/// A map of strings that survives crashes.
+pub struct Store {
+    writes: Stream,
+    /// The snapshot's directory. `std::fs` would do, but tests can replace a `Storage` with a simulated disk.
+    files: Arc<dyn Storage>,
+    memtable: BTreeMap<String, String>,
+    /// The last record that the memtable reflects.
+    applied: LogOffset,
+}
+
+impl Store {
+    /// Recovers the store, which is empty at first.
+    pub fn open(writes: Stream, files: Arc<dyn Storage>) -> io::Result<Store> {
+        let (applied, memtable) = match files.open("snapshot", Access::Read) {
+            Ok(file) => {
+                let mut bytes = vec![0; file.size()? as usize];
+                file.read_at(&mut bytes, 0)?;
+                serde_json::from_slice(&bytes)?
+            }
+            Err(error) if error.kind() == io::ErrorKind::NotFound => (0, BTreeMap::new()),
+            Err(error) => return Err(error),
+        };
+        let mut store = Store { writes, files, memtable, applied: LogOffset(applied) };
+        // Unlike `read(..)`, this fails if the log does not continue where the snapshot ends.
+        for record in store.writes.read(store.applied.next()..)? {
+            let record = record?;
+            let (key, value) = serde_json::from_slice(&record.payload)?;
+            store.apply(record.log_offset, key, value);
+        }
+        Ok(store)
+    }
+
+    /// Returns the store's contents.
+    pub fn memtable(&self) -> &BTreeMap<String, String> {
+        &self.memtable
+    }
+
+    /// Sets each key to its value, or deletes it if the value is `None`.
+    ///
+    /// The changes are one batch, so a crash keeps all of them or none. They are as durable as the log's
+    /// `Durability` makes them.
+    pub fn write(&mut self, changes: &[(&str, Option<&str>)]) -> io::Result<()> {
+        let records = changes.iter().map(serde_json::to_vec).collect::<Result<Vec<_>, _>>()?;
+        // If the append fails, the memtable must stay as it is.
+        let appended = self.writes.append(records)?;
+        for (offset, (key, value)) in appended.log_offsets().zip(changes) {
+            self.apply(offset, key.to_string(), value.map(String::from));
+        }
+        Ok(())
+    }
+
+    fn apply(&mut self, offset: LogOffset, key: String, value: Option<String>) {
+        match value {
+            Some(value) => self.memtable.insert(key, value),
+            None => self.memtable.remove(&key),
+        };
+        self.applied = offset;
+    }
+
+    /// Saves the memtable and frees the log's space. A crash between any two steps loses nothing.
+    pub fn snapshot(&self) -> io::Result<()> {
+        // 1. Sync the log. In a buffered mode, a power loss could otherwise leave it behind the snapshot, and
+        //    new writes would get offsets that the snapshot claims to cover.
+        self.writes.log().sync()?;
+
+        // 2. Replace the snapshot atomically. The data and its position are in one file, so they always agree.
+        let bytes = serde_json::to_vec(&(self.applied.0, &self.memtable))?;
+        let file = self.files.create("snapshot.tmp", bytes.len() as u64)?;
+        file.write_at(&bytes, 0)?;
+        file.sync()?;
+        self.files.rename("snapshot.tmp", "snapshot")?;
+        self.files.sync_directory()?;
+
+        // 3. Purge the records, now that the snapshot is durable.
+        self.writes.purge(self.applied)?;
+        Ok(())
+    }
+}

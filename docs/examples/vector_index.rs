@@ -1,0 +1,198 @@
+//! A vector index that a subscription keeps up to date, built on [USearch](https://docs.rs/usearch).
+//!
+//! Producers only append to a collection. The subscription applies their records to an HNSW graph in memory.
+//! From time to time it saves the graph and advances its cursor, which lets the log purge those records.
+//! After a crash, it loads the saved graph and subscribes from the next record.
+//!
+//! The example indexes 1,000 Debian packages and searches for similar ones. Give it a directory, kill it at
+//! any time and run it again: it resumes, and prints the same answers. USearch needs a C++ compiler.
+//!
+//! ```sh
+//! cargo run -p stratalog-examples --features vectors --bin vector_index [DIRECTORY]
+//! ```
+
+use std::collections::HashMap;
+use std::fs::File;
+use std::io::{self, BufRead, BufReader};
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use stratalog::ingest::{Embedding, Ingest, LogRecord, Operation, parse_line};
+use stratalog::storage::{Access, DiskStorage, Storage};
+use stratalog::{LogOffset, PermanentError, Start, Subscription};
+use usearch::{IndexOptions, MetricKind, ScalarKind};
+
+type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
+
+const SAMPLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../data/debian-packages-minilm-1000.jsonl.gz");
+
+fn main() -> Result<()> {
+    let mut records = Vec::new();
+    for line in BufReader::new(flate2::read::GzDecoder::new(File::open(SAMPLE)?)).lines() {
+        records.push(parse_line(line?.as_bytes())?.record);
+    }
+
+    let temporary = tempfile::tempdir()?;
+    let directory = std::env::args_os().nth(1).map_or(temporary.path().into(), PathBuf::from);
+    let ingest = Ingest::open(directory.join("log"))?;
+    let files = Arc::new(DiskStorage::create(&directory.join("index"))?);
+    let index = VectorIndex::open(&ingest, "packages", files, 384, 300)?;
+
+    // The producer resumes too: the collection's end tells it how many records it has already appended.
+    let packages = ingest.collection("packages");
+    let appended = packages.log_offsets()?.end.previous().0 as usize;
+    for batch in records[appended..].chunks(50) {
+        eprintln!("appended up to record {}", packages.append(batch)?.first_log_offset.0 + 49);
+    }
+
+    // Indexing is asynchronous. To read your own writes, wait for it.
+    index.subscription.wait_for(packages.stats()?.newest_seq_id, None)?;
+    for record in records.iter().step_by(250) {
+        let Some(Embedding::F32(query)) = &record.embedding else { continue };
+        println!("{} is similar to {:?}", record.id, index.search(query, 4)?);
+    }
+    Ok(ingest.close()?)
+}
+
+/// A searchable copy of a collection, which follows it for as long as this value is alive.
+pub struct VectorIndex {
+    /// Reports the progress of indexing, and its errors.
+    pub subscription: Subscription,
+    state: Arc<Mutex<State>>,
+}
+
+impl VectorIndex {
+    /// Loads the index from `files`, if it is there, and saves it again after every `save_every` records.
+    pub fn open(
+        ingest: &Ingest,
+        collection: &str,
+        files: Arc<dyn Storage>,
+        dimensions: usize,
+        save_every: u64,
+    ) -> Result<VectorIndex> {
+        let (collection, log) = (ingest.collection(collection), ingest.log().cloned());
+        let state = State::load(&*files, dimensions)?;
+        let mut saved = state.applied;
+        let state = Arc::new(Mutex::new(state));
+
+        // The cursor keeps unsaved records from being purged. It does not say where to resume, because a
+        // crash can leave it behind the saved index.
+        let cursor = collection.cursor("vector-index");
+        cursor.open()?;
+
+        let (shared, source) = (Arc::clone(&state), collection.clone());
+        let subscription = collection.subscribe(Start::At(saved.next()), move |records| {
+            let mut state = shared.lock();
+            for record in records {
+                state.apply(record)?;
+            }
+            if state.applied.0 - saved.0 >= save_every {
+                // The order matters. A buffered log must not end up behind the saved index, and the saved
+                // index must not end up behind the cursor.
+                if let Some(log) = &log {
+                    log.sync()?;
+                }
+                state.save(&*files)?;
+                cursor.advance(state.applied)?;
+                source.purge_consumed()?;
+                saved = state.applied;
+            }
+            Ok(())
+        })?;
+        Ok(VectorIndex { subscription, state })
+    }
+
+    /// Returns the IDs of the approximately `count` nearest vectors, nearest first.
+    pub fn search(&self, query: &[f32], count: usize) -> Result<Vec<String>> {
+        let state = self.state.lock();
+        Ok(state.graph.search(query, count)?.keys.iter().map(|key| state.ids[key].clone()).collect())
+    }
+}
+
+struct State {
+    /// USearch identifies vectors by number. Each one's key is the log offset of the record that wrote it.
+    graph: usearch::Index,
+    keys: HashMap<String, u64>,
+    ids: HashMap<u64, String>,
+    /// The last record that the graph reflects.
+    applied: LogOffset,
+}
+
+impl State {
+    fn apply(&mut self, entry: &LogRecord) -> Result<()> {
+        // If the callback fails, for example to save the index, it receives the whole batch again.
+        if entry.log_offset <= self.applied {
+            return Ok(());
+        }
+        let (id, key) = (entry.record.id(), entry.log_offset.0);
+        // As in Chroma, adding an existing ID or updating a missing one does nothing.
+        match (entry.record.operation(), self.keys.contains_key(id), entry.record.embedding()) {
+            (Operation::Delete, ..) => self.remove(id)?,
+            (Operation::Add, false, Some(embedding))
+            | (Operation::Update, true, Some(embedding))
+            | (Operation::Upsert, _, Some(embedding)) => {
+                let vector: Vec<f32> = embedding.f32s().into_iter().flatten().collect();
+                if vector.len() != self.graph.dimensions() {
+                    // Retrying cannot help, so stop. `SubscribeOptions::dead_letter` could skip the record.
+                    let message = format!("{id}: expected {} floats", self.graph.dimensions());
+                    return Err(PermanentError::new(message).into());
+                }
+                self.remove(id)?;
+                if self.graph.size() == self.graph.capacity() {
+                    self.graph.reserve(2 * self.graph.size() + 64)?;
+                }
+                self.graph.add(key, &vector)?;
+                self.keys.insert(id.to_owned(), key);
+                self.ids.insert(key, id.to_owned());
+            }
+            _ => {}
+        }
+        self.applied = entry.log_offset;
+        Ok(())
+    }
+
+    fn remove(&mut self, id: &str) -> Result<()> {
+        if let Some(key) = self.keys.remove(id) {
+            self.ids.remove(&key);
+            self.graph.remove(key)?;
+        }
+        Ok(())
+    }
+
+    /// Atomically replaces the index file, which holds the position and IDs as JSON, followed by the graph.
+    fn save(&self, files: &dyn Storage) -> Result<()> {
+        let mut bytes = serde_json::to_vec(&(self.applied.0, &self.keys))?;
+        let header = bytes.len();
+        bytes.resize(header + self.graph.serialized_length(), 0);
+        self.graph.save_to_buffer(&mut bytes[header..])?;
+
+        let file = files.create("index.tmp", bytes.len() as u64)?;
+        file.write_at(&bytes, 0)?;
+        file.sync()?;
+        files.rename("index.tmp", "index")?;
+        Ok(files.sync_directory()?)
+    }
+
+    fn load(files: &dyn Storage, dimensions: usize) -> Result<State> {
+        let (metric, quantization) = (MetricKind::Cos, ScalarKind::F32);
+        let graph =
+            usearch::Index::new(&IndexOptions { dimensions, metric, quantization, ..<_>::default() })?;
+        let (applied, keys): (u64, HashMap<String, u64>) = match files.open("index", Access::Read) {
+            Ok(file) => {
+                let mut bytes = vec![0; file.size()? as usize];
+                file.read_at(&mut bytes, 0)?;
+                let mut values = serde_json::Deserializer::from_slice(&bytes).into_iter();
+                let header = values.next().ok_or("the index file is empty")??;
+                graph.load_from_buffer(&bytes[values.byte_offset()..])?;
+                header
+            }
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Default::default(),
+            Err(error) => return Err(error.into()),
+        };
+        // HNSW is randomized, so a replay builds a different graph. A wide search finds the same neighbors.
+        graph.change_expansion_search(512);
+        let ids = keys.iter().map(|(id, key)| (*key, id.clone())).collect();
+        Ok(State { graph, keys, ids, applied: LogOffset(applied) })
+    }
+}
