@@ -18,7 +18,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        stages: [lint macos, test extended, portable, postgres failover, python wheel, parquet package, model mutants, schedules miri, fuzz, counts]
+        stages: [lint macos, test extended, examples, portable, postgres failover, python wheel, parquet package, model mutants, schedules miri, fuzz, counts]
     steps:
       - uses: actions/checkout@v4
       - run: rustup default 1.95.0

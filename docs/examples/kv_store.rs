@@ -98,7 +98,7 @@ impl Store {
         //    new writes would get offsets that the snapshot claims to cover.
         self.writes.log().sync()?;
 
-        // 2. Replace the snapshot atomically. The data and its position are in one file, so they always agree.
+        // 2. Replace the snapshot atomically. The data and its position share a file, so they always agree.
         let bytes = serde_json::to_vec(&(self.applied.0, &self.memtable))?;
         let file = self.files.create("snapshot.tmp", bytes.len() as u64)?;
         file.write_at(&bytes, 0)?;

@@ -4,8 +4,8 @@
 //! the *changes* to the Raft log, and a truncation is just another record. Replaying the changes yields a map
 //! from Raft indexes to log offsets. The vote is an attribute of the stream.
 //!
-//! Pass a [`LogStore`] and [`config`] to `openraft::Raft::new`. Many Raft groups can share one log, and its syncs, by using
-//! a stream each. `tests/examples/src/cluster.rs` runs a cluster of three processes.
+//! Pass a [`LogStore`] and [`config`] to `openraft::Raft::new`, as `tests/examples/src/cluster.rs` does for a
+//! cluster of three processes. Many Raft groups can share one log, and its syncs, by using a stream each.
 //!
 //! ```sh
 //! cargo run -p stratalog-examples --features raft --bin raft_log
@@ -50,7 +50,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// Returns the base of a node's configuration.
 pub fn config() -> Config {
     // A leader replicates entries before it has synced them. If it crashed and resumed its term, it could
-    // reuse their IDs for other entries. openraft 0.10.2 starts a new term by default; its prereleases do not.
+    // reuse their IDs for other entries. openraft 0.10.2 starts a new term, but prereleases need this.
     Config { enable_leader_restore: Some(false), ..Config::default() }
 }
 

@@ -64,80 +64,27 @@
 //! exactly where the saved state ends, [`Stream::read`] fails instead of skipping records.
 //!
 //! ```
-//! use std::collections::BTreeMap;
-//! use std::fs::{self, File};
-//! use std::io::{self, Write};
-//! use std::path::{Path, PathBuf};
-//!
-//! use stratalog::{Log, LogOffset, Stream};
-//!
-//! /// A map of numbers. Each record is a key and a value, and so is each entry of the snapshot.
-//! struct Store {
-//!     dir: PathBuf,
-//!     writes: Stream,
-//!     map: BTreeMap<u64, u64>,
-//!     applied: LogOffset,
-//! }
-//!
-//! fn encode(key: u64, value: u64) -> Vec<u8> {
-//!     [key.to_le_bytes(), value.to_le_bytes()].concat()
-//! }
-//!
-//! fn decode(bytes: &[u8]) -> impl Iterator<Item = (u64, u64)> {
-//!     let numbers = bytes.as_chunks().0.as_chunks().0;
-//!     numbers.iter().map(|[key, value]| (u64::from_le_bytes(*key), u64::from_le_bytes(*value)))
-//! }
-//!
-//! impl Store {
-//!     fn open(dir: &Path) -> io::Result<Store> {
-//!         // The log needs a directory of its own.
-//!         let writes = Log::open(dir.join("log"))?.stream("writes");
-//!         let snapshot = match fs::read(dir.join("snapshot")) {
-//!             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
-//!             result => result?,
-//!         };
-//!         let (offset, entries) = snapshot.split_first_chunk().unwrap_or((&[0; 8], &[]));
-//!         let mut applied = LogOffset(u64::from_le_bytes(*offset));
-//!         let mut map: BTreeMap<_, _> = decode(entries).collect();
-//!         for record in writes.read(applied.next()..)? {
-//!             let record = record?;
-//!             map.extend(decode(&record.payload));
-//!             applied = record.log_offset;
-//!         }
-//!         Ok(Store { dir: dir.to_owned(), writes, map, applied })
-//!     }
-//!
-//!     fn put(&mut self, key: u64, value: u64) -> io::Result<()> {
-//!         self.applied = self.writes.append([encode(key, value)])?.first_log_offset;
-//!         self.map.insert(key, value);
-//!         Ok(())
-//!     }
-//!
-//!     fn snapshot(&self) -> io::Result<()> {
-//!         // With a buffered `Durability`, a power loss could otherwise leave the log behind the snapshot.
-//!         self.writes.log().sync()?;
-//!         let mut bytes = self.applied.0.to_le_bytes().to_vec();
-//!         bytes.extend(self.map.iter().flat_map(|(key, value)| encode(*key, *value)));
-//!         let mut file = File::create(self.dir.join("snapshot.tmp"))?;
-//!         file.write_all(&bytes)?;
-//!         file.sync_all()?;
-//!         fs::rename(self.dir.join("snapshot.tmp"), self.dir.join("snapshot"))?;
-//!         File::open(&self.dir)?.sync_all()?;
-//!         // Purge only once the snapshot is durable.
-//!         self.writes.purge(self.applied)?;
-//!         Ok(())
-//!     }
-//! }
-//!
+//! # use stratalog::LogOffset;
 //! # let dir = tempfile::tempdir()?;
-//! let mut store = Store::open(dir.path())?;
-//! store.put(1, 10)?;
-//! store.snapshot()?;
-//! store.put(2, 20)?;
-//! drop(store);
-//! assert_eq!(Store::open(dir.path())?.map, BTreeMap::from([(1, 10), (2, 20)]));
-//! # Ok::<(), io::Error>(())
+//! # let writes = stratalog::Log::open(dir.path())?.stream("writes");
+//! # writes.append(["a = 1"])?;
+//! # let load_snapshot = || std::io::Result::Ok((Vec::new(), LogOffset(0)));
+//! # let save_snapshot_durably = |_, _| std::io::Result::Ok(());
+//! let (mut state, mut applied) = load_snapshot()?;
+//! for record in writes.read(applied.next()..)? {
+//!     let record = record?;
+//!     state.push(record.payload);
+//!     applied = record.log_offset;
+//! }
+//!
+//! // With a buffered `Durability`, a power loss could otherwise leave the log behind the snapshot.
+//! writes.log().sync()?;
+//! save_snapshot_durably(&state, applied)?;
+//! writes.purge(applied)?;
+//! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
+//!
+//! The repository's `docs/examples` directory has a complete key-value store, a vector index and a Raft log.
 //!
 //! # Async code
 //!

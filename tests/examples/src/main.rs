@@ -1,7 +1,7 @@
 //! Tests the databases in `docs/examples` against models, under kills and simulated power cuts.
 //!
 //! `ROUNDS` scales the number of crashes, and `SEED` selects them.
-#![allow(clippy::unwrap_used)]
+#![allow(clippy::expect_used, clippy::unwrap_used)]
 
 #[cfg(feature = "raft")]
 mod cluster;
