@@ -123,7 +123,8 @@ impl<C: RaftTypeConfig> LogStore<C> {
         // If an earlier batch has failed, this condition rejects the later ones, which would leave a hole.
         let options = AppendOptions::new().first_log_offset(state.last.next());
         let pending = self.stream.submit_with(&records, &options)?;
-        for ((offset, change), record) in pending.tentative().log_offsets().zip(changes).zip(records) {
+        for (change, record) in changes.into_iter().zip(records) {
+            let offset = state.last.next();
             state.apply(offset, change);
             state.unsynced.insert(offset, record);
         }
