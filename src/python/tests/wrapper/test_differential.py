@@ -170,9 +170,9 @@ EDGE_CASES = [
 
 
 @pytest.mark.parametrize("remote", [False, True])
-def test_edge_cases(remote, request, log):
+def test_edge_cases(remote, request, log, fresh):
     stock = request.getfixturevalue("server").client if remote else request.getfixturevalue("stock")
-    with wrap(stock, log) as client:
+    with wrap(stock, log, history=True) as client:
         pair = stock.create_collection("expected"), client.create_collection("found")
         for method, (number, case) in product(["add", "upsert", "update"], enumerate([{}, *EDGE_CASES])):
             arguments = {"ids": f"{method[0]}{number}", "embeddings": [1, 2]} | case
@@ -182,4 +182,5 @@ def test_edge_cases(remote, request, log):
         with pytest.raises(chromadb.errors.ChromaError):
             pair[1].add("a", [1, 2], {"k": [nan]})
     state = contents(stock)
-    assert state["found"] == state["expected"]
+    assert rebuild(fresh, log).warnings == []
+    assert state["found"] == state["expected"] == contents(fresh)["found"]

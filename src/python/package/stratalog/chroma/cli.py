@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from chromadb.errors import ChromaError
 
 from ..errors import Error
+from . import recovery
 from .server import command as server
 
 
@@ -20,6 +21,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     )
     commands = parser.add_subparsers(required=True, metavar="COMMAND")
     server.add_command(commands)
+    recovery.add_commands(commands)
     options = parser.parse_args(arguments)
     logging.basicConfig(format="%(asctime)s %(levelname)s %(message)s")
     logging.getLogger("stratalog").setLevel(logging.INFO)

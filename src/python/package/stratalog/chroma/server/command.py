@@ -9,7 +9,8 @@ import signal
 import socket
 import sys
 import time
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
+from datetime import timedelta
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
@@ -36,16 +37,24 @@ def add_command(commands: Any) -> None:
     option = parser.add_argument
     chroma = parser.add_mutually_exclusive_group(required=True).add_argument
     chroma("--path", type=Path, metavar="DIR", help="run Chroma on this directory, new or existing")
-    chroma("--upstream", type=_url, metavar="URL", help="use the Chroma server at this URL")
+    chroma("--upstream", type=server_url, metavar="URL", help="use the Chroma server at this URL")
     option("--log", required=True, help="a directory, or the URL of a log service or PostgreSQL")
     option("--host", default="127.0.0.1", help="the address to listen on (default: %(default)s)")
     option("--port", type=_port, default=8000, help="0 picks a free port (default: %(default)s)")
     option("--chroma-config", type=Path, metavar="FILE", help="Chroma's YAML configuration, with --path")
     option("--credentials", type=Path, metavar="FILE", help="'Name: value' headers for writing to --upstream")
-    option(
+    history = parser.add_mutually_exclusive_group().add_argument
+    history(
         "--history",
         action=argparse.BooleanOptionalAction,
         help="keep every write, for rebuild (default: the log's previous setting, or off)",
+    )
+    history(
+        "--history-window",
+        dest="history",
+        type=_duration,
+        metavar="TIME",
+        help="like --history, but fold writes older than this (such as 7d or 12h) into a copy of the records",
     )
     option(
         "--takeover",
@@ -74,7 +83,7 @@ def serve(options: argparse.Namespace) -> None:
     from .backend import Backend
 
     _check(options)
-    credentials = _read_headers(options.credentials) if options.credentials else {}
+    credentials = read_headers(options.credentials) if options.credentials else {}
     # Forwarded requests do not use a proxy from the environment, so the applier's must not either.
     os.environ["no_proxy"] = "*"
     for number in (signal.SIGINT, signal.SIGTERM):
@@ -135,6 +144,10 @@ def _connect(url: str, credentials: dict[str, str]) -> ServerClient:
             logger.warning("waiting for Chroma at %s: %s", url, problem)
             warned = True
         time.sleep(0.2)
+    return server_client(url, credentials)
+
+
+def server_client(url: str, credentials: dict[str, str]) -> ServerClient:
     settings = Settings(
         chroma_api_impl="chromadb.api.fastapi.FastAPI",
         chroma_server_host=f"{url}/api/v2",
@@ -156,18 +169,26 @@ def _check(options: argparse.Namespace) -> None:
         raise InvalidArgumentError("--max-body-bytes must be positive")
 
 
-def _read_headers(path: Path) -> dict[str, str]:
+def read_headers(path: Path) -> dict[str, str]:
     lines = [line.partition(":") for line in path.read_text().splitlines() if line.strip()]
     if not lines or not all(name.strip() and value.strip() for name, _, value in lines):
         raise InvalidArgumentError(f"{path} must have lines such as 'Authorization: Bearer TOKEN'")
     return {name.strip(): value.strip() for name, _, value in lines}
 
 
-def _url(text: str) -> str:
+def server_url(text: str) -> str:
     url = urlsplit(text)
     if url.scheme not in ("http", "https") or not url.hostname or "@" in url.netloc or url.query:
         raise argparse.ArgumentTypeError("expected a URL such as http://localhost:8001, without credentials")
     return text.rstrip("/").removesuffix("/api/v2")
+
+
+def _duration(text: str) -> timedelta:
+    units = {"s": "seconds", "m": "minutes", "h": "hours", "d": "days", "w": "weeks"}
+    with suppress(KeyError, ValueError, OverflowError):
+        if (duration := timedelta(**{units[text[-1:]]: float(text[:-1])})) > timedelta():
+            return duration
+    raise argparse.ArgumentTypeError("expected a positive number and one of the units s, m, h, d or w")
 
 
 def _port(text: str) -> int:

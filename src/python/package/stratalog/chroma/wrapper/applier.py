@@ -67,7 +67,9 @@ class Applier:
         self._checkpoint = None
         if database.directory:
             self._checkpoint = Checkpoint(database.directory, streams.writes, progress)
-            self._checkpoint.recover(progress, catalog.history and options.history is not False, options.resync)
+            history = catalog.history and options.history is not False
+            # A database without collections has no writes to lose.
+            self._checkpoint.recover(progress, history, options.resync or not catalog.existing())
             database.sync()
             progress.save(checkpoint_id=self._checkpoint.id)
 

@@ -26,6 +26,7 @@ class Binding:
         self._database = database
         self._catalog = catalog
         self.verified = options.resync
+        catalog.adopt_generations()
         present = database.models()
         current = catalog.generations[progress.state.generation]["ids"]
         if options.resync and any(current.get(id, id) != id for id in present):
@@ -36,6 +37,8 @@ class Binding:
             )
         for index, rebuild in enumerate(catalog.generations):
             is_current = index > progress.state.generation and rebuild["revision"] == catalog.revision
+            # The writes that the rebuild lacks must still be in the log.
+            is_current &= rebuild["position"] >= catalog.fold["position"]
             if is_current and not present.keys().isdisjoint(rebuild["ids"].values()):
                 progress.save(
                     generation=index,

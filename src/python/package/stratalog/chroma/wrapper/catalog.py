@@ -4,16 +4,20 @@ from __future__ import annotations
 
 import json
 import math
+import os
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from copy import deepcopy
+from pathlib import Path
 from typing import Any, Literal, NamedTuple, TypedDict, cast
+from uuid import NAMESPACE_URL, uuid4, uuid5
 
 from chromadb.types import Collection as Model
 
-from ...errors import OffsetConflictError
-from .streams import MARKER, Streams
+from ...errors import ConflictError, OffsetConflictError
+from .database import sync_path
+from .streams import MARKER, Streams, log_directory
 
 DEFAULT_INDEX = {
     "space": "l2",
@@ -42,6 +46,30 @@ class Base(TypedDict):
     position: int
     after: int
     last: int
+
+
+class Folded(TypedDict):
+    """A copy in the collection's ``folded`` stream, which replaces ``origin`` and the writes since then."""
+
+    origin: Base
+    base: Base
+    repaired: bool
+    """Whether it includes writes that the original could not apply."""
+    difference: str | None
+    """How the original differed from its history at the last survey before the copy's position."""
+
+
+class Fold(TypedDict):
+    """The history now starts at SeqId ``position``, which was written at ``unix_micros``."""
+
+    position: int
+    unix_micros: int
+    cutoff: float
+    """The Unix time at which the window started."""
+    copies: int
+    """The records in ``copies`` are no longer needed through this SeqId."""
+    bases: dict[str, Folded | None]
+    """The changes to ``Catalog.folded``."""
 
 
 class Entry(NamedTuple):
@@ -132,11 +160,20 @@ class Catalog:
         self.history = False
         self.dropped = False
         """Whether the database was deleted. Collections that were added later show that it exists again."""
+        self.window: float | None = None
+        """For how many seconds writes stay in the history, if that is limited."""
+        self.fold = Fold(position=0, unix_micros=0, cutoff=0, copies=0, bases={})
+        """The last fold. Like ``window`` and ``folded``, it does not depend on ``until``."""
+        self.fold_seq_id = 0
+        self.folded: dict[str, Folded] = {}
+        """The copies that have the contents of their collections at the last fold."""
         self.revision = 0
         self.generations = [Rebuild(position=0, offset=0, revision=0, ids={})]
         """The original database, followed by each rebuild of it."""
         self._streams = streams
         self._until = until
+        self._copied: list[tuple[int, int]] = []
+        """The position of each copy, and that of the event which records it."""
         self._lock = threading.RLock()
         self._seq_id = 0
         self._next_offset = 1
@@ -148,7 +185,7 @@ class Catalog:
             for record in self._streams.catalog.records(self._seq_id):
                 event = json.loads(record.document or "")
                 if event["position"] <= self._until:
-                    self._apply(event)
+                    self._apply(event, record.seq_id)
                 self._seq_id, self._next_offset = record.seq_id, record.log_offset + 1
 
     def existing(self) -> dict[str, Entry]:
@@ -198,8 +235,50 @@ class Catalog:
     def set_dropped(self, dropped: bool) -> None:
         self._commit(lambda: None if dropped == self.dropped else {"dropped": dropped})
 
+    def set_window(self, seconds: float | None) -> None:
+        self._commit(lambda: None if seconds == self.window else {"window": seconds, "position": 0})
+
+    def foldable(self, position: int) -> int:
+        """Return the last SeqId up to ``position`` whose write no copy that was recorded later needs."""
+        with self._lock:
+            for start, recorded in sorted(self._copied, reverse=True):
+                if start < position < recorded:
+                    position = start
+        return position
+
+    def add_fold(self, fold: Fold, previous: Fold, revision: int) -> None:
+        """Commit a fold that follows ``previous``, and saw ``revision`` of the catalog at its position."""
+
+        def event() -> dict[str, Any]:
+            # A change reserves its position before it is recorded.
+            if self.fold is not previous or Catalog(self._streams, fold["position"]).revision != revision:
+                raise ConflictError("the catalog was changed during the fold")
+            return {"fold": fold, "position": 0}
+
+        self._commit(event)
+
     def add_generation(self, rebuild: Rebuild) -> None:
-        self._commit(lambda: {"rebuild": rebuild})
+        self._commit(lambda: {"rebuild": rebuild, "position": 0})
+
+    def leave_generation(self, rebuild: Rebuild, directory: Path) -> None:
+        """Leave a file for ``adopt_generations`` in the log's directory, which another process has locked."""
+        path = directory / f"{self._file_prefix()}{uuid4().hex}"
+        with path.open("x") as file:
+            json.dump(rebuild, file)
+            file.flush()
+            os.fsync(file)
+        path.rename(path.with_suffix(".json"))
+        sync_path(directory)
+
+    def adopt_generations(self) -> None:
+        if directory := log_directory(self._streams.catalog.log):
+            for path in directory.glob(f"{self._file_prefix()}*.json"):
+                if (rebuild := json.loads(path.read_text())) not in self.generations:
+                    self.add_generation(rebuild)
+                path.unlink()
+
+    def _file_prefix(self) -> str:
+        return f"rebuild-{uuid5(NAMESPACE_URL, self._streams.catalog.name).hex}-"
 
     def _commit(self, make_event: Callable[[], dict[str, Any] | None]) -> None:
         with self._lock:
@@ -213,7 +292,14 @@ class Catalog:
                     self._streams.catalog.append_json(event, self._next_offset)
                     return self.refresh()
 
-    def _apply(self, event: dict[str, Any]) -> None:
+    def _apply(self, event: dict[str, Any], seq_id: int) -> None:
+        if "fold" in event:
+            self.fold, self.fold_seq_id = event["fold"], seq_id
+            self.folded = {key: base for key, base in {**self.folded, **self.fold["bases"]}.items() if base}
+            return
+        if "window" in event:
+            self.window = event["window"]
+            return
         if "rebuild" in event:
             self.generations.append(event["rebuild"])
             return
@@ -232,4 +318,6 @@ class Catalog:
         if key not in self.entries and entry.dimension is None:
             # Chroma sets the dimension on the first write, so the collection is empty.
             entry = entry._replace(base=Base(position=event["position"], after=0, last=0))
+        elif entry.base and key in self.entries and entry.base != self.entries[key].base:
+            self._copied.append((entry.base["position"], event["position"]))
         self.entries[key] = entry

@@ -8,6 +8,7 @@ import os
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
+from datetime import timedelta
 from functools import cached_property, wraps
 from typing import Any, TypeVar, cast
 
@@ -38,7 +39,7 @@ def wrap(
     client: ClientAPI,
     log: LogSource,
     *,
-    history: bool | None = None,
+    history: bool | timedelta | None = None,
     read_your_writes: bool = True,
     linger: float = 0.5,
     max_backlog: int = 100_000,
@@ -58,6 +59,7 @@ def wrap(
         client: A ``chromadb.PersistentClient`` or ``HttpClient``. Closing the result does not close it.
         log: A directory, the URL of a log service or PostgreSQL, or an open ``Ingest``, which stays open.
         history: ``True`` copies the existing records into the log and keeps every write, for ``rebuild``.
+            A ``timedelta`` does the same, but folds the writes that are older than that into the copy.
             ``False`` discards the history and purges applied writes. By default the log's previous setting
             applies, which is ``False`` for a new log.
         read_your_writes: Whether reads first wait for all acknowledged writes to be applied.
@@ -249,6 +251,7 @@ class WrappedClient(Client):
         writes that remain.
 
         With history, this also stores checksums for ``rebuild``, of the records it can read within ``timeout``.
+        It then folds the writes that have left the history's window, if that is due.
         """
         if timeout is not None:
             check_number("timeout", timeout)

@@ -25,6 +25,7 @@ from ..._native import LogRecord
 from ...errors import InvalidArgumentError, LockedError
 from ...records import Operation
 from .streams import SHARING_ADVICE, split_id
+from .survivors import Write
 
 PAGE_RECORDS = 1000
 MIN_FREE_BYTES = 64 << 20
@@ -194,7 +195,7 @@ class Database:
         return None
 
     @convert_panics()
-    def write(self, id: str, records: Sequence[LogRecord]) -> None:
+    def write(self, id: str, records: Sequence[LogRecord | Write]) -> None:
         """Send the records of one ``Request`` to the collection ``id``."""
         # `Collection` would refuse some writes that Chroma accepts from clients in other languages.
         first, target = records[0], self._target(id)
@@ -204,7 +205,7 @@ class Database:
         elif first.operation == "delete":
             self.server._delete(ids=ids, **target)
         else:
-            if first.operation == "update" and first.encoding is not None:
+            if first.operation == "update" and first.embedding is not None:
                 # Chroma 1.5.9 can replay its own queue over its index, and then applies the embedding of an
                 # ignored update to a later add. An unused ID prevents that, but still sets the dimension.
                 present = set(self.select(id, ids=ids))
@@ -237,10 +238,10 @@ class Database:
                 status = (index / "index_metadata.pickle").stat()
                 if self._synced.get(name) != (version := (status.st_mtime_ns, status.st_size)):
                     for path in (*index.iterdir(), index):
-                        _sync(path)
+                        sync_path(path)
                     self._synced[name] = version
         # This also completes SQLite's last commit, which consists of removing its journal.
-        _sync(self.directory)
+        sync_path(self.directory)
 
     def _target(self, id: str) -> dict[str, Any]:
         return {"collection_id": UUID(id), "tenant": self.tenant, "database": self.name}
@@ -254,7 +255,7 @@ def _is_uuid(name: str) -> bool:
     return len(name) == 36 and name.count("-") == 4
 
 
-def _sync(path: Path) -> None:
+def sync_path(path: Path) -> None:
     descriptor = os.open(path, os.O_RDONLY)
     try:
         os.fsync(descriptor)

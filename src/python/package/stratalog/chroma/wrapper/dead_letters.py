@@ -12,6 +12,7 @@ from ...errors import Error
 from ...records import OperationRecord
 from .catalog import Catalog
 from .streams import Stream, split_id
+from .survivors import Write
 
 logger = logging.getLogger("stratalog")
 
@@ -43,7 +44,7 @@ class DeadLetters:
         self._catalog = catalog
         self._reported = stream.cursor("reported") or 0
 
-    def add(self, record: LogRecord, error: str, in_history: bool) -> None:
+    def add(self, record: LogRecord | Write, error: str, in_history: bool) -> None:
         purged, newest, _ = self._stream.positions()
         # A crash before the applied position was saved causes the same record to be rejected again.
         if any(letter.seq_id == record.seq_id for letter in self._read(max(purged, newest - 1), newest)):
@@ -89,7 +90,7 @@ class DeadLetters:
                 yield DeadLetter(seq_id, entry.name if entry else key, fields, error, in_history)
 
 
-def _fields(record: LogRecord) -> OperationRecord:
+def _fields(record: LogRecord | Write) -> OperationRecord:
     return OperationRecord(
         operation=record.operation, embedding=record.embedding, document=record.document, uri=record.uri
     )

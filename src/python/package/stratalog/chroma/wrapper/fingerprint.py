@@ -10,7 +10,7 @@ from __future__ import annotations
 import json
 import math
 import struct
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from hashlib import blake2b
 from typing import Any, NamedTuple
 
@@ -41,9 +41,9 @@ class Fingerprint(NamedTuple):
     def of(cls, database: Database, id: str, on_page: Callable[[], object] = lambda: None) -> Fingerprint:
         """Read a whole collection, without its vectors if they are unreadable."""
         try:
-            return cls._scan(database, id, on_page, embeddings=True)
+            return cls.of_pages(database.pages(id), on_page)
         except InternalError:
-            return cls._scan(database, id, on_page, embeddings=False)
+            return cls.of_pages(database.pages(id, embeddings=False), on_page, embeddings=False)
 
     def difference(self, expected: Fingerprint, margin: float = 0) -> str | None:
         """Describe how this differs from ``expected``. The sizes may differ by ``margin`` records."""
@@ -57,12 +57,13 @@ class Fingerprint(NamedTuple):
         return DIFFERENT_LISTS if _Checksum.differ(self.lists, expected.lists) else None
 
     @classmethod
-    def _scan(
-        cls, database: Database, id: str, on_page: Callable[[], object], embeddings: bool
+    def of_pages(
+        cls, pages: Iterable[Any], on_page: Callable[[], object] = lambda: None, embeddings: bool = True
     ) -> Fingerprint:
+        """Summarize results of ``Collection.get``."""
         records, fields, lists = 0, _Checksum(), _Checksum()
         vectors = np.zeros(PROJECTIONS)
-        for page in database.pages(id, embeddings):
+        for page in pages:
             on_page()
             seeds = []
             for *texts, metadata in zip(page["ids"], page["documents"], page["uris"], page["metadatas"]):
@@ -122,7 +123,10 @@ def _without_floats(value: Any, numbers: list[float]) -> Any:
 def _project(embeddings: Any, seeds: list[int]) -> Any:
     """Return weighted sums of the directions and logarithmic lengths of one vector per seed."""
     matrix = np.nan_to_num(np.asarray(embeddings, np.float64), posinf=0, neginf=0)
-    lengths = np.maximum(np.linalg.norm(matrix, axis=1, keepdims=True), 1e-30)
+    lengths = np.linalg.norm(matrix, axis=1, keepdims=True)
+    # A cosine index returns zeros or NaN if the square of the length is outside the range of a float32.
+    extreme = (lengths < 1.2345e-18) | (lengths > 1.2345e18)
+    matrix, lengths = np.where(extreme, 0, matrix), np.where(extreme, 1e-30, lengths)
     # Unlike NumPy's newer generators, this one is guaranteed to keep its sequence.
     axes = np.random.RandomState(0).standard_normal((matrix.shape[1], PROJECTIONS))
     bits = np.frombuffer(b"".join(seed.to_bytes(16, "little") for seed in seeds), "<i4")

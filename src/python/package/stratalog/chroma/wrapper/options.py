@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass
+from datetime import timedelta
 
 from ...errors import InvalidArgumentError
 
@@ -12,7 +13,7 @@ from ...errors import InvalidArgumentError
 class Options:
     """The keyword arguments of ``wrap``, which documents them."""
 
-    history: bool | None
+    history: bool | timedelta | None
     read_your_writes: bool
     linger: float
     max_backlog: int
@@ -22,9 +23,13 @@ class Options:
     resync: bool
 
     def __post_init__(self) -> None:
-        for name in ("history", "read_your_writes", "resync"):
-            value = getattr(self, name)
-            if not isinstance(value, bool) and (name, value) != ("history", None):
+        is_window = isinstance(self.history, timedelta) and self.history > timedelta()
+        if not (is_window or isinstance(self.history, bool | None)):
+            raise InvalidArgumentError(
+                f"history: expected True, False or a positive timedelta, found {self.history!r}"
+            )
+        for name in ("read_your_writes", "resync"):
+            if not isinstance(value := getattr(self, name), bool):
                 raise InvalidArgumentError(f"{name}: expected True or False, found {value!r}")
         for name in ("linger", "max_lag", "timeout"):
             check_number(name, getattr(self, name))

@@ -29,6 +29,7 @@ from .owner import Owner
 from .progress import OwnedProgress
 from .survey import Surveyor
 from .validation import count_clauses, to_records
+from .window import Folder
 
 logger = logging.getLogger("stratalog")
 
@@ -72,9 +73,13 @@ class Session:
         )
         if history and self._catalog.history and not options.resync:
             self._surveyor.check()
+        self._folder = Folder(streams, self._catalog)
         self._applier.start()
         try:
-            self._reconcile(options.resync, options.history)
+            if options.history is not None:
+                self._catalog.set_window(None if isinstance(history, bool) else history.total_seconds())
+            self._reconcile(options.resync, None if options.history is None else bool(history))
+            self._folder.start()
         except BaseException:
             self.stop()
             raise
@@ -261,6 +266,7 @@ class Session:
         position = self._progress.state.position
         if self._catalog.history:
             self._survey(deadline)
+            self._folder.run_once(deadline)
         elif self.database.directory:
             self._streams.writes.advance("applied", position)
             self._streams.writes.purge(position)
@@ -272,6 +278,7 @@ class Session:
         return not self.database.remote or self._progress.wait_unlocked(timeout)
 
     def stop(self) -> None:
+        self._folder.stop()
         self._applier.stop()
 
     def _reconcile(self, resync: bool = False, history: bool | None = None) -> None:
@@ -294,10 +301,12 @@ class Session:
             (catalog.reset if replace else catalog.add)(key, model)
         self._binding.check()
         if history is not None:
-            copies = self._streams.copies.positions()
             catalog.set_history(history)
-            if not history and copies.newest > copies.purged:
-                self._streams.copies.purge(copies.newest)
+            for stream in (
+                () if history else (self._streams.copies, *map(self._streams.folded, catalog.folded))
+            ):
+                if (copies := stream.positions()).newest > copies.purged:
+                    stream.purge(copies.newest)
         for model in models.values():
             with suppress(chroma.NotFoundError):
                 self.track(model)

@@ -8,6 +8,7 @@ import os
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
+from pathlib import Path
 from typing import Any, NamedTuple
 
 from ..._native import LogRecord, Records, check_path
@@ -24,6 +25,7 @@ from ...errors import (
 )
 from ...ingest import Ingest
 from ...records import OperationRecord
+from .survivors import Write
 
 logger = logging.getLogger("stratalog")
 
@@ -47,19 +49,27 @@ def is_remote(log: Ingest) -> bool:
     return not is_directory(log._location)
 
 
-def open_log(log: LogSource) -> AbstractContextManager[Ingest]:
-    """Open a directory or URL. A log that the caller opened is left open on exit."""
+def open_log(log: LogSource, **local: Any) -> AbstractContextManager[Ingest]:
+    """Open a directory or URL. A log that the caller opened is left open on exit.
+
+    ``local`` has options for a directory.
+    """
     if isinstance(log, Ingest):
         return nullcontext(log)
     if is_directory(log):
         try:
             # Chroma's largest batch exceeds the default limit at about 3,000 dimensions.
-            return Ingest.open(log, max_batch_bytes=256 << 20, max_record_bytes=256 << 20)
+            return Ingest.open(log, max_batch_bytes=256 << 20, max_record_bytes=256 << 20, **local)
         except LockedError as error:
             raise LockedError(f"{error}; {SHARING_ADVICE}", vars(error)) from None
     if isinstance(log, str):
         return Ingest.connect(log)
     raise InvalidArgumentError(f"log: expected a directory, a URL or an Ingest, found {type(log).__name__}")
+
+
+def log_directory(log: Ingest) -> Path | None:
+    """Return the directory of a local log."""
+    return Path(log._location) if os.path.isfile(os.path.join(log._location, "LOCK")) else None
 
 
 def databases(log: Ingest) -> set[tuple[str, str]]:
@@ -68,7 +78,7 @@ def databases(log: Ingest) -> set[tuple[str, str]]:
     return {(match[1], match[2]) for match in matches if match}
 
 
-def split_id(record: LogRecord) -> tuple[str, str | None]:
+def split_id(record: LogRecord | Write) -> tuple[str, str | None]:
     """Return a write's collection key and Chroma ID. The ID is ``None`` for a delete by filter."""
     key, separator, id = record.id.partition("/")
     return key, id if separator else None
@@ -141,6 +151,13 @@ class Stream:
                     raise
         return None
 
+    def count(self, after: int, last: int) -> int:
+        """Return the number of records that ``batches`` yields."""
+        if after >= last:
+            return 0
+        first, final = (next(self.batches(start, last))[0] for start in (after, last - 1))
+        return final.log_offset - first.log_offset + 1
+
     def cursor(self, name: str) -> int | None:
         return next((cursor.seq_id for cursor in self.collection.cursors() if cursor.name == name), None)
 
@@ -177,3 +194,7 @@ class Streams(NamedTuple):
     @classmethod
     def of(cls, log: Ingest, tenant: str, database: str) -> Streams:
         return cls(*(Stream(log, f"chroma/{tenant}/{database}/{name}") for name in cls._fields))
+
+    def folded(self, key: str) -> Stream:
+        """Return the stream for the copies of one collection that folds make."""
+        return Stream(self.copies.log, f"{self.copies.name}/{key}")

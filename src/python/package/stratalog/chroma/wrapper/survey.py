@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 from chromadb.errors import ChromaError
 
-from ...errors import ConflictError
+from ...errors import ConflictError, PurgedError
 from .binding import Binding
 from .catalog import Catalog
 from .checkpoint import Checkpoint
@@ -93,13 +93,15 @@ class Expectation(NamedTuple):
 class Evidence:
     """What is known about the contents of the database that a log is applied to."""
 
-    def __init__(self, streams: Streams, target: Database, until: float) -> None:
-        """Survey the database, unless it is unavailable, is ``target`` or has passed SeqId ``until``."""
+    def __init__(self, streams: Streams) -> None:
         self._streams = streams
         self._progress = Progress(streams.progress)
         self._state = self._progress.state
         self._current: list[Expectation] = []
         self._unknown: list[str] = []
+
+    def survey_original(self, target: Database, until: float) -> None:
+        """Survey the database, unless it is unavailable, is ``target`` or has passed SeqId ``until``."""
         location = self._state.location
         if (
             location
@@ -156,7 +158,10 @@ class Evidence:
         if keys and found.keys().isdisjoint(keys) and not os.path.isabs(location):
             return  # The address now belongs to another database.
         position, live = self._state.position, _live(catalog)
-        margins = _uncertainty(self._state, self._streams.writes, self._progress)
+        try:
+            margins = _uncertainty(self._state, self._streams.writes, self._progress)
+        except PurgedError:
+            return  # The survey took longer than the history's window.
         self._current = []
         for id, key in keys.items():
             if key in live and id not in found:

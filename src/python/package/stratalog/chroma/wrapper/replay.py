@@ -1,0 +1,142 @@
+"""Computes the contents of collections from their history, for both rebuilding and folding."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterable
+from contextlib import ExitStack
+from functools import cached_property
+from tempfile import TemporaryDirectory
+from typing import NamedTuple
+
+import chromadb
+from chromadb.config import Settings
+
+from .catalog import Base, Catalog, Folded
+from .database import Database, check_client
+from .dead_letters import DeadLetters
+from .fingerprint import Fingerprint
+from .replica import FilterIndex
+from .streams import Stream, Streams, split_id
+from .survey import Expectation
+from .survivors import Survivors, Write
+
+
+class Source(NamedTuple):
+    """Where a collection's history starts: with ``base`` in ``stream``, and the writes after ``start``."""
+
+    stream: Stream
+    base: Base
+    start: int
+    folded: Folded | None
+
+
+def find_sources(streams: Streams, catalog: Catalog) -> dict[str, Source | None]:
+    """Return the source of each collection that has a history, or ``None`` if part of that was purged."""
+    sources: dict[str, Source | None] = {}
+    purged = streams.writes.positions().purged
+    for key, entry in catalog.existing().items():
+        if entry.base is None:
+            continue
+        if (folded := catalog.folded.get(key)) and folded["origin"] == entry.base:
+            source = Source(streams.folded(key), folded["base"], catalog.fold["position"], folded)
+        else:
+            source = Source(streams.copies, entry.base, entry.base["position"], None)
+        after, last = source.base["after"], source.base["last"]
+        is_lost = purged > source.start or (after < last and after < source.stream.positions().purged)
+        sources[key] = None if is_lost else source
+    return sources
+
+
+class Replay(ExitStack):
+    """Applies the history of ``sources`` to ``survivors``. The original is at SeqId ``applied``."""
+
+    def __init__(self, streams: Streams, catalog: Catalog, sources: dict[str, Source], applied: int) -> None:
+        super().__init__()
+        self.sources = sources
+        self.applied = applied
+        letters = DeadLetters(streams.dead_letters, Catalog(streams))
+        self.in_history = {letter.seq_id: letter.in_history for letter in letters}
+        """For each dead letter's SeqId, whether the write still counts."""
+        self.differences: dict[str, str] = {}
+        """How the original differed from its history, by key."""
+        self.repaired = {key for key, s in sources.items() if s.folded and s.folded["repaired"]}
+        """The collections that have received writes which the original could not apply."""
+        self.rejected: list[tuple[Write, Exception]] = []
+        """The filters that Chroma could not evaluate."""
+        self.survivors = Survivors()
+        self.callback(self.survivors.close)
+        self._writes = streams.writes
+        self._catalog = catalog
+        self._indexes: dict[str, FilterIndex] = {}
+
+    def size(self, end: int) -> int:
+        """Return the number of records that ``run`` reads."""
+        copies = sum(s.stream.count(s.base["after"], s.base["last"]) for s in self.sources.values())
+        return copies + self._writes.count(self._start(end), end)
+
+    def run(self, end: int, expected: Iterable[Expectation], on_progress: Callable[[int], object]) -> None:
+        """Replay through SeqId ``end``, pausing to compare each collection with what is expected of it."""
+        for key, source in self.sources.items():
+            for batch in source.stream.batches(source.base["after"], source.base["last"]):
+                for record in batch:
+                    self.survivors.apply(key, Write.of(record)._replace(seq_id=0))
+                on_progress(len(batch))
+        position = self._start(end)
+        for expectation in sorted(expected, key=lambda item: item.position):
+            if expectation.key in self.sources:
+                self._apply(position, expectation.position, on_progress)
+                position = max(position, expectation.position)
+                if difference := self._compare(expectation):
+                    self.differences[expectation.key] = difference
+        self._apply(position, end, on_progress)
+
+    def fingerprint(self, key: str) -> Fingerprint:
+        return Fingerprint.of_pages(self.survivors.results(key))
+
+    def _start(self, end: int) -> int:
+        return min((source.start for source in self.sources.values()), default=end)
+
+    def _apply(self, after: int, last: int, on_progress: Callable[[int], object]) -> None:
+        for batch in self._writes.batches(after, last):
+            for record in batch:
+                (key, id), seq_id = split_id(record), record.seq_id
+                source = self.sources.get(key)
+                if source is None or seq_id <= source.start or not self.in_history.get(seq_id, True):
+                    continue
+                if is_letter := seq_id in self.in_history:
+                    self.repaired.add(key)
+                if id is None:
+                    self._delete_matches(key, Write.of(record), on_progress)
+                else:
+                    self.survivors.apply(key, Write.of(record), seq_id <= self.applied and not is_letter)
+            on_progress(len(batch))
+
+    def _delete_matches(self, key: str, write: Write, on_progress: Callable[[int], object]) -> None:
+        if key not in self._indexes:
+            self._indexes[key] = FilterIndex(self._scratch, self._catalog.entries[key], self.survivors, key)
+        self._indexes[key].update(lambda _: on_progress(0))
+        try:
+            ids = self._indexes[key].delete_matches(json.loads(write.document or "{}"))
+        except Exception as error:
+            if self._scratch.is_full(error):
+                raise
+            return self.rejected.append((write, error))
+        for id in ids:
+            self.survivors.delete(f"{key}/{id}")
+
+    @cached_property
+    def _scratch(self) -> Database:
+        directory = self.enter_context(TemporaryDirectory(prefix="stratalog-"))
+        settings = Settings(anonymized_telemetry=False)
+        client = self.enter_context(check_client(chromadb.PersistentClient(directory, settings)))
+        return Database(client, client.tenant, client.database)
+
+    def _compare(self, expectation: Expectation) -> str | None:
+        position, key, original, margin = expectation
+        source = self.sources[key]
+        if original is None:
+            return "been deleted"
+        if source.folded and position < source.base["position"]:
+            return source.folded["difference"]
+        return None if key in self.repaired else original.difference(self.fingerprint(key), margin)

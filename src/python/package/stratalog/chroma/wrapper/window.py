@@ -1,0 +1,167 @@
+"""Keeps the history within its window, by folding older writes into copies of the collections.
+
+A fold appends the new copies, commits them with one catalog event, and only then purges what they replace.
+Whenever it is interrupted, either the old or the new history is complete.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import threading
+import time
+from collections.abc import Callable
+
+from ...errors import ClosedError, ConflictError
+from ...records import OperationRecord
+from .catalog import Base, Catalog, Fold, Folded
+from .progress import Progress
+from .replay import Replay, Source, find_sources
+from .streams import Streams, log_directory, split_id
+from .survey import Evidence
+
+logger = logging.getLogger("stratalog")
+
+FOLDS_PER_WINDOW = 8
+"""A fold copies each collection that has changed, so the history may exceed its window by this fraction."""
+MAX_CHECK_SECONDS = 60.0
+REST_FACTOR = 10
+"""After a fold, the thread rests for this many times as long as the fold took."""
+
+
+class Folder:
+    """Folds one database's history, in a thread and when the client closes."""
+
+    def __init__(self, streams: Streams, catalog: Catalog) -> None:
+        self._streams = streams
+        self._catalog = catalog
+        self._lock = threading.Lock()
+        self._stopped = threading.Event()
+        self._thread = threading.Thread(target=self._run, name="stratalog-fold", daemon=True)
+
+    def start(self) -> None:
+        if self._catalog.window:
+            self._thread.start()
+
+    def stop(self) -> None:
+        self._stopped.set()
+        if self._thread.is_alive():
+            self._thread.join()
+
+    def run_once(self, deadline: float = math.inf) -> None:
+        """Fold if that is due, giving up at the monotonic time ``deadline``. Failures are logged."""
+
+        def check(_: int) -> None:
+            if self._stopped.is_set() or time.monotonic() > deadline:
+                raise ClosedError("the client was closed")
+
+        timeout = min(max(deadline - time.monotonic(), 0), threading.TIMEOUT_MAX)
+        if not (window := self._catalog.window) or not self._lock.acquire(timeout=timeout):
+            return
+        try:
+            self._reclaim()
+            cutoff = time.time() - window
+            # The difference is negative if the clock was set back or the window was extended.
+            if abs(cutoff - self._catalog.fold["cutoff"]) >= window / FOLDS_PER_WINDOW:
+                self._fold(cutoff, check)
+                self._reclaim()
+        except ClosedError:
+            pass
+        except Exception as error:
+            logger.warning("could not shorten the history in %s yet: %r", self._streams.writes.name, error)
+        finally:
+            self._lock.release()
+
+    def _run(self) -> None:
+        delay = interval = min((self._catalog.window or 0) / FOLDS_PER_WINDOW, MAX_CHECK_SECONDS)
+        while not self._stopped.wait(delay):
+            started = time.monotonic()
+            self.run_once()
+            delay = max(interval, REST_FACTOR * (time.monotonic() - started))
+
+    def _fold(self, cutoff: float, check: Callable[[int], None]) -> None:
+        streams = self._streams
+        applied = Progress(streams.progress).state.position
+        self._catalog.refresh()  # Any copy that this misses has a position of at least `applied`.
+        previous = self._catalog.fold
+        start = max(previous["position"], streams.writes.positions().purged)
+        end, changed = self._scan(start, applied, cutoff, check)
+        if (end := self._catalog.foldable(end)) <= start:
+            return
+        past = Catalog(streams, end)
+        complete = {key: source for key, source in find_sources(streams, past).items() if source}
+        sources = {key: source for key, source in complete.items() if key in changed or not source.folded}
+        # Even a collection that was never folded may have part of a copy from an interrupted attempt.
+        earlier = Catalog(streams, previous["position"])
+        deleted = past.entries.keys() - past.existing() - (earlier.entries.keys() - earlier.existing())
+        bases: dict[str, Folded | None] = dict.fromkeys((past.folded.keys() - complete.keys()) | deleted)
+        with Replay(streams, past, sources, applied) as replay:
+            replay.run(end, Evidence(streams).through(end)[0], check)
+            for write, error in replay.rejected:
+                if write.seq_id not in replay.in_history:
+                    raise error
+            for key, source in sources.items():
+                bases[key] = self._store(replay, key, source, end, check)
+        ((last,),) = streams.writes.batches(end - 1, end)
+        copies = max((entry.base["last"] for entry in past.entries.values() if entry.base), default=0)
+        fold = Fold(position=end, unix_micros=last.unix_micros, cutoff=cutoff, copies=copies, bases=bases)
+        self._catalog.add_fold(fold, previous, past.revision)
+
+    def _scan(
+        self, start: int, last: int, cutoff: float, check: Callable[[int], None]
+    ) -> tuple[int, set[str]]:
+        """Return the last SeqId before the Unix time ``cutoff``, and the keys written until then."""
+        end, keys = start, set[str]()
+        for batch in self._streams.writes.batches(start, last):
+            check(0)
+            for record in batch:
+                if record.unix_micros > cutoff * 1e6:
+                    return end, keys
+                end = record.seq_id
+                keys.add(split_id(record)[0])
+        return end, keys
+
+    def _store(
+        self, replay: Replay, key: str, source: Source, end: int, check: Callable[[int], None]
+    ) -> Folded:
+        stream = self._streams.folded(key)
+        stream.protect()
+        before = stream.positions()
+        for page in replay.survivors.pages(key):
+            check(0)
+            stream.append_in_parts(
+                [
+                    OperationRecord(
+                        id=id, operation="add", embedding=vector, document=text, uri=uri, metadata=metadata
+                    )
+                    for _, id, _, vector, text, uri, metadata in page
+                ]
+            )
+        after = stream.positions()
+        if after.next_offset - before.next_offset != replay.survivors.count(key):
+            raise ConflictError(f"another client has written to {stream.name}")
+        return Folded(
+            origin=source.folded["origin"] if source.folded else source.base,
+            base=Base(position=end, after=before.newest, last=after.newest),
+            repaired=key in replay.repaired,
+            difference=replay.differences.get(key),
+        )
+
+    def _reclaim(self) -> None:
+        """Free the space of what the last fold replaced, unless that has been done."""
+        streams, catalog = self._streams, self._catalog
+        fold, seq_id = catalog.fold, catalog.fold_seq_id
+        if (streams.catalog.cursor("reclaimed") or 0) >= seq_id:
+            return
+        for key, folded in fold["bases"].items():
+            stream = streams.folded(key)
+            if folded:
+                stream.purge(folded["base"]["after"])
+            elif catalog.entries[key].state == "deleted":
+                stream.purge(stream.positions().newest)
+        streams.copies.purge(fold["copies"])
+        streams.writes.advance("applied", fold["position"])
+        streams.writes.purge(fold["position"])
+        if log_directory(streams.writes.log):  # A service or PostgreSQL frees the space by itself.
+            streams.writes.log.compact()
+        streams.catalog.advance("reclaimed", seq_id)

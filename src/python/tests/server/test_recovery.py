@@ -1,0 +1,99 @@
+"""The ``rebuild``, ``status`` and ``dead-letters`` subcommands."""
+
+import json
+from datetime import datetime
+
+import chromadb
+import pytest
+from stratalog.chroma import RejectedError
+from stratalog.chroma.cli import main
+
+from ..conftest import service
+from ..wrapper.conftest import kill, persistent, unapplied, wait_until, wrap
+from ..wrapper.workload import contents
+
+DATABASES = "/api/v2/tenants/acme/databases"
+
+
+@pytest.fixture
+def run(capsys, tmp_path):
+    """Return a function that runs a subcommand and returns its output, or its error if ``status`` is set."""
+
+    def run(command, *arguments, log=tmp_path / "log", status=0):
+        found = main([command, "--log", str(log), *map(str, arguments)])
+        output = capsys.readouterr()
+        assert found == status, output.err
+        return output.err if status else output.out
+
+    return run
+
+
+def test_recovery_beside_a_server_and_after_its_crash(serve, run, tmp_path):
+    front = serve(history_window="7d", max_lag="inf")
+    front.http.post("/api/v2/tenants", json={"name": "acme"}).raise_for_status()
+    for name in ("full", "empty", "gone"):
+        front.http.post(DATABASES, json={"name": name}).raise_for_status()
+    for name in ("full", "gone"):
+        front.client(tenant="acme", database=name).create_collection("main").add(["a", "b"], [[1], [2]])
+    front.http.delete(f"{DATABASES}/gone").raise_for_status()
+    collection = front.client(tenant="acme", database="full").get_collection("main")
+    assert collection.count() == 2
+    collection.delete("a")
+
+    status = json.loads(run("status", "--json", "--tenant", "acme"))
+    assert status["owner"] == f"process {front.process.pid}"
+    empty, full, gone = status["databases"]
+    assert (full["collections"], full["backlog"], full["window_seconds"]) == (["main"], 1, 7 * 24 * 3600)
+    assert gone["deleted"] and not empty["deleted"]
+    assert "not empty" in run("rebuild", "--path", tmp_path / "chroma", status=1)
+    assert "main: 1 record(s)" in run("rebuild", "--path", tmp_path / "live")
+
+    collection.add("c", [3])
+    kill(front.process)
+    wait_until(lambda: "Owner: none" in run("status"))
+    assert "main: 2 record(s)" in run("rebuild", "--path", tmp_path / "offline")
+    front = serve(path=tmp_path / "live")  # It receives the write that followed its rebuild.
+    assert sorted(database["name"] for database in front.http.get(DATABASES).json()) == ["empty", "full"]
+    assert front.client(tenant="acme", database="full").get_collection("main").get()["ids"] == ["b", "c"]
+    front.client(tenant="acme", database="empty").create_collection("new").add("a", [1])
+    assert front.stop() == 0 and not list(tmp_path.glob("log/rebuild-*"))
+
+
+def test_rebuild_is_all_or_nothing(server, run, tmp_path):
+    target = ("--upstream", f"http://127.0.0.1:{server.port}")
+    with service(tmp_path / "service") as log, persistent(tmp_path / "chroma") as stock:
+        stock._server.create_database("other")
+        with wrap(stock, log, history=True) as client:
+            client.create_collection("main").add("a", [1])
+            until = datetime.now().isoformat()
+            client.set_database("other")
+            client.create_collection("main")
+            stock._server._add(["bypass"], client.get_collection("main").id, [[1]], database="other")
+            assert "unless it has crashed" in run("status", log=log)
+        for arguments in (target, ("--path", tmp_path / "new")):
+            assert "--allow-incomplete" in run("rebuild", *arguments, log=log, status=1)
+        assert not server.client.list_collections()
+        assert "other" not in run("rebuild", "--path", tmp_path / "new", "--until", until, log=log)
+        run("rebuild", *target, "--allow-incomplete", log=log)
+        assert contents(server.client) == contents(stock)
+        assert chromadb.HttpClient("127.0.0.1", server.port, database="other").count_collections() == 1
+        kill(server.process)
+        assert "cannot reach Chroma" in run("rebuild", *target, log=log, status=1)
+
+
+def test_dead_letters_and_refusals(run, tmp_path):
+    assert "no log" in run("status", status=1) and not (tmp_path / "log").exists()
+    with persistent(tmp_path / "chroma") as stock:
+        with unapplied(stock, tmp_path / "log") as client:
+            client.create_collection("kept")
+            client.create_collection("lost").add("a", [1, 2], {"k": [1]}, "text")
+        assert run("dead-letters") == ""
+        stock.delete_collection("lost")
+        with pytest.raises(RejectedError):
+            wrap(stock, tmp_path / "log").close()
+    letter = json.loads(run("dead-letters"))
+    assert (letter["database"], letter["collection"]) == ("default_database", "lost")
+    assert letter["record"].items() >= {"id": "a", "embedding": [1, 2], "metadata": {"k": [1]}}.items()
+    assert "Dead letters: 1" in run("status")
+    assert "no such database" in run("dead-letters", "--database", "missing", status=1)
+    assert "no history" in run("rebuild", "--path", tmp_path / "new", status=1)
