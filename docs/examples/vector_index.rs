@@ -103,10 +103,17 @@ impl VectorIndex {
         Ok(VectorIndex { subscription, state })
     }
 
-    /// Returns the IDs of the approximately `count` nearest vectors, nearest first.
+    /// Returns the IDs of the `count` nearest vectors, nearest first. The search is approximate: it can miss
+    /// a vector, especially after many updates and deletions have worn down the graph.
     pub fn search(&self, query: &[f32], count: usize) -> Result<Vec<String>> {
         let state = self.state.lock();
         Ok(state.graph.search(query, count)?.keys.iter().map(|key| state.ids[key].clone()).collect())
+    }
+
+    /// Like [`search`](Self::search), but compares the query with every vector.
+    pub fn search_exact(&self, query: &[f32], count: usize) -> Result<Vec<String>> {
+        let state = self.state.lock();
+        Ok(state.graph.exact_search(query, count)?.keys.iter().map(|key| state.ids[key].clone()).collect())
     }
 }
 
@@ -190,7 +197,7 @@ impl State {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Default::default(),
             Err(error) => return Err(error.into()),
         };
-        // HNSW is randomized, so a replay builds a different graph. A wide search finds the same neighbors.
+        // HNSW is randomized, so a replay builds a different graph. A wide search hides the difference.
         graph.change_expansion_search(512);
         let ids = keys.iter().map(|(id, key)| (*key, id.clone())).collect();
         Ok(State { graph, keys, ids, applied: LogOffset(applied) })

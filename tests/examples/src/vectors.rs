@@ -115,9 +115,10 @@ fn catch_up(index: &VectorIndex, collection: &Collection) -> Result {
     Ok(())
 }
 
-/// Checks that a search ranks every vector of the model, and nothing else, by its cosine to the query.
+/// Checks that an exact search ranks every vector of the model, and nothing else, by its cosine to the query.
 fn check(index: &VectorIndex, model: &BTreeMap<String, Vec<f32>>, query: &[f32]) {
-    let mut found = index.search(query, 100).unwrap();
+    assert!(index.search(query, 100).unwrap().iter().all(|id| model.contains_key(id)));
+    let mut found = index.search_exact(query, 100).unwrap();
     let dot = |a: &[f32], b: &[f32]| a.iter().zip(b).map(|(a, b)| a * b).sum::<f32>();
     let scores = found.iter().filter_map(|id| model.get(id)).map(|v| dot(v, query) / dot(v, v).sqrt());
     assert!(scores.is_sorted_by(|a, b| a + 1e-4 >= *b), "wrong order: {found:?}");
