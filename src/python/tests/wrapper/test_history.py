@@ -7,6 +7,7 @@ from datetime import datetime, timedelta
 from itertools import count, islice
 from random import Random
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -198,7 +199,8 @@ def test_window_on_every_backend(stock, ingest, fold, rebuilt):
         fold(client, moment)
     streams = Streams.of(ingest, stock.tenant, stock.database)
     copies = [stream.log_offsets for stream in ingest.streams() if "/copies/" in (stream.name or "")]
-    assert sorted((len(offsets), offsets.start) for offsets in copies) == [(0, 3), (2, 1), (2, 1), (2, 2)]
+    assert copies == [range(1, 3)] * 3
+    assert len({attempt for _, attempt in streams.list_folded()}) == 2  # Only "busy" was copied again.
     assert {record.id for record in streams.writes.collection.read()} == {"#"}
     assert rebuilt(ingest, until=inside) == expected
     assert rebuilt(ingest) == ordered(stock)
@@ -243,10 +245,43 @@ def test_folds_in_the_background_and_on_close(stock, log, rebuilt, monkeypatch):
             wrap(stock, log, history=invalid)
 
 
+def test_failed_fold_leaves_nothing_behind(stock, log, fold, rebuilt, monkeypatch, caplog):
+    monkeypatch.setattr(survivors, "PAGE_RECORDS", 1)
+    with (
+        stratalog.Ingest(log, max_record_bytes=10_000) as ingest,
+        wrap(stock, ingest, history=WEEK) as client,
+    ):
+        collection = client.create_collection("main")
+        collection.add(["a", "b"], [[1], [2]])
+        fold(client)
+        copies = client._session()._streams.list_folded()
+        for key in "kl":  # The merged record is too large for the log.
+            collection.update("b", metadatas={key: "x" * 6000})
+        fold(client)
+        assert "could not shorten" in caplog.text and client._session()._streams.list_folded() == copies
+    assert rebuilt(log) == ordered(stock)
+
+
+def test_superseded_fold_is_not_committed(stock, log, fold, rebuilt, monkeypatch, caplog):
+    with stratalog.Ingest(log) as ingest, wrap(stock, ingest, history=WEEK) as client:
+        streams, add_fold = Streams.of(ingest, stock.tenant, stock.database), Catalog.add_fold
+
+        def let_another_owner_start(*arguments):
+            monkeypatch.setattr(Catalog, "add_fold", Mock(side_effect=OSError))
+            window.Folder(streams, Catalog(streams)).run_once()  # It removes the first attempt's copy.
+            add_fold(*arguments)
+
+        client.create_collection("main").add("a", [1])
+        monkeypatch.setattr(Catalog, "add_fold", let_another_owner_start)
+        fold(client)
+        assert "changed during the fold" in caplog.text
+    assert rebuilt(log) == ordered(stock)
+
+
 def fold_until_killed(path, steps):
     """Fold, and die before one of the changes that this makes to the log."""
     client, remaining = wrap(persistent(path / "chroma"), path / "log"), count(steps, -1)
-    for name in ("append", "advance", "purge", "protect"):
+    for name in ("append", "advance", "purge", "protect", "delete"):
 
         def step(*arguments, method=getattr(Stream, name)):
             return method(*arguments) if next(remaining) else die()

@@ -49,10 +49,11 @@ class Base(TypedDict):
 
 
 class Folded(TypedDict):
-    """A copy in the collection's ``folded`` stream, which replaces ``origin`` and the writes since then."""
+    """A copy in a stream of its own, which replaces ``origin`` and the writes since then."""
 
     origin: Base
     base: Base
+    attempt: int
     repaired: bool
     """Whether it includes writes that the original could not apply."""
     difference: str | None
@@ -172,6 +173,8 @@ class Catalog:
         """The original database, followed by each rebuild of it."""
         self._streams = streams
         self._until = until
+        self._attempt = 0
+        """The SeqId of the last ``window`` event, with which every attempt to fold begins."""
         self._copied: list[tuple[int, int]] = []
         """The position of each copy, and that of the event which records it."""
         self._lock = threading.RLock()
@@ -246,12 +249,22 @@ class Catalog:
                     position = start
         return position
 
-    def add_fold(self, fold: Fold, previous: Fold, revision: int) -> None:
-        """Commit a fold that follows ``previous``, and saw ``revision`` of the catalog at its position."""
+    def begin_fold(self, previous: Fold, window: float) -> int:
+        """Return the number of a new attempt to fold. No earlier attempt can be committed afterwards."""
 
         def event() -> dict[str, Any]:
-            # A change reserves its position before it is recorded.
-            if self.fold is not previous or Catalog(self._streams, fold["position"]).revision != revision:
+            if self.fold is not previous or self.window != window:
+                raise ConflictError("another client has changed the history")
+            return {"window": window, "position": 0}
+
+        return self._commit(event)
+
+    def add_fold(self, fold: Fold, attempt: int, revision: int) -> None:
+        """Commit an attempt that saw ``revision`` of the catalog at the fold's position."""
+
+        def event() -> dict[str, Any]:
+            # A change to a collection reserves its position before it is recorded.
+            if self._attempt != attempt or Catalog(self._streams, fold["position"]).revision != revision:
                 raise ConflictError("the catalog was changed during the fold")
             return {"fold": fold, "position": 0}
 
@@ -280,17 +293,19 @@ class Catalog:
     def _file_prefix(self) -> str:
         return f"rebuild-{uuid5(NAMESPACE_URL, self._streams.catalog.name).hex}-"
 
-    def _commit(self, make_event: Callable[[], dict[str, Any] | None]) -> None:
+    def _commit(self, make_event: Callable[[], dict[str, Any] | None]) -> int:
+        """Append the event, if there is one, and return its SeqId or 0."""
         with self._lock:
             while True:
                 self.refresh()
                 if (event := make_event()) is None:
-                    return
+                    return 0
                 if "position" not in event:
                     event["position"] = self._streams.writes.append([{"id": MARKER}])
                 with suppress(OffsetConflictError):
-                    self._streams.catalog.append_json(event, self._next_offset)
-                    return self.refresh()
+                    seq_id = self._streams.catalog.append_json(event, self._next_offset)
+                    self.refresh()
+                    return seq_id
 
     def _apply(self, event: dict[str, Any], seq_id: int) -> None:
         if "fold" in event:
@@ -298,7 +313,7 @@ class Catalog:
             self.folded = {key: base for key, base in {**self.folded, **self.fold["bases"]}.items() if base}
             return
         if "window" in event:
-            self.window = event["window"]
+            self.window, self._attempt = event["window"], seq_id
             return
         if "rebuild" in event:
             self.generations.append(event["rebuild"])

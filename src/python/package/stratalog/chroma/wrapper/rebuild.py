@@ -15,7 +15,7 @@ from typing import NamedTuple
 from chromadb.api import ClientAPI
 from tqdm import tqdm  # type: ignore[import-untyped, unused-ignore]
 
-from ...errors import ConflictError, InvalidArgumentError, LockedError, PurgedError, ReadOnlyError
+from ...errors import ConflictError, Error, InvalidArgumentError, LockedError, PurgedError, ReadOnlyError
 from ...ingest import Ingest
 from .catalog import Catalog, Entry, Rebuild
 from .database import Database, check_client, lock_directory
@@ -207,7 +207,7 @@ class _Rebuild:
                 try:
                     self._end, self._offset = find_end(streams.writes, latest, until)
                     replay, unchecked = self._read(evidence, stack)
-                except (PurgedError, IncompleteHistoryError):
+                except Error:
                     latest.refresh()
                     if latest.fold is fold or not attempts:
                         raise

@@ -39,12 +39,14 @@ def find_sources(streams: Streams, catalog: Catalog) -> dict[str, Source | None]
         if entry.base is None:
             continue
         if (folded := catalog.folded.get(key)) and folded["origin"] == entry.base:
-            source = Source(streams.folded(key), folded["base"], catalog.fold["position"], folded)
+            stream = streams.folded(key, folded["attempt"])
+            source = Source(stream, folded["base"], catalog.fold["position"], folded)
         else:
             source = Source(streams.copies, entry.base, entry.base["position"], None)
         after, last = source.base["after"], source.base["last"]
-        is_lost = purged > source.start or (after < last and after < source.stream.positions().purged)
-        sources[key] = None if is_lost else source
+        kept = source.stream.positions()
+        has_copy = after == last or (kept.purged <= after and last <= kept.newest)
+        sources[key] = source if has_copy and purged <= source.start else None
     return sources
 
 

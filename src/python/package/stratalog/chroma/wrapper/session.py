@@ -301,12 +301,13 @@ class Session:
             (catalog.reset if replace else catalog.add)(key, model)
         self._binding.check()
         if history is not None:
+            copies = self._streams.copies.positions()
             catalog.set_history(history)
-            for stream in (
-                () if history else (self._streams.copies, *map(self._streams.folded, catalog.folded))
-            ):
-                if (copies := stream.positions()).newest > copies.purged:
-                    stream.purge(copies.newest)
+            if not history and copies.newest > copies.purged:
+                self._streams.copies.purge(copies.newest)
+            if not history and catalog.fold_seq_id:
+                for copy in self._streams.list_folded():
+                    self._streams.folded(*copy).delete()
         for model in models.values():
             with suppress(chroma.NotFoundError):
                 self.track(model)

@@ -182,6 +182,13 @@ class Stream:
                 logger.warning("cannot purge %s, so it grows unless retention is set: %s", self.name, error)
             self._purge_failed = True
 
+    def delete(self) -> None:
+        """Delete the stream or, without the right to do so, release its records to retention."""
+        try:
+            self.collection.delete()
+        except Error:
+            self.advance("keep", self.positions().newest)
+
 
 class Streams(NamedTuple):
     writes: Stream
@@ -195,6 +202,11 @@ class Streams(NamedTuple):
     def of(cls, log: Ingest, tenant: str, database: str) -> Streams:
         return cls(*(Stream(log, f"chroma/{tenant}/{database}/{name}") for name in cls._fields))
 
-    def folded(self, key: str) -> Stream:
-        """Return the stream for the copies of one collection that folds make."""
-        return Stream(self.copies.log, f"{self.copies.name}/{key}")
+    def folded(self, key: str, attempt: int) -> Stream:
+        """Return the stream for the copy of one collection that an attempt to fold makes."""
+        return Stream(self.copies.log, f"{self.copies.name}/{key}/{attempt}")
+
+    def list_folded(self) -> list[tuple[str, int]]:
+        pattern = re.compile(re.escape(self.copies.name) + r"/([^/]+)/(\d+)")
+        matches = map(pattern.fullmatch, self.copies.log.stream_names().values())
+        return [(match[1], int(match[2])) for match in matches if match]

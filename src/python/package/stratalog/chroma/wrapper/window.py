@@ -10,15 +10,17 @@ import logging
 import math
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from contextlib import ExitStack
 
-from ...errors import ClosedError, ConflictError
+from ...errors import ClosedError
 from ...records import OperationRecord
 from .catalog import Base, Catalog, Fold, Folded
 from .progress import Progress
-from .replay import Replay, Source, find_sources
-from .streams import Streams, log_directory, split_id
+from .replay import Replay, find_sources
+from .streams import Stream, Streams, log_directory, split_id
 from .survey import Evidence
+from .survivors import Write
 
 logger = logging.getLogger("stratalog")
 
@@ -63,7 +65,7 @@ class Folder:
             cutoff = time.time() - window
             # The difference is negative if the clock was set back or the window was extended.
             if abs(cutoff - self._catalog.fold["cutoff"]) >= window / FOLDS_PER_WINDOW:
-                self._fold(cutoff, check)
+                self._fold(window, cutoff, check)
                 self._reclaim()
         except ClosedError:
             pass
@@ -79,7 +81,7 @@ class Folder:
             self.run_once()
             delay = max(interval, REST_FACTOR * (time.monotonic() - started))
 
-    def _fold(self, cutoff: float, check: Callable[[int], None]) -> None:
+    def _fold(self, window: float, cutoff: float, check: Callable[[int], None]) -> None:
         streams = self._streams
         applied = Progress(streams.progress).state.position
         self._catalog.refresh()  # Any copy that this misses has a position of at least `applied`.
@@ -88,24 +90,32 @@ class Folder:
         end, changed = self._scan(start, applied, cutoff, check)
         if (end := self._catalog.foldable(end)) <= start:
             return
+        attempt = self._catalog.begin_fold(previous, window)
+        self._remove_copies(attempt)  # Those of an attempt that was killed.
         past = Catalog(streams, end)
         complete = {key: source for key, source in find_sources(streams, past).items() if source}
         sources = {key: source for key, source in complete.items() if key in changed or not source.folded}
-        # Even a collection that was never folded may have part of a copy from an interrupted attempt.
-        earlier = Catalog(streams, previous["position"])
-        deleted = past.entries.keys() - past.existing() - (earlier.entries.keys() - earlier.existing())
-        bases: dict[str, Folded | None] = dict.fromkeys((past.folded.keys() - complete.keys()) | deleted)
-        with Replay(streams, past, sources, applied) as replay:
+        bases: dict[str, Folded | None] = dict.fromkeys(past.folded.keys() - complete.keys())
+        with ExitStack() as undo, Replay(streams, past, sources, applied) as replay:
             replay.run(end, Evidence(streams).through(end)[0], check)
             for write, error in replay.rejected:
                 if write.seq_id not in replay.in_history:
                     raise error
+            undo.callback(self._remove_copies, attempt + 1)  # The copies may have filled the disk.
             for key, source in sources.items():
-                bases[key] = self._store(replay, key, source, end, check)
-        ((last,),) = streams.writes.batches(end - 1, end)
+                last = _store(replay.survivors.pages(key), streams.folded(key, attempt), check)
+                bases[key] = Folded(
+                    origin=source.folded["origin"] if source.folded else source.base,
+                    base=Base(position=end, after=0, last=last),
+                    attempt=attempt,
+                    repaired=key in replay.repaired,
+                    difference=replay.differences.get(key),
+                )
+            undo.pop_all()
+        ((record,),) = streams.writes.batches(end - 1, end)
         copies = max((entry.base["last"] for entry in past.entries.values() if entry.base), default=0)
-        fold = Fold(position=end, unix_micros=last.unix_micros, cutoff=cutoff, copies=copies, bases=bases)
-        self._catalog.add_fold(fold, previous, past.revision)
+        fold = Fold(position=end, unix_micros=record.unix_micros, cutoff=cutoff, copies=copies, bases=bases)
+        self._catalog.add_fold(fold, attempt, past.revision)
 
     def _scan(
         self, start: int, last: int, cutoff: float, check: Callable[[int], None]
@@ -121,47 +131,42 @@ class Folder:
                 keys.add(split_id(record)[0])
         return end, keys
 
-    def _store(
-        self, replay: Replay, key: str, source: Source, end: int, check: Callable[[int], None]
-    ) -> Folded:
-        stream = self._streams.folded(key)
-        stream.protect()
-        before = stream.positions()
-        for page in replay.survivors.pages(key):
-            check(0)
-            stream.append_in_parts(
-                [
-                    OperationRecord(
-                        id=id, operation="add", embedding=vector, document=text, uri=uri, metadata=metadata
-                    )
-                    for _, id, _, vector, text, uri, metadata in page
-                ]
-            )
-        after = stream.positions()
-        if after.next_offset - before.next_offset != replay.survivors.count(key):
-            raise ConflictError(f"another client has written to {stream.name}")
-        return Folded(
-            origin=source.folded["origin"] if source.folded else source.base,
-            base=Base(position=end, after=before.newest, last=after.newest),
-            repaired=key in replay.repaired,
-            difference=replay.differences.get(key),
-        )
-
     def _reclaim(self) -> None:
         """Free the space of what the last fold replaced, unless that has been done."""
-        streams, catalog = self._streams, self._catalog
-        fold, seq_id = catalog.fold, catalog.fold_seq_id
-        if (streams.catalog.cursor("reclaimed") or 0) >= seq_id:
-            return
-        for key, folded in fold["bases"].items():
-            stream = streams.folded(key)
-            if folded:
-                stream.purge(folded["base"]["after"])
-            elif catalog.entries[key].state == "deleted":
-                stream.purge(stream.positions().newest)
-        streams.copies.purge(fold["copies"])
-        streams.writes.advance("applied", fold["position"])
-        streams.writes.purge(fold["position"])
-        if log_directory(streams.writes.log):  # A service or PostgreSQL frees the space by itself.
-            streams.writes.log.compact()
-        streams.catalog.advance("reclaimed", seq_id)
+        streams, fold, seq_id = self._streams, self._catalog.fold, self._catalog.fold_seq_id
+        if (streams.catalog.cursor("reclaimed") or 0) < seq_id:
+            streams.copies.purge(fold["copies"])
+            streams.writes.advance("applied", fold["position"])
+            streams.writes.purge(fold["position"])
+            self._remove_copies(seq_id, compact=True)
+            streams.catalog.advance("reclaimed", seq_id)
+
+    def _remove_copies(self, before: int, compact: bool = False) -> None:
+        """Remove the unused copies of the attempts before ``before``, which can no longer be committed."""
+        self._catalog.refresh()
+        used = {(key, folded["attempt"]) for key, folded in self._catalog.folded.items()}
+        for key, attempt in self._streams.list_folded():
+            if attempt < before and (key, attempt) not in used:
+                self._streams.folded(key, attempt).delete()
+                compact = True
+        # A service or PostgreSQL frees the space by itself.
+        if compact and log_directory(log := self._streams.writes.log):
+            log.compact()
+
+
+def _store(pages: Iterable[list[Write]], stream: Stream, check: Callable[[int], None]) -> int:
+    """Append the records and return the last SeqId, or 0 if there are none."""
+    last = 0
+    for page in pages:
+        check(0)
+        if not last:
+            stream.protect()
+        last = stream.append_in_parts(
+            [
+                OperationRecord(
+                    id=id, operation="add", embedding=vector, document=text, uri=uri, metadata=metadata
+                )
+                for _, id, _, vector, text, uri, metadata in page
+            ]
+        )
+    return last
