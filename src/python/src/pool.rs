@@ -1,11 +1,13 @@
 //! Background threads, which keep blocking calls off the event loop and let the main thread handle signals.
 
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::Pin;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::{Duration, Instant};
 
+use pyo3::exceptions::PyRuntimeError;
 use pyo3::prelude::*;
 use stratalog::Error;
 use stratalog::ingest::Cancellation;
@@ -27,6 +29,8 @@ pub(crate) struct Pool {
     _owner: Arc<Owner>,
 }
 
+type Call<T> = Box<dyn FnOnce() -> T + Send>;
+
 struct Owner(Option<Runtime>);
 
 impl Drop for Owner {
@@ -46,15 +50,29 @@ impl Pool {
         Ok(Pool { handle: runtime.handle().clone(), _owner: Arc::new(Owner(Some(runtime))) })
     }
 
-    /// Queues a job whose result is not needed.
+    /// Queues a job whose result is not needed. If the pool has no thread and cannot start one, the job runs
+    /// on the calling thread.
     pub(crate) fn spawn(&self, job: impl FnOnce() + Send + 'static) {
         // Boxing avoids instantiating tokio's task machinery for every closure.
-        drop(self.handle.spawn_blocking(Box::new(job) as Box<dyn FnOnce() + Send>));
+        if let Err(Some(job)) = self.try_spawn(Box::new(job)) {
+            job();
+        }
     }
 
-    /// Queues a job and returns a future for its result.
+    /// Queues a job and returns a future for its result, which is an error if no thread can be started.
     pub(crate) fn run<T: Send + 'static>(&self, job: impl FnOnce() -> T + Send + 'static) -> Job<T> {
-        Job(self.handle.spawn_blocking(job))
+        Job(self.try_spawn(Box::new(job)).ok())
+    }
+
+    /// Returns the job if there is no thread for it. tokio panics in that case, but leaves the job queued.
+    fn try_spawn<T: Send + 'static>(&self, job: Call<T>) -> Result<JoinHandle<Option<T>>, Option<Call<T>>> {
+        let slot = Arc::new(Mutex::new(Some(job)));
+        let (queued, mut job) = (Arc::clone(&slot), slot.lock().unwrap_or_else(PoisonError::into_inner));
+        let run = move || {
+            let job = queued.lock().unwrap_or_else(PoisonError::into_inner).take();
+            job.map(|job| job())
+        };
+        catch_unwind(AssertUnwindSafe(|| self.handle.spawn_blocking(run))).map_err(|_| job.take())
     }
 
     /// Awaits a future whose `poll` may block. It occupies a thread only while it is being polled.
@@ -84,20 +102,26 @@ impl Wake for Woken {
 }
 
 /// The result of a job. Dropping it cancels the job, unless it has started.
-pub(crate) struct Job<T>(JoinHandle<T>);
+pub(crate) struct Job<T>(Option<JoinHandle<Option<T>>>);
 
 impl<T> Future for Job<T> {
     type Output = PyResult<T>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<PyResult<T>> {
-        let poll = Pin::new(&mut self.0).poll(context);
-        poll.map_err(|error| if error.is_panic() { panicked() } else { exception(Error::Closed) })
+        let Some(job) = &mut self.0 else {
+            return Poll::Ready(Err(PyRuntimeError::new_err("can't start new thread")));
+        };
+        Pin::new(job).poll(context).map(|result| match result {
+            Ok(Some(output)) => Ok(output),
+            Err(error) if error.is_panic() => Err(panicked()),
+            _ => Err(exception(Error::Closed)),
+        })
     }
 }
 
 impl<T> Drop for Job<T> {
     fn drop(&mut self) {
-        self.0.abort();
+        self.0.iter().for_each(JoinHandle::abort);
     }
 }
 
@@ -147,8 +171,9 @@ pub(crate) fn with_timeout<T: Send + 'static>(
     let (tx, rx) = mpsc::sync_channel(1);
     let (cancellation, start) = (Cancellation::default(), Instant::now());
     let token = cancellation.clone();
-    CALLS.get(py)?.spawn(move || drop(tx.send(token.scope(call))));
+    let pool = CALLS.get(py)?;
     py.detach(move || {
+        pool.spawn(move || drop(tx.send(token.scope(call))));
         loop {
             match rx.recv_timeout(SIGNAL_CHECK_INTERVAL) {
                 Ok(output) => return Ok(Some(output)),

@@ -87,6 +87,29 @@ BLOCKED_CALLBACKS = """if True:
     sys.exit(7)
 """
 
+NO_THREADS = """if True:
+    import asyncio, os, resource, stratalog
+
+    async def main(stream):
+        await stream.append_async(b"first")
+        if not os.fork():
+            # The child has none of the threads that the first append started.
+            stream = stratalog.Log.ephemeral().stream("notes")
+            stream.append(b"first")
+            if os.geteuid() == 0:
+                os.setuid(65534)
+            resource.setrlimit(resource.RLIMIT_NPROC, (0, 0))
+            asyncio.run(append_all(stream))
+            print(len(list(stream.read())), flush=True)
+            os._exit(0)
+        os.wait()
+
+    async def append_all(stream):
+        await asyncio.gather(*(stream.append_async(b"record") for _ in range(100)))
+
+    asyncio.run(main(stratalog.Log.ephemeral().stream("notes")))
+"""
+
 
 def run(script: str, *args: object) -> subprocess.CompletedProcess[str]:
     command = [sys.executable, "-W", "ignore", "-c", script, *map(str, args)]
@@ -105,6 +128,12 @@ def interrupted() -> Iterator[None]:
     finally:
         signal.setitimer(signal.ITIMER_REAL, 0)
         signal.signal(signal.SIGALRM, previous)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="RLIMIT_NPROC limits threads only on Linux")
+def test_forked_child_appends_without_starting_threads() -> None:
+    result = run(NO_THREADS)
+    assert result.stdout == "101\n", result.stderr
 
 
 def test_daemon_threads_end_silently_at_exit(tmp_path: Path) -> None:

@@ -33,6 +33,8 @@ fn append_to_cloned_log(volume: &Path, mode: ReadMode) -> Result<stratalog::Erro
         Options::new().durability(Durability::Buffered).maintenance(Maintenance::Caller).read_mode(mode);
     let log = options.open(&directory)?;
     let append = || log.stream(StreamId::from_u128(1)).append(Batch::one(&[7; 4_000]));
+    // The first segment is so small that the volume may have space for all of it.
+    log.stream(StreamId::from_u128(1)).append(Batch::one(&vec![7; 256 << 10]))?;
     // A clone shares only the blocks that have been written, and the last of these is not full yet.
     append()?;
     system::run("cp", [OsStr::new("-r"), OsStr::new("--reflink=always"), directory.as_ref(), copy.as_ref()])?;

@@ -40,13 +40,14 @@ const LAYERS: &[(&str, &[&str])] = &[
         ],
     ),
     ("position", &["ids"]),
-    ("stream", &["hub", "log", "position", "batch", "sync", "error", "ids"]),
+    ("stream", &["hub", "log", "pool", "position", "batch", "sync", "error", "ids"]),
     ("admin", &["log", "error", "ids"]),
     ("hub", &["log", "pool", "position", "batch", "options", "sync", "error", "ids"]),
     (
         "ingest",
         &[
             "stream",
+            "pool",
             "position",
             "hub",
             "log",

@@ -16,7 +16,7 @@ use crate::log::Record;
 /// An asynchronous stream of record batches, created by [`Pull::into_stream`]. Requires the `async` feature.
 ///
 /// It yields the existing records first and then new ones as they commit, in order. Batches are never empty.
-/// Reads run on the [`blocking`] crate's thread pool, so neither a slow disk nor a remote backend blocks the
+/// Reads run on background threads, so neither a slow disk nor a remote backend blocks the
 /// executor. The stream reads one batch at a time, only on demand, and uses no thread while it waits for a
 /// commit. See the [crate documentation](crate#async-code) for an example.
 ///
@@ -59,7 +59,7 @@ impl BatchStream {
 async fn next_batch(mut pull: Pull) -> (Pull, Result<Vec<Record>>) {
     loop {
         let result;
-        (result, pull) = blocking::unblock(move || (pull.read_or_suspend(), pull)).await;
+        (result, pull) = crate::pool::unblock(move || (pull.read_or_suspend(), pull)).await;
         if let Some(result) = result {
             return (pull, result);
         }

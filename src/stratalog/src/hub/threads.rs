@@ -32,7 +32,9 @@ const READER_TTL: Duration = Duration::from_secs(1);
 
 /// How often a read-only log is polled for new commits.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// Delay after a failed poll.
+/// While nothing is committed, the interval grows to the idle time divided by this value.
+const POLL_IDLE_DIVISOR: u32 = 32;
+/// The longest interval, and the delay after a failed poll.
 const POLL_BACKOFF: Duration = Duration::from_millis(100);
 /// The number of consecutive failed polls, excluding I/O errors, after which subscriptions are stopped.
 const MAX_POLL_FAILURES: u32 = 10;
@@ -170,12 +172,13 @@ pub(super) struct Poller {
     /// The committed SeqId at the last notification. The result of a refresh cannot be used instead, because
     /// another thread may have refreshed the log first.
     last_notified: SeqId,
+    notified_at: Instant,
     failures: u32,
 }
 
 impl Poller {
     pub(super) fn new() -> Self {
-        Poller { deadline: Instant::now(), last_notified: SeqId(0), failures: 0 }
+        Poller { deadline: Instant::now(), last_notified: SeqId(0), notified_at: Instant::now(), failures: 0 }
     }
 
     /// Refreshes the log if the deadline has passed. Returns the next deadline.
@@ -188,10 +191,10 @@ impl Poller {
                 self.failures = 0;
                 let committed = state.feed.log_committed();
                 if committed > self.last_notified {
-                    self.last_notified = committed;
+                    (self.last_notified, self.notified_at) = (committed, Instant::now());
                     state.dispatcher.notify_all();
                 }
-                POLL_INTERVAL
+                (self.notified_at.elapsed() / POLL_IDLE_DIVISOR).clamp(POLL_INTERVAL, POLL_BACKOFF)
             }
             Err(error) => {
                 report_poll_error(state, &error, self.record_failure(&error));

@@ -73,7 +73,7 @@ impl CollectionCursor {
             Source::Remote(feed) => advance_cursor_async(feed.clone(), id, &self.name, to).await,
         }?;
         if ingest.0.options.purge_on_advance {
-            blocking::unblock(move || ingest.purge_after_advance(id)).await;
+            crate::pool::unblock(move || ingest.purge_after_advance(id)).await;
         }
         Ok(cursor)
     }

@@ -11,7 +11,9 @@ use rustix::process::{Resource, Rlimit, Uid, geteuid, getrlimit, setrlimit};
 use stratalog::storage::MemoryStorage;
 use stratalog::{Durability, Log, Options, Retention, SubscribeOptions, Subscription};
 use testkit::wrapped::{HookedStorage, no_hook};
-use testkit::{batch, open, quiet_options, read_all, small_options, stream, thread_count, wait_until};
+use testkit::{
+    batch, manual_options, open, quiet_options, read_all, small_options, stream, thread_count, wait_until,
+};
 
 use crate::in_own_process;
 
@@ -62,6 +64,7 @@ fn assert_background_work_runs() {
         wait_until("the copies are delivered", || copied.load(Ordering::SeqCst) == 50);
         wait_until("the log is synced", || log.stats().watermarks.durable == log.committed());
         wait_until("a checkpoint is written", || log.stats().checkpoint_generation > 0);
+        pollster::block_on(log.stream(stream(1)).cursor("reader").advance_async(log.committed())).unwrap();
         drop(copier.unwrap());
         log.close().unwrap();
 
@@ -82,6 +85,10 @@ fn open_fails_without_a_thread_and_one_thread_is_enough() {
         forbid_threads();
         let error = Options::new().open_storage(Arc::new(storage.clone())).unwrap_err();
         assert!(error.to_string().contains("start thread"), "{error}");
+
+        let manual = open(&manual_options(), &MemoryStorage::new()).stream(stream(1));
+        let appended = manual.append(["record"]).unwrap();
+        pollster::block_on(manual.cursor("reader").advance_async(appended.first_seq_id)).unwrap();
 
         set_limit(Resource::Nproc, limit);
         let threads = thread_count();

@@ -8,6 +8,9 @@
 //! If the process cannot start a thread, the timekeeper runs the job itself, and the next thread to become
 //! free takes its place. Jobs are then late, but never dropped.
 
+#[cfg(feature = "async")]
+mod unblock;
+
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -19,6 +22,9 @@ use crate::storage::{self, ForkGuard};
 use crate::sync::atomic::{AtomicBool, Ordering};
 use crate::sync::thread::{self, Builder, JoinHandle, ThreadId};
 use crate::sync::{Condvar, Instant, Mutex, MutexGuard};
+
+#[cfg(feature = "async")]
+pub(crate) use unblock::unblock;
 
 const THREAD_NAME: &str = "stratalog";
 
@@ -35,6 +41,8 @@ pub(crate) struct Pool(Arc<Owner>);
 struct Owner {
     threads: Arc<Threads>,
     process: ForkGuard,
+    #[cfg(feature = "async")]
+    calls: Mutex<unblock::Calls>,
 }
 
 impl Pool {
@@ -64,7 +72,12 @@ impl Pool {
         let threads = Arc::new(Threads::default());
         let started = threads.start_timekeeper(&mut threads.state.lock());
         started.map_err(|e| Error::io("start thread", THREAD_NAME, e))?;
-        let owner = Arc::new(Owner { threads, process: ForkGuard::new() });
+        let owner = Arc::new(Owner {
+            threads,
+            process: ForkGuard::new(),
+            #[cfg(feature = "async")]
+            calls: Mutex::default(),
+        });
         *shared = Arc::downgrade(&owner);
         Ok(Pool(owner))
     }
