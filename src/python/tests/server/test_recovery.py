@@ -58,6 +58,12 @@ def test_recovery_beside_a_server_and_after_its_crash(serve, run, tmp_path):
     front.client(tenant="acme", database="empty").create_collection("new").add("a", [1])
     assert front.stop() == 0 and not list(tmp_path.glob("log/rebuild-*"))
 
+    with persistent(tmp_path / "live") as stock:
+        stock.set_tenant("acme", "full")
+        stock.get_collection("main").add("bypass", [4])
+    error = run("rebuild", "--path", tmp_path / "refused", "--database", "full", status=1)
+    assert "3 records instead of 2" in error and "--resync" in error
+
 
 def test_rebuild_is_all_or_nothing(server, run, tmp_path):
     target = ("--upstream", f"http://127.0.0.1:{server.port}")

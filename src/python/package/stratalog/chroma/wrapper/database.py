@@ -118,7 +118,7 @@ class Database:
         self.directory = client.directory if isinstance(client, ServerClient) else directory_of(client)
         self.location = str(self.directory) if self.directory else None
         """The directory or the server's URL, without credentials."""
-        if isinstance(server, FastAPI):
+        if isinstance(server, FastAPI) and not self.directory:
             self.location = str(httpx.URL(server._api_url).copy_with(username=None, password=None))
         self.max_batch_size = server.get_max_batch_size()
         self._synced: dict[str, tuple[int, int]] = {}
