@@ -85,13 +85,15 @@ def load_records(label: str, size: int, parts: list[range], pool: Any, port: int
 
 def query_during_import(count: int, pool: Any, port: int) -> dict[str, float]:
     collection, times = connect(port).create_collection("bench"), []
+    # Chroma 1.5.9 can fail a query that overlaps with a collection's first write.
+    collection.add("first", SAMPLE["embeddings"][0])
     started = time.perf_counter()
     writer = pool.submit(add, port, "bench", 100, range(count))
     while not writer.done():
         time.sleep(0.25)
         times += milliseconds(lambda index: collection.query(SAMPLE["embeddings"][index]), [0])
     writer.result()
-    assert collection.count() == count
+    assert collection.count() == count + 1
     return {
         "Import with queries, until applied (records/s)": count / (time.perf_counter() - started),
         "Worst query during the import (ms)": max(times),
@@ -106,7 +108,7 @@ def prepare(ports: list[int], barrier: Any) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
-    parser.add_argument("--records", type=int, default=240, help="single adds; batches load 8 times as many")
+    parser.add_argument("--records", type=int, default=160, help="single adds; batches load 8 times as many")
     parser.add_argument("--import-records", type=int, default=15_000, help="imported once, at the end")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--directory", default=".", help="a directory on the disk to measure")

@@ -9,6 +9,7 @@ import httpx
 import pytest
 from chromadb.errors import ChromaError, NotFoundError
 
+from ..conftest import service
 from ..wrapper.conftest import PROCESSES, TIMEOUT, kill, persistent, rebuild, wait_until
 from ..wrapper.workload import FULL_SIZE, contents, execute, operations, predict
 from .conftest import COLLECTIONS
@@ -89,6 +90,19 @@ def test_child_process(serve, tmp_path):
     assert not child.is_running()
     with persistent(tmp_path / "chroma") as stock:
         assert stock.get_collection("notes").get()["ids"] == ["a", "b", "c"]
+
+
+def test_remote_log(serve, tmp_path):
+    with service(tmp_path / "service") as url:
+        front = serve(log=url)
+        front.client().create_collection("notes").add("a", [[1]])
+        kill(front.process)
+        refused = serve(wait=False, log=url).process
+        refused.join(TIMEOUT)
+        assert refused.exitcode == 1
+        front = serve(log=url, takeover=True)
+        assert front.client().get_collection("notes").count() == 1
+        assert front.stop() == 0
 
 
 def test_bad_options(serve, tmp_path):

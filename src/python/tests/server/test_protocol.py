@@ -11,6 +11,7 @@ from uuid import uuid4
 import chromadb
 import httpx
 import pytest
+from stratalog.chroma.cli import main
 
 from ..wrapper.conftest import kill, persistent, rebuild, wait_until
 from ..wrapper.workload import contents
@@ -101,6 +102,34 @@ def test_writes_match_stock(serve, server, operation):
         )
         assert (found.status_code, found.json()) == (expected.status_code, expected.json())
     assert front.status() == {"chroma_up": True, "backlog": 0, "dead_letters": 0}
+
+
+def test_rebuild_of_unusual_writes(serve, tmp_path, caplog):
+    """Chroma's Python client refuses many of these, so only the server puts them in a log."""
+    front = serve(history=True)
+    path = f"{COLLECTIONS}/{front.client().create_collection('notes').id}"
+    for number, body in enumerate(body for body in WRITES if isinstance(body, dict) and body.get("ids")):
+        for operation in ("add", "update", "upsert"):
+            ids = [f"{operation}-{number}-{id}" for id in body["ids"]]
+            if operation != "add":
+                seeds = [f"{operation}-{number}-{id}" for id in ("x", "old")]
+                columns = {"embeddings": [[7, 8]] * 2, "metadatas": [{"a": 1}] * 2, "documents": ["seed"] * 2}
+                front.http.post(f"{path}/add", json={"ids": seeds, **columns}).raise_for_status()
+            assert (
+                front.http.post(f"{path}/{operation}", content=json.dumps(body | {"ids": ids})).status_code
+                < 500
+            )
+    for value in (None, 1, ["a"]):  # These would crash Chroma.
+        reply = front.http.post(f"{path}/upsert", json=one(metadatas=[{"chroma:document": value}]))
+        assert reply.status_code == 400
+    expected = contents(front.client())
+    assert front.stop() == 0
+    assert main(["rebuild", f"--log={tmp_path / 'log'}", f"--path={tmp_path / 'rebuilt'}"]) == 0
+    assert "could not check" not in caplog.text
+    client = serve(path=tmp_path / "rebuilt").client()
+    assert contents(client) == expected
+    client.get_collection("notes").add("later", [[1, 2]])
+    assert client.get_collection("notes").count() == len(expected["notes"]) + 1
 
 
 def test_routes_limits_and_cors(serve, tmp_path):

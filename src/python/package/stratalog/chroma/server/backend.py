@@ -56,7 +56,7 @@ class Backend:
         return session
 
     def track(self, model: Model) -> int | None:
-        """Add a collection to the catalog. Returns its dimension, which a write in the backlog may have set."""
+        """Add a collection to the catalog. Returns its dimension, which an unapplied write may have set."""
         session = self._logged.session(model.tenant, model.database)
         with suppress(NotFoundError):  # It was deleted before it could be copied.
             session.track(model)

@@ -52,6 +52,15 @@ class Write(BaseModel, strict=True):
             records = to_records(database, operation, self.ids, None, *columns[1:])
         except (ValueError, TypeError, ChromaError) as error:
             raise PayloadError(error) from None
+        for record in records:
+            # A Chroma server takes an empty list to mean no value. An embedded one refuses it.
+            values = record.get("metadata") or {}
+            if [] in values.values():
+                record["metadata"] = {
+                    key: None if value == [] else value
+                    for key, value in values.items()
+                    if value != [] or operation != "add"
+                }
         for record, vector in zip(records, vectors):
             if vector is not None:
                 record["embedding"] = vector

@@ -12,8 +12,8 @@ from ...records import Operation
 
 PAGE_RECORDS = 1000
 PAGE_BYTES = 8 << 20
-URI_KEY = "chroma:uri"
-"""Chroma stores the URI under this metadata key, so a write can also set or remove it that way."""
+DOCUMENT_KEY, URI_KEY = "chroma:document", "chroma:uri"
+"""Chroma stores these two fields as metadata, so a write can also set or remove them that way."""
 
 SCHEMA = """
 PRAGMA journal_mode = OFF;
@@ -44,16 +44,17 @@ class Write(NamedTuple):
 
     def merged(self, later: Write) -> Write:
         """Return an ``add`` of this record as ``later`` leaves it. ``None`` removes a metadata key."""
-        values = {URI_KEY: self.uri, **(self.metadata or {}), **(later.metadata or {})}
-        if later.uri is not None:
-            values[URI_KEY] = later.uri
-        uri = values.pop(URI_KEY) if isinstance(values[URI_KEY], str) else None
+        values = {DOCUMENT_KEY: self.document, URI_KEY: self.uri}
+        values |= (self.metadata or {}) | (later.metadata or {})
+        fields = {DOCUMENT_KEY: later.document, URI_KEY: later.uri}
+        values |= {key: value for key, value in fields.items() if value is not None}
+        document, uri = (values.pop(key) if isinstance(values[key], str) else None for key in fields)
         return Write(
             later.seq_id,
             self.id,
             "add",
             self.embedding if later.embedding is None else later.embedding,
-            self.document if later.document is None else later.document,
+            document,
             uri,
             {key: value for key, value in values.items() if value is not None} or None,
         )

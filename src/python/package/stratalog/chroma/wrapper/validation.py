@@ -52,6 +52,7 @@ def to_records(
         if uris is not None and uris[index] is not None:
             record["uri"] = _text(uris[index], remote)
         _check_size(record)
+        _check_document(record)
     for metadata in metadatas or ():
         for key in metadata or ():
             if not is_valid_key(key):
@@ -86,6 +87,13 @@ def _check_size(record: OperationRecord) -> None:
     if max(scalars, sum(lists)) > MAX_VALUES:
         # Chroma raises this after queuing the record, and can never use the collection again.
         raise InternalError(f"Record {record['id']!r} has over {MAX_VALUES} metadata values or list items")
+
+
+def _check_document(record: OperationRecord) -> None:
+    value = (record.get("metadata") or {}).get("chroma:document", "")
+    if "document" not in record and not isinstance(value, str):
+        # Chroma queues the record and then panics, after which no collection works.
+        raise InvalidArgumentError(f"Metadata 'chroma:document' of record {record['id']!r} must be a string")
 
 
 def _matrix(embeddings: Sequence[Any]) -> Any:
