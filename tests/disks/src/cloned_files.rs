@@ -3,6 +3,7 @@
 
 use std::ffi::OsStr;
 use std::fs::{self, File};
+use std::io::Write;
 use std::path::Path;
 
 use anyhow::{Result, ensure};
@@ -33,8 +34,6 @@ fn append_to_cloned_log(volume: &Path, mode: ReadMode) -> Result<stratalog::Erro
         Options::new().durability(Durability::Buffered).maintenance(Maintenance::Caller).read_mode(mode);
     let log = options.open(&directory)?;
     let append = || log.stream(StreamId::from_u128(1)).append(Batch::one(&[7; 4_000]));
-    // The first segment is so small that the volume may have space for all of it.
-    log.stream(StreamId::from_u128(1)).append(Batch::one(&vec![7; 256 << 10]))?;
     // A clone shares only the blocks that have been written, and the last of these is not full yet.
     append()?;
     system::run("cp", [OsStr::new("-r"), OsStr::new("--reflink=always"), directory.as_ref(), copy.as_ref()])?;
@@ -57,6 +56,7 @@ fn append_to_cloned_log(volume: &Path, mode: ReadMode) -> Result<stratalog::Erro
 /// Fills the volume with ever smaller files, since XFS holds space back for large writes.
 fn fill_volume(directory: &Path) -> Result<()> {
     fs::create_dir(directory)?;
+    let mut last = File::create(directory.join("last"))?;
     for bytes in [16 << 20, 256 << 10, 4 << 10] {
         let zeros = vec![0; bytes];
         for n in 0.. {
@@ -65,5 +65,7 @@ fn fill_volume(directory: &Path) -> Result<()> {
             }
         }
     }
+    // Extending a file takes less space than creating one.
+    while last.write_all(&[0; 4 << 10]).is_ok() {}
     Ok(())
 }
