@@ -11,8 +11,8 @@
 use std::error::Error;
 use std::time::Duration;
 
-use futures_util::TryStreamExt;
-use stratalog::ingest::{Collection, Ingest, LogRecord, OperationRecord, SubmitOptions};
+use futures_util::{StreamExt, TryStreamExt, stream};
+use stratalog::ingest::{Collection, Ingest, LogRecord, OperationRecord};
 use stratalog::{BatchStream, Start, StreamId};
 
 type Result<T> = std::result::Result<T, Box<dyn Error + Send + Sync>>;
@@ -34,22 +34,19 @@ async fn main() -> Result<()> {
     consumer.await??;
 
     assert_eq!(collection.cursor(CURSOR).backlog()?, 0);
-    Ok(ingest.close()?)
+    Ok(ingest.close_async().await?)
 }
 
 async fn produce(collection: &Collection) -> Result<()> {
-    // Without this option, `submit_with` would block the executor while the write queue is full.
-    let options = SubmitOptions::new().fail_if_full();
-    let mut in_flight = Vec::new();
-    for n in 0..BATCHES {
+    // Batches commit in the order of the calls. If the write queue is full, they wait without blocking.
+    let appends = (0..BATCHES).map(|n| {
         let batch: Vec<_> = (0..BATCH_SIZE)
             .map(|k| OperationRecord::upsert(format!("{n}/{k}")).embedding(vec![n as f32; 384]))
             .collect();
-        in_flight.push(collection.submit_with(&batch, &options)?);
-    }
-    for pending in in_flight {
-        pending.await?;
-    }
+        collection.append_async(&batch)
+    });
+    let mut in_flight = stream::iter(appends).buffered(200);
+    while in_flight.try_next().await?.is_some() {}
     Ok(())
 }
 

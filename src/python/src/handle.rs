@@ -103,13 +103,10 @@ impl Handle {
         batch: &Batch,
         options: SubmitOptions,
     ) -> Pending {
-        // The first append to a stream waits for its name to be committed.
-        let is_new = stream.name.is_some()
-            && self.ingest.log().is_some_and(|log| py.detach(|| log.stream(stream.id).stats().is_none()));
         let (id, this, batch) = (stream.id, Arc::clone(self), Arc::clone(&batch.0));
         let submit = move |options| this.ingest.collection(&stream).submit_encoded(&batch, &options);
         let is_first = self.ingest.admin().is_nonblocking() && Arc::strong_count(&self.queued) == 1;
-        match (is_first && !is_new).then(|| py.detach(|| submit(options.clone().fail_if_full()))) {
+        match is_first.then(|| py.detach(|| submit(options.clone().fail_if_full()))) {
             None | Some(Err(Error::Log(LogError::QueueFull { .. }))) => {
                 let (queued, token) = (Arc::clone(&self.queued), Cancellation::default());
                 let guard = CancelOnDrop { ingest: self.ingest.clone(), token: Some(token.clone()) };

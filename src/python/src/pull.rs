@@ -111,8 +111,9 @@ impl Pull {
         let (mut state, handle) = self.lock()?;
         let polls = handle.polls.clone();
         let read = async move {
-            if !state.has_buffered() {
-                state.buffer = state.pull.next_batch_async().await.map_err(exception)?.into_iter();
+            while !state.has_buffered() && !state.pull.is_finished() {
+                state.pull.readable().await;
+                state.buffer = state.pull.next_batch(Some(Duration::ZERO)).map_err(exception)?.into_iter();
             }
             state.decode()
         };

@@ -88,9 +88,9 @@
 //!
 //! # Async code
 //!
-//! [`Stream::submit`] returns a future for an append. The `async` feature adds `BatchStream`, a subscription
-//! that implements the futures `Stream` trait, and `StreamCursor::advance_async`. All of them work
-//! with any executor.
+//! [`Stream::append_async`] waits for room in the queue and for the commit. The `async` feature adds the other
+//! methods that end in `_async`, such as `Log::sync_async` and `Log::close_async`, and `BatchStream`, a
+//! subscription that implements the futures `Stream` trait. They work with any executor and never block it.
 //!
 //! ```toml
 //! [dependencies]
@@ -182,8 +182,8 @@ pub use hub::{
 };
 pub use ids::{LogId, LogOffset, ParseIdError, ProducerId, SeqId, StreamId};
 pub use log::{
-    AppendOptions, Appended, Backlog, CommitObserver, Cursor, Log, PendingAppend, PurgePoint, Reader, Record,
-    RecordRef, ReverseReader, WithForks, stats,
+    AppendOptions, Appended, AsyncAppend, Backlog, CommitObserver, Cursor, Log, PendingAppend, PurgePoint,
+    Reader, Record, RecordRef, ReverseReader, WithForks, stats,
 };
 pub use options::{CompactOptions, Durability, HubOptions, Maintenance, Options, ReadMode, Retention};
 pub use position::{Position, ReadRange, StreamName};

@@ -179,7 +179,7 @@ impl Options {
 
     /// Sets the maximum size of all batches in flight in bytes, from 4 KiB to 16 GiB. Defaults to 64 MiB.
     ///
-    /// A full queue applies backpressure: `append` and `submit` block, or fail if
+    /// A full queue applies backpressure: appends wait in order of arrival, or fail if
     /// [`AppendOptions::fail_if_full`](crate::AppendOptions::fail_if_full) is set. A batch that is larger
     /// than the limit is accepted when the queue is empty.
     #[must_use]
@@ -477,6 +477,10 @@ pub(crate) fn check_range(name: &'static str, value: u64, min: u64, max: u64) ->
 /// towards each stream's limit, but only once towards the limit of the log. A size limit never removes the
 /// newest batch it covers, and the limit per stream is accurate to about 1/32. A record that exceeds a limit
 /// while a cursor protects it may be purged as soon as the cursor moves, even if the log has shrunk since.
+///
+/// A local log measures ages with the machine's uptime, so a wrong system clock neither purges young records
+/// nor keeps old ones. Time during which the machine is off does not count. Records from before the log first
+/// had an age limit are dated by their timestamps.
 ///
 /// Sizes are checked about once a second, and ages 64 times per `max_age`. Files are removed after a sync, so
 /// a log that is written faster than the disk can keep up may exceed its limits by ten seconds' worth of

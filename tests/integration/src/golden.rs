@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use stratalog::ingest::{self, Metadata, MetadataValue, OperationRecord, RecordView, SparseVector};
@@ -15,6 +15,7 @@ use stratalog::{
     AppendOptions, Batch, CompactOptions, Cursor, Log, LogOffset, Maintenance, Options, ProducerId, Record,
     SeqId, StreamId, check,
 };
+use testkit::wrapped::{Hooks, WrappedStorage};
 
 type Files = BTreeMap<String, Vec<u8>>;
 
@@ -136,7 +137,7 @@ fn write_compacted_log() -> Files {
 
 /// Opens the log without background threads, which makes checkpoints and indexes deterministic.
 fn open_without_threads(storage: &MemoryStorage) -> Log {
-    options().maintenance(Maintenance::Caller).open_storage(Arc::new(storage.clone())).unwrap()
+    open_with(&options().maintenance(Maintenance::Caller), storage)
 }
 
 /// Returns the records that remain after stream A is purged up to SeqId 2.
@@ -283,7 +284,23 @@ fn options() -> Options {
 }
 
 fn open(storage: &MemoryStorage) -> Log {
-    options().open_storage(Arc::new(storage.clone())).unwrap()
+    open_with(&options(), storage)
+}
+
+/// Stops the simulated clock until the log is open, so that the files do not depend on how often that reads it.
+struct StoppedClock(OnceLock<()>);
+
+impl Hooks for StoppedClock {
+    fn unix_micros(&self) -> Option<i64> {
+        self.0.get().is_none().then_some(0)
+    }
+}
+
+fn open_with(options: &Options, storage: &MemoryStorage) -> Log {
+    let storage = WrappedStorage::new(Arc::new(storage.clone()), StoppedClock(OnceLock::new()));
+    let log = testkit::open(options, &storage);
+    storage.hooks.0.get_or_init(|| ());
+    log
 }
 
 fn read_all(log: &Log) -> Vec<Record> {

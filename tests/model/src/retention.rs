@@ -46,6 +46,8 @@ pub(crate) struct Batches {
     times: BTreeMap<u64, (i64, i64)>,
     /// The highest clock reading so far. Timestamps do not follow the clock when it moves backwards.
     latest_micros: i64,
+    /// Whether the clock has moved backwards, after which the log may underestimate ages.
+    pub(crate) was_rewound: bool,
 }
 
 impl Batches {
@@ -101,6 +103,8 @@ impl Policy {
 
     /// Returns the log offset up to which a round that ends at `now_micros` may purge each stream.
     pub(crate) fn may_purge(&mut self, before: &State, batches: &Batches, now_micros: i64) -> PerStream {
+        // Records do not become younger when the clock moves backwards.
+        let now_micros = now_micros.max(batches.latest_micros);
         if let Some(limit) = self.limits.log_bytes {
             let records = (0..STREAMS).flat_map(|stream| records(before, stream)).collect();
             self.log_expired = self.log_expired.max(batches.last_excess(records, limit, MAX_BATCH_OVERHEAD));
@@ -129,7 +133,7 @@ impl Policy {
             batches.last_excess(counted.collect(), limit, 0)
         });
         for stream in 0..STREAMS {
-            let by_age = self.limits.age_micros().and_then(|age| {
+            let by_age = self.limits.age_micros().filter(|_| !batches.was_rewound).and_then(|age| {
                 records(after, stream).filter(|id| batches.find(id).1.1 < now_micros - age).last()
             });
             // One chunk is not counted at the purge point, and one at the end of each inherited part.

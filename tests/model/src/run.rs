@@ -149,6 +149,7 @@ impl Run<'_> {
         self.storage.set_capacity(session.capacity);
         if session.rewind_clock {
             self.storage.set_clock(500_000);
+            self.batches.was_rewound = true;
         }
         self.inject_faults(&session.faults);
         let handle = self.open(session)?;

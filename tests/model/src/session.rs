@@ -436,7 +436,8 @@ impl<'a> SessionRunner<'a> {
         for (pending, step) in std::mem::take(&mut self.pending) {
             // Batches complete in order, possibly during this loop, so stop polling at the first pending one.
             let ready = if in_flight.is_empty() { pending.try_result() } else { None };
-            let Some(result) = ready.or_else(|| wait.then_some(Ok(pending.tentative()))) else {
+            let Some(result) = ready.or_else(|| wait.then_some(Ok(pending.tentative().unwrap_or_default())))
+            else {
                 in_flight.push((pending, step));
                 continue;
             };
@@ -583,7 +584,7 @@ impl<'a> SessionRunner<'a> {
         let result = self.with_handle(|handle| handle.log().stream(stream_id(stream)).submit(&batch));
         self.settle_pending(run, false)?;
         let Some(pending) = self.check_write(run, result)? else { return Ok(()) };
-        let tentative = pending.tentative();
+        let tentative = pending.tentative().unwrap_or_default();
         if !self.session.threads && tentative.first_log_offset.0 != next_offset {
             let expected = format!("log offset {next_offset} of stream {stream}");
             return Err(Violation::new("P4", expected, tentative.first_log_offset.to_string()));

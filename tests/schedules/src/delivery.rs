@@ -77,7 +77,7 @@ fn pull_returns_each_record_once_in_order() {
             // Alternate between the blocking and async interfaces.
             let batch = match seq_ids.len() % 2 {
                 0 => pull.next_batch(None).unwrap(),
-                _ => shuttle::future::block_on(pull.next_batch_async()).unwrap(),
+                _ => shuttle::future::block_on(next_batch(&mut pull)).unwrap(),
             };
             assert!(!batch.is_empty());
             seq_ids.extend(batch.iter().map(|record| record.seq_id.0));
@@ -119,7 +119,7 @@ fn blocked_pull_fails_when_hub_or_log_closes() {
             thread::spawn(move || {
                 let result = match i {
                     0 => pull.next_batch(None),
-                    _ => shuttle::future::block_on(pull.next_batch_async()),
+                    _ => shuttle::future::block_on(next_batch(&mut pull)),
                 };
                 assert!(matches!(result, Err(Error::Closed)), "{result:?}");
             })
@@ -130,4 +130,15 @@ fn blocked_pull_fails_when_hub_or_log_closes() {
         closer.join().unwrap();
         join_all(consumers);
     });
+}
+
+/// Waits for the next batch, and reads it on the polling thread.
+async fn next_batch(pull: &mut stratalog::Pull) -> stratalog::Result<Vec<stratalog::Record>> {
+    loop {
+        pull.readable().await;
+        let batch = pull.next_batch(Some(std::time::Duration::ZERO))?;
+        if !batch.is_empty() || pull.is_finished() {
+            return Ok(batch);
+        }
+    }
 }

@@ -125,6 +125,10 @@ impl Storage for Disk {
         if self.state.lock().unwrap().has_pauses { tick % 1_000_000 * 1_000_000_000 } else { tick }
     }
 
+    fn uptime_micros(&self) -> i64 {
+        self.memory.uptime_micros()
+    }
+
     fn random(&self) -> u64 {
         self.memory.random()
     }

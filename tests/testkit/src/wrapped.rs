@@ -41,6 +41,13 @@ pub trait Hooks: Send + Sync {
     fn unix_micros(&self) -> Option<i64> {
         None
     }
+    fn uptime_micros(&self) -> Option<i64> {
+        None
+    }
+    /// Returns whether to report the size of the volume, which makes a log reserve space.
+    fn reports_space(&self) -> bool {
+        false
+    }
     /// Returns whether to skip the directory lock, so that a new writer can replace an abandoned one.
     fn lockless(&self) -> bool {
         false
@@ -134,8 +141,14 @@ impl<H: Hooks + 'static, S: Storage + ?Sized> Storage for WrappedStorage<H, S> {
     fn sync_directory(&self) -> io::Result<()> {
         self.perform("sync directory", "", &|| self.inner.sync_directory())
     }
+    fn space(&self) -> Option<stratalog::storage::Space> {
+        self.hooks.reports_space().then(|| self.inner.space())?
+    }
     fn unix_micros(&self) -> i64 {
         self.hooks.unix_micros().unwrap_or_else(|| self.inner.unix_micros())
+    }
+    fn uptime_micros(&self) -> i64 {
+        self.hooks.uptime_micros().unwrap_or_else(|| self.inner.uptime_micros())
     }
     fn random(&self) -> u64 {
         self.inner.random()

@@ -200,6 +200,26 @@ async fn clients_use_few_producers_and_are_served_when_the_table_is_full() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn async_appends_keep_their_order_without_blocking_during_an_outage() {
+    let log = TestLog::new();
+    let service = TestServer::with_log(&log, |_| ()).await;
+    let upstream = Arc::new(parking_lot::Mutex::new(Some(service.address)));
+    let client = connect(proxy::switchable(Arc::clone(&upstream)).await);
+    *upstream.lock() = None;
+    service.shutdown().await;
+
+    // The first batch has to wait for the collection's name to be stored.
+    let append = |n: u64| client.collection("notes").append_async(&[OperationRecord::delete(n.to_string())]);
+    let appends: Vec<_> = (1..=100).map(append).collect();
+    let service = TestServer::with_log(&log, |_| ()).await;
+    *upstream.lock() = Some(service.address);
+    for (append, offset) in appends.into_iter().zip(1..) {
+        assert_eq!(append.await.unwrap().first_log_offset.0, offset);
+    }
+    client.close_async().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn async_consumer_does_not_block_during_an_outage() {
     let log = TestLog::new();
     let service = TestServer::with_log(&log, |_| ()).await;

@@ -13,10 +13,10 @@ use crate::ingest::{
     Cancellation, CollectionInfo, CollectionStatus, Condition, IngestStatus, PendingSubmit, Result,
     SubmitOptions,
 };
-use crate::log::SnapshotReport;
 use crate::log::metadata::attributes::NAME_KEY;
 use crate::log::metadata::claims::CursorStore;
 use crate::log::stats::{CompactReport, StreamStats};
+use crate::log::{Append, SnapshotReport};
 use crate::{
     AppendOptions, Appended, Backlog, Batch, CompactOptions, Cursor, Error as LogError, Log, LogOffset,
     ProducerId, PurgePoint, Record, Retention, SeqId, StreamId,
@@ -75,12 +75,22 @@ impl Backend for LocalBackend {
     }
 
     fn submit(&self, id: StreamId, batch: &Batch, options: &SubmitOptions) -> Result<PendingSubmit> {
-        let pending = self.log.submit_with(id, batch, &append_options(options))?;
+        let pending = self.log.submit_with(&Append {
+            stream: id,
+            name: None,
+            batch,
+            options: &append_options(options),
+        })?;
         Ok(PendingSubmit::new(async move { Ok(pending.await?) }))
     }
 
     fn append(&self, id: StreamId, batch: &Batch, options: &SubmitOptions) -> Result<Appended> {
-        Ok(self.log.append_with(id, batch, &append_options(options))?)
+        Ok(self.log.append_with(&Append {
+            stream: id,
+            name: None,
+            batch,
+            options: &append_options(options),
+        })?)
     }
 
     fn read(&self, id: StreamId, from: ReadFrom, max_records: usize, max_bytes: u64) -> Result<Vec<Record>> {
@@ -172,7 +182,6 @@ impl Backend for LocalBackend {
     }
 
     fn set_attribute(&self, ids: &[StreamId], key: &str, value: Option<&[u8]>) -> Result<()> {
-        Cancellation::check_current()?;
         Ok(self.log.update_attribute(ids, key, value)?)
     }
 
@@ -284,7 +293,7 @@ impl Backend for LocalBackend {
     }
 }
 
-fn append_options(submit: &SubmitOptions) -> AppendOptions {
+pub(crate) fn append_options(submit: &SubmitOptions) -> AppendOptions {
     let mut options = AppendOptions::new();
     if let Some((producer, sequence)) = submit.producer {
         options = options.producer(producer, sequence);

@@ -8,7 +8,7 @@
 mod cache;
 mod failed_batches;
 mod feed;
-mod local;
+pub(crate) mod local;
 mod placement;
 mod repeats;
 

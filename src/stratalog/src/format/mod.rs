@@ -2,6 +2,7 @@
 //!
 //! The layout is specified in `docs/internals/format.md`.
 
+pub(crate) mod ages;
 pub(crate) mod checkpoint;
 pub(crate) mod control;
 mod field;
@@ -21,6 +22,7 @@ pub(crate) const SEGMENT_MAGIC: [u8; 8] = *b"STRATSEG";
 pub(crate) const CHECKPOINT_MAGIC: [u8; 8] = *b"STRATCKP";
 pub(crate) const INDEX_MAGIC: [u8; 8] = *b"STRATIDX";
 pub(crate) const ORIGIN_MAGIC: [u8; 8] = *b"STRATORG";
+pub(crate) const AGES_MAGIC: [u8; 8] = *b"STRATAGE";
 
 /// The size of a segment header, excluding the padding up to [`DATA_START`].
 pub(crate) const SEGMENT_HEADER_BYTES: usize = 128;
@@ -258,6 +260,7 @@ mod tests {
             ("INDEX_MAGIC", INDEX_MAGIC),
             ("CHECKPOINT_MAGIC", CHECKPOINT_MAGIC),
             ("ORIGIN_MAGIC", ORIGIN_MAGIC),
+            ("AGES_MAGIC", AGES_MAGIC),
         ];
         for (name, magic) in magics {
             assert_eq!(documented(name), format!("`{}`", String::from_utf8_lossy(&magic)), "{name}");

@@ -1,9 +1,9 @@
 //! A subscription that implements [`Stream`].
 
 use std::fmt;
-use std::future::poll_fn;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use futures_core::future::BoxFuture;
 use futures_core::{FusedStream, Stream};
@@ -59,13 +59,11 @@ impl BatchStream {
 async fn next_batch(mut pull: Pull) -> (Pull, Result<Vec<Record>>) {
     loop {
         let result;
-        (result, pull) = crate::pool::unblock(move || (pull.read_or_suspend(), pull)).await;
-        if let Some(result) = result {
+        (result, pull) = crate::pool::unblock(move || (pull.next_batch(Some(Duration::ZERO)), pull)).await;
+        if pull.is_finished() || !result.as_ref().is_ok_and(Vec::is_empty) {
             return (pull, result);
         }
-        // A `Pull` is not `Sync`, so the future could not be sent if it held a shared reference.
-        let waiting = &mut pull;
-        poll_fn(move |context| waiting.poll_commit(context)).await;
+        pull.readable().await;
     }
 }
 

@@ -1,9 +1,9 @@
 //! Pull-based consumption of a stream, blocking or async.
 
 use std::fmt;
-use std::pin::Pin;
+use std::future::poll_fn;
 use std::sync::Arc;
-use std::task::{Context, Poll, Waker, ready};
+use std::task::{Poll, Waker};
 use std::time::Duration;
 
 use super::lock_order;
@@ -38,6 +38,8 @@ pub struct Pull {
     limits: BatchLimits,
     position: SeqId,
     finished: bool,
+    /// Whether the last read found no records.
+    is_caught_up: bool,
     reader: BatchReader,
     cache: Arc<ReaderCache>,
     waker: Arc<PullWaker>,
@@ -54,6 +56,7 @@ impl Pull {
             limits: options.limits,
             position: start,
             finished: false,
+            is_caught_up: false,
             reader: BatchReader::new(stream, start, end),
             cache: Arc::default(),
             waker: Arc::new(PullWaker::new(state.next_key())),
@@ -76,7 +79,9 @@ impl Pull {
         let deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
         loop {
             self.waker.reset();
-            if let Some(batch) = self.try_next_batch()? {
+            let result = self.try_next_batch();
+            self.is_caught_up = matches!(result, Ok(None));
+            if let Some(batch) = result? {
                 return Ok(batch);
             }
             if timeout == Some(Duration::ZERO) {
@@ -88,15 +93,20 @@ impl Pull {
         }
     }
 
-    /// Async version of [`next_batch`](Pull::next_batch), without a timeout. Works with any executor.
+    /// Waits until [`next_batch`](Pull::next_batch) may have something new to return. Works with any executor.
     ///
-    /// The future reads records on the thread that polls it, which blocks on a cold page cache or a remote
-    /// backend. To read on another thread, enable the `async` feature and use `into_stream`.
-    ///
-    /// # Cancel safety
-    /// Dropping the future before it completes loses no records.
-    pub fn next_batch_async(&mut self) -> impl Future<Output = Result<Vec<Record>>> + Send + '_ {
-        NextBatch { pull: self }
+    /// This does not read, so it never blocks and is cancel safe. Follow it with a call that has a zero
+    /// timeout, on a thread that may block. `into_stream` does both, and needs the `async` feature.
+    pub async fn readable(&mut self) {
+        if self.is_caught_up && self.prepare_wait() {
+            let registration = Registration(&self.waker);
+            poll_fn(
+                |context| {
+                    if registration.0.register(context.waker()) { Poll::Pending } else { Poll::Ready(()) }
+                },
+            )
+            .await;
+        }
     }
 
     /// Converts this consumer into a [`Stream`](futures_core::Stream) of batches. Requires the `async`
@@ -116,23 +126,6 @@ impl Pull {
     #[must_use]
     pub fn is_finished(&self) -> bool {
         self.finished
-    }
-
-    /// Reads a batch without waiting for a commit. After `None`, use [`poll_commit`](Self::poll_commit) to
-    /// wait.
-    pub(super) fn read_or_suspend(&mut self) -> Option<Result<Vec<Record>>> {
-        loop {
-            self.waker.reset();
-            let result = self.try_next_batch().transpose();
-            if result.is_some() || self.prepare_wait() {
-                return result;
-            }
-        }
-    }
-
-    /// Completes when there may be new records since the last read.
-    pub(super) fn poll_commit(&self, context: &Context<'_>) -> Poll<()> {
-        if self.waker.register(context.waker()) { Poll::Pending } else { Poll::Ready(()) }
     }
 
     /// Reads a batch without waiting. Returns `None` if caught up, or an empty batch at the end of the range.
@@ -192,26 +185,13 @@ impl fmt::Debug for Pull {
     }
 }
 
-struct NextBatch<'a> {
-    pull: &'a mut Pull,
-}
+/// Releases a task's waker when its future is dropped.
+struct Registration<'a>(&'a PullWaker);
 
-impl Future for NextBatch<'_> {
-    type Output = Result<Vec<Record>>;
-
-    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        loop {
-            if let Some(result) = self.pull.read_or_suspend() {
-                return Poll::Ready(result);
-            }
-            ready!(self.pull.poll_commit(context));
-        }
-    }
-}
-
-impl Drop for NextBatch<'_> {
+impl Drop for Registration<'_> {
     fn drop(&mut self) {
-        self.pull.waker.unregister();
+        let task = self.0.state.lock().task.take();
+        drop(task);
     }
 }
 
@@ -277,11 +257,6 @@ impl PullWaker {
         drop(state);
         drop(old);
         true
-    }
-
-    fn unregister(&self) {
-        let task = self.state.lock().task.take();
-        drop(task);
     }
 }
 

@@ -107,7 +107,7 @@ impl HubState {
     }
 
     /// Returns whether appends must go through [`append`](Self::append) to reach inline subscriptions.
-    pub(super) fn delivers_inline(&self) -> bool {
+    pub(crate) fn delivers_inline(&self) -> bool {
         self.has_inline.load(Ordering::Acquire) && self.check_open().is_ok()
     }
 

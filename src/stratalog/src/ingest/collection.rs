@@ -10,6 +10,7 @@ use super::{
     CollectionCursor, CollectionStatus, Condition, Error, Ingest, LogRecord, OperationRecord, PendingSubmit,
     Producer, Result, SubmitOptions, condition,
 };
+use crate::backend::local::append_options;
 use crate::backend::{ConditionSupport, ReadFrom};
 use crate::{
     Appended, Batch, ConsumeError, Cursor, LogOffset, PermanentError, Position, Pull, PullOptions,
@@ -93,6 +94,7 @@ impl Collection {
             return Ok(Appended::default());
         }
         self.ingest.check_limits(batch)?;
+        self.ingest.await_async_appends()?;
         self.store_name()?;
         let hub = &self.ingest.0.hub;
         let appended = condition::enforce(backend, id, options, |options| {
@@ -102,10 +104,66 @@ impl Collection {
         check_retry(appended, batch.len())
     }
 
+    /// Appends a batch from async code, on any backend and executor. Requires the `async` feature.
+    ///
+    /// Like [`Stream::append_async`], this never blocks, waits for room in the queue, and commits a
+    /// collection's batches in the order of the calls. Dropping the future withdraws the batch only if it has
+    /// not been passed to the backend.
+    ///
+    /// # Errors
+    /// Returns the errors of [`append`](Self::append).
+    #[cfg(feature = "async")]
+    pub fn append_async(
+        &self,
+        records: &[OperationRecord],
+    ) -> impl Future<Output = Result<Appended>> + Send + use<> {
+        self.append_async_with(records, &SubmitOptions::new())
+    }
+
+    /// Like [`append_async`](Self::append_async), with the given options.
+    ///
+    /// # Errors
+    /// Returns the errors of [`append_with`](Self::append_with).
+    #[cfg(feature = "async")]
+    pub fn append_async_with(
+        &self,
+        records: &[OperationRecord],
+        options: &SubmitOptions,
+    ) -> impl Future<Output = Result<Appended>> + Send + use<> {
+        let pending = self.ingest.encode(records).and_then(|batch| self.start_append(batch, options));
+        let (ingest, id, count) = (self.ingest.clone(), self.id, records.len());
+        async move {
+            let appended = pending?.await?;
+            if let Some(last) = appended.last_seq_id().filter(|_| ingest.0.hub.delivers_inline()) {
+                crate::pool::unblock(move || ingest.0.hub.deliver_committed(id, last)).await;
+            }
+            check_retry(appended, count)
+        }
+    }
+
+    /// Fixes the order of a batch without blocking.
+    #[cfg(feature = "async")]
+    fn start_append(&self, batch: Batch, options: &SubmitOptions) -> Result<PendingSubmit> {
+        self.ingest.feed().check_process()?;
+        self.ingest.backend()?;
+        self.ingest.check_limits(&batch)?;
+        let queue = &self.ingest.0.async_appends;
+        let reads_log = matches!(options.condition, Some(Condition::NoneWritten { .. }));
+        if let Some(log) = self.ingest.log().filter(|_| !reads_log && queue.is_idle()) {
+            let stream =
+                if let Some(Name::Local(stream)) = &self.name { stream } else { &log.stream(self.id) };
+            let pending = stream.append_async_with(batch, &append_options(options));
+            return Ok(PendingSubmit::new(async move { Ok(pending.await?) }));
+        }
+        let (collection, options, token) = (self.clone(), options.clone(), super::Cancellation::current());
+        let enqueued = queue.run(Box::new(move || token.scope(|| collection.enqueue(&batch, &options))));
+        Ok(PendingSubmit::new(async move { enqueued.await?.await }))
+    }
+
     /// Enqueues a batch and returns a future for its result.
     ///
     /// This blocks only while the queue is full, while another handle is writing a batch to the collection
-    /// whose future was dropped, or to store the collection's name for the first time.
+    /// whose future was dropped, or to store the name of a remote collection for the first time.
     ///
     /// # Errors
     /// The errors of [`append`](Self::append) are returned either here or by the future.
@@ -126,23 +184,37 @@ impl Collection {
 
     /// Like [`submit_with`](Self::submit_with), for records encoded with [`OperationRecord::encode_into`].
     pub fn submit_encoded(&self, batch: &Batch, options: &SubmitOptions) -> Result<PendingSubmit> {
+        if !options.fail_if_full {
+            self.ingest.await_async_appends()?;
+        }
+        Ok(self.ingest.deliver_on_commit(self.id, self.enqueue(batch, options)?, batch.len()))
+    }
+
+    /// Adds a batch to the backend's queue.
+    fn enqueue(&self, batch: &Batch, options: &SubmitOptions) -> Result<PendingSubmit> {
         let (backend, id) = (self.ingest.backend()?, self.id);
         if batch.is_empty() {
             return Ok(PendingSubmit::new(future::ready(Ok(Appended::default()))));
         }
         self.ingest.check_limits(batch)?;
-        self.store_name()?;
+        let local = match &self.name {
+            // A local log commits the name with the batch.
+            Some(Name::Local(stream)) => Some(stream),
+            _ => self.store_name().map(|()| None)?,
+        };
         // A conflict must be detected and retried before returning, or later batches could overtake this one.
         let must_wait = backend.info().conditions == ConditionSupport::OffsetOnCommit
             && matches!(options.condition, Some(Condition::NoneWritten { .. }));
-        let pending = condition::enforce(backend, id, options, |options| {
+        condition::enforce(backend, id, options, |options| {
             if must_wait {
                 Ok(PendingSubmit::new(future::ready(Ok(backend.append(id, batch, options)?))))
+            } else if let Some(stream) = local {
+                let pending = stream.submit_with(batch, &append_options(options))?;
+                Ok(PendingSubmit::new(async move { Ok(pending.await?) }))
             } else {
                 backend.submit(id, batch, options)
             }
-        })?;
-        Ok(self.ingest.deliver_on_commit(id, pending, batch.len()))
+        })
     }
 
     /// Returns an iterator over the records in a range of [`LogOffset`]s or [`SeqId`]s, in order.
@@ -300,6 +372,14 @@ impl Collection {
         Ok(backend.purge(self.id, Some(seq_id))?.unwrap_or(PurgePoint::new(seq_id, LogOffset(0))))
     }
 
+    /// Like [`purge`](Self::purge), but waits on a thread pool. Requires the `async` feature.
+    #[cfg(feature = "async")]
+    pub async fn purge_async(&self, upto: impl Into<Position>) -> Result<PurgePoint> {
+        self.ingest.feed().check_process()?;
+        let (collection, upto) = (self.clone(), upto.into());
+        crate::pool::unblock(move || collection.purge(upto)).await
+    }
+
     /// Purges the records that every cursor has passed, and returns the purge point.
     ///
     /// If the collection has no cursor, this purges nothing and returns `None`.
@@ -316,6 +396,7 @@ impl Collection {
     /// has ever had a record, and [`OutOfRange`](crate::Error::OutOfRange) if `from` is past the end.
     pub fn fork(&self, target: impl Into<StreamName>, from: LogOffset) -> Result<LogOffset> {
         let target = self.ingest.collection(target);
+        self.ingest.await_async_appends()?;
         target.store_name()?;
         self.ingest.backend()?.fork(self.id, target.id, from)
     }

@@ -65,6 +65,9 @@ pub(super) struct Inner {
     pub(super) options: ConsumerOptions,
     /// The remote collections that this handle has named.
     named: Mutex<HashSet<StreamId>>,
+    /// The async appends that need a thread to reach the backend's queue.
+    #[cfg(feature = "async")]
+    pub(super) async_appends: Arc<super::in_order::InOrder>,
 }
 
 /// The source of records for subscriptions.
@@ -105,6 +108,8 @@ impl Ingest {
             source: Source::Remote(feed),
             options,
             named: Mutex::default(),
+            #[cfg(feature = "async")]
+            async_appends: Arc::default(),
         })))
     }
 
@@ -118,6 +123,8 @@ impl Ingest {
             source: Source::Local(log),
             options,
             named: Mutex::default(),
+            #[cfg(feature = "async")]
+            async_appends: Arc::default(),
         })))
     }
 
@@ -248,6 +255,7 @@ impl Ingest {
     /// The log service rejects resets unless configured to allow them. After any other error, some
     /// collections may already be deleted; call this again to delete the rest.
     pub fn reset(&self) -> Result<()> {
+        self.await_async_appends()?;
         self.backend()?.reset(&|| {
             event!(INFO, "deleting all collections");
             for status in self.0.hub.statuses() {
@@ -268,12 +276,34 @@ impl Ingest {
     /// returned it. The backend is closed regardless.
     pub fn close(&self) -> Result<()> {
         crate::log::deferred::check_not_in_waker()?;
+        self.await_async_appends()?;
         self.0.hub.close();
         let result = self.0.backend.close();
         if let Source::Remote(feed) = &self.0.source {
             feed.cache.close();
         }
         result
+    }
+
+    /// Like [`close`](Self::close), but waits on a thread pool. Requires the `async` feature.
+    ///
+    /// Async code should always call this, because dropping the last handle blocks until the backend is closed.
+    #[cfg(feature = "async")]
+    pub async fn close_async(&self) -> Result<()> {
+        self.feed().check_process()?;
+        let ingest = self.clone();
+        crate::pool::unblock(move || ingest.close()).await
+    }
+
+    /// Blocks until earlier async appends have reached the backend, so that the next write cannot overtake them.
+    pub(super) fn await_async_appends(&self) -> Result<()> {
+        self.feed().check_process()?;
+        #[cfg(feature = "async")]
+        if !self.0.async_appends.is_idle() {
+            crate::log::deferred::check_not_in_waker()?;
+            self.0.async_appends.wait();
+        }
+        Ok(())
     }
 
     /// Stores the name of a remote collection, unless this handle has already done so.
@@ -382,6 +412,7 @@ impl Producer for Ingest {
     }
 
     fn delete_log(&self, collection: StreamId) -> Result<()> {
+        self.await_async_appends()?;
         let result = self.backend()?.delete(collection);
         self.0.named.lock().remove(&collection);
         result?;

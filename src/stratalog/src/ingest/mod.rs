@@ -34,6 +34,8 @@ mod condition;
 mod cursor;
 mod error;
 mod handle;
+#[cfg(feature = "async")]
+mod in_order;
 #[cfg(feature = "json")]
 mod json;
 mod log_record;

@@ -39,6 +39,18 @@ pub struct Cancellation {
     epoch: Option<Epoch>,
 }
 
+/// Cancels a token when the future that holds it is dropped.
+#[cfg(feature = "async")]
+#[derive(Default)]
+pub(crate) struct CancelOnDrop(pub(crate) Cancellation);
+
+#[cfg(feature = "async")]
+impl Drop for CancelOnDrop {
+    fn drop(&mut self) {
+        self.0.cancel();
+    }
+}
+
 impl Cancellation {
     /// Returns the token of the innermost [`scope`](Self::scope) on this thread, or a new token outside any
     /// scope.

@@ -211,6 +211,8 @@ impl Engine {
             result.map_err(|e| Error::io("truncate", active.segment.name(), e))?;
             self.store.segments.seal(active.segment);
         }
+        // Without the latest ages, the next session merely keeps records longer.
+        let _ = self.retention.close();
         self.store.unsynced.close();
         // Reclaiming is best effort, because the next session retries it.
         let _ = self.reclaimer.finish();

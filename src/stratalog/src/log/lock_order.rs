@@ -8,12 +8,14 @@ use crate::sync::{Layer, Rank};
 
 /// Protects a follower's scan position.
 pub(crate) const FOLLOWER: Rank = Rank::new(Layer::Log, 0, "follower");
-/// Protects the stream sizes tracked for retention. Followers do not use it.
+/// Protects the retention policies and their progress. Followers do not use it.
 pub(crate) const RETENTION: Rank = Rank::new(Layer::Log, 0, "retention");
 /// Prevents a cursor from being rolled back or dropped while it advances.
 pub(crate) const CURSORS: Rank = Rank::new(Layer::Log, 0, "cursors");
 /// Serializes purges with the creation and rollback of cursors.
 pub(crate) const PURGE: Rank = Rank::new(Layer::Log, 1, "purge");
+/// Protects the commit times that retention by age tracks.
+pub(crate) const AGES: Rank = Rank::new(Layer::Log, 1, "ages");
 /// Serializes compactions.
 pub(crate) const COMPACTION: Rank = Rank::new(Layer::Log, 2, "compaction");
 /// Serializes freeing segments and replacing their files.
@@ -30,6 +32,8 @@ pub(crate) const SYNC: Rank = Rank::new(Layer::Log, 6, "sync");
 pub(crate) const SPARE_FILE: Rank = Rank::new(Layer::Log, 7, "spare file");
 /// Protects the pool of recycled files.
 pub(crate) const RECYCLED: Rank = Rank::new(Layer::Log, 8, "recycled files");
+/// Serializes blocking appends that need no sync.
+pub(crate) const DIRECT_WRITE: Rank = Rank::new(Layer::Log, 8, "direct write");
 /// The *write lock*, which protects the sequencer, the staged group and the active segment.
 pub(crate) const WRITE_STATE: Rank = Rank::new(Layer::Log, 9, "write state");
 /// Protects cursors, purge points, forks and freed ranges.

@@ -41,7 +41,6 @@ use std::ops::{Deref, RangeBounds};
 use std::path::Path;
 use std::sync::{Arc, OnceLock, Weak};
 
-use crate::batch::Batch;
 #[cfg(doc)]
 use crate::error::Error;
 use crate::error::Result;
@@ -71,7 +70,8 @@ pub(crate) use stats::{
     CompactReport, DirectoryStats, LogStats, OverrunCursor, RecoveryReport, SnapshotOrigin, SnapshotReport,
     StreamStats,
 };
-pub use write::{AppendOptions, Appended, PendingAppend};
+pub(crate) use write::Append;
+pub use write::{AppendOptions, Appended, AsyncAppend, PendingAppend};
 
 /// A handle to an open write-ahead log.
 ///
@@ -189,6 +189,19 @@ impl Log {
         self.engine.close()
     }
 
+    /// Like [`close`](Log::close), but waits on a thread pool. Requires the `async` feature.
+    ///
+    /// Async code should always call this, because dropping the last handle of an open log blocks until it is
+    /// closed. If the future is dropped, the log either stays open or closes in the background.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`close`](Log::close).
+    #[cfg(feature = "async")]
+    pub async fn close_async(&self) -> Result<()> {
+        self.unblock(Log::close).await
+    }
+
     pub(crate) fn is_closed(&self) -> bool {
         self.check_open().is_err()
     }
@@ -222,26 +235,20 @@ impl Log {
     }
 
     #[cfg(test)]
-    pub(crate) fn append(&self, stream: StreamId, batch: &Batch) -> Result<Appended> {
-        self.engine.appender.append(stream, batch, &AppendOptions::default())
+    pub(crate) fn append(&self, stream: StreamId, batch: &crate::Batch) -> Result<Appended> {
+        self.append_with(&Append { stream, name: None, batch, options: &AppendOptions::default() })
     }
 
-    pub(crate) fn append_with(
-        &self,
-        stream: StreamId,
-        batch: &Batch,
-        options: &AppendOptions,
-    ) -> Result<Appended> {
-        self.engine.appender.append(stream, batch, options)
+    pub(crate) fn append_with(&self, append: &Append<'_>) -> Result<Appended> {
+        self.engine.appender.append(append)
     }
 
-    pub(crate) fn submit_with(
-        &self,
-        stream: StreamId,
-        batch: &Batch,
-        options: &AppendOptions,
-    ) -> Result<PendingAppend> {
-        self.engine.appender.submit(stream, batch, options)
+    pub(crate) fn submit_with(&self, append: &Append<'_>) -> Result<PendingAppend> {
+        PendingAppend::submit(&self.engine.appender, append)
+    }
+
+    pub(crate) fn append_async(&self, append: &Append<'_>) -> AsyncAppend {
+        AsyncAppend::new(&self.engine.appender, append)
     }
 
     /// Makes everything that was appended or submitted before the call durable, in every durability mode.
@@ -274,6 +281,27 @@ impl Log {
     /// ```
     pub fn sync(&self) -> Result<()> {
         self.engine.appender.barrier(|| self.engine.appender.sync_all())
+    }
+
+    /// Like [`sync`](Log::sync), but waits on a thread pool. Requires the `async` feature.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`sync`](Log::sync).
+    #[cfg(feature = "async")]
+    pub async fn sync_async(&self) -> Result<()> {
+        self.unblock(Log::sync).await
+    }
+
+    /// Runs a blocking call on a thread pool.
+    #[cfg(feature = "async")]
+    pub(crate) async fn unblock<T: Send + 'static>(
+        &self,
+        call: impl FnOnce(&Log) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        self.check_process()?;
+        let log = self.clone();
+        crate::pool::unblock(move || call(&log)).await
     }
 
     /// Returns the last committed SeqId, or 0 if nothing has been committed.
@@ -317,6 +345,7 @@ impl Log {
     pub(crate) fn reset_time(&self) -> Result<()> {
         self.engine.appender.lock_running()?.sequencer.last_micros =
             self.engine.store.storage().unix_micros();
+        self.engine.retention.reset_ages()?;
         self.engine.checkpointer.write(false)
     }
 
@@ -449,6 +478,10 @@ impl Log {
         attributes::name_stream(metadata, appender, reclaimer, name)
     }
 
+    pub(crate) fn has_name(&self, stream: StreamId) -> bool {
+        self.engine.metadata.read().attributes().get(stream, metadata::attributes::NAME_KEY).is_some()
+    }
+
     /// Returns the [names](crate::Stream#names) of the streams by ID.
     #[must_use]
     pub fn stream_names(&self) -> BTreeMap<StreamId, String> {
@@ -571,7 +604,7 @@ impl Log {
     /// Applies a retention policy once, and returns the number of records purged.
     ///
     /// The policy applies to `stream`, or to all streams if that is `None`. It never purges past a cursor. To
-    /// apply a policy continuously, use [`Options::retention_up_to_cursors`].
+    /// apply a policy continuously, use [`set_retention_up_to_cursors`](Log::set_retention_up_to_cursors).
     ///
     /// # Errors
     ///
@@ -580,6 +613,27 @@ impl Log {
     /// * Any error of [`purge`](crate::Stream::purge), except for [`Error::BlockedByCursor`].
     pub fn apply_retention(&self, retention: &Retention, stream: Option<StreamId>) -> Result<u64> {
         self.engine.retention.apply(retention, stream)
+    }
+
+    /// Replaces the policy from [`Options::retention_up_to_cursors`] until the log is closed.
+    ///
+    /// Once this returns, the old policy purges nothing more. Pass [`Retention::new`] to remove all limits.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::OutOfRange`] if a limit is zero, and [`Error::Closed`], [`Error::ReadOnly`] or
+    /// [`Error::Poisoned`] if the log does not accept writes.
+    pub fn set_retention_up_to_cursors(&self, retention: Retention) -> Result<()> {
+        self.engine.retention.update_policies(|policies| policies.up_to_cursors = retention)
+    }
+
+    /// Replaces the policy from [`Options::retention_past_cursors`] until the log is closed.
+    ///
+    /// # Errors
+    ///
+    /// See [`set_retention_up_to_cursors`](Log::set_retention_up_to_cursors).
+    pub fn set_retention_past_cursors(&self, retention: Retention) -> Result<()> {
+        self.engine.retention.update_policies(|policies| policies.past_cursors = retention)
     }
 
     pub(crate) fn purge_point(&self, stream: StreamId) -> Option<PurgePoint> {

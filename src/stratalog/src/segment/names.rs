@@ -11,6 +11,8 @@ pub(crate) const CHECKPOINTS: [&str; 2] = lock_file::CHECKPOINTS;
 pub(crate) const SPARE: &str = "spare";
 /// Space reserved for purges and recovery on a full volume.
 pub(crate) const RESERVE: &str = "stratalog.reserve";
+/// The commit times that retention by age relies on.
+pub(crate) const AGES: &str = "stratalog.ages";
 /// The file that records the source and ID of a snapshot.
 pub(crate) const ORIGIN: &str = "ORIGIN";
 /// A directory present in the root of an otherwise empty file system.
@@ -58,6 +60,7 @@ pub(crate) enum FileKind {
     Lock,
     Spare,
     Reserve,
+    Ages,
     Recycled,
     Quarantined,
     Origin,
@@ -85,6 +88,8 @@ pub(crate) fn parse(name: &str) -> FileKind {
         FileKind::Spare
     } else if name == RESERVE {
         FileKind::Reserve
+    } else if name == AGES {
+        FileKind::Ages
     } else if name == ORIGIN {
         FileKind::Origin
     } else if name.ends_with(QUARANTINE_SUFFIX)

@@ -125,6 +125,14 @@ impl Storage for MemoryStorage {
         self.shared.clock.fetch_add(1, Ordering::Relaxed)
     }
 
+    fn uptime_micros(&self) -> i64 {
+        if self.shared.use_system_clock {
+            os::uptime_micros()
+        } else {
+            self.shared.clock.load(Ordering::Relaxed)
+        }
+    }
+
     fn random(&self) -> u64 {
         if self.shared.use_system_clock {
             return os::random();

@@ -109,6 +109,13 @@ pub trait Storage: Send + Sync + fmt::Debug {
     /// Returns the time in microseconds since the Unix epoch. The clock does not have to be monotonic.
     fn unix_micros(&self) -> i64;
 
+    /// Returns the time since the machine started in microseconds, which setting the clock does not affect.
+    ///
+    /// Retention measures the age of records with it. Override it to simulate the passage of time.
+    fn uptime_micros(&self) -> i64 {
+        os::uptime_micros()
+    }
+
     /// Returns an unpredictable number, for salts and log IDs.
     fn random(&self) -> u64;
 }

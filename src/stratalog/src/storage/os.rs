@@ -104,6 +104,12 @@ pub(super) fn unix_micros() -> i64 {
     elapsed.map_or(0, |elapsed| i64::try_from(elapsed.as_micros()).unwrap_or(i64::MAX))
 }
 
+/// Returns the time since the machine started in microseconds, including the time that it was suspended.
+pub(super) fn uptime_micros() -> i64 {
+    let time = rustix::time::clock_gettime(platform::UPTIME_CLOCK);
+    time.tv_sec.saturating_mul(1_000_000).saturating_add(time.tv_nsec / 1_000)
+}
+
 /// Returns an unpredictable number. `RandomState` is seeded by the operating system.
 pub(super) fn random() -> u64 {
     let mut hasher = RandomState::new().build_hasher();

@@ -12,9 +12,12 @@ use crate::batch::{Batch, IntoBatch};
 use crate::error::{Error, Result};
 use crate::hub::{ConsumeError, Feed as _, Hub, Pull, PullOptions, SubscribeOptions, Subscription};
 use crate::ids::{LogOffset, StreamId};
+#[cfg(feature = "async")]
+use crate::log::cancellation::CancelOnDrop;
 use crate::log::stats::StreamStats;
 use crate::log::{
-    AppendOptions, Appended, Cursor, Log, PendingAppend, PurgePoint, Reader, Record, ReverseReader,
+    Append, AppendOptions, Appended, AsyncAppend, Cursor, Log, PendingAppend, PurgePoint, Reader, Record,
+    ReverseReader,
 };
 use crate::position::{Position, ReadRange, StreamName};
 use crate::sync::atomic::{AtomicU64, Ordering};
@@ -40,7 +43,7 @@ impl Log {
 /// # Names
 ///
 /// A stream's ID is [derived from its name](StreamId::named). The first append through a handle that has a
-/// name also stores that name for [listings](Log::stream_names), which takes one more commit and SeqId. If
+/// name also stores that name for [listings](Log::stream_names), which takes one more SeqId. If
 /// the name is empty or longer than 255 bytes, the write fails with [`Error::OutOfRange`] or
 /// [`Error::Limit`].
 ///
@@ -134,27 +137,67 @@ impl Stream {
 
     #[inline]
     fn append_batch(&self, batch: &Batch, options: &AppendOptions) -> Result<Appended> {
-        if !batch.is_empty() {
-            self.store_name()?;
-        }
-        let append = || self.log.append_with(self.id, batch, options);
+        let append = || self.log.append_with(&self.arguments(batch, options));
         match Hub::with_inline_subscriptions(&self.log) {
             Some(hub) => hub.append(self.id, append),
             None => append(),
         }
     }
 
+    /// Appends a batch from async code, waiting for room in the [queue](crate::Options::queue_bytes) and then
+    /// for the commit. This works on any executor.
+    ///
+    /// Neither the call nor the future blocks or performs I/O, unless the log uses
+    /// [`Maintenance::Caller`](crate::Maintenance::Caller) and so has no thread to do it.
+    ///
+    /// Batches are committed in the order of the calls, whenever their futures are polled. Later appends,
+    /// forks, deletions, [`Log::sync`] and [`Log::close`] all wait their turn. A batch that is waiting for room
+    /// belongs to its future, so the number of futures bounds the memory use.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`append`](Self::append). Only the future reports them.
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future withdraws the batch if it is still waiting for room. Otherwise the commit proceeds.
+    /// To retry without risking a duplicate, set [`AppendOptions::producer`].
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let dir = tempfile::tempdir()?;
+    /// # let orders = stratalog::Log::open(dir.path())?.stream("orders");
+    /// let (created, paid) = (orders.append_async(["created"]), orders.append_async(["paid"]));
+    /// assert!(paid.await?.first_seq_id > created.await?.first_seq_id);
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn append_async(&self, records: impl IntoBatch) -> AsyncAppend {
+        self.append_async_with(records, &AppendOptions::default())
+    }
+
+    /// Like [`append_async`](Self::append_async), with the given options.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`append_with`](Self::append_with).
+    pub fn append_async_with(&self, records: impl IntoBatch, options: &AppendOptions) -> AsyncAppend {
+        self.log.append_async(&self.arguments(&records.into_batch(), options))
+    }
+
     /// Queues a batch without waiting for it to be committed.
     ///
     /// Call [`PendingAppend::wait`] or `.await` the returned value to get the result. Batches are committed
     /// in the order of submission. This method blocks while the [queue](crate::Options::queue_bytes) is full,
-    /// and once to store the [name](Stream#names) of a new stream. Unless the log uses `Durability::Sync`, it
-    /// may commit the batch immediately.
+    /// so async code should use [`append_async`](Self::append_async).
     ///
     /// # Errors
     ///
-    /// Returns the same errors as [`append`](Self::append) if the batch is rejected or an immediate commit
-    /// fails. The [`PendingAppend`] reports any later error.
+    /// Returns the same errors as [`append`](Self::append) if the batch is rejected. The
+    /// [`PendingAppend`] reports any later error.
     ///
     /// # Examples
     ///
@@ -173,17 +216,14 @@ impl Stream {
 
     /// Queues a batch like [`submit`](Self::submit), with the given options.
     ///
-    /// Conditions are evaluated as if all batches in flight were already committed.
+    /// Conditions are evaluated as if all batches in flight were already committed. With
+    /// [`fail_if_full`](AppendOptions::fail_if_full), this neither blocks nor performs I/O.
     ///
     /// # Errors
     ///
     /// Returns the same errors as [`append_with`](Self::append_with).
     pub fn submit_with(&self, records: impl IntoBatch, options: &AppendOptions) -> Result<PendingAppend> {
-        let batch = records.into_batch();
-        if !batch.is_empty() {
-            self.store_name()?;
-        }
-        self.log.submit_with(self.id, &batch, options)
+        self.log.submit_with(&self.arguments(&records.into_batch(), options))
     }
 
     /// Returns a reader over the records in a range of [`LogOffset`]s or [`SeqId`](crate::SeqId)s, in order.
@@ -406,6 +446,23 @@ impl Stream {
         self.log.set_attribute(self.id, key, value)
     }
 
+    /// Like [`set_attribute`](Self::set_attribute), but waits on a thread pool. Requires the `async` feature.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`set_attribute`](Self::set_attribute).
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the value may still be stored, but never after that of a later call.
+    #[cfg(feature = "async")]
+    pub async fn set_attribute_async(&self, key: &str, value: impl AsRef<[u8]>) -> Result<()> {
+        let (stream, key, value) = (self.clone(), key.to_owned(), value.as_ref().to_vec());
+        let guard = CancelOnDrop::default();
+        let token = guard.0.clone();
+        self.log.unblock(move |_| token.scope(|| stream.set_attribute(&key, value))).await
+    }
+
     /// Durably removes an attribute, if it exists.
     ///
     /// # Errors
@@ -441,6 +498,19 @@ impl Stream {
     /// * Any error of [`append`](Self::append).
     pub fn purge(&self, upto: impl Into<Position>) -> Result<PurgePoint> {
         self.log.purge(self.id, self.log.resolve(self.id, upto.into())?)
+    }
+
+    /// Like [`purge`](Self::purge), but waits on a thread pool. Requires the `async` feature.
+    ///
+    /// If the future is dropped, the purge may still take place.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`purge`](Self::purge).
+    #[cfg(feature = "async")]
+    pub async fn purge_async(&self, upto: impl Into<Position>) -> Result<PurgePoint> {
+        let (id, upto) = (self.id, upto.into());
+        self.log.unblock(move |log| log.stream(id).purge(upto)).await
     }
 
     /// Purges the stream up to its slowest cursor, and returns the purge point.
@@ -544,16 +614,29 @@ impl Stream {
         self.log.existing_stream_stats(self.id)
     }
 
-    /// Stores the handle's name, if it has one. Must precede each write that can create the stream.
-    #[inline]
+    /// Stores the handle's name. Must precede each write that can create the stream, except for an append.
     pub(crate) fn store_name(&self) -> Result<()> {
-        let Some(name) = &self.name else { return Ok(()) };
+        self.unstored_name().map_or(Ok(()), |name| self.log.name_stream(name).map(drop))
+    }
+
+    #[inline]
+    fn unstored_name(&self) -> Option<&str> {
+        let name = self.name.as_ref()?;
         let epoch = self.log.purge_epoch();
         if name.stored_in_epoch.load(Ordering::Acquire) != epoch {
-            self.log.name_stream(&name.text)?;
+            // A forked child must not take a lock. Its write fails later.
+            if self.log.check_process().is_err() || !self.log.has_name(self.id) {
+                return Some(&name.text);
+            }
             name.stored_in_epoch.store(epoch, Ordering::Release);
         }
-        Ok(())
+        None
+    }
+
+    #[inline]
+    fn arguments<'a>(&'a self, batch: &'a Batch, options: &'a AppendOptions) -> Append<'a> {
+        let name = if batch.is_empty() { None } else { self.unstored_name() };
+        Append { stream: self.id, name, batch, options }
     }
 }
 

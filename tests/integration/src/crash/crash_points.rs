@@ -218,9 +218,9 @@ fn run(program: &[Step], call: u64) -> Run {
                     log.stream(stream(n.into())).submit(Batch::one(&payload(number + n, len))).unwrap()
                 };
                 let pending = [submit(0, first), submit(1, second)];
-                state.append(0, &pending[0].tentative(), number, first);
+                state.append(0, &pending[0].tentative().unwrap(), number, first);
                 states.push(state.clone());
-                state.append(1, &pending[1].tentative(), number + 1, second);
+                state.append(1, &pending[1].tentative().unwrap(), number + 1, second);
                 number += 2;
                 pending.into_iter().for_each(|pending| assert!(pending.wait().is_ok()));
             }

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use stratalog::{Error, PullOptions, SeqId, Start};
 use testkit::{TIMEOUT, batch, stream, wait_until};
 
-use super::{memory_log, seq_ids, setup, with_timeout};
+use super::{memory_log, next_batch, seq_ids, setup, with_timeout};
 
 const FROM_START: Start = Start::After(SeqId(0));
 
@@ -78,7 +78,7 @@ fn future_is_woken_only_by_own_stream() {
     let count = Arc::new(CountingWaker::default());
     let waker = Waker::from(Arc::clone(&count));
     let mut context = Context::from_waker(&waker);
-    let mut next = pin!(pull.next_batch_async());
+    let mut next = pin!(next_batch(&mut pull));
     assert!(next.as_mut().poll(&mut context).is_pending());
     for n in 0..100 {
         log.stream(stream(2)).append(batch(n, 1, 20)).unwrap();
@@ -98,7 +98,7 @@ fn idle_pulls_ignore_other_streams() {
     let mut context = Context::from_waker(&waker);
     let mut pulls: Vec<_> =
         (0..1_000).map(|n| log.stream(stream(10 + n)).pull(PullOptions::new()).unwrap()).collect();
-    let mut waiters: Vec<_> = pulls.iter_mut().map(|pull| Box::pin(pull.next_batch_async())).collect();
+    let mut waiters: Vec<_> = pulls.iter_mut().map(|pull| Box::pin(next_batch(pull))).collect();
     assert!(waiters.iter_mut().all(|next| next.as_mut().poll(&mut context).is_pending()));
     for n in 0..1_000 {
         log.stream(stream(1)).append(batch(n, 1, 20)).unwrap();
@@ -109,7 +109,7 @@ fn idle_pulls_ignore_other_streams() {
 }
 
 #[test]
-fn next_batch_async_is_cancel_safe() {
+fn readable_is_cancel_safe() {
     let log = memory_log();
     log.stream(stream(1)).append(batch(0, 2, 20)).unwrap();
     let hub = log.hub();
@@ -118,7 +118,7 @@ fn next_batch_async_is_cancel_safe() {
         let count = Arc::new(CountingWaker::default());
         let waker = Waker::from(Arc::clone(&count));
         {
-            let mut next = pin!(pull.next_batch_async());
+            let mut next = pin!(next_batch(&mut pull));
             assert!(next.as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
             if n % 2 == 0 {
                 log.stream(stream(1)).append(batch(n, 1, 20)).unwrap();
@@ -126,7 +126,7 @@ fn next_batch_async_is_cancel_safe() {
             }
         }
         if n % 2 == 0 {
-            assert_eq!(seq_ids(&pollster::block_on(pull.next_batch_async()).unwrap()), [3 + n / 2]);
+            assert_eq!(seq_ids(&pollster::block_on(next_batch(&mut pull)).unwrap()), [3 + n / 2]);
         }
         drop(waker);
         assert_eq!(Arc::strong_count(&count), 1, "the waker was leaked");
@@ -144,7 +144,7 @@ fn waker_panic_is_contained() {
     let log = memory_log();
     let mut pull = log.stream(stream(1)).pull(PullOptions::new()).unwrap();
     let waker = Waker::from(Arc::new(PanickingWaker));
-    let mut next = Box::pin(pull.next_batch_async());
+    let mut next = Box::pin(next_batch(&mut pull));
     assert!(next.as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
     log.stream(stream(1)).append(batch(0, 1, 20)).unwrap();
     log.stream(stream(1)).append(batch(1, 1, 20)).unwrap();
@@ -160,7 +160,7 @@ fn concurrent_async_pulls_see_no_gaps() {
             thread::spawn(move || {
                 let mut seen = Vec::new();
                 while !pull.is_finished() {
-                    seen.extend(seq_ids(&pollster::block_on(pull.next_batch_async()).unwrap()));
+                    seen.extend(seq_ids(&pollster::block_on(next_batch(&mut pull)).unwrap()));
                 }
                 seen
             })
@@ -194,7 +194,7 @@ fn commit_racing_with_wait_wakes_pull() {
                 // The next append races with this thread starting to wait.
                 tx.send(n).unwrap();
                 let batch = match use_async {
-                    true => pollster::block_on(pull.next_batch_async()),
+                    true => pollster::block_on(next_batch(&mut pull)),
                     false => pull.next_batch(Some(TIMEOUT)),
                 };
                 assert_eq!(seq_ids(&batch.unwrap()), [n + 1]);
@@ -216,7 +216,7 @@ fn closing_hub_or_log_wakes_pulls() {
         let mut blocking_pull = hub.log().stream(stream(1)).pull(PullOptions::new()).unwrap();
         let mut async_pull = hub.log().stream(stream(1)).pull(PullOptions::new()).unwrap();
         let blocked = thread::spawn(move || blocking_pull.next_batch(None));
-        let pending = thread::spawn(move || pollster::block_on(async_pull.next_batch_async()));
+        let pending = thread::spawn(move || pollster::block_on(next_batch(&mut async_pull)));
         thread::sleep(Duration::from_millis(20));
         if close_log {
             log.close().unwrap();

@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, mpsc};
 use std::task::{Context, Wake, Waker};
 use std::thread;
 
+use super::next_batch;
 use stratalog::storage::MemoryStorage;
 use stratalog::{
     Delivery, Hub, Log, Maintenance, PullOptions, Record, Start, SubscribeOptions, SubscriptionId,
@@ -63,7 +64,7 @@ fn assert_returns_in_waker(call: fn(Hub, &SubscriptionId)) {
             tx.send(()).unwrap();
         });
         let mut context = Context::from_waker(&waker);
-        let mut next = Box::pin(pull.next_batch_async());
+        let mut next = Box::pin(next_batch(&mut pull));
         gate.close();
         let mut pending = Box::pin(log.stream(stream(2)).submit(batch(1, 1, 20)).unwrap());
         if wake_pull {
@@ -127,7 +128,7 @@ fn panicking_payload_destructor_does_not_fail_append() {
     let (log, _gate) = gated_log(Maintenance::Caller);
     let hub = log.hub();
     let mut pull = hub.log().stream(stream(1)).pull(PullOptions::new()).unwrap();
-    let mut next = Box::pin(pull.next_batch_async());
+    let mut next = Box::pin(next_batch(&mut pull));
     let waker = waker(|| panic_any(PanicOnDrop));
     assert!(next.as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
     log.stream(stream(1)).append(batch(0, 1, 20)).unwrap();
@@ -142,7 +143,7 @@ fn waker_can_create_hub() {
     let log_clone = log.clone();
     let waker = waker(move || tx.send(log_clone.hub()).unwrap());
     let mut pull = hub.log().stream(stream(1)).pull(PullOptions::new()).unwrap();
-    let mut next = Box::pin(pull.next_batch_async());
+    let mut next = Box::pin(next_batch(&mut pull));
     assert!(next.as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
     let producer = thread::spawn(move || log.stream(stream(1)).append(batch(1, 1, 10)).unwrap());
     rx.recv_timeout(TIMEOUT).unwrap();

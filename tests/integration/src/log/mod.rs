@@ -2,6 +2,7 @@
 
 mod append_and_read;
 mod append_options;
+mod async_calls;
 mod attributes;
 mod background_compaction;
 mod chunked_sync;
@@ -33,6 +34,7 @@ mod races;
 mod recycling;
 mod replay;
 mod retention;
+mod retention_clock;
 mod reverse;
 mod snapshot;
 mod snapshot_concurrency;

@@ -63,7 +63,7 @@ fn matches_forward_reads_across_forks_purges_gaps_and_compaction() {
             let last = source.stats().map_or(0, |stats| stats.last_log_offset.0);
             match rng.u8(..16) {
                 _ if step % 30 == 29 => {
-                    drop(source.fork(stream(3 + step / 30), LogOffset(last / 2)).unwrap())
+                    source.fork(stream(3 + step / 30), LogOffset(last / 2)).unwrap();
                 }
                 0 => drop(source.purge(LogOffset(rng.u64(..=last))).unwrap()),
                 1 => log.admin().continue_at(SeqId(log.committed().0 + 50)).unwrap(),

@@ -2,6 +2,7 @@
 
 use crate::error::Result;
 use crate::ids::StreamId;
+use crate::log::cancellation::Cancellation;
 use crate::log::maintenance::reclaim::Reclaimer;
 use crate::log::metadata::Metadata;
 use crate::log::metadata::attributes::{NAME_KEY, check_attribute, check_stream_name};
@@ -20,6 +21,8 @@ pub(crate) fn set(
     appender.check_running()?;
     // Concurrent calls must not add more keys than a stream may have.
     let guard = metadata.lock_purges();
+    // Under the lock, so that a cancelled call cannot overwrite the value of a later one.
+    Cancellation::check_current()?;
     commit(metadata, appender, streams, key, value)?;
     drop(guard);
     reclaimer.free_control_segments();

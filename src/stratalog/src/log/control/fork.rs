@@ -29,7 +29,7 @@ pub(crate) fn fork(
     target: StreamId,
     from: LogOffset,
 ) -> Result<LogOffset> {
-    appender.check_running()?;
+    appender.await_waiting()?;
     let _guards = (metadata.lock_cursors_shared(), metadata.lock_purges());
     let has_cursors = metadata.read().slowest_cursor(&target).is_some();
     if source == target || has_cursors || appender.last_assigned_offset(target) > 0 {

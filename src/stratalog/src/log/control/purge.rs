@@ -63,7 +63,7 @@ impl Purger {
     /// Deletes a stream. Unless `with_records` is set, this never removes a record, and returns `false` if
     /// the stream has any.
     pub(crate) fn delete_stream(&self, stream: StreamId, with_records: bool) -> Result<bool> {
-        self.appender.check_running()?;
+        self.appender.await_waiting()?;
         let guard = (self.metadata.lock_cursors_exclusive(), self.metadata.lock_purges());
         let state = self.appender.stream(stream).filter(|state| state.next_log_offset > 1);
         // `Point::MAX` is replaced under the write lock, so that it covers concurrent appends.

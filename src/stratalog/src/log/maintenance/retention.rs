@@ -12,12 +12,13 @@ use crate::error::{Error, Result};
 use crate::format::control::{Control, Forgotten, Point};
 use crate::ids::StreamId;
 use crate::log::files::SegmentStore;
+use crate::log::maintenance::ages::AgeTracker;
 use crate::log::maintenance::compaction::Compactor;
 use crate::log::metadata::Metadata;
 use crate::log::metadata::PurgePoint;
 use crate::log::metadata::control_state::{ControlState, StreamPart};
 use crate::log::metadata::cursors::Cursor;
-use crate::log::read::lookup::{first_batch_since, purge_record};
+use crate::log::read::lookup::purge_record;
 use crate::log::read::source::RecordSource;
 use crate::log::write::group_commit::Appender;
 use crate::log::{deferred, lock_order};
@@ -48,10 +49,10 @@ pub struct RetentionStats {
     pub unconsumed_records: u64,
 }
 
-/// Enforces the retention policies in the log's options.
+/// Enforces the log's retention policies.
 #[derive(Debug)]
 pub(crate) struct RetentionEnforcer {
-    options: Options,
+    ages: AgeTracker,
     store: Arc<SegmentStore>,
     metadata: Arc<Metadata>,
     appender: Arc<Appender>,
@@ -64,12 +65,31 @@ pub(crate) struct RetentionEnforcer {
 
 #[derive(Debug, Default)]
 struct RetentionState {
+    policies: Policies,
     stream_sizes: Option<StreamSizes>,
     up_to_cursors: ExpiredRecords,
     past_cursors: ExpiredRecords,
     /// The committed watermark at the start of the previous round, if that round finished its work.
     committed: Option<u64>,
     next_round: Option<Instant>,
+}
+
+/// The policies that are applied continuously.
+#[derive(Debug, Default, Clone, Copy)]
+pub(crate) struct Policies {
+    pub(crate) up_to_cursors: Retention,
+    pub(crate) past_cursors: Retention,
+}
+
+impl Policies {
+    /// Returns the interval between rounds, or `None` if there are no limits.
+    fn check_interval(&self) -> Option<Duration> {
+        [self.up_to_cursors, self.past_cursors].iter().filter_map(Retention::check_interval).min()
+    }
+
+    fn has_age_limit(&self) -> bool {
+        self.up_to_cursors.max_age.or(self.past_cursors.max_age).is_some()
+    }
 }
 
 impl RetentionEnforcer {
@@ -81,17 +101,49 @@ impl RetentionEnforcer {
         source: &Arc<RecordSource>,
         compactor: &Arc<Compactor>,
     ) -> Self {
+        let policies = Policies {
+            up_to_cursors: options.retention_up_to_cursors,
+            past_cursors: options.retention_past_cursors,
+        };
         RetentionEnforcer {
-            options: options.clone(),
+            ages: AgeTracker::new(store),
             store: Arc::clone(store),
             metadata: Arc::clone(metadata),
             appender: Arc::clone(appender),
             source: Arc::clone(source),
             compactor: Arc::clone(compactor),
-            state: OrderedMutex::new(lock_order::RETENTION, RetentionState::default()),
+            state: OrderedMutex::new(
+                lock_order::RETENTION,
+                RetentionState { policies, ..RetentionState::default() },
+            ),
             dropped: AtomicU64::new(0),
             unconsumed: AtomicU64::new(0),
         }
+    }
+
+    /// Changes the policies, after waiting for a round that is still applying the old ones.
+    pub(crate) fn update_policies(&self, update: impl FnOnce(&mut Policies)) -> Result<()> {
+        self.appender.check_running()?;
+        let mut state = self.state.lock();
+        let mut policies = state.policies;
+        update(&mut policies);
+        policies.up_to_cursors.validate().and(policies.past_cursors.validate())?;
+        // Records that the old policies have marked must not be purged under the new ones.
+        *state = RetentionState { policies, ..RetentionState::default() };
+        drop(state);
+        self.appender.signals.maintenance.notify();
+        Ok(())
+    }
+
+    /// Makes retention trust the system clock and the existing timestamps.
+    pub(crate) fn reset_ages(&self) -> Result<()> {
+        self.ages.reset()
+    }
+
+    /// Saves the ages of the records for the next session.
+    pub(crate) fn close(&self) -> Result<()> {
+        let has_limit = self.state.lock().policies.has_age_limit();
+        self.ages.save(&self.appender, has_limit, true)
     }
 
     /// Implements [`Log::apply_retention`](crate::Log::apply_retention).
@@ -106,6 +158,7 @@ impl RetentionEnforcer {
         let mut round = RetentionRound {
             enforcer: self,
             past_cursors: false,
+            protected_cursor: None,
             only_stream: stream,
             expired: &mut ExpiredRecords::default(),
             should_yield: &|| false,
@@ -129,16 +182,16 @@ impl RetentionEnforcer {
 
     /// Returns the time until the next round, or `None` if no limits are configured.
     pub(crate) fn next_run_in(&self) -> Option<Duration> {
-        check_interval(&self.options)?;
-        let next = self.state.lock().next_round;
-        Some(next.map_or(Duration::ZERO, |next| next.saturating_duration_since(Instant::now())))
+        let state = self.state.lock();
+        state.policies.check_interval()?;
+        Some(state.next_round.map_or(Duration::ZERO, |next| next.saturating_duration_since(Instant::now())))
     }
 
     /// Runs a round. With `time_sliced`, it runs only if it is due and yields after [`ROUND_TIME_BUDGET`].
     pub(crate) fn run(&self, time_sliced: bool) -> Result<()> {
-        let options = &self.options;
-        let Some(interval) = check_interval(options) else { return Ok(()) };
         let mut state = deferred::lock(&self.state);
+        let current = state.policies;
+        let Some(interval) = current.check_interval() else { return Ok(()) };
         let start = Instant::now();
         if time_sliced && state.next_round.is_some_and(|next| start < next) {
             return Ok(());
@@ -151,19 +204,17 @@ impl RetentionEnforcer {
         // Sizes and cursors only change with a commit.
         let has_new_commits = state.committed != Some(committed);
         let RetentionState { stream_sizes, up_to_cursors, past_cursors, .. } = &mut *state;
-        let policies = [
-            (&options.retention_up_to_cursors, up_to_cursors, false),
-            (&options.retention_past_cursors, past_cursors, true),
-        ];
-        let stream_sizes = stream_sizes.get_or_insert_with(|| {
-            StreamSizes::new(&[options.retention_up_to_cursors, options.retention_past_cursors])
-        });
+        let policies =
+            [(&current.up_to_cursors, up_to_cursors, false), (&current.past_cursors, past_cursors, true)];
+        let stream_sizes = stream_sizes
+            .get_or_insert_with(|| StreamSizes::new(&[current.up_to_cursors, current.past_cursors]));
         let (mut complete, mut any_purged) = (Ok(true), false);
         for (retention, expired, past_cursors) in policies {
             let dropped = PurgeCounts::default();
             let mut round = RetentionRound {
                 enforcer: self,
                 past_cursors,
+                protected_cursor: retention.protected_cursor,
                 only_stream: None,
                 expired,
                 should_yield: &should_yield,
@@ -201,14 +252,8 @@ impl RetentionEnforcer {
         // Reclaiming waits for the disk. If that counted towards the round's duration, a slow disk would
         // delay the next round and fill up.
         let reclaim_result = if any_purged { self.compactor.reclaim_space() } else { Ok(()) };
-        complete.and(reclaim_result)
+        complete.and(reclaim_result).and(self.ages.save(&self.appender, current.has_age_limit(), false))
     }
-}
-
-/// Returns the interval between rounds, or `None` if no limits are configured.
-fn check_interval(options: &Options) -> Option<Duration> {
-    let policies = [options.retention_up_to_cursors, options.retention_past_cursors];
-    policies.iter().filter_map(Retention::check_interval).min()
 }
 
 /// A cursor whose unconsumed records were purged by retention. See
@@ -264,6 +309,8 @@ struct RetentionRound<'a> {
     enforcer: &'a RetentionEnforcer,
     /// Whether to purge records that a cursor has not consumed.
     past_cursors: bool,
+    /// The cursor that the round may not pass even so.
+    protected_cursor: Option<&'static str>,
     /// Restricts the round to one stream.
     only_stream: Option<StreamId>,
     expired: &'a mut ExpiredRecords,
@@ -359,7 +406,7 @@ impl RetentionRound<'_> {
     /// Returns the position of the slowest cursor that the round may not pass.
     fn blocking_cursor(&self, state: &ControlState, stream: &StreamId) -> Option<Point> {
         if self.past_cursors {
-            state.cursor(stream, self.enforcer.options.retention_past_cursors.protected_cursor?)
+            state.cursor(stream, self.protected_cursor?)
         } else {
             state.slowest_cursor(stream).map(|(_, point)| point)
         }
@@ -404,9 +451,7 @@ impl RetentionRound<'_> {
         let mut complete = true;
         if let Some(age) = retention.max_age {
             let age = i64::try_from(age.as_micros()).unwrap_or(i64::MAX);
-            let cutoff_micros = self.enforcer.store.storage().unix_micros().saturating_sub(age);
-            let committed = self.enforcer.store.watermarks.committed();
-            let end = first_batch_since(&self.enforcer.source, cutoff_micros)?.unwrap_or(committed + 1);
+            let end = self.enforcer.ages.expired_end(&self.enforcer.source, age)?;
             complete = self.mark_before(end)?;
         }
         if let Some(sizes) = sizes {
@@ -757,6 +802,7 @@ mod tests {
             let mut round = RetentionRound {
                 enforcer: &log.engine.retention,
                 past_cursors: false,
+                protected_cursor: None,
                 only_stream: None,
                 expired: &mut expired,
                 should_yield: &|| !unlimited_time,

@@ -114,7 +114,7 @@ impl DirectoryListing {
                 FileKind::Quarantined => listing.quarantined.push(name),
                 FileKind::Origin => listing.origin = true,
                 FileKind::Foreign => listing.foreign.push(name),
-                FileKind::Lock | FileKind::Reserve => {}
+                FileKind::Lock | FileKind::Reserve | FileKind::Ages => {}
             }
         }
         Ok(listing)

@@ -5,7 +5,7 @@
 
 use crate::error::{Error, Result};
 use crate::format::{
-    CHECKPOINT_MAGIC, INDEX_MAGIC, MAX_BODY_BYTES, MIN_SEGMENT_BYTES, ORIGIN_MAGIC, SEGMENT_MAGIC,
+    AGES_MAGIC, CHECKPOINT_MAGIC, INDEX_MAGIC, MAX_BODY_BYTES, MIN_SEGMENT_BYTES, ORIGIN_MAGIC, SEGMENT_MAGIC,
 };
 use crate::log::recovery::listing::{ListedFile, list_files};
 use crate::segment::names::{self, FileKind};
@@ -57,6 +57,7 @@ fn examine(storage: &dyn Storage, ListedFile { name, kind, is_file }: &ListedFil
         FileKind::Checkpoint => &CHECKPOINT_MAGIC,
         FileKind::Index(_) => &INDEX_MAGIC,
         FileKind::Origin => &ORIGIN_MAGIC,
+        FileKind::Ages => &AGES_MAGIC,
         FileKind::Lock => lock_file::PREFIX.as_bytes(),
         FileKind::Temporary | FileKind::Quarantined | FileKind::Foreign => return Ok(Evidence::Foreign),
     };

@@ -70,7 +70,7 @@ impl GroupCompletion {
 }
 
 /// A handle for waiting until a SeqId has been committed or has failed.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct Ticket {
     group: Arc<GroupCompletion>,
     seq: u64,
@@ -101,6 +101,11 @@ impl Ticket {
             state = self.group.state.wait(state);
             state.blocked_threads -= 1;
         }
+    }
+
+    /// Adds a waker to a group that has not completed yet.
+    pub(crate) fn register(&self, waker: Waker) {
+        self.group.state.lock().wakers.push(waker);
     }
 
     /// Returns the result if the group has completed. Otherwise registers `waker`, replacing the previous

@@ -13,8 +13,8 @@
 //!
 //! # The steps of an append
 //!
-//! 1. **Admit.** The thread takes the write lock, waits if the queue is full, and checks the append's
-//!    conditions.
+//! 1. **Admit.** The thread takes the write lock and checks the append's conditions. If the queue is full, the
+//!    batch [waits](super::waiting) until a leader makes room and stages it.
 //! 2. **Stage.** It assigns SeqIds, encodes the batch into the staged group and receives a [`Ticket`].
 //! 3. **Lead or wait.** [`Caller::role`] decides whether the thread becomes the leader or waits on its
 //!    ticket.
@@ -23,7 +23,8 @@
 //! 5. **Complete.** The leader steps down and completes the group's tickets, which wakes the waiters.
 //!
 //! There is at most one leader, so at most two groups exist: one being written and one being staged. If no
-//! sync is required and the log is idle, [`WriteState::append_direct`] replaces steps 2 to 5.
+//! sync is required and the log is idle, a blocking append skips the group and [writes
+//! directly](Appender::write_direct).
 //!
 //! # Choosing the leader
 //!
@@ -36,7 +37,7 @@
 //! # Failures
 //!
 //! A failed write fails the rest of its group and also the staged group, whose SeqIds and file positions
-//! depend on it. Both are rolled back, and the next append starts a new segment. After a failed sync or a
+//! depend on it, and the waiting batches. They are rolled back, and the next append starts a new segment. After a failed sync or a
 //! panic in the leader, the contents of the disk are unknown, so the log is *poisoned* and rejects all
 //! further writes.
 
@@ -44,10 +45,10 @@ use std::mem;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::batch::Batch;
 use crate::error::{Error, Result};
 use crate::format::checkpoint::StreamState;
 use crate::format::control::Control;
+use crate::format::frame::FrameHeader;
 use crate::format::{DATA_START, MIN_SEGMENT_BYTES};
 use crate::ids::{ProducerId, StreamId};
 use crate::log::cancellation::Cancellation;
@@ -55,14 +56,16 @@ use crate::log::deferred;
 use crate::log::files::SegmentStore;
 use crate::log::files::allocator::{self, CapacityPlan};
 use crate::log::lock_order;
+use crate::log::metadata::attributes::{NAME_KEY, check_stream_name};
 use crate::log::notify::Signals;
 use crate::log::observers::Observers;
 use crate::log::write::completion::{GroupCompletion, Ticket};
 use crate::log::write::staging::{
-    Admission, CommitGroup, FrameStamp, WritePosition, WriteState, check_limits, queued_bytes,
+    CommitGroup, FrameStamp, WritePosition, WriteState, append_result, check_limits,
 };
+use crate::log::write::waiting::Place;
 use crate::log::write::writer::{ActiveSegment, Counters, GroupWriter, WriteFailure, WriteProgress};
-use crate::log::write::{AppendOptions, Appended, PendingAppend};
+use crate::log::write::{Append, Appended, Progress};
 use crate::options::{Maintenance, Options};
 use crate::pool::{Pool, Task};
 use crate::storage::ForkGuard;
@@ -72,14 +75,6 @@ use crate::telemetry::event;
 /// The maximum number of attempts to commit control records on a full volume. Two suffice unless appends
 /// resume and fill the volume again in between.
 const MAX_CONTROL_ATTEMPTS: u32 = 16;
-
-/// The result of [`Appender::enqueue`].
-enum Enqueued<'a> {
-    /// The batch was empty or has been written directly.
-    Committed(Appended),
-    /// The batch is waiting for a group commit, and the write lock is still held.
-    Staged(Appended, Ticket, WriteGuard<'a>),
-}
 
 /// The reason why a thread wants the staged group to be committed.
 #[derive(Debug, Clone, Copy)]
@@ -129,7 +124,7 @@ pub(crate) type WriteGuard<'a> = OrderedMutexGuard<'a, WriteState>;
 
 /// Coordinates all writes to a log.
 ///
-/// The write lock is never held while a thread writes or waits for a group.
+/// The write lock is never held during I/O or while waiting for a group, so async code may take it.
 #[derive(Debug)]
 pub(crate) struct Appender {
     options: Options,
@@ -139,6 +134,9 @@ pub(crate) struct Appender {
     pub(crate) observers: Observers,
     /// The process that opened the log for writing. `None` if the log is read-only.
     owner: Option<ForkGuard>,
+    /// Held around a direct write. Other blocking appends wait here, which is much cheaper than finding a
+    /// leader and falling back to a group commit.
+    direct_write: OrderedMutex<()>,
     state: OrderedMutex<WriteState>,
     /// Notified when a leader finishes, which frees queue capacity, and when the log is closed or poisoned.
     group_finished: Condvar,
@@ -162,6 +160,7 @@ impl Appender {
             writer,
             observers: Observers::default(),
             owner: state.directory_lock.as_ref().map(|_| ForkGuard::new()),
+            direct_write: OrderedMutex::new(lock_order::DIRECT_WRITE, ()),
             state: OrderedMutex::new(lock_order::WRITE_STATE, state),
             group_finished: Condvar::new(),
             committer: Task::default(),
@@ -313,6 +312,8 @@ impl Appender {
             Some(stopped) => return Some(Err(stopped.clone())),
             None => state.stopped = Some(Error::Closed),
         }
+        self.stage_waiting(&mut state, u64::MAX);
+        state.fail_waiting(&Error::Closed);
         let barrier = state.stage_barrier();
         drop(state);
         self.group_finished.notify_all();
@@ -325,6 +326,7 @@ impl Appender {
         event!(ERROR, "the log rejects writes until it is reopened", error = error);
         let mut state = self.lock();
         state.stopped = Some(error.poisoned());
+        state.fail_waiting(&error.poisoned());
         self.group_finished.notify_all();
         // A leader fails the staged group itself, when it reacquires the lock and sees the error.
         if !state.leader.has_leader() {
@@ -349,34 +351,68 @@ impl Appender {
     }
 
     /// Appends a batch and blocks until it is committed.
-    pub(crate) fn append(
-        &self,
-        stream: StreamId,
-        batch: &Batch,
-        options: &AppendOptions,
-    ) -> Result<Appended> {
-        match self.enqueue(stream, batch, options)? {
-            Enqueued::Committed(appended) => Ok(appended),
-            Enqueued::Staged(appended, ticket, state) => self.commit(&ticket, state).map(|()| appended),
+    pub(crate) fn append(&self, append: &Append<'_>) -> Result<Appended> {
+        self.check_arguments(append)?;
+        let may_skip_group =
+            !self.syncs_each_group() && append.options.producer.is_none() && append.name.is_none();
+        let direct_write = may_skip_group.then(|| self.direct_write.lock());
+        let mut state = self.lock();
+        if direct_write.is_some()
+            && let Some(header) = self.try_stage_direct(&mut state, append)?
+        {
+            return self.write_direct(state, direct_write, &header, append.batch.body());
+        }
+        drop(direct_write);
+        match self.enqueue(&mut state, append, false)? {
+            Progress::Empty => Ok(Appended::EMPTY),
+            Progress::Staged(appended, ticket) => self.commit(&ticket, state).map(|()| appended),
+            Progress::Waiting(place) => {
+                let (appended, ticket) = self.await_place(state, &place)?;
+                self.wait(&ticket).map(|()| appended)
+            }
         }
     }
 
-    /// Assigns SeqIds to the batch without waiting for its commit.
-    pub(crate) fn submit(
-        self: &Arc<Self>,
-        stream: StreamId,
-        batch: &Batch,
-        options: &AppendOptions,
-    ) -> Result<PendingAppend> {
-        let (appended, ticket) = match self.enqueue(stream, batch, options)? {
-            Enqueued::Committed(appended) => (appended, None),
-            Enqueued::Staged(appended, ticket, mut state) => {
-                state.group.submitted.push(ticket.seq());
-                drop(self.drive(state, Caller::Submit));
-                (appended, Some(ticket))
+    /// Stages a batch without waiting for its commit. This waits for room unless `fail_if_full` is set.
+    pub(super) fn submit(&self, append: &Append<'_>) -> Result<Progress> {
+        self.check_arguments(append)?;
+        let mut state = self.lock();
+        match self.enqueue(&mut state, append, true)? {
+            Progress::Waiting(place) if !append.options.fail_if_full => {
+                self.await_place(state, &place).map(|(appended, ticket)| Progress::Staged(appended, ticket))
             }
-        };
-        Ok(PendingAppend::new(Arc::clone(self), ticket, appended))
+            progress => {
+                self.hand_over(state);
+                Ok(progress)
+            }
+        }
+    }
+
+    /// Starts an append without blocking.
+    pub(super) fn start_append(&self, append: &Append<'_>) -> Result<Progress> {
+        self.check_arguments(append)?;
+        let mut state = self.lock();
+        let progress = self.enqueue(&mut state, append, false)?;
+        self.hand_over(state);
+        Ok(progress)
+    }
+
+    /// Removes a batch if it is still waiting.
+    pub(super) fn withdraw(&self, place: &Place) {
+        if self.check_process().is_ok() {
+            let mut state = self.lock();
+            let _batch = state.waiting.remove(place.key);
+            self.stage_waiting(&mut state, self.options.queue_bytes);
+            self.hand_over(state);
+        }
+    }
+
+    /// Leaves the staged and waiting batches to the committer.
+    fn hand_over<'a>(&'a self, mut state: WriteGuard<'a>) {
+        while self.has_committer() && state.needs_space() && !self.wake_committer(&mut state) {
+            state = self.find_space(state);
+        }
+        drop(self.drive(state, Caller::Submit));
     }
 
     /// Writes a control record, blocks until it is committed and applied, and returns its SeqId.
@@ -442,6 +478,10 @@ impl Appender {
         state.target.volume_full = false;
         state.target.capacity = CapacityPlan::new(initial, self.options.segment_bytes);
         state.target.capacity.record_allocation(capacity, initial);
+        self.stage_waiting(&mut state, self.options.queue_bytes);
+        if state.needs_leader() {
+            self.wake_committer(&mut state);
+        }
         Ok(state)
     }
 
@@ -472,7 +512,7 @@ impl Appender {
 
     /// Commits the batches in flight and calls `persist`, then fails if any submitted batch was not written.
     pub(crate) fn barrier(&self, persist: impl FnOnce() -> Result<()>) -> Result<()> {
-        let flushed = self.flush();
+        let flushed = self.await_waiting().and_then(|()| self.flush());
         let submitted = self.check_submitted();
         // The failure of one batch must not keep the others from becoming durable.
         let persisted = self.check_running().and_then(|()| persist());
@@ -493,67 +533,190 @@ impl Appender {
         }
     }
 
-    /// Admits a batch, then commits it directly if possible and stages it otherwise.
-    fn enqueue(&self, stream: StreamId, batch: &Batch, options: &AppendOptions) -> Result<Enqueued<'_>> {
-        check_limits(batch, &self.options)?;
-        let (admission, mut state) = self.admit(stream, batch, options)?;
-        let (appended, ticket) = match admission {
-            Admission::Empty => return Ok(Enqueued::Committed(Appended::EMPTY)),
-            Admission::Retry(appended, ticket) => (appended, ticket),
-            Admission::New => {
-                let stamp = self.stamp();
-                let direct = options
-                    .producer
-                    .is_none()
-                    .then(|| state.append_direct(&self.writer, stream, batch, stamp));
-                if let Some(result) = direct.flatten() {
-                    drop(state);
-                    let appended =
-                        result.map_err(|error| error.in_directory(|| self.store.storage().name()))?;
-                    self.observers.committed([stream].into_iter());
-                    return Ok(Enqueued::Committed(appended));
-                }
-                state.stage(stream, batch, options, stamp, || self.new_salt())?
-            }
-        };
-        Ok(Enqueued::Staged(appended, ticket, state))
+    /// Performs the checks that precede taking any lock.
+    #[inline]
+    fn check_arguments(&self, append: &Append<'_>) -> Result<()> {
+        append.name.map_or(Ok(()), check_stream_name)?;
+        check_limits(append.batch, &self.options)?;
+        self.check_process()?;
+        deferred::check_not_in_waker()
     }
 
-    /// Waits for queue capacity and checks the append's conditions.
+    /// Stages a batch, or makes it wait if there is no room or earlier batches are waiting. If
+    /// `is_submitted`, barriers report a failure that its owner has not seen.
+    fn enqueue(&self, state: &mut WriteState, append: &Append<'_>, is_submitted: bool) -> Result<Progress> {
+        state.check_running()?;
+        // Under the lock, so that a cancelled batch cannot follow one that was appended afterwards.
+        Cancellation::check_current()?;
+        if append.batch.is_empty() {
+            return Ok(Progress::Empty);
+        }
+        let (bytes, limit) = (append.queued_bytes(), self.options.queue_bytes);
+        let staged = if state.waiting.is_empty() && state.has_room(bytes, limit) {
+            Some(self.stage(state, append)?)
+        } else {
+            state.find_retry(append.stream, append.options)?
+        };
+        if let Some((appended, ticket)) = staged {
+            if is_submitted {
+                state.group.submitted.push(ticket.seq());
+            }
+            return Ok(Progress::Staged(appended, ticket));
+        }
+        if append.options.fail_if_full {
+            // Only I/O can tell whether the volume is still full, so batches wait for that within the limit.
+            let queued_bytes = state.queued_bytes + state.waiting.bytes();
+            if !state.target.volume_full || !state.waiting.is_empty() && queued_bytes + bytes > limit {
+                return Err(Error::QueueFull { queued_bytes, limit });
+            }
+        }
+        Ok(Progress::Waiting(state.waiting.push(append, is_submitted)))
+    }
+
+    /// Checks the conditions of a batch and stages it, after the name of its stream if that is new.
     ///
-    /// A retry is not staged again. It receives a ticket for the original batch, which may still be in
-    /// flight.
-    fn admit(
-        &self,
-        stream: StreamId,
-        batch: &Batch,
-        options: &AppendOptions,
-    ) -> Result<(Admission, WriteGuard<'_>)> {
-        let (bytes, limit) = (queued_bytes(batch, options), self.options.queue_bytes);
-        let mut state = self.lock_running()?;
-        loop {
-            // Under the lock, so that a cancelled batch cannot follow one that was appended afterwards.
-            Cancellation::check_current()?;
-            if let Some(admission) = state.check_empty_or_retry(stream, batch, options)? {
-                return Ok((admission, state));
-            }
-            if state.target.volume_full {
-                drop(state);
-                state = self.resume_appends(bytes)?;
-                continue;
-            }
-            if state.queued_bytes == 0 || state.queued_bytes + bytes <= limit {
-                break;
-            }
-            if options.fail_if_full {
-                return Err(Error::QueueFull { queued_bytes: state.queued_bytes, limit });
-            }
-            state = self.drive(state, Caller::QueueFull);
-            state.check_running()?;
+    /// A retry is not staged again. It receives a ticket for the original batch.
+    fn stage(&self, state: &mut WriteState, append: &Append<'_>) -> Result<(Appended, Ticket)> {
+        let Append { stream, name, batch, options } = *append;
+        if let Some(original) = state.find_retry(stream, options)? {
+            return Ok(original);
         }
         state.check_conditions(stream, options, self.options.max_producers)?;
-        self.request_witness(&mut state);
-        Ok((Admission::New, state))
+        self.request_witness(state);
+        let (stamp, new_salt) = (self.stamp(), || self.new_salt());
+        if let Some(name) = name.filter(|_| !state.names_in_flight.contains_key(&stream)) {
+            let controls =
+                self.writer.metadata.read().attributes().plan(&[stream], NAME_KEY, Some(name.as_bytes()));
+            for control in controls? {
+                let (seq, _) = state.stage_control(control, stamp, new_salt)?;
+                state.names_in_flight.insert(stream, seq);
+            }
+        }
+        state.stage(stream, batch, options, stamp, new_salt)
+    }
+
+    /// Stages waiting batches for as long as they fit into a queue of `limit` bytes.
+    fn stage_waiting(&self, state: &mut WriteState, limit: u64) {
+        while let Some((key, _)) = state.waiting.first().filter(|(_, bytes)| state.has_room(*bytes, limit))
+            && let Some(waiting) = state.waiting.remove(key)
+        {
+            let outcome = waiting.cancellation.check().and_then(|()| self.stage(state, &waiting.append()));
+            waiting.finish(state, outcome);
+        }
+        self.group_finished.notify_all();
+    }
+
+    /// Looks for space for the first waiting batch on a volume that was full, and fails it if there is none.
+    #[cold]
+    fn find_space<'a>(&'a self, state: WriteGuard<'a>) -> WriteGuard<'a> {
+        let Some((key, bytes)) = state.waiting.first() else { return state };
+        drop(state);
+        self.resume_appends(bytes).unwrap_or_else(|error| {
+            let mut state = self.lock();
+            if let Some(waiting) = state.waiting.remove(key) {
+                waiting.finish(&mut state, Err(error));
+                self.stage_waiting(&mut state, self.options.queue_bytes);
+            }
+            self.drive(state, Caller::Opportunistic)
+        })
+    }
+
+    /// Blocks until no batch with a key below `end` is waiting.
+    fn await_keys_before<'a>(&'a self, mut state: WriteGuard<'a>, end: u64) {
+        while state.waiting.first().is_some_and(|(key, _)| key < end) {
+            // A waker may be running on the committer.
+            let caller = if deferred::in_waker() && state.needs_leader() {
+                Caller::Opportunistic
+            } else {
+                Caller::QueueFull
+            };
+            state = if state.needs_space() { self.find_space(state) } else { self.drive(state, caller) };
+        }
+    }
+
+    /// Blocks until a waiting batch has been staged or rejected.
+    pub(super) fn await_place<'a>(
+        &'a self,
+        state: WriteGuard<'a>,
+        place: &Place,
+    ) -> Result<(Appended, Ticket)> {
+        self.await_keys_before(state, place.key + 1);
+        place.outcome().unwrap_or(Err(Error::Internal("a batch left the queue without a result")))
+    }
+
+    /// Blocks until the batches that are waiting now have been staged or rejected, so that the caller's next
+    /// write cannot overtake them. Fails if the log does not accept writes.
+    pub(crate) fn await_waiting(&self) -> Result<()> {
+        let state = self.lock_running()?;
+        let end = state.waiting.end();
+        self.await_keys_before(state, end);
+        Ok(())
+    }
+
+    /// Prepares a [direct write](Self::write_direct), or returns `None` if the batch must be enqueued.
+    #[inline]
+    fn try_stage_direct(&self, state: &mut WriteState, append: &Append<'_>) -> Result<Option<FrameHeader>> {
+        let is_ready = state.stopped.is_none() && !state.target.volume_full && state.is_idle();
+        if !is_ready || append.batch.is_empty() {
+            return Ok(None);
+        }
+        Cancellation::check_current()?;
+        state.check_conditions(append.stream, append.options, self.options.max_producers)?;
+        self.request_witness(state);
+        state.stage_direct(append.stream, append.batch, self.stamp())
+    }
+
+    /// Leads the commit of a single frame that needs no sync.
+    ///
+    /// This avoids the extra copy and the handoff of a group commit, which dominate the cost of a small append.
+    #[inline]
+    fn write_direct<'a>(
+        &'a self,
+        mut state: WriteGuard<'a>,
+        direct_write: Option<OrderedMutexGuard<'_, ()>>,
+        header: &FrameHeader,
+        body: &[u8],
+    ) -> Result<Appended> {
+        state.leader.begin();
+        let (mut active, encoded) = (state.target.active.take(), mem::take(&mut state.header_buffer));
+        drop(state);
+
+        let guard = PanicGuard { appender: self, group: None };
+        let failure = self.writer.write_frame(&mut active, header, &encoded, body).err();
+        mem::forget(guard);
+
+        let mut state = self.lock();
+        (state.target.active, state.header_buffer) = (active, encoded);
+        drop(direct_write);
+        if failure.is_some() || state.stopped.is_some() || !state.group.is_empty() {
+            return self.finish_direct(state, header, failure);
+        }
+        state.leader.end(0);
+        state.sequencer.uncommitted.clear();
+        self.group_finished.notify_all();
+        drop(state);
+        self.observers.committed([header.stream].into_iter());
+        Ok(append_result(header))
+    }
+
+    /// Ends a direct write that failed or that other threads are waiting for.
+    #[cold]
+    fn finish_direct<'a>(
+        &'a self,
+        state: WriteGuard<'a>,
+        header: &FrameHeader,
+        failure: Option<WriteFailure>,
+    ) -> Result<Appended> {
+        let group = CommitGroup::default();
+        let ticket = Ticket::new(&group.completion, header.first_seq);
+        let next_seq = if failure.is_some() { header.first_seq } else { header.next_seq() };
+        let state = self.finish(state, group, WriteProgress { next_seq, bytes: 0, sync_time: None, failure });
+        if self.has_committer() {
+            self.hand_over(state);
+        } else {
+            drop(self.drive(state, Caller::Opportunistic));
+        }
+        ticket.wait().map(|()| append_result(header))
     }
 
     /// Blocks until the frame that was just staged under `state` is committed.
@@ -622,17 +785,27 @@ impl Appender {
     fn lead<'a>(&'a self, mut state: WriteGuard<'a>) -> WriteGuard<'a> {
         state.leader.begin();
         let process_check = self.check_process();
-        let mut group = state.take_group();
+        let group = state.take_group();
         let mut active = state.target.active.take();
         drop(state);
 
         // The leader now owns the group and the active segment, so it can write without the lock.
         let guard = PanicGuard { appender: self, group: Some(&group.completion) };
-        let mut progress = self.writer.write_group(&mut active, &group, process_check);
+        let progress = self.writer.write_group(&mut active, &group, process_check);
         mem::forget(guard);
 
         let mut state = self.lock();
         state.target.active = active;
+        self.finish(state, group, progress)
+    }
+
+    /// Steps down after writing `group`, and completes its tickets.
+    fn finish<'a>(
+        &'a self,
+        mut state: WriteGuard<'a>,
+        mut group: CommitGroup,
+        mut progress: WriteProgress,
+    ) -> WriteGuard<'a> {
         let failed_next_group = self.step_down(&mut state, &mut group, &mut progress);
         drop(state);
 
@@ -674,9 +847,16 @@ impl Appender {
         state.queued_bytes = state.queued_bytes.saturating_sub(group.bytes.len() as u64);
         let committed = self.store.watermarks.committed();
         state.sequencer.commit(committed, &mut group.streams);
-        self.group_finished.notify_all();
+        state.names_in_flight.retain(|_, seq| *seq > committed);
+        let Some(failure) = &mut progress.failure else {
+            self.stage_waiting(state, self.options.queue_bytes);
+            if state.needs_space() {
+                self.wake_committer(state);
+            }
+            return None;
+        };
 
-        let failure = progress.failure.as_mut()?;
+        self.group_finished.notify_all();
         failure.error = failure.error.clone().in_directory(|| self.store.storage().name());
         if self.store.reserve.can_recover_from(&failure.error) && !state.target.volume_full {
             state.target.volume_full = true;
@@ -686,6 +866,7 @@ impl Appender {
         let submitted = group.submitted.iter().chain(&state.group.submitted);
         let failed = submitted.filter(|seq| **seq >= progress.next_seq).count();
         state.unreported.add(failed as u64, &failure.error);
+        state.fail_waiting(&failure.error);
         Some(state.roll_back(committed, failure))
     }
 
@@ -718,7 +899,7 @@ impl Appender {
             let capacity = tail.position + unused_bytes;
             tail.capacity = capacity;
             self.with_active_segment(state, |active| active.truncate(capacity).or(Ok(())));
-            drop(self.drive(self.lock(), Caller::Opportunistic));
+            self.hand_over(self.drive(self.lock(), Caller::Opportunistic));
         }
         Ok(())
     }
@@ -759,6 +940,8 @@ impl Appender {
             state.leader.clear_wakeup();
             if state.needs_leader() {
                 state = self.drive(state, Caller::Committer);
+            } else if state.needs_space() {
+                state = self.find_space(state);
             } else if state.needs_idle_fill() {
                 self.fill_while_idle(state);
                 state = self.lock();
@@ -817,6 +1000,7 @@ impl Drop for PanicGuard<'_> {
         let mut state = self.appender.lock();
         state.leader.abandon();
         state.stopped = Some(error.clone());
+        state.fail_waiting(&error);
         let staged = mem::take(&mut state.group);
         drop(state);
         self.appender.group_finished.notify_all();

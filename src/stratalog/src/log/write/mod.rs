@@ -6,6 +6,7 @@ pub(crate) mod group_delay;
 mod pauses;
 pub(crate) mod staging;
 mod unreported;
+mod waiting;
 pub(crate) mod writer;
 
 use std::fmt;
@@ -13,13 +14,34 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use crate::batch::Batch;
 use crate::error::{Error, Result};
-use crate::format::control::ProducerSequence;
-use crate::ids::{LogOffset, ProducerId, SeqId};
+use crate::format::RECORD_ENTRY_BYTES;
+use crate::format::control::{PRODUCER_SEQUENCE_BYTES, ProducerSequence};
+use crate::ids::{LogOffset, ProducerId, SeqId, StreamId};
 use crate::log::deferred::in_waker;
 use crate::log::write::completion::Ticket;
 use crate::log::write::group_commit::Appender;
+use crate::log::write::waiting::Place;
 use crate::sync::atomic::{AtomicBool, Ordering};
+
+/// The arguments of an append.
+#[derive(Debug)]
+pub(crate) struct Append<'a> {
+    pub(crate) stream: StreamId,
+    /// The name of the stream, unless it is known to be stored.
+    pub(crate) name: Option<&'a str>,
+    pub(crate) batch: &'a Batch,
+    pub(crate) options: &'a AppendOptions,
+}
+
+impl Append<'_> {
+    /// Returns the number of bytes that the batch occupies in the queue.
+    fn queued_bytes(&self) -> u64 {
+        let trailer = self.options.producer.map_or(0, |_| RECORD_ENTRY_BYTES + PRODUCER_SEQUENCE_BYTES);
+        (self.batch.frame_bytes() + trailer) as u64
+    }
+}
 
 /// Options that make an append conditional or idempotent.
 ///
@@ -93,7 +115,7 @@ impl AppendOptions {
         self
     }
 
-    /// Fails with [`Error::QueueFull`] instead of blocking when the [queue](crate::Options::queue_bytes) is
+    /// Fails with [`Error::QueueFull`] instead of waiting when the [queue](crate::Options::queue_bytes) is
     /// full.
     #[must_use]
     pub fn fail_if_full(mut self) -> Self {
@@ -165,16 +187,23 @@ impl Appended {
 #[must_use = "the append may still fail; call `wait` or use `.await` to get its result"]
 pub struct PendingAppend {
     appender: Arc<Appender>,
-    /// `None` if the batch was committed during submission.
-    ticket: Option<Ticket>,
-    appended: Appended,
-    /// Whether the batch's error has been returned.
+    progress: Progress,
+    /// Whether barriers no longer need to report the batch's error.
     reported: AtomicBool,
 }
 
+/// How far a batch has come on its way to a commit.
+#[derive(Debug)]
+enum Progress {
+    Empty,
+    Waiting(Arc<Place>),
+    Staged(Appended, Ticket),
+}
+
 impl PendingAppend {
-    fn new(appender: Arc<Appender>, ticket: Option<Ticket>, appended: Appended) -> Self {
-        PendingAppend { appender, ticket, appended, reported: AtomicBool::new(false) }
+    pub(crate) fn submit(appender: &Arc<Appender>, append: &Append<'_>) -> Result<Self> {
+        let progress = appender.submit(append)?;
+        Ok(PendingAppend { appender: Arc::clone(appender), progress, reported: AtomicBool::new(false) })
     }
 
     /// Blocks until the batch is committed.
@@ -184,37 +213,52 @@ impl PendingAppend {
     /// Returns the error that prevented the commit. After [`Error::Poisoned`], recovery may or may not find
     /// the batch. After any other error, the batch does not become visible while the log stays open.
     pub fn wait(self) -> Result<Appended> {
-        let Some(ticket) = &self.ticket else { return Ok(self.appended) };
         self.appender.check_process()?;
+        let (appended, ticket) = match &self.progress {
+            Progress::Empty => return Ok(Appended::EMPTY),
+            Progress::Waiting(place) => {
+                self.report(self.appender.await_place(self.appender.lock(), place))?
+            }
+            Progress::Staged(appended, ticket) => (*appended, ticket.clone()),
+        };
         // An error would wrongly imply that the batch was not written, so this is permitted even in a waker.
-        self.report(if in_waker() {
-            self.appender.commit_unassisted(ticket)
-        } else {
-            self.appender.wait(ticket)
-        })
+        let result =
+            if in_waker() { self.appender.commit_unassisted(&ticket) } else { self.appender.wait(&ticket) };
+        self.report(result.map(|()| appended))
     }
 
     /// Returns the result without blocking, or `None` if the batch is still in flight.
     #[must_use]
     pub fn try_result(&self) -> Option<Result<Appended>> {
-        match &self.ticket {
-            None => Some(Ok(self.appended)),
-            Some(ticket) => ticket.try_result().map(|result| self.report(result)),
-        }
+        let result = match &self.progress {
+            Progress::Empty => Ok(Appended::EMPTY),
+            Progress::Waiting(place) => match place.outcome()? {
+                Ok((appended, ticket)) => ticket.try_result()?.map(|()| appended),
+                Err(error) => Err(error),
+            },
+            Progress::Staged(appended, ticket) => ticket.try_result()?.map(|()| *appended),
+        };
+        Some(self.report(result))
     }
 
     /// Returns the SeqIds and log offsets that the batch will have if its commit succeeds.
+    ///
+    /// They are known unless [`fail_if_full`](AppendOptions::fail_if_full) was set and the volume was full.
     #[must_use]
-    pub fn tentative(&self) -> Appended {
-        self.appended
+    pub fn tentative(&self) -> Option<Appended> {
+        match &self.progress {
+            Progress::Empty => Some(Appended::EMPTY),
+            Progress::Waiting(place) => place.outcome()?.ok().map(|(appended, _)| appended),
+            Progress::Staged(appended, _) => Some(*appended),
+        }
     }
 
-    /// Converts the ticket's result for the caller, who then becomes responsible for a failure.
-    fn report(&self, result: Result<()>) -> Result<Appended> {
+    /// Passes a result to the caller, who then becomes responsible for a failure.
+    fn report<T>(&self, result: Result<T>) -> Result<T> {
         if result.is_err() && !self.reported.swap(true, Ordering::Relaxed) {
             self.appender.mark_failure_reported();
         }
-        result.map(|()| self.appended)
+        result
     }
 }
 
@@ -222,22 +266,65 @@ impl Future for PendingAppend {
     type Output = Result<Appended, Error>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let PendingAppend { appender, ticket, appended, .. } = &mut *self;
-        let Some(ticket) = ticket else { return Poll::Ready(Ok(*appended)) };
-        appender.check_process()?;
-        if !appender.has_committer() && ticket.try_result().is_none() {
-            appender.assist();
+        let this = &mut *self;
+        this.appender.check_process()?;
+        let must_commit = !this.appender.has_committer();
+        if let Progress::Waiting(place) = &this.progress {
+            let outcome = if must_commit {
+                Some(this.appender.await_place(this.appender.lock(), place))
+            } else {
+                place.poll(context.waker())
+            };
+            let Some(outcome) = outcome else { return Poll::Pending };
+            let (appended, ticket) = this.report(outcome)?;
+            this.progress = Progress::Staged(appended, ticket);
         }
-        match ticket.poll(context.waker()) {
-            Some(result) => Poll::Ready(self.report(result)),
-            None => Poll::Pending,
+        let Progress::Staged(appended, ticket) = &mut this.progress else {
+            return Poll::Ready(Ok(Appended::EMPTY));
+        };
+        if must_commit && ticket.try_result().is_none() {
+            this.appender.assist();
         }
+        let Some(result) = ticket.poll(context.waker()) else { return Poll::Pending };
+        let result = result.map(|()| *appended);
+        Poll::Ready(this.report(result))
     }
 }
 
 impl fmt::Debug for PendingAppend {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("PendingAppend").field("appended", &self.appended).finish_non_exhaustive()
+        f.debug_struct("PendingAppend").field("appended", &self.tentative()).finish_non_exhaustive()
+    }
+}
+
+/// The future returned by [`Stream::append_async`](crate::Stream::append_async).
+#[derive(Debug)]
+#[must_use = "dropping the future may withdraw the batch; use `submit` to append without awaiting"]
+pub struct AsyncAppend(Result<PendingAppend>);
+
+impl AsyncAppend {
+    pub(crate) fn new(appender: &Arc<Appender>, append: &Append<'_>) -> Self {
+        AsyncAppend(appender.start_append(append).map(|progress| PendingAppend {
+            appender: Arc::clone(appender),
+            progress,
+            reported: AtomicBool::new(true),
+        }))
+    }
+}
+
+impl Future for AsyncAppend {
+    type Output = Result<Appended>;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        Pin::new(self.0.as_mut().map_err(|error| error.clone())?).poll(context)
+    }
+}
+
+impl Drop for AsyncAppend {
+    fn drop(&mut self) {
+        if let Ok(PendingAppend { appender, progress: Progress::Waiting(place), .. }) = &self.0 {
+            appender.withdraw(place);
+        }
     }
 }
 

@@ -4,7 +4,7 @@
 //! group's buffer. This involves no file I/O. An undo log allows the assignments to be rolled back if the
 //! write fails.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use crate::error::{Error, Resource, Result};
 use crate::format::checkpoint::StreamState;
 use crate::format::control::{Control, Forgotten, Fork, PRODUCER_SEQUENCE_BYTES, Point, ProducerEntry};
 use crate::format::frame::{self, FrameHeader, Kind, RecordEntry};
-use crate::format::{DATA_START, MIN_SEGMENT_BYTES, RECORD_ENTRY_BYTES};
+use crate::format::{DATA_START, MIN_SEGMENT_BYTES};
 use crate::ids::{LogOffset, ProducerId, SeqId, StreamId};
 use crate::log::files::allocator::{self, CapacityPlan};
 use crate::log::metadata::producers::Producers;
@@ -22,7 +22,8 @@ use crate::log::write::completion::{GroupCompletion, Ticket};
 use crate::log::write::group_delay::LeaderState;
 use crate::log::write::pauses::PausePredictor;
 use crate::log::write::unreported::UnreportedFailures;
-use crate::log::write::writer::{ActiveSegment, GroupWriter, WriteFailure};
+use crate::log::write::waiting::WaitingBatches;
+use crate::log::write::writer::{ActiveSegment, WriteFailure};
 use crate::log::write::{AppendOptions, Appended};
 use crate::options::Options;
 use crate::storage::StorageLock;
@@ -74,6 +75,9 @@ pub(crate) struct WriteState {
     pub(crate) header_buffer: Vec<u8>,
     /// The total size of the staged group and the group being written.
     pub(crate) queued_bytes: u64,
+    pub(super) waiting: WaitingBatches,
+    /// The streams whose names are in flight, and the SeqIds of those control records.
+    pub(super) names_in_flight: BTreeMap<StreamId, u64>,
     pub(crate) leader: LeaderState,
     /// An exponential moving average of the duration of a sync.
     pub(crate) sync_time: Duration,
@@ -102,6 +106,8 @@ impl WriteState {
             spare_group: None,
             header_buffer: Vec::new(),
             queued_bytes: 0,
+            waiting: WaitingBatches::default(),
+            names_in_flight: BTreeMap::new(),
             leader: LeaderState::default(),
             sync_time: Duration::ZERO,
             pauses: PausePredictor::default(),
@@ -124,6 +130,23 @@ impl WriteState {
     /// Returns whether a group is staged and no thread is leading.
     pub(crate) fn needs_leader(&self) -> bool {
         !self.leader.has_leader() && !self.group.is_empty()
+    }
+
+    /// Returns whether a batch of `bytes` can be staged in a queue of `limit` bytes.
+    pub(super) fn has_room(&self, bytes: u64, limit: u64) -> bool {
+        !self.target.volume_full && (self.queued_bytes == 0 || self.queued_bytes + bytes <= limit)
+    }
+
+    /// Returns whether batches are waiting for a thread to find space on the volume.
+    pub(super) fn needs_space(&self) -> bool {
+        self.target.volume_full && !self.waiting.is_empty()
+    }
+
+    /// Fails every waiting batch. The caller must complete the staged group.
+    pub(super) fn fail_waiting(&mut self, error: &Error) {
+        while let Some(waiting) = self.waiting.first().and_then(|(key, _)| self.waiting.remove(key)) {
+            waiting.finish(self, Err(error.clone()));
+        }
     }
 
     /// Returns whether the committer should use the current pause to zero-fill.
@@ -321,27 +344,22 @@ impl WriteState {
     pub(crate) fn discard_staged(&mut self, next_seq: u64) -> Arc<GroupCompletion> {
         let staged = std::mem::take(&mut self.group);
         self.sequencer.roll_back(next_seq);
+        self.names_in_flight.clear();
         self.queued_bytes = self.queued_bytes.saturating_sub(staged.bytes.len() as u64);
         self.target.position = None;
         staged.completion
     }
 
-    /// Admits a batch that needs no staging because it is empty or a retry. Returns `None` for any other
-    /// batch.
-    pub(crate) fn check_empty_or_retry(
+    /// Returns the original result if the batch is a retry, with a ticket since it may still be in flight.
+    pub(crate) fn find_retry(
         &mut self,
         stream: StreamId,
-        batch: &Batch,
         options: &AppendOptions,
-    ) -> Result<Option<Admission>> {
-        if batch.is_empty() {
-            return Ok(Some(Admission::Empty));
-        }
+    ) -> Result<Option<(Appended, Ticket)>> {
         let Some(id) = options.producer else { return Ok(None) };
         let Some(last) = self.sequencer.producers.find_duplicate(id, stream)? else { return Ok(None) };
         let original = Appended::new(SeqId(last.first_seq), LogOffset(last.first_log_offset), last.count);
-        let ticket = self.ticket(original.last_seq_id().unwrap_or_default().0);
-        Ok(Some(Admission::Retry(original, ticket)))
+        Ok(Some((original, self.ticket(original.last_seq_id().unwrap_or_default().0))))
     }
 
     /// Checks the conditions in `options`, and that the producer table has capacity for the producer.
@@ -363,46 +381,31 @@ impl WriteState {
         options.producer.map_or(Ok(()), |id| self.sequencer.producers.check_capacity(id, max_producers))
     }
 
-    /// Writes and commits an admitted batch under the write lock. Returns `None` if it must be staged
-    /// instead.
-    ///
-    /// This fast path applies when no sync is required and the log is idle. It avoids the extra copy and the
-    /// handoff of a group commit, which dominate the cost of a small append.
-    pub(crate) fn append_direct(
+    /// Assigns SeqIds to a batch that bypasses the group, and encodes its header into `header_buffer`. Returns
+    /// `None` unless the batch fits into the active segment. The log must be idle.
+    pub(crate) fn stage_direct(
         &mut self,
-        writer: &GroupWriter,
         stream: StreamId,
         batch: &Batch,
         stamp: FrameStamp,
-    ) -> Option<Result<Appended>> {
-        let len = batch.frame_bytes();
-        let is_eligible = !writer.syncs_each_group && self.is_idle();
-        let tail = self.target.position.filter(|tail| tail.position + len as u64 <= tail.capacity)?;
-        if !is_eligible {
-            return None;
-        }
-        self.target.active.as_ref().filter(|active| active.position == tail.position)?;
-        let previous = self.sequencer.streams.find(&stream);
-        let header = match self.sequencer.batch_header(stream, batch, previous, stamp) {
-            Ok(header) => header,
-            Err(error) => return Some(Err(error)),
+    ) -> Result<Option<FrameHeader>> {
+        let len = batch.frame_bytes() as u64;
+        let WriteTarget { position: Some(tail), active: Some(active), .. } = &mut self.target else {
+            return Ok(None);
         };
+        if active.position != tail.position || tail.position + len > tail.capacity {
+            return Ok(None);
+        }
+        let previous = self.sequencer.streams.find(&stream);
+        let header = self.sequencer.batch_header(stream, batch, previous, stamp)?;
         self.header_buffer.clear();
         let seed = frame::seed(tail.salt, tail.position);
         header.encode_into(batch.table().iter().copied(), seed, &mut self.header_buffer);
-        let active = self.target.active.as_mut()?;
-        if let Err(failure) = writer.write_frame(active, &self.header_buffer, batch.body(), header.next_seq())
-        {
-            // The log is idle, so there are no tickets to complete.
-            self.roll_back(header.first_seq - 1, &failure);
-            return Some(Err(failure.error));
-        }
-        writer.record_write(u64::from(header.count), len as u64);
-        if let Some(tail) = &mut self.target.position {
-            tail.position += len as u64;
-        }
+        tail.position += len;
+        let undo = UndoEntry { first_seq: header.first_seq, stream, previous, producer: None };
+        self.sequencer.uncommitted.push_back(undo);
         self.advance(previous, stream, &header);
-        Some(Ok(append_result(&header)))
+        Ok(Some(header))
     }
 
     /// Stages a fork that inherits all records of `source`, including those in flight.
@@ -520,28 +523,12 @@ impl WriteState {
 }
 
 /// Returns the append result for the batch described by `header`.
-fn append_result(header: &FrameHeader) -> Appended {
+pub(super) fn append_result(header: &FrameHeader) -> Appended {
     Appended {
         first_seq_id: SeqId(header.first_seq),
         first_log_offset: LogOffset(header.first_log_offset),
         count: header.count,
     }
-}
-
-/// The classification of an admitted batch.
-pub(crate) enum Admission {
-    /// The batch has no records.
-    Empty,
-    /// The batch is a retry of one that is committed or in flight.
-    Retry(Appended, Ticket),
-    /// The batch must be written.
-    New,
-}
-
-/// Returns the number of bytes that a batch occupies in the queue.
-pub(crate) fn queued_bytes(batch: &Batch, options: &AppendOptions) -> u64 {
-    (batch.frame_bytes() + options.producer.map_or(0, |_| RECORD_ENTRY_BYTES + PRODUCER_SEQUENCE_BYTES))
-        as u64
 }
 
 pub(crate) fn check_limits(batch: &Batch, options: &Options) -> Result<()> {

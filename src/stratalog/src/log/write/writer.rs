@@ -14,6 +14,7 @@ use std::time::Duration;
 use crate::error::{Error, Result};
 use crate::format::DATA_START;
 use crate::format::control::Control;
+use crate::format::frame::FrameHeader;
 use crate::format::segment_header::SegmentHeader;
 use crate::log::files::SegmentStore;
 use crate::log::metadata::Metadata;
@@ -64,7 +65,7 @@ pub(crate) struct WriteProgress {
 #[derive(Debug)]
 pub(crate) struct GroupWriter {
     store: Arc<SegmentStore>,
-    metadata: Arc<Metadata>,
+    pub(super) metadata: Arc<Metadata>,
     signals: Arc<Signals>,
     /// Whether batches are synced before they are committed.
     pub(super) syncs_each_group: bool,
@@ -156,7 +157,7 @@ impl GroupWriter {
     }
 
     /// Updates the counters after a write, and wakes the maintenance task if a checkpoint is needed.
-    pub(crate) fn record_write(&self, records: u64, bytes: u64) {
+    fn record_write(&self, records: u64, bytes: u64) {
         self.counters.record_group(records, bytes);
         telemetry::written_records(records);
         telemetry::written_bytes(bytes);
@@ -209,18 +210,23 @@ impl GroupWriter {
     /// followers that the frame is complete.
     pub(crate) fn write_frame(
         &self,
-        active: &mut ActiveSegment,
-        header: &[u8],
+        active: &mut Option<ActiveSegment>,
+        header: &FrameHeader,
+        encoded_header: &[u8],
         body: &[u8],
-        next_seq: u64,
     ) -> Result<(), WriteFailure> {
-        let total_len = header.len() + body.len();
+        let Some(active) = active else {
+            return Err(WriteFailure::internal("no active segment"));
+        };
+        let total_len = encoded_header.len() + body.len();
         let result = active
-            .write_buffered(body, active.position + header.len() as u64, total_len)
-            .and_then(|()| active.write_buffered(header, active.position, total_len));
+            .write_buffered(body, active.position + encoded_header.len() as u64, total_len)
+            .and_then(|()| active.write_buffered(encoded_header, active.position, total_len));
         result.map_err(|e| self.roll_back_write(active, e))?;
         active.position += total_len as u64;
-        self.publish(active, next_seq)
+        self.publish(active, header.next_seq())?;
+        self.record_write(header.count.into(), total_len as u64);
+        Ok(())
     }
 
     /// Truncates the data left by a failed write, and poisons the log if that fails too.

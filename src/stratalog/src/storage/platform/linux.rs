@@ -15,8 +15,11 @@ use std::sync::atomic::{AtomicBool, AtomicPtr, AtomicU32, Ordering};
 use rustix::fs::{AtFlags, FallocateFlags, FileType, Statx, StatxAttributes, StatxFlags};
 use rustix::io::{Errno, retry_on_intr};
 use rustix::path::Arg;
+use rustix::time::ClockId;
 
 use super::{FileId, posix};
+
+pub(crate) const UPTIME_CLOCK: ClockId = ClockId::Boottime;
 
 /// `FALLOC_FL_WRITE_ZEROES`, which requires Linux 6.17 and device support.
 const WRITE_ZEROES: FallocateFlags = FallocateFlags::from_bits_retain(0x80);

@@ -7,8 +7,12 @@ use std::os::unix::fs::MetadataExt;
 use rustix::fs::{AtFlags, FileType};
 use rustix::io::Errno;
 use rustix::path::Arg;
+use rustix::time::ClockId;
 
 use super::FileId;
+
+/// A clock that counts from boot. On macOS, this one keeps running during sleep.
+pub(crate) const UPTIME_CLOCK: ClockId = ClockId::Monotonic;
 
 pub(crate) fn len(file: &File) -> io::Result<u64> {
     Ok(file.metadata()?.len())

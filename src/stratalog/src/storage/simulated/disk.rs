@@ -24,6 +24,8 @@ pub(super) struct Disk {
     /// The number of open handles to each file.
     pub(super) open: BTreeMap<usize, usize>,
     pub(super) clock: i64,
+    /// The highest value of the clock before it was last set.
+    pub(super) uptime: i64,
     pub(super) rng: Rng,
     pub(super) calls: u64,
     pub(super) syncs: u64,
@@ -137,6 +139,7 @@ impl Disk {
             durable_names: self.durable_names.clone(),
             name_changes: self.name_changes.clone(),
             clock: self.clock,
+            uptime: self.uptime,
             rng: self.rng.clone().fork(),
             fault_rng: self.fault_rng.clone().fork(),
             write_back: self.write_back,

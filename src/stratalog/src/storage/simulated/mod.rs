@@ -80,9 +80,10 @@ impl SimulatedStorage {
         self.disk.lock().write_back = chance;
     }
 
-    /// Sets the clock, which may move backwards.
+    /// Sets the clock, which may move backwards. Moving it beyond its highest value simulates the passage of time.
     pub fn set_clock(&self, unix_micros: i64) {
-        self.disk.lock().clock = unix_micros;
+        let mut disk = self.disk.lock();
+        (disk.uptime, disk.clock) = (disk.uptime.max(disk.clock), unix_micros);
     }
 
     /// Captures the disk and the value of `progress` just before storage call number `call`.
@@ -261,6 +262,11 @@ impl Storage for SimulatedStorage {
         let mut disk = self.disk.lock();
         disk.clock += 1;
         disk.clock
+    }
+
+    fn uptime_micros(&self) -> i64 {
+        let disk = self.disk.lock();
+        disk.uptime.max(disk.clock)
     }
 
     fn random(&self) -> u64 {

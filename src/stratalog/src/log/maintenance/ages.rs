@@ -1,0 +1,173 @@
+//! Measures the age of records without trusting the system clock.
+//!
+//! That clock can jump, and timestamps never decrease, so one bad reading affects all later records. Ages are
+//! therefore measured with the machine's uptime. Each reading notes which SeqIds have been committed since the
+//! previous one, and timestamps only locate a record within such an interval. The exception is the first
+//! interval, which holds the records from before tracking began.
+//!
+//! The intervals are saved in a file. While the log is closed, time counts as far as both clocks confirm it:
+//! a wrong system clock does not affect the uptime, and a reboot can only make the uptime advance too little.
+
+use std::sync::Arc;
+
+use crate::error::Result;
+use crate::format::ages::{Ages, Interval, MAX_AGES_BYTES, MAX_INTERVALS};
+use crate::log::files::SegmentStore;
+use crate::log::read::lookup::first_batch_since;
+use crate::log::read::source::RecordSource;
+use crate::log::write::group_commit::Appender;
+use crate::log::{deferred, lock_order};
+use crate::segment::names::AGES;
+use crate::storage::{atomic_file, file_ops};
+use crate::sync::OrderedMutex;
+
+/// The minimum time between two saves while the log is open.
+const SAVE_INTERVAL_MICROS: i64 = 60_000_000;
+
+/// Tracks when records were committed.
+#[derive(Debug)]
+pub(crate) struct AgeTracker {
+    store: Arc<SegmentStore>,
+    /// The reading from when the log was opened.
+    opened: Reading,
+    /// `None` until an age is first needed.
+    state: OrderedMutex<Option<State>>,
+}
+
+#[derive(Debug)]
+struct State {
+    ages: Ages,
+    /// Whether the file exists, in which case it is kept up to date even without a policy.
+    has_file: bool,
+    /// The value of [`Ages::elapsed`] at the last attempt to save.
+    saved_at: Option<i64>,
+}
+
+/// The state of the log and both clocks at one moment.
+#[derive(Debug, Clone, Copy)]
+struct Reading {
+    committed: u64,
+    uptime: i64,
+    unix_micros: i64,
+}
+
+impl Reading {
+    fn now(store: &SegmentStore) -> Reading {
+        let committed = store.watermarks.committed();
+        Reading {
+            committed,
+            uptime: store.storage().uptime_micros(),
+            unix_micros: store.storage().unix_micros(),
+        }
+    }
+
+    /// Starts tracking, and dates the existing records by their timestamps.
+    fn first_ages(self) -> Ages {
+        let Reading { committed, uptime, unix_micros } = self;
+        let existing = Interval { last_seq: committed, start: i64::MIN, end: 0, clock_offset: unix_micros };
+        Ages { elapsed: 0, uptime, unix_micros, intervals: vec![existing] }
+    }
+
+    /// Adds this reading to `ages`, given that at least `micros` have passed since the previous one.
+    fn add_to(self, ages: &mut Ages, micros: i64) {
+        let (start, end) = (ages.elapsed, ages.elapsed.saturating_add(micros.max(0)));
+        let clock_offset = ages.unix_micros.saturating_sub(start).min(self.unix_micros.saturating_sub(end));
+        (ages.elapsed, ages.uptime, ages.unix_micros) = (end, self.uptime, self.unix_micros);
+        if ages.intervals.last().is_none_or(|last| last.last_seq < self.committed) {
+            ages.intervals.push(Interval { last_seq: self.committed, start, end, clock_offset });
+        }
+        if ages.intervals.len() > MAX_INTERVALS {
+            merge_intervals(&mut ages.intervals, end);
+        }
+    }
+}
+
+/// Merges the two adjacent intervals that are shortest in relation to their age.
+fn merge_intervals(intervals: &mut Vec<Interval>, now: i64) {
+    let cost = |index: &usize| {
+        let (start, end) = (intervals[*index].start as f64, intervals[index + 1].end as f64);
+        (end - start) / (now as f64 - end + 1.0)
+    };
+    if let Some(index) = (0..intervals.len() - 1).min_by(|a, b| cost(a).total_cmp(&cost(b))) {
+        let (older, newer) = (intervals.remove(index), &mut intervals[index]);
+        (newer.start, newer.clock_offset) = (older.start, newer.clock_offset.min(older.clock_offset));
+    }
+}
+
+impl AgeTracker {
+    pub(crate) fn new(store: &Arc<SegmentStore>) -> Self {
+        let state = OrderedMutex::new(lock_order::AGES, None);
+        AgeTracker { store: Arc::clone(store), opened: Reading::now(store), state }
+    }
+
+    /// Returns the SeqId before which all records are more than `age_micros` old.
+    pub(crate) fn expired_end(&self, source: &RecordSource, age_micros: i64) -> Result<u64> {
+        let mut state = self.state.lock();
+        let ages = &self.update(&mut state)?.ages;
+        let cutoff = ages.elapsed.saturating_sub(age_micros);
+        let (expired, rest) = ages.intervals.split_at(ages.intervals.partition_point(|i| i.end < cutoff));
+        let first = expired.last().map_or(0, |interval| interval.last_seq) + 1;
+        let Some(interval) = rest.first().filter(|interval| interval.start < cutoff).copied() else {
+            return Ok(first);
+        };
+        drop(state);
+        let by_timestamp = first_batch_since(source, cutoff.saturating_add(interval.clock_offset))?;
+        Ok(by_timestamp.unwrap_or(u64::MAX).min(interval.last_seq + 1).max(first))
+    }
+
+    /// Saves the intervals if an age limit or an existing file calls for it. Unless the log `is_closing`, this
+    /// does nothing shortly after the previous save.
+    pub(crate) fn save(&self, appender: &Appender, has_limit: bool, is_closing: bool) -> Result<()> {
+        let mut state = deferred::lock(&self.state);
+        if !has_limit && !state.as_ref().is_some_and(|state| state.has_file) {
+            return Ok(());
+        }
+        let State { ages, has_file, saved_at } = self.update(&mut state)?;
+        let is_recent = saved_at.is_some_and(|at| ages.elapsed.saturating_sub(at) < SAVE_INTERVAL_MICROS);
+        if is_recent && !is_closing || self.store.watermarks.committed() == 0 {
+            return Ok(());
+        }
+        *saved_at = Some(ages.elapsed);
+        // After a power loss, new records would take over the age of lost ones with the same SeqIds.
+        appender.sync_all()?;
+        // The previous file remains valid, and a full volume must not keep retention from freeing space.
+        let bytes = ages.encode(self.store.context.writer_log_id());
+        *has_file |= atomic_file::write(self.store.storage(), AGES, &bytes).is_ok();
+        Ok(())
+    }
+
+    /// Forgets the intervals, and dates the existing records by their timestamps again.
+    pub(crate) fn reset(&self) -> Result<()> {
+        let mut state = self.state.lock();
+        file_ops::remove(self.store.storage(), AGES)?;
+        *state =
+            Some(State { ages: Reading::now(&self.store).first_ages(), has_file: false, saved_at: None });
+        Ok(())
+    }
+
+    /// Loads the state if necessary, and adds a reading to it.
+    fn update<'a>(&self, slot: &'a mut Option<State>) -> Result<&'a mut State> {
+        let state = slot.take().map_or_else(|| self.load(), Ok)?;
+        let (state, now) = (slot.insert(state), Reading::now(&self.store));
+        let micros = now.uptime.saturating_sub(state.ages.uptime);
+        now.add_to(&mut state.ages, micros);
+        Ok(state)
+    }
+
+    fn load(&self) -> Result<State> {
+        let mut bytes = vec![0; MAX_AGES_BYTES];
+        let file = file_ops::find(self.store.storage(), AGES)?;
+        let len = file.map_or(Ok(0), |file| file_ops::read(file.as_ref(), AGES, &mut bytes, 0))?;
+        bytes.truncate(len);
+        let Some(mut ages) = Ages::decode(&bytes, self.store.context.writer_log_id()) else {
+            return Ok(State { ages: self.opened.first_ages(), has_file: false, saved_at: None });
+        };
+        let Reading { committed, uptime, unix_micros } = self.opened;
+        // The log may have been restored to an earlier state.
+        ages.intervals.iter_mut().for_each(|interval| interval.last_seq = interval.last_seq.min(committed));
+        let by_uptime = if uptime < ages.uptime { uptime } else { uptime.saturating_sub(ages.uptime) };
+        let micros = by_uptime.min(unix_micros.saturating_sub(ages.unix_micros));
+        self.opened.add_to(&mut ages, micros);
+        Ok(State { ages, has_file: true, saved_at: None })
+    }
+}

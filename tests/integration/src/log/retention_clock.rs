@@ -1,0 +1,155 @@
+//! Tests that retention by age survives a wrong clock, and that policies can change at run time.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use stratalog::{Error, Log, LogOffset, Retention};
+use testkit::clock::ClockedStorage;
+use testkit::{
+    assert_clean, log_offsets, manual_options, open, open_follower, small_options, stream, wait_until,
+};
+
+const HOUR: i64 = 3_600_000_000;
+const START: i64 = 500_000 * HOUR;
+const DECADE: i64 = 87_600 * HOUR;
+
+fn max_age_hours(hours: u64) -> Retention {
+    Retention::new().max_age(Duration::from_secs(hours * 3_600))
+}
+
+#[derive(Debug, Clone, Copy)]
+enum Restart {
+    Never,
+    Close,
+    Crash,
+    Reboot,
+}
+
+/// Appends one record per hour while the clock is off by `error(hour)`, and checks the age limit after each.
+fn check_ages(restart: Restart, error: impl Fn(i64) -> i64) {
+    let options = manual_options().retention_up_to_cursors(max_age_hours(10));
+    let mut clock = ClockedStorage::at(START);
+    let mut log = open(&options, &clock);
+    for hour in 1..=40 {
+        match restart {
+            Restart::Never => {}
+            Restart::Crash => clock.inner = Arc::new(clock.inner.copy().unwrap()),
+            Restart::Close | Restart::Reboot => log.close().unwrap(),
+        }
+        if let Restart::Reboot = restart {
+            clock.reboot();
+        }
+        // The uptime differs at each reboot, so that it is sometimes higher than the saved one.
+        clock.advance(HOUR - hour % 2);
+        clock.set(START + hour * HOUR + error(hour));
+        if !matches!(restart, Restart::Never) {
+            log = open(&options, &clock);
+        }
+        log.stream(stream(1)).append(["record"]).unwrap();
+        log.run_maintenance().unwrap();
+        let remaining = log_offsets(&log, stream(1)).len() as i64;
+        // An hour in which the clock went back does not count, nor do some of those that include a reboot.
+        let limit = if let Restart::Reboot = restart { 25 } else { 13 };
+        assert!(
+            (hour.min(10)..=limit).contains(&remaining),
+            "{restart:?}: {remaining} records in hour {hour}"
+        );
+    }
+    log.close().unwrap();
+    assert_clean(&clock);
+}
+
+#[test]
+fn wrong_clock_neither_purges_young_records_nor_keeps_old_ones() {
+    for restart in [Restart::Never, Restart::Close, Restart::Crash, Restart::Reboot] {
+        for error in [DECADE, -DECADE, 7 * HOUR, -7 * HOUR] {
+            for wrong_hours in [5..6, 5..22, 15..99, 0..4] {
+                check_ages(restart, |hour| if wrong_hours.contains(&hour) { error } else { 0 });
+            }
+        }
+    }
+}
+
+#[test]
+fn future_timestamps_from_before_the_policy_expire() {
+    let clock = ClockedStorage::at(START + DECADE);
+    let log = open(&manual_options(), &clock);
+    log.stream(stream(1)).append(["future"]).unwrap();
+    log.close().unwrap();
+    clock.set(START);
+    for expected in [1, 1, 1, 0] {
+        let log = open(&manual_options().retention_past_cursors(max_age_hours(10)), &clock);
+        log.run_maintenance().unwrap();
+        assert_eq!(log_offsets(&log, stream(1)).len(), expected);
+        log.close().unwrap();
+        clock.advance(4 * HOUR);
+    }
+}
+
+#[test]
+fn ages_stay_accurate_after_many_rounds() {
+    let clock = ClockedStorage::at(START + DECADE);
+    let log = open(&manual_options().retention_past_cursors(max_age_hours(400)), &clock);
+    for hour in 1..=900 {
+        log.stream(stream(1)).append(["record"]).unwrap();
+        log.run_maintenance().unwrap();
+        clock.advance(HOUR);
+        clock.set(START + hour * HOUR);
+    }
+    assert!((401..=420).contains(&log_offsets(&log, stream(1)).len()));
+}
+
+#[test]
+fn reset_time_counts_the_time_that_the_machine_was_off() {
+    let clock = ClockedStorage::at(START);
+    let options = manual_options().retention_past_cursors(max_age_hours(10));
+    let log = open(&options, &clock);
+    log.stream(stream(1)).append(["record"]).unwrap();
+    log.close().unwrap();
+    clock.advance(20 * HOUR);
+    clock.reboot();
+    let log = open(&options, &clock);
+    assert_eq!(log.apply_retention(&max_age_hours(10), None).unwrap(), 0);
+    log.admin().reset_time().unwrap();
+    assert_eq!(log.apply_retention(&max_age_hours(10), None).unwrap(), 1);
+}
+
+fn append_hourly(log: &Log, clock: &ClockedStorage, records: u64) {
+    for _ in 0..records {
+        log.stream(stream(1)).append(["record"]).unwrap();
+        clock.advance(HOUR);
+    }
+}
+
+#[test]
+fn new_policy_wakes_the_maintenance_thread() {
+    let clock = ClockedStorage::at(START);
+    let log = open(&small_options(), &clock);
+    append_hourly(&log, &clock, 20);
+    log.stream(stream(1)).cursor("slow").advance(LogOffset(5)).unwrap();
+    log.set_retention_up_to_cursors(max_age_hours(10)).unwrap();
+    wait_until("consumed records are purged", || log_offsets(&log, stream(1)).len() == 15);
+    log.set_retention_past_cursors(max_age_hours(8)).unwrap();
+    wait_until("unconsumed records are purged", || log_offsets(&log, stream(1)).len() == 8);
+}
+
+#[test]
+fn relaxed_policy_keeps_records_that_had_expired() {
+    let clock = ClockedStorage::at(START);
+    let log = open(&manual_options().retention_up_to_cursors(max_age_hours(2)), &clock);
+    log.stream(stream(1)).cursor("slow").open().unwrap();
+    append_hourly(&log, &clock, 20);
+    log.run_maintenance().unwrap();
+    log.set_retention_up_to_cursors(max_age_hours(15)).unwrap();
+    assert!(matches!(log.set_retention_up_to_cursors(max_age_hours(0)), Err(Error::OutOfRange { .. })));
+    log.stream(stream(1)).cursor("slow").remove().unwrap();
+    log.run_maintenance().unwrap();
+    assert_eq!(log_offsets(&log, stream(1)).len(), 15);
+
+    log.set_retention_up_to_cursors(Retention::new()).unwrap();
+    clock.advance(DECADE);
+    log.run_maintenance().unwrap();
+    assert_eq!(log_offsets(&log, stream(1)).len(), 15);
+    let follower = open_follower(&manual_options(), &clock);
+    assert!(matches!(follower.set_retention_past_cursors(max_age_hours(1)), Err(Error::ReadOnly)));
+}
