@@ -122,7 +122,8 @@ impl<C: RaftTypeConfig> LogStore<C> {
         let mut state = self.state.write().await;
         // If an earlier batch has failed, this condition rejects the later ones, which would leave a hole.
         let options = AppendOptions::new().first_log_offset(state.last.next());
-        let pending = self.stream.submit_with(&records, &options)?;
+        // The call fixes the batch's place in the log, however late its future is awaited.
+        let pending = self.stream.append_async_with(&records, &options);
         for (change, record) in changes.into_iter().zip(records) {
             let offset = state.last.next();
             state.apply(offset, change);
@@ -134,7 +135,7 @@ impl<C: RaftTypeConfig> LogStore<C> {
             let appended = pending.await?;
             // In a buffered mode, a committed batch is not durable yet.
             if appended.last_seq_id() > Some(stream.log().durable()) {
-                spawn_blocking(move || stream.log().sync()).await??;
+                stream.log().sync_async().await?;
             }
             let mut state = state.write().await;
             appended.log_offsets().for_each(|offset| drop(state.unsynced.remove(&offset)));
@@ -185,8 +186,7 @@ impl<C: RaftTypeConfig> RaftLogStorage<C> for LogStore<C> {
 
     async fn save_vote(&mut self, vote: &VoteOf<C>) -> io::Result<()> {
         // An attribute is durable in every mode, and no purge removes it.
-        let (stream, vote) = (self.stream.clone(), serde_json::to_vec(vote)?);
-        Ok(spawn_blocking(move || stream.set_attribute("vote", vote)).await??)
+        Ok(self.stream.set_attribute_async("vote", serde_json::to_vec(vote)?).await?)
     }
 
     async fn append<I>(&mut self, entries: I, callback: IOFlushed<C>) -> io::Result<()>
@@ -209,8 +209,7 @@ impl<C: RaftTypeConfig> RaftLogStorage<C> for LogStore<C> {
         let state = self.state.read().await;
         let first_needed = state.entries.first_key_value().map_or(state.last, |(_, (_, offset))| *offset);
         drop(state);
-        let stream = self.stream.clone();
-        spawn_blocking(move || stream.purge(first_needed.previous())).await??;
+        self.stream.purge_async(first_needed.previous()).await?;
         Ok(())
     }
 
