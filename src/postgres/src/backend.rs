@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use stratalog::backend::{
     Attributes, Backend, BackendInfo, CollectionStart, ConditionSupport, CursorState, CursorUpdate,
-    MAX_STREAM_ATTRIBUTES, PAGE_BYTES, PAGE_RECORDS, ProducerState, ReadFrom,
+    MAX_STREAM_ATTRIBUTES, PAGE_BYTES, PAGE_RECORDS, ProducerState, ReadFrom, check_deletable,
 };
 use stratalog::ingest::{
     Cancellation, CollectionInfo, CollectionStatus, Condition, Ingest, IngestStatus, PendingSubmit, Result,
@@ -543,6 +543,7 @@ impl Backend for PostgresBackend {
 
     fn delete(&self, id: StreamId) -> Result<()> {
         self.wait_for_batches(id)?;
+        check_deletable(id, &self.peek_attributes(id)?)?;
         self.call_idempotent(self.store.shard(id), DELETE, params![uuid(id)])?;
         self.refresh(id);
         self.spawn_reclaim(Some(id));

@@ -6,7 +6,7 @@
 
 use std::collections::HashMap;
 
-use stratalog::backend::{Attributes, CursorState, CursorUpdate};
+use stratalog::backend::{Attributes, CHROMA_DELETED, CHROMA_OWNER, CursorState, CursorUpdate};
 use stratalog::ingest::{Error, Ingest, Result};
 use stratalog::{Cursor, Error as LogError, LogOffset, SeqId, StreamId};
 
@@ -16,14 +16,10 @@ pub const COMPACTION_CURSOR: &str = "compaction";
 const FENCE_CURSOR: &str = "chroma-ahead";
 
 const PREFIX: &str = "stratalog.chroma.";
-/// Present if the collection belongs to Chroma.
-const OWNER: &str = "stratalog.chroma.owner";
 /// Present if Chroma has reported progress on a collection that it does not own yet.
 const REPORTED: &str = "stratalog.chroma.reported";
 /// Holds Chroma's position if it was past the end of the log, in which case pushes are rejected.
 const FENCE: &str = "stratalog.chroma.fence";
-/// Holds a [`Deletion`].
-const DELETED: &str = "stratalog.chroma.deleted";
 /// The key of a [`Timer`] continues with its time, so that replicas do not overwrite each other's timers.
 const TIMER_PREFIX: &str = "stratalog.chroma.compacted.";
 
@@ -81,7 +77,7 @@ impl Markers {
 
     /// Returns whether the collection is Chroma's. The service purges and deletes only those.
     pub(crate) fn is_owned(&self) -> bool {
-        self.attributes.contains_key(OWNER)
+        self.attributes.contains_key(CHROMA_OWNER)
     }
 
     /// Returns whether Chroma owns the collection or has reported progress on it.
@@ -162,18 +158,20 @@ impl Markers {
 
     /// Returns the pending deletion of the collection, unless it has since grown to end at `end`.
     pub(crate) fn deletion(&self, end: LogOffset) -> Option<Deletion> {
-        let [stored_end, first_reported, last_reported] = self.numbers(DELETED)?;
+        let [stored_end, first_reported, last_reported] = self.numbers(CHROMA_DELETED)?;
         (stored_end == end.0).then_some(Deletion { end, first_reported, last_reported })
     }
 
     pub(crate) fn set_deletion(&self, ingest: &Ingest, deletion: Deletion) -> Result<()> {
         let Deletion { end, first_reported, last_reported } = deletion;
-        ingest.collection(self.id).set_attribute(DELETED, format!("{end} {first_reported} {last_reported}"))
+        ingest
+            .collection(self.id)
+            .set_attribute(CHROMA_DELETED, format!("{end} {first_reported} {last_reported}"))
     }
 
     /// Records that the collection is still in use. Writes nothing unless a deletion is pending.
     pub(crate) fn cancel_deletion(&self, ingest: &Ingest) -> Result<()> {
-        self.remove(ingest, DELETED)
+        self.remove(ingest, CHROMA_DELETED)
     }
 
     /// Removes all markers and Chroma's cursors, so that the collection is no longer Chroma's.
@@ -200,7 +198,7 @@ impl Markers {
 
 /// Marks collections as Chroma's. They must have a compaction cursor.
 pub(crate) fn mark_owned(ingest: &Ingest, ids: &[StreamId]) -> Result<()> {
-    ingest.admin().set_attribute_of_all(ids, OWNER, Some(b""))
+    ingest.admin().set_attribute_of_all(ids, CHROMA_OWNER, Some(b""))
 }
 
 pub(crate) fn is_chroma_cursor(name: &str) -> bool {

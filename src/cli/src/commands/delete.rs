@@ -4,6 +4,7 @@ use std::fmt;
 
 use serde::Serialize;
 use stratalog::StreamId;
+use stratalog::backend::{CHROMA_OWNER, check_deletable};
 use stratalog::ingest::{Ingest, Producer as _};
 
 use crate::error::{CliError, Exit};
@@ -12,10 +13,6 @@ use crate::log_directory::FreedSpace;
 use crate::output::Output;
 use crate::target::ReportArgs;
 use crate::{collection, parse};
-
-/// The attributes in which the log service records that a Chroma cluster uses a collection, and has deleted it.
-const CHROMA_OWNER: &str = "stratalog.chroma.owner";
-const CHROMA_DELETED: &str = "stratalog.chroma.deleted";
 
 /// Delete a collection, including its records, cursors, attributes and name.
 ///
@@ -32,7 +29,7 @@ pub(crate) struct Args {
     /// Delete the collection instead of doing a dry run
     #[arg(long)]
     yes: bool,
-    /// Delete it even if a Chroma cluster may still use it
+    /// Delete a collection of a Chroma cluster that is no longer in Chroma's system database
     #[arg(long)]
     force: bool,
 }
@@ -54,15 +51,12 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
     let stream = StreamId::named(name);
     let summarize = |log: &Ingest| {
         let status = collection::check_exists(log, name)?;
-        let attributes = log.collection(stream).attributes()?;
-        if !args.force && attributes.contains_key(CHROMA_OWNER) && !attributes.contains_key(CHROMA_DELETED) {
-            let name = escape_control(name);
-            let message = format!(
-                "collection {name} belongs to a Chroma cluster, which has not reported it as deleted"
-            );
-            return Err(CliError::failed(message)
-                .help("delete it in Chroma first, or Chroma may lose its records and later writes")
-                .help("if it is no longer in Chroma's system database, pass --force"));
+        if !args.force {
+            check_deletable(stream, &log.collection(stream).attributes()?).map_err(|_| {
+                CliError::failed(format!("a Chroma cluster still uses collection {}", escape_control(name)))
+                    .help("delete it in Chroma first, or Chroma may lose its records and later writes")
+                    .help("if it is no longer in Chroma's system database, pass --force")
+            })?;
         }
         Ok::<_, CliError>(Summary {
             done: args.yes,
@@ -76,6 +70,9 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
     let summary = if args.yes {
         let (summary, freed) = args.log.target().remove_records(|log| {
             let summary = summarize(log)?;
+            if args.force {
+                log.collection(stream).remove_attribute(CHROMA_OWNER)?;
+            }
             log.delete_log(stream)?;
             Ok(summary)
         })?;

@@ -244,6 +244,7 @@ impl Backend for LocalBackend {
 
     fn delete(&self, id: StreamId) -> Result<()> {
         Cancellation::check_current()?;
+        super::check_deletable(id, &self.attributes(id)?)?;
         Ok(self.log.delete_stream(id)?)
     }
 

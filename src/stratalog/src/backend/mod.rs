@@ -45,6 +45,26 @@ pub const PAGE_BYTES: u64 = 4 << 20;
 /// The attributes of a collection, by key.
 pub type Attributes = BTreeMap<String, Vec<u8>>;
 
+/// The attribute in which the log service records that a Chroma cluster uses a collection.
+pub const CHROMA_OWNER: &str = "stratalog.chroma.owner";
+/// The attribute in which the log service records that Chroma has reported a collection as deleted.
+pub const CHROMA_DELETED: &str = "stratalog.chroma.deleted";
+
+/// Fails if a Chroma cluster still uses the collection. A backend that stores collections itself must call
+/// this before it [deletes](Backend::delete) one.
+///
+/// Chroma keeps its own position in each collection. If the offsets started over after the tombstone was
+/// dropped, it would skip records that the log had acknowledged.
+pub fn check_deletable(id: StreamId, attributes: &Attributes) -> Result<()> {
+    if !attributes.contains_key(CHROMA_OWNER) || attributes.contains_key(CHROMA_DELETED) {
+        return Ok(());
+    }
+    Err(Error::Log(LogError::Invalid(format!(
+        "collection {id} belongs to a Chroma cluster, which has not reported it as deleted; delete it in \
+         Chroma, or use `stratalog delete --force` if it is no longer in Chroma's system database"
+    ))))
+}
+
 /// The properties of a backend that are fixed while it is open.
 #[derive(Debug, Clone)]
 pub struct BackendInfo {

@@ -416,6 +416,10 @@ impl Collection {
 
     /// Deletes the collection's records, cursors, attributes and name. Its SeqIds and log offsets are never
     /// reused.
+    ///
+    /// # Errors
+    /// Returns [`Invalid`](crate::Error::Invalid) if a Chroma cluster writes to the collection through the
+    /// log service, and has not reported it as deleted.
     pub fn delete(&self) -> Result<()> {
         self.ingest.delete_log(self.id)
     }
