@@ -1,6 +1,6 @@
 //! Compares append throughput through [`Ingest`] with direct calls to the same stored function.
 //!
-//! Run it with `src/postgres/cluster cargo bench -p stratalog-postgres`. Each round measures both clients,
+//! Run it with `src/postgres/cluster cargo bench --bench rate`. Each round measures both clients,
 //! and the table shows medians.
 #![allow(clippy::unwrap_used, missing_docs)]
 
@@ -25,7 +25,7 @@ fn main() -> anyhow::Result<()> {
     // The baseline uses prepared statements, so it cannot run through a pooler.
     let Ok(address) = std::env::var("TEST_POSTGRES_DIRECT").or_else(|_| std::env::var("TEST_POSTGRES"))
     else {
-        println!("skipped: run `src/postgres/cluster cargo bench -p stratalog-postgres` to provide a server");
+        println!("skipped: run `src/postgres/cluster cargo bench --bench rate` to provide a server");
         return Ok(());
     };
     // Under `cargo test`, run one short round as a smoke test.

@@ -1,14 +1,15 @@
-//! Append throughput by durability, concurrency, batch size and stream count.
+//! Append throughput by durability, concurrency, batch size, pipeline depth and stream count.
 
 use std::cell::LazyCell;
+use std::collections::VecDeque;
 use std::sync::Barrier;
 use std::thread;
 use std::time::{Duration, Instant};
 
 use criterion::{Criterion, Throughput};
-use stratalog::{Batch, Durability, Log, Options};
+use stratalog::{Batch, Durability, Log, Options, Stream};
 
-use crate::fixture::{DURABILITIES, TempLog, batch, scaled, stream};
+use crate::fixture::{DURABILITIES, TempLog, batch, scaled, stream, time};
 
 /// `(producers, records per batch, record bytes)`, varying one parameter at a time.
 const CASES: [(u64, u64, usize); 8] = [
@@ -43,6 +44,19 @@ pub(crate) fn benches(c: &mut Criterion) {
                 });
             });
         }
+        for (depth, records) in [(32, 1), (1_024, 1), (32, 100)] {
+            let log = LazyCell::new(|| TempLog::warm(&options));
+            let batch = batch(records, 2048);
+            group.throughput(Throughput::Elements(records));
+            group.bench_function(format!("{name}/pipelined={depth}/{records}x2048B"), |b| {
+                let stream = log.stream(stream(0));
+                b.iter_custom(|iterations| {
+                    let elapsed = time(|| append_pipelined(&stream, depth, iterations, &batch));
+                    stream.purge(log.committed()).unwrap();
+                    elapsed
+                });
+            });
+        }
         group.throughput(Throughput::Elements(1));
         for streams in [1_000, 1_000_000] {
             let (batch, count) = (batch(1, 256), scaled(streams, 10));
@@ -53,6 +67,20 @@ pub(crate) fn benches(c: &mut Criterion) {
                 b.iter(|| log.stream(stream(rng.u64(..count))).append(&batch).unwrap());
             });
         }
+    }
+}
+
+/// Appends `batch` `iterations` times from one thread, with up to `depth` batches in flight.
+fn append_pipelined(stream: &Stream, depth: usize, iterations: u64, batch: &Batch) {
+    let mut in_flight = VecDeque::with_capacity(depth);
+    for _ in 0..iterations {
+        in_flight.push_back(stream.submit(batch).unwrap());
+        if in_flight.len() == depth {
+            in_flight.pop_front().unwrap().wait().unwrap();
+        }
+    }
+    for pending in in_flight {
+        pending.wait().unwrap();
     }
 }
 

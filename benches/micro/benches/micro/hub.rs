@@ -6,7 +6,7 @@ use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use criterion::{Criterion, SamplingMode, Throughput};
-use stratalog::{Delivery, Hub, Options, SeqId, Start, SubscribeOptions};
+use stratalog::{Delivery, Log, Options, SeqId, Start, SubscribeOptions};
 
 use crate::append::append_concurrently;
 use crate::fixture::{DURABILITIES, TempLog, batch, buffered, iter_timed, scaled, stream, time};
@@ -17,23 +17,24 @@ const RECORD_BYTES: usize = 512;
 pub(crate) fn benches(c: &mut Criterion) {
     latency(c);
     throughput(c);
+    fan_out(c);
     producer_overhead(c);
     subscribe_to_empty_stream(c);
 }
 
-fn unsubscribe_all(hub: &Hub) {
+fn unsubscribe_all(log: &Log) {
+    let hub = log.hub();
     hub.statuses().iter().for_each(|status| hub.unsubscribe(&status.id));
 }
 
 /// Adds `subscribers` subscriptions. The returned channel yields the current time whenever all of them
 /// have received another `records` records.
-fn subscribe(hub: &Hub, subscribers: u64, after: SeqId, records: u64) -> mpsc::Receiver<Instant> {
+fn subscribe(log: &Log, subscribers: u64, after: SeqId, records: u64) -> mpsc::Receiver<Instant> {
     let (tx, rx) = mpsc::channel();
     let delivered = Arc::new(AtomicU64::new(0));
     for _ in 0..subscribers {
         let (tx, delivered) = (tx.clone(), Arc::clone(&delivered));
-        hub.log()
-            .stream(stream(0))
+        log.stream(stream(0))
             .subscribe(SubscribeOptions::new().start(Start::After(after)), move |batch| {
                 let count = batch.len() as u64;
                 if (delivered.fetch_add(count, Ordering::Relaxed) + count)
@@ -57,17 +58,16 @@ fn latency(c: &mut Criterion) {
         let log = LazyCell::new(|| TempLog::warm(&Options::new().durability(durability)));
         for subscribers in SUBSCRIBERS {
             group.bench_function(format!("{name}/subscribers={subscribers}"), |b| {
-                let hub = log.hub();
-                let rx = subscribe(&hub, subscribers, log.committed(), 1);
+                let rx = subscribe(&log, subscribers, log.committed(), 1);
                 let deliver = || {
-                    hub.log().stream(stream(0)).append(&batch).unwrap();
+                    log.stream(stream(0)).append(&batch).unwrap();
                     let acknowledged = Instant::now();
                     rx.recv().unwrap().saturating_duration_since(acknowledged)
                 };
                 // The first delivery includes starting the workers.
                 deliver();
                 iter_timed(b, deliver);
-                unsubscribe_all(&hub);
+                unsubscribe_all(&log);
             });
         }
     }
@@ -86,19 +86,41 @@ fn throughput(c: &mut Criterion) {
             group.bench_function(format!("{name}/subscribers={subscribers}"), |b| {
                 append();
                 iter_timed(b, || {
-                    let hub = log.hub();
                     let after = SeqId(log.committed().0 - if live { 0 } else { records });
                     let start = Instant::now();
-                    let rx = subscribe(&hub, subscribers, after, records);
+                    let rx = subscribe(&log, subscribers, after, records);
                     if live {
                         append();
                     }
                     let elapsed = rx.recv().unwrap() - start;
-                    unsubscribe_all(&hub);
+                    unsubscribe_all(&log);
                     elapsed
                 });
             });
         }
+    }
+}
+
+/// Measures durable batches of one producer, until every subscriber of its stream has received them.
+fn fan_out(c: &mut Criterion) {
+    let mut group = c.benchmark_group("fan_out");
+    let batch = batch(100, 2048);
+    group.throughput(Throughput::Elements(batch.len() as u64));
+    for subscribers in [0].into_iter().chain(SUBSCRIBERS) {
+        let log = LazyCell::new(|| TempLog::warm(&Options::new()));
+        group.bench_function(format!("subscribers={subscribers}"), |b| {
+            b.iter_custom(|iterations| {
+                let rx = subscribe(&log, subscribers, log.committed(), iterations * batch.len() as u64);
+                let elapsed = time(|| {
+                    log.fill(&batch, iterations, 1);
+                    // Without subscribers, the channel is already closed.
+                    assert_eq!(rx.recv().is_ok(), subscribers > 0);
+                });
+                unsubscribe_all(&log);
+                log.stream(stream(0)).purge(log.committed()).unwrap();
+                elapsed
+            });
+        });
     }
 }
 
@@ -119,10 +141,8 @@ fn producer_overhead(c: &mut Criterion) {
         ] {
             let log = LazyCell::new(|| TempLog::warm(&Options::new().durability(durability)));
             group.bench_function(format!("{name}/{case}"), |b| {
-                let hub = log.hub();
                 for index in streams.clone() {
-                    hub.log()
-                        .stream(stream(index))
+                    log.stream(stream(index))
                         .subscribe(options.clone(), move |_| {
                             std::thread::sleep(Duration::from_millis(delay_ms));
                             Ok(())
@@ -131,7 +151,7 @@ fn producer_overhead(c: &mut Criterion) {
                         .detach();
                 }
                 b.iter_custom(|iterations| append_concurrently(&log, PRODUCERS, iterations, &batch));
-                unsubscribe_all(&hub);
+                unsubscribe_all(&log);
             });
         }
     }
@@ -139,12 +159,11 @@ fn producer_overhead(c: &mut Criterion) {
     for subscribers in [0, 1, 10, 100] {
         let log = LazyCell::new(|| TempLog::warm(&buffered()));
         group.bench_function(format!("inline/subscribers={subscribers}"), |b| {
-            let hub = log.hub();
             for _ in 0..subscribers {
-                hub.log().stream(stream(0)).subscribe(inline.clone(), |_| Ok(())).unwrap().detach();
+                log.stream(stream(0)).subscribe(inline.clone(), |_| Ok(())).unwrap().detach();
             }
-            b.iter(|| hub.log().stream(stream(0)).append(&batch).unwrap());
-            unsubscribe_all(&hub);
+            b.iter(|| log.stream(stream(0)).append(&batch).unwrap());
+            unsubscribe_all(&log);
         });
     }
 }
@@ -153,13 +172,12 @@ fn producer_overhead(c: &mut Criterion) {
 fn subscribe_to_empty_stream(c: &mut Criterion) {
     let log = LazyCell::new(|| TempLog::with_size(64, &batch(1_000, 64), 1));
     c.bench_function("subscribe_to_empty_stream", |b| {
-        let hub = log.hub();
         let mut index = 0;
         iter_timed(b, || {
             index += 1;
             let options = SubscribeOptions::new().start(Start::After(SeqId(0)));
-            time(|| hub.log().stream(stream(index)).subscribe(options, |_| Ok(())).unwrap().detach())
+            time(|| log.stream(stream(index)).subscribe(options, |_| Ok(())).unwrap().detach())
         });
-        unsubscribe_all(&hub);
+        unsubscribe_all(&log);
     });
 }

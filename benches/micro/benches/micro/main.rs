@@ -1,6 +1,6 @@
 //! Criterion benchmarks of the library's code paths.
 //!
-//! Fixtures are built lazily, so a filter such as `cargo bench -- append/` skips all unrelated setup.
+//! Fixtures are built lazily, so a filter such as `cargo bench -- append` skips all unrelated setup.
 //! Under `cargo test --benches`, each benchmark runs once on a small fixture.
 //!
 //! To measure the overhead of the library's `metrics` and `tracing` features, compare two runs:

@@ -1,4 +1,4 @@
-//! Opening, recovering, forking and purging a log, and the effect of purges on appends.
+//! Opening, recovering, forking, purging and compacting a log, and the effect of purges on appends.
 
 use std::cell::LazyCell;
 use std::path::Path;
@@ -6,8 +6,8 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
-use criterion::{Criterion, SamplingMode};
-use stratalog::{LogOffset, Options, Retention, SeqId};
+use criterion::{Criterion, SamplingMode, Throughput};
+use stratalog::{CompactOptions, LogOffset, Options, Retention, SeqId};
 use tempfile::TempDir;
 
 use crate::fixture::{TempLog, batch, buffered, iter_timed, log_sizes, scaled, stream, temp_dir, time};
@@ -19,6 +19,7 @@ pub(crate) fn benches(c: &mut Criterion) {
     fork(c);
     purge(c);
     purge_overhead(c);
+    compact(c);
 }
 
 fn open(c: &mut Criterion) {
@@ -133,6 +134,23 @@ fn purge_overhead(c: &mut Criterion) {
                     }
                 });
                 b.iter(|| log.stream(stream(0)).append(&batch).unwrap());
+            });
+        });
+    }
+}
+
+/// Compacts 64 MiB of ten interleaved streams, some of which are deleted.
+fn compact(c: &mut Criterion) {
+    const MIB: u64 = 64;
+    let mut group = c.benchmark_group("compact");
+    group.sampling_mode(SamplingMode::Flat).sample_size(10).throughput(Throughput::Bytes(MIB << 20));
+    let batch = batch(10, 2048);
+    for deleted in [1, 5, 9] {
+        group.bench_function(format!("garbage={}%", deleted * 10), |b| {
+            iter_timed(b, || {
+                let log = TempLog::with_size(MIB, &batch, 10);
+                (0..deleted).for_each(|index| log.stream(stream(index)).delete().unwrap());
+                time(|| assert!(log.compact(&CompactOptions::new()).unwrap().rewritten > 0))
             });
         });
     }
