@@ -2,9 +2,10 @@
 
 use std::path::Path;
 
+use stratalog::check::{self, InspectItem, SegmentInfo};
 use stratalog::ingest::{Envelope, Metadata, MetadataValue, OperationRecord, SparseVector, write_line};
 use stratalog::storage::MemoryStorage;
-use stratalog_fuzz::{directory, files, history, options};
+use stratalog_fuzz::{directory, files, history, inspect, options};
 
 /// Operations for `history::build`: three small batches, a checkpoint, a large batch, a crash and a batch.
 const HISTORY: [u8; 14] = [0, 9, 1, 30, 0, 2, 5, 0, 4, 20, 7, 0, 2, 6];
@@ -15,6 +16,16 @@ const CONSUMED: [u8; 46] = [
     14, 0, 12, 1, 13, 128, 7, 0, 4, 200, 8, 252, 14, 0, 11, 2, 0, 7,
 ];
 const CONSUMED_SMALL: [u8; 20] = [0, 9, 1, 30, 8, 252, 15, 40, 10, 60, 5, 0, 14, 0, 12, 1, 13, 130, 2, 6];
+
+/// Two interleaved streams, a fork, a purge of each source, a compaction, and appends to the fork.
+const FORKED: [u8; 24] =
+    [0, 9, 1, 30, 0, 2, 1, 5, 16, 24, 13, 252, 13, 65, 4, 201, 4, 201, 17, 0, 2, 6, 2, 7];
+
+/// Fills and frees segments until one is recycled, then appends small batches in front of its stale frames.
+const RECYCLED: [u8; 38] = [
+    4, 252, 4, 252, 4, 253, 4, 253, 4, 253, 13, 252, 5, 0, 5, 1, 5, 0, 5, 1, 4, 253, 5, 1, 4, 253, 5, 1, 4,
+    253, 0, 9, 1, 30, 0, 2, 1, 5,
+];
 
 fn main() -> std::io::Result<()> {
     let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("corpus");
@@ -99,6 +110,22 @@ fn main() -> std::io::Result<()> {
         write_seed(target, name, &[&[flags, count][..], operations, &mutations.concat()].concat())?;
     }
 
+    for (name, flags, operations, is_covered) in [
+        ("forked", 0, &FORKED[..], (|segment| segment.compacted) as fn(&SegmentInfo) -> bool),
+        ("recycled", 16, &RECYCLED, |segment| segment.recycled),
+    ] {
+        let storage = history::build(&options(flags), operations, true).0;
+        assert!(segments(&storage).iter().any(is_covered), "the {name} seed misses its purpose");
+        let last = segments(&storage).len() as u8 - 1;
+        for (damage, mutations) in [("intact", &[][..]), ("flipped", &[0, last, 40, 16, 0, 3])] {
+            let seed = [&[flags | 4, (operations.len() / 2) as u8], operations, mutations].concat();
+            for target in ["corrupt_log", "check_log"] {
+                write_seed(target, &format!("{name}_{damage}"), &seed)?;
+            }
+        }
+        write_seed("forged_log", name, &[&[flags, (operations.len() / 2) as u8], operations].concat())?;
+    }
+
     let count = (HISTORY.len() / 2) as u8;
     for (name, flags, mutations) in [
         ("intact_crash", 4u8, &[][..]),
@@ -115,6 +142,11 @@ fn main() -> std::io::Result<()> {
     Ok(())
 }
 
+fn segments(storage: &MemoryStorage) -> Vec<SegmentInfo> {
+    let items = files(storage).into_iter().flat_map(|(name, _)| inspect(storage, &name));
+    items.filter_map(|item| if let InspectItem::Segment(info) = item { Some(info) } else { None }).collect()
+}
+
 /// Returns a log that crashed again immediately after recovery.
 fn recovered(operations: &[u8]) -> Vec<u8> {
     let operations = [operations, &[7, 0]].concat();
@@ -129,7 +161,7 @@ fn repaired() -> Vec<u8> {
         bytes[4096 + 300] ^= 1;
         stratalog_fuzz::write_file(&storage, &name, &bytes);
     }
-    let _ = stratalog::check::repair(std::sync::Arc::new(storage.clone()));
+    let _ = check::repair(std::sync::Arc::new(storage.clone()));
     directory::encode(&segments_only(&storage), 0).unwrap_or_default()
 }
 

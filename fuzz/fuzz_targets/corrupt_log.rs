@@ -1,5 +1,6 @@
-//! Reads a corrupted log. A read may fail, but must never return a wrong record. An intact log must return
-//! every record.
+//! Reads a corrupted log. A read may fail, but must never return a wrong record, revive a purged one or omit
+//! one silently. Only damaged records may be lost, and only an end of the log that nothing proves durable
+//! may be taken for a torn write.
 //!
 //! See `history::split_input` and `history::corrupt` for the input format.
 
@@ -7,13 +8,16 @@
 
 use libfuzzer_sys::fuzz_target;
 use stratalog::{SeqId, StreamId};
+use stratalog_fuzz::damage::Damage;
 use stratalog_fuzz::{assert_reads_agree, files, history, open, open_read_only, options, read_all};
 
 fuzz_target!(|data: &[u8]| {
     let Some((flags, operations, mutations)) = history::split_input(data) else { return };
     let options = options(flags);
     let (storage, model) = history::build(&options, operations, flags & 4 != 0);
+    let intact = storage.copy().unwrap();
     let corrupted = history::corrupt(&storage, mutations);
+    let damage = Damage::between(&intact, &storage);
     let before = files(&storage);
     let bytes = before.iter().map(|(_, content)| content.len()).sum();
 
@@ -22,6 +26,8 @@ fuzz_target!(|data: &[u8]| {
         records.iter().for_each(|record| model.assert_contains(record));
         model.assert_valid_metadata(&log, &[]);
         assert_reads_agree(&log, &records);
+        assert!(log.committed() >= damage.witnessed(), "the log was truncated silently: {damage:?}");
+        model.assert_complete(&log, &damage);
     }
     assert!(files(&storage) == before, "a read-only open modified the files");
 
@@ -49,10 +55,10 @@ fuzz_target!(|data: &[u8]| {
             model.assert_contains(&record);
         }
     }
-    if !corrupted {
-        assert_eq!(errors, 0, "failed to read an intact log");
-        model.assert_complete(&log, &records);
-    }
+    assert!(corrupted || errors == 0, "failed to read an intact log");
+    assert!(log.committed() >= damage.witnessed(), "the log was truncated silently: {damage:?}");
+    assert!(log.committed() >= damage.intact_prefix(), "recovery dropped intact frames: {damage:?}");
+    model.assert_complete(&log, &damage);
 
     let appended = log.stream(StreamId::from_u128(1)).append(["one more"]).unwrap();
     let record = log.record(appended.first_seq_id).unwrap().unwrap();

@@ -1,21 +1,60 @@
 //! Builds a small log and its model from a sequence of operations, and corrupts its files.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
 use stratalog::storage::{MemoryStorage, Storage};
 use stratalog::{
-    AppendOptions, Appended, Batch, Log, LogOffset, Options, ProducerId, Record, SeqId, StreamId,
+    AppendOptions, Appended, Batch, CompactOptions, Log, LogOffset, Options, ProducerId, Record, SeqId,
+    StreamId,
 };
 
+use crate::damage::Damage;
+
 const CURSOR: &str = "reader";
+const STREAMS: u8 = 4;
 const MAX_MUTATIONS: usize = 8;
 
-#[derive(Debug, PartialEq, Eq)]
+fn stream_id(index: u8) -> StreamId {
+    StreamId::from_u128(u128::from(index % STREAMS) + 1)
+}
+
+#[derive(Debug)]
 struct Entry {
-    stream: StreamId,
+    /// The stream that the record was appended to, followed by the forks that inherited it.
+    streams: Vec<StreamId>,
     log_offset: LogOffset,
     payload: Vec<u8>,
+}
+
+/// What a reader should see at one point in the log's history.
+#[derive(Debug, Default, Clone)]
+struct State {
+    /// The records that each stream has not purged.
+    live: BTreeMap<StreamId, Vec<SeqId>>,
+    cursors: BTreeMap<StreamId, SeqId>,
+}
+
+impl State {
+    /// Describes how `log` differs from this state. A record may be missing only if it was damaged and the
+    /// reader reported an error.
+    fn compare(&self, log: &Log, damage: &Damage) -> Result<(), String> {
+        for stream in (0..STREAMS).map(stream_id) {
+            let results: Vec<_> = log.stream(stream).read(..).unwrap().take(10_000).collect();
+            let actual: Vec<SeqId> = results.iter().flatten().map(|record| record.seq_id).collect();
+            let reported = actual.len() < results.len();
+            let mut expected = self.live.get(&stream).cloned().unwrap_or_default();
+            expected.retain(|seq_id| actual.contains(seq_id) || !(reported && damage.affects(*seq_id)));
+            if actual != expected {
+                return Err(format!("stream {stream} returned {actual:?} instead of {expected:?}"));
+            }
+        }
+        let cursors: BTreeMap<_, _> = log.cursors().iter().map(|c| (c.stream, c.seq_id)).collect();
+        if cursors != self.cursors {
+            return Err(format!("the cursors are {cursors:?} instead of {:?}", self.cursors));
+        }
+        Ok(())
+    }
 }
 
 /// The expected contents of the log.
@@ -24,9 +63,9 @@ pub struct Model {
     /// All appended records, including purged ones. Gaps in the SeqIds are control records.
     records: BTreeMap<SeqId, Entry>,
     next_offsets: BTreeMap<StreamId, u64>,
-    cursors: BTreeMap<StreamId, SeqId>,
-    /// Every position that each cursor has had.
-    cursor_history: BTreeMap<StreamId, BTreeSet<SeqId>>,
+    state: State,
+    /// The state after each operation, and the log's last SeqId at that time.
+    history: Vec<(SeqId, State)>,
     purged: BTreeMap<StreamId, SeqId>,
     producers: BTreeMap<u128, (u64, StreamId, Appended)>,
 }
@@ -34,9 +73,11 @@ pub struct Model {
 impl Model {
     /// Asserts that `record` is the record that was appended with its SeqId.
     pub fn assert_contains(&self, record: &Record) {
-        let actual =
-            Entry { stream: record.stream, log_offset: record.log_offset, payload: record.payload.to_vec() };
-        assert_eq!(Some(&actual), self.records.get(&record.seq_id), "SeqId {}", record.seq_id);
+        let matches = |entry: &Entry| {
+            entry.streams.contains(&record.stream)
+                && (entry.log_offset, &entry.payload[..]) == (record.log_offset, &record.payload[..])
+        };
+        assert!(self.records.get(&record.seq_id).is_some_and(matches), "{record:?} was never appended");
     }
 
     /// Returns whether `seq_id` belongs to an appended record.
@@ -51,9 +92,9 @@ impl Model {
         for cursor in log.cursors() {
             let purged = log.stream(cursor.stream).purge_point().map_or(SeqId(0), |point| point.seq_id);
             let valid = self
-                .cursor_history
-                .get(&cursor.stream)
-                .is_some_and(|positions| positions.contains(&cursor.seq_id));
+                .history
+                .iter()
+                .any(|(_, state)| state.cursors.get(&cursor.stream) == Some(&cursor.seq_id));
             assert!(valid || cursor.seq_id == purged, "{cursor:?} was never at this position");
             assert!(purged <= cursor.seq_id, "{cursor:?} is behind the purge point {purged}");
         }
@@ -65,7 +106,7 @@ impl Model {
             let mut hidden = self
                 .records
                 .range(..=purged)
-                .filter(|(seq_id, entry)| entry.stream == stream && **seq_id > requested);
+                .filter(|(seq_id, entry)| entry.streams.contains(&stream) && **seq_id > requested);
             let is_deleted = log.stream(stream).stats().is_none();
             assert!(
                 purged <= requested
@@ -75,17 +116,17 @@ impl Model {
         }
     }
 
-    /// Asserts that the log has exactly the expected records and cursors.
-    pub fn assert_complete(&self, log: &Log, records: &[Record]) {
-        let live = self
-            .records
-            .iter()
-            .filter(|(seq_id, entry)| self.purged.get(&entry.stream).is_none_or(|point| *seq_id > point));
-        let actual: Vec<SeqId> = records.iter().map(|record| record.seq_id).collect();
-        assert_eq!(actual, live.map(|(seq_id, _)| *seq_id).collect::<Vec<_>>(), "live records differ");
-        let cursors: BTreeMap<StreamId, SeqId> =
-            log.cursors().into_iter().map(|cursor| (cursor.stream, cursor.seq_id)).collect();
-        assert_eq!(cursors, self.cursors);
+    /// Asserts that the log has exactly the records and cursors that it had when it last ended where it ends
+    /// now, apart from damaged records that it reports.
+    pub fn assert_complete(&self, log: &Log, damage: &Damage) {
+        let end = log.committed();
+        let next = self.history.partition_point(|(seq_id, _)| *seq_id <= end);
+        let (seq_id, state) = &self.history[next - 1];
+        let Err(difference) = state.compare(log, damage) else { return };
+        // An operation takes effect in one frame, but maintenance may write others before and after it.
+        let pending = self.history.get(next).filter(|_| *seq_id < end);
+        let matches = pending.is_some_and(|(_, state)| state.compare(log, damage).is_ok());
+        assert!(matches, "the log ends at SeqId {end}, but {difference}");
     }
 
     fn append(
@@ -96,7 +137,7 @@ impl Model {
         count: usize,
         len: usize,
     ) -> Appended {
-        let stream = StreamId::from_u128(u128::from(stream) + 1);
+        let stream = stream_id(stream);
         let mut batch = Batch::new();
         let n = self.records.len();
         let payloads: Vec<Vec<u8>> =
@@ -108,8 +149,10 @@ impl Model {
         let last_seq_id = self.records.keys().next_back().copied().unwrap_or_default();
         assert!(appended.first_seq_id > last_seq_id, "a SeqId was reused");
         for (i, payload) in (0..).zip(payloads) {
-            let entry = Entry { stream, log_offset: LogOffset(*next_offset + i), payload };
-            self.records.insert(SeqId(appended.first_seq_id.0 + i), entry);
+            let entry = Entry { streams: vec![stream], log_offset: LogOffset(*next_offset + i), payload };
+            let seq_id = SeqId(appended.first_seq_id.0 + i);
+            self.records.insert(seq_id, entry);
+            self.state.live.entry(stream).or_default().push(seq_id);
         }
         *next_offset += count as u64;
         appended
@@ -117,7 +160,6 @@ impl Model {
 
     fn produce(&mut self, log: &Log, argument: u8) {
         let producer = u128::from(argument % 2);
-        let stream = argument % 4;
         let last = self.producers.get(&producer).copied();
         let options = |sequence| AppendOptions::new().producer(ProducerId::from_u128(producer), sequence);
         if let Some((sequence, stream, appended)) = last.filter(|_| argument & 0x80 != 0) {
@@ -126,43 +168,57 @@ impl Model {
             return;
         }
         let sequence = last.map_or(1, |(sequence, ..)| sequence + 1);
-        let appended = self.append(log, &options(sequence), stream, 1, usize::from(argument));
-        let stream = StreamId::from_u128(u128::from(stream) + 1);
-        self.producers.insert(producer, (sequence, stream, appended));
+        let appended = self.append(log, &options(sequence), argument, 1, usize::from(argument));
+        self.producers.insert(producer, (sequence, stream_id(argument), appended));
+    }
+
+    /// Forks a stream from one of its live records. The log rejects a target that is already in use.
+    fn fork(&mut self, log: &Log, argument: u8) {
+        let (source, target) = (stream_id(argument), stream_id(argument / 4));
+        let live = self.state.live.get(&source).cloned().unwrap_or_default();
+        let Some(skipped) = usize::from(argument / 16).checked_rem(live.len()) else { return };
+        if log.stream(source).fork(target, self.records[&live[skipped]].log_offset).is_err() {
+            return;
+        }
+        for (_, entry) in self.records.iter_mut().filter(|(_, entry)| entry.streams.contains(&source)) {
+            entry.streams.push(target);
+        }
+        self.next_offsets.insert(target, self.next_offsets[&source]);
+        self.state.live.insert(target, live[skipped..].to_vec());
+        // The model checker covers where a fork's cursor and purge point start.
+        let fork = log.stream(target);
+        self.state.cursors.extend(fork.cursors().iter().map(|cursor| (target, cursor.seq_id)));
+        self.purged.insert(target, fork.purge_point().map_or(SeqId(0), |point| point.seq_id));
     }
 
     /// Runs a cursor or purge operation. The log may reject the randomly chosen position.
     fn consume(&mut self, log: &Log, operation: u8, argument: u8) {
-        let stream = StreamId::from_u128(u128::from(argument % 4) + 1);
+        let stream = stream_id(argument);
         let target = SeqId(log.committed().0 * u64::from(argument / 4) / 63);
-        let mut record_move = |cursors: &mut BTreeMap<_, _>, to| {
-            cursors.insert(stream, to);
-            self.cursor_history.entry(stream).or_default().insert(to);
-        };
         match operation {
             8 | 9 => {
-                let current = self.cursors.get(&stream).copied().unwrap_or_default();
+                let current = self.state.cursors.get(&stream).copied().unwrap_or_default();
                 if let Ok(cursor) = log.stream(stream).cursor(CURSOR).advance(target.max(current)) {
-                    record_move(&mut self.cursors, cursor.seq_id);
+                    self.state.cursors.insert(stream, cursor.seq_id);
                 }
             }
             10 => {
                 if let Ok(cursor) = log.stream(stream).cursor(CURSOR).rollback(target) {
-                    record_move(&mut self.cursors, cursor.seq_id);
+                    self.state.cursors.insert(stream, cursor.seq_id);
                 }
             }
             11 => {
                 let existed = log.stream(stream).cursor(CURSOR).remove().unwrap();
-                assert_eq!(existed, self.cursors.remove(&stream).is_some());
+                assert_eq!(existed, self.state.cursors.remove(&stream).is_some());
             }
             12 => {
                 log.stream(stream).delete().unwrap();
-                self.cursors.remove(&stream);
-                self.purged.insert(stream, log.committed());
+                self.state.cursors.remove(&stream);
+                self.record_purge(stream, log.committed());
             }
             13 => {
                 if let Ok(point) = log.stream(stream).purge(target) {
-                    assert!(self.cursors.get(&stream).is_none_or(|cursor| point.seq_id <= *cursor));
+                    assert!(self.state.cursors.get(&stream).is_none_or(|cursor| point.seq_id <= *cursor));
                     self.record_purge(stream, point.seq_id);
                 }
             }
@@ -177,6 +233,7 @@ impl Model {
     fn record_purge(&mut self, stream: StreamId, point: SeqId) {
         let purged = self.purged.entry(stream).or_default();
         *purged = point.max(*purged);
+        self.state.live.entry(stream).or_default().retain(|seq_id| *seq_id > point);
     }
 }
 
@@ -196,15 +253,16 @@ pub fn build(options: &Options, operations: &[u8], crash: bool) -> (MemoryStorag
     let mut storage = MemoryStorage::new();
     let mut model = Model::default();
     let mut log = crate::open(options, &storage).unwrap();
+    model.history.push((SeqId(0), State::default()));
     for &[operation, argument] in operations.as_chunks::<2>().0 {
         let size = usize::from(argument);
-        let operation = operation % 16;
+        let operation = operation % 18;
         match operation {
             0..=3 => {
                 model.append(&log, &AppendOptions::new(), operation, 1 + size % 4, size * 3);
             }
             4 => {
-                model.append(&log, &AppendOptions::new(), argument % 4, 1, 8000 + size * 150);
+                model.append(&log, &AppendOptions::new(), argument, 1, 8000 + size * 150);
             }
             5 if argument & 1 == 0 => log.checkpoint().unwrap(),
             5 => log.run_maintenance().unwrap(),
@@ -217,8 +275,11 @@ pub fn build(options: &Options, operations: &[u8], crash: bool) -> (MemoryStorag
                 log = crate::open(options, &storage).unwrap();
             }
             15 => model.produce(&log, argument),
+            16 => model.fork(&log, argument),
+            17 => drop(log.compact(&CompactOptions::new()).unwrap()),
             _ => model.consume(&log, operation, argument),
         }
+        model.history.push((log.committed(), model.state.clone()));
     }
     if crash {
         storage = storage.copy().unwrap();

@@ -1,5 +1,6 @@
 //! Shared code for the fuzz targets that open a log.
 
+pub mod damage;
 pub mod directory;
 pub mod failing;
 pub mod forged;
@@ -7,12 +8,13 @@ pub mod history;
 
 use std::sync::Arc;
 
+use stratalog::check::{self, InspectItem};
 use stratalog::storage::{Access, MemoryStorage, Storage};
 use stratalog::{Durability, Error, Log, Maintenance, Options, ReadMode, Record, SeqId};
 use testkit::{faults, forge};
 
-/// Decodes log options from a flags byte: bit 0 selects buffered durability, bit 1 positioned reads, and
-/// bit 3 background threads.
+/// Decodes log options from a flags byte: bit 0 selects buffered durability, bit 1 positioned reads,
+/// bit 3 background threads and bit 4 recycling.
 ///
 /// Segments are small so that short inputs fill several. The idle sync is disabled as it depends on timing.
 pub fn options(flags: u8) -> Options {
@@ -24,6 +26,7 @@ pub fn options(flags: u8) -> Options {
         .idle_sync_delay(std::time::Duration::from_secs(3600))
         .durability(durability)
         .read_mode(read_mode)
+        .recycle(flags & 16 != 0)
         .maintenance(if flags & 8 == 0 { Maintenance::Caller } else { Maintenance::Threads })
 }
 
@@ -47,6 +50,17 @@ pub fn read_file(storage: &MemoryStorage, name: &str) -> Vec<u8> {
     let mut bytes = vec![0; file.size().unwrap() as usize];
     file.read_at(&mut bytes, 0).unwrap();
     bytes
+}
+
+/// Returns the decoded structure of a file.
+pub fn inspect(storage: &MemoryStorage, name: &str) -> Vec<InspectItem> {
+    let mut items = Vec::new();
+    let mut collect = |item| {
+        items.push(item);
+        Ok(())
+    };
+    check::inspect(storage, name, &mut collect).unwrap();
+    items
 }
 
 pub fn write_file(storage: &MemoryStorage, name: &str, bytes: &[u8]) {
