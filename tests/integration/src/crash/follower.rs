@@ -200,6 +200,48 @@ fn reads_frames_rewritten_by_recovery() {
     assert!(rewritten > 0);
 }
 
+/// Recovery copies the unsynced frames to a segment that precedes the follower's, which may still be empty.
+#[test]
+fn reads_frames_rewritten_before_its_last_segment() {
+    let options = unsynced_options().maintenance(Maintenance::Caller);
+    let mut rewritten = 0;
+    for call in 1.. {
+        let storage = SimulatedStorage::new(call);
+        let unlocked = || Arc::new(HookedStorage::without_lock(Arc::new(storage.clone())));
+        let log = options.open_storage(unlocked()).unwrap();
+        for n in 0..10 {
+            log.stream(stream(1)).append(batch(n, 1, 5_000)).unwrap();
+            if n == 4 {
+                log.sync().unwrap();
+            }
+        }
+        let follower = open_follower(&options, &storage);
+        storage.fail_call(storage.calls() + call);
+        let _ = log.stream(stream(1)).append(batch(10, 1, 30_000));
+        if storage.injected() == 0 {
+            break;
+        }
+        follower.refresh().unwrap();
+        abandon(log);
+
+        let log = options.open_storage(unlocked()).unwrap();
+        rewritten += log.recovery().rewritten_records;
+        let check = |step: &str| {
+            follower.refresh().unwrap();
+            assert!(read_all(&follower) == read_all(&log), "call {call}, after {step}");
+            assert!(read_stream(&follower, stream(1)) == read_all(&log), "call {call}, after {step}");
+        };
+        check("recovery");
+        log.stream(stream(1)).purge(SeqId(5)).unwrap();
+        log.checkpoint().unwrap();
+        log.run_maintenance().unwrap();
+        check("the purge");
+        log.stream(stream(1)).append(batch(11, 1, 30_000)).unwrap();
+        check("the append");
+    }
+    assert!(rewritten > 0);
+}
+
 fn follow_two_recoveries(mode: ReadMode, read_before: bool) {
     let dir = tempfile::tempdir().unwrap();
     let storage = || -> Arc<dyn Storage> {

@@ -4,7 +4,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use stratalog::storage::MemoryStorage;
-use stratalog::{CompactOptions, Error, Log, LogOffset, Maintenance, Options, Record, SeqId, StreamId};
+use stratalog::{
+    CompactOptions, Error, Log, LogOffset, Maintenance, Options, Record, Retention, SeqId, StreamId,
+};
 use testkit::wrapped::{HookedStorage, no_hook};
 use testkit::{
     assert_clean_with, batch, buffered_options, log_offsets, manual_options, open, open_follower, payload,
@@ -251,4 +253,19 @@ fn fork_depth_and_cursor_count_are_limited() {
         log.stream(stream(0)).cursor(n.to_string()).advance(SeqId(1)).unwrap();
     }
     assert_limit(0, 65_536);
+}
+
+#[test]
+fn size_limit_ignores_records_that_were_appended_and_purged_after_a_fork() {
+    let log = open(&manual_options(), &MemoryStorage::new());
+    let (source, fork) = (log.stream(stream(1)), log.stream(stream(2)));
+    source.append(batch(0, 1, 1_000)).unwrap();
+    source.fork(stream(2), FIRST).unwrap();
+    for n in 1..20 {
+        source.append(batch(n, 1, 1_000)).unwrap();
+    }
+    source.purge(log.committed()).unwrap();
+    fork.append(batch(20, 1, 1_000)).unwrap();
+    assert_eq!(log.apply_retention(&Retention::new().max_log_bytes(5_000), None).unwrap(), 0);
+    assert_eq!(read_stream(&log, stream(2)).len(), 2);
 }

@@ -19,7 +19,7 @@ use crate::log::metadata::control_state::ControlState;
 use crate::log::metadata::producers::Producers;
 use crate::log::metadata::streams::Streams;
 use crate::log::recovery::checkpoints;
-use crate::log::recovery::listing::{CompactedRanges, DirectoryListing};
+use crate::log::recovery::listing::DirectoryListing;
 use crate::log::recovery::rule::ScanMode;
 use crate::log::recovery::scan::{Replay, Scan, ScanStart};
 use crate::log::recovery::{checkpoint_state, retry_conflicts};
@@ -191,8 +191,7 @@ impl Follower {
 
     /// Runs the state machine to completion.
     fn scan_from(&self, tail: ScanStart, mode: ScanMode) -> Result<CompletedScan> {
-        let mut listing = DirectoryListing::read(self.store.storage())?;
-        self.exclude_superseded(&mut listing, tail)?;
+        let listing = DirectoryListing::read(self.store.storage())?;
         let mut state = if self.is_replaced(&listing, tail)? { State::Replaced } else { State::Tailing };
         loop {
             state = match state {
@@ -226,33 +225,10 @@ impl Follower {
 
     /// Returns whether frames up to the tail are no longer in the files in which they were scanned.
     fn is_replaced(&self, listing: &DirectoryListing, tail: ScanStart) -> Result<bool> {
-        Ok(listing.is_missing(tail.base) || self.has_new_file(tail)? || self.is_rewritten(listing, tail))
-    }
-
-    /// Removes the leftovers of an interrupted compaction from `listing`, so that they are not mistaken for
-    /// segments written by recovery.
-    fn exclude_superseded(&self, listing: &mut DirectoryListing, tail: ScanStart) -> Result<()> {
-        let segments = self.store.segments();
-        let is_known = |base: &u64| segments.binary_search_by_key(base, |segment| segment.base()).is_ok();
-        let state = self.metadata.read();
-        let previous = listing.segments.iter().take_while(|base| **base < tail.base);
-        if previous.into_iter().all(|base| is_known(base) || state.is_freed(*base)) {
-            return Ok(());
-        }
-        let compacted = CompactedRanges::read(self.store.context.files(), &listing.segments)?;
-        listing.segments.retain(|base| is_known(base) || !compacted.supersedes(*base, &state));
-        Ok(())
-    }
-
-    /// Returns whether a new segment starts before the tail. The writer creates one when it rewrites or rolls
-    /// back frames that this follower has already scanned.
-    fn is_rewritten(&self, listing: &DirectoryListing, tail: ScanStart) -> bool {
-        let segments = self.store.segments();
-        let is_new = |base: &u64| {
-            let is_known = segments.iter().any(|segment| segment.base() == *base);
-            *base > tail.base || (*base < tail.base && !is_known && !self.metadata.read().is_freed(*base))
-        };
-        listing.segments.iter().any(|base| *base < tail.next_seq && is_new(base))
+        // The writer starts a segment within the tail's when it rewrites or rolls back frames. If it rewrites
+        // earlier ones too, it replaces the tail's file before it adds to the log.
+        let is_split = listing.segments.iter().any(|base| tail.base < *base && *base < tail.next_seq);
+        Ok(is_split || listing.is_missing(tail.base) || self.has_new_file(tail)?)
     }
 
     /// Returns whether the file of the tail's segment has been replaced since the last scan.
