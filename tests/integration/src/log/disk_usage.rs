@@ -82,6 +82,18 @@ fn preallocation_follows_the_write_rate_and_loses_no_record() {
 }
 
 #[test]
+fn setting_the_clock_does_not_make_a_busy_log_look_idle() {
+    let disk = volume();
+    let log = open(&Options::new().maintenance(Maintenance::Caller), &disk);
+    append(&log, 0..14, 1);
+    for _ in 0..4 {
+        log.run_maintenance().unwrap();
+        disk.set_clock(disk.unix_micros() - 10_000_000);
+    }
+    assert!(usage(&log).preallocated_bytes > 16 * MIB, "{:?}", usage(&log));
+}
+
+#[test]
 fn crash_while_releasing_space_loses_nothing() {
     let options = Options::new().durability(Durability::Buffered).maintenance(Maintenance::Caller);
     for call in (1..).step_by(3) {

@@ -161,7 +161,7 @@ impl Scheduler {
         if self.options.segment_bytes <= INITIAL_SEGMENT_BYTES {
             return Ok(());
         }
-        let now = self.store.storage().unix_micros();
+        let now = self.store.storage().uptime_micros();
         let recent =
             self.write_rate.lock().update(now, self.appender.counters().bytes.load(Ordering::Relaxed));
         recent.map_or(Ok(()), |bytes| preallocation::release_space(&self.store, &self.appender, bytes))

@@ -76,7 +76,7 @@ pub(crate) fn release_space(store: &SegmentStore, appender: &Appender, recent_by
 /// Measures the write rate in periods, which start only when there is activity.
 #[derive(Debug, Default, Clone, Copy)]
 pub(crate) struct WriteRate {
-    /// The time in microseconds and the log's byte counter at the start of the current period.
+    /// The uptime in microseconds and the log's byte counter at the start of the current period.
     period: Option<(i64, u64)>,
     /// The byte counter at the end of the last period without writes.
     idle_at: u64,
@@ -99,8 +99,8 @@ impl WriteRate {
 
     /// Returns the time until the current period ends.
     pub(crate) fn remaining(&self, clock: &dyn Storage) -> Option<Duration> {
-        let elapsed = Duration::from_micros(self.period?.0.abs_diff(clock.unix_micros()));
-        // The system clock and the timer may disagree slightly.
+        let elapsed = Duration::from_micros(self.period?.0.abs_diff(clock.uptime_micros()));
+        // The uptime and the timer may disagree slightly.
         Some(RATE_PERIOD.saturating_sub(elapsed).max(RATE_PERIOD / 16))
     }
 }
