@@ -138,6 +138,8 @@ enum Phase {
     Running {
         thread: ThreadId,
         again: Option<Instant>,
+        /// Set by [`Task::run_now`]. The next run must then not queue behind a job that may wait for it.
+        keeps_thread: bool,
     },
 }
 
@@ -163,7 +165,7 @@ impl Task {
         let TaskState { work, phase } = &mut *self.0.state.lock();
         let Some((pool, _)) = work.as_ref().filter(|_| !self.is_stopped()) else { return false };
         match phase {
-            Phase::Running { again, .. } => *again = Some(Instant::now()),
+            Phase::Running { keeps_thread, .. } => *keeps_thread = true,
             Phase::Assigned => {}
             Phase::Idle | Phase::Queued(_) => {
                 pool.0.threads.cancel(*phase);
@@ -222,26 +224,32 @@ impl TaskInner {
         }
     }
 
-    fn run(self: &Arc<Self>) {
+    /// Runs the task once. Returns `true` if this thread must run it again.
+    fn run(self: &Arc<Self>) -> bool {
         let mut state = self.state.lock();
         // A job cannot be cancelled once it has left the queue, so there may be one too many.
         if self.stopped.load(Ordering::SeqCst) || matches!(state.phase, Phase::Idle | Phase::Running { .. }) {
-            return;
+            return false;
         }
-        let Some((pool, work)) = state.work.clone() else { return };
+        let Some((pool, work)) = state.work.clone() else { return false };
         pool.0.threads.cancel(state.phase);
-        state.phase = Phase::Running { thread: thread::current().id(), again: None };
+        state.phase = Phase::Running { thread: thread::current().id(), again: None, keeps_thread: false };
         drop(state);
         let delay = catch_unwind(AssertUnwindSafe(move || work())).unwrap_or(None);
         drop(pool);
 
         let mut state = self.state.lock();
-        let Phase::Running { again, .. } = std::mem::take(&mut state.phase) else { return };
+        let Phase::Running { again, keeps_thread, .. } = std::mem::take(&mut state.phase) else {
+            return false;
+        };
         let next = delay.and_then(|delay| Instant::now().checked_add(delay));
-        if let Some(deadline) = again.into_iter().chain(next).min() {
+        if keeps_thread {
+            state.phase = Phase::Assigned;
+        } else if let Some(deadline) = again.into_iter().chain(next).min() {
             self.schedule(&mut state, deadline);
         }
         self.run_finished.notify_all();
+        keeps_thread
     }
 }
 
@@ -341,7 +349,7 @@ impl Threads {
         while let Some(job) = self.next_job(&mut state, thread, &woken) {
             match job {
                 Job::KeepTime => self.keep_time(&mut state, thread),
-                Job::Task(task) => MutexGuard::unlocked(&mut state, move || task.run()),
+                Job::Task(task) => MutexGuard::unlocked(&mut state, move || while task.run() {}),
                 // The panic hook has reported the error.
                 Job::Once(run) => {
                     MutexGuard::unlocked(&mut state, || drop(catch_unwind(AssertUnwindSafe(run))))
