@@ -184,6 +184,10 @@ impl Collection {
 
     /// Like [`submit_with`](Self::submit_with), for records encoded with [`OperationRecord::encode_into`].
     pub fn submit_encoded(&self, batch: &Batch, options: &SubmitOptions) -> Result<PendingSubmit> {
+        #[cfg(feature = "async")]
+        if options.fail_if_full && self.ingest.has_async_appends()? {
+            return Err(crate::Error::QueueFull { queued_bytes: 0, limit: 0 }.into());
+        }
         if !options.fail_if_full {
             self.ingest.await_async_appends()?;
         }

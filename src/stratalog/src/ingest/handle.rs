@@ -295,11 +295,18 @@ impl Ingest {
         crate::pool::unblock(move || ingest.close()).await
     }
 
+    /// Returns whether any async append has yet to reach the backend.
+    #[cfg(feature = "async")]
+    pub(super) fn has_async_appends(&self) -> Result<bool> {
+        self.feed().check_process()?;
+        Ok(!self.0.async_appends.is_idle())
+    }
+
     /// Blocks until earlier async appends have reached the backend, so that the next write cannot overtake them.
     pub(super) fn await_async_appends(&self) -> Result<()> {
         self.feed().check_process()?;
         #[cfg(feature = "async")]
-        if !self.0.async_appends.is_idle() {
+        if self.has_async_appends()? {
             crate::log::deferred::check_not_in_waker()?;
             self.0.async_appends.wait();
         }

@@ -169,7 +169,7 @@ impl SubmitOptions {
     }
 
     /// Fails with [`QueueFull`](crate::Error::QueueFull), writing nothing, instead of blocking on a full
-    /// queue.
+    /// queue or behind async appends that have yet to enter it. In the latter case, the error's sizes are 0.
     #[must_use]
     pub fn fail_if_full(mut self) -> Self {
         self.fail_if_full = true;

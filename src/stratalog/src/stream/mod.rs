@@ -148,11 +148,11 @@ impl Stream {
     /// for the commit. This works on any executor.
     ///
     /// Neither the call nor the future blocks or performs I/O, unless the log uses
-    /// [`Maintenance::Caller`](crate::Maintenance::Caller) and so has no thread to do it.
+    /// [`Maintenance::Caller`](crate::Maintenance::Caller) or the process cannot start a thread.
     ///
     /// Batches are committed in the order of the calls, whenever their futures are polled. Later appends,
-    /// forks, deletions, [`Log::sync`] and [`Log::close`] all wait their turn. A batch that is waiting for room
-    /// belongs to its future, so the number of futures bounds the memory use.
+    /// attributes, forks, deletions, [`Log::sync`] and [`Log::close`] all wait their turn. A batch that is waiting
+    /// for room belongs to its future, so the number of futures bounds the memory use.
     ///
     /// # Errors
     ///

@@ -11,8 +11,8 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::future::join_all;
 use pollster::block_on;
-use stratalog::ingest::{Condition, IngestOptions, OperationRecord, SubmitOptions};
-use stratalog::storage::{MemoryStorage, SimulatedStorage, Storage};
+use stratalog::ingest::{self, Condition, IngestOptions, OperationRecord, SubmitOptions};
+use stratalog::storage::{MemoryStorage, SimulatedStorage, Storage, Survives};
 use stratalog::{
     AppendOptions, Delivery, Durability, Error, Log, LogOffset, Maintenance, Options, SeqId, Start,
     SubscribeOptions,
@@ -169,6 +169,33 @@ fn fork_delete_and_close_follow_waiting_batches() {
     log.close().unwrap();
     assert!(block_on(join_all(appends)).iter().all(Result::is_ok));
     assert_eq!(first_bytes(&open(&options(), &storage)), [0, 1, 2, 3, 4]);
+}
+
+#[test]
+fn attribute_is_not_durable_before_waiting_batches() {
+    let disk = SimulatedStorage::new(1);
+    let events = open(&options().maintenance(Maintenance::Caller), &disk).stream(stream(1));
+    let _appends: Vec<_> = (0..5).map(|n| events.append_async([[n; 3_000]])).collect();
+    events.set_attribute("vote", "7").unwrap();
+    let log = open(&options(), &disk.after_power_cut(Survives::Nothing, 1));
+    assert_eq!(first_bytes(&log), [0, 1, 2, 3, 4]);
+}
+
+#[test]
+fn fail_if_full_does_not_overtake_async_appends_of_a_collection() {
+    let (log, _) = freezable_log(&quiet_options(), MemoryStorage::new());
+    let notes = IngestOptions::new().wrap(log).unwrap().collection("notes");
+    for n in 0..20 {
+        let record = [OperationRecord::delete(n.to_string())];
+        let unwritten = Condition::NoneWritten { ids: vec!["other".to_owned()], since: LogOffset(0) };
+        let first = notes.append_async_with(&record, &SubmitOptions::new().condition(unwritten));
+        let second = notes.submit_with(&record, &SubmitOptions::new().fail_if_full());
+        let first = block_on(first).unwrap();
+        match second {
+            Ok(second) => assert!(block_on(second).unwrap().first_seq_id > first.first_seq_id),
+            Err(error) => assert!(matches!(error, ingest::Error::Log(Error::QueueFull { .. })), "{error}"),
+        }
+    }
 }
 
 #[test]

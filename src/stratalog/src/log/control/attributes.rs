@@ -18,7 +18,8 @@ pub(crate) fn set(
     value: Option<&[u8]>,
 ) -> Result<()> {
     check_attribute(key, value)?;
-    appender.check_running()?;
+    // The value may describe earlier batches, so it must not become durable without them.
+    appender.await_waiting()?;
     // Concurrent calls must not add more keys than a stream may have.
     let guard = metadata.lock_purges();
     // Under the lock, so that a cancelled call cannot overwrite the value of a later one.

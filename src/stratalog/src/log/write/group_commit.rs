@@ -37,9 +37,9 @@
 //! # Failures
 //!
 //! A failed write fails the rest of its group and also the staged group, whose SeqIds and file positions
-//! depend on it, and the waiting batches. They are rolled back, and the next append starts a new segment. After a failed sync or a
-//! panic in the leader, the contents of the disk are unknown, so the log is *poisoned* and rejects all
-//! further writes.
+//! depend on it, and the waiting batches. They are rolled back, and the next append starts a new segment.
+//! After a failed sync or a panic in the leader, the contents of the disk are unknown, so the log is
+//! *poisoned* and rejects all further writes.
 
 use std::mem;
 use std::sync::Arc;
