@@ -252,6 +252,15 @@ def test_call_larger_than_chromas_limit_is_split(limit, stock):
         assert collection.get(include=[])["ids"] == ids
 
 
+def test_large_call_with_an_oversized_record_stores_nothing(stock):
+    ids = list(map(str, range(stock.get_max_batch_size() + 1)))
+    with stratalog.Ingest.ephemeral(max_record_bytes=10_000) as log, wrap(stock, log) as client:
+        collection = client.create_collection("main")
+        with pytest.raises(stratalog.errors.LimitError):
+            collection.add(ids, np.ones((len(ids), 1)), documents=["", "", "x" * 10_000, *ids[3:]])
+    assert stock.get_collection("main").count() == 0
+
+
 def test_exit_drains_backlog_and_plugin_is_not_needed(stock, tmp_path):
     script = """if True:
         import sys

@@ -110,8 +110,9 @@ class Stream:
         """Like ``append``, but use several batches if the records exceed the log's limits for one."""
         try:
             return self.append(records)
-        except (BatchSizeError, LimitError):
-            if not (half := len(records) // 2):
+        except (BatchSizeError, LimitError) as error:
+            is_record = isinstance(error, LimitError) and error.resource == "RecordBytes"
+            if is_record or not (half := len(records) // 2):
                 raise
         self.append_in_parts(records[:half])
         return self.append_in_parts(records[half:])
