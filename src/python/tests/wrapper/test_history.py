@@ -245,18 +245,35 @@ def test_folds_in_the_background_and_on_close(stock, log, rebuilt, monkeypatch):
             wrap(stock, log, history=invalid)
 
 
-def test_failed_fold_leaves_nothing_behind(stock, log, fold, rebuilt, monkeypatch, caplog):
-    monkeypatch.setattr(survivors, "PAGE_RECORDS", 1)
+def test_fold_of_a_record_that_has_outgrown_the_logs_limit(stock, log, fold, rebuilt):
     with (
-        stratalog.Ingest(log, max_record_bytes=10_000) as ingest,
+        stratalog.Ingest(log, max_record_bytes=10_000, max_batch_bytes=20_000) as ingest,
         wrap(stock, ingest, history=WEEK) as client,
     ):
+        collection = client.create_collection("main")
+        for id in "abcd":
+            collection.add(id, [1], documents=id * 6000, uris=id)
+        for key in "kl":
+            collection.update("c", metadatas={key: "x" * 6000})
+        fold(client)
+        assert not client._session()._streams.writes.collection.stats().log_offsets
+    assert rebuilt(log) == ordered(stock)
+
+
+def test_failed_fold_leaves_nothing_behind(stock, log, fold, rebuilt, monkeypatch, caplog):
+    store = window._store
+
+    def store_and_fail(*arguments):
+        store(*arguments)
+        raise OSError("the disk is full")
+
+    with wrap(stock, log, history=WEEK) as client:
         collection = client.create_collection("main")
         collection.add(["a", "b"], [[1], [2]])
         fold(client)
         copies = client._session()._streams.list_folded()
-        for key in "kl":  # The merged record is too large for the log.
-            collection.update("b", metadatas={key: "x" * 6000})
+        collection.delete("a")
+        monkeypatch.setattr(window, "_store", store_and_fail)
         fold(client)
         assert "could not shorten" in caplog.text and client._session()._streams.list_folded() == copies
     assert rebuilt(log) == ordered(stock)
@@ -268,7 +285,7 @@ def test_superseded_fold_is_not_committed(stock, log, fold, rebuilt, monkeypatch
 
         def let_another_owner_start(*arguments):
             monkeypatch.setattr(Catalog, "add_fold", Mock(side_effect=OSError))
-            window.Folder(streams, Catalog(streams)).run_once()  # It removes the first attempt's copy.
+            window.Folder(streams, Catalog(streams), Mock()).run_once()  # It removes the first one's copy.
             add_fold(*arguments)
 
         client.create_collection("main").add("a", [1])

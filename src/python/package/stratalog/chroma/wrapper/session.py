@@ -73,7 +73,7 @@ class Session:
         )
         if history and self._catalog.history and not options.resync:
             self._surveyor.check()
-        self._folder = Folder(streams, self._catalog)
+        self._folder = Folder(streams, self._catalog, owner.check)
         self._applier.start()
         try:
             if options.history is not None:

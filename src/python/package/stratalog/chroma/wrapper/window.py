@@ -10,10 +10,10 @@ import logging
 import math
 import threading
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack
 
-from ...errors import ClosedError
+from ...errors import ClosedError, InvalidArgumentError
 from ...records import OperationRecord
 from .catalog import Base, Catalog, Fold, Folded
 from .progress import Progress
@@ -34,9 +34,10 @@ REST_FACTOR = 10
 class Folder:
     """Folds one database's history, in a thread and when the client closes."""
 
-    def __init__(self, streams: Streams, catalog: Catalog) -> None:
+    def __init__(self, streams: Streams, catalog: Catalog, check_owner: Callable[[], None]) -> None:
         self._streams = streams
         self._catalog = catalog
+        self._check_owner = check_owner
         self._lock = threading.Lock()
         self._stopped = threading.Event()
         self._thread = threading.Thread(target=self._run, name="stratalog-fold", daemon=True)
@@ -61,6 +62,7 @@ class Folder:
         if not (window := self._catalog.window) or not self._lock.acquire(timeout=timeout):
             return
         try:
+            self._check_owner()
             self._reclaim()
             cutoff = time.time() - window
             # The difference is negative if the clock was set back or the window was extended.
@@ -115,6 +117,7 @@ class Folder:
         ((record,),) = streams.writes.batches(end - 1, end)
         copies = max((entry.base["last"] for entry in past.entries.values() if entry.base), default=0)
         fold = Fold(position=end, unix_micros=record.unix_micros, cutoff=cutoff, copies=copies, bases=bases)
+        self._check_owner()  # A new owner may have switched to a rebuild that still needs these writes.
         self._catalog.add_fold(fold, attempt, past.revision)
 
     def _scan(
@@ -161,12 +164,22 @@ def _store(pages: Iterable[list[Write]], stream: Stream, check: Callable[[int], 
         check(0)
         if not last:
             stream.protect()
-        last = stream.append_in_parts(
-            [
-                OperationRecord(
-                    id=id, operation="add", embedding=vector, document=text, uri=uri, metadata=metadata
-                )
-                for _, id, _, vector, text, uri, metadata in page
-            ]
-        )
+        records = [
+            OperationRecord(id=id, operation="add", embedding=vector, document=text, uri=uri, metadata=values)
+            for _, id, _, vector, text, uri, values in page
+        ]
+        try:
+            last = stream.append_in_parts(records)
+        except InvalidArgumentError:
+            # Updates can grow a record beyond the log's limits. Repeating the stored records is harmless.
+            last = stream.append_in_parts([field for record in page for field in _fields(record)])
     return last
+
+
+def _fields(record: Write) -> Iterator[OperationRecord]:
+    """Yield writes that result in ``record``, none of which is larger than those that created it."""
+    yield OperationRecord(id=record.id, operation="add", embedding=record.embedding)
+    yield OperationRecord(id=record.id, operation="update", document=record.document)
+    yield OperationRecord(id=record.id, operation="update", uri=record.uri)
+    for key, value in (record.metadata or {}).items():
+        yield OperationRecord(id=record.id, operation="update", metadata={key: value})
