@@ -1,25 +1,33 @@
 """A log has one owning process. Its clients share the log, and a takeover fences the previous owner off."""
 
+import gc
 import os
 import re
+import shutil
 import signal
+import tempfile
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import ExitStack, suppress
+from datetime import timedelta
 from itertools import count
 from random import Random
+from unittest.mock import Mock
 from uuid import uuid4
 
 import chromadb
 import pytest
 import stratalog
-from stratalog.chroma.wrapper import progress
+from stratalog.chroma.wrapper import owner, progress, window
+from stratalog.chroma.wrapper.database import lock_directory
+from stratalog.chroma.wrapper.dead_letters import DeadLetters
 from stratalog.chroma.wrapper.streams import Stream
 from stratalog.errors import ClosedError, ConflictError, InvalidArgumentError, LockedError, RetryError
 
 from ..conftest import service
 from .conftest import PROCESSES, TIMEOUT, kill, persistent, rebuild, wait_until, wrap
 from .test_crashes import is_stopped, on_request
+from .test_history import expire
 from .workload import FULL_SIZE, contents
 
 
@@ -95,6 +103,26 @@ def test_embedded_clients_share_the_log_but_not_their_database(stock, tmp_path, 
             second.create_collection("main").add("a", [1])
             assert not first.list_collections()
         assert again.get_collection("main").count() == 1
+
+
+def test_resync_is_refused_rather_than_skipped_while_the_log_is_shared(stock, log):
+    with wrap(stock, log, resync=True), wrap(stock, log), pytest.raises(InvalidArgumentError, match="resync"):
+        wrap(stock, log, resync=True)
+
+
+def test_clients_close_at_the_same_time(stock, log, monkeypatch):
+    first, second, report = wrap(stock, log), wrap(stock, log), DeadLetters.report
+
+    def close_second(letters):
+        monkeypatch.setattr(DeadLetters, "report", report)
+        second.close()
+        report(letters)
+
+    first.create_collection("main").add("a", [1])
+    monkeypatch.setattr(DeadLetters, "report", close_second)
+    first.close()
+    assert stock.get_collection("main").count() == 1
+    stratalog.Ingest(log).close()
 
 
 def expect_refusal(directory, log):
@@ -182,6 +210,67 @@ def test_takeover_waits_for_a_request_that_could_still_arrive(ending, server, re
         with wrap(server.client, log, takeover=takeover) as second:
             second.get_collection("main").upsert("a", [2], {"version": 2})
     assert versions(server.client) == {"a": 2, "b": 1}
+
+
+@pytest.mark.parametrize("fault", ["removed", "copied", "shared with another machine", "not locked"])
+def test_living_owner_is_not_presumed_dead(fault, log, tmp_path, monkeypatch):
+    (temporary := tmp_path / "tmp").mkdir()
+    monkeypatch.setattr("tempfile.tempdir", str(temporary))
+    if fault == "not locked":
+        monkeypatch.setattr(owner, "lock_directory", Mock(side_effect=OSError))
+    with service(log) as url, stratalog.connect(url) as ingest, (first := owner.Owner(ingest)).claim(False):
+        monkeypatch.setattr(owner, "lock_directory", lock_directory)
+        if fault == "removed":
+            shutil.rmtree(temporary)
+        elif fault == "copied":
+            monkeypatch.setattr("tempfile.tempdir", str(shutil.copytree(temporary, tmp_path / "copy")))
+        elif fault == "shared with another machine":
+            (tmp_path / "boot_id").write_text("other")
+            monkeypatch.setattr(owner, "BOOT_ID", tmp_path / "boot_id")
+            monkeypatch.setattr("fcntl.flock", Mock())
+        assert not owner.Owner(ingest).has_outlived(first.identity)
+
+
+def fork_and_collect(url, directory):
+    tempfile.tempdir = str(directory)
+    (claim := owner.Owner(stratalog.connect(url)).claim(False)).__enter__()
+    before = set(directory.rglob("*"))
+    (inherited := lock_directory(directory)).__enter__()
+    if not (pid := os.fork()):
+        with suppress(BaseException), ExitStack() as stack:
+            for name in range(20):  # One of these reuses the descriptor of the inherited lock.
+                (directory / str(name)).mkdir()
+                stack.enter_context(lock_directory(directory / str(name)))
+            del claim, inherited
+            gc.collect()
+            for name in range(20):
+                with pytest.raises(LockedError), lock_directory(directory / str(name)):
+                    pass
+            os._exit(0)
+        os._exit(1)
+    assert os.waitpid(pid, 0)[1] == 0
+    assert before and before <= set(directory.rglob("*"))
+
+
+def test_forked_child_does_not_release_what_it_inherited(log, tmp_path, spawn):
+    (tmp_path / "tmp").mkdir()
+    with service(log) as url:
+        process = spawn(fork_and_collect, url, tmp_path / "tmp")
+        process.join(TIMEOUT)
+        assert process.exitcode == 0
+
+
+def test_deposed_owner_does_not_fold(stock, log, monkeypatch):
+    with service(log) as url, stratalog.connect(url) as ingest:
+        client = wrap(stock, ingest, history=timedelta(days=7))
+        client.create_collection("main").add("a", [1])
+        client.flush()
+        monkeypatch.setattr(window, "time", expire(time.time()))
+        with owner.Owner(ingest).claim(True):
+            (session := client._session())._folder.run_once()
+            with pytest.raises(ConflictError, match="taken over"):
+                client.close()
+        assert not session._streams.list_folded() and not session._streams.writes.positions().purged
 
 
 def write_until_deposed(port, remote, acknowledged):

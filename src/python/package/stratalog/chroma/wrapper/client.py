@@ -171,20 +171,30 @@ class _SharedLog:
         with self._lock:
             if not self._clients:
                 return
-            self._clients = remaining = 0 if everyone else self._clients - 1
-        if remaining:
-            return self.flush(timeout)
-        self.logged.closed = True
-        with ExitStack() as stack:
-            stack.callback(self._stop)
-            for session in self.logged.sessions():
-                stack.callback(session.drain, timeout)
+            if is_last := everyone or self._clients == 1:
+                self._clients = 0
+        if is_last:
+            return self._close(timeout)
+        try:
+            self.flush(timeout)  # This client still counts, so no other can close the log meanwhile.
+        finally:
+            with self._lock:
+                is_last, self._clients = self._clients == 1, max(self._clients - 1, 0)
+            if is_last:
+                self._close(timeout)
 
     def flush(self, timeout: float | None) -> None:
         for session in self.logged.sessions():
             session.wait_for(session.newest(), timeout)
         for session in self.logged.sessions():
             session.dead_letters.report()
+
+    def _close(self, timeout: float | None) -> None:
+        self.logged.closed = True
+        with ExitStack() as stack:
+            stack.callback(self._stop)
+            for session in self.logged.sessions():
+                stack.callback(session.drain, timeout)
 
     def _stop(self) -> None:
         sessions = self.logged.sessions()

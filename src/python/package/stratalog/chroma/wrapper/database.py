@@ -269,7 +269,7 @@ _LOCKS: set[int] = set()
 @contextmanager
 def lock_directory(directory: Path) -> Iterator[None]:
     """Exclude other users. Each process caches Chroma's vector indexes, so two would overwrite each other's."""
-    descriptor = os.open(directory, os.O_RDONLY)
+    descriptor, pid = os.open(directory, os.O_RDONLY), os.getpid()
     _LOCKS.add(descriptor)
     try:
         try:
@@ -281,7 +281,7 @@ def lock_directory(directory: Path) -> Iterator[None]:
             ) from None
         yield
     finally:
-        if descriptor in _LOCKS:
+        if os.getpid() == pid:  # A forked child has closed the descriptor, and may have reused its number.
             _LOCKS.remove(descriptor)
             fcntl.flock(descriptor, fcntl.LOCK_UN)
             os.close(descriptor)

@@ -43,8 +43,10 @@ class Options:
 
     def check_compatible(self, first: Options) -> None:
         """Raise unless a client with these options can share the log that was opened with ``first``."""
+        if self.resync:
+            raise InvalidArgumentError("resync: this process is using the log; close its other clients first")
         for name, value in vars(self).items():
-            is_neutral = name == "takeover" or (name, value) in (("history", None), ("resync", False))
+            is_neutral = name in ("takeover", "resync") or (name, value) == ("history", None)
             if not is_neutral and value != getattr(first, name):
                 raise InvalidArgumentError(
                     f"{name}: this process has already wrapped the log with {getattr(first, name)!r}; pass "

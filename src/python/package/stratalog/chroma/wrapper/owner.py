@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import logging
 import os
+import shutil
 import socket
 import tempfile
 import threading
@@ -27,6 +28,7 @@ from .streams import MARKER, SHARING_ADVICE, Stream, Streams, databases, is_remo
 logger = logging.getLogger("stratalog")
 
 STREAM = "chroma/owner"
+BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 
 
 class Identity(TypedDict):
@@ -47,6 +49,15 @@ def read_owner(log: Ingest) -> Identity | None:
 def _witness(identity: Identity) -> Path:
     """Return a directory that the process keeps locked while it lives, if it runs on this machine."""
     return Path(tempfile.gettempdir(), f"stratalog-owner-{identity['token']}")
+
+
+def _seal(witness: Path) -> Path:
+    """Return the file that shows that this very directory was locked, on this kernel.
+
+    The lock is not visible in a copy, nor on another machine that mounts the directory.
+    """
+    kernel = BOOT_ID.read_text().strip() if BOOT_ID.exists() else socket.gethostname()
+    return witness / f"{kernel}-{witness.stat().st_ino}"
 
 
 def _newest(stream: Stream) -> tuple[Identity | None, int]:
@@ -74,10 +85,18 @@ class Owner:
         """Own the log. Unless ``takeover`` is set, raise ``LockedError`` if it has an owner."""
         with ExitStack() as stack:
             if self.remote:
-                stack.enter_context(self._prove_life())
+                with suppress(OSError):  # Without the witness, an operator has to confirm a crash.
+                    (witness := _witness(self.identity)).mkdir()
+                    stack.callback(self._remove_witness)
+                    stack.enter_context(lock_directory(witness))
+                    _seal(witness).touch()
                 self._acquire(takeover)
                 stack.callback(self._release)
-            yield
+            try:
+                yield
+            finally:
+                if os.getpid() != self.identity["pid"]:  # A forked child is collecting its garbage.
+                    stack.pop_all()
 
     def streams(self, tenant: str, database: str) -> Streams:
         streams = Streams.of(self._log, tenant, database)
@@ -98,24 +117,13 @@ class Owner:
         """Return whether an earlier owner has provably ended."""
         if not self.remote or other == self.identity:
             return True
-        with suppress(OSError, LockedError), lock_directory(_witness(other)):
-            return True
+        with suppress(OSError, LockedError), lock_directory(witness := _witness(other)):
+            return _seal(witness).exists()
         return False
-
-    @contextmanager
-    def _prove_life(self) -> Iterator[None]:
-        witness = _witness(self.identity)
-        with ExitStack() as stack:
-            with suppress(OSError):  # Without the witness, an operator has to confirm a crash.
-                witness.mkdir()
-                stack.callback(self._remove_witness)
-                stack.enter_context(lock_directory(witness))
-            yield
 
     def _remove_witness(self) -> None:
         if not self.sending:
-            with suppress(OSError):
-                _witness(self.identity).rmdir()
+            shutil.rmtree(_witness(self.identity), ignore_errors=True)
 
     def _acquire(self, takeover: bool) -> None:
         self._stream.protect()
