@@ -245,7 +245,9 @@ impl StreamTracker {
         if let Some(last) = self.lost.last().filter(|_| self.unattributed > 0) {
             for (stream, state) in self.streams.iter_mut().filter(|(_, state)| state.last_seq < last.first) {
                 let before = *state;
-                state.next_log_offset = state.next_log_offset.saturating_add(self.unattributed);
+                // The count may include records that a purge point already covers, but a log offset never
+                // exceeds its SeqId.
+                state.next_log_offset = state.next_log_offset.saturating_add(self.unattributed).min(last.end);
                 state.last_seq = last.end - 1;
                 on_skip(stream, before, *state);
             }
@@ -330,6 +332,16 @@ mod tests {
         let (states, _) = tracker.finish(&StreamTable::default(), 1, |_, _, _| ());
         // Stream 2 starts at log offset 1 after the gap, so it lost nothing.
         assert_eq!((next_offset(&states, 1), next_offset(&states, 2)), (Some(6), Some(3)));
+    }
+
+    #[test]
+    fn skipped_log_offsets_do_not_pass_their_seq_ids() {
+        let mut tracker = StreamTracker::default();
+        tracker.mark_lost(1, 3);
+        tracker.mark_lost(3, 4);
+        tracker.add_purged(&StreamId([1; 16]), Point { seq: 2, log_offset: 2 });
+        let (states, _) = tracker.finish(&StreamTable::default(), 1, |_, _, _| ());
+        assert_eq!(next_offset(&states, 1), Some(4));
     }
 
     #[test]
