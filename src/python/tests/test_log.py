@@ -1,5 +1,6 @@
 """Tests for ``Log``: durability, locking, maintenance and errors."""
 
+import errno
 import os
 import pickle
 import signal
@@ -272,3 +273,10 @@ def test_read_by_log_offset() -> None:
         assert [record.payload for record in events.read(LogOffset(1), LogOffset(2))] == [b"b"]
         with pytest.raises(errors.InvalidArgumentError):
             next(events.read(LogOffset(1), 3))
+
+
+def test_io_error_has_an_errno(tmp_path):
+    (tmp_path / "loop").symlink_to("loop")
+    with pytest.raises(errors.IoError, match="loop") as raised:
+        Log.open(tmp_path / "loop" / "log")
+    assert raised.value.errno == pickle.loads(pickle.dumps(raised.value)).errno == errno.ELOOP

@@ -235,6 +235,10 @@ class IoError(RetryError, OSError):
     file: str
     errno: int | None
 
+    def __init__(self, message: str, fields: dict[str, Any] | None = None) -> None:
+        super().__init__(message, fields)
+        self.errno = vars(self).get("errno")  # OSError has a slot of this name, which hides the field.
+
 
 class ClosedError(ReopenError):
     """The log was closed."""
