@@ -1,13 +1,17 @@
 """Outages, crashes and shutdown."""
 
+import os
+import socket
 import time
 from itertools import islice
 from random import Random
+from unittest.mock import patch
 
 import chromadb
 import httpx
 import pytest
 from chromadb.errors import ChromaError, NotFoundError
+from stratalog.chroma.cli import main
 
 from ..conftest import service
 from ..wrapper.conftest import PROCESSES, TIMEOUT, kill, persistent, rebuild, wait_until
@@ -76,6 +80,7 @@ def test_child_process(serve, tmp_path):
     notes.add("b", [[2]])
     (orphan := front.chroma()).suspend()
     try:
+        assert front.http.get("/api/v2/pre-flight-checks").json()["max_batch_size"]
         kill(front.process)
         second = serve(wait=False, timeout=0.2)
         second.process.join(TIMEOUT)
@@ -92,6 +97,13 @@ def test_child_process(serve, tmp_path):
         assert stock.get_collection("notes").get()["ids"] == ["a", "b", "c"]
 
 
+def test_directory_of_a_running_chroma(server, tmp_path, capsys):
+    server.client.create_collection("notes").add("a", [[1]])
+    with patch("signal.signal"), patch.dict(os.environ), patch("uvicorn.Server.run"):
+        assert main(["serve", f"--path={tmp_path / 'server'}", f"--log={tmp_path / 'log'}", "--port=0"]) == 1
+    assert f"process {server.process.pid} is using" in capsys.readouterr().err
+
+
 def test_remote_log(serve, tmp_path):
     with service(tmp_path / "service") as url:
         front = serve(log=url)
@@ -103,6 +115,14 @@ def test_remote_log(serve, tmp_path):
         front = serve(log=url, takeover=True)
         assert front.client().get_collection("notes").count() == 1
         assert front.stop() == 0
+
+
+def test_connections_are_refused_until_the_server_is_ready(serve):
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        silent.settimeout(TIMEOUT)
+        front = serve(wait=False, upstream=f"http://127.0.0.1:{silent.getsockname()[1]}")
+        with silent.accept()[0], pytest.raises(ConnectionRefusedError):
+            socket.create_connection(("127.0.0.1", front.port))
 
 
 def test_bad_options(serve, tmp_path):

@@ -1,5 +1,6 @@
 """Compares the server's replies to raw requests with those of a stock Chroma server."""
 
+import asyncio
 import base64
 import json
 import re
@@ -11,7 +12,10 @@ from uuid import uuid4
 import chromadb
 import httpx
 import pytest
+from starlette.requests import Request
 from stratalog.chroma.cli import main
+from stratalog.chroma.server import app
+from stratalog.chroma.server.upstream import ReplyError
 
 from ..wrapper.conftest import kill, persistent, rebuild, wait_until
 from ..wrapper.workload import contents
@@ -167,6 +171,18 @@ def test_routes_limits_and_cors(serve, tmp_path):
     assert front.http.get(f"{path}/count").json() == 1
 
 
+def test_stalled_upload(monkeypatch):
+    monkeypatch.setattr(app, "UPLOAD_STALL_SECONDS", 0.01)
+    request = Request({"type": "http"}, asyncio.Event().wait)
+
+    async def read():
+        return [chunk async for chunk in app._chunks(request)]
+
+    with pytest.raises(ReplyError) as raised:
+        asyncio.run(read())
+    assert raised.value.reply.status == 408
+
+
 def test_tenants_and_databases(serve, tmp_path):
     front = serve(history=True)
     admin = front.client()._admin_client
@@ -174,6 +190,9 @@ def test_tenants_and_databases(serve, tmp_path):
     for name in ("kept", "dropped"):
         admin.create_database(name, "acme")
         front.client(tenant="acme", database=name).create_collection("notes").add(name, [[1, 2]])
+    with pytest.raises(chromadb.errors.InvalidArgumentError, match="180 bytes"):
+        admin.create_database("x" * 300, "acme")
+    assert len(admin.list_databases(tenant="acme")) == 2
     kept = front.client(tenant="acme", database="kept").get_collection("notes")
     # Chroma ignores the database in these paths, and the spelling of the ID.
     alias = f"{COLLECTIONS}/{kept.id.hex.upper()}"

@@ -1,7 +1,9 @@
 """The ``rebuild``, ``status`` and ``dead-letters`` subcommands."""
 
 import json
+import os
 from datetime import datetime
+from unittest.mock import patch
 
 import chromadb
 import pytest
@@ -51,11 +53,15 @@ def test_recovery_beside_a_server_and_after_its_crash(serve, run, tmp_path):
     collection.add("c", [3])
     kill(front.process)
     wait_until(lambda: "Owner: none" in run("status"))
+    assert "Backlog:      2 record(s)" in run("status", "--database", "full")
     assert "main: 2 record(s)" in run("rebuild", "--path", tmp_path / "offline")
     front = serve(path=tmp_path / "live")  # It receives the write that followed its rebuild.
     assert sorted(database["name"] for database in front.http.get(DATABASES).json()) == ["empty", "full"]
     assert front.client(tenant="acme", database="full").get_collection("main").get()["ids"] == ["b", "c"]
     front.client(tenant="acme", database="empty").create_collection("new").add("a", [1])
+    front.http.post(DATABASES, json={"name": "later"}).raise_for_status()
+    (later,) = json.loads(run("status", "--json", "--database", "later"))["databases"]
+    assert (later["history"], later["window_seconds"]) == (True, 7 * 24 * 3600)
     assert front.stop() == 0 and not list(tmp_path.glob("log/rebuild-*"))
 
     with persistent(tmp_path / "live") as stock:
@@ -85,6 +91,14 @@ def test_rebuild_is_all_or_nothing(server, run, tmp_path):
         assert chromadb.HttpClient("127.0.0.1", server.port, database="other").count_collections() == 1
         kill(server.process)
         assert "cannot reach Chroma" in run("rebuild", *target, log=log, status=1)
+
+
+def test_advice_names_options(run, tmp_path):
+    with persistent(tmp_path / "chroma") as stock, wrap(stock, tmp_path / "log") as client:
+        client.create_collection("main")
+    with patch("signal.signal"), patch.dict(os.environ):
+        error = run("serve", "--path", tmp_path / "other", "--port", 0, status=1)
+    assert "`stratalog-chroma rebuild`" in error and "serve with --resync" in error
 
 
 def test_dead_letters_and_refusals(run, tmp_path):

@@ -13,6 +13,18 @@ from ..errors import Error
 from . import recovery
 from .server import command as server
 
+FLAGS = {
+    "allow_incomplete=True": "--allow-incomplete",
+    "takeover=True": "--takeover",
+    "takeover='": "--takeover='",
+    "wrap the original database with resync=True": "serve the original database with --resync",
+    "wrap with resync=True": "serve with --resync",
+    "wrap(..., history=True) returns": "serve is run with --history",
+    "stratalog.chroma.rebuild": "`stratalog-chroma rebuild`",
+    "dead_letters()": "`stratalog-chroma dead-letters`",
+}
+"""The command-line equivalents of the advice in errors."""
+
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run a subcommand and return the exit status: 0 on success, 1 on failure and 2 for a usage error."""
@@ -28,5 +40,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     try:
         return options.run(options) or 0
     except (Error, ChromaError, OSError) as error:
-        print(f"error: {error}", file=sys.stderr)
+        message = str(error)
+        for python, flag in FLAGS.items():
+            message = message.replace(python, flag)
+        print(f"error: {message}", file=sys.stderr)
         return 1

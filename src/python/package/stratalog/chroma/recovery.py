@@ -1,4 +1,4 @@
-"""The ``rebuild``, ``status`` and ``dead-letters`` subcommands. None of them disturbs the log's owner."""
+"""The ``rebuild``, ``status`` and ``dead-letters`` subcommands. They work beside the log's owner."""
 
 from __future__ import annotations
 
@@ -32,13 +32,6 @@ from .wrapper.rebuild import IncompleteHistoryError, find_end, format_time, open
 from .wrapper.streams import Streams, databases, log_directory
 
 logger = logging.getLogger("stratalog")
-
-FLAGS = {
-    "allow_incomplete=True": "--allow-incomplete",
-    "wrap the original database with resync=True": "serve the original database with --resync",
-    "wrap(..., history=True) returns": "serve is run with --history",
-}
-"""The command-line equivalents of the advice in errors."""
 
 
 def add_commands(commands: Any) -> None:
@@ -78,11 +71,11 @@ def rebuild(options: argparse.Namespace) -> None:
                 reports = rebuild_all(
                     filled, log, options.until, options.allow_incomplete, sys.stderr.isatty()
                 )
-    except IncompleteHistoryError as error:
-        raise IncompleteHistoryError(_with_flags(str(error))) from None
+    except IncompleteHistoryError:
+        raise
     except Exception as error:
         if notes := getattr(error, "__notes__", None):
-            raise ConflictError(_with_flags("; ".join(notes))) from None
+            raise ConflictError("; ".join(notes)) from None
         if isinstance(error, httpx.HTTPError):
             raise ConnectionError(f"cannot reach Chroma at {options.upstream}: {error!r}") from None
         raise
@@ -236,9 +229,3 @@ def _point(text: str) -> int | datetime:
         return int(text) if text.isdecimal() else datetime.fromisoformat(text)
     except ValueError:
         raise argparse.ArgumentTypeError("expected a SeqId, or a time such as 2030-01-31T14:30") from None
-
-
-def _with_flags(message: str) -> str:
-    for python, flag in FLAGS.items():
-        message = message.replace(python, flag)
-    return message

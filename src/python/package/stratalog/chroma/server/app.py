@@ -36,6 +36,8 @@ THREADS = 64
 """The size of each thread pool. Concurrent writers share a sync of the log."""
 MAX_BODIES = 8
 """The bodies of all requests in progress are limited to this many times the limit for one."""
+UPLOAD_STALL_SECONDS = 60.0
+"""Without this limit, abandoned uploads would keep their share of ``MAX_BODIES`` forever."""
 READ_METHODS = ["GET", "HEAD", "OPTIONS"]
 TENANT = "/api/v2/tenants/{tenant}"
 DATABASE = TENANT + "/databases/{database}"
@@ -125,14 +127,14 @@ class Api:
         """Read a body, and count it against the limit for all requests until the block ends."""
         chunks, size = [], 0
         try:
-            async for chunk in request.stream():
+            async for chunk in _chunks(request):
                 chunks.append(chunk)
                 size += len(chunk)
                 self._buffered += len(chunk)
                 if size > self._max_body_bytes:
                     message = "Failed to buffer the request body: length limit exceeded"
                     raise ReplyError(Reply.error(413, message))
-                if chunk and self._buffered > MAX_BODIES * self._max_body_bytes:
+                if self._buffered > MAX_BODIES * self._max_body_bytes:
                     raise ReplyError(Reply.error(503, "Too many large requests are in progress; retry later"))
             body = b"".join(chunks)
             chunks.clear()
@@ -279,13 +281,14 @@ class Api:
         async def limits() -> Reply:
             return Reply.json(self._backend.pre_flight_checks)
 
-        return await self._upstream.recall(call, limits)
+        # A client asks this during its first write, which must not wait for a Chroma that hangs.
+        return await self._upstream.recall(call, limits, self._upstream.probe_timeout)
 
     async def _heartbeat(self, call: Call) -> Reply:
         async def now() -> Reply:
             return Reply.json({"nanosecond heartbeat": time.time_ns()})
 
-        return await self._upstream.recall(call, now, PROBE_SECONDS if self._upstream.public else None)
+        return await self._upstream.recall(call, now, self._upstream.probe_timeout)
 
     async def _refuse(self, call: Call, path: str) -> Reply:
         return Reply.error(501, f"stratalog-chroma refuses {call.method} /{path}, which could bypass the log")
@@ -314,6 +317,19 @@ class Api:
             up = (await self._upstream.send(heartbeat, PROBE_SECONDS)).ok
         # The default pool stays free when the others are occupied.
         return {"chroma_up": up, **await _run(None, self._backend.totals)}
+
+
+async def _chunks(request: Request) -> AsyncIterator[bytes]:
+    stream = request.stream()
+    while True:
+        try:
+            async with asyncio.timeout(UPLOAD_STALL_SECONDS):
+                chunk = await anext(stream)
+        except TimeoutError:
+            raise ReplyError(Reply.error(408, "Timed out waiting for the request body")) from None
+        if not chunk:
+            return
+        yield chunk
 
 
 async def _run(pool: Executor | None, function: Callable[..., T], *arguments: Any) -> T:

@@ -13,6 +13,7 @@ from chromadb.types import Collection as Model
 
 from ..wrapper.server import LoggedServer
 from ..wrapper.session import Session
+from ..wrapper.streams import check_scope
 from .upstream import Headers
 
 
@@ -107,6 +108,7 @@ class Backend:
 
     @contextmanager
     def creating_database(self, tenant: str, database: str) -> Iterator[None]:
+        check_scope(tenant, database)
         yield
         self._logged.session(tenant, database).set_dropped(False)
 

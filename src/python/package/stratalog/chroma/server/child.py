@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import fcntl
+import glob
 import logging
 import os
 import socket
+import stat
 import subprocess
 import sys
 import threading
@@ -44,6 +46,7 @@ def run_chroma(directory: Path, config: Path | None, timeout: float) -> Iterator
         lock = os.open(directory, os.O_RDONLY)
         stack.callback(os.close, lock)
         _lock(lock, directory, timeout)
+        _check_unused(directory)
         # A bound socket that does not listen keeps the port from being assigned to others during a restart.
         reservation = stack.enter_context(socket.socket())
         reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -77,6 +80,26 @@ def _lock(descriptor: int, directory: Path, timeout: float) -> None:
                 {"directory": str(directory), "pid": None},
             )
         time.sleep(POLL_SECONDS)
+
+
+def _check_unused(directory: Path) -> None:
+    """Raise if a process that we may inspect has the database open for writing. Chroma takes no lock."""
+    files = [*directory.glob("chroma.sqlite3"), *directory.glob("*/header.bin")]
+    names = {file.name for file in files}
+    for link in glob.iglob("/proc/[0-9]*/fd/*") if files else ():
+        with suppress(OSError):
+            # A link's permissions show the descriptor's mode. In a container, the file has another path.
+            is_candidate = Path(os.readlink(link)).name in names and os.lstat(link).st_mode & stat.S_IWUSR
+            if is_candidate and any(file.samefile(link) for file in files):
+                pid = int(link.split("/")[2])
+                break
+    else:
+        return
+    raise LockedError(
+        f"process {pid} is using the database in {directory}, and two Chromas would corrupt its indexes; "
+        "stop that process, or pass its URL as --upstream",
+        {"directory": str(directory), "pid": pid},
+    )
 
 
 class _Supervisor:

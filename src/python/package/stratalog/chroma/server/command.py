@@ -9,6 +9,7 @@ import signal
 import socket
 import sys
 import time
+from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from datetime import timedelta
 from pathlib import Path
@@ -86,11 +87,16 @@ def serve(options: argparse.Namespace) -> None:
     credentials = read_headers(options.credentials) if options.credentials else {}
     # Forwarded requests do not use a proxy from the environment, so the applier's must not either.
     os.environ["no_proxy"] = "*"
-    for number in (signal.SIGINT, signal.SIGTERM):
-        signal.signal(number, lambda *_: sys.exit())  # uvicorn calls this after finishing its requests.
+    _on_signal(_exit)  # uvicorn calls this after finishing its requests.
     with ExitStack() as stack:
         family = socket.AF_INET6 if ":" in options.host else socket.AF_INET
-        listener = stack.enter_context(socket.create_server((options.host, options.port), family=family))
+        # Chroma's clients have no timeout, so connections are refused until they can be answered.
+        listener = stack.enter_context(socket.socket(family))
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        try:
+            listener.bind((options.host, options.port))
+        except OSError as error:
+            raise OSError(f"cannot listen on {options.host}, port {options.port}: {error}") from None
         log = stack.enter_context(open_log(options.log))
         directory = options.path and options.path.absolute()
         url = options.upstream or stack.enter_context(
@@ -119,10 +125,21 @@ def serve(options: argparse.Namespace) -> None:
         )
         server = uvicorn.Server(config)
         host = f"[{options.host}]" if family == socket.AF_INET6 else options.host
+        listener.listen(config.backlog)
         print(f"Listening on http://{host}:{listener.getsockname()[1]}", flush=True)
         server.run([listener])
         if failures:
             raise failures[0]
+
+
+def _on_signal(action: Callable[[], None]) -> None:
+    for number in (signal.SIGINT, signal.SIGTERM):
+        signal.signal(number, lambda *_: action())
+
+
+def _exit() -> None:
+    _on_signal(lambda: sys.exit("error: interrupted; the next start applies any writes that remain"))
+    sys.exit()
 
 
 def _connect(url: str, credentials: dict[str, str]) -> ServerClient:

@@ -87,6 +87,11 @@ class Upstream:
             auto_decompress=False,
         )
 
+    @property
+    def probe_timeout(self) -> float | None:
+        """The timeout of a request that has a substitute. A gateway's verdict has to be awaited."""
+        return PROBE_SECONDS if self.public else None
+
     async def close(self) -> None:
         await self._session.close()
 
@@ -149,7 +154,7 @@ class Upstream:
             return Reply.json({})
 
         empty = b"{}" if write.target.partition("?")[0].endswith("/delete") else b'{"ids":[],"embeddings":[]}'
-        reply = await self.recall(write._replace(body=empty), accept, PROBE_SECONDS if self.public else None)
+        reply = await self.recall(write._replace(body=empty), accept, self.probe_timeout)
         if not reply.ok:
             raise ReplyError(reply)
         if len(self._probed_at) > MAX_REMEMBERED:

@@ -100,14 +100,18 @@ def open_existing(log: LogSource, read_only: bool = False) -> AbstractContextMan
     if not os.path.isdir(log) or not os.listdir(log):
         raise InvalidArgumentError(f"log: there is no log in {os.fspath(log)}")
     try:
+        # Mapped reads would count the whole history as resident memory.
+        writable = open_log(log, read_mode="positioned")
         if not read_only:
-            # Mapped reads would count the whole history as resident memory.
-            return open_log(log, read_mode="positioned")
+            return writable
+        with writable:  # After a crash, readers see the last writes only once the log has been recovered.
+            pass
     except LockedError:
         pass
     except OSError as error:
         if error.errno not in (errno.EACCES, errno.EROFS):
             raise
+        logger.warning("%s is not writable, so if its owner crashed, the last writes may be missing", log)
     time.sleep(VISIBILITY_SECONDS)
     return Ingest.open(log, read_only=True, read_mode="positioned")
 

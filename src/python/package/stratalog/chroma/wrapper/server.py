@@ -6,9 +6,11 @@ Chroma's own code has normalized the arguments and run the embedding functions b
 from __future__ import annotations
 
 import logging
+import math
 import threading
 from contextlib import ExitStack
 from dataclasses import replace
+from datetime import timedelta
 from functools import partialmethod
 from typing import Any
 from uuid import UUID
@@ -21,6 +23,7 @@ from chromadb.types import Collection as Model
 from ...errors import ClosedError
 from ...ingest import Ingest
 from ...records import Operation
+from .catalog import Catalog
 from .database import Database
 from .options import Options
 from .owner import Owner
@@ -55,8 +58,18 @@ class LoggedServer:
             with self._lock:
                 if (tenant, database) not in self._sessions:
                     target = Database(self._client, tenant, database)
-                    self._sessions[tenant, database] = Session(self._owner, target, self._options)
+                    self._sessions[tenant, database] = Session(self._owner, target, self._options_for(target))
         return self._sessions[tenant, database]
+
+    def _options_for(self, database: Database) -> Options:
+        """By default, a database that is new to the log keeps as much history as any of the others."""
+        streams = Streams.of(self._log, database.tenant, database.name)
+        if self._options.history is not None or Catalog(streams).revision:
+            return self._options
+        catalogs = (Catalog(Streams.of(self._log, *scope)) for scope in databases(self._log))
+        if not (windows := [catalog.window or math.inf for catalog in catalogs if catalog.history]):
+            return self._options
+        return replace(self._options, history=math.inf in windows or timedelta(seconds=max(windows)))
 
     def recover_others(self, tenant: str, database: str) -> None:
         """Apply the backlog of every other database."""

@@ -34,6 +34,9 @@ LogSource = str | os.PathLike[str] | Ingest
 MARKER = "#"
 """The ID of a record that only reserves a SeqId for a catalog change, or marks a takeover."""
 
+MAX_SCOPE_BYTES = 180
+"""The limit for the names of a tenant and a database together, with which every stream name fits in 255."""
+
 SHARING_ADVICE = "to write from several processes, run `stratalog-chroma serve` and connect them to it"
 
 
@@ -76,6 +79,14 @@ def databases(log: Ingest) -> set[tuple[str, str]]:
     """Return the tenant and name of each database that has been written through ``log``."""
     matches = (re.fullmatch("chroma/([^/]+)/(.+)/writes", name) for name in log.stream_names().values())
     return {(match[1], match[2]) for match in matches if match}
+
+
+def check_scope(tenant: str, database: str) -> None:
+    if len(f"{tenant}{database}".encode()) > MAX_SCOPE_BYTES:
+        raise InvalidArgumentError(
+            f"the names of a tenant and its database can have {MAX_SCOPE_BYTES} bytes in total, "
+            f"found {tenant!r} and {database!r}"
+        )
 
 
 def split_id(record: LogRecord | Write) -> tuple[str, str | None]:
@@ -201,6 +212,7 @@ class Streams(NamedTuple):
 
     @classmethod
     def of(cls, log: Ingest, tenant: str, database: str) -> Streams:
+        check_scope(tenant, database)
         return cls(*(Stream(log, f"chroma/{tenant}/{database}/{name}") for name in cls._fields))
 
     def folded(self, key: str, attempt: int) -> Stream:
