@@ -266,7 +266,11 @@ impl Backend for LocalBackend {
         // A collection can have cursors and attributes without ever having held a record.
         ids.extend(self.log.control_state().attributes().iter().map(|(id, ..)| id));
         ids.extend(self.log.cursors().iter().map(|cursor| cursor.stream));
-        ids.into_iter().try_for_each(|id| self.delete(id))
+        // A reset includes Chroma's collections, which `delete` protects.
+        ids.into_iter().try_for_each(|id| {
+            Cancellation::check_current()?;
+            Ok(self.log.delete_stream(id)?)
+        })
     }
 
     fn status(&self) -> Result<IngestStatus> {
