@@ -98,6 +98,7 @@ fn main() -> std::io::Result<()> {
     for (target, name, flags, operations, mutations) in [
         ("corrupt_log", "consumed_crash", 4u8, &CONSUMED[..], &[][..]),
         ("corrupt_log", "consumed_flipped", 0, &CONSUMED, &[[0, 3, 64, 16, 0, 3]]),
+        ("corrupt_log", "middle_header_flipped", 0, &[0, 9, 0, 9, 0, 9], &[[0, 0, 164, 16, 0, 3]]),
         ("check_log", "consumed_close", 0, &CONSUMED, &[]),
         ("check_log", "consumed_crash", 4, &CONSUMED, &[]),
         ("check_log", "consumed_flipped", 0, &CONSUMED, &[[0, 3, 64, 16, 0, 3]]),
