@@ -197,13 +197,13 @@ def test_log_is_purged_only_after_index_is_synced(stock, tmp_path, monkeypatch):
         client = wrap(stock, log, linger=0)
         collection = client.create_collection("main", configuration={"hnsw": {"sync_threshold": 2}})
         client.flush()
-        monkeypatch.setattr(database, "_sync", fail)
+        monkeypatch.setattr(database, "sync_path", fail)
         collection.add(list("abc"), np.eye(3))
         wait_until(lambda: len(attempts) > 1)
         with pytest.raises(RetryError, match="injected"):
             client.close(0)
         assert sum(record.operation == "add" for record in log.collection(WRITES).read()) == 3
-        monkeypatch.setattr(database, "_sync", synced.add)
+        monkeypatch.setattr(database, "sync_path", synced.add)
         wrap(stock, log).close()
         assert not list(log.collection(WRITES).read())
     files = set(tmp_path.glob("chroma/*/*"))
