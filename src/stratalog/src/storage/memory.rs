@@ -176,8 +176,19 @@ impl Content {
         Ok(Content { buffer: Arc::new(Buffer::zeros(len)?), len })
     }
 
-    /// Moves the contents to a new buffer of `len` bytes. Existing mappings keep the old buffer.
+    /// Truncates the contents or extends them with zeros.
+    ///
+    /// A mapped buffer is kept if it is large enough, because the log truncates its active segment and goes
+    /// on writing, and readers must see those writes. Mappings of a buffer that is outgrown keep the old one.
     fn resize(&mut self, len: u64) -> io::Result<()> {
+        let is_mapped = Arc::get_mut(&mut self.buffer).is_none();
+        if is_mapped && len <= self.buffer.layout.size() as u64 {
+            let len = len as usize;
+            // SAFETY: The range is inside the buffer and past the end of the file, which no window covers.
+            unsafe { self.buffer.base.add(self.len).write_bytes(0, len.saturating_sub(self.len)) };
+            self.len = len;
+            return Ok(());
+        }
         let resized = Content::zeros(len)?;
         let copy_len = self.len.min(resized.len);
         // SAFETY: The buffers are distinct, and both hold at least `copy_len` bytes.

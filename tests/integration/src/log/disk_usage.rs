@@ -1,10 +1,12 @@
 //! A log gives back the space that it does not need, and accounts for the space that it occupies.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
 
 use stratalog::stats::DiskUsage;
-use stratalog::storage::{DiskStorage, SimulatedStorage, Storage, Survives};
+use stratalog::storage::{Access, DiskStorage, MemoryStorage, SimulatedStorage, Storage, Survives};
 use stratalog::{CompactOptions, Durability, Error, Log, Maintenance, Options};
+use testkit::wrapped::{Hooks, WrappedStorage};
 use testkit::{assert_clean, batch, open, payload, read_stream, run_threads, stream, wait_until};
 
 const MIB: u64 = 1 << 20;
@@ -79,6 +81,38 @@ fn preallocation_follows_the_write_rate_and_loses_no_record() {
         become_idle(&log, &disk);
         assert!(usage(&log).log_bytes < 2 * MIB, "{:?}", usage(&log));
     }
+}
+
+#[test]
+fn in_memory_log_is_readable_after_releasing_space() {
+    struct Uptime(AtomicI64);
+    impl Hooks for Uptime {
+        fn uptime_micros(&self) -> Option<i64> {
+            Some(self.0.load(Ordering::Relaxed))
+        }
+    }
+
+    let storage = WrappedStorage::new(Arc::new(MemoryStorage::new()), Uptime(AtomicI64::new(0)));
+    let log =
+        Options::new().maintenance(Maintenance::Caller).open_storage(Arc::new(storage.clone())).unwrap();
+    append(&log, 0..20, 1);
+    // Reading maps the active segment.
+    assert_eq!(read_stream(&log, stream(0)).len(), 20);
+    let active = || {
+        let names = storage.list().unwrap().into_iter().map(|entry| entry.name);
+        let name = names.filter(|name| name.ends_with(".segment")).max().unwrap();
+        storage.open(&name, Access::Read).unwrap().size().unwrap()
+    };
+    let capacity = active();
+    for _ in 0..4 {
+        log.run_maintenance().unwrap();
+        storage.0.fetch_add(10_000_000, Ordering::Relaxed);
+    }
+    assert!(active() < capacity);
+
+    append(&log, 20..40, 1);
+    let payloads = read_stream(&log, stream(0)).into_iter().map(|record| record.payload);
+    assert!(payloads.eq((0..40).map(|n| payload(n, RECORD_BYTES))));
 }
 
 #[test]
