@@ -5,8 +5,8 @@ use std::ops::RangeInclusive;
 
 use stratalog::storage::{MemoryStorage, Storage};
 use stratalog::{
-    AppendOptions, Appended, Batch, CompactOptions, Log, LogOffset, Options, ProducerId, Record, SeqId,
-    StreamId,
+    AppendOptions, Appended, Batch, CompactOptions, Error, Log, LogOffset, Options, ProducerId, Record,
+    SeqId, StreamId,
 };
 
 use crate::damage::Damage;
@@ -87,7 +87,8 @@ impl Model {
 
     /// Asserts that each cursor is at a former position or at the purge point (where a repair resets it), and
     /// that no purge point is past a cursor or the requested position. A tombstone may also cover the
-    /// offsets that a repair skipped because of the `lost` SeqIds.
+    /// offsets that a repair skipped because of the `lost` SeqIds, or of reclaimed ones whose checkpoint was
+    /// lost, as long as it hides no record that was not reported as lost.
     pub fn assert_valid_metadata(&self, log: &Log, lost: &[RangeInclusive<SeqId>]) {
         for cursor in log.cursors() {
             let purged = log.stream(cursor.stream).purge_point().map_or(SeqId(0), |point| point.seq_id);
@@ -108,9 +109,9 @@ impl Model {
                 .range(..=purged)
                 .filter(|(seq_id, entry)| entry.streams.contains(&stream) && **seq_id > requested);
             let is_deleted = log.stream(stream).stats().is_none();
+            let is_gone = || is_lost(&purged) || matches!(log.record(purged), Err(Error::Gone { .. }));
             assert!(
-                purged <= requested
-                    || is_deleted && is_lost(&purged) && hidden.all(|(seq_id, _)| is_lost(seq_id)),
+                purged <= requested || is_deleted && is_gone() && hidden.all(|(seq_id, _)| is_lost(seq_id)),
                 "stream {stream} is purged to {purged}, but only {requested} was requested"
             );
         }

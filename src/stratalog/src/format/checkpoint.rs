@@ -254,10 +254,10 @@ impl Checkpoint {
     /// offset it inherited.
     ///
     /// Control records are captured after the stream table, so unless the log was closed they may refer to
-    /// records appended in between.
+    /// records appended in between. Producers are captured together with the stream table.
     fn check_control(&self, control: &Control, forks: &HashMap<StreamId, u64>) -> Result<(), FormatError> {
         let newest = self.header.next_seq - 1;
-        control.check_max_seq(if self.header.clean {
+        control.check_max_seq(if self.header.clean || matches!(control, Control::Produced(_)) {
             newest
         } else {
             newest.saturating_add(MAX_SEGMENT_SEQS)
@@ -571,6 +571,9 @@ mod tests {
                 && !decodes(bases, valid_state, purge(60, 15), false)
         );
         assert!(!decodes(bases, valid_state, purge(1 << 40, 4), false), "purge far past the end");
+        let produced = |first_seq| Control::Produced(producer_entry(1, first_seq));
+        assert!(decodes(bases, valid_state, produced(49), false));
+        assert!(!decodes(bases, valid_state, produced(50), false), "a producer's batch past the end");
         let rollback =
             Control::Rollback { stream: StreamId([1; 16]), name: "a".into(), to: point(9, 1), generation: 1 };
         assert!(!decodes(bases, valid_state, rollback, false), "rollbacks are not checkpointed");
