@@ -87,7 +87,7 @@ pub(crate) fn options(durability: Durability) -> Options {
     Options::new().durability(durability).maintenance(Maintenance::Caller).segment_bytes(16 << 20)
 }
 
-/// Fills the 1 MiB and 4 MiB segments that a new log starts with.
+/// Fills the small segments that a new log starts with.
 fn warm_up(log: &Log) -> Result<()> {
     let filler = Batch::one(&payload(256 << 10));
     for _ in 0..24 {

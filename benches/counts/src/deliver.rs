@@ -47,7 +47,8 @@ pub(crate) const WORKLOADS: &[Workload] = &[
     Workload { name: "backfill by pulling", iterations: 5_000, metrics: METRICS, records: 1, run: pull },
     Workload {
         name: "append to 1 inline",
-        iterations: 1_000,
+        // The pool starts its threads during the measurement, at a fixed cost of about 50 system calls.
+        iterations: 10_000,
         metrics: INLINE_METRICS,
         records: 1,
         run: inline,
