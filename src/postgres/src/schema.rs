@@ -15,7 +15,7 @@ use crate::shard::Shard;
 /// Expands to the schema version, as a literal that `concat!` accepts.
 macro_rules! version {
     () => {
-        3
+        1
     };
 }
 

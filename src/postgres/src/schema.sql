@@ -1,6 +1,6 @@
--- Schema version 3. Positions are log offsets, which start at 1 and also serve as SeqIds.
+-- Schema version 1. Positions are log offsets, which start at 1 and also serve as SeqIds.
 --
--- A new log is created from this file. Once it has been released, any change requires a new version.
+-- A new log is created from this file. Any change requires a new version.
 
 -- Tables
 

@@ -17,7 +17,7 @@ use stratalog::{
 };
 use testkit::wrapped::{Hooks, WrappedStorage};
 
-type Files = BTreeMap<String, Vec<u8>>;
+pub(crate) type Files = BTreeMap<String, Vec<u8>>;
 
 const A: StreamId = StreamId::from_u128(0xa1);
 const B: StreamId = StreamId::from_u128(0xb2);
@@ -323,7 +323,7 @@ fn files(storage: &MemoryStorage) -> Files {
     files
 }
 
-fn in_memory(files: &Files) -> MemoryStorage {
+pub(crate) fn in_memory(files: &Files) -> MemoryStorage {
     let storage = MemoryStorage::new();
     for (name, bytes) in files {
         storage.create(name, bytes.len() as u64).unwrap().write_at(bytes, 0).unwrap();
@@ -331,11 +331,11 @@ fn in_memory(files: &Files) -> MemoryStorage {
     storage
 }
 
-fn directory(name: &str) -> PathBuf {
+pub(crate) fn directory(name: &str) -> PathBuf {
     PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/../data/golden/v1")).join(name)
 }
 
-fn golden(name: &str) -> Files {
+pub(crate) fn golden(name: &str) -> Files {
     read(&directory(name))
 }
 

@@ -3,6 +3,7 @@
 //! Tests that need a process of their own are in this crate's `tests/` directory.
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
+mod compatibility;
 mod corruption;
 mod crash;
 mod docs;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use stratalog::ingest::Producer;
+use stratalog::ingest::{OperationRecord, Producer};
 use stratalog::{LogOffset, Retention, SeqId};
 
 use crate::support::{
@@ -17,6 +17,24 @@ fn contents(schema: &str) -> String {
         &(tables.map(|table| format!("select t::text from {schema}.{table} t")).join(" union ")
             + " order by 1"),
     )
+}
+
+/// Existing logs keep the tables and functions that they were created with.
+#[test]
+fn schema_matches_version_1() {
+    let code = include_str!("../../src/schema.sql").lines().filter(|line| !line.trim().starts_with("--"));
+    let words: Vec<&str> = code.flat_map(str::split_whitespace).collect();
+    let checksum = crc32fast::hash(words.join(" ").as_bytes());
+    assert_eq!(checksum, 1634283090, "a change to schema.sql needs a new version and a migration");
+
+    let schema = schema();
+    open(&schema).submit_embedding(collection(1), &OperationRecord::delete("a")).unwrap();
+    let query =
+        format!("select version || ' ' || encode(records, 'hex') from {schema}.shard, {schema}.batches");
+    assert_eq!(
+        sql(&address(), &query),
+        "1 19000000d3bfbd1801030000010000000000000000000000000000000000000061"
+    );
 }
 
 #[test]
@@ -115,7 +133,7 @@ fn log_of_another_version_is_refused() {
     let schema = schema();
     open(&schema).submit_embedding(collection(1), &record("a")).unwrap();
     let before = contents(&schema);
-    for (version, expected) in [(1, "schema version 1"), (99, "found 99")] {
+    for (version, expected) in [(0, "schema version 0"), (99, "found 99")] {
         sql(&address(), &format!("update {schema}.shard set version = {version}"));
         let error = options(&schema).connect(&address()).unwrap_err().to_string();
         assert!(error.contains(expected), "{error}");

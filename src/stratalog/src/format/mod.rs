@@ -93,6 +93,12 @@ pub(crate) fn update_checksum(bytes: &mut [u8]) {
 /// A version above [`FORMAT_VERSION`] is reported as unsupported rather than corrupt.
 fn check_header<const N: usize>(bytes: &[u8], magic: [u8; 8]) -> Result<(&[u8; N], &[u8]), HeaderError> {
     let Some((header, body)) = bytes.split_first_chunk::<N>() else {
+        // A later version's header may be shorter.
+        if let Some(found) = Version::try_get(bytes).filter(|version| *version > FORMAT_VERSION)
+            && bytes.starts_with(&magic)
+        {
+            return Err(HeaderError::Newer { found, supported: FORMAT_VERSION });
+        }
         let found = format!("{} bytes", bytes.len());
         return Err(FormatError::new(0, format!("a header of {N} bytes"), found).into());
     };

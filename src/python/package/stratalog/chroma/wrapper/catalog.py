@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import math
 import os
 import threading
@@ -17,7 +16,7 @@ from chromadb.types import Collection as Model
 
 from ...errors import ConflictError, OffsetConflictError
 from .database import sync_path
-from .streams import MARKER, Streams, log_directory
+from .streams import MARKER, Streams, decode_json, encode_json, log_directory
 
 DEFAULT_INDEX = {
     "space": "l2",
@@ -186,7 +185,7 @@ class Catalog:
         """Read the changes that other clients have made."""
         with self._lock:
             for record in self._streams.catalog.records(self._seq_id):
-                event = json.loads(record.document or "")
+                event = self._streams.catalog.read_json(record)
                 if event["position"] <= self._until:
                     self._apply(event, record.seq_id)
                 self._seq_id, self._next_offset = record.seq_id, record.log_offset + 1
@@ -277,7 +276,7 @@ class Catalog:
         """Leave a file for ``adopt_generations`` in the log's directory, which another process has locked."""
         path = directory / f"{self._file_prefix()}{uuid4().hex}"
         with path.open("x") as file:
-            json.dump(rebuild, file)
+            file.write(encode_json(rebuild))
             file.flush()
             os.fsync(file)
         path.rename(path.with_suffix(".json"))
@@ -286,7 +285,7 @@ class Catalog:
     def adopt_generations(self) -> None:
         if directory := log_directory(self._streams.catalog.log):
             for path in directory.glob(f"{self._file_prefix()}*.json"):
-                if (rebuild := json.loads(path.read_text())) not in self.generations:
+                if (rebuild := decode_json(path.read_text(), str(path))) not in self.generations:
                     self.add_generation(rebuild)
                 path.unlink()
 

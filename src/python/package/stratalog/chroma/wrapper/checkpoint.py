@@ -13,10 +13,13 @@ from uuid import NAMESPACE_URL, uuid4, uuid5
 from ...errors import ConflictError
 from .binding import ADVICE
 from .progress import OwnedProgress, Progress
-from .streams import Stream
+from .streams import FORMAT_VERSION, Stream, check_version
 
-FORMAT = struct.Struct("<16sQq")
-"""``State.checkpoint_id``, and the write's SeqId and time. This fits in a sector, so updates are atomic."""
+FORMAT = struct.Struct("<I16sQq")
+"""The version, ``State.checkpoint_id``, and the write's SeqId and time.
+
+This fits in a sector, so updates are atomic.
+"""
 
 
 class Checkpoint:
@@ -30,9 +33,9 @@ class Checkpoint:
 
     def save(self, seq_id: int, unix_micros: int) -> None:
         with open(os.open(self._path, os.O_WRONLY | os.O_CREAT, 0o666), "wb") as file:
-            file.write(FORMAT.pack(bytes.fromhex(self.id), seq_id, unix_micros))
+            file.write(FORMAT.pack(FORMAT_VERSION, bytes.fromhex(self.id), seq_id, unix_micros))
             file.flush()
-            os.fdatasync(file)
+            getattr(os, "fdatasync", os.fsync)(file)  # macOS has only the latter.
 
     def is_current(self) -> bool:
         """Return whether the database has every write that the log has applied. This needs no lock."""
@@ -67,4 +70,5 @@ class Checkpoint:
 
     def _read(self) -> tuple[bytes, int, int]:
         data = self._path.read_bytes() if self._path.exists() else b""
-        return FORMAT.unpack(data) if len(data) == FORMAT.size else (b"", 0, 0)
+        check_version(int.from_bytes(data[:4], "little"), str(self._path))
+        return FORMAT.unpack(data)[1:] if len(data) == FORMAT.size else (b"", 0, 0)

@@ -6,7 +6,6 @@ previous owner in two places: ``FencedStream`` stops its appends, and ``Progress
 
 from __future__ import annotations
 
-import json
 import logging
 import os
 import shutil
@@ -64,7 +63,7 @@ def _newest(stream: Stream) -> tuple[Identity | None, int]:
     """Return the owner and the log offset of the next change."""
     if (record := stream.last()) is None:
         return None, 1
-    return json.loads(record.document or "")["owner"], record.log_offset + 1
+    return stream.read_json(record)["owner"], record.log_offset + 1
 
 
 class Owner:

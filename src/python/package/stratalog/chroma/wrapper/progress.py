@@ -6,7 +6,6 @@ sends one, which fails after a takeover, and a new owner does not start while su
 
 from __future__ import annotations
 
-import json
 import math
 import threading
 import time
@@ -57,7 +56,7 @@ class Progress:
     def refresh(self) -> State:
         with self._state_lock:
             if record := self._stream.last():
-                self.state = State(**json.loads(record.document or ""))
+                self.state = State(**self._stream.read_json(record))
                 self._next_offset = record.log_offset + 1
             return self.state
 

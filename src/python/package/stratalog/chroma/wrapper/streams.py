@@ -22,6 +22,7 @@ from ...errors import (
     LockedError,
     PurgedError,
     RetryError,
+    UnsupportedVersionError,
 )
 from ...ingest import Ingest
 from ...records import OperationRecord
@@ -34,10 +35,33 @@ LogSource = str | os.PathLike[str] | Ingest
 MARKER = "#"
 """The ID of a record that only reserves a SeqId for a catalog change, or marks a takeover."""
 
+FORMAT_VERSION = 1
+"""The version of everything that the wrapper stores. Each JSON object and the checkpoint file carry it."""
+
 MAX_SCOPE_BYTES = 180
 """The limit for the names of a tenant and a database together, with which every stream name fits in 255."""
 
 SHARING_ADVICE = "to write from several processes, run `stratalog-chroma serve` and connect them to it"
+
+
+def check_version(found: int, source: str) -> None:
+    if found > FORMAT_VERSION:
+        raise UnsupportedVersionError(
+            f"cannot read {source}: expected format version {FORMAT_VERSION} or lower, found {found}; "
+            "upgrade stratalog",
+            {"file": source, "found": found, "supported": FORMAT_VERSION},
+        )
+
+
+def encode_json(value: Mapping[str, Any]) -> str:
+    return json.dumps({"version": FORMAT_VERSION, **value})
+
+
+def decode_json(text: str, source: str) -> Any:
+    """Reverse ``encode_json``. ``source`` names the stream or file in errors."""
+    value = json.loads(text)
+    check_version(value.pop("version"), source)
+    return value
 
 
 def is_directory(log: LogSource) -> bool:
@@ -130,7 +154,11 @@ class Stream:
 
     def append_json(self, value: Mapping[str, Any], next_offset: int | None = None) -> int:
         """Append ``value`` and return its SeqId. Raises ``OffsetConflictError`` if the stream has grown."""
-        return self.append([OperationRecord(id=MARKER, document=json.dumps(value))], next_offset)
+        return self.append([OperationRecord(id=MARKER, document=encode_json(value))], next_offset)
+
+    def read_json(self, record: LogRecord) -> Any:
+        """Return the value of a record from ``append_json``."""
+        return decode_json(record.document or "", f"stream {self.name}")
 
     def batches(self, after: int, last: int) -> Iterator[Records]:
         """Yield all records after SeqId ``after``, through the record ``last``, or raise."""

@@ -6,7 +6,6 @@ that position must give the same fingerprints.
 
 from __future__ import annotations
 
-import json
 import logging
 import math
 import os
@@ -59,7 +58,7 @@ class Survey(NamedTuple):
 
 def _read(stream: Stream, after: int = 0) -> Iterator[Survey]:
     for record in stream.records(after):
-        survey = Survey(**json.loads(record.document or ""))
+        survey = Survey(**stream.read_json(record))
         found = {key: fields and Fingerprint(*fields) for key, fields in survey.collections.items()}
         yield survey._replace(collections=found)
 
