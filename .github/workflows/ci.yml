@@ -4,6 +4,7 @@ on:
   push:
     branches: [main]
   pull_request:
+  workflow_call:
   schedule:
     - cron: "17 3 * * 0"
 
@@ -18,7 +19,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        stages: [lint macos, test extended, examples, portable, postgres failover, python wheel, parquet package, model mutants, schedules miri, fuzz, counts]
+        stages: [lint macos, test extended, examples, portable, postgres failover, python, release, parquet package, model mutants, schedules miri, fuzz, counts]
     steps:
       - uses: actions/checkout@v4
       - run: rustup default 1.95.0

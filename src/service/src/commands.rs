@@ -1,10 +1,11 @@
-//! The maintenance subcommands, which open a log directly.
+//! The subcommands. Those for maintenance open a log directly.
 
-use std::fs::File;
-use std::io::{self, BufReader};
+use std::fs::{self, File};
+use std::io::{self, BufReader, Write as _};
 use std::path::{Path, PathBuf};
 
-use clap::{Args, Subcommand};
+use clap::{Args, CommandFactory, Subcommand};
+use clap_complete::Shell;
 use indicatif::{ProgressBar, ProgressStyle};
 use stratalog::ingest::Ingest;
 use stratalog::{Location, LogOffset, StreamId};
@@ -15,7 +16,7 @@ use stratalog_service::positions::{self, Positions};
 use stratalog_service::secret::{REDACTED, SecretUrl, may_contain_password};
 use tracing::{error, info};
 
-use crate::{Result, logging};
+use crate::{Cli, Result, logging};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -38,6 +39,16 @@ pub(crate) enum Command {
     /// Stop the writers and consumers first. If the command is interrupted, run it again to resume. A copy
     /// that an earlier run left in the target is brought up to date, including purges and deletions.
     Migrate(MigrateArgs),
+    /// Print a shell completion script
+    Completions {
+        /// Shell that will load the script
+        shell: Shell,
+    },
+    /// Write a man page for each command
+    Man {
+        /// Directory for the pages, such as ~/.local/share/man/man1; it is created if necessary
+        dir: PathBuf,
+    },
 }
 
 impl Command {
@@ -48,8 +59,23 @@ impl Command {
             Command::Create(args) => args.run(),
             Command::ImportPositions(args) => args.run(),
             Command::Migrate(args) => args.run(),
+            Command::Completions { shell } => print_completions(*shell),
+            Command::Man { dir } => write_man_pages(dir),
         }
     }
+}
+
+fn print_completions(shell: Shell) -> Result<()> {
+    // The generator panics if a write fails, so it writes to memory.
+    let mut script = Vec::new();
+    clap_complete::generate(shell, &mut Cli::command(), "stratalogd", &mut script);
+    Ok(io::stdout().write_all(&script)?)
+}
+
+fn write_man_pages(dir: &Path) -> Result<()> {
+    fs::create_dir_all(dir)
+        .and_then(|()| clap_mangen::generate_to(Cli::command(), dir))
+        .map_err(|error| format!("cannot write to {}: {error}", dir.display()).into())
 }
 
 #[derive(Debug, Args)]

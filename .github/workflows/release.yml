@@ -1,0 +1,159 @@
+# Builds, tests and publishes the version that a tag names. See "Releasing" in docs/contributing.md.
+name: Release
+
+on:
+  push:
+    tags: ["v[0-9]*"]
+  # A manual run on a branch builds and tests everything, but publishes nothing.
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  ci:
+    uses: ./.github/workflows/ci.yml
+
+  version:
+    runs-on: ubuntu-24.04
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0
+      - run: rustup default 1.95.0
+      - name: The tag, the manifests and the changelog agree
+        if: github.ref_type == 'tag'
+        run: |
+          version=$(cargo pkgid --locked stratalog | sed 's/.*[#@]//')
+          test "$GITHUB_REF_NAME" = "v$version"
+          grep -Fx "## $version" docs/changelog.md
+      - uses: taiki-e/install-action@cargo-semver-checks
+      - run: .ci/run semver
+
+  linux:
+    strategy:
+      matrix:
+        include:
+          - { arch: x86_64, runner: ubuntu-24.04 }
+          - { arch: aarch64, runner: ubuntu-24.04-arm }
+    runs-on: ${{ matrix.runner }}
+    # Building here makes glibc 2.28 the minimum, as in RHEL 8, Debian 10 and Ubuntu 20.04.
+    container: quay.io/pypa/manylinux_2_28_${{ matrix.arch }}
+    steps:
+      - uses: actions/checkout@v4
+      - uses: dtolnay/rust-toolchain@1.95.0
+      - run: /opt/python/cp311-cp311/bin/python .ci/release
+      - uses: actions/upload-artifact@v4
+        with:
+          name: files-linux-${{ matrix.arch }}
+          path: target/artifacts
+
+  macos:
+    runs-on: macos-15
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.11"
+      - run: rustup default 1.95.0
+      - run: .ci/release
+      - uses: actions/upload-artifact@v4
+        with:
+          name: files-macos
+          path: target/artifacts
+
+  image:
+    strategy:
+      matrix:
+        include:
+          - { arch: amd64, runner: ubuntu-24.04 }
+          - { arch: arm64, runner: ubuntu-24.04-arm }
+    runs-on: ${{ matrix.runner }}
+    env:
+      IMAGE: stratalogd:${{ matrix.arch }}
+    steps:
+      - uses: actions/checkout@v4
+      - run: docker build -f docs/deploy/Containerfile -t "$IMAGE" .
+      - name: Test the image
+        timeout-minutes: 5
+        run: |
+          docker run --rm --entrypoint stratalog "$IMAGE" demo
+          docker run --detach --name log "$IMAGE"
+          until docker exec log stratalog stat --log http://127.0.0.1:50051; do sleep 1; done
+      - run: docker save -o image.tar "$IMAGE"
+      - uses: actions/upload-artifact@v4
+        with:
+          name: image-${{ matrix.arch }}
+          path: image.tar
+
+  # Each destination has a job of its own, so that a failed one can be repeated alone.
+  publish-crates:
+    if: github.ref_type == 'tag'
+    needs: [ci, version, linux, macos, image]
+    runs-on: ubuntu-24.04
+    environment: release
+    steps:
+      - uses: actions/checkout@v4
+      - run: rustup default 1.95.0
+      # Cargo verifies every crate first, and then uploads them in dependency order.
+      - run: cargo publish --locked --workspace
+        env:
+          CARGO_REGISTRY_TOKEN: ${{ secrets.CARGO_REGISTRY_TOKEN }}
+
+  publish-wheels:
+    if: github.ref_type == 'tag'
+    needs: [ci, version, linux, macos, image]
+    runs-on: ubuntu-24.04
+    environment: release
+    permissions:
+      id-token: write
+    steps:
+      - uses: actions/download-artifact@v4
+        with:
+          pattern: files-*
+          merge-multiple: true
+      - run: sha256sum --check ./*.sha256 && mkdir dist && mv ./*.whl dist
+      - uses: pypa/gh-action-pypi-publish@release/v1
+        with:
+          skip-existing: true
+
+  publish-image:
+    if: github.ref_type == 'tag'
+    needs: [ci, version, linux, macos, image]
+    runs-on: ubuntu-24.04
+    environment: release
+    permissions:
+      packages: write
+    steps:
+      - uses: actions/download-artifact@v4
+        with:
+          pattern: image-*
+      - env:
+          TOKEN: ${{ github.token }}
+        run: |
+          docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<<"$TOKEN"
+          image=ghcr.io/${GITHUB_REPOSITORY,,}:${GITHUB_REF_NAME#v}
+          for arch in amd64 arm64; do
+            docker load -i "image-$arch/image.tar"
+            docker tag "stratalogd:$arch" "$image-$arch"
+            docker push "$image-$arch"
+          done
+          docker buildx imagetools create --tag "$image" "$image-amd64" "$image-arm64"
+
+  publish-files:
+    needs: [publish-crates, publish-wheels, publish-image]
+    runs-on: ubuntu-24.04
+    permissions:
+      contents: write
+    steps:
+      - uses: actions/download-artifact@v4
+        with:
+          pattern: files-*
+          merge-multiple: true
+      - env:
+          GH_TOKEN: ${{ github.token }}
+          GH_REPO: ${{ github.repository }}
+        run: |
+          sha256sum --check ./*.sha256
+          changelog=$GITHUB_SERVER_URL/$GH_REPO/blob/$GITHUB_REF_NAME/docs/changelog.md
+          gh release create "$GITHUB_REF_NAME" --verify-tag --notes "See the [changelog]($changelog)." ./*
