@@ -18,6 +18,7 @@ pub enum Durability {
     SyncEvery(Duration),
     /// Batches are committed once the operating system has them, so they survive a process crash. They are
     /// synced at each checkpoint, on close, and after [`Options::idle_sync_delay`] without an append.
+    /// [`Options::checkpoint_bytes`] limits how far appends can get ahead of the disk.
     Buffered,
 }
 
@@ -150,6 +151,9 @@ impl Options {
     ///
     /// This bounds the data that recovery has to scan. If many streams or producers make checkpoints large,
     /// the interval grows to eight times the checkpoint size.
+    ///
+    /// In the buffered modes, recovery also has to rewrite the data that was not synced, so appends wait for
+    /// the disk once twice this amount is unsynced. Raise it to absorb longer bursts.
     #[must_use]
     pub fn checkpoint_bytes(mut self, bytes: u64) -> Self {
         self.checkpoint_bytes = bytes;

@@ -1,5 +1,6 @@
 //! Fails a write to the file system journal. The sync waiting for that write must fail, and so must a later
-//! sync of another file in the same transaction.
+//! sync of another file in the same transaction. Before that, it fails an early writeback, which the
+//! next sync must report.
 
 use std::fs::File;
 use std::io;
@@ -30,6 +31,7 @@ pub(crate) fn run(options: &LateSync, work_dir: &Path) -> Result<bool> {
     let overlay = options.overlay.then(|| overlay(mounted.path(), &work_dir.join("overlay"))).transpose()?;
     let dir = overlay.as_ref().unwrap_or(&mounted).path();
     let storage = DiskStorage::existing(dir)?;
+    let writeback_reported = writeback_error_is_reported(&device, &storage)?;
     let (early, late) = (storage.create("early", 4096)?, storage.create("late", 4096)?);
     early.sync()?;
     late.sync()?;
@@ -56,7 +58,24 @@ pub(crate) fn run(options: &LateSync, work_dir: &Path) -> Result<bool> {
         describe(&raw),
         describe(&late)
     );
-    Ok(early.is_err() && late.is_err())
+    Ok(writeback_reported && early.is_err() && late.is_err())
+}
+
+/// The sync finds no dirty pages, so it can only know of the failure if no other call consumed the error.
+fn writeback_error_is_reported(device: &Device, storage: &DiskStorage) -> Result<bool> {
+    let file = storage.create("writeback", 8192)?;
+    file.write_at(&[1; 8192], 0)?;
+    file.sync()?;
+    storage.sync_directory()?;
+    file.write_at(&[2; 8192], 0)?;
+    device.inject(Fault { after: 0, seed: 1, lossy_flush: false });
+    file.start_writeback(0, 8192)?;
+    // On overlayfs, the call does not reach the underlying file, and the sync performs the write.
+    let _ = device.wait_for_fault(Duration::from_millis(200));
+    file.start_writeback(0, 8192)?;
+    let result = file.sync();
+    println!("late-sync: sync after a failed writeback: {result:?}");
+    Ok(result.is_err())
 }
 
 fn overlay(base: &Path, mount_point: &Path) -> Result<Mount> {

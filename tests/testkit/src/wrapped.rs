@@ -10,7 +10,7 @@ use stratalog::Result;
 use stratalog::storage::{Access, DirectoryEntry, Mapping, MemoryStorage, Storage, StorageFile, StorageLock};
 
 /// Callbacks that run around storage calls. The operations are `list`, `create`, `open`, `rename`, `remove`,
-/// `sync directory`, `write`, `set_len`, `sync`, `flush_range START..END` and `map`.
+/// `sync directory`, `write`, `set_len`, `sync`, `flush_range START..END`, `start_writeback` and `map`.
 pub trait Hooks: Send + Sync {
     /// Runs before the call. An error fails the call without performing it, except that half of a write is
     /// applied if [`tears_writes`](Self::tears_writes) is set.
@@ -205,6 +205,12 @@ impl<H: Hooks + 'static> StorageFile for WrappedFile<H> {
     }
     fn flush_range(&self, start: u64, end: u64) -> io::Result<()> {
         self.perform(&format!("flush_range {start}..{end}"), &|| self.file.flush_range(start, end))
+    }
+    fn start_writeback(&self, start: u64, end: u64) -> io::Result<()> {
+        self.perform("start_writeback", &|| self.file.start_writeback(start, end))
+    }
+    fn zeros_from(&self) -> Option<u64> {
+        self.file.zeros_from()
     }
     fn needs_zero_fill(&self) -> bool {
         self.file.needs_zero_fill()

@@ -93,7 +93,8 @@ class Options(CommonOptions, total=False):
     segment_bytes: int
     """The size of a segment file. Defaults to 64 MiB."""
     checkpoint_bytes: int
-    """The amount of data between checkpoints, which bounds recovery time. Defaults to 32 MiB."""
+    """The amount of data between checkpoints, which bounds recovery time. Buffered appends wait for the
+    disk once twice this amount is unsynced. Defaults to 32 MiB."""
     max_batch_bytes: int
     """The maximum encoded size of a batch. Defaults to 64 MiB."""
     max_record_bytes: int

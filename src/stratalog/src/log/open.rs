@@ -63,7 +63,14 @@ pub(crate) fn open_writable(mut options: Options, storage: Arc<dyn Storage>) -> 
     let hints = StreamHints { table: streams.table().clone(), next_seq: start.next_seq };
     let write_state = WriteState::new(new_sequencer(&replay, streams, producers), capacity, Some(lock));
     let metadata = Metadata::new(control, hints, write_state.sequencer.next_seq);
-    let store = SegmentStore::new(context, segments, replay.end.next_seq - 1, spare, reserve);
+    let store = SegmentStore::new(
+        context,
+        segments,
+        replay.end.next_seq - 1,
+        spare,
+        reserve,
+        options.checkpoint_bytes,
+    );
     let mut engine = Engine::new(options, store, metadata, write_state, &checkpoints, replay.bytes, None);
     engine.appender.signals.checkpoint.finish(checkpoint_bytes);
     let removed: HashSet<_> = report.removed_files.iter().collect();
@@ -90,7 +97,14 @@ pub(crate) fn try_open_follower(options: Options, storage: Arc<dyn Storage>) -> 
     write_state.stopped = Some(Error::ReadOnly);
     let metadata = Metadata::new(control, hints, write_state.sequencer.next_seq);
     let reserve = SpaceReserve::disabled(Arc::clone(&context.storage), options.segment_bytes);
-    let store = SegmentStore::new(context, segments, replay.end.next_seq - 1, None, reserve);
+    let store = SegmentStore::new(
+        context,
+        segments,
+        replay.end.next_seq - 1,
+        None,
+        reserve,
+        options.checkpoint_bytes,
+    );
     let mut engine = Engine::new(options, store, metadata, write_state, &checkpoints, 0, Some(start));
     let Engine { store, metadata, source, .. } = &engine;
     source.first_refresh()?;

@@ -4,6 +4,7 @@
 //! `SIGBUS`.
 
 use std::io::ErrorKind;
+use std::ops::Range;
 
 use byteorder::{ByteOrder, LittleEndian};
 use bytes::Bytes;
@@ -62,14 +63,17 @@ pub(crate) struct Scanner<'a> {
     name: &'a str,
     salt: u32,
     size: u64,
-    buffer: Vec<u8>,
+    data_end: Option<u64>,
+    memory: Vec<u8>,
+    /// The part of `memory` that holds the file's bytes from `start` on.
+    buffered: Range<usize>,
     start: u64,
 }
 
 impl<'a> Scanner<'a> {
     pub(crate) fn new(file: &'a dyn StorageFile, name: &'a str, salt: u32) -> Result<Self> {
         let size = file_ops::size(file, name)?;
-        Ok(Scanner { file, name, salt, size, buffer: Vec::new(), start: 0 })
+        Ok(Scanner { file, name, salt, size, data_end: None, memory: Vec::new(), buffered: 0..0, start: 0 })
     }
 
     /// Treats `limit` as the end of the file.
@@ -82,20 +86,31 @@ impl<'a> Scanner<'a> {
         self.size
     }
 
+    /// Returns a position after which the file has only zeros.
+    ///
+    /// It is determined once, because reading up to it makes the kernel cache the zeros beyond it, which then
+    /// count as data.
+    fn data_end(&mut self) -> u64 {
+        self.size.min(*self.data_end.get_or_insert_with(|| self.file.zeros_from().unwrap_or(u64::MAX)))
+    }
+
     /// Returns `len` bytes at `position`, or fewer at the end of the file.
     pub(crate) fn bytes(&mut self, position: u64, len: u64) -> Result<&[u8]> {
         let len = len.min(self.size.saturating_sub(position));
-        let buffer_end = self.start + self.buffer.len() as u64;
+        let buffer_end = self.start + self.buffered.len() as u64;
         if position < self.start || position + len > buffer_end {
-            let read_len = len.max(READ_AHEAD_BYTES).min(self.size.saturating_sub(position));
-            self.buffer.resize(read_len as usize, 0);
-            let n = file_ops::read(self.file, self.name, &mut self.buffer, position)?;
-            self.buffer.truncate(n);
-            self.start = position;
+            // A frame that is only partly buffered is read again. Frames tend to be similar in size, so stop
+            // just after the header that follows a whole number of them.
+            let read_len = len.max(READ_AHEAD_BYTES - READ_AHEAD_BYTES % len.max(1)) + PAGE_BYTES;
+            let read_len = read_len.min(self.size.saturating_sub(position)) as usize;
+            let range = file_ops::aligned_range(&mut self.memory, position, read_len);
+            (self.start, self.buffered) = (position, range.start..range.start);
+            let buffer = self.memory.get_mut(range).unwrap_or_default();
+            self.buffered.end += file_ops::read(self.file, self.name, buffer, position)?;
         }
-        let from = (position - self.start) as usize;
-        let to = self.buffer.len().min(from + len as usize);
-        Ok(self.buffer.get(from..to).unwrap_or_default())
+        let from = self.buffered.start + (position - self.start) as usize;
+        let to = self.buffered.end.min(from + len as usize);
+        Ok(self.memory.get(from..to).unwrap_or_default())
     }
 
     /// Parses the header at `position` without verifying its checksum.
@@ -134,7 +149,7 @@ impl<'a> Scanner<'a> {
     /// Returns the distance from `position` to the end of the last nonzero byte.
     pub(crate) fn written_bytes(&mut self, position: u64) -> Result<u64> {
         let (mut offset, mut end) = (position, position);
-        while offset < self.size {
+        while offset < self.data_end() {
             let bytes = self.bytes(offset, PAGE_BYTES)?;
             if bytes.is_empty() {
                 break;
@@ -220,7 +235,8 @@ impl<'a> Scanner<'a> {
     ) -> Result<Option<(u64, FrameHeader)>> {
         let mut position = from.max(DATA_START).next_multiple_of(ALIGNMENT);
         let mut checksums = PrefixChecksums::new(self.file, self.name, self.salt, position);
-        while position + FRAME_HEADER_BYTES as u64 <= self.size {
+        let data_end = self.data_end();
+        while position < data_end && position + FRAME_HEADER_BYTES as u64 <= self.size {
             // Preallocated space is mostly zeros, which cannot start a frame.
             if position.is_multiple_of(PAGE_BYTES) && is_zeros(self.bytes(position, PAGE_BYTES)?) {
                 position += PAGE_BYTES;

@@ -50,6 +50,10 @@ impl<'a> AtomicFile<'a> {
         self.file.write_at(bytes, position).map_err(self.error_context("write"))
     }
 
+    pub(crate) fn start_writeback(&self, start: u64, end: u64) -> Result<()> {
+        self.file.start_writeback(start, end).map_err(self.error_context("sync"))
+    }
+
     pub(crate) fn set_len(&self, len: u64) -> Result<()> {
         self.file.set_len(len).map_err(self.error_context("truncate"))
     }

@@ -1,6 +1,7 @@
 //! Wrappers around storage operations that add the operation and file name to errors.
 
 use std::io::{self, ErrorKind};
+use std::ops::Range;
 use std::sync::Arc;
 
 use super::{Access, DirectoryEntry, Storage, StorageFile, read_full};
@@ -51,6 +52,16 @@ pub(crate) fn read(file: &dyn StorageFile, name: &str, buffer: &mut [u8], positi
     read_full(file, buffer, position).map_err(|e| Error::io("read", name, e))
 }
 
+/// Grows `memory` as necessary, and returns a range of `len` bytes in it for reading a file at `position`.
+///
+/// The range has the same page alignment as the position. A large `Vec` starts 16 bytes into a page, which
+/// makes the copy five times slower on some CPUs.
+pub(crate) fn aligned_range(memory: &mut Vec<u8>, position: u64, len: usize) -> Range<usize> {
+    memory.resize(memory.len().max(len + PAGE_BYTES), 0);
+    let start = (position as usize).wrapping_sub(memory.as_ptr().addr()) % PAGE_BYTES;
+    start..start + len
+}
+
 /// Calls `visit` with each chunk of `start..end` and its position, stopping early at the end of the file.
 pub(crate) fn read_chunks(
     file: &dyn StorageFile,
@@ -59,15 +70,10 @@ pub(crate) fn read_chunks(
     end: u64,
     mut visit: impl FnMut(&[u8], u64) -> Result<()>,
 ) -> Result<()> {
-    let len = CHUNK_BYTES.min(end.saturating_sub(start)) as usize;
-    let mut memory = vec![0; len + PAGE_BYTES];
-    // Give the buffer the same page alignment as the file range. A large `Vec` starts 16 bytes into a page,
-    // which makes the copy five times slower on some CPUs.
-    let padding = (memory.as_ptr().align_offset(PAGE_BYTES) + start as usize % PAGE_BYTES) % PAGE_BYTES;
-    let mut offset = start;
+    let (mut memory, mut offset) = (Vec::new(), start);
     while offset < end {
-        let read_len = len.min((end - offset) as usize);
-        let Some(buffer) = memory.get_mut(padding..padding + read_len) else { break };
+        let range = aligned_range(&mut memory, offset, CHUNK_BYTES.min(end - offset) as usize);
+        let Some(buffer) = memory.get_mut(range) else { break };
         let n = read(file, name, buffer, offset)?;
         if n == 0 {
             break;

@@ -187,6 +187,20 @@ pub trait StorageFile: Send + Sync + fmt::Debug {
         Ok(())
     }
 
+    /// Starts to write back a range of dirty pages, without waiting for it. The default does nothing.
+    ///
+    /// If the writeback fails later, the next [`sync`](Self::sync) must report that. An error from this call
+    /// has the same consequences as a failed sync.
+    fn start_writeback(&self, _start: u64, _end: u64) -> io::Result<()> {
+        Ok(())
+    }
+
+    /// Returns a position from which the rest of the file is known to be zeros, such as the start of unused
+    /// preallocated space. Recovery does not read those bytes. The default returns `None`.
+    fn zeros_from(&self) -> Option<u64> {
+        None
+    }
+
     /// Returns `true` if the first sync of a preallocated block is slower than later ones. The log then
     /// zero-fills blocks ahead of synchronous writes.
     fn needs_zero_fill(&self) -> bool {

@@ -1,5 +1,6 @@
 //! Tests for recovery from crashes and power cuts.
 
+mod bounds;
 mod control_records;
 mod crash_points;
 mod follower;

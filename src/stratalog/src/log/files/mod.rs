@@ -18,6 +18,10 @@ use crate::segment::{LogContext, Segment};
 use crate::storage::Storage;
 use crate::sync::{OrderedMutex, OrderedRwLock};
 
+/// Large writes start their writeback in aligned chunks of this size, so that the disk works while the rest
+/// is copied.
+pub(crate) const WRITEBACK_BYTES: u64 = 512 << 10;
+
 /// The segment files of a log: those that exist, how far they are committed and durable, and the space for
 /// future ones.
 #[derive(Debug)]
@@ -38,12 +42,13 @@ impl SegmentStore {
         last_seq: u64,
         spare: Option<SpareFile>,
         reserve: SpaceReserve,
+        checkpoint_bytes: u64,
     ) -> Self {
         SegmentStore {
             context,
             segments: SegmentList::new(segments),
             watermarks: AtomicWatermarks::new(last_seq),
-            unsynced: UnsyncedFiles::default(),
+            unsynced: UnsyncedFiles::new(checkpoint_bytes),
             allocator: SegmentAllocator::new(spare),
             reserve,
         }

@@ -6,6 +6,7 @@ use crate::error::Result;
 use crate::format::DATA_START;
 use crate::format::frame::{self, FrameHeader, Kind, RecordEntry};
 use crate::format::segment_header::SegmentHeader;
+use crate::log::files::WRITEBACK_BYTES;
 use crate::segment::names;
 use crate::segment::scan::raw_records;
 use crate::storage::atomic_file::AtomicFile;
@@ -58,7 +59,14 @@ impl<'a> SegmentWriter<'a> {
         let position = self.position + self.buffer.len() as u64;
         header.encode_into(table, frame::seed(self.header.salt, position), &mut self.buffer);
         self.buffer.extend_from_slice(body);
-        if self.buffer.len() >= BUFFER_BYTES { self.flush() } else { Ok(()) }
+        if self.buffer.len() < BUFFER_BYTES {
+            return Ok(());
+        }
+        // Keep the disk busy while the next frames are copied. The last chunk is still incomplete.
+        let chunk_start = |position| position - position % WRITEBACK_BYTES;
+        let start = chunk_start(self.position);
+        self.flush()?;
+        self.file.start_writeback(start, chunk_start(self.position))
     }
 
     /// Copies a whole frame from another segment.
@@ -126,7 +134,7 @@ impl<'a> SegmentWriter<'a> {
         Ok(())
     }
 
-    pub(crate) fn flush(&mut self) -> Result<()> {
+    fn flush(&mut self) -> Result<()> {
         self.file.write_at(&self.buffer, self.position)?;
         self.position += self.buffer.len() as u64;
         self.buffer.clear();

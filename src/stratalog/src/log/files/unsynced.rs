@@ -2,6 +2,10 @@
 //!
 //! Each file stays open until it is fully synced. The kernel reliably reports a writeback error only to
 //! descriptors that were open when the error occurred.
+//!
+//! Recovery has to copy all unsynced data, so appends may be at most two checkpoint intervals ahead of the
+//! disk. The backlog is counted in [`MAX_UNITS`] equal *units*. Every file takes at least one, which also
+//! bounds the number of descriptors.
 
 use std::collections::VecDeque;
 use std::io;
@@ -19,8 +23,8 @@ use crate::telemetry::{self, Timer};
 /// stall concurrent syncs and renames.
 const SYNC_CHUNK_BYTES: u64 = 2 << 20;
 
-/// When this many files are unsynced, starting a new segment blocks until the oldest file is synced.
-const MAX_UNSYNCED_FILES: usize = 16;
+/// The backlog at which appends wait for a sync. A background sync starts at half of it.
+const MAX_UNITS: u64 = 16;
 
 /// The segment files that may contain unsynced data.
 #[derive(Debug)]
@@ -28,6 +32,7 @@ pub(crate) struct UnsyncedFiles {
     /// Serializes syncs. It is separate from `state`, so that starting a segment rarely waits for a sync.
     sync_lock: OrderedMutex<()>,
     state: OrderedMutex<State>,
+    unit_bytes: u64,
 }
 
 #[derive(Debug, Default)]
@@ -48,16 +53,20 @@ struct UnsyncedFile {
     truncated: bool,
 }
 
-impl Default for UnsyncedFiles {
-    fn default() -> Self {
+impl UnsyncedFiles {
+    pub(crate) fn new(checkpoint_bytes: u64) -> Self {
         UnsyncedFiles {
             sync_lock: OrderedMutex::new(lock_order::SYNC, ()),
             state: OrderedMutex::new(lock_order::UNSYNCED, State::default()),
+            unit_bytes: checkpoint_bytes / (MAX_UNITS / 2),
         }
     }
-}
 
-impl UnsyncedFiles {
+    /// Returns the number of bytes that may be written after each call to [`sync_excess`](Self::sync_excess).
+    pub(crate) fn unit_bytes(&self) -> u64 {
+        self.unit_bytes
+    }
+
     /// Starts tracking the file of a new segment.
     pub(crate) fn push(&self, segment: Arc<Segment>, file: Arc<dyn StorageFile>) {
         self.state.lock().queue.push_back(UnsyncedFile { segment, file, synced_bytes: 0, truncated: false });
@@ -78,17 +87,17 @@ impl UnsyncedFiles {
         }
     }
 
-    /// Returns whether a background sync should start, to keep the queue from filling up.
+    /// Returns whether a background sync should start, so that appends do not have to wait for one.
     pub(crate) fn should_sync(&self) -> bool {
-        self.state.lock().queue.len() > MAX_UNSYNCED_FILES / 2
+        self.state.lock().units(self.unit_bytes) > MAX_UNITS / 2
     }
 
-    /// Syncs the oldest files until the queue can accept another. Returns the number of syncs.
+    /// Syncs the oldest files until there is room for another unit. Returns the number of syncs.
     pub(crate) fn sync_excess(&self, watermarks: &AtomicWatermarks) -> Result<u64> {
-        if self.state.lock().oldest_over_limit(MAX_UNSYNCED_FILES - 1)?.is_none() {
+        if self.oldest_over_limit(MAX_UNITS - 1)?.is_none() {
             return Ok(0);
         }
-        self.sync(watermarks, MAX_UNSYNCED_FILES - 1)
+        self.sync(watermarks, MAX_UNITS - 1)
     }
 
     /// Makes all committed records durable, and returns the number of syncs. After an error, every call
@@ -103,15 +112,24 @@ impl UnsyncedFiles {
         self.state.lock().queue.clear();
     }
 
-    /// Syncs files, oldest first, until only `max_files` or the active file remain.
+    /// Returns the oldest file if the backlog exceeds `max_units`.
+    fn oldest_over_limit(&self, max_units: u64) -> Result<Option<UnsyncedFile>> {
+        let state = self.state.lock();
+        match &state.error {
+            Some(error) => Err(error.clone()),
+            None => Ok(state.queue.front().filter(|_| state.units(self.unit_bytes) > max_units).cloned()),
+        }
+    }
+
+    /// Syncs files, oldest first, until only `max_units` or the active file remain.
     ///
     /// Files added during the call are ignored, so that it finishes even if appends outpace the disk.
-    fn sync(&self, watermarks: &AtomicWatermarks, max_files: usize) -> Result<u64> {
+    fn sync(&self, watermarks: &AtomicWatermarks, max_units: u64) -> Result<u64> {
         let newest = self.state.lock().queue.back().map(|newest| newest.segment.base());
         let mut sync_guard = self.sync_lock.lock();
         let mut syncs = 0;
         loop {
-            let oldest = self.state.lock().oldest_over_limit(max_files)?;
+            let oldest = self.oldest_over_limit(max_units)?;
             let Some(mut oldest) = oldest.filter(|oldest| Some(oldest.segment.base()) <= newest) else {
                 return Ok(syncs);
             };
@@ -132,7 +150,7 @@ impl UnsyncedFiles {
             if !self.state.lock().finish_sync(&oldest, end_seq) {
                 return Ok(syncs);
             }
-            if max_files == 0 {
+            if max_units == 0 {
                 // Yield the lock to an append that may be blocked in `sync_excess`.
                 sync_guard.bump();
             }
@@ -155,12 +173,9 @@ impl ReplaceGuard<'_> {
 }
 
 impl State {
-    /// Returns the oldest file if there are more than `max_files`.
-    fn oldest_over_limit(&self, max_files: usize) -> Result<Option<UnsyncedFile>> {
-        match &self.error {
-            Some(error) => Err(error.clone()),
-            None => Ok(self.queue.front().filter(|_| self.queue.len() > max_files).cloned()),
-        }
+    fn units(&self, unit_bytes: u64) -> u64 {
+        let units = |file: &UnsyncedFile| file.end().saturating_sub(file.synced_bytes).div_ceil(unit_bytes);
+        self.queue.iter().map(|file| units(file).max(1)).sum()
     }
 
     /// Records that the oldest file was synced up to `end_seq`, and dequeues it if it is complete.
@@ -181,10 +196,15 @@ impl State {
 }
 
 impl UnsyncedFile {
+    /// Returns the position at which the visible records end.
+    fn end(&self) -> u64 {
+        self.segment.end().map_or(0, |end| end.position)
+    }
+
     /// Makes all visible records in the file durable.
     fn sync(&mut self) -> io::Result<()> {
         let timer = Timer::start();
-        let end = self.segment.end().map_or(0, |end| end.position);
+        let end = self.end();
         while self.synced_bytes + SYNC_CHUNK_BYTES < end {
             self.file.flush_range(self.synced_bytes, self.synced_bytes + SYNC_CHUNK_BYTES)?;
             self.synced_bytes += SYNC_CHUNK_BYTES;
@@ -245,7 +265,7 @@ mod tests {
     }
 
     fn setup_with_latency(segments: u64, fail_at: u64, latency: Duration) -> (UnsyncedFiles, Arc<AtomicU64>) {
-        let (files, syncs) = (UnsyncedFiles::default(), Arc::default());
+        let (files, syncs) = (UnsyncedFiles::new(u64::MAX), Arc::default());
         for (segment, file) in mock_segments(0..segments, &syncs, fail_at, latency) {
             files.push(segment, file);
         }
@@ -275,10 +295,10 @@ mod tests {
         let (files, syncs) = setup(40, 0);
         let watermarks = AtomicWatermarks::new(0);
         assert!(files.should_sync());
-        assert_eq!(files.sync_excess(&watermarks).unwrap(), 40 - (MAX_UNSYNCED_FILES as u64 - 1));
+        assert_eq!(files.sync_excess(&watermarks).unwrap(), 40 - (MAX_UNITS - 1));
         assert_eq!(watermarks.durable(), 250);
         assert_eq!(files.sync_excess(&watermarks).unwrap(), 0);
-        assert_eq!(files.sync_all(&watermarks).unwrap(), MAX_UNSYNCED_FILES as u64 - 1);
+        assert_eq!(files.sync_all(&watermarks).unwrap(), MAX_UNITS - 1);
         assert_eq!((watermarks.durable(), syncs.load(Ordering::Relaxed)), (400, 40));
         assert!(!files.should_sync());
         assert_eq!(files.sync_all(&watermarks).unwrap(), 0, "a second sync should do nothing");
@@ -297,7 +317,7 @@ mod tests {
                 files.sync_excess(&watermarks).unwrap();
                 syncs.load(Ordering::Relaxed)
             });
-            assert!(count >= 40 - MAX_UNSYNCED_FILES as u64, "returned after {count} of 40 syncs");
+            assert!(count >= 40 - MAX_UNITS, "returned after {count} of 40 syncs");
             assert_eq!(watermarks.durable(), 400);
             count < 40
         });
@@ -305,12 +325,12 @@ mod tests {
 
     #[test]
     fn sync_all_finishes_under_continuous_writes() {
-        const EXTRA_FILES: usize = 500;
+        const EXTRA_FILES: u64 = 500;
         assert_ever(|| {
-            let (files, _) = setup_with_latency(MAX_UNSYNCED_FILES as u64, 0, Duration::from_millis(1));
+            let (files, _) = setup_with_latency(MAX_UNITS, 0, Duration::from_millis(1));
             let watermarks = AtomicWatermarks::new(0);
             let extra_files = mock_segments(
-                MAX_UNSYNCED_FILES as u64..(MAX_UNSYNCED_FILES + EXTRA_FILES) as u64,
+                MAX_UNITS..MAX_UNITS + EXTRA_FILES,
                 &Arc::default(),
                 0,
                 Duration::from_millis(1),
@@ -327,7 +347,7 @@ mod tests {
                 files.sync_all(&watermarks).unwrap();
                 !writer.is_finished()
             });
-            assert!(watermarks.durable() >= MAX_UNSYNCED_FILES as u64 * 10);
+            assert!(watermarks.durable() >= MAX_UNITS * 10);
             finished_first
         });
     }

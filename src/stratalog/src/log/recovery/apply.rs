@@ -337,8 +337,6 @@ pub(crate) fn rewrite_unsynced(
             Err(error) => return Err(error.in_file(name, unsynced.position)),
         };
         writer.copy_frame(&frame, scanner.frame_content(unsynced.position, &frame)?)?;
-        // One write per frame is cheaper than the extra copy that buffering would need.
-        writer.flush()?;
     }
     writer.finish()
 }

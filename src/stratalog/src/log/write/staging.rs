@@ -382,7 +382,7 @@ impl WriteState {
     }
 
     /// Assigns SeqIds to a batch that bypasses the group, and encodes its header into `header_buffer`. Returns
-    /// `None` unless the batch fits into the active segment. The log must be idle.
+    /// `None` unless the batch fits into the active segment and needs no sync first. The log must be idle.
     pub(crate) fn stage_direct(
         &mut self,
         stream: StreamId,
@@ -393,7 +393,7 @@ impl WriteState {
         let WriteTarget { position: Some(tail), active: Some(active), .. } = &mut self.target else {
             return Ok(None);
         };
-        if active.position != tail.position || tail.position + len > tail.capacity {
+        if active.position != tail.position || tail.position + len > tail.capacity.min(active.checked_upto) {
             return Ok(None);
         }
         let previous = self.sequencer.streams.find(&stream);

@@ -16,7 +16,7 @@ use crate::format::DATA_START;
 use crate::format::control::Control;
 use crate::format::frame::FrameHeader;
 use crate::format::segment_header::SegmentHeader;
-use crate::log::files::SegmentStore;
+use crate::log::files::{SegmentStore, WRITEBACK_BYTES};
 use crate::log::metadata::Metadata;
 use crate::log::notify::Signals;
 use crate::log::write::staging::{CommitGroup, FrameStamp, SegmentRoll};
@@ -179,8 +179,13 @@ impl GroupWriter {
         };
         let sync = self.syncs_each_group;
         let result = if sync {
-            active.write_before_sync(part)
+            let rest = self.write_early(active, part)?;
+            active.write_before_sync(rest, part.len())
         } else {
+            if active.position + part.len() as u64 > active.checked_upto {
+                self.limit_unsynced()?;
+                active.checked_upto = active.position + self.store.unsynced.unit_bytes();
+            }
             active.write_buffered(part, active.position, part.len())
         };
         result.map_err(|e| self.roll_back_write(active, e))?;
@@ -188,11 +193,8 @@ impl GroupWriter {
         let mut sync_time = None;
         if sync {
             self.counters.record_syncs(1);
-            let (start, name) = (Instant::now(), active.segment.name());
-            active
-                .file
-                .sync()
-                .map_err(|e| WriteFailure { error: Error::io("sync", name, e), poison: true })?;
+            let start = Instant::now();
+            active.file.sync().map_err(|e| WriteFailure::sync(active, e))?;
             sync_time = Some(start.elapsed());
             self.store.watermarks.advance_durable(next_seq - 1);
         }
@@ -204,6 +206,31 @@ impl GroupWriter {
         }
         self.publish(active, next_seq)?;
         Ok(sync_time)
+    }
+
+    /// Writes the leading chunks of a large `part` and starts their writeback. Returns the remaining bytes.
+    fn write_early<'a>(&self, active: &ActiveSegment, part: &'a [u8]) -> Result<&'a [u8], WriteFailure> {
+        let (mut rest, mut start) = (part, active.position);
+        while part.len() as u64 > WRITEBACK_BYTES
+            && let end = (start + 1).next_multiple_of(WRITEBACK_BYTES)
+            && let Some((chunk, tail @ [_, ..])) = rest.split_at_checked((end - start) as usize)
+        {
+            active.file.write_at(chunk, start).map_err(|e| self.roll_back_write(active, e))?;
+            // The pages may be clean now although they were not written, so the sync could still succeed.
+            active.file.start_writeback(start, end).map_err(|e| WriteFailure::sync(active, e))?;
+            (rest, start) = (tail, end);
+        }
+        Ok(rest)
+    }
+
+    /// Waits for a sync if too much data is unsynced, and requests one in the background well before that.
+    fn limit_unsynced(&self) -> Result<(), WriteFailure> {
+        let syncs = self.store.unsynced.sync_excess(&self.store.watermarks);
+        self.counters.record_syncs(syncs.map_err(|error| WriteFailure { error, poison: true })?);
+        if self.store.unsynced.should_sync() {
+            self.signals.maintenance.notify();
+        }
+        Ok(())
     }
 
     /// Writes and commits a single frame without syncing it. The header is written last, because it tells
@@ -261,8 +288,7 @@ impl GroupWriter {
             |operation, file: &str, e| WriteFailure { error: Error::io(operation, file, e), poison: true };
         let (store, storage) = (&*self.store, self.store.storage());
         let name = names::segment(roll.base);
-        let syncs = store.unsynced.sync_excess(&store.watermarks);
-        self.counters.record_syncs(syncs.map_err(|error| WriteFailure { error, poison: true })?);
+        self.limit_unsynced()?;
         let replace_guard = store.unsynced.begin_replace(roll.base);
         // Hold the slot until the rename, so that no other file takes the spare's name in the meantime.
         let mut slot = store.allocator.lock_spare();
@@ -312,7 +338,8 @@ impl GroupWriter {
             ZeroFiller::new(file.as_ref(), spare.capacity)
         };
         let may_map = store.context.read_mode == ReadMode::Mapped;
-        *active = Some(ActiveSegment { segment, open, file, position: DATA_START, zero_filler, may_map });
+        let (position, checked_upto) = (DATA_START, store.unsynced.unit_bytes());
+        *active = Some(ActiveSegment { segment, open, file, position, checked_upto, zero_filler, may_map });
         if !roll.control_only {
             store.reserve.grow(spare.capacity);
         }
@@ -355,6 +382,8 @@ pub(crate) struct ActiveSegment {
     pub(crate) open: Arc<OpenSegment>,
     pub(crate) file: Arc<dyn StorageFile>,
     pub(crate) position: u64,
+    /// Buffered writes beyond this position must check the amount of unsynced data first.
+    pub(crate) checked_upto: u64,
     pub(crate) zero_filler: ZeroFiller,
     /// Whether writes may go through a memory map.
     may_map: bool,
@@ -374,6 +403,11 @@ impl WriteFailure {
         WriteFailure { error: Error::Internal(message), poison: true }
     }
 
+    /// Reports a failed sync, which cannot be retried.
+    fn sync(active: &ActiveSegment, error: io::Error) -> Self {
+        WriteFailure { error: Error::io("sync", active.segment.name(), error), poison: true }
+    }
+
     /// Poisons the log if `roll` follows a gap. Use this once the new segment may exist on disk.
     ///
     /// A rollback would assign the skipped SeqIds to new records, which recovery could then treat as freed.
@@ -384,10 +418,12 @@ impl WriteFailure {
 }
 
 impl ActiveSegment {
-    /// Writes frames that are about to be synced, and zero-fills ahead of them if necessary.
-    fn write_before_sync(&mut self, bytes: &[u8]) -> io::Result<()> {
-        self.file.write_at(bytes, self.position)?;
-        self.zero_filler.write(self.file.as_ref(), bytes.len(), self.position + bytes.len() as u64);
+    /// Writes the last bytes of a group of `len` bytes that is about to be synced, and zero-fills ahead of it
+    /// if necessary.
+    fn write_before_sync(&mut self, rest: &[u8], len: usize) -> io::Result<()> {
+        let end = self.position + len as u64;
+        self.file.write_at(rest, end - rest.len() as u64)?;
+        self.zero_filler.write(self.file.as_ref(), len, end);
         Ok(())
     }
 
@@ -423,9 +459,9 @@ impl ActiveSegment {
     }
 }
 
-/// Zero-fills blocks ahead of the writer, so that later syncs avoid a journal commit.
+/// Zero-fills blocks ahead of the writer, so that later syncs write only data.
 ///
-/// The first sync of a preallocated block also has to update the file system's journal. A group that reaches
+/// The first sync of a preallocated block also has to update the file's extent tree. A group that reaches
 /// unwritten blocks therefore fills the following ones too, and pays that cost once for all of them. If
 /// producers [pause](super::pauses) between batches, the committer fills during the pauses instead.
 #[derive(Debug)]

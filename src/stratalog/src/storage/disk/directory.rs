@@ -170,8 +170,8 @@ impl Directory {
     /// Fails if the ext4 journal has aborted.
     ///
     /// ext4 notices an abort on the next metadata change and rejects the one after that, so this updates the
-    /// directory's timestamps twice, which causes no I/O. Updating the file's timestamps instead would force
-    /// a journal commit and slow its next sync by about 50%.
+    /// directory's timestamps twice, which causes no I/O. Updating the file's timestamps instead would make
+    /// its next sync up to 50% slower on ext4 without a journal, where that sync then writes the inode.
     fn check_journal(&self) -> io::Result<()> {
         if self.file_system.hides_journal_errors() {
             let now = Timespec { tv_sec: 0, tv_nsec: UTIME_NOW };

@@ -196,6 +196,14 @@ impl StorageFile for DiskFile {
         }
     }
 
+    fn start_writeback(&self, start: u64, end: u64) -> io::Result<()> {
+        platform::start_writeback(&self.file, start, end)
+    }
+
+    fn zeros_from(&self) -> Option<u64> {
+        self.directory.file_system().reports_holes().then(|| platform::data_end(&self.file))?
+    }
+
     fn needs_zero_fill(&self) -> bool {
         self.needs_zero_fill
     }
@@ -233,7 +241,7 @@ impl StorageFile for DiskFile {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Extents {
     Written,
-    /// The first write to each block also has to update the file system's journal.
+    /// The first sync of each block also has to update the file system's metadata.
     Unwritten,
 }
 

@@ -64,6 +64,12 @@ impl FileSystem {
         self.overwrites_in_place() || matches!(self.0, Some(OVERLAY))
     }
 
+    /// Returns `true` if `SEEK_DATA` can be trusted. On ZFS it has skipped unsynced data (CVE-2023-49298), and
+    /// network file systems may answer from a stale cache.
+    pub(super) fn reports_holes(self) -> bool {
+        self.overwrites_in_place()
+    }
+
     /// Returns `true` if a sync can succeed after a journal write has failed.
     pub(super) fn hides_journal_errors(self) -> bool {
         matches!(self.0, Some(EXT4 | OVERLAY))

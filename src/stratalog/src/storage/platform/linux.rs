@@ -12,12 +12,12 @@ use std::path::Path;
 use std::ptr::null_mut;
 use std::sync::atomic::{AtomicBool, AtomicPtr, AtomicU32, Ordering};
 
-use rustix::fs::{AtFlags, FallocateFlags, FileType, Statx, StatxAttributes, StatxFlags};
+use rustix::fs::{AtFlags, FallocateFlags, FileType, SeekFrom, Statx, StatxAttributes, StatxFlags};
 use rustix::io::{Errno, retry_on_intr};
 use rustix::path::Arg;
 use rustix::time::ClockId;
 
-use super::{FileId, posix};
+use super::{FileId, is_unsupported, posix};
 
 pub(crate) const UPTIME_CLOCK: ClockId = ClockId::Boottime;
 
@@ -82,6 +82,35 @@ pub(crate) fn allocate_zeroed(file: &File, len: u64) -> Result<(), Errno> {
 
 pub(crate) fn unshare(file: &File, len: u64) -> Result<(), Errno> {
     retry_on_intr(|| rustix::fs::fallocate(file, FallocateFlags::UNSHARE_RANGE, 0, len))
+}
+
+/// This must not pass the flags that wait. They consume the descriptor's writeback error, as a sync does.
+pub(crate) fn start_writeback(file: &File, start: u64, end: u64) -> io::Result<()> {
+    // A length of zero would mean the rest of the file.
+    let (Ok(start), Ok(len @ 1..)) = (i64::try_from(start), i64::try_from(end.saturating_sub(start))) else {
+        return Ok(());
+    };
+    // SAFETY: The descriptor is open, and the call takes no pointers.
+    if unsafe { libc::sync_file_range(file.as_raw_fd(), start, len, libc::SYNC_FILE_RANGE_WRITE) } == 0 {
+        return Ok(());
+    }
+    let error = io::Error::last_os_error();
+    // Sandboxes reject the call before it touches any page.
+    let is_rejected = |errno| is_unsupported(errno) || errno == Errno::PERM;
+    if Errno::from_io_error(&error).is_some_and(is_rejected) { Ok(()) } else { Err(error) }
+}
+
+/// Cached pages of an unwritten extent count as data, whether they are dirty or not.
+pub(crate) fn data_end(file: &File) -> Option<u64> {
+    let mut end = 0;
+    loop {
+        match rustix::fs::seek(file, SeekFrom::Data(end)) {
+            Ok(start) => {
+                end = rustix::fs::seek(file, SeekFrom::Hole(start)).ok().filter(|hole| *hole > end)?
+            }
+            Err(error) => return (error == Errno::NXIO).then_some(end),
+        }
+    }
 }
 
 pub(crate) fn reflink(source: &File, target: &File) -> Result<(), Errno> {

@@ -62,6 +62,16 @@ pub(crate) fn unshare(_file: &File, _len: u64) -> Result<(), Errno> {
     Err(Errno::NOSYS)
 }
 
+/// Starts to write back the dirty pages in `start..end`, and leaves any errors of that I/O to the next sync.
+pub(crate) fn start_writeback(_file: &File, _start: u64, _end: u64) -> io::Result<()> {
+    Ok(())
+}
+
+/// Returns the position from which `file` has only holes and unwritten extents. This moves the file's offset.
+pub(crate) fn data_end(_file: &File) -> Option<u64> {
+    None
+}
+
 /// Makes `target` share the blocks of `source`.
 pub(crate) fn reflink(_source: &File, _target: &File) -> Result<(), Errno> {
     Err(Errno::NOSYS)

@@ -114,6 +114,11 @@ impl Content {
         self.cached.len
     }
 
+    /// Returns the end of the last block that has been written.
+    pub(super) fn data_end(&self) -> usize {
+        self.cached.blocks.iter().rposition(Option::is_some).map_or(0, |last| (last + 1) * BLOCK_BYTES)
+    }
+
     pub(super) fn read(&self, buffer: &mut [u8], position: usize) -> usize {
         self.cached.read(buffer, position)
     }

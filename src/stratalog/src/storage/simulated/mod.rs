@@ -5,7 +5,7 @@
 //!
 //! * A power cut independently keeps, loses or tears each dirty block. It also keeps or loses each unsynced
 //!   file length and directory update.
-//! * A failed sync marks its blocks clean, so a later sync does not write them.
+//! * A failed sync or writeback marks its blocks clean, so a later sync does not write them.
 //! * A failed write may be partially applied.
 
 mod content;
@@ -301,6 +301,14 @@ impl SimulatedFile {
         self.storage.call(|disk| self.content_mut(disk).map(f))
     }
 
+    fn lose_blocks_on_error(&self, disk: &mut Disk, result: io::Result<()>) -> io::Result<()> {
+        if result.is_err() && disk.is_running() {
+            let mut fault_rng = disk.fault_rng.fork();
+            self.content_mut(disk)?.fail_sync(&mut fault_rng);
+        }
+        result
+    }
+
     fn content_mut<'a>(&self, disk: &'a mut Disk) -> io::Result<&'a mut Content> {
         disk.files.get_mut(self.file).ok_or_else(|| io::Error::other("no such file"))
     }
@@ -357,11 +365,18 @@ impl StorageFile for SimulatedFile {
             if !disk.names.values().any(|file| *file == self.file) {
                 return Err(io::Error::other("the file was removed or replaced"));
             }
-        } else if disk.is_running() {
-            let mut fault_rng = disk.fault_rng.fork();
-            self.content_mut(&mut disk)?.fail_sync(&mut fault_rng);
         }
-        result
+        self.lose_blocks_on_error(&mut disk, result)
+    }
+
+    fn start_writeback(&self, _start: u64, _end: u64) -> io::Result<()> {
+        let mut disk = self.storage.disk.lock();
+        let result = disk.count_call();
+        self.lose_blocks_on_error(&mut disk, result)
+    }
+
+    fn zeros_from(&self) -> Option<u64> {
+        self.content_mut(&mut self.storage.disk.lock()).ok().map(|content| content.data_end() as u64)
     }
 
     /// Enables zero-filling so that crash tests cover it.

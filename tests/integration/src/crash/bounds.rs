@@ -1,0 +1,99 @@
+//! The work of opening a crashed log depends on neither its size nor its preallocated space.
+
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use stratalog::storage::{DiskStorage, SimulatedStorage, Storage};
+use stratalog::{Durability, Maintenance, Options};
+use testkit::wrapped::{Hooks, WrappedStorage};
+use testkit::{batch, open, stream, wait_until};
+
+const CHECKPOINT_BYTES: usize = 64 << 10;
+const RECORD_BYTES: usize = 2 << 10;
+
+#[derive(Default)]
+struct ReadCounter(AtomicUsize);
+
+impl Hooks for ReadCounter {
+    fn read(&self, bytes: usize) -> io::Result<()> {
+        self.0.fetch_add(bytes, Ordering::Relaxed);
+        Ok(())
+    }
+}
+
+fn buffered_options() -> Options {
+    let options = Options::new().durability(Durability::Buffered).checkpoint_bytes(CHECKPOINT_BYTES as u64);
+    options.idle_sync_delay(Duration::from_secs(3_600))
+}
+
+/// Without maintenance, as when it cannot keep up, only the appends themselves can enforce the limit.
+#[test]
+fn recovery_rewrites_at_most_two_checkpoint_intervals() {
+    for (segment_bytes, is_submitted) in [(64 << 10, false), (64 << 20, false), (64 << 20, true)] {
+        let options = buffered_options().segment_bytes(segment_bytes).maintenance(Maintenance::Caller);
+        let storage = SimulatedStorage::new(1);
+        let log = open(&options, &storage);
+        let mut most = 0;
+        for n in 1..=500 {
+            let (stream, batch) = (log.stream(stream(0)), batch(n, 1, RECORD_BYTES));
+            if is_submitted { stream.submit(batch).unwrap().wait() } else { stream.append(batch) }.unwrap();
+            if n % 23 == 0 {
+                let recovered = open(&options, &storage.after_kill());
+                assert_eq!(recovered.committed().0, n);
+                most = most.max(recovered.recovery().rewritten_records as usize * RECORD_BYTES);
+            }
+        }
+        assert!(most > CHECKPOINT_BYTES, "appends waited for a sync after only {most} bytes");
+        assert!(most <= 2 * CHECKPOINT_BYTES + RECORD_BYTES, "recovery rewrote {most} bytes");
+    }
+}
+
+/// Large checkpoints are rare, so they cannot be relied on to sync the log before appends have to wait.
+#[test]
+fn background_sync_starts_before_the_limit() {
+    let log = open(&buffered_options(), &SimulatedStorage::new(1));
+    for n in 0..2_000 {
+        log.stream(stream(n)).append(batch(0, 1, 100)).unwrap();
+    }
+    log.checkpoint().unwrap();
+    let durable = log.durable();
+    for n in 0..CHECKPOINT_BYTES * 3 / 2 / RECORD_BYTES {
+        log.stream(stream(0)).append(batch(n as u64, 1, RECORD_BYTES)).unwrap();
+    }
+    wait_until("the log is synced", || log.durable() > durable);
+}
+
+#[test]
+fn recovery_does_not_read_preallocated_space() {
+    let (options, storage) = (Options::new().maintenance(Maintenance::Caller), SimulatedStorage::new(1));
+    let log = open(&options, &storage);
+    // Each segment is four times as large as the last, and each of these batches needs a new one.
+    for bytes in [100, 900 << 10, 3_500 << 10, 2 << 20] {
+        log.stream(stream(0)).append(batch(0, 1, bytes)).unwrap();
+    }
+    log.checkpoint().unwrap();
+    log.stream(stream(0)).append(batch(0, 1, 100)).unwrap();
+    let segments = log.admin().directory_stats().unwrap().segments;
+    assert_eq!(segments.last().unwrap().file_bytes, 16 << 20);
+
+    let counted = WrappedStorage::new(Arc::new(storage.after_kill()), ReadCounter::default());
+    let recovered = options.open_storage(Arc::new(counted.clone())).unwrap();
+    assert_eq!((recovered.committed().0, recovered.recovery().scanned_records), (5, 1));
+    let bytes = counted.hooks.0.load(Ordering::Relaxed);
+    assert!(bytes < 2 << 20, "recovery read {bytes} bytes");
+}
+
+/// Recovery would overlook a witness in data that the file system reports as a hole.
+#[test]
+fn zeros_from_is_past_all_written_data() {
+    let directory = tempfile::tempdir().unwrap();
+    let file = DiskStorage::create(directory.path()).unwrap().create("file", 8 << 20).unwrap();
+    for position in [100, 1 << 20, 3 << 20, (8 << 20) - 1] {
+        file.store_at(&[1], position).unwrap();
+        assert!(file.zeros_from().is_none_or(|zeros| zeros > position), "unsynced byte at {position}");
+        file.sync().unwrap();
+        assert!(file.zeros_from().is_none_or(|zeros| zeros > position), "synced byte at {position}");
+    }
+}
