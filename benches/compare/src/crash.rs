@@ -15,20 +15,22 @@ pub(crate) fn run_child(info: &EngineInfo, dir: &Path, config: Config) -> Result
         .args(["fill-and-crash", info.name])
         .arg(dir)
         .args([config.record_bytes.to_string(), config.capacity_bytes.to_string()])
+        .args(config.durable.then_some("--durable"))
         .status()?;
     ensure!(status.signal() == Some(Signal::KILL.as_raw()), "failed to fill the engine: {status}");
     Ok(())
 }
 
-/// Appends `total_bytes` of durable records, then kills this process with the engine still open.
+/// Appends `total_bytes` of records, then kills this process with the engine still open.
 pub(crate) fn fill_and_crash(
     info: &EngineInfo,
     dir: &Path,
     record_bytes: usize,
     total_bytes: u64,
+    durable: bool,
 ) -> Result<()> {
     let config =
-        Config { durable: true, record_bytes, producers: 1, capacity_bytes: total_bytes, retain_all: true };
+        Config { durable, record_bytes, producers: 1, capacity_bytes: total_bytes, random_reads: false };
     let engine = (info.open)(dir, config)?;
     Dataset::new(record_bytes).fill(&*engine, total_bytes as usize / record_bytes)?;
     Ok(kill_process(getpid(), Signal::KILL)?)

@@ -65,7 +65,14 @@ enum InternalCommand {
     #[command(hide = true)]
     TracedAppends { engine: String, dir: PathBuf, durability: sync_check::Durability },
     #[command(hide = true)]
-    FillAndCrash { engine: String, dir: PathBuf, record_bytes: usize, total_bytes: u64 },
+    FillAndCrash {
+        engine: String,
+        dir: PathBuf,
+        record_bytes: usize,
+        total_bytes: u64,
+        #[arg(long)]
+        durable: bool,
+    },
 }
 
 impl Args {
@@ -111,8 +118,8 @@ fn main() -> Result<()> {
         Some(InternalCommand::TracedAppends { engine, dir, durability }) => {
             sync_check::traced_appends(&engines::find(&engine)?, &dir, durability)
         }
-        Some(InternalCommand::FillAndCrash { engine, dir, record_bytes, total_bytes }) => {
-            crash::fill_and_crash(&engines::find(&engine)?, &dir, record_bytes, total_bytes)
+        Some(InternalCommand::FillAndCrash { engine, dir, record_bytes, total_bytes, durable }) => {
+            crash::fill_and_crash(&engines::find(&engine)?, &dir, record_bytes, total_bytes, durable)
         }
         None => run(&args),
     }
@@ -121,7 +128,8 @@ fn main() -> Result<()> {
 fn run(args: &Args) -> Result<()> {
     let mut workloads = Workload::standard(&[16, 64]);
     workloads.extend([25, 50].map(|load_percent| Workload::OpenLoop { load_percent }));
-    workloads.push(Workload::Recovery(crash::run_child));
+    workloads.extend([Workload::BulkLoad, Workload::ColdReplay, Workload::ColdStreamRead]);
+    workloads.extend([Workload::Recovery(crash::run_child), Workload::BufferedRecovery(crash::run_child)]);
     for prefix in &args.only {
         let is_known = workloads.iter().any(|workload| workload.to_string().starts_with(prefix));
         ensure!(is_known, "no workload starts with {prefix:?}; see --list");
@@ -162,8 +170,8 @@ fn run(args: &Args) -> Result<()> {
 
 fn measure(args: &Args, workloads: &[Workload], engines: &[EngineInfo]) -> Result<Vec<Sample>> {
     let settings = args.settings()?;
-    // Tree-based engines store several copies of the data. Leave 1 GiB for other users of the disk.
-    let required_gib = (6 * settings.append_bytes).div_ceil(1 << 30) + 1;
+    // A cold replay keeps the data of all engines at once, and some store it twice. Leave 1 GiB for other users of the disk.
+    let required_gib = (16 * settings.append_bytes).div_ceil(1 << 30) + 1;
     let stat = rustix::fs::statvfs(&args.dir)?;
     let free_gib = stat.f_bavail.saturating_mul(stat.f_frsize) >> 30;
     ensure!(free_gib >= required_gib, "{} needs {required_gib} GiB of free space", args.dir.display());

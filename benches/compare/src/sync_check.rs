@@ -54,7 +54,7 @@ pub(crate) fn traced_appends(info: &EngineInfo, dir: &Path, durability: Durabili
         record_bytes: RECORD_BYTES,
         producers: PRODUCERS,
         capacity_bytes: 8 << 20,
-        retain_all: true,
+        random_reads: false,
     };
     let engine = (info.open)(dir, config)?;
     let produce = |id| {

@@ -3,6 +3,7 @@
 //! A baseline has no file format, index or recovery, so it shows what the disk, kernel and CPU allow.
 
 use std::fs::File;
+use std::io::{IoSlice, Write};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::time::Instant;
@@ -21,17 +22,23 @@ const CHECKSUM_BYTES: usize = size_of::<u32>();
 const MAX_RING_BYTES: u64 = 256 << 20;
 /// Large writes give the page cache large folios, which makes later overwrites cheaper.
 const ZERO_FILL_BYTES: usize = 1 << 20;
+const READ_BYTES: usize = 1 << 20;
 
 /// Overwrites a zero-filled file, which is the best case for the file system.
 pub const OVERWRITE: EngineInfo = baseline(
     "baseline",
-    |workload| !matches!(workload, Workload::OpenLoop { .. } | Workload::Open | Workload::Recovery(_)),
+    |workload| {
+        is_sustained_append(workload) || matches!(workload, Workload::SequentialRead | Workload::RandomRead)
+    },
     |dir, config| open(dir, config, true),
 );
 
 /// Writes to preallocated blocks that were never written before, as a growing log does.
-pub const NEW_BLOCKS: EngineInfo =
-    baseline("baseline-new-blocks", Workload::is_append, |dir, config| open(dir, config, false));
+pub const NEW_BLOCKS: EngineInfo = baseline(
+    "baseline-new-blocks",
+    |workload| is_sustained_append(workload) || matches!(workload, Workload::OpenLoop { .. }),
+    |dir, config| open(dir, config, false),
+);
 
 /// Checksums records and copies them to resident memory, which isolates the CPU cost of an append.
 pub const MEMORY: EngineInfo = baseline("memory-copy", Workload::is_buffered, |_, config| {
@@ -40,8 +47,21 @@ pub const MEMORY: EngineInfo = baseline("memory-copy", Workload::is_buffered, |_
     Ok(Box::new(Buffered::new(None, map, config)))
 });
 
+/// Appends records to one file without checksums, and syncs it only at the end of a measurement.
+pub const PLAIN_FILE: EngineInfo = EngineInfo {
+    supports: |workload| matches!(workload, Workload::BulkLoad | Workload::ColdReplay),
+    ..EngineInfo::new("plain-file", |dir, config| {
+        let file = File::options().read(true).append(true).create(true).open(dir.join("data"))?;
+        Ok(Box::new(PlainFile { file, record_bytes: config.record_bytes }))
+    })
+};
+
+fn is_sustained_append(workload: Workload) -> bool {
+    workload.is_append() && !matches!(workload, Workload::OpenLoop { .. } | Workload::BulkLoad)
+}
+
 const fn baseline(name: &'static str, supports: fn(Workload) -> bool, open: OpenFn) -> EngineInfo {
-    EngineInfo { name, is_baseline: true, warm_up_bytes: 1 << 20, supports, open }
+    EngineInfo { name, can_reopen: false, warm_up_bytes: 1 << 20, supports, open }
 }
 
 fn buffered_capacity(config: Config) -> u64 {
@@ -112,6 +132,40 @@ impl RingFile {
         self.stats.write_time += sync_start - write_start;
         self.stats.syncs += 1;
         self.position += bytes.len() as u64;
+        Ok(())
+    }
+}
+
+struct PlainFile {
+    file: File,
+    record_bytes: usize,
+}
+
+impl Engine for PlainFile {
+    fn producer(&self, _id: usize) -> Result<Producer<'_>> {
+        Ok(Box::new(|records| {
+            let mut slices: Vec<_> = records.iter().map(|record| IoSlice::new(record)).collect();
+            let mut rest = &mut slices[..];
+            while !rest.is_empty() {
+                let written = (&self.file).write_vectored(rest)?;
+                IoSlice::advance_slices(&mut rest, written);
+            }
+            Ok(())
+        }))
+    }
+
+    fn finish_appends(&self) -> Result<()> {
+        Ok(self.file.sync_data()?)
+    }
+
+    fn scan(&mut self, visit: Visitor<'_>) -> Result<()> {
+        let len = self.file.metadata()?.len() as usize;
+        let mut buffer = vec![0; READ_BYTES.next_multiple_of(self.record_bytes)];
+        for position in (0..len).step_by(buffer.len()) {
+            buffer.truncate(len - position);
+            self.file.read_exact_at(&mut buffer, position as u64)?;
+            buffer.chunks(self.record_bytes).for_each(&mut *visit);
+        }
         Ok(())
     }
 }

@@ -47,6 +47,13 @@ impl Dataset {
         Ok(())
     }
 
+    /// Appends the first `count` records to `engine` one at a time, from `producers` producers in turn.
+    pub(crate) fn interleave(&self, engine: &dyn Engine, count: usize, producers: usize) -> Result<()> {
+        let mut producers: Vec<_> = (0..producers).map(|id| engine.producer(id)).collect::<Result<_>>()?;
+        let turns = (0..producers.len()).cycle();
+        (0..count).zip(turns).try_for_each(|(index, id)| producers[id](&[self.record(index)]))
+    }
+
     /// Checks that `engine` holds the records in the `appended` ranges, in any order. An engine that
     /// discards old records only needs to hold some of them.
     pub(crate) fn verify(

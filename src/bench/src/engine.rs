@@ -13,8 +13,8 @@ use crate::Workload;
 pub struct EngineInfo {
     /// The name used in reports, directory names and command-line arguments.
     pub name: &'static str,
-    /// Whether this is a [baseline](crate::baseline). Baselines cannot be reopened.
-    pub is_baseline: bool,
+    /// Whether the engine finds its records again after it was closed. Most [baselines](crate::baseline) do not.
+    pub can_reopen: bool,
     /// Number of bytes to append before the engine reaches its steady state.
     pub warm_up_bytes: u64,
     /// Returns whether the engine can run a workload.
@@ -27,10 +27,13 @@ pub struct EngineInfo {
 pub type OpenFn = fn(&Path, Config) -> Result<Box<dyn Engine>>;
 
 impl EngineInfo {
-    /// Describes an engine that needs 8 MiB of warm-up and supports all blocking, closed-loop workloads.
+    /// Describes an engine that needs 8 MiB of warm-up and supports the blocking, closed-loop workloads that need
+    /// no separate streams.
     pub const fn new(name: &'static str, open: OpenFn) -> Self {
-        let supports = |workload| !matches!(workload, Workload::Pipelined | Workload::OpenLoop { .. });
-        Self { name, is_baseline: false, warm_up_bytes: 8 << 20, supports, open }
+        let supports = |workload| {
+            !matches!(workload, Workload::Pipelined | Workload::OpenLoop { .. } | Workload::ColdStreamRead)
+        };
+        Self { name, can_reopen: true, warm_up_bytes: 8 << 20, supports, open }
     }
 }
 
@@ -45,8 +48,8 @@ pub struct Config {
     pub producers: usize,
     /// Upper bound on the payload bytes that will be appended.
     pub capacity_bytes: u64,
-    /// Whether the engine is filled for a read, open or recovery workload.
-    pub retain_all: bool,
+    /// Whether the engine must be able to find a record by its index.
+    pub random_reads: bool,
 }
 
 /// Appends one batch and blocks until it is acknowledged.
@@ -63,8 +66,18 @@ pub trait Engine: Sync {
     /// Creates a producer for the calling thread. Concurrent producers have distinct IDs.
     fn producer(&self, id: usize) -> Result<Producer<'_>>;
 
+    /// Completes any work that the appends so far have left behind. This is part of each measurement of appends.
+    fn finish_appends(&self) -> Result<()> {
+        Ok(())
+    }
+
     /// Reads all retained records, verifying their checksums if the engine can.
     fn scan(&mut self, visit: Visitor<'_>) -> Result<()>;
+
+    /// Reads the records of the producer with the given ID.
+    fn scan_stream(&mut self, _id: usize, _visit: Visitor<'_>) -> Result<()> {
+        bail!("this engine does not keep the records of each producer apart")
+    }
 
     /// Prepares for random reads.
     fn lookup(&self) -> Result<Lookup<'_>> {

@@ -1,11 +1,12 @@
 //! The [`Engine`] implementation for stratalog. Each producer appends to its own stream.
 
+use std::hint::black_box;
 use std::path::Path;
 use std::thread::{self, JoinHandle};
 
 use anyhow::{Context, Result, anyhow};
 use parking_lot::Mutex;
-use stratalog::{Batch, Durability, Log, Options, SeqId, StreamId};
+use stratalog::{Batch, Durability, Log, Options, ReadMode, Reader, SeqId, Start, StreamId, Subscription};
 
 use crate::Workload;
 use crate::engine::{Config, Engine, EngineInfo, IoStats, Lookup, Producer, Visitor};
@@ -18,7 +19,33 @@ pub const STRATALOG: EngineInfo = EngineInfo {
     // A new log starts with small segments, which the warm-up has to fill.
     warm_up_bytes: 32 << 20,
     supports: |_| true,
-    ..EngineInfo::new("stratalog", |dir, config| open(dir, config, false))
+    ..EngineInfo::new("stratalog", |dir, config| Ok(Box::new(LogEngine::open(dir, config, Options::new())?)))
+};
+
+/// A log that reads with system calls instead of memory maps.
+pub const POSITIONED: EngineInfo = EngineInfo {
+    supports: |workload| matches!(workload, Workload::ColdReplay | Workload::ColdStreamRead),
+    ..EngineInfo::new("stratalog-positioned", |dir, config| {
+        Ok(Box::new(LogEngine::open(dir, config, Options::new().read_mode(ReadMode::Positioned))?))
+    })
+};
+
+/// A log with 100 subscribers on the producer's stream. A measurement lasts until all have received every record.
+pub const SUBSCRIBED: EngineInfo = EngineInfo {
+    name: "stratalog-subscribed",
+    supports: |workload| matches!(workload, Workload::DurableBatches),
+    open: |dir, config| {
+        let engine = LogEngine::open(dir, config, Options::new())?;
+        let subscribe = |_| {
+            engine.log.stream(stream(0)).subscribe(Start::Now, |records| {
+                records.iter().for_each(|record| _ = black_box(record.payload.first().copied()));
+                Ok(())
+            })
+        };
+        let subscriptions = (0..100).map(subscribe).collect::<Result<_, _>>()?;
+        Ok(Box::new(LogEngine { subscriptions, ..engine }))
+    },
+    ..STRATALOG
 };
 
 /// A log that purges old records and reuses their segment files, as it would behind a consumer.
@@ -26,7 +53,13 @@ pub const RECYCLING: EngineInfo = EngineInfo {
     // The first recycled file becomes the active segment after about 280 MiB.
     warm_up_bytes: 5 * RETAINED_BYTES,
     supports: supports_recycling,
-    ..EngineInfo::new("stratalog-recycling", |dir, config| open(dir, config, true))
+    ..EngineInfo::new("stratalog-recycling", |dir, config| {
+        let engine = LogEngine::open(dir, config, Options::new().recycle(true))?;
+        Ok(Box::new(LogEngine {
+            retained_records: Some(RETAINED_BYTES / config.record_bytes as u64),
+            ..engine
+        }))
+    })
 };
 
 /// Returns whether `workload` fills enough files for recycling to matter.
@@ -47,13 +80,22 @@ struct LogEngine {
     /// `None` disables purging.
     retained_records: Option<u64>,
     purges: Mutex<Vec<JoinHandle<stratalog::Result<()>>>>,
+    subscriptions: Vec<Subscription>,
 }
 
-fn open(dir: &Path, config: Config, recycle: bool) -> Result<Box<dyn Engine>> {
-    let durability = if config.durable { Durability::Sync } else { Durability::Buffered };
-    let log = Options::new().durability(durability).recycle(recycle).open(dir)?;
-    let retained_records = recycle.then(|| RETAINED_BYTES / config.record_bytes as u64);
-    Ok(Box::new(LogEngine { log, retained_records, purges: Mutex::default() }))
+impl LogEngine {
+    fn open(dir: &Path, config: Config, options: Options) -> Result<Self> {
+        let durability = if config.durable { Durability::Sync } else { Durability::Buffered };
+        let log = options.durability(durability).open(dir)?;
+        Ok(Self { log, retained_records: None, purges: Mutex::default(), subscriptions: Vec::new() })
+    }
+}
+
+fn read_all(mut reader: Reader, visit: Visitor<'_>) -> Result<()> {
+    while let Some(record) = reader.next_ref()? {
+        visit(record.payload);
+    }
+    Ok(())
 }
 
 impl Engine for LogEngine {
@@ -78,12 +120,20 @@ impl Engine for LogEngine {
         }))
     }
 
-    fn scan(&mut self, visit: Visitor<'_>) -> Result<()> {
-        let mut reader = self.log.reader(..)?;
-        while let Some(record) = reader.next_ref()? {
-            visit(record.payload);
+    fn finish_appends(&self) -> Result<()> {
+        for subscription in &self.subscriptions {
+            let last = self.log.stream(stream(0)).last_record()?.context("nothing was appended")?;
+            subscription.wait_for(last.seq_id, None)?;
         }
         Ok(())
+    }
+
+    fn scan(&mut self, visit: Visitor<'_>) -> Result<()> {
+        read_all(self.log.reader(..)?, visit)
+    }
+
+    fn scan_stream(&mut self, id: usize, visit: Visitor<'_>) -> Result<()> {
+        read_all(self.log.stream(stream(id as u64)).read(..)?, visit)
     }
 
     fn lookup(&self) -> Result<Lookup<'_>> {

@@ -13,6 +13,8 @@ pub struct Machine {
     measured_at: String,
     directory: String,
     file_system: String,
+    /// Whether an ext4 file system has a journal. Without one, a sync that changes metadata is much cheaper.
+    journal: Option<bool>,
     device: String,
     /// Whether the file system is backed by memory, where syncs do nothing.
     pub in_memory: bool,
@@ -28,13 +30,14 @@ impl Machine {
         let dir = fs::canonicalize(dir).unwrap_or_else(|_| dir.to_owned());
         let [mountinfo, cpuinfo, loadavg] = ["/proc/self/mountinfo", "/proc/cpuinfo", "/proc/loadavg"]
             .map(|path| fs::read_to_string(path).unwrap_or_default());
-        let (file_system, device) = find_mount(&dir, &mountinfo).unwrap_or((UNKNOWN, UNKNOWN));
+        let [device_number, file_system, device] = find_mount(&dir, &mountinfo).unwrap_or([UNKNOWN; 3]);
         let cpu = cpuinfo.lines().find_map(|line| line.strip_prefix("model name")?.split_once(':'));
         let uname = rustix::system::uname();
         Self {
             measured_at: format!("{:.0}", jiff::Timestamp::now()),
             directory: dir.display().to_string(),
             file_system: file_system.to_owned(),
+            journal: has_journal(Path::new("/sys"), device_number),
             device: unescape(device),
             in_memory: is_in_memory(&dir),
             kernel: format!("{} {}", uname.sysname().to_string_lossy(), uname.release().to_string_lossy()),
@@ -47,7 +50,9 @@ impl Machine {
 
 impl fmt::Display for Machine {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "Directory: {} ({} on {})", self.directory, self.file_system, self.device)?;
+        let journal =
+            self.journal.map_or("", |has| if has { " with a journal" } else { " without a journal" });
+        writeln!(f, "Directory: {} ({}{journal} on {})", self.directory, self.file_system, self.device)?;
         write!(f, "Machine:   {} x {}, {}, {}", self.cores, self.cpu, self.kernel, self.measured_at)
     }
 }
@@ -57,13 +62,23 @@ fn is_in_memory(dir: &Path) -> bool {
     rustix::fs::statfs(dir).is_ok_and(|stat| matches!(stat.f_type, 0x0102_1994 | 0x8584_58f6 | 0x9584_58f6))
 }
 
-/// Returns the file system type and device of the mount that contains `dir`. See
+/// Returns whether the ext4 file system on the device `major:minor` has a journal, or `None` if it is not ext4. See
+/// `journal_task` in the kernel's `Documentation/ABI/testing/sysfs-fs-ext4`.
+fn has_journal(sysfs: &Path, device_number: &str) -> Option<bool> {
+    let device = fs::read_link(sysfs.join("dev/block").join(device_number)).ok()?;
+    let task =
+        fs::read_to_string(sysfs.join("fs/ext4").join(device.file_name()?).join("journal_task")).ok()?;
+    Some(task.trim() != "<none>")
+}
+
+/// Returns the device number, file system type and device of the mount that contains `dir`. See
 /// `proc_pid_mountinfo(5)` for the format.
-fn find_mount<'a>(dir: &Path, mountinfo: &'a str) -> Option<(&'a str, &'a str)> {
+fn find_mount<'a>(dir: &Path, mountinfo: &'a str) -> Option<[&'a str; 3]> {
     let mounts = mountinfo.lines().filter_map(|line| {
         let mount_point = unescape(line.split(' ').nth(4)?);
         let mut fields = line.split_once(" - ")?.1.split(' ');
-        dir.starts_with(&mount_point).then_some((mount_point.len(), (fields.next()?, fields.next()?)))
+        dir.starts_with(&mount_point)
+            .then_some((mount_point.len(), [line.split(' ').nth(2)?, fields.next()?, fields.next()?]))
     });
     // On a tie, `max_by_key` returns the last mount, which is the visible one.
     mounts.max_by_key(|(len, _)| *len).map(|(_, mount)| mount)
@@ -84,12 +99,27 @@ mod tests {
             24 22 8:2 / /data rw master:1 shared:7 - xfs /dev/sdb rw\n\
             25 22 8:3 / /my\\040disk rw - btrfs /dev/sdc rw\n\
             malformed line\n";
-        let device = |dir| find_mount(Path::new(dir), mountinfo).unwrap().1;
+        let device = |dir| find_mount(Path::new(dir), mountinfo).unwrap()[2];
         assert_eq!(device("/home"), "/dev/sda1");
         assert_eq!(device("/data/logs"), "/dev/sdb");
         assert_eq!(device("/data2"), "/dev/sda1");
         assert_eq!(device("/my disk/a"), "/dev/sdc");
         assert_eq!(find_mount(Path::new("/"), ""), None);
+    }
+
+    #[test]
+    fn detects_whether_ext4_has_a_journal() {
+        let sysfs = tempfile::tempdir().unwrap();
+        let add = |number: &str, name: &str, task: &str| {
+            let (links, ext4) = (sysfs.path().join("dev/block"), sysfs.path().join("fs/ext4").join(name));
+            fs::create_dir_all(&links).and_then(|()| fs::create_dir_all(&ext4)).unwrap();
+            std::os::unix::fs::symlink(format!("../../devices/block/{name}"), links.join(number)).unwrap();
+            fs::write(ext4.join("journal_task"), task).unwrap();
+        };
+        add("8:1", "sda1", "412\n");
+        add("254:0", "vda", "<none>\n");
+        let journals = ["8:1", "254:0", "0:5"].map(|number| has_journal(sysfs.path(), number));
+        assert_eq!(journals, [Some(true), Some(false), None]);
     }
 
     #[test]

@@ -14,7 +14,6 @@ use stratalog::{Batch, Log, PendingAppend};
 
 use crate::engine::{Engine, IoStats};
 use crate::server::ServerUsage;
-use crate::workload::MAX_IN_FLIGHT;
 use crate::{Dataset, Metric, log};
 
 /// A paced loop spins for this long before each operation, because a sleep can overshoot.
@@ -194,6 +193,7 @@ impl TimedLoop<'_> {
             let mut total = Measurement::start()?;
             drop(guard);
             let results: Vec<_> = threads.into_iter().map(|thread| thread.join()).collect();
+            engine.finish_appends()?;
             total = total.finish();
             for result in results {
                 let (measurement, indexes) = result.map_err(|_| anyhow!("a producer panicked"))??;
@@ -206,18 +206,25 @@ impl TimedLoop<'_> {
     }
 
     /// Measures non-blocking appends. Latency runs from submission until the result is collected.
-    pub(crate) fn append_pipelined(&self, log: &Log) -> Result<Measurement> {
-        let mut in_flight: VecDeque<(PendingAppend, Instant)> = VecDeque::with_capacity(MAX_IN_FLIGHT);
+    pub(crate) fn append_pipelined(
+        &self,
+        log: &Log,
+        batch_records: usize,
+        max_in_flight: usize,
+    ) -> Result<Measurement> {
+        let mut in_flight: VecDeque<(PendingAppend, Instant)> = VecDeque::with_capacity(max_in_flight);
         let mut batch = Batch::new();
         let mut measurement = Measurement::start()?;
         let mut draining = false;
         loop {
-            while !draining && in_flight.len() < MAX_IN_FLIGHT {
+            while !draining && in_flight.len() < max_in_flight {
                 batch.clear();
-                batch.push(self.data.record(measurement.count));
+                (measurement.count..)
+                    .take(batch_records)
+                    .for_each(|index| batch.push(self.data.record(index)));
                 let now = Instant::now();
                 in_flight.push_back((log.stream(log::stream(0)).submit(&batch)?, now));
-                measurement.count += 1;
+                measurement.count += batch_records;
                 draining = self.is_finished(&measurement, now)?;
             }
             let Some((pending, start)) = in_flight.pop_front() else { break };
@@ -228,14 +235,24 @@ impl TimedLoop<'_> {
         Ok(measurement.finish())
     }
 
-    pub(crate) fn sequential_read(&self, engine: &mut dyn Engine, records: usize) -> Result<Measurement> {
+    /// Measures reads of all records, or of those of one stream. Each read must find `records` records.
+    pub(crate) fn sequential_read(
+        &self,
+        engine: &mut dyn Engine,
+        stream: Option<usize>,
+        records: usize,
+    ) -> Result<Measurement> {
         let pid = engine.server_pid();
         let scan = || {
             let mut count = 0;
-            engine.scan(&mut |record| {
+            let mut visit = |record: &[u8]| {
                 black_box(record.first().copied());
                 count += 1;
-            })?;
+            };
+            match stream {
+                Some(id) => engine.scan_stream(id, &mut visit)?,
+                None => engine.scan(&mut visit)?,
+            }
             ensure!(count == records, "expected {records} records, found {count}");
             Ok(())
         };

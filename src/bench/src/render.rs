@@ -126,7 +126,11 @@ fn title(workload: &WorkloadStats) -> String {
 }
 
 fn rate_unit(workload: &WorkloadStats) -> &'static str {
-    if matches!(workload.name.as_str(), "open" | "recovery") { "opens/s" } else { "records/s" }
+    if matches!(workload.name.as_str(), "open" | "recovery" | "recovery-buffered") {
+        "opens/s"
+    } else {
+        "records/s"
+    }
 }
 
 /// Returns a header row followed by one row per engine.

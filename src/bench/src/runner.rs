@@ -1,6 +1,7 @@
 //! Prepares each engine for a workload and measures the engines in interleaved rounds.
 
-use std::fs;
+use std::fs::{self, File};
+use std::io::ErrorKind;
 use std::iter::once;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -11,13 +12,15 @@ use tempfile::TempDir;
 use crate::engine::{Config, Engine, EngineInfo};
 use crate::log::STRATALOG;
 use crate::measurement::{Measurement, TimedLoop};
-use crate::workload::BATCH_RECORDS;
-use crate::{CrashFn, Dataset, Sample, Workload};
+use crate::workload::{BATCH_RECORDS, STREAMS};
+use crate::{Dataset, Sample, Workload};
 
 /// Engines may adapt to the size of recent syncs, so the warm-up avoids needlessly large batches.
 const WARM_UP_BATCH_BYTES: usize = 64 << 10;
 /// Approximate per-record overhead of an engine. Smaller records count as this size, to bound disk use.
 const MIN_RECORD_BYTES: usize = 128;
+/// A bulk load should end at the size limit, so its time limit is this many times that of other measurements.
+const BULK_LOAD_TIME_FACTOR: u32 = 6;
 
 /// Controls the length and size of a run.
 #[derive(Debug, Clone, Copy)]
@@ -30,9 +33,10 @@ pub struct Settings {
     pub measurement_time: Duration,
     /// Time limit for the warm-up before a measurement.
     pub warm_up_time: Duration,
-    /// Limit on the payload bytes appended by one measurement or warm-up.
+    /// Limit on the payload bytes appended by one measurement or warm-up. A cold replay and a buffered recovery
+    /// start from this much data, and a cold read of one stream from half of it.
     pub append_bytes: u64,
-    /// Payload bytes stored for the read, open and recovery workloads.
+    /// Payload bytes stored for the other read, open and recovery workloads.
     pub read_bytes: u64,
     /// Whether to sync the whole file system before each measurement, so that no engine pays for
     /// another's writeback. This can disturb other applications.
@@ -115,29 +119,50 @@ impl Runner<'_> {
         info: &'a EngineInfo,
         timed_loop: TimedLoop<'a>,
     ) -> Result<Benchmark<'a>> {
-        let records = self.records_in(self.settings.read_bytes);
+        let config = self.fill_config(workload);
+        let records = config.capacity_bytes as usize / config.record_bytes;
+        let open = move |dir: &TempDir| (info.open)(dir.path(), config);
         Ok(match workload {
             Workload::SequentialRead => {
-                let mut fixture = self.populate(info, "read")?;
-                if !info.is_baseline {
+                let mut fixture = self.populate(workload, info)?;
+                if info.can_reopen {
                     // Reopen, so that records are not served from the engine's write buffers.
                     fixture.engine.close()?;
-                    fixture.engine = (info.open)(fixture.dir.path(), self.read_config())?;
+                    fixture.engine = open(&fixture.dir)?;
                     self.data.verify(fixture.engine(), once(0..records))?;
                 }
-                Box::new(move |_| timed_loop.sequential_read(fixture.engine(), records))
+                Box::new(move |_| timed_loop.sequential_read(fixture.engine(), None, records))
             }
             Workload::RandomRead => {
                 // Do not reopen: some engines only learn a record's position when appending it.
-                let mut fixture = self.populate(info, "read")?;
+                let mut fixture = self.populate(workload, info)?;
                 Box::new(move |round| timed_loop.random_read(fixture.engine(), records, round as u64))
             }
-            Workload::Open => {
-                let Fixture { engine, dir } = self.populate(info, "open")?;
-                engine.close()?;
-                Box::new(move |_| timed_loop.open(&|| (info.open)(dir.path(), self.read_config())))
+            Workload::ColdReplay | Workload::ColdStreamRead => {
+                let dir = self.populate(workload, info)?.close()?;
+                Box::new(move |round| {
+                    // Reopening empties the engine's own caches, and releases its mapped pages for eviction.
+                    let mut engine = open(&dir)?;
+                    evict(dir.path())?;
+                    let stream = matches!(workload, Workload::ColdStreamRead).then_some(round * 97 % STREAMS);
+                    let records = stream.map_or(records, |id| (id..records).step_by(STREAMS).len());
+                    let measurement = timed_loop.sequential_read(&mut *engine, stream, records)?;
+                    engine.close().map(|()| measurement)
+                })
             }
-            Workload::Recovery(crash) => Box::new(move |_| self.measure_recovery(info, crash)),
+            Workload::Open => {
+                let dir = self.populate(workload, info)?.close()?;
+                Box::new(move |_| timed_loop.open(&|| open(&dir)))
+            }
+            Workload::Recovery(crash) | Workload::BufferedRecovery(crash) => Box::new(move |_| {
+                // Recovery modifies the files, so every round needs a new crash.
+                let dir = self.create_dir(info, "recovery")?;
+                crash(info, dir.path(), config)?;
+                let measurement = timed_loop.open(&|| open(&dir))?;
+                let mut engine = open(&dir)?;
+                self.data.verify(&mut *engine, once(0..records))?;
+                engine.close().map(|()| measurement)
+            }),
             _ => Box::new(move |round| self.measure_appends(workload, info, timed_loop, round == 0)),
         })
     }
@@ -153,7 +178,7 @@ impl Runner<'_> {
         let Settings { append_bytes, warm_up_time, measurement_time, .. } = self.settings;
         let (durable, producers, batch) =
             (workload.is_durable(), workload.producers(), workload.batch_records());
-        let record_bytes = self.data.record_bytes;
+        let (record_bytes, in_flight) = (self.data.record_bytes, workload.batches_in_flight());
         let timed_loop = TimedLoop { max_records: self.records_in(append_bytes), ..timed_loop };
         let warm_up = TimedLoop {
             duration: warm_up_time,
@@ -162,12 +187,13 @@ impl Runner<'_> {
             period: None,
             ..timed_loop
         };
-        let warm_up_batch = batch.min(BATCH_RECORDS).max(self.records_in(WARM_UP_BATCH_BYTES as u64));
+        let warm_up_batch =
+            (batch * in_flight).min(BATCH_RECORDS).max(self.records_in(WARM_UP_BATCH_BYTES as u64));
         // Each loop checks its limit only after appending.
-        let overshoot = warm_up_batch + producers * batch * timed_loop.sampling_interval;
+        let overshoot = warm_up_batch + producers * batch * in_flight * timed_loop.sampling_interval;
         let capacity_bytes =
             ((warm_up.max_records + timed_loop.max_records + overshoot) * record_bytes) as u64;
-        let config = Config { durable, record_bytes, producers, capacity_bytes, retain_all: false };
+        let config = Config { durable, record_bytes, producers, capacity_bytes, random_reads: false };
 
         let dir = self.create_dir(info, if durable { "durable" } else { "buffered" })?;
         let engine = (info.open)(dir.path(), config)?;
@@ -176,10 +202,10 @@ impl Runner<'_> {
         std::thread::sleep(measurement_time.min(Duration::from_secs(1)) / 3);
 
         let io_before = engine.io_stats();
-        let mut measurement = match (workload, engine.as_log()) {
-            (Workload::Pipelined, Some(log)) => timed_loop.append_pipelined(log)?,
+        let mut measurement = match engine.as_log() {
+            Some(log) if in_flight > 1 => timed_loop.append_pipelined(log, batch, in_flight)?,
             _ => Measurement::with_server(engine.server_pid(), || {
-                timed_loop.append(&*engine, producers, batch)
+                timed_loop.append(&*engine, producers, batch * in_flight)
             })?,
         };
         if durable {
@@ -187,7 +213,7 @@ impl Runner<'_> {
         }
         engine.close()?;
 
-        if verify && !info.is_baseline {
+        if verify && info.can_reopen {
             appended.append(&mut measurement.appended);
             let mut engine = (info.open)(dir.path(), config)?;
             self.data.verify(&mut *engine, appended)?;
@@ -196,34 +222,34 @@ impl Runner<'_> {
         Ok(measurement)
     }
 
-    /// Times a single open. Recovery modifies the files, so every round needs a new crash.
-    fn measure_recovery(&self, info: &EngineInfo, crash: CrashFn) -> Result<Measurement> {
-        let dir = self.create_dir(info, "recovery")?;
-        let config = Config { durable: true, ..self.read_config() };
-        crash(info, dir.path(), config)?;
-        let open = || (info.open)(dir.path(), config);
-        let measurement =
-            TimedLoop { duration: Duration::ZERO, ..self.timed_loop(Workload::Open) }.open(&open)?;
-        let mut engine = open()?;
-        self.data.verify(&mut *engine, once(0..self.records_in(self.settings.read_bytes)))?;
-        engine.close()?;
-        Ok(measurement)
-    }
-
     /// Fills a new engine and reads it back, which also warms the page cache.
-    fn populate(&self, info: &EngineInfo, label: &str) -> Result<Fixture> {
-        let records = self.records_in(self.settings.read_bytes);
-        let dir = self.create_dir(info, label)?;
-        let mut engine = (info.open)(dir.path(), self.read_config())?;
-        self.data.fill(&*engine, records)?;
+    fn populate(&self, workload: Workload, info: &EngineInfo) -> Result<Fixture> {
+        let config = self.fill_config(workload);
+        let records = config.capacity_bytes as usize / config.record_bytes;
+        let dir = self.create_dir(info, if matches!(workload, Workload::Open) { "open" } else { "read" })?;
+        let mut engine = (info.open)(dir.path(), config)?;
+        match workload {
+            Workload::ColdStreamRead => self.data.interleave(&*engine, records, STREAMS)?,
+            _ => self.data.fill(&*engine, records)?,
+        }
         self.data.verify(&mut *engine, once(0..records))?;
         Ok(Fixture { engine, dir })
     }
 
-    fn read_config(&self) -> Config {
-        let record_bytes = self.data.record_bytes;
-        let capacity_bytes = (self.records_in(self.settings.read_bytes) * record_bytes) as u64;
-        Config { durable: false, record_bytes, producers: 1, capacity_bytes, retain_all: true }
+    /// Returns the parameters of an engine that is filled to its capacity before `workload` is measured.
+    fn fill_config(&self, workload: Workload) -> Config {
+        let bytes = match workload {
+            Workload::ColdReplay | Workload::BufferedRecovery(_) => self.settings.append_bytes,
+            Workload::ColdStreamRead => self.settings.append_bytes / 2,
+            _ => self.settings.read_bytes,
+        };
+        Config {
+            durable: matches!(workload, Workload::Recovery(_)),
+            record_bytes: self.data.record_bytes,
+            producers: 1,
+            capacity_bytes: (self.records_in(bytes) * self.data.record_bytes) as u64,
+            random_reads: matches!(workload, Workload::RandomRead),
+        }
     }
 
     fn records_in(&self, bytes: u64) -> usize {
@@ -231,9 +257,18 @@ impl Runner<'_> {
     }
 
     fn timed_loop(&self, workload: Workload) -> TimedLoop<'_> {
+        let duration = match workload {
+            // Only the first operation finds the engine cold or crashed.
+            Workload::ColdReplay
+            | Workload::ColdStreamRead
+            | Workload::Recovery(_)
+            | Workload::BufferedRecovery(_) => Duration::ZERO,
+            Workload::BulkLoad => BULK_LOAD_TIME_FACTOR * self.settings.measurement_time,
+            _ => self.settings.measurement_time,
+        };
         TimedLoop {
             data: &self.data,
-            duration: self.settings.measurement_time,
+            duration,
             max_records: usize::MAX,
             sampling_interval: workload.sampling_interval(),
             period: None,
@@ -247,7 +282,7 @@ impl Runner<'_> {
         if self.dir.join(&name).exists() {
             fs::remove_dir_all(self.dir.join(&name))?;
         }
-        let keep = self.settings.keep_files && !info.is_baseline;
+        let keep = self.settings.keep_files && info.can_reopen;
         Ok(tempfile::Builder::new().prefix(&name).rand_bytes(0).disable_cleanup(keep).tempdir_in(self.dir)?)
     }
 }
@@ -262,5 +297,61 @@ impl Fixture {
     /// Returns the engine. A closure that calls this captures the directory too, keeping it alive.
     fn engine(&mut self) -> &mut dyn Engine {
         &mut *self.engine
+    }
+
+    fn close(self) -> Result<TempDir> {
+        self.engine.close().map(|()| self.dir)
+    }
+}
+
+/// Removes the files under `path` from the page cache, except for pages that are mapped.
+fn evict(path: &Path) -> Result<()> {
+    if path.is_dir() {
+        return fs::read_dir(path)?.try_for_each(|entry| evict(&entry?.path()));
+    }
+    let file = match File::open(path) {
+        // The engine is open, and may remove files in the background.
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+        file => file?,
+    };
+    // Dirty pages cannot be evicted.
+    file.sync_data()?;
+    cfg_select! {
+        target_os = "linux" => Ok(rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed)?),
+        _ => anyhow::bail!("cold reads can only be measured on Linux"),
+    }
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use super::*;
+    use crate::{Metric, baseline, log};
+
+    /// The runner itself fails if an engine returns too few or too many records.
+    #[test]
+    fn bulk_loads_and_cold_reads_run_on_the_engines_that_support_them() {
+        let dir = tempfile::tempdir().unwrap();
+        let settings = Settings {
+            min_rounds: 2,
+            workload_time: Duration::ZERO,
+            measurement_time: Duration::from_millis(1),
+            warm_up_time: Duration::ZERO,
+            append_bytes: 1 << 20,
+            read_bytes: 1 << 20,
+            sync_file_system: false,
+            keep_files: false,
+        };
+        let runner = Runner { dir: dir.path(), data: Dataset::new(300), settings, is_cancelled: &|| false };
+        let engines = [STRATALOG, log::POSITIONED, log::SUBSCRIBED, baseline::PLAIN_FILE];
+        for (workload, expected) in [
+            (Workload::BulkLoad, &["stratalog", "plain-file"][..]),
+            (Workload::ColdReplay, &["stratalog", "stratalog-positioned", "plain-file"]),
+            (Workload::ColdStreamRead, &["stratalog", "stratalog-positioned"]),
+            (Workload::DurableBatches, &["stratalog", "stratalog-subscribed"]),
+        ] {
+            let samples = runner.run(workload, &engines).unwrap();
+            let rates = samples.iter().filter(|sample| sample.round == 0 && sample.metric == Metric::Rate);
+            assert_eq!(rates.map(|sample| &sample.engine).collect::<Vec<_>>(), expected, "{workload}");
+        }
     }
 }

@@ -8,7 +8,8 @@ use anyhow::Result;
 use crate::engine::{Config, EngineInfo};
 
 pub(crate) const BATCH_RECORDS: usize = 100;
-pub(crate) const MAX_IN_FLIGHT: usize = 256;
+/// Number of streams in [`Workload::ColdStreamRead`].
+pub(crate) const STREAMS: usize = 400;
 
 /// [Fills](crate::Dataset::fill) an engine to its capacity in a child process, then kills the child.
 pub type CrashFn = fn(&EngineInfo, &Path, Config) -> Result<()>;
@@ -31,6 +32,9 @@ pub enum Workload {
     },
     /// One producer keeps 256 durable appends in flight. Baselines write them as one batch.
     Pipelined,
+    /// One producer loads the maximum amount of data, with 32 durable batches of 100 records in flight. Engines
+    /// that can only block write them as one batch.
+    BulkLoad,
     /// One producer appends one record at a time without syncing.
     Buffered,
     /// One producer appends batches of 100 records without syncing.
@@ -39,14 +43,21 @@ pub enum Workload {
     SequentialRead,
     /// Reads uniformly random records from the page cache.
     RandomRead,
+    /// Reads all records in order, after their files were evicted from the page cache.
+    ColdReplay,
+    /// Reads one of 400 streams that took turns to append a record, after their files were evicted from the page
+    /// cache.
+    ColdStreamRead,
     /// Opens the engine after a clean shutdown.
     Open,
-    /// Opens the engine after the given function has crashed it.
+    /// Opens the engine after the given function has filled it with durable appends and crashed it.
     Recovery(CrashFn),
+    /// The same after the maximum amount of buffered appends.
+    BufferedRecovery(CrashFn),
 }
 
 impl Workload {
-    /// Returns all workloads except recovery and open-loop appends. Durable appends run with one producer and with each count in
+    /// Returns the workloads of `stratalog bench`. Durable appends run with one producer and with each count in
     /// `producers`.
     pub fn standard(producers: &[usize]) -> Vec<Self> {
         let counts: std::collections::BTreeSet<_> = producers.iter().copied().chain([1]).collect();
@@ -58,7 +69,14 @@ impl Workload {
 
     /// Returns whether this workload measures synced appends.
     pub fn is_durable(self) -> bool {
-        matches!(self, Self::Durable { .. } | Self::DurableBatches | Self::OpenLoop { .. } | Self::Pipelined)
+        matches!(
+            self,
+            Self::Durable { .. }
+                | Self::DurableBatches
+                | Self::OpenLoop { .. }
+                | Self::Pipelined
+                | Self::BulkLoad
+        )
     }
 
     /// Returns whether this workload measures unsynced appends.
@@ -76,8 +94,17 @@ impl Workload {
 
     pub(crate) fn batch_records(self) -> usize {
         match self {
-            Self::DurableBatches | Self::OpenLoop { .. } | Self::BufferedBatches => BATCH_RECORDS,
-            Self::Pipelined => MAX_IN_FLIGHT,
+            Self::DurableBatches | Self::OpenLoop { .. } | Self::BulkLoad | Self::BufferedBatches => {
+                BATCH_RECORDS
+            }
+            _ => 1,
+        }
+    }
+
+    pub(crate) fn batches_in_flight(self) -> usize {
+        match self {
+            Self::Pipelined => 256,
+            Self::BulkLoad => 32,
             _ => 1,
         }
     }
@@ -97,12 +124,16 @@ impl fmt::Display for Workload {
             Self::DurableBatches => "durable-batches",
             Self::OpenLoop { load_percent } => return write!(f, "open-loop-{load_percent}-percent"),
             Self::Pipelined => "durable-pipelined",
+            Self::BulkLoad => "bulk-load",
             Self::Buffered => "buffered",
             Self::BufferedBatches => "buffered-batches",
             Self::SequentialRead => "sequential-read",
             Self::RandomRead => "random-read",
+            Self::ColdReplay => "cold-replay",
+            Self::ColdStreamRead => "cold-stream-read",
             Self::Open => "open",
             Self::Recovery(_) => "recovery",
+            Self::BufferedRecovery(_) => "recovery-buffered",
         })
     }
 }

@@ -7,7 +7,7 @@ mod okaywal;
 mod open_wal;
 mod raft_engine;
 mod redb;
-#[cfg(rocksdb)]
+#[cfg(feature = "rocksdb")]
 mod rocksdb;
 mod sqlite;
 
@@ -24,14 +24,17 @@ pub(crate) const ALL: &[EngineInfo] = &[
     fjall::INFO,
     redb::INFO,
     sqlite::INFO,
-    #[cfg(rocksdb)]
+    #[cfg(feature = "rocksdb")]
     rocksdb::INFO,
+    log::POSITIONED,
+    log::SUBSCRIBED,
     log::RECYCLING,
     okaywal::RECYCLING,
     raft_engine::RECYCLING,
     baseline::OVERWRITE,
     baseline::NEW_BLOCKS,
     baseline::MEMORY,
+    baseline::PLAIN_FILE,
 ];
 
 pub(crate) fn find(name: &str) -> Result<EngineInfo> {
@@ -39,7 +42,8 @@ pub(crate) fn find(name: &str) -> Result<EngineInfo> {
     engine.copied().with_context(|| format!("unknown engine {name:?}; see --list"))
 }
 
-/// Returns whether an engine whose appends always wait for a sync can run `workload`.
+/// Returns whether an engine whose appends always wait for a sync, and which has no streams, can run `workload`.
 fn allows_blocking_sync(workload: Workload) -> bool {
-    !workload.is_buffered() && !matches!(workload, Workload::Pipelined)
+    !workload.is_buffered()
+        && !matches!(workload, Workload::Pipelined | Workload::ColdStreamRead | Workload::BufferedRecovery(_))
 }

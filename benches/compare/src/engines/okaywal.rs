@@ -39,7 +39,7 @@ struct OkayWal {
 
 fn open(dir: &Path, config: Config, recycle: bool) -> Result<Box<dyn Engine>> {
     let wal = Some(open_wal(dir, recycle, Manager::default())?);
-    let positions = config.retain_all.then(Mutex::default);
+    let positions = config.random_reads.then(Mutex::default);
     Ok(Box::new(OkayWal { wal, dir: dir.to_owned(), recycle, positions }))
 }
 

@@ -72,17 +72,22 @@ impl Engine for RaftEngine {
     }
 
     fn scan(&mut self, visit: Visitor<'_>) -> Result<()> {
+        self.engine
+            .raft_groups()
+            .into_iter()
+            .try_for_each(|group| self.scan_stream(group as usize - 1, visit))
+    }
+
+    fn scan_stream(&mut self, id: usize, visit: Visitor<'_>) -> Result<()> {
+        let group = id as u64 + 1;
+        let Some((first, last)) = self.engine.first_index(group).zip(self.engine.last_index(group)) else {
+            return Ok(());
+        };
         let mut entries = Vec::new();
-        for group in self.engine.raft_groups() {
-            let Some((first, last)) = self.engine.first_index(group).zip(self.engine.last_index(group))
-            else {
-                continue;
-            };
-            for start in (first..=last).step_by(ENTRIES_PER_FETCH as usize) {
-                let end = (start + ENTRIES_PER_FETCH).min(last + 1);
-                self.engine.fetch_entries_to::<RaftEntry>(group, start, end, None, &mut entries)?;
-                entries.drain(..).for_each(|entry| visit(entry.get_string_value()));
-            }
+        for start in (first..=last).step_by(ENTRIES_PER_FETCH as usize) {
+            let end = (start + ENTRIES_PER_FETCH).min(last + 1);
+            self.engine.fetch_entries_to::<RaftEntry>(group, start, end, None, &mut entries)?;
+            entries.drain(..).for_each(|entry| visit(entry.get_string_value()));
         }
         Ok(())
     }

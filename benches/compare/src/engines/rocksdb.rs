@@ -1,19 +1,23 @@
-//! RocksDB: one write batch per append, with pipelined writes, recycled WAL files and no compaction.
+//! RocksDB: one write batch per append, with pipelined writes and no compaction. A key consists of the producer's ID
+//! and a sequence number.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use anyhow::{Context, Result};
-use rocksdb::{DB, DBCompressionType, IteratorMode, Options, WriteBatch, WriteBatchIterator, WriteOptions};
+use rocksdb::{DB, DBCompressionType, Options, ReadOptions, WriteBatch, WriteOptions};
+use stratalog_bench::Workload;
 use stratalog_bench::engine::{Config, Engine, EngineInfo, Lookup, Producer, Visitor};
 
-pub(super) const INFO: EngineInfo = EngineInfo::new("rocksdb", open);
+pub(super) const INFO: EngineInfo = EngineInfo {
+    supports: |workload| !matches!(workload, Workload::Pipelined),
+    ..EngineInfo::new("rocksdb", open)
+};
 
 struct RocksDb {
     db: DB,
-    next_key: AtomicU64,
+    next_sequence: AtomicU64,
     write_options: WriteOptions,
-    retains_wal: bool,
 }
 
 fn open(dir: &Path, config: Config) -> Result<Box<dyn Engine>> {
@@ -26,51 +30,54 @@ fn open(dir: &Path, config: Config) -> Result<Box<dyn Engine>> {
     options.set_disable_auto_compactions(true);
     options.set_level_zero_slowdown_writes_trigger(10_000);
     options.set_level_zero_stop_writes_trigger(10_000);
-    if config.retain_all {
-        // Keep obsolete WAL files, because sequential reads use them.
-        options.set_wal_ttl_seconds(1 << 20);
-    } else {
-        options.set_recycle_log_file_num(4);
-    }
     let db = DB::open(&options, dir)?;
-    let next_key = match db.iterator(IteratorMode::End).next() {
-        Some(entry) => u64::from_be_bytes(entry?.0[..].try_into()?) + 1,
-        None => 0,
-    };
     let mut write_options = WriteOptions::default();
     write_options.set_sync(config.durable);
-    Ok(Box::new(RocksDb { db, next_key: next_key.into(), write_options, retains_wal: config.retain_all }))
+    Ok(Box::new(RocksDb { next_sequence: db.latest_sequence_number().into(), db, write_options }))
+}
+
+fn key(id: usize, sequence: u64) -> [u8; 16] {
+    ((id as u128) << 64 | u128::from(sequence)).to_be_bytes()
+}
+
+impl RocksDb {
+    fn scan_range(&self, start: [u8; 16], end: [u8; 16], visit: Visitor<'_>) -> Result<()> {
+        let mut options = ReadOptions::default();
+        options.fill_cache(false);
+        options.set_iterate_upper_bound(end);
+        let mut iterator = self.db.raw_iterator_opt(options);
+        iterator.seek(start);
+        while let Some(value) = iterator.value() {
+            visit(value);
+            iterator.next();
+        }
+        Ok(iterator.status()?)
+    }
 }
 
 impl Engine for RocksDb {
-    fn producer(&self, _id: usize) -> Result<Producer<'_>> {
-        Ok(Box::new(|records| {
+    fn producer(&self, id: usize) -> Result<Producer<'_>> {
+        Ok(Box::new(move |records| {
             let mut batch = WriteBatch::default();
-            let first_key = self.next_key.fetch_add(records.len() as u64, Ordering::Relaxed);
-            for (key, record) in (first_key..).zip(records) {
-                batch.put(key.to_be_bytes(), record);
+            let first = self.next_sequence.fetch_add(records.len() as u64, Ordering::Relaxed);
+            for (sequence, record) in (first..).zip(records) {
+                batch.put(key(id, sequence), record);
             }
             Ok(self.db.write_opt(batch, &self.write_options)?)
         }))
     }
 
     fn scan(&mut self, visit: Visitor<'_>) -> Result<()> {
-        if self.retains_wal {
-            let mut visitor = BatchVisitor(visit);
-            for batch in self.db.get_updates_since(0)? {
-                batch?.1.iterate(&mut visitor);
-            }
-        } else {
-            for entry in self.db.iterator(IteratorMode::Start) {
-                visit(&entry?.1);
-            }
-        }
-        Ok(())
+        self.scan_range(key(0, 0), key(usize::MAX, 0), visit)
+    }
+
+    fn scan_stream(&mut self, id: usize, visit: Visitor<'_>) -> Result<()> {
+        self.scan_range(key(id, 0), key(id + 1, 0), visit)
     }
 
     fn lookup(&self) -> Result<Lookup<'_>> {
         Ok(Box::new(|index, visit| {
-            visit(&self.db.get_pinned(index.to_be_bytes())?.context("record not found")?);
+            visit(&self.db.get_pinned(key(0, index))?.context("record not found")?);
             Ok(())
         }))
     }
@@ -78,14 +85,4 @@ impl Engine for RocksDb {
     fn close(self: Box<Self>) -> Result<()> {
         Ok(self.db.flush_wal(true)?)
     }
-}
-
-struct BatchVisitor<'a>(Visitor<'a>);
-
-impl WriteBatchIterator for BatchVisitor<'_> {
-    fn put(&mut self, _key: &[u8], value: &[u8]) {
-        (self.0)(value);
-    }
-
-    fn delete(&mut self, _key: &[u8]) {}
 }
