@@ -19,7 +19,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        stages: [lint macos, test extended, examples, portable, postgres failover, python, release, parquet package, model mutants, schedules miri, fuzz, counts]
+        stages: [lint cross, test extended, examples, portable, postgres failover, python, release, parquet package, model mutants, schedules miri, fuzz, counts]
     steps:
       - uses: actions/checkout@v4
       - run: rustup default 1.95.0
@@ -42,6 +42,18 @@ jobs:
     runs-on: macos-15
     timeout-minutes: 45
     steps:
+      - uses: actions/checkout@v4
+      - run: rustup default 1.95.0
+      - run: cargo run --locked -- demo
+      - run: cargo test --locked --no-fail-fast -p stratalog -p stratalog-integration
+
+  windows:
+    if: github.event_name != 'schedule'
+    runs-on: windows-2025
+    timeout-minutes: 45
+    steps:
+      # The crates contain symbolic links, and the tests compare files byte for byte.
+      - run: git config --global core.symlinks true && git config --global core.autocrlf false
       - uses: actions/checkout@v4
       - run: rustup default 1.95.0
       - run: cargo run --locked -- demo

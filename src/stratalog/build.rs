@@ -2,10 +2,7 @@
 
 fn main() {
     println!("cargo::rerun-if-changed=build.rs");
-    if std::env::var_os("CARGO_CFG_UNIX").is_none() {
-        println!(
-            "cargo::error=stratalog supports only Linux and macOS; on Windows, build it inside WSL 2 \
-             (https://learn.microsoft.com/windows/wsl/install)"
-        );
+    if ["CARGO_CFG_UNIX", "CARGO_CFG_WINDOWS"].iter().all(|name| std::env::var_os(name).is_none()) {
+        println!("cargo::error=stratalog supports only Linux, macOS and Windows");
     }
 }

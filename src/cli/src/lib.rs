@@ -61,6 +61,7 @@ pub fn run() -> ExitCode {
             return Exit::Success.into();
         }
     };
+    #[cfg(unix)]
     stop_signal::ignore_sigxfsz();
     let mut out = Output::stdout();
     let result = cli.command.run(&mut out).and_then(|exit| out.flush().map(|()| exit));

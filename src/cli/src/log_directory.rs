@@ -216,6 +216,18 @@ pub(crate) fn parent_dir(path: &Path) -> &Path {
     path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
+/// Makes the directory entry of `path` durable.
+pub(crate) fn sync_parent_dir(path: &Path) -> std::io::Result<()> {
+    let mut options = fs::File::options();
+    // Windows needs this flag to open a directory, and write access to flush it.
+    #[cfg(windows)]
+    std::os::windows::fs::OpenOptionsExt::custom_flags(
+        options.write(true),
+        windows_sys::Win32::Storage::FileSystem::FILE_FLAG_BACKUP_SEMANTICS,
+    );
+    options.read(true).open(parent_dir(path))?.sync_all()
+}
+
 /// Rejects an output file in the directory of any log, where it could replace one of the log's files.
 #[cfg(any(feature = "bench", feature = "parquet"))]
 pub(crate) fn check_outside_log(path: &Path) -> Result<(), CliError> {

@@ -74,6 +74,7 @@ pub(crate) fn error(failure: &Failure, json: bool) {
 }
 
 /// Returns whether standard output is a pipe whose reader has closed it.
+#[cfg(unix)]
 pub(crate) fn is_closed() -> bool {
     use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
@@ -83,4 +84,10 @@ pub(crate) fn is_closed() -> bool {
     let no_wait = Timespec { tv_sec: 0, tv_nsec: 0 };
     let closed = PollFlags::ERR | PollFlags::HUP;
     poll(&mut fds, Some(&no_wait)).is_ok() && fds.iter().any(|fd| fd.revents().intersects(closed))
+}
+
+/// On Windows, a closed pipe is only detected by the next write.
+#[cfg(windows)]
+pub(crate) fn is_closed() -> bool {
+    false
 }

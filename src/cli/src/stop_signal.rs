@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use signal_hook::consts::{SIGINT, SIGTERM, SIGXFSZ};
+use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::flag;
 
 use crate::error::CliError;
@@ -13,8 +13,9 @@ use crate::error::CliError;
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Makes writes beyond the file size limit (`ulimit -f`) return an error instead of killing the process.
+#[cfg(unix)]
 pub(crate) fn ignore_sigxfsz() {
-    let _ = flag::register(SIGXFSZ, Arc::default());
+    let _ = flag::register(signal_hook::consts::SIGXFSZ, Arc::default());
 }
 
 /// A flag set by the first SIGINT or SIGTERM. A second signal terminates the process immediately.

@@ -31,6 +31,9 @@ pub enum ReadMode {
     ///
     /// If the disk fails or another program truncates a file, an access to a mapped page terminates the
     /// process with `SIGBUS`.
+    ///
+    /// Files that cannot be mapped, which includes all files on Windows, are accessed as in
+    /// [`Positioned`](Self::Positioned).
     #[default]
     Mapped,
     /// Reads with `pread` and writes with `pwrite`. The log never accesses a mapped file, so it cannot raise
@@ -222,7 +225,8 @@ impl Options {
     /// A file is reused only if it has no other hard links and no process has it open through this library.
     /// If another tool copies a file while it is being recycled, the copy may mix old and new data and is
     /// then detected as corrupt. Recycling requires ext4, XFS, F2FS or tmpfs, and the directory must not be
-    /// shared with readers over a network or in a virtual machine.
+    /// shared with readers over a network or in a virtual machine. On Windows, opening a directory with this
+    /// option fails.
     #[must_use]
     pub fn recycle(mut self, recycle: bool) -> Self {
         self.recycle = recycle;
@@ -289,6 +293,14 @@ impl Options {
 
     pub(crate) fn recycles(&self) -> bool {
         self.recycle && self.durability == Durability::Sync
+    }
+
+    /// Rejects the options that a directory on this operating system cannot support.
+    pub(crate) fn validate_for_directory(&self) -> Result<()> {
+        if cfg!(windows) && self.recycle {
+            return Err(Error::Invalid("recycle is not supported on Windows; disable it".to_owned()));
+        }
+        Ok(())
     }
 
     pub(crate) fn validate(&self) -> Result<()> {

@@ -29,6 +29,10 @@ impl Log {
     /// Files get the mode of the log's files. Ownership is preserved as far as the process is permitted to
     /// set it.
     ///
+    /// On Windows, every file is copied and inherits the access rights of `target`. The snapshot is written in
+    /// place, where the next call resumes it if it is interrupted. A finished one cannot be replaced, so use a
+    /// new directory each time.
+    ///
     /// A snapshot can be [restored](Log::restore) or opened like any other log. It is assigned its own ID
     /// when it is first opened for writing, and [`origin`](crate::Admin::origin) identifies its source.
     ///

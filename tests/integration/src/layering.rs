@@ -272,7 +272,7 @@ fn sources() -> Vec<Source> {
     collect(Path::new(LIBRARY), &mut files);
     assert!(files.len() > 30, "{files:?}");
     let read = |path: &PathBuf| Source {
-        name: path.strip_prefix(LIBRARY).unwrap().to_str().unwrap().to_owned(),
+        name: path.strip_prefix(LIBRARY).unwrap().to_str().unwrap().replace(std::path::MAIN_SEPARATOR, "/"),
         code: strip_to_code(&fs::read_to_string(path).unwrap()),
     };
     files.iter().map(read).collect()

@@ -4,9 +4,11 @@
 pub mod clock;
 pub mod conformance;
 pub mod faults;
+#[cfg(unix)]
 pub mod footprint;
 pub mod forge;
 pub mod many_segments;
+#[cfg(unix)]
 pub mod unprivileged;
 pub mod wrapped;
 
@@ -43,6 +45,9 @@ macro_rules! sampled_tests {
 /// The time after which a wait is considered hung. It allows for very slow machines, but must stay below the
 /// timeout for mutation tests.
 pub const TIMEOUT: Duration = Duration::from_secs(40);
+
+/// Whether a log in a directory accepts `Options::recycle`, which Windows refuses.
+pub const CAN_RECYCLE: bool = cfg!(unix);
 
 /// Polls until `condition` holds. Panics after [`TIMEOUT`].
 #[track_caller]

@@ -2,14 +2,12 @@
 
 use std::fs;
 use std::io::Write;
-use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::mpsc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use signal_hook::consts::SIGKILL;
 use stratalog::storage::DiskStorage;
 use stratalog::{Log, SeqId, check};
 
@@ -186,10 +184,9 @@ impl Demo {
             drop(tx);
             status
         })?;
-        ensure(
-            status.signal() == Some(SIGKILL),
-            format!("the writer exited before it was killed ({status})"),
-        )?;
+        if let Some(status) = status {
+            return Err(CliError::failed(format!("the writer exited before it was killed ({status})")));
+        }
         self.acknowledged().map(SeqId)
     }
 
@@ -256,9 +253,7 @@ impl Demo {
                 check_stop(&self.stop)?;
                 Ok(written() >= target)
             })?;
-            if status.signal() == Some(SIGKILL) {
-                return Ok(());
-            }
+            let Some(status) = status else { return Ok(()) };
             ensure(status.success(), format!("the consumer failed ({status})"))?;
             self.reset_consumer()?;
         }
@@ -333,10 +328,11 @@ fn subcommand(command: &str, log: &Path) -> Result<Command, CliError> {
 }
 
 /// Kills `child` once `condition` holds, unless it exits first. Returns its exit status.
+/// Returns its exit status if it exited by itself.
 fn kill_when(
     mut child: Child,
     condition: impl Fn() -> Result<bool, CliError>,
-) -> Result<ExitStatus, CliError> {
+) -> Result<Option<ExitStatus>, CliError> {
     let started = Instant::now();
     let result = loop {
         match (child.try_wait().map_err(command_failed), condition()) {
@@ -345,9 +341,11 @@ fn kill_when(
             (status, is_met) => break status.and(is_met),
         }
     };
+    // On Windows, the status of a killed process looks like any other failure.
+    let was_running = matches!(child.try_wait(), Ok(None));
     let _ = child.kill();
     let status = child.wait().map_err(command_failed);
-    result.and(status)
+    result.and(status).map(|status| (!was_running || status.success()).then_some(status))
 }
 
 /// Fails if a stop signal has been received.

@@ -37,8 +37,7 @@ pub(crate) fn run(_: &Args, _: &mut crate::output::Output) -> Result<crate::Exit
 #[cfg(feature = "parquet")]
 mod enabled {
     use std::fmt;
-    use std::fs::{File, Permissions};
-    use std::os::unix::fs::PermissionsExt;
+    use std::fs::File;
 
     use serde::Serialize;
     use stratalog::ingest::{Ingest, RecordView};
@@ -89,11 +88,10 @@ mod enabled {
         let log = args.log.target().open_read_only()?;
         let stop = StopSignal::install()?;
         let dir = log_directory::parent_dir(path);
-        // Dropping the temporary file deletes it. The umask applies to these permissions.
+        // Dropping the temporary file deletes it. Unlike `tempfile_in`, this gives it the default permissions.
         let file = tempfile::Builder::new()
             .prefix(".stratalog-export-")
-            .permissions(Permissions::from_mode(0o666))
-            .tempfile_in(dir)
+            .make_in(dir, |path| File::create_new(path))
             .map_err(CliError::io("create", path))?;
         if let Some(existing) = existing {
             file.as_file().set_permissions(existing.permissions()).map_err(CliError::io("create", path))?;
@@ -103,7 +101,7 @@ mod enabled {
         let bytes = file.as_file().metadata().map_err(CliError::io("read", path))?.len();
         let result = if args.force { file.persist(path) } else { file.persist_noclobber(path) };
         result.map_err(|error| CliError::io("create", path)(error.error))?;
-        File::open(dir).and_then(|dir| dir.sync_all()).map_err(CliError::io("sync", dir))?;
+        log_directory::sync_parent_dir(path).map_err(CliError::io("sync", dir))?;
         out.result(args.log.json, &Summary { file: path.display().to_string(), records, bytes })?;
         Ok(Exit::Success)
     }

@@ -12,7 +12,7 @@ pub(crate) mod read;
 pub(crate) mod write;
 
 use std::fs::File;
-use std::os::unix::fs::FileExt;
+use std::io::{Read, Seek, SeekFrom};
 
 /// The first bytes of a Parquet file.
 pub(crate) const MAGIC: &[u8; 4] = b"PAR1";
@@ -40,9 +40,12 @@ pub(crate) struct ColumnArgs {
 }
 
 /// Returns whether `file` is a regular file in the Parquet format. Does not move its position.
-pub(crate) fn is_parquet(file: &File) -> bool {
+pub(crate) fn is_parquet(mut file: &File) -> bool {
+    if !file.metadata().is_ok_and(|metadata| metadata.is_file()) {
+        return false;
+    }
+    let Ok(position) = file.stream_position() else { return false };
     let mut magic = [0; 4];
-    file.metadata().is_ok_and(|metadata| metadata.is_file())
-        && file.read_exact_at(&mut magic, 0).is_ok()
-        && magic == *MAGIC
+    let result = file.rewind().and_then(|()| file.read_exact(&mut magic));
+    file.seek(SeekFrom::Start(position)).is_ok() && result.is_ok() && magic == *MAGIC
 }

@@ -1,6 +1,6 @@
 //! File names in a log directory.
 
-use crate::storage::atomic_file::TEMP_SUFFIX;
+use crate::storage::atomic_file::{REMOVED_PREFIX, REPLACED_SUFFIX, TEMP_SUFFIX};
 use crate::storage::lock_file;
 
 /// The writer's lock file.
@@ -96,7 +96,9 @@ pub(crate) fn parse(name: &str) -> FileKind {
         && name.split_once('-').is_some_and(|(base, _)| parse_digits(base).is_some())
     {
         FileKind::Quarantined
-    } else if let Some(stem) = name.strip_suffix(TEMP_SUFFIX) {
+    } else if name.starts_with(REMOVED_PREFIX) {
+        FileKind::Temporary
+    } else if let Some(stem) = name.strip_suffix(TEMP_SUFFIX).or_else(|| name.strip_suffix(REPLACED_SUFFIX)) {
         // Temporary files are deleted on open, so only accept names that the log itself generates.
         if matches!(parse(stem), FileKind::Foreign | FileKind::Temporary) {
             FileKind::Foreign

@@ -8,6 +8,13 @@ use crate::error::{CREATE, Error, Result};
 /// The suffix of temporary files. Any that remain after a crash can be deleted.
 pub(crate) const TEMP_SUFFIX: &str = ".tmp";
 
+/// The suffix of a file that is being replaced in two steps, which only happens on Windows. It counts as the
+/// original for as long as no file has the original name.
+pub(crate) const REPLACED_SUFFIX: &str = ".stratalog-replaced";
+
+/// The prefix of a removed file that Windows keeps until it is closed.
+pub(crate) const REMOVED_PREFIX: &str = "stratalog.removed-";
+
 /// Returns the temporary name used while writing `name`.
 pub(crate) fn temporary(name: &str) -> String {
     format!("{name}{TEMP_SUFFIX}")

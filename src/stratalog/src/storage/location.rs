@@ -57,7 +57,7 @@ impl<'a> Location<'a> {
     pub fn parse(location: &'a (impl AsRef<OsStr> + ?Sized)) -> Result<Self> {
         let location = location.as_ref();
         let text = location.to_string_lossy().trim().to_lowercase();
-        let is_explicit_path = text.starts_with(['/', '.']);
+        let is_explicit_path = text.starts_with(['/', '.']) || Path::new(location).is_absolute();
         let scheme = text.split_once("://").map(|(scheme, _)| scheme);
         let is_postgres = scheme.is_some_and(is_postgres_scheme) || has_postgres_keyword(&text);
         match (scheme, location.to_str()) {

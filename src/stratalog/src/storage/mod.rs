@@ -4,6 +4,7 @@
 //! faults. The storage also supplies timestamps and random numbers, so that tests can be deterministic.
 
 pub(crate) mod atomic_file;
+#[cfg(unix)]
 mod disk;
 pub(crate) mod file_ops;
 pub(crate) mod location;
@@ -11,25 +12,34 @@ pub(crate) mod lock_file;
 mod mapping;
 mod memory;
 mod os;
+#[cfg(unix)]
 mod platform;
 #[cfg(feature = "test-util")]
 mod simulated;
+#[cfg(windows)]
+mod windows;
 
 use std::fmt;
 use std::io;
 use std::sync::Arc;
 
+#[cfg(unix)]
 pub use disk::DiskStorage;
+#[cfg(unix)]
 pub(crate) use disk::{DirectoryPath, LockedDirectory, Permissions};
 pub use mapping::Mapping;
 pub(crate) use mapping::{MappedFile, prefetch};
 pub use memory::MemoryStorage;
 pub(crate) use os::{
-    ForkGuard, check_thread_memory, is_out_of_descriptors, max_descriptors, max_file_bytes, no_space,
+    ForkGuard, check_thread_memory, is_out_of_descriptors, max_descriptors, max_file_bytes,
+    minimize_timer_slack, no_space, pinned_bytes,
 };
-pub(crate) use platform::{minimize_timer_slack, pinned_bytes};
 #[cfg(feature = "test-util")]
 pub use simulated::{SimulatedStorage, Survives};
+#[cfg(windows)]
+pub use windows::DiskStorage;
+#[cfg(windows)]
+pub(crate) use windows::LockedDirectory;
 
 use crate::error::Result;
 

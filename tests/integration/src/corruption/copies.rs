@@ -1,6 +1,7 @@
 //! Writing to a copy of a log never affects the original, even with hard links or sparse files.
 
 use std::fs;
+#[cfg(unix)]
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 
@@ -11,10 +12,12 @@ use super::support::{
     assert_intact, crashed_log, fill, flip_bit, frames, image, options, read_all, read_file, stream,
 };
 
-fn hard_link_copy(from: &Path, to: &Path) {
+fn hard_link_copy(from: &Path, to: &Path, excluded: Option<&str>) {
     fs::create_dir(to).unwrap();
     for entry in fs::read_dir(from).unwrap().map(Result::unwrap) {
-        fs::hard_link(entry.path(), to.join(entry.file_name())).unwrap();
+        if entry.file_name().to_str() != excluded {
+            fs::hard_link(entry.path(), to.join(entry.file_name())).unwrap();
+        }
     }
 }
 
@@ -26,7 +29,7 @@ fn close(log: Log) -> Vec<Record> {
 
 #[test]
 fn hard_linked_copy_of_closed_log_is_independent() {
-    for recycle in [false, true] {
+    for recycle in [false, testkit::CAN_RECYCLE] {
         let root = tempfile::tempdir().unwrap();
         let (original, copy) = (root.path().join("log"), root.path().join("copy"));
         let options = options().recycle(recycle);
@@ -34,7 +37,7 @@ fn hard_linked_copy_of_closed_log_is_independent() {
         fill(&log, 0..100);
         log.stream(stream(0)).purge(SeqId(log.committed().0 - 20)).unwrap();
         close(log);
-        hard_link_copy(&original, &copy);
+        hard_link_copy(&original, &copy, None);
 
         let log = options.open(&copy).unwrap();
         fill(&log, 100..160);
@@ -59,7 +62,7 @@ fn truncating_torn_tail_in_copy_leaves_original_unchanged() {
     for (name, bytes) in image(&crashed) {
         fs::write(original.join(name), bytes).unwrap();
     }
-    hard_link_copy(&original, &copy);
+    hard_link_copy(&original, &copy, None);
 
     let log = options().open(&copy).unwrap();
     assert_eq!(log.recovery().torn_tail.as_ref().unwrap().position, last.start);
@@ -72,7 +75,7 @@ fn truncating_torn_tail_in_copy_leaves_original_unchanged() {
 /// A writer in the copy must not reuse files that the original's writer has open.
 #[test]
 fn hard_linked_copy_of_open_log_is_independent() {
-    for recycle in [false, true] {
+    for recycle in [false, testkit::CAN_RECYCLE] {
         for copied_at in [1, 10, 25, 40, 55] {
             let root = tempfile::tempdir().unwrap();
             let (original, copy) = (root.path().join("log"), root.path().join("copy"));
@@ -83,9 +86,7 @@ fn hard_linked_copy_of_open_log_is_independent() {
             log.run_maintenance().unwrap();
             assert!(original.join("spare").exists());
             let up_to = log.committed();
-            hard_link_copy(&original, &copy);
-            // Simulate a copy that excludes the lock file.
-            fs::remove_file(copy.join("LOCK")).unwrap();
+            hard_link_copy(&original, &copy, Some("LOCK"));
             let other = options.open(&copy).unwrap();
             assert_eq!(other.committed(), up_to);
             fill(&log, copied_at..100);
@@ -99,6 +100,7 @@ fn hard_linked_copy_of_open_log_is_independent() {
 
 /// Backups and `cp --sparse=always` create holes. Writing to a hole needs space that may be unavailable.
 #[test]
+#[cfg(unix)] // Windows never reuses files.
 fn sparse_spare_is_allocated_before_use() {
     let dir = tempfile::tempdir().unwrap();
     let log = options().open(dir.path()).unwrap();
@@ -117,6 +119,7 @@ fn sparse_spare_is_allocated_before_use() {
 }
 
 #[test]
+#[cfg(unix)] // Windows never reuses files.
 fn huge_sparse_spare_is_not_allocated() {
     let dir = tempfile::tempdir().unwrap();
     let log = options().open(dir.path()).unwrap();
@@ -132,6 +135,7 @@ fn huge_sparse_spare_is_not_allocated() {
 }
 
 #[test]
+#[cfg(unix)] // Windows never reuses files.
 fn sparse_file_is_allocated_when_recycled() {
     let dir = tempfile::tempdir().unwrap();
     let file = fs::File::create(dir.path().join("old")).unwrap();
@@ -163,6 +167,7 @@ fn hard_linked_file_is_never_modified() {
 }
 
 #[test]
+#[cfg(unix)] // Symbolic links need privileges on Windows.
 fn create_does_not_follow_symlinks() {
     let dir = tempfile::tempdir().unwrap();
     let storage = DiskStorage::existing(dir.path()).unwrap();

@@ -11,7 +11,7 @@ use std::{fs, thread};
 
 use stratalog::storage::DiskStorage;
 use stratalog::{Batch, Durability, Error, Log, Options, Record};
-use testkit::{files, remove_directory};
+use testkit::{CAN_RECYCLE, files, remove_directory};
 
 use super::support::{CURRENT_DIRECTORY, append, assert_clean, fill, options, read_all, stream};
 
@@ -51,6 +51,7 @@ fn log_survives_chdir() {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "Windows cannot rename the directory of an open log")]
 fn log_follows_renamed_directory() {
     for durability in DURABILITIES {
         for replaced in [false, true] {
@@ -80,6 +81,7 @@ fn log_follows_renamed_directory() {
 
 /// Simulates log rotation at various points during a load.
 #[test]
+#[cfg_attr(windows, ignore = "Windows cannot rename the directory of an open log")]
 fn directory_rotation_under_load_loses_nothing() {
     let root = tempfile::tempdir().unwrap();
     let path = root.path().join("log");
@@ -105,6 +107,7 @@ fn directory_rotation_under_load_loses_nothing() {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "Windows cannot remove the directory of an open log")]
 fn sync_append_to_removed_directory_fails_immediately() {
     for keeps_directory in [false, true] {
         let root = tempfile::tempdir().unwrap();
@@ -128,6 +131,7 @@ fn sync_append_to_removed_directory_fails_immediately() {
 
 /// The next sync detects the removal, and both write paths also check periodically.
 #[test]
+#[cfg_attr(windows, ignore = "Windows cannot remove the directory of an open log")]
 fn unsynced_append_to_removed_directory_fails_eventually() {
     let hour = Durability::SyncEvery(Duration::from_secs(3600));
     for (durability, bytes) in
@@ -147,6 +151,7 @@ fn unsynced_append_to_removed_directory_fails_eventually() {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "Windows cannot remove the directory of an open log")]
 fn replacement_of_removed_directory_is_untouched() {
     let root = tempfile::tempdir().unwrap();
     let path = root.path().join("log");
@@ -244,7 +249,7 @@ fn run_rounds(round: impl Fn(&Path, &Log, u64)) {
     for n in 0..rounds() {
         for durability in [Durability::Sync, Durability::Buffered] {
             let root = tempfile::tempdir().unwrap();
-            let options = options().durability(durability).recycle(n % 2 == 1);
+            let options = options().durability(durability).recycle(CAN_RECYCLE && n % 2 == 1);
             let log = options.open(root.path().join("log")).unwrap();
             round(root.path(), &log, fastrand::u64(1..=400));
         }
@@ -252,6 +257,7 @@ fn run_rounds(round: impl Fn(&Path, &Log, u64)) {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "Windows cannot rename the directory of an open log")]
 fn replace_directory_under_load() {
     run_rounds(|root, log, trigger_count| {
         let (path, moved, other) = (root.join("log"), root.join("moved"), root.join("other"));
@@ -270,6 +276,7 @@ fn replace_directory_under_load() {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "Windows cannot remove the directory of an open log")]
 fn remove_directory_under_load() {
     run_rounds(|root, log, trigger_count| {
         let path = root.join("log");

@@ -9,7 +9,7 @@ use stratalog::storage::{DiskStorage, MemoryStorage, Storage};
 use super::support::{
     append, assert_repaired, closed_log, copy, crashed_log, file_names, fill, flip_bit, frames, has_finding,
     image, open, options, read_all, read_file, records_in, remove_checkpoints, repair, scan_log, segments,
-    size, stream, truncate, verify, write,
+    size, truncate, verify, write,
 };
 
 /// Returns the SeqIds in an intact segment.
@@ -350,10 +350,11 @@ fn foreign_directory_with_lock_file_is_untouched() {
 
 /// The log writes to its lock file, so following a link could overwrite another file.
 #[test]
+#[cfg(unix)] // Symbolic links need privileges on Windows.
 fn symlinked_lock_file_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let (log, target) = (dir.path().join("log"), dir.path().join("foreign"));
-    options().open(&log).unwrap().stream(stream(1)).append(stratalog::Batch::one(b"a")).unwrap();
+    options().open(&log).unwrap().stream("s").append(stratalog::Batch::one(b"a")).unwrap();
     assert!(log.join("checkpoint-0").exists() || log.join("checkpoint-1").exists());
     std::fs::write(&target, "precious").unwrap();
     std::fs::remove_file(log.join("LOCK")).unwrap();
@@ -367,7 +368,8 @@ fn symlinked_lock_file_is_rejected() {
 fn non_regular_file_is_reported() {
     let storage = closed_log();
     for entry in storage.list().unwrap() {
-        for link in [false, true] {
+        // Symbolic links need privileges on Windows.
+        for link in [false, true].into_iter().filter(|link| cfg!(unix) || !link) {
             let dir = tempfile::tempdir().unwrap();
             for (name, bytes) in image(&storage) {
                 std::fs::write(dir.path().join(name), bytes).unwrap();
@@ -375,6 +377,7 @@ fn non_regular_file_is_reported() {
             let path = dir.path().join(&entry.name);
             std::fs::remove_file(&path).unwrap();
             if link {
+                #[cfg(unix)]
                 std::os::unix::fs::symlink(dir.path().join("elsewhere"), &path).unwrap();
             } else {
                 std::fs::create_dir(&path).unwrap();

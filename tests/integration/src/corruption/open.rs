@@ -87,7 +87,8 @@ fn blank_files_do_not_make_a_directory_a_log() {
 #[test]
 fn snapshot_does_not_mistake_foreign_files_for_an_unfinished_copy() {
     let log = open(&closed_log()).unwrap();
-    for directory in ["copy", "copy.partial"] {
+    // There is no staging directory on Windows.
+    for directory in ["copy"].into_iter().chain(cfg!(unix).then_some("copy.partial")) {
         let root = tempfile::tempdir().unwrap();
         let path = root.path().join(directory);
         fs::create_dir(&path).unwrap();
@@ -207,6 +208,7 @@ fn assert_locked(result: stratalog::Result<Log>) {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "Windows cannot remove or replace LOCK while it is held")]
 fn removed_lock_file_is_recreated_and_excludes_writers() {
     let dir = tempfile::tempdir().unwrap();
     let lock = dir.path().join("LOCK");
@@ -229,6 +231,7 @@ fn removed_lock_file_is_recreated_and_excludes_writers() {
 
 /// This can happen with a build that locks only the file, or on a file system without directory locks.
 #[test]
+#[cfg_attr(windows, ignore = "Windows cannot remove or replace LOCK while it is held")]
 fn replaced_lock_file_blocks_segments_and_checkpoints() {
     let dir = tempfile::tempdir().unwrap();
     let lock = dir.path().join("LOCK");
@@ -253,6 +256,7 @@ fn replaced_lock_file_blocks_segments_and_checkpoints() {
 
 /// The copy shares the original's lock file until opening replaces it.
 #[test]
+#[cfg_attr(windows, ignore = "on Windows, hard links to LOCK share one lock")]
 fn hard_linked_copy_has_independent_lock() {
     let root = tempfile::tempdir().unwrap();
     let (original, copy) = (root.path().join("log"), root.path().join("copy"));
@@ -275,7 +279,7 @@ fn shared_storage_can_be_locked_only_once() {
     let storage = std::sync::Arc::new(DiskStorage::create(dir.path()).unwrap());
     let log = options().open_storage(storage.clone()).unwrap();
     assert_locked(options().open_storage(storage.clone()));
-    fs::remove_file(dir.path().join("LOCK")).unwrap();
+    assert_eq!(fs::remove_file(dir.path().join("LOCK")).is_ok(), cfg!(unix));
     assert_locked(options().open_storage(storage.clone()));
     append(&log, 0);
     log.close().unwrap();

@@ -120,7 +120,8 @@ fn retry_succeeds_after_disk_full() {
     let target = SimulatedStorage::new(2);
     target.set_capacity(Some(100_000));
     let error = log.snapshot_to(&target).unwrap_err().to_string();
-    assert!(error.contains("simulated/") && error.contains("No space"), "{error}");
+    let reason = if cfg!(windows) { "(os error 112)" } else { "No space" };
+    assert!(error.contains("simulated/") && error.contains(reason), "{error}");
     assert!(!is_complete(&target, &[], "full"));
     target.set_capacity(None);
     log.snapshot_to(&target).unwrap();

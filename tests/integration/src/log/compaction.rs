@@ -45,7 +45,7 @@ fn collections_on_disk(storage: &dyn Storage) -> Vec<u128> {
 
 #[test]
 fn deleted_collections_are_erased() {
-    for recycle in [false, true] {
+    for recycle in [false, testkit::CAN_RECYCLE] {
         let dir = tempfile::tempdir().unwrap();
         let segment_bytes = 256 << 10;
         let options = Options::new().segment_bytes(segment_bytes).recycle(recycle);

@@ -226,6 +226,6 @@ fn second_writer_on_the_same_storage_does_not_release_the_lock() {
     let storage = Arc::new(DiskStorage::create(directory.path()).unwrap());
     let _log = Options::new().open_storage(storage.clone()).unwrap();
     assert!(matches!(Options::new().open_storage(storage), Err(Error::Locked { .. })));
-    std::fs::remove_file(directory.path().join("LOCK")).unwrap();
+    assert_eq!(std::fs::remove_file(directory.path().join("LOCK")).is_ok(), cfg!(unix));
     assert!(matches!(Log::open(directory.path()), Err(Error::Locked { .. })));
 }

@@ -46,6 +46,7 @@ fn error_chain_prints_each_cause_once() {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "Windows cannot remove the directory of an open log")]
 fn io_error_includes_directory() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().display().to_string();

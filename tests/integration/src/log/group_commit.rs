@@ -17,7 +17,8 @@ fn concurrent_appends_share_syncs() {
     let log = Options::new().open(dir.path()).unwrap();
     run_threads(THREADS, |id| {
         // A marker after each acknowledgement lets a system call trace confirm that the sync came first.
-        let mut trace = File::options().write(true).open("/dev/null").unwrap();
+        let mut trace =
+            File::options().write(true).open(if cfg!(windows) { "NUL" } else { "/dev/null" }).unwrap();
         for n in 0..APPENDS_PER_THREAD {
             let appended =
                 log.stream(stream(id.into())).append(batch(id * APPENDS_PER_THREAD + n, 1, 2048)).unwrap();

@@ -10,8 +10,9 @@ mod compaction;
 mod continue_at;
 mod control_failures;
 mod cursors;
-#[cfg(target_os = "linux")]
+#[cfg(target_os = "linux")] // Needs /proc.
 mod descriptors;
+mod disk_storage;
 mod disk_usage;
 mod errors;
 mod failures;
@@ -25,6 +26,7 @@ mod in_memory;
 mod live_reads;
 mod manual_maintenance;
 mod options;
+#[cfg(unix)] // Windows has no owner and mode bits.
 mod permissions;
 mod preallocate;
 mod producers;
@@ -39,6 +41,7 @@ mod reverse;
 mod snapshot;
 mod snapshot_concurrency;
 mod snapshot_integrity;
+#[cfg(unix)] // Snapshots share no files on Windows.
 mod snapshot_isolation;
 mod snapshot_target;
 mod streams;
@@ -47,3 +50,5 @@ mod tailing;
 mod timestamps;
 mod tombstones;
 mod wakers;
+#[cfg(windows)]
+mod windows;

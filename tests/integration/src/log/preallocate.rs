@@ -2,7 +2,6 @@
 
 use std::fs;
 use std::io;
-use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -23,8 +22,12 @@ fn new_file_is_allocated_and_zeroed() {
         assert_eq!((file.size().unwrap(), file.read_at(&mut bytes, 0).unwrap() as u64), (len, len));
         assert!(bytes.iter().all(|byte| *byte == 0));
         file.sync().unwrap();
-        let allocated = fs::metadata(directory.path().join("file")).unwrap().blocks() * 512;
-        assert!(allocated >= len, "{allocated} of {len} bytes are allocated");
+        #[cfg(unix)] // The standard library does not report allocated space on Windows.
+        {
+            use std::os::unix::fs::MetadataExt;
+            let allocated = fs::metadata(directory.path().join("file")).unwrap().blocks() * 512;
+            assert!(allocated >= len, "{allocated} of {len} bytes are allocated");
+        }
     }
 }
 

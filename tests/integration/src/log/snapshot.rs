@@ -10,7 +10,9 @@ use std::thread;
 use stratalog::storage::{DiskStorage, MemoryStorage, Storage};
 use stratalog::{AppendOptions, Error, Log, LogOffset, Options, ProducerId, Record, SeqId, StreamId, check};
 use testkit::wrapped::{HookedStorage, no_hook};
-use testkit::{batch, buffered_options, manual_options, open, read_all, read_stream, small_options, stream};
+use testkit::{
+    CAN_RECYCLE, batch, buffered_options, manual_options, open, read_all, read_stream, small_options, stream,
+};
 
 #[track_caller]
 fn assert_no_findings(storage: &dyn Storage) {
@@ -132,7 +134,8 @@ fn snapshot_under_load(options: &Options, read_only: bool) {
         }
         let _guard = StopOnDrop(&done);
         for round in 0..12 {
-            let target = dir.path().join(format!("copy{}", round % 3));
+            // Windows cannot replace a snapshot.
+            let target = dir.path().join(format!("copy{}", if cfg!(windows) { round } else { round % 3 }));
             let before = log.committed();
             let source = if read_only { Log::open_read_only(&path).unwrap() } else { log.clone() };
             let report = source.snapshot(&target).unwrap();
@@ -171,14 +174,14 @@ fn snapshot_under_load(options: &Options, read_only: bool) {
 #[test]
 fn writer_snapshot_is_consistent_under_load() {
     snapshot_under_load(&small_options(), false);
-    snapshot_under_load(&small_options().recycle(true), false);
+    snapshot_under_load(&small_options().recycle(CAN_RECYCLE), false);
     snapshot_under_load(&buffered_options(), false);
 }
 
 #[test]
 fn follower_snapshot_is_consistent_under_load() {
     snapshot_under_load(&small_options(), true);
-    snapshot_under_load(&small_options().recycle(true), true);
+    snapshot_under_load(&small_options().recycle(CAN_RECYCLE), true);
     snapshot_under_load(&buffered_options(), true);
 }
 
@@ -196,6 +199,8 @@ fn empty_and_fully_purged_logs_can_be_copied() {
         log.stream(stream(1)).append(batch(n, 1, 4_000)).unwrap();
     }
     log.stream(stream(1)).delete().unwrap();
+    // Windows cannot replace a snapshot.
+    let target = if cfg!(windows) { dir.path().join("second") } else { target };
     let report = log.snapshot(&target).unwrap();
     assert_dir_clean(&target);
     let copy = small_options().open(&target).unwrap();
@@ -225,6 +230,7 @@ fn memory_log_can_be_copied() {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "Windows cannot replace a snapshot")]
 fn files_are_copied_without_hard_link_support() {
     let dir = tempfile::tempdir().unwrap();
     let disk = Arc::new(DiskStorage::create(&dir.path().join("log")).unwrap());

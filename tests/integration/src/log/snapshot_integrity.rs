@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use stratalog::storage::DiskStorage;
 use stratalog::{Durability, Error, Log, Maintenance, Options, SeqId, check};
+#[cfg(unix)]
 use testkit::unprivileged::{mode, set_mode};
+#[cfg(unix)]
 use testkit::wrapped::{HookedStorage, no_hook};
 use testkit::{assert_clean, batch, files, quiet_options, read_all, stream};
 
@@ -107,6 +109,7 @@ fn with_each_corruption(directory: &Path, mut test: impl FnMut(Corruption)) {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "Windows cannot replace a snapshot")]
 fn corrupt_log_does_not_replace_good_backup() {
     for fixture in Fixture::variants() {
         let Fixture { log, source, backup, .. } = &fixture;
@@ -139,6 +142,7 @@ fn log_with_removed_files_does_not_replace_good_backup() {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "Windows cannot replace a snapshot")]
 fn corruption_in_previous_backup_is_not_carried_over() {
     for fixture in Fixture::variants() {
         let Fixture { log, backup, .. } = &fixture;
@@ -219,6 +223,10 @@ fn includes_last_batch_of_live_or_killed_writer() {
             for source in [&live, &killed, &killed] {
                 let reader = Log::open_read_only(source).unwrap();
                 let (visible, backup) = (reader.committed(), source.with_extension("backup"));
+                // Windows cannot replace a snapshot.
+                if cfg!(windows) {
+                    testkit::remove_directory(&backup);
+                }
                 assert_eq!(reader.snapshot(&backup).unwrap().seq_id, SeqId(1_000));
                 assert_intact(&backup, 1_000);
                 assert!(reader.committed() == visible && files(source) == image);
@@ -231,11 +239,13 @@ fn includes_last_batch_of_live_or_killed_writer() {
     }
 }
 
+#[cfg(unix)]
 fn set_modes(directory: &Path, directory_mode: u32, file_mode: u32) {
     set_mode(directory, directory_mode);
     paths(directory, "").iter().for_each(|path| set_mode(path, file_mode));
 }
 
+#[cfg(unix)]
 #[track_caller]
 fn assert_modes(directory: &Path, directory_mode: u32, file_mode: u32) {
     assert_eq!(mode(directory), directory_mode);
@@ -245,6 +255,7 @@ fn assert_modes(directory: &Path, directory_mode: u32, file_mode: u32) {
 }
 
 #[test]
+#[cfg(unix)] // Windows has no owner and mode bits.
 fn new_copy_inherits_permissions() {
     for (directory_mode, file_mode) in [(0o700, 0o600), (0o2770, 0o660)] {
         for fixture in Fixture::variants() {
@@ -261,6 +272,7 @@ fn new_copy_inherits_permissions() {
 }
 
 #[test]
+#[cfg(unix)] // Windows has no owner and mode bits.
 fn existing_backup_keeps_permissions() {
     for fixture in Fixture::variants() {
         let Fixture { log, backup, .. } = &fixture;
@@ -275,6 +287,7 @@ fn existing_backup_keeps_permissions() {
 }
 
 #[test]
+#[cfg(unix)] // There is no staging directory on Windows.
 fn staging_directory_is_private() {
     let dir = tempfile::tempdir().unwrap();
     let backup = dir.path().join("backup");
@@ -296,6 +309,7 @@ fn staging_directory_is_private() {
 }
 
 #[test]
+#[cfg(unix)] // There is no staging directory on Windows.
 fn symlink_at_staging_path_is_not_followed() {
     let fixture = Fixture::variants().next().unwrap();
     let Fixture { log, backup, .. } = &fixture;

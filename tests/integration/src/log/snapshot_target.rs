@@ -1,6 +1,7 @@
 //! Tests that a snapshot replaces its destination atomically and never overwrites unrelated data.
 
 use std::fs;
+#[cfg(unix)]
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -44,6 +45,7 @@ fn setup() -> (tempfile::TempDir, Log, PathBuf) {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "Windows cannot replace a snapshot")]
 fn incremental_snapshot_matches_fresh_snapshot() {
     let (dir, log, target) = setup();
     log.snapshot(&target).unwrap();
@@ -116,6 +118,7 @@ fn snapshot_opened_for_writing_is_not_replaced() {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "Windows cannot replace a snapshot")]
 fn destination_exists_throughout_replacement() {
     let (_dir, log, target) = setup();
     log.snapshot(&target).unwrap();
@@ -138,6 +141,7 @@ fn destination_exists_throughout_replacement() {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "Windows cannot replace a snapshot")]
 fn concurrent_snapshots_to_same_destination_are_exclusive() {
     let (_dir, log, target) = setup();
     let results = thread::scope(|scope| {
@@ -169,6 +173,7 @@ fn older_state_does_not_replace_newer_snapshot() {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "there is no staging directory on Windows")]
 fn unfinished_snapshot_is_rejected_and_resumed() {
     let (dir, log, target) = setup();
     log.snapshot(&target).unwrap();
@@ -212,6 +217,7 @@ fn unfinished_snapshot_is_rejected_and_resumed() {
 
 /// Simulates a kill after the directories were swapped but before the old one was removed.
 #[test]
+#[cfg_attr(windows, ignore = "there is no staging directory on Windows")]
 fn leftover_snapshot_is_reused_and_removed() {
     let (dir, log, target) = setup();
     log.snapshot(&target).unwrap();
@@ -227,6 +233,7 @@ fn leftover_snapshot_is_reused_and_removed() {
 }
 
 #[test]
+#[cfg(unix)] // Symbolic links need privileges on Windows.
 fn empty_directory_is_filled_in_place() {
     let (dir, log, _) = setup();
     let empty = dir.path().join("empty");
@@ -252,7 +259,8 @@ fn restore_creates_log_and_never_overwrites() {
     let before = files(&target);
     let restored = dir.path().join("deep/restored");
     let report = Log::restore(&target, &restored).unwrap();
-    assert!(report.written_bytes < 10_000, "{report:?}");
+    // Windows copies the files instead of linking them.
+    assert!(cfg!(windows) || report.written_bytes < 10_000, "{report:?}");
     for occupied in [&restored, &target, &dir.path().join("log")] {
         assert!(rejection_reason(Log::restore(&target, occupied)).contains("a log") || occupied != &restored);
     }

@@ -2,10 +2,12 @@
 //! parent's file locks, which would disturb other tests.
 #![allow(clippy::unwrap_used)]
 
+// The Linux tests use fork, resource limits or /proc.
 #[cfg(target_os = "linux")]
 mod forked_child;
 #[cfg(target_os = "linux")]
 mod idle_logs;
+mod killed_writer;
 #[cfg(target_os = "linux")]
 mod memory_maps;
 #[cfg(target_os = "linux")]
@@ -34,6 +36,7 @@ fn in_own_process(test: impl FnOnce()) {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "Windows has no fork")]
 fn close_releases_lock_while_processes_are_spawned() {
     let dir = tempfile::tempdir().unwrap();
     let done = AtomicBool::new(false);

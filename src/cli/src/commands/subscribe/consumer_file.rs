@@ -1,7 +1,7 @@
 //! The `--output` file. Its last line records the consumer's progress, which makes delivery exactly-once.
 
-use std::fs::{File, TryLockError};
-use std::io::{BufRead, BufReader, BufWriter, Read, Seek, SeekFrom, Write};
+use std::fs::File;
+use std::io::{self, BufRead, BufReader, BufWriter, Read, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
@@ -10,7 +10,7 @@ use stratalog::{LogOffset, SeqId, StreamId};
 
 use crate::error::{CliError, Exit};
 use crate::formatting::bytes;
-use crate::log_directory::parent_dir;
+use crate::log_directory::sync_parent_dir;
 use crate::output;
 
 /// The initial size of the tail that is scanned when the file is opened.
@@ -70,19 +70,13 @@ impl ConsumerFile {
     ) -> Result<(Self, Option<LastRecord>), CliError> {
         let io_error = |operation| CliError::io(operation, path);
         let file_error = |exit, message: &str| CliError::new(exit, format!("{}: {message}", path.display()));
-        let file = File::options().read(true).write(true).create(true).truncate(false).open(path);
-        let mut file = file.map_err(io_error("open"))?;
+        let Some(mut file) = open_exclusive(path).map_err(io_error("open"))? else {
+            return Err(file_error(Exit::Failed, "the file is locked by another process")
+                .help("use a separate file for each subscriber"));
+        };
         if !file.metadata().map_err(io_error("stat"))?.is_file() {
             return Err(file_error(Exit::Usage, "not a regular file")
                 .help("omit --output to write to a pipe or terminal"));
-        }
-        match file.try_lock() {
-            Ok(()) => {}
-            Err(TryLockError::WouldBlock) => {
-                return Err(file_error(Exit::Failed, "the file is locked by another process")
-                    .help("use a separate file for each subscriber"));
-            }
-            Err(TryLockError::Error(error)) => return Err(io_error("lock")(error)),
         }
         let size = file.metadata().map_err(io_error("stat"))?.len();
         let end = read_end(&mut file, size, stream, synced.unwrap_or_default()).map_err(io_error("read"))?;
@@ -98,8 +92,7 @@ impl ConsumerFile {
         file.seek(SeekFrom::Start(end.position)).map_err(io_error("seek"))?;
         // The file and its name must be durable before a cursor passes its records.
         file.sync_all().map_err(io_error("sync"))?;
-        let parent = File::open(parent_dir(path));
-        parent.and_then(|parent| parent.sync_all()).map_err(io_error("sync the directory of"))?;
+        sync_parent_dir(path).map_err(io_error("sync the directory of"))?;
         let file = BufWriter::with_capacity(64 << 10, file);
         Ok((ConsumerFile { path: path.to_owned(), file, unsynced_bytes: 0 }, end.last))
     }
@@ -203,10 +196,39 @@ fn is_torn_line(text: &[u8]) -> bool {
             || text.iter().all(|byte| *byte == 0))
 }
 
+/// Opens or creates a file and locks it against other subscribers. Returns `None` if it is already locked.
+#[cfg(unix)]
+fn open_exclusive(path: &Path) -> io::Result<Option<File>> {
+    let file = File::options().read(true).write(true).create(true).truncate(false).open(path)?;
+    // The caller rejects a device, which unrelated processes may have locked.
+    if !file.metadata()?.is_file() {
+        return Ok(Some(file));
+    }
+    match file.try_lock() {
+        Ok(()) => Ok(Some(file)),
+        Err(std::fs::TryLockError::WouldBlock) => Ok(None),
+        Err(std::fs::TryLockError::Error(error)) => Err(error),
+    }
+}
+
+/// Locks are mandatory on Windows and would exclude readers too, so this uses a sharing mode instead.
+#[cfg(windows)]
+fn open_exclusive(path: &Path) -> io::Result<Option<File>> {
+    use std::os::windows::fs::OpenOptionsExt;
+
+    use windows_sys::Win32::Foundation::ERROR_SHARING_VIOLATION;
+    use windows_sys::Win32::Storage::FileSystem::FILE_SHARE_READ;
+
+    let mut options = File::options();
+    options.read(true).write(true).create(true).truncate(false).share_mode(FILE_SHARE_READ);
+    match options.open(path) {
+        Err(error) if error.raw_os_error() == Some(ERROR_SHARING_VIOLATION as i32) => Ok(None),
+        result => result.map(Some),
+    }
+}
+
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::FileExt;
-
     use super::*;
 
     #[test]
@@ -223,12 +245,14 @@ mod tests {
             output.write(line.as_bytes()).unwrap();
         }
         output.file.flush().unwrap();
-        let file = File::options().write(true).open(&path).unwrap();
-        let synced = file.metadata().unwrap().len() - output.unsynced_bytes;
+        let synced = path.metadata().unwrap().len() - output.unsynced_bytes;
         drop(output);
-        file.write_all_at(&[0; 4096], synced).unwrap();
+        let mut file = File::options().write(true).open(&path).unwrap();
+        file.seek(SeekFrom::Start(synced)).unwrap();
+        file.write_all(&[0; 4096]).unwrap();
+        drop(file);
         let (_, last) = open();
-        assert_eq!(file.metadata().unwrap().len(), synced);
+        assert_eq!(path.metadata().unwrap().len(), synced);
         assert!(last.is_some());
     }
 }

@@ -13,7 +13,7 @@ use stratalog::{Error, Record, SeqId, StreamId};
 use super::consumer_file::LastRecord;
 use crate::error::CliError;
 use crate::formatting::hex;
-use crate::log_directory::{parent_dir, shares_history};
+use crate::log_directory::{shares_history, sync_parent_dir};
 use crate::reader::{RecordReader, Start, is_lost};
 
 const VERSION: u32 = 1;
@@ -46,7 +46,7 @@ pub(super) fn write(log: &Ingest, stream: StreamId, output: &Path) -> Result<(),
         file.write_all(&text)?;
         file.sync_all()?;
         fs::rename(&temp_path, &path)?;
-        File::open(parent_dir(&path))?.sync_all()
+        sync_parent_dir(&path)
     })();
     result.map_err(CliError::io("write", &path))
 }

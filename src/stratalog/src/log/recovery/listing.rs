@@ -26,7 +26,7 @@ use crate::log::metadata::control_state::ControlState;
 use crate::segment::names::{self, FileKind};
 use crate::segment::scan::{Scanner, read_header};
 use crate::segment::{LogContext, LogFiles, Segment};
-use crate::storage::atomic_file::TEMP_SUFFIX;
+use crate::storage::atomic_file::{REPLACED_SUFFIX, TEMP_SUFFIX};
 use crate::storage::{DirectoryEntry, Storage, file_ops};
 
 /// The files in a log directory, grouped by kind. Segments are identified by their base (first SeqId).
@@ -65,7 +65,8 @@ pub(crate) struct ListedFile {
 /// Returns all directory entries, sorted by name.
 ///
 /// # Errors
-/// Returns [`Error::NotALog`] if the directory holds an incomplete snapshot.
+/// Returns [`Error::NotALog`] if the directory holds an incomplete snapshot, and
+/// [`Error::Invalid`] if it was copied from Windows while a file was being replaced.
 pub(crate) fn list_files(storage: &dyn Storage) -> Result<Vec<ListedFile>> {
     let entries = file_ops::list(storage)?.into_iter();
     let classify = |entry: DirectoryEntry| {
@@ -77,6 +78,18 @@ pub(crate) fn list_files(storage: &dyn Storage) -> Result<Vec<ListedFile>> {
     if is_incomplete_snapshot(files.iter().map(|file| file.name.as_str())) {
         let found = "an unfinished copy of a log; repeat the snapshot or restore, or remove the directory";
         return Err(Error::NotALog { directory: storage.name(), found: found.into() });
+    }
+    // On Windows, the storage lists such a file under its original name.
+    for ListedFile { name, .. } in files.iter().filter(|file| file.kind == FileKind::Temporary) {
+        if let Some(original) = name.strip_suffix(REPLACED_SUFFIX)
+            && !files.iter().any(|file| file.name == original)
+        {
+            return Err(Error::Invalid(format!(
+                "a writer on Windows was interrupted while it replaced {original} in {}; rename {name} to \
+                 {original} and try again",
+                storage.name()
+            )));
+        }
     }
     Ok(files)
 }

@@ -6,12 +6,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use fastrand::Rng;
-use rustix::io::Errno;
 
 use super::content::Content;
-
-/// The errors that an injected failure chooses from.
-const ERRORS: [Errno; 5] = [Errno::IO, Errno::MFILE, Errno::NOSPC, Errno::ROFS, Errno::DQUOT];
+use crate::storage::os::{DISK_ERRORS, no_space};
 
 #[derive(Debug, Clone, Default)]
 pub(super) struct Disk {
@@ -61,7 +58,9 @@ impl Disk {
         }
         if self.faults.calls.remove(&now) {
             self.injected += 1;
-            return Err(self.fault_rng.choice(ERRORS).unwrap_or(Errno::IO).into());
+            return Err(io::Error::from_raw_os_error(
+                self.fault_rng.choice(DISK_ERRORS).unwrap_or(DISK_ERRORS[0]),
+            ));
         }
         Ok(())
     }
@@ -73,7 +72,7 @@ impl Disk {
         let now = self.syncs;
         if self.faults.syncs.remove(&now) {
             self.injected += 1;
-            return Err(Errno::IO.into());
+            return Err(io::Error::from_raw_os_error(DISK_ERRORS[0]));
         }
         Ok(())
     }
@@ -97,7 +96,7 @@ impl Disk {
         match self.capacity {
             Some(capacity) if additional > 0 && self.used() + additional > capacity => {
                 self.injected += 1;
-                Err(Errno::NOSPC.into())
+                Err(no_space())
             }
             _ => Ok(()),
         }

@@ -1,52 +1,40 @@
-//! Operating system facilities: fork detection, resource limits, time and randomness.
+//! Resource limits, errors and the uptime on Unix.
 
-use std::collections::hash_map::RandomState;
-use std::hash::{BuildHasher, Hasher};
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use memmap2::MmapMut;
 use rustix::io::Errno;
 use rustix::process::{Resource, getrlimit};
 
-use super::platform;
+use crate::storage::platform;
+pub(crate) use crate::storage::platform::{minimize_timer_slack, pid, pinned_bytes};
 
 /// Mappings may use up to `RLIMIT_AS` divided by this value, leaving the rest for the heap and stacks.
 const ADDRESS_SPACE_DIVISOR: u64 = 4;
 
-/// Detects use of a value in a forked child process.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct ForkGuard {
-    pid: u32,
-}
-
-impl ForkGuard {
-    pub(crate) fn new() -> Self {
-        ForkGuard { pid: platform::pid() }
-    }
-
-    pub(crate) fn pid(self) -> u32 {
-        self.pid
-    }
-
-    pub(crate) fn is_same_process(self) -> bool {
-        platform::pid() == self.pid
-    }
-}
+/// The errors that a simulated disk chooses from. The first is a generic I/O error.
+#[cfg(feature = "test-util")]
+pub(crate) const DISK_ERRORS: [i32; 5] = [
+    Errno::IO.raw_os_error(),
+    Errno::MFILE.raw_os_error(),
+    Errno::NOSPC.raw_os_error(),
+    Errno::ROFS.raw_os_error(),
+    Errno::DQUOT.raw_os_error(),
+];
 
 /// The total size in bytes of all current reservations in this process.
 static MAPPED_BYTES: AtomicU64 = AtomicU64::new(0);
 
 /// A reservation of address space for a mapping, released on drop.
 #[derive(Debug)]
-pub(super) struct AddressSpace {
+pub(crate) struct AddressSpace {
     bytes: u64,
 }
 
 impl AddressSpace {
     /// Reserves `bytes`, or fails with [`OutOfMemory`](io::ErrorKind::OutOfMemory) if that exceeds the limit.
-    pub(super) fn reserve(bytes: u64) -> io::Result<Self> {
+    pub(crate) fn reserve(bytes: u64) -> io::Result<Self> {
         let mapped = MAPPED_BYTES.fetch_add(bytes, Ordering::Relaxed) + bytes;
         let reservation = AddressSpace { bytes };
         match getrlimit(Resource::As).current {
@@ -98,22 +86,8 @@ pub(crate) fn no_space() -> io::Error {
     Errno::NOSPC.into()
 }
 
-/// Returns the current time in microseconds since the Unix epoch.
-pub(super) fn unix_micros() -> i64 {
-    let elapsed = SystemTime::now().duration_since(UNIX_EPOCH);
-    elapsed.map_or(0, |elapsed| i64::try_from(elapsed.as_micros()).unwrap_or(i64::MAX))
-}
-
 /// Returns the time since the machine started in microseconds, including the time that it was suspended.
-pub(super) fn uptime_micros() -> i64 {
+pub(crate) fn uptime_micros() -> i64 {
     let time = rustix::time::clock_gettime(platform::UPTIME_CLOCK);
     time.tv_sec.saturating_mul(1_000_000).saturating_add(time.tv_nsec / 1_000)
-}
-
-/// Returns an unpredictable number. `RandomState` is seeded by the operating system.
-pub(super) fn random() -> u64 {
-    let mut hasher = RandomState::new().build_hasher();
-    hasher.write_i64(unix_micros());
-    hasher.write_u32(std::process::id());
-    hasher.finish()
 }
