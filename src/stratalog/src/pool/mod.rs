@@ -428,3 +428,41 @@ impl Threads {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The other task stands for a callback that waits for the first, as it may for the committer.
+    #[test]
+    fn task_that_is_awaited_runs_again_before_queued_jobs() {
+        // No thread is started while there seems to be a timekeeper, so this thread is the only one.
+        let threads = Arc::new(Threads::default());
+        threads.state.lock().has_timekeeper = true;
+        let pool = Pool(Arc::new(Owner {
+            threads: Arc::clone(&threads),
+            process: ForkGuard::new(),
+            #[cfg(feature = "async")]
+            calls: Mutex::default(),
+        }));
+        let (awaited, other) = (Arc::new(Task::default()), Task::default());
+        let runs = Arc::new(Mutex::new(Vec::new()));
+        let (task, log) = (Arc::clone(&awaited), Arc::clone(&runs));
+        awaited.start(&pool, move || {
+            let is_first = log.lock().is_empty();
+            log.lock().push(if is_first && task.run_now() { "promised" } else { "awaited" });
+            None
+        });
+        let (closer, log) = (Arc::clone(&threads), Arc::clone(&runs));
+        other.start(&pool, move || {
+            log.lock().push("other");
+            closer.close();
+            None
+        });
+        awaited.notify();
+        other.notify();
+        threads.run_thread();
+        assert_eq!(*runs.lock(), ["promised", "awaited", "other"]);
+        awaited.join();
+    }
+}

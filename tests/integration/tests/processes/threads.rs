@@ -8,8 +8,9 @@ use std::sync::{Arc, RwLock};
 use std::time::Duration;
 
 use rustix::process::{Resource, Rlimit, Uid, geteuid, getrlimit, setrlimit};
+use stratalog::ingest::{Condition, IngestOptions, OperationRecord, SubmitOptions};
 use stratalog::storage::MemoryStorage;
-use stratalog::{Durability, Log, Options, Retention, SubscribeOptions, Subscription};
+use stratalog::{Durability, Log, LogOffset, Options, Retention, SubscribeOptions, Subscription};
 use testkit::wrapped::{HookedStorage, no_hook};
 use testkit::{
     batch, manual_options, open, quiet_options, read_all, small_options, stream, thread_count, wait_until,
@@ -96,6 +97,32 @@ fn open_fails_without_a_thread_and_one_thread_is_enough() {
         forbid_threads();
         assert_background_work_runs();
         assert_eq!(thread_count(), threads + 1);
+    });
+}
+
+#[test]
+fn callback_on_the_only_thread_does_not_wait_for_queued_async_calls() {
+    in_own_process(|| {
+        become_unprivileged();
+        let log = open(&quiet_options(), &MemoryStorage::new());
+        forbid_threads();
+        let (copies, log_in_callback) =
+            (IngestOptions::new().wrap(log.clone()).unwrap().collection(stream(2)), log.clone());
+        let (sender, offsets) = std::sync::mpsc::channel();
+        let subscription = log.stream(stream(1)).subscribe(SubscribeOptions::new(), move |_| {
+            // This condition reads the log, so the append needs a thread.
+            let condition = Condition::NoneWritten { ids: vec!["a".into()], since: LogOffset(0) };
+            let records = [OperationRecord::delete("a")];
+            let first = copies.append_async_with(&records, &SubmitOptions::new().condition(condition));
+            let second = copies.append(&records)?;
+            pollster::block_on(log_in_callback.sync_async())?;
+            Ok(sender.send([pollster::block_on(first)?, second].map(|batch| batch.first_log_offset.0))?)
+        });
+        // Dropping the subscription would wait for a callback that hangs.
+        subscription.unwrap().detach();
+        log.stream(stream(1)).append(["record"]).unwrap();
+        assert_eq!(offsets.recv_timeout(testkit::TIMEOUT), Ok([1, 2]));
+        log.close().unwrap();
     });
 }
 
