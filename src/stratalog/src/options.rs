@@ -535,6 +535,10 @@ impl Retention {
     }
 
     /// Sets the maximum age of a record, measured from when it was appended.
+    ///
+    /// When a log first has an age limit, its records are dated by their timestamps. From then on, time counts
+    /// only as far as the machine's uptime confirms it, so a wrong clock purges nothing early. To count the time
+    /// that a reboot has hidden, call [`reset_time`](crate::Admin::reset_time).
     #[must_use]
     pub fn max_age(mut self, age: impl Into<Option<Duration>>) -> Self {
         self.max_age = age.into();

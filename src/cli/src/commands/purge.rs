@@ -20,6 +20,9 @@ use crate::{collection, parse};
 /// Without --collection, applies to all collections. A purge never passes a cursor.
 /// A segment is freed once it has no live records; `stat --segments` shows what pins each one.
 ///
+/// After the first use of --older-than on a directory, time counts only as far as the machine's uptime
+/// confirms it, in case the clock is wrong. `recover --reset-time` accepts the clock again.
+///
 /// On a directory, this command takes the write lock.
 #[derive(Debug, clap::Args)]
 #[command(group = clap::ArgGroup::new("upto").required(true))]

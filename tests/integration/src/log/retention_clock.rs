@@ -70,6 +70,29 @@ fn wrong_clock_neither_purges_young_records_nor_keeps_old_ones() {
     }
 }
 
+/// This is how a scheduled `stratalog purge --older-than` uses a log.
+#[test]
+fn repeated_one_off_retention_survives_a_clock_that_jumps_ahead() {
+    for reboots in [false, true] {
+        let clock = ClockedStorage::at(START);
+        for hour in 1..=20 {
+            let writer = open(&manual_options(), &clock);
+            writer.stream(stream(1)).append(["record"]).unwrap();
+            writer.close().unwrap();
+            if reboots {
+                clock.reboot();
+            }
+            clock.advance(HOUR - hour % 2);
+            clock.set(START + hour * HOUR + if hour >= 15 { DECADE } else { 0 });
+            let log = open(&manual_options(), &clock);
+            log.apply_retention(&max_age_hours(10), None).unwrap();
+            let remaining = log_offsets(&log, stream(1)).len() as i64;
+            let limit = if reboots { 20 } else { 11 };
+            assert!((hour.min(9)..=limit).contains(&remaining), "{remaining} records in hour {hour}");
+        }
+    }
+}
+
 #[test]
 fn future_timestamps_from_before_the_policy_expire() {
     let clock = ClockedStorage::at(START + DECADE);

@@ -170,6 +170,8 @@ impl RetentionEnforcer {
         if dropped > 0 || self.store.reserve.is_low() {
             self.compactor.reclaim_space()?;
         }
+        // Without saved ages, the next session would have to trust the system clock.
+        self.ages.save(&self.appender, retention.max_age.is_some(), false)?;
         Ok(dropped)
     }
 
