@@ -241,10 +241,9 @@ def test_invalid_arguments(stock, log, tmp_path):
         wrap(client, tmp_path / "other")
 
 
-@pytest.mark.parametrize("limit", [{}, {"max_batch_records": 4000}])
-def test_call_larger_than_chromas_limit_is_split(limit, stock):
+def test_call_larger_than_chromas_limit_is_split(stock):
     ids = list(map(str, range(stock.get_max_batch_size() + 2)))
-    with stratalog.Ingest.ephemeral(**limit) as log, wrap(stock, log) as client:
+    with stratalog.Ingest.ephemeral() as log, wrap(stock, log) as client:
         collection = client.create_collection("main")
         with pytest.raises(chromadb.errors.InvalidArgumentError):
             collection.add([*ids, ""], np.ones((len(ids) + 1, 1)))
@@ -252,13 +251,24 @@ def test_call_larger_than_chromas_limit_is_split(limit, stock):
         assert collection.get(include=[])["ids"] == ids
 
 
-def test_large_call_with_an_oversized_record_stores_nothing(stock):
+@pytest.mark.parametrize("limit", [{}, {"max_batch_records": 4000}, {"max_batch_bytes": 300_000}])
+def test_large_call_that_fails_stores_nothing(limit, stock):
     ids = list(map(str, range(stock.get_max_batch_size() + 1)))
+    with stratalog.Ingest.ephemeral(max_record_bytes=10_000, **limit) as log, wrap(stock, log) as client:
+        collection = client.create_collection("main")
+        with pytest.raises((stratalog.errors.LimitError, stratalog.errors.BatchSizeError)):
+            collection.add(ids, np.ones((len(ids), 1)), documents=[*ids[1:], "x" * 10_000])
+    assert stock.get_collection("main").count() == 0
+
+
+def test_large_delete_that_fails_deletes_nothing(stock, monkeypatch):
+    monkeypatch.setattr("stratalog.chroma.wrapper.session.MAX_DELETE_BATCH", 1)
     with stratalog.Ingest.ephemeral(max_record_bytes=10_000) as log, wrap(stock, log) as client:
         collection = client.create_collection("main")
+        collection.add("a", [1])
         with pytest.raises(stratalog.errors.LimitError):
-            collection.add(ids, np.ones((len(ids), 1)), documents=["", "", "x" * 10_000, *ids[3:]])
-    assert stock.get_collection("main").count() == 0
+            collection.delete(["a", "x" * 10_000])
+        assert collection.count() == 1
 
 
 def test_exit_drains_backlog_and_plugin_is_not_needed(stock, tmp_path):

@@ -92,7 +92,7 @@ class Session:
         return self._streams.writes.positions().next_offset - 1 - applied
 
     def write(self, id: UUID, records: list[OperationRecord], next_offset: int | None = None) -> None:
-        """Append validated records. A record without an ID is a delete by filter."""
+        """Append validated records atomically. A record without an ID is a delete by filter."""
         key = self._binding.key(id)
         entry = self._catalog.entries.get(key)
         if entry is None or entry.state == "deleted":
@@ -106,10 +106,7 @@ class Session:
             record["id"] = "/".join((key, record["id"])) if "id" in record else key
         if self._draining:
             raise ClosedError("the client was closed, so this write was not stored")
-        if next_offset is None and len(records) > self.database.max_batch_size:
-            seq_id = self._streams.writes.append_in_parts(records)
-        else:
-            seq_id = self._streams.writes.append(records, next_offset)
+        seq_id = self._streams.writes.append(records, next_offset)
         if self._draining:
             # `drain` may have missed this write. Do not acknowledge it, because every acknowledged write
             # must be in Chroma when `close` returns.
@@ -127,7 +124,9 @@ class Session:
     def delete(self, id: UUID, ids: list[str] | None, limit: int | None, **filters: Any) -> int | None:
         """Delete records and return their number, or ``None`` if the filter will be evaluated later."""
         if not any(filters.values()):
-            return self._delete_ids(id, ids or [])
+            if records := to_records(self.database, "delete", ids or []):
+                self.write(id, records)
+            return len(records)
         _, newest, next_offset = self._streams.writes.positions()
         try:
             self.wait_for(newest, retry=limit is not None)
@@ -144,7 +143,7 @@ class Session:
             self._delete_later(id, ids, filters)
             return None
         try:
-            return self._delete_ids(id, matches, next_offset)
+            return self._delete_matches(id, matches, next_offset)
         except OffsetConflictError:
             # A concurrent write may have changed a match so that the filter no longer selects it.
             self._delete_later(id, ids if limit is None else matches, filters)
@@ -337,11 +336,10 @@ class Session:
     def _is_outage(self, error: Exception) -> bool:
         return isinstance(error, httpx.ConnectError) or not self.database.is_reachable()
 
-    def _delete_ids(self, id: UUID, ids: list[str], next_offset: int | None = None) -> int:
+    def _delete_matches(self, id: UUID, ids: list[str], next_offset: int) -> int:
         records = to_records(self.database, "delete", ids)
         for start in range(0, len(records), MAX_DELETE_BATCH):
-            offset = None if next_offset is None else next_offset + start
-            self.write(id, records[start : start + MAX_DELETE_BATCH], offset)
+            self.write(id, records[start : start + MAX_DELETE_BATCH], next_offset + start)
         return len(records)
 
     def _delete_later(self, id: UUID, ids: list[str] | None, filters: dict[str, Any]) -> None:
