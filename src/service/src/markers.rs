@@ -6,7 +6,7 @@
 
 use std::collections::HashMap;
 
-use stratalog::backend::{Attributes, CHROMA_DELETED, CHROMA_OWNER, CursorState, CursorUpdate};
+use stratalog::backend::{Attributes, CHROMA_OWNER, CursorState, CursorUpdate};
 use stratalog::ingest::{Error, Ingest, Result};
 use stratalog::{Cursor, Error as LogError, LogOffset, SeqId, StreamId};
 
@@ -20,6 +20,8 @@ const PREFIX: &str = "stratalog.chroma.";
 const REPORTED: &str = "stratalog.chroma.reported";
 /// Holds Chroma's position if it was past the end of the log, in which case pushes are rejected.
 const FENCE: &str = "stratalog.chroma.fence";
+/// Holds a [`Deletion`].
+const DELETED: &str = "stratalog.chroma.deleted";
 /// The key of a [`Timer`] continues with its time, so that replicas do not overwrite each other's timers.
 const TIMER_PREFIX: &str = "stratalog.chroma.compacted.";
 
@@ -158,20 +160,18 @@ impl Markers {
 
     /// Returns the pending deletion of the collection, unless it has since grown to end at `end`.
     pub(crate) fn deletion(&self, end: LogOffset) -> Option<Deletion> {
-        let [stored_end, first_reported, last_reported] = self.numbers(CHROMA_DELETED)?;
+        let [stored_end, first_reported, last_reported] = self.numbers(DELETED)?;
         (stored_end == end.0).then_some(Deletion { end, first_reported, last_reported })
     }
 
     pub(crate) fn set_deletion(&self, ingest: &Ingest, deletion: Deletion) -> Result<()> {
         let Deletion { end, first_reported, last_reported } = deletion;
-        ingest
-            .collection(self.id)
-            .set_attribute(CHROMA_DELETED, format!("{end} {first_reported} {last_reported}"))
+        ingest.collection(self.id).set_attribute(DELETED, format!("{end} {first_reported} {last_reported}"))
     }
 
     /// Records that the collection is still in use. Writes nothing unless a deletion is pending.
     pub(crate) fn cancel_deletion(&self, ingest: &Ingest) -> Result<()> {
-        self.remove(ingest, CHROMA_DELETED)
+        self.remove(ingest, DELETED)
     }
 
     /// Removes all markers and Chroma's cursors, so that the collection is no longer Chroma's.

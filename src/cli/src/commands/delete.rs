@@ -53,9 +53,12 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
         let status = collection::check_exists(log, name)?;
         if !args.force {
             check_deletable(stream, &log.collection(stream).attributes()?).map_err(|_| {
-                CliError::failed(format!("a Chroma cluster still uses collection {}", escape_control(name)))
-                    .help("delete it in Chroma first, or Chroma may lose its records and later writes")
-                    .help("if it is no longer in Chroma's system database, pass --force")
+                CliError::failed(format!(
+                    "a Chroma cluster may still use collection {}",
+                    escape_control(name)
+                ))
+                .help("delete it in Chroma first, or Chroma may lose its records and later writes")
+                .help("if it is no longer in Chroma's system database, pass --force")
             })?;
         }
         Ok::<_, CliError>(Summary {

@@ -76,7 +76,7 @@ fn collection_that_chroma_still_uses_is_not_deleted() {
     delete("a").fails_with(1, "Chroma");
     delete("a --yes").fails_with(1, "--force");
     delete("a --yes --force").success();
-    delete("b --yes").success();
+    delete("b --yes").fails_with(1, "--force");
 }
 
 #[test]

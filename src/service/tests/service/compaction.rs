@@ -440,13 +440,16 @@ async fn collection_that_was_deleted_from_the_log_rejects_pushes_until_advanced(
     let stream = StreamId::named(&id);
     service.push(&id, 5).await.unwrap();
     service.update(&id, 2).await.unwrap();
-    for ingest in [&connect(service.address), &service.ingest] {
-        let error = ingest.delete_log(stream).unwrap_err().to_string();
-        assert!(error.contains("belongs to a Chroma cluster"), "{error}");
-        assert_eq!(ingest.collection(stream).log_offsets().unwrap(), LogOffset(1)..LogOffset(6));
+    for _ in 0..2 {
+        for ingest in [&connect(service.address), &service.ingest] {
+            let error = ingest.delete_log(stream).unwrap_err().to_string();
+            assert!(error.contains("belongs to a Chroma cluster"), "{error}");
+            assert_eq!(ingest.collection(stream).log_offsets().unwrap(), LogOffset(1)..LogOffset(6));
+        }
+        // This proves nothing, because Chroma also reports collections that are not registered yet.
+        service.report_deleted(std::slice::from_ref(&id)).await;
     }
-    // Chroma also reports collections that are not registered yet.
-    service.report_deleted(std::slice::from_ref(&id)).await;
+    service.ingest.collection(stream).remove_attribute(stratalog::backend::CHROMA_OWNER).unwrap();
     connect(service.address).delete_log(stream).unwrap();
     assert_rejected(service.push(&id, 1).await, Code::FailedPrecondition, "--position 5");
     // A job that was running during the deletion does not close the gap.

@@ -47,21 +47,20 @@ pub type Attributes = BTreeMap<String, Vec<u8>>;
 
 /// The attribute in which the log service records that a Chroma cluster uses a collection.
 pub const CHROMA_OWNER: &str = "stratalog.chroma.owner";
-/// The attribute in which the log service records that Chroma has reported a collection as deleted.
-pub const CHROMA_DELETED: &str = "stratalog.chroma.deleted";
 
-/// Fails if a Chroma cluster still uses the collection. A backend that stores collections itself must call
+/// Fails if the collection belongs to a Chroma cluster. A backend that stores collections itself must call
 /// this before it [deletes](Backend::delete) one.
 ///
 /// Chroma keeps its own position in each collection. If the offsets started over after the tombstone was
-/// dropped, it would skip records that the log had acknowledged.
+/// dropped, it would skip records that the log had acknowledged. One report that Chroma has deleted the
+/// collection is not enough, because Chroma also reports those that it has yet to register.
 pub fn check_deletable(id: StreamId, attributes: &Attributes) -> Result<()> {
-    if !attributes.contains_key(CHROMA_OWNER) || attributes.contains_key(CHROMA_DELETED) {
+    if !attributes.contains_key(CHROMA_OWNER) {
         return Ok(());
     }
     Err(Error::Log(LogError::Invalid(format!(
-        "collection {id} belongs to a Chroma cluster, which has not reported it as deleted; delete it in \
-         Chroma, or use `stratalog delete --force` if it is no longer in Chroma's system database"
+        "collection {id} belongs to a Chroma cluster; delete it in Chroma, after which the service removes it, \
+         or use `stratalog delete --force` if it is no longer in Chroma's system database"
     ))))
 }
 

@@ -423,7 +423,7 @@ impl Collection {
     ///
     /// # Errors
     /// Returns [`Invalid`](crate::Error::Invalid) if a Chroma cluster writes to the collection through the
-    /// log service, and has not reported it as deleted.
+    /// log service, which deletes it once Chroma has.
     pub fn delete(&self) -> Result<()> {
         self.ingest.delete_log(self.id)
     }
