@@ -43,7 +43,7 @@ const MAX_IN_FLIGHT_BATCHES: u32 = 256 << 10;
 const MAX_IN_FLIGHT_BYTES: u32 = 256 << 20;
 
 const COLLECTIONS: &str = "
-    select next_offset, purged_offset, is_fork, incarnation, id, name from collections
+    select next_offset, purged_offset, fork_offset, incarnation, id, name from collections
     where next_offset - 1 > deleted_offset and id >= $1 order by id limit $2";
 const TOMBSTONES: &str =
     "select id, next_offset from collections where deleted_offset > 0 and deleted_offset = next_offset - 1";

@@ -120,7 +120,7 @@ impl Fork {
         // A commit silently skips replication if `synchronous_standby_names` was cleared. Reading the fork
         // back confirms that it has reached a standby.
         let reason = match self.store.collection(self.target).await {
-            Ok(target) if target.is_fork => return Ok(LogOffset(source.next - 1)),
+            Ok(target) if target.fork_offset.is_some() => return Ok(LogOffset(source.next - 1)),
             Ok(_) => "the new primary does not have the fork".to_owned(),
             Err(error) => error.to_string(),
         };

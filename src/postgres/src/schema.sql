@@ -34,7 +34,8 @@ create table collections (
     newest_unix_micros bigint not null default 0,
     -- Whether any record is unpurged. Indexing the offsets instead would update the index on every append.
     has_records boolean not null default false,
-    is_fork boolean not null default false,
+    -- The last log offset that a fork has inherited. Null unless the collection is a fork.
+    fork_offset bigint,
     -- Names are UTF-8. They are stored as bytes so that the database's encoding does not matter.
     name bytea,
     -- The total size of the collection's `batches.records`, including purged rows that are not deleted yet.
@@ -640,7 +641,7 @@ begin
     delete from attributes where target is null or collection = target;
     update collections
     set purged_offset = next_offset - 1, has_records = false, cursor_generation = cursor_generation + 1,
-        name = null, deleted_offset = next_offset - 1, is_fork = false
+        name = null, deleted_offset = next_offset - 1, fork_offset = null
     where target is null or id = target;
     return store_results(caller_id, request, array[0, 0, 0]);
 end $$;
@@ -726,7 +727,8 @@ begin
             from cursors, origin where collection = source
         )
         update collections
-        set next_offset = origin.next_offset, purged_offset = origin.purged_offset, is_fork = true,
+        set next_offset = origin.next_offset, purged_offset = origin.purged_offset,
+            fork_offset = origin.next_offset - 1,
             newest_unix_micros = origin.newest_unix_micros,
             has_records = origin.purged_offset < origin.next_offset - 1,
             stored_bytes = (select coalesce(sum(size), 0) from copied_batches)
@@ -743,7 +745,8 @@ returns boolean language plpgsql as $$
 begin
     perform lock_collection(target);
     update collections
-    set next_offset = end_offset, purged_offset = start - 1, has_records = start < end_offset, is_fork = true
+    set next_offset = end_offset, purged_offset = start - 1, has_records = start < end_offset,
+        fork_offset = end_offset - 1
     where id = target and next_offset = 1 and not exists (select from cursors where collection = target);
     return found;
 end $$;

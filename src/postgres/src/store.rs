@@ -32,12 +32,12 @@ const CURSORS: &str = "
     union all select collection, key, 0, '', value from attributes where collection = $1 and $2
     order by name";
 const COLLECTION: &str =
-    "select next_offset, purged_offset, is_fork, incarnation from collections where id = $1";
+    "select next_offset, purged_offset, fork_offset, incarnation from collections where id = $1";
 
 /// Selects a collection and up to 1,000 of its rows from one snapshot. The rows start with the one that
 /// contains log offset $2, and end before log offset $3 or after $4 bytes.
 const RECORDS: &str = "
-    select next_offset, purged_offset, is_fork, incarnation, first_offset, record_count, unix_micros, records
+    select next_offset, purged_offset, fork_offset, incarnation, first_offset, record_count, unix_micros, records
     from collections left join lateral (
         select * from (
             select *, sum(octet_length(records)) over (order by first_offset) as total_bytes
@@ -62,30 +62,38 @@ const MAX_CURSOR_DIGESTS: usize = 100_000;
 const MAX_RECLAIM_ROWS: i32 = 1_000;
 
 /// A row of the `collections` table.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy)]
 pub(crate) struct Collection {
     /// The next log offset to assign.
     pub(crate) next: u64,
     /// The last purged log offset.
     pub(crate) purged: u64,
-    pub(crate) is_fork: bool,
+    /// The last log offset that a fork has inherited.
+    pub(crate) fork_offset: Option<u64>,
     /// 0 until the first record, since no position depends on it before that.
     pub(crate) incarnation: u64,
 }
 
+/// Ignores `fork_offset`, which is not cached. A fork that inherits records also changes `next`.
+impl PartialEq for Collection {
+    fn eq(&self, other: &Self) -> bool {
+        (self.next, self.purged, self.incarnation) == (other.next, other.purged, other.incarnation)
+    }
+}
+
 impl Default for Collection {
     fn default() -> Self {
-        Collection { next: 1, purged: 0, is_fork: false, incarnation: 0 }
+        Collection { next: 1, purged: 0, fork_offset: None, incarnation: 0 }
     }
 }
 
 impl Collection {
     /// Decodes the first four columns of `row`.
     pub(crate) fn from_row(row: &Row) -> Result<Self> {
-        match (get_u64(row, 0)?, get_u64(row, 1)?, row.try_get(2)) {
-            (next, purged, Ok(is_fork)) if next > purged => {
+        match (get_u64(row, 0)?, get_u64(row, 1)?, row.try_get::<_, Option<i64>>(2)) {
+            (next, purged, Ok(fork_offset)) if next > purged => {
                 let incarnation = if next > 1 { get_u64(row, 3)? } else { 0 };
-                Ok(Collection { next, purged, is_fork, incarnation })
+                Ok(Collection { next, purged, fork_offset: fork_offset.map(i64::unsigned_abs), incarnation })
             }
             _ => Err(decode_error("the state of a collection")),
         }
@@ -97,7 +105,7 @@ impl Collection {
         status.log_offsets = LogOffset(self.purged + 1)..LogOffset(self.next);
         status.purged =
             (self.purged > 0).then(|| PurgePoint::new(SeqId(self.purged), LogOffset(self.purged)));
-        status.is_fork = self.is_fork;
+        status.is_fork = self.fork_offset > Some(self.purged);
         status.incarnation = self.incarnation;
         status
     }
@@ -219,8 +227,8 @@ impl Store {
         self.cache.get(id).map_or_else(Collection::default, |status| Collection {
             next: status.log_offsets.end.0,
             purged: status.log_offsets.start.previous().0,
-            is_fork: status.is_fork,
             incarnation: status.incarnation,
+            fork_offset: None,
         })
     }
 

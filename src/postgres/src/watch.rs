@@ -23,7 +23,7 @@ const RECLAIM_INTERVAL: Duration = Duration::from_secs(600);
 const CACHE_CAPACITY: usize = 100_000;
 
 const COLLECTIONS: &str =
-    "select next_offset, purged_offset, is_fork, incarnation, id from collections where id = any($1)";
+    "select next_offset, purged_offset, fork_offset, incarnation, id from collections where id = any($1)";
 
 /// Starts the tasks, which run until the store is closed or dropped.
 pub(crate) fn spawn(store: &Arc<Store>) {

@@ -171,8 +171,9 @@ fn fork_across_shards_preserves_records_and_timestamps() {
         ingest.submit_embedding(collection(target), &record("after")).unwrap();
         assert!(read(collection(target)).is_sorted_by_key(|entry| entry.unix_micros));
     }
-    let count_forks =
-        |url: &str| sql(url, &format!("select count(*) from {schema}.collections where is_fork"));
+    let count_forks = |url: &str| {
+        sql(url, &format!("select count(*) from {schema}.collections where fork_offset is not null"))
+    };
     assert_ne!(count_forks(&north), "0");
     assert_ne!(count_forks(&south), "0");
 }

@@ -400,9 +400,6 @@ impl<'a> Call<'a> {
             "GetStatus" => describe(send!(self.ingest.get_status(GetStatusRequest {})).cursors),
             "VerifyHistory" => {
                 let (seq_id, log_offset) = (self.seq_id(), self.offset());
-                // Pairing a purged offset with an unrelated SeqId would expose the difference in `is_fork`.
-                let is_purged = log_offset < self.observer.collection(self.id).log_offsets().unwrap().start.0;
-                let seq_id = if is_purged { 0 } else { seq_id };
                 let observation = Observation { collection, seq_id, log_offset, ..Default::default() };
                 let log_id = self.observer.status().unwrap().log_id;
                 let request =
@@ -488,8 +485,7 @@ fn describe(value: impl Debug) -> String {
         let is_hidden = token[0].is_ascii_digit() && (is_seq_id || token.len() >= TIMESTAMP_DIGITS);
         text.push_str(if is_hidden { "_" } else { str::from_utf8(token).unwrap() });
     }
-    // This flag only describes the SeqIds of inherited records.
-    text.replace("is_fork: true", "is_fork: false")
+    text
 }
 
 fn describe_union(lists: [Vec<impl Debug>; 2]) -> String {

@@ -18,7 +18,7 @@ pub struct CollectionStatus {
     pub purged: Option<PurgePoint>,
     /// Whether the collection is a fork. Inherited records keep SeqIds from before the fork was created.
     ///
-    /// A log in a directory clears the flag once those records are purged.
+    /// The flag is cleared once those records are purged.
     pub is_fork: bool,
     /// Distinguishes the collection from an earlier one with the same ID and the same SeqIds, whose tombstone
     /// was dropped. It is 0 if the collection has never had a record, or if the log never reuses SeqIds.
