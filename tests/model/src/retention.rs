@@ -46,8 +46,10 @@ pub(crate) struct Batches {
     times: BTreeMap<u64, (i64, i64)>,
     /// The highest clock reading so far. Timestamps do not follow the clock when it moves backwards.
     latest_micros: i64,
-    /// Whether the clock has moved backwards, after which the log may underestimate ages.
+    /// Whether the clock has moved backwards, after which the log may ignore timestamps.
     pub(crate) was_rewound: bool,
+    /// The newest batch and the latest possible time whenever the open log has measured ages.
+    readings: Vec<(u64, i64)>,
 }
 
 impl Batches {
@@ -59,6 +61,25 @@ impl Batches {
 
     pub(crate) fn observe_clock(&mut self, now_micros: i64) {
         self.latest_micros = self.latest_micros.max(now_micros);
+    }
+
+    /// Records that the log was opened. It may have lost its earlier readings, and takes a new one.
+    pub(crate) fn note_open(&mut self) {
+        self.readings.clear();
+        self.note_reading();
+    }
+
+    /// Records that the log has noted which batches exist by now, as it does to apply an age limit.
+    pub(crate) fn note_reading(&mut self) {
+        let newest = self.times.last_key_value().map_or(0, |(first, _)| *first);
+        self.readings.push((newest, self.latest_micros + TICK_MICROS / 10));
+    }
+
+    /// Returns the latest time from which the log may count the age of `id`.
+    fn dated_by(&self, id: &RecordId) -> i64 {
+        let (first, (_, timestamp)) = self.find(id);
+        let reading = self.readings.iter().find(|(newest, _)| first <= *newest);
+        if self.was_rewound { reading.map_or(i64::MAX, |(_, time)| timestamp.max(*time)) } else { timestamp }
     }
 
     /// Returns the first record number and the timestamp bounds of the batch that contains `id`.
@@ -101,6 +122,10 @@ impl Policy {
         Policy { limits, past_cursors, only_stream, ..Policy::default() }
     }
 
+    pub(crate) fn has_age_limit(&self) -> bool {
+        self.limits.age.is_some()
+    }
+
     /// Returns the log offset up to which a round that ends at `now_micros` may purge each stream.
     pub(crate) fn may_purge(&mut self, before: &State, batches: &Batches, now_micros: i64) -> PerStream {
         // Records do not become younger when the clock moves backwards.
@@ -133,8 +158,8 @@ impl Policy {
             batches.last_excess(counted.collect(), limit, 0)
         });
         for stream in 0..STREAMS {
-            let by_age = self.limits.age_micros().filter(|_| !batches.was_rewound).and_then(|age| {
-                records(after, stream).filter(|id| batches.find(id).1.1 < now_micros - age).last()
+            let by_age = self.limits.age_micros().and_then(|age| {
+                records(after, stream).filter(|id| batches.dated_by(id) < now_micros - age).last()
             });
             // One chunk is not counted at the purge point, and one at the end of each inherited part.
             let by_size = self.limits.stream_bytes.map_or(0, |limit| {

@@ -223,6 +223,7 @@ impl Run<'_> {
                 return Err(Violation::new("P8", "successful recovery", error.to_string()));
             }
         };
+        self.batches.note_open();
         let observed = observe(handle.log(), self.codec).and_then(|observed| {
             check_replays(handle.log(), &self.history.live, &observed).map(|()| observed)
         });

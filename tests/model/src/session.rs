@@ -654,6 +654,9 @@ impl<'a> SessionRunner<'a> {
             run.history.fail(vec![Step::PartialRetention { upto }]);
             return Ok(None);
         };
+        if policies.iter().any(Policy::has_age_limit) {
+            run.batches.note_reading();
+        }
         for policy in policies {
             policy.check_enforced(&run.history.live, &run.batches, start_micros)?;
         }

@@ -6,6 +6,7 @@ use shuttle::thread;
 use stratalog::{Delivery, Error, PullOptions, SeqId, SubscribeOptions};
 
 use crate::harness::{Deliveries, batch, explore, join_all, new_log, spawn_producer, spawn_with, stream};
+use crate::pull::next_batch;
 
 #[test]
 fn append_returns_after_inline_callback() {
@@ -130,15 +131,4 @@ fn blocked_pull_fails_when_hub_or_log_closes() {
         closer.join().unwrap();
         join_all(consumers);
     });
-}
-
-/// Waits for the next batch, and reads it on the polling thread.
-async fn next_batch(pull: &mut stratalog::Pull) -> stratalog::Result<Vec<stratalog::Record>> {
-    loop {
-        pull.readable().await;
-        let batch = pull.next_batch(Some(std::time::Duration::ZERO))?;
-        if !batch.is_empty() || pull.is_finished() {
-            return Ok(batch);
-        }
-    }
 }

@@ -10,6 +10,9 @@ mod delivery;
 mod disk;
 mod harness;
 mod maintenance;
+// The rest of `testkit` uses real threads.
+#[path = "../../testkit/src/pull.rs"]
+mod pull;
 mod read;
 mod subscribe;
 mod sync_failure;

@@ -8,6 +8,7 @@ pub mod faults;
 pub mod footprint;
 pub mod forge;
 pub mod many_segments;
+pub mod pull;
 #[cfg(unix)]
 pub mod unprivileged;
 pub mod wrapped;

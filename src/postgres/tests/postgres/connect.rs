@@ -36,10 +36,14 @@ fn rejects_options_that_are_out_of_range() {
 
 #[test]
 fn unreachable_server_fails_within_deadline() {
-    let start = Instant::now();
-    let options = options("nowhere").deadline(Duration::from_secs(4));
-    assert_rejected(&options, "postgres://log@127.0.0.1:1/log", &["127.0.0.1:1", "refused"]);
-    assert!(start.elapsed() < Duration::from_secs(20));
+    let options = options("nowhere").deadline(Duration::from_secs(1));
+    // A stalled machine can spoil an attempt, but a deadline that is ignored spoils them all.
+    wait_until("the refusal is reported in time", || {
+        let start = Instant::now();
+        let error = options.connect("postgres://log@127.0.0.1:1/log").unwrap_err().to_string();
+        assert!(error.contains("127.0.0.1:1"), "{error}");
+        error.contains("refused") && start.elapsed() < Duration::from_secs(5)
+    });
 }
 
 #[test]

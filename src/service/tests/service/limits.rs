@@ -272,8 +272,7 @@ async fn abusive_clients_stay_within_budget(divisor: usize) {
     drop(daemon);
     let (memory, snapshots) = monitor.join().unwrap();
     println!("peak anonymous memory: {} MiB; snapshots: {snapshots}", memory / MIB);
-    // Thread stacks, connection buffers and memory that the allocator retains do not shrink with the budget.
-    assert!((1..256 * unit + 192 * MIB).contains(&memory) && snapshots <= 2);
+    assert!((1..512 * unit).contains(&memory) && snapshots <= 2);
 }
 
 #[tokio::test(flavor = "multi_thread")]

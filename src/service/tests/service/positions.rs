@@ -1,12 +1,10 @@
 //! Importing the positions of Chroma's system database.
 
-use std::fmt::Write as _;
 use std::process::{Command, Output};
-use std::time::Instant;
 
 use stratalog::backend::CollectionStart;
-use stratalog::ingest::{OperationRecord, Producer as _};
-use stratalog::{LogOffset, SeqId, StreamId};
+use stratalog::ingest::{IngestOptions, OperationRecord, Producer as _};
+use stratalog::{LogOffset, Maintenance, Options, SeqId, StreamId};
 use stratalog_service::positions::{self, Positions};
 
 use crate::support::*;
@@ -135,23 +133,22 @@ fn import_writes_under_a_kilobyte_per_collection() {
     let count: u64 = std::env::var("POSITIONS").map_or(5_000, |count| count.parse().unwrap());
     let expected: Positions =
         (1..=count).map(|n| (StreamId::from_u128(fastrand::u128(..)), LogOffset(7 * n))).collect();
-    let mut table = String::new();
-    expected.iter().for_each(|(id, position)| writeln!(table, "{id},{position}").unwrap());
-    let (log, file) = (TestLog::new(), temp_file(&table));
+    let log = TestLog::new();
+    let written = || {
+        let text = std::fs::read_to_string("/proc/thread-self/io").unwrap();
+        text.lines().find_map(|line| line.strip_prefix("wchar: ")).unwrap().parse::<u64>().unwrap()
+    };
+    // Background threads would zero-fill and preallocate more or less, depending on their timing. On
+    // PostgreSQL, the count excludes the server's writes.
+    let options = Options::new().maintenance(Maintenance::Caller);
+    let open_directory = || IngestOptions::new().wrap(options.open(log.directory()).unwrap()).unwrap();
     for run in ["first", "repeated"] {
-        let start = Instant::now();
-        // The kernel adds a child's I/O counters to those of the shell that waits for it. On PostgreSQL, they
-        // exclude the server's writes.
-        let output = Command::new("sh")
-            .args(["-c", r#""$@" && cat /proc/$$/io && true"#, "sh", STRATALOGD, "import-positions"])
-            .args(["--allow-single-node", "--log", &log.arguments()[1]])
-            .arg(file.path())
-            .output()
-            .unwrap();
-        assert!(output.status.success(), "{output:?}");
-        let text = String::from_utf8(output.stdout).unwrap();
-        let bytes: u64 = text.lines().find_map(|line| line.strip_prefix("wchar: ")).unwrap().parse().unwrap();
-        println!("{run} import of {count} positions: {bytes} bytes written in {:.1?}", start.elapsed());
+        let before = written();
+        let ingest = if is_postgres() { log.open() } else { open_directory() };
+        assert_eq!(positions::import(&ingest, &expected).unwrap(), Positions::new());
+        ingest.close().unwrap();
+        let bytes = written() - before;
+        println!("{run} import of {count} positions: {bytes} bytes written");
         assert!(bytes < 1_000 * count, "{bytes} bytes");
     }
     let collections = log.open().collections().unwrap();

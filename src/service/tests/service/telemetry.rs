@@ -252,8 +252,10 @@ async fn spans_join_callers_trace() {
     }
     let invalid = ScoutLogsRequest { collection_id: "none".into(), database_name: "default".into() };
     service.client.scout_logs(invalid).await.unwrap_err();
+    let start = std::time::Instant::now();
     service.shutdown().await;
-    // Shutdown waits only briefly for the export.
+    // Shutdown waits for the export, but only for a second.
+    assert!(collector.0.lock().unwrap().len() == 4 || start.elapsed().as_secs() >= 1);
     testkit::wait_until("the spans arrive", || collector.0.lock().unwrap().len() >= 4);
     let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
     let spans = collector.0.lock().unwrap();

@@ -107,14 +107,3 @@ fn with_timeout<T: Send + 'static>(description: &str, run: impl FnOnce() -> T + 
         }
     }
 }
-
-/// Waits for the next batch, and reads it on the polling thread.
-async fn next_batch(pull: &mut stratalog::Pull) -> stratalog::Result<Vec<stratalog::Record>> {
-    loop {
-        pull.readable().await;
-        let batch = pull.next_batch(Some(std::time::Duration::ZERO))?;
-        if !batch.is_empty() || pull.is_finished() {
-            return Ok(batch);
-        }
-    }
-}

@@ -8,9 +8,10 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use stratalog::{Error, PullOptions, SeqId, Start};
+use testkit::pull::next_batch;
 use testkit::{TIMEOUT, batch, stream, wait_until};
 
-use super::{memory_log, next_batch, seq_ids, setup, with_timeout};
+use super::{memory_log, seq_ids, setup, with_timeout};
 
 const FROM_START: Start = Start::After(SeqId(0));
 

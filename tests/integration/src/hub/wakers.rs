@@ -5,11 +5,11 @@ use std::sync::{Arc, Mutex, mpsc};
 use std::task::{Context, Wake, Waker};
 use std::thread;
 
-use super::next_batch;
 use stratalog::storage::MemoryStorage;
 use stratalog::{
     Delivery, Hub, Log, Maintenance, PullOptions, Record, Start, SubscribeOptions, SubscriptionId,
 };
+use testkit::pull::next_batch;
 use testkit::wrapped::Gate;
 use testkit::{TIMEOUT, batch, open, small_options, stream};
 

@@ -5,14 +5,18 @@ use std::io::Write;
 use std::sync::mpsc;
 use std::thread;
 
+use stratalog::storage::MemoryStorage;
 use stratalog::{Log, Options};
-use testkit::{TIMEOUT, assert_well_formed, batch, read_all, run_threads, stream};
+use testkit::wrapped::Gate;
+use testkit::{
+    TIMEOUT, assert_well_formed, batch, quiet_options, read_all, run_threads, spawn_with, stream, wait_until,
+};
 
 const THREADS: u64 = 64;
 const APPENDS_PER_THREAD: u64 = 50;
 
 #[test]
-fn concurrent_appends_share_syncs() {
+fn concurrent_appends_are_durable_when_acknowledged() {
     let dir = tempfile::tempdir_in(std::env::current_exe().unwrap().parent().unwrap()).unwrap();
     let log = Options::new().open(dir.path()).unwrap();
     run_threads(THREADS, |id| {
@@ -26,12 +30,28 @@ fn concurrent_appends_share_syncs() {
             trace.write_all(format!("ack {}\n", appended.first_seq_id).as_bytes()).unwrap();
         }
     });
-    let stats = log.stats().commits;
     let records = read_all(&log);
     assert_well_formed(&records);
     assert_eq!(records.len() as u64, THREADS * APPENDS_PER_THREAD);
-    println!("{stats:?}: {:.3} syncs per record", stats.syncs as f64 / stats.records as f64);
-    assert!(stats.syncs * 4 < stats.records, "{stats:?}");
+}
+
+#[test]
+fn appends_that_arrive_during_a_sync_share_the_next() {
+    let gate = Gate::default();
+    let log = quiet_options().open_storage(gate.before("sync", &MemoryStorage::new())).unwrap();
+    log.stream(stream(0)).append(["creates the segment"]).unwrap();
+    for round in 1..=10 {
+        let before = log.stats().commits;
+        gate.close();
+        let append =
+            |id: u64| spawn_with(&log, move |log| log.stream(stream(id.into())).append(["a"]).unwrap());
+        let threads: Vec<_> = (0..THREADS).map(append).collect();
+        wait_until("every batch is staged", || log.stats().watermarks.appended.0 == 1 + round * THREADS);
+        gate.open();
+        threads.into_iter().for_each(|thread| _ = thread.join().unwrap());
+        let after = log.stats().commits;
+        assert!(after.syncs - before.syncs <= 2, "{before:?}, then {after:?}");
+    }
 }
 
 /// Runs `n` producers, where producer `k` appends `appends(k)` batches and exits. None may hang.

@@ -220,6 +220,7 @@ impl UnsyncedFile {
 mod tests {
     use std::io::ErrorKind;
     use std::ops::Range;
+    use std::sync::mpsc;
     use std::time::Duration;
 
     use super::*;
@@ -229,11 +230,18 @@ mod tests {
     use crate::sync::atomic::{AtomicU64, Ordering};
 
     /// A file that counts syncs and fails the sync with number `fail_at`, counting from 1.
-    #[derive(Debug)]
     struct MockFile {
         syncs: Arc<AtomicU64>,
         fail_at: u64,
-        latency: Duration,
+        on_sync: Hook,
+    }
+
+    type Hook = Arc<dyn Fn() + Send + Sync>;
+
+    impl std::fmt::Debug for MockFile {
+        fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+            f.write_str("MockFile")
+        }
     }
 
     impl StorageFile for MockFile {
@@ -250,7 +258,7 @@ mod tests {
             Ok(())
         }
         fn sync(&self) -> io::Result<()> {
-            std::thread::sleep(self.latency);
+            (self.on_sync)();
             let should_fail = self.syncs.fetch_add(1, Ordering::Relaxed) + 1 == self.fail_at;
             if should_fail { Err(ErrorKind::Other.into()) } else { Ok(()) }
         }
@@ -261,33 +269,26 @@ mod tests {
 
     /// Returns a queue of segments with ten records each, and their shared sync counter.
     fn setup(segments: u64, fail_at: u64) -> (UnsyncedFiles, Arc<AtomicU64>) {
-        setup_with_latency(segments, fail_at, Duration::ZERO)
-    }
-
-    fn setup_with_latency(segments: u64, fail_at: u64, latency: Duration) -> (UnsyncedFiles, Arc<AtomicU64>) {
         let (files, syncs) = (UnsyncedFiles::new(u64::MAX), Arc::default());
-        for (segment, file) in mock_segments(0..segments, &syncs, fail_at, latency) {
-            files.push(segment, file);
-        }
+        push_mocks(&files, 0..segments, &syncs, fail_at, Arc::new(|| ()));
         (files, syncs)
     }
 
-    fn mock_segments(
+    fn push_mocks(
+        files: &UnsyncedFiles,
         indexes: Range<u64>,
         syncs: &Arc<AtomicU64>,
         fail_at: u64,
-        latency: Duration,
-    ) -> Vec<(Arc<Segment>, Arc<dyn StorageFile>)> {
+        on_sync: Hook,
+    ) {
         let storage: Arc<dyn Storage> = Arc::new(MemoryStorage::new());
         let context = LogContext::new(storage, None, ReadMode::Positioned);
-        let create = |base| {
+        for base in indexes.map(|n| n * 10 + 1) {
             let segment = Segment::sealed(&context, base, base + 10);
             segment.set_end(base + 10, Some(FileEnd { salt: 1, position: 5 * SYNC_CHUNK_BYTES }));
-            let file: Arc<dyn StorageFile> =
-                Arc::new(MockFile { syncs: Arc::clone(syncs), fail_at, latency });
-            (Arc::new(segment), file)
-        };
-        indexes.map(|n| create(n * 10 + 1)).collect()
+            let file = MockFile { syncs: Arc::clone(syncs), fail_at, on_sync: Arc::clone(&on_sync) };
+            files.push(Arc::new(segment), Arc::new(file));
+        }
     }
 
     #[test]
@@ -306,56 +307,39 @@ mod tests {
 
     #[test]
     fn sync_excess_does_not_wait_for_sync_all() {
-        assert_ever(|| {
-            let (files, syncs) = setup_with_latency(40, 0, Duration::from_millis(20));
-            let watermarks = AtomicWatermarks::new(0);
-            let count = std::thread::scope(|scope| {
-                scope.spawn(|| files.sync_all(&watermarks).unwrap());
-                while syncs.load(Ordering::Relaxed) == 0 {
-                    std::thread::yield_now();
-                }
-                files.sync_excess(&watermarks).unwrap();
-                syncs.load(Ordering::Relaxed)
-            });
-            assert!(count >= 40 - MAX_UNITS, "returned after {count} of 40 syncs");
-            assert_eq!(watermarks.durable(), 400);
-            count < 40
+        let ((files, syncs), watermarks) = (setup(0, 0), AtomicWatermarks::new(0));
+        let (appender, (started, has_started)) = (std::thread::current().id(), mpsc::channel());
+        // Until `sync_excess` has returned, `sync_all` pauses in each file.
+        let pause = Arc::new(parking_lot::Mutex::new(()));
+        let paused = Arc::clone(&pause);
+        let on_sync = move || {
+            if std::thread::current().id() != appender {
+                started.send(()).unwrap();
+                drop(paused.try_lock_for(Duration::from_millis(500)));
+            }
+        };
+        push_mocks(&files, 0..40, &syncs, 0, Arc::new(on_sync));
+        std::thread::scope(|scope| {
+            let _pause = pause.lock();
+            scope.spawn(|| files.sync_all(&watermarks).unwrap());
+            has_started.recv().unwrap();
+            files.sync_excess(&watermarks).unwrap();
+            let count = syncs.load(Ordering::Relaxed);
+            assert!((40 - MAX_UNITS..40).contains(&count), "returned after {count} of 40 syncs");
         });
+        assert_eq!(watermarks.durable(), 400);
     }
 
     #[test]
-    fn sync_all_finishes_under_continuous_writes() {
-        const EXTRA_FILES: u64 = 500;
-        assert_ever(|| {
-            let (files, _) = setup_with_latency(MAX_UNITS, 0, Duration::from_millis(1));
-            let watermarks = AtomicWatermarks::new(0);
-            let extra_files = mock_segments(
-                MAX_UNITS..MAX_UNITS + EXTRA_FILES,
-                &Arc::default(),
-                0,
-                Duration::from_millis(1),
-            );
-            let finished_first = std::thread::scope(|scope| {
-                let writer = scope.spawn(|| {
-                    for (segment, file) in extra_files {
-                        files.sync_excess(&watermarks).unwrap();
-                        files.push(segment, file);
-                        // Simulate the time it takes to fill the segment.
-                        std::thread::sleep(Duration::from_millis(1));
-                    }
-                });
-                files.sync_all(&watermarks).unwrap();
-                !writer.is_finished()
-            });
-            assert!(watermarks.durable() >= MAX_UNITS * 10);
-            finished_first
-        });
-    }
-
-    /// Repeats a race that correct code loses only if its thread stalls, and that incorrect code always
-    /// loses.
-    fn assert_ever(race: impl Fn() -> bool) {
-        assert!((0..5).any(|_| race()));
+    fn sync_all_ignores_files_that_are_added_meanwhile() {
+        let (files, watermarks) = (Arc::new(UnsyncedFiles::new(u64::MAX)), AtomicWatermarks::new(0));
+        let (writer, next) = (Arc::downgrade(&files), AtomicU64::new(10));
+        let add_file = move || {
+            let index = next.fetch_add(1, Ordering::Relaxed);
+            push_mocks(&writer.upgrade().unwrap(), index..index + 1, &Arc::default(), 0, Arc::new(|| ()));
+        };
+        push_mocks(&files, 0..10, &Arc::default(), 0, Arc::new(add_file));
+        assert_eq!((files.sync_all(&watermarks).unwrap(), watermarks.durable()), (10, 100));
     }
 
     #[test]
