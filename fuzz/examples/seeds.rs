@@ -162,7 +162,7 @@ fn repaired() -> Vec<u8> {
         bytes[4096 + 300] ^= 1;
         stratalog_fuzz::write_file(&storage, &name, &bytes);
     }
-    let _ = check::repair(std::sync::Arc::new(storage.clone()));
+    let _ = check::force_repair(std::sync::Arc::new(storage.clone()));
     directory::encode(&segments_only(&storage), 0).unwrap_or_default()
 }
 

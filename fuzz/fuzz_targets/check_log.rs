@@ -26,7 +26,7 @@ fuzz_target!(|data: &[u8]| {
     let Ok(plan) = plan else { return };
     assert_eq!(plan.actions.is_empty(), report.is_clean(), "{plan:#?}");
 
-    let repair = check::repair(Arc::new(storage.clone())).unwrap();
+    let repair = check::force_repair(Arc::new(storage.clone())).unwrap();
     // The repair may have removed every segment and checkpoint.
     let Ok(report) = check::verify(&storage, &mut |_| {}) else { return };
     assert!(report.is_clean(), "{repair:#?} left {:#?}", report.findings);
@@ -34,7 +34,7 @@ fuzz_target!(|data: &[u8]| {
     let bytes = files(&storage).iter().map(|(_, content)| content.len()).sum();
     let (records, _) = read_all(&log, bytes);
     records.iter().for_each(|record| model.assert_contains(record));
-    model.assert_valid_metadata(&log, &repair.lost);
+    model.assert_valid_metadata(&log, Some(&repair));
     for n in 1..5 {
         let stream = StreamId::from_u128(n);
         let appended = log.stream(stream).append(["one more"]).unwrap();

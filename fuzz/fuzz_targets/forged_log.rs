@@ -93,6 +93,6 @@ fuzz_target!(|data: &[u8]| {
     };
     assert!(files(&storage) == before, "planning a repair modified the files");
     assert_eq!(plan.actions.is_empty(), report.is_clean(), "{plan:#?}");
-    let repair = check::repair(Arc::new(storage.clone())).unwrap();
+    let repair = check::force_repair(Arc::new(storage.clone())).unwrap();
     assert_usable(&options, &storage, model, &repair);
 });

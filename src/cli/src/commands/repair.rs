@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use serde::{Serialize, Serializer};
 use serde_json::json;
+use stratalog::Error;
 use stratalog::check::{self, RepairReport, Severity};
 use stratalog::storage::DiskStorage;
 
@@ -25,12 +26,22 @@ pub(crate) struct Args {
     /// Repair the log instead of doing a dry run
     #[arg(long)]
     yes: bool,
+    /// Repair even if that could undo a recent deletion or purge, which you must then repeat
+    #[arg(long)]
+    force: bool,
 }
 
 pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
     log_directory::check_exists(&args.log.dir)?;
     let storage = Arc::new(DiskStorage::existing(&args.log.dir)?);
-    let report = if args.yes { check::repair(storage) } else { check::plan_repair(storage) }?;
+    let report = match (args.yes, args.force) {
+        (false, _) => check::plan_repair(storage)?,
+        (true, true) => check::force_repair(storage)?,
+        (true, false) => check::repair(storage).map_err(|error| match error {
+            Error::Invalid(message) => CliError::new(Exit::Corrupt, message).help("pass --force to proceed"),
+            error => error.into(),
+        })?,
+    };
     out.result(args.log.json, &Summary { report: &report, done: args.yes })?;
     Ok(if args.yes || report.actions.is_empty() { Exit::Success } else { Exit::Corrupt })
 }
@@ -50,7 +61,8 @@ impl Serialize for Summary<'_> {
         let object = json!({
             "done": self.done, "actions": actions.collect::<Vec<_>>(), "quarantined": report.quarantined,
             "lost": lost.collect::<Vec<_>>(), "lost_records": report.lost_records,
-            "last_seq_id": report.last_seq_id.0, "findings": verify::findings(&report.findings),
+            "needs_force": report.needs_force, "last_seq_id": report.last_seq_id.0,
+            "findings": verify::findings(&report.findings),
         });
         object.serialize(serializer)
     }
@@ -80,7 +92,8 @@ impl fmt::Display for Summary<'_> {
                 writeln!(f, "lost {records}; the last SeqId is {last}, and lost SeqIds will not be reused")
             }
             false => {
-                writeln!(f, "{records} would be lost; nothing was changed; pass --yes to repair the log")
+                let flags = if report.needs_force { "--yes --force" } else { "--yes" };
+                writeln!(f, "{records} would be lost; nothing was changed; pass {flags} to repair the log")
             }
         }
     }

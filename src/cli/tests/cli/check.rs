@@ -50,6 +50,24 @@ fn healthy_log_needs_no_repair() {
 }
 
 #[test]
+fn repair_that_could_undo_a_deletion_needs_force() {
+    let tmp = TestDir::new();
+    let (dir, segment) = create_log(&tmp);
+    for name in files(&tmp.path("log")).keys().filter(|name| name.starts_with("checkpoint")) {
+        fs::remove_file(tmp.path("log").join(name)).unwrap();
+    }
+    // The first frame holds the collection's name, but without its header it could have been anything.
+    let mut bytes = fs::read(&segment).unwrap();
+    bytes[4_096..4_160].fill(1);
+    fs::write(segment, bytes).unwrap();
+    let plan = run(&format!("repair --dir {dir}"));
+    assert!(String::from_utf8_lossy(&plan.stdout).contains("pass --yes --force"));
+    run(&format!("repair --dir {dir} --yes")).fails_with(4, "--force");
+    run(&format!("repair --dir {dir} --yes --force")).success();
+    run(&format!("verify --dir {dir}")).success();
+}
+
+#[test]
 fn corruption_is_located_and_repaired_only_with_yes() {
     let tmp = TestDir::new();
     let (dir, segment) = create_log(&tmp);

@@ -184,6 +184,11 @@ impl ControlTracker {
         self.observed.purge_points()
     }
 
+    /// Returns whether a control record that no checkpoint covers is known to be lost.
+    pub(super) fn any_lost(&self) -> bool {
+        !self.lost.is_empty()
+    }
+
     pub(super) fn any_freed(&self) -> bool {
         self.control_state.any_freed() || self.observed.any_freed()
     }

@@ -22,7 +22,7 @@ pub use inspect::{
     CheckpointInfo, ControlInfo, CorruptRecord, FrameInfo, FrameKind, IndexInfo, InspectItem, ProducerInfo,
     SegmentInfo, inspect,
 };
-pub use repair::{RepairAction, RepairReport, plan_repair, repair};
+pub use repair::{RepairAction, RepairReport, force_repair, plan_repair, repair};
 
 use crate::error::Result;
 use crate::storage::Storage;

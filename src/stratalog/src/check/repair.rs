@@ -22,11 +22,11 @@ use crate::check::finding::{Finding, Severity};
 use crate::check::scan::{ScanResult, SegmentState, list_log_files, scan_log};
 use crate::error::{Error, Result};
 use crate::format::DATA_START;
-use crate::format::checkpoint::{self, CheckpointHeader};
+use crate::format::checkpoint::{self, CheckpointHeader, StreamState};
 use crate::format::frame::Kind;
 use crate::format::origin::OriginFile;
 use crate::format::segment_header::SegmentHeader;
-use crate::ids::SeqId;
+use crate::ids::{SeqId, StreamId};
 use crate::log::files::segment_writer::SegmentWriter;
 use crate::log::recovery::apply::{self, rewrite_unsynced};
 use crate::log::recovery::scan::UnsyncedFrame;
@@ -53,6 +53,8 @@ pub struct RepairReport {
     pub lost_records: u64,
     /// The highest SeqId known to have been assigned. Appends continue after it.
     pub last_seq_id: SeqId,
+    /// Whether a deletion or purge may be among the lost records, so that only [`force_repair`] proceeds.
+    pub needs_force: bool,
 }
 
 /// A change that a repair makes to one file.
@@ -85,8 +87,26 @@ pub struct RepairAction {
 /// * [`Error::UnsupportedVersion`] if a file has a newer format.
 /// * [`Error::Corrupt`] if a problem needs manual action, such as overlapping segments or a directory that
 ///   has the name of a log file.
+/// * [`Error::Invalid`] if deleted or purged records could become readable again. See [`force_repair`].
 /// * [`Error::Io`] if a file operation fails. It is safe to run the repair again.
 pub fn repair(storage: Arc<dyn Storage>) -> Result<RepairReport> {
+    repair_in_rounds(&storage, false)
+}
+
+/// Like [`repair`], but proceeds even if the corruption may have destroyed the only copy of a deletion or
+/// purge.
+///
+/// That is possible after a crash, for the changes since the last checkpoint, and if both checkpoints are
+/// lost. Repeat those deletions and purges before any consumer reads the log. Forks and changes to cursors
+/// and attributes can be lost in the same way.
+///
+/// # Errors
+/// Returns the same errors as [`repair`], except for [`Error::Invalid`].
+pub fn force_repair(storage: Arc<dyn Storage>) -> Result<RepairReport> {
+    repair_in_rounds(&storage, true)
+}
+
+fn repair_in_rounds(storage: &Arc<dyn Storage>, force: bool) -> Result<RepairReport> {
     // Check this first, to avoid creating a lock file in a directory that is not a log.
     list_log_files(storage.as_ref())?;
     let _lock = storage.lock()?;
@@ -98,7 +118,7 @@ pub fn repair(storage: Arc<dyn Storage>) -> Result<RepairReport> {
             Err(Error::NotALog { .. }) if !report.actions.is_empty() => return Ok(report),
             result => result?,
         };
-        let mut repair = Repair { storage: &storage, scan, report: &mut report, dry_run: false };
+        let mut repair = Repair { storage, scan, report: &mut report, dry_run: false, force };
         if repair.run()? {
             return Ok(report);
         }
@@ -109,14 +129,14 @@ pub fn repair(storage: Arc<dyn Storage>) -> Result<RepairReport> {
 
 const MAX_ROUNDS: usize = 8;
 
-/// Returns the changes that [`repair`] would make, without writing anything or taking the lock.
+/// Returns the changes that [`force_repair`] would make, without writing anything or taking the lock.
 ///
 /// # Errors
-/// Returns the same errors as [`repair`], except for [`Error::Locked`].
+/// Returns the same errors as [`force_repair`], except for [`Error::Locked`].
 pub fn plan_repair(storage: Arc<dyn Storage>) -> Result<RepairReport> {
     let mut report = RepairReport::default();
     let scan = scan_log(storage.as_ref(), &mut |_| {})?;
-    Repair { storage: &storage, scan, report: &mut report, dry_run: true }.run()?;
+    Repair { storage: &storage, scan, report: &mut report, dry_run: true, force: true }.run()?;
     Ok(report)
 }
 
@@ -126,6 +146,7 @@ struct Repair<'a> {
     scan: ScanResult,
     report: &'a mut RepairReport,
     dry_run: bool,
+    force: bool,
 }
 
 impl<'a> Repair<'a> {
@@ -146,6 +167,11 @@ impl<'a> Repair<'a> {
             return Err(error);
         }
         let moved = self.fix_segment_names()?;
+        let (streams, lost) = self.scan.stream_states();
+        // The records of a misnamed segment only seem to be lost.
+        if self.needs_rewrite() && (!moved || self.dry_run) && (lost || self.scan.controls.any_lost()) {
+            self.require_force()?;
+        }
         let recovered = self.needs_rewrite() && self.recover_tail()?;
         if (moved || recovered) && !self.dry_run {
             return Ok(false);
@@ -155,7 +181,7 @@ impl<'a> Repair<'a> {
             self.report_lost();
             self.quarantine_corrupt_segments()?;
             self.create_final_segment()?;
-            self.rewrite_checkpoints()?;
+            self.rewrite_checkpoints(streams, lost)?;
             self.rewrite_segments()?;
         }
         self.remove_bad_checkpoints(corrupt)?;
@@ -167,6 +193,19 @@ impl<'a> Repair<'a> {
             file_ops::sync_directory(self.storage())?;
         }
         Ok(self.dry_run)
+    }
+
+    fn require_force(&mut self) -> Result<()> {
+        self.report.needs_force = true;
+        if self.force {
+            return Ok(());
+        }
+        Err(Error::Invalid(format!(
+            "repairing {} could make deleted or purged records readable again, because no checkpoint covers \
+             the corrupt data; restore a backup, or force the repair and then repeat the recent deletions and \
+             purges",
+            self.storage.name()
+        )))
     }
 
     fn needs_rewrite(&self) -> bool {
@@ -342,8 +381,9 @@ impl<'a> Repair<'a> {
         Ok(())
     }
 
-    /// Rewrites both checkpoints, so that either can be lost later.
-    fn rewrite_checkpoints(&mut self) -> Result<()> {
+    /// Rewrites both checkpoints, so that either can be lost later. `lost` is set if lost SeqIds may have been
+    /// control records.
+    fn rewrite_checkpoints(&mut self, streams: Vec<(StreamId, StreamState)>, lost: bool) -> Result<()> {
         let end = self.scan.next_seq;
         let mut bases: Vec<u64> =
             self.scan.segments.iter().map(|state| state.base).filter(|base| *base < end).collect();
@@ -351,7 +391,6 @@ impl<'a> Repair<'a> {
         bases.sort_unstable();
         bases.dedup();
         let generation = self.scan.newest_checkpoint().map_or(0, |newest| newest.header.generation);
-        let (streams, lost) = self.scan.stream_states();
         let changes = self.scan.controls.finish(lost, end, &streams);
         let contents = self.scan.controls.encode(streams);
         let header = CheckpointHeader {

@@ -113,16 +113,17 @@ fn power_cut_during_repair_loses_no_intact_records(sweep: &Sweep) {
         let mut rng = Rng::with_seed(seed ^ 0xABCD);
         let (storage, expected) = corrupt_log(seed, &mut rng);
         let baseline = storage.after_kill();
-        let end = check::repair(Arc::new(baseline.clone())).unwrap().last_seq_id;
+        let end = check::force_repair(Arc::new(baseline.clone())).unwrap().last_seq_id;
         for _ in 0..12 {
             let cut = 1 + rng.u64(..baseline.calls());
             let context = format!("seed {seed}, cut at call {cut}");
             let interrupted = storage.after_kill();
             interrupted.capture_at_call(cut, Arc::new(AtomicU64::new(0)));
-            check::repair(Arc::new(interrupted.clone())).unwrap();
+            check::force_repair(Arc::new(interrupted.clone())).unwrap();
             let Some((crashed, _)) = interrupted.take_capture() else { continue };
             let crashed = crashed.after_power_cut(random_survival(&mut rng), seed << 16 | cut);
-            check::repair(Arc::new(crashed.clone())).unwrap_or_else(|error| panic!("{context}: {error}"));
+            check::force_repair(Arc::new(crashed.clone()))
+                .unwrap_or_else(|error| panic!("{context}: {error}"));
             // Cut the power again to check that the second repair is durable.
             let crashed = crashed.after_power_cut(Survives::Nothing, cut);
             assert!(verify(&crashed).is_clean(), "{context}: {:#?}", verify(&crashed).findings);

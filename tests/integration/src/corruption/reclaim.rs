@@ -170,7 +170,7 @@ fn losing_both_checkpoints_after_freeing_requires_repair() {
     assert!(message.contains("checkpoint") && message.contains("repair"), "{message}");
     let report = verify(&storage);
     assert!(!report.is_clean());
-    check::repair(Arc::new(storage.clone())).unwrap();
+    check::force_repair(Arc::new(storage.clone())).unwrap();
     assert_clean(&storage, "verify");
     // The record of which SeqIds were freed is lost, so readers get `Gone` errors for them.
     let log = open_log().unwrap();

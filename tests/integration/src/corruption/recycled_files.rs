@@ -109,7 +109,7 @@ fn corruption_before_intact_frames_is_repaired() {
             let corrupt = copy_with_flip(&storage, &name, (frame.start + 16) * 8);
             assert!(!verify(&corrupt).is_clean(), "{name} at {}", frame.start);
             let lost = frame.seq_ids.clone();
-            stratalog::check::repair(Arc::new(corrupt.clone())).unwrap();
+            stratalog::check::force_repair(Arc::new(corrupt.clone())).unwrap();
             let remaining = scan_log(&open(&corrupt).unwrap()).records;
             let expected: Vec<_> = records.iter().filter(|record| !lost.contains(&record.seq_id.0)).collect();
             assert!(remaining.iter().eq(expected), "{name} at {}", frame.start);

@@ -50,7 +50,7 @@ fn assert_repair_resumes(
         let context = format!("{context}, interrupted after {changes} changes");
         let storage = corrupt.copy().unwrap();
         let failing = WrappedStorage::new(Arc::new(storage.clone()), FailAfter { remaining: changes.into() });
-        let result = check::repair(Arc::new(failing));
+        let result = check::force_repair(Arc::new(failing));
         // A partly repaired log that opens must return every intact record or an error.
         if let Ok(log) = open(&storage.copy().unwrap()) {
             let scan = scan_log(&log);

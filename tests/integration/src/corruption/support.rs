@@ -70,7 +70,7 @@ pub(super) fn assert_intact(directory: &Path, options: &Options, expected: &[Rec
 }
 
 pub(super) fn repair(storage: &MemoryStorage) -> stratalog::Result<check::RepairReport> {
-    check::repair(Arc::new(storage.clone()))
+    check::force_repair(Arc::new(storage.clone()))
 }
 
 pub(super) fn payload(n: u64) -> Vec<u8> {

@@ -89,7 +89,7 @@ fn repair_keeps_intact_attributes_and_reports_a_lost_change() {
     storage.open(segment, Access::Write).unwrap().write_at(b"C", position.unwrap() as u64).unwrap();
     assert!(!check::verify(&storage, &mut |_| {}).unwrap().is_clean());
 
-    let actions = check::repair(Arc::new(storage.clone())).unwrap().actions;
+    let actions = check::force_repair(Arc::new(storage.clone())).unwrap().actions;
     assert!(actions.iter().any(|action| action.description.contains("attribute change")), "{actions:?}");
     let attributes = open(&manual_options(), &storage).stream(stream(1)).attributes();
     assert_eq!(attributes, [("later".into(), "kept".into()), ("vote".into(), "first".into())].into());

@@ -120,7 +120,7 @@ fn id_starts_over_once_its_tombstone_is_dropped() {
     assert_clean(&storage);
     // Even without checkpoints, a repair finds no old control record that would purge the new stream.
     checkpoints(&storage).iter().for_each(|name| storage.remove(name).unwrap());
-    check::repair(Arc::new(storage.clone())).unwrap();
+    check::force_repair(Arc::new(storage.clone())).unwrap();
     let log = open(&manual_options(), &storage);
     assert_eq!(offsets(log.stream(DELETED).read(..=LogOffset(2)).unwrap()), [1, 2]);
 }
@@ -254,7 +254,7 @@ fn repair_keeps_streams_deleted_when_they_skip_lost_offsets() {
     let crashed = storage.copy().unwrap();
     let segment = crashed.open(&format!("{:020}.segment", lost.0), Access::Write).unwrap();
     segment.write_at(&[0xff; 64], 4_096).unwrap();
-    check::repair(Arc::new(crashed.clone())).unwrap();
+    check::force_repair(Arc::new(crashed.clone())).unwrap();
     let log = open(&manual_options(), &crashed);
     assert_eq!(listed(&log), [KEPT, stream(3)]);
     assert_eq!(append(&log, DELETED, 1), 7, "the lost record may have belonged to this stream");
@@ -271,7 +271,7 @@ fn repair_without_checkpoints_rebuilds_a_tombstone_from_the_deletion() {
     log.stream(DELETED).delete().unwrap();
     log.close().unwrap();
     checkpoints(&storage).iter().for_each(|name| storage.remove(name).unwrap());
-    check::repair(Arc::new(storage.clone())).unwrap();
+    check::force_repair(Arc::new(storage.clone())).unwrap();
     let log = open(&manual_options(), &storage);
     assert_eq!((listed(&log), append(&log, DELETED, 1)), (vec![KEPT], 6));
 }
@@ -290,16 +290,37 @@ fn corrupt(storage: &MemoryStorage, (name, position): &(String, u64)) {
 }
 
 #[test]
-fn repair_warns_that_a_lost_deletion_revives_records() {
+fn repair_that_could_revive_deleted_records_must_be_forced() {
     let storage = MemoryStorage::new();
     let log = log_with_deletion(&storage);
     append(&log, KEPT, 1);
-    let crashed = storage.copy().unwrap();
-    corrupt(&crashed, &last_mention(&crashed, DELETED));
-    let plan = check::plan_repair(Arc::new(crashed)).unwrap();
-    let warning =
-        format!("stream {DELETED}; if it was a deletion or purge, the records become readable again");
-    assert!(plan.actions.iter().any(|action| action.description.contains(&warning)), "{plan:?}");
+    let (name, record) = last_mention(&storage, DELETED);
+    let header =
+        read_files(&storage)[&name][..record as usize].windows(16).rposition(|id| id == DELETED.as_bytes());
+    for (position, lost) in [(record, DELETED.to_string()), (header.unwrap() as u64, "any stream".to_owned())]
+    {
+        let crashed = storage.copy().unwrap();
+        corrupt(&crashed, &(name.clone(), position));
+        let before = read_files(&crashed);
+        let error = check::repair(Arc::new(crashed.clone())).unwrap_err();
+        assert!(error.to_string().contains("readable again"), "{error}");
+        assert_eq!(read_files(&crashed), before);
+
+        let plan = check::plan_repair(Arc::new(crashed.clone())).unwrap();
+        let warning = format!("{lost}; if it was a deletion or purge, the records become readable again");
+        assert!(plan.actions.iter().any(|action| action.description.contains(&warning)), "{plan:?}");
+        assert!(plan.needs_force && check::force_repair(Arc::new(crashed.clone())).unwrap().needs_force);
+        assert_clean(&crashed);
+    }
+}
+
+#[test]
+fn repair_needs_no_force_if_a_checkpoint_has_the_deletion() {
+    let storage = MemoryStorage::new();
+    log_with_deletion(&storage).close().unwrap();
+    corrupt(&storage, &last_mention(&storage, DELETED));
+    assert_eq!(check::repair(Arc::new(storage.clone())).unwrap().lost_records, 1);
+    assert!(!listed(&open(&manual_options(), &storage)).contains(&DELETED));
 }
 
 /// Allows only the given number of checkpoints.
@@ -332,7 +353,7 @@ fn repair_keeps_the_records_of_a_reused_id_if_the_forget_record_is_lost() {
         assert_eq!((append(&log, DELETED, 3), append(&log, KEPT, 1)), (1, 6));
         let crashed = storage.copy().unwrap();
         corrupt(&crashed, &forget);
-        assert_eq!(check::repair(Arc::new(crashed.clone())).unwrap().lost_records, 1);
+        assert_eq!(check::force_repair(Arc::new(crashed.clone())).unwrap().lost_records, 1);
         assert_clean(&crashed);
         let log = open(&manual_options(), &crashed);
         assert_eq!(offsets(log.stream(DELETED).read(..).unwrap()), [1, 2, 3]);
