@@ -71,7 +71,8 @@ impl Watcher {
                 () = this.rpc.history.failed() => {
                     this.stop();
                     // Idle consumers notice the failure only when they are woken.
-                    task::block_in_place(|| this.ids().into_iter().for_each(|id| this.cache.notify(id)));
+                    let this = Arc::clone(&this);
+                    task::spawn_blocking(move || this.ids().into_iter().for_each(|id| this.cache.notify(id)));
                 }
             }
         });
@@ -80,6 +81,7 @@ impl Watcher {
 
     /// Watches a collection and blocks until the service confirms it. Returns whether the watch is new.
     pub(crate) fn add(&self, id: StreamId) -> Result<bool> {
+        let _activity = self.rpc.runtime.keep_active();
         let mut state = self.state.lock();
         let is_new = !state.watches.contains_key(&id);
         if is_new {
@@ -110,10 +112,10 @@ impl Watcher {
         self.state.lock().watches.keys().copied().collect()
     }
 
-    async fn run(&self, mut additions: UnboundedReceiver<StreamId>) {
+    async fn run(self: &Arc<Self>, mut additions: UnboundedReceiver<StreamId>) {
         // No stream is opened until there is a collection to watch.
         while additions.recv().await.is_some() {
-            let mut delays = rpc::backoff();
+            let (_activity, mut delays) = (self.rpc.runtime.keep_active(), rpc::backoff());
             while !self.ids().is_empty() {
                 if self.run_stream(&mut additions).await {
                     delays = rpc::backoff();
@@ -126,7 +128,7 @@ impl Watcher {
     }
 
     /// Runs one stream until it fails. Returns whether it made progress.
-    async fn run_stream(&self, additions: &mut UnboundedReceiver<StreamId>) -> bool {
+    async fn run_stream(self: &Arc<Self>, additions: &mut UnboundedReceiver<StreamId>) -> bool {
         let (tx, rx) = mpsc::unbounded_channel();
         let (mut requests, mut reported) = (0, None);
         let mut send = |add: &[StreamId], remove: &[StreamId]| {
@@ -157,10 +159,9 @@ impl Watcher {
             let is_open = tokio::select! {
                 response = responses.message() => match response {
                     Ok(Some(response)) => {
-                        // This wakes consumers, whose wakers must not block the runtime's only worker.
-                        let is_valid = task::block_in_place(|| self.apply(response));
-                        // If the runtime was closed meanwhile, this ends the task before its timers can panic.
-                        task::yield_now().await;
+                        // This wakes consumers, whose wakers must not block the runtime's only thread.
+                        let this = Arc::clone(self);
+                        let is_valid = task::spawn_blocking(move || this.apply(response)).await.unwrap_or(false);
                         made_progress |= is_valid;
                         is_valid
                     }
