@@ -20,6 +20,7 @@ use std::process::{self, Command};
 use std::sync::mpsc;
 
 use stratalog::ingest::{Consumer, Ingest, LogRecord, Operation, OperationRecord, Producer};
+use stratalog::storage::{DiskStorage, Storage};
 use stratalog::{SeqId, StreamId, SubscribeOptions};
 
 type Result<T> = std::result::Result<T, Box<dyn Error + Send + Sync>>;
@@ -180,6 +181,6 @@ impl State {
         file.write_all(text.as_bytes())?;
         file.sync_all()?;
         fs::rename(&temp_path, State::file(directory))?;
-        Ok(File::open(directory)?.sync_all()?)
+        Ok(DiskStorage::existing(directory)?.sync_directory()?)
     }
 }

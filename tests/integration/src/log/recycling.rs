@@ -102,6 +102,7 @@ fn freed_segments_are_reused_on_disk() {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "Windows refuses recycling")]
 fn referenced_records_never_change() {
     let directory = tempfile::tempdir().unwrap();
     let log = options().open(directory.path()).unwrap();
@@ -183,6 +184,7 @@ fn follower_records_never_change() {
 
 /// Backups hard-link sealed segments and rely on them being immutable.
 #[test]
+#[cfg_attr(windows, ignore = "Windows refuses recycling")]
 fn hard_linked_file_is_not_reused() {
     let root = tempfile::tempdir().unwrap();
     let (directory, copies) = (root.path().join("log"), root.path().join("copies"));
