@@ -243,6 +243,7 @@ fn newer_files_are_refused_and_left_unchanged() {
             };
             assert!(!check::verify(storage.as_ref(), &mut |_| {}).unwrap().is_clean(), "{context}");
             assert_refused(check::repair(storage.clone()).expect_err(&context));
+            assert_refused(check::force_repair(storage.clone()).expect_err(&context));
             match manual_options().open_storage(storage.clone()) {
                 Err(error) => assert_refused(error),
                 // Opening does not read the segments that a checkpoint covers.
