@@ -271,7 +271,7 @@ impl StoredRun {
     }
 
     /// Returns the entries starting at index `first`.
-    pub(crate) fn entries(&self, first: usize) -> impl Iterator<Item = IndexEntry> {
+    pub(crate) fn entries(&self, first: usize) -> impl Iterator<Item = IndexEntry> + Clone {
         self.frames.as_chunks().0.iter().skip(first).map(IndexEntry::read)
     }
 

@@ -51,6 +51,12 @@ impl SegmentIndex {
         }
     }
 
+    /// Returns the position of the first entry of the SeqId index after `position`.
+    pub(super) fn position_after(&self, position: u64) -> Option<u64> {
+        let is_after = |i| Ok(self.entry(i).1.map(|entry| entry.position() > position));
+        self.entry(search_first(self.entry(0).0, is_after).ok()?).1.map(IndexEntry::position)
+    }
+
     /// Returns the number of batches of `stream` and the entry for batch `i`.
     pub(super) fn stream_entry(&self, stream: &StreamId, i: usize) -> (usize, Option<IndexEntry>) {
         match self {

@@ -8,6 +8,7 @@ pub(crate) mod header_recovery;
 mod index;
 pub(crate) mod names;
 mod open;
+mod readahead;
 pub(crate) mod scan;
 mod usage;
 mod view;
@@ -27,6 +28,7 @@ use cache::{SegmentCache, Slot};
 
 pub(crate) use index::{MemoryIndex, SegmentIndex, StreamFrames, search_first};
 pub(crate) use open::{FileEnd, OpenSegment};
+pub(crate) use readahead::FrameWindow;
 pub(crate) use usage::{InheritedRange, LiveRanges};
 pub(crate) use view::{Frame, View};
 
@@ -308,9 +310,10 @@ impl Segment {
     /// Returns the SeqId of the record at `log_offset`, if it is in this segment and readable.
     pub(crate) fn seq_at(&self, stream: &StreamId, log_offset: u64) -> Result<Option<u64>> {
         let open = self.open_uncached()?;
-        let Some(position) = open.stream_frames(stream, log_offset, 0)?.front().copied() else {
+        let Some(position) = open.stream_frames(stream, log_offset..log_offset, 0)?.front().copied() else {
             return Ok(None);
         };
+        open.request_frames(&[position]);
         let frame = open.frame_at(&mut View::random_access(), position)?;
         Ok(frame.ok().filter(|frame| frame.header.is_batch_of(stream)).and_then(|frame| {
             let i = log_offset.checked_sub(frame.header.first_log_offset)?;

@@ -1,9 +1,11 @@
 //! An open segment file: reading its frames, locating them through the index, and measuring live data.
 
+use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 
+use super::readahead::{self, RecentRequests};
 use super::scan::{Scanner, read_header, read_table};
 use super::usage::{BatchSizes, LiveBatch, LiveRanges, RunExtent, SegmentUsage, last_record};
 use super::view::Frame;
@@ -16,7 +18,7 @@ use crate::format::segment_header::SegmentHeader;
 use crate::format::{ALIGNMENT, DATA_START, FRAME_HEADER_BYTES, FormatError, RECORD_ENTRY_BYTES};
 use crate::ids::{SeqId, StreamId};
 use crate::options::ReadMode;
-use crate::storage::{MappedFile, Mapping, StorageFile, atomic_file, file_ops, read_full};
+use crate::storage::{MappedFile, Mapping, StorageFile, atomic_file, file_ops, paging, read_full};
 use crate::sync::RwLock;
 use crate::sync::atomic::{AtomicU64, Ordering};
 
@@ -61,6 +63,7 @@ pub(crate) struct OpenSegment {
     view: RwLock<Bytes>,
     /// All committed bytes of a sealed segment, readable without locking `view`.
     sealed_view: OnceLock<Bytes>,
+    recent_requests: RecentRequests,
     index: RwLock<SegmentIndex>,
     /// The index loaded from disk. Once set, it supersedes `index`.
     stored: OnceLock<SegmentIndex>,
@@ -85,6 +88,8 @@ impl OpenSegment {
             ReadMode::Mapped => context.map(file.as_ref(), size).map_err(|e| Error::io("map", &name, e))?,
             ReadMode::Positioned => None,
         };
+        // Nothing is known about this file's pages yet.
+        paging::assume_cold();
         let end = end.filter(|end| end.salt == header.salt).map_or(UNKNOWN_POSITION, |end| end.position);
         Ok(OpenSegment {
             context: Arc::clone(context),
@@ -97,6 +102,7 @@ impl OpenSegment {
             end_position: AtomicU64::new(end),
             view: RwLock::new(Bytes::new()),
             sealed_view: OnceLock::new(),
+            recent_requests: RecentRequests::default(),
             index: RwLock::new(SegmentIndex::Unloaded),
             stored: OnceLock::new(),
             purges_loaded: OnceLock::new(),
@@ -205,6 +211,33 @@ impl OpenSegment {
             view.clone_from(&window);
         }
         window
+    }
+
+    /// Announces that the frames at these ascending positions are about to be read, but not those between.
+    #[inline]
+    pub(crate) fn request_frames(&self, positions: &[u64]) {
+        if self.should_request(positions.len()) {
+            for (first, last) in readahead::groups(positions) {
+                // The read that follows reports any error.
+                let Ok(end) = self.with_index(|index| index.position_after(last)) else { return };
+                self.request(first, end);
+            }
+        }
+    }
+
+    #[inline]
+    fn should_request(&self, frames: usize) -> bool {
+        self.is_mapped() && paging::is_cold(frames)
+    }
+
+    /// Starts reading from `start` up to `end`, or else up to the end of the records.
+    #[cold]
+    fn request(&self, start: u64, end: Option<u64>) {
+        let range = start..end.or_else(|| self.data_end().ok()).unwrap_or(start).min(self.limit());
+        if let Some(mapping) = self.mapping.as_ref().filter(|_| self.recent_requests.admit(&range)) {
+            let committed = self.mapped_window(mapping, range.end, self.limit());
+            paging::request_pages(committed.get(start as usize..range.end as usize).unwrap_or_default());
+        }
     }
 
     /// Ensures that `view` contains the frame header at `position`.
@@ -336,6 +369,11 @@ impl OpenSegment {
         Ok(())
     }
 
+    /// Returns whether the index lacks frames because they are corrupt. They may belong to any stream.
+    pub(crate) fn has_unindexed_frames(&self) -> Result<bool> {
+        self.with_index(|index| matches!(index, SegmentIndex::Built(built) if built.corrupt))
+    }
+
     /// Returns the position after the last record. A witness frame may follow it.
     pub(crate) fn data_end(&self) -> Result<u64> {
         self.with_index(|index| match index {
@@ -412,6 +450,9 @@ impl OpenSegment {
             index.entry_at(delta)
         })?;
         let position = entries.map_or(DATA_START, |(entry, _)| entry.position());
+        if self.should_request(1) {
+            self.request(position, entries.and_then(|(_, next)| next).map(IndexEntry::position));
+        }
         self.fill_header(view, position)?;
         if let Some((entry, Some(next))) = entries {
             let bytes = next.position().saturating_sub(entry.position());
@@ -497,26 +538,27 @@ impl OpenSegment {
     }
 
     /// Returns the next page of frames of `stream` that start after file position `after` and may contain
-    /// offsets at or after `log_offset`.
+    /// `log_offsets`. The first one is included even if it lies beyond them.
     pub(crate) fn stream_frames(
         &self,
         stream: &StreamId,
-        log_offset: u64,
+        log_offsets: Range<u64>,
         after: u64,
     ) -> Result<StreamFrames> {
+        let log_offset = log_offsets.start;
         self.with_index(|index| match index {
             SegmentIndex::Unloaded => StreamFrames::new(),
             SegmentIndex::Stored(index) => index.run(stream).map_or_else(StreamFrames::new, |run| {
                 let first = run.frame_containing(log_offset).unwrap_or(0);
                 let first = first.max(run.partition_point(|entry| entry.position() <= after));
-                run.entries(first).take(MAX_STREAM_FRAMES).map(IndexEntry::position).collect()
+                page(run.entries(first), log_offsets.end.saturating_sub(run.first_log_offset))
             }),
             SegmentIndex::Built(index) => {
                 index.run(stream).map_or_else(StreamFrames::new, |(base, frames)| {
                     let delta = u32::try_from(log_offset.saturating_sub(base)).unwrap_or(u32::MAX);
                     let first = frames.partition_point(|entry| entry.delta <= delta).saturating_sub(1);
                     let first = first.max(frames.partition_point(|entry| entry.position() <= after));
-                    frames.iter().skip(first).take(MAX_STREAM_FRAMES).map(|entry| entry.position()).collect()
+                    page(frames.iter().skip(first).copied(), log_offsets.end.saturating_sub(base))
                 })
             }
         })
@@ -565,7 +607,7 @@ impl OpenSegment {
             self.last_entry_before(&mut view, unix_micros, |index, i| index.stream_entry(stream, i))?;
         let mut previous = previous.map_or(0, IndexEntry::position);
         loop {
-            let positions = self.stream_frames(stream, after + 1, previous)?;
+            let positions = self.stream_frames(stream, after + 1..u64::MAX, previous)?;
             if positions.is_empty() {
                 return Ok(None);
             }
@@ -591,6 +633,7 @@ impl OpenSegment {
         let get = |i| self.with_index(|index| lookup(index, i));
         let end = search_first(get(0)?.0, |i| {
             let Some(entry) = get(i)?.1 else { return Ok(None) };
+            self.request_frames(&[entry.position()]);
             let frame = self.frame_at(view, entry.position())?.ok();
             Ok(frame.map(|frame| frame.header.unix_micros >= unix_micros))
         })?;
@@ -769,6 +812,13 @@ impl OpenSegment {
         batches.sort_unstable_by_key(|batch| batch.entry.position());
         Ok(batches)
     }
+}
+
+/// Returns the positions of the first entry, and of those after it whose delta is below `end`.
+fn page(entries: impl Iterator<Item = IndexEntry> + Clone, end: u64) -> StreamFrames {
+    let entries = entries.take(MAX_STREAM_FRAMES);
+    let len = entries.clone().take_while(|entry| u64::from(entry.delta) < end).count();
+    entries.take(len.max(1)).map(IndexEntry::position).collect()
 }
 
 /// Returns the size of the records of `frame` from `log_offset` on, including their table entries.

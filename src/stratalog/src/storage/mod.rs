@@ -12,6 +12,7 @@ pub(crate) mod lock_file;
 mod mapping;
 mod memory;
 mod os;
+pub(crate) mod paging;
 #[cfg(unix)]
 mod platform;
 #[cfg(feature = "test-util")]

@@ -6,6 +6,8 @@ mod async_calls;
 mod attributes;
 mod background_compaction;
 mod chunked_sync;
+#[cfg(all(target_os = "linux", not(portable)))]
+mod cold_reads;
 mod compaction;
 mod continue_at;
 mod control_failures;

@@ -16,7 +16,7 @@ use crate::log::metadata::control_state::StreamPart;
 use crate::log::read::lookup::read_record;
 use crate::log::read::source::RecordSource;
 use crate::log::read::{Record, RecordRef};
-use crate::segment::{Frame, OpenSegment, Segment, StreamFrames, View};
+use crate::segment::{Frame, FrameWindow, OpenSegment, Segment, StreamFrames, View};
 use crate::sync::Instant;
 
 /// The number of frames that a stream reader prefetches. A stream's frames are scattered across the segment,
@@ -65,6 +65,8 @@ pub struct Reader {
     location: Option<SegmentPosition>,
     /// Corruption that a stream reader has skipped. The next valid frame shows whether it affects the range.
     corruption: Option<Error>,
+    /// Whether a stream reader has used an index that lacks corrupt frames, so it may have passed some unseen.
+    saw_unindexed: bool,
     /// An error to return before the first record.
     first_error: Option<Error>,
     /// The log's purge epoch when the reader last checked for purges.
@@ -119,6 +121,7 @@ struct SegmentPosition {
     position: Option<u64>,
     /// The positions of a stream reader's upcoming frames.
     frames: StreamFrames,
+    window: FrameWindow,
     /// A stream reader has visited all of its frames up to this position.
     visited_upto: u64,
     /// Whether the file is missing or is not a valid segment of this log.
@@ -136,6 +139,7 @@ impl SegmentPosition {
             view,
             position: Some(DATA_START),
             frames: StreamFrames::new(),
+            window: FrameWindow::default(),
             visited_upto: 0,
             unreadable: false,
             started: false,
@@ -212,6 +216,7 @@ impl Reader {
             segments,
             location: None,
             corruption: None,
+            saw_unindexed: false,
             first_error: None,
             purge_epoch: 0,
             checked,
@@ -548,8 +553,9 @@ impl Reader {
                 location.frames.clear();
             }
             if location.frames.is_empty() {
-                location.frames =
-                    open.stream_frames(&part.stream, *next_log_offset, location.visited_upto)?;
+                let log_offsets = *next_log_offset..*end_log_offset;
+                location.frames = open.stream_frames(&part.stream, log_offsets, location.visited_upto)?;
+                self.saw_unindexed |= open.has_unindexed_frames()?;
                 prefetched = 0;
             }
             let Some(position) = location.frames.front().copied() else {
@@ -559,6 +565,10 @@ impl Reader {
                 *part = metadata.part(*id, part.upto.log_offset + 1);
                 continue;
             };
+            if !location.window.contains(position) {
+                let frame_bytes = location.current.frame.header.frame_bytes();
+                open.request_frames(location.window.advance(location.frames.as_slices().0, frame_bytes));
+            }
             let previous = location.visited_upto;
             location.current.clear();
             let loaded = open.load_frame(&mut location.view, position, &mut location.current.frame)?;
@@ -588,8 +598,11 @@ impl Reader {
             }
             let corruption = self.corruption.take();
             let gap = first > *next_log_offset && *next_log_offset < *end_log_offset;
-            let may_follow_loss =
-                || *saw_rewritten || metadata.read().any_freed_in(self.next_seq, header.first_seq);
+            let may_follow_loss = || {
+                *saw_rewritten
+                    || self.saw_unindexed
+                    || metadata.read().any_freed_in(self.next_seq, header.first_seq)
+            };
             let mut is_missing = gap && (*offset_known || corruption.is_some());
             if gap && !is_missing && may_follow_loss() {
                 let result = is_lost(&self.source, *id, first - 1, self.next_seq..header.first_seq);
@@ -608,7 +621,7 @@ impl Reader {
                 }
                 // The records may have been lost earlier, in a segment that has since been freed.
                 let freed = self.source.metadata.read().any_freed_in(self.next_seq, header.first_seq);
-                let expected_offset = std::mem::replace(next_log_offset, first);
+                *next_log_offset = first;
                 location.frames.push_front(position);
                 location.visited_upto = position - 1;
                 return Err(if let Some(corruption) = corruption {
@@ -620,7 +633,7 @@ impl Reader {
                         location.segment.name(),
                         position,
                         *id,
-                        LogOffset(expected_offset),
+                        LogOffset(missing_offset),
                         LogOffset(first),
                     )
                 });
@@ -734,10 +747,10 @@ impl Reader {
         if corruption.is_some() && !*offset_known {
             return corruption;
         }
-        let stream_state = match &corruption {
-            None => self.source.metadata.hint(*id).0?,
+        let stream_state = match corruption.is_some() || self.saw_unindexed {
+            false => self.source.metadata.hint(*id).0?,
             // Corruption may also affect records appended since the last checkpoint.
-            Some(_) => self.source.committed_stream(*id)?,
+            true => self.source.committed_stream(*id)?,
         };
         if self.source.metadata.purge_point(*id).log_offset >= *next_log_offset && *offset_known {
             return self.pass_purge_point();
@@ -1089,7 +1102,7 @@ fn is_lost(
     }
     let offset = LogOffset(log_offset);
     match Reader::for_stream(Arc::clone(source), stream, &(offset..=offset)).peek_position() {
-        Err(Error::Gone { .. }) => {}
+        Err(Error::Gone { .. } | Error::Corrupt(_)) => {}
         Err(error @ Error::Io { .. }) => return Err(error),
         _ => return Ok(false),
     }

@@ -1,0 +1,99 @@
+//! Advice to the kernel about the pages of a mapping that are about to be read.
+//!
+//! A fault on an uncached page also reads its surroundings, up to the device's `read_ahead_kb`. Requesting
+//! the page beforehand avoids that, but costs a system call. So each thread requests pages only while it is
+//! *cold*, which means that it has recently read from a disk.
+//!
+//! `mincore` could tell which pages are cached, but systemd's `@system-service` filter kills a process that
+//! calls it, and it hides the state of files that the caller cannot write.
+
+#![allow(unsafe_code)]
+
+use std::cell::Cell;
+
+/// The number of accesses between checks of whether a thread is cold.
+const CHECK_INTERVAL: usize = 128;
+/// The number of accesses before the first check, once a thread is assumed to be cold.
+const TRIAL_ACCESSES: usize = 16;
+
+#[derive(Clone, Copy)]
+struct Activity {
+    is_cold: bool,
+    /// The number of accesses until the next check.
+    remaining: usize,
+    /// The result of `disk_reads` at the last check.
+    disk_reads: u64,
+}
+
+thread_local! {
+    static ACTIVITY: Cell<Activity> =
+        const { Cell::new(Activity { is_cold: false, remaining: 0, disk_reads: 0 }) };
+}
+
+/// Counts `accesses` to scattered parts of a mapping, and returns whether to request their pages first.
+#[inline]
+pub(crate) fn is_cold(accesses: usize) -> bool {
+    let mut activity = ACTIVITY.get();
+    if let Some(remaining) = activity.remaining.checked_sub(accesses) {
+        activity.remaining = remaining;
+    } else {
+        let disk_reads = os::disk_reads();
+        activity =
+            Activity { is_cold: disk_reads != activity.disk_reads, remaining: CHECK_INTERVAL, disk_reads };
+    }
+    ACTIVITY.set(activity);
+    activity.is_cold
+}
+
+/// Treats the thread as cold for its next few accesses, which will show whether it is.
+pub(crate) fn assume_cold() {
+    ACTIVITY.set(Activity { is_cold: os::IS_SUPPORTED, remaining: TRIAL_ACCESSES, ..ACTIVITY.get() });
+}
+
+pub(crate) use os::request_pages;
+
+#[cfg(all(target_os = "linux", not(portable), not(miri), not(shuttle)))]
+mod os {
+    use rustix::mm::{Advice, madvise};
+
+    pub(super) const IS_SUPPORTED: bool = true;
+
+    /// Linux ignores the part of a request that exceeds both the device's readahead and its largest transfer.
+    const REQUEST_BYTES: usize = 256 << 10;
+
+    /// Returns a counter that grows whenever this thread starts a read from a disk or waits for a page.
+    #[cold]
+    pub(super) fn disk_reads() -> u64 {
+        // SAFETY: `rusage` consists of integers, and the call writes only to it. A failure leaves it zeroed.
+        let usage = unsafe {
+            let mut usage: libc::rusage = std::mem::zeroed();
+            libc::getrusage(libc::RUSAGE_THREAD, &raw mut usage);
+            usage
+        };
+        (usage.ru_inblock as u64).wrapping_add(usage.ru_majflt as u64)
+    }
+
+    /// Starts reading the uncached pages of `bytes`, and no others.
+    pub(crate) fn request_pages(bytes: &[u8]) {
+        // SAFETY: `sysconf` has no preconditions.
+        let page_bytes = unsafe { libc::sysconf(libc::_SC_PAGESIZE) }.max(1) as usize;
+        for chunk in bytes.chunks(REQUEST_BYTES) {
+            let padding = chunk.as_ptr().addr() % page_bytes;
+            let start = chunk.as_ptr().wrapping_sub(padding).cast_mut().cast();
+            // SAFETY: This advice changes neither the mapping nor its contents.
+            let _ = unsafe { madvise(start, padding + chunk.len(), Advice::WillNeed) };
+        }
+    }
+}
+
+/// Other systems are left to their own readahead. Schedule tests must not depend on the page cache.
+#[cfg(any(not(target_os = "linux"), portable, miri, shuttle))]
+mod os {
+    pub(super) const IS_SUPPORTED: bool = false;
+
+    pub(super) fn disk_reads() -> u64 {
+        0
+    }
+
+    pub(crate) fn request_pages(_bytes: &[u8]) {}
+}

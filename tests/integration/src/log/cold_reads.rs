@@ -1,0 +1,70 @@
+//! Scattered reads through a memory map fetch about as little from the disk as positioned reads do.
+//!
+//! The bounds are relative, so they also hold on a file system that has no disk or no readahead.
+
+use std::fs::{self, File};
+use std::path::Path;
+
+use rustix::fs::{Advice, fadvise};
+use stratalog::{Durability, Log, LogOffset, Options, ReadMode, SeqId, Start};
+use testkit::{batch, read_stream, stream};
+
+const STREAMS: u64 = 400;
+const RECORDS_PER_STREAM: u64 = 24;
+
+fn bytes_fetched_by_thread() -> u64 {
+    let counters = fs::read_to_string("/proc/thread-self/io").unwrap_or_default();
+    let bytes = counters.lines().find_map(|line| line.strip_prefix("read_bytes: "));
+    bytes.map_or(0, |bytes| bytes.parse().unwrap())
+}
+
+fn bytes_fetched(directory: &Path, mode: ReadMode, read: fn(&Log)) -> u64 {
+    let log = Options::new().read_mode(mode).open_read_only(directory).unwrap();
+    for entry in fs::read_dir(directory).unwrap() {
+        let path = entry.unwrap().path();
+        if path.extension().is_some_and(|extension| extension == "segment") {
+            fadvise(File::open(path).unwrap(), 0, None, Advice::DontNeed).unwrap();
+        }
+    }
+    let before = bytes_fetched_by_thread();
+    read(&log);
+    bytes_fetched_by_thread() - before
+}
+
+#[test]
+fn scattered_reads_do_not_fetch_their_surroundings() {
+    let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let log = Options::new().durability(Durability::Buffered).open(directory.path()).unwrap();
+    for n in 0..STREAMS * RECORDS_PER_STREAM {
+        log.stream(stream((1 + n % STREAMS).into())).append(batch(n, 1, 2_048)).unwrap();
+    }
+    log.close().unwrap();
+    drop(log);
+
+    let reads: [(&str, fn(&Log)); 5] = [
+        ("forwards", |log| assert_eq!(read_stream(log, stream(300)).len() as u64, RECORDS_PER_STREAM)),
+        ("backwards", |log| {
+            let records = log.stream(stream(300)).read_rev(..).unwrap();
+            assert_eq!(records.map(Result::unwrap).count() as u64, RECORDS_PER_STREAM);
+        }),
+        ("backfill", |log| {
+            let mut pull = log.stream(stream(300)).pull(Start::Oldest).unwrap();
+            assert_eq!(pull.next_batch(None).unwrap().len() as u64, RECORDS_PER_STREAM);
+        }),
+        ("by log offset", |log| {
+            for n in 1..=RECORDS_PER_STREAM {
+                log.stream(stream(300)).record(LogOffset(n)).unwrap().unwrap();
+            }
+        }),
+        ("by SeqId", |log| {
+            for n in 0..RECORDS_PER_STREAM {
+                log.record(SeqId(n * STREAMS + 300)).unwrap().unwrap();
+            }
+        }),
+    ];
+    for (name, read) in reads {
+        let [mapped, positioned] =
+            [ReadMode::Mapped, ReadMode::Positioned].map(|mode| bytes_fetched(directory.path(), mode, read));
+        assert!(mapped <= positioned + (1 << 20), "{name}: {mapped} bytes mapped, {positioned} positioned");
+    }
+}
