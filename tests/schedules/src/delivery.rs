@@ -91,6 +91,31 @@ fn pull_returns_each_record_once_in_order() {
     });
 }
 
+/// With this many consumers, they share their reads, and a thread of the pool wakes them.
+#[test]
+fn each_of_many_pulls_returns_each_record_once_in_order() {
+    explore(|| {
+        let (_disk, log) = new_log();
+        let pull = || log.stream(stream(1)).pull(PullOptions::new().start(SeqId(0))).unwrap();
+        let idle: Vec<_> = (0..16).map(|_| pull()).collect();
+        let producer = spawn_producer(&log, 0, 3);
+        join_all((0..2).map(|_| {
+            // This also changes the list of consumers while they are being woken.
+            let mut pull = pull();
+            thread::spawn(move || {
+                let mut seq_ids = Vec::new();
+                while seq_ids.len() < 3 {
+                    seq_ids.extend(pull.next_batch(None).unwrap().iter().map(|record| record.seq_id.0));
+                }
+                assert_eq!(seq_ids, [1, 2, 3]);
+            })
+        }));
+        producer.join().unwrap();
+        drop(idle);
+        log.close().unwrap();
+    });
+}
+
 #[test]
 fn blocked_pull_finishes_when_another_stream_reaches_its_end() {
     explore(|| {

@@ -59,7 +59,10 @@ impl BatchStream {
 async fn next_batch(mut pull: Pull) -> (Pull, Result<Vec<Record>>) {
     loop {
         let result;
-        (result, pull) = crate::pool::unblock(move || (pull.next_batch(Some(Duration::ZERO)), pull)).await;
+        (result, pull) = match pull.next_shared_batch() {
+            Some(batch) => (Ok(batch), pull),
+            None => crate::pool::unblock(move || (pull.next_batch(Some(Duration::ZERO)), pull)).await,
+        };
         if pull.is_finished() || !result.as_ref().is_ok_and(Vec::is_empty) {
             return (pull, result);
         }

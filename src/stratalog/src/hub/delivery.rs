@@ -5,6 +5,7 @@ use std::cell::RefCell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
+use super::reader::Records;
 use super::scheduler::{Suspend, Termination, Yield};
 use super::state::HubState;
 use super::subscription::{ConsumeError, Linger, PermanentError, Subscription, Task};
@@ -47,7 +48,7 @@ pub(super) fn run(state: &HubState, subscription: &Subscription, target: Option<
     };
     task.reader.resume(&subscription.cache);
     let started = Instant::now();
-    let mut records = Vec::new();
+    let mut records = Records::default();
     loop {
         let deliver = || deliver_batches(state, subscription, &mut task, &mut records, target, started);
         let outcome = catch_unwind(AssertUnwindSafe(deliver)).unwrap_or_else(|payload| {
@@ -67,7 +68,7 @@ fn deliver_batches(
     state: &HubState,
     subscription: &Subscription,
     task: &mut Task,
-    records: &mut Vec<Record>,
+    records: &mut Records,
     target: Option<SeqId>,
     started: Instant,
 ) -> Outcome {
@@ -130,7 +131,12 @@ fn deliver_batches(
         if let Err(outcome) = advance_cursor(state, subscription, task) {
             return outcome;
         }
-        if target.is_none_or(|target| subscription.position() >= target) && started.elapsed() > TIME_SLICE {
+        // Subscriptions that are behind take turns, so that they stay close enough to share their records.
+        let takes_turns = task.reader.is_sharing() && (has_more || task.reader.stopped_early(records));
+        if (takes_turns && target.is_none())
+            || (target.is_none_or(|target| subscription.position() >= target)
+                && started.elapsed() > TIME_SLICE)
+        {
             return Outcome::Preempted;
         }
     }
@@ -141,11 +147,11 @@ fn start_linger(
     state: &HubState,
     subscription: &Subscription,
     task: &Task,
-    records: &[Record],
+    records: &Records,
 ) -> Option<Linger> {
     let options = &subscription.options;
     let is_retry = task.retry_end.is_some() || task.limits.records < options.limits.records;
-    let is_full = records.len() >= options.limits.records || task.reader.stopped_early();
+    let is_full = records.len() >= options.limits.records || task.reader.stopped_early(records);
     if options.linger.is_zero() || is_retry || is_full {
         return None;
     }

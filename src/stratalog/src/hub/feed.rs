@@ -30,6 +30,12 @@ pub(crate) trait Feed: CursorStore + Send + Sync + fmt::Debug {
     /// Opens a reader for the committed records with `after < SeqId <= end`.
     fn read(&self, stream: StreamId, after: SeqId, end: Option<SeqId>) -> Result<Box<dyn FeedReader>>;
 
+    /// Returns a counter that changes whenever records that have been read may no longer be readable. Without
+    /// one, consumers do not share records. Non-blocking.
+    fn purge_epoch(&self) -> Option<u64> {
+        None
+    }
+
     /// Returns whether the stream is a fork, whose inherited records have older SeqIds. Non-blocking.
     fn is_fork(&self, stream: StreamId) -> bool;
 
@@ -166,6 +172,10 @@ impl Feed for Log {
     fn read(&self, stream: StreamId, after: SeqId, end: Option<SeqId>) -> Result<Box<dyn FeedReader>> {
         let end = end.map_or(Bound::Unbounded, Bound::Included);
         Ok(Box::new(self.stream_reader_by_seq_id(stream, (Bound::Excluded(after), end))?))
+    }
+
+    fn purge_epoch(&self) -> Option<u64> {
+        Some(Log::purge_epoch(self))
     }
 
     fn is_fork(&self, stream: StreamId) -> bool {

@@ -5,7 +5,8 @@
 //!
 //! After a commit, the dispatcher in [`state`] looks up the stream's subscribers, and the [`scheduler`]
 //! queues them. A worker from [`threads`] then runs the [`delivery`] loop. For inline subscriptions, the
-//! appending thread runs that loop instead.
+//! appending thread runs that loop instead. If a stream has many consumers, they read its newest records from
+//! a [`shared`] window.
 
 #[cfg(feature = "async")]
 mod batch_stream;
@@ -16,6 +17,7 @@ mod options;
 mod pull;
 mod reader;
 mod scheduler;
+mod shared;
 mod state;
 mod subscription;
 mod threads;
@@ -48,12 +50,15 @@ mod lock_order {
 
     /// No other lock is acquired while this one is held.
     pub(super) const SUBSCRIBERS: Rank = Rank::new(Layer::Hub, 0, "hub: subscribers");
+    /// The holder may read from the log. No other lock of the hub is acquired while this one is held.
+    pub(super) const WINDOW: Rank = Rank::new(Layer::Hub, 1, "hub: window");
+    pub(super) const SHARED_READER: Rank = Rank::new(Layer::Hub, 2, "hub: shared reader");
     /// The holder may read the log's watermarks but must not otherwise call into the log.
-    pub(super) const SCHEDULER: Rank = Rank::new(Layer::Hub, 1, "hub: scheduler");
-    pub(super) const TASK: Rank = Rank::new(Layer::Hub, 2, "hub: task");
-    pub(super) const READER_CACHE: Rank = Rank::new(Layer::Hub, 3, "hub: reader cache");
-    pub(super) const PROGRESS: Rank = Rank::new(Layer::Hub, 4, "hub: progress");
-    pub(super) const WAKER: Rank = Rank::new(Layer::Hub, 5, "hub: waker");
+    pub(super) const SCHEDULER: Rank = Rank::new(Layer::Hub, 3, "hub: scheduler");
+    pub(super) const TASK: Rank = Rank::new(Layer::Hub, 4, "hub: task");
+    pub(super) const READER_CACHE: Rank = Rank::new(Layer::Hub, 5, "hub: reader cache");
+    pub(super) const PROGRESS: Rank = Rank::new(Layer::Hub, 6, "hub: progress");
+    pub(super) const WAKER: Rank = Rank::new(Layer::Hub, 7, "hub: waker");
 }
 
 impl Log {

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use super::lock_order;
 use super::options::{BatchLimits, PullOptions};
-use super::reader::{BatchReader, ReaderCache};
+use super::reader::{BatchReader, ReaderCache, Records};
 use super::state::SharedHub;
 use crate::error::Result;
 use crate::ids::{SeqId, StreamId};
@@ -50,7 +50,7 @@ impl Pull {
     pub(crate) fn new(state: SharedHub, stream: StreamId, options: &PullOptions) -> Result<Self> {
         options.limits.validate()?;
         let ((start, lease), end) = (state.prepare_start(stream, &options.start, options.end)?, options.end);
-        let pull = Pull {
+        let mut pull = Pull {
             stream,
             end,
             limits: options.limits,
@@ -63,7 +63,7 @@ impl Pull {
             _lease: lease,
             state,
         };
-        pull.state.dispatcher.add_pull(stream, &pull.waker);
+        pull.reader.share(pull.state.dispatcher.add_pull(stream, &pull.waker));
         Ok(pull)
     }
 
@@ -128,6 +128,24 @@ impl Pull {
         self.finished
     }
 
+    /// Like `next_batch` with a zero timeout, but returns `None` unless other consumers have done the reading.
+    #[cfg(feature = "async")]
+    pub(super) fn next_shared_batch(&mut self) -> Option<Vec<Record>> {
+        let feed = self.state.feed.as_ref();
+        let is_plain = self.end.is_none() && !feed.is_read_only();
+        if !is_plain || !self.reader.is_sharing() || self.state.check_open().is_err() {
+            return None;
+        }
+        self.waker.reset();
+        self.reader.resume(&self.cache);
+        let mut records = Records::default();
+        self.reader.read_shared(feed, self.limits, None, false, &mut records)?;
+        self.is_caught_up = records.is_empty();
+        self.position = records.last().map_or(self.position, |last| last.seq_id);
+        self.reader.advance(self.position);
+        Some(records.into_vec())
+    }
+
     /// Reads a batch without waiting. Returns `None` if caught up, or an empty batch at the end of the range.
     fn try_next_batch(&mut self) -> Result<Option<Vec<Record>>> {
         if self.finished {
@@ -137,13 +155,14 @@ impl Pull {
         self.reader.resume(&self.cache);
         let feed = self.state.feed.as_ref();
         let mut committed = feed.committed(self.stream);
-        let mut records = Vec::new();
+        let mut records = Records::default();
         self.reader.read_batch(feed, self.limits, None, &mut records)?;
         if records.is_empty() && feed.is_read_only() {
             feed.refresh()?;
             committed = feed.committed(self.stream);
             self.reader.read_batch(feed, self.limits, None, &mut records)?;
         }
+        let records = records.into_vec();
         if let Some(last) = records.last() {
             self.position = last.seq_id;
             self.reader.advance(last.seq_id);

@@ -1,11 +1,41 @@
 //! Batched reading of a stream, shared by subscriptions and pull consumers.
 
+use std::ops::Deref;
+use std::sync::Arc;
+
 use super::options::BatchLimits;
+use super::shared::{Request, SharedBatch, SharedReader};
 use super::{Feed, FeedReader, lock_order};
 use crate::error::{Error, Result};
 use crate::ids::{SeqId, StreamId};
 use crate::log::Record;
 use crate::sync::{Instant, OrderedMutex};
+
+/// The records of a batch, which are either owned or shared with other consumers.
+#[derive(Default)]
+pub(super) struct Records {
+    owned: Vec<Record>,
+    shared: Option<SharedBatch>,
+}
+
+impl Records {
+    pub(super) fn clear(&mut self) {
+        self.owned.clear();
+        self.shared = None;
+    }
+
+    pub(super) fn into_vec(self) -> Vec<Record> {
+        self.shared.map_or(self.owned, |shared| shared.records.to_vec())
+    }
+}
+
+impl Deref for Records {
+    type Target = [Record];
+
+    fn deref(&self) -> &[Record] {
+        self.shared.as_ref().map_or(&self.owned, |shared| &shared.records)
+    }
+}
 
 /// Reads a range of a stream in batches, opening the underlying reader on demand.
 pub(super) struct BatchReader {
@@ -22,6 +52,11 @@ pub(super) struct BatchReader {
     lookahead: Option<Record>,
     /// A read error, deferred until the records before it have been returned.
     error: Option<Error>,
+    /// Whether an error has been returned since the last record. Only `reader` knows where to continue.
+    has_failed: bool,
+    shared: Option<Arc<SharedReader>>,
+    /// Whether the last batch was shared or reached the end of the stream.
+    is_current: bool,
 }
 
 impl BatchReader {
@@ -35,7 +70,20 @@ impl BatchReader {
             reader: None,
             lookahead: None,
             error: None,
+            has_failed: false,
+            shared: None,
+            is_current: false,
         }
+    }
+
+    /// Lets this reader share records with the stream's other consumers.
+    pub(super) fn share(&mut self, shared: Arc<SharedReader>) {
+        self.shared = Some(shared);
+    }
+
+    /// Returns whether the stream has enough consumers to share its records.
+    pub(super) fn is_sharing(&self) -> bool {
+        self.shared.as_ref().is_some_and(SharedReader::is_active)
     }
 
     /// Replaces the contents of `records` with the next batch, stopping at the limits or at `last`.
@@ -47,17 +95,65 @@ impl BatchReader {
         feed: &dyn Feed,
         limits: BatchLimits,
         last: Option<SeqId>,
-        records: &mut Vec<Record>,
+        records: &mut Records,
     ) -> Result<SeqId> {
         records.clear();
         if let Some(error) = self.error.take() {
             return Err(error);
         }
         feed.check_history(self.stream)?;
+        if let Some(upto) = self.read_shared(feed, limits, last, true, records) {
+            return Ok(upto);
+        }
         let committed = feed.committed(self.stream);
+        self.read_owned(feed, limits, last, &mut records.owned)?;
+        Ok(self.end_batch(records, committed))
+    }
+
+    /// Like [`read_batch`](Self::read_batch), but returns `None` unless the batch can be shared.
+    pub(super) fn read_shared(
+        &mut self,
+        feed: &dyn Feed,
+        limits: BatchLimits,
+        last: Option<SeqId>,
+        may_block: bool,
+        records: &mut Records,
+    ) -> Option<SeqId> {
+        let shared =
+            self.shared.as_ref().filter(|_| self.is_sharing() && !self.check_fork && !self.has_failed)?;
+        let (committed, last) = (feed.committed(self.stream), last.or(self.end).unwrap_or(SeqId::MAX));
+        let request =
+            Request { position: self.position, last, limits, is_current: self.is_current, may_block };
+        records.shared = Some(shared.read(feed, committed, request)?);
+        self.is_current = true;
+        self.rewind();
+        Some(self.end_batch(records, committed))
+    }
+
+    /// Returns the SeqId through which `records` cover the stream. `committed` is from before they were read.
+    fn end_batch(&mut self, records: &[Record], committed: SeqId) -> SeqId {
+        if let Some(last) = records.last() {
+            return last.seq_id;
+        }
+        self.position = self.position.max(self.end.map_or(committed, |end| end.min(committed)));
+        self.position
+    }
+
+    fn read_owned(
+        &mut self,
+        feed: &dyn Feed,
+        limits: BatchLimits,
+        last: Option<SeqId>,
+        records: &mut Vec<Record>,
+    ) -> Result<()> {
+        self.is_current = false;
         let mut bytes = 0;
         while records.len() < limits.records {
-            let Some(next) = self.next(feed).transpose() else { break };
+            let Some(next) = self.next(feed).transpose() else {
+                self.is_current = true;
+                break;
+            };
+            self.has_failed = next.is_err();
             match next {
                 Ok(record) if !records.is_empty() && bytes + record.payload.len() as u64 > limits.bytes => {
                     self.lookahead = Some(record);
@@ -79,12 +175,7 @@ impl BatchReader {
                 }
             }
         }
-        if let Some(last) = records.last() {
-            return Ok(last.seq_id);
-        }
-        let upto = self.end.map_or(committed, |end| end.min(committed));
-        self.position = self.position.max(upto);
-        Ok(self.position)
+        Ok(())
     }
 
     fn next(&mut self, feed: &dyn Feed) -> Result<Option<Record>> {
@@ -108,9 +199,10 @@ impl BatchReader {
         }
     }
 
-    /// Returns `true` if the last batch ended because of its size in bytes or a read error.
-    pub(super) fn stopped_early(&self) -> bool {
-        self.lookahead.is_some() || self.error.is_some()
+    /// Returns `true` if `records`, the last batch, ended because of its size in bytes or a read error.
+    pub(super) fn stopped_early(&self, records: &Records) -> bool {
+        let is_cut = records.shared.as_ref().is_some_and(|shared| shared.stopped_early);
+        is_cut || self.lookahead.is_some() || self.error.is_some()
     }
 
     pub(super) fn position(&self) -> SeqId {

@@ -19,6 +19,7 @@ use std::time::Duration;
 
 use super::pull::PullWaker;
 use super::reader::{BatchReader, ReaderCache};
+use super::shared::Window;
 use super::subscription::{Subscription, SubscriptionId, Task};
 use super::threads::{Role, STALL_TIMEOUT, TimerState, Workers};
 use super::{Feed, FeedReader, delivery, lock_order};
@@ -311,6 +312,20 @@ impl Scheduler {
         None
     }
 
+    /// Keeps a window alive for a short time. Does nothing if there is no timer to drop it afterwards.
+    pub(super) fn retain_window(&self, window: &Arc<OrderedMutex<Window>>) {
+        let mut state = self.state.lock();
+        if !self.is_closed() && self.start_timer(&mut state).is_ok() {
+            let deadline = state.timer.add_window(window);
+            self.wake_timer(&mut state, deadline);
+        }
+    }
+
+    /// Returns the thread pool, if the hub is using it.
+    pub(super) fn pool(&self) -> Option<Pool> {
+        self.state.lock().pool.clone()
+    }
+
     /// Registers `waiter` to be woken when the log reaches `end`. Returns `false` if it already has.
     fn add_end_waiter(
         &self,
@@ -600,7 +615,7 @@ impl Scheduler {
             state.timer.end_check = None;
             pulls = self.wake_end_waiters(&mut state, feed);
         }
-        let expired = state.timer.take_expired_readers(now);
+        let expired = (state.timer.take_expired_readers(now), state.timer.take_expired_windows(now));
         drop(state);
         // Wakers run user code and dropping a reader may unmap a segment, so both happen after unlocking.
         pulls.iter().for_each(|pull| pull.wake());
@@ -821,6 +836,7 @@ impl State {
             slot.subscription.cancel();
         }
         self.timer.retries.clear();
+        self.timer.windows.clear();
         self.end_waiters.clear();
         self.queue.clear();
     }

@@ -9,6 +9,7 @@ use super::delivery::{self, ScopeGuard};
 use super::options::{MAX_DELAY, Start, SubscribeOptions};
 use super::pull::PullWaker;
 use super::scheduler::{CancelOutcome, Phase, Scheduler, Suspend, Termination, Yield};
+use super::shared::SharedReader;
 use super::subscription::{Consume, Subscription, SubscriptionId, SubscriptionStatus, Task};
 use super::threads::Poller;
 use super::{Feed, lock_order, threads};
@@ -20,6 +21,9 @@ use crate::log::{Appended, CommitObserver};
 use crate::options::HubOptions;
 use crate::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use crate::sync::{Instant, Mutex, OrderedRwLock};
+
+/// If a stream has more pull consumers, another thread wakes them, because each wakeup delays the next commit.
+const MAX_DIRECT_WAKEUPS: usize = 16;
 
 static NEXT_HUB_ID: std::sync::atomic::AtomicU64 = std::sync::atomic::AtomicU64::new(1);
 
@@ -198,7 +202,7 @@ impl HubState {
     fn activate(&self, subscription: &Arc<Subscription>, start: SeqId, lease: Option<Lease>) {
         subscription.set_start(start, lease);
         // Listen for commits before checking for a backlog, so that no commit is missed in between.
-        self.dispatcher.add(subscription);
+        subscription.share(self.dispatcher.add(subscription));
         let committed = self.feed.committed(subscription.stream);
         let (newest, last) = self.feed.newest(subscription.stream).unwrap_or_default();
         let mut next = Yield::Queued;
@@ -431,14 +435,38 @@ impl Drop for InlineAppendGuard<'_> {
 }
 
 /// The subscriptions and pull consumers of one stream.
-#[derive(Clone, Default)]
 struct Subscribers {
     threaded: Vec<Arc<Subscription>>,
     inline: Vec<Arc<Subscription>>,
     pulls: Vec<Arc<PullWaker>>,
+    reader: Arc<SharedReader>,
+    /// The number of commits that [`announce_commits`](Self::announce_commits) has yet to handle.
+    unannounced: AtomicU64,
+}
+
+impl Clone for Subscribers {
+    /// A running announcement continues with the original, so the copy starts without one.
+    fn clone(&self) -> Self {
+        let (threaded, inline, pulls) = (self.threaded.clone(), self.inline.clone(), self.pulls.clone());
+        Subscribers { threaded, inline, pulls, ..Subscribers::new(Arc::clone(&self.reader)) }
+    }
 }
 
 impl Subscribers {
+    fn new(reader: Arc<SharedReader>) -> Self {
+        let (threaded, inline, pulls) = Default::default();
+        Subscribers { threaded, inline, pulls, reader, unannounced: AtomicU64::new(0) }
+    }
+
+    /// Wakes the pull consumers, and does so again if there were commits in the meantime.
+    fn announce_commits(&self) {
+        let mut commits = self.unannounced.load(Ordering::Acquire);
+        while commits > 0 {
+            self.pulls.iter().for_each(|pull| pull.wake());
+            commits = self.unannounced.fetch_sub(commits, Ordering::AcqRel) - commits;
+        }
+    }
+
     fn is_empty(&self) -> bool {
         self.threaded.is_empty() && self.inline.is_empty() && self.pulls.is_empty()
     }
@@ -470,10 +498,10 @@ impl Dispatcher {
         self.by_stream.read().values().cloned().collect()
     }
 
-    fn add(&self, subscription: &Arc<Subscription>) {
+    fn add(&self, subscription: &Arc<Subscription>) -> Arc<SharedReader> {
         self.update(subscription.stream, |subscribers| {
             subscribers.list_for(subscription).push(Arc::clone(subscription));
-        });
+        })
     }
 
     fn remove(&self, subscription: &Subscription) {
@@ -482,8 +510,8 @@ impl Dispatcher {
         });
     }
 
-    pub(super) fn add_pull(&self, stream: StreamId, waker: &Arc<PullWaker>) {
-        self.update(stream, |subscribers| subscribers.pulls.push(Arc::clone(waker)));
+    pub(super) fn add_pull(&self, stream: StreamId, waker: &Arc<PullWaker>) -> Arc<SharedReader> {
+        self.update(stream, |subscribers| subscribers.pulls.push(Arc::clone(waker)))
     }
 
     pub(super) fn remove_pull(&self, stream: StreamId, waker: &Arc<PullWaker>) {
@@ -496,21 +524,33 @@ impl Dispatcher {
         all.values().flat_map(|subscribers| &subscribers.pulls).for_each(|pull| pull.wake());
     }
 
-    fn update(&self, stream: StreamId, update: impl FnOnce(&mut Subscribers)) {
+    /// Changes the consumers of a stream, and returns the reader that they share.
+    fn update(&self, stream: StreamId, update: impl FnOnce(&mut Subscribers)) -> Arc<SharedReader> {
         let mut by_stream = self.by_stream.write();
-        let subscribers = by_stream.entry(stream).or_default();
+        let create = || Arc::new(Subscribers::new(SharedReader::new(stream, &self.scheduler)));
+        let subscribers = by_stream.entry(stream).or_insert_with(create);
+        let reader = Arc::clone(&subscribers.reader);
         update(Arc::make_mut(subscribers));
         if subscribers.is_empty() {
             by_stream.remove(&stream);
         }
+        reader
     }
 
-    fn notify(&self, subscribers: &Subscribers) {
+    fn notify(&self, subscribers: &Arc<Subscribers>) {
         // The delivery loop also swaps this flag, so it sees either the notification or the new records. Only
         // the first notification after each read reaches the scheduler.
         let all = subscribers.threaded.iter().chain(&subscribers.inline);
         self.scheduler.wake(all.filter(|subscription| !subscription.notified.swap(true, Ordering::AcqRel)));
-        subscribers.pulls.iter().for_each(|pull| pull.wake());
+        if subscribers.pulls.len() <= MAX_DIRECT_WAKEUPS {
+            subscribers.pulls.iter().for_each(|pull| pull.wake());
+        } else if subscribers.unannounced.fetch_add(1, Ordering::AcqRel) == 0 {
+            let subscribers = Arc::clone(subscribers);
+            match self.scheduler.pool() {
+                Some(pool) => _ = pool.spawn(move || subscribers.announce_commits()),
+                None => subscribers.announce_commits(),
+            }
+        }
     }
 
     /// Notifies every subscriber. Used for read-only logs, which do not report which streams changed.

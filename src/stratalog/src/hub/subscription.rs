@@ -6,6 +6,7 @@ use std::sync::{Arc, OnceLock};
 use super::options::{BatchLimits, DeadLetterHook, Delivery, Start, SubscribeOptions};
 use super::reader::{BatchReader, ReaderCache};
 use super::scheduler::{Phase, Termination};
+use super::shared::SharedReader;
 use super::{Feed, lock_order};
 use crate::error::Result;
 use crate::ids::{LogOffset, SeqId, StreamId};
@@ -269,6 +270,13 @@ impl Subscription {
             task.reader = BatchReader::new(self.stream, start, self.options.end);
         }
         self.position.store(start.0, Ordering::SeqCst);
+    }
+
+    /// See [`BatchReader::share`]. Must be called by the subscribing thread before the first read.
+    pub(super) fn share(&self, shared: Arc<SharedReader>) {
+        if let Some(task) = self.task.lock().as_mut() {
+            task.reader.share(shared);
+        }
     }
 
     /// Skips to `committed` when there is no backlog. `last` is the stream's last log offset.

@@ -2,7 +2,7 @@
 //!
 //! Workers run callbacks. A worker that takes a job starts another if more jobs are queued, and finishes when
 //! the queue is empty. The timer adds workers when the queue stalls, schedules retries, detects the end of
-//! bounded ranges, expires cached readers and polls read-only logs.
+//! bounded ranges, expires cached readers and shared windows, and polls read-only logs.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::{Arc, Weak};
@@ -10,11 +10,12 @@ use std::time::Duration;
 
 use super::reader::ReaderCache;
 use super::scheduler::Termination;
+use super::shared::Window;
 use super::state::HubState;
 use super::{FeedReader, delivery};
 use crate::error::Error;
 use crate::ids::SeqId;
-use crate::sync::Instant;
+use crate::sync::{Instant, OrderedMutex};
 
 /// If no job is dequeued for this long, the workers are assumed to be blocked and another is spawned.
 pub(super) const STALL_TIMEOUT: Duration = Duration::from_millis(2);
@@ -29,6 +30,9 @@ const WORKER_TTL: Duration = Duration::from_secs(5);
 
 /// How long an idle consumer keeps its reader.
 const READER_TTL: Duration = Duration::from_secs(1);
+
+/// How long a shared window exists. All windows together hold only what has been read within this time.
+const WINDOW_TTL: Duration = Duration::from_millis(100);
 
 /// How often a read-only log is polled for new commits.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -130,6 +134,7 @@ pub(super) struct TimerState {
     /// The earliest time to add another worker because of a stall.
     pub(super) next_spawn: Option<Instant>,
     pub(super) reader_expiries: VecDeque<(Instant, Weak<ReaderCache>)>,
+    pub(super) windows: VecDeque<(Instant, Arc<OrderedMutex<Window>>)>,
 }
 
 impl TimerState {
@@ -159,10 +164,23 @@ impl TimerState {
         expired
     }
 
+    /// Takes ownership of a window and returns when it expires.
+    pub(super) fn add_window(&mut self, window: &Arc<OrderedMutex<Window>>) -> Instant {
+        let deadline = Instant::now() + WINDOW_TTL;
+        self.windows.push_back((deadline, Arc::clone(window)));
+        deadline
+    }
+
+    pub(super) fn take_expired_windows(&mut self, now: Instant) -> Vec<Arc<OrderedMutex<Window>>> {
+        let expired = self.windows.partition_point(|(deadline, _)| *deadline <= now);
+        self.windows.drain(..expired).map(|(_, window)| window).collect()
+    }
+
     pub(super) fn next_deadline(&self) -> Option<Instant> {
         let retry = self.retries.first().map(|(deadline, _)| *deadline);
         let expiry = self.reader_expiries.front().map(|(deadline, _)| *deadline);
-        [retry, self.end_check, expiry].into_iter().flatten().min()
+        let window = self.windows.front().map(|(deadline, _)| *deadline);
+        [retry, self.end_check, expiry, window].into_iter().flatten().min()
     }
 }
 

@@ -11,6 +11,7 @@ mod maintenance;
 mod options;
 mod pull;
 mod ranges;
+mod sharing;
 mod status;
 mod stress;
 mod wakers;

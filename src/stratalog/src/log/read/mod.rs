@@ -28,7 +28,7 @@ pub struct Record {
     /// The time of the append, in microseconds since the Unix epoch. Timestamps never decrease, unless
     /// the log's clock is explicitly reset.
     pub unix_micros: i64,
-    /// The record's data. It is not copied, so holding it keeps the segment mapped.
+    /// The record's data. It is usually not copied, so holding it keeps the segment mapped.
     pub payload: Bytes,
 }
 

@@ -1,0 +1,186 @@
+//! Streams with many consumers, which share the work of reading.
+
+use std::collections::HashSet;
+use std::fs::{self, File};
+use std::io::{Seek, SeekFrom, Write};
+use std::path::Path;
+use std::thread;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use stratalog::storage::MemoryStorage;
+use stratalog::{Error, Log, LogOffset, Pull, PullOptions, ReadMode, Record, Result, Start};
+use testkit::{batch, buffered_options, open, payload, read_stream, stream, wait_until};
+
+use super::{DELIVERY_MODES, from_start, memory_log, recv_seq_ids, seq_ids, subscribe_channel, with_timeout};
+
+const CONSUMERS: usize = 20;
+
+fn poll(pull: &mut Pull) -> Result<Vec<Record>> {
+    pull.next_batch(Some(Duration::ZERO))
+}
+
+/// Returns consumers of stream 1 that have read its only record.
+fn caught_up_pulls(log: &Log, count: usize) -> Vec<Pull> {
+    log.stream(stream(1)).append(batch(0, 1, 100)).unwrap();
+    let mut pulls: Vec<_> = (0..count).map(|_| log.stream(stream(1)).pull(Start::Oldest).unwrap()).collect();
+    pulls.iter_mut().for_each(|pull| assert_eq!(poll(pull).unwrap().len(), 1));
+    pulls
+}
+
+/// Overwrites the byte that lies `distance` before the start of `payload` in the first segment.
+fn corrupt(directory: &Path, payload: &[u8], distance: usize) {
+    let path = directory.join("00000000000000000001.segment");
+    let bytes = fs::read(&path).unwrap();
+    let position = bytes.windows(payload.len()).position(|window| window == payload).unwrap() - distance;
+    let mut file = File::options().write(true).open(path).unwrap();
+    file.seek(SeekFrom::Start(position as u64)).unwrap();
+    file.write_all(&[!bytes[position]]).unwrap();
+}
+
+#[test]
+fn records_are_read_once_and_released_although_a_consumer_stalls() {
+    // In this mode, each read has its own buffer.
+    let log = open(&buffered_options().read_mode(ReadMode::Positioned), &MemoryStorage::new());
+    let mut pulls = caught_up_pulls(&log, CONSUMERS);
+    let _stalled = pulls.pop();
+    let mut payloads = Vec::new();
+    // Shared records may expire during any one attempt.
+    wait_until("all consumers get the same buffer", || {
+        log.stream(stream(1)).append(batch(1, 1, 100)).unwrap();
+        payloads = pulls.iter_mut().map(|pull| poll(pull).unwrap().remove(0).payload).collect();
+        payloads.iter().map(|payload| payload.as_ptr()).collect::<HashSet<_>>().len() == 1
+    });
+    payloads.truncate(1);
+    wait_until("the hub releases the buffer", || payloads[0].is_unique());
+}
+
+#[test]
+fn batches_are_as_large_as_each_consumers_limits_allow() {
+    let log = memory_log();
+    let mut random = fastrand::Rng::with_seed(1);
+    let mut consumers = Vec::new();
+    for _ in 0..CONSUMERS {
+        let (records, bytes) =
+            ([1, 7, 1_024, 6_000][random.usize(..4)], [1, 500, 4 << 20][random.usize(..3)]);
+        let end = stratalog::SeqId(if random.bool() { u64::MAX } else { random.u64(1..500) });
+        let options =
+            PullOptions::new().start(Start::Oldest).max_batch_records(records).max_batch_bytes(bytes);
+        consumers.push((log.stream(stream(1)).pull(options.end(end)).unwrap(), records, bytes, end, 0));
+    }
+    let mut all = Vec::new();
+    for round in 0..200 {
+        // The large batch exceeds what can be shared.
+        let (id, count) = if round == 120 { (1, 5_000) } else { (random.u128(1..3), random.u64(1..10)) };
+        log.stream(stream(id)).append(batch(round, count, random.usize(8..200))).unwrap();
+        all.extend(
+            log.stream(stream(1)).read(LogOffset(all.len() as u64 + 1)..).unwrap().map(Result::unwrap),
+        );
+        for _ in 0..CONSUMERS {
+            let (pull, max_records, max_bytes, end, consumed) = &mut consumers[random.usize(..CONSUMERS)];
+            let mut bytes = 0;
+            let fits = |(i, record): &(usize, &Record)| {
+                bytes += record.payload.len() as u64;
+                *i < *max_records && (*i == 0 || bytes <= *max_bytes) && record.seq_id <= *end
+            };
+            let count = all[*consumed..].iter().enumerate().take_while(fits).count();
+            assert_eq!(poll(pull).unwrap(), all[*consumed..][..count], "round {round}");
+            *consumed += count;
+        }
+    }
+}
+
+#[test]
+fn purged_records_are_not_delivered_because_another_consumer_has_read_them() {
+    let log = memory_log();
+    let mut pulls = caught_up_pulls(&log, CONSUMERS);
+    log.stream(stream(1)).append(batch(1, 3, 100)).unwrap();
+    assert_eq!(seq_ids(&poll(&mut pulls[0]).unwrap()), [2, 3, 4]);
+    log.stream(stream(1)).purge(LogOffset(3)).unwrap();
+    for pull in &mut pulls[1..] {
+        assert!(matches!(poll(pull), Err(Error::Purged { .. })));
+        assert_eq!(seq_ids(&poll(pull).unwrap()), [4]);
+    }
+}
+
+#[test]
+fn record_corrupted_after_another_consumer_has_read_it_is_not_delivered() {
+    let directory = tempfile::tempdir().unwrap();
+    let log = buffered_options().open(directory.path()).unwrap();
+    let mut pulls = caught_up_pulls(&log, CONSUMERS);
+    log.stream(stream(1)).append(batch(1, 1, 100)).unwrap();
+    assert_eq!(poll(&mut pulls[0]).unwrap().len(), 1);
+    corrupt(directory.path(), &payload(1, 100), 0);
+    for pull in &mut pulls[1..] {
+        match poll(pull) {
+            Ok(records) => assert_eq!(records[0].payload, payload(1, 100)),
+            Err(error) => assert!(matches!(error, Error::Corrupt(_)), "{error}"),
+        }
+    }
+}
+
+#[test]
+fn every_consumer_reports_a_corrupt_record_or_frame() {
+    // The second distance is within the frame's table, so the frame is missing from the index.
+    for (count, distance, is_last) in [1, CONSUMERS]
+        .into_iter()
+        .flat_map(|count| [(count, 0, false), (count, 1, false), (count, 0, true), (count, 1, true)])
+    {
+        let directory = tempfile::tempdir().unwrap();
+        let log = buffered_options().open(directory.path()).unwrap();
+        let mut pulls = caught_up_pulls(&log, count);
+        pulls.iter_mut().for_each(|pull| assert!(poll(pull).unwrap().is_empty()));
+        // This one has no reader yet, so it does not know which log offset to expect.
+        pulls.push(log.stream(stream(1)).pull(Start::Now).unwrap());
+        log.stream(stream(1)).append(batch(1, 1, 100)).unwrap();
+        corrupt(directory.path(), &payload(1, 100), distance);
+        let append = || log.stream(stream(1)).append(batch(2, 1, 100)).unwrap();
+        if !is_last {
+            append();
+        }
+        let context = format!("{count} consumers, distance {distance}, last: {is_last}");
+        for pull in &mut pulls {
+            let result = poll(pull);
+            assert!(matches!(result, Err(Error::Corrupt(_))), "{context}: {result:?}");
+        }
+        if is_last {
+            append();
+        }
+        pulls.iter_mut().for_each(|pull| assert_eq!(seq_ids(&poll(pull).unwrap()), [3], "{context}"));
+    }
+}
+
+#[test]
+fn all_kinds_of_consumers_receive_every_record_in_order() {
+    const BATCHES: u64 = 100;
+    const RECORDS: usize = 10 * BATCHES as usize;
+    with_timeout("delivery", || {
+        let log = memory_log();
+        let subscribe = |n: usize| {
+            let options = from_start().delivery(DELIVERY_MODES[n % 2]).max_batch_records(5 + n);
+            subscribe_channel(&log.hub(), stream(1), options).1
+        };
+        let channels: Vec<_> = (0..CONSUMERS).map(subscribe).collect();
+        let consume = |n: usize| {
+            let mut pull = log.stream(stream(1)).pull(Start::Oldest).unwrap();
+            thread::spawn(move || {
+                let mut seen = Vec::new();
+                while n % 2 == 0 && seen.len() < RECORDS {
+                    seen.extend(pull.next_batch(None).unwrap());
+                }
+                let mut batches = pull.into_stream();
+                while seen.len() < RECORDS {
+                    seen.extend(pollster::block_on(batches.next()).unwrap().unwrap());
+                }
+                seen
+            })
+        };
+        let threads: Vec<_> = (0..CONSUMERS).map(consume).collect();
+        for n in 0..2 * BATCHES {
+            log.stream(stream(1 + u128::from(n % 2))).append(batch(n, 10, 100)).unwrap();
+        }
+        let expected = read_stream(&log, stream(1));
+        threads.into_iter().for_each(|thread| assert_eq!(thread.join().unwrap(), expected));
+        channels.iter().for_each(|channel| assert_eq!(recv_seq_ids(channel, RECORDS), seq_ids(&expected)));
+    });
+}
