@@ -165,7 +165,7 @@ fn all_kinds_of_consumers_receive_every_record_in_order() {
             let mut pull = log.stream(stream(1)).pull(Start::Oldest).unwrap();
             thread::spawn(move || {
                 let mut seen = Vec::new();
-                while n % 2 == 0 && seen.len() < RECORDS {
+                while n.is_multiple_of(2) && seen.len() < RECORDS {
                     seen.extend(pull.next_batch(None).unwrap());
                 }
                 let mut batches = pull.into_stream();

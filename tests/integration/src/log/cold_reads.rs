@@ -12,13 +12,15 @@ use testkit::{batch, read_stream, stream};
 const STREAMS: u64 = 400;
 const RECORDS_PER_STREAM: u64 = 24;
 
+type Read = fn(&Log);
+
 fn bytes_fetched_by_thread() -> u64 {
     let counters = fs::read_to_string("/proc/thread-self/io").unwrap_or_default();
     let bytes = counters.lines().find_map(|line| line.strip_prefix("read_bytes: "));
     bytes.map_or(0, |bytes| bytes.parse().unwrap())
 }
 
-fn bytes_fetched(directory: &Path, mode: ReadMode, read: fn(&Log)) -> u64 {
+fn bytes_fetched(directory: &Path, mode: ReadMode, read: Read) -> u64 {
     let log = Options::new().read_mode(mode).open_read_only(directory).unwrap();
     for entry in fs::read_dir(directory).unwrap() {
         let path = entry.unwrap().path();
@@ -41,7 +43,7 @@ fn scattered_reads_do_not_fetch_their_surroundings() {
     log.close().unwrap();
     drop(log);
 
-    let reads: [(&str, fn(&Log)); 5] = [
+    let reads: [(&str, Read); 5] = [
         ("forwards", |log| assert_eq!(read_stream(log, stream(300)).len() as u64, RECORDS_PER_STREAM)),
         ("backwards", |log| {
             let records = log.stream(stream(300)).read_rev(..).unwrap();
