@@ -12,7 +12,7 @@ use stratalog_proto::MAX_WATCHED_COLLECTIONS;
 use stratalog_proto::v1::{WatchRequest, WatchResponse};
 use tokio::sync::Notify;
 use tokio::sync::mpsc::{self, UnboundedReceiver, UnboundedSender};
-use tokio::{task, time};
+use tokio::time;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::Code;
 
@@ -71,8 +71,9 @@ impl Watcher {
                 () = this.rpc.history.failed() => {
                     this.stop();
                     // Idle consumers notice the failure only when they are woken.
-                    let this = Arc::clone(&this);
-                    task::spawn_blocking(move || this.ids().into_iter().for_each(|id| this.cache.notify(id)));
+                    let (ids, cache) = (this.ids(), Arc::clone(&this.cache));
+                    let notify = move || ids.into_iter().for_each(|id| cache.notify(id));
+                    drop(this.rpc.runtime.spawn_blocking(notify));
                 }
             }
         });
@@ -161,7 +162,8 @@ impl Watcher {
                     Ok(Some(response)) => {
                         // This wakes consumers, whose wakers must not block the runtime's only thread.
                         let this = Arc::clone(self);
-                        let is_valid = task::spawn_blocking(move || this.apply(response)).await.unwrap_or(false);
+                        let applied = self.rpc.runtime.spawn_blocking(move || this.apply(response));
+                        let is_valid = applied.await.unwrap_or(false);
                         made_progress |= is_valid;
                         is_valid
                     }

@@ -7,6 +7,7 @@ mod driver;
 mod in_flight;
 mod writer;
 
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Wake, Waker};
@@ -87,6 +88,17 @@ impl Runtime {
         // Boxing avoids instantiating tokio's task machinery for every future type.
         let task: Pin<Box<dyn Future<Output = ()> + Send>> = Box::pin(task);
         drop(self.handle.spawn(task));
+    }
+
+    /// Runs `job` on the blocking pool, or on this thread if the pool has no thread and cannot start one. The
+    /// receiver fails if the job panics or the runtime is closed first.
+    pub fn spawn_blocking<T: Send + 'static>(
+        &self,
+        job: impl FnOnce() -> T + Send + 'static,
+    ) -> oneshot::Receiver<T> {
+        let (tx, rx) = oneshot::channel();
+        spawn_blocking(&self.handle, Box::new(move || drop(tx.send(job()))));
+        rx
     }
 
     /// Runs a task on the runtime and blocks until it completes.
@@ -170,6 +182,18 @@ fn start_error(error: io::Error) -> LogError {
     LogError::Invalid(format!("failed to start the async runtime: {error}"))
 }
 
+fn spawn_blocking(handle: &Handle, job: Box<dyn FnOnce() + Send>) {
+    let slot = Arc::new(Mutex::new(Some(job)));
+    let run = move || {
+        let job = slot.lock().take();
+        job.into_iter().for_each(|job| job());
+    };
+    // Without a thread, tokio panics but leaves the closure queued.
+    if catch_unwind(AssertUnwindSafe(|| handle.spawn_blocking(run.clone()))).is_err() {
+        let _ = catch_unwind(AssertUnwindSafe(run));
+    }
+}
+
 /// Calls a waker on the blocking pool.
 struct PoolWaker {
     handle: Handle,
@@ -186,6 +210,6 @@ impl Wake for PoolWaker {
             }
         }
         let waker = WakeOnDrop(self.waker.clone());
-        self.handle.spawn_blocking(move || drop(waker));
+        spawn_blocking(&self.handle, Box::new(move || drop(waker)));
     }
 }
