@@ -22,7 +22,8 @@ const CHECKSUM_BYTES: usize = size_of::<u32>();
 const MAX_RING_BYTES: u64 = 256 << 20;
 /// Large writes give the page cache large folios, which makes later overwrites cheaper.
 const ZERO_FILL_BYTES: usize = 1 << 20;
-const READ_BYTES: usize = 1 << 20;
+/// Larger reads are slower, because they overlap less with the kernel's readahead.
+const READ_BYTES: usize = 128 << 10;
 
 /// Overwrites a zero-filled file, which is the best case for the file system.
 pub const OVERWRITE: EngineInfo = baseline(
