@@ -66,6 +66,15 @@ impl Disk {
         Disk { memory: self.memory.copy().unwrap(), ..Disk::default() }
     }
 
+    /// Corrupts the table of the frame that starts with `payload`, which must be in the first segment.
+    pub(crate) fn corrupt_frame(&self, payload: &[u8]) {
+        let file = self.memory.open("00000000000000000001.segment", Access::Write).unwrap();
+        let mut bytes = vec![0; 8 << 10];
+        file.read_at(&mut bytes, 0).unwrap();
+        let position = bytes.windows(payload.len()).position(|window| window == payload).unwrap() - 1;
+        file.write_at(&[!bytes[position]], position as u64).unwrap();
+    }
+
     fn file(&self, name: &str, file: Arc<dyn StorageFile>) -> Arc<dyn StorageFile> {
         let unsynced = Arc::clone(self.state.lock().unwrap().unsynced.entry(name.to_owned()).or_default());
         unsynced.lock().unwrap().temporary = name.ends_with(".tmp");

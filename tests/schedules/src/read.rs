@@ -1,11 +1,13 @@
 //! The visibility of records and the ordering of watermarks.
 
+use std::time::Duration;
+
 use shuttle::thread;
-use stratalog::{Durability, PullOptions, Record, SeqId, Start, SubscribeOptions};
+use stratalog::{Durability, Error, PullOptions, Record, SeqId, Start, SubscribeOptions};
 
 use crate::disk::Disk;
 use crate::harness::{
-    assert_durable_prefix, batch, explore, join_all, new_log, open, options, read_all,
+    assert_durable_prefix, batch, explore, join_all, new_log, open, options, payload, read_all,
     spawn_checked_producer, spawn_producer, spawn_with, stream,
 };
 
@@ -39,6 +41,22 @@ fn reads_are_durable_and_monotonic() {
         });
         join_all(readers);
         join_all(producers);
+        log.close().unwrap();
+    });
+}
+
+#[test]
+fn commit_during_a_read_does_not_hide_a_corrupt_frame() {
+    explore(|| {
+        let (disk, log) = new_log();
+        log.stream(stream(1)).append(&batch(1, 0)).unwrap();
+        let mut pull = log.stream(stream(1)).pull(Start::Now).unwrap();
+        log.stream(stream(1)).append(&batch(1, 1)).unwrap();
+        disk.corrupt_frame(&payload(1, 1));
+        let producer = spawn_producer(&log, 0, 1);
+        let result = pull.next_batch(Some(Duration::ZERO));
+        assert!(matches!(result, Err(Error::Corrupt(_))), "{result:?}");
+        producer.join().unwrap();
         log.close().unwrap();
     });
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use stratalog::storage::MemoryStorage;
-use stratalog::{Error, Log, LogOffset, Pull, PullOptions, ReadMode, Record, Result, Start};
+use stratalog::{Error, Log, LogOffset, Pull, PullOptions, ReadMode, Record, Result, SeqId, Start};
 use testkit::{batch, buffered_options, open, payload, read_stream, stream, wait_until};
 
 use super::{DELIVERY_MODES, from_start, memory_log, recv_seq_ids, seq_ids, subscribe_channel, with_timeout};
@@ -147,6 +147,32 @@ fn every_consumer_reports_a_corrupt_record_or_frame() {
             append();
         }
         pulls.iter_mut().for_each(|pull| assert_eq!(seq_ids(&poll(pull).unwrap()), [3], "{context}"));
+    }
+}
+
+#[test]
+fn consumer_with_an_end_reports_a_corrupt_last_frame() {
+    // The range ends within the corrupt batch or just after it, and the stream may continue in a later segment.
+    for case in 0..16 {
+        let [is_indexed, continues, ends_within, skips_first] = [1, 2, 4, 8].map(|bit| case & bit != 0);
+        let directory = tempfile::tempdir().unwrap();
+        let log = buffered_options().segment_bytes(64 << 10).open(directory.path()).unwrap();
+        let append = |id, batch| log.stream(stream(id)).append(batch).unwrap().first_seq_id;
+        let first = append(1, batch(0, 1, 100));
+        let corrupt_seq = append(1, batch(1, 2, 100));
+        if is_indexed {
+            assert_eq!(read_stream(&log, stream(1)).len(), 3);
+        }
+        corrupt(directory.path(), &payload(1, 100), 1);
+        if continues {
+            append(2, batch(3, 1, 100_000));
+            append(1, batch(4, 1, 100));
+        }
+        let start = if skips_first { Start::After(first) } else { Start::Oldest };
+        let end = SeqId(corrupt_seq.0 + u64::from(!ends_within));
+        let mut pull = log.stream(stream(1)).pull(PullOptions::new().start(start).end(end)).unwrap();
+        let result = poll(&mut pull).and_then(|_| poll(&mut pull));
+        assert!(matches!(result, Err(Error::Corrupt(_))), "case {case}: {result:?}");
     }
 }
 

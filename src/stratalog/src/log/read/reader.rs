@@ -402,8 +402,13 @@ impl Reader {
                 return Ok(false);
             }
             let Some(index) = self.locate_segment()? else { return Ok(false) };
-            // Load both before searching. The search then sees everything up to `visible`, and if the segment
-            // already has a successor, it cannot grow afterwards.
+            // Load these before searching. The search then sees everything that they describe, and if the
+            // segment already has a successor, it cannot grow afterwards.
+            let suspected_corruption = self.suspects_corruption();
+            let committed = match self.scope {
+                Scope::Stream { id, .. } if suspected_corruption => self.source.committed_stream(id),
+                _ => None,
+            };
             let visible = self.source.store.watermarks.committed();
             let has_next = self.segments.get(index + 1).is_some();
             if !self.open_segment()? {
@@ -420,15 +425,22 @@ impl Reader {
                 continue;
             }
             let segments = self.source.store.segments();
-            if self.release_segments_if_at_tail(&segments) {
-                return self.missing_tail_error(visible).map_or(Ok(false), Err);
+            if !self.release_segments_if_at_tail(&segments) {
+                self.segments = segments;
+                // Indexes into the old list are stale, because earlier segments may have been freed.
+                if self.reposition_if_replaced() || self.has_successor() {
+                    continue;
+                }
             }
-            self.segments = segments;
-            // Indexes into the old list are stale, because earlier segments may have been freed.
-            if !self.reposition_if_replaced() && !self.has_successor() {
-                return self.missing_tail_error(visible).map_or(Ok(false), Err);
+            if self.suspects_corruption() == suspected_corruption {
+                return self.missing_tail_error(visible, committed).map_or(Ok(false), Err);
             }
         }
+    }
+
+    /// Returns whether a stream reader may have passed corrupt frames of its stream.
+    fn suspects_corruption(&self) -> bool {
+        self.corruption.is_some() || self.saw_unindexed
     }
 
     /// Loads the next frame of the current segment. Returns `false` if there is none.
@@ -531,6 +543,7 @@ impl Reader {
     }
 
     fn next_stream_frame(&mut self) -> Result<bool> {
+        let suspects_corruption = self.suspects_corruption();
         let Scope::Stream { id, part, next_log_offset, end_log_offset, offset_known, saw_rewritten } =
             &mut self.scope
         else {
@@ -539,8 +552,8 @@ impl Reader {
         let Some(location) = self.location.as_mut().filter(|location| !location.unreadable) else {
             return Ok(false);
         };
-        // Only the stream's next frame shows whether a rewritten segment has lost any of its records.
-        if location.segment.base() >= self.end_seq && !*saw_rewritten {
+        // Only the stream's next frame shows whether a rewritten or corrupt segment has lost any of its records.
+        if location.segment.base() >= self.end_seq && !*saw_rewritten && !suspects_corruption {
             self.finished = true;
             return Ok(false);
         }
@@ -738,8 +751,9 @@ impl Reader {
     /// Returns an error if a stream reader has reached the end of the log without finding all of the stream's
     /// records, which means that the last ones are corrupt or were removed.
     ///
-    /// `visible` is the committed watermark from before the search.
-    fn missing_tail_error(&mut self, visible: u64) -> Option<Error> {
+    /// `visible` is the committed watermark from before the search. If the reader suspects corruption, which may
+    /// also affect records appended since the last checkpoint, `committed` is the stream's state from that time.
+    fn missing_tail_error(&mut self, visible: u64, committed: Option<StreamState>) -> Option<Error> {
         let Scope::Stream { id, next_log_offset, end_log_offset, offset_known, .. } = &mut self.scope else {
             return None;
         };
@@ -747,11 +761,7 @@ impl Reader {
         if corruption.is_some() && !*offset_known {
             return corruption;
         }
-        let stream_state = match corruption.is_some() || self.saw_unindexed {
-            false => self.source.metadata.hint(*id).0?,
-            // Corruption may also affect records appended since the last checkpoint.
-            true => self.source.committed_stream(*id)?,
-        };
+        let stream_state = committed.or_else(|| self.source.metadata.hint(*id).0)?;
         if self.source.metadata.purge_point(*id).log_offset >= *next_log_offset && *offset_known {
             return self.pass_purge_point();
         }
@@ -764,7 +774,8 @@ impl Reader {
                 Err(error) => return Some(error),
             }
         };
-        let visible = visible.min(self.end_seq.saturating_sub(1));
+        // A corrupt frame that ends beyond the range may begin within it.
+        let visible = if committed.is_some() { visible } else { visible.min(self.end_seq.saturating_sub(1)) };
         if !missing || visible < stream_state.last_seq {
             return None;
         }
