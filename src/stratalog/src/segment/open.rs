@@ -216,7 +216,8 @@ impl OpenSegment {
     /// Announces that the frames at these ascending positions are about to be read, but not those between.
     #[inline]
     pub(crate) fn request_frames(&self, positions: &[u64]) {
-        if self.should_request(positions.len()) {
+        let (Some(first), Some(last)) = (positions.first(), positions.last()) else { return };
+        if self.should_request(positions.len(), last.saturating_sub(*first)) {
             for (first, last) in readahead::groups(positions) {
                 // The read that follows reports any error.
                 let Ok(end) = self.with_index(|index| index.position_after(last)) else { return };
@@ -226,8 +227,8 @@ impl OpenSegment {
     }
 
     #[inline]
-    fn should_request(&self, frames: usize) -> bool {
-        self.is_mapped() && paging::is_cold(frames)
+    fn should_request(&self, frames: usize, span: u64) -> bool {
+        self.is_mapped() && paging::is_cold(frames, span)
     }
 
     /// Starts reading from `start` up to `end`, or else up to the end of the records.
@@ -450,7 +451,7 @@ impl OpenSegment {
             index.entry_at(delta)
         })?;
         let position = entries.map_or(DATA_START, |(entry, _)| entry.position());
-        if self.should_request(1) {
+        if self.should_request(1, 0) {
             self.request(position, entries.and_then(|(_, next)| next).map(IndexEntry::position));
         }
         self.fill_header(view, position)?;

@@ -13,8 +13,10 @@ use std::cell::Cell;
 
 /// The number of accesses between checks of whether a thread is cold.
 const CHECK_INTERVAL: usize = 128;
-/// The number of accesses before the first check, once a thread is assumed to be cold.
+/// The number of accesses before the first check, once a thread starts or is assumed to be cold.
 const TRIAL_ACCESSES: usize = 16;
+/// While a thread is not cold, this many bytes count as an access, since readahead may fetch all of them.
+const BYTES_PER_ACCESS: u64 = 32 << 10;
 
 #[derive(Clone, Copy)]
 struct Activity {
@@ -27,13 +29,14 @@ struct Activity {
 
 thread_local! {
     static ACTIVITY: Cell<Activity> =
-        const { Cell::new(Activity { is_cold: false, remaining: 0, disk_reads: 0 }) };
+        const { Cell::new(Activity { is_cold: os::IS_SUPPORTED, remaining: TRIAL_ACCESSES, disk_reads: 0 }) };
 }
 
-/// Counts `accesses` to scattered parts of a mapping, and returns whether to request their pages first.
+/// Counts `accesses` that are scattered over `span` bytes of a mapping, and returns whether to request their pages first.
 #[inline]
-pub(crate) fn is_cold(accesses: usize) -> bool {
+pub(crate) fn is_cold(accesses: usize, span: u64) -> bool {
     let mut activity = ACTIVITY.get();
+    let accesses = if activity.is_cold { accesses } else { accesses.max((span / BYTES_PER_ACCESS) as usize) };
     if let Some(remaining) = activity.remaining.checked_sub(accesses) {
         activity.remaining = remaining;
     } else {

@@ -20,17 +20,22 @@ fn bytes_fetched_by_thread() -> u64 {
     bytes.map_or(0, |bytes| bytes.parse().unwrap())
 }
 
-fn bytes_fetched(directory: &Path, mode: ReadMode, read: Read) -> u64 {
+fn bytes_fetched(directory: &Path, mode: ReadMode, opens_segments: bool, read: Read) -> u64 {
     let log = Options::new().read_mode(mode).open_read_only(directory).unwrap();
+    if !opens_segments {
+        (0..RECORDS_PER_STREAM).for_each(|n| _ = log.record(SeqId(n * STREAMS + 250)).unwrap());
+    }
     for entry in fs::read_dir(directory).unwrap() {
         let path = entry.unwrap().path();
         if path.extension().is_some_and(|extension| extension == "segment") {
             fadvise(File::open(path).unwrap(), 0, None, Advice::DontNeed).unwrap();
         }
     }
-    let before = bytes_fetched_by_thread();
-    read(&log);
-    bytes_fetched_by_thread() - before
+    let measure = move || {
+        read(&log);
+        bytes_fetched_by_thread()
+    };
+    std::thread::spawn(measure).join().unwrap()
 }
 
 #[test]
@@ -64,9 +69,9 @@ fn scattered_reads_do_not_fetch_their_surroundings() {
             }
         }),
     ];
-    for (name, read) in reads {
-        let [mapped, positioned] =
-            [ReadMode::Mapped, ReadMode::Positioned].map(|mode| bytes_fetched(directory.path(), mode, read));
+    for ((name, read), opens_segments) in reads.into_iter().flat_map(|read| [(read, true), (read, false)]) {
+        let [mapped, positioned] = [ReadMode::Mapped, ReadMode::Positioned]
+            .map(|mode| bytes_fetched(directory.path(), mode, opens_segments, read));
         assert!(mapped <= positioned + (1 << 20), "{name}: {mapped} bytes mapped, {positioned} positioned");
     }
 }
