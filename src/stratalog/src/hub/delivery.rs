@@ -132,7 +132,7 @@ fn deliver_batches(
             return outcome;
         }
         // Subscriptions that are behind take turns, so that they stay close enough to share their records.
-        let takes_turns = task.reader.is_sharing() && (has_more || task.reader.stopped_early(records));
+        let takes_turns = records.is_shared() && (has_more || task.reader.stopped_early(records));
         if (takes_turns && target.is_none())
             || (target.is_none_or(|target| subscription.position() >= target)
                 && started.elapsed() > TIME_SLICE)

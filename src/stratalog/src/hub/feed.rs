@@ -175,7 +175,8 @@ impl Feed for Log {
     }
 
     fn purge_epoch(&self) -> Option<u64> {
-        Some(Log::purge_epoch(self))
+        // Shared records need a timer to expire them.
+        self.may_start_threads().then(|| Log::purge_epoch(self))
     }
 
     fn is_fork(&self, stream: StreamId) -> bool {

@@ -139,7 +139,7 @@ impl Pull {
         self.waker.reset();
         self.reader.resume(&self.cache);
         let mut records = Records::default();
-        self.reader.read_shared(feed, self.limits, None, false, &mut records)?;
+        self.reader.read_shared(feed, self.limits, false, &mut records)?;
         self.is_caught_up = records.is_empty();
         self.position = records.last().map_or(self.position, |last| last.seq_id);
         self.reader.advance(self.position);

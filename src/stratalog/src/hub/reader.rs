@@ -24,6 +24,10 @@ impl Records {
         self.shared = None;
     }
 
+    pub(super) fn is_shared(&self) -> bool {
+        self.shared.is_some()
+    }
+
     pub(super) fn into_vec(self) -> Vec<Record> {
         self.shared.map_or(self.owned, |shared| shared.records.to_vec())
     }
@@ -102,7 +106,10 @@ impl BatchReader {
             return Err(error);
         }
         feed.check_history(self.stream)?;
-        if let Some(upto) = self.read_shared(feed, limits, last, true, records) {
+        // The record at `last` may be gone, and an empty shared batch would then skip those after it.
+        if last.is_none()
+            && let Some(upto) = self.read_shared(feed, limits, true, records)
+        {
             return Ok(upto);
         }
         let committed = feed.committed(self.stream);
@@ -115,13 +122,12 @@ impl BatchReader {
         &mut self,
         feed: &dyn Feed,
         limits: BatchLimits,
-        last: Option<SeqId>,
         may_block: bool,
         records: &mut Records,
     ) -> Option<SeqId> {
         let shared =
             self.shared.as_ref().filter(|_| self.is_sharing() && !self.check_fork && !self.has_failed)?;
-        let (committed, last) = (feed.committed(self.stream), last.or(self.end).unwrap_or(SeqId::MAX));
+        let (committed, last) = (feed.committed(self.stream), self.end.unwrap_or(SeqId::MAX));
         let request =
             Request { position: self.position, last, limits, is_current: self.is_current, may_block };
         records.shared = Some(shared.read(feed, committed, request)?);

@@ -20,8 +20,9 @@ const MIN_CONSUMERS: usize = 8;
 /// The capacity of a window, which holds at least two batches of the default size.
 const CAPACITY: BatchLimits = BatchLimits { records: 4_096, bytes: 8 << 20 };
 
-/// A window grows by about this fraction of its capacity at a time.
-const STEPS: usize = 4;
+/// A window grows by about one batch at a time, within these limits. More may be discarded unread.
+const MIN_STEP: BatchLimits = BatchLimits { records: 16, bytes: 64 << 10 };
+const MAX_STEP: BatchLimits = BatchLimits { records: CAPACITY.records / 4, bytes: CAPACITY.bytes / 4 };
 
 /// A batch that other consumers may also hold.
 pub(super) struct SharedBatch {
@@ -81,7 +82,7 @@ impl SharedReader {
             if !request.may_block {
                 break;
             }
-            window.extend(feed, self.stream, committed).ok()?;
+            window.extend(feed, self.stream, committed, request.limits).ok()?;
         }
         None
     }
@@ -173,7 +174,13 @@ impl Window {
     }
 
     /// Reads more records, and drops the oldest ones to make room.
-    fn extend(&mut self, feed: &dyn Feed, stream: StreamId, committed: SeqId) -> Result<()> {
+    fn extend(
+        &mut self,
+        feed: &dyn Feed,
+        stream: StreamId,
+        committed: SeqId,
+        step: BatchLimits,
+    ) -> Result<()> {
         // As in `BatchReader`, this also avoids searching the segments in vain.
         if !feed.is_read_only() && feed.newest(stream).is_none_or(|(newest, _)| newest <= self.upto) {
             self.upto = self.upto.max(committed);
@@ -181,8 +188,8 @@ impl Window {
         }
         let mut reader = feed.read(stream, self.upto, None)?;
         let mut total = self.bytes_before(self.records.len());
-        let max_total = total + CAPACITY.bytes / STEPS as u64;
-        for _ in 0..CAPACITY.records / STEPS {
+        let max_total = total + step.bytes.clamp(MIN_STEP.bytes, MAX_STEP.bytes);
+        for _ in 0..step.records.clamp(MIN_STEP.records, MAX_STEP.records) {
             let Some(record) = reader.next_record()? else {
                 self.upto = self.upto.max(committed);
                 break;

@@ -547,7 +547,7 @@ impl Dispatcher {
         } else if subscribers.unannounced.fetch_add(1, Ordering::AcqRel) == 0 {
             let subscribers = Arc::clone(subscribers);
             match self.scheduler.pool() {
-                Some(pool) => _ = pool.spawn(move || subscribers.announce_commits()),
+                Some(pool) => pool.spawn_or_run(move || subscribers.announce_commits()),
                 None => subscribers.announce_commits(),
             }
         }

@@ -760,6 +760,10 @@ impl Log {
         self.engine.metadata.purge_epoch()
     }
 
+    pub(crate) fn may_start_threads(&self) -> bool {
+        self.engine.options.maintenance == crate::Maintenance::Threads
+    }
+
     /// Fails if the log is closed. A poisoned log passes this check, because it can still be read.
     pub(crate) fn check_open(&self) -> Result<()> {
         self.engine.appender.check_open()

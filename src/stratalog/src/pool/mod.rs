@@ -84,12 +84,27 @@ impl Pool {
 
     /// Runs `job` on another thread. Returns `false` if it has to wait, because no thread can be started.
     pub(crate) fn spawn(&self, job: impl FnOnce() + Send + 'static) -> bool {
+        self.0.threads.run_now(self.job(job)).is_none()
+    }
+
+    /// Runs `job` on another thread, or on this one if no thread can be started. In the queue, it could be
+    /// stuck behind a callback that waits for it.
+    pub(crate) fn spawn_or_run(&self, job: impl FnOnce() + Send + 'static) {
+        let mut state = self.0.threads.state.lock();
+        let Ok(thread) = self.0.threads.claim_thread(&mut state) else {
+            drop(state);
+            return job();
+        };
+        state.assigned.insert(thread, self.job(job));
+    }
+
+    /// Returns a job that keeps the pool alive while it runs.
+    fn job(&self, run: impl FnOnce() + Send + 'static) -> Job {
         let pool = self.clone();
-        let job = Job::Once(Box::new(move || {
-            job();
+        Job::Once(Box::new(move || {
+            run();
             drop(pool);
-        }));
-        self.0.threads.run_now(job).is_none()
+        }))
     }
 }
 

@@ -1,11 +1,10 @@
 //! Runs blocking calls on the pool, on behalf of futures.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
 
 use async_task::{Builder, Runnable};
 
-use super::{Job, Pool};
+use super::Pool;
 
 /// Further calls wait for one of these to finish, so that a frozen disk does not use up all threads.
 const MAX_CONCURRENT_CALLS: usize = 500;
@@ -19,8 +18,7 @@ pub(super) struct Calls {
 /// Starts `call` on another thread, and returns a future for its result. Dropping the future cancels the
 /// call, unless it has started.
 ///
-/// If the pool has no idle thread and cannot start one, the call runs before this function returns. In the
-/// pool's queue, it could be stuck behind a callback that waits for it.
+/// If the pool has no idle thread and cannot start one, the call runs before this function returns.
 pub(crate) fn unblock<T: Send + 'static>(call: impl FnOnce() -> T + Send + 'static) -> async_task::Task<T> {
     let (runnable, task) = Builder::new().propagate_panic(true).spawn(|()| async { call() }, schedule);
     runnable.schedule();
@@ -37,19 +35,11 @@ fn schedule(call: Runnable) {
     if calls.running < MAX_CONCURRENT_CALLS {
         calls.running += 1;
         drop(calls);
-        let threads = Arc::clone(&pool.0.threads);
-        let run_calls = move || {
+        pool.clone().spawn_or_run(move || {
             while let Some(call) = next_call(&pool) {
                 call.run();
             }
-        };
-        let mut state = threads.state.lock();
-        if let Ok(thread) = threads.claim_thread(&mut state) {
-            state.assigned.insert(thread, Job::Once(Box::new(run_calls)));
-        } else {
-            drop(state);
-            run_calls();
-        }
+        });
     }
 }
 

@@ -4,13 +4,18 @@ use std::collections::HashSet;
 use std::fs::{self, File};
 use std::io::{Seek, SeekFrom, Write};
 use std::path::Path;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, mpsc};
 use std::thread;
 use std::time::Duration;
 
 use futures_util::StreamExt;
 use stratalog::storage::MemoryStorage;
-use stratalog::{Error, Log, LogOffset, Pull, PullOptions, ReadMode, Record, Result, SeqId, Start};
-use testkit::{batch, buffered_options, open, payload, read_stream, stream, wait_until};
+use stratalog::{
+    CompactOptions, Error, Log, LogOffset, Pull, PullOptions, ReadMode, Record, Result, SeqId, Start,
+};
+use testkit::wrapped::{Hooks, WrappedStorage};
+use testkit::{TIMEOUT, batch, buffered_options, open, payload, read_stream, stream, wait_until};
 
 use super::{DELIVERY_MODES, from_start, memory_log, recv_seq_ids, seq_ids, subscribe_channel, with_timeout};
 
@@ -48,11 +53,59 @@ fn records_are_read_once_and_released_although_a_consumer_stalls() {
     // Shared records may expire during any one attempt.
     wait_until("all consumers get the same buffer", || {
         log.stream(stream(1)).append(batch(1, 1, 100)).unwrap();
-        payloads = pulls.iter_mut().map(|pull| poll(pull).unwrap().remove(0).payload).collect();
+        let consume = |pull: &mut Pull| {
+            let record = poll(pull).unwrap().remove(0);
+            log.stream(stream(1)).cursor("any").advance(record.seq_id).unwrap();
+            record.payload
+        };
+        payloads = pulls.iter_mut().map(consume).collect();
         payloads.iter().map(|payload| payload.as_ptr()).collect::<HashSet<_>>().len() == 1
     });
     payloads.truncate(1);
     wait_until("the hub releases the buffer", || payloads[0].is_unique());
+}
+
+#[test]
+fn small_batches_do_not_read_far_ahead() {
+    struct BytesRead(AtomicUsize);
+    impl Hooks for BytesRead {
+        fn read(&self, bytes: usize) -> std::io::Result<()> {
+            self.0.fetch_add(bytes, Ordering::Relaxed);
+            Ok(())
+        }
+    }
+    let storage = Arc::new(WrappedStorage::new(Arc::new(MemoryStorage::new()), BytesRead(0.into())));
+    let options = buffered_options().segment_bytes(8 << 20).checkpoint_bytes(8 << 20);
+    let log = options.read_mode(ReadMode::Positioned).open_storage(storage.clone()).unwrap();
+    let _others = caught_up_pulls(&log, CONSUMERS);
+    let mut pull =
+        log.stream(stream(1)).pull(PullOptions::new().start(Start::Oldest).max_batch_records(2)).unwrap();
+    assert_eq!(poll(&mut pull).unwrap().len(), 1);
+    (0..500).for_each(|n| _ = log.stream(stream(1)).append(batch(n, 1, 4_096)).unwrap());
+    // This builds the index.
+    read_stream(&log, stream(1));
+    let before = storage.hooks.0.load(Ordering::Relaxed);
+    assert_eq!(seq_ids(&poll(&mut pull).unwrap()), [2, 3]);
+    let bytes = storage.hooks.0.load(Ordering::Relaxed) - before;
+    assert!(bytes < 256 << 10, "{bytes}");
+}
+
+#[test]
+fn retry_of_a_batch_that_no_longer_exists_does_not_skip_later_records() {
+    let log = memory_log();
+    let _others = caught_up_pulls(&log, CONSUMERS);
+    let (sender, batches) = mpsc::channel();
+    let mut first_call = Some(log.clone());
+    let subscription = log.stream(stream(1)).subscribe(from_start(), move |records| {
+        let Some(log) = first_call.take() else { return Ok(sender.send(records.to_vec())?) };
+        log.stream(stream(1)).delete()?;
+        log.compact(&CompactOptions::new().drop_tombstones(true))?;
+        log.stream(stream(1)).append(["new"])?;
+        Err("injected".into())
+    });
+    let _subscription = subscription.unwrap();
+    let records = batches.recv_timeout(TIMEOUT).unwrap();
+    assert_eq!((records[0].log_offset, &records[0].payload[..]), (LogOffset(1), &b"new"[..]));
 }
 
 #[test]

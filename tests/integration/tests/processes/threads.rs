@@ -10,7 +10,7 @@ use std::time::Duration;
 use rustix::process::{Resource, Rlimit, Uid, geteuid, getrlimit, setrlimit};
 use stratalog::ingest::{Condition, IngestOptions, OperationRecord, SubmitOptions};
 use stratalog::storage::MemoryStorage;
-use stratalog::{Durability, Log, LogOffset, Options, Retention, SubscribeOptions, Subscription};
+use stratalog::{Durability, Log, LogOffset, Options, Retention, Start, SubscribeOptions, Subscription};
 use testkit::wrapped::{HookedStorage, no_hook};
 use testkit::{
     batch, manual_options, open, quiet_options, read_all, small_options, stream, thread_count, wait_until,
@@ -123,6 +123,42 @@ fn callback_on_the_only_thread_does_not_wait_for_queued_async_calls() {
         log.stream(stream(1)).append(["record"]).unwrap();
         assert_eq!(offsets.recv_timeout(testkit::TIMEOUT), Ok([1, 2]));
         log.close().unwrap();
+    });
+}
+
+#[test]
+fn callback_on_the_only_thread_does_not_wait_for_queued_wakeups() {
+    in_own_process(|| {
+        become_unprivileged();
+        let log = open(&quiet_options(), &MemoryStorage::new());
+        forbid_threads();
+        let copies = log.stream(stream(2));
+        let mut pulls: Vec<_> = (0..100).map(|_| copies.pull(Start::Oldest).unwrap()).collect();
+        let (sender, done) = std::sync::mpsc::channel();
+        let subscription = log.stream(stream(1)).subscribe(SubscribeOptions::new(), move |_| {
+            assert!(pulls[0].next_batch(Some(Duration::ZERO))?.is_empty());
+            copies.append(["copy"])?;
+            pollster::block_on(pulls[0].readable());
+            Ok(sender.send(())?)
+        });
+        subscription.unwrap().detach();
+        log.stream(stream(1)).append(["record"]).unwrap();
+        assert_eq!(done.recv_timeout(testkit::TIMEOUT), Ok(()));
+        log.close().unwrap();
+    });
+}
+
+#[test]
+fn many_pull_consumers_start_no_thread_if_the_caller_does_the_maintenance() {
+    in_own_process(|| {
+        let threads = thread_count();
+        let orders = open(&manual_options(), &MemoryStorage::new()).stream(stream(1));
+        let mut pulls: Vec<_> = (0..100).map(|_| orders.pull(Start::Oldest).unwrap()).collect();
+        for _ in 0..3 {
+            orders.append(["record"]).unwrap();
+            pulls.iter_mut().for_each(|pull| assert_eq!(pull.next_batch(None).unwrap().len(), 1));
+        }
+        assert_eq!(thread_count(), threads);
     });
 }
 

@@ -105,8 +105,11 @@ impl Metadata {
         }
         let mut state = self.control.write();
         controls.iter().for_each(|(_, control)| state.apply(control));
-        // Under the lock, so that a reader that has seen the new state also sees the new epoch.
-        self.bump_purge_epoch();
+        // Consumers may advance a cursor after every batch, which must not discard the records they share.
+        if controls.iter().any(|(_, control)| !matches!(control, Control::Advance { .. })) {
+            // Under the lock, so that a reader that has seen the new state also sees the new epoch.
+            self.bump_purge_epoch();
+        }
     }
 
     /// Restores tombstones after the control records that dropped them were rolled back.
