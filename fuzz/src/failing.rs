@@ -147,7 +147,10 @@ impl Run {
         let to = SeqId(log.committed().0 * fraction as u64 / 63);
         let result = match fraction % 8 {
             0 => log.stream(stream).cursor(CURSOR).remove().map(|_| None),
-            1 => log.stream(stream).cursor(CURSOR).rollback(to).map(|cursor| Some(cursor.seq_id)),
+            1 => log.stream(stream).cursor(CURSOR).rollback(to).map(|cursor| {
+                drop(log.stream(stream).cursor(CURSOR).open());
+                Some(cursor.seq_id)
+            }),
             _ => log.stream(stream).cursor(CURSOR).advance(to).map(|cursor| Some(cursor.seq_id)),
         };
         match result {

@@ -209,6 +209,7 @@ impl Model {
             }
             10 => {
                 if let Ok(cursor) = log.stream(stream).cursor(CURSOR).rollback(target) {
+                    log.stream(stream).cursor(CURSOR).open().unwrap();
                     self.state.cursors.insert(stream, cursor.seq_id);
                 }
             }

@@ -104,7 +104,7 @@ impl RpcClient {
 
     /// Returns the writer for the service's log, which the first response has identified.
     pub(crate) fn writer(&self) -> &Arc<Writer> {
-        self.writer.get_or_init(|| Writer::shared(format!("service {}", self.history.log_id())))
+        self.writer.get_or_init(|| Writer::shared(self.history.log_id()))
     }
 
     pub(crate) fn client(&self) -> IngestClient<Channel> {

@@ -17,7 +17,7 @@ use stratalog::{
     Appended, Backlog, Batch, Cursor, Error as LogError, LogOffset, ProducerId, PurgePoint, Record, Resource,
     Retention, SeqId, StreamId,
 };
-use stratalog_runtime::{InFlightLimit, Runtime};
+use stratalog_runtime::{InFlightLimit, Runtime, Writer};
 use tokio::sync::oneshot;
 use tokio_postgres::Row;
 use uuid::Uuid;
@@ -131,8 +131,8 @@ pub(crate) fn connect(address: &str, options: &PostgresOptions) -> Result<Ingest
         shards: store.shards.iter().map(|shard| shard.name.clone()).collect(),
     };
     let size_limit = policies.iter().filter_map(|policy| policy.limits.max_bytes()).min();
-    let in_flight_limit = |shard: &Arc<Shard>| {
-        let writer = Arc::clone(shard.pool.config.writer_for(log_id));
+    let in_flight_limit = |_| {
+        let writer = Writer::shared(log_id.to_string());
         InFlightLimit::new(&info, writer, MAX_IN_FLIGHT_BATCHES, MAX_IN_FLIGHT_BYTES)
     };
     let backend = PostgresBackend {
@@ -593,7 +593,7 @@ impl Backend for PostgresBackend {
     }
 
     fn fence(&self) {
-        for writer in self.store.shards.iter().filter_map(|shard| shard.pool.config.writer()) {
+        for writer in self.store.shards.iter().flat_map(|shard| shard.pool.config.writers()) {
             writer.end(writer.epoch());
         }
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use stratalog::backend::{PAGE_BYTES, PAGE_RECORDS};
 use stratalog::ingest::{Cancellation, Error, Result};
 use stratalog::{Batch, Error as LogError, LogOffset, Record, StreamId};
-use stratalog_runtime::{Attempt, Writer};
+use stratalog_runtime::Attempt;
 use tokio::time;
 
 use crate::append::TARGET_ROW_BYTES;
@@ -97,18 +97,18 @@ impl Fork {
                     return Err(Error::Unreachable { address, reason });
                 }
             };
-            let attempt = shard.pool.config.writer().map(Writer::attempt);
+            let attempts = shard.pool.config.attempts(&[]);
             CANCELLATION.try_with(Cancellation::check).unwrap_or(Ok(()))?;
-            let check = CommitCheck::for_callers(&[], deadline, attempt.as_ref().map(Attempt::epoch));
+            let check = CommitCheck::for_callers(&[], deadline, &attempts);
             match time::timeout_at(deadline, pooled.session.commit(&check)).await.map_err(timed_out).flatten()
             {
                 Ok(()) => {
-                    attempt.into_iter().for_each(Attempt::settle);
+                    attempts.into_iter().for_each(Attempt::settle);
                     shard.pool.release(pooled);
                     break;
                 }
                 Err(Failure::Transient(reason)) if reason == FENCED => {
-                    attempt.into_iter().for_each(Attempt::settle);
+                    attempts.into_iter().for_each(Attempt::settle);
                     CANCELLATION.try_with(Cancellation::check).unwrap_or(Ok(()))?;
                 }
                 Err(Failure::Fatal(error)) => return Err(error),

@@ -236,13 +236,14 @@ begin
 end $$;
 
 -- Deletes stored results: after one day for requests, and after 30 days for producers whose ID does not
--- encode a shorter time to live (see `ProducerId::time_to_live`). Epochs are kept for 30 days too.
+-- encode another time to live (see `ProducerId::temporary` and `permanent`). Epochs are kept for 30 days too.
 create function expire_requests() returns void language sql as $$
     delete from epochs where (current_unix_micros() - unix_micros) / 60000000 > 30 * 24 * 60;
     delete from requests where (current_unix_micros() - unix_micros) / 60000000 > case
         when collection is null then 24 * 60
         when caller::text like '9d5c7e31-____-80%'
             then get_byte(uuid_send(caller), 4) * 256 + get_byte(uuid_send(caller), 5)
+        when caller::text like '9d5c7e32-____-8%' then null
         else 30 * 24 * 60
     end
 $$;

@@ -9,7 +9,8 @@ use std::sync::atomic::{AtomicI32, AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::SystemTime;
 
-use stratalog_runtime::Writer;
+use stratalog::ingest::Cancellation;
+use stratalog_runtime::{Attempt, Writer};
 use tokio::time::Instant;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::{Row, Statement};
@@ -21,6 +22,7 @@ use crate::commit::CommitCheck;
 use crate::connection::Connection;
 use crate::failure::{Failure, invalid};
 use crate::query::{Param, Query};
+use crate::shard::CANCELLATION;
 
 const SETTINGS: [&str; 5] = [
     // Waits for a synchronous standby whenever one is configured, and otherwise only for the local flush.
@@ -50,7 +52,7 @@ pub(crate) struct ConnectConfig {
     /// Set when the log is opened. From then on, sessions verify that the database still holds this log.
     pub(crate) log_id: OnceLock<Uuid>,
     newest_timeline: AtomicU32,
-    writer: OnceLock<Arc<Writer>>,
+    writers: OnceLock<[Arc<Writer>; 2]>,
 }
 
 impl ConnectConfig {
@@ -60,18 +62,25 @@ impl ConnectConfig {
             allow_single_node: options.allow_single_node,
             log_id: OnceLock::new(),
             newest_timeline: AtomicU32::new(0),
-            writer: OnceLock::new(),
+            writers: OnceLock::new(),
             address,
         }
     }
 
-    /// Returns the identity under which this process writes to the shard, once the log is open.
-    pub(crate) fn writer(&self) -> Option<&Writer> {
-        Some(self.writer_for(*self.log_id.get()?))
+    /// Returns the identities under which this process writes, once the log is open: that of the shard, and
+    /// then that of the log, which the process also uses as a client of the service.
+    pub(crate) fn writers(&self) -> &[Arc<Writer>] {
+        let keys = |log_id: &Uuid| [format!("{log_id} {}", self.address.name), log_id.to_string()];
+        self.log_id.get().map_or(&[], |log_id| self.writers.get_or_init(|| keys(log_id).map(Writer::shared)))
     }
 
-    pub(crate) fn writer_for(&self, log_id: Uuid) -> &Arc<Writer> {
-        self.writer.get_or_init(|| Writer::shared(format!("postgres {log_id} {}", self.address.name)))
+    /// Starts an attempt to write `batches` or the current request. A write that the service makes for its
+    /// clients has their epochs instead of the log's writer.
+    pub(crate) fn attempts(&self, batches: &[Cancellation]) -> Vec<Attempt<'_>> {
+        let is_for_client = |token: &Cancellation| token.epoch().is_some();
+        let is_relayed = !batches.is_empty() && batches.iter().all(is_for_client)
+            || CANCELLATION.try_with(is_for_client).unwrap_or(false);
+        self.writers().iter().take(if is_relayed { 1 } else { 2 }).map(|writer| writer.attempt()).collect()
     }
 
     pub(crate) fn quoted_schema(&self) -> String {

@@ -150,6 +150,10 @@ impl InFlightLimit {
     }
 
     fn dropped_elsewhere(&self, id: Option<StreamId>) -> Vec<Prefix> {
+        // A client has already ordered its write, which may itself be a dropped batch of this process.
+        if Cancellation::current().epoch().is_some() {
+            return Vec::new();
+        }
         let dropped = self.batches.writer.dropped.0.lock();
         let entries = id.map_or(dropped.range(..), |id| dropped.range((id, 0)..=(id, usize::MAX)));
         let prefixes = entries.map(|(_, prefix)| prefix);

@@ -22,10 +22,10 @@ pub struct Writer {
 }
 
 impl Writer {
-    /// Returns the writer for the log that `key` identifies.
+    /// Returns the writer for `key`, which is the ID of a log or names one of its shards.
     ///
     /// All handles in a process share it, so an application can give up on one replica and connect to
-    /// another.
+    /// another, or to the database.
     #[must_use]
     pub fn shared(key: String) -> Arc<Writer> {
         static WRITERS: Mutex<BTreeMap<(u32, String), Arc<Writer>>> = Mutex::new(BTreeMap::new());

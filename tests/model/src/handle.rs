@@ -128,11 +128,16 @@ impl Handle {
     }
 
     pub(crate) fn rollback(&self, stream: u64, name: &str, seq: u64) -> Result<Cursor> {
+        // Later advances need the cursor to be opened again.
         match self {
             Handle::Ingest(ingest) => {
-                to_log_result(ingest.collection(stream_id(stream)).cursor(name).rollback(SeqId(seq)))
+                let cursor = ingest.collection(stream_id(stream)).cursor(name);
+                to_log_result(cursor.rollback(SeqId(seq)).inspect(|_| drop(cursor.open())))
             }
-            _ => self.log().stream(stream_id(stream)).cursor(name).rollback(SeqId(seq)),
+            _ => {
+                let cursor = self.log().stream(stream_id(stream)).cursor(name);
+                cursor.rollback(SeqId(seq)).inspect(|_| drop(cursor.open()))
+            }
         }
     }
 

@@ -12,7 +12,8 @@ use stratalog_service::{Config, Server};
 use tokio::runtime::Runtime;
 
 use crate::resume::{
-    self, changed_input_is_rejected, load_is_recognized_by_content, overlapping_loads_are_rejected,
+    self, changed_input_is_rejected, fork_does_not_repeat_an_inherited_load, load_is_recognized_by_content,
+    overlapping_loads_are_rejected,
 };
 use crate::support::*;
 
@@ -78,6 +79,7 @@ on_each_backend!(
     load_is_recognized_by_content,
     changed_input_is_rejected,
     overlapping_loads_are_rejected,
+    fork_does_not_repeat_an_inherited_load,
     concurrent_loads_write_each_record_once
 );
 
@@ -265,7 +267,29 @@ fn ingest_stops_at_rejected_batch() {
 }
 
 #[test]
-fn expired_load_continues_but_is_not_resumed() {
+#[ignore = "needs a server from src/postgres/cluster"]
+fn postgres_remembers_idle_loads() {
+    let (server, schema) = (std::env::var("TEST_POSTGRES").unwrap(), format!("cli_{:x}", fastrand::u64(..)));
+    let log = format!("{server}?schema={schema} --allow-single-node");
+    let tmp = TestDir::new();
+    let [a, b, c] = [0, 5, 10].map(|n| tmp.file(&n.to_string(), &numbered(n..n + 5)));
+    let ingest = |arguments: &str| run(&format!("ingest --log {log} {arguments}"));
+    ingest(&a).success();
+    let expire =
+        format!("set search_path = {schema}; update requests set unix_micros = 0; select expire_requests()");
+    let psql = std::env::var("TEST_POSTGRES_BIN").map_or("psql".to_owned(), |bin| format!("{bin}/psql"));
+    let output =
+        std::process::Command::new(psql).args(["-X", "-d", &server, "-c", &expire]).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    ingest(&a).fails_with(2, "already loaded");
+    ingest(&b).success();
+    ingest(&format!("{b} {a} --resume")).fails_with(2, "already loaded");
+    ingest(&format!("{a} {c} --resume")).success();
+    assert_eq!(log_ids(&log), numbered_ids(0..15));
+}
+
+#[test]
+fn forgotten_load_continues_but_is_not_resumed() {
     let log = Ingest::ephemeral().unwrap();
     let service = Service::with(log.clone(), Config::default());
     let (url, local) = (&service.url, log.log().unwrap());

@@ -21,7 +21,12 @@ fn resume(arguments: &str, input: &[u8]) -> [u64; 2] {
 /// Runs the checks that `remote` runs on the other backends.
 #[test]
 fn checks_pass_on_directory() {
-    for check in [load_is_recognized_by_content, changed_input_is_rejected, overlapping_loads_are_rejected] {
+    for check in [
+        load_is_recognized_by_content,
+        changed_input_is_rejected,
+        overlapping_loads_are_rejected,
+        fork_does_not_repeat_an_inherited_load,
+    ] {
         check(&TestDir::new().arg("log"));
     }
 }
@@ -93,6 +98,25 @@ pub(crate) fn overlapping_loads_are_rejected(log: &str) {
     assert_eq!(resume(&format!("--log {log} {d} {e} {f} {g}"), b""), [8, 7]);
     assert_eq!(resume(&format!("--log {log}"), &numbered(15..31)), [15, 1]);
     assert_eq!(log_ids(log), numbered_ids(0..31));
+}
+
+pub(crate) fn fork_does_not_repeat_an_inherited_load(log: &str) {
+    let tmp = TestDir::new();
+    let [a, b] = [0, 5].map(|n| tmp.file(&n.to_string(), &numbered(n..n + 5)));
+    let ingest = |arguments: String| run(&format!("ingest --log {log} {arguments}"));
+    ingest(a.clone()).success();
+    run(&format!("fork --log {log} --collection default --to fork")).success();
+    ingest(format!("{a} --collection fork")).fails_with(2, "is a fork");
+    // The same holds for an input that is added to a load of another collection.
+    let inherited = tmp.file("inherited", line(0, Some("fork")).as_bytes());
+    ingest(format!("{a} {inherited} --resume")).fails_with(2, "is a fork");
+    ingest(format!("{b} --collection fork --load-id new")).success();
+    assert_eq!(resume(&format!("{b} --log {log} --collection fork --load-id new"), b""), [5, 0]);
+    assert_eq!(collection_ids(log, "fork"), numbered_ids(0..10));
+
+    let last = json_lines(&run(&format!("tail -n 1 {log} --collection fork")).success())[0]["seq_id"].clone();
+    run(&format!("purge --log {log} --collection fork --to {last}")).success();
+    ingest(format!("{a} --collection fork")).fails_with(2, "is a fork");
 }
 
 /// `log` is the empty target of the migration, and `target` is a handle to it.

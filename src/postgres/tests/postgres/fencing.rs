@@ -2,8 +2,8 @@
 
 use std::thread;
 
-use stratalog::ingest::{Cancellation, Ingest, Producer, Result};
-use stratalog::{LogOffset, SeqId, StreamId};
+use stratalog::ingest::{Cancellation, Error, Ingest, Producer, Result, SubmitOptions};
+use stratalog::{Error as LogError, LogOffset, SeqId, StreamId};
 use testkit::wait_until;
 
 use crate::daemon::Daemon;
@@ -108,6 +108,36 @@ fn cancelled_write_does_not_follow_a_later_one_through_another_replica() {
     check_cancelled_writes(&south, SOUTH, &clients);
 }
 
+#[test]
+fn cancelled_write_does_not_follow_a_later_one_by_another_route() {
+    let (north, south) = (schema(), schema());
+    let replica = Daemon::start(&connect_shards(&north, &south));
+    let mut routes = [stratalog_client::connect(&replica.url).unwrap(), connect_shards(&north, &south)];
+    check_cancelled_writes(&north, NORTH, &routes);
+    routes.reverse();
+    check_cancelled_writes(&south, SOUTH, &routes);
+}
+
+#[test]
+fn dropped_batch_precedes_a_later_one_by_another_route() {
+    let schema = schema();
+    let (replica, direct) = (Daemon::start(&open(&schema)), open(&schema));
+    let client = stratalog_client::connect(&replica.url).unwrap();
+    let submit = |log: &Ingest, name, options: SubmitOptions| {
+        log.collection(NORTH).submit_with(&[record(name)], &options)
+    };
+    for (first, second) in [(&client, &direct), (&direct, &client)] {
+        let stall = Stall::next(&schema, "append_batches");
+        drop(submit(first, "old", SubmitOptions::new()).unwrap());
+        stall.wait();
+        let overtaking = submit(second, "early", SubmitOptions::new().fail_if_full()).map(drop);
+        stall.resume();
+        assert!(matches!(overtaking, Err(Error::Log(LogError::QueueFull { .. }))), "{overtaking:?}");
+        append(second, NORTH, "new").unwrap();
+    }
+    assert_eq!(contents(&direct, NORTH), ["old", "new", "old", "new"]);
+}
+
 /// The call succeeds, so its caller cannot know that a copy of it is still running.
 #[test]
 fn first_attempt_does_not_follow_its_retry() {
@@ -156,11 +186,12 @@ fn only_abandoned_writes_leave_an_epoch_and_it_expires() {
         sql(&address(), &format!("select count(*) from {schema}.epochs"))
     };
     assert_eq!(count_after_write(), "0");
+    // The process has one writer for the shard, and one for the log.
     for _ in 0..2 {
         log.admin().fence();
-        assert_eq!(count_after_write(), "1");
+        assert_eq!(count_after_write(), "2");
     }
-    for (days, expected) in [(29_i64, "1"), (2, "0")] {
+    for (days, expected) in [(29_i64, "2"), (2, "0")] {
         sql(
             &address(),
             &format!("update {schema}.epochs set unix_micros = unix_micros - {}", days * 86_400_000_000),

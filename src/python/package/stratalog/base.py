@@ -162,7 +162,10 @@ class StreamCursor:
         return Cursor(*self._store.advance_cursor(self._stream, self.name, to))
 
     def rollback(self, to: Position) -> Cursor:
-        """Move the cursor back to a SeqId or ``LogOffset``, which must not precede the purge point."""
+        """Move the cursor back to a SeqId or ``LogOffset``, which must not precede the purge point.
+
+        The cursor must be opened again before it can advance.
+        """
         return Cursor(*self._store.rollback_cursor(self._stream, self.name, to))
 
     def remove(self) -> bool:

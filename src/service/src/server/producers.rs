@@ -51,7 +51,7 @@ impl IdleProducers {
             self.log.admin().forget_producers_by(|id| {
                 let cutoff = now.checked_sub(id.time_to_live().unwrap_or(self.idle_timeout).as_secs());
                 let sample = cutoff.and_then(|cutoff| self.samples.range(..=cutoff).next_back());
-                sample.map_or(SeqId(0), |(_, seq_id)| *seq_id)
+                sample.filter(|_| !id.is_permanent()).map_or(SeqId(0), |(_, seq_id)| *seq_id)
             })?;
         }
         let producers = self.log.stats().producers;
@@ -96,6 +96,7 @@ mod tests {
             let log = testkit::open(&testkit::manual_options(), &storage);
             let mut ids = vec![ProducerId::from_u128(minute.into()), ProducerId::temporary(2 * MINUTE)];
             if minute == 0 {
+                ids.push(ProducerId::permanent(u128::MAX));
                 ids.extend((0..SMALL_TABLE).map(|_| ProducerId::temporary(1_000 * MINUTE)));
             }
             for id in ids {
@@ -107,6 +108,7 @@ mod tests {
             for (id, written_at) in &written {
                 let (age, limit) = ((minute - written_at) * MINUTE, id.time_to_live().unwrap_or(30 * MINUTE));
                 match log.last_sequence(*id) {
+                    last if id.is_permanent() => assert_eq!(last, Some(1)),
                     Some(_) => assert!(age <= limit * 3 / 2, "{id} was kept for {age:?}"),
                     None => assert!(age >= limit, "{id} was forgotten after {age:?}"),
                 }

@@ -138,6 +138,7 @@ async fn late_rollback_does_not_undo_an_advance() {
     let (service, client, delay) = start_with_late_update().await;
     service.ingest.collection(ID).cursor(NAME).advance(SeqId(50)).unwrap();
     client.collection(ID).cursor(NAME).rollback(SeqId(10)).unwrap();
+    client.collection(ID).cursor(NAME).open().unwrap();
     client.collection(ID).cursor(NAME).advance(SeqId(100)).unwrap();
     delay.release().await;
     assert_eq!(position(&client), Some(100));

@@ -49,9 +49,8 @@ impl CollectionCursor {
     /// cursor.
     ///
     /// Returns [`CursorReset`](crate::Error::CursorReset) if the cursor was rolled back or removed since this
-    /// [`Ingest`](super::Ingest) [opened](Self::open) or first advanced it. Its own rollback counts only if
-    /// it has opened the cursor, and its own removal only while a subscription or pull consumer is using the
-    /// cursor. To continue, end those consumers and open the cursor again.
+    /// [`Ingest`](super::Ingest) [opened](Self::open) or first advanced it. Its own rollback always counts,
+    /// but its own removal only while a subscription or pull consumer is using the cursor. To continue, end those consumers and open the cursor again.
     pub fn advance(&self, to: impl Into<Position>) -> Result<Cursor> {
         let cursor = self.claim()?.advance(self.resolve(to.into())?)?;
         self.collection.ingest.purge_after_advance(self.collection.id());

@@ -81,7 +81,7 @@ impl StreamCursor {
     ///
     /// * [`Error::OutOfRange`] or [`Error::NotCommitted`] if that log offset or SeqId is not committed.
     /// * [`Error::CursorDirection`] if the cursor is past `to`. See [`rollback`](Self::rollback).
-    /// * [`Error::CursorReset`] if the cursor was rolled back since it was [opened](Self::open), or removed
+    /// * [`Error::CursorReset`] if the cursor was rolled back since it was last [opened](Self::open), or removed
     ///   under a subscription or pull consumer. End its consumers, and open it again.
     /// * [`Error::Purged`] if `to` is before the purge point.
     /// * [`Error::OutOfRange`] if the name is empty, or [`Error::Limit`] if it exceeds 255 bytes.
@@ -110,8 +110,7 @@ impl StreamCursor {
 
     /// Moves the cursor back, so that its consumer receives the records after a log offset or SeqId again.
     ///
-    /// A consumer that has already [opened](Self::open) the cursor fails with [`Error::CursorReset`] when it
-    /// next advances it.
+    /// Until the cursor is [opened](Self::open) again, advancing it fails with [`Error::CursorReset`].
     ///
     /// # Errors
     ///

@@ -134,7 +134,8 @@ impl Workload<'_> {
                 let to = pick(&mut self.rng, model.purged(n) + 1, current)?;
                 let seq = Self::seq_id_at(log, n, to)?;
                 model.cursors.insert((n, name.clone()), to);
-                Some(log.stream(id).cursor(&name).rollback(seq).map(drop))
+                let cursor = log.stream(id).cursor(&name);
+                Some(cursor.rollback(seq).map(|_| drop(cursor.open())))
             }
             11 => {
                 model.cursors.remove(&(n, name.clone()))?;

@@ -383,3 +383,20 @@ pub(super) fn opened_cursor_must_be_reopened_after_a_rollback(ingest: &Client) -
     ingest.advance_cursor(collection(1), "c", SeqId(2))?;
     Ok(())
 }
+
+pub(super) fn unopened_cursor_must_be_opened_after_a_rollback(ingest: &Client) -> TestResult {
+    ingest.submit(1, 0..5)?;
+    let (id, admin) = (collection(1), ingest.admin());
+    ingest.advance_cursor(id, "advanced", SeqId(4))?;
+    // This handle has not used the second cursor before it rolls it back.
+    let generation = admin.cursor_state(id, "unused")?.generation;
+    admin.update_cursor(id, "unused", CursorUpdate::Advance(SeqId(4)), generation)?;
+    for name in ["advanced", "unused"] {
+        let cursor = ingest.collection(id).cursor(name);
+        cursor.rollback(SeqId(1))?;
+        assert_err!(cursor.advance(SeqId(5)), Error::Log(LogError::CursorReset { .. }));
+        assert_eq!(cursor.open()?.seq_id, SeqId(1));
+        cursor.advance(SeqId(2))?;
+    }
+    Ok(())
+}

@@ -286,6 +286,7 @@ cases! { $
         subscription_does_not_overwrite_a_reset
         pull_consumer_does_not_overwrite_a_reset
         opened_cursor_must_be_reopened_after_a_rollback
+        unopened_cursor_must_be_opened_after_a_rollback
         cursors_survive_restart [restarts]
         consumer_resumes_from_cursor_after_restart [restarts]
         backlog_counts_records_after_cursor

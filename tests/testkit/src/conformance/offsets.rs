@@ -243,6 +243,7 @@ pub(super) fn backlog_reports_first_offset(ingest: &Client) -> TestResult {
     ingest.submit(2, 0..1)?;
     assert_eq!(backlogs("c")?, [(collection(2), 1, 1)]);
     ingest.collection(collection(1)).cursor("c").rollback(third)?;
+    ingest.collection(collection(1)).cursor("c").open()?;
     let expected = [(collection(1), 4, 2), (collection(2), 1, 1)];
     assert_eq!(backlogs("c")?, expected);
     ingest.advance_cursor(collection(1), "c", newest)?;

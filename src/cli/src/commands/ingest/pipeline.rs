@@ -234,7 +234,7 @@ impl<'a> Pipeline<'a> {
                     let error = CliError::new(Exit::Locked, "another process is loading the same input");
                     return Err(batch_error(batch, error.help("wait for it to end")));
                 }
-                // The producer expired while this process was waiting for input.
+                // The application removed the producer while this process was waiting for input.
                 Ok(None) if last.is_some() && self.stats.lock().records > 0 => {
                     return self.submit_remote(batch, producer, None, sequence);
                 }

@@ -1,6 +1,6 @@
 //! Recognizes an input that has been loaded before, and skips the records that are already in the log.
 //!
-//! The log holds all the state. A load is an idempotent producer whose ID is derived from its first record,
+//! The log holds all the state. A load is a permanent producer whose ID is derived from its first record,
 //! and whose sequence number is its [position](super::position) in the input. File names, compression and
 //! batch sizes affect neither, and both are copied by snapshots and migrations.
 //!
@@ -84,7 +84,7 @@ impl<'a> Load<'a> {
                 ));
             }
             None if args.resume => check_nothing_to_resume(args, log, stream, &load.input)?,
-            None => {}
+            None => load.check_not_inherited(stream)?,
         }
         Ok(Some(load))
     }
@@ -99,7 +99,7 @@ impl<'a> Load<'a> {
         if !std::mem::take(&mut self.is_resuming) && !starts_input {
             return Ok(None);
         }
-        let (_, producer) = identify(&mut self.encoder, self.id, line, location)?;
+        let (stream, producer) = identify(&mut self.encoder, self.id, line, location)?;
         self.input = Arc::clone(&location.file);
         let is_repeated = starts_input && !self.inputs.insert(producer);
         if is_repeated || producer != self.producer && self.log.last_sequence(producer)?.is_some() {
@@ -109,7 +109,22 @@ impl<'a> Load<'a> {
                  load or a new --load-id to append every record",
             ));
         }
+        if starts_input {
+            self.check_not_inherited(stream)?;
+        }
         Ok(starts_input.then_some(producer))
+    }
+
+    /// Fails if the current input, which starts in `stream`, may be among the records that a fork inherited.
+    fn check_not_inherited(&self, stream: StreamId) -> Result<(), CliError> {
+        if self.id.is_empty() && collection::is_fork(self.log, stream)? {
+            let message =
+                format!("the collection is a fork, and may have inherited the records of {}", self.input);
+            return Err(CliError::new(Exit::Usage, message).help(
+                "nothing was written from that input; if its records are new, ingest it with a --load-id",
+            ));
+        }
+        Ok(())
     }
 
     /// Skips the records up to the position `sequence`, and verifies their checksum.
@@ -184,11 +199,11 @@ fn identify(
     // The record of a Parquet row depends on the column options, but its cells do not.
     let parts = [stream.as_bytes(), id.as_bytes(), location.cells.as_deref().unwrap_or(&payload)];
     let uuid = parts.iter().fold(NAMESPACE, |namespace, part| Uuid::new_v5(&namespace, part));
-    Ok((stream, ProducerId::from_u128(uuid.as_u128())))
+    Ok((stream, ProducerId::permanent(uuid.as_u128())))
 }
 
-/// Fails if an unknown input may have been loaded nevertheless: the producer may have expired, the collection
-/// may be a fork, or the first record may have changed.
+/// Fails if an unknown input may have been loaded nevertheless: the application may have removed the producer,
+/// the collection may be a fork, or the first record may have changed.
 fn check_nothing_to_resume(args: &Args, log: &Ingest, stream: StreamId, input: &str) -> Result<(), CliError> {
     let (is_used, destination) = match &args.collection {
         Some(name) => {
@@ -204,7 +219,7 @@ fn check_nothing_to_resume(args: &Args, log: &Ingest, stream: StreamId, input: &
         let message = format!("{destination} has had records, but no earlier load of {input} is known");
         return Err(CliError::new(Exit::Usage, message).help(
             "nothing was written; resume with the same inputs, --collection and --load-id. If the records are \
-             new, omit --resume. If the server has forgotten an idle load, ingest only the missing records",
+             new, omit --resume",
         ));
     }
     output::note("nothing to resume; starting a new load");

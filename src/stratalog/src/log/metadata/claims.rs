@@ -84,7 +84,7 @@ impl<'a> ClaimedCursor<'a> {
             let lease = Lease::new(generation);
             self.edit(|slot| {
                 let claim = slot.get_or_insert_default();
-                (claim.generation, claim.exists, claim.is_opened) = (Some(generation), true, true);
+                (claim.generation, claim.exists, claim.is_pinned) = (Some(generation), true, true);
                 claim.leases.push(Arc::downgrade(&lease));
             });
             return Ok((cursor, lease));
@@ -154,41 +154,47 @@ impl<'a> ClaimedCursor<'a> {
 
     pub(crate) fn rollback(&self, seq_id: SeqId) -> Result<Cursor> {
         check_cursor_name(self.name)?;
-        self.existing(self.reset(|_| CursorUpdate::Rollback(seq_id))?)
+        self.existing(self.reset(|_| CursorUpdate::Rollback(seq_id), true)?)
     }
 
     /// Removes the cursor and returns whether it existed.
     pub(crate) fn remove(&self) -> Result<bool> {
-        Ok(self.reset(|_| CursorUpdate::Drop)?.cursor.is_some())
+        Ok(self.reset(|_| CursorUpdate::Drop, false)?.cursor.is_some())
     }
 
     /// Starts a new generation with the update that `choose` returns for the cursor's current state.
-    fn reset(&self, choose: impl Fn(&CursorState) -> CursorUpdate) -> Result<CursorState> {
+    ///
+    /// With `pin`, the handle keeps the old generation, since any of its callers may have read past the new
+    /// position.
+    fn reset(&self, choose: impl Fn(&CursorState) -> CursorUpdate, pin: bool) -> Result<CursorState> {
         let Self { store, stream, name } = *self;
         for _ in 0..MAX_ATTEMPTS {
             let old = store.cursor_state(stream, name)?;
             let update = choose(&old);
-            let new = match store.update_cursor(stream, name, update, old.generation) {
-                Ok(new) => new,
+            let result = store.update_cursor(stream, name, update, old.generation);
+            match &result {
                 Err(Error::CursorReset { .. }) => continue,
-                Err(error) => {
-                    if may_have_applied(&error) {
-                        self.edit(|slot| slot.get_or_insert_default().is_unsettled = true);
-                    }
-                    return Err(error);
-                }
-            };
+                Err(error) if !may_have_applied(error) => return result,
+                _ => {}
+            }
             self.edit(|slot| {
-                let Some(claim) = slot else { return };
-                claim.is_unsettled = false;
-                // The caller knows of its own change, but a consumer that has read the position does not.
-                if claim.is_idle() && (update == CursorUpdate::Drop || !claim.is_opened) {
+                let claim = slot.get_or_insert_default();
+                claim.is_unsettled = result.is_err();
+                if pin {
+                    claim.generation.get_or_insert(old.generation);
+                    (claim.exists, claim.is_pinned) = (true, true);
+                }
+                // The caller knows of its own removal, but a consumer that has read the position does not.
+                if let Ok(new) = &result
+                    && claim.is_idle()
+                    && (update == CursorUpdate::Drop || !claim.is_pinned)
+                {
                     let is_kept = update != CursorUpdate::Drop && claim.generation == Some(old.generation);
                     claim.generation = Some(new.generation);
                     slot.take_if(|_| !is_kept);
                 }
             });
-            return Ok(new);
+            return result;
         }
         Err(self.reset_error())
     }
@@ -202,7 +208,7 @@ impl<'a> ClaimedCursor<'a> {
         let stay = |state: &CursorState| {
             state.cursor.as_ref().map_or(CursorUpdate::Drop, |cursor| CursorUpdate::Rollback(cursor.seq_id))
         };
-        self.reset(stay).map(drop)
+        self.reset(stay, false).map(drop)
     }
 
     /// Gives `edit` exclusive access to the handle's claim on this cursor.
@@ -290,12 +296,12 @@ fn retain_busy(claims: &mut HashMap<String, Claim>) -> bool {
 
 #[derive(Debug, Default)]
 struct Claim {
-    /// `None` if the handle has neither opened nor advanced the cursor.
+    /// `None` if the handle has not opened, advanced or rolled back the cursor.
     generation: Option<u64>,
     /// Whether the cursor is known to have existed under `generation`.
     exists: bool,
-    /// Whether a consumer has started from the cursor's position.
-    is_opened: bool,
+    /// Whether the handle has opened or rolled back the cursor, after which only opening it renews the claim.
+    is_pinned: bool,
     /// Whether a rollback or removal by this handle may still be in flight.
     is_unsettled: bool,
     leases: Vec<Weak<u64>>,
