@@ -66,7 +66,7 @@ impl Volume<'_> {
         self.fill(&["c"])?;
         let new_count = self.count("c")?;
         ensure!(
-            new_count > initial_count * 3 / 4,
+            new_count > initial_count * 7 / 8,
             "deleting {initial_count} records made space for only {new_count}"
         );
         ensure!(self.count("b")? == initial_count, "records of b were lost");
@@ -107,7 +107,8 @@ impl Volume<'_> {
 
     /// Ingests into the collections in turn until the volume is full.
     fn fill(&self, collections: &[&str]) -> Result<()> {
-        let mut ingest = self.command("ingest").spawn()?;
+        // Every fill uses batches of the same size, which determines how much of each segment stays unused.
+        let mut ingest = self.command("ingest --batch 20").spawn()?;
         let mut input = ingest.stdin.take().context("the ingest's stdin is not piped")?;
         let lines: String = collections.iter().map(|collection| line(collection).repeat(20)).collect();
         while input.write_all(lines.as_bytes()).is_ok() {}
