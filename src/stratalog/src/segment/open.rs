@@ -217,7 +217,10 @@ impl OpenSegment {
     #[inline]
     pub(crate) fn request_frames(&self, positions: &[u64]) {
         let (Some(first), Some(last)) = (positions.first(), positions.last()) else { return };
-        if self.should_request(positions.len(), last.saturating_sub(*first)) {
+        // The newest frames of a segment that has no index file yet were probably just written.
+        let is_live =
+            self.stored.get().is_none() && readahead::is_close(self.limit().saturating_sub(*first), 0);
+        if !is_live && self.should_request(positions.len(), last.saturating_sub(*first)) {
             for (first, last) in readahead::groups(positions) {
                 // The read that follows reports any error.
                 let Ok(end) = self.with_index(|index| index.position_after(last)) else { return };

@@ -14,7 +14,7 @@ const MAX_FRAMES: usize = 64;
 const MAX_BYTES: u64 = 1 << 20;
 
 /// Returns whether frames of about `frame_bytes` are close together if one starts every `stride` bytes.
-fn is_close(stride: u64, frame_bytes: u64) -> bool {
+pub(super) fn is_close(stride: u64, frame_bytes: u64) -> bool {
     stride <= MAX_GAP_BYTES.max(3 * frame_bytes)
 }
 

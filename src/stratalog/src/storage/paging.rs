@@ -32,7 +32,8 @@ thread_local! {
         const { Cell::new(Activity { is_cold: os::IS_SUPPORTED, remaining: TRIAL_ACCESSES, disk_reads: 0 }) };
 }
 
-/// Counts `accesses` that are scattered over `span` bytes of a mapping, and returns whether to request their pages first.
+/// Counts `accesses` that are scattered over `span` bytes of a mapping, and returns whether to request
+/// their pages first.
 #[inline]
 pub(crate) fn is_cold(accesses: usize, span: u64) -> bool {
     let mut activity = ACTIVITY.get();
