@@ -4,7 +4,7 @@
     python benches/python/chroma_queue.py
 
 Both engines sync every batch, and they run alternately. The output is a Markdown table of the medians and the
-median per-round ratio. "Columnar" rows use ``submit_columns`` and ``read_batches`` instead of Chroma's API.
+median per-round ratio. "Columnar" rows use ``append_columns`` and ``read_batches`` instead of Chroma's API.
 """
 
 from __future__ import annotations
