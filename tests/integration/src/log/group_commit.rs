@@ -1,15 +1,17 @@
 //! Tests that concurrent appends share syncs and are all acknowledged.
 
 use std::fs::File;
-use std::io::Write;
-use std::sync::mpsc;
+use std::io::{self, Write};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, mpsc};
 use std::thread;
 
 use stratalog::storage::MemoryStorage;
 use stratalog::{Log, Options};
-use testkit::wrapped::Gate;
+use testkit::wrapped::{Gate, Hooks, WrappedStorage};
 use testkit::{
-    TIMEOUT, assert_well_formed, batch, quiet_options, read_all, run_threads, spawn_with, stream, wait_until,
+    TIMEOUT, assert_well_formed, batch, manual_options, quiet_options, read_all, run_threads, spawn_with,
+    stream, wait_until,
 };
 
 const THREADS: u64 = 64;
@@ -51,6 +53,30 @@ fn appends_that_arrive_during_a_sync_share_the_next() {
         threads.into_iter().for_each(|thread| _ = thread.join().unwrap());
         let after = log.stats().commits;
         assert!(after.syncs - before.syncs <= 2, "{before:?}, then {after:?}");
+    }
+}
+
+#[derive(Default)]
+struct SyncCounter(AtomicU64);
+
+impl Hooks for SyncCounter {
+    fn before(&self, operation: &str, _file: &str) -> io::Result<()> {
+        self.0.fetch_add(operation.starts_with("sync").into(), Ordering::Relaxed);
+        Ok(())
+    }
+}
+
+#[test]
+fn group_takes_one_sync() {
+    let storage = WrappedStorage::new(Arc::new(MemoryStorage::new()), SyncCounter::default());
+    let log = manual_options().open_storage(Arc::new(storage.clone())).unwrap();
+    log.stream(stream(0)).append(["creates the segment"]).unwrap();
+    for batches in [1, 2, 50] {
+        let before = storage.0.load(Ordering::Relaxed);
+        // Without background threads, nothing is committed until the first wait.
+        let pending: Vec<_> = (0..batches).map(|id| log.stream(stream(id)).submit(["a"]).unwrap()).collect();
+        pending.into_iter().for_each(|append| _ = append.wait().unwrap());
+        assert_eq!(storage.0.load(Ordering::Relaxed) - before, 1, "{batches} batches");
     }
 }
 

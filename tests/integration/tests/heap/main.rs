@@ -8,13 +8,16 @@ use std::io;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
+use std::time::Duration;
 
 use stratalog::storage::DiskStorage;
-use stratalog::{Batch, Durability, LogOffset, Options, ReadMode, SeqId, Start, SubscribeOptions};
+use stratalog::{
+    Batch, Durability, LogOffset, Maintenance, Options, ReadMode, SeqId, Start, SubscribeOptions,
+};
 use testkit::wrapped::{Hooks, WrappedStorage};
 use testkit::{TIMEOUT, payload, sampled_tests, stream, wait_until};
 
-use crate::allocator::{heap_bytes, serialize};
+use crate::allocator::{allocations, heap_bytes, serialize};
 
 /// Counts the bytes that are read.
 #[derive(Default)]
@@ -75,6 +78,38 @@ fn many_streams_use_little_heap_and_io(rounds: u64) {
     assert!(peak < 64 << 20, "{peak} bytes on the heap");
 }
 sampled_tests!(many_streams_use_little_heap_and_io, sample = 20, exhaustive = 100);
+
+#[test]
+fn steady_appends_do_not_allocate() {
+    let _guard = serialize();
+    for durability in [Durability::Sync, Durability::SyncEvery(Duration::from_secs(1)), Durability::Buffered]
+    {
+        let directory = tempfile::tempdir().unwrap();
+        // Without background threads, this thread does all the work.
+        let options = Options::new().durability(durability).maintenance(Maintenance::Caller);
+        let log = options.open(directory.path()).unwrap();
+        let stream = log.stream(stream(1));
+        // Outgrow the small segments that a new log starts with, because starting a segment allocates.
+        for _ in 0..24 {
+            stream.append(Batch::one(&payload(0, 256 << 10))).unwrap();
+            log.run_maintenance().unwrap();
+        }
+        let batch = Batch::one(&payload(1, 256));
+        let mut pending = Vec::with_capacity(8);
+        let mut count_allocations = || {
+            let before = allocations();
+            for _ in 0..20 {
+                stream.append(&batch).unwrap();
+                pending.extend((0..8).map(|_| stream.submit(&batch).unwrap()));
+                pending.drain(..).for_each(|append| _ = append.wait().unwrap());
+            }
+            allocations() - before
+        };
+        // The first round grows the buffers.
+        count_allocations();
+        assert_eq!(count_allocations(), 0, "{durability:?}");
+    }
+}
 
 const SEGMENT_BYTES: u64 = 1 << 20;
 
