@@ -1,6 +1,6 @@
-//! A blocking connection for the line-based protocols of Redis and NATS.
+//! A blocking connection for Redis's line-based protocol.
 //!
-//! It does less work than those servers' client libraries: a call is one write and a read on the same thread.
+//! It does less work than Redis's client libraries: a call is one write and a read on the same thread.
 
 use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
 use std::net::TcpStream;

@@ -1,4 +1,4 @@
-//! Compares `stratalogd` with Redis Streams, NATS JetStream and an empty gRPC service over loopback.
+//! Compares `stratalogd` with Redis Streams and an empty gRPC service over loopback.
 //!
 //! ```text
 //! cargo bench --bench service -- --help
@@ -10,7 +10,6 @@ mod chroma;
 mod connection;
 mod empty;
 mod native;
-mod nats;
 mod redis;
 mod server;
 
@@ -57,7 +56,7 @@ struct Args {
     #[arg(long, value_delimiter = ',', value_parser = WORKLOADS.map(|(name, ..)| name))]
     only: Vec<String>,
     /// Include only these engines [default: all that are installed]
-    #[arg(long, value_delimiter = ',', value_parser = ["stratalog", "stratalog-chroma", "redis", "nats", "empty"])]
+    #[arg(long, value_delimiter = ',', value_parser = ["stratalog", "stratalog-chroma", "redis", "empty"])]
     engines: Vec<String>,
     /// Passed by `cargo bench`. `cargo test` omits it, and gets a smoke test of this workspace's servers.
     #[arg(long, hide = true)]
@@ -75,14 +74,12 @@ fn main() -> Result<()> {
     if !args.bench {
         (args.rounds, args.milliseconds) = (1, 10);
     }
-    let mut warnings = Vec::new();
     if args.engines.is_empty() {
         args.engines = ["stratalog", "stratalog-chroma", "empty"].map(String::from).into();
-        for name in ["redis", "nats"].into_iter().filter(|_| args.bench) {
-            match Command::new(format!("{name}-server")).arg("--version").output() {
-                Ok(_) => args.engines.push(name.to_owned()),
-                Err(error) => warnings.push(format!("skipped {name}-server: {error}")),
-            }
+        match Command::new("redis-server").arg("--version").output() {
+            Ok(_) if args.bench => args.engines.push("redis".to_owned()),
+            Err(error) if args.bench => eprintln!("warning: skipping redis-server: {error}"),
+            _ => {}
         }
     }
     fs::create_dir_all(&args.dir)?;
@@ -112,9 +109,8 @@ fn main() -> Result<()> {
         let mut engines = vec![
             engine::<native::Native>("stratalog", clients),
             engine::<chroma::Chroma>("stratalog-chroma", clients),
-            // These share a pool of connections. Redis is slower with all producers pipelined on one.
+            // Its producers share a pool of connections. Redis is slower with all producers pipelined on one.
             engine::<redis::Redis>("redis", Clients::PerProducer),
-            engine::<nats::Nats>("nats", Clients::PerProducer),
             engine::<empty::Empty>("empty", clients),
         ];
         engines.retain(|engine| args.engines.iter().any(|name| name == engine.name));
@@ -125,8 +121,7 @@ fn main() -> Result<()> {
         }
         write_csv(&args.out.join("rounds.csv"), &samples)?;
     }
-    let mut report = Report::new(Some(machine), &samples);
-    report.warnings.append(&mut warnings);
+    let report = Report::new(Some(machine), &samples);
     fs::write(args.out.join("report.html"), report.to_html()?)?;
     Ok(write!(stdout(), "{report}")?)
 }
