@@ -101,7 +101,7 @@ jobs:
         env:
           CARGO_REGISTRY_TOKEN: ${{ secrets.CARGO_REGISTRY_TOKEN }}
         run: |
-          for crate in stratalog{,-proto,-runtime,-client,-postgres,-bench,-cli}; do
+          for crate in stratalog{,-proto,-runtime,-client,-postgres,-cli}; do
             until output=$(cargo publish --locked --package "$crate" 2>&1); do
               echo "$output"
               case $output in

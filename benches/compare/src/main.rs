@@ -22,7 +22,7 @@ struct Args {
     /// Directory for temporary data, on the disk to measure
     #[arg(long, default_value = "target/bench-data")]
     dir: PathBuf,
-    /// Directory for rounds.csv, report.html and throughput.svg
+    /// Directory for rounds.csv and throughput.svg
     #[arg(long, default_value = "target/compare")]
     out: PathBuf,
     /// Number of rounds per workload
@@ -97,14 +97,12 @@ impl Args {
         ensure!(self.seconds > 0.0 && self.seconds <= 3600.0, "--seconds must be between 0 and 3600");
         let append_bytes = if self.quick { 8 << 20 } else { 512 << 20 };
         Ok(Settings {
-            min_rounds: if self.quick { 1 } else { self.rounds.into() },
-            workload_time: Duration::ZERO,
+            rounds: if self.quick { 1 } else { self.rounds.into() },
             measurement_time: Duration::from_secs_f64(if self.quick { 0.05 } else { self.seconds }),
             warm_up_time: if self.quick { Duration::ZERO } else { Duration::MAX },
             append_bytes,
             read_bytes: append_bytes / 4,
             sync_file_system: !self.quick,
-            keep_files: false,
         })
     }
 }
@@ -126,7 +124,10 @@ fn main() -> Result<()> {
 }
 
 fn run(args: &Args) -> Result<()> {
-    let mut workloads = Workload::standard(&[16, 64]);
+    let mut workloads = [1, 16, 64].map(|producers| Workload::Durable { producers }).to_vec();
+    workloads.extend([Workload::DurableBatches, Workload::Pipelined]);
+    workloads.extend([Workload::Buffered, Workload::BufferedBatches]);
+    workloads.extend([Workload::SequentialRead, Workload::RandomRead, Workload::Open]);
     workloads.extend([25, 50].map(|load_percent| Workload::OpenLoop { load_percent }));
     workloads.extend([Workload::BulkLoad, Workload::ColdReplay, Workload::ColdStreamRead]);
     workloads.extend([Workload::Recovery(crash::run_child), Workload::BufferedRecovery(crash::run_child)]);
@@ -144,7 +145,7 @@ fn run(args: &Args) -> Result<()> {
     }
 
     create_dir(&args.out)?;
-    let mut report = if let Some(path) = &args.from_csv {
+    let report = if let Some(path) = &args.from_csv {
         let mut samples = read_csv(path)?;
         samples.retain(|sample| {
             args.includes_workload(&sample.workload)
@@ -159,13 +160,13 @@ fn run(args: &Args) -> Result<()> {
         ensure!(!machine.in_memory, "{} is in memory; choose a disk with --dir", args.dir.display());
         Report::new(Some(machine), &measure(args, &workloads, &engines)?)
     };
-    report.warnings.extend(args.quick.then(|| "results from --quick are not meaningful".to_owned()));
-    report.warnings.extend(args.skip_sync_check.then(|| "the sync check was skipped".to_owned()));
-    for (name, contents) in [("report.html", report.to_html()?), ("throughput.svg", report.to_svg()?)] {
-        let path = args.out.join(name);
-        fs::write(&path, contents).with_context(|| format!("failed to write {}", path.display()))?;
+    let path = args.out.join("throughput.svg");
+    fs::write(&path, report.to_svg()?).with_context(|| format!("failed to write {}", path.display()))?;
+    write!(stdout(), "{report}")?;
+    if args.quick {
+        eprintln!("warning: results from --quick are not meaningful");
     }
-    Ok(write!(stdout(), "{report}")?)
+    Ok(())
 }
 
 fn measure(args: &Args, workloads: &[Workload], engines: &[EngineInfo]) -> Result<Vec<Sample>> {
@@ -187,7 +188,7 @@ fn measure(args: &Args, workloads: &[Workload], engines: &[EngineInfo]) -> Resul
     for &workload in workloads {
         for &record_bytes in args.record_sizes(workload) {
             let data = Dataset::new(record_bytes);
-            let runner = Runner { dir: dir.path(), data, settings, is_cancelled: &|| false };
+            let runner = Runner { dir: dir.path(), data, settings };
             eprintln!("Running {workload} with {record_bytes}-byte records");
             samples.extend(runner.run(workload, engines)?);
             // Save after every workload so that an interrupted run keeps its results.

@@ -69,7 +69,7 @@ impl CliError {
     }
 
     /// Returns the error for a command that needs a Cargo feature.
-    #[cfg(not(all(feature = "bench", feature = "parquet")))]
+    #[cfg(not(feature = "parquet"))]
     pub(crate) fn missing_feature(feature: &str) -> Self {
         Self::new(Exit::Usage, format!("this build of stratalog lacks the `{feature}` feature"))
             .help("install the full version: cargo install --locked --path src/cli --all-features")

@@ -229,7 +229,7 @@ pub(crate) fn sync_parent_dir(path: &Path) -> std::io::Result<()> {
 }
 
 /// Rejects an output file in the directory of any log, where it could replace one of the log's files.
-#[cfg(any(feature = "bench", feature = "parquet"))]
+#[cfg(feature = "parquet")]
 pub(crate) fn check_outside_log(path: &Path) -> Result<(), CliError> {
     if SegmentFiles::list(parent_dir(path)).is_ok_and(|files| !files.names.is_empty()) {
         let message = format!("{} is inside a log's directory", path.display());

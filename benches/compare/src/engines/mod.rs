@@ -33,7 +33,6 @@ pub(crate) const ALL: &[EngineInfo] = &[
     raft_engine::RECYCLING,
     baseline::OVERWRITE,
     baseline::NEW_BLOCKS,
-    baseline::MEMORY,
     baseline::PLAIN_FILE,
 ];
 

@@ -1,6 +1,5 @@
 //! The subcommands. Each module defines its `Args` and a `run` function.
 
-mod bench;
 mod cat;
 mod compact;
 mod completions;
@@ -46,7 +45,6 @@ pub(crate) enum Command {
     Repair(repair::Args),
     Snapshot(snapshot::Args),
     Restore(restore::Args),
-    Bench(bench::Args),
     Demo(demo::Args),
     Completions(completions::Args),
     Man(man::Args),
@@ -89,7 +87,6 @@ impl Command {
             Self::Repair(args) => (repair::run(args, out), &args.log.dir, None),
             Self::Snapshot(args) => (snapshot::run(args, out), args.log.target().location, None),
             Self::Restore(args) => (restore::run(args, out), &args.dir, None),
-            Self::Bench(args) => return bench::run(args, out),
             Self::Demo(args) => return demo::run(args, out),
             Self::Completions(args) => return completions::run(args, out),
             Self::Man(args) => return man::run(args),

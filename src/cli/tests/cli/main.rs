@@ -1,7 +1,6 @@
 //! End-to-end tests of the `stratalog` binary.
 #![allow(clippy::unwrap_used)]
 
-mod bench;
 mod check;
 mod compact;
 mod crash;

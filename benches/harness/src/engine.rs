@@ -1,7 +1,6 @@
 //! The interface between the harness and a storage engine.
 
 use std::path::Path;
-use std::time::Duration;
 
 use anyhow::{Result, bail};
 use stratalog::Log;
@@ -89,9 +88,9 @@ pub trait Engine: Sync {
         false
     }
 
-    /// Returns the I/O statistics since the engine was opened.
-    fn io_stats(&self) -> IoStats {
-        IoStats::default()
+    /// Returns the number of syncs since the engine was opened, or zero if it does not count them.
+    fn syncs(&self) -> u64 {
+        0
     }
 
     /// Returns the underlying log if this is stratalog, the only engine with non-blocking appends.
@@ -108,12 +107,4 @@ pub trait Engine: Sync {
     fn close(self: Box<Self>) -> Result<()> {
         Ok(())
     }
-}
-
-/// Cumulative I/O statistics. Values that an engine does not track are zero.
-#[derive(Debug, Clone, Copy, Default)]
-pub struct IoStats {
-    pub(crate) syncs: u64,
-    pub(crate) write_time: Duration,
-    pub(crate) sync_time: Duration,
 }

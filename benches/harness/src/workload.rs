@@ -57,16 +57,6 @@ pub enum Workload {
 }
 
 impl Workload {
-    /// Returns the workloads of `stratalog bench`. Durable appends run with one producer and with each count in
-    /// `producers`.
-    pub fn standard(producers: &[usize]) -> Vec<Self> {
-        let counts: std::collections::BTreeSet<_> = producers.iter().copied().chain([1]).collect();
-        let mut workloads: Vec<_> = counts.into_iter().map(|producers| Self::Durable { producers }).collect();
-        workloads.extend([Self::DurableBatches, Self::Pipelined, Self::Buffered, Self::BufferedBatches]);
-        workloads.extend([Self::SequentialRead, Self::RandomRead, Self::Open]);
-        workloads
-    }
-
     /// Returns whether this workload measures synced appends.
     pub fn is_durable(self) -> bool {
         matches!(

@@ -1,12 +1,11 @@
-//! The benchmark harness behind `stratalog bench`, `stratalog-compare` and the service's benchmark.
+//! The benchmark harness behind `stratalog-compare` and the service's benchmark.
 //!
 //! A [`Runner`] measures a [`Workload`] on several [engines](engine::Engine) in interleaved rounds, so
 //! that drift in disk speed affects all of them alike. A [`Report`] reduces the resulting [`Sample`]s to
-//! medians and ratios, and renders them as text, HTML or SVG.
+//! medians and ratios, and renders them as text or SVG.
 
 pub mod baseline;
 mod dataset;
-mod diagnosis;
 pub mod engine;
 pub mod group_commit;
 pub mod log;

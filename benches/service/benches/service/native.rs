@@ -1,4 +1,4 @@
-//! `stratalogd` with its default configuration, through `stratalog-client`.
+//! The service with its default configuration, through `stratalog-client`.
 
 use std::path::Path;
 use std::process::Command;
@@ -8,6 +8,7 @@ use stratalog::ingest::{Ingest, OperationRecord, Producer as _};
 use stratalog::{LogOffset, StreamId};
 use stratalog_bench::engine::Visitor;
 use stratalog_client::ClientOptions;
+use stratalog_service::{Config, Server};
 
 use crate::server::{Client, PAGE_RECORDS, Process, TIMEOUT};
 
@@ -17,8 +18,8 @@ pub(crate) struct Native(Ingest);
 
 impl Client for Native {
     fn start_server(dir: &Path) -> Result<(Process, String)> {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_stratalogd"));
-        command.args(["--listen", "127.0.0.1:0", "--dir"]).arg(dir.join("log"));
+        let mut command = Command::new(std::env::current_exe()?);
+        command.arg("--serve").arg(dir.join("log"));
         Process::start(&mut command, dir, "listening on ")
     }
 
@@ -47,4 +48,19 @@ impl Client for Native {
         }
         Ok(())
     }
+}
+
+/// Serves the log in `dir` as `stratalogd` does. Cargo does not build another package's binary for a benchmark.
+pub(crate) fn serve(dir: &Path) -> Result<()> {
+    crate::process::configure();
+    stratalog_service::install_metrics_recorder();
+    let mut config = Config::default();
+    dir.clone_into(&mut config.directory);
+    config.listen.set_port(0);
+    let ingest = Ingest::open(dir)?;
+    tokio::runtime::Runtime::new()?.block_on(async {
+        let server = Server::bind(ingest, config).await?;
+        println!("listening on {}", server.address());
+        Ok(server.run(std::future::pending()).await?)
+    })
 }

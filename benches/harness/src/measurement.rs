@@ -12,7 +12,7 @@ use parking_lot::RwLock;
 use rustix::time::{ClockId, clock_gettime};
 use stratalog::{Batch, Log, PendingAppend};
 
-use crate::engine::{Engine, IoStats};
+use crate::engine::Engine;
 use crate::server::ServerUsage;
 use crate::{Dataset, Metric, log};
 
@@ -30,7 +30,7 @@ pub(crate) struct Measurement {
     /// Number of records appended or read, or number of opens.
     count: usize,
     latency_nanos: Histogram<u64>,
-    io: IoStats,
+    pub(crate) syncs: u64,
     /// The server's usage before and after the loop.
     server: Option<(ServerUsage, ServerUsage)>,
     /// The dataset indexes that each producer appended.
@@ -46,7 +46,7 @@ impl Measurement {
             elapsed: Duration::ZERO,
             busy_cores: 0.0,
             count: 0,
-            io: IoStats::default(),
+            syncs: 0,
             server: None,
             appended: Vec::new(),
         })
@@ -75,14 +75,8 @@ impl Measurement {
             let micros = |quantile| self.latency_nanos.value_at_quantile(quantile) as f64 / 1e3;
             metrics.extend(Metric::LATENCIES.map(|(metric, _, quantile)| (metric, micros(quantile))));
         }
-        let IoStats { syncs, write_time, sync_time } = self.io;
-        if syncs > 0 {
-            metrics.push((Metric::RecordsPerSync, self.count as f64 / syncs as f64));
-        }
-        if !sync_time.is_zero() {
-            metrics.push((Metric::WriteFraction, write_time.div_duration_f64(self.elapsed)));
-            metrics.push((Metric::SyncFraction, sync_time.div_duration_f64(self.elapsed)));
-            metrics.push((Metric::SyncMicros, sync_time.as_secs_f64() * 1e6 / syncs as f64));
+        if self.syncs > 0 {
+            metrics.push((Metric::RecordsPerSync, self.count as f64 / self.syncs as f64));
         }
         if let Some((before, after)) = self.server {
             let cpu_micros = self.busy_cores * self.elapsed.as_secs_f64() * 1e6;
@@ -97,14 +91,6 @@ impl Measurement {
         let before = pid.and_then(ServerUsage::read);
         let measurement = measure()?;
         Ok(Self { server: before.zip(pid.and_then(ServerUsage::read)), ..measurement })
-    }
-
-    pub(crate) fn set_io_stats(&mut self, before: IoStats, after: IoStats) {
-        self.io = IoStats {
-            syncs: after.syncs - before.syncs,
-            write_time: after.write_time - before.write_time,
-            sync_time: after.sync_time - before.sync_time,
-        };
     }
 }
 
@@ -130,13 +116,11 @@ pub(crate) struct TimedLoop<'a> {
     pub(crate) sampling_interval: usize,
     /// The time between the scheduled starts of operations. `None` runs them back to back.
     pub(crate) period: Option<Duration>,
-    pub(crate) is_cancelled: &'a (dyn Fn() -> bool + Sync),
 }
 
 impl TimedLoop<'_> {
-    fn is_finished(&self, measurement: &Measurement, now: Instant) -> Result<bool> {
-        ensure!(!(self.is_cancelled)(), "the benchmark was interrupted");
-        Ok(measurement.count >= self.max_records || now - measurement.start >= self.duration)
+    fn is_finished(&self, measurement: &Measurement, now: Instant) -> bool {
+        measurement.count >= self.max_records || now - measurement.start >= self.duration
     }
 
     /// Runs `operation`, which handles `records` records per call.
@@ -154,7 +138,7 @@ impl TimedLoop<'_> {
             let end = Instant::now();
             measurement.record_latency(end - start)?;
             measurement.count += records * self.sampling_interval;
-            if self.is_finished(&measurement, end)? {
+            if self.is_finished(&measurement, end) {
                 return Ok(measurement.finish());
             }
         }
@@ -225,7 +209,7 @@ impl TimedLoop<'_> {
                 let now = Instant::now();
                 in_flight.push_back((log.stream(log::stream(0)).submit(&batch)?, now));
                 measurement.count += batch_records;
-                draining = self.is_finished(&measurement, now)?;
+                draining = self.is_finished(&measurement, now);
             }
             let Some((pending, start)) = in_flight.pop_front() else { break };
             pending.wait()?;
@@ -290,7 +274,7 @@ impl TimedLoop<'_> {
             elapsed += latency;
             measurement.record_latency(latency)?;
             measurement.count += 1;
-            if self.is_finished(&measurement, Instant::now())? {
+            if self.is_finished(&measurement, Instant::now()) {
                 return Ok(Measurement { elapsed, ..measurement.finish() });
             }
         }
@@ -309,7 +293,6 @@ mod tests {
             max_records: 3,
             sampling_interval: 1,
             period: Some(Duration::from_millis(1)),
-            is_cancelled: &|| false,
         };
         let mut stall = Duration::from_millis(20);
         let operation = || {

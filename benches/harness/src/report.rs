@@ -7,7 +7,6 @@ use std::path::Path;
 use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
 
-use crate::diagnosis::{self, Diagnosis};
 use crate::log::STRATALOG;
 use crate::{Machine, render};
 
@@ -31,12 +30,6 @@ pub enum Metric {
     CpuFraction,
     /// Mean size of a group commit.
     RecordsPerSync,
-    /// Fraction of the time spent in `pwrite`.
-    WriteFraction,
-    /// Fraction of the time spent in `fdatasync`.
-    SyncFraction,
-    /// Mean duration of an `fdatasync`.
-    SyncMicros,
     /// CPU time per record in the benchmark's process, for an engine that has a server.
     ClientCpuMicros,
     /// CPU time per record in the server.
@@ -99,13 +92,10 @@ pub fn write_csv(path: &Path, samples: &[Sample]) -> Result<()> {
 }
 
 /// The results of a run. `Display` renders them as text.
-#[derive(Debug, Serialize)]
+#[derive(Debug)]
 pub struct Report {
-    version: &'static str,
     pub(crate) machine: Option<Machine>,
     pub(crate) workloads: Vec<WorkloadStats>,
-    /// Conditions that may make the results misleading.
-    pub warnings: Vec<String>,
 }
 
 impl Report {
@@ -115,16 +105,7 @@ impl Report {
             .into_iter()
             .map(|((name, record_bytes), samples)| WorkloadStats::new(name, record_bytes, &samples))
             .collect();
-        let warnings = diagnosis::warnings(machine.as_ref(), &workloads);
-        Self { version: env!("CARGO_PKG_VERSION"), machine, workloads, warnings }
-    }
-
-    /// Renders a self-contained HTML page.
-    ///
-    /// # Errors
-    /// Fails if a chart cannot be drawn.
-    pub fn to_html(&self) -> Result<String> {
-        render::html(self)
+        Self { machine, workloads }
     }
 
     /// Renders the throughput chart as an SVG document.
@@ -132,7 +113,7 @@ impl Report {
     /// # Errors
     /// Fails if the chart cannot be drawn.
     pub fn to_svg(&self) -> Result<String> {
-        render::chart(self, Metric::Rate)
+        render::chart(self)
     }
 }
 
@@ -142,13 +123,12 @@ impl fmt::Display for Report {
     }
 }
 
-#[derive(Debug, Serialize)]
+#[derive(Debug)]
 pub(crate) struct WorkloadStats {
     pub(crate) name: String,
     pub(crate) record_bytes: usize,
     pub(crate) rounds: usize,
     pub(crate) engines: Vec<EngineStats>,
-    pub(crate) diagnosis: Option<Diagnosis>,
 }
 
 impl WorkloadStats {
@@ -163,17 +143,11 @@ impl WorkloadStats {
             .map(|(name, samples)| EngineStats::new(name, &samples, &log_rates))
             .collect();
         let rounds = group_by(samples.iter().copied(), |sample| sample.round).len();
-        let mut stats = Self { name: name.to_owned(), record_bytes, rounds, engines, diagnosis: None };
-        stats.diagnosis = diagnosis::diagnose(&stats);
-        stats
-    }
-
-    pub(crate) fn engine(&self, name: &str) -> Option<&EngineStats> {
-        self.engines.iter().find(|engine| engine.name == name)
+        Self { name: name.to_owned(), record_bytes, rounds, engines }
     }
 }
 
-#[derive(Debug, Serialize)]
+#[derive(Debug)]
 pub(crate) struct EngineStats {
     pub(crate) name: String,
     pub(crate) metrics: BTreeMap<Metric, Summary>,
@@ -202,7 +176,7 @@ impl EngineStats {
 }
 
 /// The median and range of a value over all rounds.
-#[derive(Debug, Clone, Copy, PartialEq, Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) struct Summary {
     pub(crate) min: f64,
     pub(crate) median: f64,
@@ -233,11 +207,11 @@ fn group_by<'a, K: PartialEq>(
 }
 
 #[cfg(test)]
-pub(crate) mod tests {
+mod tests {
     use super::*;
 
     /// Builds the samples of one workload from `(engine, metric, value per round)` rows.
-    pub(crate) fn samples(rows: &[(&str, Metric, &[f64])]) -> Vec<Sample> {
+    fn samples(rows: &[(&str, Metric, &[f64])]) -> Vec<Sample> {
         let mut samples = Vec::new();
         for &(engine, metric, values) in rows {
             for (round, &value) in values.iter().enumerate() {
@@ -271,11 +245,5 @@ pub(crate) mod tests {
         let samples = samples(&[("a, \"b\"", Metric::P999Micros, &[0.1, 1e9])]);
         write_csv(file.path(), &samples).unwrap();
         assert_eq!(read_csv(file.path()).unwrap(), samples);
-    }
-
-    #[test]
-    fn html_escapes_engine_names() {
-        let html = Report::new(None, &samples(&[("<script>", Metric::Rate, &[1.0])])).to_html().unwrap();
-        assert!(html.contains("&lt;script&gt;") && !html.contains("<script>"));
     }
 }

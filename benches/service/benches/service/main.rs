@@ -10,6 +10,8 @@ mod chroma;
 mod connection;
 mod empty;
 mod native;
+#[path = "../../../../src/service/src/process.rs"]
+mod process;
 mod redis;
 mod server;
 
@@ -43,7 +45,7 @@ struct Args {
     /// Directory for temporary data, on the disk to measure
     #[arg(long, default_value = env!("CARGO_TARGET_TMPDIR"))]
     dir: PathBuf,
-    /// Directory for rounds.csv and report.html
+    /// Directory for rounds.csv
     #[arg(long, default_value = concat!(env!("CARGO_TARGET_TMPDIR"), "/service"))]
     out: PathBuf,
     /// Number of rounds per workload
@@ -61,6 +63,9 @@ struct Args {
     /// Passed by `cargo bench`. `cargo test` omits it, and gets a smoke test of this workspace's servers.
     #[arg(long, hide = true)]
     bench: bool,
+    /// Run as the service, on this log directory
+    #[arg(long, hide = true)]
+    serve: Option<PathBuf>,
     /// Run as the empty service
     #[arg(long, hide = true)]
     serve_empty: bool,
@@ -68,6 +73,9 @@ struct Args {
 
 fn main() -> Result<()> {
     let mut args = Args::parse();
+    if let Some(dir) = &args.serve {
+        return native::serve(dir);
+    }
     if args.serve_empty {
         return empty::serve();
     }
@@ -89,17 +97,14 @@ fn main() -> Result<()> {
     let dir = tempfile::TempDir::with_prefix_in("stratalog-bench-", &args.dir)?;
     let measurement_time = Duration::from_millis(args.milliseconds);
     let settings = Settings {
-        min_rounds: args.rounds.into(),
-        workload_time: Duration::ZERO,
+        rounds: args.rounds.into(),
         measurement_time,
         warm_up_time: measurement_time / 2,
         append_bytes: 1 << 30,
         read_bytes: (READ_RECORDS * RECORD_BYTES) as u64,
         sync_file_system: args.bench,
-        keep_files: false,
     };
-    let runner =
-        Runner { dir: dir.path(), data: Dataset::new(RECORD_BYTES), settings, is_cancelled: &|| false };
+    let runner = Runner { dir: dir.path(), data: Dataset::new(RECORD_BYTES), settings };
 
     let mut samples = Vec::new();
     for (name, workload, clients) in WORKLOADS {
@@ -122,6 +127,5 @@ fn main() -> Result<()> {
         write_csv(&args.out.join("rounds.csv"), &samples)?;
     }
     let report = Report::new(Some(machine), &samples);
-    fs::write(args.out.join("report.html"), report.to_html()?)?;
     Ok(write!(stdout(), "{report}")?)
 }

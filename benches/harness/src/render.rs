@@ -1,6 +1,6 @@
-//! Renders a [`Report`] as text, HTML or SVG.
+//! Renders a [`Report`] as text or SVG.
 
-use std::fmt::{self, Write};
+use std::fmt;
 
 use anyhow::Result;
 use comfy_table::{CellAlignment, Table, presets};
@@ -13,9 +13,6 @@ use crate::{Metric, Report};
 
 const LEGEND: &str = "Values are medians over the rounds. Latencies are per call, in microseconds.\n\
     The ratio is stratalog's rate divided by the other rate, with its range in parentheses.";
-const STYLE: &str = "body{font:15px/1.5 system-ui,sans-serif;max-width:60rem;margin:2rem auto;padding:1rem}\
-    table{border-collapse:collapse;width:100%}svg{max-width:100%;height:auto}pre{white-space:pre-wrap}\
-    th,td{padding:.2rem .6rem;border-bottom:1px solid #ddd;text-align:right}tr :first-child{text-align:left}";
 
 // Chart dimensions in pixels.
 const PANEL_WIDTH: u32 = 450;
@@ -32,57 +29,17 @@ pub(crate) fn text(report: &Report, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         table.load_style(presets::NOTHING).add_rows(rows(workload));
         table.column_iter_mut().skip(1).for_each(|column| column.set_cell_alignment(CellAlignment::Right));
         writeln!(f, "{}, {} rounds\n{}", title(workload), workload.rounds, table.trim_fmt())?;
-        if let Some(diagnosis) = &workload.diagnosis {
-            writeln!(f, " Bottleneck: {diagnosis}")?;
-        }
         writeln!(f)?;
     }
-    writeln!(f, "{LEGEND}")?;
-    report.warnings.iter().try_for_each(|warning| writeln!(f, "warning: {warning}"))
+    writeln!(f, "{LEGEND}")
 }
 
-pub(crate) fn html(report: &Report) -> Result<String> {
-    let mut page = format!(
-        "<!DOCTYPE html><html lang=\"en\"><head><meta charset=\"utf-8\"/><title>stratalog benchmark</title>\
-         <style>{STYLE}</style></head><body><h1>stratalog benchmark</h1>\n"
-    );
-    if let Some(machine) = &report.machine {
-        page += &element("pre", &machine.to_string());
-    }
-    for warning in &report.warnings {
-        page += &element("p", &format!("Warning: {warning}"));
-    }
-    for (heading, metric) in [("Throughput", Metric::Rate), ("p99 latency", Metric::P99Micros)] {
-        page += &element("h2", heading);
-        // Inline SVG needs no namespace declaration.
-        page += &chart(report, metric)?.replace(" xmlns=\"http://www.w3.org/2000/svg\"", "");
-    }
-    write!(page, "<h2>Details</h2><p>{LEGEND}</p>")?;
-    for workload in &report.workloads {
-        page += &element("h3", &format!("{}, {} rounds", title(workload), workload.rounds));
-        page += "<table>";
-        for (index, row) in rows(workload).iter().enumerate() {
-            let tag = if index == 0 { "th" } else { "td" };
-            writeln!(page, "<tr>{}</tr>", row.iter().map(|cell| element(tag, cell)).collect::<String>())?;
-        }
-        page += "</table>";
-        if let Some(diagnosis) = &workload.diagnosis {
-            page += &element("p", &format!("Bottleneck: {diagnosis}"));
-        }
-    }
-    Ok(page + "</body></html>\n")
-}
-
-fn element(tag: &str, text: &str) -> String {
-    format!("<{tag}>{}</{tag}>", text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;"))
-}
-
-/// Draws one panel per workload, with a bar for each engine's median and a line for its range.
-pub(crate) fn chart(report: &Report, metric: Metric) -> Result<String> {
+/// Draws one panel per workload, with a bar for each engine's median rate and a line for its range.
+pub(crate) fn chart(report: &Report) -> Result<String> {
     let panels: Vec<_> = report
         .workloads
         .iter()
-        .map(|workload| (workload, bars(workload, metric)))
+        .map(|workload| (workload, bars(workload)))
         .filter(|(_, bars)| !bars.is_empty())
         .collect();
     let grid_rows = panels.len().div_ceil(2).max(1);
@@ -94,8 +51,7 @@ pub(crate) fn chart(report: &Report, metric: Metric) -> Result<String> {
     let root = SVGBackend::with_string(&mut svg, (2 * PANEL_WIDTH, height)).into_drawing_area();
     root.fill(&WHITE)?;
     for (area, (workload, bars)) in root.split_evenly((grid_rows, 2)).into_iter().zip(panels) {
-        let unit = if metric == Metric::Rate { rate_unit(workload) } else { "µs" };
-        let heading = format!("{} ({unit})", title(workload));
+        let heading = format!("{} ({})", title(workload), rate_unit(workload));
         area.draw_text(&heading, &("sans-serif", 16, FontStyle::Bold).into(), (10, 12))?;
         let scale = MAX_BAR_WIDTH / bars.iter().map(|(_, summary)| summary.max).fold(0.0, f64::max);
         let x = |value: f64| LABEL_WIDTH + (value * scale) as i32;
@@ -113,11 +69,11 @@ pub(crate) fn chart(report: &Report, metric: Metric) -> Result<String> {
     Ok(svg)
 }
 
-fn bars(workload: &WorkloadStats, metric: Metric) -> Vec<(&str, Summary)> {
+fn bars(workload: &WorkloadStats) -> Vec<(&str, Summary)> {
     workload
         .engines
         .iter()
-        .filter_map(|engine| Some((&*engine.name, *engine.metrics.get(&metric)?)))
+        .filter_map(|engine| Some((&*engine.name, *engine.metrics.get(&Metric::Rate)?)))
         .collect()
 }
 

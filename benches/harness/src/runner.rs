@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::io::ErrorKind;
 use std::iter::once;
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result};
 use tempfile::TempDir;
@@ -25,10 +25,8 @@ const BULK_LOAD_TIME_FACTOR: u32 = 6;
 /// Controls the length and size of a run.
 #[derive(Debug, Clone, Copy)]
 pub struct Settings {
-    /// Minimum number of rounds per workload.
-    pub min_rounds: usize,
-    /// Further rounds are added while they fit into this time per workload.
-    pub workload_time: Duration,
+    /// Number of rounds per workload.
+    pub rounds: usize,
     /// Time limit for one measurement.
     pub measurement_time: Duration,
     /// Time limit for the warm-up before a measurement.
@@ -41,8 +39,6 @@ pub struct Settings {
     /// Whether to sync the whole file system before each measurement, so that no engine pays for
     /// another's writeback. This can disturb other applications.
     pub sync_file_system: bool,
-    /// Whether to keep each engine's most recent files for inspection.
-    pub keep_files: bool,
 }
 
 /// Runs workloads.
@@ -53,8 +49,6 @@ pub struct Runner<'a> {
     pub data: Dataset,
     /// The length and size of the run.
     pub settings: Settings,
-    /// Polled during measurements. Returning `true` aborts the run.
-    pub is_cancelled: &'a (dyn Fn() -> bool + Sync),
 }
 
 /// Takes one measurement, given the round number.
@@ -64,9 +58,8 @@ impl Runner<'_> {
     /// Measures `workload` on the `engines` that support it.
     ///
     /// # Errors
-    /// Fails if the run is cancelled, or if an engine reports an error or loses records.
+    /// Fails if an engine reports an error or loses records.
     pub fn run(&self, workload: Workload, engines: &[EngineInfo]) -> Result<Vec<Sample>> {
-        let deadline = Instant::now() + self.settings.workload_time;
         let context = |name| format!("failed to run {workload} on {name} in {}", self.dir.display());
         let period = self.period(workload).with_context(|| context(STRATALOG.name))?;
         let timed_loop = TimedLoop { period, ..self.timed_loop(workload) };
@@ -79,8 +72,7 @@ impl Runner<'_> {
             return Ok(Vec::new());
         }
         let mut samples = Vec::new();
-        for round in 0.. {
-            let start = Instant::now();
+        for round in 0..self.settings.rounds {
             for (name, benchmark) in &mut benchmarks {
                 if self.settings.sync_file_system {
                     rustix::fs::sync();
@@ -94,9 +86,6 @@ impl Runner<'_> {
                     metric,
                     value,
                 }));
-            }
-            if round + 1 >= self.settings.min_rounds && Instant::now() + start.elapsed() > deadline {
-                break;
             }
             // Rotate the order so that no engine always runs first.
             benchmarks.rotate_left(1);
@@ -156,7 +145,7 @@ impl Runner<'_> {
             }
             Workload::Recovery(crash) | Workload::BufferedRecovery(crash) => Box::new(move |_| {
                 // Recovery modifies the files, so every round needs a new crash.
-                let dir = self.create_dir(info, "recovery")?;
+                let dir = self.create_dir(info)?;
                 crash(info, dir.path(), config)?;
                 let measurement = timed_loop.open(&|| open(&dir))?;
                 let mut engine = open(&dir)?;
@@ -195,13 +184,13 @@ impl Runner<'_> {
             ((warm_up.max_records + timed_loop.max_records + overshoot) * record_bytes) as u64;
         let config = Config { durable, record_bytes, producers, capacity_bytes, random_reads: false };
 
-        let dir = self.create_dir(info, if durable { "durable" } else { "buffered" })?;
+        let dir = self.create_dir(info)?;
         let engine = (info.open)(dir.path(), config)?;
         let mut appended = warm_up.append(&*engine, 1, warm_up_batch)?.appended;
         // Let background work caused by the warm-up finish.
         std::thread::sleep(measurement_time.min(Duration::from_secs(1)) / 3);
 
-        let io_before = engine.io_stats();
+        let syncs_before = engine.syncs();
         let mut measurement = match engine.as_log() {
             Some(log) if in_flight > 1 => timed_loop.append_pipelined(log, batch, in_flight)?,
             _ => Measurement::with_server(engine.server_pid(), || {
@@ -209,7 +198,7 @@ impl Runner<'_> {
             })?,
         };
         if durable {
-            measurement.set_io_stats(io_before, engine.io_stats());
+            measurement.syncs = engine.syncs() - syncs_before;
         }
         engine.close()?;
 
@@ -226,7 +215,7 @@ impl Runner<'_> {
     fn populate(&self, workload: Workload, info: &EngineInfo) -> Result<Fixture> {
         let config = self.fill_config(workload);
         let records = config.capacity_bytes as usize / config.record_bytes;
-        let dir = self.create_dir(info, if matches!(workload, Workload::Open) { "open" } else { "read" })?;
+        let dir = self.create_dir(info)?;
         let mut engine = (info.open)(dir.path(), config)?;
         match workload {
             Workload::ColdStreamRead => self.data.interleave(&*engine, records, STREAMS)?,
@@ -272,18 +261,11 @@ impl Runner<'_> {
             max_records: usize::MAX,
             sampling_interval: workload.sampling_interval(),
             period: None,
-            is_cancelled: self.is_cancelled,
         }
     }
 
-    /// Creates an empty directory for an engine, replacing any that an earlier measurement kept.
-    fn create_dir(&self, info: &EngineInfo, label: &str) -> Result<TempDir> {
-        let name = format!("{}-{label}", info.name);
-        if self.dir.join(&name).exists() {
-            fs::remove_dir_all(self.dir.join(&name))?;
-        }
-        let keep = self.settings.keep_files && info.can_reopen;
-        Ok(tempfile::Builder::new().prefix(&name).rand_bytes(0).disable_cleanup(keep).tempdir_in(self.dir)?)
+    fn create_dir(&self, info: &EngineInfo) -> Result<TempDir> {
+        Ok(TempDir::with_prefix_in(info.name, self.dir)?)
     }
 }
 
@@ -332,16 +314,14 @@ mod tests {
     fn bulk_loads_and_cold_reads_run_on_the_engines_that_support_them() {
         let dir = tempfile::tempdir().unwrap();
         let settings = Settings {
-            min_rounds: 2,
-            workload_time: Duration::ZERO,
+            rounds: 2,
             measurement_time: Duration::from_millis(1),
             warm_up_time: Duration::ZERO,
             append_bytes: 1 << 20,
             read_bytes: 1 << 20,
             sync_file_system: false,
-            keep_files: false,
         };
-        let runner = Runner { dir: dir.path(), data: Dataset::new(300), settings, is_cancelled: &|| false };
+        let runner = Runner { dir: dir.path(), data: Dataset::new(300), settings };
         let engines = [STRATALOG, log::POSITIONED, log::SUBSCRIBED, baseline::PLAIN_FILE];
         for (workload, expected) in [
             (Workload::BulkLoad, &["stratalog", "plain-file"][..]),

@@ -3,12 +3,10 @@
 use std::path::Path;
 use std::{fmt, fs};
 
-use serde::Serialize;
-
 const UNKNOWN: &str = "unknown";
 
 /// The environment of a run. `Display` gives a two-line summary.
-#[derive(Debug, Clone, Serialize)]
+#[derive(Debug, Clone)]
 pub struct Machine {
     measured_at: String,
     directory: String,
@@ -20,8 +18,8 @@ pub struct Machine {
     pub in_memory: bool,
     kernel: String,
     cpu: String,
-    pub(crate) cores: usize,
-    pub(crate) load_average: Option<f64>,
+    cores: usize,
+    load_average: Option<f64>,
 }
 
 impl Machine {
@@ -53,7 +51,8 @@ impl fmt::Display for Machine {
         let journal =
             self.journal.map_or("", |has| if has { " with a journal" } else { " without a journal" });
         writeln!(f, "Directory: {} ({}{journal} on {})", self.directory, self.file_system, self.device)?;
-        write!(f, "Machine:   {} x {}, {}, {}", self.cores, self.cpu, self.kernel, self.measured_at)
+        write!(f, "Machine:   {} x {}, {}, {}", self.cores, self.cpu, self.kernel, self.measured_at)?;
+        self.load_average.map_or(Ok(()), |load| write!(f, ", load average {load:.1}"))
     }
 }
 

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use stratalog::{Batch, Durability, Log, Options, ReadMode, Reader, SeqId, Start, StreamId, Subscription};
 
 use crate::Workload;
-use crate::engine::{Config, Engine, EngineInfo, IoStats, Lookup, Producer, Visitor};
+use crate::engine::{Config, Engine, EngineInfo, Lookup, Producer, Visitor};
 
 /// Amount of recent data that [`RECYCLING`] retains when it purges.
 const RETAINED_BYTES: u64 = 64 << 20;
@@ -147,8 +147,8 @@ impl Engine for LogEngine {
         self.retained_records.is_some()
     }
 
-    fn io_stats(&self) -> IoStats {
-        IoStats { syncs: self.log.stats().commits.syncs, ..IoStats::default() }
+    fn syncs(&self) -> u64 {
+        self.log.stats().commits.syncs
     }
 
     fn as_log(&self) -> Option<&Log> {

@@ -6,7 +6,6 @@ use std::fs::File;
 use std::io::{IoSlice, Write};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
-use std::time::Instant;
 
 use anyhow::{Context, Result, bail, ensure};
 use memmap2::MmapMut;
@@ -14,7 +13,7 @@ use parking_lot::Mutex;
 use rustix::fs::{FallocateFlags, fallocate};
 
 use crate::Workload;
-use crate::engine::{Config, Engine, EngineInfo, IoStats, Lookup, OpenFn, Producer, Visitor};
+use crate::engine::{Config, Engine, EngineInfo, Lookup, OpenFn, Producer, Visitor};
 use crate::group_commit::GroupCommit;
 
 const CHECKSUM_BYTES: usize = size_of::<u32>();
@@ -40,13 +39,6 @@ pub const NEW_BLOCKS: EngineInfo = baseline(
     |workload| is_sustained_append(workload) || matches!(workload, Workload::OpenLoop { .. }),
     |dir, config| open(dir, config, false),
 );
-
-/// Checksums records and copies them to resident memory, which isolates the CPU cost of an append.
-pub const MEMORY: EngineInfo = baseline("memory-copy", Workload::is_buffered, |_, config| {
-    let mut map = MmapMut::map_anon(buffered_capacity(config) as usize)?;
-    map.fill(1);
-    Ok(Box::new(Buffered::new(None, map, config)))
-});
 
 /// Appends records to one file without checksums, and syncs it only at the end of a measurement.
 pub const PLAIN_FILE: EngineInfo = EngineInfo {
@@ -86,14 +78,18 @@ fn open(dir: &Path, config: Config, zero_fill: bool) -> Result<Box<dyn Engine>> 
     }
     file.sync_all()?;
     if config.durable {
-        let ring = RingFile { file, capacity, position: 0, stats: IoStats::default() };
+        let ring = RingFile { file, capacity, position: 0, syncs: 0 };
         return Ok(Box::new(Durable(GroupCommit::new(ring, |ring, group| ring.commit(&group.bytes)))));
     }
     #[allow(unsafe_code)]
     // SAFETY: The file is private to this run and is never truncated. It is only written under the
     // mutex that guards the mapping, while no slice of the mapping is borrowed.
     let map = unsafe { MmapMut::map_mut(&file)? };
-    Ok(Box::new(Buffered::new(Some(file), map, config)))
+    Ok(Box::new(Buffered {
+        file,
+        entry_bytes: CHECKSUM_BYTES + config.record_bytes,
+        data: Mutex::new((map, 0)),
+    }))
 }
 
 /// Commits the records of all waiting producers with one `pwrite` and one `fdatasync`.
@@ -108,8 +104,8 @@ impl Engine for Durable {
         bail!("the durable baseline is write-only")
     }
 
-    fn io_stats(&self) -> IoStats {
-        self.0.writer().stats
+    fn syncs(&self) -> u64 {
+        self.0.writer().syncs
     }
 }
 
@@ -117,7 +113,7 @@ struct RingFile {
     file: File,
     capacity: u64,
     position: u64,
-    stats: IoStats,
+    syncs: u64,
 }
 
 impl RingFile {
@@ -125,13 +121,9 @@ impl RingFile {
         if self.position + bytes.len() as u64 > self.capacity {
             self.position = 0;
         }
-        let write_start = Instant::now();
         self.file.write_all_at(bytes, self.position)?;
-        let sync_start = Instant::now();
         self.file.sync_data()?;
-        self.stats.sync_time += sync_start.elapsed();
-        self.stats.write_time += sync_start - write_start;
-        self.stats.syncs += 1;
+        self.syncs += 1;
         self.position += bytes.len() as u64;
         Ok(())
     }
@@ -176,16 +168,10 @@ impl Engine for PlainFile {
 /// Single records are copied into a memory map and batches are written with one `pwrite`, since that
 /// is the faster method in each case. Supports one producer at a time.
 struct Buffered {
-    file: Option<File>,
+    file: File,
     entry_bytes: usize,
     /// The mapping and the number of bytes in use.
     data: Mutex<(MmapMut, usize)>,
-}
-
-impl Buffered {
-    fn new(file: Option<File>, map: MmapMut, config: Config) -> Self {
-        Self { file, entry_bytes: CHECKSUM_BYTES + config.record_bytes, data: Mutex::new((map, 0)) }
-    }
 }
 
 impl Engine for Buffered {
@@ -196,13 +182,12 @@ impl Engine for Buffered {
             let (map, len) = &mut *data;
             let end = *len + records.len() * self.entry_bytes;
             ensure!(end <= map.len(), "the baseline's file is full");
-            match &self.file {
-                Some(file) if records.len() > 1 => {
-                    buffer.resize(end - *len, 0);
-                    encode(records, &mut buffer);
-                    file.write_all_at(&buffer, *len as u64)?;
-                }
-                _ => encode(records, &mut map[*len..end]),
+            if records.len() > 1 {
+                buffer.resize(end - *len, 0);
+                encode(records, &mut buffer);
+                self.file.write_all_at(&buffer, *len as u64)?;
+            } else {
+                encode(records, &mut map[*len..end]);
             }
             *len = end;
             Ok(())
