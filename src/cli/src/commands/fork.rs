@@ -11,7 +11,7 @@ use crate::output::Output;
 use crate::target::ReportArgs;
 use crate::{collection, parse};
 
-/// Fork a collection. Unless the log is in PostgreSQL, no records are copied.
+/// Fork a collection. Unless the service stores the log in PostgreSQL, no records are copied.
 ///
 /// The new collection inherits the source's records, SeqIds, log offsets and cursors. After that, the two
 /// are independent: purging or deleting one does not affect the other.

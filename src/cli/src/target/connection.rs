@@ -1,9 +1,8 @@
-//! Connections to the service and to PostgreSQL.
+//! Connections to the service.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
-use stratalog::Location;
 use stratalog::ingest::Ingest;
 
 use crate::error::{CliError, Exit};
@@ -26,9 +25,6 @@ pub(super) struct ConnectionArgs {
     /// PEM private key of the client certificate
     #[arg(long, value_name = "FILE", requires = "tls_cert", help_heading = HEADING)]
     tls_key: Option<PathBuf>,
-    /// Accept a PostgreSQL server that has no synchronous standby
-    #[arg(long, help_heading = HEADING)]
-    allow_single_node: bool,
     /// Time limit for each request, including retries; defaults to 30s, or 1h for removing records
     #[arg(long, value_name = "TIME", value_parser = parse::duration, help_heading = HEADING)]
     timeout: Option<Duration>,
@@ -39,29 +35,25 @@ impl ConnectionArgs {
         ConnectionArgs { timeout: self.timeout.or(Some(timeout)), ..self.clone() }
     }
 
-    /// Rejects options that would have no effect on this kind of location.
-    pub(super) fn check_applicable(&self, location: Location<'_>) -> Result<(), CliError> {
-        let service = (matches!(location, Location::Service(_)), "a service URL");
-        let postgres = (matches!(location, Location::Postgres(_)), "a PostgreSQL URL");
-        for (flag, is_set, (applies, kind)) in [
-            ("--token-file", self.token_file.is_some(), service),
-            ("--tls-ca", self.tls_ca.is_some(), service),
-            ("--tls-cert", self.tls_cert.is_some() || self.tls_key.is_some(), service),
-            ("--allow-single-node", self.allow_single_node, postgres),
-            ("--timeout", self.timeout.is_some(), (service.0 || postgres.0, "a URL")),
+    /// Fails if any option is set, since none has an effect on a directory.
+    pub(super) fn check_unused(&self) -> Result<(), CliError> {
+        for (flag, is_set) in [
+            ("--token-file", self.token_file.is_some()),
+            ("--tls-ca", self.tls_ca.is_some()),
+            ("--tls-cert", self.tls_cert.is_some() || self.tls_key.is_some()),
+            ("--timeout", self.timeout.is_some()),
         ] {
-            if is_set && !applies {
-                return Err(
-                    CliError::new(Exit::Usage, format!("{flag} applies only to {kind}")).help("omit it")
-                );
+            if is_set {
+                let message = format!("{flag} applies only to a service URL");
+                return Err(CliError::new(Exit::Usage, message).help("omit it"));
             }
         }
         Ok(())
     }
 
     #[cfg(not(feature = "remote"))]
-    pub(super) fn connect(&self, _location: Location<'_>, _create: bool) -> Result<Ingest, CliError> {
-        Err(CliError::new(Exit::Usage, "this build of stratalog cannot open a URL or connection string")
+    pub(super) fn connect(&self, _url: &str) -> Result<Ingest, CliError> {
+        Err(CliError::new(Exit::Usage, "this build of stratalog cannot open a URL")
             .help("install the full version: cargo install --locked --path src/cli --all-features"))
     }
 }
@@ -71,25 +63,13 @@ impl ConnectionArgs {
     const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
     const MAX_FILE_BYTES: u64 = 4 << 20;
 
-    /// Connects to a remote log. With `create`, a missing log is created in PostgreSQL.
-    pub(super) fn connect(&self, location: Location<'_>, create: bool) -> Result<Ingest, CliError> {
+    pub(super) fn connect(&self, url: &str) -> Result<Ingest, CliError> {
         let timeout = self.timeout.unwrap_or(Self::DEFAULT_TIMEOUT);
-        let (result, help) = match location {
-            Location::Service(url) => (
-                self.client_options()?.deadline(timeout).connect(url),
+        self.client_options()?.deadline(timeout).connect(url).map_err(|error| {
+            CliError::failed(error.to_string()).help(
                 "check the URL, the token (--token-file or STRATALOG_TOKEN) and the certificates (--tls-ca)",
-            ),
-            Location::Postgres(address) => (
-                stratalog_postgres::PostgresOptions::new()
-                    .allow_single_node(self.allow_single_node)
-                    .create(create)
-                    .deadline(timeout)
-                    .connect(address),
-                "check the connection string; a server without a standby needs --allow-single-node",
-            ),
-            Location::Directory(_) => return Err(CliError::failed("cannot connect to a directory")),
-        };
-        result.map_err(|error| CliError::failed(error.to_string()).help(help))
+            )
+        })
     }
 
     fn client_options(&self) -> Result<stratalog_client::ClientOptions, CliError> {

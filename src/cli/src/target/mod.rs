@@ -1,4 +1,4 @@
-//! The log that a command works on, which is in a directory, behind a service or in PostgreSQL.
+//! The log that a command works on, which is in a directory or behind a service.
 
 mod connection;
 
@@ -6,21 +6,23 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use stratalog::Location;
-use stratalog::ingest::{Error, Ingest, IngestOptions};
+use stratalog::ingest::{Ingest, IngestOptions};
 
 use crate::error::{CliError, Exit};
 use crate::log_directory::{self, FreedSpace};
-use crate::output;
 use connection::ConnectionArgs;
 
 /// The default time limit for an operation whose duration grows with the size of the log.
 const MAINTENANCE_TIMEOUT: Duration = Duration::from_secs(3600);
 
+pub(crate) const POSTGRES_HINT: &str = "serve the database with `stratalogd --backend URL`, and give the service's \
+                                        address instead, such as http://127.0.0.1:50051";
+
 /// A log given positionally or with `--log`.
 #[derive(Debug, clap::Args)]
 #[command(group = clap::ArgGroup::new("location").required(true))]
 pub(crate) struct LogOperand {
-    /// Log directory, service URL or PostgreSQL URL
+    /// Log directory or service URL
     #[arg(value_name = "LOG", group = "location")]
     positional: Option<PathBuf>,
     /// Alternative to the positional LOG
@@ -41,7 +43,7 @@ impl LogOperand {
 /// A log given with `--log`, for commands that have other positional arguments.
 #[derive(Debug, clap::Args)]
 pub(crate) struct LogFlag {
-    /// Log directory, service URL or PostgreSQL URL
+    /// Log directory or service URL
     #[arg(long, visible_alias = "dir", value_name = "LOG")]
     log: PathBuf,
     #[command(flatten)]
@@ -81,10 +83,7 @@ pub(crate) struct Target<'a> {
 impl<'a> Target<'a> {
     /// Returns the directory of a local log. Fails if the location or its connection options are invalid.
     pub(crate) fn directory(self) -> Result<Option<&'a Path>, CliError> {
-        Ok(match self.parse()? {
-            Location::Directory(dir) => Some(dir),
-            Location::Service(_) | Location::Postgres(_) => None,
-        })
+        Ok(self.url()?.is_none().then_some(self.location))
     }
 
     /// Fails unless the log is local, which `option` requires.
@@ -95,23 +94,18 @@ impl<'a> Target<'a> {
 
     /// Opens an existing log without taking the write lock.
     pub(crate) fn open_read_only(self) -> Result<Ingest, CliError> {
-        match self.parse()? {
-            Location::Directory(dir) => Ok(IngestOptions::new().wrap(log_directory::open_read_only(dir)?)?),
-            server => self.connection.connect(server, false),
+        match self.url()? {
+            Some(url) => self.connection.connect(url),
+            None => Ok(IngestOptions::new().wrap(log_directory::open_read_only(self.location)?)?),
         }
     }
 
     /// Opens an existing log for writing.
     pub(crate) fn open_writable(self) -> Result<Ingest, CliError> {
-        match self.parse()? {
-            Location::Directory(dir) => Ok(IngestOptions::new().wrap(log_directory::open_writable(dir)?)?),
-            server => self.connection.connect(server, false),
+        match self.url()? {
+            Some(url) => self.connection.connect(url),
+            None => Ok(IngestOptions::new().wrap(log_directory::open_writable(self.location)?)?),
         }
-    }
-
-    /// Connects to a remote log, creating it if it is in PostgreSQL.
-    pub(crate) fn connect_or_create(self) -> Result<Ingest, CliError> {
-        self.connection.connect(self.parse()?, true)
     }
 
     /// Runs an operation that removes records. For a directory, also measures the space that was freed.
@@ -119,24 +113,16 @@ impl<'a> Target<'a> {
         self,
         operation: impl FnOnce(&Ingest) -> Result<T, CliError>,
     ) -> Result<(T, Option<FreedSpace>), CliError> {
-        if let Some(dir) = self.directory()? {
-            let (result, freed) =
-                FreedSpace::measure(dir, |log| operation(&IngestOptions::new().wrap(log.clone())?))?;
+        let Some(url) = self.url()? else {
+            let (result, freed) = FreedSpace::measure(self.location, |log| {
+                operation(&IngestOptions::new().wrap(log.clone())?)
+            })?;
             return Ok((result, Some(freed)));
-        }
+        };
         // Connect with the usual time limit first, so that a wrong address is reported promptly.
-        self.open_writable()?.close()?;
-        let log = self.connection.with_default_timeout(MAINTENANCE_TIMEOUT).connect(self.parse()?, false)?;
+        self.connection.connect(url)?.close()?;
+        let log = self.connection.with_default_timeout(MAINTENANCE_TIMEOUT).connect(url)?;
         let result = operation(&log)?;
-        // A database deletes rows in the background, which would stop when this process exits.
-        // The operation has taken effect, so an error must not prompt the user to repeat it.
-        if let Err(error) = log.admin().reclaim() {
-            let reason = match error {
-                Error::Unreachable { reason, .. } | Error::OutcomeUnknown { reason, .. } => reason,
-                error => error.to_string(),
-            };
-            output::note(format_args!("some space was not reclaimed ({reason}); run `compact` later"));
-        }
         log.close()?;
         Ok((result, None))
     }
@@ -149,10 +135,20 @@ impl<'a> Target<'a> {
         }
     }
 
-    fn parse(self) -> Result<Location<'a>, CliError> {
-        let location = Location::parse(self.location)
-            .map_err(|error| CliError::new(Exit::Usage, error.to_string()).help("nothing was changed"))?;
-        self.connection.check_applicable(location)?;
-        Ok(location)
+    /// Returns the URL of a service, or `None` for a directory.
+    fn url(self) -> Result<Option<&'a str>, CliError> {
+        match Location::parse(self.location) {
+            Ok(Location::Directory(_)) => self.connection.check_unused().map(|()| None),
+            Ok(Location::Service(url)) => Ok(Some(url)),
+            Ok(Location::Postgres(_)) => {
+                let message = "expected a directory or a service URL, found a PostgreSQL connection string";
+                Err(CliError::new(Exit::Usage, message).help(POSTGRES_HINT))
+            }
+            Err(_) => {
+                let message = "unsupported address or connection string: expected a directory, or a URL that \
+                               starts with http:// or https://";
+                Err(CliError::new(Exit::Usage, message).help("if this is a directory, prefix it with ./"))
+            }
+        }
     }
 }

@@ -221,9 +221,9 @@ fn connection_string_is_rejected_without_leaking_password() {
     assert!(run(&["snapshot", "--dir", "log", "backup"]).status.success());
     for address in ["postgres://log:hunter2@db/log", "host=db password=hunter2"] {
         for arguments in [
-            &["stat", "--timeout", "50ms", address][..],
+            &["stat", address][..],
             &["verify", address],
-            &["ingest", "--collection", "a", "--timeout", "50ms", "--dir", address],
+            &["ingest", "--collection", "a", "--dir", address],
             &["ingest", "--dir", "log", address],
             &["snapshot", "--dir", "log", address],
             &["restore", "backup", "--dir", address],

@@ -1,4 +1,4 @@
-//! Commands that are given the URL of a service or of PostgreSQL.
+//! Commands that are given the URL of a service.
 
 use std::io::Write as _;
 use std::path::Path;
@@ -6,13 +6,13 @@ use std::process::Child;
 use std::sync::Arc;
 
 use serde_json::Value;
-use stratalog::ingest::{Ingest, IngestOptions, OperationRecord, Producer as _};
+use stratalog::ingest::{Ingest, IngestOptions};
 use stratalog::storage::SimulatedStorage;
 use stratalog_service::{Config, Server};
 use tokio::runtime::Runtime;
 
 use crate::resume::{
-    self, changed_input_is_rejected, fork_does_not_repeat_an_inherited_load, load_is_recognized_by_content,
+    changed_input_is_rejected, fork_does_not_repeat_an_inherited_load, load_is_recognized_by_content,
     overlapping_loads_are_rejected,
 };
 use crate::support::*;
@@ -47,13 +47,8 @@ impl Service {
     }
 }
 
-fn new_postgres_log() -> String {
-    let server = std::env::var("TEST_POSTGRES").unwrap();
-    format!("{server}?schema=cli_{:x} --allow-single-node", fastrand::u64(..))
-}
-
-/// Runs each check on a new log in the service and in PostgreSQL.
-macro_rules! on_each_backend {
+/// Runs each check on a new log in the service.
+macro_rules! on_service {
     ($($check:ident),*) => {
         mod service {
             $(#[test]
@@ -61,18 +56,10 @@ macro_rules! on_each_backend {
                 super::$check(&super::Service::in_memory().url);
             })*
         }
-
-        mod postgres {
-            $(#[test]
-            #[ignore = "needs a server from src/postgres/cluster"]
-            fn $check() {
-                super::$check(&super::new_postgres_log());
-            })*
-        }
     };
 }
 
-on_each_backend!(
+on_service!(
     commands_work,
     followers_see_new_records,
     rollback_stops_a_subscriber,
@@ -82,38 +69,6 @@ on_each_backend!(
     fork_does_not_repeat_an_inherited_load,
     concurrent_loads_write_each_record_once
 );
-
-#[test]
-#[ignore = "needs a server from src/postgres/cluster"]
-fn postgres_commands_skip_unavailable_shards() {
-    let server = std::env::var("TEST_POSTGRES").unwrap();
-    let [north, south] = [(); 2].map(|()| format!("{server}?schema=cli_{:x}", fastrand::u64(..)));
-    let options = stratalog_postgres::PostgresOptions::new().allow_single_node(true);
-    let log = options.connect(&format!("north={north} south={south}")).unwrap();
-    // The first collection is placed on `north`, and the second on `south`.
-    for id in [1, 2].map(stratalog::StreamId::from_u128) {
-        let seq_id = log.submit_embedding(id, &OperationRecord::delete("a")).unwrap();
-        log.collection(id).cursor("index").advance(seq_id).unwrap();
-    }
-    let degraded = format!("north={north} south=postgres://log@127.0.0.1:1/log");
-    let mut config = Config::default();
-    config.backend = Some(degraded.clone().into());
-    let service = Service::with(options.connect(&degraded).unwrap(), config);
-    let cli = |args: &[&str]| CliOutput::from(stratalog().args(args).output().unwrap());
-    for (command, count) in [("stat", "/streams"), ("cursors", "/cursors/0/log_offset")] {
-        let report = cli(&[command, &service.url, "--json"]).json();
-        assert_eq!(report["unavailable_shards"], serde_json::json!(["south"]));
-        assert_eq!(report.pointer(count), Some(&1.into()));
-        let text = cli(&[command, &degraded, "--allow-single-node"]).text();
-        assert!(text.contains("not shown: south"), "{text}");
-    }
-    let north = stratalog::StreamId::from_u128(1);
-    let output =
-        cli(&["delete", &degraded, "--allow-single-node", "--collection", &north.to_string(), "--yes"]);
-    assert!(output.stderr.contains("shard south is unavailable"), "{}", output.stderr);
-    output.success();
-    assert!(log.collection(north).log_offsets().unwrap().is_empty());
-}
 
 #[test]
 fn same_commands_work_on_directory() {
@@ -241,51 +196,12 @@ fn concurrent_loads_write_each_record_once(log: &str) {
 }
 
 #[test]
-#[ignore = "needs a server from src/postgres/cluster"]
-fn postgres_load_survives_migration() {
-    let log = new_postgres_log();
-    let address = log.split(' ').next().unwrap();
-    resume::resume_after_migration(&log, || stratalog_service::migrate::open(address, true).unwrap());
-}
-
-#[test]
-#[ignore = "needs a server from src/postgres/cluster"]
-fn postgres_log_is_created_only_by_ingest() {
-    let log = new_postgres_log();
-    for command in ["stat", "compact", "cat"] {
-        run(&format!("{command} {log}")).failure(1);
-    }
-}
-
-#[test]
 fn ingest_stops_at_rejected_batch() {
     let log = IngestOptions::new().log(stratalog::Options::new().max_record_bytes(1000)).ephemeral();
     let service = Service::with(log.unwrap(), Config::default());
     let input = [numbered(0..3), bulk_records(1), numbered(3..9)].concat();
     run_with(&format!("ingest --log {} --batch 1", service.url), &input).failure(3);
     assert_eq!(log_ids(&service.url), numbered_ids(0..3));
-}
-
-#[test]
-#[ignore = "needs a server from src/postgres/cluster"]
-fn postgres_remembers_idle_loads() {
-    let (server, schema) = (std::env::var("TEST_POSTGRES").unwrap(), format!("cli_{:x}", fastrand::u64(..)));
-    let log = format!("{server}?schema={schema} --allow-single-node");
-    let tmp = TestDir::new();
-    let [a, b, c] = [0, 5, 10].map(|n| tmp.file(&n.to_string(), &numbered(n..n + 5)));
-    let ingest = |arguments: &str| run(&format!("ingest --log {log} {arguments}"));
-    ingest(&a).success();
-    let expire =
-        format!("set search_path = {schema}; update requests set unix_micros = 0; select expire_requests()");
-    let psql = std::env::var("TEST_POSTGRES_BIN").map_or("psql".to_owned(), |bin| format!("{bin}/psql"));
-    let output =
-        std::process::Command::new(psql).args(["-X", "-d", &server, "-c", &expire]).output().unwrap();
-    assert!(output.status.success(), "{output:?}");
-    ingest(&a).fails_with(2, "already loaded");
-    ingest(&b).success();
-    ingest(&format!("{b} {a} --resume")).fails_with(2, "already loaded");
-    ingest(&format!("{a} {c} --resume")).success();
-    assert_eq!(log_ids(&log), numbered_ids(0..15));
 }
 
 #[test]
@@ -378,14 +294,31 @@ fn inapplicable_options_are_rejected() {
     for command in [
         "stat log --token-file token",
         "stat log --timeout 1s",
-        "stat postgres://db/log --tls-ca ca.pem",
-        "stat http://log --allow-single-node",
         "stat http://log --segments",
         "cat http://log --skip-corrupt",
         "ingest --log http://log --durability sync",
     ] {
         run(command).fails_with(2, "applies only to");
     }
+}
+
+#[test]
+fn postgres_is_reached_through_the_service() {
+    let dir = tempfile::tempdir().unwrap();
+    for address in ["postgres://log:hunter2@db/log", "host=db password=hunter2"] {
+        for command in
+            ["ingest --acks acks", "stat", "stat --allow-single-node", "cat", "compact", "snapshot backup"]
+        {
+            let output =
+                stratalog().current_dir(&dir).args(command.split(' ')).args(["--log", address]).output();
+            let error = CliOutput::from(output.unwrap()).failure(2);
+            assert!(
+                error.contains("stratalogd --backend") && !error.contains("hunter2"),
+                "{command}: {error}"
+            );
+        }
+    }
+    assert_eq!(dir.path().read_dir().unwrap().count(), 0);
 }
 
 #[test]

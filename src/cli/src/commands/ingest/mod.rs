@@ -105,6 +105,7 @@ pub(crate) struct Args {
 }
 
 pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
+    let directory = args.log.target().directory()?;
     let names = args.names()?;
     let encoder = Encoder::new(args.collection.as_deref());
     let total_bytes = check_inputs(args, &names)?;
@@ -113,7 +114,7 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
     };
     let acks = args.acks.as_ref().map(open_acks).transpose()?;
     let stop = StopSignal::install()?;
-    let log = match args.log.target().directory()? {
+    let log = match directory {
         Some(dir) => open(args, dir)?,
         None => connect(args)?,
     };
@@ -207,7 +208,7 @@ fn connect(args: &Args) -> Result<Ingest, CliError> {
     if args.durability.is_some() {
         args.log.target().require_directory("--durability")?;
     }
-    args.log.target().connect_or_create()
+    args.log.target().open_writable()
 }
 
 fn open(args: &Args, dir: &Path) -> Result<Ingest, CliError> {
