@@ -241,11 +241,6 @@ impl Backend for RemoteBackend {
         let records: Vec<_> =
             call!(self.rpc, ReadOnly, read(request))?.records.into_iter().map(decode).collect();
         if let Some(last) = records.last() {
-            if self.cache.get(id).is_some_and(|status| status.incarnation != 0) {
-                // The watch stream may not have reported yet that these records belong to a new collection.
-                self.get_collection(id, false)?;
-                self.cache.check_incarnation(id, 0)?;
-            }
             self.rpc.history.record_read(last);
         }
         Ok(records)
@@ -409,11 +404,8 @@ impl Backend for RemoteBackend {
     }
 
     fn compact(&self, options: &CompactOptions) -> Result<CompactReport> {
-        let CompactOptions {
-            min_garbage_ratio, min_garbage_bytes, remove_quarantined, drop_tombstones, ..
-        } = *options;
-        let request =
-            v1::CompactRequest { min_garbage_ratio, min_garbage_bytes, remove_quarantined, drop_tombstones };
+        let CompactOptions { min_garbage_ratio, min_garbage_bytes, remove_quarantined, .. } = *options;
+        let request = v1::CompactRequest { min_garbage_ratio, min_garbage_bytes, remove_quarantined };
         call!(self.rpc, Maintenance, compact(request)).map(Into::into)
     }
 

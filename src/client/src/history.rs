@@ -29,8 +29,6 @@ struct State {
     /// The verified service instances, newest first. Empty only until the first response.
     instances: Vec<String>,
     newest_seq_id: u64,
-    /// The value that preceded all observations. A dropped tombstone makes its collection look rolled back.
-    tombstone_generation: u64,
     collections: HashMap<StreamId, Entry>,
     /// A logical clock that orders the entries for eviction.
     clock: u64,
@@ -48,7 +46,6 @@ impl History {
         let mut state = self.state.lock();
         if state.instances.is_empty() {
             state.log_id.clone_from(&status.log_id);
-            state.tombstone_generation = status.tombstone_generation;
             state.instances.push(status.instance.clone());
         }
         state.newest_seq_id = state.newest_seq_id.max(status.newest_seq_id);
@@ -103,17 +100,12 @@ impl History {
             log_id: state.log_id.clone(),
             instances: state.instances.clone(),
             newest_seq_id: state.newest_seq_id,
-            tombstone_generation: state.tombstone_generation,
             observations: observations.collect(),
         }
     }
 
     pub(crate) fn add_instance(&self, verified: VerifyHistoryResponse) {
-        let State { log_id, instances, tombstone_generation, collections, .. } = &mut *self.state.lock();
-        *tombstone_generation = verified.tombstone_generation;
-        for id in verified.dropped.iter().filter_map(|id| id.parse::<StreamId>().ok()) {
-            collections.remove(&id);
-        }
+        let State { log_id, instances, .. } = &mut *self.state.lock();
         *log_id = verified.log_id;
         instances.retain(|other| !verified.exclusive && *other != verified.instance);
         instances.insert(0, verified.instance);
@@ -150,10 +142,6 @@ impl State {
             }
         }
         let entry = self.collections.entry(id).or_default();
-        if seq_id > entry.observation.seq_id && log_offset < entry.observation.log_offset {
-            // The collection's tombstone was dropped, and its ID has started over.
-            entry.observation = Observation::default();
-        }
         entry.observation.seq_id = entry.observation.seq_id.max(seq_id);
         if log_offset > entry.observation.log_offset {
             self.clock += 1;

@@ -28,7 +28,7 @@ use crate::schema::versioned;
 use crate::store::{Collection, Store};
 
 const APPEND: &str =
-    versioned!("append_batches($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15)");
+    versioned!("append_batches($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14)");
 
 /// The throughput assumed when extending the timeout of a large group.
 const BYTES_PER_SECOND: u64 = 8 << 20;
@@ -215,16 +215,16 @@ impl AppendQueue {
         // A producer's sequence number cannot replace the request number. It is not stored when a retry skips
         // a cancelled batch, so a delayed first attempt could still write that batch.
         let response = shard
-            .call_idempotent(|caller, number| append_query(id, &group, caller, number, cached), deadline)
+            .call_idempotent(|caller, number| append_query(id, &group, caller, number, cached.next), deadline)
             .await;
-        let result = response.and_then(|response| match response.outcomes()?[..] {
-            [Outcome::RecordsLost(next)] => Err(self.store.record_loss(id, cached.next, next)),
-            [Outcome::Incarnation(other)] => Err(self.store.record_reuse(id, other)),
-            [ref outcomes @ .., Outcome::Incarnation(incarnation)] => Ok((outcomes.to_vec(), incarnation)),
-            _ => Err(decode_error("an append result")),
-        });
-        let (outcomes, incarnation) = match result {
-            Ok(result) => result,
+        let outcomes = match response.and_then(|response| response.outcomes()) {
+            Ok(outcomes) => match outcomes[..] {
+                [Outcome::RecordsLost(next)] => {
+                    let error = self.store.record_loss(id, cached.next, next);
+                    return self.fail(id, group, &error);
+                }
+                _ => outcomes,
+            },
             Err(error) => return self.fail(id, group, &error),
         };
         // This commit was replicated, so all earlier records have been replicated too.
@@ -233,7 +233,7 @@ impl AppendQueue {
             _ => None,
         });
         if let Some(next) = end_offsets.max() {
-            self.store.publish(id, Collection { next, incarnation, ..Collection::default() });
+            self.store.publish(id, Collection { next, ..Collection::default() });
         }
         let pair_with_result = |(batch, outcome)| {
             let result = batch_result(id, &batch, outcome);
@@ -283,7 +283,7 @@ impl ToSql for RequiredOffset {
     to_sql_checked!();
 }
 
-fn append_query(id: StreamId, group: &[QueuedBatch], caller: Uuid, number: i64, cached: Collection) -> Query {
+fn append_query(id: StreamId, group: &[QueuedBatch], caller: Uuid, number: i64, cached_next: u64) -> Query {
     let records = group.iter().map(|batch| &batch.records[..]).collect::<Vec<_>>().concat();
     let sizes: Vec<_> = group.iter().map(|batch| batch.records.len() as i32).collect();
     let counts: Vec<_> = group.iter().map(|batch| batch.count as i32).collect();
@@ -308,7 +308,7 @@ fn append_query(id: StreamId, group: &[QueuedBatch], caller: Uuid, number: i64, 
     let conflicts: Vec<_> = group.iter().map(|batch| batch.last_sequence.map(first_conflict)).collect();
     let extra_timeout = Duration::from_secs(records.len() as u64 / BYTES_PER_SECOND);
     let (row_sizes, row_counts) = payload::split_rows(&records, TARGET_ROW_BYTES);
-    let (id, cached_next, incarnation) = (uuid(id), to_bigint(cached.next), to_bigint(cached.incarnation));
+    let (id, cached_next) = (uuid(id), to_bigint(cached_next));
     let params = params![
         id,
         caller,
@@ -323,8 +323,7 @@ fn append_query(id: StreamId, group: &[QueuedBatch], caller: Uuid, number: i64, 
         row_sizes,
         row_counts,
         cached_next,
-        conflicts,
-        incarnation
+        conflicts
     ];
     let tokens = group.iter().map(|batch| batch.cancellation.clone()).collect();
     Query { extra_timeout, tokens, ..Query::write(APPEND, params) }

@@ -44,7 +44,7 @@ const MAX_IN_FLIGHT_BATCHES: u32 = 256 << 10;
 const MAX_IN_FLIGHT_BYTES: u32 = 256 << 20;
 
 const COLLECTIONS: &str = "
-    select next_offset, purged_offset, fork_offset, incarnation, id, name from collections
+    select next_offset, purged_offset, fork_offset, id, name from collections
     where next_offset - 1 > deleted_offset and id >= $1 order by id limit $2";
 const TOMBSTONES: &str =
     "select id, next_offset from collections where deleted_offset > 0 and deleted_offset = next_offset - 1";
@@ -52,8 +52,8 @@ const SIZES: &str = "select id, stored_bytes from collections where has_records"
 const LAST_SEQUENCE: &str = "select number from requests where caller = $1 and collection is not null";
 const DELETE: &str = versioned!("delete_collections($1, $2, $3)");
 const CURSOR_STATE: &str = "
-    select log_offset, coalesce(generation, cursor_generation, tombstone_generation), coalesce(incarnation, 0)
-    from shard left join collections on id = $1 left join cursors on collection = id and cursors.name = $2";
+    select log_offset, coalesce(generation, cursor_generation)
+    from collections left join cursors on collection = id and cursors.name = $2 where id = $1";
 const ATTRIBUTES: &str = "select key, value from attributes where collection = $1";
 const FIND_ATTRIBUTES: &str =
     "select key, value, collection from attributes where substr(key, 1, length($1)) = $1";
@@ -338,8 +338,8 @@ impl Backend for PostgresBackend {
         };
         let query = Query::read(COLLECTIONS, params![Uuid::from_u128(first), to_bigint(limit as u64)]);
         let mut page = self.store.read_all_except(shards, query, |row| {
-            let name = get::<Option<&[u8]>>(row, 5)?.map(|name| String::from_utf8_lossy(name).into_owned());
-            Ok(CollectionInfo::new(get_id(row, 4)?, name, Collection::from_row(row)?.status()))
+            let name = get::<Option<&[u8]>>(row, 4)?.map(|name| String::from_utf8_lossy(name).into_owned());
+            Ok(CollectionInfo::new(get_id(row, 3)?, name, Collection::from_row(row)?.status()))
         })?;
         page.sort_by_key(|info| info.id);
         page.truncate(limit);
@@ -389,8 +389,7 @@ impl Backend for PostgresBackend {
         let response = self.store.run_on(self.store.shard(id), false, |store| async move {
             store.shard(id).read_durable(&query, store.deadline()).await
         })?;
-        let row = response.row()?;
-        self.store.cache.check_incarnation(id, get_u64(row, 2)?)?;
+        let Some(row) = response.rows.first() else { return Ok(CursorState { cursor: None, generation: 0 }) };
         let offset = get::<Option<i64>>(row, 0)?.map(i64::unsigned_abs);
         Ok(CursorState {
             cursor: offset.map(|offset| cursor_at(id, name, offset)),
@@ -510,9 +509,8 @@ impl Backend for PostgresBackend {
 
     fn purge(&self, id: StreamId, upto: Option<SeqId>) -> Result<Option<PurgePoint>> {
         self.store.check_history(id)?;
-        let incarnation = to_bigint(self.store.cached(id).incarnation);
-        let params = params![uuid(id), upto.map(|upto| to_bigint(upto.0)), incarnation];
-        let query = Query::write(versioned!("purge_collection($1, $2, $3)"), params);
+        let params = params![uuid(id), upto.map(|upto| to_bigint(upto.0))];
+        let query = Query::write(versioned!("purge_collection($1, $2)"), params);
         let response = self.store.call(self.store.shard(id), query)?;
         let requested = upto.unwrap_or_default();
         match (response.outcome()?, response.rows.first()) {
@@ -530,7 +528,6 @@ impl Backend for PostgresBackend {
                 Err(LogError::BlockedByCursor { stream: id, cursor, current: SeqId(offset), requested }
                     .into())
             }
-            (Outcome::Incarnation(other), _) => Err(self.store.record_reuse(id, other)),
             _ => Err(decode_error("a purge point")),
         }
     }
@@ -605,10 +602,6 @@ impl Backend for PostgresBackend {
     fn tombstones(&self) -> Result<BTreeMap<StreamId, LogOffset>> {
         let decode = |row: &_| Ok((get_id(row, 0)?, LogOffset(get_u64(row, 1)?)));
         Ok(self.store.read_all(Query::read(TOMBSTONES, params![]), decode)?.into_iter().collect())
-    }
-
-    fn drop_tombstones(&self) -> Result<u64> {
-        self.store.run(|store| async move { store.drop_tombstones().await })
     }
 
     fn reset(&self, on_accept: &dyn Fn()) -> Result<()> {

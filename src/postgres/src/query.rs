@@ -158,8 +158,6 @@ pub(crate) enum Outcome {
     OtherCollection,
     /// The database has lost acknowledged records. Contains the collection's next log offset.
     RecordsLost(u64),
-    /// The collection's incarnation. In place of a result, it means that the caller expected another.
-    Incarnation(u64),
     /// A collection already has the maximum number of attributes.
     TooManyAttributes,
 }
@@ -178,7 +176,6 @@ impl Outcome {
             7 => Outcome::Exists,
             8 => Outcome::OtherCollection,
             9 => Outcome::RecordsLost(unsigned(first)),
-            10 => Outcome::Incarnation(unsigned(first)),
             11 => Outcome::TooManyAttributes,
             20 => Outcome::CursorReset,
             _ => return Err(decode_error(&format!("status code {status}"))),
@@ -208,7 +205,7 @@ mod tests {
     #[test]
     fn unknown_status_code_is_not_a_success() {
         assert!(matches!(Outcome::decode([0, 1, 2]), Ok(Outcome::Done(1, 2))));
-        assert!(Outcome::decode([12, 1, 2]).is_err() && Outcome::decode([-1, 1, 2]).is_err());
+        assert!(Outcome::decode([10, 1, 2]).is_err() && Outcome::decode([-1, 1, 2]).is_err());
     }
 
     #[test]

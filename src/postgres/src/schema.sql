@@ -13,15 +13,8 @@ create table shard (
     -- The names of all shards, sorted and separated by spaces.
     shard_names text not null,
     -- A random ID, used only during creation: `log_id` is the XOR of all shard IDs.
-    shard_id uuid not null,
-    -- Exceeds the cursor generations of all collections whose tombstones were dropped.
-    tombstone_generation bigint not null default 0
+    shard_id uuid not null
 );
-
--- Returns the cursor generation of a collection that has no row.
-create function initial_generation() returns bigint language sql stable as $$
-    select tombstone_generation from shard
-$$;
 
 create table collections (
     id uuid primary key,
@@ -41,9 +34,7 @@ create table collections (
     -- The total size of the collection's `batches.records`, including purged rows that are not deleted yet.
     stored_bytes bigint not null default 0,
     -- The generation of a missing cursor. Each rollback or removal of one of the collection's cursors adds 2.
-    cursor_generation bigint not null default initial_generation(),
-    -- Tells this row from an earlier one with the same ID, whose tombstone was dropped. It is never 0.
-    incarnation bigint not null default (extract(epoch from clock_timestamp()) * 1000000)::bigint
+    cursor_generation bigint not null default 0
 ) with (fillfactor = 50);
 create index collections_with_records on collections (id) where has_records;
 
@@ -119,7 +110,6 @@ create table epochs (
 --   7  collection not empty
 --   8  the original batch was written to another collection
 --   9  acknowledged records were lost (next log offset)
---  10  the collection has another incarnation (that incarnation)
 --  11  too many attributes
 --  20  the cursor has a different generation
 
@@ -199,11 +189,10 @@ declare
     state collections;
 begin
     select * into state from collections where id = target for no key update;
-    -- A row that another transaction has inserted may be dropped again before it is locked.
-    while not found loop
+    if not found then
         insert into collections (id) values (target) on conflict do nothing;
         select * into state from collections where id = target for no key update;
-    end loop;
+    end if;
     return state;
 end $$;
 
@@ -287,13 +276,12 @@ end $$;
 -- skipped if it equals the newest records and none predates that time. `row_sizes` and `row_counts` split
 -- `payload` into rows, so that a small read does not have to fetch a large group. `known_next_offset` is the
 -- end of the collection that the client has already seen. A batch is rejected if its producer has reached its
--- entry in `conflicting_sequences`. `known_incarnation` is the one that the client has seen, or 0. The
--- results end with an extra triple, which holds the current one.
+-- entry in `conflicting_sequences`.
 create function append_batches(
     target uuid, caller_id uuid, request bigint, payload bytea,
     sizes int[], counts int[], producers uuid[], sequences bigint[], required_offsets bigint[],
     repeat_since bigint[], row_sizes int[], row_counts int[], known_next_offset bigint,
-    conflicting_sequences bigint[] default null, known_incarnation bigint default 0
+    conflicting_sequences bigint[] default null
 ) returns bigint[] language plpgsql as $$
 declare
     state collections := lock_collection(target);
@@ -311,8 +299,6 @@ declare
 begin
     if state.next_offset < known_next_offset then
         return array[9, state.next_offset, 0];
-    elsif known_incarnation not in (0, state.incarnation) then
-        return array[10, state.incarnation, 0];
     elsif results is not null then
         return results;
     end if;
@@ -382,7 +368,7 @@ begin
             stored_bytes = stored_bytes + length(payload)
         where id = target;
     end if;
-    return store_results(caller_id, request, results || array[10, state.incarnation, 0]);
+    return store_results(caller_id, request, results);
 end $$;
 
 -- Stores a collection's name. The row is rewritten even if it has one, so that a retry waits for a standby.
@@ -511,18 +497,15 @@ end $$;
 
 -- Moves the purge point to `upto`, or to the slowest cursor if `upto` is null. Returns the purge point and
 -- whether any cursor exists.
-create function purge_collection(
-    target uuid, upto bigint, known_incarnation bigint, out result bigint[], out blocking_cursor bytea
-) language plpgsql as $$
+create function purge_collection(target uuid, upto bigint, out result bigint[], out blocking_cursor bytea)
+language plpgsql as $$
 declare
     state collections := lock_collection(target);
     slowest cursors;
 begin
     select * into slowest from cursors where collection = target order by log_offset, name limit 1;
     upto := coalesce(upto, slowest.log_offset, state.purged_offset);
-    if known_incarnation not in (0, state.incarnation) then
-        result := array[10, state.incarnation, 0];
-    elsif upto >= state.next_offset then
+    if upto >= state.next_offset then
         result := array[3, state.next_offset - 1, 0];
     elsif slowest.log_offset < upto then
         result := array[5, slowest.log_offset, 0];
@@ -661,33 +644,6 @@ begin
     end if;
     return delete_collections(target, caller_id, request);
 end $$;
-
--- Deletes up to `max_rows` rows of collections that are deleted or were never written, unless something refers
--- to them. Returns each ID, and whether it was a tombstone.
-create function drop_tombstones(max_rows int) returns table (dropped uuid, had_records boolean)
-language plpgsql as $$
-declare
-    ids uuid[] := array(
-        select id from collections where is_unused(collections) order by id limit max_rows for update);
-begin
-    -- Check again, now that the locks keep cursors and attributes from being added.
-    return query with deleted as (
-        delete from collections where id = any(ids) and is_unused(collections)
-        returning id, deleted_offset, cursor_generation
-    ), renewed as (
-        update shard
-        set tombstone_generation = 2 + greatest(tombstone_generation, (select max(cursor_generation) from deleted))
-        where exists (select from deleted)
-    )
-    select id, deleted_offset > 0 from deleted;
-end $$;
-
-create function is_unused(state collections) returns boolean language sql stable as $$
-    select state.deleted_offset = state.next_offset - 1 and state.name is null
-        and not exists (select from batches where collection = state.id)
-        and not exists (select from cursors where collection = state.id)
-        and not exists (select from attributes where collection = state.id)
-$$;
 
 -- Stores the ancestors of a new fork, unless it has inherited no records.
 create function set_ancestors(target uuid, ancestors bytea) returns void language sql as $$

@@ -15,7 +15,7 @@ use crate::store::{Store, decode_cursor};
 const CURSORS: &str = "select collection, name, log_offset from cursors order by collection, name";
 const TOTALS: &str = "
     select coalesce(max(next_offset), 1) - 1, coalesce(sum(stored_bytes), 0)::bigint,
-        (select count(collection) from requests), (select tombstone_generation from shard)
+        (select count(collection) from requests)
     from collections";
 
 pub(crate) async fn collect(store: Arc<Store>) -> Result<IngestStatus> {
@@ -34,7 +34,6 @@ pub(crate) async fn collect(store: Arc<Store>) -> Result<IngestStatus> {
         status.newest_seq_id = status.newest_seq_id.max(SeqId(totals.scalar()?));
         bytes += get_u64(totals.row()?, 1)?;
         producers += get_u64(totals.row()?, 2)?;
-        status.tombstone_generation += get_u64(totals.row()?, 3)?;
         status.metrics.extend(shard_metrics(shard, standbys.scalar()?));
     }
     let unavailable = status.unavailable_shards.len() as u64;

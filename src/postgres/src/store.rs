@@ -2,7 +2,7 @@
 //!
 //! The status cache holds only replicated state, so a failover never invalidates it.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,13 +31,12 @@ const CURSORS: &str = "
     select collection, name, log_offset, xmin::text, null as value from cursors where collection = $1
     union all select collection, key, 0, '', value from attributes where collection = $1 and $2
     order by name";
-const COLLECTION: &str =
-    "select next_offset, purged_offset, fork_offset, incarnation from collections where id = $1";
+const COLLECTION: &str = "select next_offset, purged_offset, fork_offset from collections where id = $1";
 
 /// Selects a collection and up to 1,000 of its rows from one snapshot. The rows start with the one that
 /// contains log offset $2, and end before log offset $3 or after $4 bytes.
 const RECORDS: &str = "
-    select next_offset, purged_offset, fork_offset, incarnation, first_offset, record_count, unix_micros, records
+    select next_offset, purged_offset, fork_offset, first_offset, record_count, unix_micros, records
     from collections left join lateral (
         select * from (
             select *, sum(octet_length(records)) over (order by first_offset) as total_bytes
@@ -70,30 +69,27 @@ pub(crate) struct Collection {
     pub(crate) purged: u64,
     /// The last log offset that a fork has inherited.
     pub(crate) fork_offset: Option<u64>,
-    /// 0 until the first record, since no position depends on it before that.
-    pub(crate) incarnation: u64,
 }
 
 /// Ignores `fork_offset`, which is not cached. A fork that inherits records also changes `next`.
 impl PartialEq for Collection {
     fn eq(&self, other: &Self) -> bool {
-        (self.next, self.purged, self.incarnation) == (other.next, other.purged, other.incarnation)
+        (self.next, self.purged) == (other.next, other.purged)
     }
 }
 
 impl Default for Collection {
     fn default() -> Self {
-        Collection { next: 1, purged: 0, fork_offset: None, incarnation: 0 }
+        Collection { next: 1, purged: 0, fork_offset: None }
     }
 }
 
 impl Collection {
-    /// Decodes the first four columns of `row`.
+    /// Decodes the first three columns of `row`.
     pub(crate) fn from_row(row: &Row) -> Result<Self> {
         match (get_u64(row, 0)?, get_u64(row, 1)?, row.try_get::<_, Option<i64>>(2)) {
             (next, purged, Ok(fork_offset)) if next > purged => {
-                let incarnation = if next > 1 { get_u64(row, 3)? } else { 0 };
-                Ok(Collection { next, purged, fork_offset: fork_offset.map(i64::unsigned_abs), incarnation })
+                Ok(Collection { next, purged, fork_offset: fork_offset.map(i64::unsigned_abs) })
             }
             _ => Err(decode_error("the state of a collection")),
         }
@@ -106,7 +102,6 @@ impl Collection {
         status.purged =
             (self.purged > 0).then(|| PurgePoint::new(SeqId(self.purged), LogOffset(self.purged)));
         status.is_fork = self.fork_offset > Some(self.purged);
-        status.incarnation = self.incarnation;
         status
     }
 }
@@ -227,7 +222,6 @@ impl Store {
         self.cache.get(id).map_or_else(Collection::default, |status| Collection {
             next: status.log_offsets.end.0,
             purged: status.log_offsets.start.previous().0,
-            incarnation: status.incarnation,
             fork_offset: None,
         })
     }
@@ -243,8 +237,7 @@ impl Store {
     pub(crate) fn record_loss(&self, id: StreamId, expected_next: u64, actual_next: u64) -> Error {
         let message = format!(
             "collection {id}: expected newest log offset {}, found {}; the database has lost acknowledged \
-             writes and may have been restored from an older copy; if instead the collection was deleted and \
-             its tombstone dropped, connect again",
+             writes and may have been restored from an older copy",
             expected_next - 1,
             actual_next.saturating_sub(1)
         );
@@ -254,19 +247,9 @@ impl Store {
         error
     }
 
-    /// Fails a collection for which the database has refused a write because it now has `incarnation`.
-    pub(crate) fn record_reuse(&self, id: StreamId, incarnation: u64) -> Error {
-        // The cache has no error to offer if it evicted the entry during the write.
-        let message = format!("collection {id} has started over; discard its saved positions");
-        let result = self.cache.check_incarnation(id, incarnation);
-        result.err().unwrap_or(Error::Remote { kind: ErrorKind::Repair, message })
-    }
-
-    /// Fails if the collection has ever lost records, even if other writers have refilled it since, or if
-    /// its ID has been reused.
+    /// Fails if the collection has ever lost records, even if other writers have refilled it since.
     pub(crate) fn check_history(&self, id: StreamId) -> Result<()> {
-        self.losses.lock().get(&id).cloned().map_or(Ok(()), Err)?;
-        self.cache.check_incarnation(id, 0)
+        self.losses.lock().get(&id).cloned().map_or(Ok(()), Err)
     }
 
     /// Fetches the state of a collection, which includes every acknowledged append.
@@ -285,7 +268,6 @@ impl Store {
             if current.next < before.next {
                 return Err(self.record_loss(id, before.next, current.next));
             }
-            self.cache.check_incarnation(id, current.incarnation)?;
             let is_replicated = current == self.cached(id) && shard.is_recently_confirmed(&response);
             // A barrier commit confirms that these rows are replicated only if no failover happened since.
             if is_replicated || shard.barrier(deadline).await? == response.timeline {
@@ -439,27 +421,6 @@ impl Store {
         })
     }
 
-    /// Deletes the rows of deleted collections, whose records must have been reclaimed. Returns their number.
-    pub(crate) async fn drop_tombstones(&self) -> Result<u64> {
-        let (query, mut count) =
-            (Query::write(versioned!("drop_tombstones($1)"), params![MAX_RECLAIM_ROWS]), 0);
-        for shard in &self.shards {
-            loop {
-                let mut ids = HashSet::new();
-                for row in &shard.call(&query, self.deadline()).await?.rows {
-                    ids.insert(get_id(row, 0)?);
-                    count += u64::from(get::<bool>(row, 1)?);
-                }
-                if ids.is_empty() {
-                    break;
-                }
-                // Otherwise, they would seem to have lost their records.
-                self.cache.evict(0, |id| ids.contains(&id));
-            }
-        }
-        Ok(count)
-    }
-
     async fn reclaim_shard(&self, shard: &Shard) -> Result<()> {
         let rows = shard.call(&Query::read(RECLAIMABLE, params![]), self.deadline()).await?.rows;
         for rows in rows.chunks(MAX_RECLAIM_ROWS as usize) {
@@ -486,6 +447,6 @@ pub(crate) fn decode_cursor(row: &Row) -> Result<Cursor> {
 
 /// Decodes the first log offset, record count, timestamp and payload from a row of [`RECORDS`].
 fn decode_batch(row: &Row) -> Option<(u64, u64, i64, Bytes)> {
-    let count = u64::try_from(row.try_get::<_, i32>(5).ok()?).ok()?;
-    Some((get_u64(row, 4).ok()?, count, row.try_get(6).ok()?, Bytes::copy_from_slice(row.try_get(7).ok()?)))
+    let count = u64::try_from(row.try_get::<_, i32>(4).ok()?).ok()?;
+    Some((get_u64(row, 3).ok()?, count, row.try_get(5).ok()?, Bytes::copy_from_slice(row.try_get(6).ok()?)))
 }

@@ -23,7 +23,7 @@ const RECLAIM_INTERVAL: Duration = Duration::from_secs(600);
 const CACHE_CAPACITY: usize = 100_000;
 
 const COLLECTIONS: &str =
-    "select next_offset, purged_offset, fork_offset, incarnation, id from collections where id = any($1)";
+    "select next_offset, purged_offset, fork_offset, id from collections where id = any($1)";
 
 /// Starts the tasks, which run until the store is closed or dropped.
 pub(crate) fn spawn(store: &Arc<Store>) {
@@ -63,7 +63,7 @@ async fn poll(store: &Store, shard: &Arc<Shard>) -> Result<()> {
     }
     let ids: Vec<_> = before.iter().map(|(id, _)| uuid(*id)).collect();
     let response = shard.call(&Query::read(COLLECTIONS, params![ids]), store.deadline()).await?;
-    let rows = response.rows.iter().map(|row| Ok((get_id(row, 4)?, Collection::from_row(row)?)));
+    let rows = response.rows.iter().map(|row| Ok((get_id(row, 3)?, Collection::from_row(row)?)));
     let collections = rows.collect::<Result<HashMap<_, _>>>()?;
     let mut updates = Vec::new();
     for (id, before) in before {
@@ -71,8 +71,6 @@ async fn poll(store: &Store, shard: &Arc<Shard>) -> Result<()> {
         let current = collections.get(&id).copied().unwrap_or_default();
         if current.next < before.next {
             store.record_loss(id, before.next, current.next);
-        } else if store.cache.check_incarnation(id, current.incarnation).is_err() {
-            store.cache.notify(id);
         } else if current != store.cached(id) {
             updates.push((id, current));
         }

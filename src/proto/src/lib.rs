@@ -57,7 +57,6 @@ impl From<CompactReport> for v1::CompactResponse {
             corrupt_segments: report.corrupt_segments,
             quarantined: report.quarantined,
             removed_quarantined: report.removed_quarantined,
-            dropped_tombstones: report.dropped_tombstones,
         }
     }
 }
@@ -73,7 +72,6 @@ impl From<v1::CompactResponse> for CompactReport {
         report.corrupt_segments = response.corrupt_segments;
         report.quarantined = response.quarantined;
         report.removed_quarantined = response.removed_quarantined;
-        report.dropped_tombstones = response.dropped_tombstones;
         report
     }
 }
@@ -142,7 +140,6 @@ impl v1::Collection {
             next_log_offset: status.log_offsets.end.0,
             purged: status.purged.map(Into::into),
             is_fork: status.is_fork,
-            incarnation: status.incarnation,
             cursors: Vec::new(),
             name: None,
         }
@@ -156,7 +153,6 @@ impl v1::Collection {
         status.log_offsets = LogOffset(self.first_log_offset)..LogOffset(self.next_log_offset);
         status.purged = self.purged.map(Into::into);
         status.is_fork = self.is_fork;
-        status.incarnation = self.incarnation;
         status
     }
 }

@@ -122,7 +122,6 @@ pub(crate) fn for_compaction(kwargs: &Bound<'_, PyAny>) -> PyResult<CompactOptio
         .set("min_garbage_ratio", plain, CompactOptions::min_garbage_ratio)?
         .set("min_garbage_bytes", plain, CompactOptions::min_garbage_bytes)?
         .set("remove_quarantined", plain, CompactOptions::remove_quarantined)?
-        .set("drop_tombstones", plain, CompactOptions::drop_tombstones)?
         .finish()
 }
 

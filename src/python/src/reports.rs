@@ -31,9 +31,7 @@ pub(crate) fn compact<'py>(
 ) -> PyResult<Bound<'py, PyDict>> {
     let options = options::for_compaction(kwargs)?;
     let report = store.run_slow(py, move |ingest| ingest.compact(&options))?;
-    Ok(
-        dict!(py, report: bytes_before, bytes_after, rewritten, merged, freed, corrupt_segments, quarantined, dropped_tombstones),
-    )
+    Ok(dict!(py, report: bytes_before, bytes_after, rewritten, merged, freed, corrupt_segments, quarantined))
 }
 
 /// Applies a retention policy once, and returns the number of records purged.

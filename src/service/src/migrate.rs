@@ -246,26 +246,8 @@ fn check_loads(from: &Ingest, to: &Ingest, selected: &[StreamId]) -> Result<()> 
 
 /// Returns the producers that move with `collections`.
 fn producers_of(from: &Ingest, collections: &Collections) -> Result<Vec<ProducerState>> {
-    let substitute = collections.values().find(|collection| collection.offsets.end > LogOffset(1));
-    let mut producers = Vec::new();
-    for last in from.admin().producers()? {
-        // The batch is past the end of its collection if that has been forgotten since.
-        let end = LogOffset(last.first_log_offset.0 + u64::from(last.count));
-        if collections.get(&last.collection).is_some_and(|collection| end <= collection.offsets.end) {
-            producers.push(last);
-        } else if let Some(Collection { id, .. }) = substitute
-            && last.spans_collections()
-            && end > from.collection(last.collection).log_offsets()?.end
-        {
-            // The load's other collections still need it, and only its sequence number matters.
-            producers.push(ProducerState {
-                collection: *id,
-                first_log_offset: LogOffset(1),
-                count: 1,
-                ..last
-            });
-        }
-    }
+    let mut producers = from.admin().producers()?;
+    producers.retain(|last| collections.contains_key(&last.collection));
     Ok(producers)
 }
 

@@ -53,7 +53,6 @@ pub fn checkpoint(bytes: &[u8]) -> Option<Vec<u8>> {
     let contents = checkpoint::Contents {
         streams: decoded.streams.existing.iter().collect(),
         tombstones: decoded.streams.tombstones.iter().collect(),
-        forgotten: decoded.forgotten,
         controls,
     };
     Some(checkpoint::encode(&decoded.header, &segments, &contents))

@@ -370,8 +370,6 @@ pub struct CompactOptions {
     pub min_garbage_bytes: u64,
     /// Whether to delete quarantined files.
     pub remove_quarantined: bool,
-    /// Whether to drop the tombstones of deleted streams.
-    pub drop_tombstones: bool,
 }
 
 impl CompactOptions {
@@ -403,39 +401,18 @@ impl CompactOptions {
         self
     }
 
-    /// Sets whether to drop the tombstones of deleted streams. Defaults to `false`.
-    ///
-    /// A tombstone holds the ID and last position of a stream, and takes 40 bytes in each checkpoint. Without
-    /// it, **the ID denotes a new stream, whose log offsets start at 1**. Only drop tombstones if their IDs
-    /// will not be written again, or if nothing outside the log remembers their log offsets.
-    ///
-    /// This reads the whole log, and rewrites every segment that refers to a deleted stream. A tombstone
-    /// is kept while its stream has a cursor or a fork needs its records, and all are kept if a segment is
-    /// corrupt. The option cannot be combined with thresholds or used for background compaction.
-    #[must_use]
-    pub fn drop_tombstones(mut self, drop: bool) -> Self {
-        self.drop_tombstones = drop;
-        self
-    }
-
     pub(crate) fn validate(&self) -> Result<()> {
-        if self.drop_tombstones && (self.min_garbage_ratio > 0.0 || self.min_garbage_bytes > 0) {
-            let message = "drop_tombstones must erase every deleted record; remove the garbage thresholds";
-            return Err(Error::Invalid(message.to_owned()));
-        }
         if (0.0..=1.0).contains(&self.min_garbage_ratio) {
             return Ok(());
         }
         Err(Error::out_of_range("min_garbage_ratio", "0 to 1", self.min_garbage_ratio))
     }
 
-    /// Validates the options for background compaction, which must not do what only the owner can decide.
+    /// Validates the options for background compaction, which must never delete quarantined files.
     pub(crate) fn validate_in_background(&self) -> Result<()> {
-        if self.remove_quarantined || self.drop_tombstones {
-            let option = if self.drop_tombstones { "drop_tombstones" } else { "remove_quarantined" };
-            return Err(Error::Invalid(format!(
-                "background compaction does not support {option}; use Log::compact"
-            )));
+        if self.remove_quarantined {
+            let message = "background compaction does not support remove_quarantined; use Log::compact";
+            return Err(Error::Invalid(message.to_owned()));
         }
         self.validate()
     }

@@ -87,14 +87,10 @@ impl Log {
         let options = Options::new().read_mode(ReadMode::Positioned);
         let Some(snapshot) = unless_lost(options.open_read_only(path))? else { return Ok(()) };
         let committed = self.committed();
-        for StreamStats { stream, first_seq_id, last_seq_id, last_log_offset: last, .. } in snapshot.streams()
-        {
+        for StreamStats { stream, last_seq_id, last_log_offset: last, .. } in snapshot.streams() {
             let ours = self.stream_stats(stream);
-            // The log may have forgotten the stream since, and even reused its ID.
-            let may_be_forgotten = self.tombstone_generation() != snapshot.tombstone_generation()
-                && ours.as_ref().is_none_or(|ours| ours.first_seq_id != first_seq_id);
             // A read-only log may not see its last commit yet.
-            if may_be_forgotten || last_seq_id > committed {
+            if last_seq_id > committed {
                 continue;
             }
             let record = |log: &Log| unless_lost(log.record_at(stream, last)).map(Option::flatten);

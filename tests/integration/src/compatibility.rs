@@ -6,16 +6,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
+use std::fs;
 use std::sync::Arc;
 use std::time::Duration;
-use std::{fs, io};
 
-use parking_lot::Mutex;
 use stratalog::check::{self, ControlInfo, FrameKind, InspectItem};
 use stratalog::ingest::{Encoding, Operation, OperationRecord, RecordView};
 use stratalog::storage::MemoryStorage;
 use stratalog::{CompactOptions, Durability, Error, Log, LogOffset, Retention, SeqId};
-use testkit::wrapped::{Hooks, WrappedStorage};
 use testkit::{batch, forge, manual_options, open, open_follower, read_files, segment_names, stream};
 
 use crate::golden::{Files, directory, golden, in_memory};
@@ -23,9 +21,8 @@ use crate::golden::{Files, directory, golden, in_memory};
 type Writer = fn() -> Files;
 
 /// Each of these logs has a file `NAME.txt` that lists its contents.
-const LOGS: [(&str, Writer); 7] = [
+const LOGS: [(&str, Writer); 6] = [
     ("streams", write_streams),
-    ("forgotten", write_forgotten),
     ("snapshot", write_snapshot),
     ("repaired", write_repaired),
     ("lossy", write_lossy),
@@ -301,33 +298,6 @@ fn write_streams() -> Files {
     log.run_maintenance().unwrap();
     log.close().unwrap();
     files(&storage)
-}
-
-/// Records the files as they are before each checkpoint.
-struct BeforeCheckpoints(MemoryStorage, Mutex<Vec<Files>>);
-
-impl Hooks for BeforeCheckpoints {
-    fn before(&self, operation: &str, file: &str) -> io::Result<()> {
-        if operation == "create" && file.starts_with("checkpoint") {
-            self.1.lock().push(files(&self.0));
-        }
-        Ok(())
-    }
-}
-
-/// Writes a log that crashed just after it dropped a tombstone, since compaction then removes that record.
-fn write_forgotten() -> Files {
-    let memory = MemoryStorage::new();
-    let storage = WrappedStorage::new(Arc::new(memory.clone()), BeforeCheckpoints(memory, Mutex::default()));
-    let log = open(&manual_options(), &storage);
-    log.stream(stream(1)).append(["forgotten"]).unwrap();
-    log.stream(stream(2)).append(["kept"]).unwrap();
-    log.stream(stream(1)).delete().unwrap();
-    log.compact(&CompactOptions::new().drop_tombstones(true)).unwrap();
-    let states = storage.hooks.1.lock().clone();
-    let follow = |files: &Files| open_follower(&manual_options(), &in_memory(files));
-    let has_tombstone = |files: &Files| follow(files).stream(stream(1)).purge_point().is_some();
-    states.into_iter().find(|files| !has_tombstone(files)).unwrap()
 }
 
 fn write_snapshot() -> Files {

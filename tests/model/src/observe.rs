@@ -179,11 +179,7 @@ pub(crate) fn check_replays(log: &Log, previous: &State, observed: &State) -> Re
             let is_complete = is_reached && purge_point.is_none_or(|point| point.seq_id.0 <= seq);
             let later = now.visible().filter(|(_, entry)| entry.seq > Some(seq)).count() as u64;
             let by_seq = replay(log.stream(stream_id(n)).read(SeqId(seq + 1)..))?;
-            let whole_log = match replay(log.reader(SeqId(seq + 1)..)) {
-                // The streams of dropped tombstones had later records.
-                Err(Error::Gone { .. }) => None,
-                result => result?,
-            };
+            let whole_log = replay(log.reader(SeqId(seq + 1)..))?;
             // A background thread may have used more SeqIds since the log was observed.
             if log.committed().0 == observed.last_seq {
                 check_equal("P18", "a read from a SeqId", &[is_complete.then_some(later)], &[by_seq])?;

@@ -160,8 +160,6 @@ pub enum Op {
     Maintain,
     /// Rewrites segments without their purged records.
     Compact,
-    /// Compacts, and drops the tombstones of deleted streams.
-    DropTombstones,
     /// Takes a snapshot and opens it.
     Snapshot,
     /// Takes a snapshot through the follower and opens it.
@@ -420,7 +418,6 @@ impl Op {
             28 => Op::Snapshot,
             29 => Op::Sync,
             30 => Op::Maintain,
-            31 if name == 0 => Op::DropTombstones,
             31 => Op::Compact,
             32 => Op::Reopen { close: source.below(2) == 0 },
             33..=34 => Op::Read,
@@ -470,8 +467,7 @@ impl Op {
                 let limits = Limits::generate(source);
                 Op::Retain { limits, stream: (limits.log_bytes.is_none() && name == 0).then_some(stream) }
             }
-            38 => Op::Compact,
-            39 => Op::DropTombstones,
+            38..=39 => Op::Compact,
             40 => Op::Snapshot,
             41 => Op::FollowerSnapshot,
             42 => Op::Seek { ago: source.below(40) },

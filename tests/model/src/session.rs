@@ -107,7 +107,6 @@ impl<'a> SessionRunner<'a> {
             Op::Retain { limits, stream } => self.retain(run, limits, stream)?,
             Op::Seek { ago } => self.read(run, Some(run.storage.unix_micros() - ago as i64 * TICK_MICROS))?,
             Op::Compact => self.compact(run)?,
-            Op::DropTombstones => self.drop_tombstones(run)?,
             Op::Reopen { close } => self.reopen(run, close)?,
             Op::Read => self.read(run, None)?,
             Op::Follow => self.follow(run)?,
@@ -236,7 +235,7 @@ impl<'a> SessionRunner<'a> {
             |stream: u64| log.stream(stream_id(stream)).purge_point().map_or(0, |point| point.log_offset.0);
         let cursor = |stream: u64, name: u64| log.stream(stream_id(stream)).cursor(cursor_name(name)).get();
         match step {
-            Step::Batch { .. } | Step::PartialRetention { .. } | Step::Forget { .. } => false,
+            Step::Batch { .. } | Step::PartialRetention { .. } => false,
             // A rollback to the current position leaves no trace, so it cannot show that a write succeeded.
             Step::Cursor { stream, name, to } if live.cursors.get(&(*stream, *name)) == Some(to) => false,
             Step::Cursor { stream, name, to } => {
@@ -667,42 +666,6 @@ impl<'a> SessionRunner<'a> {
             policy.check_enforced(&run.history.live, &run.batches, start_micros)?;
         }
         Ok(Some((value, purged)))
-    }
-
-    /// Checks that exactly the tombstones on which nothing depends are dropped.
-    fn drop_tombstones(&mut self, run: &mut Run<'_>) -> CheckResult {
-        self.settle_pending(run, true)?;
-        let Some(log) = self.handle.as_ref().map(|handle| handle.log().clone()) else { return Ok(()) };
-        // The inline subscription's records are checked against the current contents of stream 0.
-        let has_subscription = matches!(self.handle, Some(Handle::Hub(..)));
-        let live = &run.history.live;
-        let allowed: [bool; STREAMS as usize] =
-            std::array::from_fn(|n| live.streams[n].is_deleted && live.min_cursor(n as u64).is_none());
-        if self.in_doubt() || has_subscription && allowed[0] {
-            return Ok(());
-        }
-        let has_forks = live.streams.iter().any(|stream| stream.inherited > stream.purged);
-        let result = log.compact(&CompactOptions::new().drop_tombstones(true));
-        let streams =
-            std::array::from_fn(|n| allowed[n] && log.stream(stream_id(n as u64)).purge_point().is_none());
-        let report = self.check_write(run, result)?;
-        // After a failure, recovery may or may not find the record that drops them.
-        run.history.fail(vec![Step::Forget { streams: allowed }]);
-        let count = streams.iter().filter(|is_dropped| **is_dropped).count() as u64;
-        if count > 0 {
-            if !self.in_doubt() {
-                run.history.commit(Step::Forget { streams });
-            }
-            self.pulls.retain(|(stream, ..)| !streams[*stream as usize]);
-            self.policies = policies(self.session);
-        }
-        match report {
-            Some(report) if report.dropped_tombstones != count || streams != allowed && !has_forks => {
-                Err(Violation::new("P19", format!("to drop {allowed:?}"), format!("{streams:?}, {report:?}")))
-            }
-            Some(report) => check_erased(run, &report.quarantined),
-            None => Ok(()),
-        }
     }
 
     fn compact(&mut self, run: &mut Run<'_>) -> CheckResult {

@@ -101,8 +101,6 @@ pub(crate) enum Step {
     PartialRetention { upto: PerStream },
     /// Purges a whole stream and removes its cursors and attributes.
     Delete { stream: u64 },
-    /// Drops the tombstones of the streams whose entries are set.
-    Forget { streams: [bool; STREAMS as usize] },
     /// Creates `stream` from the records of `source`, starting at `from`.
     Fork { source: u64, stream: u64, from: u64 },
     /// Skips all SeqIds up to and including `seq`.
@@ -182,11 +180,6 @@ impl State {
                 self.cursors.retain(|(owner, _), _| owner != stream);
                 self.attributes.retain(|(owner, _), _| owner != stream);
             }
-            Step::Forget { streams } => {
-                let forgotten =
-                    self.streams.iter_mut().zip(streams).filter(|(_, is_forgotten)| **is_forgotten);
-                forgotten.for_each(|(stream, _)| *stream = Stream::default());
-            }
             Step::Fork { source, stream, from } => {
                 let parent = self.stream(*source).clone();
                 let cursors: Vec<_> = self
@@ -218,10 +211,6 @@ impl State {
 
     /// Applies a step that may or may not have taken effect, taking any unknown outcome from `observed`.
     pub(crate) fn apply_as_observed(&mut self, step: &Step, observed: &State) {
-        if let Step::Forget { streams } = step {
-            let streams = std::array::from_fn(|n| streams[n] && observed.streams[n].records.is_empty());
-            return self.apply(&Step::Forget { streams });
-        }
         self.apply(step);
         if let Step::PartialRetention { upto } = step {
             for (stream, upto) in (0..STREAMS).zip(upto) {

@@ -78,7 +78,7 @@ pub struct Stream {
 /// A parsed checkpoint file.
 #[derive(Debug, Clone)]
 pub struct Checkpoint {
-    pub header: [u8; 128],
+    pub header: [u8; 112],
     pub bases: Vec<u64>,
     pub streams: Vec<Stream>,
     tombstones: Vec<Stream>,
@@ -87,7 +87,7 @@ pub struct Checkpoint {
 
 impl Checkpoint {
     pub fn parse(bytes: &[u8]) -> Checkpoint {
-        let (header, mut rest) = bytes.split_first_chunk::<128>().unwrap();
+        let (header, mut rest) = bytes.split_first_chunk::<112>().unwrap();
         let mut take = |len: usize| rest.split_off(..len).unwrap();
         let bases = (0..u64_at(header, 80)).map(|_| u64_at(take(8), 0)).collect();
         let stream = |entry: &[u8]| Stream {

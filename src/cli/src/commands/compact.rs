@@ -27,9 +27,6 @@ pub(crate) struct Args {
     /// Also remove the files quarantined by recovery or repair
     #[arg(long)]
     remove_quarantined: bool,
-    /// Also forget deleted collections. If one is written again, its log offsets start at 1
-    #[arg(long, conflicts_with = "min_garbage_ratio")]
-    drop_tombstones: bool,
 }
 
 #[derive(Debug, Serialize)]
@@ -45,9 +42,6 @@ struct Summary {
     /// Remaining `.aside` files, which may still contain dead records.
     quarantined: Vec<String>,
     removed_quarantined: Vec<String>,
-    /// Present with --drop-tombstones.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    dropped_tombstones: Option<u64>,
 }
 
 /// Disk usage before and after the compaction.
@@ -74,8 +68,7 @@ impl Usage {
 pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
     let options = CompactOptions::new()
         .min_garbage_ratio(args.min_garbage_ratio)
-        .remove_quarantined(args.remove_quarantined)
-        .drop_tombstones(args.drop_tombstones);
+        .remove_quarantined(args.remove_quarantined);
     let (report, freed) = args.log.target().remove_records(|log| Ok(log.compact(&options)?))?;
     let exit = if report.corrupt_segments.is_empty() { Exit::Success } else { Exit::Corrupt };
     let reported = Usage::Reported {
@@ -93,7 +86,6 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
         corrupt: report.corrupt_segments,
         quarantined: report.quarantined,
         removed_quarantined: report.removed_quarantined,
-        dropped_tombstones: args.drop_tombstones.then_some(report.dropped_tombstones),
     };
     out.result(args.log.json, &summary)?;
     Ok(exit)
@@ -101,9 +93,6 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
 
 impl fmt::Display for Summary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if let Some(dropped) = self.dropped_tombstones {
-            writeln!(f, "dropped  {}", quantity(dropped, "tombstone"))?;
-        }
         if let Usage::Reported { bytes_before: 0, .. } = self.usage {
             return writeln!(f, "deleted the rows of purged records; the database reuses their space");
         }

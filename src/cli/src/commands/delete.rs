@@ -18,7 +18,7 @@ use crate::{collection, parse};
 ///
 /// Only a tombstone remains, so that log offsets are not reused if the collection is written to again.
 /// Without --yes, this is a dry run. With --yes, it takes the write lock of a directory. Run `compact`
-/// afterwards to erase the records from disk, with --drop-tombstones to remove the tombstone too.
+/// afterwards to erase the records from disk.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     #[command(flatten)]

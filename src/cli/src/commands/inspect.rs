@@ -298,7 +298,6 @@ fn control_to_json(control: &ControlInfo) -> Value {
         }
         ControlInfo::Purged { stream, upto } => purge("purged", stream, upto),
         ControlInfo::Deleted { stream, upto } => purge("deleted", stream, upto),
-        ControlInfo::Forgotten { stream } => json!({ "action": "forgotten", "stream": stream.to_string() }),
         ControlInfo::Named { stream, name } => {
             json!({ "action": "named", "stream": stream.to_string(), "name": name })
         }

@@ -68,10 +68,6 @@ fn compaction_erases_deleted_collections() {
     // A second compaction finds only the little metadata written since the first.
     let summary = run(&format!("compact --dir {dir} --json")).json();
     assert!(summary["freed_bytes"].as_u64().unwrap() < 4096, "{summary}");
-    let summary = run(&format!("compact --dir {dir} --drop-tombstones --json")).json();
-    assert_eq!(summary["dropped_tombstones"], 99);
-    assert_eq!(cat(&dir, 7), expected);
-    assert_intact(&dir);
 }
 
 #[test]

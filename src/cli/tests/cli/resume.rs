@@ -182,21 +182,6 @@ fn partial_migration_does_not_leave_a_load_behind() {
     assert_eq!(resume(&log("target"), input.as_bytes()), [2, 0]);
 }
 
-#[test]
-fn migration_keeps_a_load_whose_last_collection_is_forgotten() {
-    let tmp = TestDir::new();
-    let line = |name| format!("{{\"id\":\"x\",\"operation\":\"delete\",\"collection\":\"{name}\"}}\n");
-    let (input, log) = (["a", "b"].map(line).concat(), |name| format!("--log {}", tmp.arg(name)));
-    run_with(&format!("ingest {}", log("source")), input.as_bytes()).success();
-    Ingest::open(tmp.path("source")).unwrap().collection("b").delete().unwrap();
-    run(&format!("compact {} --drop-tombstones", log("source"))).success();
-    let [from, to] = ["source", "target"].map(|name| Ingest::open(tmp.path(name)).unwrap());
-    migrate::run(&from, &to, &[], false, |_, _| ()).unwrap();
-    to.close().unwrap();
-    run_with(&format!("ingest {}", log("target")), input.as_bytes()).fails_with(2, "2 records so far");
-    assert_eq!(resume(&log("target"), input.as_bytes()), [2, 0]);
-}
-
 /// `log` is the empty target of the migration, and `target` is a handle to it.
 pub(crate) fn resume_after_migration(log: &str, target: impl FnOnce() -> Ingest) {
     let tmp = TestDir::new();

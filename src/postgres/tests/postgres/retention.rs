@@ -6,7 +6,7 @@ use std::thread;
 use std::time::Duration;
 
 use stratalog::ingest::{Error, Ingest, OperationRecord, Producer};
-use stratalog::{CompactOptions, Error as LogError, ErrorKind, LogOffset, PullOptions, Retention, SeqId};
+use stratalog::{Error as LogError, LogOffset, PullOptions, Retention, SeqId};
 use testkit::wait_until;
 
 use crate::shards::{NORTH, SOUTH};
@@ -75,28 +75,6 @@ fn only_fully_purged_rows_are_deleted() {
     ingest.submit_embedding(collection(1), &record("c")).unwrap();
     ingest.reset().unwrap();
     wait_until("the reset deletes all rows", || rows() == "0");
-}
-
-#[test]
-fn old_positions_do_not_apply_to_a_reused_id() {
-    let (schema, id) = (schema(), collection(1));
-    let [owner, writer, reader, purger, consumer] = [(); 5].map(|()| open(&schema));
-    writer.submit_embeddings(id, &vec![record("old"); 5]).unwrap();
-    for ingest in [&reader, &purger, &consumer] {
-        assert_eq!(ingest.collection(id).read_page(LogOffset(1), 10, 1 << 20).unwrap().len(), 5);
-    }
-    owner.delete_log(id).unwrap();
-    assert_eq!(owner.compact(&CompactOptions::new().drop_tombstones(true)).unwrap().dropped_tombstones, 1);
-    owner.submit_embeddings(id, &vec![record("new"); 9]).unwrap();
-    let results = [
-        writer.submit_embedding(id, &record("a")).map(drop),
-        reader.collection(id).read_page(LogOffset(6), 10, 1 << 20).map(drop),
-        purger.collection(id).purge(SeqId(5)).map(drop),
-        consumer.collection(id).cursor("c").advance(SeqId(5)).map(drop),
-    ];
-    assert_eq!(results.map(|result| result.map_err(|error| error.kind())), [Err(ErrorKind::Repair); 4]);
-    assert_eq!(open(&schema).collection(id).log_offsets().unwrap(), LogOffset(1)..LogOffset(10));
-    reader.submit_embedding(collection(2), &record("a")).unwrap();
 }
 
 fn assert_sizes_are_exact(schema: &str) {

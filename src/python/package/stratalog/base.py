@@ -65,8 +65,6 @@ class Compaction(TypedDict, total=False):
     """The amount of purged data below which a segment is skipped."""
     remove_quarantined: bool
     """Whether ``compact`` also deletes the files that recovery and repair have quarantined."""
-    drop_tombstones: bool
-    """Whether ``compact`` also forgets deleted streams, whose log offsets then start again at 1."""
 
 
 class CommonOptions(TypedDict, total=False):

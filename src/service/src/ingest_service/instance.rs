@@ -58,12 +58,10 @@ impl Instance {
                 "at most {MAX_OBSERVATIONS} observations are allowed"
             )));
         }
-        let mut response = VerifyHistoryResponse {
+        let response = VerifyHistoryResponse {
             instance: self.name.clone(),
             exclusive: self.is_exclusive,
             log_id: self.log_id.clone(),
-            tombstone_generation: request.tombstone_generation,
-            dropped: Vec::new(),
         };
         if request.instances.contains(&self.name) {
             return Ok(response);
@@ -84,19 +82,10 @@ impl Instance {
                 request.newest_seq_id, self.newest_at_start
             )));
         }
-        let generation = ingest.status().map_err(|error| status::to_status(&error))?.tombstone_generation;
-        response.tombstone_generation = generation.max(request.tombstone_generation);
         for observed in &request.observations {
             let id = parse_collection(&observed.collection)?;
             match find_difference(ingest, id, observed) {
                 Ok(None) => {}
-                Ok(Some(_))
-                    if generation > request.tombstone_generation
-                        && has_started_over(ingest, id, observed)
-                            .map_err(|error| status::to_status(&error))? =>
-                {
-                    response.dropped.push(observed.collection.clone());
-                }
                 Ok(Some(difference)) => {
                     return Err(Status::data_loss(format!("collection {id}: {difference}")));
                 }
@@ -108,17 +97,6 @@ impl Instance {
         }
         Ok(response)
     }
-}
-
-/// Returns whether a collection has no trace of the observed records, as is the case once its tombstone has
-/// been dropped.
-fn has_started_over(ingest: &Ingest, id: StreamId, observed: &Observation) -> Result<bool> {
-    let status = ingest.collection(id).stats()?;
-    let seq_id = SeqId(observed.seq_id).min(status.committed);
-    if let Some(purged) = status.purged {
-        return Ok(purged.seq_id > seq_id);
-    }
-    Ok(ingest.collection(id).log_offset_at(seq_id)? == LogOffset(0))
 }
 
 /// Describes how a collection contradicts an observation, if it does.

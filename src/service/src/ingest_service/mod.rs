@@ -133,7 +133,6 @@ impl ingest_server::Ingest for IngestService {
                 // If several instances share the log, an unrestricted call may have reached any of them.
                 service: if instance.is_exclusive { instance.name.clone() } else { String::new() },
                 instance: instance.name.clone(),
-                tombstone_generation: status.tombstone_generation,
                 log_id: status.log_id,
                 copied_upto_seq_id: copied_upto.0,
                 copy_of,
@@ -350,7 +349,6 @@ impl ingest_server::Ingest for IngestService {
     async fn compact(&self, request: Request<CompactRequest>) -> Reply<CompactResponse> {
         self.handle_once(request, |state, request| {
             let options = CompactOptions::new()
-                .drop_tombstones(request.drop_tombstones)
                 .min_garbage_ratio(request.min_garbage_ratio)
                 .min_garbage_bytes(request.min_garbage_bytes)
                 .remove_quarantined(request.remove_quarantined);

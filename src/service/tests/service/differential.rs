@@ -482,9 +482,8 @@ fn describe(value: impl Debug) -> String {
     const TIMESTAMP_DIGITS: usize = 13;
     let mut text = String::new();
     for token in format!("{value:?}").as_bytes().chunk_by(|a, b| a.is_ascii_digit() == b.is_ascii_digit()) {
-        let is_seq_id = ["seq_id: ", "generation: ", "committed: ", "incarnation: ", "SeqId("]
-            .iter()
-            .any(|label| text.ends_with(label));
+        let is_seq_id =
+            ["seq_id: ", "generation: ", "committed: ", "SeqId("].iter().any(|label| text.ends_with(label));
         let is_hidden = token[0].is_ascii_digit() && (is_seq_id || token.len() >= TIMESTAMP_DIGITS);
         text.push_str(if is_hidden { "_" } else { str::from_utf8(token).unwrap() });
     }

@@ -7,8 +7,8 @@ use std::thread;
 
 use stratalog::ingest::{Consumer as _, Error, Ingest, LogRecord, OperationRecord, Producer as _};
 use stratalog::{
-    CompactOptions, ErrorKind, Log, LogOffset, PullOptions, SeqId, StreamId, SubscribeOptions,
-    SubscriptionId, SubscriptionState,
+    ErrorKind, Log, LogOffset, PullOptions, SeqId, StreamId, SubscribeOptions, SubscriptionId,
+    SubscriptionState,
 };
 use testkit::{TIMEOUT, wait_until};
 use tokio::runtime::Runtime;
@@ -338,64 +338,4 @@ fn large_submit_after_restart_is_written_once() {
     deployment.serve(&log);
     client.submit_embedding(A, &OperationRecord::add("a").embedding(vec![0.5f32; 1 << 20])).unwrap();
     assert_eq!(client.collection(A).log_offsets().unwrap().end, LogOffset(2));
-}
-
-#[test]
-fn dropped_tombstone_is_not_mistaken_for_a_rollback() {
-    let log = TestLog::new();
-    let mut deployment = Deployment::new(&log);
-    let (client, record) = (deployment.connect(), OperationRecord::delete("a"));
-    for id in [A, A, B] {
-        client.submit_embedding(id, &record).unwrap();
-    }
-    deployment.serve_after(&log, |ingest| {
-        delete_and_drop(ingest, A);
-    });
-    client.submit_embedding(A, &record).unwrap();
-    deployment.serve(&log);
-    assert_eq!(client.collection(A).log_offsets().unwrap(), LogOffset(1)..LogOffset(2));
-}
-
-fn delete_and_drop(ingest: &Ingest, id: StreamId) {
-    ingest.delete_log(id).unwrap();
-    assert_eq!(ingest.compact(&CompactOptions::new().drop_tombstones(true)).unwrap().dropped_tombstones, 1);
-}
-
-#[test]
-fn dropped_tombstone_does_not_hide_a_rollback() {
-    let (log, copy) = log_and_copy();
-    let mut deployment = Deployment::new(&log);
-    let client = deployment.connect();
-    write(&client, A, 5);
-    write_offline(&copy, B, 20);
-    deployment.serve_after(&copy, |ingest| delete_and_drop(ingest, B));
-    assert_log_replaced(client.collection(A).log_offsets());
-}
-
-#[test]
-fn consumer_does_not_skip_records_of_a_reused_id() {
-    for old_records in [5, 3_000] {
-        let log = TestLog::new();
-        let mut deployment = Deployment::new(&log);
-        let client = deployment.connect();
-        let old = OperationRecord::upsert("old").embedding(vec![0.5f32; 1_000]);
-        for _ in 0..5 {
-            client.submit_embeddings(A, &vec![old.clone(); old_records / 5]).unwrap();
-        }
-        let mut consumer = client.collection(A).pull(PullOptions::new().start(SeqId(0))).unwrap();
-        assert!(!consumer.next_batch(Some(TIMEOUT)).unwrap().is_empty());
-        deployment.serve_after(&log, |ingest| delete_and_drop(ingest, A));
-        client.collection(B).log_offsets().unwrap();
-        write(deployment.ingest(), A, 4_000);
-        let first_new = loop {
-            match consumer.next_batch(Some(TIMEOUT)) {
-                Ok(batch) => match batch.iter().find(|entry| entry.payload.len() < 1_000) {
-                    Some(entry) => break Ok(entry.log_offset),
-                    None => assert!(!batch.is_empty(), "the consumer neither continued nor failed"),
-                },
-                Err(error) => break Err(error.kind()),
-            }
-        };
-        assert!(matches!(first_new, Err(ErrorKind::Skip | ErrorKind::Repair)), "{first_new:?}");
-    }
 }

@@ -2,10 +2,10 @@
 
 use std::collections::{HashMap, HashSet};
 
-use crate::ingest::{CollectionStatus, Error, Result};
+use crate::ingest::CollectionStatus;
 use crate::log::Observers;
 use crate::sync::Mutex;
-use crate::{ErrorKind, SeqId, StreamId};
+use crate::{SeqId, StreamId};
 
 /// The latest known status of each collection, written by a backend and read by subscriptions.
 ///
@@ -28,30 +28,12 @@ struct State {
 struct Entry {
     status: Option<CollectionStatus>,
     pins: usize,
-    /// Whether an update came from another collection with the same ID.
-    is_replaced: bool,
 }
 
 impl Entry {
-    /// Returns whether `incarnation`, or any that was passed earlier, differs from the cached one.
-    fn detect_replacement(&mut self, incarnation: u64) -> bool {
-        let known = self.status.as_ref().map_or(0, |status| status.incarnation);
-        self.is_replaced |= known != 0 && incarnation != 0 && known != incarnation;
-        self.is_replaced
-    }
-
-    /// Updates can arrive out of order, so each field only moves forward. Returns whether consumers must be
-    /// woken.
+    /// Updates can arrive out of order, so each field only moves forward. Returns whether records were added.
     fn merge(&mut self, update: &CollectionStatus) -> bool {
-        if self.detect_replacement(update.incarnation) {
-            return true;
-        }
         let status = self.status.get_or_insert_with(|| CollectionStatus::new(SeqId(0)));
-        status.incarnation = status.incarnation.max(update.incarnation);
-        if update.newest_seq_id > status.newest_seq_id && update.log_offsets.end <= status.log_offsets.end {
-            // The collection's tombstone was dropped, and its ID has started over.
-            *status = CollectionStatus::new(status.committed);
-        }
         let has_grown = update.log_offsets.end > status.log_offsets.end;
         status.committed = status.committed.max(update.committed);
         status.newest_seq_id = status.newest_seq_id.max(update.newest_seq_id);
@@ -75,24 +57,6 @@ impl StatusCache {
     /// Merges `status` into the cache. Returns whether the collection has grown.
     pub fn insert(&self, id: StreamId, status: &CollectionStatus) -> bool {
         self.state.lock().entries.entry(id).or_default().merge(status)
-    }
-
-    /// Checks that `incarnation`, and all that were checked or merged earlier, match the cached one. An
-    /// incarnation of 0 matches any other.
-    ///
-    /// # Errors
-    /// Returns an error of kind [`Repair`](ErrorKind::Repair) if the ID has been reused. The error persists
-    /// until the entry is evicted.
-    pub fn check_incarnation(&self, id: StreamId, incarnation: u64) -> Result<()> {
-        if !self.state.lock().entries.get_mut(&id).is_some_and(|entry| entry.detect_replacement(incarnation))
-        {
-            return Ok(());
-        }
-        let message = format!(
-            "collection {id} has started over, because its tombstone was dropped or the database was \
-             restored from an older copy; discard its saved positions and connect again"
-        );
-        Err(Error::Remote { kind: ErrorKind::Repair, message })
     }
 
     /// Merges `status` only if the collection already has an entry. Returns whether it has one.

@@ -114,8 +114,7 @@ impl Feed for CachedFeed {
     }
 
     fn check_history(&self, stream: StreamId) -> Result<()> {
-        self.backend.check_history(stream)?;
-        Ok(self.cache.check_incarnation(stream, 0)?)
+        Ok(self.backend.check_history(stream)?)
     }
 
     fn observe(&self, observer: Weak<dyn CommitObserver>) {
@@ -142,7 +141,7 @@ fn newest(status: &CollectionStatus) -> Option<(SeqId, LogOffset)> {
 struct PagedReader {
     feed: CachedFeed,
     stream: StreamId,
-    /// All records up to this SeqId have been fetched. A log offset could skip records of a reused ID.
+    /// All records up to this SeqId have been fetched.
     position: SeqId,
     end: SeqId,
     page: VecDeque<Record>,
@@ -158,22 +157,10 @@ impl PagedReader {
 impl FeedReader for PagedReader {
     fn next_record(&mut self) -> Result<Option<Record>> {
         if self.page.is_empty() && !self.is_caught_up() {
-            let known = self.feed.newest(self.stream);
             let read = || self.feed.backend.read_page(self.stream, ReadFrom::After(self.position));
             self.page = self.feed.request(self.stream, read)?.into();
             if let Some(last) = self.page.back() {
                 self.position = last.seq_id;
-            } else if let Some((seq_id, log_offset)) = known
-                && self.feed.fetch_newest(self.stream)?.is_none()
-            {
-                // The collection was deleted, and its tombstone dropped.
-                self.position = self.position.max(seq_id);
-                return Err(crate::Error::Purged {
-                    stream: self.stream,
-                    seq_id,
-                    log_offset,
-                    past_cursor: false,
-                });
             }
         }
         Ok(self.page.pop_front_if(|record| record.seq_id <= self.end))

@@ -54,7 +54,6 @@ impl LocalBackend {
     ) -> CollectionStatus {
         let start = purged.map_or(LogOffset(1), |point| point.log_offset.next());
         CollectionStatus {
-            incarnation: 0,
             committed,
             newest_seq_id: stats.map_or(SeqId(0), |stats| stats.last_seq_id),
             log_offsets: start..stats.map_or(start, |stats| stats.last_log_offset.next().max(start)),
@@ -278,7 +277,6 @@ impl Backend for LocalBackend {
             cursors: self.log.cursors(),
             // Read after the cursors, so that none of them is ahead of it.
             newest_seq_id: self.log.committed(),
-            tombstone_generation: self.log.tombstone_generation(),
             log_id: self.log.id().map_or(String::new(), |id| id.to_string()),
             copy_of: self.log.origin().map(|origin| (origin.log_id.to_string(), origin.seq_id)),
             ..IngestStatus::default()

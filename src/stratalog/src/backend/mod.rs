@@ -51,9 +51,8 @@ pub const CHROMA_OWNER: &str = "stratalog.chroma.owner";
 /// Fails if the collection belongs to a Chroma cluster. A backend that stores collections itself must call
 /// this before it [deletes](Backend::delete) one.
 ///
-/// Chroma keeps its own position in each collection. If the offsets started over after the tombstone was
-/// dropped, it would skip records that the log had acknowledged. One report that Chroma has deleted the
-/// collection is not enough, because Chroma also reports those that it has yet to register.
+/// The collection may have acknowledged records that Chroma has yet to store elsewhere. One report that Chroma
+/// has deleted it is not enough, because Chroma also reports those that it has yet to register.
 pub fn check_deletable(id: StreamId, attributes: &Attributes) -> Result<()> {
     if !attributes.contains_key(CHROMA_OWNER) {
         return Ok(());
@@ -271,20 +270,12 @@ pub trait Backend: Send + Sync {
         Err(self.info().unsupported("purging by age or size"))
     }
 
-    /// Drops the tombstones of the deleted collections that have no cursors, and returns their number.
-    /// Unsupported by default.
-    fn drop_tombstones(&self) -> Result<u64> {
-        Err(self.info().unsupported("dropping tombstones"))
-    }
-
     /// Erases purged records from storage. The default suits backends that have no segment files.
     fn compact(&self, options: &CompactOptions) -> Result<CompactReport> {
-        if options.drop_tombstones(false) != CompactOptions::new() {
+        if *options != CompactOptions::new() {
             return Err(self.info().unsupported("compaction options, because it has no segment files"));
         }
-        self.reclaim()?;
-        let dropped_tombstones = if options.drop_tombstones { self.drop_tombstones()? } else { 0 };
-        Ok(CompactReport { dropped_tombstones, ..CompactReport::default() })
+        self.reclaim().map(|()| CompactReport::default())
     }
 
     /// Creates `target` from the records of `source` starting at `from`. Returns the last shared log offset.

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use crate::StreamId;
 use crate::format::checkpoint::{Checkpoint, Contents, StreamState};
-use crate::format::control::{Control, Forgotten, Point, ProducerEntry};
+use crate::format::control::{Control, Point, ProducerEntry};
 use crate::log::metadata::control_state::ControlState;
 use crate::log::metadata::producers::Producers;
 
@@ -85,7 +85,6 @@ impl ControlTracker {
             | Control::Freed { .. }
             | Control::Produced(_)
             | Control::Fork(_)
-            | Control::Forget { .. }
             | Control::Attribute { .. } => {}
         }
         self.control_state.apply(control);
@@ -157,25 +156,12 @@ impl ControlTracker {
         self.live_ranges.extend(ranges);
     }
 
-    /// Drops the tombstone of `stream` if it would hide a later `record`, and returns its SeqId.
-    ///
-    /// Such a record belongs to a new stream, so a `Forget` record must have been lost.
-    pub(super) fn infer_forget(&mut self, stream: &StreamId, record: Point) -> Option<u64> {
-        let purged = &mut self.control_state.purged;
-        let upto = purged.get(stream).filter(|_| purged.has_tombstone(stream))?;
-        (upto.seq < record.seq && record.log_offset <= upto.log_offset).then(|| {
-            let generation = purged.forgotten().generation.saturating_add(1);
-            purged.forget(stream, Forgotten { seq: upto.seq, generation });
-            upto.seq
-        })
-    }
-
     /// Keeps a deleted stream deleted when it skips from `before` to `after` as a precaution, unless it
     /// has a cursor again, which a purge point must not pass.
     pub(super) fn skip_offsets(&mut self, stream: &StreamId, before: StreamState, after: StreamState) {
         let has_cursor = self.control_state.slowest_cursor(stream).is_some();
         if self.control_state.purged.is_deleted(stream, before) && !has_cursor {
-            self.control_state.purged.set_tombstone(stream, after.end());
+            self.control_state.purged.purge(stream, after.end(), true);
         }
     }
 

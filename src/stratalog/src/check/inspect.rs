@@ -248,11 +248,6 @@ pub enum ControlInfo {
         /// The last purged position.
         upto: PurgePoint,
     },
-    /// The tombstone of a deleted stream was dropped.
-    Forgotten {
-        /// The stream.
-        stream: StreamId,
-    },
     /// A stream was deleted: purged, and its cursors, attributes and name removed. In a checkpoint, this is
     /// its tombstone.
     Deleted {
@@ -320,7 +315,6 @@ impl ControlInfo {
             },
             Control::Advance { stream, name, to, .. } => ControlInfo::Advanced(cursor(stream, name, to)),
             Control::Rollback { stream, name, to, .. } => ControlInfo::RolledBack(cursor(stream, name, to)),
-            Control::Forget { stream, .. } => ControlInfo::Forgotten { stream: *stream },
             Control::Drop { stream, name } => ControlInfo::Dropped { stream: *stream, name: name.clone() },
             Control::Purge { stream, upto } => ControlInfo::Purged { stream: *stream, upto: point(upto) },
             Control::Delete { stream, upto } => ControlInfo::Deleted { stream: *stream, upto: point(upto) },
@@ -356,7 +350,6 @@ impl fmt::Display for ControlInfo {
             ControlInfo::Advanced(Cursor { stream, name, seq_id, log_offset }) => {
                 write!(f, "cursor {name:?} of stream {stream} at {}", position(seq_id, log_offset))
             }
-            ControlInfo::Forgotten { stream } => write!(f, "tombstone of stream {stream} dropped"),
             ControlInfo::Named { stream, name } => write!(f, "stream {stream} named {name:?}"),
             ControlInfo::Attribute { stream, key, value: Some(value) } => {
                 write!(f, "attribute {key:?} of stream {stream} set to \"{}\"", value.escape_ascii())

@@ -35,8 +35,6 @@ pub(super) struct StreamTracker {
     start_offsets: HashMap<StreamId, u64>,
     /// Streams that may start at any log offset, because their fork record may be lost.
     possible_forks: HashSet<StreamId>,
-    /// The last SeqId of each stream whose tombstone was dropped. Earlier checkpoints still have it.
-    forgotten: HashMap<StreamId, u64>,
 }
 
 impl StreamTracker {
@@ -65,10 +63,7 @@ impl StreamTracker {
     /// Loads fully freed streams from an inconsistent checkpoint, which is the only source for them.
     pub(super) fn load_freed_streams(&mut self, table: &StreamTable) {
         for (stream, stored) in table.iter() {
-            if !self.streams.contains_key(&stream)
-                && self.is_freed(stored.last_seq)
-                && !self.is_forgotten(&stream, stored)
-            {
+            if !self.streams.contains_key(&stream) && self.is_freed(stored.last_seq) {
                 // The frames show no record of this stream, so it must have started in a freed range.
                 let first = self.freed.iter().find(|freed| freed.end > stored.first_seq);
                 let first_seq = first.map_or(stored.first_seq, |freed| freed.first.max(stored.first_seq));
@@ -85,15 +80,6 @@ impl StreamTracker {
         {
             self.continue_at(stream, upto);
         }
-    }
-
-    /// Records that the tombstone of `stream`, which ended at `last_seq`, was dropped.
-    pub(super) fn forget(&mut self, stream: &StreamId, last_seq: u64) {
-        self.forgotten.insert(*stream, last_seq);
-    }
-
-    fn is_forgotten(&self, stream: &StreamId, stored: StreamState) -> bool {
-        self.forgotten.get(stream).is_some_and(|last_seq| stored.last_seq <= *last_seq)
     }
 
     fn is_freed(&self, seq: u64) -> bool {
@@ -224,9 +210,6 @@ impl StreamTracker {
     ) -> (Vec<(StreamId, StreamState)>, bool) {
         let mut only_in_table = 0_u64;
         for (stream, stored) in table.iter() {
-            if self.is_forgotten(&stream, stored) {
-                continue;
-            }
             let state = self.streams.entry(stream).or_insert(StreamState { next_log_offset: 1, ..stored });
             only_in_table =
                 only_in_table.saturating_add(stored.next_log_offset.saturating_sub(state.next_log_offset));

@@ -4,10 +4,10 @@
 //!   0  magic "STRATCKP"       48  scan base      u64     88  streams              u64
 //!   8  version      u32       56  scan position  u64     96  controls bytes       u64
 //!  12  checksum     u32       64  last time, us  i64    104  tombstones           u64
-//!  16  log id       16 bytes  72  flags          u32    112  forgotten SeqId      u64
-//!  32  generation   u64       76  0              u32    120  forgotten generation u32
-//!  40  next SeqId   u64       80  segments       u64    124  0                    u32
-//! 128  segments x ( base SeqId u64 )                                             ascending
+//!  16  log id       16 bytes  72  flags          u32
+//!  32  generation   u64       76  0              u32
+//!  40  next SeqId   u64       80  segments       u64
+//! 112  segments x ( base SeqId u64 )                                             ascending
 //!      streams  x ( stream 16 | next log_offset u64 | first SeqId u64 | last SeqId u64 )    sorted
 //!      tombstones x ( the same fields, for streams that are deleted up to their end )       sorted
 //!      control records, with producer entries last
@@ -20,7 +20,7 @@ use std::collections::HashMap;
 use byteorder::{ByteOrder, LittleEndian};
 use bytes::Bytes;
 
-use super::control::{Control, Forgotten, PRODUCER_ENTRY_BYTES, Point, ProducerEntry};
+use super::control::{Control, PRODUCER_ENTRY_BYTES, Point, ProducerEntry};
 use super::field::Field;
 use super::{
     ALIGNMENT, CHECKPOINT_MAGIC, DATA_START, FormatError, HeaderError, HeaderLogId, MAX_NEXT,
@@ -28,7 +28,7 @@ use super::{
 };
 use crate::ids::{LogId, ProducerId, SeqId, StreamId};
 
-pub(crate) const HEADER_BYTES: usize = 128;
+pub(crate) const HEADER_BYTES: usize = Tombstones::END;
 
 type Generation = Field<u64, { HeaderLogId::END }>;
 type NextSeq = Field<u64, { Generation::END }>;
@@ -41,8 +41,6 @@ type Segments = Field<u64, { Padding::END }>;
 type Streams = Field<u64, { Segments::END }>;
 type ControlBytes = Field<u64, { Streams::END }>;
 type Tombstones = Field<u64, { ControlBytes::END }>;
-type ForgottenSeq = Field<u64, { Tombstones::END }>;
-type ForgottenGeneration = Field<u32, { ForgottenSeq::END }>;
 
 /// The size of an entry in the segment list.
 const SEGMENT_ENTRY_BYTES: usize = size_of::<u64>();
@@ -131,7 +129,6 @@ pub(crate) struct Checkpoint {
     pub(crate) header: CheckpointHeader,
     segments: Bytes,
     pub(crate) streams: StreamTable,
-    pub(crate) forgotten: Forgotten,
     /// Cursors, attributes, purge points, forks and freed ranges.
     pub(crate) controls: Vec<Control>,
     pub(crate) producers: ProducerTable,
@@ -168,10 +165,6 @@ impl Checkpoint {
             streams: StreamTable {
                 existing: StreamEntries(bytes.slice(segments..tombstones)),
                 tombstones: StreamEntries(bytes.slice(tombstones..streams)),
-            },
-            forgotten: Forgotten {
-                seq: ForgottenSeq::get(header),
-                generation: ForgottenGeneration::get(header),
             },
             controls,
             producers,
@@ -217,9 +210,6 @@ impl Checkpoint {
                 &expected,
                 format!("an invalid list ending in {}", last.unwrap_or_default()),
             );
-        }
-        if self.forgotten.seq >= header.next_seq {
-            return fail(ForgottenSeq::AT, "a SeqId below the next one", self.forgotten.seq.to_string());
         }
         let StreamTable { existing, tombstones } = &self.streams;
         let mut offset = HEADER_BYTES + self.segments.len();
@@ -270,10 +260,7 @@ impl Checkpoint {
             Control::Freed { .. } | Control::Produced(_) | Control::Attribute { value: Some(_), .. } => {
                 return Ok(());
             }
-            Control::Rollback { .. }
-            | Control::Drop { .. }
-            | Control::Forget { .. }
-            | Control::Attribute { value: None, .. } => {
+            Control::Rollback { .. } | Control::Drop { .. } | Control::Attribute { value: None, .. } => {
                 let expected =
                     "an advance, an attribute, a purge, a deletion, freed SeqIds, a producer or a fork";
                 return Err(FormatError::new(0, expected, "another control record"));
@@ -297,7 +284,6 @@ impl Checkpoint {
             Control::Freed { end, .. } => end.saturating_sub(1),
             Control::Rollback { .. }
             | Control::Drop { .. }
-            | Control::Forget { .. }
             | Control::Attribute { .. }
             | Control::Produced(_) => 0,
         };
@@ -361,13 +347,12 @@ pub(crate) struct Contents {
     /// Sorted by ID, like `tombstones`.
     pub(crate) streams: Vec<(StreamId, StreamState)>,
     pub(crate) tombstones: Vec<(StreamId, StreamState)>,
-    pub(crate) forgotten: Forgotten,
     /// Encoded control records, with producer entries last.
     pub(crate) controls: Vec<u8>,
 }
 
 pub(crate) fn encode(header: &CheckpointHeader, segments: &[u64], contents: &Contents) -> Vec<u8> {
-    let Contents { streams, tombstones, forgotten, controls } = contents;
+    let Contents { streams, tombstones, controls } = contents;
     let mut out = vec![0; HEADER_BYTES + segments.len() * SEGMENT_ENTRY_BYTES];
     LittleEndian::write_u64_into(segments, &mut out[HEADER_BYTES..]);
     for &(id, state) in streams.iter().chain(tombstones) {
@@ -390,8 +375,6 @@ pub(crate) fn encode(header: &CheckpointHeader, segments: &[u64], contents: &Con
         Segments::set(bytes, segments.len() as u64);
         Streams::set(bytes, streams.len() as u64);
         Tombstones::set(bytes, tombstones.len() as u64);
-        ForgottenSeq::set(bytes, forgotten.seq);
-        ForgottenGeneration::set(bytes, forgotten.generation);
         ControlBytes::set(bytes, controls.len() as u64);
     }
     update_checksum(&mut out);
@@ -495,9 +478,8 @@ mod tests {
         let mut controls = Vec::new();
         freed().encode_into(&mut controls);
         let streams = vec![(StreamId([1; 16]), state(5)), (StreamId([8; 16]), state(46))];
-        let (tombstones, forgotten) =
-            (vec![(StreamId([3; 16]), state(2))], Forgotten { seq: 7, generation: 2 });
-        encode(&header, &[1, 40], &Contents { streams, tombstones, forgotten, controls })
+        let tombstones = vec![(StreamId([3; 16]), state(2))];
+        encode(&header, &[1, 40], &Contents { streams, tombstones, controls })
     }
 
     #[test]
@@ -512,8 +494,7 @@ mod tests {
         assert!(checkpoint.streams.find(&StreamId([7; 16])).is_none());
         assert_eq!(checkpoint.controls, [freed()]);
         assert_eq!(checkpoint.streams.tombstones.find(&StreamId([3; 16])).unwrap().next_log_offset, 2);
-        assert_eq!(checkpoint.forgotten, Forgotten { seq: 7, generation: 2 });
-        assert!(Checkpoint::decode(&patched(sample(), 224, &[8; 16])).is_err(), "a stream with a tombstone");
+        assert!(Checkpoint::decode(&patched(sample(), 208, &[8; 16])).is_err(), "a stream with a tombstone");
     }
 
     #[test]
@@ -524,13 +505,12 @@ mod tests {
         let malformed =
             [(32, max), (32, zero), (40, max), (40, zero), (48, max), (48, zero), (56, max), (56, zero)];
         for (offset, value) in malformed.into_iter().chain([
-            (128, max),
-            (184, zero),
-            (160, max),
-            (168, max),
-            (104, max),
             (112, max),
-            (240, zero),
+            (168, zero),
+            (144, max),
+            (152, max),
+            (104, max),
+            (224, zero),
         ]) {
             assert!(Checkpoint::decode(&patched(sample(), offset, &value)).is_err(), "{value:?} at {offset}");
         }

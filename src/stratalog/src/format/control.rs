@@ -145,15 +145,6 @@ pub(crate) struct Fork {
     pub(crate) upto: Point,
 }
 
-/// What remains of dropped tombstones.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) struct Forgotten {
-    /// The last SeqId that their streams had.
-    pub(crate) seq: u64,
-    /// Increases with every frame that drops tombstones, so that readers can notice.
-    pub(crate) generation: u32,
-}
-
 /// The type tag in the first byte of a control record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
@@ -168,7 +159,6 @@ enum ControlKind {
     Fork = 8,
     Set = 9,
     Unset = 10,
-    Forget = 11,
 }
 
 impl ControlKind {
@@ -184,7 +174,6 @@ impl ControlKind {
             Self::Fork,
             Self::Set,
             Self::Unset,
-            Self::Forget,
         ]
         .into_iter()
         .find(|kind| *kind as u8 == byte)
@@ -199,7 +188,6 @@ impl ControlKind {
             ControlKind::Produced => {
                 (PRODUCER_SEQUENCE_BYTES..=PRODUCER_SEQUENCE_BYTES, 1..=MAX_BATCH_RECORDS as u32)
             }
-            ControlKind::Forget => (0..=0, 1..=u32::MAX),
             ControlKind::Fork => (STREAM_BYTES..=STREAM_BYTES, 0..=0),
             ControlKind::Set => (0..=MAX_ATTRIBUTE_KEY_BYTES, 0..=MAX_ATTRIBUTE_VALUE_BYTES as u32),
             ControlKind::Unset => (1..=MAX_ATTRIBUTE_KEY_BYTES, 0..=0),
@@ -220,8 +208,6 @@ pub(crate) enum Control {
     /// Like `Purge`, but also removes the stream's cursors and attributes. Until the stream has another
     /// record, only its position remains, as a *tombstone*.
     Delete { stream: StreamId, upto: Point },
-    /// Drops the tombstone of a stream, to which no earlier frame refers any more.
-    Forget { stream: StreamId, forgotten: Forgotten },
     /// Records that the segments with SeqIds `first..end` were fully purged and freed.
     Freed { first: u64, end: u64 },
     /// Records a producer's last batch. Only checkpoints use this, since frames identify their producer.
@@ -253,9 +239,6 @@ impl Control {
             }
             Control::Purge { stream, upto } => (ControlKind::Purge, *stream, no_name, *upto, 0),
             Control::Delete { stream, upto } => (ControlKind::Delete, *stream, no_name, *upto, 0),
-            Control::Forget { stream, forgotten: Forgotten { seq, generation } } => {
-                (ControlKind::Forget, *stream, no_name, Point { seq: *seq, log_offset: 0 }, *generation)
-            }
             Control::Freed { first, end } => {
                 (ControlKind::Freed, StreamId::NIL, no_name, Point { seq: *first, log_offset: *end }, 0)
             }
@@ -310,13 +293,12 @@ impl Control {
         }
         let Some(kind) = ControlKind::from_byte(KindByte::get(header)) else {
             let found = format!("{}, which a newer version may have written", KindByte::get(header));
-            return Err(FormatError::new(KindByte::AT as u64, "a control record type from 1 to 11", found));
+            return Err(FormatError::new(KindByte::AT as u64, "a control record type from 1 to 10", found));
         };
         let (name_range, count_range) = kind.limits();
         let fields_ok = match kind {
             ControlKind::Drop | ControlKind::Set | ControlKind::Unset => point == Point::default(),
             ControlKind::Freed => stream == StreamId::NIL,
-            ControlKind::Forget => point.log_offset == 0,
             ControlKind::Fork => point.log_offset > 0,
             _ => true,
         };
@@ -341,9 +323,6 @@ impl Control {
             ControlKind::Drop => Control::Drop { stream, name: text()? },
             ControlKind::Purge => Control::Purge { stream, upto: point },
             ControlKind::Delete => Control::Delete { stream, upto: point },
-            ControlKind::Forget => {
-                Control::Forget { stream, forgotten: Forgotten { seq: point.seq, generation: count } }
-            }
             ControlKind::Freed if point.seq < point.log_offset => {
                 Control::Freed { first: point.seq, end: point.log_offset }
             }
@@ -394,7 +373,6 @@ impl Control {
             | Control::Purge { upto: point, .. }
             | Control::Delete { upto: point, .. } => point.seq,
             Control::Drop { .. } | Control::Attribute { .. } => 0,
-            Control::Forget { forgotten, .. } => forgotten.seq,
             Control::Freed { end, .. } => end.saturating_sub(1),
             Control::Produced(entry) => {
                 entry.first_seq.saturating_add(u64::from(entry.count)).saturating_sub(1)
@@ -441,7 +419,6 @@ impl Control {
             | Control::Purge { upto: point, .. }
             | Control::Delete { upto: point, .. } => *point,
             Control::Produced(entry) => Point { seq: entry.first_seq, log_offset: entry.first_log_offset },
-            Control::Forget { forgotten, .. } => Point { seq: forgotten.seq, log_offset: 0 },
             Control::Fork(fork) => fork.upto,
             Control::Drop { .. } | Control::Freed { .. } | Control::Attribute { .. } => Point::default(),
         }
@@ -476,7 +453,6 @@ impl Control {
             | Control::Drop { stream, .. }
             | Control::Purge { stream, .. }
             | Control::Delete { stream, .. }
-            | Control::Forget { stream, .. }
             | Control::Attribute { stream, .. } => *stream,
             Control::Produced(entry) => entry.stream,
             Control::Fork(fork) => fork.stream,
@@ -535,7 +511,6 @@ mod tests {
             Control::Fork(Fork { stream, source: StreamId([8; 16]), upto: to }),
             Control::Attribute { stream, key: "vote".into(), value: Some([0, 255, 1].into()) },
             Control::Attribute { stream, key: "vote".into(), value: Some([].into()) },
-            Control::Forget { stream, forgotten: Forgotten { seq: 9, generation: 2 } },
             Control::Attribute { stream, key: "vote".into(), value: None },
         ]
     }
@@ -574,7 +549,7 @@ mod tests {
             for len in 1..bytes.len() {
                 assert!(Control::decode_all(&bytes[..len]).is_err(), "{control:?} truncated to {len}");
             }
-            for (offset, value) in [(0, 0), (0, 12), (1, 1), (2, 200), (15, 0xff)] {
+            for (offset, value) in [(0, 0), (0, 11), (1, 1), (2, 200), (15, 0xff)] {
                 let mut corrupt = bytes.clone();
                 corrupt[offset] = value;
                 assert!(Control::decode_all(&corrupt).is_err(), "{control:?} with {value} at {offset}");

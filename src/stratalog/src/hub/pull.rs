@@ -58,7 +58,7 @@ impl Pull {
             position: start,
             finished: false,
             is_caught_up: false,
-            reader: BatchReader::new(stream, start, end, allow_unsynced, state.feed.newest(stream)),
+            reader: BatchReader::new(stream, start, end, allow_unsynced),
             cache: Arc::default(),
             waker: Arc::new(PullWaker::new(state.next_key())),
             _lease: lease,

@@ -7,7 +7,7 @@ use super::options::BatchLimits;
 use super::shared::{Request, SharedBatch, SharedReader};
 use super::{Feed, FeedReader, lock_order};
 use crate::error::{Error, Result};
-use crate::ids::{LogOffset, SeqId, StreamId};
+use crate::ids::{SeqId, StreamId};
 use crate::log::Record;
 use crate::sync::{Instant, OrderedMutex};
 
@@ -47,9 +47,6 @@ pub(super) struct BatchReader {
     start: SeqId,
     /// The SeqId through which the stream has been consumed.
     position: SeqId,
-    /// The newest position that the stream is known to have had. If a later record does not have a higher
-    /// log offset, the stream was deleted and its tombstone dropped.
-    known: (SeqId, LogOffset),
     /// Set until the first record is read. An empty stream can still become a fork, and then inherits
     /// records that precede `position`.
     check_fork: bool,
@@ -68,19 +65,11 @@ pub(super) struct BatchReader {
 }
 
 impl BatchReader {
-    /// Creates a reader for a stream whose newest record is currently at `newest`.
-    pub(super) fn new(
-        stream: StreamId,
-        start: SeqId,
-        end: Option<SeqId>,
-        allow_unsynced: bool,
-        newest: Option<(SeqId, LogOffset)>,
-    ) -> Self {
+    pub(super) fn new(stream: StreamId, start: SeqId, end: Option<SeqId>, allow_unsynced: bool) -> Self {
         BatchReader {
             stream,
             start,
             position: start,
-            known: newest.unwrap_or_default(),
             check_fork: true,
             end,
             allow_unsynced,
@@ -175,12 +164,7 @@ impl BatchReader {
         let committed = feed.committed(self.stream).min(last);
         let request =
             Request { position: self.position, last, limits, is_current: self.is_current, may_block };
-        let batch = shared.read(feed, committed, request)?;
-        if batch.records.first().is_some_and(|first| self.starts_over(first)) {
-            return None;
-        }
-        batch.records.last().into_iter().for_each(|last| self.note(last));
-        records.shared = Some(batch);
+        records.shared = Some(shared.read(feed, committed, request)?);
         self.is_current = true;
         self.rewind();
         Some(self.end_batch(records, committed))
@@ -206,7 +190,7 @@ impl BatchReader {
         self.is_current = false;
         let mut bytes = 0;
         while records.len() < limits.records {
-            let Some(next) = self.next_in_same_stream(feed, records.is_empty()).transpose() else {
+            let Some(next) = self.next(feed).transpose() else {
                 self.is_current = true;
                 break;
             };
@@ -238,38 +222,6 @@ impl BatchReader {
             }
         }
         Ok(())
-    }
-
-    /// Like [`next`](Self::next), but fails once if the stream was deleted and no tombstone is left to say so.
-    fn next_in_same_stream(&mut self, feed: &dyn Feed, is_first: bool) -> Result<Option<Record>> {
-        let (stream, (seq_id, log_offset)) = (self.stream, self.known);
-        let next = self.next(feed).inspect_err(|error| {
-            // The underlying reader may have noticed the deletion itself.
-            if matches!(error, Error::Purged { .. }) {
-                self.known = feed.newest(stream).unwrap_or_default();
-            }
-        })?;
-        let is_deleted = match &next {
-            Some(record) => self.starts_over(record),
-            None if is_first && log_offset.0 > 0 && feed.newest(stream).is_none() => {
-                feed.fetch_newest(stream)?.is_none()
-            }
-            None => false,
-        };
-        if is_deleted {
-            (self.known, self.lookahead) = (Default::default(), next);
-            return Err(Error::Purged { stream, seq_id, log_offset, past_cursor: false });
-        }
-        next.iter().for_each(|record| self.note(record));
-        Ok(next)
-    }
-
-    fn starts_over(&self, record: &Record) -> bool {
-        record.seq_id > self.known.0 && record.log_offset <= self.known.1
-    }
-
-    fn note(&mut self, record: &Record) {
-        self.known = self.known.max((record.seq_id, record.log_offset));
     }
 
     fn next(&mut self, feed: &dyn Feed) -> Result<Option<Record>> {

@@ -208,7 +208,7 @@ impl HubState {
 
     /// Starts delivery for a newly registered subscription.
     fn activate(&self, subscription: &Arc<Subscription>, start: SeqId, lease: Option<Lease>) {
-        subscription.set_start(start, lease, self.feed.as_ref());
+        subscription.set_start(start, lease);
         // Listen for commits before checking for a backlog, so that no commit is missed in between.
         subscription.share(self.dispatcher.add(subscription));
         let committed = self.feed.committed(subscription.stream);

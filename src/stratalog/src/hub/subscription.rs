@@ -203,7 +203,7 @@ impl Subscription {
         options: &SubscribeOptions,
         consume: Consume,
     ) -> Self {
-        let reader = BatchReader::new(stream, start, options.end, options.allow_unsynced, None);
+        let reader = BatchReader::new(stream, start, options.end, options.allow_unsynced);
         let mut options = options.clone();
         // The hook is user code, so it must be dropped with the task.
         let dead_letter = options.dead_letter.take();
@@ -263,13 +263,11 @@ impl Subscription {
     }
 
     /// Sets the initial position. Must be called by the subscribing thread before the first read.
-    pub(super) fn set_start(&self, start: SeqId, lease: Option<Lease>, feed: &dyn Feed) {
-        let newest = feed.newest(self.stream);
+    pub(super) fn set_start(&self, start: SeqId, lease: Option<Lease>) {
         if let Some(task) = self.task.lock().as_mut() {
             task.generation = lease.as_deref().copied().unwrap_or_default();
             task.lease = lease.filter(|_| self.cursor().is_none());
-            task.reader =
-                BatchReader::new(self.stream, start, self.options.end, self.options.allow_unsynced, newest);
+            task.reader = BatchReader::new(self.stream, start, self.options.end, self.options.allow_unsynced);
         }
         self.position.store(start.0, Ordering::SeqCst);
     }

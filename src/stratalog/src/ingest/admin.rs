@@ -266,7 +266,7 @@ impl Admin<'_> {
         self.0.backend()?.delete_if_empty(collection)
     }
 
-    /// Returns the next log offset of each deleted collection whose tombstone has not been dropped.
+    /// Returns the next log offset of each deleted collection.
     ///
     /// # Errors
     /// The log service does not support this method.

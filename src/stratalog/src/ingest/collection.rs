@@ -236,13 +236,8 @@ impl Collection {
             ReadRange::SeqIds(Bound::Excluded(seq_id), _) => ReadFrom::After(seq_id),
             _ => ReadFrom::Offset(self.log_offsets()?.start),
         };
-        let mut records = LogRecords {
-            collection: self.clone(),
-            range,
-            next: Some(from),
-            last: None,
-            page: VecDeque::new(),
-        };
+        let mut records =
+            LogRecords { collection: self.clone(), range, next: Some(from), page: VecDeque::new() };
         records.fetch()?;
         Ok(records)
     }
@@ -453,24 +448,13 @@ pub struct LogRecords {
     range: ReadRange,
     /// The start of the next page, or `None` if there is none.
     next: Option<ReadFrom>,
-    /// The position of the previous page's last record.
-    last: Option<(SeqId, LogOffset)>,
     page: VecDeque<Record>,
 }
 
 impl LogRecords {
     fn fetch(&mut self) -> Result<()> {
         let Some(from) = self.next.take() else { return Ok(()) };
-        let (backend, stream) = (self.collection.ingest.backend()?, self.collection.id);
-        let page = backend.read_page(stream, from)?;
-        // If the collection was deleted and its tombstone dropped, the offsets belong to a new one.
-        if let Some((seq_id, log_offset)) = self.last.filter(|_| !page.is_empty())
-            && backend.log_offset_at(stream, seq_id)? < log_offset
-        {
-            return Err(crate::Error::Purged { stream, seq_id, log_offset, past_cursor: false }.into());
-        }
-        self.last = page.last().map(|last| (last.seq_id, last.log_offset));
-        self.page = page.into();
+        self.page = self.collection.ingest.backend()?.read_page(self.collection.id, from)?.into();
         let range = self.range;
         let is_before_end = |seq_id, log_offset| match range {
             ReadRange::LogOffsets(_, end) => (Bound::Unbounded, end).contains(&log_offset),

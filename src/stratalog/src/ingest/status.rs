@@ -20,9 +20,6 @@ pub struct CollectionStatus {
     ///
     /// The flag is cleared once those records are purged.
     pub is_fork: bool,
-    /// Distinguishes the collection from an earlier one with the same ID and the same SeqIds, whose tombstone
-    /// was dropped. It is 0 if the collection has never had a record, or if the log never reuses SeqIds.
-    pub incarnation: u64,
 }
 
 impl CollectionStatus {
@@ -30,14 +27,7 @@ impl CollectionStatus {
     #[must_use]
     pub fn new(committed: SeqId) -> Self {
         let log_offsets = LogOffset(1)..LogOffset(1);
-        CollectionStatus {
-            committed,
-            newest_seq_id: SeqId(0),
-            log_offsets,
-            purged: None,
-            is_fork: false,
-            incarnation: 0,
-        }
+        CollectionStatus { committed, newest_seq_id: SeqId(0), log_offsets, purged: None, is_fork: false }
     }
 }
 
@@ -77,8 +67,6 @@ pub struct IngestStatus {
     pub log_id: String,
     /// If the log is a copy, the ID of the original and the last SeqId they share.
     pub copy_of: Option<(String, SeqId)>,
-    /// Increases whenever [tombstones are dropped](crate::CompactOptions::drop_tombstones).
-    pub tombstone_generation: u64,
     /// The shards that did not respond. The other fields do not cover their collections.
     pub unavailable_shards: Vec<String>,
     /// The version of the log service, if the log is behind one.

@@ -538,11 +538,6 @@ impl Log {
         next_offsets.filter(|(id, _)| self.existing_stream_stats(*id).is_none()).collect()
     }
 
-    /// Returns a number that increases whenever tombstones are dropped.
-    pub(crate) fn tombstone_generation(&self) -> u64 {
-        self.engine.metadata.forgotten().generation.into()
-    }
-
     /// Deletes a stream unless it has unpurged records, and returns whether it did.
     pub(crate) fn delete_stream_if_empty(&self, stream: StreamId) -> Result<bool> {
         self.engine.purger.delete_stream(stream, false)

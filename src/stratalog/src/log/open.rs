@@ -124,13 +124,5 @@ pub(crate) fn try_open_follower(options: Options, storage: Arc<dyn Storage>) -> 
 
 fn new_sequencer(replay: &Replay, streams: Streams, producers: Producers) -> Sequencer {
     let (next_seq, last_micros) = (replay.end.next_seq, replay.end.last_micros);
-    Sequencer {
-        next_seq,
-        last_micros,
-        streams,
-        producers,
-        uncommitted: Default::default(),
-        forgetting: Vec::new(),
-        rollbacks: 0,
-    }
+    Sequencer { next_seq, last_micros, streams, producers, uncommitted: Default::default(), rollbacks: 0 }
 }

@@ -598,7 +598,7 @@ impl Stream {
     ///
     /// The stream is no longer [listed](Log::streams). Only a *tombstone* with its ID and
     /// [purge point](Self::purge_point) remains, so that log offsets are not reused: a later append continues
-    /// after the last deleted record. See [`drop_tombstones`](crate::CompactOptions::drop_tombstones).
+    /// after the last deleted record.
     ///
     /// # Errors
     ///

@@ -99,7 +99,7 @@ fn retry_of_a_batch_that_no_longer_exists_does_not_skip_later_records() {
     let subscription = log.stream(stream(1)).subscribe(from_start(), move |records| {
         let Some(log) = first_call.take() else { return Ok(sender.send(records.to_vec())?) };
         log.stream(stream(1)).delete()?;
-        log.compact(&CompactOptions::new().drop_tombstones(true))?;
+        log.compact(&CompactOptions::new())?;
         log.stream(stream(1)).append(["new"])?;
         Err("injected".into())
     });

@@ -112,20 +112,6 @@ fn concurrent_purge_and_compaction_end_the_read_at_the_purge_point() {
 }
 
 #[test]
-fn does_not_continue_in_a_new_stream_with_the_same_id() {
-    let log = open(&manual_options(), &MemoryStorage::new());
-    let events = log.stream(stream(1));
-    events.append(["old"; 9]).unwrap();
-    let mut reader = events.read_rev(..).unwrap();
-    reader.next().unwrap().unwrap();
-    events.delete().unwrap();
-    log.compact(&CompactOptions::new().drop_tombstones(true)).unwrap();
-    assert_eq!(events.append(["new"; 9]).unwrap().first_log_offset, LogOffset(1));
-    assert!(matches!(reader.next(), Some(Err(Error::Gone { .. }))));
-    assert!(reader.next().is_none());
-}
-
-#[test]
 fn corrupt_record_is_reported_in_its_place() {
     for corrupt in [1, 12, 20] {
         let storage = MemoryStorage::new();

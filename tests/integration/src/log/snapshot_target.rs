@@ -203,12 +203,6 @@ fn copy_that_has_grown_past_a_snapshot_does_not_replace_it() {
         let reason = rejection_reason(copy.snapshot(&target));
         assert!(reason.contains(&format!("other records in stream {lost}")), "{reason}");
         assert!(files(&target) == before);
-
-        // The original can still replace it, even once it has no trace of the stream.
-        log.stream(lost).delete().unwrap();
-        log.compact(&CompactOptions::new().drop_tombstones(true)).unwrap();
-        log.stream(lost).append(["reused"]).unwrap();
-        log.snapshot(&target).unwrap();
     }
 }
 

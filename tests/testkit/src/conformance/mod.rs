@@ -306,8 +306,6 @@ cases! { $
         delete_drops_records_and_cursors
         deleted_collection_accepts_new_records
         deleted_collection_is_not_listed [restarts]
-        dropped_tombstone_frees_the_id [restarts]
-        consumers_learn_of_a_deletion_without_its_tombstone
         purges_survive_restart [restarts]
     }
     attributes {

@@ -1,9 +1,7 @@
 //! Purging and deleting collections.
 
 use stratalog::ingest::Error;
-use stratalog::{
-    CompactOptions, Error as LogError, LogOffset, PurgePoint, SeqId, StreamId, SubscribeOptions,
-};
+use stratalog::{Error as LogError, LogOffset, PurgePoint, SeqId, StreamId, SubscribeOptions};
 
 use super::support::*;
 use super::{Backend, TestResult};
@@ -168,54 +166,6 @@ pub(super) fn deleted_collection_is_not_listed(backend: &mut dyn Backend) -> Tes
     ingest.submit(3, 0..1)?;
     assert_eq!(listed(&ingest)?, [collection(2), collection(3)]);
     assert_eq!(ingest.collection(collection(3)).log_offsets()?, LogOffset(5)..LogOffset(6));
-    Ok(())
-}
-
-pub(super) fn dropped_tombstone_frees_the_id(backend: &mut dyn Backend) -> TestResult {
-    let ingest = Client::new(backend);
-    for n in 1..=4 {
-        ingest.submit(n, 0..4)?;
-    }
-    let generation = ingest.admin().cursor_state(collection(1), "c")?.generation;
-    (1..=4).try_for_each(|n| ingest.delete_log(collection(n)))?;
-    ingest.submit(3, 0..1)?;
-    ingest.collection(collection(4)).cursor("c").open()?;
-    assert_eq!(ingest.compact(&CompactOptions::new())?.dropped_tombstones, 0);
-    assert_eq!(ingest.compact(&CompactOptions::new().drop_tombstones(true))?.dropped_tombstones, 2);
-    assert_ne!(ingest.admin().cursor_state(collection(1), "c")?.generation, generation);
-    ingest.submit(1, 7..9)?;
-    let check = |ingest: &Client| -> TestResult {
-        for (n, start, end) in [(1, 1, 3), (2, 1, 1), (3, 5, 6), (4, 5, 5)] {
-            assert_eq!(
-                ingest.collection(collection(n)).log_offsets()?,
-                LogOffset(start)..LogOffset(end),
-                "{n}"
-            );
-        }
-        assert_eq!(ids(&ingest.read(1)?), [record(7).id, record(8).id]);
-        Ok(())
-    };
-    check(&ingest)?;
-    Client::restart(backend)?.as_ref().map_or(Ok(()), check)
-}
-
-pub(super) fn consumers_learn_of_a_deletion_without_its_tombstone(ingest: &Client) -> TestResult {
-    // PostgreSQL reuses the SeqIds too, so it refuses a handle that has used the old collection.
-    for (n, is_reused) in
-        [(1, false), (2, true)].into_iter().filter(|case| !case.1 || ingest.has_global_order)
-    {
-        ingest.submit(n, 0..4)?;
-        let events = ingest.collection(collection(n));
-        let (mut pull, mut read) = (events.pull(stratalog::Start::Oldest)?, events.read(..)?);
-        assert_eq!(read.by_ref().take(4).count(), 4);
-        events.delete()?;
-        ingest.compact(&CompactOptions::new().drop_tombstones(true))?;
-        if is_reused {
-            ingest.submit(n, 0..9)?;
-        }
-        assert!(pull.next_batch(Some(std::time::Duration::ZERO)).is_err());
-        assert!(matches!(read.next(), Some(Err(_))));
-    }
     Ok(())
 }
 

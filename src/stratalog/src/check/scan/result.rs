@@ -10,7 +10,7 @@ use crate::check::stream_tracker::StreamTracker;
 use crate::error::Error;
 use crate::format::HeaderError;
 use crate::format::checkpoint::{Checkpoint, CheckpointHeader, StreamState, StreamTable};
-use crate::format::control::{Control, Point};
+use crate::format::control::Control;
 use crate::format::segment_header::SegmentHeader;
 use crate::ids::StreamId;
 use crate::log::metadata::control_state::ControlState;
@@ -143,13 +143,6 @@ impl ScanResult {
     pub(super) fn mark_control_lost(&mut self, seq: u64, stream: &StreamId) {
         self.controls.mark_control_lost(seq, stream);
         self.streams.mark_control_lost(stream);
-    }
-
-    /// Records that `stream` has, or continues with, a record at this position.
-    pub(super) fn infer_forget(&mut self, stream: &StreamId, seq: u64, log_offset: u64) {
-        if let Some(last_seq) = self.controls.infer_forget(stream, Point { seq, log_offset }) {
-            self.streams.forget(stream, last_seq);
-        }
     }
 
     /// Returns whether `control` frees live segments or refers to records that its stream does not have.

@@ -373,15 +373,10 @@ impl<'a> SegmentScan<'a> {
                 // A corrupt record could name any stream and offset.
                 _ if frame.is_record_corrupt(index) => {}
                 Ok(Control::Purge { stream, upto }) if after_gap => {
-                    self.result.infer_forget(stream, seq, upto.log_offset.saturating_add(1));
                     self.result.streams.continue_at(stream, *upto)
-                }
-                Ok(Control::Forget { stream, forgotten }) => {
-                    self.result.streams.forget(stream, forgotten.seq)
                 }
                 Ok(Control::Fork(fork)) => {
                     let upto = Point { seq, log_offset: fork.upto.log_offset };
-                    self.result.infer_forget(&fork.stream, seq, 1);
                     self.result.streams.continue_at(&fork.stream, upto);
                 }
                 _ => {}
@@ -424,7 +419,6 @@ impl<'a> SegmentScan<'a> {
                 return false;
             }
         }
-        self.result.infer_forget(&stream, header.first_seq, first);
         true
     }
 

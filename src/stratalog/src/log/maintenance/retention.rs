@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::error::{Error, Result};
-use crate::format::control::{Control, Forgotten, Point};
+use crate::format::control::{Control, Point};
 use crate::ids::StreamId;
 use crate::log::files::SegmentStore;
 use crate::log::maintenance::ages::AgeTracker;
@@ -290,8 +290,6 @@ pub(crate) fn overrun_cursors(state: &ControlState) -> Vec<OverrunCursor> {
 /// Records that are marked for purging. This state carries over between rounds.
 #[derive(Debug, Default)]
 struct ExpiredRecords {
-    /// Changes when tombstones are dropped, after which log offsets may belong to new streams.
-    forgotten: Forgotten,
     /// All records before this SeqId have been marked.
     marked_end: u64,
     /// The fork generation when marking last restarted. A newer generation invalidates `marked_end`.
@@ -395,9 +393,6 @@ impl RetentionRound<'_> {
                 return Ok(false);
             }
             let guard = metadata.lock_purges();
-            if metadata.forgotten() != self.expired.forgotten {
-                return Ok(false);
-            }
             let mut dropped = self.dropped;
             let mut controls = Vec::with_capacity(group.len());
             for (stream, upto) in group {
@@ -445,10 +440,6 @@ impl RetentionRound<'_> {
     /// Enforces `retention`, or only its age limit if `sizes` is `None`. Returns `false` if another
     /// round is needed.
     fn apply(&mut self, retention: &Retention, sizes: Option<&mut StreamSizes>) -> Result<bool> {
-        let forgotten = self.enforcer.metadata.forgotten();
-        if self.expired.forgotten != forgotten {
-            *self.expired = ExpiredRecords { forgotten, ..ExpiredRecords::default() };
-        }
         // A new fork may have inherited records that are marked as expired only in its source, so restart the
         // scan. Let an unfinished pass complete first, so that frequent forks cannot starve retention.
         let generation = self.enforcer.metadata.read().forks().generation();
@@ -462,9 +453,6 @@ impl RetentionRound<'_> {
             complete = self.mark_before(end)?;
         }
         if let Some(sizes) = sizes {
-            if sizes.forgotten != forgotten {
-                (sizes.forgotten, sizes.streams, sizes.next_seq) = (forgotten, HashMap::default(), 0);
-            }
             if let Some(limit) = retention.max_stream_bytes {
                 complete &= self.update_sizes(sizes)?;
                 self.mark_by_stream_size(sizes, limit)?;
@@ -656,8 +644,6 @@ impl LogSize {
 /// chunks, which bounds the memory needed per stream.
 #[derive(Debug)]
 struct StreamSizes {
-    /// See [`ExpiredRecords::forgotten`].
-    forgotten: Forgotten,
     /// Only a chunk that consists of a single batch can exceed this size.
     max_chunk_bytes: u64,
     /// The chunks of each stream, oldest first.
@@ -677,12 +663,7 @@ struct Chunk {
 impl StreamSizes {
     fn new(policies: &[Retention]) -> Self {
         let limit = policies.iter().filter_map(|policy| policy.max_stream_bytes).min().unwrap_or(u64::MAX);
-        StreamSizes {
-            forgotten: Forgotten::default(),
-            max_chunk_bytes: limit / CHUNKS_PER_LIMIT,
-            streams: HashMap::default(),
-            next_seq: 0,
-        }
+        StreamSizes { max_chunk_bytes: limit / CHUNKS_PER_LIMIT, streams: HashMap::default(), next_seq: 0 }
     }
 
     fn has_counted(&self, segment: &Segment) -> bool {

@@ -14,7 +14,7 @@ pub(crate) struct Extent {
     /// The SeqId that must be confirmed for the records to count.
     pub(crate) seq: u64,
     pub(crate) stream: StreamId,
-    /// The state of the stream if these were its only records. It has none if its tombstone is dropped.
+    /// The state of the stream if these were its only records.
     pub(crate) state: StreamState,
     pub(crate) producer: Option<ProducerEntry>,
 }
@@ -25,8 +25,6 @@ pub(crate) struct Extent {
 #[derive(Debug, Default)]
 pub(crate) struct TableChanges {
     streams: StreamStates,
-    /// The streams whose tombstones were dropped, each with the SeqId of that record. They precede `streams`.
-    forgotten: Vec<(StreamId, u64)>,
     producers: LastBatches,
     /// The frames that the writer could still roll back, in order.
     unconfirmed: VecDeque<Extent>,
@@ -40,11 +38,6 @@ impl TableChanges {
     /// Confirms the frames up to and including the SeqId `upto`.
     pub(crate) fn confirm(&mut self, upto: u64) {
         while let Some(extent) = self.unconfirmed.pop_front_if(|extent| extent.seq <= upto) {
-            if extent.state == StreamState::EMPTY {
-                self.streams.remove(&extent.stream);
-                self.forgotten.push((extent.stream, extent.seq));
-                continue;
-            }
             let state = self.streams.entry(extent.stream).or_insert(StreamState::EMPTY);
             *state = state.followed_by(extent.state);
             self.producers.extend(extent.producer.map(|last| (last.id.producer, Some(last))));
@@ -53,7 +46,6 @@ impl TableChanges {
 
     /// Adds the confirmed frames to tables that cover everything before them.
     pub(crate) fn apply(&self, streams: &mut Streams, producers: &mut Producers) {
-        self.forgotten.iter().for_each(|(stream, seq)| streams.forget(stream, *seq));
         for (stream, state) in &self.streams {
             streams.extend(stream, *state);
         }

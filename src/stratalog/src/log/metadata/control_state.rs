@@ -65,7 +65,6 @@ impl ControlState {
             Control::Purge { stream, upto } => {
                 self.forks.purge(stream, self.purged.purge(stream, *upto, false))
             }
-            Control::Forget { stream, forgotten } => self.purged.forget(stream, *forgotten),
             Control::Delete { stream, upto } => {
                 self.forks.purge(stream, self.purged.purge(stream, *upto, true));
                 self.cursor_count -= self.cursors.remove(stream).map_or(0, |cursors| cursors.len());

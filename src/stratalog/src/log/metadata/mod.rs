@@ -13,7 +13,7 @@ use std::ops::{Deref, DerefMut};
 
 use crate::error::{Error, Result};
 use crate::format::checkpoint::{StreamState, StreamTable};
-use crate::format::control::{Control, Forgotten, Point};
+use crate::format::control::{Control, Point};
 use crate::ids::{LogOffset, SeqId, StreamId};
 use crate::log::deferred::{self, DeferMutexGuard};
 use crate::log::lock_order;
@@ -112,20 +112,6 @@ impl Metadata {
         }
     }
 
-    /// Restores tombstones after the control records that dropped them were rolled back.
-    pub(crate) fn restore_tombstones<'a>(&self, tombstones: impl Iterator<Item = &'a (StreamId, Point)>) {
-        let mut state = self.control.write();
-        tombstones.for_each(|(stream, upto)| state.purged.set_tombstone(stream, *upto));
-        self.bump_purge_epoch();
-    }
-
-    /// Replaces the state of a follower.
-    pub(crate) fn replace(&self, control: ControlState) {
-        let mut state = self.control.write();
-        *state = control;
-        self.bump_purge_epoch();
-    }
-
     /// Returns a counter that changes whenever readers must reload their purge points.
     pub(crate) fn purge_epoch(&self) -> u64 {
         self.purge_epoch.load(Ordering::Acquire)
@@ -184,16 +170,8 @@ impl Metadata {
 
     /// Returns the state of a stream in the last checkpoint, and the first SeqId after that checkpoint.
     pub(crate) fn hint(&self, stream: StreamId) -> (Option<StreamState>, u64) {
-        let (control, hints) = (self.control.read(), self.hints.read());
-        (
-            hints.table.find(&stream).filter(|state| !control.purged.is_dropped(&stream, *state)),
-            hints.next_seq,
-        )
-    }
-
-    /// Returns what remains of the dropped tombstones.
-    pub(crate) fn forgotten(&self) -> Forgotten {
-        self.control.read().purged.forgotten()
+        let hints = self.hints.read();
+        (hints.table.find(&stream), hints.next_seq)
     }
 
     /// Returns a lower bound for the SeqIds of the stream's records, excluding inherited ones.

@@ -2,12 +2,12 @@
 //!
 //! A *tombstone* is the purge point that a deletion leaves. It hides the stream's records until compaction
 //! erases them, and makes the stream continue after its last log offset if it is written again. Tombstones
-//! are never dropped automatically, so they are searched in the last checkpoint and take no heap memory.
+//! are kept for good, so they are searched in the last checkpoint and take no heap memory.
 
 use std::collections::HashMap;
 
 use crate::format::checkpoint::{Checkpoint, Contents, StreamEntries, StreamState};
-use crate::format::control::{Control, Forgotten, Point};
+use crate::format::control::{Control, Point};
 use crate::ids::StreamId;
 
 #[derive(Debug, Default)]
@@ -16,9 +16,6 @@ pub(crate) struct PurgePoints {
     entries: HashMap<StreamId, Entry>,
     /// The tombstones in the last checkpoint.
     tombstones: StreamEntries,
-    /// The tombstones dropped since that checkpoint, each with its last SeqId.
-    dropped: HashMap<StreamId, u64>,
-    forgotten: Forgotten,
     /// An upper bound on the SeqIds of all purge points.
     max_seq: u64,
     any_purged: bool,
@@ -39,24 +36,20 @@ impl Entry {
 impl PurgePoints {
     /// Starts with the tombstones of `checkpoint`. Its control records must be applied afterwards.
     pub(crate) fn new(checkpoint: &Checkpoint) -> Self {
-        let (tombstones, forgotten) = (checkpoint.streams.tombstones.clone(), checkpoint.forgotten);
+        let tombstones = checkpoint.streams.tombstones.clone();
         let max_seq = tombstones.iter().map(|(_, state)| state.last_seq).max().unwrap_or(0);
-        let any_purged = max_seq > 0 || forgotten.seq > 0;
-        PurgePoints { tombstones, forgotten, max_seq, any_purged, ..PurgePoints::default() }
+        PurgePoints { tombstones, max_seq, any_purged: max_seq > 0, ..PurgePoints::default() }
     }
 
     fn entry(&self, stream: &StreamId) -> Option<Entry> {
-        let stored = || self.tombstones.find(stream).filter(|state| !self.is_dropped(stream, *state));
-        let entry = self.entries.get(stream).copied().or_else(|| stored().map(Entry::tombstone));
+        let entry =
+            self.entries.get(stream).copied().or_else(|| self.tombstones.find(stream).map(Entry::tombstone));
         entry.filter(|entry| entry.upto.log_offset > 0)
     }
 
     /// Returns every entry, in no particular order.
     fn entries(&self) -> impl Iterator<Item = (StreamId, Entry)> {
-        let stored = self
-            .tombstones
-            .iter()
-            .filter(|(stream, state)| !self.entries.contains_key(stream) && !self.is_dropped(stream, *state));
+        let stored = self.tombstones.iter().filter(|(stream, _)| !self.entries.contains_key(stream));
         let changed = self.entries.iter().map(|(stream, entry)| (*stream, *entry));
         let all = changed.chain(stored.map(|(stream, state)| (stream, Entry::tombstone(state))));
         all.filter(|(_, entry)| entry.upto.log_offset > 0)
@@ -91,22 +84,9 @@ impl PurgePoints {
             .is_some_and(|entry| entry.is_tombstone && entry.upto.log_offset >= state.end().log_offset)
     }
 
-    pub(crate) fn has_tombstone(&self, stream: &StreamId) -> bool {
-        self.entry(stream).is_some_and(|entry| entry.is_tombstone)
-    }
-
     /// Returns the tombstones. Their streams may have been written again since.
     pub(crate) fn tombstones(&self) -> impl Iterator<Item = (StreamId, Point)> {
         self.entries().filter(|(_, entry)| entry.is_tombstone).map(|(stream, entry)| (stream, entry.upto))
-    }
-
-    pub(crate) fn forgotten(&self) -> Forgotten {
-        self.forgotten
-    }
-
-    /// Returns whether `state`, from a checkpoint, describes a stream whose tombstone has been dropped since.
-    pub(crate) fn is_dropped(&self, stream: &StreamId, state: StreamState) -> bool {
-        self.dropped.get(stream).is_some_and(|last_seq| state.last_seq <= *last_seq)
     }
 
     /// Moves a purge point forward to `upto`, and returns its new position.
@@ -121,22 +101,6 @@ impl PurgePoints {
         self.max_seq = self.max_seq.max(upto.seq);
         self.entries.insert(*stream, Entry { upto: old.upto.max(upto), is_tombstone });
         old.upto.max(upto)
-    }
-
-    /// Drops a tombstone.
-    pub(crate) fn forget(&mut self, stream: &StreamId, Forgotten { seq, generation }: Forgotten) {
-        self.entries.remove(stream);
-        self.dropped.insert(*stream, seq);
-        self.forgotten = Forgotten {
-            seq: self.forgotten.seq.max(seq),
-            generation: self.forgotten.generation.max(generation),
-        };
-    }
-
-    /// Sets a tombstone, to undo [`forget`](Self::forget) or to skip log offsets that a repair may have lost.
-    pub(crate) fn set_tombstone(&mut self, stream: &StreamId, upto: Point) {
-        self.dropped.remove(stream);
-        self.purge(stream, upto, true);
     }
 
     pub(crate) fn clamp(&mut self, clamp: impl Fn(&StreamId, Point) -> Point) {
@@ -161,14 +125,13 @@ impl PurgePoints {
                 if is_tombstone { Control::Delete { stream, upto } } else { Control::Purge { stream, upto } };
             control.encode_into(&mut controls);
         }
-        Contents { streams, tombstones, forgotten: self.forgotten, controls }
+        Contents { streams, tombstones, controls }
     }
 
     /// Releases the memory of the tombstones that are in `checkpoint`, which must have been written from this
-    /// state. No tombstone may have been dropped since.
+    /// state.
     pub(crate) fn install(&mut self, checkpoint: &Checkpoint) {
         self.tombstones = checkpoint.streams.tombstones.clone();
-        self.dropped = HashMap::new();
         let stored = |stream: &StreamId| self.tombstones.find(stream).map(Entry::tombstone);
         self.entries.retain(|stream, entry| !entry.is_tombstone || stored(stream) != Some(*entry));
         self.entries.shrink_to(2 * self.entries.len());

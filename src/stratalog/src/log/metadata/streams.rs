@@ -104,12 +104,6 @@ impl Streams {
         self.live.insert(*stream, previous.unwrap_or(StreamState::EMPTY));
     }
 
-    /// Removes a stream whose tombstone the control record at `seq` drops.
-    pub(crate) fn forget(&mut self, stream: &StreamId, seq: u64) {
-        // The SeqId keeps the entry from being replaced with that of an earlier checkpoint.
-        self.live.insert(*stream, StreamState { last_seq: seq, ..StreamState::EMPTY });
-    }
-
     /// Freezes the current changes for a checkpoint. Returns `None` if a checkpoint is already in progress.
     pub(crate) fn freeze(&mut self) -> Option<(Arc<StreamStates>, StreamTable)> {
         if self.frozen.is_some() {

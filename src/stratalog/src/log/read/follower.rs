@@ -125,17 +125,18 @@ impl Follower {
 
         // The write lock guards the tables, so they never appear to be behind or ahead of the records.
         let (metadata, sequencer) = (&self.metadata, &mut self.appender.lock().sequencer);
+        let mut sealed = None;
         if let Some(restart) = restart {
-            // The files change first, because the new state may lack tombstones that the old files need.
-            self.publish_segments(&restart.control, Some(restart.sealed), &ends);
-            metadata.replace(restart.control);
+            sealed = Some(restart.sealed);
+            *metadata.write() = restart.control;
+            metadata.bump_purge_epoch();
             metadata.set_hints(restart.streams.clone(), start.next_seq);
             (sequencer.streams, sequencer.producers) = (Streams::new(restart.streams), restart.producers);
         }
         metadata.apply(controls);
         controls.iter().for_each(|(_, control)| sequencer.streams.mark_dirty(&control.stream()));
         replay.changes.apply(&mut sequencer.streams, &mut sequencer.producers);
-        self.publish_segments(&metadata.read(), None, &ends);
+        self.publish_segments(sealed, &ends);
         if let Some(Checkpoint { header, streams, producers, .. }) = newer {
             metadata.set_hints(streams.clone(), header.next_seq);
             sequencer.streams.rebase(streams, header.next_seq);
@@ -206,7 +207,6 @@ impl Follower {
                         // A segment was freed or compacted after the listing, so there is a checkpoint past
                         // it.
                         Err(error) if error.is_not_found() => State::Replaced,
-                        Ok(replay) if replay.drops_tombstones() => State::Replaced,
                         replay => {
                             let scanned =
                                 replay.map(|replay| CompletedScan { start: tail, replay, restart: None });
@@ -330,7 +330,7 @@ impl Follower {
 
     /// Updates the segment list so that readers see the frames up to `ends`. After a restart, `sealed` holds
     /// the segments before them.
-    fn publish_segments(&self, state: &ControlState, sealed: Option<Vec<Arc<Segment>>>, ends: &[VisibleEnd]) {
+    fn publish_segments(&self, sealed: Option<Vec<Arc<Segment>>>, ends: &[VisibleEnd]) {
         let previous = self.store.segments();
         let mut list = sealed.unwrap_or_else(|| previous.to_vec());
         for end in ends {
@@ -345,6 +345,7 @@ impl Follower {
                 list.push(Arc::new(segment));
             }
         }
+        let state = self.metadata.read();
         list.retain(|segment| !state.is_freed(segment.base()));
         list.sort_by_key(|segment| segment.base());
         // Readers may still hold the previous segments. One ends where the next segment or a freed range
@@ -358,6 +359,7 @@ impl Follower {
                 segment.set_end(end, None);
             }
         }
+        drop(state);
         self.store.segments.replace(list);
     }
 }

@@ -13,10 +13,6 @@ use crate::segment::{OpenSegment, Segment, View, search_first};
 
 /// Implements [`Log::record`](crate::Log::record).
 pub(crate) fn read_record(source: &RecordSource, seq_id: SeqId) -> Result<Option<Record>> {
-    // This takes no lock until something is purged.
-    let forgotten =
-        || if source.metadata.purge_epoch() == 0 { 0 } else { source.metadata.forgotten().generation };
-    let generation = forgotten();
     let segments = source.store.segments();
     let index = segments.partition_point(|segment| segment.base() <= seq_id.0);
     let Some(segment) = index.checked_sub(1).and_then(|index| segments.get(index)) else {
@@ -53,10 +49,6 @@ pub(crate) fn read_record(source: &RecordSource, seq_id: SeqId) -> Result<Option
     let purged = if metadata.purge_epoch() == 0 { Point::default() } else { metadata.purge_point(stream) };
     if seq_id.0 <= purged.seq {
         return Err(metadata.purged_error(stream, purged));
-    }
-    if forgotten() != generation {
-        // The file may have been replaced, and the tombstone that hid this record dropped.
-        return read_record(source, seq_id);
     }
     let index = seq_id.0 - header.first_seq;
     let (start, len) = view

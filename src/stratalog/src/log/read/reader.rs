@@ -71,8 +71,6 @@ pub struct Reader {
     first_error: Option<Error>,
     /// The log's purge epoch when the reader last checked for purges.
     purge_epoch: u64,
-    /// The state at the last check for purges.
-    checked: PurgeCheck,
     purge_cache: PurgeCache,
     /// Purges up to this SeqId have been reported, or are not to be reported.
     accepted_purges: u64,
@@ -203,12 +201,6 @@ impl Reader {
 
     fn new(source: Arc<RecordSource>, scope: Scope, next_seq: u64, end_seq: u64) -> Self {
         let segments = source.store.segments();
-        let checked = PurgeCheck {
-            generation: source.metadata.forgotten().generation,
-            seq: u64::MAX,
-            deleted_offset: 0,
-            had_records: matches!(&scope, Scope::Stream { id, .. } if source.stream_stats(*id).is_some()),
-        };
         Reader {
             source,
             scope,
@@ -220,7 +212,6 @@ impl Reader {
             saw_unindexed: false,
             first_error: None,
             purge_epoch: 0,
-            checked,
             purge_cache: PurgeCache::default(),
             accepted_purges: 0,
             include_inherited: false,
@@ -364,17 +355,16 @@ impl Reader {
 
     /// Advances to the next record. Returns `false` if there is none.
     fn advance(&mut self) -> Result<bool> {
-        loop {
-            // This also follows loading a frame, whose tombstone may have been dropped before it was looked
-            // up.
-            self.check_purges()?;
-            if !self.finished && self.advance_in_frame()? {
+        self.check_purges()?;
+        while !self.finished {
+            if self.advance_in_frame()? {
                 return Ok(true);
             }
             if self.finished || !self.next_frame()? {
-                return Ok(false);
+                break;
             }
         }
+        Ok(false)
     }
 
     /// Returns the record that the reader last advanced to.
@@ -885,13 +875,7 @@ impl Reader {
     #[cold]
     fn check_purges_slow(&mut self) -> Result<()> {
         self.first_error.take().map_or(Ok(()), Err)?;
-        while !self.finished && !self.is_at_end() {
-            self.refresh_metadata().map_or(Ok(()), Err)?;
-            if self.checked.generation == self.source.metadata.forgotten().generation {
-                break;
-            }
-        }
-        Ok(())
+        if self.finished { Ok(()) } else { self.pass_purge_point().map_or(Ok(()), Err) }
     }
 
     /// Skips purged records, and returns an error if any of them were in the remaining range.
@@ -913,42 +897,9 @@ impl Reader {
     fn refresh_metadata(&mut self) -> Option<Error> {
         // Load the epoch first, so that a concurrent purge triggers another check.
         self.purge_epoch = self.source.metadata.purge_epoch();
-        let forgotten = self.apply_dropped_tombstones();
         let purged = self.apply_purge_point();
         self.apply_fork();
-        purged.or(forgotten)
-    }
-
-    /// Leaves the current file if tombstones have been dropped, since it may have records that only they hid.
-    ///
-    /// If the reader's own stream was among them, it continues with the new stream of that ID. It returns an
-    /// error first, unless it is known to have missed no records.
-    fn apply_dropped_tombstones(&mut self) -> Option<Error> {
-        let (seq, generation) =
-            (self.source.store.last_visible_seq(), self.source.metadata.forgotten().generation);
-        let previous = self.checked;
-        self.checked = PurgeCheck { generation, seq, ..previous };
-        if generation == previous.generation {
-            return None;
-        }
-        (self.location, self.corruption) = (None, None);
-        let Scope::Stream { id, part, next_log_offset, end_log_offset, offset_known, .. } = &mut self.scope
-        else {
-            return None;
-        };
-        let known_seq = previous.seq.max(self.next_seq - 1);
-        let is_same = |state: StreamState| state.next_log_offset > 1 && state.first_seq <= known_seq;
-        let is_unread = *next_log_offset == 1;
-        if is_unread && !previous.had_records || self.source.appender.stream(*id).is_some_and(is_same) {
-            return None;
-        }
-        self.checked.had_records = false;
-        let last = Point { seq: self.next_seq - 1, log_offset: *next_log_offset - 1 };
-        (*part, *next_log_offset, *offset_known) = (StreamPart::tail(*id), 1, true);
-        self.finished |= *end_log_offset < u64::MAX;
-        let may_have_missed = is_unread || last.log_offset != previous.deleted_offset;
-        (may_have_missed && self.accepted_purges < u64::MAX)
-            .then(|| self.source.metadata.purged_error(*id, last))
+        purged
     }
 
     /// Rewinds to the inherited records if the stream was empty and has since become a fork.
@@ -976,9 +927,6 @@ impl Reader {
             return self.purged_ahead_error();
         };
         let Point { seq, log_offset } = self.source.metadata.purge_point(*id);
-        if log_offset > 0 && self.source.metadata.read().purged.has_tombstone(id) {
-            self.checked.deleted_offset = log_offset;
-        }
         // Compare SeqIds until the reader knows its log offset.
         let is_overtaken = if *offset_known { log_offset >= *next_log_offset } else { seq >= self.next_seq };
         if log_offset == 0 || !is_overtaken {
@@ -1005,13 +953,6 @@ impl Reader {
         }
         let metadata = &self.source.metadata;
         let mut candidates = metadata.read().purged.since(first);
-        let forgotten = metadata.forgotten().seq;
-        if forgotten >= first {
-            self.accepted_purges = forgotten;
-            // Report any later purge with the next call.
-            self.purge_epoch = 0;
-            return Some(Error::Gone { first: SeqId(first), next: SeqId(forgotten + 1) });
-        }
         candidates.sort_unstable_by_key(|(stream, upto)| Reverse((upto.seq, *stream)));
         let (stream, upto) = candidates.into_iter().find(|(stream, upto)| {
             // A fork and a stream that skipped log offsets start with a purge point before their own records.
@@ -1167,19 +1108,6 @@ pub(super) fn bounds<T>(range: &impl RangeBounds<T>, number: impl Fn(&T) -> u64)
         Bound::Unbounded => u64::MAX,
     };
     (first.max(1), end)
-}
-
-/// What a reader needs to know about the past in order to notice that tombstones have been dropped.
-#[derive(Debug, Clone, Copy)]
-struct PurgeCheck {
-    /// See [`Forgotten::generation`](crate::format::control::Forgotten::generation).
-    generation: u32,
-    /// The last visible SeqId.
-    seq: u64,
-    /// The log offset at which a stream reader's stream was last deleted, or 0.
-    deleted_offset: u64,
-    /// Whether a stream reader's stream had a record when the reader was created.
-    had_records: bool,
 }
 
 /// The purge state cached by a log reader. It is valid for one purge epoch.

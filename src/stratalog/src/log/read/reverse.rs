@@ -8,7 +8,6 @@ use std::ops::{Bound, Range};
 use std::sync::Arc;
 
 use crate::error::{Error, Result};
-use crate::format::checkpoint::StreamState;
 use crate::format::control::Point;
 use crate::ids::{LogOffset, SeqId, StreamId};
 use crate::log::read::lookup::{log_offset_at, resolve_seq};
@@ -33,9 +32,6 @@ pub struct ReverseReader {
     offsets: Range<u64>,
     /// The SeqIds that those records can have.
     seq_ids: Range<u64>,
-    /// The stream's last SeqId and the generation of dropped tombstones when the reader was created.
-    last_seq: u64,
-    generation: u32,
     /// Whether the range has a start, which makes it an error to reach purged records.
     has_start: bool,
     /// The loaded records, oldest first.
@@ -57,7 +53,6 @@ impl ReverseReader {
                 start != Bound::Unbounded
             }
         };
-        let generation = source.metadata.forgotten().generation;
         let last = source.committed_stream(stream).map(|state| state.end()).unwrap_or_default();
         let mut chunk = Vec::new();
         let ((first, end), (first_seq, end_seq)) = match range {
@@ -83,8 +78,6 @@ impl ReverseReader {
             stream,
             offsets: first..end.min(last.log_offset + 1),
             seq_ids: first_seq..end_seq.min(last.seq + 1),
-            last_seq: last.seq,
-            generation,
             has_start,
             is_finished: first >= end && chunk.is_empty(),
             chunk,
@@ -120,21 +113,10 @@ impl ReverseReader {
             }
             chunk.push(result);
         }
-        if self.is_forgotten() {
-            self.is_finished = true;
-            return Err(Error::Gone { first: SeqId(self.seq_ids.start), next: SeqId(upper + 1) });
-        }
         let growth = if 2 * bytes <= MAX_CHUNK_BYTES { 2 } else { 1 };
         self.chunk_records = ((end - first) * growth).min(MAX_CHUNK_RECORDS);
         (self.chunk, self.offsets.end, self.seq_ids.end) = (chunk, first, end_seq);
         Ok(())
-    }
-
-    /// Returns whether the stream's tombstone has been dropped, so that its log offsets may be reused.
-    fn is_forgotten(&self) -> bool {
-        let is_new = |state: StreamState| state.first_seq > self.last_seq;
-        self.source.metadata.forgotten().generation != self.generation
-            && self.source.committed_stream(self.stream).is_none_or(is_new)
     }
 }
 

@@ -95,14 +95,6 @@ pub(crate) struct Replay {
     pub(crate) changes: TableChanges,
 }
 
-impl Replay {
-    /// Returns whether the frames drop a tombstone. Files that were opened before its stream was erased may
-    /// still have records that only the tombstone hides.
-    pub(crate) fn drops_tombstones(&self) -> bool {
-        self.controls.iter().any(|(_, control)| matches!(control, Control::Forget { .. }))
-    }
-}
-
 /// A scan in progress.
 pub(crate) struct Scan<'a> {
     files: LogFiles<'a>,
@@ -314,17 +306,7 @@ impl<'a> Scan<'a> {
                 first_seq: last_seq,
                 last_seq,
             });
-            if let Control::Forget { .. } = control {
-                match &mut self.streams {
-                    Some(streams) => streams.forget(&stream, seq),
-                    None => self.replay.changes.push(Extent {
-                        seq,
-                        stream,
-                        state: StreamState::EMPTY,
-                        producer: None,
-                    }),
-                }
-            } else if let Some(streams) = &mut self.streams {
+            if let Some(streams) = &mut self.streams {
                 state.into_iter().for_each(|state| streams.extend(&stream, state));
                 // Stream lengths are unknown once records have been lost.
                 if self.lost.is_empty() {

@@ -189,11 +189,7 @@ impl<'a> SnapshotBuilder<'a> {
                 self.transfer.link_or_copy(file.as_ref(), &names::segment(base), next - 1 <= end.durable)?;
             }
         }
-        let state = self.replay_snapshot(bases, newest.as_ref(), &end)?;
-        // A checkpoint is written after a stream has been erased and before its tombstone is dropped.
-        let may_have_erased = state.recovered.replay.drops_tombstones()
-            && load_newest()?.as_ref().map(generation) != newest.as_ref().map(generation);
-        Ok((!may_have_erased).then_some(state))
+        self.replay_snapshot(bases, newest.as_ref(), &end).map(Some)
     }
 
     /// Syncs the log if it is writable. Returns the highest durable SeqId.

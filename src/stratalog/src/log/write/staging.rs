@@ -11,7 +11,7 @@ use std::time::Duration;
 use crate::batch::Batch;
 use crate::error::{Error, Resource, Result};
 use crate::format::checkpoint::StreamState;
-use crate::format::control::{Control, Forgotten, Fork, PRODUCER_SEQUENCE_BYTES, Point, ProducerEntry};
+use crate::format::control::{Control, Fork, PRODUCER_SEQUENCE_BYTES, Point, ProducerEntry};
 use crate::format::frame::{self, FrameHeader, Kind, RecordEntry};
 use crate::format::{DATA_START, MIN_SEGMENT_BYTES};
 use crate::ids::{LogOffset, ProducerId, SeqId, StreamId};
@@ -31,9 +31,6 @@ use crate::sync::Instant;
 
 /// The maximum buffer capacity that is kept for reuse after a group has been written.
 const MAX_RETAINED_BUFFER_BYTES: usize = 8 << 20;
-
-/// Control records and their SeqIds.
-type Controls = Vec<(u64, Control)>;
 
 /// The segment and file position of the next frame. The segment's file may not exist yet.
 #[derive(Debug, Clone, Copy)]
@@ -460,39 +457,6 @@ impl WriteState {
         Ok(Some((LogOffset(upto.log_offset), ticket)))
     }
 
-    /// Stages a frame that drops `tombstones`, and removes their streams from the table. Tombstones whose
-    /// streams have been written again are skipped. Returns the control records, unless there are none.
-    pub(crate) fn stage_forget(
-        &mut self,
-        tombstones: &[(StreamId, Point)],
-        generation: u32,
-        stamp: FrameStamp,
-        new_salt: impl FnOnce() -> u32,
-    ) -> Result<Option<(Controls, Ticket)>> {
-        self.sequencer.check_overflow(tombstones.len().max(1) as u64, 1)?;
-        let mut controls = Vec::new();
-        for &(stream, upto) in tombstones {
-            let Sequencer { streams, forgetting, next_seq, .. } = &mut self.sequencer;
-            let Some(state) = streams.find(&stream).filter(|state| state.end().log_offset == upto.log_offset)
-            else {
-                continue;
-            };
-            let (seq, forgotten) = (
-                *next_seq + controls.len() as u64,
-                Forgotten { seq: state.last_seq.max(upto.seq), generation },
-            );
-            streams.forget(&stream, seq);
-            forgetting.push((seq, stream, state));
-            controls.push((seq, Control::Forget { stream, forgotten }));
-        }
-        if controls.is_empty() {
-            return Ok(None);
-        }
-        let records = controls.iter().map(|(_, control)| control.clone());
-        let ticket = self.stage_controls(StreamId::NIL, records, stamp, new_salt);
-        Ok(Some((controls, ticket)))
-    }
-
     /// Stages `controls` as the first frame of a new segment that starts at the SeqId `end`. Each stream in
     /// `starts` continues at the given log offset.
     pub(crate) fn stage_gap(
@@ -569,7 +533,7 @@ pub(crate) struct CommitGroup {
     /// The stream of each committed batch, in order. The leader fills this in to notify observers.
     pub(crate) streams: Vec<StreamId>,
     /// The control records to apply on commit, with their SeqIds.
-    pub(crate) controls: Controls,
+    pub(crate) controls: Vec<(u64, Control)>,
     /// The SeqId after the last one in the group.
     pub(crate) next_seq: u64,
     pub(crate) records: u64,
@@ -625,9 +589,6 @@ pub(crate) struct Sequencer {
     pub(crate) producers: Producers,
     /// The undo log, which has an entry for each batch in flight, in SeqId order.
     pub(crate) uncommitted: VecDeque<UndoEntry>,
-    /// The undo log for tombstones that are being dropped. Unlike a batch, that takes effect when it is
-    /// staged.
-    pub(crate) forgetting: Vec<(u64, StreamId, StreamState)>,
     /// The number of rollbacks so far, which lets a checkpoint detect that its snapshot is stale.
     pub(crate) rollbacks: u64,
 }
@@ -726,9 +687,6 @@ impl Sequencer {
             if let Some((producer, last_batch)) = undo.producer {
                 self.producers.restore(producer, last_batch);
             }
-        }
-        for (_, stream, state) in self.forgetting.extract_if(.., |(seq, ..)| *seq >= next_seq) {
-            self.streams.restore(&stream, Some(state));
         }
         self.next_seq = next_seq;
         self.rollbacks += 1;

@@ -28,7 +28,6 @@ pub(crate) mod background;
 pub(crate) mod copy;
 mod low_space;
 pub(crate) mod picker;
-mod tombstones;
 
 use std::collections::{BTreeMap, HashMap};
 use std::hash::BuildHasher as _;
@@ -170,7 +169,7 @@ impl Compactor {
         options.validate()?;
         self.appender.check_running()?;
         let bytes_before = total_file_bytes(&self.store)?;
-        let policy = Manual { segment_bytes: self.options.segment_bytes, required: Vec::new() };
+        let policy = Manual { segment_bytes: self.options.segment_bytes };
         let mut pass = Pass::new(self, *options, policy);
         {
             let (storage, allocator) = (self.store.storage(), &self.store.allocator);
@@ -181,10 +180,15 @@ impl Compactor {
             files_of_kind(self.store.storage(), FileKind::Recycled)?
                 .iter()
                 .try_for_each(|name| file_ops::remove(storage, name))?;
-            pass.run()?;
-            if options.drop_tombstones {
-                pass.drop_tombstones()?;
+            loop {
+                let plan = pass.plan()?;
+                if pass.execute(&plan)? {
+                    break;
+                }
             }
+            // Publishing the purges may have started a new segment, which allows the previous one to be freed.
+            let _compaction_guard = pass.lock()?;
+            pass.report.freed += self.free_dead_segments()?;
         }
         let corrupt_segments = pass.corrupt.values().map(Error::to_string).collect();
         let mut report = CompactReport { bytes_before, corrupt_segments, ..pass.report };
@@ -388,36 +392,13 @@ trait Policy {
 /// thresholds without pausing.
 struct Manual {
     segment_bytes: u64,
-    /// The sorted bases of segments to rewrite even if they have no purged records.
-    required: Vec<u64>,
 }
 
 impl Policy for Manual {
     const IS_FOREGROUND: bool = true;
 
     fn pick(&mut self, candidates: &[Candidate], options: &CompactOptions) -> Vec<Vec<Candidate>> {
-        let mut candidates = candidates.to_vec();
-        for Candidate { range, has_purged, .. } in &mut candidates {
-            let next = self.required.get(self.required.partition_point(|base| *base < range.base));
-            *has_purged |= next.is_some_and(|base| *base < range.end);
-        }
-        pick_groups(&candidates, options, self.segment_bytes)
-    }
-}
-
-impl Pass<'_, Manual> {
-    /// Plans and rewrites until no concurrent change gets in the way.
-    fn run(&mut self) -> Result<()> {
-        loop {
-            let plan = self.plan()?;
-            if self.execute(&plan)? {
-                break;
-            }
-        }
-        // Publishing the purges may have started a new segment, which allows the previous one to be freed.
-        let _compaction_guard = self.lock()?;
-        self.report.freed += self.compactor.free_dead_segments()?;
-        Ok(())
+        pick_groups(candidates, options, self.segment_bytes)
     }
 }
 
@@ -619,8 +600,6 @@ pub struct CompactReport {
     pub quarantined: Vec<String>,
     /// Names of the quarantined files that were deleted.
     pub removed_quarantined: Vec<String>,
-    /// Number of tombstones dropped. See [`CompactOptions::drop_tombstones`].
-    pub dropped_tombstones: u64,
 }
 
 /// Background compaction statistics since the log was opened.

@@ -20,12 +20,8 @@ use crate::storage::{Storage, file_ops};
 const SMALL_SEGMENT_BYTES: u64 = 1 << 20;
 
 /// The threshold for rewriting a segment that has no purged records, only overhead such as control records.
-const CONTROL_GARBAGE_THRESHOLD: CompactOptions = CompactOptions {
-    min_garbage_ratio: 0.3,
-    min_garbage_bytes: 0,
-    remove_quarantined: false,
-    drop_tombstones: false,
-};
+const CONTROL_GARBAGE_THRESHOLD: CompactOptions =
+    CompactOptions { min_garbage_ratio: 0.3, min_garbage_bytes: 0, remove_quarantined: false };
 
 /// The number of segments in a level that triggers a merge, and the size ratio between levels.
 pub(crate) const MERGE_FANOUT: usize = 8;
