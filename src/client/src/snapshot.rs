@@ -18,8 +18,9 @@ use crate::rpc::{RpcClient, backoff, describe, is_transport_error};
 
 const EXTENSION_PREFIX: &str = "received-";
 
-/// Downloads the files and takes a local snapshot of them, which verifies them before `target` is replaced.
+/// Downloads the files and takes a local snapshot of them, which verifies them.
 pub(crate) fn fetch(rpc: &Arc<RpcClient>, target: &Path) -> Result<SnapshotReport> {
+    check_empty(target)?;
     let download_dir = create_download_directory(target)?;
     // The lock marks the download as active. Without support for locks, no download counts as abandoned.
     let _lock = lock(&download_dir);
@@ -31,6 +32,14 @@ pub(crate) fn fetch(rpc: &Arc<RpcClient>, target: &Path) -> Result<SnapshotRepor
     let mut report = report?;
     report.written_bytes = report.bytes;
     Ok(report)
+}
+
+/// Fails before the download if the local snapshot would refuse `target` afterwards.
+fn check_empty(target: &Path) -> Result<()> {
+    let mut entries = fs::read_dir(target).into_iter().flatten().flatten();
+    let Some(entry) = entries.find(|entry| entry.file_name() != "lost+found") else { return Ok(()) };
+    let (directory, found) = (target.display().to_string(), format!("{:?}", entry.file_name()));
+    Err(LogError::InvalidDestination { directory, expected: "a new or empty directory", found }.into())
 }
 
 fn lock(directory: &Path) -> Option<File> {

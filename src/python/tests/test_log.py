@@ -142,6 +142,8 @@ def test_snapshot_restore_compact_and_verify(tmp_path: Path) -> None:
         log.stream("others").append(b"b")
         assert log.snapshot(tmp_path / "copy")["seq_id"] == 1003
         log.stream("events").delete()
+        with pytest.raises(errors.InvalidDestinationError, match="new or empty directory"):
+            log.snapshot(tmp_path / "copy")
         assert log.compact()["freed"] + log.compact()["rewritten"] > 0
         assert payloads(log) == [b"b"]
         assert not files_containing(tmp_path / "log", b"a" * 1000)

@@ -317,7 +317,7 @@ pub enum Error {
         /// A description of its contents.
         found: String,
     },
-    /// The destination of a snapshot or restore contains data that cannot be replaced. Nothing was changed.
+    /// The destination of a snapshot or restore is not a new or empty directory. Nothing was changed.
     #[error("cannot copy the log to {directory}: expected {expected}, found {found}; use another directory")]
     InvalidDestination {
         /// The destination directory.

@@ -13,7 +13,7 @@ use crate::output::Output;
 ///
 /// The destination must be new or empty, and the snapshot is not modified. The restored log has the same
 /// records, SeqIds, cursors and purge points, and is assigned a new ID when first written to. If the
-/// restore is interrupted, run it again to resume. Corrupt or incomplete snapshots are rejected.
+/// restore is killed, empty the destination and start again. Corrupt or incomplete snapshots are rejected.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     /// Snapshot directory

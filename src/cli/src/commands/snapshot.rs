@@ -19,17 +19,16 @@ const ORIGIN_FILE_BYTES: u64 = 128;
 /// Take a consistent snapshot of a log, even while it is being written.
 ///
 /// Every command works on a snapshot, and `restore` creates a new log from it. On the same file system,
-/// immutable files are shared to save space. If TARGET holds an earlier snapshot of the log, only new data
-/// is written. The new snapshot is verified and then replaces the old one atomically.
+/// immutable files are shared to save space. The snapshot is verified before it is marked complete.
 ///
-/// An interrupted run leaves TARGET.partial behind. Run the command again to resume.
+/// TARGET must be new or empty. If a run is killed, remove TARGET and start again.
 ///
 /// A service sends the whole log each time. For a log in PostgreSQL, use the database's backup tools.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     #[command(flatten)]
     pub(crate) log: LogFlag,
-    /// Destination: a new or empty directory, or an earlier snapshot of the log
+    /// Destination: a new or empty directory
     #[arg(value_name = "TARGET")]
     target: PathBuf,
     /// Print one JSON object instead of text
@@ -69,7 +68,7 @@ impl fmt::Display for CopySummary<'_> {
         writeln!(f, "copied   everything up to SeqId {seq_id} to {}", self.directory.display())?;
         let (total, written) = (bytes(report.bytes), bytes(report.written_bytes));
         let is_shared = report.written_bytes + ORIGIN_FILE_BYTES < report.bytes;
-        let rest = if is_shared { ", the rest shared with existing files" } else { "" };
+        let rest = if is_shared { ", the rest shared with the source" } else { "" };
         writeln!(f, "size     {total} in {segments} ({written} written{rest})")
     }
 }

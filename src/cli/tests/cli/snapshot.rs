@@ -1,11 +1,12 @@
 //! The `snapshot` and `restore` commands. Set `KILLS` to run more crash rounds.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use stratalog::storage::DiskStorage;
 use stratalog::{Batch, Error, Log, Options, Record, SeqId, StreamId, check};
+use testkit::remove_directory;
 
 use crate::support::*;
 
@@ -28,20 +29,12 @@ fn snapshot_of_live_log_can_be_restored() {
     let tmp = TestDir::new();
     let (dir, target, restored) = (tmp.arg("log"), tmp.arg("backup"), tmp.arg("restored"));
     let log = small_segments().open(tmp.path("log")).unwrap();
-    let snapshot = |upto: u64| {
-        let summary = run(&format!("snapshot --dir {dir} {target} --json")).json();
-        assert_eq!(summary["seq_id"], upto);
-        summary
-    };
-    fill(&log, 100);
-    snapshot(100);
-    fill(&log, 30);
-    let second = snapshot(130);
-    assert!(
-        second["written_bytes"].as_u64() < Some(70_000) && second["bytes"].as_u64() > Some(390_000),
-        "{second}"
-    );
-    let text = run(&format!("snapshot --dir {dir} {target}")).text();
+    fill(&log, 130);
+    let summary = run(&format!("snapshot --dir {dir} {target} --json")).json();
+    assert_eq!(summary["seq_id"], 130);
+    let (written, total) = (summary["written_bytes"].as_u64(), summary["bytes"].as_u64());
+    assert!(written < Some(70_000) && total > Some(390_000), "{summary}");
+    let text = run(&format!("snapshot --dir {dir} {}", tmp.arg("second"))).text();
     assert!(text.contains("up to SeqId 130") && text.contains("shared"), "{text}");
 
     assert_intact(&target);
@@ -74,34 +67,34 @@ fn occupied_destination_is_rejected() {
     run(&format!("snapshot --dir {dir} {target}")).success();
     std::fs::create_dir(tmp.path("photos")).unwrap();
     tmp.file("photos/holiday.jpg", b"sunshine");
-    let before = [files(&tmp.path("log")), files(&tmp.path("photos"))];
-    for occupied in ["log", "photos"] {
+    let contents = || ["log", "backup", "photos"].map(|name| files(&tmp.path(name)));
+    let before = contents();
+    for (occupied, reason) in [("log", "a log"), ("backup", "a copy of a log"), ("photos", "holiday.jpg")] {
         let destination = tmp.arg(occupied);
-        let reason = ["a log", "holiday.jpg"][usize::from(occupied == "photos")];
         for command in
             [format!("restore {target} --dir {destination}"), format!("snapshot --dir {dir} {destination}")]
         {
             let stderr = run(&command).failure(2);
             assert!(stderr.contains(reason) && stderr.contains(&destination), "{stderr}");
+            assert!(stderr.contains("a new or empty directory"), "{stderr}");
         }
     }
-    run(&format!("restore {target} --dir {target} --json")).fails_with(2, "a copy of a log");
     run(&format!("restore {} --dir {}", tmp.arg("none"), tmp.arg("new"))).failure(6);
     run(&format!("snapshot --dir {} {}", tmp.arg("none"), tmp.arg("new"))).failure(6);
     assert!(!tmp.path("new").exists());
-    assert_eq!([files(&tmp.path("log")), files(&tmp.path("photos"))], before);
+    assert_eq!(contents(), before);
 }
 
 #[test]
-fn partial_snapshot_is_unusable_until_resumed() {
+fn unfinished_snapshot_is_unusable() {
     let tmp = TestDir::new();
     let (dir, target) = (tmp.arg("log"), tmp.arg("backup"));
     run_with(&format!("ingest --dir {dir}"), &numbered(0..20)).success();
     run(&format!("snapshot --dir {dir} {target}")).success();
-    let partial = tmp.arg("backup.partial");
+    let partial = tmp.arg("killed");
     std::fs::rename(&target, &partial).unwrap();
-    std::fs::rename(tmp.path("backup.partial/ORIGIN"), tmp.path("backup.partial/ORIGIN.tmp")).unwrap();
-    let before = files(&tmp.path("backup.partial"));
+    std::fs::rename(tmp.path("killed/ORIGIN"), tmp.path("killed/ORIGIN.tmp")).unwrap();
+    let before = files(&tmp.path("killed"));
     let input = tmp.file("input", &numbered(0..3));
     let read_commands =
         ["cat", "tail", "stat", "cursors", "verify", "repair", "subscribe --collection default"];
@@ -115,14 +108,13 @@ fn partial_snapshot_is_unusable_until_resumed() {
     ];
     for command in read_commands.iter().map(|command| (*command).to_owned()).chain(write_commands) {
         let stderr = run(&format!("{command} --dir {partial}")).failure(6);
-        assert!(stderr.contains("backup.partial") && stderr.contains("unfinished"), "{command}: {stderr}");
+        assert!(stderr.contains("killed") && stderr.contains("unfinished"), "{command}: {stderr}");
     }
     let stderr = run(&format!("restore {partial} --dir {}", tmp.arg("another"))).failure(6);
-    assert!(stderr.contains("backup.partial") && stderr.contains("unfinished"), "{stderr}");
-    assert_eq!(files(&tmp.path("backup.partial")), before);
-    run(&format!("snapshot --dir {dir} {target}")).success();
-    assert!(!tmp.path("backup.partial").exists() && !tmp.path("another").exists());
-    assert_intact(&target);
+    assert!(stderr.contains("killed") && stderr.contains("unfinished"), "{stderr}");
+    run(&format!("snapshot --dir {dir} {partial}")).fails_with(2, "unfinished");
+    assert_eq!(files(&tmp.path("killed")), before);
+    assert!(!tmp.path("another").exists());
 }
 
 #[test]
@@ -167,19 +159,6 @@ fn interrupted_ingest_resumes_in_restored_log() {
     assert_eq!((&summary["skipped_records"], &summary["records"]), (&20.into(), &30.into()));
     run(&format!("ingest {input} --dir {restored} --resume")).success();
     assert_eq!(log_ids(&restored), numbered_ids(0..50));
-}
-
-#[test]
-fn source_is_not_used_as_the_staging_directory() {
-    let tmp = TestDir::new();
-    let log = small_segments().open(tmp.path("log")).unwrap();
-    fill(&log, 60);
-    // A snapshot that is killed just before its last rename leaves this directory.
-    let source = tmp.path("backup.partial");
-    log.snapshot(&source).unwrap();
-    let before = files(&source);
-    run(&format!("restore {} --dir {}", source.display(), tmp.arg("backup"))).fails_with(2, "the source");
-    assert_eq!(files(&source), before);
 }
 
 #[test]
@@ -277,7 +256,7 @@ fn destinations() -> Vec<tempfile::TempDir> {
 }
 
 #[test]
-fn killed_snapshot_and_restore_are_atomic() {
+fn killed_snapshot_and_restore_are_complete_or_rejected() {
     let kills = env_or("KILLS", 6);
     let (dir, destinations) = (tempfile::tempdir().unwrap(), destinations());
     let source = dir.path().join("log");
@@ -312,7 +291,6 @@ fn killed_snapshot_and_restore_are_atomic() {
         };
         for destination in &destinations {
             let (target, restored) = (destination.path().join("copy"), destination.path().join("restored"));
-            let partial = |path: &PathBuf| path.with_extension("partial");
             let snapshot = format!("snapshot --dir {} {}", source.display(), target.display());
             let restore = format!("restore {} --dir {}", target.display(), restored.display());
             let mut durations = [&snapshot, &restore].map(|line| {
@@ -320,28 +298,22 @@ fn killed_snapshot_and_restore_are_atomic() {
                 run(line).success();
                 started.elapsed()
             });
-            std::fs::remove_dir_all(&restored).unwrap();
-            let (mut killed, mut previous) = ([0; 2], check_copy(&target, &records(&log)));
+            let mut killed = [0; 2];
             while killed.iter().any(|killed| *killed < kills) {
+                [&target, &restored].into_iter().for_each(|path| remove_directory(path));
+                let committed = log.committed();
                 killed[0] += kill(&snapshot, &mut durations[0]);
+                if check_copy(&target, &records(&log)).is_none() {
+                    remove_directory(&target);
+                    run(&snapshot).success();
+                }
                 let records = records(&log);
-                let current = check_copy(&target, &records);
-                assert!(current.is_some() && current >= previous, "{current:?} after {previous:?}");
-                previous = current;
-                check_copy(&partial(&target), &records);
+                let upto = check_copy(&target, &records);
+                assert!(upto >= Some(committed), "{upto:?} after {committed}");
 
                 killed[1] += kill(&restore, &mut durations[1]);
-                check_copy(&partial(&restored), &records);
-                if check_copy(&restored, &records).is_none() {
-                    run(&restore).success();
-                }
-                assert_eq!(check_copy(&restored, &records), previous);
-                assert!(!partial(&restored).exists());
-                std::fs::remove_dir_all(&restored).unwrap();
+                assert!(check_copy(&restored, &records).is_none_or(|restored| Some(restored) == upto));
             }
-            run(&snapshot).success();
-            assert!(check_copy(&target, &records(&log)) >= previous);
-            assert!(!partial(&target).exists());
             println!(
                 "{}: {} snapshots and {} restores killed",
                 destination.path().display(),

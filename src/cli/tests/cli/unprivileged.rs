@@ -32,7 +32,6 @@ fn commands_need_neither_write_nor_read_access_to_the_parent() {
             "subscribe --dir log --collection default --output work/output --until-idle 1ms",
             "snapshot --dir log backup",
             "snapshot --dir log work/nightly",
-            "snapshot --dir log work/nightly",
             "restore backup --dir restored",
             "purge --dir restored --collection default --to 11",
             "compact --dir restored",
@@ -55,27 +54,14 @@ fn verify_reports_an_unreadable_segment_as_a_permission_error() {
 }
 
 #[test]
-fn snapshot_is_kept_if_atomic_replace_is_impossible() {
-    let sandbox = sandbox(0o555);
-    run_in(&sandbox, "ingest work/input --dir work/log").success();
-    run_in(&sandbox, "snapshot --dir work/log backup").success();
-    let before = files(&sandbox.path("backup"));
-    let error = run_in(&sandbox, "snapshot --dir work/log backup").failure(2);
-    assert!(error.contains("parent directory") && error.contains("subdirectory"), "{error}");
-    assert!(files(&sandbox.path("backup")) == before);
-}
-
-#[test]
 fn read_only_snapshot_keeps_mode_and_restores_as_writable() {
     let sandbox = sandbox(0o555);
     let backup = sandbox.path("work/nightly");
     run_in(&sandbox, "ingest work/input --dir log").success();
     run_in(&sandbox, "snapshot --dir log work/nightly").success();
     set_mode(&backup, 0o500);
-    run_in(&sandbox, "snapshot --dir log work/nightly").success();
     run_in(&sandbox, "restore work/nightly --dir work/restored").success();
     assert_eq!((mode(&backup), mode(sandbox.path("work/restored"))), (0o500, 0o700));
-    assert!(!backup.with_extension("partial").exists());
     set_mode(&backup, 0o700);
 }
 
@@ -95,7 +81,6 @@ fn service_user_can_use_administrator_backups() {
             .success();
     };
     run_in(&sandbox, "ingest work/input --dir work/log").success();
-    as_administrator("snapshot --dir work/log work/nightly");
     as_administrator("snapshot --dir work/log work/nightly");
     as_administrator("restore work/nightly --dir work/restored");
     // Here the source belongs to the administrator, and only the destination to the service user.
@@ -170,9 +155,5 @@ fn log_can_be_mount_point_under_read_only_parent() {
         let script = format!(r#""$0" ingest input --dir {dir} >&2; "$0" cat --dir {dir}"#);
         assert_eq!(ids(&with_mounts(&script).unwrap().success()), numbered_ids(0..20));
     }
-    let snapshot = r#""$0" snapshot --dir state/bound backup"#;
-    with_mounts(snapshot).unwrap().success();
-    let error = with_mounts(snapshot).unwrap().failure(2);
-    assert!(error.contains("mount point"), "{error}");
-    assert!(!tmp.path("backup.partial").exists());
+    with_mounts(r#""$0" snapshot --dir state/bound backup"#).unwrap().success();
 }

@@ -383,7 +383,10 @@ class BaseLog:
         return _native.compact(self._store, dict(options))
 
     def snapshot(self, target: str | os.PathLike[str]) -> dict[str, Any]:
-        """Write a point-in-time copy of the log to the directory ``target`` while appends continue."""
+        """Write a point-in-time copy of the log to ``target`` while appends continue.
+
+        Raises ``InvalidDestinationError`` unless ``target`` is a new or empty directory.
+        """
         return _native.snapshot(self._store, os.fspath(target))
 
     def stat(self) -> dict[str, Any]:

@@ -127,7 +127,7 @@ class NotALogError(InvalidArgumentError):
 
 
 class InvalidDestinationError(InvalidArgumentError):
-    """The destination of a snapshot or restore contains data that cannot be replaced."""
+    """The destination of a snapshot or restore is not a new or empty directory."""
 
     directory: str
     expected: str

@@ -118,17 +118,18 @@ async fn reset_cancels_only_callers_subscriptions() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn snapshot_replaces_previous_download() {
+async fn snapshot_is_downloaded_only_into_a_new_directory() {
     let (log, backups) = (TestLog::directory_only(), tempfile::tempdir().unwrap());
     let service = TestServer::with_log(&log, |_| ()).await;
     let (mut client, id, target) = (service.ingest_client().await, new_id(), backups.path().join("copy"));
     let remote = connect(service.address);
-    for count in [3_000, 6_000] {
-        client.submit(submit_request(&id, 0..3_000)).await.unwrap();
-        remote.snapshot(&target).unwrap();
-        let records = testkit::read_stream(&Log::open_read_only(&target).unwrap(), id.parse().unwrap());
-        assert_eq!(records.iter().filter(|record| !record.payload.is_empty()).count(), count);
-    }
+    client.submit(submit_request(&id, 0..3_000)).await.unwrap();
+    remote.snapshot(&target).unwrap();
+    client.submit(submit_request(&id, 0..3_000)).await.unwrap();
+    let error = remote.snapshot(&target).unwrap_err().to_string();
+    assert!(error.contains("expected a new or empty directory"), "{error}");
+    let records = testkit::read_stream(&Log::open_read_only(&target).unwrap(), id.parse().unwrap());
+    assert_eq!(records.iter().filter(|record| !record.payload.is_empty()).count(), 3_000);
     assert_eq!(std::fs::read_dir(backups.path()).unwrap().count(), 1, "temporary files were left behind");
     let mut names = std::fs::read_dir(log.directory()).unwrap().map(|file| file.unwrap().file_name());
     assert!(names.all(|name| !name.to_string_lossy().starts_with("stratalog-snapshot")));

@@ -239,7 +239,7 @@ impl Ingest {
         Ok(IngestStatus { subscriptions, evicted_subscriptions, ..backend.status()? })
     }
 
-    /// Writes a consistent copy of the log to the directory `target`. See [`Log::snapshot`].
+    /// Writes a consistent copy of the log to a new or empty directory. See [`Log::snapshot`].
     ///
     /// # Errors
     /// Returns [`LogError::Invalid`] if the log is stored in a database.

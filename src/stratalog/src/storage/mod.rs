@@ -30,7 +30,7 @@ use disk::Directory;
 #[cfg(unix)]
 pub use disk::DiskStorage;
 #[cfg(unix)]
-pub(crate) use disk::{DirectoryPath, LockedDirectory, Permissions};
+pub(crate) use disk::{LockedDirectory, Permissions};
 pub use mapping::Mapping;
 pub(crate) use mapping::{MappedFile, prefetch};
 pub use memory::MemoryStorage;

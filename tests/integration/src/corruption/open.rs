@@ -85,24 +85,6 @@ fn blank_files_do_not_make_a_directory_a_log() {
 }
 
 #[test]
-fn snapshot_does_not_mistake_foreign_files_for_an_unfinished_copy() {
-    let log = open(&closed_log()).unwrap();
-    // There is no staging directory on Windows.
-    for directory in ["copy"].into_iter().chain(cfg!(unix).then_some("copy.partial")) {
-        let root = tempfile::tempdir().unwrap();
-        let path = root.path().join(directory);
-        fs::create_dir(&path).unwrap();
-        for name in ["ORIGIN.tmp", "checkpoint-0"] {
-            fs::write(path.join(name), "notes").unwrap();
-        }
-        let before = files(&path);
-        let result = log.snapshot(root.path().join("copy"));
-        assert!(matches!(result, Err(Error::InvalidDestination { .. })), "{result:?}");
-        assert_eq!(files(&path), before);
-    }
-}
-
-#[test]
 fn files_that_resemble_quarantined_ones_are_kept() {
     let dir = tempfile::tempdir().unwrap();
     Log::open(dir.path()).unwrap().close().unwrap();

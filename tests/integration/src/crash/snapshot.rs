@@ -1,5 +1,5 @@
-//! Tests for interrupted snapshots. The copy must be complete or fail to open, a retry must finish it, and
-//! the source must be unaffected.
+//! Tests for interrupted snapshots. The copy must be complete or fail to open, and the source
+//! must be unaffected.
 
 use std::sync::Arc;
 
@@ -53,7 +53,7 @@ fn is_complete(image: &SimulatedStorage, records: &[Record], context: &str) -> b
 }
 
 #[test]
-fn retry_succeeds_after_power_cut() {
+fn power_cut_leaves_a_complete_or_rejected_copy() {
     let log = populated_log(&SimulatedStorage::new(1), Durability::Sync);
     let records = read_all(&log);
     let (mut complete, mut unfinished) = (0, 0);
@@ -64,6 +64,7 @@ fn retry_succeeds_after_power_cut() {
         let result = log.snapshot_to(&target);
         let Some(crashed) = target.crashed() else {
             result.unwrap();
+            assert!(is_complete(&target.after_power_cut(Survives::Nothing, 0), &records, "not durable"));
             break;
         };
         assert!(result.is_err());
@@ -78,11 +79,12 @@ fn retry_succeeds_after_power_cut() {
                 continue;
             }
             unfinished += 1;
-            log.snapshot_to(&image).unwrap_or_else(|error| panic!("{context}: {error}"));
-            assert!(
-                is_complete(&image.after_power_cut(Survives::Nothing, 0), &records, &context),
-                "{context}: not durable"
-            );
+            if !image.list().unwrap().is_empty() {
+                assert!(
+                    matches!(log.snapshot_to(&image), Err(Error::InvalidDestination { .. })),
+                    "{context}"
+                );
+            }
         }
     }
     println!("{unfinished} unfinished and {complete} complete copies");
@@ -106,10 +108,8 @@ fn retry_succeeds_after_io_error() {
             assert!(is_complete(&target, &records, &context));
             continue;
         }
-        if !is_complete(&target, &records, &context) {
-            log.snapshot_to(&target).unwrap_or_else(|error| panic!("{context}, then {error}"));
-            assert!(is_complete(&target, &records, &context));
-        }
+        log.snapshot_to(&target).unwrap_or_else(|error| panic!("{context}, then {error}"));
+        assert!(is_complete(&target, &records, &context));
     }
     log.stream(stream(0)).append(batch(90, 1, 10)).unwrap();
 }

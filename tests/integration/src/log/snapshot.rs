@@ -134,8 +134,7 @@ fn snapshot_under_load(options: &Options, read_only: bool) {
         }
         let _guard = StopOnDrop(&done);
         for round in 0..12 {
-            // Windows cannot replace a snapshot.
-            let target = dir.path().join(format!("copy{}", if cfg!(windows) { round } else { round % 3 }));
+            let target = dir.path().join(format!("copy{round}"));
             let before = log.committed();
             let source = if read_only { Log::open_read_only(&path).unwrap() } else { log.clone() };
             let report = source.snapshot(&target).unwrap();
@@ -192,15 +191,11 @@ fn empty_and_fully_purged_logs_can_be_copied() {
     let target = dir.path().join("copy");
     assert_eq!(log.snapshot(&target).unwrap().seq_id, SeqId(0));
     assert_dir_clean(&target);
-    // A log that has never had a record gets a new ID each time it is opened.
-    log.close().unwrap();
-    let log = small_options().open(dir.path().join("log")).unwrap();
     for n in 0..60 {
         log.stream(stream(1)).append(batch(n, 1, 4_000)).unwrap();
     }
     log.stream(stream(1)).delete().unwrap();
-    // Windows cannot replace a snapshot.
-    let target = if cfg!(windows) { dir.path().join("second") } else { target };
+    let target = dir.path().join("second");
     let report = log.snapshot(&target).unwrap();
     assert_dir_clean(&target);
     let copy = small_options().open(&target).unwrap();
@@ -230,7 +225,6 @@ fn memory_log_can_be_copied() {
 }
 
 #[test]
-#[cfg_attr(windows, ignore = "Windows cannot replace a snapshot")]
 fn files_are_copied_without_hard_link_support() {
     let dir = tempfile::tempdir().unwrap();
     let disk = Arc::new(DiskStorage::create(&dir.path().join("log")).unwrap());
@@ -239,18 +233,11 @@ fn files_are_copied_without_hard_link_support() {
     for n in 0..60 {
         log.stream(stream(1)).append(batch(n, 1, 4_000)).unwrap();
     }
-    let (first, second) = (dir.path().join("first"), dir.path().join("second"));
-    let report = log.snapshot(&first).unwrap();
+    let copy = dir.path().join("copy");
+    let report = log.snapshot(&copy).unwrap();
     assert!(report.written_bytes > 200_000, "{report:?}");
-    // The next snapshot reuses the files of the previous one.
-    log.stream(stream(1)).append(batch(60, 1, 4_000)).unwrap();
-    let incremental = log.snapshot(&first).unwrap();
-    assert!(incremental.written_bytes < 100_000, "{incremental:?}");
-    log.snapshot(&second).unwrap();
-    for copy in [&first, &second] {
-        assert_dir_clean(copy);
-        assert!(read_all(&Log::open_read_only(copy).unwrap()) == read_all(&log));
-    }
+    assert_dir_clean(&copy);
+    assert!(read_all(&Log::open_read_only(&copy).unwrap()) == read_all(&log));
 }
 
 /// The segment's first write fails, and the retry fails too, after it has replaced the file.

@@ -109,50 +109,27 @@ fn with_each_corruption(directory: &Path, mut test: impl FnMut(Corruption)) {
 }
 
 #[test]
-#[cfg_attr(windows, ignore = "Windows cannot replace a snapshot")]
-fn corrupt_log_does_not_replace_good_backup() {
+fn corrupt_log_is_not_copied() {
     for fixture in Fixture::variants() {
         let Fixture { log, source, backup, .. } = &fixture;
-        log.snapshot(backup).unwrap();
-        with_each_corruption(source, |corruption| {
-            let before = files(backup);
-            match Log::open_read_only(source).and_then(|reader| reader.snapshot(backup)) {
-                // The old backup's intact copy of the segment was reused.
-                Ok(_) => assert!(matches!(corruption, Corruption::FlipBit(6_000))),
-                Err(error) => assert!(error.is_corruption() && files(backup) == before, "{error}"),
+        with_each_corruption(source, |_| {
+            let from_reader = Log::open_read_only(source).and_then(|reader| reader.snapshot(backup));
+            for error in [from_reader, log.snapshot(backup)].map(Result::unwrap_err) {
+                assert!(error.is_corruption() && !backup.exists(), "{error}");
             }
-            assert_intact(backup, RECORDS);
-            let error = log.snapshot(backup.with_file_name("new")).unwrap_err();
-            assert!(error.is_corruption(), "{error}");
-            assert_eq!(files(backup.parent().unwrap()).into_keys().collect::<Vec<_>>(), ["backup"]);
         });
     }
 }
 
 #[test]
-fn log_with_removed_files_does_not_replace_good_backup() {
+fn log_with_removed_files_is_not_copied() {
     let fixture = Fixture::variants().next().unwrap();
     let Fixture { log, source, backup, .. } = &fixture;
-    log.snapshot(backup).unwrap();
     for path in [paths(source, ".segment"), paths(source, "checkpoint")].concat() {
         Corruption::Remove.apply(&path);
     }
     log.snapshot(backup).unwrap_err();
-    assert_intact(backup, RECORDS);
-}
-
-#[test]
-#[cfg_attr(windows, ignore = "Windows cannot replace a snapshot")]
-fn corruption_in_previous_backup_is_not_carried_over() {
-    for fixture in Fixture::variants() {
-        let Fixture { log, backup, .. } = &fixture;
-        for old in [backup.with_extension("partial"), backup.clone()] {
-            log.snapshot(&old).unwrap();
-            paths(&old, ".segment").iter().for_each(|segment| Corruption::PAYLOAD.apply(segment));
-            log.snapshot(backup).unwrap();
-            assert_intact(backup, RECORDS);
-        }
-    }
+    assert!(!backup.exists());
 }
 
 #[test]
@@ -220,13 +197,9 @@ fn includes_last_batch_of_live_or_killed_writer() {
             let image = files(&live);
             fs::create_dir(&killed).unwrap();
             image.iter().for_each(|(name, bytes)| fs::write(killed.join(name), bytes).unwrap());
-            for source in [&live, &killed, &killed] {
+            for source in [&live, &killed] {
                 let reader = Log::open_read_only(source).unwrap();
                 let (visible, backup) = (reader.committed(), source.with_extension("backup"));
-                // Windows cannot replace a snapshot.
-                if cfg!(windows) {
-                    testkit::remove_directory(&backup);
-                }
                 assert_eq!(reader.snapshot(&backup).unwrap().seq_id, SeqId(1_000));
                 assert_intact(&backup, 1_000);
                 assert!(reader.committed() == visible && files(source) == image);
@@ -273,49 +246,33 @@ fn new_copy_inherits_permissions() {
 
 #[test]
 #[cfg(unix)] // Windows has no owner and mode bits.
-fn existing_backup_keeps_permissions() {
+fn existing_directory_keeps_permissions() {
     for fixture in Fixture::variants() {
         let Fixture { log, backup, .. } = &fixture;
         fs::create_dir(backup).unwrap();
         set_mode(backup, 0o750);
         log.snapshot(backup).unwrap();
         assert_eq!(mode(backup), 0o750);
-        set_modes(backup, 0o700, 0o600);
-        log.snapshot(backup).unwrap();
-        assert_modes(backup, 0o700, 0o600);
     }
 }
 
 #[test]
-#[cfg(unix)] // There is no staging directory on Windows.
-fn staging_directory_is_private() {
+#[cfg(unix)] // Windows has no owner and mode bits.
+fn new_directory_is_private_while_it_is_filled() {
     let dir = tempfile::tempdir().unwrap();
     let backup = dir.path().join("backup");
-    let (staging, (tx, rx)) = (backup.with_extension("partial"), std::sync::mpsc::channel());
-    // Reports the mode of the staging directory whenever the log's own files are accessed.
+    let (marker, (tx, rx)) = (backup.join("ORIGIN.tmp"), std::sync::mpsc::channel());
+    // Reports the mode of the unfinished copy whenever the log's own files are accessed.
     let observe = move |_: &str, _: &str| {
-        let _ = staging.exists().then(|| tx.send(mode(&staging)));
+        let _ = marker.exists().then(|| tx.send(mode(marker.parent().unwrap())));
         Ok(())
     };
     let disk = Arc::new(DiskStorage::create(&dir.path().join("log")).unwrap());
     let storage = HookedStorage::around(disk, Arc::new(observe), no_hook());
     let log = options().open_storage(Arc::new(storage)).unwrap();
     log.stream(stream(1)).append(batch(0, 1, 4_000)).unwrap();
-    log.snapshot(&backup).unwrap();
-    set_modes(&backup, 0o755, 0o644);
+    set_mode(dir.path().join("log"), 0o755);
     log.snapshot(&backup).unwrap();
     let modes: Vec<_> = rx.try_iter().collect();
     assert!(!modes.is_empty() && modes.iter().all(|mode| *mode == 0o700), "{modes:?}");
-}
-
-#[test]
-#[cfg(unix)] // There is no staging directory on Windows.
-fn symlink_at_staging_path_is_not_followed() {
-    let fixture = Fixture::variants().next().unwrap();
-    let Fixture { log, backup, .. } = &fixture;
-    let unrelated = backup.with_file_name("unrelated");
-    fs::create_dir(&unrelated).unwrap();
-    std::os::unix::fs::symlink(&unrelated, backup.with_extension("partial")).unwrap();
-    assert!(matches!(log.snapshot(backup), Err(Error::InvalidDestination { .. })));
-    assert!(files(&unrelated).is_empty());
 }

@@ -101,7 +101,7 @@ fn snapshot_is_not_replaced_and_avoids_reserved_names() {
 }
 
 #[test]
-fn snapshot_excludes_writers_and_resumes_in_place() {
+fn snapshot_excludes_writers_and_is_removed_if_it_fails() {
     let dir = tempfile::tempdir().unwrap();
     let backup = dir.path().join("backup");
     let interrupt = Arc::new(Mutex::new(true));
@@ -120,7 +120,7 @@ fn snapshot_excludes_writers_and_resumes_in_place() {
     let log = manual_options().open_storage(Arc::new(storage)).unwrap();
     fill(&log, stream(1), 60);
     log.snapshot(&backup).unwrap_err();
-    assert!(matches!(Log::open(&backup), Err(Error::NotALog { .. })));
+    assert!(!backup.exists());
     *interrupt.lock().unwrap() = false;
     log.snapshot(&backup).unwrap();
     assert!(read_all(&Log::open(&backup).unwrap()) == read_all(&log));

@@ -88,7 +88,7 @@ pub(crate) fn list_files(storage: &dyn Storage) -> Result<Vec<ListedFile>> {
         }
     }
     if is_incomplete_snapshot(files.iter().map(|file| file.name.as_str())) {
-        let found = "an unfinished copy of a log; repeat the snapshot or restore, or remove the directory";
+        let found = "an unfinished copy of a log; remove its files and repeat the snapshot or restore";
         return Err(Error::NotALog { directory: storage.name(), found: found.into() });
     }
     Ok(files)

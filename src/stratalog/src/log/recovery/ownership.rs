@@ -72,12 +72,6 @@ fn examine(storage: &dyn Storage, ListedFile { name, kind, is_file }: &ListedFil
     Ok(if is_blank { Evidence::Blank } else { Evidence::Foreign })
 }
 
-/// Returns whether a snapshot wrote the file `name`, which marks the snapshot as incomplete.
-pub(crate) fn is_snapshot_marker(storage: &dyn Storage, name: &str) -> Result<bool> {
-    let file = file_ops::open(storage, name)?;
-    Ok(has_signature(file.as_ref(), name, &ORIGIN_MAGIC)? || is_blank(file.as_ref(), name, &ORIGIN_MAGIC)?)
-}
-
 /// Returns whether `file` starts with `signature`. One byte may differ, which is far more likely to be
 /// corruption than coincidence.
 fn has_signature(file: &dyn StorageFile, name: &str, signature: &[u8]) -> Result<bool> {

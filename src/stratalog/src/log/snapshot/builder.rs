@@ -14,7 +14,7 @@
 //! opened. Steps 2 and 3 normally write nothing, so this is rare. The next attempt reuses the transferred
 //! files.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::io::ErrorKind;
 use std::sync::{Arc, OnceLock};
 
@@ -84,13 +84,9 @@ struct SnapshotState {
 }
 
 impl<'a> SnapshotBuilder<'a> {
-    pub(crate) fn new(
-        log: SnapshotSource<'a>,
-        last_seq: u64,
-        target: &'a dyn Storage,
-        previous: Option<&'a dyn Storage>,
-    ) -> Self {
-        let transfer = Transfer { source: log.store.storage(), target, previous, written_bytes: 0 };
+    pub(crate) fn new(log: SnapshotSource<'a>, last_seq: u64, target: &'a dyn Storage) -> Self {
+        let transfer =
+            Transfer { source: log.store.storage(), target, done: HashMap::new(), written_bytes: 0 };
         SnapshotBuilder { log, last_seq, transfer, partial_segment: None }
     }
 
@@ -115,12 +111,9 @@ impl<'a> SnapshotBuilder<'a> {
                 found,
             ));
         }
-        for name in state.segments.iter().map(|base| names::index(*base)) {
-            // The source's index of a partly copied segment may cover frames that the snapshot lacks.
-            let is_partial = self.partial_segment.is_some_and(|base| name == names::index(base));
-            if is_partial || !self.transfer.link_or_copy_named(&name)? {
-                file_ops::remove(target, &name).map_err(target_error)?;
-            }
+        // The source's index of a partly copied segment may cover frames that the snapshot lacks.
+        for base in state.segments.iter().filter(|base| Some(**base) != self.partial_segment) {
+            self.transfer.link_or_copy_named(&names::index(*base))?;
         }
         self.write_checkpoints(&mut state).map_err(target_error)?;
         target::remove_unlisted(target, &state.segments).map_err(target_error)?;
@@ -209,7 +202,7 @@ impl<'a> SnapshotBuilder<'a> {
     /// Segments are opened newest first. A merge replaces its oldest input before it deletes the others, so
     /// the records of a segment that has disappeared are in a file that is opened later.
     fn open_segments(&mut self, segments: &mut SourceSegments, first_base: u64, durable: u64) -> Result<()> {
-        let Transfer { source, target, .. } = self.transfer;
+        let source = self.transfer.source;
         let bases = DirectoryListing::read(source)?.segments;
         for (index, base) in bases.iter().enumerate().rev().take_while(|(_, base)| **base >= first_base) {
             if segments.files.contains_key(base) {
@@ -223,7 +216,7 @@ impl<'a> SnapshotBuilder<'a> {
             }
             let identity = FileIdentity::read(file.as_ref(), &name)?;
             let file = match bases.get(index + 1) {
-                Some(_) if find_identical(target, &name, &identity)?.is_some() => None,
+                Some(_) if self.transfer.done.get(&name) == Some(&identity) => None,
                 Some(next) if segments.open_files >= MAX_OPEN_SEGMENTS => {
                     self.transfer.link_or_copy(file.as_ref(), &name, next - 1 <= durable)?;
                     None
@@ -291,7 +284,7 @@ impl<'a> SnapshotBuilder<'a> {
         // segment.
         self.partial_segment = (file_ops::size(file.as_ref(), &name)? != position).then_some(base);
         if self.partial_segment.is_some() {
-            self.transfer.copy_prefix(file.as_ref(), &name, position)?;
+            self.transfer.copy(file.as_ref(), &name, position, ACTIVE_CHUNK_BYTES)?;
         } else {
             // Unconfirmed frames are never linked: after an earlier failed sync, only the page cache has
             // them.
@@ -377,9 +370,11 @@ fn sync_segment(storage: &dyn Storage, base: u64) -> Result<()> {
     let Some(file) = file_ops::find(storage, &name)? else { return Ok(()) };
     let Err(error) = file.sync() else { return Ok(()) };
     // Read-only media have nothing to sync, and report EROFS or EINVAL.
-    if matches!(error.kind(), ErrorKind::ReadOnlyFilesystem | ErrorKind::InvalidInput)
-        || find_identical(storage, &name, &FileIdentity::read(file.as_ref(), &name)?)?.is_none()
-    {
+    if matches!(error.kind(), ErrorKind::ReadOnlyFilesystem | ErrorKind::InvalidInput) {
+        return Ok(());
+    }
+    let Some(current) = file_ops::find(storage, &name)? else { return Ok(()) };
+    if FileIdentity::read(current.as_ref(), &name)? != FileIdentity::read(file.as_ref(), &name)? {
         return Ok(());
     }
     Err(Error::io("sync", &name, error))
@@ -403,8 +398,8 @@ fn checkpoint_contents(recovered: &mut RecoveredState, last_seq: u64) -> checkpo
 struct Transfer<'a> {
     source: &'a dyn Storage,
     target: &'a dyn Storage,
-    /// The snapshot being replaced, whose unchanged files can be linked instead of copied.
-    previous: Option<&'a dyn Storage>,
+    /// The files that have been transferred whole, by name. The writer may have replaced any of them since.
+    done: HashMap<String, FileIdentity>,
     written_bytes: u64,
 }
 
@@ -425,52 +420,28 @@ impl FileIdentity {
 }
 
 impl Transfer<'_> {
-    /// Transfers a durable, immutable segment or index. Returns `false` if it does not exist.
-    fn link_or_copy_named(&mut self, name: &str) -> Result<bool> {
-        let Some(file) = file_ops::find(self.source, name)? else { return Ok(false) };
-        self.link_or_copy(file.as_ref(), name, true).map(|()| true)
+    /// Transfers a durable, immutable segment or index, if it exists.
+    fn link_or_copy_named(&mut self, name: &str) -> Result<()> {
+        let Some(file) = file_ops::find(self.source, name)? else { return Ok(()) };
+        self.link_or_copy(file.as_ref(), name, true)
     }
 
     /// Transfers an immutable file, unless the target already has it. Set `can_link` only if it is durable.
     fn link_or_copy(&mut self, file: &dyn StorageFile, name: &str, can_link: bool) -> Result<()> {
         let identity = FileIdentity::read(file, name)?;
-        let target = self.target;
-        let share = |source: &dyn Storage, file: &dyn StorageFile| {
-            target.share(source, file, name).map_err(|e| with_target_path(target, Error::io("link", name, e)))
-        };
-        if find_identical(target, name, &identity)?.is_some() || can_link && share(self.source, file)? {
-            return Ok(());
+        if self.done.remove(name).as_ref() != Some(&identity) {
+            let link_error = |e| with_target_path(self.target, Error::io("link", name, e));
+            if !(can_link && self.target.share(self.source, file, name).map_err(link_error)?) {
+                self.copy(file, name, identity.size, CHUNK_BYTES)?;
+            }
         }
-        if let Some(previous) = self.previous
-            && let Some(identical) = find_identical(previous, name, &identity)?
-            && share(previous, identical.as_ref())?
-        {
-            return Ok(());
-        }
-        self.copy(file, name, identity.size)
+        self.done.insert(name.to_owned(), identity);
+        Ok(())
     }
 
-    /// Copies the first `len` bytes of the active segment, unless the target already has them.
-    fn copy_prefix(&mut self, file: &dyn StorageFile, name: &str, len: u64) -> Result<()> {
-        let identity = FileIdentity { size: len, ..FileIdentity::read(file, name)? };
-        match find_identical(self.target, name, &identity)? {
-            Some(_) => Ok(()),
-            None => self.copy_in_chunks(file, name, len, ACTIVE_CHUNK_BYTES),
-        }
-    }
-
-    /// Copies the first `len` bytes of `file` to `name` in the target.
-    fn copy(&mut self, file: &dyn StorageFile, name: &str, len: u64) -> Result<()> {
-        self.copy_in_chunks(file, name, len, CHUNK_BYTES)
-    }
-
-    fn copy_in_chunks(
-        &mut self,
-        file: &dyn StorageFile,
-        name: &str,
-        len: u64,
-        chunk_bytes: u64,
-    ) -> Result<()> {
+    /// Copies the first `len` bytes of `file` to `name` in the target, and syncs after every `chunk_bytes`.
+    fn copy(&mut self, file: &dyn StorageFile, name: &str, len: u64, chunk_bytes: u64) -> Result<()> {
+        self.done.remove(name);
         let target = self.target;
         let target_error = |error| with_target_path(target, error);
         let copy = AtomicFile::create(target, name, 0).map_err(target_error)?;
@@ -497,14 +468,4 @@ fn with_target_path(target: &dyn Storage, error: Error) -> Error {
         }
         other => other,
     }
-}
-
-/// Opens the file `name` if it exists and matches `identity`.
-fn find_identical(
-    storage: &dyn Storage,
-    name: &str,
-    identity: &FileIdentity,
-) -> Result<Option<Arc<dyn StorageFile>>> {
-    let Some(file) = file_ops::find(storage, name)? else { return Ok(None) };
-    Ok((FileIdentity::read(file.as_ref(), name)? == *identity).then_some(file))
 }

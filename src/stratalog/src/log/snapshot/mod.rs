@@ -9,10 +9,8 @@
 //! 1. Create `ORIGIN.tmp` and sync the directory. This marker prevents it from being opened as a log.
 //! 2. Write and sync the segments and checkpoints ([`builder`]), and sync the directory.
 //! 3. Rename `ORIGIN.tmp` to `ORIGIN`, which marks the snapshot as complete.
-//! 4. If a staging directory was used, atomically move it to the destination ([`target`]).
 //!
-//! A crash before the last step leaves any previous snapshot intact, and the next attempt reuses the files
-//! that were already copied.
+//! A crash before the last step leaves a directory that is either empty or marked as incomplete.
 
 pub(crate) mod builder;
 pub(crate) mod target;
@@ -56,7 +54,7 @@ pub struct SnapshotReport {
     pub segments: u64,
     /// Total size of the snapshot's files, in bytes.
     pub bytes: u64,
-    /// Number of bytes written. This excludes files shared with the log or with the previous snapshot.
+    /// Number of bytes written. This excludes files shared with the log.
     pub written_bytes: u64,
 }
 
@@ -112,20 +110,11 @@ pub(crate) fn assign_log_id(storage: &dyn Storage, origin: Option<OriginFile>) -
     }
 }
 
-/// Durably marks `storage` as an incomplete snapshot, regardless of its contents.
+/// Durably marks the empty `storage` as an incomplete snapshot.
 pub(crate) fn mark_incomplete(storage: &dyn Storage) -> Result<()> {
     let marker = temporary(ORIGIN);
-    let is_complete = file_ops::find(storage, ORIGIN)?.is_some();
-    if is_complete || file_ops::find(storage, &marker)?.is_none() {
-        let result = storage.create(&marker, ORIGIN_BYTES as u64);
-        result.map_err(|e| Error::io(CREATE, &marker, e))?;
-        file_ops::sync_directory(storage)?;
-    }
-    if is_complete {
-        file_ops::remove(storage, ORIGIN)?;
-        file_ops::sync_directory(storage)?;
-    }
-    Ok(())
+    storage.create(&marker, ORIGIN_BYTES as u64).map_err(|e| Error::io(CREATE, &marker, e))?;
+    file_ops::sync_directory(storage)
 }
 
 /// Durably marks the snapshot as complete. The contents of all other files must already be synced.

@@ -4,7 +4,7 @@ mod directory;
 mod file;
 mod file_system;
 mod lock;
-mod path;
+mod locked_directory;
 mod permissions;
 
 use std::fs::{File, TryLockError};
@@ -19,7 +19,7 @@ pub(super) use directory::Directory;
 use file::{DiskFile, Extents, ensure_allocated, preallocate};
 use file_system::FileSystem;
 use lock::{DiskLock, LockState, SharedLockState};
-pub(crate) use path::{DirectoryPath, LockedDirectory};
+pub(crate) use locked_directory::LockedDirectory;
 pub(crate) use permissions::Permissions;
 
 /// The number of attempts to open a file that is being replaced or is locked for recycling.
