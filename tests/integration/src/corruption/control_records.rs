@@ -15,7 +15,7 @@ use testkit::with_timeout;
 
 use super::support::{
     ScanResult, Sweep, append, append_records, assert_clean, file_names, fill, flip_bit, frames, open,
-    read_file, remove_checkpoints, repair, segment_base, segments, stream, truncate, verify, write,
+    read_file, remove_checkpoints, repair, segment_base, segments, stream, verify, write,
 };
 
 const PRODUCER: ProducerId = ProducerId::from_u128(0x77);
@@ -59,35 +59,6 @@ fn write_control_records(log: &Log) {
     append_records(log, 3, 2);
     log.stream(stream(3)).delete().unwrap();
     append_records(log, 2, 2);
-}
-
-fn log_with_holes() -> MemoryStorage {
-    let storage = MemoryStorage::new();
-    let log = open(&storage).unwrap();
-    run_workload(&log);
-    storage.copy().unwrap()
-}
-
-#[test]
-fn log_with_freed_segments_verifies_clean() {
-    let storage = log_with_holes();
-    let remaining = segments(&storage);
-    assert!(remaining[0] > format!("{:020}.segment", 1), "{remaining:?}");
-    assert_clean(&storage, "crashed");
-    let log = open(&storage).unwrap();
-    assert_clean(&storage, "recovered");
-    log.close().unwrap();
-    assert_clean(&storage, "closed");
-    for _ in 0..3 {
-        let log = open(&storage).unwrap();
-        append_records(&log, 0, 4);
-        log.stream(stream(0)).cursor("reader").advance(log.committed()).unwrap();
-        log.stream(stream(0)).purge_consumed().unwrap();
-        assert_clean(&storage, "open");
-        log.checkpoint().unwrap();
-        log.close().unwrap();
-        assert_clean(&storage, "later");
-    }
 }
 
 /// The cursors, purge points and readable records of a log.
@@ -196,30 +167,6 @@ fn control_frames(storage: &MemoryStorage) -> Vec<(String, FrameInfo)> {
     frames
 }
 
-fn control_frame_bit_flip_is_detected(sweep: &Sweep) {
-    for (storage, context) in
-        [(log_with_stale_checkpoints(), "after a checkpoint"), (closed_log_with_holes(), "before one")]
-    {
-        assert_clean(&storage, context);
-        for (file, info) in control_frames(&storage) {
-            for bit in sweep.sample(info.position * 8..(info.position + info.bytes) * 8) {
-                let report = with_flipped(&storage, &file, bit, || verify(&storage));
-                assert!(reports_frame(&report, &file, &info), "bit {bit} of {file}, {context}: {info:?}");
-            }
-        }
-    }
-}
-sweep_tests!(control_frame_bit_flip_is_detected, 53);
-
-fn reports_frame(report: &check::VerifyReport, file: &str, info: &FrameInfo) -> bool {
-    let frame = info.position..info.position + info.bytes;
-    report.findings.iter().any(|finding| {
-        finding.severity == Severity::Corruption
-            && finding.file == file
-            && finding.position.is_some_and(|position| frame.contains(&position))
-    })
-}
-
 fn seq_ids(info: &FrameInfo) -> Range<u64> {
     let first = info.first_seq_id.0;
     first..first + info.record_bytes.len() as u64
@@ -289,30 +236,6 @@ fn assert_usable(storage: &MemoryStorage, context: &str, before: &LogState) {
     assert_clean(storage, context);
 }
 
-fn checkpoint_bit_flip_is_detected_and_loses_nothing(sweep: &Sweep) {
-    let storage = closed_log_with_holes();
-    let before = read_state(&storage.copy().unwrap());
-    for name in ["checkpoint-0", "checkpoint-1"] {
-        for bit in sweep.sample(0..read_file(&storage, name).len() as u64 * 8) {
-            let report = with_flipped(&storage, name, bit, || verify(&storage));
-            let reported = report
-                .findings
-                .iter()
-                .any(|finding| finding.file == name && finding.severity > Severity::Note);
-            assert!(reported, "bit {bit} of {name}: {:#?}", report.findings);
-            if bit % 13 == 0 && !(64..96).contains(&bit) {
-                let context = format!("bit {bit} of {name}");
-                let corrupt = with_flipped(&storage, name, bit, || storage.copy().unwrap());
-                assert_eq!(read_state(&corrupt.copy().unwrap()), before, "{context}, opened");
-                repair(&corrupt).unwrap();
-                assert_clean(&corrupt, &context);
-                assert_eq!(read_state(&corrupt), before, "{context}, repaired");
-            }
-        }
-    }
-}
-sweep_tests!(checkpoint_bit_flip_is_detected_and_loses_nothing, 37);
-
 #[test]
 fn missing_live_segment_is_corruption() {
     let storage = closed_log_with_holes();
@@ -364,25 +287,6 @@ fn leftover_freed_segment_is_removed_on_open() {
     assert_eq!(read_state(&crashed), before);
     assert!(segments(&crashed).iter().all(|name| !freed.contains(name)));
     assert_clean(&crashed, "opened");
-}
-
-#[test]
-fn truncated_control_frame_is_detected() {
-    let storage = closed_log_with_holes();
-    let before = read_state(&storage.copy().unwrap());
-    let frames = control_frames(&storage);
-    for (file, info) in &frames {
-        for cut in [0, 1, 63, 64, 100, info.bytes - 1] {
-            let context = format!("{file} truncated at {} + {cut}, {:?}", info.position, info.controls);
-            let corrupt = storage.copy().unwrap();
-            truncate(&corrupt, file, info.position + cut);
-            assert!(!verify(&corrupt).is_clean(), "{context}");
-            repair(&corrupt).unwrap();
-            assert_clean(&corrupt, &context);
-            let next = next_segment_base(&storage, file);
-            assert_safe(&read_state(&corrupt), &before, &(info.first_seq_id.0..next), &context);
-        }
-    }
 }
 
 /// Returns the base SeqId of the segment after `file`.

@@ -7,9 +7,9 @@ use stratalog::check::{self, Severity};
 use stratalog::storage::{DiskStorage, MemoryStorage, Storage};
 
 use super::support::{
-    append, assert_repaired, closed_log, copy, crashed_log, file_names, fill, flip_bit, frames, has_finding,
-    image, open, options, read_all, read_file, records_in, remove_checkpoints, repair, scan_log, segments,
-    size, truncate, verify, write,
+    append, assert_only_lost, assert_repaired, closed_log, copy, copy_with_flip, crashed_log, file_names,
+    fill, flip_bit, frames, has_finding, image, open, options, read_all, read_file, records_in,
+    remove_checkpoints, repair, scan_log, segments, size, truncate, verify, write,
 };
 
 /// Returns the SeqIds in an intact segment.
@@ -434,4 +434,19 @@ fn verify_and_repair_work_on_disk() {
     append(&log, 500);
     log.close().unwrap();
     assert!(check::verify(disk.as_ref(), &mut |_| {}).unwrap().is_clean());
+}
+
+#[test]
+fn corruption_is_detected_without_indexes() {
+    let storage = closed_log();
+    let expected = records_in(&storage);
+    for name in file_names(&storage, ".index") {
+        storage.remove(&name).unwrap();
+    }
+    for frame in frames(&storage).iter().filter(|frame| !frame.seq_ids.is_empty()) {
+        let bit = frame.start * 8 + 131;
+        let corrupt = copy_with_flip(&storage, &frame.file, bit);
+        let log = open(&corrupt).unwrap();
+        assert_only_lost(&log, &expected, &frame.seq_ids, false, &format!("bit {bit} of {}", frame.file));
+    }
 }

@@ -12,7 +12,6 @@ macro_rules! sweep_tests {
     };
 }
 
-mod bit_flips;
 mod bounded_reads;
 mod concurrency;
 mod control_records;
@@ -20,10 +19,10 @@ mod copies;
 mod directory;
 mod files;
 mod forged;
+mod fuzz_findings;
 mod hostile_input;
 mod open;
 mod power_cut;
-mod random;
 mod reclaim;
 mod recycled_files;
 mod repair;

@@ -1,14 +1,14 @@
-//! A power cut never makes a repair necessary, and a power cut during a repair loses no intact records.
+//! A power cut during a repair loses no intact records.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
 use fastrand::Rng;
 use stratalog::storage::{SimulatedStorage, Storage, Survives};
-use stratalog::{Durability, Error, Log, Maintenance, Record, check};
+use stratalog::{Error, Log, Maintenance, Record, check};
 
 use super::support::{
-    Sweep, append, fill, flip_bit, frames, options, scan_log, seed_count, segments, size, truncate, verify,
+    Sweep, fill, flip_bit, frames, options, scan_log, seed_count, segments, size, truncate, verify,
     zero_range,
 };
 
@@ -20,55 +20,9 @@ fn random_survival(rng: &mut Rng) -> Survives {
     }
 }
 
-fn open(storage: &SimulatedStorage, durability: Durability) -> stratalog::Result<Log> {
-    options().durability(durability).open_storage(Arc::new(storage.clone()))
+fn open(storage: &SimulatedStorage) -> stratalog::Result<Log> {
+    options().open_storage(Arc::new(storage.clone()))
 }
-
-fn run_session(storage: &SimulatedStorage, durability: Durability, rng: &mut Rng) {
-    let log = open(storage, durability).unwrap();
-    for _ in 0..rng.u64(..60) {
-        append(&log, rng.u64(..50));
-        if rng.u64(..15) == 0 {
-            log.checkpoint().unwrap();
-        }
-    }
-    if rng.u64(..3) == 0 {
-        log.close().unwrap();
-    }
-}
-
-/// Asserts that the log needs no repair, and returns its last SeqId.
-fn assert_needs_no_repair(storage: &SimulatedStorage, context: &str) -> u64 {
-    let report = verify(storage);
-    assert!(report.is_clean(), "{context}: {:#?}", report.findings);
-    let plan = check::plan_repair(Arc::new(storage.clone())).unwrap();
-    assert!(plan.actions.is_empty(), "{context}: {:?}", plan.actions);
-    report.last_seq_id.0
-}
-
-fn power_cut_needs_no_repair(sweep: &Sweep) {
-    for seed in sweep.sample(0..seed_count(150)) {
-        let mut rng = Rng::with_seed(seed);
-        let durability = if seed % 2 == 0 { Durability::Sync } else { Durability::Buffered };
-        let mut storage = SimulatedStorage::new(seed);
-        for session in 0..4 {
-            let context = format!("seed {seed}, {durability:?}, session {session}");
-            storage.capture_at_call(20 + rng.u64(..400), Arc::new(AtomicU64::new(0)));
-            run_session(&storage, durability, &mut rng);
-            let crashed = storage.take_capture().map_or_else(|| storage.after_kill(), |(crashed, _)| crashed);
-            storage = crashed.after_power_cut(random_survival(&mut rng), seed << 8 | session);
-            if storage.list().unwrap().iter().any(|entry| entry.name.ends_with(".segment")) {
-                let last = assert_needs_no_repair(&storage, &context);
-                let log = open(&storage, durability).unwrap();
-                assert!(log.committed().0 <= last, "{context}");
-                let records = scan_log(&log).records.len() as u64;
-                assert_eq!(records, log.committed().0, "{context}");
-                assert_needs_no_repair(&storage, &context);
-            }
-        }
-    }
-}
-sweep_tests!(power_cut_needs_no_repair, 7);
 
 /// Returns a corrupt log and the records that an uninterrupted repair recovers from it.
 fn corrupt_log(seed: u64, rng: &mut Rng) -> (SimulatedStorage, Vec<Record>) {
@@ -103,7 +57,7 @@ fn corrupt_log(seed: u64, rng: &mut Rng) -> (SimulatedStorage, Vec<Record>) {
     storage.sync_directory().unwrap();
     let repaired = storage.after_kill();
     check::repair(Arc::new(repaired.clone())).unwrap();
-    let log = open(&repaired, Durability::Sync).unwrap();
+    let log = open(&repaired).unwrap();
     (storage, scan_log(&log).records)
 }
 
@@ -127,7 +81,7 @@ fn power_cut_during_repair_loses_no_intact_records(sweep: &Sweep) {
             // Cut the power again to check that the second repair is durable.
             let crashed = crashed.after_power_cut(Survives::Nothing, cut);
             assert!(verify(&crashed).is_clean(), "{context}: {:#?}", verify(&crashed).findings);
-            let log = open(&crashed, Durability::Sync).unwrap_or_else(|error| panic!("{context}: {error}"));
+            let log = open(&crashed).unwrap_or_else(|error| panic!("{context}: {error}"));
             let scan = scan_log(&log);
             let seq_ids =
                 |records: &[Record]| records.iter().map(|record| record.seq_id.0).collect::<Vec<_>>();

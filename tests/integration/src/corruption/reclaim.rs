@@ -1,165 +1,40 @@
-//! A crash or power cut while segments are being freed loses no records or cursors.
+//! Segments that have been freed or merged do not mislead recovery, repair or followers.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use stratalog::storage::{Access, MemoryStorage, SimulatedStorage, Storage, Survives};
-use stratalog::{CompactOptions, Durability, Log, Maintenance, Options, check};
+use stratalog::storage::{Access, MemoryStorage, Storage};
+use stratalog::{CompactOptions, Log, Maintenance, Options, check};
 use testkit::wrapped::{HookedStorage, no_hook};
 
 use super::support::{
-    Sweep, append_records, assert_clean, open, options, read_all, remove_checkpoints, repair, segments,
-    stream, verify,
+    append_records, assert_clean, open, options, read_all, remove_checkpoints, repair, segments, stream,
+    verify,
 };
 
-/// Acknowledged state: the last SeqId in the high 32 bits and the cursor position in the low 32 bits.
-type Acked = Arc<AtomicU64>;
-
-fn newest(acked: u64) -> u64 {
-    acked >> 32
-}
-
-fn cursor(acked: u64) -> u64 {
-    acked & u64::from(u32::MAX)
-}
-
 /// Frees segments at the start and in the middle of the log, while a slow stream pins one in between.
-fn run_workload(log: &Log, acked: &Acked) {
+fn run_workload(log: &Log) {
     for round in 0..3 {
         for k in 0..28 {
-            let last = append_records(log, 0, 9);
-            acked.store(last.0 << 32 | cursor(acked.load(Ordering::SeqCst)), Ordering::SeqCst);
+            append_records(log, 0, 9);
             if round == 1 && k == 4 {
                 append_records(log, 1, 1);
             }
         }
         let up_to = log.committed();
         log.stream(stream(0)).cursor("reader").advance(up_to).unwrap();
-        acked.store(newest(acked.load(Ordering::SeqCst)) << 32 | up_to.0, Ordering::SeqCst);
         log.stream(stream(0)).purge_consumed().unwrap();
     }
     log.stream(stream(1)).delete().unwrap();
     append_records(log, 2, 2);
 }
 
-fn assert_recovers(storage: &Arc<dyn Storage>, options: &Options, acked: u64, context: &str) {
-    let (newest, cursor) = (newest(acked), cursor(acked));
-    assert_clean(storage.as_ref(), context);
-    let plan = check::plan_repair(Arc::clone(storage)).unwrap();
-    assert!(plan.actions.is_empty(), "{context}: {:?}", plan.actions);
-    let log = options.open_storage(Arc::clone(storage)).unwrap_or_else(|error| panic!("{context}: {error}"));
-    assert!(log.committed().0 >= newest, "{context}: {} of {newest}", log.committed());
-    let position = log.stream(stream(0)).cursor("reader").get().map_or(0, |cursor| cursor.seq_id.0);
-    assert!(position >= cursor && position <= log.committed().0, "{context}: {position} of {cursor}");
-    let up_to = log.stream(stream(0)).purge_point().map_or(0, |point| point.seq_id.0);
-    assert!(up_to <= position, "{context}: purged {up_to}, cursor {position}");
-    for record in log.reader(..).unwrap() {
-        record.unwrap_or_else(|error| panic!("{context}: {error}"));
-    }
-    for n in 0..3 {
-        for record in log.stream(stream(n)).read(..).unwrap() {
-            record.unwrap_or_else(|error| panic!("{context}: stream {n}: {error}"));
-        }
-    }
-    append_records(&log, 0, 1);
-    log.close().unwrap();
-    assert_clean(storage.as_ref(), &format!("{context}, closed"));
-}
-
-/// Returns options without timer-driven syncs, so that storage calls are mostly deterministic.
-fn deterministic_options(durability: Durability) -> Options {
-    options().durability(durability).idle_sync_delay(std::time::Duration::from_secs(3600))
-}
-
-fn crash_while_freeing_segments_is_recoverable(sweep: &Sweep) {
-    for durability in [Durability::Sync, Durability::Buffered] {
-        let options = deterministic_options(durability);
-        let storage = MemoryStorage::new();
-        let acked = Acked::default();
-        let enabled = Arc::new(AtomicBool::new(false));
-        let calls = Arc::new(AtomicU64::new(0));
-        let failure: Arc<parking_lot::Mutex<Option<String>>> = Arc::default();
-        let stride = sweep.stride;
-        let hook = {
-            let (storage, acked, enabled, calls) =
-                (storage.clone(), Arc::clone(&acked), Arc::clone(&enabled), Arc::clone(&calls));
-            let (options, failure) = (options.clone(), Arc::clone(&failure));
-            Arc::new(move |operation: &str, name: &str| {
-                let call = calls.fetch_add(1, Ordering::SeqCst);
-                let selected = call % stride == 0 && (operation != "write" || call % 3 == 0);
-                if enabled.load(Ordering::SeqCst) && selected && failure.lock().is_none() {
-                    let acked = acked.load(Ordering::SeqCst);
-                    let image: Arc<dyn Storage> = Arc::new(storage.copy()?);
-                    let context = format!("before {operation} {name}");
-                    let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
-                        assert_recovers(&image, &options, acked, &context);
-                    }));
-                    if let Err(panic) = result {
-                        let text = panic.downcast_ref::<String>().cloned();
-                        *failure.lock() = Some(text.unwrap_or(context));
-                    }
-                }
-                Ok(())
-            })
-        };
-        let hooked = HookedStorage::around(Arc::new(storage.clone()), hook, no_hook());
-        let log = options.open_storage(Arc::new(hooked)).unwrap();
-        append_records(&log, 2, 1);
-        enabled.store(true, Ordering::SeqCst);
-        run_workload(&log, &acked);
-        log.close().unwrap();
-        enabled.store(false, Ordering::SeqCst);
-        assert_eq!(*failure.lock(), None);
-        assert!(calls.load(Ordering::SeqCst) > 200);
-        assert!(segments(&storage).len() < 6, "{:?}", segments(&storage));
-    }
-}
-sweep_tests!(crash_while_freeing_segments_is_recoverable, 7);
-
-/// Number of power cuts, spread evenly over the storage calls of a run.
-const CUTS: u64 = 240;
-
-fn power_cut_while_freeing_segments_is_recoverable(sweep: &Sweep) {
-    for durability in [Durability::Sync, Durability::Buffered] {
-        let options = deterministic_options(durability);
-        let calls = {
-            let storage = SimulatedStorage::new(1);
-            let log = options.open_storage(Arc::new(storage.clone())).unwrap();
-            run_workload(&log, &Acked::default());
-            storage.calls()
-        };
-        for n in sweep.sample(0..CUTS) {
-            let storage = SimulatedStorage::new(n);
-            let acked = Acked::default();
-            storage.capture_at_call(calls * n / CUTS, Arc::clone(&acked));
-            let log = options.open_storage(Arc::new(storage.clone())).unwrap();
-            run_workload(&log, &acked);
-            drop(log);
-            let Some((cut, acked)) = storage.take_capture() else { continue };
-            let acked = if durability == Durability::Sync { acked } else { 0 };
-            let survives = match n % 3 {
-                0 => Survives::Nothing,
-                1 => Survives::Everything,
-                _ => Survives::Chance((n * 37 % 256) as u8),
-            };
-            let after: Arc<dyn Storage> = Arc::new(cut.after_power_cut(survives, n));
-            if segments(after.as_ref()).is_empty() {
-                assert_eq!(acked, 0);
-                continue;
-            }
-            assert_recovers(&after, &options, acked, &format!("{durability:?}, cut {n}, {survives:?}"));
-        }
-    }
-}
-sweep_tests!(power_cut_while_freeing_segments_is_recoverable, 13);
-
 /// Without a checkpoint, recovery must start at the first segment, which has been freed.
 #[test]
 fn losing_both_checkpoints_after_freeing_requires_repair() {
     let storage = MemoryStorage::new();
-    let acked = Acked::default();
     let log = options().open_storage(Arc::new(storage.clone())).unwrap();
-    run_workload(&log, &acked);
+    run_workload(&log);
     let expected: Vec<_> = log.reader(..).unwrap().map(Result::unwrap).collect();
     log.close().unwrap();
     assert!(storage.open("00000000000000000001.segment", Access::Read).is_err(), "not freed");

@@ -1,111 +1,14 @@
-//! A truncated log either opens with a prefix of whole batches, or reports the loss and can be repaired.
+//! Pages and ends of segments that are lost in ways that the sweep in `whole_log` does not produce.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use stratalog::Maintenance;
 use stratalog::storage::MemoryStorage;
 
 use super::support::{
-    Sweep, append, assert_repaired, closed_log, crashed_log, frames, open, options, read_all, records_in,
-    repair, scan_log, segments, size, stream, truncate, verify, zero_range,
+    append, closed_log, frames, open, options, read_all, records_in, repair, scan_log, segments, size,
+    stream, truncate, verify, zero_range,
 };
-
-/// The way in which the end of a file is lost.
-#[derive(Debug, Clone, Copy, PartialEq)]
-enum Cut {
-    Truncated,
-    Zeroed,
-}
-
-fn cut_at(storage: &MemoryStorage, name: &str, len: u64, cut: Cut) -> MemoryStorage {
-    let corrupt = storage.copy().unwrap();
-    match cut {
-        Cut::Truncated => truncate(&corrupt, name, len),
-        Cut::Zeroed => zero_range(&corrupt, name, len..size(storage, name)),
-    }
-    corrupt
-}
-
-/// Returns lengths near every frame boundary, plus a regular sample.
-fn lengths(storage: &MemoryStorage, name: &str) -> BTreeSet<u64> {
-    let frames = frames(storage);
-    let edges = frames.iter().filter(|frame| frame.file == name).flat_map(|frame| [frame.start, frame.end]);
-    let near = edges.flat_map(|edge| [edge - 8, edge - 1, edge, edge + 1, edge + 8, edge + 63, edge + 64]);
-    let last = size(storage, name).min(frames.last().unwrap().end + 200);
-    (0..last)
-        .step_by(211)
-        .chain([0, 1, 8, 16, 127, 128, 129, 4095, 4096])
-        .chain(near)
-        .filter(|len| *len < last)
-        .collect()
-}
-
-fn truncated_crashed_log_keeps_whole_batches_or_fails(sweep: &Sweep) {
-    let storage = crashed_log();
-    let expected = records_in(&storage);
-    let name = segments(&storage).pop().unwrap();
-    let ends: BTreeSet<u64> = frames(&storage).iter().map(|frame| frame.seq_ids.end - 1).chain([0]).collect();
-    let (mut prefixes, mut errors) = (0, 0);
-    for cut in [Cut::Truncated, Cut::Zeroed] {
-        for len in sweep.sample(lengths(&storage, &name)) {
-            let context = format!("{cut:?} at {len}");
-            let corrupt = cut_at(&storage, &name, len, cut);
-            let report = verify(&corrupt);
-            match open(&corrupt.copy().unwrap()) {
-                Ok(log) => {
-                    let remaining = scan_log(&log);
-                    assert!(remaining.errors.is_empty(), "{context}: {:?}", remaining.errors);
-                    assert_eq!(remaining.records, expected[..remaining.records.len()], "{context}");
-                    assert!(ends.contains(&(remaining.records.len() as u64)), "{context}: partial batch");
-                    assert!(report.is_clean(), "{context}: {:#?}", report.findings);
-                    assert_eq!(report.records, remaining.records.len() as u64, "{context}");
-                    append(&log, 1_000);
-                    prefixes += 1;
-                }
-                Err(error) => {
-                    assert!(error.is_corruption() && error.to_string().contains(&name), "{context}: {error}");
-                    assert!(!report.is_clean(), "{context}");
-                    errors += 1;
-                    if len % 3 == 0 {
-                        let report = repair(&corrupt).unwrap();
-                        let last = report.last_seq_id.0 as usize;
-                        let lost: u64 = report.lost.iter().map(|ids| ids.end().0 - ids.start().0 + 1).sum();
-                        assert_eq!(lost, report.lost_records, "{context}");
-                        let first = report.lost.first().map_or(last as u64 + 1, |ids| ids.start().0);
-                        // Records that are no longer provably durable are dropped from the end.
-                        assert_repaired(&corrupt, &expected[..last], &(first..last as u64 + 1), &context);
-                    }
-                }
-            }
-        }
-    }
-    assert!(prefixes > sweep.scale(100) && errors > sweep.scale(5), "{prefixes} prefixes, {errors} errors");
-}
-sweep_tests!(truncated_crashed_log_keeps_whole_batches_or_fails, 5);
-
-fn truncated_closed_log_requires_repair(sweep: &Sweep) {
-    let storage = closed_log();
-    let expected = records_in(&storage);
-    let name = segments(&storage).pop().unwrap();
-    let witness = frames(&storage).pop().unwrap();
-    assert!(witness.seq_ids.is_empty());
-    for len in sweep.sample(lengths(&storage, &name)) {
-        let context = format!("cut at {len}");
-        let corrupt = cut_at(&storage, &name, len, Cut::Truncated);
-        let report = verify(&corrupt);
-        assert!(!report.is_clean(), "{context}");
-        let error = open(&corrupt.copy().unwrap()).map(|_| ()).unwrap_err();
-        assert!(error.is_corruption() && error.to_string().contains(&name), "{context}: {error}");
-        if len % 2 == 0 {
-            let lost = repair(&corrupt).unwrap().lost;
-            let first = lost.first().map_or(expected.len() as u64 + 1, |ids| ids.start().0);
-            assert!(len >= witness.start || !lost.is_empty(), "{context}");
-            assert_repaired(&corrupt, &expected, &(first..expected.len() as u64 + 1), &context);
-        }
-    }
-}
-sweep_tests!(truncated_closed_log_requires_repair, 7);
 
 #[test]
 fn zeroed_page_loses_only_its_records() {

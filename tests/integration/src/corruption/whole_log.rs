@@ -1,5 +1,6 @@
 //! Flips bits in, and truncates, every file of a small log. Each change must either be reported with its
-//! file and position, or leave all records, cursors and purge points unchanged.
+//! file and position, or leave all records, cursors and purge points unchanged. A repair must then keep
+//! every record that the change has not affected.
 //!
 //! Set `EVERY=1`, preferably with `--release`, to make the exhaustive tests try every bit and length.
 
@@ -15,8 +16,8 @@ use stratalog::{
 };
 
 use super::support::{
-    FrameSpan, ScanResult, Sweep, frames, has_finding, image, scan_log, segment_base, segments, stream,
-    verify, write,
+    FrameSpan, ScanResult, Sweep, assert_clean, frames, has_finding, image, repair, scan_log, segment_base,
+    segments, stream, verify, write,
 };
 
 const SEGMENT_HEADER_BYTES: u64 = 128;
@@ -184,6 +185,7 @@ impl Case<'_> {
         let storage = load_image(corrupt);
         let report = check::verify(&storage, &mut |_| ()).expect(&self.context);
         let detected = self.is_reported(&report);
+        self.check_repair(&load_image(corrupt), &report);
         let log = match open(&storage) {
             Err(error) => {
                 assert!(self.points_to(&error), "{}: {error}", self.context);
@@ -229,7 +231,60 @@ impl Case<'_> {
         for (current, before) in current.stream_records.iter().zip(&self.before.stream_records) {
             assert_eq!(*current, remaining(before), "{}", self.context);
         }
+        for record in &self.before.records {
+            for result in [log.record(record.seq_id), log.stream(record.stream).record(record.log_offset)] {
+                match result {
+                    Ok(found) => assert_eq!(found.as_ref(), Some(record), "{}", self.context),
+                    Err(error) => {
+                        let is_affected = affected.contains(&record.seq_id.0);
+                        let is_loss = error.is_corruption() || matches!(error, Error::Gone { .. });
+                        assert!(is_affected && is_loss, "{}: {error}", self.context);
+                    }
+                }
+            }
+        }
         Effect::ReadFailed
+    }
+
+    /// Repairs `storage`, for which `verify` has returned `report`, and checks what remains of the log.
+    fn check_repair(&self, storage: &MemoryStorage, report: &VerifyReport) {
+        let context = &self.context;
+        let repaired = match repair(storage) {
+            Err(error @ Error::UnsupportedVersion { .. }) => {
+                return assert!(self.points_to(&error), "{context}");
+            }
+            result => result.expect(context),
+        };
+        assert_eq!(repaired.actions.is_empty(), report.is_clean(), "{context}");
+        if report.is_clean() {
+            return;
+        }
+        assert_clean(storage, context);
+        let log = open(storage).expect(context);
+        let (current, errors) = read_state(&log);
+        assert!(errors.iter().all(|error| matches!(error, Error::Gone { .. })), "{context}: {errors:?}");
+        // A repair can restore a segment header that has one flipped bit.
+        let is_header_flip =
+            self.bytes.end - self.bytes.start == 1 && self.bytes.start < SEGMENT_HEADER_BYTES;
+        let affected = if is_header_flip { Vec::new() } else { self.affected() };
+        for record in &self.before.records {
+            let is_kept = current.records.contains(record);
+            assert!(is_kept || affected.contains(&record.seq_id.0), "{context}: {}", record.seq_id);
+            let is_reported = repaired.lost.iter().any(|lost| lost.contains(&record.seq_id));
+            assert!(
+                is_kept || is_reported || record.seq_id > repaired.last_seq_id,
+                "{context}: {repaired:?}"
+            );
+        }
+        for n in 0..STREAMS {
+            let appended = log.stream(stream(n)).append(["later"]).expect(context);
+            let known = self.before.stream_records[n as usize].iter();
+            for record in known.filter(|record| record.seq_id <= repaired.last_seq_id) {
+                let is_later =
+                    appended.first_seq_id > record.seq_id && appended.first_log_offset > record.log_offset;
+                assert!(is_later, "{context}: {appended:?} after {record:?}");
+            }
+        }
     }
 
     /// Asserts that only the end of the log was treated as a torn tail.
@@ -413,6 +468,11 @@ fn truncation_is_detected_or_harmless(sweep: &Sweep) {
                 let range = len as u64..bytes.len() as u64;
                 let case = Case { before, frames, context, file, bytes: range };
                 let effect = case.classify(&corrupt);
+                assert!(
+                    log == "killed" || effect != Effect::TornTail,
+                    "{}: a closed log has no torn tail",
+                    case.context
+                );
                 corrupt.insert(file.clone(), bytes.clone());
                 *effects.entry(effect).or_insert(0) += 1;
             }

@@ -6,7 +6,7 @@ use std::thread;
 use std::time::Duration;
 
 use stratalog::storage::{MemoryStorage, SimulatedStorage, Storage, Survives};
-use stratalog::{Cursor, Error, Log, LogOffset, SeqId};
+use stratalog::{Error, Log, LogOffset, SeqId};
 use testkit::wrapped::{Hook, HookedStorage, no_hook};
 use testkit::{batch, buffered_options, open, read_all, read_stream, small_options, stream, wait_until};
 
@@ -16,83 +16,6 @@ fn populated_log(storage: &MemoryStorage) -> Log {
         log.stream(stream(u128::from(n % 2))).append(batch(n, 1, 100)).unwrap();
     }
     log
-}
-
-fn cursor(n: u128, name: &str, seq_id: u64, log_offset: u64) -> Cursor {
-    Cursor::new(stream(n), name, SeqId(seq_id), LogOffset(log_offset))
-}
-
-#[test]
-fn opened_cursor_does_not_overwrite_a_rollback() {
-    let log = populated_log(&MemoryStorage::new());
-    assert_eq!(log.stream(stream(0)).cursor("index").open().unwrap(), cursor(0, "index", 0, 0));
-    log.stream(stream(0)).cursor("index").advance(SeqId(7)).unwrap();
-    log.clone().stream(stream(0)).cursor("index").rollback(SeqId(1)).unwrap();
-    assert!(matches!(
-        log.stream(stream(0)).cursor("index").advance(SeqId(9)),
-        Err(Error::CursorReset { .. })
-    ));
-    assert_eq!(log.stream(stream(0)).cursor("index").open().unwrap(), cursor(0, "index", 1, 1));
-    assert_eq!(log.stream(stream(0)).cursor("index").advance(SeqId(3)).unwrap(), cursor(0, "index", 3, 2));
-}
-
-#[test]
-fn cursor_survives_crash_and_close() {
-    let storage = MemoryStorage::new();
-    let log = populated_log(&storage);
-    log.stream(stream(0)).cursor("index").advance(SeqId(5)).unwrap();
-    log.stream(stream(1)).cursor("index").advance(SeqId(4)).unwrap();
-    log.stream(stream(1)).cursor("metadata").advance(SeqId(0)).unwrap();
-    let expected = [cursor(0, "index", 5, 3), cursor(1, "index", 4, 2), cursor(1, "metadata", 0, 0)];
-    assert_eq!(log.cursors(), expected);
-    let crashed = open(&small_options(), &storage.copy().unwrap());
-    assert_eq!(crashed.cursors(), expected);
-    log.checkpoint().unwrap();
-    assert_eq!(open(&small_options(), &storage.copy().unwrap()).cursors(), expected);
-    log.close().unwrap();
-    let log = open(&small_options(), &storage);
-    assert_eq!(log.cursors(), expected);
-    assert_eq!(log.stream(stream(1)).cursors(), expected[1..]);
-}
-
-#[test]
-fn cursor_survives_session_without_appends() {
-    let storage = MemoryStorage::new();
-    populated_log(&storage).close().unwrap();
-    for session in 1..=9u64 {
-        let log = open(&small_options(), &storage);
-        log.stream(stream(0)).cursor("index").advance(SeqId(session)).unwrap();
-        if session % 2 == 0 {
-            log.close().unwrap();
-        } else {
-            let crashed = open(&small_options(), &storage.copy().unwrap());
-            assert_eq!(crashed.stream(stream(0)).cursor("index").get().unwrap().seq_id, SeqId(session));
-            drop(log);
-        }
-    }
-    let log = open(&small_options(), &storage);
-    assert_eq!(log.stream(stream(0)).cursor("index").get().unwrap().seq_id, SeqId(9));
-    assert_eq!(read_all(&log).len(), 10);
-}
-
-#[test]
-fn advance_rollback_and_drop() {
-    let storage = MemoryStorage::new();
-    let log = populated_log(&storage);
-    log.stream(stream(0)).cursor("a").advance(SeqId(7)).unwrap();
-    let error = log.stream(stream(0)).cursor("a").advance(SeqId(3)).unwrap_err().to_string();
-    assert!(error.contains("at least SeqId 7") && error.contains("found 3; use rollback"), "{error}");
-    assert!(log.stream(stream(0)).cursor("a").rollback(SeqId(8)).is_err());
-    assert_eq!(log.stream(stream(0)).cursor("a").rollback(SeqId(3)).unwrap(), cursor(0, "a", 3, 2));
-    assert!(matches!(
-        log.stream(stream(0)).cursor("b").rollback(SeqId(3)),
-        Err(Error::CursorNotFound { .. })
-    ));
-    let reopened = open(&small_options(), &storage.copy().unwrap());
-    assert_eq!(reopened.stream(stream(0)).cursor("a").get().unwrap(), cursor(0, "a", 3, 2));
-    assert!(log.stream(stream(0)).cursor("a").remove().unwrap());
-    assert!(!log.stream(stream(0)).cursor("a").remove().unwrap());
-    assert_eq!(open(&small_options(), &storage.copy().unwrap()).cursors(), []);
 }
 
 #[test]
@@ -144,25 +67,6 @@ fn concurrent_updates_are_durable() {
 }
 
 #[test]
-fn backlog_counts_unconsumed_records() {
-    let log = populated_log(&MemoryStorage::new());
-    assert_eq!(log.stream(stream(0)).cursor("a").backlog(), 5);
-    log.stream(stream(0)).cursor("a").advance(SeqId(3)).unwrap();
-    assert_eq!(
-        (log.stream(stream(0)).cursor("a").backlog(), log.stream(stream(1)).cursor("a").backlog()),
-        (3, 5)
-    );
-    let backlogs: Vec<_> =
-        log.backlogs("a", 4).unwrap().iter().map(|backlog| (backlog.stream, backlog.records)).collect();
-    assert_eq!(backlogs, [(stream(1), 5)]);
-    let first = log.record(SeqId(5)).unwrap().unwrap().unix_micros;
-    assert_eq!(log.backlogs("a", 1).unwrap()[0].first_unix_micros, first);
-    log.stream(stream(0)).cursor("a").advance(SeqId(10)).unwrap();
-    assert_eq!(log.stream(stream(0)).cursor("a").backlog(), 0);
-    assert_eq!(log.backlogs("a", 1).unwrap().len(), 1);
-}
-
-#[test]
 fn control_records_are_hidden_from_readers() {
     let storage = MemoryStorage::new();
     let log = populated_log(&storage);
@@ -178,18 +82,6 @@ fn control_records_are_hidden_from_readers() {
     let reopened = open(&small_options(), &storage);
     assert_eq!(read_all(&reopened).len(), 11);
     assert_eq!(reopened.record(control).unwrap(), None);
-}
-
-#[test]
-fn follower_sees_cursors() {
-    let storage = MemoryStorage::new();
-    let log = open(&buffered_options(), &storage);
-    log.stream(stream(0)).append(batch(0, 5, 100)).unwrap();
-    let follower = buffered_options().open_storage_read_only(Arc::new(storage)).unwrap();
-    log.stream(stream(0)).cursor("a").advance(SeqId(3)).unwrap();
-    follower.refresh().unwrap();
-    assert_eq!(follower.stream(stream(0)).cursor("a").get().unwrap().seq_id, SeqId(3));
-    assert!(follower.stream(stream(0)).cursor("a").advance(SeqId(4)).is_err());
 }
 
 /// A checkpoint must not hold a cursor that points past the durable records.

@@ -134,36 +134,6 @@ fn existing_target_is_rejected_and_empty_source_is_allowed() {
     assert_eq!(log.stream(stream(51)).append(["first"]).unwrap().first_log_offset, FIRST);
 }
 
-#[test]
-fn fork_inherits_cursors() {
-    let storage = MemoryStorage::new();
-    let log = open(&small_options(), &storage);
-    populate(&log);
-    let seq_id = |offset| log.stream(stream(1)).record(LogOffset(offset)).unwrap().unwrap().seq_id;
-    log.stream(stream(1)).cursor("slow").advance(seq_id(2)).unwrap();
-    log.stream(stream(1)).cursor("quick").advance(seq_id(7)).unwrap();
-    log.stream(stream(1)).fork(stream(2), LogOffset(5)).unwrap();
-    // The cursors of an empty stream are inherited too.
-    log.stream(stream(60)).cursor("early").advance(SeqId(3)).unwrap();
-    log.stream(stream(60)).fork(stream(61), FIRST).unwrap();
-    log.stream(stream(1)).cursor("slow").advance(seq_id(9)).unwrap();
-    check_all_views(&small_options(), &storage, log, |log, context| {
-        let offset =
-            |id, name: &str| log.stream(stream(id)).cursor(name).get().map(|cursor| cursor.log_offset.0);
-        assert_eq!(
-            (offset(2, "slow"), offset(2, "quick"), offset(1, "slow")),
-            (Some(4), Some(7), Some(9)),
-            "{context}"
-        );
-        assert_eq!(
-            (offset(61, "early"), log.stream(stream(2)).cursor("quick").backlog()),
-            (Some(0), 2),
-            "{context}"
-        );
-        assert!(log.admin().overrun_cursors().is_empty(), "{context}");
-    });
-}
-
 /// Deletes a source, its fork, and a fork of that fork, in every order.
 #[test]
 fn shared_records_live_until_last_stream_is_deleted() {

@@ -132,7 +132,7 @@ fn checkpoint_write_amplification_is_bounded(count: u64) {
 sampled_tests!(checkpoint_write_amplification_is_bounded, sample = 8_000, exhaustive = 20_000);
 
 #[test]
-fn retry_of_different_length_is_rejected() {
+fn retry_of_different_length_or_stream_is_rejected() {
     let log = open(&buffered_options(), &MemoryStorage::new());
     let (stream, options) = (log.stream(stream(1)), with_sequence(1, 1));
     let original = stream.append_with(["a", "b"], &options).unwrap();
@@ -143,6 +143,8 @@ fn retry_of_different_length_is_rejected() {
             assert!(matches!(result, Err(Error::Invalid(_))), "{result:?}");
         }
     }
+    let error = log.stream(testkit::stream(2)).append_with(["a", "b"], &options).unwrap_err();
+    assert!(error.to_string().contains("its original stream"), "{error}");
     assert_eq!(stream.append_with(["a", "b"], &options).unwrap(), original);
     assert_eq!(log.committed(), SeqId(2));
 }

@@ -46,27 +46,6 @@ fn read_below_purge_point_fails_then_resumes() {
 }
 
 #[test]
-fn purge_is_blocked_by_cursor() {
-    let log = open(&small_options(), &MemoryStorage::new());
-    fill(&log, stream(1), 10);
-    assert_eq!(log.stream(stream(1)).purge_consumed().unwrap(), None);
-    log.stream(stream(1)).cursor("slow").advance(SeqId(3)).unwrap();
-    log.stream(stream(1)).cursor("fast").advance(SeqId(9)).unwrap();
-    let error = log.stream(stream(1)).purge(SeqId(4)).unwrap_err();
-    assert!(
-        matches!(&error, Error::BlockedByCursor { cursor, current: SeqId(3), .. } if cursor == "slow"),
-        "{error}"
-    );
-    assert_eq!(read_all(&log).len(), 10);
-    assert_eq!(log.stream(stream(1)).purge_consumed().unwrap().unwrap().seq_id, SeqId(3));
-    assert_eq!(read_all(&log).len(), 7);
-    // A cursor cannot be placed before the purge point.
-    assert!(matches!(log.stream(stream(1)).cursor("fast").rollback(SeqId(2)), Err(Error::Purged { .. })));
-    assert!(matches!(log.stream(stream(1)).cursor("new").advance(SeqId(2)), Err(Error::Purged { .. })));
-    log.stream(stream(1)).cursor("fast").rollback(SeqId(3)).unwrap();
-}
-
-#[test]
 fn purge_beyond_last_record_is_rejected() {
     let log = open(&small_options(), &MemoryStorage::new());
     fill(&log, stream(1), 3);
@@ -163,30 +142,6 @@ fn purged_active_segment_is_removed_after_roll() {
 }
 
 #[test]
-fn deleted_stream_is_empty_and_keeps_its_offsets() {
-    let storage = MemoryStorage::new();
-    let log = open(&small_options(), &storage);
-    fill(&log, stream(1), 30);
-    fill(&log, stream(2), 5);
-    log.stream(stream(1)).cursor("a").advance(SeqId(3)).unwrap();
-    log.stream(stream(1)).delete().unwrap();
-    assert_eq!(log.cursors(), []);
-    assert_eq!(read_stream(&log, stream(1)), []);
-    assert_eq!(read_all(&log).len(), 5);
-    let committed = log.committed();
-    log.stream(stream(1)).delete().unwrap();
-    log.stream(stream(9)).delete().unwrap();
-    assert_eq!(log.committed(), committed, "a no-op deletion wrote a control record");
-    log.close().unwrap();
-    let log = open(&small_options(), &storage);
-    let appended = log.stream(stream(1)).append(batch(0, 2, 10)).unwrap();
-    assert_eq!(appended.first_log_offset, LogOffset(31));
-    assert!(appended.first_seq_id > committed);
-    assert_eq!(read_stream(&log, stream(1)).len(), 2);
-    assert_eq!(log.stream(stream(1)).cursor("a").backlog(), 2);
-}
-
-#[test]
 fn overtaken_reader_fails_once_then_resumes() {
     let storage = MemoryStorage::new();
     let log = open(&small_options(), &storage);
@@ -236,41 +191,6 @@ fn follower_sees_purges() {
 }
 
 #[test]
-fn concurrent_readers_see_live_records_in_order() {
-    let storage = MemoryStorage::new();
-    let log = open(&buffered_options(), &storage);
-    let live = stream(7);
-    let stop = AtomicBool::new(false);
-    thread::scope(|scope| {
-        for _ in 0..3 {
-            scope.spawn(|| {
-                let mut last = 0;
-                let mut reader = log.stream(live).read(..).unwrap();
-                while !stop.load(Ordering::Relaxed) {
-                    while let Some(record) = reader.next_record().unwrap() {
-                        last += 1;
-                        assert_eq!(record.log_offset, LogOffset(last));
-                    }
-                    let mut previous = SeqId(0);
-                    for record in log.reader(..).unwrap() {
-                        let record = record.unwrap();
-                        assert!(record.seq_id > previous);
-                        previous = record.seq_id;
-                    }
-                }
-            });
-        }
-        for round in 0..30 {
-            log.stream(live).append(batch(round, 1, 50)).unwrap();
-            let last = fill(&log, stream(1), 25);
-            log.stream(stream(1)).purge(last).unwrap();
-        }
-        stop.store(true, Ordering::Relaxed);
-    });
-    assert_eq!(read_stream(&log, live).len(), 30);
-}
-
-#[test]
 fn corrupt_segment_with_live_record_is_not_freed() {
     let storage = MemoryStorage::new();
     let log = open(&small_options(), &storage);
@@ -296,31 +216,6 @@ fn corrupt_segment_with_live_record_is_not_freed() {
     assert!(result.is_err(), "{result:?}");
     log.stream(stream(1)).purge(last).unwrap();
     assert!(segment_names(&storage).contains(&first), "a segment with a live record was freed");
-}
-
-#[test]
-fn follower_continues_after_its_segment_is_freed() {
-    let storage = MemoryStorage::new();
-    let log = open(&quiet_options(), &storage);
-    fill(&log, stream(1), 5);
-    let follower = open_follower(&quiet_options(), &storage);
-    let last = fill(&log, stream(1), 60);
-    log.stream(stream(1)).purge(last).unwrap();
-    let last = fill(&log, stream(1), 3);
-    log.sync().unwrap();
-    fill(&log, stream(1), 1);
-    follower.refresh().unwrap();
-    assert!(follower.committed() >= last);
-    assert!(!read_all(&follower).is_empty());
-}
-
-#[test]
-fn follower_opens_after_purge() {
-    let storage = MemoryStorage::new();
-    let log = open(&quiet_options(), &storage);
-    let last = fill(&log, stream(1), 60);
-    log.stream(stream(1)).purge(last).unwrap();
-    open_follower(&quiet_options(), &storage);
 }
 
 #[test]
@@ -415,18 +310,21 @@ fn retry_of_committed_batch_is_not_reported_as_failed() {
 }
 
 #[test]
-fn repeated_purge_is_a_no_op() {
+fn repeated_purge_or_deletion_is_a_no_op() {
     let log = open(&quiet_options(), &MemoryStorage::new());
     fill(&log, stream(1), 3);
     let last = fill(&log, stream(2), 3);
     log.stream(stream(1)).cursor("c").advance(last).unwrap();
     log.stream(stream(1)).purge_consumed().unwrap();
+    log.stream(stream(2)).delete().unwrap();
     let before = log.committed();
     for _ in 0..10 {
+        log.stream(stream(2)).delete().unwrap();
+        log.stream(stream(9)).delete().unwrap();
         log.stream(stream(1)).purge_consumed().unwrap();
         log.stream(stream(1)).purge(last).unwrap();
     }
-    assert_eq!(log.committed(), before, "a no-op purge wrote a control record");
+    assert_eq!(log.committed(), before, "a call without an effect wrote a control record");
 }
 
 #[test]

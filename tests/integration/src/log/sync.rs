@@ -7,7 +7,7 @@ use stratalog::storage::{MemoryStorage, SimulatedStorage, Survives};
 use stratalog::{Durability, Error, ErrorKind, Log, Maintenance, Options, PendingAppend, SeqId};
 use testkit::faults::FaultyStorage;
 use testkit::wrapped::Gate;
-use testkit::{batch, manual_options, open, quiet_options, read_all, spawn_with, stream};
+use testkit::{batch, manual_options, open, quiet_options, read_all, spawn_with, stream, wait_until};
 
 const DURABILITIES: [Durability; 3] =
     [Durability::Sync, Durability::Buffered, Durability::SyncEvery(Duration::from_secs(3600))];
@@ -150,4 +150,19 @@ fn failed_blocking_append_does_not_affect_sync() {
     assert!(log.stream(stream(1)).append(batch(1, 1, 200_000)).is_err());
     log.sync().unwrap();
     assert_eq!(log.durable(), SeqId(1));
+}
+
+#[test]
+fn buffered_records_are_synced_in_background() {
+    let (soon, never) = (Duration::from_millis(5), Duration::from_secs(3_600));
+    for (durability, idle) in [(Durability::Buffered, soon), (Durability::SyncEvery(soon), never)] {
+        let storage = SimulatedStorage::new(1);
+        let options = Options::new().durability(durability).idle_sync_delay(idle);
+        let log = open(&options, &storage);
+        log.stream(stream(1)).append(["kept"]).unwrap();
+        wait_until("the record is durable", || log.durable() == log.committed());
+        let image = storage.after_power_cut(Survives::Nothing, 1);
+        let reopened = open(&options, &image);
+        assert_eq!(read_all(&reopened).len(), 1, "{durability:?}");
+    }
 }
