@@ -99,6 +99,9 @@ fn alternative(error: &clap::Error) -> Option<&'static str> {
     let unknown = error.get(ContextKind::InvalidArg).or(error.get(ContextKind::InvalidSubcommand))?;
     match unknown.to_string().as_str() {
         "--allow-single-node" => Some(target::POSTGRES_HINT),
+        "--drop-tombstones" => {
+            Some("a deleted collection keeps its tombstone; `compact` alone erases its records")
+        }
         "bench" => {
             Some("to measure a disk, run `cargo run --profile dist -p stratalog-compare -- --dir DIR`")
         }
