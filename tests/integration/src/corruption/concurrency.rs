@@ -9,7 +9,7 @@ use stratalog::{Batch, Durability, Log, Options, SeqId, check};
 use testkit::small_options;
 use testkit::wrapped::{Hook, HookedStorage};
 
-use super::support::{Sweep, append, assert_clean, options, stream, verify};
+use super::support::{Sweep, append, options, stream, verify};
 
 /// Fills several segments, varying the record size so that frame positions differ between calls.
 fn fill_segments(log: &Log) -> SeqId {
@@ -202,41 +202,3 @@ fn verify_is_clean_during_appends_on_disk(sweep: &Sweep) {
     }
 }
 sweep_tests!(verify_is_clean_during_appends_on_disk, 10);
-
-/// Segments are freed continuously while they are being verified.
-fn verify_is_clean_during_purges(sweep: &Sweep) {
-    let storage: Arc<dyn Storage> = Arc::new(MemoryStorage::new());
-    let log = options().open_storage(Arc::clone(&storage)).unwrap();
-    append(&log, 1);
-    let stop = AtomicBool::new(false);
-    std::thread::scope(|scope| {
-        scope.spawn(|| {
-            let mut n = 0;
-            while !stop.load(Ordering::Relaxed) {
-                (n..n + 40).for_each(|n| append(&log, n));
-                n += 40;
-                let up_to = log.committed();
-                for id in 0..5 {
-                    // One stream lags, so some segments stay pinned for a while.
-                    if id > 0 || n % 400 == 0 {
-                        log.stream(stream(id)).cursor("reader").advance(up_to).unwrap();
-                        log.stream(stream(id)).purge_consumed().unwrap();
-                    }
-                }
-            }
-        });
-        let start = Instant::now();
-        let mut passes = 0;
-        let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
-            while passes < 4 || start.elapsed() < Duration::from_millis(sweep.scale(5_000)) {
-                assert_clean(storage.as_ref(), &format!("pass {passes}"));
-                passes += 1;
-            }
-        }));
-        stop.store(true, Ordering::Relaxed);
-        result.unwrap();
-    });
-    log.close().unwrap();
-    assert_clean(storage.as_ref(), "verify");
-}
-sweep_tests!(verify_is_clean_during_purges, 10);

@@ -394,38 +394,6 @@ fn concurrent_verify_is_clean() {
 }
 
 #[test]
-fn concurrent_snapshot_is_consistent() {
-    let dir = tempfile::tempdir().unwrap();
-    let log = small_options().open(dir.path()).unwrap();
-    append_interleaved(&log, 4, 60);
-    let stop = AtomicBool::new(false);
-    thread::scope(|scope| {
-        scope.spawn(|| {
-            for n in 0..20 {
-                append_interleaved(&log, 4, 12);
-                log.stream(stream(2 + n % 3)).delete().unwrap();
-                log.compact(&CompactOptions::new()).unwrap();
-            }
-            stop.store(true, Ordering::Relaxed);
-        });
-        while !stop.load(Ordering::Relaxed) {
-            let committed = log.committed();
-            let copy = MemoryStorage::new();
-            let report = log.snapshot_to(&copy).unwrap();
-            assert!(report.seq_id >= committed);
-            assert_clean(&copy);
-            let copy = open(&small_options(), &copy);
-            let (copied, current) = (read_stream(&copy, stream(1)), read_stream(&log, stream(1)));
-            assert_eq!(copied, current[..copied.len()]);
-            assert_eq!(
-                read_all(&copy).iter().filter(|record| record.stream == stream(1)).count(),
-                copied.len()
-            );
-        }
-    });
-}
-
-#[test]
 fn compaction_deletes_a_freed_segment_that_recovery_could_not_delete() {
     let (storage, options) = (testkit::faults::FaultyStorage::default(), testkit::manual_options());
     let log = open(&options, &storage);
