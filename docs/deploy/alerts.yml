@@ -85,16 +85,8 @@ groups:
         annotations:
           summary: The producer table is nearly full. Reuse explicit producer IDs.
 
-      - alert: StratalogShardDown
-        expr: stratalog_backend{name="unavailable_shards"} > 0
-        for: 2m
-        labels:
-          severity: critical
-        annotations:
-          summary: A PostgreSQL shard is unavailable, and so are its collections.
-
       - alert: StratalogLastStandby
-        expr: stratalog_backend{name=~"(.+_)?standbys"} == 1
+        expr: stratalog_backend{name="standbys"} == 1
         for: 10m
         labels:
           severity: warning

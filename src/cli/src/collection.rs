@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use stratalog::ingest::{self, CollectionInfo, CollectionStatus, Ingest};
+use stratalog::ingest::{CollectionInfo, CollectionStatus, Ingest};
 use stratalog::{LogOffset, StreamId};
 
 use crate::error::{CliError, log_argument};
@@ -40,17 +40,6 @@ impl Names {
     pub(crate) fn get(&self, stream: StreamId) -> String {
         self.0.get(&stream).cloned().unwrap_or_else(|| stream.to_string())
     }
-}
-
-/// Lists all collections except those on the `unavailable` shards.
-pub(crate) fn list_available(log: &Ingest, unavailable: &[String]) -> ingest::Result<Vec<CollectionInfo>> {
-    log.admin().list_collections_except(unavailable, None, u32::MAX as usize)
-}
-
-/// Explains that a report is incomplete, if any shard is `unavailable`.
-pub(crate) fn describe_outage(unavailable: &[String]) -> Option<String> {
-    (!unavailable.is_empty())
-        .then(|| format!("collections on unavailable shards are not shown: {}", unavailable.join(", ")))
 }
 
 /// Returns the number of records that have not been purged.

@@ -8,7 +8,6 @@ use bytes::{Bytes, BytesMut};
 use prost::Message as _;
 use stratalog::backend::{
     Attributes, Backend, BackendInfo, ConditionSupport, CursorState, CursorUpdate, ReadFrom, StatusCache,
-    shard_index,
 };
 use stratalog::ingest::{
     CollectionInfo, CollectionStatus, Condition, Error, Ingest, IngestStatus, PendingSubmit, Result,
@@ -46,19 +45,9 @@ struct RemoteBackend {
     max_message_bytes: u64,
     rpc: Arc<RpcClient>,
     cache: Arc<StatusCache>,
-    shards: Vec<ShardStreams>,
-}
-
-/// The streams of one shard. The service responds in order, so an unavailable shard stalls its streams.
-struct ShardStreams {
     watcher: Arc<Watcher>,
     submits: SubmitHandle,
     in_flight: InFlightLimit,
-}
-
-/// Returns which of `count` sets of streams carries a collection. Shards share a set if there are too few.
-fn streams_index(shards: &[String], count: usize, id: StreamId) -> usize {
-    shard_index(shards.iter().map(String::as_str), id) % count
 }
 
 pub(crate) fn connect(address: &str, options: &ClientOptions) -> Result<Ingest> {
@@ -71,21 +60,14 @@ pub(crate) fn connect(address: &str, options: &ClientOptions) -> Result<Ingest> 
         max_batch_bytes: status.max_batch_bytes,
         timeout: options.deadline,
         conditions: ConditionSupport::All,
-        shards: status.shards,
     };
     let cache = Arc::default();
-    // Each shard keeps two streams open. Half of the connection's limit is left for other calls.
-    let count = info.shards.len().min(status.max_concurrent_requests as usize / 4).max(1);
-    let spawn_streams = |index| {
-        let (task, submits) = SubmitStream::new(&rpc);
-        rpc.runtime.spawn(task.run());
-        let names = info.shards.clone();
-        let filter = Box::new(move |id| streams_index(&names, count, id) == index);
-        let in_flight = InFlightLimit::new(&info, Arc::clone(rpc.writer()), MAX_BATCHES, MAX_BYTES);
-        ShardStreams { watcher: Watcher::spawn(&rpc, &cache, filter), submits, in_flight }
-    };
+    let (task, submits) = SubmitStream::new(&rpc);
+    rpc.runtime.spawn(task.run());
     let backend = RemoteBackend {
-        shards: (0..count).map(spawn_streams).collect(),
+        watcher: Watcher::spawn(&rpc, &cache),
+        submits,
+        in_flight: InFlightLimit::new(&info, Arc::clone(rpc.writer()), MAX_BATCHES, MAX_BYTES),
         cache: Arc::clone(&cache),
         max_message_bytes: status.max_message_bytes,
         info,
@@ -95,10 +77,6 @@ pub(crate) fn connect(address: &str, options: &ClientOptions) -> Result<Ingest> 
 }
 
 impl RemoteBackend {
-    fn streams(&self, id: StreamId) -> &ShardStreams {
-        &self.shards[streams_index(&self.info.shards, self.shards.len(), id)]
-    }
-
     /// Enqueues a batch.
     fn send(
         &self,
@@ -110,8 +88,7 @@ impl RemoteBackend {
         let deadline = Instant::now() + self.rpc.deadline;
         let records = copy_records(batch);
         let bytes = records.iter().map(Bytes::len).sum();
-        let streams = self.streams(id);
-        let permit = streams.in_flight.acquire(&self.rpc.runtime, id, bytes, options.fail_if_full)?;
+        let permit = self.in_flight.acquire(&self.rpc.runtime, id, bytes, options.fail_if_full)?;
         let producer = match options.producer {
             Some((producer, sequence)) => BatchProducer::Explicit(producer, sequence),
             None => BatchProducer::Unassigned,
@@ -140,13 +117,13 @@ impl RemoteBackend {
         }
         let (tx, rx) = oneshot::channel();
         let receipt = permit.receipt();
-        streams.submits.submit(&self.rpc, InFlightBatch::new(request, (tx, permit), producer, deadline))?;
+        self.submits.submit(&self.rpc, InFlightBatch::new(request, (tx, permit), producer, deadline))?;
         Ok((rx, receipt))
     }
 
     /// Waits for the batches in flight for a collection, which a unary call could overtake.
     fn barrier(&self, id: StreamId) -> Result<()> {
-        self.rpc.runtime.run(self.streams(id).in_flight.barrier(Some(id)))?
+        self.rpc.runtime.run(self.in_flight.barrier(Some(id)))?
     }
 
     /// Awaits the result of a batch and publishes it to this client's subscriptions.
@@ -252,7 +229,7 @@ impl Backend for RemoteBackend {
 
     fn watch(&self, id: StreamId) -> Result<()> {
         self.rpc.history.check()?;
-        let is_new = self.streams(id).watcher.add(id)?;
+        let is_new = self.watcher.add(id)?;
         // The watch stream may lag behind writes that other clients have just completed.
         let offsets = self.collection(id)?.log_offsets;
         if is_new && !offsets.is_empty() {
@@ -267,24 +244,11 @@ impl Backend for RemoteBackend {
         self.rpc.history.check()
     }
 
-    fn list_collections(&self, after: Option<StreamId>, limit: usize) -> Result<Vec<CollectionInfo>> {
-        self.list_collections_except(&[], after, limit)
-    }
-
-    fn list_collections_except(
-        &self,
-        shards: &[String],
-        mut after: Option<StreamId>,
-        limit: usize,
-    ) -> Result<Vec<CollectionInfo>> {
+    fn list_collections(&self, mut after: Option<StreamId>, limit: usize) -> Result<Vec<CollectionInfo>> {
         let mut collections = Vec::new();
         while collections.len() < limit {
             let page_size = (limit - collections.len()).min(MAX_LISTED_COLLECTIONS);
-            let request = v1::ListCollectionsRequest {
-                after: encode_id(after),
-                limit: page_size as u32,
-                skip_shards: shards.to_vec(),
-            };
+            let request = v1::ListCollectionsRequest { after: encode_id(after), limit: page_size as u32 };
             let page = call!(self.rpc, ReadOnly, list_collections(request))?.collections;
             for entry in &page {
                 let id = decode_id(&entry.collection)?;
@@ -429,7 +393,7 @@ impl Backend for RemoteBackend {
     }
 
     fn reset(&self, on_accept: &dyn Fn()) -> Result<()> {
-        self.shards.iter().try_for_each(|shard| self.rpc.runtime.run(shard.in_flight.barrier(None))?)?;
+        self.rpc.runtime.run(self.in_flight.barrier(None))??;
         call!(self.rpc, NonIdempotent, reset(v1::ResetRequest {}))?;
         on_accept();
         Ok(())
@@ -443,7 +407,6 @@ impl Backend for RemoteBackend {
         status.cursors = response.cursors.into_iter().map(Cursor::try_from).collect::<Result<_>>()?;
         status.log_id = response.log_id;
         status.service_version = Some(response.version);
-        status.unavailable_shards = response.unavailable_shards;
         if !response.copy_of.is_empty() {
             status.copy_of = Some((response.copy_of, SeqId(response.copied_upto_seq_id)));
         }
@@ -462,18 +425,17 @@ impl Backend for RemoteBackend {
     }
 
     fn close(&self) -> Result<()> {
-        let results: Vec<_> =
-            self.shards.iter().map(|shard| shard.in_flight.close(&self.rpc.runtime)).collect();
-        self.shards.iter().for_each(|shard| shard.watcher.stop());
+        let result = self.in_flight.close(&self.rpc.runtime);
+        self.watcher.stop();
         self.rpc.runtime.close();
-        results.into_iter().collect()
+        result
     }
 }
 
 impl Drop for RemoteBackend {
     fn drop(&mut self) {
         // The submit stream keeps the runtime alive until the batches in flight have completed.
-        self.shards.iter().for_each(|shard| shard.watcher.stop());
+        self.watcher.stop();
     }
 }
 

@@ -1,4 +1,4 @@
-//! Pipelines the batches of one shard to the service over a single stream.
+//! Pipelines batches to the service over a single stream.
 //!
 //! Batches are sent and acknowledged in submission order. After a disconnect, unacknowledged batches are
 //! resent, and the service deduplicates them by producer ID and sequence number. The outcome of a sent batch
@@ -570,7 +570,6 @@ mod tests {
                 max_batch_bytes: 1,
                 timeout: HOUR,
                 conditions: ConditionSupport::All,
-                shards: Vec::new(),
             };
             let limit = InFlightLimit::new(&info, Arc::clone(self.stream.rpc.writer()), 1, 1);
             let permit = limit.acquire(&self.stream.rpc.runtime, StreamId::from_u128(1), 1, true).unwrap();

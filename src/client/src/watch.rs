@@ -23,14 +23,10 @@ const EVICTION_INTERVAL: Duration = Duration::from_secs(5);
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_IDS_PER_REQUEST: usize = 1_000;
 
-/// Selects the collections that belong to a watcher. The cache also holds those of the other watchers.
-type Filter = Box<dyn Fn(StreamId) -> bool + Send + Sync>;
-
 /// The set of watched collections, and the background task that receives their updates.
 pub(crate) struct Watcher {
     rpc: Arc<RpcClient>,
     cache: Arc<StatusCache>,
-    filter: Filter,
     state: Mutex<State>,
     state_changed: Condvar,
     additions: UnboundedSender<StreamId>,
@@ -52,12 +48,11 @@ struct Watch {
 
 impl Watcher {
     /// Starts a watcher that runs until it is stopped or the log is found to have been replaced.
-    pub(crate) fn spawn(rpc: &Arc<RpcClient>, cache: &Arc<StatusCache>, filter: Filter) -> Arc<Self> {
+    pub(crate) fn spawn(rpc: &Arc<RpcClient>, cache: &Arc<StatusCache>) -> Arc<Self> {
         let (additions, rx) = mpsc::unbounded_channel();
         let watcher = Arc::new(Watcher {
             rpc: Arc::clone(rpc),
             cache: Arc::clone(cache),
-            filter,
             state: Mutex::default(),
             state_changed: Condvar::new(),
             additions,
@@ -130,7 +125,7 @@ impl Watcher {
         let (tx, rx) = mpsc::unbounded_channel();
         let (mut requests, mut reported) = (0, None);
         let mut send = |add: &[StreamId], remove: &[StreamId]| {
-            let subscriptions = u32::try_from(self.cache.consumer_count(&self.filter)).ok();
+            let subscriptions = u32::try_from(self.cache.consumer_count()).ok();
             let is_unchanged = std::mem::replace(&mut reported, subscriptions) == subscriptions;
             if is_unchanged && add.is_empty() && remove.is_empty() {
                 return true;
@@ -184,11 +179,7 @@ impl Watcher {
     fn evict(&self) -> Vec<StreamId> {
         // Holding the lock keeps `add` from reusing a watch whose cache entry has just been evicted.
         let mut state = self.state.lock();
-        self.cache
-            .evict(0, &self.filter)
-            .into_iter()
-            .filter(|id| state.watches.remove(id).is_some())
-            .collect()
+        self.cache.evict(0).into_iter().filter(|id| state.watches.remove(id).is_some()).collect()
     }
 
     /// Applies a response. Returns `false` for a malformed ID, since skipping an update could skip records.

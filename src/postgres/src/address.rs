@@ -1,4 +1,4 @@
-//! The addresses of a log's shards.
+//! The address of a log.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -9,7 +9,7 @@ use stratalog::{Error, Result};
 use tokio_postgres::Config;
 use tokio_postgres::config::{ChannelBinding, SslNegotiation, TargetSessionAttrs};
 
-use crate::parameters::{Parameters, strip_scheme, syntax_error};
+use crate::parameters::{Parameters, SCHEMES, strip_scheme, syntax_error};
 use crate::tls::TlsSettings;
 
 /// libpq waits forever by default, but a hung server accepts connections and never responds.
@@ -17,11 +17,9 @@ const DEFAULT_CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
 /// The server truncates longer names.
 const MAX_NAME_BYTES: usize = 63;
 
-/// The address of one shard: a database, and the hosts that can become its primary.
+/// A database, and the hosts that can become its primary.
 #[derive(Debug, Clone)]
 pub(crate) struct Address {
-    /// The shard's name, which may be empty if the log has only one shard.
-    pub(crate) name: String,
     /// The driver settings that apply to every host.
     pub(crate) config: Config,
     pub(crate) hosts: Vec<Host>,
@@ -36,7 +34,19 @@ pub(crate) struct Address {
 }
 
 impl Address {
-    fn parse(name: &str, text: &str) -> Result<Address> {
+    /// Parses a URL or a list of `keyword=value` pairs.
+    pub(crate) fn parse(text: &str) -> Result<Address> {
+        let text = text.trim();
+        let after_scheme = strip_scheme(text);
+        if text.is_empty() {
+            return Err(syntax_error("it is empty"));
+        } else if SCHEMES.iter().any(|scheme| after_scheme.unwrap_or(text).contains(scheme)) {
+            return Err(syntax_error(
+                "a log is one database and cannot be sharded, so give a single URL without a name in front of it",
+            ));
+        } else if after_scheme.is_some_and(|url| url.contains(char::is_whitespace)) {
+            return Err(syntax_error("a space in a URL must be percent-encoded"));
+        }
         let parameters = Parameters::parse(text)?;
         let schema = parameters.explicit("schema").map(str::to_owned);
         if let Some(schema) = &schema
@@ -54,7 +64,6 @@ impl Address {
             schema.as_ref().map_or_else(String::new, |schema| format!("?schema={schema}"))
         );
         Ok(Address {
-            name: name.to_owned(),
             tls: TlsSettings::new(&parameters)?,
             password_file: parameters.file("passfile", ".pgpass"),
             connect_timeout: match parameters.integer("connect_timeout")? {
@@ -166,47 +175,34 @@ fn driver_config(parameters: &Parameters) -> Result<Config> {
     Ok(config)
 }
 
-/// Parses a connection string or a list of `NAME=URL` entries. The result is sorted by name.
-pub(crate) fn parse(text: &str) -> Result<Vec<Address>> {
-    let first = text.split_whitespace().next().ok_or_else(|| syntax_error("it is empty"))?;
-    if split_name(first).is_none() {
-        return Ok(vec![Address::parse("", text)?]);
-    }
-    let entries: Option<Vec<_>> = text.split_whitespace().map(split_name).collect();
-    let mut entries = entries.ok_or_else(|| syntax_error("unsupported scheme or shard name"))?;
-    entries.sort_unstable();
-    if entries.len() > 1 && entries.iter().any(|(name, _)| name.is_empty()) {
-        return Err(syntax_error("every shard needs a name"));
-    }
-    if let Some(pair) = entries.windows(2).find(|pair| pair[0].0 == pair[1].0) {
-        return Err(syntax_error(&format!("duplicate shard name {}", pair[0].0)));
-    }
-    entries.into_iter().map(|(name, url)| Address::parse(name, url)).collect()
-}
-
-/// Splits `NAME=URL`, in which the name is optional.
-fn split_name(text: &str) -> Option<(&str, &str)> {
-    let is_name = |name: &str| name.chars().all(|c| c.is_ascii_alphanumeric() || c == '-' || c == '_');
-    let (name, url) = text.split_once('=').filter(|(name, _)| is_name(name)).unwrap_or(("", text));
-    strip_scheme(url).map(|_| (name, url))
-}
-
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
 
     #[test]
-    fn parses_single_and_sharded_addresses() {
+    fn parses_urls_and_keywords() {
         for text in [
             "postgres://log:secret@north,[::1]:5433/log",
             "postgresql:///log?host=north,::1&port=,5433&user=a@b",
             r"host = north,::1 password='a \' b' port=5432,5433 dbname=log",
         ] {
-            assert_eq!(parse(text).unwrap()[0].redacted, "postgres://north:5432,[::1]:5433/log");
+            assert_eq!(Address::parse(text).unwrap().redacted, "postgres://north:5432,[::1]:5433/log");
         }
-        let sharded = parse("b=postgres://log@h/two a=postgres://log@h/one").unwrap();
-        assert_eq!(sharded.iter().map(|shard| shard.name.as_str()).collect::<Vec<_>>(), ["a", "b"]);
+    }
+
+    #[test]
+    fn rejects_several_databases() {
+        for text in [
+            "a=postgres://log:secret@h/a b=postgres://log:secret@g/b",
+            "a=postgresql://log:secret@h/a",
+            "postgres://log:secret@h/a\npostgres://log:secret@g/b",
+            "postgres://h/a,postgres://g/b",
+        ] {
+            let error = Address::parse(text).unwrap_err().to_string();
+            assert!(error.contains("one database") && error.contains("HOST,HOST,HOST"), "{text}: {error}");
+            assert!(!error.contains("secret"), "{error}");
+        }
     }
 
     #[test]
@@ -215,8 +211,7 @@ mod tests {
             "",
             "http://log:secret@h/log",
             "http://log:secret@h/log?sslmode=require",
-            "postgres://log:secret@h/log postgres://log:secret@g/log",
-            "a=postgres://log:secret@h/log a=postgres://log:secret@g/log",
+            "postgres://log:secret@h/log other",
             "postgres://log:secret@h/log?sslmode=never",
             "postgres://log:secret@[::1/log",
             "a b=postgres://log:secret@h/log",
@@ -227,19 +222,19 @@ mod tests {
             "host=a,b port=1,2,3",
         ];
         for text in invalid {
-            let error = parse(text).unwrap_err().to_string();
+            let error = Address::parse(text).unwrap_err().to_string();
             assert!(error.contains("expected") && !error.contains("secret"), "{text}: {error}");
         }
     }
 
     #[test]
     fn parses_schema_parameter() {
-        let address = parse("postgres://log@h:5432/log?schema=second&connect_timeout=3").unwrap().remove(0);
+        let address = Address::parse("postgres://log@h:5432/log?schema=second&connect_timeout=3").unwrap();
         assert_eq!(address.schema.as_deref(), Some("second"));
         assert_eq!(address.redacted, "postgres://h:5432/log?schema=second");
         assert!(
-            parse("postgres://log@h/log?schema=").is_err()
-                && parse("postgres://log@h/log?schema=a%20b").is_err()
+            Address::parse("postgres://log@h/log?schema=").is_err()
+                && Address::parse("postgres://log@h/log?schema=a%20b").is_err()
         );
     }
 }

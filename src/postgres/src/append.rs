@@ -112,7 +112,7 @@ impl AppendQueue {
 
     /// Enqueues a batch, and starts a commit task if its collection has none.
     pub(crate) fn submit(self: &Arc<Self>, id: StreamId, batch: QueuedBatch) {
-        let address = self.store.shard(id).address();
+        let address = self.store.database.address();
         let mut state = self.state.lock();
         state.failures.remove(batch.producer);
         if let Some(error) = state.failures.earlier_failure(batch.producer, address) {
@@ -142,7 +142,7 @@ impl AppendQueue {
         id: StreamId,
         group: Vec<(QueuedBatch, Result<Appended>)>,
     ) -> Vec<(QueuedBatch, BatchResult)> {
-        let address = self.store.shard(id).address();
+        let address = self.store.database.address();
         let mut state = self.state.lock();
         state.failures.prune();
         let mut results: Vec<_> =
@@ -207,14 +207,15 @@ impl AppendQueue {
     /// Writes a group in one transaction, and returns the completed batches with their results.
     async fn commit(&self, id: StreamId, group: Vec<QueuedBatch>) -> Vec<(QueuedBatch, BatchResult)> {
         let deadline = group.iter().map(|batch| batch.deadline).min().unwrap_or_else(Instant::now);
-        let shard = self.store.shard(id);
         if let Err(error) = self.store.check_history(id) {
             return self.fail(id, group, &error);
         }
         let cached = self.store.cached(id);
         // A producer's sequence number cannot replace the request number. It is not stored when a retry skips
         // a cancelled batch, so a delayed first attempt could still write that batch.
-        let response = shard
+        let response = self
+            .store
+            .database
             .call_idempotent(|caller, number| append_query(id, &group, caller, number, cached.next), deadline)
             .await;
         let outcomes = match response.and_then(|response| response.outcomes()) {

@@ -1,8 +1,8 @@
 //! The [`Backend`] implementation, which maps each storage operation to SQL.
 
 use std::collections::BTreeMap;
-use std::mem;
 use std::sync::Arc;
+use std::time::Duration;
 
 use stratalog::backend::{
     ANCESTORS, Attributes, Backend, BackendInfo, CollectionStart, ConditionSupport, CursorState,
@@ -23,25 +23,26 @@ use tokio::sync::oneshot;
 use tokio_postgres::Row;
 use uuid::Uuid;
 
+use crate::address::Address;
 use crate::append::{AppendQueue, QueuedBatch, TARGET_ROW_BYTES};
-use crate::availability::{self, on_available};
+use crate::database::Database;
 use crate::failure::{decode_error, invalid};
-use crate::fork::Fork;
 use crate::pool::Pool;
 use crate::query::{
     Outcome, Param, Query, Response, decode_sequence, get, get_id, get_name, get_u64, params, to_bigint, uuid,
 };
 use crate::retention::Policy;
 use crate::schema::versioned;
-use crate::shard::Shard;
 use crate::store::{Collection, Store, purged_error};
-use crate::{PostgresOptions, address, import, open, payload, schema, status, watch};
+use crate::{PostgresOptions, import, open, payload, schema, status, watch};
 
 /// Matches the default of a local log.
 const MAX_BATCH_BYTES: u64 = 64 << 20;
 const MAX_CURSOR_NAME_BYTES: u64 = 255;
 const MAX_IN_FLIGHT_BATCHES: u32 = 256 << 10;
 const MAX_IN_FLIGHT_BYTES: u32 = 256 << 20;
+/// Extra time allowed for copying the records of a fork.
+const FORK_TIMEOUT: Duration = Duration::from_secs(600);
 
 const COLLECTIONS: &str = "
     select next_offset, purged_offset, fork_offset, id, name from collections
@@ -77,70 +78,33 @@ struct PostgresBackend {
     log_id: String,
     store: Arc<Store>,
     queue: Arc<AppendQueue>,
-    /// One limit per shard, so that batches for an unavailable shard cannot block the others.
-    in_flight: Vec<InFlightLimit>,
-}
-
-/// Returns the shards in an address, not yet connected, and the address without credentials.
-fn parse_shards(address: &str, options: &PostgresOptions) -> Result<(Vec<Shard>, String)> {
-    let (mut shards, mut addresses) = (Vec::new(), Vec::new());
-    for address in address::parse(address)? {
-        let name = address.name.clone();
-        addresses.push(format!("{name}{}{}", if name.is_empty() { "" } else { "=" }, address.redacted));
-        let pool = Pool::new(address, options);
-        schema::check_name(&pool.config.schema)?;
-        shards.push(Shard::new(name, pool));
-    }
-    Ok((shards, addresses.join(" ")))
+    in_flight: InFlightLimit,
 }
 
 pub(crate) fn connect(address: &str, options: &PostgresOptions) -> Result<Ingest> {
     let policies = [(options.retention_up_to_cursors, false), (options.retention_past_cursors, true)]
         .map(|(limits, past_cursors)| Policy { limits, past_cursors, collection: None });
     policies.iter().try_for_each(|policy| policy.limits.validate())?;
-    let (shards, redacted) = parse_shards(address, options)?;
-    // One connection is reserved, and forks in opposite directions each hold another while they read.
-    if shards.len() > 1 && options.connections < 3 {
-        return Err(LogError::out_of_range(
-            "connections",
-            "at least 3 with several shards",
-            options.connections,
-        )
-        .into());
-    }
+    let database = Database::new(Pool::new(Address::parse(address)?, options));
+    schema::check_name(&database.pool.config.schema)?;
     let runtime = Runtime::new("stratalog-postgres", 2)?;
+    let store = Arc::new(Store::new(runtime, database, options.deadline));
     let (create, timeout) = (options.create, options.deadline);
-    let (log_id, mut shards) =
-        runtime.run(async move { (open::open(&shards, create, timeout).await, shards) })?;
-    let log_id = log_id?;
-    if !shards.iter().all(open::is_open) {
-        // Requests use new pools, which accept a database only once it has this log's ID and version.
-        let unverified = mem::replace(&mut shards, parse_shards(address, options)?.0);
-        for (shard, original) in shards.iter().zip(&unverified) {
-            shard.pool.config.log_id.get_or_init(|| log_id);
-            shard.availability.set(open::is_open(original));
-        }
-        runtime.spawn(open::open_remaining(unverified, timeout));
-    }
-    let store = Arc::new(Store::new(runtime, shards, options.deadline));
+    let log_id = store.run(|store| async move { open::open(&store.database, create, timeout).await })?;
     let info = BackendInfo {
-        address: redacted,
+        address: store.database.address().to_owned(),
         max_batch_records: options.max_batch_records,
         max_batch_bytes: MAX_BATCH_BYTES,
         timeout: options.deadline,
         conditions: ConditionSupport::OffsetOnCommit,
-        shards: store.shards.iter().map(|shard| shard.name.clone()).collect(),
     };
     let size_limit = policies.iter().filter_map(|policy| policy.limits.max_bytes()).min();
-    let in_flight_limit = |_| {
-        let writer = Writer::shared(log_id.to_string());
-        InFlightLimit::new(&info, writer, MAX_IN_FLIGHT_BATCHES, MAX_IN_FLIGHT_BYTES)
-    };
+    let writer = Writer::shared(log_id.to_string());
     let backend = PostgresBackend {
         log_id: log_id.to_string(),
         store: Arc::clone(&store),
         queue: Arc::new(AppendQueue::new(Arc::clone(&store), size_limit)),
-        in_flight: store.shards.iter().map(in_flight_limit).collect(),
+        in_flight: InFlightLimit::new(&info, writer, MAX_IN_FLIGHT_BATCHES, MAX_IN_FLIGHT_BYTES),
         info,
     };
     watch::spawn(&store);
@@ -163,8 +127,7 @@ impl PostgresBackend {
         }
         let (records, deadline) = (payload::encode(batch), self.store.deadline());
         let (tx, rx) = oneshot::channel();
-        let in_flight = &self.in_flight[self.store.shard_index(id)];
-        let permit = in_flight.acquire(&self.store.runtime, id, records.len(), options.fail_if_full)?;
+        let permit = self.in_flight.acquire(&self.store.runtime, id, records.len(), options.fail_if_full)?;
         let receipt = permit.receipt();
         let batch = QueuedBatch {
             permit,
@@ -203,53 +166,34 @@ impl PostgresBackend {
         let required = if let Some(Condition::LastSequence(last)) = options.condition { last } else { None };
         for other in self.queue.collections_of(producer) {
             // Collections commit independently, so this batch could make one in another collection stale.
-            let could_overtake = other != id && self.store.shard_index(other) == self.store.shard_index(id);
+            let could_overtake = other != id;
             if could_overtake && options.fail_if_full {
                 return Err(LogError::QueueFull { queued_bytes: 0, limit: 0 }.into());
             } else if could_overtake || required.is_some() {
                 self.wait_for_batches(other)?;
             }
         }
-        // The append itself checks only that there is no later batch, because the required one may be on any
-        // shard. A shard that is down matters only if no other has it.
+        // The append itself checks only that there is no later batch.
         let Some(required) = required else { return Ok(()) };
-        let query = Query::read(LAST_SEQUENCE, params![Uuid::from_bytes(*producer.as_bytes())]);
-        let sequences: Vec<_> = self.store.run(|store| async move {
-            let responses =
-                on_available(&store.shards, |shard| shard.read_durable(&query, store.deadline())).await?;
-            let rows = responses.iter().flat_map(|(_, response)| &response.rows);
-            rows.map(|row| get(row, 0).map(decode_sequence)).collect()
-        })?;
-        if sequences.into_iter().any(|last| last >= required.min(sequence)) {
-            return Ok(());
-        }
         match self.last_sequence(producer)? {
-            last if last >= Some(required) => Ok(()),
+            Some(last) if last >= required.min(sequence) => Ok(()),
             last => Err(LogError::SequenceGap { producer, expected: Some(required), last }.into()),
         }
     }
 
     /// Waits for the batches in flight for a collection, which another kind of write could overtake.
     fn wait_for_batches(&self, id: StreamId) -> Result<()> {
-        let barrier = self.in_flight[self.store.shard_index(id)].barrier(Some(id));
-        self.store.run_on(self.store.shard(id), false, |_| barrier)
+        self.store.runtime.run(self.in_flight.barrier(Some(id)))?
     }
 
     /// Calls a stored function at most once. Its second and third parameters, which identify the request, are
     /// inserted into `params`.
-    fn call_idempotent(
-        &self,
-        shard: &Arc<Shard>,
-        sql: &'static str,
-        mut params: Vec<Param>,
-    ) -> Result<Response> {
-        let target = Arc::clone(shard);
+    fn call_idempotent(&self, sql: &'static str, mut params: Vec<Param>) -> Result<Response> {
         let query = move |caller, number| {
             params.splice(1..1, params![caller, number]);
             Query::write(sql, params)
         };
-        self.store
-            .run_on(shard, true, |store| async move { target.call_idempotent(query, store.deadline()).await })
+        self.store.run(|store| async move { store.database.call_idempotent(query, store.deadline()).await })
     }
 
     /// Refreshes the cache after a write. Errors are ignored because the write itself has succeeded.
@@ -263,7 +207,7 @@ impl PostgresBackend {
         let store = Arc::clone(&self.store);
         self.store.runtime.spawn(async move {
             let result = match id {
-                Some(id) => store.reclaim(store.shard(id), vec![uuid(id)]).await,
+                Some(id) => store.reclaim(vec![uuid(id)]).await,
                 None => store.reclaim_all().await,
             };
             if let Err(error) = result {
@@ -295,9 +239,9 @@ impl Backend for PostgresBackend {
     }
 
     fn read(&self, id: StreamId, from: ReadFrom, max_records: usize, max_bytes: u64) -> Result<Vec<Record>> {
-        let mut records = self.store.run_on(self.store.shard(id), false, |store| async move {
-            store.read(id, first_offset(from), max_records, max_bytes).await
-        })?;
+        let mut records = self
+            .store
+            .run(|store| async move { store.read(id, first_offset(from), max_records, max_bytes).await })?;
         // A payload keeps its whole row in memory, which would let a small result far exceed `max_bytes`.
         if records.iter().map(|record| record.payload.len()).sum::<usize>() < 2 * TARGET_ROW_BYTES {
             records.iter_mut().for_each(|record| record.payload = record.payload.to_vec().into());
@@ -307,64 +251,45 @@ impl Backend for PostgresBackend {
 
     fn read_page(&self, id: StreamId, from: ReadFrom) -> Result<Vec<Record>> {
         let from = first_offset(from);
-        self.store.run_on(self.store.shard(id), false, |store| async move {
-            store.read_rows(id, from, PAGE_RECORDS, PAGE_BYTES).await
-        })
+        self.store.run(|store| async move { store.read_rows(id, from, PAGE_RECORDS, PAGE_BYTES).await })
     }
 
     fn collection(&self, id: StreamId) -> Result<CollectionStatus> {
-        self.store.run_on(self.store.shard(id), false, |store| async move {
-            Ok(store.collection(id).await?.status())
-        })
+        self.store.run(|store| async move { Ok(store.collection(id).await?.status()) })
     }
 
     fn check_history(&self, id: StreamId) -> Result<()> {
         self.store.check_history(id)?;
-        self.store.shard(id).poll_error.lock().clone().map_or(Ok(()), Err)
+        self.store.poll_error.lock().clone().map_or(Ok(()), Err)
     }
 
     fn list_collections(&self, after: Option<StreamId>, limit: usize) -> Result<Vec<CollectionInfo>> {
-        self.list_collections_except(&[], after, limit)
-    }
-
-    fn list_collections_except(
-        &self,
-        shards: &[String],
-        after: Option<StreamId>,
-        limit: usize,
-    ) -> Result<Vec<CollectionInfo>> {
         let Some(first) = after.map_or(Some(0), |id| uuid(id).as_u128().checked_add(1)) else {
             return Ok(Vec::new());
         };
         let query = Query::read(COLLECTIONS, params![Uuid::from_u128(first), to_bigint(limit as u64)]);
-        let mut page = self.store.read_all_except(shards, query, |row| {
+        let decode = |row: &Row| {
             let name = get::<Option<&[u8]>>(row, 4)?.map(|name| String::from_utf8_lossy(name).into_owned());
             Ok(CollectionInfo::new(get_id(row, 3)?, name, Collection::from_row(row)?.status()))
-        })?;
-        page.sort_by_key(|info| info.id);
-        page.truncate(limit);
-        Ok(page)
+        };
+        self.store.read_durable(query)?.rows.iter().map(decode).collect()
     }
 
     fn collection_sizes(&self) -> Result<BTreeMap<StreamId, u64>> {
-        self.store.run(|store| async move {
-            let query = Query::read(SIZES, params![]);
-            let responses = on_available(&store.shards, |shard| shard.call(&query, store.deadline())).await?;
-            let rows = responses.iter().flat_map(|(_, response)| &response.rows);
-            rows.map(|row| Ok((get_id(row, 0)?, get_u64(row, 1)?))).collect()
-        })
+        let rows = self.store.call(Query::read(SIZES, params![]))?.rows;
+        rows.iter().map(|row| Ok((get_id(row, 0)?, get_u64(row, 1)?))).collect()
     }
 
     fn name_collection(&self, name: &str) -> Result<()> {
         let id = StreamId::named(name);
         let query =
             Query::write(versioned!("name_collection($1, $2)"), params![uuid(id), name.as_bytes().to_vec()]);
-        self.store.call(self.store.shard(id), query).map(drop)
+        self.store.call(query).map(drop)
     }
 
     fn last_sequence(&self, producer: ProducerId) -> Result<Option<u64>> {
         let query = Query::read(LAST_SEQUENCE, params![Uuid::from_bytes(*producer.as_bytes())]);
-        Ok(self.store.read_all(query, |row| get(row, 0).map(decode_sequence))?.into_iter().max())
+        self.store.read_durable(query)?.rows.first().map(|row| get(row, 0).map(decode_sequence)).transpose()
     }
 
     fn log_offset_at(&self, id: StreamId, seq_id: SeqId) -> Result<LogOffset> {
@@ -381,14 +306,12 @@ impl Backend for PostgresBackend {
     }
 
     fn cursors(&self, id: StreamId) -> Result<Vec<Cursor>> {
-        self.store.run_on(self.store.shard(id), false, |store| async move { store.cursors(id).await })
+        self.store.run(|store| async move { store.cursors(id).await })
     }
 
     fn cursor_state(&self, id: StreamId, name: &str) -> Result<CursorState> {
         let query = Query::read(CURSOR_STATE, params![uuid(id), name.as_bytes().to_vec()]);
-        let response = self.store.run_on(self.store.shard(id), false, |store| async move {
-            store.shard(id).read_durable(&query, store.deadline()).await
-        })?;
+        let response = self.store.read_durable(query)?;
         let Some(row) = response.rows.first() else { return Ok(CursorState { cursor: None, generation: 0 }) };
         let offset = get::<Option<i64>>(row, 0)?.map(i64::unsigned_abs);
         Ok(CursorState {
@@ -416,7 +339,7 @@ impl Backend for PostgresBackend {
             params.extend(params![to_bigint(position.0)]);
         }
         let (cursor, requested) = (name.to_owned(), position.unwrap_or_default());
-        let error = match self.call_idempotent(self.store.shard(stream), sql, params)?.outcome()? {
+        let error = match self.call_idempotent(sql, params)?.outcome()? {
             Outcome::Done(offset, generation) => {
                 let offset = if position.is_some() { Some(offset) } else { offset.checked_sub(1) };
                 return Ok(CursorState {
@@ -439,11 +362,11 @@ impl Backend for PostgresBackend {
 
     fn set_attribute(&self, ids: &[StreamId], key: &str, value: Option<&[u8]>) -> Result<()> {
         let limit = MAX_STREAM_ATTRIBUTES as u64;
-        for (shard, chunk) in import::chunks(&self.store, ids.iter().map(|id| (*id, uuid(*id)))) {
-            let ids: Vec<_> = chunk.into_iter().map(|(_, id)| id).collect();
+        for chunk in ids.chunks(import::ROWS_PER_STATEMENT) {
+            let ids: Vec<_> = chunk.iter().copied().map(uuid).collect();
             let params = params![ids, key.as_bytes().to_vec(), value.map(Vec::from), to_bigint(limit)];
             let response =
-                self.call_idempotent(shard, versioned!("set_attribute($1, $2, $3, $4, $5, $6)"), params)?;
+                self.call_idempotent(versioned!("set_attribute($1, $2, $3, $4, $5, $6)"), params)?;
             if response.outcome()? == Outcome::TooManyAttributes {
                 return Err(
                     LogError::Limit { resource: Resource::StreamAttributes, size: limit + 1, limit }.into()
@@ -454,64 +377,48 @@ impl Backend for PostgresBackend {
     }
 
     fn attributes(&self, id: StreamId) -> Result<Attributes> {
-        let response = self.store.run_on(self.store.shard(id), false, |store| async move {
-            store.shard(id).read_durable(&Query::read(ATTRIBUTES, params![uuid(id)]), store.deadline()).await
-        })?;
+        let response = self.store.read_durable(Query::read(ATTRIBUTES, params![uuid(id)]))?;
         response.rows.iter().map(decode_attribute).collect()
     }
 
     fn peek_attributes(&self, id: StreamId) -> Result<Attributes> {
-        let response = self.store.call(self.store.shard(id), Query::read(ATTRIBUTES, params![uuid(id)]))?;
+        let response = self.store.call(Query::read(ATTRIBUTES, params![uuid(id)]))?;
         response.rows.iter().map(decode_attribute).collect()
     }
 
     fn peek_attributes_with_cursors(&self, id: StreamId) -> Result<(Attributes, Vec<Cursor>)> {
-        self.store.run_on(
-            self.store.shard(id),
-            false,
-            |store| async move { store.cursors_with(id, true).await },
-        )
+        self.store.run(|store| async move { store.cursors_with(id, true).await })
     }
 
     fn find_attributes(&self, prefix: &str) -> Result<BTreeMap<StreamId, Attributes>> {
         let query = Query::read(FIND_ATTRIBUTES, params![prefix.as_bytes().to_vec()]);
-        self.store.run(|store| async move {
-            let responses =
-                on_available(&store.shards, |shard| shard.read_durable(&query, store.deadline())).await?;
-            let mut found = BTreeMap::<_, Attributes>::new();
-            for row in responses.iter().flat_map(|(_, response)| &response.rows) {
-                found.entry(get_id(row, 2)?).or_default().extend([decode_attribute(row)?]);
-            }
-            Ok(found)
-        })
+        let mut found = BTreeMap::<_, Attributes>::new();
+        for row in &self.store.read_durable(query)?.rows {
+            found.entry(get_id(row, 2)?).or_default().extend([decode_attribute(row)?]);
+        }
+        Ok(found)
     }
 
     fn backlog(&self, id: StreamId, name: &str) -> Result<u64> {
         // This runs before every push and exposes no records, so it skips the replication barrier.
         let query = Query::read(BACKLOG, params![uuid(id), name.as_bytes().to_vec()]);
-        self.store.call(self.store.shard(id), query)?.scalar()
+        self.store.call(query)?.scalar()
     }
 
     fn backlogs(&self, name: &str, min_records: u64) -> Result<Vec<Backlog>> {
         let query = Query::read(BACKLOGS, params![name.as_bytes().to_vec(), to_bigint(min_records.max(1))]);
-        let mut backlogs = self.store.run(|store| async move {
-            let responses =
-                on_available(&store.shards, |shard| shard.read_durable(&query, store.deadline())).await?;
-            let decode = |row| {
-                let micros = get::<Option<i64>>(row, 3)?.unwrap_or(0);
-                Ok(Backlog::new(get_id(row, 0)?, get_u64(row, 1)?, LogOffset(get_u64(row, 2)?), micros))
-            };
-            responses.iter().flat_map(|(_, response)| &response.rows).map(decode).collect::<Result<Vec<_>>>()
-        })?;
-        backlogs.sort_by_key(|backlog| backlog.stream);
-        Ok(backlogs)
+        let decode = |row: &Row| {
+            let micros = get::<Option<i64>>(row, 3)?.unwrap_or(0);
+            Ok(Backlog::new(get_id(row, 0)?, get_u64(row, 1)?, LogOffset(get_u64(row, 2)?), micros))
+        };
+        self.store.read_durable(query)?.rows.iter().map(decode).collect()
     }
 
     fn purge(&self, id: StreamId, upto: Option<SeqId>) -> Result<Option<PurgePoint>> {
         self.store.check_history(id)?;
         let params = params![uuid(id), upto.map(|upto| to_bigint(upto.0))];
         let query = Query::write(versioned!("purge_collection($1, $2)"), params);
-        let response = self.store.call(self.store.shard(id), query)?;
+        let response = self.store.call(query)?;
         let requested = upto.unwrap_or_default();
         match (response.outcome()?, response.rows.first()) {
             (Outcome::Done(_, 0), _) if upto.is_none() => Ok(None),
@@ -541,15 +448,36 @@ impl Backend for PostgresBackend {
     }
 
     fn fork(&self, source: StreamId, target: StreamId, from: LogOffset) -> Result<LogOffset> {
-        // The copy has a much longer time limit, which must not be spent waiting for an outage to end.
-        self.collection(target)?;
-        self.wait_for_batches(source)?;
-        self.wait_for_batches(target)?;
+        if source == target {
+            return Err(LogError::StreamExists { stream: target }.into());
+        }
+        for id in [source, target] {
+            self.wait_for_batches(id)?;
+            // This fails if the collection has lost records, which the fork would otherwise hide. It also keeps
+            // the copy's much longer time limit from being spent waiting for an outage to end.
+            self.collection(id)?;
+        }
         let ancestors =
             fork_ancestors(source, self.peek_attributes(source)?.get(ANCESTORS).map(Vec::as_slice));
-        self.store.run_on(self.store.shard(source), true, |store| {
-            Fork { store, source, target, from, ancestors }.run()
-        })
+        let query = move |caller, number| {
+            let params =
+                params![uuid(source), uuid(target), caller, number, to_bigint(from.0.max(1)), ancestors];
+            let sql = versioned!("fork_collection($1, $2, $3, $4, $5, $6)");
+            Query { extra_timeout: FORK_TIMEOUT, ..Query::write(sql, params) }
+        };
+        let response = self.store.run(|store| async move {
+            store.database.call_idempotent(query, store.deadline() + FORK_TIMEOUT).await
+        })?;
+        match response.outcome()? {
+            Outcome::Done(last, _) => {
+                self.refresh(target);
+                Ok(LogOffset(last))
+            }
+            Outcome::OffsetMismatch(next) => {
+                Err(LogError::out_of_range("from", format_args!("a log offset up to {next}"), from).into())
+            }
+            _ => Err(LogError::StreamExists { stream: target }.into()),
+        }
     }
 
     fn continue_at(&self, id: StreamId, next: LogOffset) -> Result<()> {
@@ -561,7 +489,7 @@ impl Backend for PostgresBackend {
         }
         let query =
             Query::write(versioned!("continue_collection($1, $2)"), params![uuid(id), to_bigint(next.0)]);
-        match self.store.call(self.store.shard(id), query)?.outcome()? {
+        match self.store.call(query)?.outcome()? {
             Outcome::Done(..) => {
                 self.refresh(id);
                 Ok(())
@@ -586,7 +514,7 @@ impl Backend for PostgresBackend {
     fn delete(&self, id: StreamId) -> Result<()> {
         self.wait_for_batches(id)?;
         check_deletable(id, &self.peek_attributes(id)?)?;
-        self.call_idempotent(self.store.shard(id), DELETE, params![uuid(id)])?;
+        self.call_idempotent(DELETE, params![uuid(id)])?;
         self.refresh(id);
         self.spawn_reclaim(Some(id));
         Ok(())
@@ -595,21 +523,19 @@ impl Backend for PostgresBackend {
     fn delete_if_empty(&self, id: StreamId) -> Result<bool> {
         self.wait_for_batches(id)?;
         let sql = versioned!("delete_if_empty($1, $2, $3)");
-        let outcome = self.call_idempotent(self.store.shard(id), sql, params![uuid(id)])?.outcome()?;
+        let outcome = self.call_idempotent(sql, params![uuid(id)])?.outcome()?;
         Ok(matches!(outcome, Outcome::Done(..)))
     }
 
     fn tombstones(&self) -> Result<BTreeMap<StreamId, LogOffset>> {
         let decode = |row: &_| Ok((get_id(row, 0)?, LogOffset(get_u64(row, 1)?)));
-        Ok(self.store.read_all(Query::read(TOMBSTONES, params![]), decode)?.into_iter().collect())
+        self.store.read_durable(Query::read(TOMBSTONES, params![]))?.rows.iter().map(decode).collect()
     }
 
     fn reset(&self, on_accept: &dyn Fn()) -> Result<()> {
         on_accept();
-        for (shard, in_flight) in self.store.shards.iter().zip(&self.in_flight) {
-            self.store.run_on(shard, false, |_| in_flight.barrier(None))?;
-            self.call_idempotent(shard, DELETE, params![None::<Uuid>])?;
-        }
+        self.store.runtime.run(self.in_flight.barrier(None))??;
+        self.call_idempotent(DELETE, params![None::<Uuid>])?;
         self.spawn_reclaim(None);
         Ok(())
     }
@@ -617,30 +543,24 @@ impl Backend for PostgresBackend {
     fn status(&self) -> Result<IngestStatus> {
         let mut status = self.store.run(status::collect)?;
         status.log_id.clone_from(&self.log_id);
-        // Each shard has already sorted the cursors of a collection by name.
-        status.cursors.sort_by_key(|cursor| cursor.stream);
         Ok(status)
     }
 
     fn check_ready(&self) -> Result<()> {
-        self.store.run(|store| async move {
-            on_available(&store.shards, |shard| availability::check_ready(shard, store.deadline()))
-                .await
-                .map(drop)
-        })
+        self.store.run(|store| async move { store.database.check_ready(store.deadline()).await })
     }
 
     fn fence(&self) {
-        for writer in self.store.shards.iter().flat_map(|shard| shard.pool.config.writers()) {
+        for writer in self.store.database.pool.config.writers() {
             writer.end(writer.epoch());
         }
     }
 
     fn close(&self) -> Result<()> {
-        let results: Vec<_> = self.in_flight.iter().map(|limit| limit.close(&self.store.runtime)).collect();
+        let result = self.in_flight.close(&self.store.runtime);
         self.store.runtime.close();
-        self.store.shards.iter().for_each(|shard| shard.pool.close());
-        results.into_iter().collect()
+        self.store.database.pool.close();
+        result
     }
 }
 

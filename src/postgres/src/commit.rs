@@ -7,12 +7,9 @@ use tokio::time::Instant;
 use tokio_postgres::error::DbError;
 use uuid::Uuid;
 
+use crate::database::CANCELLATION;
 use crate::failure::{DEADLINE_EXPIRED, Failure};
 use crate::query::{Param, params, to_bigint};
-use crate::shard::CANCELLATION;
-
-/// The reason for the failure of an attempt whose epoch is over.
-pub(crate) const FENCED: &str = "a write from a later epoch has committed";
 
 /// The conditions under which one attempt to write may commit.
 pub(crate) struct CommitCheck {
@@ -72,6 +69,6 @@ impl CommitCheck {
             return error.into();
         };
         self.tokens.iter().filter(|token| token.epoch() == Some(ended)).for_each(Cancellation::cancel);
-        Failure::Transient(FENCED.to_owned())
+        Failure::Transient("a write from a later epoch has committed".to_owned())
     }
 }

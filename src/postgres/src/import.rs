@@ -10,10 +10,9 @@ use uuid::Uuid;
 
 use crate::query::{Query, decode_sequence, encode_sequence, get, get_id, get_u64, params, to_bigint, uuid};
 use crate::schema::versioned;
-use crate::shard::Shard;
 use crate::store::Store;
 
-const ROWS_PER_STATEMENT: usize = 5_000;
+pub(crate) const ROWS_PER_STATEMENT: usize = 5_000;
 const PRODUCERS: &str =
     "select caller, number, collection, results[2], results[3] from requests where collection is not null";
 
@@ -23,14 +22,13 @@ pub(crate) fn continue_all(
     starts: &BTreeMap<StreamId, CollectionStart>,
 ) -> Result<Vec<StreamId>> {
     let mut skipped = Vec::new();
-    for (shard, chunk) in chunks(store, starts.iter().map(|(id, start)| (*id, start))) {
+    for chunk in Vec::from_iter(starts).chunks(ROWS_PER_STATEMENT) {
         let params = params![
-            column(&chunk, |(id, _)| uuid(*id)),
-            column(&chunk, |(_, start)| to_bigint(start.next.0.max(1))),
-            column(&chunk, |(_, start)| start.cursor.clone().map(String::into_bytes))
+            column(chunk, |(id, _)| uuid(**id)),
+            column(chunk, |(_, start)| to_bigint(start.next.0.max(1))),
+            column(chunk, |(_, start)| start.cursor.clone().map(String::into_bytes))
         ];
-        let response =
-            store.call(shard, Query::write(versioned!("continue_collections($1, $2, $3)"), params))?;
+        let response = store.call(Query::write(versioned!("continue_collections($1, $2, $3)"), params))?;
         let ids: Vec<Uuid> = get(response.row()?, 0)?;
         skipped.extend(ids.into_iter().map(|id| StreamId::from_bytes(id.into_bytes())));
     }
@@ -38,44 +36,34 @@ pub(crate) fn continue_all(
 }
 
 pub(crate) fn producers(store: &Arc<Store>) -> Result<Vec<ProducerState>> {
-    store.read_all(Query::read(PRODUCERS, params![]), |row| {
-        Ok(ProducerState {
-            producer: ProducerId::from_u128(get::<Uuid>(row, 0)?.as_u128()),
-            sequence: decode_sequence(get(row, 1)?),
-            collection: get_id(row, 2)?,
-            first_log_offset: LogOffset(get_u64(row, 3)?),
-            count: get_u64(row, 4)? as u32,
+    store
+        .read_durable(Query::read(PRODUCERS, params![]))?
+        .rows
+        .iter()
+        .map(|row| {
+            Ok(ProducerState {
+                producer: ProducerId::from_u128(get::<Uuid>(row, 0)?.as_u128()),
+                sequence: decode_sequence(get(row, 1)?),
+                collection: get_id(row, 2)?,
+                first_log_offset: LogOffset(get_u64(row, 3)?),
+                count: get_u64(row, 4)? as u32,
+            })
         })
-    })
+        .collect()
 }
 
 pub(crate) fn restore_producers(store: &Arc<Store>, producers: &[ProducerState]) -> Result<()> {
-    for (shard, chunk) in chunks(store, producers.iter().map(|state| (state.collection, state))) {
+    for chunk in producers.chunks(ROWS_PER_STATEMENT) {
         let params = params![
-            column(&chunk, |(_, state)| Uuid::from_bytes(*state.producer.as_bytes())),
-            column(&chunk, |(_, state)| encode_sequence(state.sequence)),
-            column(&chunk, |(id, _)| uuid(*id)),
-            column(&chunk, |(_, state)| to_bigint(state.first_log_offset.0)),
-            column(&chunk, |(_, state)| i64::from(state.count))
+            column(chunk, |state| Uuid::from_bytes(*state.producer.as_bytes())),
+            column(chunk, |state| encode_sequence(state.sequence)),
+            column(chunk, |state| uuid(state.collection)),
+            column(chunk, |state| to_bigint(state.first_log_offset.0)),
+            column(chunk, |state| i64::from(state.count))
         ];
-        store.call(shard, Query::write(versioned!("restore_producers($1, $2, $3, $4, $5)"), params))?;
+        store.call(Query::write(versioned!("restore_producers($1, $2, $3, $4, $5)"), params))?;
     }
     Ok(())
-}
-
-pub(crate) type Chunk<'a, T> = (&'a Arc<Shard>, Vec<(StreamId, T)>);
-
-/// Splits items into chunks that each belong to one shard and fit in one statement.
-pub(crate) fn chunks<T: Clone>(
-    store: &Store,
-    items: impl Iterator<Item = (StreamId, T)>,
-) -> Vec<Chunk<'_, T>> {
-    let mut by_shard = vec![Vec::new(); store.shards.len()];
-    items.for_each(|item| by_shard[store.shard_index(item.0)].push(item));
-    let shards = store.shards.iter().zip(&by_shard);
-    shards
-        .flat_map(|(shard, items)| items.chunks(ROWS_PER_STATEMENT).map(move |chunk| (shard, chunk.to_vec())))
-        .collect()
 }
 
 fn column<T, V>(rows: &[T], value: impl Fn(&T) -> V) -> Vec<V> {

@@ -20,12 +20,11 @@
 
 mod address;
 mod append;
-mod availability;
 mod backend;
 mod commit;
 mod connection;
+mod database;
 mod failure;
-mod fork;
 mod import;
 mod open;
 mod options;
@@ -36,7 +35,6 @@ mod query;
 mod retention;
 mod schema;
 mod session;
-mod shard;
 mod status;
 mod store;
 mod tls;

@@ -73,10 +73,10 @@ impl PostgresOptions {
         self
     }
 
-    /// Sets the maximum number of connections to each database, from 2 to 10,000. Defaults to 32.
+    /// Sets the maximum number of connections, from 2 to 10,000. Defaults to 32.
     ///
     /// The connection of a timed-out request counts toward the limit until its server process finishes. One
-    /// connection is reserved for monitoring such processes. A log with several shards needs at least 3.
+    /// connection is reserved for monitoring such processes.
     #[must_use]
     pub fn connections(mut self, connections: usize) -> Self {
         self.connections = connections;
@@ -144,14 +144,10 @@ impl PostgresOptions {
     /// Connects to `postgres://USER@HOST,HOST,HOST/DATABASE`, which lists every host that can become the
     /// primary. libpq's `keyword=value` form, `PG*` variables and password file are supported too.
     ///
-    /// A sharded log is addressed as `NAME=postgres://... NAME=postgres://...`. Shard names must never
-    /// change.
-    ///
     /// # Errors
     /// Returns [`Unreachable`](stratalog::ingest::Error::Unreachable) if no primary responds before the
-    /// deadline, and [`Invalid`](stratalog::Error::Invalid) for a malformed address, a server that could lose
-    /// acknowledged writes, or a shard list that does not match the log. Returns
-    /// [`OutOfRange`](stratalog::Error::OutOfRange) if an option is out of range.
+    /// deadline, and [`Invalid`](stratalog::Error::Invalid) for a malformed address or a server that could lose
+    /// acknowledged writes. Returns [`OutOfRange`](stratalog::Error::OutOfRange) if an option is out of range.
     pub fn connect(&self, address: &str) -> Result<Ingest> {
         for (name, value, min, max) in [
             ("connections", self.connections, 2, MAX_CONNECTIONS),

@@ -12,6 +12,8 @@ use stratalog::{Error, Result};
 
 use self::Values::{Any, OneOf, Unsupported};
 
+pub(crate) const SCHEMES: [&str; 2] = ["postgres://", "postgresql://"];
+
 enum Values {
     Any,
     OneOf(&'static [&'static str]),
@@ -189,7 +191,7 @@ impl Parameters {
 
 /// Returns the rest of a PostgreSQL URL, or `None` if `text` is not one.
 pub(crate) fn strip_scheme(text: &str) -> Option<&str> {
-    text.strip_prefix("postgres://").or_else(|| text.strip_prefix("postgresql://"))
+    SCHEMES.iter().find_map(|scheme| text.strip_prefix(scheme))
 }
 
 /// Splits `host:port` or `[IPv6 address]:port`. Either part may be empty.
@@ -241,7 +243,6 @@ fn malformed() -> Error {
 /// `reason` must not quote the address, which may contain a password.
 pub(crate) fn syntax_error(reason: &str) -> Error {
     Error::Invalid(format!(
-        "invalid address: {reason}; expected postgres://USER@HOST,HOST,HOST/DATABASE, KEYWORD=VALUE pairs, or \
-         a space-separated list of NAME=postgres://..."
+        "invalid address: {reason}; expected postgres://USER@HOST,HOST,HOST/DATABASE or KEYWORD=VALUE pairs"
     ))
 }

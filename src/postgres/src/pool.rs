@@ -44,8 +44,6 @@ pub(crate) struct Pool {
     semaphore: Arc<Semaphore>,
     state: Mutex<State>,
     maintenance: Once,
-    /// Each request that is opening a connection holds a clone.
-    logins: Arc<()>,
 }
 
 #[derive(Default)]
@@ -106,7 +104,6 @@ impl Pool {
             semaphore: Arc::new(Semaphore::new(capacity)),
             state: Mutex::default(),
             maintenance: Once::new(),
-            logins: Arc::default(),
         })
     }
 
@@ -124,24 +121,11 @@ impl Pool {
         };
         let session = match idle {
             Some((session, _)) => session,
-            None => {
-                let _login = Arc::clone(&self.logins);
-                self.connect(primary).await?
-            }
+            None => self.connect(primary).await?,
         };
         let slot =
             Slot { pool: Arc::clone(self), process: session.busy_process.clone(), permit: Some(permit) };
         Ok(PooledSession { session, slot })
-    }
-
-    /// Returns whether a request is waiting for a new connection.
-    pub(crate) fn is_logging_in(&self) -> bool {
-        Arc::strong_count(&self.logins) > 1
-    }
-
-    /// Returns the longest time that a request can spend on one login.
-    pub(crate) fn max_login_time(&self) -> Duration {
-        self.config.address.connect_timeout.min(self.request_timeout)
     }
 
     /// Returns the reason why the latest search for a primary failed, if it did.

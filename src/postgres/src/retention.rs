@@ -7,22 +7,17 @@
 //! Batches that were committed as a group cannot be told apart. A group that straddles a size limit is kept,
 //! because some of its batches may be within the limit.
 
-use std::cmp::Reverse;
-use std::slice;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use futures_util::future::try_join_all;
 use stratalog::ingest::Result;
 use stratalog::telemetry::report_background_error;
 use stratalog::{Retention, StreamId};
 use tokio::time::{self, Instant};
 
-use crate::availability::on_available;
 use crate::failure::{decode_error, invalid};
-use crate::query::{Outcome, Query, get, get_u64, params, to_bigint, uuid};
+use crate::query::{Outcome, Query, get, params, to_bigint, uuid};
 use crate::schema::versioned;
-use crate::shard::Shard;
 use crate::store::Store;
 
 const MIN_INTERVAL: Duration = Duration::from_millis(50);
@@ -82,7 +77,7 @@ const EXPIRED_BY_SIZE: &str = purgeable!(
 const TOTALS: &str = "
     select coalesce(sum(stored_bytes), 0)::bigint, coalesce(max(newest_unix_micros), 0)
     from collections where has_records";
-const SAMPLES: &str = "select * from sample_oldest_batches($1, 10000)";
+const SIZE_CUTOFF: &str = "select size_cutoff($1)";
 
 /// A retention policy and its scope.
 #[derive(Clone, Copy)]
@@ -94,32 +89,39 @@ pub(crate) struct Policy {
 }
 
 impl Policy {
-    /// Enforces the policy once, and returns the number of records purged. Fails if a shard is unavailable.
+    /// Enforces the policy once, and returns the number of records purged.
     pub(crate) async fn apply(self, store: Arc<Store>) -> Result<u64> {
         if self.collection.is_some() && self.limits.max_log_bytes.is_some() {
             let message = "max_log_bytes cannot be applied to a single stream; use max_stream_bytes";
             return Err(invalid(message.to_owned()));
         }
-        let shards = self.collection.map_or(&store.shards[..], |id| slice::from_ref(store.shard(id)));
-        let mut counts =
-            try_join_all(shards.iter().map(|shard| self.purge_collections(&store, shard))).await?;
-        if let Some(cutoff) = self.log_cutoff(&store).await? {
-            counts.extend(
-                try_join_all(shards.iter().map(|shard| self.purge_before(&store, shard, cutoff))).await?,
-            );
+        let (id, mut count) = (self.collection.map(uuid), 0);
+        if let Some(age) = self.limits.max_age {
+            let age = i64::try_from(age.as_micros()).unwrap_or(i64::MAX);
+            let params = params![self.only_cursor(), id, None::<i64>, Some(age)];
+            count += self.purge(&store, Query::read(EXPIRED_BY_TIME, params)).await?;
         }
-        Ok(counts.iter().sum())
+        if let Some(limit) = self.limits.max_stream_bytes {
+            let params = params![self.only_cursor(), id, to_bigint(limit)];
+            count += self.purge(&store, Query::read(EXPIRED_BY_SIZE, params)).await?;
+        }
+        if let Some(limit) = self.limits.max_log_bytes
+            && let Some(cutoff) = size_cutoff(&store, limit).await?
+        {
+            let params = params![self.only_cursor(), id, Some(cutoff), None::<i64>];
+            count += self.purge(&store, Query::read(EXPIRED_BY_TIME, params)).await?;
+        }
+        Ok(count)
     }
 
-    /// Enforces the policy on the available shards until the store is dropped.
+    /// Enforces the policy until the store is dropped.
     pub(crate) async fn enforce_periodically(self, store: Weak<Store>) {
         let Some(interval) = self.limits.check_interval() else { return };
         while let Some(store) = store.upgrade() {
             let start = Instant::now();
-            if let Err(error) = self.enforce(&store).await {
+            if let Err(error) = self.apply(store).await {
                 report_background_error("retention", &error);
             }
-            drop(store);
             time::sleep(interval.max((start.elapsed() * PAUSE_FACTOR).clamp(MIN_INTERVAL, MAX_PAUSE))).await;
         }
     }
@@ -130,74 +132,15 @@ impl Policy {
         self.past_cursors.then(|| self.limits.protected_cursor.unwrap_or_default().into())
     }
 
-    async fn enforce(&self, store: &Arc<Store>) -> Result<()> {
-        on_available(&store.shards, |shard| self.purge_collections(store, shard)).await?;
-        if let Some(cutoff) = self.log_cutoff(store).await? {
-            on_available(&store.shards, |shard| self.purge_before(store, shard, cutoff)).await?;
-        }
-        Ok(())
-    }
-
-    /// Enforces the limits that apply to each collection separately.
-    async fn purge_collections(&self, store: &Store, shard: &Shard) -> Result<u64> {
-        let (id, mut count) = (self.collection.map(uuid), 0);
-        if let Some(age) = self.limits.max_age {
-            let age = i64::try_from(age.as_micros()).unwrap_or(i64::MAX);
-            let query = Query::read(EXPIRED_BY_TIME, params![self.only_cursor(), id, None::<i64>, Some(age)]);
-            count += self.purge(store, shard, query).await?;
-        }
-        if let Some(limit) = self.limits.max_stream_bytes {
-            let query = Query::read(EXPIRED_BY_SIZE, params![self.only_cursor(), id, to_bigint(limit)]);
-            count += self.purge(store, shard, query).await?;
-        }
-        Ok(count)
-    }
-
-    async fn purge_before(&self, store: &Store, shard: &Shard, unix_micros: i64) -> Result<u64> {
-        let params = params![self.only_cursor(), self.collection.map(uuid), Some(unix_micros), None::<i64>];
-        self.purge(store, shard, Query::read(EXPIRED_BY_TIME, params)).await
-    }
-
-    /// Returns the time before which records exceed `max_log_bytes`, if any do.
-    ///
-    /// An unavailable shard counts as empty, which can only cause more records to be kept.
-    async fn log_cutoff(&self, store: &Store) -> Result<Option<i64>> {
-        let Some(limit) = self.limits.max_log_bytes else { return Ok(None) };
-        let (query, mut total, mut newest) = (Query::read(TOTALS, params![]), 0, 0);
-        for (_, response) in on_available(&store.shards, |shard| shard.call(&query, store.deadline())).await?
-        {
-            total += response.scalar()?;
-            newest = get::<i64>(response.row()?, 1)?.max(newest);
-        }
-        if total <= limit {
-            return Ok(None);
-        }
-        let query =
-            Query { extra_timeout: SCAN_TIMEOUT, ..Query::read(SAMPLES, params![to_bigint(total - limit)]) };
-        let deadline = store.deadline() + SCAN_TIMEOUT;
-        let responses = on_available(&store.shards, |shard| shard.call(&query, deadline)).await?;
-        let mut samples = Vec::new();
-        for (shard, (_, response)) in responses.iter().enumerate() {
-            for row in &response.rows {
-                samples.push((Reverse(get::<i64>(row, 0)?), get_u64(row, 1)?, get::<bool>(row, 2)?, shard));
-            }
-        }
-        // Go back in time until the shards together hold more than the limit.
-        samples.sort_unstable();
-        let mut sizes = vec![0; responses.len()];
-        Ok(samples.into_iter().find_map(|(Reverse(unix_micros), size, is_group, shard)| {
-            sizes[shard] = size;
-            (sizes.iter().sum::<u64>() > limit).then(|| newest.min(unix_micros + i64::from(!is_group)))
-        }))
-    }
-
     /// Purges the records that `query` finds and deletes their rows. Returns the number of records.
-    async fn purge(&self, store: &Store, shard: &Shard, query: Query) -> Result<u64> {
+    async fn purge(&self, store: &Store, query: Query) -> Result<u64> {
         let query = Query { extra_timeout: SCAN_TIMEOUT, ..query };
         let rows = loop {
-            let response = shard.call(&query, store.deadline()).await?;
+            let response = store.database.call(&query, store.deadline()).await?;
             // After a failover, unreplicated offsets are assigned to new records.
-            if response.rows.is_empty() || shard.barrier(store.deadline()).await? == response.timeline {
+            if response.rows.is_empty()
+                || store.database.barrier(store.deadline()).await? == response.timeline
+            {
                 break response.rows;
             }
         };
@@ -210,13 +153,26 @@ impl Policy {
                 Query::write(versioned!("purge_expired($1, $2, $3, $4, $5)"), params)
             };
             let Outcome::Done(records, _) =
-                shard.call_idempotent(purge, store.deadline()).await?.outcome()?
+                store.database.call_idempotent(purge, store.deadline()).await?.outcome()?
             else {
                 return Err(decode_error("a record count"));
             };
             count += records;
-            store.reclaim(shard, ids).await?;
+            store.reclaim(ids).await?;
         }
         Ok(count)
     }
+}
+
+/// Returns the time before which records exceed `max_log_bytes`, if any do. The newest records never do.
+async fn size_cutoff(store: &Store, max_log_bytes: u64) -> Result<Option<i64>> {
+    let totals = store.database.call(&Query::read(TOTALS, params![]), store.deadline()).await?;
+    if totals.scalar()? <= max_log_bytes {
+        return Ok(None);
+    }
+    let newest: i64 = get(totals.row()?, 1)?;
+    let query =
+        Query { extra_timeout: SCAN_TIMEOUT, ..Query::read(SIZE_CUTOFF, params![to_bigint(max_log_bytes)]) };
+    let response = store.database.call(&query, store.deadline() + SCAN_TIMEOUT).await?;
+    Ok(get::<Option<i64>>(response.row()?, 0)?.map(|cutoff| cutoff.min(newest)))
 }

@@ -1,4 +1,4 @@
-//! Creation of one shard's tables and functions.
+//! Creation of a log's tables and functions.
 
 use std::time::Duration;
 
@@ -7,10 +7,10 @@ use tokio::time::{self, Instant};
 use uuid::Uuid;
 
 use crate::commit::CommitCheck;
+use crate::database::Database;
 use crate::failure::{Failure, invalid};
 use crate::query::{Query, params};
-use crate::session::Session;
-use crate::shard::Shard;
+use crate::session::{ConnectConfig, Session};
 
 /// Expands to the schema version, as a literal that `concat!` accepts.
 macro_rules! version {
@@ -40,9 +40,9 @@ const LOCK: &str = "select pg_advisory_xact_lock(hashtext('stratalog'), hashtext
 /// Unlike `to_regclass`, this sees tables that were committed while the transaction waited for [`LOCK`].
 pub(crate) const INSPECT: &str = "
     select has_schema_privilege(n.oid, 'usage'),
-        exists (select from pg_class where relnamespace = n.oid and relname = 'shard')
+        exists (select from pg_class where relnamespace = n.oid and relname = 'metadata')
     from pg_namespace n where nspname = $1::text";
-const INSERT: &str = "insert into shard values ($1, null, $2, $3, $4)";
+const INSERT: &str = "insert into metadata values ($1, $2)";
 
 /// Checks that PostgreSQL accepts `name` as a schema name without changing its meaning.
 pub(crate) fn check_name(name: &str) -> Result<()> {
@@ -69,35 +69,36 @@ pub(crate) fn check_version(found: i32) -> Result<(), Failure> {
     Err(Failure::Fatal(Error::Remote { kind: stratalog::ErrorKind::Retry, message }))
 }
 
-/// Creates a pending shard unless it exists, and waits until it is durable.
-pub(crate) async fn install(shard: &Shard, names: &str, timeout: Duration) -> Result<()> {
+/// Creates the log unless it exists, and waits until it is durable.
+pub(crate) async fn install(database: &Database, timeout: Duration) -> Result<()> {
     let deadline = Instant::now() + timeout;
     let timed_out = |_| Failure::Indeterminate("timed out; the server may be waiting for a standby".into());
-    let context = format!("cannot install version {VERSION} of schema {}", shard.pool.config.schema);
+    let context = format!("cannot install version {VERSION} of schema {}", database.pool.config.schema);
     loop {
         let attempt = async {
-            let mut pooled = time::timeout_at(deadline, shard.pool.acquire()).await.map_err(timed_out)??;
+            let mut pooled =
+                time::timeout_at(deadline, database.pool.acquire()).await.map_err(timed_out)??;
             let session = &mut pooled.session;
-            time::timeout_at(deadline, begin(session, shard, names)).await.map_err(timed_out)??;
+            time::timeout_at(deadline, begin(session, &database.pool.config)).await.map_err(timed_out)??;
             let check = CommitCheck::new(Instant::now() + timeout);
             time::timeout(timeout, session.commit(&check)).await.map_err(timed_out)??;
-            shard.pool.release(pooled);
+            database.pool.release(pooled);
             Ok(())
         };
         match attempt.await {
-            Ok(()) => return shard.barrier(Instant::now() + timeout).await.map(drop),
+            Ok(()) => return database.barrier(Instant::now() + timeout).await.map(drop),
             Err(Failure::Fatal(error)) => {
                 let message = format!(
                     "{}: {context}: {error}. The log needs a schema of its own, and is created by \
                      connecting once as that schema's owner",
-                    shard.address()
+                    database.address()
                 );
                 return Err(Error::Remote { kind: error.kind(), message });
             }
             Err(Failure::Transient(reason) | Failure::Indeterminate(reason))
                 if Instant::now() + RETRY_INTERVAL > deadline =>
             {
-                let address = shard.address().to_owned();
+                let address = database.address().to_owned();
                 return Err(Error::Unreachable { address, reason: format!("{context}: {reason}") });
             }
             Err(_) => time::sleep(RETRY_INTERVAL).await,
@@ -105,9 +106,8 @@ pub(crate) async fn install(shard: &Shard, names: &str, timeout: Duration) -> Re
     }
 }
 
-/// Starts a transaction that excludes other installers, and creates the shard if it does not exist.
-async fn begin(session: &mut Session, shard: &Shard, names: &str) -> Result<(), Failure> {
-    let config = &shard.pool.config;
+/// Starts a transaction that excludes other installers, and creates the log if it does not exist.
+async fn begin(session: &mut Session, config: &ConnectConfig) -> Result<(), Failure> {
     session.begin().await?;
     session.call(&Query::read(LOCK, params![config.schema.clone()])).await?;
     let schema = session.call(&Query::read(INSPECT, params![config.schema.clone()])).await?;
@@ -119,6 +119,5 @@ async fn begin(session: &mut Session, shard: &Shard, names: &str) -> Result<(), 
         session.run(&format!("create schema {}", config.quoted_schema())).await?;
     }
     session.run(SCHEMA).await?;
-    let params = params![VERSION, shard.name.clone(), names.to_owned(), Uuid::new_v4()];
-    session.call(&Query::write(INSERT, params)).await.map(drop)
+    session.call(&Query::write(INSERT, params![VERSION, Uuid::new_v4()])).await.map(drop)
 }

@@ -4,16 +4,10 @@
 
 -- Tables
 
--- A single row that identifies the log and this shard.
-create table shard (
+-- A single row that identifies the log.
+create table metadata (
     version int not null,
-    -- The same on every shard. Null until every shard of a new log has its tables.
-    log_id uuid,
-    name text not null,
-    -- The names of all shards, sorted and separated by spaces.
-    shard_names text not null,
-    -- A random ID, used only during creation: `log_id` is the XOR of all shard IDs.
-    shard_id uuid not null
+    log_id uuid not null
 );
 
 create table collections (
@@ -47,7 +41,7 @@ create table batches (
     -- payload.rs describes the encoding.
     records bytea not null,
     -- Whether the rows with this timestamp may hold more than one batch.
-    is_group boolean not null default true,
+    is_group boolean not null,
     primary key (collection, first_offset)
 ) with (autovacuum_vacuum_scale_factor = 0.05, toast.autovacuum_vacuum_scale_factor = 0.05);
 alter table batches alter records set storage external;
@@ -113,11 +107,11 @@ create table epochs (
 --  11  too many attributes
 --  20  the cursor has a different generation
 
--- Runs before every write, and must keep its signature in all versions. Reading `shard` locks the table until
--- the transaction ends, so a write either commits before a migration starts or sees the new version.
+-- Runs before every write, and must keep its signature in all versions. Reading `metadata` locks the table
+-- until the transaction ends, so a write either commits before a migration starts or sees the new version.
 create function check_version(client_version int) returns boolean language plpgsql as $$
 declare
-    schema_version int := (select version from shard);
+    schema_version int := (select version from metadata);
 begin
     if schema_version is distinct from client_version then
         raise 'the log has schema version %, but this process uses version %; upgrade and restart it',
@@ -544,13 +538,11 @@ begin
     return store_results(caller_id, request, results);
 end $$;
 
--- Samples the shard's oldest unpurged rows, up to the first one after `max_bytes`. Each sample includes the
--- size of the unpurged records from that row on. The function is stable, so it reads a single snapshot.
-create function sample_oldest_batches(max_bytes bigint, max_samples int)
-returns table (batch_micros bigint, remaining_bytes bigint, batch_is_group boolean)
-language plpgsql stable as $$
+-- Returns the time before which the unpurged records exceed `max_bytes`, or null if they do not. The function
+-- is stable, so it reads a single snapshot.
+create function size_cutoff(max_bytes bigint) returns bigint language plpgsql stable as $$
 declare
-    total bigint := (
+    remaining bigint := (
         select sum(stored_bytes - (
             select coalesce(sum(prefix_bytes(records, record_count, purged_offset + 1 - first_offset)), 0)
             from batches where collection = id and first_offset <= purged_offset))
@@ -561,21 +553,15 @@ declare
             octet_length(records) - prefix_bytes(records, record_count, 1 - first_offset
                 + (select purged_offset from collections where id = collection)) as size
         from batches order by unix_micros;
-    scanned bigint := 0;
-    sampled bigint := 0;
+    cutoff bigint;
 begin
     for batch in oldest loop
+        exit when coalesce(remaining, 0) <= max_bytes;
         continue when batch.size = 0;
-        if scanned + batch.size >= least(max_bytes, sampled + max_bytes / max_samples) then
-            batch_micros := batch.unix_micros;
-            remaining_bytes := total - scanned;
-            batch_is_group := batch.is_group;
-            sampled := scanned + batch.size;
-            return next;
-        end if;
-        exit when scanned >= max_bytes;
-        scanned := scanned + batch.size;
+        cutoff := batch.unix_micros + (not batch.is_group)::int;
+        remaining := remaining - batch.size;
     end loop;
+    return cutoff;
 end $$;
 
 -- Deletes up to `max_rows` fully purged rows of `targets`, and returns the number found. A concurrent call
@@ -702,19 +688,6 @@ begin
         perform set_ancestors(target, ancestors);
     end if;
     return store_results(caller_id, request, results);
-end $$;
-
--- Starts a fork of a collection on another shard, whose rows the client inserts in the same transaction.
--- Returns false if `target` is in use.
-create function begin_fork(target uuid, start bigint, end_offset bigint)
-returns boolean language plpgsql as $$
-begin
-    perform lock_collection(target);
-    update collections
-    set next_offset = end_offset, purged_offset = start - 1, has_records = start < end_offset,
-        fork_offset = end_offset - 1
-    where id = target and next_offset = 1 and not exists (select from cursors where collection = target);
-    return found;
 end $$;
 
 -- Sets the next log offset of an empty collection to `start`.

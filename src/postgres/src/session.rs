@@ -20,9 +20,9 @@ use crate::PostgresOptions;
 use crate::address::Address;
 use crate::commit::CommitCheck;
 use crate::connection::Connection;
+use crate::database::CANCELLATION;
 use crate::failure::{Failure, invalid};
 use crate::query::{Param, Query};
-use crate::shard::CANCELLATION;
 
 const SETTINGS: [&str; 5] = [
     // Waits for a synchronous standby whenever one is configured, and otherwise only for the local flush.
@@ -44,7 +44,7 @@ const SERVER_STATE: &str = "select pg_backend_pid() as pid, clock_timestamp() as
 
 type QueryResult = Result<Vec<Row>, tokio_postgres::Error>;
 
-/// The configuration shared by all connections to a shard.
+/// The configuration shared by all connections to a database.
 pub(crate) struct ConnectConfig {
     pub(crate) address: Address,
     pub(crate) schema: String,
@@ -67,10 +67,10 @@ impl ConnectConfig {
         }
     }
 
-    /// Returns the identities under which this process writes, once the log is open: that of the shard, and
+    /// Returns the identities under which this process writes, once the log is open: that of the database, and
     /// then that of the log, which the process also uses as a client of the service.
     pub(crate) fn writers(&self) -> &[Arc<Writer>] {
-        let keys = |log_id: &Uuid| [format!("{log_id} {}", self.address.name), log_id.to_string()];
+        let keys = |log_id: &Uuid| [format!("{log_id} database"), log_id.to_string()];
         self.log_id.get().map_or(&[], |log_id| self.writers.get_or_init(|| keys(log_id).map(Writer::shared)))
     }
 
@@ -102,14 +102,14 @@ impl ConnectConfig {
     /// Returns the query that identifies the log. It does not depend on any of the settings.
     fn identity_query(&self) -> String {
         format!(
-            "select log_id, name, version, clock_timestamp() as clock,
+            "select log_id, version, clock_timestamp() as clock,
                 current_setting('synchronous_standby_names') <> '' as has_standby
-            from {}.shard",
+            from {}.metadata",
             self.quoted_schema()
         )
     }
 
-    /// Verifies the schema version, log ID and shard name in the result of the identity query.
+    /// Verifies the schema version and log ID in the result of the identity query.
     fn check_identity(&self, result: QueryResult) -> Result<Row, Failure> {
         let rows = match result {
             Err(error) if error.code() == Some(&SqlState::UNDEFINED_TABLE) => Vec::new(),
@@ -118,11 +118,9 @@ impl ConnectConfig {
         if let Some(row) = rows.first() {
             crate::schema::check_version(row.try_get("version")?)?;
         }
-        let matches = |row: &Row| {
-            row.try_get(0).ok() == self.log_id.get().copied()
-                && row.try_get(1).ok() == Some(self.address.name.as_str())
-        };
-        let reason = "the database no longer holds the log or shard that was opened; restore it or correct the address";
+        let matches = |row: &Row| row.try_get(0).ok() == self.log_id.get().copied();
+        let reason =
+            "the database no longer holds the log that was opened; restore it or correct the address";
         rows.into_iter().find(matches).ok_or_else(|| Failure::Transient(reason.to_owned()))
     }
 

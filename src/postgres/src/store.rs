@@ -8,9 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::{FutureExt as _, try_join_all};
 use parking_lot::Mutex;
-use stratalog::backend::{Attributes, StatusCache, shard_index};
+use stratalog::backend::{Attributes, StatusCache};
 use stratalog::ingest::{Cancellation, CollectionStatus, Error, Result};
 use stratalog::{Cursor, Error as LogError, ErrorKind, LogOffset, PurgePoint, Record, SeqId, StreamId};
 use stratalog_runtime::Runtime;
@@ -18,12 +17,11 @@ use tokio::time::Instant;
 use tokio_postgres::Row;
 use uuid::Uuid;
 
-use crate::availability::on_available;
+use crate::database::{CANCELLATION, Database};
 use crate::failure::decode_error;
 use crate::payload;
 use crate::query::{Query, Response, get, get_id, get_name, get_u64, params, to_bigint, uuid};
 use crate::schema::versioned;
-use crate::shard::{CANCELLATION, Shard};
 
 /// `xmin` identifies the transaction that last wrote the row.
 /// Returns a collection's cursors, and also its attributes if `$2` is set. Only the latter have a value.
@@ -106,12 +104,13 @@ impl Collection {
     }
 }
 
-/// The shards of a log and the cached state of its collections.
+/// The database of a log and the cached state of its collections.
 pub(crate) struct Store {
     pub(crate) runtime: Runtime,
-    /// Sorted by name.
-    pub(crate) shards: Vec<Arc<Shard>>,
+    pub(crate) database: Database,
     pub(crate) cache: Arc<StatusCache>,
+    /// The error with which the server refused the latest poll for new records. It stops the consumers.
+    pub(crate) poll_error: Mutex<Option<Error>>,
     /// The collections that have lost acknowledged records.
     losses: Mutex<HashMap<StreamId, Error>>,
     /// A hash of each collection's cursors when they were last known to be replicated.
@@ -120,25 +119,16 @@ pub(crate) struct Store {
 }
 
 impl Store {
-    pub(crate) fn new(runtime: Runtime, shards: Vec<Shard>, timeout: Duration) -> Self {
-        let shards = shards.into_iter().map(Arc::new).collect();
+    pub(crate) fn new(runtime: Runtime, database: Database, timeout: Duration) -> Self {
         Store {
             runtime,
-            shards,
+            database,
             cache: Arc::default(),
+            poll_error: Mutex::default(),
             losses: Mutex::default(),
             cursor_digests: Mutex::default(),
             timeout,
         }
-    }
-
-    /// Returns the shard that stores a collection.
-    pub(crate) fn shard(&self, id: StreamId) -> &Arc<Shard> {
-        &self.shards[self.shard_index(id)]
-    }
-
-    pub(crate) fn shard_index(&self, id: StreamId) -> usize {
-        shard_index(self.shards.iter().map(|shard| shard.name.as_str()), id)
     }
 
     /// Returns the deadline of a request that starts now.
@@ -158,63 +148,14 @@ impl Store {
         self.runtime.run(CANCELLATION.scope(Cancellation::current(), task(Arc::clone(self))))?
     }
 
-    /// Like [`run`](Self::run), but gives up if `shard` is unavailable and many calls are waiting for it.
-    pub(crate) fn run_on<T, F>(
-        self: &Arc<Self>,
-        shard: &Arc<Shard>,
-        writes: bool,
-        task: impl FnOnce(Arc<Self>) -> F,
-    ) -> Result<T>
-    where
-        T: Send + 'static,
-        F: Future<Output = Result<T>> + Send + 'static,
-    {
-        let (shard, task) = (Arc::clone(shard), task(Arc::clone(self)));
-        self.run(|_| async move {
-            tokio::select! {
-                biased;
-                () = shard.availability.wait_for_overload() => {
-                    let address = shard.address().to_owned();
-                    let reason = format!("shard {} is down and has too many waiting calls", shard.name);
-                    Err(if writes {
-                        Error::OutcomeUnknown { address, reason }
-                    } else {
-                        Error::Unreachable { address, reason }
-                    })
-                }
-                result = task => result,
-            }
-        })
-    }
-
     /// Runs an idempotent statement. A read may return data that has not been replicated yet.
-    pub(crate) fn call(self: &Arc<Self>, shard: &Arc<Shard>, query: Query) -> Result<Response> {
-        let target = Arc::clone(shard);
-        self.run_on(shard, query.writes, |store| async move { target.call(&query, store.deadline()).await })
+    pub(crate) fn call(self: &Arc<Self>, query: Query) -> Result<Response> {
+        self.run(|store| async move { store.database.call(&query, store.deadline()).await })
     }
 
-    /// Runs a query on every shard and decodes the rows once they have been replicated.
-    pub(crate) fn read_all<T>(
-        self: &Arc<Self>,
-        query: Query,
-        decode: impl Fn(&Row) -> Result<T>,
-    ) -> Result<Vec<T>> {
-        self.read_all_except(&[], query, decode)
-    }
-
-    /// Like [`read_all`](Self::read_all), but skips the named shards.
-    pub(crate) fn read_all_except<T>(
-        self: &Arc<Self>,
-        skipped: &[String],
-        query: Query,
-        decode: impl Fn(&Row) -> Result<T>,
-    ) -> Result<Vec<T>> {
-        let shards: Vec<_> =
-            self.shards.iter().filter(|shard| !skipped.contains(&shard.name)).cloned().collect();
-        let responses = self.run(|store| async move {
-            try_join_all(shards.iter().map(|shard| shard.read_durable(&query, store.deadline()))).await
-        })?;
-        responses.iter().flat_map(|response| &response.rows).map(decode).collect()
+    /// Runs a query and returns its response once the data it read is replicated.
+    pub(crate) fn read_durable(self: &Arc<Self>, query: Query) -> Result<Response> {
+        self.run(|store| async move { store.database.read_durable(&query, store.deadline()).await })
     }
 
     /// Returns the cached state of a collection, treating an unknown one as empty.
@@ -259,20 +200,20 @@ impl Store {
 
     /// Runs a query whose first columns are a [`Collection`], and waits until its result is replicated.
     async fn query_collection(&self, id: StreamId, query: Query) -> Result<(Collection, Vec<Row>)> {
-        let (shard, deadline) = (self.shard(id), self.deadline());
+        let (database, deadline) = (&self.database, self.deadline());
         loop {
             self.check_history(id)?;
             let before = self.cached(id);
-            let response = shard.call(&query, deadline).await?;
+            let response = database.call(&query, deadline).await?;
             let current = response.rows.first().map(Collection::from_row).transpose()?.unwrap_or_default();
             if current.next < before.next {
                 return Err(self.record_loss(id, before.next, current.next));
             }
-            let is_replicated = current == self.cached(id) && shard.is_recently_confirmed(&response);
+            let is_replicated = current == self.cached(id) && database.is_recently_confirmed(&response);
             // A barrier commit confirms that these rows are replicated only if no failover happened since.
-            if is_replicated || shard.barrier(deadline).await? == response.timeline {
+            if is_replicated || database.barrier(deadline).await? == response.timeline {
                 self.publish(id, current);
-                *shard.poll_error.lock() = None;
+                *self.poll_error.lock() = None;
                 return Ok((current, response.rows));
             }
         }
@@ -370,10 +311,10 @@ impl Store {
         id: StreamId,
         with_attributes: bool,
     ) -> Result<(Attributes, Vec<Cursor>)> {
-        let (shard, deadline, query) =
-            (self.shard(id), self.deadline(), Query::read(CURSORS, params![uuid(id), with_attributes]));
+        let (database, deadline, query) =
+            (&self.database, self.deadline(), Query::read(CURSORS, params![uuid(id), with_attributes]));
         loop {
-            let response = shard.call(&query, deadline).await?;
+            let response = database.call(&query, deadline).await?;
             let mut hasher = DefaultHasher::new();
             let (mut attributes, mut cursors) = (Attributes::new(), Vec::new());
             for row in &response.rows {
@@ -385,8 +326,8 @@ impl Store {
                 (get::<&[u8]>(row, 1)?, get_u64(row, 2)?, get::<&str>(row, 3)?).hash(&mut hasher);
             }
             let is_unchanged = self.cursor_digests.lock().get(&id) == Some(&hasher.finish());
-            if is_unchanged && shard.is_recently_confirmed(&response)
-                || shard.barrier(deadline).await? == response.timeline
+            if is_unchanged && database.is_recently_confirmed(&response)
+                || database.barrier(deadline).await? == response.timeline
             {
                 let mut digests = self.cursor_digests.lock();
                 if digests.len() >= MAX_CURSOR_DIGESTS {
@@ -399,35 +340,21 @@ impl Store {
     }
 
     /// Deletes the rows of the given collections whose records have all been purged.
-    pub(crate) async fn reclaim(&self, shard: &Shard, ids: Vec<Uuid>) -> Result<()> {
+    pub(crate) async fn reclaim(&self, ids: Vec<Uuid>) -> Result<()> {
         let query =
             Query::maintenance(versioned!("delete_purged_batches($1, $2)"), params![ids, MAX_RECLAIM_ROWS]);
-        while shard.call(&query, self.deadline()).await?.scalar()? >= MAX_RECLAIM_ROWS as u64 {}
+        while self.database.call(&query, self.deadline()).await?.scalar()? >= MAX_RECLAIM_ROWS as u64 {}
         Ok(())
     }
 
-    /// Deletes purged rows and expired deduplication entries. A failed shard does not stop the others, and an
-    /// unavailable one is reported without waiting for the deadline.
+    /// Deletes purged rows and expired deduplication entries.
     pub(crate) async fn reclaim_all(&self) -> Result<()> {
-        let results = on_available(&self.shards, |shard| self.reclaim_shard(shard).map(Ok)).await?;
-        self.shards.iter().try_for_each(|shard| {
-            match results.iter().find(|(other, _)| other.name == shard.name) {
-                Some((_, result)) => result.clone(),
-                None => Err(Error::Unreachable {
-                    address: shard.address().to_owned(),
-                    reason: format!("shard {} is unavailable", shard.name),
-                }),
-            }
-        })
-    }
-
-    async fn reclaim_shard(&self, shard: &Shard) -> Result<()> {
-        let rows = shard.call(&Query::read(RECLAIMABLE, params![]), self.deadline()).await?.rows;
+        let rows = self.database.call(&Query::read(RECLAIMABLE, params![]), self.deadline()).await?.rows;
         for rows in rows.chunks(MAX_RECLAIM_ROWS as usize) {
             let ids = rows.iter().map(|row| get(row, 0)).collect::<Result<_>>()?;
-            self.reclaim(shard, ids).await?;
+            self.reclaim(ids).await?;
         }
-        shard
+        self.database
             .call(&Query::maintenance(versioned!("expire_requests()"), params![]), self.deadline())
             .await
             .map(drop)

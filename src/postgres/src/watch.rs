@@ -9,9 +9,7 @@ use stratalog::ingest::Result;
 use stratalog::telemetry::report_background_error;
 use tokio::time::{self, Instant};
 
-use crate::availability;
 use crate::query::{Query, get_id, params, uuid};
-use crate::shard::Shard;
 use crate::store::{Collection, Store};
 
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -27,42 +25,35 @@ const COLLECTIONS: &str =
 
 /// Starts the tasks, which run until the store is closed or dropped.
 pub(crate) fn spawn(store: &Arc<Store>) {
-    for shard in &store.shards {
-        store.runtime.spawn(poll_periodically(Arc::downgrade(store), Arc::clone(shard)));
-        if store.shards.len() > 1 {
-            store.runtime.spawn(availability::monitor(Arc::clone(shard)));
-        }
-    }
+    store.runtime.spawn(poll_periodically(Arc::downgrade(store)));
     store.runtime.spawn(reclaim_periodically(Arc::downgrade(store)));
 }
 
-async fn poll_periodically(store: Weak<Store>, shard: Arc<Shard>) {
+async fn poll_periodically(store: Weak<Store>) {
     let mut interval = MIN_POLL_INTERVAL;
     loop {
         time::sleep(interval).await;
         let Some(store) = store.upgrade() else { return };
         let start = Instant::now();
         // After any other kind of failure, the next poll picks up what this one missed.
-        let refusal =
-            poll(&store, &shard).await.err().filter(|error| error.kind() == ErrorKind::InvalidArgument);
-        shard.poll_error.lock().clone_from(&refusal);
+        let refusal = poll(&store).await.err().filter(|error| error.kind() == ErrorKind::InvalidArgument);
+        store.poll_error.lock().clone_from(&refusal);
         if refusal.is_some() {
             store.cache.in_use().into_iter().for_each(|id| store.cache.notify(id));
         }
-        store.cache.evict(CACHE_CAPACITY, |_| true);
+        store.cache.evict(CACHE_CAPACITY);
         interval = (start.elapsed() * POLL_INTERVAL_FACTOR).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL);
     }
 }
 
-async fn poll(store: &Store, shard: &Arc<Shard>) -> Result<()> {
-    let ids = store.cache.in_use().into_iter().filter(|id| Arc::ptr_eq(store.shard(*id), shard));
+async fn poll(store: &Store) -> Result<()> {
     // Captured before the query, so that a concurrent append is not mistaken for data loss.
-    let before: Vec<_> = ids.map(|id| (id, store.cached(id))).collect();
+    let before: Vec<_> = store.cache.in_use().into_iter().map(|id| (id, store.cached(id))).collect();
     if before.is_empty() {
         return Ok(());
     }
     let ids: Vec<_> = before.iter().map(|(id, _)| uuid(*id)).collect();
-    let response = shard.call(&Query::read(COLLECTIONS, params![ids]), store.deadline()).await?;
+    let response = store.database.call(&Query::read(COLLECTIONS, params![ids]), store.deadline()).await?;
     let rows = response.rows.iter().map(|row| Ok((get_id(row, 3)?, Collection::from_row(row)?)));
     let collections = rows.collect::<Result<HashMap<_, _>>>()?;
     let mut updates = Vec::new();
@@ -75,8 +66,8 @@ async fn poll(store: &Store, shard: &Arc<Shard>) -> Result<()> {
             updates.push((id, current));
         }
     }
-    let is_current = updates.is_empty() && shard.is_recently_confirmed(&response);
-    if !is_current && shard.barrier(store.deadline()).await? == response.timeline {
+    let is_current = updates.is_empty() && store.database.is_recently_confirmed(&response);
+    if !is_current && store.database.barrier(store.deadline()).await? == response.timeline {
         updates.into_iter().for_each(|(id, collection)| store.publish(id, collection));
     }
     Ok(())

@@ -22,7 +22,7 @@ pub struct Writer {
 }
 
 impl Writer {
-    /// Returns the writer for `key`, which is the ID of a log or names one of its shards.
+    /// Returns the writer for `key`, which is the ID of a log or names its database.
     ///
     /// All handles in a process share it, so an application can give up on one replica and connect to
     /// another, or to the database.

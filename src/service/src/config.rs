@@ -177,7 +177,7 @@ impl From<RetentionLimits> for stratalog::Retention {
 pub struct Postgres {
     /// The time limit of a request, including retries. It should outlast a failover. Defaults to 30.
     pub timeout_seconds: u64,
-    /// The maximum number of connections to each shard. Defaults to 32.
+    /// The maximum number of connections to the database. Defaults to 32.
     pub pool_size: usize,
 }
 

@@ -73,7 +73,7 @@ impl Markers {
         Ok((Markers { id, attributes }, cursors))
     }
 
-    /// Reads every collection that has markers and is on an available shard, in one round trip.
+    /// Reads every collection that has markers, in one round trip.
     pub(crate) fn read_all(ingest: &Ingest) -> Result<HashMap<StreamId, Markers>> {
         let all = ingest.admin().find_attributes(PREFIX)?.into_iter();
         Ok(all.map(|(id, attributes)| (id, Markers { id, attributes })).collect())

@@ -329,11 +329,6 @@ impl Collection {
     fn list(ingest: &Ingest) -> Result<Collections> {
         // The cursors are read first, so that none of them is past the end of its collection.
         let status = ingest.status()?;
-        if let Some(shard) = status.unavailable_shards.first() {
-            return Err(invalid(format!(
-                "cannot migrate while shard {shard:?} is unavailable; try again later"
-            )));
-        }
         let new = |id, name, offsets| Collection { name, offsets, ..Collection::new(id) };
         let listed = ingest.collections()?.into_iter();
         let mut all: Collections =

@@ -51,27 +51,20 @@ pub(crate) fn cancel(ingest: &Ingest, id: StreamId) -> Result<()> {
 }
 
 /// Starts the retention period of compacted records that have no timer, which a crash can leave behind.
-///
-/// Returns `false` if the call must be repeated because a shard is down.
-pub(crate) fn schedule_missing(state: &State) -> Result<bool> {
-    let status = state.ingest.status()?;
-    if !status.unavailable_shards.is_empty() {
-        return Ok(false);
-    }
-    let mut cursors = status.cursors;
+pub(crate) fn schedule_missing(state: &State) -> Result<()> {
+    let mut cursors = state.ingest.status()?.cursors;
     let markers = Markers::read_all(&state.ingest)?;
     cursors.retain(|cursor| {
         let lacks_timer = |markers: &Markers| markers.timers().all(|timer| timer.offset < cursor.log_offset);
         cursor.name == COMPACTION_CURSOR && markers.get(&cursor.stream).is_some_and(lacks_timer)
     });
     if cursors.is_empty() {
-        return Ok(true);
+        return Ok(());
     }
     let offsets = offsets_by_id(&state.ingest.collections()?);
     cursors
         .retain(|cursor| offsets.get(&cursor.stream).is_some_and(|range| range.contains(&cursor.log_offset)));
-    cursors.iter().try_for_each(|cursor| schedule(state, cursor.stream))?;
-    Ok(true)
+    cursors.iter().try_for_each(|cursor| schedule(state, cursor.stream))
 }
 
 /// Purges the records that were compacted at least `age` ago. An error does not stop the other purges.

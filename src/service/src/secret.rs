@@ -24,7 +24,7 @@ const PUBLIC_PARAMETERS: [&str; 12] = [
     "user",
 ];
 
-/// A URL, or a whitespace-separated list of URLs, that may contain passwords.
+/// A URL that may contain passwords.
 ///
 /// `Debug` and `Serialize` show only the parts known to be public. Malformed text is redacted entirely.
 #[derive(Clone, Deserialize)]
@@ -39,8 +39,7 @@ impl SecretUrl {
     }
 
     fn redacted(&self) -> String {
-        let urls: Option<Vec<_>> = self.expose_secret().split_whitespace().map(redact_url).collect();
-        urls.map_or_else(|| REDACTED.to_owned(), |urls| urls.join(" "))
+        redact_url(self.expose_secret().trim()).unwrap_or_else(|| REDACTED.to_owned())
     }
 }
 
@@ -76,7 +75,7 @@ impl Serialize for SecretUrl {
     }
 }
 
-/// Redacts one URL, or returns `None` if it is too malformed to tell where a password ends. General URL
+/// Redacts a URL, or returns `None` if it is too malformed to tell where a password ends. General URL
 /// parsers cannot be used because they reject PostgreSQL's host lists.
 fn redact_url(url: &str) -> Option<String> {
     let is_plain = |text: &str| text.chars().all(|c| c.is_alphanumeric() || "-_.,/%~".contains(c));
@@ -89,10 +88,9 @@ fn redact_url(url: &str) -> Option<String> {
     let (credentials, rest) = rest.rsplit_once('@').unwrap_or(("", rest));
     let (location, query) = rest.split_once('?').unwrap_or((rest, ""));
     let (hosts, path) = location.split_once('/').unwrap_or((location, ""));
-    let is_well_formed = matches!(
-        scheme.split_once('=').map_or(scheme, |(_shard, scheme)| scheme),
-        "postgres" | "postgresql" | "http" | "https"
-    ) && !credentials.contains(['?', '='])
+    let is_well_formed = matches!(scheme, "postgres" | "postgresql" | "http" | "https")
+        && !url.contains(char::is_whitespace)
+        && !credentials.contains(['?', '='])
         && hosts.split(',').all(is_host)
         && is_plain(path);
     if !is_well_formed {

@@ -150,9 +150,7 @@ pub(crate) fn find_overrun(state: &State) -> RpcResult<()> {
     let mut status = state.ingest.status()?;
     status.cursors.retain(|cursor| cursor.name == COMPACTION_CURSOR);
     if !status.cursors.is_empty() {
-        let collections =
-            state.ingest.admin().list_collections_except(&status.unavailable_shards, None, usize::MAX)?;
-        let offsets = offsets_by_id(&collections);
+        let offsets = offsets_by_id(&state.ingest.collections()?);
         status.cursors.retain(|cursor| {
             offsets.get(&cursor.stream).is_some_and(|range| cursor.log_offset.next() < range.start)
         });

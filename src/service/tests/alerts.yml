@@ -18,8 +18,7 @@ tests:
       - {series: 'stratalog_cursors{name="chroma-ahead"}', values: 0+0x20}
       - {series: 'stratalog_producers', values: 100+0x20}
       - {series: 'stratalog_segments', values: 1+0x20}
-      - {series: 'stratalog_backend{name="unavailable_shards"}', values: 0+0x20}
-      - {series: 'stratalog_backend{name="a_standbys"}', values: 2+0x20}
+      - {series: 'stratalog_backend{name="standbys"}', values: 2+0x20}
       - {series: 'stratalog_certificate_expiry_seconds', values: 9000000+0x20}
       - {series: 'stratalog_dropped_messages_total', values: 3+0x20}
     promql_expr_test:
@@ -51,8 +50,7 @@ tests:
       - {series: 'stratalog_cursors{name="chroma-ahead"}', values: 1+0x20}
       - {series: 'stratalog_producers', values: 900000+0x20}
       - {series: 'stratalog_segments', values: 1+0x20}
-      - {series: 'stratalog_backend{name="unavailable_shards"}', values: 1+0x20}
-      - {series: 'stratalog_backend{name="a_standbys"}', values: 1+0x20}
+      - {series: 'stratalog_backend{name="standbys"}', values: 1+0x20}
       - {series: 'stratalog_certificate_expiry_seconds', values: 90000+0x20}
       - {series: 'stratalog_dropped_messages_total', values: 0+1x20}
     promql_expr_test:
@@ -69,7 +67,6 @@ tests:
           - {labels: '{alertname="StratalogCompactionStalled"}', value: 1}
           - {labels: '{alertname="StratalogCollectionFenced"}', value: 1}
           - {labels: '{alertname="StratalogManyProducers"}', value: 1}
-          - {labels: '{alertname="StratalogShardDown"}', value: 1}
           - {labels: '{alertname="StratalogLastStandby"}', value: 1}
           - {labels: '{alertname="StratalogCertificateExpiring"}', value: 1}
           - {labels: '{alertname="StratalogMessagesDropped"}', value: 1}

@@ -50,8 +50,6 @@ pub(crate) struct Args {
 #[derive(Debug, Serialize)]
 struct CursorList {
     cursors: Vec<CursorInfo>,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    unavailable_shards: Vec<String>,
 }
 
 #[derive(Debug, Serialize)]
@@ -100,15 +98,12 @@ fn check_not_chromas(log: &Ingest, stream: StreamId, name: &str) -> ingest::Resu
 
 fn list(args: &Args, out: &mut Output, stream: Option<StreamId>) -> Result<(), CliError> {
     let log = args.log.target().open_read_only()?;
-    let (mut selected, unavailable_shards) = match stream {
-        Some(stream) => (log.collection(stream).cursors()?, Vec::new()),
-        None => log.status().map(|status| (status.cursors, status.unavailable_shards))?,
+    let mut selected = match stream {
+        Some(stream) => log.collection(stream).cursors()?,
+        None => log.status()?.cursors,
     };
     selected.sort_by(|a, b| (a.stream, &a.name).cmp(&(b.stream, &b.name)));
-    let names = match unavailable_shards.as_slice() {
-        [] => Names::load(&log, args.collection.as_deref())?,
-        shards => Names::of(&collection::list_available(&log, shards)?),
-    };
+    let names = Names::load(&log, args.collection.as_deref())?;
     let mut cursors = Vec::new();
     for group in selected.chunk_by(|a, b| a.stream == b.stream) {
         let stream_end = log.collection(group[0].stream).log_offsets()?.end.previous().0;
@@ -117,7 +112,7 @@ fn list(args: &Args, out: &mut Output, stream: Option<StreamId>) -> Result<(), C
     if let Some(name) = args.collection.as_ref().filter(|_| cursors.is_empty()) {
         collection::check_exists(&log, name)?;
     }
-    out.result(args.log.json, &CursorList { cursors, unavailable_shards })?;
+    out.result(args.log.json, &CursorList { cursors })?;
     out.flush()?;
     log_directory::note_unconfirmed(&log, args.log.target().location)
 }
@@ -178,9 +173,6 @@ impl fmt::Display for CursorInfo {
 
 impl fmt::Display for CursorList {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if let Some(outage) = collection::describe_outage(&self.unavailable_shards) {
-            writeln!(f, "{}", escape_control(&outage))?;
-        }
         if self.cursors.is_empty() {
             return writeln!(f, "no cursors");
         }

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use stratalog::ingest::{Cancellation, Condition, Error, Ingest, OperationRecord, Producer, SubmitOptions};
 use stratalog::{Error as LogError, LogOffset, ProducerId};
 
-use crate::support::{address, collection, open, options, record, record_ids, schema, sql, subscribe};
+use crate::support::{A, B, address, collection, open, options, record, record_ids, schema, sql, subscribe};
 
 #[test]
 fn async_submits_preserve_order() {
@@ -305,5 +305,22 @@ fn repeated_batches_are_detected_as_on_a_directory() {
         assert_eq!(wait(submit("e", i64::MAX)), 10);
         log.collection(collection(n)).purge(stratalog::SeqId(9)).unwrap();
         assert_eq!(wait(submit("ee", 0)), 11);
+    }
+}
+
+#[test]
+fn sequence_condition_requires_predecessor_in_any_collection() {
+    let ingest = open(&schema());
+    let submit = |id, last, sequence| {
+        let options = SubmitOptions::new().producer(ProducerId::from_u128(7), sequence);
+        ingest.collection(id).submit_with(&[record("a")], &options.condition(Condition::LastSequence(last)))
+    };
+    let chain = [(A, None, 1), (B, Some(1), 2), (A, Some(2), 3), (A, Some(3), 4)];
+    for pending in chain.map(|(id, last, sequence)| submit(id, last, sequence)) {
+        pending.unwrap().wait().unwrap();
+    }
+    for id in [A, B] {
+        let error = submit(id, Some(5), 6).and_then(|pending| pending.wait()).unwrap_err();
+        assert!(matches!(error, Error::Log(stratalog::Error::SequenceGap { last: Some(4), .. })), "{error}");
     }
 }

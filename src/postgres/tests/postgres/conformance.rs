@@ -1,4 +1,4 @@
-//! Runs the conformance suite on one database, on two shards, and through the log service.
+//! Runs the conformance suite directly and through the log service.
 
 use std::sync::LazyLock;
 
@@ -9,7 +9,7 @@ use tokio::runtime::Runtime;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
-use crate::support::{address, create_database, options, schema};
+use crate::support::{address, options, schema};
 
 struct Postgres {
     ingest: Ingest,
@@ -45,16 +45,10 @@ fn connect(address: String) -> Postgres {
     Postgres { ingest: options(&schema).connect(&address).unwrap(), address, schema }
 }
 
-/// Returns an address with two shards on the shared server.
-fn sharded_address() -> String {
-    static SECOND: LazyLock<String> = LazyLock::new(create_database);
-    format!("north={} south={}", address(), *SECOND)
-}
-
 /// The runtime shared by all services.
 static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| Runtime::new().unwrap());
 
-/// A log service on two shards, and its client.
+/// A log service and its client.
 struct Service {
     client: Ingest,
     service: Option<(oneshot::Sender<()>, JoinHandle<()>)>,
@@ -62,10 +56,10 @@ struct Service {
 }
 
 fn serve(schema: &str) -> (Ingest, (oneshot::Sender<()>, JoinHandle<()>)) {
-    let ingest = options(schema).connect(&sharded_address()).unwrap();
+    let ingest = options(schema).connect(&address()).unwrap();
     let mut config = Config::default();
     config.listen.set_port(0);
-    (config.drain_ms, config.allow_reset, config.backend) = (0, true, Some(sharded_address().into()));
+    (config.drain_ms, config.allow_reset, config.backend) = (0, true, Some(address().into()));
     let server = RUNTIME.block_on(Server::bind(ingest, config)).unwrap();
     let address = format!("http://{}", server.address());
     let (stop_tx, stop_rx) = oneshot::channel::<()>();
@@ -114,10 +108,6 @@ fn start_service() -> Service {
 
 mod direct {
     testkit::conformance_tests!(super::connect(super::address()));
-}
-
-mod sharded {
-    testkit::conformance_tests!(super::connect(super::sharded_address()));
 }
 
 mod service {

@@ -2,16 +2,18 @@
 
 use std::net::TcpListener;
 use std::sync::mpsc::{self, TryRecvError};
+use std::thread;
 use std::time::{Duration, Instant};
 
-use stratalog::ingest::{Consumer, LogRecord, Producer};
-use stratalog::{Start, SubscribeOptions};
+use stratalog::ingest::{Consumer, Error, LogRecord, Producer};
+use stratalog::{LogOffset, Start, SubscribeOptions};
 use stratalog_postgres::PostgresOptions;
 use testkit::{TIMEOUT, wait_until};
 
 use crate::servers::PrivateServer;
 use crate::support::{
-    address, collection, direct_address, open, options, record, schema, sql, subscribe, traced_address,
+    address, collection, connect_with_deadline, direct_address, open, options, record, schema, sql,
+    subscribe, traced_address,
 };
 
 #[track_caller]
@@ -56,7 +58,7 @@ fn rejects_missing_database() {
 #[test]
 fn rejects_schema_with_unrelated_table() {
     let schema = schema();
-    sql(&address(), &format!("create schema {schema}; create table {schema}.shard (message text)"));
+    sql(&address(), &format!("create schema {schema}; create table {schema}.metadata (message text)"));
     assert_rejected(&options(&schema), &address(), &["a schema of its own"]);
 }
 
@@ -66,10 +68,79 @@ fn names_unsupported_parameter_after_password() {
 }
 
 #[test]
-fn rejects_renamed_shard() {
-    let (schema, address) = (schema(), address());
-    open(&schema).close().unwrap();
-    assert_rejected(&options(&schema), &format!("north={address}"), &["<unnamed>", "found north"]);
+fn concurrent_creators_agree_on_one_log() {
+    let schema = schema();
+    let ids = thread::scope(|scope| {
+        let creators = [(); 6].map(|()| scope.spawn(|| open(&schema).status().unwrap().log_id));
+        creators.map(|creator| creator.join().unwrap())
+    });
+    assert!(ids.iter().all(|id| *id == ids[0]), "{ids:?}");
+}
+
+#[test]
+fn failed_creation_leaves_no_log() {
+    let schema = schema();
+    sql(&address(), &format!("create schema {schema}; create table {schema}.requests ()"));
+    assert_rejected(&options(&schema), &address(), &["already exists"]);
+    sql(&address(), &format!("drop table {schema}.requests"));
+    assert_rejected(&options(&schema).create(false), &address(), &["no log in schema"]);
+    open(&schema);
+}
+
+#[test]
+fn detects_log_replaced_while_open() {
+    let [replaced, dropped] = &[schema(), schema()];
+    let open_as = |schema: &str, name: &str| {
+        open(schema);
+        // A pooler could hand a process to another test just before it is terminated.
+        let server = if name == dropped { direct_address() } else { address() };
+        connect_with_deadline(schema, &format!("{server}?application_name={name}"), Duration::from_secs(5))
+    };
+    let (reader, writer) = (open_as(replaced, "reader"), open_as(replaced, "writer"));
+    let (reconnected, emptied) = (open_as(replaced, dropped), open_as(dropped, dropped));
+    sql(&address(), &format!("drop schema {replaced}, {dropped} cascade"));
+    let terminate = "select pg_terminate_backend(pid, 20000) from pg_stat_activity";
+    sql(&address(), &format!("{terminate} where application_name = '{dropped}'"));
+    let replacement = open(replaced);
+    thread::scope(|scope| {
+        let calls = [
+            scope.spawn(|| reader.collection(collection(1)).log_offsets().map(drop)),
+            scope.spawn(|| writer.submit_embedding(collection(2), &record("a")).map(drop)),
+            scope.spawn(|| reconnected.submit_embedding(collection(3), &record("a")).map(drop)),
+            scope.spawn(|| emptied.admin().check_ready()),
+        ];
+        for call in calls {
+            let error = call.join().unwrap().unwrap_err().to_string();
+            assert!(error.contains("no longer holds"), "{error}");
+        }
+    });
+    assert!(replacement.collection(collection(3)).log_offsets().unwrap().is_empty());
+    assert_eq!(sql(&address(), &format!("select to_regnamespace('{dropped}')")), "");
+}
+
+/// Managed providers make a database read-only when its disk is nearly full.
+#[test]
+fn read_only_database_is_not_ready() {
+    let (schema, server) = (schema(), PrivateServer::start());
+    let ingest = connect_with_deadline(&schema, &server.address, Duration::from_secs(3));
+    server.set("default_transaction_read_only", "on");
+    wait_until("readiness fails", || {
+        ingest.admin().check_ready().is_err_and(|error| error.to_string().contains("read-only"))
+    });
+    let reader = options(&schema).connect(&server.address).unwrap();
+    assert_eq!(reader.collection(collection(1)).log_offsets().unwrap().end, LogOffset(1));
+    server.set("default_transaction_read_only", "off");
+    wait_until("readiness recovers", || ingest.admin().check_ready().is_ok());
+}
+
+#[test]
+fn fork_fails_at_the_deadline_during_an_outage() {
+    let server = PrivateServer::start();
+    let ingest = connect_with_deadline(&schema(), &server.address, Duration::from_secs(2));
+    server.control("stop", 1);
+    let fork = thread::spawn(move || ingest.collection(collection(1)).fork(collection(2), LogOffset(1)));
+    wait_until("the fork gives up", || fork.is_finished());
+    assert!(matches!(fork.join().unwrap(), Err(Error::Unreachable { .. })));
 }
 
 #[test]

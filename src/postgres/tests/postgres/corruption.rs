@@ -151,3 +151,13 @@ fn bit_flip_in_data_file_never_returns_wrong_records() {
     }
     assert!(errors > 0, "none of the {flips} bit flips affected a read");
 }
+
+#[test]
+fn fork_detects_records_lost_from_its_source() {
+    let schema = schema();
+    let ingest = open(&schema);
+    ingest.submit_embedding(collection(1), &record("a")).unwrap();
+    sql(&address(), &format!("truncate {schema}.collections, {schema}.batches"));
+    let error = ingest.collection(collection(1)).fork(collection(2), LogOffset(1)).unwrap_err().to_string();
+    assert!(error.contains("lost acknowledged"), "{error}");
+}

@@ -8,8 +8,7 @@ use stratalog::{LogOffset, Retention};
 
 use crate::daemon::Daemon;
 use crate::servers::PrivateServer;
-use crate::shards::{NORTH, SOUTH};
-use crate::support::{collection, options, record};
+use crate::support::{A, B, collection, options, record};
 
 #[derive(Debug)]
 struct Cost {
@@ -51,9 +50,8 @@ fn operations_do_no_redundant_work() {
     server.control("start", 1);
     server.sql("create extension pg_stat_statements");
     server.set("pg_stat_statements.track", "all");
-    let shards = format!("north={0}?schema=north south={0}?schema=south", server.address);
-    let ingest = options("unused").connect(&shards).unwrap();
-    let append = |n| drop(ingest.submit_embeddings(NORTH, &[record(format!("{n}"))]).unwrap());
+    let ingest = options("log").connect(&server.address).unwrap();
+    let append = |n| drop(ingest.submit_embeddings(A, &[record(format!("{n}"))]).unwrap());
 
     append(0);
     let cost = measure(&server, || (1..1_200).for_each(append));
@@ -61,11 +59,10 @@ fn operations_do_no_redundant_work() {
         assert!((1_199..1_199 + cost.background).contains(&count), "appends: {cost:?}");
     }
 
-    let cost =
-        measure(&server, || assert_eq!(ingest.collection(NORTH).fork(SOUTH, LogOffset(1)).unwrap().0, 1_200));
+    let cost = measure(&server, || assert_eq!(ingest.collection(A).fork(B, LogOffset(1)).unwrap().0, 1_200));
     assert!(cost.statements <= 10 + cost.background && cost.rows < 2_400, "fork: {cost:?}");
     let read = |id| ingest.collection(id).read_page(LogOffset(1), 2_000, 1 << 20).unwrap();
-    assert_eq!(read(SOUTH), read(NORTH));
+    assert_eq!(read(B), read(A));
 
     let limits = Retention::new().max_stream_bytes(1 << 30).max_log_bytes(1 << 30);
     let cost = measure(&server, || {

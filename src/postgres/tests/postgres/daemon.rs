@@ -46,13 +46,6 @@ impl Daemon {
         let response = self.runtime.block_on(self.client.clone().scout_logs(request));
         response.map(tonic::Response::into_inner).map_err(|status| status.code())
     }
-
-    pub(crate) fn collections_to_compact(&self) -> Vec<StreamId> {
-        let request = GetAllCollectionInfoToCompactRequest::default();
-        let response = self.runtime.block_on(self.client.clone().get_all_collection_info_to_compact(request));
-        let infos = response.unwrap().into_inner().all_collection_info;
-        infos.iter().map(|info| info.collection_id.parse().unwrap()).collect()
-    }
 }
 
 impl Drop for Daemon {

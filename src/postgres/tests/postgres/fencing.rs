@@ -7,8 +7,7 @@ use stratalog::{Error as LogError, LogOffset, SeqId, StreamId};
 use testkit::wait_until;
 
 use crate::daemon::Daemon;
-use crate::shards::{NORTH, SOUTH};
-use crate::support::{address, direct_address, open, options, record, record_ids, schema, sql};
+use crate::support::{A, B, address, direct_address, open, record, record_ids, schema, sql};
 
 type Write = fn(&Ingest, StreamId) -> Result<()>;
 
@@ -87,35 +86,28 @@ fn check_cancelled_writes(schema: &str, id: StreamId, [first, second]: &[Ingest;
     }
 }
 
-fn connect_shards(north: &str, south: &str) -> Ingest {
-    options("unused")
-        .connect(&format!("north={0}?schema={north} south={0}?schema={south}", address()))
-        .unwrap()
-}
-
 #[test]
 fn cancelled_write_does_not_follow_a_later_one() {
     let schema = schema();
-    check_cancelled_writes(&schema, NORTH, &[open(&schema), open(&schema)]);
+    check_cancelled_writes(&schema, A, &[open(&schema), open(&schema)]);
 }
 
 #[test]
 fn cancelled_write_does_not_follow_a_later_one_through_another_replica() {
-    let (north, south) = (schema(), schema());
-    let replicas = [(); 2].map(|()| Daemon::start(&connect_shards(&north, &south)));
+    let schema = schema();
+    let replicas = [(); 2].map(|()| Daemon::start(&open(&schema)));
     let clients = replicas.each_ref().map(|replica| stratalog_client::connect(&replica.url).unwrap());
-    check_cancelled_writes(&north, NORTH, &clients);
-    check_cancelled_writes(&south, SOUTH, &clients);
+    check_cancelled_writes(&schema, A, &clients);
 }
 
 #[test]
 fn cancelled_write_does_not_follow_a_later_one_by_another_route() {
-    let (north, south) = (schema(), schema());
-    let replica = Daemon::start(&connect_shards(&north, &south));
-    let mut routes = [stratalog_client::connect(&replica.url).unwrap(), connect_shards(&north, &south)];
-    check_cancelled_writes(&north, NORTH, &routes);
+    let schema = schema();
+    let replica = Daemon::start(&open(&schema));
+    let mut routes = [stratalog_client::connect(&replica.url).unwrap(), open(&schema)];
+    check_cancelled_writes(&schema, A, &routes);
     routes.reverse();
-    check_cancelled_writes(&south, SOUTH, &routes);
+    check_cancelled_writes(&schema, B, &routes);
 }
 
 #[test]
@@ -123,9 +115,8 @@ fn dropped_batch_precedes_a_later_one_by_another_route() {
     let schema = schema();
     let (replica, direct) = (Daemon::start(&open(&schema)), open(&schema));
     let client = stratalog_client::connect(&replica.url).unwrap();
-    let submit = |log: &Ingest, name, options: SubmitOptions| {
-        log.collection(NORTH).submit_with(&[record(name)], &options)
-    };
+    let submit =
+        |log: &Ingest, name, options: SubmitOptions| log.collection(A).submit_with(&[record(name)], &options);
     for (first, second) in [(&client, &direct), (&direct, &client)] {
         let stall = Stall::next(&schema, "append_batches");
         drop(submit(first, "old", SubmitOptions::new()).unwrap());
@@ -133,9 +124,9 @@ fn dropped_batch_precedes_a_later_one_by_another_route() {
         let overtaking = submit(second, "early", SubmitOptions::new().fail_if_full()).map(drop);
         stall.resume();
         assert!(matches!(overtaking, Err(Error::Log(LogError::QueueFull { .. }))), "{overtaking:?}");
-        append(second, NORTH, "new").unwrap();
+        append(second, A, "new").unwrap();
     }
-    assert_eq!(contents(&direct, NORTH), ["old", "new", "old", "new"]);
+    assert_eq!(contents(&direct, A), ["old", "new", "old", "new"]);
 }
 
 /// The call succeeds, so its caller cannot know that a copy of it is still running.
@@ -144,37 +135,36 @@ fn first_attempt_does_not_follow_its_retry() {
     let schema = schema();
     let log = open(&schema);
     let stall = Stall::next(&schema, "purge_collection");
-    assert_eq!(log.purge_log(NORTH).unwrap(), None);
-    append(&log, NORTH, "new").unwrap();
-    log.collection(NORTH).cursor("reader").advance(SeqId(1)).unwrap();
+    assert_eq!(log.purge_log(A).unwrap(), None);
+    append(&log, A, "new").unwrap();
+    log.collection(A).cursor("reader").advance(SeqId(1)).unwrap();
     stall.resume();
-    assert_eq!(contents(&log, NORTH), ["new"]);
+    assert_eq!(contents(&log, A), ["new"]);
 }
 
 #[test]
 fn overtaken_writes_are_retried_if_they_are_still_wanted() {
-    let (north, south) = (schema(), schema());
-    let log = connect_shards(&north, &south);
-    let replica = Daemon::start(&connect_shards(&north, &south));
+    let schema = schema();
+    let log = open(&schema);
+    let replica = Daemon::start(&open(&schema));
     let client = stratalog_client::connect(&replica.url).unwrap();
     let overtake = |log: &Ingest, stall: Stall<'_>, write: Write| {
         thread::scope(|scope| {
-            let call = scope.spawn(|| write(log, NORTH));
+            let call = scope.spawn(|| write(log, A));
             stall.wait();
             log.admin().fence();
-            // Unary calls reach both shards while the submit stream waits.
-            (100..110).for_each(|n| log.delete_log(StreamId::from_u128(n)).unwrap());
+            log.delete_log(StreamId::from_u128(100)).unwrap();
             stall.resume();
             call.join().unwrap().unwrap();
         });
     };
     for log in [&log, &client] {
-        overtake(log, Stall::next(&north, "append_batches"), |log, id| append(log, id, "slow"));
+        overtake(log, Stall::next(&schema, "append_batches"), |log, id| append(log, id, "slow"));
     }
-    overtake(&client, Stall::next(&south, "begin_fork"), |log, id| {
-        log.collection(id).fork(SOUTH, LogOffset(1)).map(drop)
+    overtake(&client, Stall::next(&schema, "fork_collection"), |log, id| {
+        log.collection(id).fork(B, LogOffset(1)).map(drop)
     });
-    assert_eq!([contents(&log, NORTH), contents(&log, SOUTH)], [["slow"; 2]; 2]);
+    assert_eq!([contents(&log, A), contents(&log, B)], [["slow"; 2]; 2]);
 }
 
 #[test]
@@ -182,11 +172,11 @@ fn only_abandoned_writes_leave_an_epoch_and_it_expires() {
     let schema = schema();
     let log = open(&schema);
     let count_after_write = || {
-        append(&log, NORTH, "a").unwrap();
+        append(&log, A, "a").unwrap();
         sql(&address(), &format!("select count(*) from {schema}.epochs"))
     };
     assert_eq!(count_after_write(), "0");
-    // The process has one writer for the shard, and one for the log.
+    // The process has one writer for the database, and one for the log.
     for _ in 0..2 {
         log.admin().fence();
         assert_eq!(count_after_write(), "2");

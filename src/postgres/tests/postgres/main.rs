@@ -21,5 +21,4 @@ mod retention;
 mod schema;
 mod servers;
 mod service;
-mod shards;
 mod support;

@@ -9,8 +9,7 @@ use stratalog::ingest::{Error, Ingest, OperationRecord, Producer};
 use stratalog::{Error as LogError, LogOffset, PullOptions, Retention, SeqId};
 use testkit::wait_until;
 
-use crate::shards::{NORTH, SOUTH};
-use crate::support::{address, collection, open, options, psql, record, schema, sql};
+use crate::support::{A, B, address, collection, open, options, psql, record, schema, sql};
 
 /// A transaction that holds its locks until it is committed.
 struct Transaction {
@@ -90,14 +89,10 @@ fn large_record() -> OperationRecord {
     OperationRecord::upsert("a").embedding(vec![0.5; 2_500])
 }
 
-fn two_shards([north, south]: &[String; 2]) -> String {
-    format!("north={0}?schema={north} south={0}?schema={south}", address())
-}
-
 #[test]
 fn size_limits_purge_the_same_records_as_a_directory() {
-    let schemas = [schema(), schema()];
-    let logs = [Ingest::ephemeral().unwrap(), options("unused").connect(&two_shards(&schemas)).unwrap()];
+    let schema = schema();
+    let logs = [Ingest::ephemeral().unwrap(), open(&schema)];
     let mut rng = fastrand::Rng::with_seed(1);
     for step in 0..400 {
         let [action, id, n] = [16, 4, 30].map(|bound| rng.u64(..bound));
@@ -121,19 +116,18 @@ fn size_limits_purge_the_same_records_as_a_directory() {
         assert_eq!(actual, expected, "step {step}: action {action}, limit {limit}");
     }
     for target in 4..8 {
-        logs[1].collection(NORTH).fork(collection(target), LogOffset(1)).unwrap();
+        logs[1].collection(A).fork(collection(target), LogOffset(1)).unwrap();
     }
-    schemas.iter().for_each(|schema| assert_sizes_are_exact(schema));
+    assert_sizes_are_exact(&schema);
 }
 
 #[test]
 fn replicas_enforce_a_size_limit_without_purging_too_much() {
-    let (shards, limits) = (two_shards(&[schema(), schema()]), Retention::new().max_log_bytes(105_000));
+    let (schema, limits) = (schema(), Retention::new().max_log_bytes(105_000));
     let replicas =
-        [(); 3].map(|()| options("unused").retention_up_to_cursors(limits).connect(&shards).unwrap());
-    let submit = |n: usize| {
-        replicas[0].collection([NORTH, SOUTH][n % 2]).submit_with(&[large_record()], &Default::default())
-    };
+        [(); 3].map(|()| options(&schema).retention_up_to_cursors(limits).connect(&address()).unwrap());
+    let submit =
+        |n: usize| replicas[0].collection([A, B][n % 2]).submit_with(&[large_record()], &Default::default());
     for pending in (0..60).map(submit).collect::<Vec<_>>() {
         pending.unwrap().wait().unwrap();
     }
@@ -142,12 +136,8 @@ fn replicas_enforce_a_size_limit_without_purging_too_much() {
             scope.spawn(|| replica.apply_retention(&limits, None).unwrap());
         }
     });
-    let kept = || {
-        [NORTH, SOUTH]
-            .map(|id| replicas[0].collection(id).cursor("none").backlog().unwrap())
-            .iter()
-            .sum::<u64>()
-    };
+    let kept =
+        || [A, B].map(|id| replicas[0].collection(id).cursor("none").backlog().unwrap()).iter().sum::<u64>();
     assert_eq!(kept(), 10);
     submit(0).unwrap().wait().unwrap();
     wait_until("the limit is enforced in the background", || kept() == 10);

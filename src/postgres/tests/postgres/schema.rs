@@ -25,12 +25,12 @@ fn schema_matches_version_1() {
     let code = include_str!("../../src/schema.sql").lines().filter(|line| !line.trim().starts_with("--"));
     let words: Vec<&str> = code.flat_map(str::split_whitespace).collect();
     let checksum = crc32fast::hash(words.join(" ").as_bytes());
-    assert_eq!(checksum, 2063786051, "a change to schema.sql needs a new version and a migration");
+    assert_eq!(checksum, 2386827865, "a change to schema.sql needs a new version and a migration");
 
     let schema = schema();
     open(&schema).submit_embedding(collection(1), &OperationRecord::delete("a")).unwrap();
     let query =
-        format!("select version || ' ' || encode(records, 'hex') from {schema}.shard, {schema}.batches");
+        format!("select version || ' ' || encode(records, 'hex') from {schema}.metadata, {schema}.batches");
     assert_eq!(
         sql(&address(), &query),
         "1 19000000d3bfbd1801030000010000000000000000000000000000000000000061"
@@ -45,7 +45,7 @@ fn open_handle_stops_writing_when_the_version_rises() {
     ingest.collection(id).cursor("reader").advance(SeqId(1)).unwrap();
     let monitor = connect_with_deadline(&schema, &crate::support::address(), Duration::from_secs(5));
     let before = contents(&schema);
-    sql(&address(), &format!("update {schema}.shard set version = 99"));
+    sql(&address(), &format!("update {schema}.metadata set version = 99"));
     let results = [
         ingest.submit_embedding(id, &record("c")).map(drop),
         ingest.collection(id).cursor("reader").advance(SeqId(2)).map(drop),
@@ -134,7 +134,7 @@ fn log_of_another_version_is_refused() {
     open(&schema).submit_embedding(collection(1), &record("a")).unwrap();
     let before = contents(&schema);
     for (version, expected) in [(0, "schema version 0"), (99, "found 99")] {
-        sql(&address(), &format!("update {schema}.shard set version = {version}"));
+        sql(&address(), &format!("update {schema}.metadata set version = {version}"));
         let error = options(&schema).connect(&address()).unwrap_err().to_string();
         assert!(error.contains(expected), "{error}");
     }

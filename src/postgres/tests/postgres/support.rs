@@ -9,6 +9,9 @@ use stratalog::ingest::{Consumer, Error, Ingest, LogRecord, OperationRecord};
 use stratalog::{SeqId, StreamId, SubscribeOptions};
 use stratalog_postgres::PostgresOptions;
 
+pub(crate) const A: StreamId = StreamId::from_u128(1);
+pub(crate) const B: StreamId = StreamId::from_u128(2);
+
 /// Returns the address of the shared server.
 pub(crate) fn address() -> String {
     std::env::var("TEST_POSTGRES").expect("TEST_POSTGRES is not set; run under `src/postgres/cluster --one`")
@@ -24,13 +27,6 @@ pub(crate) fn traced_address() -> (String, impl Fn() -> String) {
     let name = schema();
     let query = format!("select pid from pg_stat_activity where application_name = '{name}'");
     (format!("{}?application_name={name}", direct_address()), move || sql(&address(), &query))
-}
-
-/// Creates a database on the shared server and returns its address.
-pub(crate) fn create_database() -> String {
-    let (address, name) = (address(), schema());
-    sql(&address, &format!("create database {name}"));
-    format!("{}/{name}", address.rsplit_once('/').unwrap().0)
 }
 
 /// Returns a unique schema name.

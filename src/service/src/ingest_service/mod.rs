@@ -136,9 +136,6 @@ impl ingest_server::Ingest for IngestService {
                 log_id: status.log_id,
                 copied_upto_seq_id: copied_upto.0,
                 copy_of,
-                shards: ingest.admin().shards().to_vec(),
-                unavailable_shards: status.unavailable_shards,
-                max_concurrent_requests: config.limits.max_concurrent_requests,
                 version: env!("CARGO_PKG_VERSION").to_owned(),
             })
         })
@@ -175,7 +172,7 @@ impl ingest_server::Ingest for IngestService {
                 limit => limit.min(MAX_LISTED_COLLECTIONS),
             };
             let after = parse_optional_collection(&request.after)?;
-            let page = state.ingest.admin().list_collections_except(&request.skip_shards, after, limit)?;
+            let page = state.ingest.admin().list_collections(after, limit)?;
             let page = page
                 .into_iter()
                 .map(|entry| Collection { name: entry.name, ..Collection::new(entry.id, &entry.status) });

@@ -79,11 +79,10 @@ async fn purge(state: &Arc<State>) {
     loop {
         ticker.tick().await;
         let round = state.blocking(move |state| {
-            let scheduled = if has_all_timers { Ok(true) } else { purger::schedule_missing(state) };
+            let scheduled = if has_all_timers { Ok(()) } else { purger::schedule_missing(state) };
             Ok(purger::purge_all_expired(state, state.config.retention.compacted()).and(scheduled)?)
         });
-        has_all_timers =
-            round.await.inspect_err(|error| report_background_error("purge", error)).unwrap_or(false);
+        has_all_timers = round.await.inspect_err(|error| report_background_error("purge", error)).is_ok();
     }
 }
 

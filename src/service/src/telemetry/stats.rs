@@ -44,7 +44,7 @@ pub(super) struct Stats {
     /// The Unix time at which the first TLS certificate expires.
     certificate_expiry_seconds: Option<u64>,
     newest_seq_id: u64,
-    /// The number of collections that hold records. This and `records` are unknown while a shard is down.
+    /// The number of collections that hold records. This and `records` are unknown during an outage.
     collections: Option<u64>,
     records: Option<u64>,
     largest_collections: Vec<CollectionStats>,
@@ -78,8 +78,8 @@ pub(super) struct Stats {
 #[derive(Debug, Clone, Default, Serialize)]
 struct CursorStats {
     collections: u64,
-    /// The number of unconsumed records. `None` while a shard is down.
-    lag_records: Option<u64>,
+    /// The number of unconsumed records.
+    lag_records: u64,
 }
 
 #[derive(Debug, Clone, Serialize)]
@@ -103,18 +103,16 @@ impl Stats {
     /// Queries the backend, and leaves the service's own statistics unset.
     fn query(state: &State, bytes: &Sizes) -> RpcResult<Stats> {
         let status = state.ingest.status()?;
-        let collections =
-            status.unavailable_shards.is_empty().then(|| state.ingest.collections()).transpose()?;
-        let all = collections.as_deref().unwrap_or_default();
+        let collections = state.ingest.collections()?;
         let names: HashMap<_, _> =
-            all.iter().filter_map(|info| Some((info.id, info.name.as_ref()?))).collect();
+            collections.iter().filter_map(|info| Some((info.id, info.name.as_ref()?))).collect();
         let describe = |id, records| CollectionStats {
             name: names.get(&id).copied().cloned(),
             collection: format!("{id}"),
             records,
             bytes: bytes.get(&id).copied(),
         };
-        let offsets = offsets_by_id(all);
+        let offsets = offsets_by_id(&collections);
         let mut sizes: Vec<_> =
             offsets.iter().map(|(id, range)| (*id, range.end.0 - range.start.0)).collect();
         sizes.retain(|(_, records)| *records > 0);
@@ -137,14 +135,14 @@ impl Stats {
         let mut backend: BTreeMap<_, _> = status.metrics.into_iter().collect();
         let mut stats = Stats {
             newest_seq_id: status.newest_seq_id.0,
-            collections: collections.is_some().then_some(sizes.len() as u64),
-            records: collections.is_some().then(|| sizes.iter().map(|(_, records)| records).sum()),
+            collections: Some(sizes.len() as u64),
+            records: Some(sizes.iter().map(|(_, records)| records).sum()),
             largest_collections: sizes
                 .iter()
                 .take(MAX_LISTED)
                 .map(|&(id, records)| describe(id, records))
                 .collect(),
-            cursors: CursorStats::by_name(status.cursors, collections.as_deref()),
+            cursors: CursorStats::by_name(status.cursors, &collections),
             uncompacted_collections: backlogs.len() as u64,
             uncompacted_records: backlogs.iter().map(|backlog| backlog.records).sum(),
             uncompacted_seconds: backlogs
@@ -207,9 +205,12 @@ impl Stats {
         }
         for (name, cursor) in &self.cursors {
             set_named("cursors", "Cursors, by name", name, cursor.collections as f64);
-            if let Some(lag) = cursor.lag_records {
-                set_named("cursor_lag_records", "Unconsumed records, by cursor name", name, lag as f64);
-            }
+            set_named(
+                "cursor_lag_records",
+                "Unconsumed records, by cursor name",
+                name,
+                cursor.lag_records as f64,
+            );
         }
         for (kind, count) in &self.streams {
             set_named("streams", "Open streaming calls, by kind", kind, *count as f64);
@@ -233,20 +234,15 @@ fn set_named(metric: &str, help: &'static str, name: &str, value: f64) {
 }
 
 impl CursorStats {
-    fn by_name(
-        cursors: Vec<Cursor>,
-        collections: Option<&[CollectionInfo]>,
-    ) -> BTreeMap<String, CursorStats> {
-        let offsets = collections.map(offsets_by_id);
+    fn by_name(cursors: Vec<Cursor>, collections: &[CollectionInfo]) -> BTreeMap<String, CursorStats> {
+        let offsets = offsets_by_id(collections);
         let (mut totals, mut consumers) =
             (BTreeMap::<_, CursorStats>::new(), BTreeMap::<_, CursorStats>::new());
         for cursor in cursors {
             let next = cursor.log_offset.next();
-            let lag = offsets.as_ref().map(|offsets| {
-                offsets
-                    .get(&cursor.stream)
-                    .map_or(0, |range| range.end.0.saturating_sub(next.max(range.start).0))
-            });
+            let lag = offsets
+                .get(&cursor.stream)
+                .map_or(0, |range| range.end.0.saturating_sub(next.max(range.start).0));
             consumers.entry(cursor.name).or_default().add(1, lag);
         }
         let mut consumers = Vec::from_iter(consumers);
@@ -258,11 +254,9 @@ impl CursorStats {
         totals
     }
 
-    fn add(&mut self, collections: u64, lag: Option<u64>) {
+    fn add(&mut self, collections: u64, lag: u64) {
         self.collections += collections;
-        if let Some(lag) = lag {
-            *self.lag_records.get_or_insert(0) += lag;
-        }
+        self.lag_records += lag;
     }
 }
 

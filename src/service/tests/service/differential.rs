@@ -1,7 +1,7 @@
 //! Sends the same random calls to a service on a directory and to two replicas on PostgreSQL, and compares
 //! the responses. It runs only with `TEST_BACKEND=postgres`.
 //!
-//! `SEQUENCES` sets the number of sequences, and `SEED` the seed of the first. Odd seeds use two shards.
+//! `SEQUENCES` sets the number of sequences, and `SEED` the seed of the first.
 //!
 //! SeqIds, timestamps and the wording of errors are not compared. Neither are `Snapshot`, which PostgreSQL
 //! does not support, the report of `Compact`, and sizes, which count each backend's own overhead.
@@ -49,9 +49,7 @@ fn methods(proto: &str) -> impl Iterator<Item = &str> {
 
 /// Runs one sequence, and stops early if the states of the two logs diverge.
 async fn find_differences(seed: u64) -> Vec<String> {
-    let (log, is_sharded) = (TestLog::directory_only(), seed % 2 == 1);
-    let url = || TestLog::new().arguments().remove(1);
-    let address = if is_sharded { format!("a={} b={}", url(), url()) } else { url() };
+    let (log, address) = (TestLog::directory_only(), TestLog::new().arguments().remove(1));
     let connect = || PostgresOptions::new().allow_single_node(true).connections(4).connect(&address).unwrap();
     let local = log.open();
     let deployments = [Deployment::start(|| local.clone()).await, Deployment::start(connect).await];
@@ -67,8 +65,7 @@ async fn find_differences(seed: u64) -> Vec<String> {
             rng.shuffle(&mut deck);
         }
         let (method, rng) = (deck.pop().unwrap(), rng.fork());
-        let mut calls =
-            deployments.each_ref().map(|deployment| Call::new(deployment, rng.clone(), step, is_sharded));
+        let mut calls = deployments.each_ref().map(|deployment| Call::new(deployment, rng.clone(), step));
         let (expected, actual) = (calls[0].run(method).await, calls[1].run(method).await);
         let call = format!("SEED={seed}, step {step}: {method} {}", calls[1].request);
         println!("{call} -> {expected:?}");
@@ -123,7 +120,6 @@ struct Call<'a> {
     /// The target of a fork.
     target: StreamId,
     step: usize,
-    is_sharded: bool,
     /// The request that was sent, for diagnostics.
     request: String,
 }
@@ -143,7 +139,7 @@ macro_rules! reply {
 }
 
 impl<'a> Call<'a> {
-    fn new(deployment: &'a Deployment, mut rng: Rng, step: usize, is_sharded: bool) -> Self {
+    fn new(deployment: &'a Deployment, mut rng: Rng, step: usize) -> Self {
         let (replicas, index) = (&deployment.replicas, rng.usize(..2));
         let [(server, ingest), (peer, _)] = [index, index + 1].map(|index| &replicas[index % replicas.len()]);
         // The set of collections shifts over time, so that there are always unused ones to fork into.
@@ -160,7 +156,6 @@ impl<'a> Call<'a> {
             id,
             target,
             step,
-            is_sharded,
             request: String::new(),
         }
     }
@@ -214,8 +209,7 @@ impl<'a> Call<'a> {
     }
 
     fn producer(&mut self) -> bytes::Bytes {
-        // Shards track producers separately, so in a sharded log each producer writes to one collection.
-        if self.is_sharded { self.id.as_bytes().to_vec().into() } else { vec![self.rng.u8(1..3); 16].into() }
+        vec![self.rng.u8(1..3); 16].into()
     }
 
     fn submit_request(&mut self) -> v1::SubmitRequest {
@@ -413,11 +407,7 @@ impl<'a> Call<'a> {
                 self.ingest.get_collection(GetCollectionRequest { collection, with_cursors: count > 0 })
             ),
             "ListCollections" => {
-                let request = ListCollectionsRequest {
-                    after: one_or_all,
-                    limit: count as u32,
-                    skip_shards: Vec::new(),
-                };
+                let request = ListCollectionsRequest { after: one_or_all, limit: count as u32 };
                 reply!(self.ingest.list_collections(request))
             }
             "NameCollection" => {

@@ -57,7 +57,7 @@ fn run(arguments: &[&str], variables: &[(&str, &str)], config: &str) -> (bool, S
 fn printed_configuration_is_redacted() {
     for address in [
         "postgres://log:hunter2@north,[::1]:5433/log",
-        "a=postgres://log@db/a?password=hunter2&sslmode=require b=postgres://log:hunter2@db/b",
+        "postgres://log@db/a?password=hunter2&sslmode=require",
         "postgres://log@db/log?schema=second&sslrootcert=/etc/root.pem",
     ] {
         let (_, text) = run(&["--print-config", "--backend", address], &[], "");
@@ -73,6 +73,21 @@ fn printed_configuration_is_redacted() {
     }
     let (_, text) = run(&["--backend", "postgres://log:[REDACTED]@db/log"], &[], "");
     assert!(text.contains("--print-config"), "{text}");
+}
+
+#[test]
+#[cfg(feature = "postgres")]
+fn several_databases_are_rejected() {
+    let list = "north=postgres://log:hunter2@a/log south=postgres://log:hunter2@b/log";
+    for (is_success, text) in [
+        run(&["--backend", list], &[], ""),
+        run(&[], &[("STRATALOG_BACKEND", list)], ""),
+        run(&["--config", "config"], &[], &format!("backend = '{list}'")),
+        run(&["create", "--log", list], &[], ""),
+    ] {
+        assert!(!is_success && text.contains("one database"), "{text}");
+    }
+    assert!(run(&["--print-config", "--backend", list], &[], "").0);
 }
 
 #[test]

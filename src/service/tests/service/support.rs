@@ -83,7 +83,7 @@ impl TestLog {
         let status = if let Some((from, to)) = self.schema.as_ref().zip(target.schema.as_ref()) {
             // Opening the log creates its tables.
             target.open().close().unwrap();
-            let tables = ["shard", "collections", "batches", "cursors", "requests"];
+            let tables = ["metadata", "collections", "batches", "cursors", "requests"];
             let copy =
                 |table| format!("delete from {to}.{table}; insert into {to}.{table} table {from}.{table};");
             psql(&tables.map(copy).concat())

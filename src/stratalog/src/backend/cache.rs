@@ -89,14 +89,14 @@ impl StatusCache {
         self.observers.watched_streams().into_iter().collect()
     }
 
-    /// Returns the number of subscriptions and pull consumers of the collections that match `filter`.
+    /// Returns the number of subscriptions and pull consumers.
     #[must_use]
-    pub fn consumer_count(&self, filter: impl Fn(StreamId) -> bool) -> usize {
-        self.observers.watched_streams().into_iter().filter(|id| filter(*id)).count()
+    pub fn consumer_count(&self) -> usize {
+        self.observers.watched_streams().len()
     }
 
-    /// If the cache exceeds `capacity`, evicts and returns the unused collections that match `filter`.
-    pub fn evict(&self, capacity: usize, filter: impl Fn(StreamId) -> bool) -> Vec<StreamId> {
+    /// If the cache exceeds `capacity`, evicts and returns the unused collections.
+    pub fn evict(&self, capacity: usize) -> Vec<StreamId> {
         let mut state = self.state.lock();
         if state.entries.len() <= capacity {
             return Vec::new();
@@ -105,7 +105,7 @@ impl StatusCache {
         let in_use = self.in_use();
         state
             .entries
-            .extract_if(|id, entry| entry.pins == 0 && !in_use.contains(id) && filter(*id))
+            .extract_if(|id, entry| entry.pins == 0 && !in_use.contains(id))
             .map(|(id, _)| id)
             .collect()
     }

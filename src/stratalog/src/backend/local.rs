@@ -40,7 +40,6 @@ impl LocalBackend {
             max_batch_bytes: log.options().max_batch_bytes,
             timeout: CONTENTION_TIMEOUT,
             conditions: ConditionSupport::OffsetOnSubmit,
-            shards: Vec::new(),
         };
         LocalBackend { log, info }
     }

@@ -9,7 +9,6 @@ mod cache;
 mod failed_batches;
 mod feed;
 pub(crate) mod local;
-mod placement;
 mod repeats;
 
 use std::collections::BTreeMap;
@@ -20,7 +19,6 @@ pub use cache::StatusCache;
 pub use failed_batches::FailedBatches;
 pub(crate) use feed::CachedFeed;
 pub(crate) use local::LocalBackend;
-pub use placement::shard_index;
 
 use crate::ingest::{
     CollectionInfo, CollectionStatus, Error, IngestStatus, PendingSubmit, Result, SubmitOptions,
@@ -76,8 +74,6 @@ pub struct BackendInfo {
     pub timeout: Duration,
     /// The conditions that the backend evaluates itself.
     pub conditions: ConditionSupport,
-    /// The names of the shards, among which [`shard_index`] places collections. Empty for a local log.
-    pub shards: Vec<String>,
 }
 
 impl BackendInfo {
@@ -166,16 +162,6 @@ pub trait Backend: Send + Sync {
     /// Lists up to `limit` collections that have held a record and are not deleted, in order of ID, starting
     /// after `after`.
     fn list_collections(&self, after: Option<StreamId>, limit: usize) -> Result<Vec<CollectionInfo>>;
-
-    /// Like [`list_collections`](Self::list_collections), but does not contact the named shards.
-    fn list_collections_except(
-        &self,
-        _shards: &[String],
-        after: Option<StreamId>,
-        limit: usize,
-    ) -> Result<Vec<CollectionInfo>> {
-        self.list_collections(after, limit)
-    }
 
     /// Returns the stored size of each collection's unpurged records, in bytes.
     fn collection_sizes(&self) -> Result<BTreeMap<StreamId, u64>> {

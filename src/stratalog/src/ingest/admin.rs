@@ -32,14 +32,8 @@ impl Admin<'_> {
         self.0.log().is_some_and(|log| !log.is_read_only())
     }
 
-    /// Returns the names of the log's shards. A log that is not sharded has at most one.
-    #[must_use]
-    pub fn shards(&self) -> &[String] {
-        &self.0.0.backend.info().shards
-    }
-
     /// Ensures that the writes whose [`Cancellation`](super::Cancellation) has been cancelled take effect
-    /// before this process's next successful write to the same shard, or not at all.
+    /// before this process's next successful write, or not at all.
     ///
     /// This does not block, and other writes in flight still complete. A write that has returned an error
     /// needs no such call.
@@ -111,22 +105,11 @@ impl Admin<'_> {
         self.0.backend()?.list_collections(after, limit)
     }
 
-    /// Like [`list_collections`](Self::list_collections), but omits the collections on the named shards, so
-    /// it succeeds while those are [unavailable](super::IngestStatus::unavailable_shards).
-    pub fn list_collections_except(
-        &self,
-        shards: &[String],
-        after: Option<StreamId>,
-        limit: usize,
-    ) -> Result<Vec<CollectionInfo>> {
-        self.0.backend()?.list_collections_except(shards, after, limit)
-    }
-
     /// Returns the stored size of each collection's unpurged records, in bytes.
     ///
-    /// Empty collections and those on unavailable shards are omitted. A directory reads all its indexes, and
-    /// counts the records that a fork shares only once: under its source until that purges them. PostgreSQL
-    /// also counts purged records until it has deleted their rows.
+    /// Empty collections are omitted. A directory reads all its indexes, and counts the records that a fork
+    /// shares only once: under its source until that purges them. PostgreSQL also counts purged records until
+    /// it has deleted their rows.
     pub fn collection_sizes(&self) -> Result<BTreeMap<StreamId, u64>> {
         self.0.backend()?.collection_sizes()
     }
@@ -154,7 +137,7 @@ impl Admin<'_> {
         self.0.backend()?.peek_attributes_with_cursors(collection)
     }
 
-    /// Returns the attributes whose keys start with `prefix`, for every collection on an available shard.
+    /// Returns the attributes whose keys start with `prefix`, for every collection.
     ///
     /// # Errors
     /// The log service does not support this method.
@@ -191,9 +174,6 @@ impl Admin<'_> {
     }
 
     /// Deletes the rows of purged records now, on backends that otherwise do so in the background.
-    ///
-    /// # Errors
-    /// Fails if a shard is unavailable, after deleting the rows of the other shards.
     pub fn reclaim(&self) -> Result<()> {
         self.0.backend()?.reclaim()
     }
@@ -226,8 +206,6 @@ impl Admin<'_> {
     }
 
     /// Returns the last batch of every producer, sorted by producer and sequence number.
-    ///
-    /// A sharded log lists a producer once for each shard that it has written to.
     ///
     /// # Errors
     /// The log service does not support this method.
@@ -274,7 +252,7 @@ impl Admin<'_> {
         self.0.backend()?.tombstones()
     }
 
-    /// Checks, without writing a record, that the backend, or at least one of its shards, can commit.
+    /// Checks, without writing a record, that the backend can commit.
     ///
     /// # Errors
     /// Returns the reason why it cannot, such as a full volume or an unreachable server.

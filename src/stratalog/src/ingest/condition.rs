@@ -29,7 +29,7 @@ pub enum Condition {
     /// [`Conflict`](crate::ErrorKind::Conflict).
     ///
     /// This keeps a batch from being written without its predecessor, and processes that share a producer ID
-    /// from writing the same records. PostgreSQL looks for later batches only on the collection's shard.
+    /// from writing the same records.
     LastSequence(Option<u64>),
 }
 

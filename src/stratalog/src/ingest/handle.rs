@@ -39,7 +39,7 @@ const MAX_CACHED_NAMES: usize = 100_000;
 /// Any fallible method can return a storage error, or [`LogError::Closed`] after `close`. Remote backends
 /// retry until their deadline, then return [`Error::Unreachable`] if nothing was written and
 /// [`Error::OutcomeUnknown`] otherwise. Such a write never takes effect after a later, successful write that
-/// this process makes to the same shard. Methods list only their additional errors.
+/// this process makes to the same log. Methods list only their additional errors.
 ///
 /// # Examples
 ///
@@ -204,8 +204,6 @@ impl Ingest {
 
     /// Lists the collections whose [backlog](super::CollectionCursor::backlog) is nonzero and at least
     /// `min_records`.
-    ///
-    /// Collections on [unavailable shards](IngestStatus::unavailable_shards) are omitted.
     pub fn backlogs(&self, name: &str, min_records: u64) -> Result<Vec<Backlog>> {
         self.backend()?.backlogs(name, min_records)
     }

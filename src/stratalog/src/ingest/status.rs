@@ -67,8 +67,6 @@ pub struct IngestStatus {
     pub log_id: String,
     /// If the log is a copy, the ID of the original and the last SeqId they share.
     pub copy_of: Option<(String, SeqId)>,
-    /// The shards that did not respond. The other fields do not cover their collections.
-    pub unavailable_shards: Vec<String>,
     /// The version of the log service, if the log is behind one.
     pub service_version: Option<String>,
     /// Backend-specific metrics, as names and values.

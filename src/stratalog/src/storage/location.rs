@@ -31,7 +31,7 @@ pub enum Location<'a> {
     Directory(&'a Path),
     /// The `http://` or `https://` URL of a log service.
     Service(&'a str),
-    /// A PostgreSQL URL, a list of `NAME=URL` shards, or a `key=value` connection string.
+    /// A PostgreSQL URL or a `key=value` connection string.
     Postgres(&'a str),
 }
 
@@ -85,7 +85,7 @@ impl fmt::Debug for Location<'_> {
     }
 }
 
-/// The scheme may be preceded by a shard name.
+/// Also accepts `NAME=postgres`, so that the backend can explain what is wrong with such an address.
 fn is_postgres_scheme(scheme: &str) -> bool {
     matches!(scheme.rsplit('=').next(), Some("postgres" | "postgresql"))
 }

@@ -69,14 +69,10 @@ impl<'a> Report<'a> {
     fn read(args: &'a Args, log: &Ingest) -> stratalog::Result<Self> {
         let target = args.log.target();
         let directory = log.log().map(|local| DirectoryReport::read(local, target.location)).transpose()?;
-        let skipped =
-            if log.admin().shards().len() > 1 { log.status()?.unavailable_shards } else { Vec::new() };
-        let collections = collection::list_available(log, &skipped)?;
+        let collections = log.collections()?;
         let streams = log.log().filter(|_| args.streams).map(stratalog::Log::streams);
         // Cursors are read after purge points, so that one that has just advanced does not look overrun.
-        let mut status = log.status()?;
-        status.unavailable_shards.retain(|shard| !skipped.contains(shard));
-        status.unavailable_shards.extend(skipped);
+        let status = log.status()?;
         Ok(Report {
             args,
             location: target.describe(log),
@@ -135,9 +131,6 @@ impl Serialize for Report<'_> {
         object["committed"] = status.newest_seq_id.0.into();
         object["streams"] = collections.len().into();
         object["cursors"] = status.cursors.len().into();
-        if !status.unavailable_shards.is_empty() {
-            object["unavailable_shards"] = json!(status.unavailable_shards);
-        }
         if let Some(version) = &status.service_version {
             object["service_version"] = version.as_str().into();
         }
@@ -166,9 +159,6 @@ impl fmt::Display for Report<'_> {
         row(f, "log", &self.location)?;
         if let Some(version) = &status.service_version {
             row(f, "service", format!("stratalogd {version}"))?;
-        }
-        if let Some(outage) = collection::describe_outage(&status.unavailable_shards) {
-            row(f, "INCOMPLETE", outage)?;
         }
         if let Some((log, last)) = &status.copy_of {
             row(f, "copy of", format!("log {log} up to SeqId {}", count(last.0)))?;

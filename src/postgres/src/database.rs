@@ -1,4 +1,4 @@
-//! One database of a log: request retries and the replication barrier.
+//! A log's database: request retries and the replication barrier.
 //!
 //! A primary can expose commits that no standby has yet, either after a restart or because the wait for the
 //! standby was cancelled. A failover would lose them. Readers therefore follow a query with a *barrier*: a
@@ -15,11 +15,10 @@ use stratalog_runtime::Attempt;
 use tokio::time::{self, Instant};
 use uuid::Uuid;
 
-use crate::availability::Availability;
 use crate::commit::CommitCheck;
-use crate::failure::Failure;
+use crate::failure::{Failure, READ_ONLY};
 use crate::pool::{Pool, PooledSession};
-use crate::query::{Query, Response};
+use crate::query::{Query, Response, params};
 
 /// Writes a WAL record, so that the commit waits for a standby, without modifying any table.
 const BARRIER: &str = "select pg_logical_emit_message(true, 'stratalog', '')::text";
@@ -37,14 +36,9 @@ tokio::task_local! {
     pub(crate) static CANCELLATION: Cancellation;
 }
 
-/// A database that stores a subset of a log's collections.
-pub(crate) struct Shard {
-    pub(crate) name: String,
+/// The database that stores a log.
+pub(crate) struct Database {
     pub(crate) pool: Arc<Pool>,
-    pub(crate) availability: Availability,
-    /// Held by a fork from another shard. It keeps a connection while it waits for one to its source, so
-    /// concurrent forks in both directions could otherwise take every connection and deadlock.
-    pub(crate) incoming_fork: tokio::sync::Mutex<()>,
     barriers_started: AtomicU64,
     /// The number and timeline of the last completed barrier. Locked while a barrier is in flight.
     last_barrier: tokio::sync::Mutex<(u64, u32)>,
@@ -52,22 +46,16 @@ pub(crate) struct Shard {
     callers: Mutex<Vec<(Uuid, i64)>>,
     /// The time at which a barrier last confirmed the primary, and that primary's timeline.
     last_confirmation: Mutex<Option<(Instant, u32)>>,
-    /// The error with which the server refused the latest poll for new records. It stops the consumers.
-    pub(crate) poll_error: Mutex<Option<Error>>,
 }
 
-impl Shard {
-    pub(crate) fn new(name: String, pool: Arc<Pool>) -> Self {
-        Shard {
-            name,
+impl Database {
+    pub(crate) fn new(pool: Arc<Pool>) -> Self {
+        Database {
             pool,
-            availability: Availability::new(),
-            incoming_fork: tokio::sync::Mutex::default(),
             barriers_started: AtomicU64::new(0),
             last_barrier: tokio::sync::Mutex::default(),
             callers: Mutex::default(),
             last_confirmation: Mutex::default(),
-            poll_error: Mutex::default(),
         }
     }
 
@@ -200,13 +188,22 @@ impl Shard {
         Ok(timeline)
     }
 
-    pub(crate) fn commit_timeout_error(&self) -> Error {
+    fn commit_timeout_error(&self) -> Error {
         let cause = self.pool.last_failure();
         let cause = cause.as_deref().unwrap_or("the server may be down or waiting for a synchronous standby");
         Error::Unreachable {
             address: self.address().to_owned(),
             reason: format!("a commit timed out; {cause}"),
         }
+    }
+
+    /// Waits until the database can commit writes.
+    pub(crate) async fn check_ready(&self, deadline: Instant) -> Result<()> {
+        self.barrier(deadline).await?;
+        // A barrier succeeds in a read-only database. The invalid cast raises an error, so that the query is
+        // retried on a new connection as a write would be.
+        let sql = "select (case current_setting('transaction_read_only') when 'on' then $1 else 'true' end)::boolean";
+        self.call(&Query::read(sql, params![READ_ONLY.to_owned()]), deadline).await.map(drop)
     }
 
     /// Returns whether a recent barrier confirmed that `response` came from the current primary.
