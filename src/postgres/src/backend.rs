@@ -551,7 +551,7 @@ impl Backend for PostgresBackend {
     }
 
     fn fence(&self) {
-        for writer in self.store.database.pool.config.writers() {
+        if let Some(writer) = self.store.database.pool.config.writer() {
             writer.end(writer.epoch());
         }
     }

@@ -2,7 +2,6 @@
 
 use stratalog::backend::Epoch;
 use stratalog::ingest::Cancellation;
-use stratalog_runtime::Attempt;
 use tokio::time::Instant;
 use tokio_postgres::error::DbError;
 use uuid::Uuid;
@@ -26,14 +25,14 @@ impl CommitCheck {
         CommitCheck { deadline, epochs: Vec::new(), tokens: Vec::new() }
     }
 
-    /// Checks the expiries of the current request and of `batches`. If the write is fenced, and so has
-    /// `attempts`, also checks their epochs and those of the callers.
-    pub(crate) fn for_callers(batches: &[Cancellation], deadline: Instant, attempts: &[Attempt<'_>]) -> Self {
+    /// Checks the expiries of the current request and of `batches`. If the write is fenced, and so has an
+    /// `epoch`, also checks that and the epochs of the callers.
+    pub(crate) fn for_callers(batches: &[Cancellation], deadline: Instant, epoch: Option<Epoch>) -> Self {
         let batches = batches.iter().filter(|token| !token.is_cancelled()).cloned();
         let tokens: Vec<_> = batches.chain(CANCELLATION.try_with(Cancellation::clone)).collect();
         let expiries = tokens.iter().filter_map(Cancellation::expiry).map(Instant::from_std);
-        let callers = tokens.iter().filter_map(Cancellation::epoch).filter(|_| !attempts.is_empty());
-        let mut epochs: Vec<_> = callers.chain(attempts.iter().map(Attempt::epoch)).collect();
+        let callers = tokens.iter().filter_map(Cancellation::epoch).filter(|_| epoch.is_some());
+        let mut epochs: Vec<_> = callers.chain(epoch).collect();
         epochs.sort_unstable_by(|a, b| b.cmp(a));
         epochs.dedup();
         CommitCheck { deadline: expiries.fold(deadline, Instant::min), epochs, tokens }

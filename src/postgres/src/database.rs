@@ -10,8 +10,9 @@ use std::time::Duration;
 
 use backon::{BackoffBuilder as _, ExponentialBuilder};
 use parking_lot::Mutex;
+use stratalog::backend::Epoch;
 use stratalog::ingest::{Cancellation, Error, Result};
-use stratalog_runtime::Attempt;
+use stratalog_runtime::{Attempt, Writer};
 use tokio::time::{self, Instant};
 use uuid::Uuid;
 
@@ -109,10 +110,12 @@ impl Database {
         deadline: Instant,
     ) -> Option<Result<Response, Failure>> {
         let pooled = time::timeout_at(deadline, self.pool.acquire()).await.ok()?;
-        let attempts = if query.is_fenced { self.pool.config.attempts(&query.tokens) } else { Vec::new() };
-        let result = self.send(pooled, query, &attempts, retries, deadline).await;
-        if !matches!(result, Some(Err(Failure::Indeterminate(_)))) {
-            attempts.into_iter().for_each(Attempt::settle);
+        let attempt = self.pool.config.writer().filter(|_| query.is_fenced).map(Writer::attempt);
+        let result = self.send(pooled, query, attempt.as_ref().map(Attempt::epoch), retries, deadline).await;
+        if let Some(attempt) = attempt
+            && !matches!(result, Some(Err(Failure::Indeterminate(_))))
+        {
+            attempt.settle();
         }
         result
     }
@@ -121,7 +124,7 @@ impl Database {
         &self,
         pooled: Result<PooledSession, Failure>,
         query: &Query,
-        attempts: &[Attempt<'_>],
+        epoch: Option<Epoch>,
         retries: u32,
         deadline: Instant,
     ) -> Option<Result<Response, Failure>> {
@@ -141,7 +144,7 @@ impl Database {
             return None;
         }
         let timeout = ATTEMPT_TIMEOUT * (retries + 1) + query.extra_timeout;
-        let check = CommitCheck::for_callers(&query.tokens, deadline, attempts);
+        let check = CommitCheck::for_callers(&query.tokens, deadline, epoch);
         let Ok(response) = time::timeout(timeout.min(remaining), pooled.session.execute(query, &check)).await
         else {
             let failure = match pooled.session.busy_process.get() {

@@ -9,8 +9,7 @@ use std::sync::atomic::{AtomicI32, AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::SystemTime;
 
-use stratalog::ingest::Cancellation;
-use stratalog_runtime::{Attempt, Writer};
+use stratalog_runtime::Writer;
 use tokio::time::Instant;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::{Row, Statement};
@@ -20,7 +19,6 @@ use crate::PostgresOptions;
 use crate::address::Address;
 use crate::commit::CommitCheck;
 use crate::connection::Connection;
-use crate::database::CANCELLATION;
 use crate::failure::{Failure, invalid};
 use crate::query::{Param, Query};
 
@@ -52,7 +50,7 @@ pub(crate) struct ConnectConfig {
     /// Set when the log is opened. From then on, sessions verify that the database still holds this log.
     pub(crate) log_id: OnceLock<Uuid>,
     newest_timeline: AtomicU32,
-    writers: OnceLock<[Arc<Writer>; 2]>,
+    writer: OnceLock<Arc<Writer>>,
 }
 
 impl ConnectConfig {
@@ -62,25 +60,15 @@ impl ConnectConfig {
             allow_single_node: options.allow_single_node,
             log_id: OnceLock::new(),
             newest_timeline: AtomicU32::new(0),
-            writers: OnceLock::new(),
+            writer: OnceLock::new(),
             address,
         }
     }
 
-    /// Returns the identities under which this process writes, once the log is open: that of the database, and
-    /// then that of the log, which the process also uses as a client of the service.
-    pub(crate) fn writers(&self) -> &[Arc<Writer>] {
-        let keys = |log_id: &Uuid| [format!("{log_id} database"), log_id.to_string()];
-        self.log_id.get().map_or(&[], |log_id| self.writers.get_or_init(|| keys(log_id).map(Writer::shared)))
-    }
-
-    /// Starts an attempt to write `batches` or the current request. A write that the service makes for its
-    /// clients has their epochs instead of the log's writer.
-    pub(crate) fn attempts(&self, batches: &[Cancellation]) -> Vec<Attempt<'_>> {
-        let is_for_client = |token: &Cancellation| token.epoch().is_some();
-        let is_relayed = !batches.is_empty() && batches.iter().all(is_for_client)
-            || CANCELLATION.try_with(is_for_client).unwrap_or(false);
-        self.writers().iter().take(if is_relayed { 1 } else { 2 }).map(|writer| writer.attempt()).collect()
+    /// Returns the identity under which this process writes, once the log is open.
+    pub(crate) fn writer(&self) -> Option<&Writer> {
+        let log_id = self.log_id.get()?;
+        Some(self.writer.get_or_init(|| Writer::shared(log_id.to_string())))
     }
 
     pub(crate) fn quoted_schema(&self) -> String {

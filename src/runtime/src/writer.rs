@@ -22,12 +22,12 @@ pub struct Writer {
 }
 
 impl Writer {
-    /// Returns the writer for `key`, which is the ID of a log or names its database.
+    /// Returns the writer for the log with the ID `log_id`.
     ///
     /// All handles in a process share it, so an application can give up on one replica and connect to
-    /// another, or to the database.
+    /// another.
     #[must_use]
-    pub fn shared(key: String) -> Arc<Writer> {
+    pub fn shared(log_id: String) -> Arc<Writer> {
         static WRITERS: Mutex<BTreeMap<(u32, String), Arc<Writer>>> = Mutex::new(BTreeMap::new());
 
         // A forked child needs its own ID, because it does not see its parent's later epochs.
@@ -44,7 +44,7 @@ impl Writer {
                 dropped: DroppedBatches::default(),
             })
         };
-        Arc::clone(writers.entry((process, key)).or_insert_with(new))
+        Arc::clone(writers.entry((process, log_id)).or_insert_with(new))
     }
 
     /// Returns the current epoch.

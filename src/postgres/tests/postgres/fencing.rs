@@ -176,12 +176,11 @@ fn only_abandoned_writes_leave_an_epoch_and_it_expires() {
         sql(&address(), &format!("select count(*) from {schema}.epochs"))
     };
     assert_eq!(count_after_write(), "0");
-    // The process has one writer for the database, and one for the log.
     for _ in 0..2 {
         log.admin().fence();
-        assert_eq!(count_after_write(), "2");
+        assert_eq!(count_after_write(), "1");
     }
-    for (days, expected) in [(29_i64, "2"), (2, "0")] {
+    for (days, expected) in [(29_i64, "1"), (2, "0")] {
         sql(
             &address(),
             &format!("update {schema}.epochs set unix_micros = unix_micros - {}", days * 86_400_000_000),
