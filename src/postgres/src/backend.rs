@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use stratalog::backend::{
     ANCESTORS, Attributes, Backend, BackendInfo, CollectionStart, ConditionSupport, CursorState,
-    CursorUpdate, MAX_STREAM_ATTRIBUTES, PAGE_BYTES, PAGE_RECORDS, ProducerState, ReadFrom, check_deletable,
+    CursorUpdate, INCOMPLETE, MAX_STREAM_ATTRIBUTES, PAGE_BYTES, PAGE_RECORDS, ReadFrom, check_deletable,
     fork_ancestors,
 };
 use stratalog::ingest::{
@@ -34,13 +34,15 @@ use crate::query::{
 use crate::retention::Policy;
 use crate::schema::versioned;
 use crate::store::{Collection, Store, purged_error};
-use crate::{PostgresOptions, import, open, payload, schema, status, watch};
+use crate::{PostgresOptions, open, payload, schema, status, watch};
 
 /// Matches the default of a local log.
 const MAX_BATCH_BYTES: u64 = 64 << 20;
 const MAX_CURSOR_NAME_BYTES: u64 = 255;
 const MAX_IN_FLIGHT_BATCHES: u32 = 256 << 10;
 const MAX_IN_FLIGHT_BYTES: u32 = 256 << 20;
+/// The number of collections that one bulk update changes.
+const ROWS_PER_STATEMENT: usize = 5_000;
 /// Extra time allowed for copying the records of a fork.
 const FORK_TIMEOUT: Duration = Duration::from_secs(600);
 
@@ -107,6 +109,9 @@ pub(crate) fn connect(address: &str, options: &PostgresOptions) -> Result<Ingest
         in_flight: InFlightLimit::new(&info, writer, MAX_IN_FLIGHT_BATCHES, MAX_IN_FLIGHT_BYTES),
         info,
     };
+    if let Some(message) = backend.peek_attributes(INCOMPLETE.0)?.get(INCOMPLETE.1) {
+        return Err(invalid(format!("{}: {}", backend.info.address, String::from_utf8_lossy(message))));
+    }
     watch::spawn(&store);
     for policy in policies {
         store.runtime.spawn(policy.enforce_periodically(Arc::downgrade(&store)));
@@ -362,7 +367,7 @@ impl Backend for PostgresBackend {
 
     fn set_attribute(&self, ids: &[StreamId], key: &str, value: Option<&[u8]>) -> Result<()> {
         let limit = MAX_STREAM_ATTRIBUTES as u64;
-        for chunk in ids.chunks(import::ROWS_PER_STATEMENT) {
+        for chunk in ids.chunks(ROWS_PER_STATEMENT) {
             let ids: Vec<_> = chunk.iter().copied().map(uuid).collect();
             let params = params![ids, key.as_bytes().to_vec(), value.map(Vec::from), to_bigint(limit)];
             let response =
@@ -500,15 +505,18 @@ impl Backend for PostgresBackend {
     }
 
     fn continue_all(&self, starts: &BTreeMap<StreamId, CollectionStart>) -> Result<Vec<StreamId>> {
-        import::continue_all(&self.store, starts)
-    }
-
-    fn producers(&self) -> Result<Vec<ProducerState>> {
-        import::producers(&self.store)
-    }
-
-    fn restore_producers(&self, producers: &[ProducerState]) -> Result<()> {
-        import::restore_producers(&self.store, producers)
+        let mut nonempty = Vec::new();
+        for chunk in Vec::from_iter(starts).chunks(ROWS_PER_STATEMENT) {
+            let ids: Vec<_> = chunk.iter().map(|(id, _)| uuid(**id)).collect();
+            let offsets: Vec<_> = chunk.iter().map(|(_, start)| to_bigint(start.next.0.max(1))).collect();
+            let cursors: Vec<_> =
+                chunk.iter().map(|(_, start)| start.cursor.clone().map(String::into_bytes)).collect();
+            let query =
+                Query::write(versioned!("continue_collections($1, $2, $3)"), params![ids, offsets, cursors]);
+            let skipped: Vec<Uuid> = get(self.store.call(query)?.row()?, 0)?;
+            nonempty.extend(skipped.into_iter().map(|id| StreamId::from_bytes(id.into_bytes())));
+        }
+        Ok(nonempty)
     }
 
     fn delete(&self, id: StreamId) -> Result<()> {

@@ -25,7 +25,6 @@ mod commit;
 mod connection;
 mod database;
 mod failure;
-mod import;
 mod open;
 mod options;
 mod parameters;

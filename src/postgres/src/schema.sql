@@ -730,19 +730,3 @@ begin
     on conflict do nothing;
     return array(select id from collections where id = any(targets) and has_records);
 end $$;
-
--- Stores the last batch of each producer, unless a later one is known.
-create function restore_producers(
-    producers uuid[], sequences bigint[], targets uuid[], first_offsets bigint[], counts bigint[]
-) returns void language sql as $$
-    insert into requests
-    select distinct on (producer)
-        producer, number, array[0, first_offset, count], current_unix_micros(), target
-    from unnest(producers, sequences, targets, first_offsets, counts)
-        batch (producer, number, target, first_offset, count)
-    order by producer, number desc
-    on conflict (caller) do update
-    set number = excluded.number, results = excluded.results, unix_micros = excluded.unix_micros,
-        collection = excluded.collection
-    where requests.number < excluded.number
-$$;

@@ -34,10 +34,10 @@ pub(crate) enum Command {
     /// Run this when migrating from Chroma's log service and after a restore, before the writers start. If
     /// the log is in a directory, stop the service first. The command can safely be repeated.
     ImportPositions(ImportArgs),
-    /// Move collections to another log, preserving their offsets, cursors, names and producers
+    /// Copy a stopped log into an empty one, preserving offsets, cursors, attributes and names
     ///
-    /// Stop the writers and consumers first. If the command is interrupted, run it again to resume. A copy
-    /// that an earlier run left in the target is brought up to date, including purges and deletions.
+    /// The source is never changed. If the command is interrupted, remove the target's directory or drop its
+    /// schema, and start again.
     Migrate(MigrateArgs),
     /// Print a shell completion script
     Completions {
@@ -203,12 +203,6 @@ pub(crate) struct MigrateArgs {
     /// Target log directory, whose parent must exist, or PostgreSQL URL
     #[arg(long, value_name = "DIR_OR_URL")]
     to: SecretUrl,
-    /// Name or UUID of a collection to migrate; may be repeated [default: all]
-    #[arg(long, value_name = "NAME")]
-    collection: Vec<String>,
-    /// Do not delete the migrated collections from the source
-    #[arg(long)]
-    keep_source: bool,
     /// Allow a PostgreSQL primary without standbys
     #[arg(long)]
     allow_single_node: bool,
@@ -227,20 +221,14 @@ impl MigrateArgs {
                            address with postgres://";
             return Err(ConfigError(message.to_owned()).into());
         }
-        let from = migrate::open_existing(self.from.expose_secret(), self.allow_single_node)
-            .map_err(|error| format!("--from: {error}"))?;
-        let to = migrate::open(self.to.expose_secret(), self.allow_single_node)
-            .map_err(|error| format!("--to: {error}"))?;
-        let selected: Vec<_> = self.collection.iter().map(|name| StreamId::named(name)).collect();
         // The bar is drawn only on a terminal, and is cleared when the closure drops it.
         let style = ProgressStyle::with_template("{wide_bar} {human_pos}/{human_len} records, {eta} left")?;
         let bar = ProgressBar::no_length().with_style(style);
-        let stats = migrate::run(&from, &to, &selected, self.keep_source, move |done, total| {
+        let (from, to) = (self.from.expose_secret(), self.to.expose_secret());
+        let stats = migrate::run(from, to, self.allow_single_node, move |done, total| {
             bar.set_length(total);
             bar.set_position(done);
         })?;
-        to.close()?;
-        from.close()?;
         info!("migrated and verified {} records in {} collections", stats.records, stats.collections);
         Ok(())
     }

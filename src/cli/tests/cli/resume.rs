@@ -2,10 +2,6 @@
 
 use std::io::{Read, Write};
 
-use stratalog::ingest::Ingest;
-use stratalog::{LogOffset, StreamId};
-use stratalog_service::migrate;
-
 use crate::support::*;
 
 fn collection_ids(dir: &str, collection: &str) -> Vec<String> {
@@ -135,70 +131,6 @@ pub(crate) fn fork_does_not_repeat_an_inherited_load(log: &str) {
     let last = json_lines(&run(&format!("tail -n 1 {log} --collection fork")).success())[0]["seq_id"].clone();
     run(&format!("purge --log {log} --collection fork --to {last}")).success();
     ingest(format!("{a} --collection fork")).fails_with(2, "is a fork");
-}
-
-#[test]
-fn fork_from_the_api_remembers_loads_after_a_purge_and_a_migration() {
-    let tmp = TestDir::new();
-    let ingest = |log: &str, flags: &str, input| {
-        run_with(&format!("ingest --log {} {flags}", tmp.arg(log)), &numbered(input))
-    };
-    ingest("source", "--load-id a", 0..5).success();
-    let source = Ingest::open(tmp.path("source")).unwrap();
-    source.log().unwrap().stream("default").fork("fork", LogOffset(1)).unwrap();
-    source.collection("fork").purge(LogOffset(5)).unwrap();
-    let fork = StreamId::named("fork");
-    for (name, selected) in [("whole", &[][..]), ("alone", &[fork])] {
-        migrate::run(&source, &Ingest::open(tmp.path(name)).unwrap(), selected, true, |_, _| ()).unwrap();
-    }
-    source.close().unwrap();
-    for log in ["source", "whole", "alone"] {
-        ingest(log, "--collection fork --load-id a", 0..5).fails_with(2, "is a fork");
-    }
-    ingest("whole", "--collection fork", 5..10).success();
-    ingest("alone", &format!("--collection fork --load-id {fork}"), 5..10).success();
-}
-
-#[test]
-fn partial_migration_does_not_leave_a_load_behind() {
-    let tmp = TestDir::new();
-    let line = |name| format!("{{\"id\":\"x\",\"operation\":\"delete\",\"collection\":\"{name}\"}}\n");
-    let (input, log) = (["a", "b"].map(line).concat(), |name| format!("--log {}", tmp.arg(name)));
-    let [a, b, c] = ["a", "b", "c"].map(StreamId::named);
-    let migrate = |selected: &[StreamId]| {
-        let [from, to] = ["source", "target"].map(|name| Ingest::open(tmp.path(name)).unwrap());
-        migrate::run(&from, &to, selected, false, |_, _| ())
-    };
-    for name in ["c", "d"] {
-        run_with(&format!("ingest {}", log("source")), line(name).as_bytes()).success();
-    }
-    migrate(&[c]).unwrap();
-    run_with(&format!("ingest {}", log("source")), input.as_bytes()).success();
-    let error = migrate(&[a]).unwrap_err().to_string();
-    assert!(error.contains(&format!("add --collection {b}")), "{error}");
-    migrate(&[b]).unwrap();
-    migrate(&[a]).unwrap();
-    run_with(&format!("ingest {}", log("target")), input.as_bytes()).fails_with(2, "2 records so far");
-    assert_eq!(resume(&log("target"), input.as_bytes()), [2, 0]);
-}
-
-/// `log` is the empty target of the migration, and `target` is a handle to it.
-pub(crate) fn resume_after_migration(log: &str, target: impl FnOnce() -> Ingest) {
-    let tmp = TestDir::new();
-    run_with(&format!("ingest --log {}", tmp.arg("source")), &numbered(0..10)).success();
-    let (source, target) = (Ingest::open(tmp.path("source")).unwrap(), target());
-    migrate::run(&source, &target, &[], false, |_, _| ()).unwrap();
-    target.close().unwrap();
-    drop(target);
-    run_with(&format!("ingest --log {log}"), &numbered(100..105)).success();
-    assert_eq!(resume(&format!("--log {log}"), &numbered(0..12)), [10, 2]);
-    assert_eq!(log_ids(log), [0..10, 100..105, 10..12].map(numbered_ids).concat());
-}
-
-#[test]
-fn load_survives_migration() {
-    let tmp = TestDir::new();
-    resume_after_migration(&tmp.arg("log"), || Ingest::open(tmp.path("log")).unwrap());
 }
 
 #[test]

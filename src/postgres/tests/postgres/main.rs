@@ -14,7 +14,6 @@ mod deadlines;
 mod failover;
 mod fencing;
 mod libpq;
-mod migrate;
 mod pooler;
 mod quorum;
 mod retention;

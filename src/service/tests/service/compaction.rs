@@ -300,9 +300,8 @@ async fn ownership_survives_migration() {
     assert_eq!(dirty_ids(&mut service).await, ids[..2]);
     service.shutdown().await;
 
-    let [from, to] = [&source, &target].map(|log| migrate::open(&log.arguments()[1], true).unwrap());
-    migrate::run(&from, &to, &[], false, |_, _| ()).unwrap();
-    drop((from, to));
+    let [from, to] = [&source, &target].map(|log| log.arguments().remove(1));
+    migrate::run(&from, &to, true, |_, _| ()).unwrap();
     let mut service = TestServer::with_log(&target, purge_promptly).await;
     assert_eq!(dirty_ids(&mut service).await, ids[..2]);
     for id in &ids {

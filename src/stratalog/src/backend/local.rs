@@ -6,8 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use super::{
-    Attributes, Backend, BackendInfo, CollectionStart, ConditionSupport, CursorState, CursorUpdate,
-    ProducerState, ReadFrom,
+    Attributes, Backend, BackendInfo, CollectionStart, ConditionSupport, CursorState, CursorUpdate, ReadFrom,
 };
 use crate::ingest::{
     Cancellation, CollectionInfo, CollectionStatus, Condition, IngestStatus, PendingSubmit, Result,
@@ -230,14 +229,6 @@ impl Backend for LocalBackend {
 
     fn continue_all(&self, starts: &BTreeMap<StreamId, CollectionStart>) -> Result<Vec<StreamId>> {
         Ok(self.log.continue_streams(starts)?)
-    }
-
-    fn producers(&self) -> Result<Vec<ProducerState>> {
-        Ok(self.log.producers())
-    }
-
-    fn restore_producers(&self, states: &[ProducerState]) -> Result<()> {
-        Ok(self.log.import_producers(states)?)
     }
 
     fn delete(&self, id: StreamId) -> Result<()> {

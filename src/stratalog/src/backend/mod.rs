@@ -26,8 +26,7 @@ use crate::ingest::{
 pub use crate::log::CollectionStart;
 use crate::log::SnapshotReport;
 pub use crate::log::cancellation::Epoch;
-pub use crate::log::metadata::attributes::{ANCESTORS, MAX_STREAM_ATTRIBUTES, fork_ancestors};
-pub use crate::log::metadata::producers::ProducerState;
+pub use crate::log::metadata::attributes::{ANCESTORS, INCOMPLETE, MAX_STREAM_ATTRIBUTES, fork_ancestors};
 use crate::log::stats::CompactReport;
 pub use crate::log::{CursorState, CursorUpdate};
 use crate::{
@@ -276,16 +275,6 @@ pub trait Backend: Send + Sync {
     /// Unsupported by default.
     fn continue_all(&self, _starts: &BTreeMap<StreamId, CollectionStart>) -> Result<Vec<StreamId>> {
         Err(self.info().unsupported("importing positions"))
-    }
-
-    /// Returns the last batch of every producer. Unsupported by default.
-    fn producers(&self) -> Result<Vec<ProducerState>> {
-        Err(self.info().unsupported("listing producers"))
-    }
-
-    /// Durably stores each batch as its producer's last, unless a later one is known. Unsupported by default.
-    fn restore_producers(&self, _producers: &[ProducerState]) -> Result<()> {
-        Err(self.info().unsupported("restoring producers"))
     }
 
     /// Deletes a collection's records, cursors, attributes and name.

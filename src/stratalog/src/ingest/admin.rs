@@ -1,11 +1,10 @@
 //! Operations for servers and migration tools.
 
 use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
 use std::sync::Weak;
 
 use super::{CollectionInfo, Ingest, OperationRecord, PendingSubmit, Result, SubmitOptions};
-use crate::backend::{Attributes, CollectionStart, CursorState, CursorUpdate, ProducerState};
+use crate::backend::{Attributes, CollectionStart, CursorState, CursorUpdate};
 use crate::log::metadata::attributes::check_attribute;
 use crate::log::metadata::cursors::check_cursor_name;
 use crate::{CommitObserver, Error as LogError, LogOffset, SeqId, StreamId};
@@ -203,36 +202,6 @@ impl Admin<'_> {
         }
         nonempty.sort_unstable();
         Ok(nonempty)
-    }
-
-    /// Returns the last batch of every producer, sorted by producer and sequence number.
-    ///
-    /// # Errors
-    /// The log service does not support this method.
-    pub fn producers(&self) -> Result<Vec<ProducerState>> {
-        let mut producers = self.0.backend()?.producers()?;
-        producers.sort_unstable_by_key(|state| (state.producer, state.sequence));
-        Ok(producers)
-    }
-
-    /// Durably adds the [`producers`](Self::producers) of another log, so that their retries are recognized.
-    ///
-    /// A producer that already has the same or a higher sequence number is left unchanged.
-    ///
-    /// # Errors
-    /// Returns [`LogError::Invalid`] if a collection ends before its producer's batch, so copy the records
-    /// first. The log service does not support this method.
-    pub fn restore_producers(&self, producers: &[ProducerState]) -> Result<()> {
-        let backend = self.0.backend()?;
-        let mut ends = BTreeMap::new();
-        for state in producers {
-            let end = match ends.entry(state.collection) {
-                Entry::Occupied(entry) => *entry.get(),
-                Entry::Vacant(entry) => *entry.insert(self.0.collection(state.collection).log_offsets()?.end),
-            };
-            state.check_before(end)?;
-        }
-        if producers.is_empty() { Ok(()) } else { backend.restore_producers(producers) }
     }
 
     /// Deletes a collection unless it has unpurged records, and returns whether it did. A batch that is

@@ -41,16 +41,13 @@ use std::ops::{Deref, RangeBounds};
 use std::path::Path;
 use std::sync::{Arc, OnceLock, Weak};
 
-#[cfg(doc)]
-use crate::error::Error;
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::ids::{LogId, LogOffset, ProducerId, SeqId, StreamId};
 use crate::log::control::{attributes, fork, producers};
 use crate::log::engine::Engine;
 use crate::log::maintenance::retention;
 use crate::log::metadata::claims::{ClaimedCursor, Claims, CursorStore};
 use crate::log::metadata::control_state::ControlState;
-use crate::log::metadata::producers::ProducerState;
 use crate::log::read::{backlog, lookup, start};
 use crate::log::snapshot::SnapshotSource;
 use crate::options::{CompactOptions, Options, Retention};
@@ -151,6 +148,14 @@ impl Log {
     /// ```
     pub fn open(directory: impl AsRef<Path>) -> Result<Log> {
         Options::default().open(directory)
+    }
+
+    /// Rejects a log that a migration has not finished filling.
+    fn unless_incomplete(self) -> Result<Log> {
+        let (stream, key) = metadata::attributes::INCOMPLETE;
+        let message = self.engine.metadata.read().attributes().get(stream, key).map(<[u8]>::to_vec);
+        message
+            .map_or(Ok(self), |message| Err(Error::Invalid(String::from_utf8_lossy(&message).into_owned())))
     }
 
     /// Opens the log in `directory` read-only. Another process may be writing to it.
@@ -782,17 +787,6 @@ impl Log {
         Ok(SnapshotSource { store, appender, records: source, origin: *origin })
     }
 
-    /// Returns the last batch of every producer, including batches in flight.
-    pub(crate) fn producers(&self) -> Vec<ProducerState> {
-        producers::list(&self.engine.appender)
-    }
-
-    /// Durably adds the producers of another log.
-    pub(crate) fn import_producers(&self, states: &[ProducerState]) -> Result<()> {
-        let Engine { appender, source, checkpointer, options, .. } = &*self.engine;
-        producers::import(appender, source, checkpointer, options.max_producers, states)
-    }
-
     /// Returns a reader that may start after records that are still in flight.
     pub(crate) fn reader_ahead(&self, stream: StreamId, first: LogOffset) -> Reader {
         Reader::for_stream(Arc::clone(&self.engine.source), stream, &(first..))
@@ -946,7 +940,7 @@ impl Options {
             self.validate_for_directory()?;
         }
         let result = open::open_writable(self.clone(), Arc::clone(&storage)).map(Arc::new).map(Log::new);
-        result.map_err(|error| error.in_directory(|| storage.name()))
+        result.map_err(|error| error.in_directory(|| storage.name()))?.unless_incomplete()
     }
 
     /// Opens the log in a custom [`Storage`] in read-only mode.
@@ -957,6 +951,6 @@ impl Options {
         self.validate()?;
         let attempt = || open::try_open_follower(self.clone(), Arc::clone(&storage)).map(Some);
         let result = recovery::retry_conflicts(storage.as_ref(), attempt).map(Arc::new).map(Log::new);
-        result.map_err(|error| error.in_directory(|| storage.name()))
+        result.map_err(|error| error.in_directory(|| storage.name()))?.unless_incomplete()
     }
 }

@@ -122,17 +122,3 @@ fn idempotent_producer_writes_exactly_once_across_crashes() {
     }
     assert!(advanced_cursors > 10, "only {advanced_cursors} cursors had moved");
 }
-
-#[test]
-fn restored_producer_survives_power_cut() {
-    let (source, storage) = (open(&SimulatedStorage::new(0)), SimulatedStorage::new(1));
-    submit(&source, 7);
-    let target = open(&storage);
-    target.collection(COLLECTION).continue_at(stratalog::LogOffset(4)).unwrap();
-    target.admin().restore_producers(&source.admin().producers().unwrap()).unwrap();
-    let image = storage.after_kill().after_power_cut(Survives::Nothing, 0);
-    testkit::assert_clean_with(&image, "after the power cut");
-    let recovered = open(&image);
-    assert_eq!(submit(&recovered, 7).len(), 3);
-    assert_eq!(ids(&recovered), [""; 0]);
-}

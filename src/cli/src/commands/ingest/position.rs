@@ -5,13 +5,13 @@
 
 use crc32fast::Hasher;
 use stratalog::StreamId;
-use stratalog::backend::ProducerState;
 
 use crate::error::{CliError, Exit};
 
 /// The low bits of a sequence number hold the checksum. The record count and
-/// [`ProducerState::SPANS_COLLECTIONS`] follow.
+/// [`SPANS_COLLECTIONS`] follow.
 const CHECKSUM_BITS: u32 = 24;
+const SPANS_COLLECTIONS: u64 = 1 << 63;
 const MAX_RECORDS: u64 = (1 << (63 - CHECKSUM_BITS)) - 1;
 
 /// A running checksum of records and their streams.
@@ -70,7 +70,7 @@ impl InputPosition {
 
     pub(super) fn sequence(&self) -> u64 {
         let checksum = u64::from(self.checksum.0.clone().finalize());
-        let flag = if self.spans_collections { ProducerState::SPANS_COLLECTIONS } else { 0 };
+        let flag = if self.spans_collections { SPANS_COLLECTIONS } else { 0 };
         flag | self.records << CHECKSUM_BITS | checksum & ((1 << CHECKSUM_BITS) - 1)
     }
 

@@ -1,56 +1,10 @@
-//! Exporting, importing and forgetting producers.
-
-use std::sync::Arc;
+//! Forgetting producers.
 
 use crate::error::Result;
-use crate::format::control::{ProducerEntry, ProducerSequence};
-use crate::ids::{LogOffset, ProducerId, SeqId};
+use crate::format::control::ProducerEntry;
+use crate::ids::{ProducerId, SeqId};
 use crate::log::maintenance::checkpoint::Checkpointer;
-use crate::log::metadata::producers::ProducerState;
-use crate::log::read::lookup::seq_id_at;
-use crate::log::read::source::RecordSource;
 use crate::log::write::group_commit::Appender;
-
-/// Returns the last batch of every producer, including batches in flight.
-pub(crate) fn list(appender: &Appender) -> Vec<ProducerState> {
-    let entries = appender.lock().sequencer.producers.all();
-    let states = entries.into_values().flatten().map(|entry| ProducerState {
-        producer: entry.id.producer,
-        sequence: entry.id.sequence,
-        collection: entry.stream,
-        first_log_offset: LogOffset(entry.first_log_offset),
-        count: entry.count,
-    });
-    states.collect()
-}
-
-/// Durably adds the producers of another log. A producer's sequence number never decreases.
-pub(crate) fn import(
-    appender: &Appender,
-    source: &Arc<RecordSource>,
-    checkpointer: &Checkpointer,
-    max_producers: u64,
-    states: &[ProducerState],
-) -> Result<()> {
-    for state in states {
-        let last_seq = seq_id_at(source, state.collection, state.last_log_offset())?.unwrap_or_default();
-        let first_seq = (last_seq.0 + 1).saturating_sub(state.count.into());
-        if first_seq < state.first_log_offset.0 {
-            return Err(state.not_found());
-        }
-        let id = ProducerSequence { producer: state.producer, sequence: state.sequence };
-        let (stream, first_log_offset, count) = (state.collection, state.first_log_offset.0, state.count);
-        let mut write_state = appender.lock_running()?;
-        let producers = &mut write_state.sequencer.producers;
-        if producers.last_batch(&id.producer).is_none_or(|last| last.id.sequence < id.sequence) {
-            producers.check_capacity(id, max_producers)?;
-            producers.set(ProducerEntry { id, stream, first_seq, first_log_offset, count });
-        }
-    }
-    // Recovery cannot rebuild these producers from frames, so write them to both checkpoint files.
-    checkpointer.write(false)?;
-    checkpointer.write(false)
-}
 
 /// Implements [`Admin::forget_producers_by`](crate::Admin::forget_producers_by).
 pub(crate) fn forget(

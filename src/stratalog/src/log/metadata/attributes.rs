@@ -6,6 +6,11 @@ use crate::error::{Error, Resource, Result};
 use crate::format::control::{Control, MAX_ATTRIBUTE_KEY_BYTES, MAX_ATTRIBUTE_VALUE_BYTES, attribute_bytes};
 use crate::ids::StreamId;
 
+/// The stream and key of the attribute that marks a log as a partial copy of another. While it is set, opening
+/// the log fails with its value as the message. A backend that stores collections itself must check this too.
+pub const INCOMPLETE: (StreamId, &str) =
+    (StreamId::from_u128(0x6f1b_52d8_93ae_4c07_b5e4_0d7a_c2f9_1836), "stratalog.local.incomplete");
+
 /// The maximum number of attributes of one stream, which keeps them within one network message.
 pub const MAX_STREAM_ATTRIBUTES: usize = 256;
 

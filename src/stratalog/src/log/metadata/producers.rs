@@ -7,56 +7,9 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use crate::error::{Error, Resource, Result};
-use crate::format::MAX_BATCH_RECORDS;
 use crate::format::checkpoint::ProducerTable;
 use crate::format::control::{Control, PRODUCER_ENTRY_BYTES, ProducerEntry, ProducerSequence};
-use crate::ids::{LogOffset, ProducerId, StreamId};
-
-/// The last batch of a producer, which a log remembers in order to recognize a retry.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ProducerState {
-    /// The producer's ID.
-    pub producer: ProducerId,
-    /// The batch's sequence number.
-    pub sequence: u64,
-    /// The collection that the batch was appended to.
-    pub collection: StreamId,
-    /// The log offset of the batch's first record.
-    pub first_log_offset: LogOffset,
-    /// The number of records in the batch.
-    pub count: u32,
-}
-
-impl ProducerState {
-    /// The bit that a load sets in its sequence numbers once it has written to more than one collection.
-    pub const SPANS_COLLECTIONS: u64 = 1 << 63;
-
-    /// Returns whether this is a load with records in other collections, which must not be migrated without it.
-    #[must_use]
-    pub fn spans_collections(&self) -> bool {
-        self.producer.is_permanent() && self.sequence & Self::SPANS_COLLECTIONS != 0
-    }
-
-    /// Returns the log offset of the batch's last record.
-    pub(crate) fn last_log_offset(&self) -> LogOffset {
-        LogOffset(self.first_log_offset.0.saturating_add(self.count.into()).saturating_sub(1))
-    }
-
-    /// Checks that the batch is valid and ends before the log offset `end`.
-    pub(crate) fn check_before(&self, end: LogOffset) -> Result<()> {
-        let is_valid =
-            self.first_log_offset.0 > 0 && (1..=MAX_BATCH_RECORDS).contains(&(self.count as usize));
-        if is_valid && self.last_log_offset() < end { Ok(()) } else { Err(self.not_found()) }
-    }
-
-    pub(crate) fn not_found(&self) -> Error {
-        let ProducerState { producer, collection, first_log_offset, count, .. } = self;
-        Error::Invalid(format!(
-            "cannot restore producer {producer}: collection {collection} has no batch of {count} records at \
-             log offset {first_log_offset}; copy the records first"
-        ))
-    }
-}
+use crate::ids::{ProducerId, StreamId};
 
 /// Additional capacity for temporary producers, so that other producers cannot lock them out.
 const TEMPORARY_RESERVE: u64 = 1 << 20;
@@ -89,13 +42,6 @@ impl Producers {
     pub(crate) fn last_batch(&self, producer: &ProducerId) -> Option<ProducerEntry> {
         let entry = self.live.get(producer).or_else(|| self.frozen.as_ref()?.get(producer));
         entry.copied().unwrap_or_else(|| self.table.find(producer))
-    }
-
-    /// Merges the three layers.
-    pub(crate) fn all(&self) -> LastBatches {
-        let mut all: LastBatches = self.table.iter().map(|entry| (entry.id.producer, Some(entry))).collect();
-        all.extend(self.frozen.as_deref().into_iter().flatten().chain(&self.live));
-        all
     }
 
     /// Returns the original result if the batch `id` is a retry, or `None` if it is new.

@@ -160,7 +160,7 @@ impl Follower {
 
     /// Loads the newest checkpoint if it is not `known` and ends by `end_seq`. Also returns its generation.
     ///
-    /// No frame records that producers were forgotten or imported. Adopting the checkpoint's tables also
+    /// No frame records that producers were forgotten. Adopting the checkpoint's tables also
     /// bounds the follower's memory.
     fn newer_checkpoint(&self, known: u64, end_seq: u64) -> Result<(u64, Option<Checkpoint>)> {
         let storage = self.store.storage();
