@@ -57,7 +57,7 @@ pub struct Config {
     /// A file of bearer tokens with one `ROLE TOKEN` pair per line. The role is `read`, `write` or `admin`,
     /// and defaults to `admin` if omitted. No token is required by default.
     pub token_file: Option<PathBuf>,
-    /// The OTLP/gRPC endpoint to which request spans are exported. Disabled by default.
+    /// The OTLP/gRPC endpoint to which request spans are exported. Requires the `otlp` feature. Disabled by default.
     pub trace_endpoint: Option<SecretUrl>,
     /// Resource limits and backpressure thresholds.
     pub limits: Limits,

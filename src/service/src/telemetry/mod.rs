@@ -2,6 +2,7 @@
 
 pub(crate) mod metrics;
 mod stats;
+#[cfg_attr(not(feature = "otlp"), path = "no_traces.rs")]
 pub(crate) mod traces;
 
 use std::sync::Arc;

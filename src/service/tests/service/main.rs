@@ -34,6 +34,8 @@ mod support;
 mod telemetry;
 #[cfg(feature = "tls")]
 mod tls;
+#[cfg(feature = "otlp")]
+mod traces;
 mod unattended;
 mod unknown_fields;
 mod unprivileged;

@@ -137,16 +137,27 @@ fn invalid_tls_settings_are_rejected() {
         ("STRATALOG_TLS__CERTIFICATE", concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/server.pem"));
     let key = ("STRATALOG_TLS__KEY", concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/server.key"));
     let empty_roots = ("STRATALOG_TLS__CLIENT_CA", "config");
-    let traces = |endpoint| ("STRATALOG_TRACE_ENDPOINT", endpoint);
     for (variables, reason) in [
         (&[certificate][..], "`key`"),
         (&[key], "`certificate`"),
         (&[empty_roots], "`certificate`"),
         (&[certificate, key, empty_roots], "tls:"),
-        (&[traces("https://collector:4317")], "trace_endpoint"),
-        (&[traces("grpcs://collector:4317")], "trace_endpoint"),
+    ] {
+        let (succeeded, text) = run(&[], variables, "");
+        assert!(!succeeded && text.contains(reason), "{variables:?}: {text}");
+    }
+}
+
+#[test]
+fn traces_are_never_dropped_or_sent_unencrypted_by_mistake() {
+    let traces = |endpoint| ("STRATALOG_TRACE_ENDPOINT", endpoint);
+    for (variables, reason) in [
+        (&[traces("https://collector:4317")][..], "TLS and credentials are not supported"),
+        (&[traces("grpcs://collector:4317")], "TLS and credentials are not supported"),
+        (&[traces("http://log:hunter2@collector:4317")], "TLS and credentials are not supported"),
         (&[traces("http://collector:4317"), ("OTEL_EXPORTER_OTLP_CERTIFICATE", "a")], "OTLP_CERTIFICATE"),
     ] {
+        let reason = if cfg!(feature = "otlp") { reason } else { "--features otlp" };
         let (succeeded, text) = run(&[], variables, "");
         assert!(!succeeded && text.contains(reason), "{variables:?}: {text}");
     }
