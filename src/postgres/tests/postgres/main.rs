@@ -5,7 +5,6 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, missing_docs)]
 
 mod append;
-mod conformance;
 mod connect;
 mod corruption;
 mod costs;

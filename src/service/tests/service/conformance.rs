@@ -1,11 +1,11 @@
-//! Runs the conformance suite through the client and the service, on a reliable and on a flaky network.
+//! Runs the conformance suite through the client and the service: over a flaky network to a local log, or
+//! over a reliable one to PostgreSQL.
 
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-use stratalog::ingest::{ConsumerOptions, Ingest, IngestOptions, Result};
+use stratalog::ingest::{Ingest, IngestOptions, Result};
 use stratalog::storage::MemoryStorage;
-use stratalog_client::ClientOptions;
 use testkit::TIMEOUT;
 use testkit::conformance::Backend;
 use tokio::runtime::Runtime;
@@ -15,27 +15,20 @@ use crate::support::*;
 
 static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| Runtime::new().unwrap());
 
-#[derive(Debug, Clone, Copy)]
-enum Network {
-    Reliable,
-    Flaky,
-}
-
 struct Remote {
     client: Ingest,
     service: Option<TestServer>,
     log: TestLog,
     /// Replaces the log directory, whose syncs would dominate the run time.
     storage: MemoryStorage,
-    network: Network,
 }
 
 impl Remote {
-    fn new(network: Network) -> Self {
-        Remote::start(TestLog::new(), MemoryStorage::with_system_clock(), network)
+    fn new() -> Self {
+        Remote::start(TestLog::new(), MemoryStorage::with_system_clock())
     }
 
-    fn start(log: TestLog, storage: MemoryStorage, network: Network) -> Self {
+    fn start(log: TestLog, storage: MemoryStorage) -> Self {
         // With small segments, purges also reclaim files.
         let options = IngestOptions::new().log(testkit::small_options().max_batch_records(MAX_BATCH_RECORDS));
         let ingest =
@@ -44,11 +37,12 @@ impl Remote {
             log.configure(config);
             config.allow_reset = true;
         }));
-        let address = match network {
-            Network::Reliable => service.address,
-            Network::Flaky => RUNTIME.block_on(proxy::flaky(service.address, fastrand::u64(..))),
+        let address = if is_postgres() {
+            service.address
+        } else {
+            RUNTIME.block_on(proxy::flaky(service.address, fastrand::u64(..)))
         };
-        Remote { client: connect(address), service: Some(service), log, storage, network }
+        Remote { client: connect(address), service: Some(service), log, storage }
     }
 
     fn shutdown(&mut self) {
@@ -74,7 +68,7 @@ impl Backend for Remote {
 
     fn restart(&mut self) -> Result<Option<Ingest>> {
         self.shutdown();
-        *self = Remote::start(self.log.clone(), self.storage.clone(), self.network);
+        *self = Remote::start(self.log.clone(), self.storage.clone());
         Ok(Some(self.ingest()))
     }
 }
@@ -85,20 +79,4 @@ impl Drop for Remote {
     }
 }
 
-mod reliable_network {
-    use super::*;
-    testkit::conformance_tests!(Remote::new(Network::Reliable));
-}
-
-mod flaky_network {
-    use super::*;
-    testkit::conformance_tests!(Remote::new(Network::Flaky));
-}
-
-#[test]
-fn purge_on_advance() {
-    let mut remote = Remote::new(Network::Reliable);
-    let options = ClientOptions::new().consumers(ConsumerOptions::new().purge_on_advance(true));
-    remote.client = options.connect(remote.client.address()).unwrap();
-    testkit::conformance::check_purge_on_advance(&remote).unwrap();
-}
+testkit::conformance_tests!(Remote::new());

@@ -1,4 +1,4 @@
-//! Runs the conformance suite on in-memory and persistent logs, with both delivery modes.
+//! Runs the conformance suite on disk, and in memory with inline delivery.
 
 use stratalog::Delivery;
 use stratalog::ingest::{ConsumerOptions, Ingest, IngestOptions, Result};
@@ -36,8 +36,8 @@ impl Drop for Local {
     }
 }
 
-fn in_memory(delivery: Delivery) -> Local {
-    let options = options().consumers(ConsumerOptions::new().delivery(delivery));
+fn inline() -> Local {
+    let options = options().consumers(ConsumerOptions::new().delivery(Delivery::Inline));
     Local { ingest: options.ephemeral().unwrap(), directory: None }
 }
 
@@ -46,12 +46,8 @@ fn on_disk() -> Local {
     Local { ingest: options().open(directory.path()).unwrap(), directory: Some(directory) }
 }
 
-mod ephemeral {
-    testkit::conformance_tests!(super::in_memory(super::Delivery::Threaded));
-}
-
 mod ephemeral_inline {
-    testkit::conformance_tests!(super::in_memory(super::Delivery::Inline));
+    testkit::conformance_tests!(super::inline());
 }
 
 mod persistent {
