@@ -3,7 +3,7 @@
 use std::thread;
 
 use stratalog::ingest::{Cancellation, Error, Ingest, Producer, Result, SubmitOptions};
-use stratalog::{Error as LogError, LogOffset, SeqId, StreamId};
+use stratalog::{CompactOptions, Error as LogError, LogOffset, SeqId, StreamId};
 use testkit::wait_until;
 
 use crate::daemon::Daemon;
@@ -185,7 +185,7 @@ fn only_abandoned_writes_leave_an_epoch_and_it_expires() {
             &address(),
             &format!("update {schema}.epochs set unix_micros = unix_micros - {}", days * 86_400_000_000),
         );
-        log.admin().reclaim().unwrap();
+        log.compact(&CompactOptions::new()).unwrap();
         assert_eq!(sql(&address(), &format!("select count(*) from {schema}.epochs")), expected);
     }
 }

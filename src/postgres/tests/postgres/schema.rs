@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use stratalog::ingest::{OperationRecord, Producer};
-use stratalog::{LogOffset, Retention, SeqId};
+use stratalog::{CompactOptions, LogOffset, Retention, SeqId};
 
 use crate::support::{
     collection, connect_with_deadline, direct_address as address, open, options, record, schema, sql,
@@ -106,7 +106,7 @@ fn table_privileges_suffice() {
     assert_eq!(ingest.apply_retention(&Retention::new().max_log_bytes(1), None).unwrap(), 4);
     ingest.status().unwrap();
     ingest.reset().unwrap();
-    ingest.admin().reclaim().unwrap();
+    ingest.compact(&CompactOptions::new()).unwrap();
 }
 
 #[test]

@@ -172,11 +172,6 @@ impl Admin<'_> {
         Ok(state)
     }
 
-    /// Deletes the rows of purged records now, on backends that otherwise do so in the background.
-    pub fn reclaim(&self) -> Result<()> {
-        self.0.backend()?.reclaim()
-    }
-
     /// Like [`Collection::continue_at`](super::Collection::continue_at) for many collections, at a far lower
     /// cost per collection.
     ///
