@@ -125,7 +125,7 @@ async fn retried_retention_reports_every_purged_record() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn retried_compaction_reports_its_first_attempt() {
-    let service = TestServer::start().await;
+    let service = TestServer::with_log(&TestLog::directory_only(), |_| ()).await;
     let client = connect(proxy::flaky(service.address, 7).await);
     for _ in 0..40 {
         service.ingest.submit_embedding(COLLECTION, &OperationRecord::delete("a")).unwrap();
