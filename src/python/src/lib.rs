@@ -9,6 +9,7 @@ mod chroma;
 mod errors;
 mod handle;
 mod interpreter;
+mod location;
 mod memory;
 mod metadata;
 mod options;
@@ -32,6 +33,8 @@ mod native {
     #[pymodule_export]
     use super::interpreter::{begin_exit, is_thread_abandoned, set_main_thread};
     #[pymodule_export]
+    use super::location::check_path;
+    #[pymodule_export]
     use super::memory::Memory;
     #[pymodule_export]
     use super::pending::Pending;
@@ -48,7 +51,7 @@ mod native {
     #[pymodule_export]
     use super::reports::{apply_retention, compact, restore, snapshot, stat, subscription, verify};
     #[pymodule_export]
-    use super::store::{Store, check_path};
+    use super::store::Store;
 
     #[pymodule_export]
     const VERSION: &str = env!("CARGO_PKG_VERSION");

@@ -141,25 +141,6 @@ pub(crate) fn for_service(kwargs: &Bound<'_, PyDict>) -> PyResult<ClientOptions>
     }
 }
 
-/// Parses the options of a PostgreSQL connection.
-#[cfg(feature = "postgres")]
-pub(crate) fn for_postgres(kwargs: &Bound<'_, PyDict>) -> PyResult<stratalog_postgres::PostgresOptions> {
-    use stratalog_postgres::PostgresOptions;
-
-    let mut parser = Parser::new(kwargs, PostgresOptions::new())?
-        .set("deadline", seconds, PostgresOptions::deadline)?
-        .set("connections", plain, PostgresOptions::connections)?
-        .set("schema", plain::<String>, PostgresOptions::schema)?
-        .set("max_batch_records", plain, PostgresOptions::max_batch_records)?
-        .set("idle_timeout", seconds, PostgresOptions::idle_timeout)?
-        .set("create", plain, PostgresOptions::create)?
-        .set("retention_up_to_cursors", for_retention, PostgresOptions::retention_up_to_cursors)?
-        .set("retention_past_cursors", for_retention, PostgresOptions::retention_past_cursors)?
-        .set("allow_single_node", plain, PostgresOptions::allow_single_node)?;
-    let consumers = parser.consumers()?;
-    Ok(parser.finish()?.consumers(consumers))
-}
-
 /// Builds submit options from a `(producer ID, sequence)` pair and the first record's required log offset.
 pub(crate) fn for_submit(producer: Option<(u128, u64)>, next_offset: Option<u64>) -> SubmitOptions {
     let mut options = SubmitOptions::new();

@@ -1,7 +1,5 @@
 //! Administrative operations, which return their reports as dicts.
 
-use std::path::PathBuf;
-
 use pyo3::prelude::*;
 use pyo3::types::PyDict;
 use stratalog::stats::SnapshotReport;
@@ -9,6 +7,7 @@ use stratalog::storage::DiskStorage;
 use stratalog::{Log, check};
 
 use crate::errors::exception;
+use crate::location::Directory;
 use crate::options;
 use crate::pool::interruptible;
 use crate::store::{Store, Stream};
@@ -47,8 +46,12 @@ pub(crate) fn apply_retention(
 
 /// Writes a point-in-time copy of the log to `target`.
 #[pyfunction]
-pub(crate) fn snapshot<'py>(py: Python<'py>, store: &Store, target: PathBuf) -> PyResult<Bound<'py, PyDict>> {
-    let report = store.run_slow(py, move |ingest| ingest.snapshot(&target))?;
+pub(crate) fn snapshot<'py>(
+    py: Python<'py>,
+    store: &Store,
+    target: Directory,
+) -> PyResult<Bound<'py, PyDict>> {
+    let report = store.run_slow(py, move |ingest| ingest.snapshot(&target.0))?;
     snapshot_dict(py, &report)
 }
 
@@ -94,15 +97,19 @@ fn snapshot_dict<'py>(py: Python<'py>, report: &SnapshotReport) -> PyResult<Boun
 
 /// Creates a log in `directory` from a snapshot, leaving the snapshot unchanged.
 #[pyfunction]
-pub(crate) fn restore(py: Python<'_>, snapshot: PathBuf, directory: PathBuf) -> PyResult<Bound<'_, PyDict>> {
-    let report = interruptible(py, || Log::restore(snapshot, directory))?.map_err(exception)?;
+pub(crate) fn restore(
+    py: Python<'_>,
+    snapshot: Directory,
+    directory: Directory,
+) -> PyResult<Bound<'_, PyDict>> {
+    let report = interruptible(py, || Log::restore(snapshot.0, directory.0))?.map_err(exception)?;
     snapshot_dict(py, &report)
 }
 
 /// Checks every byte of a log. In the result, `clean` is the verdict and `findings` lists any problems.
 #[pyfunction]
-pub(crate) fn verify(py: Python<'_>, directory: PathBuf) -> PyResult<Bound<'_, PyDict>> {
-    let verify = move || check::verify(&DiskStorage::existing(&directory)?, &mut |_| {});
+pub(crate) fn verify(py: Python<'_>, directory: Directory) -> PyResult<Bound<'_, PyDict>> {
+    let verify = move || check::verify(&DiskStorage::existing(&directory.0)?, &mut |_| {});
     let report = interruptible(py, verify)?.map_err(exception)?;
     let clean = report.is_clean();
     let findings: Vec<String> = report.findings.iter().map(ToString::to_string).collect();

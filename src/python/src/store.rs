@@ -1,7 +1,6 @@
 //! The native handle to an open log.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,13 +8,13 @@ use pyo3::prelude::*;
 use pyo3::types::PyDict;
 use stratalog::ingest::Cancellation;
 use stratalog::ingest::{Consumer as _, Error, Ingest, LogRecord, Producer as _};
-use stratalog::storage::DiskStorage;
 use stratalog::{Error as LogError, Log, LogOffset, ProducerId, SeqId, StreamId, StreamName, SubscriptionId};
 
 use crate::batch::Batch;
 use crate::callback::Callback;
 use crate::errors::{exception, invalid_argument, unexpected_value};
 use crate::handle::{AppendedTuple, Handle, appended_tuple};
+use crate::location::{Directory, reject_postgres};
 use crate::options::Position;
 use crate::pending::Pending;
 use crate::pool::{interruptible, with_timeout};
@@ -41,7 +40,7 @@ impl Store {
     #[staticmethod]
     fn open(
         py: Python<'_>,
-        directory: Option<PathBuf>,
+        directory: Option<Directory>,
         read_only: bool,
         kwargs: &Bound<'_, PyDict>,
     ) -> PyResult<Store> {
@@ -50,7 +49,7 @@ impl Store {
         }
         let (log, options) = options::for_local(kwargs, read_only)?;
         Store::new(py, move || {
-            Ok(match directory {
+            Ok(match directory.map(|directory| directory.0) {
                 Some(directory) if read_only => options.wrap(log.open_read_only(directory)?)?,
                 Some(directory) => options.log(log).open(directory)?,
                 None => options.log(log).ephemeral()?,
@@ -58,22 +57,12 @@ impl Store {
         })
     }
 
-    /// Connects to a log service, or to a log in PostgreSQL.
+    /// Connects to a log service.
     #[staticmethod]
     fn connect(py: Python<'_>, address: String, kwargs: &Bound<'_, PyDict>) -> PyResult<Store> {
-        #[cfg(feature = "postgres")]
-        if let Ok(stratalog::Location::Postgres(_)) = stratalog::Location::parse(&address) {
-            let options = options::for_postgres(kwargs)?;
-            return Store::new(py, move || options.connect(&address));
-        }
+        reject_postgres(address.as_ref())?;
         let options = options::for_service(kwargs)?;
         Store::new(py, move || options.connect(&address))
-    }
-
-    /// Returns the address of a log in PostgreSQL without credentials, or `None` for any other log.
-    fn database_address(&self) -> PyResult<Option<String>> {
-        let address = self.get()?.address();
-        Ok(address.contains("postgres://").then(|| address.to_owned()))
     }
 
     /// Appends a batch and returns its first SeqId, first log offset and record count.
@@ -420,16 +409,6 @@ impl Store {
 fn callback_timeout(seconds: Option<f64>) -> PyResult<Option<Duration>> {
     let seconds = if interpreter::is_finalizing() { Some(0.0) } else { seconds };
     seconds.map(|seconds| options::duration("timeout", seconds)).transpose()
-}
-
-/// Raises `InvalidArgumentError` if `path` is a URL or connection string. Creates nothing.
-#[pyfunction]
-pub(crate) fn check_path(py: Python<'_>, path: PathBuf) -> PyResult<()> {
-    match py.detach(|| DiskStorage::existing(&path)) {
-        Err(error @ LogError::Invalid(_)) => Err(exception(error)),
-        // The directory need not exist yet, and opening the log reports any other failure.
-        _ => Ok(()),
-    }
 }
 
 /// A stream, given as a name, a UUID string or a `uuid.UUID`.

@@ -1,15 +1,12 @@
 """Tests that asynchronous calls neither block the event loop nor need a thread each."""
 
 import asyncio
-import os
 import subprocess
 import sys
 import threading
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 from pathlib import Path
-from typing import Any
 from urllib.parse import urlsplit
-from uuid import uuid4
 
 import pytest
 import stratalog
@@ -125,10 +122,9 @@ def test_cancelled_submits_do_not_reorder_others(ingest: Ingest) -> None:
     assert written == sorted({*written, *range(1, 100, 2)})
 
 
-@pytest.mark.parametrize("backend", ["service", "postgres"])
 @pytest.mark.parametrize("deletes", [False, True])
-def test_cancelled_submit_does_not_follow_a_later_write(backend: str, deletes: bool, tmp_path: Path) -> None:
-    async def run(address: str, **options: Any) -> list[str]:
+def test_cancelled_submit_does_not_follow_a_later_write(deletes: bool, tmp_path: Path) -> None:
+    async def run(address: str) -> list[str]:
         url, is_held, resume = urlsplit(address), asyncio.Event(), asyncio.Event()
 
         async def copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -147,8 +143,8 @@ def test_cancelled_submit_does_not_follow_a_later_write(backend: str, deletes: b
         proxy = await asyncio.start_server(relay, "127.0.0.1", 0)
         port = proxy.sockets[0].getsockname()[1]
         proxied = address.replace(f"{url.hostname}:{url.port}", f"127.0.0.1:{port}")
-        with stratalog.connect(address, **options) as direct:
-            async with await asyncio.to_thread(stratalog.connect, proxied, **options) as delayed:
+        with stratalog.connect(address) as direct:
+            async with await asyncio.to_thread(stratalog.connect, proxied) as delayed:
                 submit = asyncio.create_task(delayed.collection("notes").append_async([{"id": "abandoned"}]))
                 await is_held.wait()
                 with pytest.raises(TimeoutError):
@@ -161,14 +157,8 @@ def test_cancelled_submit_does_not_follow_a_later_write(backend: str, deletes: b
             proxy.close()
             return [record.id for record in direct.collection("notes").read()]
 
-    with ExitStack() as stack:
-        if backend == "service":
-            written = asyncio.run(run(stack.enter_context(service(tmp_path))))
-        elif address := os.environ.get("TEST_POSTGRES"):
-            options = {"schema": f"test_{uuid4().hex}", "connections": 4, "allow_single_node": True}
-            written = asyncio.run(run(f"{address}?sslmode=disable", **options))
-        else:
-            pytest.skip("TEST_POSTGRES is not set; run the tests under src/postgres/cluster")
+    with service(tmp_path) as address:
+        written = asyncio.run(run(address))
     assert written == ([] if deletes else ["later"])
 
 

@@ -10,8 +10,6 @@ import pytest
 import stratalog
 from stratalog import PermanentError, Ingest, LogOffset, Records, errors
 
-from .conftest import postgres
-
 
 def wait_until(condition: Callable[[], bool]) -> None:
     deadline = time.monotonic() + 30
@@ -315,12 +313,3 @@ def test_attributes_and_name_last_until_deletion(ingest: Ingest) -> None:
     assert (ingest.collection("notes").attributes(), ingest.stream_names()) == ({}, {})
     ingest.collection("notes").append(ids("a"))
     assert list(ingest.stream_names().values()) == ["notes"]
-
-
-def test_postgres_options() -> None:
-    with pytest.raises(errors.InvalidArgumentError, match="no log"):
-        postgres(create=False)
-    with postgres(retention_past_cursors={"max_age": 0.01}, idle_timeout=5) as ingest:
-        ingest.collection("notes").cursor("index").advance(0)
-        ingest.collection("notes").append(ids("a"))
-        wait_until(lambda: not ingest.streams()[0].log_offsets)

@@ -9,6 +9,15 @@ import pytest
 import stratalog
 from stratalog.errors import InvalidArgumentError
 
+from .conftest import service
+
+POSTGRES = [
+    "postgres://log:x@hunter2@db/log",
+    "postgresql://db/log?password=hunter2",
+    "a=postgres://log:hunter2@north/log b=postgres://south/log",
+    "port=x password=hunter2",
+]
+
 
 @pytest.mark.parametrize("options", [{"root_certificate": b"a"}, {"certificate": b"a", "key": b"b"}])
 def test_tls_options_are_rejected_for_plaintext_address(options: dict[str, Any]) -> None:
@@ -16,18 +25,23 @@ def test_tls_options_are_rejected_for_plaintext_address(options: dict[str, Any])
         stratalog.connect("http://127.0.0.1:1", deadline=0, **options)
 
 
-@pytest.mark.parametrize(
-    "address",
-    ["port=x password=hunter2", "http://log:hunter2@127.0.0.1:1", "postgres://log:x@hunter2@db/log"],
-)
-def test_exceptions_hide_password(address: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("address", [*POSTGRES, "http://log:hunter2@127.0.0.1:1"])
+def test_address_is_refused_without_its_password(
+    address: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.chdir(tmp_path)
     for call in (
         lambda: stratalog.connect(address, deadline=0),
         lambda: stratalog.Ingest.open(Path(address)),
+        lambda: stratalog.Log.open(address, read_only=True),
+        lambda: stratalog.Log.ephemeral().snapshot(address),
+        lambda: stratalog.restore("backup", address),
+        lambda: stratalog.restore(address, "log"),
+        lambda: stratalog.verify(address),
     ):
         with pytest.raises(InvalidArgumentError) as excinfo:
             call()
+        assert ("stratalogd --backend" in str(excinfo.value)) == (address in POSTGRES)
         assert "hunter2" not in f"{excinfo.value} {excinfo.value!r} {vars(excinfo.value)}"
     assert list(tmp_path.iterdir()) == []
 
@@ -44,8 +58,10 @@ def test_chroma_rejects_connection_string_as_path(
 
 
 @pytest.mark.skipif("TEST_POSTGRES" not in os.environ, reason="needs a server from src/postgres/cluster")
-def test_repr_hides_password() -> None:
-    server, schema = os.environ["TEST_POSTGRES"], f"test_{uuid4().hex}"
-    for address in (f"{server}?password=hunter2", server.replace("@", ":x/hunter2@")):
-        with stratalog.connect(address, schema=schema, allow_single_node=True) as ingest:
-            assert repr(ingest) == f"<Ingest {server.replace('postgres@', '')}, open>"
+def test_postgres_is_reached_through_the_daemon() -> None:
+    address = f"{os.environ['TEST_POSTGRES']}?schema=test_{uuid4().hex}"
+    with pytest.raises(InvalidArgumentError, match="stratalogd --backend"):
+        stratalog.connect(address, allow_single_node=True)  # type: ignore[call-arg]
+    with service(address) as url, stratalog.connect(url) as ingest:
+        ingest.collection("notes").append([{"id": "a"}])
+        assert [record.id for record in ingest.collection("notes").read()] == ["a"]

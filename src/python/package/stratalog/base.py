@@ -74,12 +74,6 @@ class CommonOptions(TypedDict, total=False):
     """Whether advancing a cursor also purges the records that all cursors have consumed."""
     max_callback_threads: int
     """The maximum number of threads that run subscription callbacks."""
-    max_batch_records: int
-    """The maximum number of records in a batch. A service has its own setting."""
-    retention_up_to_cursors: Retention
-    """Limits for the records that every cursor has consumed. A service has its own setting."""
-    retention_past_cursors: Retention
-    """Limits that ignore cursors, so slow consumers get ``PurgedError``. A service has its own setting."""
 
 
 class Options(CommonOptions, total=False):
@@ -97,6 +91,8 @@ class Options(CommonOptions, total=False):
     checkpoint_bytes: int
     """The amount of data between checkpoints, which bounds recovery time. Buffered appends wait for the
     disk once twice this amount is unsynced. Defaults to 32 MiB."""
+    max_batch_records: int
+    """The maximum number of records in a batch."""
     max_batch_bytes: int
     """The maximum encoded size of a batch. Defaults to 64 MiB."""
     max_record_bytes: int
@@ -109,6 +105,10 @@ class Options(CommonOptions, total=False):
     """Whether to reuse the files of freed segments, which keep purged data until it is overwritten."""
     idle_sync_delay: float
     """The idle time in seconds after which all records are synced and marked durable. Defaults to 0.05."""
+    retention_up_to_cursors: Retention
+    """Limits for the records that every cursor has consumed."""
+    retention_past_cursors: Retention
+    """Limits that ignore cursors, so slow consumers get ``PurgedError``."""
     compact_in_background: Compaction | None
     """The thresholds for background compaction, or ``None`` to disable it. Defaults to 0.5 and 1 MiB."""
     read_mode: Literal["mapped", "positioned"]

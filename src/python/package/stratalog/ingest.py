@@ -31,7 +31,7 @@ from .records import Metadata, Operation, OperationRecord
 
 
 class ClientOptions(CommonOptions, total=False):
-    """Options for connecting to a log service or PostgreSQL."""
+    """Options for connecting to a log service."""
 
     deadline: float
     """The time limit for a call in seconds, including retries. Defaults to 30."""
@@ -43,16 +43,6 @@ class ClientOptions(CommonOptions, total=False):
     """The PEM client certificate, for mutual TLS."""
     key: bytes
     """The PEM private key for ``certificate``."""
-    connections: int
-    """The maximum number of connections to each PostgreSQL database. Defaults to 32."""
-    schema: str
-    """The PostgreSQL schema that contains the log's tables. Defaults to ``"stratalog"``."""
-    idle_timeout: float
-    """The time in seconds after which an unused PostgreSQL connection is closed. Defaults to 30."""
-    create: bool
-    """Whether to create a missing PostgreSQL log. Defaults to ``True``."""
-    allow_single_node: bool
-    """Whether to accept a PostgreSQL server without standbys. Losing it loses acknowledged records."""
 
 
 class Subscription:
@@ -275,17 +265,18 @@ class Ingest(BaseLog):
 
     @classmethod
     def connect(cls, address: str, **options: Unpack[ClientOptions]) -> Self:
-        """Connect to a log service (``http://host:port``) or PostgreSQL (``postgres://user@hosts/db``).
+        """Connect to a log service at ``http://host:port`` or ``https://host:port``.
 
         The guarantees are the same as for a local log, but ``sync`` and ``stat`` are unavailable.
 
         Raises:
+            InvalidArgumentError: ``address`` is that of PostgreSQL, which only ``stratalogd`` opens.
             UnreachableError: The server could not be reached before the deadline.
         """
         ingest = cls.__new__(cls)
         store = _native.Store.connect(address, dict(options))
         # A service address is safe to show because the client accepts only a scheme, host and port.
-        ingest._attach(store, store.database_address() or address)
+        ingest._attach(store, address)
         return ingest
 
     def collection(self, name: StreamName) -> Collection:

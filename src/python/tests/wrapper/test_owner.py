@@ -31,16 +31,10 @@ from .test_history import expire
 from .workload import FULL_SIZE, contents
 
 
-@pytest.fixture(params=["service", "postgres"])
-def remote(request, log):
-    """Yield the address and options of an empty remote log."""
-    if request.param == "service":
-        with service(log) as url:
-            yield url, {}
-    elif address := os.environ.get("TEST_POSTGRES"):
-        yield address, {"schema": f"test_{uuid4().hex}", "connections": 4, "allow_single_node": True}
-    else:
-        pytest.skip("TEST_POSTGRES is not set; run the tests under src/postgres/cluster")
+@pytest.fixture
+def remote(log):
+    with service(log) as url:
+        yield url, {}
 
 
 @pytest.fixture(autouse=True)

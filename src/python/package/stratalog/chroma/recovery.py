@@ -39,7 +39,7 @@ def add_commands(commands: Any) -> None:
         parser = commands.add_parser(name, help=summary, description=summary)
         parser.set_defaults(run=run)
         parser.add_argument(
-            "--log", required=True, help="a directory, or the URL of a log service or PostgreSQL"
+            "--log", required=True, help="a directory, or the URL of a log service"
         )
         parser.add_argument("--tenant", metavar="NAME", help="only this tenant (default: all)")
         parser.add_argument("--database", metavar="NAME", help="only databases with this name (default: all)")

@@ -39,7 +39,7 @@ def add_command(commands: Any) -> None:
     chroma = parser.add_mutually_exclusive_group(required=True).add_argument
     chroma("--path", type=Path, metavar="DIR", help="run Chroma on this directory, new or existing")
     chroma("--upstream", type=server_url, metavar="URL", help="use the Chroma server at this URL")
-    option("--log", required=True, help="a directory, or the URL of a log service or PostgreSQL")
+    option("--log", required=True, help="a directory, or the URL of a log service")
     option("--host", default="127.0.0.1", help="the address to listen on (default: %(default)s)")
     option("--port", type=_port, default=8000, help="0 picks a free port (default: %(default)s)")
     option("--chroma-config", type=Path, metavar="FILE", help="Chroma's YAML configuration, with --path")

@@ -57,7 +57,7 @@ def wrap(
 
     Args:
         client: A ``chromadb.PersistentClient`` or ``HttpClient``. Closing the result does not close it.
-        log: A directory, the URL of a log service or PostgreSQL, or an open ``Ingest``, which stays open.
+        log: A directory, the URL of a log service, or an open ``Ingest``, which stays open.
         history: ``True`` copies the existing records into the log and keeps every write, for ``rebuild``.
             A ``timedelta`` does the same, but folds the writes that are older than that into the copy.
             ``False`` discards the history and purges applied writes. By default the log's previous setting

@@ -95,7 +95,7 @@ def rebuild(
 def open_existing(log: LogSource, read_only: bool = False) -> AbstractContextManager[Ingest]:
     """Open a log without creating it. A locked or unwritable directory is opened read-only."""
     if isinstance(log, str) and not is_directory(log):
-        return Ingest.connect(log) if log.startswith("http") else Ingest.connect(log, create=False)
+        return Ingest.connect(log)
     if isinstance(log, Ingest) or not is_directory(log):
         return open_log(log)
     if not os.path.isdir(log) or not os.listdir(log):
