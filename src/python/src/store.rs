@@ -202,13 +202,6 @@ impl Store {
         })
     }
 
-    /// Returns the log's ID and, for a restored snapshot, the source log's ID and their last common SeqId.
-    fn identity(&self, py: Python<'_>) -> PyResult<(String, Option<String>, u64)> {
-        let status = self.run(py, Ingest::status)?;
-        let (source_id, last_common) = status.copy_of.unzip();
-        Ok((status.log_id, source_id, last_common.map_or(0, |seq_id| seq_id.0)))
-    }
-
     fn last_sequence(&self, py: Python<'_>, producer: u128) -> PyResult<Option<u64>> {
         self.run(py, move |ingest| ingest.last_sequence(ProducerId::from_u128(producer)))
     }

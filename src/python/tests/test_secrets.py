@@ -47,13 +47,13 @@ def test_address_is_refused_without_its_password(
 
 
 @pytest.mark.parametrize("address", ["host=db password=hunter2", "postgres://log:hunter2@db/log"])
-def test_chroma_rejects_connection_string_as_path(
+def test_plugin_rejects_connection_string_as_path(
     address: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     chroma = pytest.importorskip("stratalog.chroma")
     monkeypatch.chdir(tmp_path)
-    with pytest.raises(ValueError, match="connection string"):
-        chroma.client(address)
+    with pytest.raises(ValueError, match="stratalogd --backend"):
+        chroma.settings(is_persistent=True, persist_directory=address)
     assert list(tmp_path.iterdir()) == []
 
 

@@ -1,10 +1,8 @@
 """Fixtures and helpers for the Chroma plug-in tests."""
 
 from collections.abc import Callable, Iterator
-from contextlib import nullcontext
 from hashlib import sha256
 from pathlib import Path
-from unittest.mock import patch
 
 import chromadb
 import pytest
@@ -13,7 +11,6 @@ from chromadb.api.client import Client
 from chromadb.api.shared_system_client import SharedSystemClient
 from chromadb.config import Settings, System
 from chromadb.ingest import Producer
-from stratalog.chroma.plugin.api import CheckedAPI
 
 
 @pytest.fixture(params=["memory", "disk"])
@@ -42,14 +39,10 @@ def close_clients_after_test() -> Iterator[None]:
     close_all()
 
 
-def close_all(*, save: bool = False) -> None:
-    """Stop and evict the systems that Chroma caches for each directory.
-
-    Unless ``save`` is set, indexes are left unsaved as after a crash, so the next client replays the log.
-    """
-    with nullcontext() if save else patch.object(CheckedAPI, "_purge_superseded"):
-        for system in SharedSystemClient._identifier_to_system.values():
-            system.stop()
+def close_all() -> None:
+    """Stop and evict the systems that Chroma caches. It does not save its indexes, as after a crash."""
+    for system in SharedSystemClient._identifier_to_system.values():
+        system.stop()
     SharedSystemClient.clear_system_cache()
 
 
@@ -58,6 +51,10 @@ def file_digests(directory: Path) -> dict[Path, bytes | None]:
     return {
         path: sha256(path.read_bytes()).digest() if path.is_file() else None for path in directory.rglob("*")
     }
+
+
+def open_client(path: Path, **overrides: object) -> chromadb.ClientAPI:
+    return chromadb.PersistentClient(path, stratalog.chroma.settings(**overrides))
 
 
 def open_with_settings(path: Path) -> chromadb.ClientAPI:

@@ -8,26 +8,16 @@ import pytest
 import stratalog.chroma
 from chromadb import PersistentClient
 
-from .conftest import open_with_settings, open_with_system, close_all, file_digests
+from .conftest import close_all, file_digests, open_client, open_with_settings, open_with_system
 from .test_directory import ClientFactory, add, assert_records
-
-
-def open_with_service(path: Path) -> chromadb.ClientAPI:
-    return stratalog.chroma.client(path, service="127.0.0.1:1")
 
 
 def assert_rejected(path: Path, message: str = "default client") -> None:
     close_all()
     before = file_digests(path)
-    for open_client in (
-        stratalog.chroma.client,
-        open_with_service,
-        open_with_system,
-        open_with_settings,
-        open_with_settings,
-    ):
+    for open_plugin in (open_client, open_with_system, open_with_settings, open_with_settings):
         with pytest.raises(RuntimeError, match=message):
-            open_client(path)
+            open_plugin(path)
         assert file_digests(path) == before
 
 
@@ -59,46 +49,26 @@ def test_legacy_directory_is_rejected(tmp_path: Path, open_stock: ClientFactory)
     assert_records(open_stock(path), "stored", range(95))
 
 
-@pytest.mark.parametrize("count", [10, 1100])
-def test_leave_preserves_distance_function(tmp_path: Path, count: int) -> None:
-    ours = stratalog.chroma.client(tmp_path).create_collection(
-        "notes", configuration={"hnsw": {"space": "cosine"}}
-    )
-    add(ours, range(count))
-    distances = ours.query([[9.0] * 8], n_results=1)["distances"][0]
-    close_all()
-    stratalog.chroma.leave(tmp_path)
-    client = PersistentClient(tmp_path)
-    theirs = client.get_collection("notes")
-    assert theirs.query([[9.0] * 8], n_results=1)["distances"][0] == pytest.approx(distances, abs=1e-5)
-    assert distances[0] < 1
-    add(theirs, range(count, count + 1000))
-    assert_rejected(tmp_path)
-    assert_records(PersistentClient(tmp_path), "notes", range(count + 1000))
-
-
-def test_leave_recovers_collection_created_by_default_client(tmp_path: Path) -> None:
-    add(stratalog.chroma.client(tmp_path).create_collection("notes"), range(10))
+def test_collection_created_by_default_client_is_rejected(tmp_path: Path) -> None:
+    add(open_client(tmp_path).create_collection("notes"), range(10))
     close_all()
     PersistentClient(tmp_path).create_collection("theirs")
-    assert_rejected(tmp_path, "theirs.*stratalog.chroma.leave")
-    stratalog.chroma.leave(tmp_path)
-    client = PersistentClient(tmp_path)
-    add(client.get_collection("theirs"), range(5))
-    assert_records(client, "theirs", range(5))
-    assert_records(client, "notes", range(10))
+    assert_rejected(tmp_path, "theirs.*Delete those collections")
+    PersistentClient(tmp_path).delete_collection("theirs")
+    close_all()
+    assert_records(open_client(tmp_path), "notes", range(10))
 
 
 @pytest.mark.parametrize("count", [10, 1100])
 def test_directory_stays_usable_after_default_client_reads_it(tmp_path: Path, count: int) -> None:
-    add(stratalog.chroma.client(tmp_path).create_collection("notes"), range(count))
+    add(open_client(tmp_path).create_collection("notes"), range(count))
     close_all()
     collection = PersistentClient(tmp_path).get_or_create_collection("notes")
     assert collection.count() == count
     with pytest.raises(chromadb.errors.ChromaError, match="kept by stratalog"):
         add(collection, range(count, count + 1))
     close_all()
-    assert_records(stratalog.chroma.client(tmp_path), "notes", range(count))
+    assert_records(open_client(tmp_path), "notes", range(count))
 
 
 def test_mismatched_producer_and_consumer_are_rejected(tmp_path: Path) -> None:
@@ -107,3 +77,10 @@ def test_mismatched_producer_and_consumer_are_rejected(tmp_path: Path) -> None:
     with pytest.raises(ValueError, match="must be the same"):
         PersistentClient(tmp_path, settings)
     assert file_digests(tmp_path) == {}
+
+
+def test_unknown_names_point_to_the_wrapper_and_the_server() -> None:
+    with pytest.raises(AttributeError, match="stratalog.chroma.wrap.*stratalog-chroma serve"):
+        stratalog.chroma.client("data")  # type: ignore[attr-defined]
+    with pytest.raises(ValueError, match="unknown Chroma setting 'service'.*stratalog-chroma serve"):
+        stratalog.chroma.settings(service="127.0.0.1:50051")

@@ -9,13 +9,14 @@ from uuid import uuid4
 
 import numpy as np
 import pytest
-import stratalog.chroma
 from chromadb.errors import BatchSizeExceededError
 from chromadb.types import LogRecord, Operation, OperationRecord, ScalarEncoding
+from stratalog import _native
 from stratalog.chroma import StrataLog
-from stratalog.errors import InvalidArgumentError, RecordError, RetryError
+from stratalog.errors import InvalidArgumentError, RecordError
 
 from ..test_callbacks import ASYNC_CALLBACKS, DEFERRING_CALLBACKS
+from .conftest import open_client
 
 
 def record(id: str, operation: Operation = Operation.ADD, **fields: Any) -> OperationRecord:
@@ -93,7 +94,7 @@ def test_replay_matches_live_delivery(log: StrataLog) -> None:
 
 
 def test_list_metadata_is_rejected_only_with_segments(tmp_path: Path) -> None:
-    client: Any = stratalog.chroma.client(tmp_path)
+    client: Any = open_client(tmp_path)
     log, notes = client._server._producer, client.create_collection("notes")
     records = [record("a"), record("b", metadata={"tags": ["x", "y"]})]
     with pytest.raises(RecordError, match="record 'b': metadata 'tags' is a list"):
@@ -187,8 +188,8 @@ def test_asynchronous_consumer_acknowledges_nothing(log: StrataLog) -> None:
             log.subscribe(collection, callback, start=0)
     for callback in DEFERRING_CALLBACKS:
         subscription = log.subscribe(collection, callback, start=0)
-        with pytest.raises(RetryError, match="before it returns"):
-            log.catch_up(subscription)
+        status = _native.subscription(log._store(), str(subscription))
+        assert status and status["delivered"] == 0 and "before it returns" in status["last_error"]
 
 
 @pytest.mark.parametrize("reset", [False, True])

@@ -136,7 +136,7 @@ def test_missing_extra_is_named(run, tmp_path, monkeypatch):
     assert "[chroma] extra" in run("serve", "--path", tmp_path / "chroma", status=1)
     monkeypatch.setitem(sys.modules, "hnswlib", None)
     with pytest.raises(ModuleNotFoundError, match=r"\[chroma-plugin\] extra"):
-        stratalog.chroma.client(tmp_path / "plugin")
+        stratalog.chroma.settings()
     monkeypatch.setitem(sys.modules, "chromadb", None)
     with pytest.raises(ModuleNotFoundError, match=r"\[chroma\] extra"):
         importlib.reload(stratalog.chroma)

@@ -7,6 +7,7 @@ import time
 from contextlib import contextmanager
 from shutil import copytree
 
+import chromadb
 import pytest
 import stratalog.chroma
 from stratalog.chroma.wrapper.replica import Replica
@@ -121,15 +122,11 @@ def test_unfinished_rebuild_is_refused(stock, tmp_path, log, spawn):
             wrap(partial, log, resync=True)
 
 
-def test_directory_of_the_plugin_is_refused_until_it_leaves(tmp_path, log):
-    with stratalog.chroma.client(tmp_path / "plugin") as client:
+def test_directory_of_the_plugin_is_refused(tmp_path, log):
+    with chromadb.PersistentClient(tmp_path / "plugin", stratalog.chroma.settings()) as client:
         client.create_collection("main").add("a", [1])
-    with pytest.raises(ConflictError, match="leave"), opened(tmp_path / "plugin", log, resync=True):
+    with pytest.raises(ConflictError, match="plug-in"), opened(tmp_path / "plugin", log, resync=True):
         pass
-    stratalog.chroma.leave(tmp_path / "plugin")
-    with opened(tmp_path / "plugin", log) as client:
-        client.get_collection("main").add("b", [2])
-        assert client.get_collection("main").query([0])["ids"] == [["a", "b"]]
 
 
 WRITES = {

@@ -2,8 +2,8 @@
 
 ``wrap`` puts a log in front of a stock Chroma client, and ``rebuild`` recreates a database from that log.
 
-``client``, ``settings``, ``leave``, ``StrataLog`` and ``ServiceLog`` belong to the plug-in for Chroma's
-legacy engine. They need the ``chroma-plugin`` extra and are imported on first use.
+``StrataLog`` and ``settings`` belong to the plug-in for Chroma's legacy engine. They need the
+``chroma-plugin`` extra and are imported on first use.
 """
 
 from importlib import import_module
@@ -28,14 +28,14 @@ __all__ = [
 ]
 
 if TYPE_CHECKING:
-    from .plugin import ServiceLog as ServiceLog
     from .plugin import StrataLog as StrataLog
-    from .plugin import client as client
-    from .plugin import leave as leave
     from .plugin import settings as settings
 else:
 
     def __getattr__(name: str) -> object:
-        if name in ("ServiceLog", "StrataLog", "client", "leave", "settings"):
+        if name in ("StrataLog", "settings"):
             return getattr(import_module(".plugin", __name__), name)
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        raise AttributeError(
+            f"module {__name__!r} has no attribute {name!r}; pass a stock client to stratalog.chroma.wrap, run "
+            "`stratalog-chroma serve`, or give stratalog.chroma.settings() to Chroma's legacy engine"
+        )

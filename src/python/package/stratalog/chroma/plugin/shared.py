@@ -17,14 +17,12 @@ from chromadb.db.impl.sqlite import SqliteDB
 from ... import _native
 from ...base import close_at_exit, logger
 from ...errors import Error
-from .directory import restore_guard, storage_paths
+from .directory import storage_paths, write_guard
 
 _LOCK = RLock()
 
-Key = tuple[str | None, str | None]
-"""The directory (``None`` if in memory) and the service address (``None`` if local)."""
-
-_OPEN_LOGS: dict[Key, SharedLog] = {}
+_OPEN_LOGS: dict[str | None, SharedLog] = {}
+"""By directory, which is ``None`` for the in-memory database."""
 
 os.register_at_fork(after_in_child=_OPEN_LOGS.clear)
 
@@ -32,12 +30,12 @@ os.register_at_fork(after_in_child=_OPEN_LOGS.clear)
 class SharedLog:
     """A reference-counted open log."""
 
-    def __init__(self, key: Key, store: _native.Store) -> None:
+    def __init__(self, directory: str | None, store: _native.Store) -> None:
         self.store = store
         self.guarded = True
-        self._key = key
+        self._directory = directory
         self._ref_count = 0
-        paths = [] if key[0] is None else storage_paths(key[0])
+        paths = [] if directory is None else storage_paths(directory)
         self._files = {path: os.stat(path) for path in paths if os.path.exists(path)}
         # A new database could reuse the inode number unless the file stays open. Closing a plain descriptor
         # would release SQLite's locks.
@@ -45,19 +43,17 @@ class SharedLog:
         close_at_exit(store)
 
     @staticmethod
-    def acquire(
-        settings: Settings, service: str | None, open_store: Callable[[], _native.Store]
-    ) -> SharedLog:
+    def acquire(settings: Settings, open_store: Callable[[], _native.Store]) -> SharedLog:
         """Return a new reference to the database's log, opening it if necessary."""
-        key = (os.path.realpath(settings.persist_directory) if settings.is_persistent else None, service)
+        directory = os.path.realpath(settings.persist_directory) if settings.is_persistent else None
         with _LOCK:
-            shared = _OPEN_LOGS.get(key)
+            shared = _OPEN_LOGS.get(directory)
             if shared is not None and shared.is_removed():
                 shared._close()
                 shared = None
             if shared is None:
-                shared = SharedLog(key, open_store())
-                _OPEN_LOGS[key] = shared
+                shared = SharedLog(directory, open_store())
+                _OPEN_LOGS[directory] = shared
             shared._ref_count += 1
             return shared
 
@@ -69,30 +65,29 @@ class SharedLog:
             return True
 
     def erase_purged(self) -> None:
-        """Erase purged and deleted records from a local log's files. A service compacts its own log."""
-        directory, service = self._key
-        if directory is not None and service is None and not self.store.is_closed():
+        """Erase purged and deleted records from the log's files."""
+        if self._directory is not None and not self.store.is_closed():
             try:
                 _native.compact(self.store, {})
             except Error as error:  # The deletion itself has succeeded.
-                logger.warning("failed to erase deleted records from the log in %s: %s", directory, error)
+                logger.warning("failed to erase deleted records in %s: %s", self._directory, error)
 
     def ensure_guard(self, db: SqliteDB) -> None:
         """Restore the guard trigger if a reset has dropped it. Call this before writing."""
-        directory, service = self._key
-        if not self.guarded and directory is not None:
-            restore_guard(db, service, self.store)
+        if not self.guarded and self._directory is not None:
+            with db.tx() as cursor:
+                write_guard(cursor)
         self.guarded = True
 
     def release(self) -> None:
         """Release a reference, closing the log if it was the last one."""
         with _LOCK:
             self._ref_count -= 1
-            if self._ref_count == 0 and _OPEN_LOGS.get(self._key) is self:
+            if self._ref_count == 0 and _OPEN_LOGS.get(self._directory) is self:
                 self._close()
 
     def _close(self) -> None:
-        del _OPEN_LOGS[self._key]
+        del _OPEN_LOGS[self._directory]
         is_removed = self.is_removed()
         self._database.close()
         if is_removed:

@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
-import os
 import sqlite3
+from pathlib import Path
 from threading import Lock
 from uuid import UUID
 
 from chromadb.config import Settings
 
+from ..wrapper.database import sync_path
+
 # A segment without a row has persisted nothing, so it blocks all purging.
 _WATERMARK_QUERY = """
-    SELECT min(COALESCE(max_seq_id.seq_id, 0))
+    SELECT segments.id, COALESCE(max_seq_id.seq_id, 0)
     FROM segments LEFT JOIN max_seq_id ON segments.id = max_seq_id.segment_id
     WHERE segments.collection = ?
 """
@@ -24,24 +26,31 @@ class Watermarks:
     """
 
     def __init__(self, settings: Settings) -> None:
-        directory = settings.persist_directory if settings.is_persistent else None
-        self._file = None if directory is None else os.path.join(directory, "chroma.sqlite3")
+        self._directory = Path(settings.persist_directory) if settings.is_persistent else None
         self._connection: sqlite3.Connection | None = None
         self._lock = Lock()
         self._last_reported: dict[UUID, int] = {}
 
     def poll(self, collection: UUID) -> int | None:
-        """Return the highest SeqId that all segments have persisted, or ``None`` if it has not advanced."""
-        if self._file is None:
+        """Return the highest SeqId that is durable in all segments, or ``None`` if it has not advanced."""
+        if self._directory is None:
             return None
         with self._lock:
             if self._connection is None:
-                self._connection = sqlite3.connect(self._file, check_same_thread=False, isolation_level=None)
-            (watermark,) = self._connection.execute(_WATERMARK_QUERY, (str(collection),)).fetchone()
-            if not watermark or watermark <= self._last_reported.get(collection, 1):
+                file = self._directory / "chroma.sqlite3"
+                self._connection = sqlite3.connect(file, check_same_thread=False, isolation_level=None)
+            positions = dict(self._connection.execute(_WATERMARK_QUERY, (str(collection),)))
+            watermark: int = min(positions.values(), default=0)
+            if watermark <= self._last_reported.get(collection, 1):
                 return None
+            # Chroma syncs neither a vector index nor the removal of SQLite's journal.
+            for segment in positions:
+                if (index := self._directory / segment).is_dir():
+                    for path in (*index.iterdir(), index):
+                        sync_path(path)
+            sync_path(self._directory)
             self._last_reported[collection] = watermark
-            return int(watermark)
+            return watermark
 
     def close(self) -> None:
         """Close the connection and clear the cached watermarks. The next poll reconnects."""

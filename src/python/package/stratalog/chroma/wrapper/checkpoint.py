@@ -38,8 +38,8 @@ def check_directory(directory: Path, log: Ingest, resync: bool) -> None:
     new_log = not databases(log, "progress")
     if new_log and uses_plugin(directory):
         raise ConflictError(
-            f"the database in {directory} belongs to the plug-in; open it with stratalog.chroma.client, or "
-            "convert it with stratalog.chroma.leave"
+            f"the database in {directory} belongs to the plug-in; open it with stratalog.chroma.settings(), "
+            "and copy its records to a new database with get() and add()"
         )
     if new_log and has_checkpoint and not resync:
         raise ConflictError(
