@@ -13,7 +13,6 @@ import pytest
 from chromadb.errors import ChromaError, NotFoundError
 from stratalog.chroma.cli import main
 
-from ..conftest import service
 from ..wrapper.conftest import PROCESSES, TIMEOUT, kill, persistent, rebuild, wait_until
 from ..wrapper.workload import FULL_SIZE, contents, execute, operations, predict
 from .conftest import COLLECTIONS
@@ -102,19 +101,6 @@ def test_directory_of_a_running_chroma(server, tmp_path, capsys):
     with patch("signal.signal"), patch.dict(os.environ), patch("uvicorn.Server.run"):
         assert main(["serve", f"--path={tmp_path / 'server'}", f"--log={tmp_path / 'log'}", "--port=0"]) == 1
     assert f"process {server.process.pid} is using" in capsys.readouterr().err
-
-
-def test_remote_log(serve, tmp_path):
-    with service(tmp_path / "service") as url:
-        front = serve(log=url)
-        front.client().create_collection("notes").add("a", [[1]])
-        kill(front.process)
-        refused = serve(wait=False, log=url).process
-        refused.join(TIMEOUT)
-        assert refused.exitcode == 1
-        front = serve(log=url, takeover=True)
-        assert front.client().get_collection("notes").count() == 1
-        assert front.stop() == 0
 
 
 def test_connections_are_refused_until_the_server_is_ready(serve):

@@ -14,7 +14,7 @@ from stratalog.chroma import RejectedError
 from stratalog.chroma.cli import main
 from stratalog.chroma.wrapper.replica import Replica
 
-from ..conftest import service
+from ..test_secrets import POSTGRES
 from ..wrapper.conftest import kill, persistent, unapplied, wait_until, wrap
 from ..wrapper.workload import contents
 
@@ -77,24 +77,42 @@ def test_recovery_beside_a_server_and_after_its_crash(serve, run, tmp_path):
 
 def test_rebuild_is_all_or_nothing(server, run, tmp_path):
     target = ("--upstream", f"http://127.0.0.1:{server.port}")
-    with service(tmp_path / "service") as log, persistent(tmp_path / "chroma") as stock:
+    with persistent(tmp_path / "chroma") as stock:
         stock._server.create_database("other")
-        with wrap(stock, log, history=True) as client:
+        with wrap(stock, tmp_path / "log", history=True) as client:
             client.create_collection("main").add("a", [1])
             until = datetime.now().isoformat()
             client.set_database("other")
             client.create_collection("main")
             stock._server._add(["bypass"], client.get_collection("main").id, [[1]], database="other")
-            assert "unless it has crashed" in run("status", log=log)
         for arguments in (target, ("--path", tmp_path / "new")):
-            assert "--allow-incomplete" in run("rebuild", *arguments, log=log, status=1)
+            assert "--allow-incomplete" in run("rebuild", *arguments, status=1)
         assert not server.client.list_collections()
-        assert "other" not in run("rebuild", "--path", tmp_path / "new", "--until", until, log=log)
-        run("rebuild", *target, "--allow-incomplete", log=log)
+        assert "other" not in run("rebuild", "--path", tmp_path / "new", "--until", until)
+        run("rebuild", *target, "--allow-incomplete")
         assert contents(server.client) == contents(stock)
         assert chromadb.HttpClient("127.0.0.1", server.port, database="other").count_collections() == 1
         kill(server.process)
-        assert "cannot reach Chroma" in run("rebuild", *target, log=log, status=1)
+        assert "cannot reach Chroma" in run("rebuild", *target, status=1)
+
+
+@pytest.mark.parametrize("address", ["http://127.0.0.1:1", *POSTGRES])
+def test_address_is_refused_as_a_directory(address, run, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    for command in (["serve", "--path", "new"], ["rebuild", "--path", "new"], ["status"], ["dead-letters"]):
+        error = run(*command, log=address, status=1)
+        assert "expected a local directory" in error and "hunter2" not in error
+    for command in ("serve", "rebuild"):
+        error = run(command, "--path", address, status=1)
+        assert "connection string" in error and "hunter2" not in error
+    assert not os.listdir(tmp_path)
+
+
+def test_unknown_flag_is_refused(run, tmp_path, capsys):
+    with pytest.raises(SystemExit):
+        run("serve", "--path", tmp_path / "chroma", "--takeover=hunter2")
+    assert "--takeover; the log is a local directory" in capsys.readouterr().err
+    assert not os.listdir(tmp_path)
 
 
 def test_advice_names_options(run, tmp_path):

@@ -78,6 +78,12 @@ def log(tmp_path: Path) -> Path:
 
 
 @pytest.fixture
+def ingest(log: Path) -> Iterator[stratalog.Ingest]:
+    with stratalog.Ingest(log) as ingest:
+        yield ingest
+
+
+@pytest.fixture
 def spawn(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., Any]]:
     """Yield a function that starts a process, which is killed when the test ends."""
     monkeypatch.syspath_prepend(Path(__file__).parents[__name__.count(".")])

@@ -21,7 +21,6 @@ from stratalog.chroma.wrapper.session import Session
 from stratalog.chroma.wrapper.streams import Stream
 from stratalog.errors import ClosedError, ConflictError, InvalidArgumentError, RetryError
 
-from ..conftest import service
 from ..test_docs import CODE_BLOCK, ROOT
 from .conftest import TIMEOUT, kill, persistent, rebuild, unapplied, wait_until, wrap
 from .workload import FULL_SIZE, contents, execute, operations, predict
@@ -29,7 +28,7 @@ from .workload import FULL_SIZE, contents, execute, operations, predict
 WRITES = "chroma/default_tenant/default_database/writes"
 
 
-def test_threads_on_every_backend(stock, fresh, ingest):
+def test_concurrent_threads(stock, fresh, ingest):
     histories = {f"thread-{seed}": list(islice(operations(seed, f"thread-{seed}"), 12)) for seed in range(3)}
 
     def work(name):
@@ -208,16 +207,6 @@ def test_log_is_purged_only_after_index_is_synced(stock, tmp_path, monkeypatch):
         assert not list(log.collection(WRITES).read())
     files = set(tmp_path.glob("chroma/*/*"))
     assert files and files <= synced
-
-
-def test_token_that_cannot_purge(stock, log, tmp_path, monkeypatch, caplog):
-    token = "w" * 32
-    (tmp_path / "tokens").write_text(f"write {token}")
-    monkeypatch.setenv("STRATALOG_TOKEN_FILE", str(tmp_path / "tokens"))
-    with service(log) as url, stratalog.connect(url, token=token) as ingest, wrap(stock, ingest) as client:
-        client.create_collection("main").add("a", [1, 2])
-    assert stock.get_collection("main").count() == 1
-    assert caplog.text.count("cannot purge") == 1
 
 
 def test_other_database_is_refused(stock, fresh, log):

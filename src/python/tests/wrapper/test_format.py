@@ -20,7 +20,6 @@ from stratalog.chroma import RejectedError
 from stratalog.chroma.wrapper import catalog, window
 from stratalog.chroma.wrapper.catalog import Base, Catalog, Entry, Fold, Folded, Rebuild
 from stratalog.chroma.wrapper.fingerprint import Fingerprint
-from stratalog.chroma.wrapper.owner import Identity, Owner, read_owner
 from stratalog.chroma.wrapper.progress import State
 from stratalog.chroma.wrapper.streams import FORMAT_VERSION, Streams
 from stratalog.chroma.wrapper.survey import Survey
@@ -76,8 +75,6 @@ def write_golden(directory: Path, patch: pytest.MonkeyPatch) -> None:
         with unapplied(stock, log) as client:
             client.get_collection("main").delete(where={"k": 2})
             client.get_collection("main").add("pending", [5])
-    with stratalog.Ingest(log) as ingest:
-        Owner(ingest)._acquire(False)
 
 
 @pytest.fixture(autouse=True)
@@ -113,7 +110,6 @@ def test_golden_log_has_every_kind_of_record(log):
             for record in stream.collection.read():
                 last = json.loads(record.document, object_hook=note)
         assert {len(fields) for fields in last["collections"].values()} == {len(Fingerprint._fields)}
-        assert set(read_owner(ingest)) == set(Identity.__annotations__)
     assert set(filter(is_typeddict, vars(catalog).values())) == {Base, Fold, Folded, Rebuild}
     for kind in (Base, Entry, Fold, Folded, Rebuild, State, Survey):
         assert frozenset(kind.__annotations__) in shapes, kind
@@ -141,7 +137,6 @@ def test_newer_version_is_refused(name, stock, fresh, log, tmp_path):
 
 if __name__ == "__main__":
     with TemporaryDirectory() as temporary, pytest.MonkeyPatch.context() as monkeypatch:
-        monkeypatch.setattr("socket.gethostname", lambda: "host")
         write_golden(Path(temporary), monkeypatch)
         with tarfile.open(DATA / f"format-{FORMAT_VERSION}.tar.xz", "x:xz") as output:
             for path in (*Path(temporary).glob("chroma"), *Path(temporary).glob("log/*")):

@@ -7,7 +7,6 @@ from datetime import datetime, timedelta
 from itertools import count, islice
 from random import Random
 from types import SimpleNamespace
-from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -184,7 +183,7 @@ def test_rejected_write_does_not_take_its_record_along(stock, fresh, log, monkey
     assert fresh.get_collection("main").get()["metadatas"] == [{"first": 1, "last": 1}, {"last": 1}]
 
 
-def test_window_on_every_backend(stock, ingest, fold, rebuilt):
+def test_window_on_an_open_log(stock, ingest, fold, rebuilt):
     with wrap(stock, ingest, history=WEEK) as client:
         for name in ("idle", "busy", "gone", "late"):
             client.create_collection(name).add(["a", "b"], [[1], [2]], documents=[name, name])
@@ -279,17 +278,17 @@ def test_failed_fold_leaves_nothing_behind(stock, log, fold, rebuilt, monkeypatc
     assert rebuilt(log) == ordered(stock)
 
 
-def test_superseded_fold_is_not_committed(stock, log, fold, rebuilt, monkeypatch, caplog):
-    with stratalog.Ingest(log) as ingest, wrap(stock, ingest, history=WEEK) as client:
-        streams, add_fold = Streams.of(ingest, stock.tenant, stock.database), Catalog.add_fold
+def test_fold_that_missed_a_change_is_not_committed(stock, log, fold, rebuilt, monkeypatch, caplog):
+    with wrap(stock, log, history=WEEK) as client:
+        collection, add_fold = client.create_collection("main"), Catalog.add_fold
+        collection.add("a", [1])
 
-        def let_another_owner_start(*arguments):
-            monkeypatch.setattr(Catalog, "add_fold", Mock(side_effect=OSError))
-            window.Folder(streams, Catalog(streams), Mock()).run_once()  # It removes the first one's copy.
-            add_fold(*arguments)
+        def record_change_late(catalog, fold, revision):
+            entry = catalog.entries[key := str(collection.id)]
+            catalog._commit(lambda: {"key": key, "entry": entry._asdict(), "position": fold["position"]})
+            add_fold(catalog, fold, revision)
 
-        client.create_collection("main").add("a", [1])
-        monkeypatch.setattr(Catalog, "add_fold", let_another_owner_start)
+        monkeypatch.setattr(Catalog, "add_fold", record_change_late)
         fold(client)
         assert "changed during the fold" in caplog.text
     assert rebuilt(log) == ordered(stock)

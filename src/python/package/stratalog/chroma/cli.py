@@ -14,10 +14,9 @@ from ..errors import Error
 from . import recovery
 from .server import command as server
 
+LOG_ADVICE = "the log is a local directory, which is released when its server ends and shared through `serve`"
 FLAGS = {
     "allow_incomplete=True": "--allow-incomplete",
-    "takeover=True": "--takeover",
-    "takeover='": "--takeover='",
     "wrap the original database with resync=True": "serve the original database with --resync",
     "wrap with resync=True": "serve with --resync",
     "wrap(..., history=True) returns": "serve is run with --history",
@@ -35,7 +34,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
     commands = parser.add_subparsers(required=True, metavar="COMMAND")
     server.add_command(commands)
     recovery.add_commands(commands)
-    options = parser.parse_args(arguments)
+    options, unknown = parser.parse_known_args(arguments)
+    if unknown:
+        # A value may be a connection string, so it is not repeated.
+        flag = unknown[0].partition("=")[0] if unknown[0].startswith("-") else "without a flag"
+        parser.error(f"unrecognized argument {flag}; {LOG_ADVICE}")
     logging.basicConfig(format="%(asctime)s %(levelname)s %(message)s")
     logging.getLogger("stratalog").setLevel(logging.INFO)
     try:

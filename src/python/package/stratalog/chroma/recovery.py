@@ -20,16 +20,16 @@ from chromadb.api.client import Client
 from chromadb.config import Settings
 from chromadb.errors import NotFoundError
 
+from .._native import check_path
 from ..errors import ConflictError, InvalidArgumentError
 from ..ingest import Ingest
 from .server.command import read_headers, server_client, server_url
 from .wrapper.catalog import Catalog
 from .wrapper.database import Database, check_client
 from .wrapper.dead_letters import DeadLetters
-from .wrapper.owner import describe, read_owner
 from .wrapper.progress import Progress
 from .wrapper.rebuild import IncompleteHistoryError, find_end, format_time, open_existing, rebuild_all
-from .wrapper.streams import Streams, databases, log_directory
+from .wrapper.streams import Streams, databases
 
 logger = logging.getLogger("stratalog")
 
@@ -38,9 +38,7 @@ def add_commands(commands: Any) -> None:
     def add(name: str, run: Callable[[argparse.Namespace], None], summary: str) -> Any:
         parser = commands.add_parser(name, help=summary, description=summary)
         parser.set_defaults(run=run)
-        parser.add_argument(
-            "--log", required=True, help="a directory, or the URL of a log service"
-        )
+        parser.add_argument("--log", required=True, metavar="DIR", help="the log's directory")
         parser.add_argument("--tenant", metavar="NAME", help="only this tenant (default: all)")
         parser.add_argument("--database", metavar="NAME", help="only databases with this name (default: all)")
         return parser
@@ -62,6 +60,8 @@ def add_commands(commands: Any) -> None:
 def rebuild(options: argparse.Namespace) -> None:
     if options.path and options.credentials:
         raise InvalidArgumentError("--credentials requires --upstream")
+    if options.path:
+        check_path(options.path)
     try:
         with open_existing(options.log) as log:
             scopes = _rebuildable(log, options)
@@ -91,7 +91,7 @@ def rebuild(options: argparse.Namespace) -> None:
 def status(options: argparse.Namespace) -> None:
     with open_existing(options.log, read_only=True) as log:
         found = [_status(log, *scope) for scope in _selected(log, options)]
-        owner = _owner(log)
+        owner = _owner(Path(options.log))
     if options.json:
         return print(json.dumps({"owner": owner, "databases": found}, indent=2))
     print(f"Owner: {owner or 'none'}")
@@ -190,9 +190,9 @@ def _create_database(client: Client, tenant: str, name: str) -> Database:
     return Database(client, tenant, name)
 
 
-def _owner(log: Ingest) -> str | None:
-    if (directory := log_directory(log)) is None:
-        return f"{describe(owner)}, unless it has crashed" if (owner := read_owner(log)) else None
+def _owner(directory: Path) -> str | None:
+    if not (directory / "LOCK").exists():  # A snapshot has no lock file.
+        return None
     with (directory / "LOCK").open() as file:
         try:
             fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)

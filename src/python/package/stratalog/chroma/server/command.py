@@ -19,10 +19,11 @@ from urllib.parse import urlsplit
 import httpx
 from chromadb.config import Settings
 
+from ..._native import check_path
 from ...errors import InvalidArgumentError, ReopenError
 from ..wrapper.client import wrap
 from ..wrapper.database import ServerClient
-from ..wrapper.streams import is_directory, open_log
+from ..wrapper.streams import check_log, open_log
 from .child import run_chroma
 
 logger = logging.getLogger("stratalog")
@@ -39,7 +40,7 @@ def add_command(commands: Any) -> None:
     chroma = parser.add_mutually_exclusive_group(required=True).add_argument
     chroma("--path", type=Path, metavar="DIR", help="run Chroma on this directory, new or existing")
     chroma("--upstream", type=server_url, metavar="URL", help="use the Chroma server at this URL")
-    option("--log", required=True, help="a directory, or the URL of a log service")
+    option("--log", required=True, metavar="DIR", help="the log's directory")
     option("--host", default="127.0.0.1", help="the address to listen on (default: %(default)s)")
     option("--port", type=_port, default=8000, help="0 picks a free port (default: %(default)s)")
     option("--chroma-config", type=Path, metavar="FILE", help="Chroma's YAML configuration, with --path")
@@ -56,14 +57,6 @@ def add_command(commands: Any) -> None:
         type=_duration,
         metavar="TIME",
         help="like --history, but fold writes older than this (such as 7d or 12h) into a copy of the records",
-    )
-    option(
-        "--takeover",
-        nargs="?",
-        const=True,
-        default=False,
-        metavar="TOKEN",
-        help="replace the owner of a remote log, for example after its crash",
     )
     option("--resync", action="store_true", help="accept a database that was changed without the log")
     for name, kind, default, text in [
@@ -104,7 +97,7 @@ def serve(options: argparse.Namespace) -> None:
         )
         stack.enter_context(chroma := _connect(url, credentials))
         chroma.directory = directory
-        names = ("history", "linger", "max_backlog", "max_lag", "timeout", "takeover", "resync")
+        names = ("history", "linger", "max_backlog", "max_lag", "timeout", "resync")
         stack.enter_context(client := wrap(chroma, log, **{name: getattr(options, name) for name in names}))
         backend = Backend(client._logged, tuple(credentials.items()), directory)
         failures: list[ReopenError] = []
@@ -176,11 +169,14 @@ def server_client(url: str, credentials: dict[str, str]) -> ServerClient:
 
 
 def _check(options: argparse.Namespace) -> None:
+    check_log(options.log)
+    if options.path:
+        check_path(options.path)
     if options.path and options.credentials:
         raise InvalidArgumentError("--credentials requires --upstream")
     if options.upstream and options.chroma_config:
         raise InvalidArgumentError("--chroma-config requires --path")
-    if options.path and is_directory(options.log) and Path(options.log).resolve() == options.path.resolve():
+    if options.path and Path(options.log).resolve() == options.path.resolve():
         raise InvalidArgumentError("--log and --path must be different directories")
     if options.max_body_bytes < 1:
         raise InvalidArgumentError("--max-body-bytes must be positive")

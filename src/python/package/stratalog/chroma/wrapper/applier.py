@@ -20,7 +20,6 @@ from .checkpoint import Checkpoint
 from .database import Database, is_rejection
 from .dead_letters import DeadLetters
 from .options import Options
-from .owner import Owner
 from .pace import Pace
 from .progress import OwnedProgress
 from .streams import Streams
@@ -39,7 +38,6 @@ class Applier:
         streams: Streams,
         database: Database,
         catalog: Catalog,
-        owner: Owner,
         progress: OwnedProgress,
         binding: Binding,
         dead_letters: DeadLetters,
@@ -49,7 +47,6 @@ class Applier:
         """The reason why the current batch is being retried."""
         self.closing = threading.Event()
         self.pace = Pace(options.max_lag)
-        self._owner = owner
         self._streams = streams
         self._database = database
         self._catalog = catalog
@@ -145,7 +142,7 @@ class Applier:
         try:
             # The position is stored separately, so returning early acknowledges nothing.
             with suppress(ClosedError):
-                if not (self.closing.is_set() or self._owner.deposed):
+                if not self.closing.is_set():
                     self._apply(records)
         except PermanentError:
             self.error = None
@@ -167,7 +164,7 @@ class Applier:
                     self._send(request, alone=len(records) == 1)
                 self._database.sync()
                 self.pace.observe(step.requests, time.monotonic() - started)
-                self._advance(step.last, release=step.last.seq_id == records[-1].seq_id)
+                self._advance(step.last)
 
     def _send(self, request: Request, alone: bool) -> None:
         """Apply a request. ``alone`` means that its batch is a single write.
@@ -214,7 +211,6 @@ class Applier:
     def _write(self, id: str, request: Request) -> None:
         if self.closing.is_set():
             raise ClosedError("the client was closed")
-        self._owner.check()
         self._database.write(id, request.records)
 
     def _dead_letter(self, record: LogRecord, message: str) -> None:
@@ -222,22 +218,19 @@ class Applier:
             if record.seq_id > self._progress.state.position:
                 error = message.removeprefix("PermanentError: ")
                 self._dead_letters.add(record, error, in_history=self._collection_failed)
-                self._advance(record, release=True)
+                self._advance(record)
 
-    def _advance(self, last: LogRecord, release: bool) -> None:
+    def _advance(self, last: LogRecord) -> None:
         state, now = self._progress.state, time.time()
         changes: dict[str, Any] = {"position": last.seq_id, "offset": last.log_offset}
         if self._checkpoint:
             self._checkpoint.save(last.seq_id, last.unix_micros)
         else:
             changes["checkpoint_id"] = None  # A server may be running on a formerly embedded database.
-        if release:
-            changes["sender"] = None
         if not self._catalog.history and now >= state.purge_time:
             self._streams.writes.purge(state.purge_position)
             delay = EMBEDDED_PURGE_DELAY if self._database.directory else SERVER_PURGE_DELAY
             changes |= {"purge_position": last.seq_id, "purge_time": now + delay}
         self._progress.save(**changes)
-        if release:
-            # This cursor shows the lag in the log's metrics and tools.
-            self._streams.writes.advance("applied", last.seq_id)
+        # This cursor shows the lag in the log's metrics and tools.
+        self._streams.writes.advance("applied", last.seq_id)

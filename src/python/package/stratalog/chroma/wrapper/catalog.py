@@ -172,8 +172,6 @@ class Catalog:
         """The original database, followed by each rebuild of it."""
         self._streams = streams
         self._until = until
-        self._attempt = 0
-        """The SeqId of the last ``window`` event, with which every attempt to fold begins."""
         self._copied: list[tuple[int, int]] = []
         """The position of each copy, and that of the event which records it."""
         self._lock = threading.RLock()
@@ -248,22 +246,16 @@ class Catalog:
                     position = start
         return position
 
-    def begin_fold(self, previous: Fold, window: float) -> int:
-        """Return the number of a new attempt to fold. No earlier attempt can be committed afterwards."""
+    def begin_fold(self) -> int:
+        """Return a number for an attempt to fold, which exceeds those of all earlier attempts."""
+        return self._commit(lambda: {"window": self.window, "position": 0})
 
-        def event() -> dict[str, Any]:
-            if self.fold is not previous or self.window != window:
-                raise ConflictError("another client has changed the history")
-            return {"window": window, "position": 0}
-
-        return self._commit(event)
-
-    def add_fold(self, fold: Fold, attempt: int, revision: int) -> None:
+    def add_fold(self, fold: Fold, revision: int) -> None:
         """Commit an attempt that saw ``revision`` of the catalog at the fold's position."""
 
         def event() -> dict[str, Any]:
             # A change to a collection reserves its position before it is recorded.
-            if self._attempt != attempt or Catalog(self._streams, fold["position"]).revision != revision:
+            if Catalog(self._streams, fold["position"]).revision != revision:
                 raise ConflictError("the catalog was changed during the fold")
             return {"fold": fold, "position": 0}
 
@@ -312,7 +304,7 @@ class Catalog:
             self.folded = {key: base for key, base in {**self.folded, **self.fold["bases"]}.items() if base}
             return
         if "window" in event:
-            self.window, self._attempt = event["window"], seq_id
+            self.window = event["window"]
             return
         if "rebuild" in event:
             self.generations.append(event["rebuild"])

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from datetime import timedelta
 from functools import cached_property, wraps
-from typing import Any, TypeVar, cast
+from typing import Any, Never, TypeVar, cast
 
 from chromadb import Collection
 from chromadb.api import ClientAPI, ServerAPI
@@ -22,10 +22,9 @@ from ...ingest import Ingest
 from .database import check_client, directory_of, identify, lock_directory
 from .dead_letters import DeadLetter
 from .options import Options, check_number
-from .owner import Owner, read_owner
 from .server import LoggedServer
 from .session import Session
-from .streams import LogSource, is_directory, is_remote, open_log
+from .streams import SHARING_ADVICE, LogSource, check_log, open_log
 
 logger = logging.getLogger("stratalog")
 
@@ -45,8 +44,8 @@ def wrap(
     max_backlog: int = 100_000,
     max_lag: float = 0.3,
     timeout: float = 30.0,
-    takeover: bool | str = False,
     resync: bool = False,
+    **unknown: Never,
 ) -> WrappedClient:
     """Return a Chroma client whose writes return once they are durable in ``log``.
 
@@ -57,7 +56,7 @@ def wrap(
 
     Args:
         client: A ``chromadb.PersistentClient`` or ``HttpClient``. Closing the result does not close it.
-        log: A directory, the URL of a log service, or an open ``Ingest``, which stays open.
+        log: A directory, or an open local ``Ingest``, which stays open.
         history: ``True`` copies the existing records into the log and keeps every write, for ``rebuild``.
             A ``timedelta`` does the same, but folds the writes that are older than that into the copy.
             ``False`` discards the history and purges applied writes. By default the log's previous setting
@@ -69,21 +68,20 @@ def wrap(
         max_lag: Writes slow down when Chroma would need more than about this many seconds to apply the
             backlog, which is how long a read can wait. This does not apply while Chroma is down.
         timeout: A waiting call raises ``RetryError`` if nothing is applied for this many seconds.
-        takeover: Whether to replace the owner of a remote log, for example after its crash. If that owner has
-            an unfinished request to a Chroma server, this waits up to ``timeout`` seconds for the request or
-            the process to end, and then raises ``RetryError`` with a token. Pass that token once you know
-            that the process has ended.
         resync: Whether to accept a database that was replaced, or changed by writes that bypassed the log.
 
     Raises:
         ConflictError: The database does not match the log.
         LockedError: Another process owns the log or the embedded database.
     """
-    options = Options(history, read_your_writes, linger, max_backlog, max_lag, timeout, takeover, resync)
+    if unknown:
+        raise InvalidArgumentError(
+            f"wrap has no option {min(unknown)!r}. A log is released when its process ends; {SHARING_ADVICE}"
+        )
+    check_log(log)
+    options = Options(history, read_your_writes, linger, max_backlog, max_lag, timeout, resync)
     stock = check_client(client)
     with _opening, ExitStack() as resources:
-        if isinstance(log, str) and not is_directory(log):
-            log = resources.enter_context(open_log(log))
         shared = _SHARED.get(_key(log))
         if shared is None or not shared.join(stock, options):
             shared = _SharedLog(stock, log, options, resources)
@@ -114,11 +112,9 @@ def _caching_schema(method: Method) -> Method:
 
 
 def _key(log: LogSource) -> object:
-    """Return a value that identifies a log, however it was opened. For a remote log, that is its owner."""
+    """Return a value that identifies a log, however it was opened."""
     if not isinstance(log, Ingest):
-        return os.path.realpath(log) if is_directory(log) else None
-    if is_remote(log):
-        return (owner := read_owner(log)) and owner["token"]
+        return os.path.realpath(log)
     return os.path.realpath(log._location) if os.path.isdir(log._location) else log._store
 
 
@@ -132,16 +128,14 @@ class _SharedLog:
         client._increment_refcount(client._identifier)
         resources.callback(client._release_system, client._identifier)
         if directory := directory_of(client):
-            if is_directory(log) and _key(log) == str(directory.resolve()):
+            if _key(log) == str(directory.resolve()):
                 raise InvalidArgumentError(f"the log needs its own directory, but {directory} is Chroma's")
             resources.enter_context(lock_directory(directory))
         ingest = resources.enter_context(open_log(log))
-        owner = Owner(ingest)
-        resources.enter_context(owner.claim(bool(options.takeover)))
-        self.logged = LoggedServer(client, ingest, owner, options)
+        self.logged = LoggedServer(client, ingest, options)
         self.logged.recover_others(client.tenant, client.database)
         self.logged.session(client.tenant, client.database)
-        self._key = owner.identity["token"] if is_remote(ingest) else _key(ingest)
+        self._key = _key(ingest)
         self._chroma = identify(client)
         self._options = options
         self._clients = 1

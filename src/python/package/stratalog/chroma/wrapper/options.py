@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from dataclasses import dataclass
 from datetime import timedelta
 
@@ -19,7 +18,6 @@ class Options:
     max_backlog: int
     max_lag: float
     timeout: float
-    takeover: bool | str
     resync: bool
 
     def __post_init__(self) -> None:
@@ -34,19 +32,13 @@ class Options:
         for name in ("linger", "max_lag", "timeout"):
             check_number(name, getattr(self, name))
         check_number("max_backlog", self.max_backlog, minimum=1)
-        if not isinstance(self.takeover, bool) and not (
-            isinstance(self.takeover, str) and re.fullmatch("[0-9a-f]{32}", self.takeover)
-        ):
-            raise InvalidArgumentError(
-                f"takeover: expected True, False or the token from an error, found {self.takeover!r}"
-            )
 
     def check_compatible(self, first: Options) -> None:
         """Raise unless a client with these options can share the log that was opened with ``first``."""
         if self.resync:
             raise InvalidArgumentError("resync: this process is using the log; close its other clients first")
         for name, value in vars(self).items():
-            is_neutral = name in ("takeover", "resync") or (name, value) == ("history", None)
+            is_neutral = name == "resync" or (name, value) == ("history", None)
             if not is_neutral and value != getattr(first, name):
                 raise InvalidArgumentError(
                     f"{name}: this process has already wrapped the log with {getattr(first, name)!r}; pass "

@@ -25,7 +25,7 @@ from .fingerprint import DIFFERENT_LISTS, Fingerprint
 from .progress import Progress
 from .replay import Replay, Source, find_sources
 from .replica import Replica
-from .streams import LogSource, Stream, Streams, is_directory, log_directory, open_log, split_id
+from .streams import LogSource, Stream, Streams, check_log, log_directory, open_log, split_id
 from .survey import ADVICE, Evidence
 from .survivors import Write
 
@@ -94,9 +94,8 @@ def rebuild(
 
 def open_existing(log: LogSource, read_only: bool = False) -> AbstractContextManager[Ingest]:
     """Open a log without creating it. A locked or unwritable directory is opened read-only."""
-    if isinstance(log, str) and not is_directory(log):
-        return Ingest.connect(log)
-    if isinstance(log, Ingest) or not is_directory(log):
+    check_log(log)
+    if isinstance(log, Ingest):
         return open_log(log)
     if not os.path.isdir(log) or not os.listdir(log):
         raise InvalidArgumentError(f"log: there is no log in {os.fspath(log)}")

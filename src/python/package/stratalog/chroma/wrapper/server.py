@@ -27,7 +27,6 @@ from .catalog import Catalog
 from .checkpoint import check_directory
 from .database import Database, files_of
 from .options import Options
-from .owner import Owner
 from .progress import Progress
 from .session import Session
 from .streams import Streams, databases
@@ -39,12 +38,11 @@ logger = logging.getLogger("stratalog")
 class LoggedServer:
     """Sends writes to the log, and everything else to Chroma."""
 
-    def __init__(self, client: Client, log: Ingest, owner: Owner, options: Options) -> None:
+    def __init__(self, client: Client, log: Ingest, options: Options) -> None:
         self.closed = False
         self._client = client
         self._server = client._server
         self._log = log
-        self._owner = owner
         self._options = options
         self._lock = threading.Lock()
         self._sessions: dict[tuple[str, str], Session] = {}
@@ -61,7 +59,7 @@ class LoggedServer:
             with self._lock:
                 if (tenant, database) not in self._sessions:
                     target = Database(self._client, tenant, database)
-                    self._sessions[tenant, database] = Session(self._owner, target, self._options_for(target))
+                    self._sessions[tenant, database] = Session(self._log, target, self._options_for(target))
         return self._sessions[tenant, database]
 
     def _options_for(self, database: Database) -> Options:
@@ -82,7 +80,7 @@ class LoggedServer:
                 streams = Streams.of(self._log, *scope)
                 newest = streams.writes.positions().newest
                 if Progress(streams.progress).state.position < newest:
-                    session = Session(self._owner, Database(self._client, *scope), options)
+                    session = Session(self._log, Database(self._client, *scope), options)
                     try:
                         session.wait_for(newest)
                     finally:

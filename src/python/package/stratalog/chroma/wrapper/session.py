@@ -18,6 +18,7 @@ from chromadb import errors as chroma
 from chromadb.types import Collection as Model
 
 from ...errors import ClosedError, Error, InvalidArgumentError, OffsetConflictError, RetryError
+from ...ingest import Ingest
 from ...records import OperationRecord
 from .applier import Applier
 from .binding import Binding
@@ -25,14 +26,16 @@ from .catalog import Catalog, Entry
 from .database import Database
 from .dead_letters import DeadLetters
 from .options import Options
-from .owner import Owner
 from .progress import OwnedProgress
+from .streams import Streams
 from .survey import Surveyor
 from .validation import count_clauses, to_records
 from .window import Folder
 
 logger = logging.getLogger("stratalog")
 
+ABANDON_SECONDS = 1.0
+"""How long a server gets to finish or abandon the last request of a process that died."""
 STALL_SECONDS = 10.0
 """If Chroma neither responds nor fails for this long, writers stop waiting for it, as in an outage."""
 MAX_DELETE_BATCH = 100_000
@@ -43,16 +46,15 @@ MAX_DEFERRED_CLAUSES = 100
 class Session:
     """Appends writes, waits for them to be applied, and keeps the catalog up to date."""
 
-    def __init__(self, owner: Owner, database: Database, options: Options) -> None:
+    def __init__(self, log: Ingest, database: Database, options: Options) -> None:
         self.database = database
         self._draining = False
         self._options = options
-        self._owner = owner
-        self._streams = streams = owner.streams(database.tenant, database.name)
-        self._progress = OwnedProgress(streams.progress, owner)
-        dead = options.takeover if isinstance(options.takeover, str) else None
-        self._progress.take_over(database.remote, dead, options.timeout)
+        self._streams = streams = Streams.of(log, database.tenant, database.name)
+        self._progress = OwnedProgress(streams.progress)
         self._catalog = Catalog(streams)
+        if database.remote and self._was_interrupted():
+            time.sleep(ABANDON_SECONDS)
         history = self._catalog.history if options.history is None else options.history
         if not (history or database.remote or database.directory):
             raise InvalidArgumentError("an in-memory Chroma stores nothing durably; pass history=True")
@@ -69,11 +71,11 @@ class Session:
         """The number of records whose writers are in ``_keep_pace``."""
         self._stalled_at: int | None = None
         self._applier = Applier(
-            streams, database, self._catalog, owner, self._progress, self._binding, self.dead_letters, options
+            streams, database, self._catalog, self._progress, self._binding, self.dead_letters, options
         )
         if history and self._catalog.history and not options.resync:
             self._surveyor.check()
-        self._folder = Folder(streams, self._catalog, owner.check)
+        self._folder = Folder(streams, self._catalog)
         self._applier.start()
         try:
             if options.history is not None:
@@ -159,12 +161,11 @@ class Session:
     def is_applied(self, id: UUID) -> bool:
         """Return whether ``before_read`` is known to be unnecessary. This does not block."""
         last = self._last_write.get(self._binding.key(id), self._opened_at)
-        return not self._owner.remote and self._progress.state.position >= last
+        return self._progress.state.position >= last
 
     def before_read(self, id: UUID, wait: bool) -> None:
         """If ``wait`` is set, wait for the collection's acknowledged writes."""
         if wait:
-            self._owner.check()
             self.wait_for(self._last_write.get(self._binding.key(id), self._opened_at))
 
     def wait_for(self, seq_id: int, timeout: float | None = None, retry: bool = True) -> None:
@@ -180,8 +181,7 @@ class Session:
         self._binding.check()
 
     def check(self) -> None:
-        """Raise if the log has another owner, or belongs to another database."""
-        self._owner.check()
+        """Raise if the log belongs to another database."""
         self._binding.check()
 
     def track(self, model: Model) -> Model:
@@ -252,7 +252,7 @@ class Session:
 
     @contextmanager
     def paused(self) -> Iterator[None]:
-        """Let the caller change Chroma directly. Neither a batch nor a takeover overlaps with that."""
+        """Let the caller change Chroma directly. No batch overlaps with that."""
         with self._progress.lock(timeout=self._options.timeout):
             yield
 
@@ -260,7 +260,6 @@ class Session:
         """Apply the backlog before closing."""
         self._draining = True
         deadline = time.monotonic() + (math.inf if timeout is None else timeout)
-        self._owner.check()
         self.wait_for(self.newest(), timeout)
         position = self._progress.state.position
         if self._catalog.history:
@@ -279,6 +278,11 @@ class Session:
     def stop(self) -> None:
         self._folder.stop()
         self._applier.stop()
+
+    def _was_interrupted(self) -> bool:
+        """Return whether the previous owner may have left a request with Chroma."""
+        state, entries = self._progress.state, self._catalog.entries.values()
+        return state.sent > state.position or any(entry.state == "deleting" for entry in entries)
 
     def _reconcile(self, resync: bool = False, history: bool | None = None) -> None:
         """Record the changes to collections that a crash interrupted, or that bypassed the log."""
@@ -379,7 +383,7 @@ class Session:
         try:
             offset, deadline, patience = -1, math.inf, min(STALL_SECONDS, self._options.timeout)
             while (applied := self._progress.state.offset) < target and applied != self._stalled_at:
-                if applier.error or applier.closing.is_set() or self._owner.deposed:
+                if applier.error or applier.closing.is_set():
                     return
                 if applied != offset:
                     offset, deadline = applied, time.monotonic() + patience
@@ -398,7 +402,6 @@ class Session:
         started = time.monotonic()
         position, deadline = -1, started + (math.inf if timeout is None else timeout)
         while not done():
-            self._owner.check(cached=True)
             self._binding.check()
             if timeout is None and position != self._progress.state.position:
                 position, deadline = self._progress.state.position, time.monotonic() + self._options.timeout

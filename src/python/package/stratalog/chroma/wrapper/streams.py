@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import logging
 import os
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -16,7 +15,6 @@ from ...errors import (
     BatchSizeError,
     CursorDirectionError,
     CursorResetError,
-    Error,
     InvalidArgumentError,
     LimitError,
     LockedError,
@@ -28,12 +26,10 @@ from ...ingest import Ingest
 from ...records import OperationRecord
 from .survivors import Write
 
-logger = logging.getLogger("stratalog")
-
 LogSource = str | os.PathLike[str] | Ingest
 
 MARKER = "#"
-"""The ID of a record that only reserves a SeqId for a catalog change, or marks a takeover."""
+"""The ID of a record that only reserves a SeqId for a catalog change."""
 
 FORMAT_VERSION = 1
 """The version of everything that the wrapper stores. Each JSON object and the checkpoint file carry it."""
@@ -64,38 +60,33 @@ def decode_json(text: str, source: str) -> Any:
     return value
 
 
-def is_directory(log: LogSource) -> bool:
-    if isinstance(log, str):
-        with suppress(InvalidArgumentError):
-            check_path(log)  # Rejects URLs and connection strings.
-            return True
-    return isinstance(log, os.PathLike)
+def check_log(log: LogSource) -> None:
+    """Raise unless ``log`` is a directory or a local log. The error omits an address and its password."""
+    if not isinstance(log, str | os.PathLike | Ingest):
+        raise InvalidArgumentError(f"log: expected a directory or an Ingest, found {type(log).__name__}")
+    try:
+        check_path(log._location if isinstance(log, Ingest) else log)
+    except InvalidArgumentError:
+        raise InvalidArgumentError(
+            "log: expected a local directory, found an address or connection string (prefix a directory with "
+            f"./); {SHARING_ADVICE}. A service, such as `stratalogd --backend URL` for PostgreSQL, can store "
+            "only the log of a Chroma cluster or of stratalog.connect"
+        ) from None
 
 
-def is_remote(log: Ingest) -> bool:
-    return not is_directory(log._location)
-
-
-def open_log(log: LogSource, **local: Any) -> AbstractContextManager[Ingest]:
-    """Open a directory or URL. A log that the caller opened is left open on exit.
-
-    ``local`` has options for a directory.
-    """
+def open_log(log: LogSource, **options: Any) -> AbstractContextManager[Ingest]:
+    """Open a directory with ``options``. A log that the caller opened is left open on exit."""
     if isinstance(log, Ingest):
         return nullcontext(log)
-    if is_directory(log):
-        try:
-            # Chroma's largest batch exceeds the default limit at about 3,000 dimensions.
-            return Ingest.open(log, max_batch_bytes=256 << 20, max_record_bytes=256 << 20, **local)
-        except LockedError as error:
-            raise LockedError(f"{error}; {SHARING_ADVICE}", vars(error)) from None
-    if isinstance(log, str):
-        return Ingest.connect(log)
-    raise InvalidArgumentError(f"log: expected a directory, a URL or an Ingest, found {type(log).__name__}")
+    try:
+        # Chroma's largest batch exceeds the default limit at about 3,000 dimensions.
+        return Ingest.open(log, max_batch_bytes=256 << 20, max_record_bytes=256 << 20, **options)
+    except LockedError as error:
+        raise LockedError(f"{error}; {SHARING_ADVICE}", vars(error)) from None
 
 
 def log_directory(log: Ingest) -> Path | None:
-    """Return the directory of a local log."""
+    """Return the log's directory, unless it is in memory."""
     return Path(log._location) if os.path.isfile(os.path.join(log._location, "LOCK")) else None
 
 
@@ -132,7 +123,6 @@ class Stream:
         self.log = log
         self.name = name
         self.collection = log.collection(name)
-        self._purge_failed = False
         self._opened = {"keep"}  # See ``protect``.
 
     def positions(self) -> Positions:
@@ -218,21 +208,10 @@ class Stream:
     def purge(self, seq_id: int) -> None:
         """Purge through ``seq_id``, or as far as the cursors of other consumers allow."""
         self.advance("keep", seq_id)
-        try:
-            self.collection.purge_consumed()
-            self._purge_failed = False
-        except Error as error:
-            # A service requires admin rights for this. The cursor lets its retention remove the records.
-            if not self._purge_failed:
-                logger.warning("cannot purge %s, so it grows unless retention is set: %s", self.name, error)
-            self._purge_failed = True
+        self.collection.purge_consumed()
 
     def delete(self) -> None:
-        """Delete the stream or, without the right to do so, release its records to retention."""
-        try:
-            self.collection.delete()
-        except Error:
-            self.advance("keep", self.positions().newest)
+        self.collection.delete()
 
 
 class Streams(NamedTuple):

@@ -18,7 +18,7 @@ from ...records import OperationRecord
 from .catalog import Base, Catalog, Fold, Folded
 from .progress import Progress
 from .replay import Replay, find_sources
-from .streams import Stream, Streams, log_directory, split_id
+from .streams import Stream, Streams, split_id
 from .survey import Evidence
 from .survivors import Write
 
@@ -34,10 +34,9 @@ REST_FACTOR = 10
 class Folder:
     """Folds one database's history, in a thread and when the client closes."""
 
-    def __init__(self, streams: Streams, catalog: Catalog, check_owner: Callable[[], None]) -> None:
+    def __init__(self, streams: Streams, catalog: Catalog) -> None:
         self._streams = streams
         self._catalog = catalog
-        self._check_owner = check_owner
         self._lock = threading.Lock()
         self._stopped = threading.Event()
         self._thread = threading.Thread(target=self._run, name="stratalog-fold", daemon=True)
@@ -62,12 +61,11 @@ class Folder:
         if not (window := self._catalog.window) or not self._lock.acquire(timeout=timeout):
             return
         try:
-            self._check_owner()
             self._reclaim()
             cutoff = time.time() - window
             # The difference is negative if the clock was set back or the window was extended.
             if abs(cutoff - self._catalog.fold["cutoff"]) >= window / FOLDS_PER_WINDOW:
-                self._fold(window, cutoff, check)
+                self._fold(cutoff, check)
                 self._reclaim()
         except ClosedError:
             pass
@@ -83,16 +81,15 @@ class Folder:
             self.run_once()
             delay = max(interval, REST_FACTOR * (time.monotonic() - started))
 
-    def _fold(self, window: float, cutoff: float, check: Callable[[int], None]) -> None:
+    def _fold(self, cutoff: float, check: Callable[[int], None]) -> None:
         streams = self._streams
         applied = Progress(streams.progress).state.position
         self._catalog.refresh()  # Any copy that this misses has a position of at least `applied`.
-        previous = self._catalog.fold
-        start = max(previous["position"], streams.writes.positions().purged)
+        start = max(self._catalog.fold["position"], streams.writes.positions().purged)
         end, changed = self._scan(start, applied, cutoff, check)
         if (end := self._catalog.foldable(end)) <= start:
             return
-        attempt = self._catalog.begin_fold(previous, window)
+        attempt = self._catalog.begin_fold()
         self._remove_copies(attempt)  # Those of an attempt that was killed.
         past = Catalog(streams, end)
         complete = {key: source for key, source in find_sources(streams, past).items() if source}
@@ -117,8 +114,7 @@ class Folder:
         ((record,),) = streams.writes.batches(end - 1, end)
         copies = max((entry.base["last"] for entry in past.entries.values() if entry.base), default=0)
         fold = Fold(position=end, unix_micros=record.unix_micros, cutoff=cutoff, copies=copies, bases=bases)
-        self._check_owner()  # A new owner may have switched to a rebuild that still needs these writes.
-        self._catalog.add_fold(fold, attempt, past.revision)
+        self._catalog.add_fold(fold, past.revision)
 
     def _scan(
         self, start: int, last: int, cutoff: float, check: Callable[[int], None]
@@ -152,9 +148,8 @@ class Folder:
             if attempt < before and (key, attempt) not in used:
                 self._streams.folded(key, attempt).delete()
                 compact = True
-        # A service or PostgreSQL frees the space by itself.
-        if compact and log_directory(log := self._streams.writes.log):
-            log.compact()
+        if compact:
+            self._streams.writes.log.compact()
 
 
 def _store(pages: Iterable[list[Write]], stream: Stream, check: Callable[[int], None]) -> int:
