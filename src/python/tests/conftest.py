@@ -38,12 +38,12 @@ def service(log: Path | str, listen: str = "127.0.0.1:0") -> Iterator[str]:
             assert server.wait(20) == 0
 
 
-@pytest.fixture(params=["memory", "disk", "service"])
+@pytest.fixture(params=["local", "service"])
 def ingest(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[stratalog.Ingest]:
     """Yield an empty log on each backend."""
     if request.param == "service":
         with service(tmp_path / "log") as address, stratalog.connect(address) as ingest:
             yield ingest
     else:
-        with stratalog.Ingest(tmp_path / "log" if request.param == "disk" else None) as ingest:
+        with stratalog.Ingest(tmp_path / "log") as ingest:
             yield ingest

@@ -1,7 +1,6 @@
-"""Tests of the producer and consumer guarantees, on every backend."""
+"""Tests that arguments, results and errors are converted. Rust's conformance suite tests the guarantees."""
 
 import asyncio
-import threading
 import time
 from collections.abc import Callable
 from uuid import UUID, uuid4
@@ -20,12 +19,6 @@ def wait_until(condition: Callable[[], bool]) -> None:
 
 def ids(*names: str) -> list[stratalog.OperationRecord]:
     return [{"id": name} for name in names]
-
-
-def test_seq_ids_follow_batch_order_with_duplicate_ids(ingest: Ingest) -> None:
-    seq_ids = ingest.collection("notes").append(ids("a", "a", "b"))
-    ids_by_seq_id = {record.seq_id: record.id for record in ingest.collection("notes").read()}
-    assert [ids_by_seq_id[seq_id] for seq_id in seq_ids] == ["a", "a", "b"]
 
 
 def test_empty_batch_writes_nothing(ingest: Ingest) -> None:
@@ -51,42 +44,20 @@ def test_oversized_batch_fails_with_chroma_message() -> None:
         assert ingest.newest_seq_id == last
 
 
-def test_no_gap_between_backfill_and_live_records(ingest: Ingest) -> None:
-    seen: list[int] = []
-    stop = threading.Event()
-
-    def produce() -> None:
-        while not stop.is_set():
-            ingest.collection("notes").append(ids("x"))
-
-    producer = threading.Thread(target=produce)
-    producer.start()
-    try:
-        wait_until(lambda: ingest.newest_seq_id > 20)
-        ingest.collection("notes").subscribe(lambda records: seen.extend(records.log_offsets.tolist()))
-        wait_until(lambda: len(seen) > 200)
-    finally:
-        stop.set()
-        producer.join()
-    wait_until(lambda: len(seen) == len(ingest.streams()[0].log_offsets))
-    assert seen == list(range(1, len(seen) + 1))
+def test_collection_can_be_a_uuid(ingest: Ingest) -> None:
+    ingest.collection(id := uuid4()).append(ids("a"))
+    assert [record.id for record in ingest.collection(str(id)).read()] == ["a"]
 
 
-def test_collections_are_isolated(ingest: Ingest) -> None:
-    other = uuid4()
-    ingest.collection("notes").append(ids("a"))
-    ingest.collection(other).append(ids("b"))
-    assert [record.id for record in ingest.collection("notes").read()] == ["a"]
-    assert [record.id for record in ingest.collection(str(other)).read()] == ["b"]
-
-
-def test_start_is_exclusive_and_end_is_inclusive(ingest: Ingest) -> None:
-    a, _, c, _ = ingest.collection("notes").append(ids("a", "b", "c", "d"))
-    assert [record.id for record in ingest.collection("notes").read(a, c)] == ["b", "c"]
-    seen: list[str] = []
-    subscription = ingest.collection("notes").subscribe(lambda records: seen.extend(records.ids), a, c)
+def test_start_and_end_can_be_seq_ids_or_a_cursor(ingest: Ingest) -> None:
+    notes, seen = ingest.collection("notes"), list[str]()
+    a, _, c, _ = notes.append(ids("a", "b", "c", "d"))
+    assert [record.id for record in notes.read(a, c)] == ["b", "c"]
+    notes.cursor("indexer").advance(a)
+    subscription = notes.subscribe(lambda batch: seen.extend(batch.ids), "indexer", c, advance_cursor=True)
     wait_until(lambda: subscription.status["state"] == "ended")
     assert seen == ["b", "c"]
+    assert [record.id for record in notes.read("indexer")] == ["d"]
 
 
 def test_uncommitted_start_is_rejected(ingest: Ingest) -> None:
@@ -100,7 +71,7 @@ def test_duplicate_subscription_id_is_rejected(ingest: Ingest) -> None:
             ingest.collection("notes").subscribe(print, id="indexer")
 
 
-def test_failed_callback_is_retried(ingest: Ingest, caplog: pytest.LogCaptureFixture) -> None:
+def test_exception_in_callback_is_logged_and_retried(ingest: Ingest, caplog: pytest.LogCaptureFixture) -> None:
     calls: list[list[str]] = []
 
     def fail_twice(records: Records) -> None:
@@ -127,29 +98,6 @@ def test_permanent_error_stops_subscription(ingest: Ingest) -> None:
     subscription = ingest.collection("notes").subscribe(fail_permanently)
     wait_until(lambda: subscription.status["state"] == "stopped")
     assert "unsupported record" in subscription.status["last_error"]
-
-
-def test_unsubscribe_waits_for_running_callback(ingest: Ingest) -> None:
-    running, release, done = threading.Event(), threading.Event(), threading.Event()
-
-    def slow_callback(records: Records) -> None:
-        running.set()
-        release.wait(30)
-        done.set()
-
-    ingest.collection("notes").append(ids("a"))
-    subscription = ingest.collection("notes").subscribe(slow_callback)
-    assert running.wait(30)
-    threading.Timer(0.05, release.set).start()
-    subscription.unsubscribe()
-    assert done.is_set()
-
-
-def test_inline_callback_runs_before_submit_returns(ingest: Ingest) -> None:
-    seen: list[str] = []
-    ingest.collection("notes").subscribe(lambda records: seen.extend(records.ids), None, inline=True)
-    ingest.collection("notes").append(ids("a"))
-    assert seen == ["a"]
 
 
 def test_callback_can_submit(ingest: Ingest) -> None:
@@ -218,66 +166,25 @@ def test_positions_can_be_log_offsets(ingest: Ingest) -> None:
         next(notes.read(LogOffset(0)))
 
 
-def test_rollback_and_drop_cursor(ingest: Ingest) -> None:
-    first, *_, last = ingest.collection("notes").append(ids("a", "b", "c"))
-    assert ingest.collection("notes").cursor("indexer").advance(last) == ("indexer", last, 3)
-    assert ingest.collection("notes").cursor("indexer").rollback(first) == ("indexer", first, 1)
-    assert ingest.collection("notes").cursor("indexer").backlog() == 2
-    assert ingest.collection("notes").cursor("indexer").remove() is True
-    assert ingest.collection("notes").cursor("indexer").remove() is False
-
-
-def test_reader_cannot_overwrite_a_rollback(ingest: Ingest) -> None:
-    first, second, last = ingest.collection("notes").append(ids("a", "b", "c"))
-    ingest.collection("notes").cursor("indexer").advance(second)
-    assert [record.id for record in ingest.collection("notes").read("indexer")] == ["c"]
-    ingest.collection("notes").cursor("indexer").rollback(first)
+def test_cursor_results_and_reset_error(ingest: Ingest) -> None:
+    first, _, last = ingest.collection("notes").append(ids("a", "b", "c"))
+    cursor = ingest.collection("notes").cursor("indexer")
+    assert cursor.advance(last) == ("indexer", last, 3)
+    assert cursor.rollback(first) == ("indexer", first, 1)
     with pytest.raises(errors.CursorResetError) as excinfo:
-        ingest.collection("notes").cursor("indexer").advance(last)
+        cursor.advance(last)
     assert excinfo.value.cursor == "indexer"
-    assert ingest.collection("notes").cursor("indexer").open().seq_id == first
-    assert ingest.collection("notes").cursor("indexer").advance(last).seq_id == last
+    assert cursor.open().seq_id == first
+    assert cursor.advance(last).seq_id == last
+    assert (cursor.remove(), cursor.remove()) == (True, False)
 
 
-def test_subscription_cannot_overwrite_a_rollback(ingest: Ingest) -> None:
-    first, second, _ = ingest.collection("notes").append(ids("a", "b", "c"))
-    ingest.collection("notes").cursor("indexer").advance(second)
-
-    def roll_back(_: Records) -> None:
-        ingest.collection("notes").cursor("indexer").rollback(first)
-
-    with ingest.collection("notes").subscribe(roll_back, "indexer", advance_cursor=True) as subscription:
-        wait_until(lambda: "rolled back" in str(subscription.status))
-    assert ingest.collection("notes").cursor("indexer").backlog() == 2
-
-
-def test_subscription_resumes_from_cursor(ingest: Ingest) -> None:
-    seen: list[str] = []
-    for name in "ab":
-        ingest.collection("notes").append(ids(name))
-        with ingest.collection("notes").subscribe(
-            lambda records: seen.extend(records.ids), "indexer", advance_cursor=True, inline=True
-        ) as subscription:
-            wait_until(lambda: subscription.status["delivered"] == 1)
-    assert seen == ["a", "b"]
-
-
-def test_seq_ids_are_not_reused_after_delete_or_reset(ingest: Ingest) -> None:
-    last = ingest.collection("notes").append(ids("a", "b"))[-1]
-    ingest.collection("notes").delete()
-    assert list(ingest.collection("notes").read()) == []
-    after_delete = ingest.collection("notes").append(ids("c"))[0]
-    assert after_delete > last
-    ingest.reset()
-    assert ingest.collection("notes").append(ids("d"))[0] > after_delete
-
-
-def test_fork_inherits_source_records(ingest: Ingest) -> None:
-    ingest.collection("notes").append(ids("a", "b"))
+def test_fork_and_reset(ingest: Ingest) -> None:
+    ingest.collection("notes").append(ids("a"))
     ingest.collection("notes").fork("branch")
-    ingest.collection("branch").append(ids("c"))
-    assert [record.id for record in ingest.collection("branch").read()] == ["a", "b", "c"]
-    assert [record.id for record in ingest.collection("notes").read()] == ["a", "b"]
+    assert [record.id for record in ingest.collection("branch").read()] == ["a"]
+    ingest.reset()
+    assert ingest.streams() == []
 
 
 def test_calls_after_close_fail(ingest: Ingest) -> None:
