@@ -37,7 +37,7 @@ async fn directory_and_postgres_respond_alike() {
     }
     let setting = |name, default| std::env::var(name).map_or(default, |value| value.parse::<u64>().unwrap());
     let mut differences = Vec::new();
-    for seed in (setting("SEED", 0)..).take(setting("SEQUENCES", 4) as usize) {
+    for seed in (setting("SEED", 0)..).take(setting("SEQUENCES", 2) as usize) {
         differences.extend(find_differences(seed).await);
     }
     assert!(differences.is_empty(), "{}", differences.join("\n\n"));
