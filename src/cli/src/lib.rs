@@ -98,6 +98,7 @@ fn redact(mut error: clap::Error) -> clap::Error {
 fn alternative(error: &clap::Error) -> Option<&'static str> {
     let unknown = error.get(ContextKind::InvalidArg).or(error.get(ContextKind::InvalidSubcommand))?;
     match unknown.to_string().as_str() {
+        "--resume" => Some("to continue a load, pass --load-id with the ID that it printed when it started"),
         "--allow-single-node" => Some(target::POSTGRES_HINT),
         "--drop-tombstones" => {
             Some("a deleted collection keeps its tombstone; `compact` alone erases its records")

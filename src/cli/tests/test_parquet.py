@@ -215,23 +215,21 @@ def test_bad_value_stops_before_its_batch(row, name, good, bad, kind):
 def test_resume_after_fixing_a_row():
     ids = [str(n) for n in range(250)]
     write({"id": ids[:230] + [None] * 20})
-    run(INGEST, 3)
+    run(f"{INGEST} --load-id a", 3)
     write({"id": ids}, row_group_size=70)
-    run(INGEST, 2)
     Path("more.jsonl").write_text('{"id":"last","operation":"ADD"}')
-    summary = json.loads(run(f"{INGEST} more.jsonl --resume --json"))
+    summary = json.loads(run(f"{INGEST} more.jsonl --load-id a --json"))
     assert (summary["skipped_records"], summary["records"]) == (200, 51)
     assert [record["id"] for record in cat()] == ids + ["last"]
 
 
 @pytest.mark.parametrize("flags", ["--document-column text", "--id-column key", "--exclude-columns text"])
-def test_load_is_recognized_with_other_column_flags(flags):
+def test_load_refuses_other_column_flags(flags):
     columns = {"id": range(1000), "key": [f"k{n}" for n in range(1000)], "text": ["text"] * 1000}
-    records = ingest(columns, flags)
+    records = ingest(columns, f"{flags} --load-id a")
     write(columns, compression="zstd", row_group_size=7)
-    assert "checksum mismatch" in run(f"{INGEST} --resume", 3)
-    assert "already loaded" in run(INGEST, 2)
-    assert json.loads(run(f"{INGEST} {flags} --resume --json"))["skipped_records"] == 1000
+    assert "checksum mismatch" in run(f"{INGEST} --load-id a", 3)
+    assert json.loads(run(f"{INGEST} {flags} --load-id a --json"))["skipped_records"] == 1000
     assert cat() == records
 
 

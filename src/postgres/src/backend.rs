@@ -5,9 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use stratalog::backend::{
-    ANCESTORS, Attributes, Backend, BackendInfo, CollectionStart, ConditionSupport, CursorState,
-    CursorUpdate, INCOMPLETE, MAX_STREAM_ATTRIBUTES, PAGE_BYTES, PAGE_RECORDS, ReadFrom, check_deletable,
-    fork_ancestors,
+    Attributes, Backend, BackendInfo, CollectionStart, ConditionSupport, CursorState, CursorUpdate,
+    INCOMPLETE, MAX_STREAM_ATTRIBUTES, PAGE_BYTES, PAGE_RECORDS, ReadFrom, check_deletable,
 };
 use stratalog::ingest::{
     Cancellation, CollectionInfo, CollectionStatus, Condition, Ingest, IngestStatus, PendingSubmit, Result,
@@ -462,12 +461,9 @@ impl Backend for PostgresBackend {
             // the copy's much longer time limit from being spent waiting for an outage to end.
             self.collection(id)?;
         }
-        let ancestors =
-            fork_ancestors(source, self.peek_attributes(source)?.get(ANCESTORS).map(Vec::as_slice));
         let query = move |caller, number| {
-            let params =
-                params![uuid(source), uuid(target), caller, number, to_bigint(from.0.max(1)), ancestors];
-            let sql = versioned!("fork_collection($1, $2, $3, $4, $5, $6)");
+            let params = params![uuid(source), uuid(target), caller, number, to_bigint(from.0.max(1))];
+            let sql = versioned!("fork_collection($1, $2, $3, $4, $5)");
             Query { extra_timeout: FORK_TIMEOUT, ..Query::write(sql, params) }
         };
         let response = self.store.run(|store| async move {

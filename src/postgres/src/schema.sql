@@ -219,14 +219,13 @@ begin
 end $$;
 
 -- Deletes stored results: after one day for requests, and after 30 days for producers whose ID does not
--- encode another time to live (see `ProducerId::temporary` and `permanent`). Epochs are kept for 30 days too.
+-- encode another time to live (see `ProducerId::temporary`). Epochs are kept for 30 days too.
 create function expire_requests() returns void language sql as $$
     delete from epochs where (current_unix_micros() - unix_micros) / 60000000 > 30 * 24 * 60;
     delete from requests where (current_unix_micros() - unix_micros) / 60000000 > case
         when collection is null then 24 * 60
         when caller::text like '9d5c7e31-____-80%'
             then get_byte(uuid_send(caller), 4) * 256 + get_byte(uuid_send(caller), 5)
-        when caller::text like '9d5c7e32-____-8%' then null
         else 30 * 24 * 60
     end
 $$;
@@ -631,17 +630,10 @@ begin
     return delete_collections(target, caller_id, request);
 end $$;
 
--- Stores the ancestors of a new fork, unless it has inherited no records.
-create function set_ancestors(target uuid, ancestors bytea) returns void language sql as $$
-    insert into attributes select id, 'stratalog.ancestors'::bytea, ancestors from collections
-    where id = target and next_offset > 1
-    on conflict (collection, key) do update set value = ancestors
-$$;
-
 -- Copies the cursors of `source`, and its records from log offset `start`, to `target`. The copy is a single
 -- statement, so it sees a consistent snapshot without blocking appends to the source.
 create function fork_collection(
-    source uuid, target uuid, caller_id uuid, request bigint, start bigint, ancestors bytea
+    source uuid, target uuid, caller_id uuid, request bigint, start bigint
 ) returns bigint[] language plpgsql as $$
 declare
     state collections := lock_collection(target);
@@ -685,7 +677,6 @@ begin
             stored_bytes = (select coalesce(sum(size), 0) from copied_batches)
         from origin where id = target
         returning array[0, origin.next_offset - 1, 0] into results;
-        perform set_ancestors(target, ancestors);
     end if;
     return store_results(caller_id, request, results);
 end $$;

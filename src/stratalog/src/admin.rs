@@ -116,7 +116,6 @@ impl Admin<'_> {
     ///
     /// Use this to stay below [`Options::max_producers`](crate::Options::max_producers). Only forget
     /// producers that will not retry, because their retries would be appended as new batches.
-    /// [Permanent](ProducerId::permanent) producers are kept.
     ///
     /// # Errors
     ///

@@ -117,9 +117,6 @@ impl ProducerId {
     /// A temporary ID is a version 8 UUID with this prefix, followed by its time to live in minutes.
     const TEMPORARY: u128 = 0x9d5c_7e31_0000_8000 << 64;
     const TEMPORARY_MASK: u128 = 0xffff_ffff_0000_ff00 << 64;
-    /// A permanent ID is a version 8 UUID with this prefix.
-    const PERMANENT: u128 = 0x9d5c_7e32_0000_8000 << 64;
-    const PERMANENT_MASK: u128 = 0xffff_ffff_0000_f000 << 64;
 
     /// Generates a random ID for a producer that never retries a batch after `time_to_live`.
     ///
@@ -137,20 +134,6 @@ impl ProducerId {
         let bits = u128::from_be_bytes(self.0);
         let minutes = (bits >> 80) as u16;
         (bits & Self::TEMPORARY_MASK == Self::TEMPORARY).then(|| Duration::from_mins(minutes.into()))
-    }
-
-    /// Derives the ID of a producer that is never forgotten.
-    ///
-    /// Only 92 bits of `hash` are kept, so it must be random or the output of a hash function.
-    #[must_use]
-    pub const fn permanent(hash: u128) -> Self {
-        Self::from_u128(Self::PERMANENT | (hash & !Self::PERMANENT_MASK))
-    }
-
-    /// Returns whether this is a [permanent](Self::permanent) ID.
-    #[must_use]
-    pub(crate) const fn is_permanent(&self) -> bool {
-        u128::from_be_bytes(self.0) & Self::PERMANENT_MASK == Self::PERMANENT
     }
 }
 

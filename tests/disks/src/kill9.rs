@@ -1,5 +1,5 @@
 //! Repeatedly kills `stratalog ingest`. Acknowledged records must survive, batches must be atomic, and
-//! `--resume` must continue without gaps or duplicates.
+//! `--load-id` must continue without gaps or duplicates.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -66,12 +66,12 @@ fn rounds(options: &Kill9, base: &Path) -> Result<bool> {
     fs::write(&fixture.input, lines)?;
     let (mut killed, mut finished, mut logs, mut max_records, mut failures) = (0u64, 0u64, 1u64, 0u64, 0u64);
     // Recovered records are durable, so they must also survive the next kill.
-    let (mut resume, mut min_records) = (false, 0);
+    let mut min_records = 0;
     for round in 0..options.rounds {
         // On a slow machine, increase the delay until a batch has been written.
         let millis = if max_records == 0 { options.millis * (1 + round / 8) } else { options.millis };
         let delay = Duration::from_micros(rng.u64(..=millis * 1000));
-        if fixture.ingest_and_kill(resume, rng.u64(1..=4), delay)? {
+        if fixture.ingest_and_kill(rng.u64(1..=4), delay)? {
             killed += 1;
         } else {
             finished += 1;
@@ -79,18 +79,17 @@ fn rounds(options: &Kill9, base: &Path) -> Result<bool> {
         match fixture.recover_and_check(min_records) {
             Ok(count) => {
                 (max_records, min_records) = (max_records.max(count), count);
-                resume = count > 0;
                 if count >= RECORDS || rng.u8(..40) == 0 {
-                    fixture.complete(resume).with_context(|| format!("round {round}"))?;
+                    fixture.complete().with_context(|| format!("round {round}"))?;
                     logs += 1;
-                    (resume, min_records) = (false, 0);
+                    min_records = 0;
                     fs::remove_dir_all(&fixture.log)?;
                 }
             }
             Err(error) => {
                 failures += 1;
                 println!("  round {round}: {error:#}");
-                (resume, min_records) = (false, 0);
+                min_records = 0;
                 let _ = fs::remove_dir_all(&fixture.log);
             }
         }
@@ -120,13 +119,11 @@ fn line(n: u64) -> String {
 
 impl Fixture {
     /// Starts an ingest and kills it after `delay`. Returns `false` if it had already finished.
-    fn ingest_and_kill(&self, resume: bool, producers: u64, delay: Duration) -> Result<bool> {
+    fn ingest_and_kill(&self, producers: u64, delay: Duration) -> Result<bool> {
         let mut command = Command::new(&self.cli);
         command.arg("ingest").arg(&self.input).arg("--dir").arg(&self.log).arg("--acks").arg(&self.acks);
         command.args(["--batch", &BATCH_SIZE.to_string(), "--producers", &producers.to_string()]);
-        if resume {
-            command.arg("--resume");
-        }
+        command.args(["--load-id", "kill9"]);
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
         let mut child = command.spawn().context("failed to start the ingest")?;
         std::thread::sleep(delay);
@@ -183,14 +180,12 @@ impl Fixture {
             .try_fold(0, |max, seq| Ok(max.max(seq?)))
     }
 
-    fn complete(&self, resume: bool) -> Result<()> {
+    fn complete(&self) -> Result<()> {
         let (cli, log) = (self.cli.display().to_string(), self.log.display().to_string());
         let input = self.input.display().to_string();
-        if resume {
-            run(&cli, ["ingest", &input, "--dir", &log, "--resume"])?;
-            let count = self.recover_and_check(0)?;
-            ensure!(count == RECORDS, "resumed: expected {RECORDS} records, found {count}");
-        }
+        run(&cli, ["ingest", &input, "--dir", &log, "--load-id", "kill9"])?;
+        let count = self.recover_and_check(0)?;
+        ensure!(count == RECORDS, "resumed: expected {RECORDS} records, found {count}");
         Ok(())
     }
 }

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use stratalog::backend::ANCESTORS;
 use stratalog::{Error, Log, LogOffset, Reader, Record, SeqId};
 
 use crate::payload::Codec;
@@ -114,7 +113,7 @@ pub(crate) fn observe_and_seek(log: &Log, codec: Codec, seek: Option<i64>) -> Re
         let last = log.stream(id).last_record()?.map(|record| record.seq_id.0);
         check_equal("P3", "the last record to match a forward read", &[expected.last().copied()], &[last])?;
         observed.streams[n as usize] = stream;
-        for (key, value) in log.stream(id).attributes().into_iter().filter(|(key, _)| key != ANCESTORS) {
+        for (key, value) in log.stream(id).attributes() {
             let key = (0..3).find(|name| cursor_name(*name) == key).unwrap_or(3);
             observed.attributes.insert((n, key), value);
         }

@@ -163,7 +163,7 @@ impl Demo {
     /// Starts an ingest and kills it partway through. Returns the last acknowledged SeqId.
     fn ingest_and_kill(&self) -> Result<SeqId, CliError> {
         let total = self.input.len() as u64;
-        let mut child = self.start_ingest(false)?;
+        let mut child = self.start_ingest()?;
         // Withhold the last quarter of the input so that the writer cannot finish before it is killed.
         let stop_at = (total * 3 / 4) as usize;
         let target = fastrand::u64(total / 4..total / 2);
@@ -201,7 +201,7 @@ impl Demo {
     }
 
     fn resume_ingest(&self) -> Result<(), CliError> {
-        let mut child = self.start_ingest(true)?;
+        let mut child = self.start_ingest()?;
         let write_result = child
             .stdin
             .take()
@@ -211,10 +211,10 @@ impl Demo {
         ensure(status.success() && write_result.is_ok(), format!("the writer failed to resume ({status})"))
     }
 
-    fn start_ingest(&self, resume: bool) -> Result<Child, CliError> {
+    fn start_ingest(&self) -> Result<Child, CliError> {
         let mut command = subcommand("ingest", &self.log)?;
         command.args(["-", "--collection", COLLECTION, "--batch", &BATCH.to_string()]);
-        command.arg("--acks").arg(&self.acks).args(resume.then_some("--resume"));
+        command.arg("--acks").arg(&self.acks).args(["--load-id", "demo"]);
         command.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().map_err(command_failed)
     }
 

@@ -196,18 +196,6 @@ pub(super) struct Cell {
 }
 
 impl Cell {
-    /// Returns the values as a JSON array.
-    pub(super) fn to_json(&self) -> serde_json::Value {
-        match &self.values {
-            Values::Bool(values) => values.as_slice().into(),
-            Values::Int(values) => values.as_slice().into(),
-            Values::UInt(values) => values.as_slice().into(),
-            Values::F32(values) => values.as_slice().into(),
-            Values::F64(values) => values.as_slice().into(),
-            Values::Str(values) => values.as_slice().into(),
-        }
-    }
-
     pub(super) fn into_string(mut self) -> Result<String, String> {
         match &mut self.values {
             Values::Str(values) if !self.is_list => Ok(values.pop().unwrap_or_default()),

@@ -97,25 +97,6 @@ impl RowReader {
         Ok(Some(row))
     }
 
-    /// Returns the contents of the first row, which identify the file regardless of the column options and of
-    /// how it is encoded. Columns that cannot be read are left out.
-    pub(crate) fn first_cells(&self) -> Vec<u8> {
-        let metadata = self.file.metadata();
-        let group = metadata.row_groups().iter().position(|group| group.num_rows() > 0).unwrap_or(0);
-        let mut bytes = Vec::new();
-        for (index, descriptor) in metadata.file_metadata().schema_descr().columns().iter().enumerate() {
-            let cell = catch_panic(|| {
-                let reader = self.file.get_row_group(group).and_then(|group| group.get_column_reader(index));
-                let reader = reader.map_err(|error| error.to_string())?;
-                Column::new(reader, descriptor, Annotation::of(descriptor)?).next_cell()
-            });
-            if let Ok(Some(cell)) = cell {
-                bytes.extend(cell.to_json().to_string().bytes());
-            }
-        }
-        bytes
-    }
-
     fn open_group(&mut self) -> Result<(), String> {
         self.columns.clear();
         let group = self.file.get_row_group(self.next_group).map_err(|error| error.to_string())?;

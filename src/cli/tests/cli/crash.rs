@@ -17,19 +17,18 @@ fn killed_ingest_keeps_acked_records_and_resumes_without_duplicates() {
     let tmp = TestDir::new();
     let input = tmp.file("input", &sample());
     let reference = tmp.arg("reference");
-    run(&format!("ingest {input} --dir {reference}")).success();
+    run(&format!("ingest {input} --dir {reference} --load-id a")).success();
     let reference = strip_timestamps(&run(&format!("cat --dir {reference}")).success());
     for round in 0..2 {
         let dir = tmp.arg(&format!("log{round}"));
         let durability = ["sync", "buffered"][round % 2];
         let _ = std::fs::remove_file(tmp.path("acks"));
-        let mut resume = "";
         let mut killed = 0;
         for attempt in 0..6 {
             let acks = tmp.arg("acks");
             let command = format!(
                 "ingest {input} --dir {dir} --batch {BATCH} --producers 3 --durability {durability} --acks \
-                 {acks} {resume}"
+                 {acks} --load-id a"
             );
             let mut child = start(&command);
             std::thread::sleep(Duration::from_micros(fastrand::u64(..80_000)));
@@ -49,14 +48,12 @@ fn killed_ingest_keeps_acked_records_and_resumes_without_duplicates() {
                 assert!(acked == 0 || seq_ids.iter().any(|line| line["seq_id"] == acked), "{context}: lost");
                 assert_eq!(line_count(&actual) % BATCH, 0, "{context}: partial batch");
                 assert!(reference.starts_with(&actual), "{context}: not a prefix of the input");
-                // `--resume` also works if the process was killed before its first batch.
-                resume = "--resume";
             } else {
                 assert_eq!(acked, 0);
             }
         }
         // The process may have been killed after writing the last record.
-        run(&format!("ingest {input} --dir {dir} --resume")).success();
+        run(&format!("ingest {input} --dir {dir} --load-id a")).success();
         let actual = strip_timestamps(&run(&format!("cat --dir {dir}")).success());
         assert!(actual == reference, "round {round}: killed {killed} times, {} records", line_count(&actual));
     }
@@ -83,8 +80,8 @@ fn follower_survives_writer_crashes() {
         std::thread::sleep(Duration::from_millis(2 * round));
         let _ = ingest.kill();
         ingest.wait().unwrap();
-        run(&format!("{load} {input} --resume")).success();
-        run_with(&format!("{load} --batch 1"), &numbered(0..20)).success();
+        run(&format!("{load} {input}")).success();
+        run_with(&format!("ingest --dir {dir} --batch 1"), &numbered(0..20)).success();
     }
     let all = run(&format!("cat --dir {dir}")).success();
     eventually("the follower catches up", || follower_output().len() >= all.len());
@@ -116,7 +113,7 @@ fn log_is_usable_before_first_batch() {
     ingest.kill().unwrap();
     ingest.wait().unwrap();
     assert_every_command_runs(&dir);
-    run_with(&format!("ingest - --dir {dir} --resume"), &numbered(0..5)).success();
+    run_with(&format!("ingest - --dir {dir}"), &numbered(0..5)).success();
     assert_eq!(log_ids(&dir), numbered_ids(0..5));
 }
 
@@ -136,7 +133,7 @@ fn interrupted_first_ingest_can_be_resumed() {
         let tmp = TestDir::new();
         let dir = tmp.arg("log");
         let input = tmp.file("input", &bulk_records(1000));
-        let mut ingest = start(&format!("ingest {input} --dir {dir}"));
+        let mut ingest = start(&format!("ingest {input} --dir {dir} --load-id a"));
         std::thread::sleep(Duration::from_micros(fastrand::u64(..60_000)));
         signal(&ingest, signal_name);
         ingest.wait().unwrap();
@@ -144,7 +141,7 @@ fn interrupted_first_ingest_can_be_resumed() {
         if file_count > 0 {
             assert_every_command_runs(&dir);
         }
-        run(&format!("ingest {input} --dir {dir} --resume")).success();
+        run(&format!("ingest {input} --dir {dir} --load-id a")).success();
         assert_eq!(log_ids(&dir).len(), 1000);
     }
 }

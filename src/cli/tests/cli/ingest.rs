@@ -109,24 +109,14 @@ fn invalid_line_rejects_its_batch() {
     text.extend_from_slice(b"\n{\"id\":\"r34\",\"operation\":\"PUT\"}\n");
     text.extend_from_slice(&numbered(35..100));
     let file = tmp.file("input.jsonl", &text);
-    run(&format!("ingest {file} --dir {dir} --batch 10"))
-        .fails_with(3, "input.jsonl:36: column 25: operation: expected ADD");
+    let stderr = run(&format!("ingest {file} --dir {dir} --batch 10")).failure(3);
+    assert!(stderr.contains("input.jsonl:36: column 25: operation: expected ADD"), "{stderr}");
     assert_eq!(log_ids(&dir), numbered_ids(0..30));
 
     // The ingest can be resumed once the line is fixed.
-    run(&format!("ingest {file} --dir {dir}")).fails_with(2, "--resume");
     tmp.file("input.jsonl", &numbered(0..100));
-    run(&format!("ingest {file} --dir {dir} --resume")).success();
+    run(&format!("ingest {file} --dir {dir} --load-id {}", load_id(&stderr))).success();
     assert_eq!(log_ids(&dir), numbered_ids(0..100));
-}
-
-#[test]
-fn failure_in_first_batch_needs_no_resume() {
-    let tmp = TestDir::new();
-    let dir = tmp.arg("log");
-    run_with(&format!("ingest --dir {dir}"), b"what?\n").failure(3);
-    run_with(&format!("ingest --dir {dir}"), &numbered(0..3)).success();
-    assert_eq!(log_ids(&dir), numbered_ids(0..3));
 }
 
 #[test]
@@ -222,11 +212,11 @@ fn write_failure_stops_later_batches_and_can_be_resumed() {
         let stderr = output.failure(1);
         assert!(
             stderr.contains(&format!("input:91 to 93: failed to create {dir}/"))
-                && stderr.contains("--resume"),
+                && stderr.contains(&format!("--load-id {}", load_id(&stderr))),
             "{stderr}"
         );
         assert_eq!(log_ids(&dir), numbered_ids(0..90));
-        run(&format!("ingest {input} --dir {dir} --resume")).success();
+        run(&format!("ingest {input} --dir {dir} --load-id {}", load_id(&stderr))).success();
         assert!(strip_timestamps(&run(&format!("cat --dir {dir}")).success()) == strip_timestamps(&all));
     }
 }
@@ -283,11 +273,7 @@ fn non_utf8_file_name_is_accepted() {
     let name = std::ffi::OsStr::from_bytes(b"caf\xe9.jsonl");
     let file = tmp.path("x").with_file_name(name);
     std::fs::write(&file, numbered(0..5)).unwrap();
-    for flags in [&[][..], &["--resume"]] {
-        let mut command = stratalog();
-        command.arg("ingest").arg(&file).arg("--dir").arg(&dir).args(flags);
-        CliOutput::from(command.output().unwrap()).success();
-    }
+    CliOutput::from(stratalog().arg("ingest").arg(&file).arg("--dir").arg(&dir).output().unwrap()).success();
     assert_eq!(ids(&run(&format!("cat --dir {}", dir.display())).success()), numbered_ids(0..5));
 }
 
@@ -366,13 +352,13 @@ fn first_log_offset_preserves_offsets_of_migrated_collection() {
     let too_high =
         format!("ingest {input} --dir {dir} --collection moved --first-log-offset {}", i64::MAX - 1);
     assert!(run(&too_high).failure(2).contains("4611686018427387904"));
-    migrate("").success();
+    migrate("--load-id a").success();
     let cat =
         |offset: u64| ids(&run(&format!("cat --dir {dir} --collection moved --offset {offset}")).success());
     assert_eq!(cat(5_001), numbered_ids(0..30));
     assert_eq!(cat(5_030), ["r29"]);
     // Resuming writes nothing, and a collection that has records cannot be renumbered.
-    migrate("--resume").success();
+    migrate("--load-id a").success();
     assert_eq!(cat(5_001).len(), 30);
     migrate("--load-id again").fails_with(2, "log_offset");
     assert_eq!(run(&format!("ingest {input} --dir {dir} --first-log-offset 7")).code, Some(2));

@@ -12,12 +12,12 @@ mod help;
 mod ingest;
 #[cfg(target_os = "linux")]
 mod limits;
+mod load;
 mod model;
 mod purge;
 mod purge_crash;
 mod read;
 mod remote;
-mod resume;
 mod snapshot;
 mod subscribe;
 mod support;

@@ -10,8 +10,8 @@ use crate::support::*;
 /// The input files and their collections. The last collection is deleted repeatedly.
 const FILES: [(&str, &str); 4] = [("a", "kept"), ("b", "kept"), ("c", "purged"), ("d", "junk")];
 const JUNK: &str = "junk";
-/// The error for resuming a new file in a collection that another file has written to.
-const UNKNOWN_LOAD: &str = "no earlier load";
+/// The error for a load that was killed just before its first batch, if another has written to its collection since.
+const FORGOTTEN: &str = "may have forgotten";
 
 struct Model {
     tmp: TestDir,
@@ -40,8 +40,9 @@ impl Model {
     fn complete(&mut self, command: &str) {
         let output = run(command);
         self.history.push(format!("{command}: {:?} {}", output.code, output.stderr));
-        if output.stderr.contains(UNKNOWN_LOAD) {
-            return self.complete(&command.replace(" --resume", ""));
+        if output.stderr.contains(FORGOTTEN) {
+            // The load has stored nothing. Otherwise, `check` finds duplicates.
+            return self.complete(&command.replace("--load-id ", "--load-id again-"));
         }
         let is_missing = output.stderr.contains("there is no collection");
         assert!(output.code == Some(0) || is_missing, "{}", self.recent_history());
@@ -53,11 +54,8 @@ impl Model {
         signal(&child, signal_name);
         let output: CliOutput = child.wait_with_output().unwrap().into();
         self.history.push(format!("{command}, {signal_name}: {:?} {}", output.code, output.stderr));
-        if output.stderr.contains(UNKNOWN_LOAD) {
-            return self.interrupt(&command.replace(" --resume", ""), signal_name);
-        }
-        let is_expected =
-            matches!(output.code, Some(0 | 130) | None) || output.stderr.contains("there is no collection");
+        let is_expected = matches!(output.code, Some(0 | 130) | None)
+            || ["there is no collection", FORGOTTEN].iter().any(|text| output.stderr.contains(text));
         assert!(is_expected, "{}", self.recent_history());
     }
 
@@ -81,8 +79,8 @@ impl Model {
         let (batch, producers) = (1 + self.rng.u64(..20), 1 + self.rng.u64(..3));
         let durability = ["sync", "buffered"][self.rng.u64(..2) as usize];
         format!(
-            "ingest {} --dir {} --collection {collection} --resume --batch {batch} --producers {producers} \
-             --durability {durability}",
+            "ingest {} --dir {} --collection {collection} --load-id {file} --batch {batch} \
+             --producers {producers} --durability {durability}",
             self.tmp.arg(file),
             self.dir
         )

@@ -296,7 +296,7 @@ fn ingest_subscribe_purge_cycle_can_repeat() {
     // The input is large enough that segments are freed during the ingest.
     let input = tmp.file("input", &bulk_records(7000));
     for round in 1..=2 {
-        run(&format!("ingest {input} --dir {dir} --collection debian --load-id {round}")).success();
+        run(&format!("ingest {input} --dir {dir} --collection debian")).success();
         run(&format!("subscribe --dir {dir} --collection debian --cursor index --output {out}")).success();
         run(&format!("purge --dir {dir} --collection debian --consumed")).success();
         assert_eq!(line_count(&std::fs::read(&out).unwrap()), round * 7000);

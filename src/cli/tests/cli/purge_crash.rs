@@ -259,9 +259,8 @@ fn killed_commands_are_atomic() {
     let dir = two_collections(&tmp, 30);
     let mut previous = 0;
     for round in 0..rounds() as u32 {
-        run_with(&format!("ingest --dir {dir} --collection b --load-id {round}"), &numbered(0..20)).success();
-        run_with(&format!("ingest --dir {dir} --collection junk --load-id {round}"), &numbered(0..20))
-            .success();
+        run_with(&format!("ingest --dir {dir} --collection b"), &numbered(0..20)).success();
+        run_with(&format!("ingest --dir {dir} --collection junk"), &numbered(0..20)).success();
         let committed = run(&format!("stat --dir {dir} --json")).json()["committed"].as_u64().unwrap();
         let requested = previous + fastrand::u64(..committed - previous + 1);
         let command = match round % 4 {

@@ -260,20 +260,20 @@ fn follower_fails_when_log_is_replaced() {
 fn paused_readers_survive_compaction() {
     let tmp = TestDir::new();
     let dir = tmp.arg("log");
-    let ingest = |collection: &str, round: u32| {
-        let command = format!("ingest --dir {dir} --collection {collection} --load-id {round}");
+    let ingest = |collection: &str| {
+        let command = format!("ingest --dir {dir} --collection {collection}");
         run_with(&command, &bulk_records(200)).success();
     };
-    ingest("kept", 0);
-    ingest("junk", 0);
+    ingest("kept");
+    ingest("junk");
     let readers = ["cat", "tail -n 200", "subscribe --to 201"].map(|command| {
         let mut reader = start(&format!("{command} --dir {dir} --collection kept"));
         let mut first = [0];
         std::io::Read::read_exact(reader.stdout.as_mut().unwrap(), &mut first).unwrap();
         (reader, first)
     });
-    for round in 1..3 {
-        ingest("junk", round);
+    for _ in 0..2 {
+        ingest("junk");
         run(&format!("delete --dir {dir} --collection junk --yes")).success();
         run(&format!("compact --dir {dir}")).success();
     }

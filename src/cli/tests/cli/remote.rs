@@ -11,10 +11,7 @@ use stratalog::storage::SimulatedStorage;
 use stratalog_service::{Config, Server};
 use tokio::runtime::Runtime;
 
-use crate::resume::{
-    changed_input_is_rejected, fork_does_not_repeat_an_inherited_load, load_is_recognized_by_content,
-    overlapping_loads_are_rejected,
-};
+use crate::load::{changed_input_is_rejected, load_skips_what_its_id_has_stored, plain_ingest_appends};
 use crate::support::*;
 
 const CERTIFICATES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../service/tests/data");
@@ -63,10 +60,9 @@ on_service!(
     commands_work,
     followers_see_new_records,
     rollback_stops_a_subscriber,
-    load_is_recognized_by_content,
+    plain_ingest_appends,
+    load_skips_what_its_id_has_stored,
     changed_input_is_rejected,
-    overlapping_loads_are_rejected,
-    fork_does_not_repeat_an_inherited_load,
     concurrent_loads_write_each_record_once
 );
 
@@ -168,7 +164,7 @@ fn followers_see_new_records(log: &str) {
 /// Starts loading from a pipe, and waits until the log has its first record.
 fn start_load(log: &str) -> Child {
     run(&format!("ingest --log {log}")).success();
-    let mut load = start(&format!("ingest --log {log} --linger 1ms"));
+    let mut load = start(&format!("ingest --log {log} --load-id a --linger 1ms"));
     load.stdin.as_mut().unwrap().write_all(&numbered(0..1)).unwrap();
     eventually("the first record is written", || !log_ids(log).is_empty());
     load
@@ -181,18 +177,21 @@ fn finish_load(mut load: Child, input: &[u8]) -> CliOutput {
 
 fn concurrent_loads_write_each_record_once(log: &str) {
     let first = start_load(log);
-    run_with(&format!("ingest --log {log}"), &numbered(0..3)).fails_with(2, "already loaded");
-    run_with(&format!("ingest --log {log} --resume"), &numbered(0..3)).success();
+    run_with(&format!("ingest --log {log} --load-id a"), &numbered(0..3)).success();
     // This batch overlaps the other process's, but ends after it.
     finish_load(first, &numbered(1..9)).fails_with(5, "another process");
     assert_eq!(log_ids(log), numbered_ids(0..3));
 
     let tmp = TestDir::new();
     let file = tmp.file("input", &numbered(0..200));
-    let racing = [2, 3, 7].map(|batch| start(&format!("ingest {file} --log {log} --resume --batch {batch}")));
-    let codes = racing.map(|load| load.wait_with_output().unwrap().status.code().unwrap());
-    assert!(codes.contains(&0) && codes.iter().all(|code| [0, 5].contains(code)), "{codes:?}");
-    assert_eq!(log_ids(log), numbered_ids(0..200));
+    // The first load is under way, and the second is new.
+    for id in ["a", "b"] {
+        let racing = [2, 3, 7]
+            .map(|batch| start(&format!("ingest {file} --log {log} --load-id {id} --batch {batch}")));
+        let codes = racing.map(|load| load.wait_with_output().unwrap().status.code().unwrap());
+        assert!(codes.contains(&0) && codes.iter().all(|code| [0, 5].contains(code)), "{codes:?}");
+    }
+    assert_eq!(log_ids(log), [0..200, 0..200].map(numbered_ids).concat());
 }
 
 #[test]
@@ -202,21 +201,23 @@ fn ingest_stops_at_rejected_batch() {
     let input = [numbered(0..3), bulk_records(1), numbered(3..9)].concat();
     run_with(&format!("ingest --log {} --batch 1", service.url), &input).failure(3);
     assert_eq!(log_ids(&service.url), numbered_ids(0..3));
+    // A load whose first batch was rejected has stored nothing, and can be repeated.
+    let load = format!("ingest --log {} --load-id a", service.url);
+    assert_eq!(run_with(&load, &bulk_records(1)).code, Some(3));
+    run_with(&load, &numbered(3..5)).success();
+    assert_eq!(log_ids(&service.url), numbered_ids(0..5));
 }
 
 #[test]
-fn forgetting_producers_keeps_loads() {
+fn load_stops_if_it_is_forgotten_while_it_runs() {
     let log = Ingest::ephemeral().unwrap();
     let service = Service::with(log.clone(), Config::default());
     let (url, local) = (&service.url, log.log().unwrap());
-    let forget = || local.admin().forget_producers(local.committed()).unwrap();
     let load = start_load(url);
-    forget();
-    finish_load(load, &numbered(1..3)).success();
-    forget();
-    run_with(&format!("ingest --log {url}"), &numbered(0..5)).fails_with(2, "already loaded");
-    run_with(&format!("ingest --log {url} --resume"), &numbered(0..5)).success();
-    assert_eq!(log_ids(url), numbered_ids(0..5));
+    local.admin().forget_producers(local.committed()).unwrap();
+    finish_load(load, &numbered(1..3)).failure(1);
+    run_with(&format!("ingest --log {url} --load-id a"), &numbered(0..3)).fails_with(2, "may have forgotten");
+    assert_eq!(log_ids(url), numbered_ids(0..1));
 }
 
 #[test]
@@ -226,11 +227,11 @@ fn full_disk_is_freed_without_restart() {
     let service =
         Service::with(IngestOptions::new().open_storage(Arc::new(disk)).unwrap(), Config::default());
     let (url, input) = (&service.url, bulk_records(1000));
-    run_with(&format!("ingest --log {url} --batch 10"), &input).fails_with(1, "volume is full");
+    run_with(&format!("ingest --log {url} --batch 10 --load-id a"), &input).fails_with(1, "volume is full");
     for command in ["stat --streams", "cursors", "purge --keep-bytes 100KB", "compact"] {
         run(&format!("{command} {url}")).success();
     }
-    run_with(&format!("ingest --log {url} --batch 10 --resume"), &input).success();
+    run_with(&format!("ingest --log {url} --batch 10 --load-id a"), &input).success();
     assert_eq!(json_lines(&run(&format!("tail -n 1 {url}")).success())[0]["log_offset"], 1000);
 }
 

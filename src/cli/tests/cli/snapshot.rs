@@ -148,16 +148,15 @@ fn interrupted_ingest_resumes_in_restored_log() {
     let tmp = TestDir::new();
     let [dir, target, restored] = ["log", "backup", "restored"].map(|name| tmp.arg(name));
     let input = tmp.file("input", &[numbered(0..20), b"?".to_vec()].concat());
-    run(&format!("ingest {input} --dir {dir} --batch 5")).failure(3);
+    run(&format!("ingest {input} --dir {dir} --batch 5 --load-id a")).failure(3);
     run(&format!("snapshot --dir {dir} {target}")).success();
     tmp.file("input", &numbered(0..50));
-    run(&format!("ingest {input} --dir {dir} --resume")).success();
+    run(&format!("ingest {input} --dir {dir} --load-id a")).success();
 
     run(&format!("restore {target} --dir {restored}")).success();
-    run(&format!("ingest {input} --dir {restored}")).fails_with(2, "already loaded");
-    let summary = run(&format!("ingest {input} --dir {restored} --resume --json")).json();
+    let summary = run(&format!("ingest {input} --dir {restored} --load-id a --json")).json();
     assert_eq!((&summary["skipped_records"], &summary["records"]), (&20.into(), &30.into()));
-    run(&format!("ingest {input} --dir {restored} --resume")).success();
+    run(&format!("ingest {input} --dir {restored} --load-id a")).success();
     assert_eq!(log_ids(&restored), numbered_ids(0..50));
 }
 

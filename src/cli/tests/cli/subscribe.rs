@@ -280,8 +280,7 @@ fn unrelated_output_file_is_not_modified() {
         ("longer", "default", "came from log"),
     ] {
         let before = std::fs::read(tmp.path(file)).unwrap();
-        run_with(&format!("ingest --dir {dir} --collection default --load-id {file}"), &numbered(0..1))
-            .success();
+        run_with(&format!("ingest --dir {dir} --collection default"), &numbered(0..1)).success();
         let file = tmp.arg(file);
         let output =
             run(&format!("subscribe --dir {dir} --collection {collection} --output {file} --until-idle 1ms"));

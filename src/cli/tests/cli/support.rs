@@ -170,6 +170,12 @@ pub(crate) fn line_count(stdout: &[u8]) -> usize {
     String::from_utf8_lossy(stdout).matches('\n').count()
 }
 
+/// Returns the load ID that `ingest` has printed.
+#[track_caller]
+pub(crate) fn load_id(stderr: &str) -> &str {
+    stderr.lines().find_map(|line| line.strip_prefix("note: load ID ")).unwrap()
+}
+
 /// Returns the record IDs in `cat` output.
 pub(crate) fn ids(stdout: &[u8]) -> Vec<String> {
     json_lines(stdout).iter().map(|line| line["id"].as_str().unwrap().to_owned()).collect()

@@ -45,8 +45,8 @@ fn progress_fits_narrow_terminal_and_advances_during_resume() {
     let dir = tmp.arg("log");
     let input = tmp.file("input", &sample());
     for command in [
-        format!("ingest {input} --dir {dir} --durability buffered"),
-        format!("ingest {input} --dir {dir} --resume"),
+        format!("ingest {input} --dir {dir} --load-id a --durability buffered"),
+        format!("ingest {input} --dir {dir} --load-id a"),
         format!("verify {dir}"),
     ] {
         let frames = frames(&command, 64);
@@ -54,7 +54,7 @@ fn progress_fits_narrow_terminal_and_advances_during_resume() {
         for frame in &frames {
             assert!(frame.chars().count() <= 64, "{command}: {frame:?}");
         }
-        if command.ends_with("--resume") {
+        if command.ends_with("--load-id a") {
             let comparing = frames.iter().filter(|frame| frame.contains("comparing"));
             let advanced = comparing.filter(|frame| !frame.contains(" 0 B/")).count();
             assert!(advanced > 0, "{frames:?}");

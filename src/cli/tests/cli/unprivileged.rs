@@ -27,13 +27,13 @@ fn commands_need_neither_write_nor_read_access_to_the_parent() {
     for parent_mode in [0o555, 0o111] {
         let sandbox = sandbox(parent_mode);
         for arguments in [
-            "ingest work/input --dir log",
-            "ingest work/input --dir log --resume",
+            "ingest work/input --dir log --load-id a",
+            "ingest work/input --dir log --load-id a",
             "subscribe --dir log --collection default --output work/output --until-idle 1ms",
             "snapshot --dir log backup",
             "snapshot --dir log work/nightly",
             "restore backup --dir restored",
-            "purge --dir restored --collection default --to 11",
+            "purge --dir restored --collection default --to 12",
             "compact --dir restored",
             "verify --dir restored",
         ] {
@@ -106,12 +106,9 @@ fn maintenance_by_an_administrator_does_not_lock_out_the_service_user() {
     let owner = |name: &str| sandbox.path(name).metadata().map(|file| (file.uid(), file.gid())).unwrap();
     // Covers a log that has been written to, one that has not, and an empty directory.
     for directory in ["log", "restored", "backup"] {
-        for arguments in [
-            "ingest work/input --load-id admin",
-            "purge --collection default --to 10",
-            "compact",
-            "repair --yes",
-        ] {
+        for arguments in
+            ["ingest work/input", "purge --collection default --to 10", "compact", "repair --yes"]
+        {
             if arguments.starts_with("repair") {
                 fs::write(sandbox.path(directory).join("checkpoint-0"), "corrupt").unwrap();
             }

@@ -369,7 +369,7 @@ class BaseLog:
     def forget_producers(self, upto: int) -> int:
         """Forget the producers whose last batch starts at or before SeqId ``upto``, and return their number.
 
-        A retry of such a batch is written again. The loads of ``stratalog ingest`` are kept.
+        A retry of such a batch is written again.
         Remote logs expire producers themselves and return 0.
         """
         return self._store.forget_producers(upto)

@@ -96,7 +96,6 @@ mod tests {
             let log = testkit::open(&testkit::manual_options(), &storage);
             let mut ids = vec![ProducerId::from_u128(minute.into()), ProducerId::temporary(2 * MINUTE)];
             if minute == 0 {
-                ids.push(ProducerId::permanent(u128::MAX));
                 ids.extend((0..SMALL_TABLE).map(|_| ProducerId::temporary(1_000 * MINUTE)));
             }
             for id in ids {
@@ -108,7 +107,6 @@ mod tests {
             for (id, written_at) in &written {
                 let (age, limit) = ((minute - written_at) * MINUTE, id.time_to_live().unwrap_or(30 * MINUTE));
                 match log.last_sequence(*id) {
-                    last if *id == ProducerId::permanent(u128::MAX) => assert_eq!(last, Some(1)),
                     Some(_) => assert!(age <= limit * 3 / 2, "{id} was kept for {age:?}"),
                     None => assert!(age >= limit, "{id} was forgotten after {age:?}"),
                 }

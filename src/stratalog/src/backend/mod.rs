@@ -26,7 +26,7 @@ use crate::ingest::{
 pub use crate::log::CollectionStart;
 use crate::log::SnapshotReport;
 pub use crate::log::cancellation::Epoch;
-pub use crate::log::metadata::attributes::{ANCESTORS, INCOMPLETE, MAX_STREAM_ATTRIBUTES, fork_ancestors};
+pub use crate::log::metadata::attributes::{INCOMPLETE, MAX_STREAM_ATTRIBUTES};
 use crate::log::stats::CompactReport;
 pub use crate::log::{CursorState, CursorUpdate};
 use crate::{
@@ -264,8 +264,6 @@ pub trait Backend: Send + Sync {
     }
 
     /// Creates `target` from the records of `source` starting at `from`. Returns the last shared log offset.
-    ///
-    /// If that is not 0, the same atomic step must set the target's [`ANCESTORS`].
     fn fork(&self, source: StreamId, target: StreamId, from: LogOffset) -> Result<LogOffset>;
 
     /// Sets the next log offset of an empty collection.

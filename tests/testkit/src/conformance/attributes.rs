@@ -1,6 +1,5 @@
 //! Attributes of collections.
 
-use stratalog::backend::ANCESTORS;
 use stratalog::ingest::Error;
 use stratalog::{Error as LogError, LogOffset, Resource, StreamId};
 
@@ -68,10 +67,7 @@ pub(super) fn attributes_are_independent_of_records(ingest: &Client) -> TestResu
     assert_eq!(ingest.purge_upto(source, last)?.log_offset, LogOffset(3));
     ingest.collection(source).continue_at(LogOffset(10))?;
     assert_eq!(keys(ingest, source)?, ["source"]);
-    assert_eq!(keys(ingest, fork)?, ["fork", ANCESTORS]);
-    ingest.collection(fork).fork(collection(3), LogOffset(1))?;
-    let ancestors = [*fork.as_bytes(), *source.as_bytes()].concat();
-    assert_eq!(ingest.collection(collection(3)).attribute(ANCESTORS)?, Some(ancestors));
+    assert_eq!(keys(ingest, fork)?, ["fork"]);
     Ok(())
 }
 

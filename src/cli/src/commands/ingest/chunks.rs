@@ -3,7 +3,6 @@
 //! A dedicated thread reads the input, so a partial chunk can be flushed after the linger time or a stop
 //! signal even while a read from a pipe is blocked.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
@@ -43,13 +42,6 @@ impl Chunk {
         rest
     }
 
-    /// Returns a copy of the first line.
-    pub(super) fn first(&self) -> Chunk {
-        let mut first = Chunk::default();
-        self.lines().take(1).for_each(|(line, location)| first.push(line, location.clone()));
-        first
-    }
-
     fn push(&mut self, line: &[u8], location: Location) {
         self.text.extend_from_slice(line);
         self.ends.push((self.text.len(), location));
@@ -71,8 +63,8 @@ impl Chunk {
 /// Yields chunks in input order.
 pub(super) struct Chunks {
     shared: Arc<Shared>,
-    /// Chunks that were pushed back and will be returned first.
-    unread: VecDeque<Chunk>,
+    /// A chunk that was pushed back and will be returned first.
+    unread: Option<Chunk>,
     linger: Option<Duration>,
     /// Whether the input was read to its end.
     at_eof: bool,
@@ -113,7 +105,7 @@ impl Chunks {
         // The thread is detached because it may block on a pipe indefinitely.
         let handle = thread::Builder::new().name("read".to_owned()).spawn(move || reader.read(lines));
         handle.map_err(|error| CliError::failed(format!("failed to start the reader thread: {error}")))?;
-        Ok(Chunks { shared, unread: VecDeque::new(), linger, at_eof: false })
+        Ok(Chunks { shared, unread: None, linger, at_eof: false })
     }
 
     /// Returns the next chunk, or `None` once the input has ended or was interrupted by a signal.
@@ -121,7 +113,7 @@ impl Chunks {
     /// # Errors
     /// Propagates errors from [`Lines::next_line`], discarding the partial chunk.
     pub(super) fn next_chunk(&mut self) -> Result<Option<Chunk>, CliError> {
-        if let Some(chunk) = self.unread.pop_front() {
+        if let Some(chunk) = self.unread.take() {
             return Ok(Some(chunk));
         }
         let shared = &self.shared;
@@ -153,11 +145,9 @@ impl Chunks {
         self.shared.control.read_bytes()
     }
 
-    /// Pushes a chunk back so that it is returned next.
+    /// Pushes back the rest of the last chunk, so that it is returned next.
     pub(super) fn unread(&mut self, chunk: Chunk) {
-        if !chunk.ends.is_empty() {
-            self.unread.push_front(chunk);
-        }
+        self.unread = Some(chunk).filter(|chunk| !chunk.ends.is_empty());
     }
 
     /// Returns whether a stop signal arrived before the end of the input.

@@ -237,8 +237,6 @@ pub(crate) struct Location {
     pub(super) line: u64,
     /// Whether the line is a row of a Parquet file.
     pub(super) is_row: bool,
-    /// For the first row of a Parquet file, the contents of all its columns.
-    pub(super) cells: Option<Arc<[u8]>>,
 }
 
 impl Location {
@@ -320,12 +318,7 @@ impl Lines {
                 continue;
             }
             input.lines_read += 1;
-            let location = Location {
-                file: Arc::clone(&input.name),
-                line: input.lines_read,
-                is_row: false,
-                cells: None,
-            };
+            let location = Location { file: Arc::clone(&input.name), line: input.lines_read, is_row: false };
             if line.len() as u64 > MAX_LINE_BYTES {
                 let mib = MAX_LINE_BYTES >> 20;
                 let message = format!("{location}: line exceeds the limit of {mib} MiB");

@@ -1,14 +1,14 @@
 //! The `ingest` command.
 //!
 //! Lines flow from [`input`] through [`chunks`] to the producer threads of the [`pipeline`]. Before that,
-//! [`resume`] skips any records that an earlier run has already written.
+//! [`load`] skips any records that an earlier run has already written.
 
 mod chunks;
 pub(super) mod encoder;
 pub(super) mod input;
+mod load;
 mod pipeline;
 mod position;
-mod resume;
 mod rows;
 mod summary;
 
@@ -33,15 +33,13 @@ use crate::{log_directory, parse, progress};
 use chunks::Chunks;
 use encoder::Encoder;
 use input::{Lines, ReadControl, STDIN};
-use pipeline::{AckStats, Pipeline};
-use resume::Load;
+use load::Load;
+use pipeline::Pipeline;
 use rows::Rows;
 use summary::Summary;
 
 /// The default linger time when reading from a pipe.
 const PIPE_LINGER: Duration = Duration::from_millis(200);
-
-const RESUME_HINT: &str = "to continue, give the same input from its start, with --resume";
 
 /// Append records from JSON Lines or Parquet, creating the log if necessary.
 ///
@@ -51,12 +49,12 @@ const RESUME_HINT: &str = "to continue, give the same input from its start, with
 /// field supplies that field, and other columns become metadata. The default operation is ADD.
 ///
 /// The log always holds a prefix of the input, in order, even with several producers. Batches are atomic,
-/// and end early around the first record of each further file, on a change of collection or after 16 MiB. If
+/// and end early at the end of each file, on a change of collection or after 16 MiB. If
 /// a line is invalid, neither its batch nor any later batch is written. Ctrl-C and SIGTERM commit the lines
 /// read so far and close the log.
 ///
-/// The log recognizes a load by its first record and that record's collection, whatever the files are called.
-/// Repeating a load is an error without --resume or a new --load-id. So is repeating it in a fork.
+/// Every run appends its whole input, and prints a load ID when it starts. To continue an interrupted run,
+/// give the same input and pass that ID to --load-id.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     /// Input files, read in order; `-` or no files means standard input
@@ -87,12 +85,10 @@ pub(crate) struct Args {
     /// loss after a delay (every:200ms); only for a directory, where the default is sync
     #[arg(long, value_name = "sync|buffered|every:TIME", value_parser = durability)]
     durability: Option<Durability>,
-    /// Skip the records that an earlier load of this input wrote, even if they have since been purged or
-    /// deleted. Skipped records are verified by checksum, and the rest are appended
-    #[arg(long)]
-    resume: bool,
-    /// Name that distinguishes this load from others that start with the same record; repeat it to resume
-    #[arg(long, value_name = "NAME", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    /// Make the load repeatable under this ID, which is a name of your choice or one that an earlier run
+    /// printed. Skips the records that the ID has stored, even if they have since been deleted, and fails if
+    /// they differ from the input or if the log may have forgotten them
+    #[arg(long, value_name = "ID", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     load_id: Option<String>,
     /// Append the last SeqId of each acknowledged batch to this file, one per line
     #[arg(long, value_name = "FILE")]
@@ -118,6 +114,8 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
         Some(dir) => open(args, dir)?,
         None => connect(args)?,
     };
+    let load = Load::find(args, &log)?;
+    output::note(format_args!("load ID {}", load.id));
     let template = match total_bytes {
         Some(_) => "{bar:10} {bytes}/{total_bytes}, {eta} left, {wide_msg}",
         None => "{spinner} {bytes}, {elapsed}, {wide_msg}",
@@ -126,31 +124,31 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
     let linger = args.linger.or(total_bytes.is_none().then_some(PIPE_LINGER));
     let lines = Lines::new(&names, Arc::new(ReadControl::new(stop))).with_parquet(&args.columns);
     let mut chunks = Chunks::start(lines, args.batch as usize, linger)?;
-    let load = Load::find(args, &log, &mut chunks, encoder.clone(), &progress)?;
-    let skipped = load.as_ref().map_or(0, |load| load.start.records());
+    let start = load.skip(&mut chunks, encoder.clone(), &progress)?;
+    let skipped = start.records();
     if let (Some(first), Some(name), 0) = (args.first_log_offset, &args.collection, skipped) {
         log.collection(StreamId::named(name)).continue_at(LogOffset(first))?;
     }
 
     let (baseline, started) = (log.log().map(|local| local.stats().commits), Instant::now());
-    let (acked, result) = match load {
-        Some(mut load) => {
-            let pipeline = Pipeline::new(&log, &load, &progress, acks);
-            pipeline.run(&mut chunks, &mut load, &encoder, args.producers as usize)
-        }
-        None => (AckStats::default(), Ok(())),
-    };
+    let pipeline = Pipeline::new(&log, &load, start, &progress, acks);
+    let (acked, result) = pipeline.run(&mut chunks, &encoder, args.producers as usize);
     // A server applies its own durability setting.
     let result = result.and_then(|()| Ok(log.log().map_or(Ok(()), Log::sync)?));
     let elapsed = started.elapsed();
     drop(progress);
     let total = skipped + acked.records;
-    result.map_err(|error| match total {
-        0 => error,
-        _ => error.help(format!("this run wrote {}; {RESUME_HINT}", quantity(acked.records, "record"))),
+    let hint = format!("to continue, give the same input from its start, with --load-id {}", load.id);
+    result.map_err(|error| match &error {
+        // After any other error, a batch may have been stored without being acknowledged.
+        CliError::Failed(failure) if total == 0 && matches!(failure.exit, Exit::Usage | Exit::BadInput) => {
+            error
+        }
+        _ => error.help(format!("this run wrote {}; {hint}", quantity(acked.records, "record"))),
     })?;
     let is_interrupted = chunks.is_interrupted();
-    let summary = Summary::new(args.log.target().describe(&log), &log, baseline, &acked, skipped, elapsed)?;
+    let summary =
+        Summary::new(args.log.target().describe(&log), load.id, &log, baseline, &acked, skipped, elapsed)?;
     log.close()?;
     if encoder.saw_assigned_fields() {
         output::note(
@@ -162,7 +160,7 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
         return Ok(Exit::Success);
     }
     let message = format!("stopped by a signal after ingesting {}", quantity(total, "record"));
-    Err(CliError::new(Exit::Interrupted, message).help(RESUME_HINT))
+    Err(CliError::new(Exit::Interrupted, message).help(hint))
 }
 
 impl Args {

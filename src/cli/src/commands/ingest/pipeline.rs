@@ -2,7 +2,7 @@
 //!
 //! The log always holds a prefix of the input. Chunks are submitted in ticket order, and nothing is written
 //! after a failed batch. Each batch is conditional on its predecessor being the last one of the load, so
-//! processes that load the same input concurrently cannot duplicate a record.
+//! processes that run the same load concurrently cannot duplicate a record.
 
 use std::fs::File;
 use std::io::Write;
@@ -15,12 +15,12 @@ use hdrhistogram::Histogram;
 use indicatif::ProgressBar;
 use parking_lot::{Condvar, Mutex};
 use stratalog::ingest::{Condition, Error, Ingest, SubmitOptions};
-use stratalog::{AppendOptions, Appended, ErrorKind, PendingAppend, ProducerId, SeqId};
+use stratalog::{AppendOptions, Appended, ErrorKind, PendingAppend, SeqId};
 
 use super::chunks::{Chunk, Chunks};
 use super::encoder::{Encoder, StreamBatch};
+use super::load::Load;
 use super::position::InputPosition;
-use super::resume::Load;
 use crate::error::{CliError, Exit};
 use crate::formatting;
 
@@ -28,7 +28,7 @@ use crate::formatting;
 pub(super) struct Pipeline<'a> {
     log: &'a Ingest,
     progress: &'a ProgressBar,
-    producer: ProducerId,
+    load: &'a Load<'a>,
     order: Mutex<SubmitOrder>,
     order_changed: Condvar,
     stats: Mutex<AckStats>,
@@ -39,10 +39,8 @@ struct SubmitOrder {
     next_ticket: u64,
     /// The end of the input submitted so far.
     submitted: InputPosition,
-    /// The sequence number of the last batch that the load's own producer has submitted.
+    /// The sequence number of the last batch that the load has submitted.
     last_sequence: Option<u64>,
-    /// The number of chunks that have been committed.
-    committed: u64,
     /// The ticket and error of the earliest chunk that failed.
     failure: Option<(u64, CliError)>,
 }
@@ -51,8 +49,6 @@ struct SubmitOrder {
 struct Job {
     ticket: u64,
     chunk: Chunk,
-    /// The producer of the chunk's only record, if that is a [marker](super::resume).
-    marker: Option<ProducerId>,
 }
 
 /// Stats for acknowledged batches.
@@ -72,22 +68,22 @@ pub(super) struct AckStats {
 impl<'a> Pipeline<'a> {
     pub(super) fn new(
         log: &'a Ingest,
-        load: &Load<'_>,
+        load: &'a Load<'a>,
+        start: InputPosition,
         progress: &'a ProgressBar,
         acks: Option<File>,
     ) -> Self {
         let order = SubmitOrder {
             next_ticket: 0,
-            submitted: load.start.clone(),
+            submitted: start,
             last_sequence: load.last_sequence,
-            committed: 0,
             failure: None,
         };
         let stats = AckStats { acks, latencies: Histogram::new(2).ok(), ..AckStats::default() };
         Pipeline {
             log,
             progress,
-            producer: load.producer,
+            load,
             order: Mutex::new(order),
             order_changed: Condvar::new(),
             stats: Mutex::new(stats),
@@ -98,7 +94,6 @@ impl<'a> Pipeline<'a> {
     pub(super) fn run(
         self,
         chunks: &mut Chunks,
-        load: &mut Load<'_>,
         encoder: &Encoder,
         producers: usize,
     ) -> (AckStats, Result<(), CliError>) {
@@ -117,14 +112,9 @@ impl<'a> Pipeline<'a> {
             // Drop this handle so that sending fails once all producers have exited.
             drop(rx);
             for ticket in 0.. {
-                let check = |chunk: Chunk| load.check(&chunk).map(|marker| (chunk, marker));
-                match chunks.next_chunk().and_then(|chunk| chunk.map(check).transpose()) {
-                    Ok(Some((mut chunk, marker))) => {
-                        if marker.is_some() {
-                            chunks.unread(chunk.skip(1));
-                            chunk = chunk.first();
-                        }
-                        if tx.send(Job { ticket, chunk, marker }).is_err() {
+                match chunks.next_chunk() {
+                    Ok(Some(chunk)) => {
+                        if tx.send(Job { ticket, chunk }).is_err() {
                             break;
                         }
                     }
@@ -145,11 +135,11 @@ impl<'a> Pipeline<'a> {
     fn produce(&self, rx: Arc<Mutex<Receiver<Job>>>, mut encoder: Encoder) {
         loop {
             let message = rx.lock().recv();
-            let Ok(Job { ticket, chunk, marker }) = message else { return };
+            let Ok(Job { ticket, chunk }) = message else { return };
             let guard = PanicGuard { pipeline: self, ticket };
             let result = encoder.encode_chunk(&chunk).and_then(|batches| {
                 drop(chunk);
-                self.write(ticket, &batches, marker)
+                self.write(ticket, &batches)
             });
             std::mem::forget(guard);
             match result {
@@ -161,30 +151,23 @@ impl<'a> Pipeline<'a> {
     }
 
     /// Submits a chunk in order and waits for it to commit. Returns `false` if an earlier chunk failed.
-    fn write(
-        &self,
-        ticket: u64,
-        batches: &[StreamBatch],
-        marker: Option<ProducerId>,
-    ) -> Result<bool, CliError> {
-        // No condition orders a marker relative to the load's other batches, so it is in flight alone.
-        let Some((mut position, load_sequence)) = self.wait_for_turn(ticket, marker.is_some()) else {
-            return Ok(false);
-        };
-        let (producer, mut last_sequence) =
-            marker.map_or((self.producer, load_sequence), |marker| (marker, None));
-        let local = self.log.log();
+    fn write(&self, ticket: u64, batches: &[StreamBatch]) -> Result<bool, CliError> {
+        let Some((mut position, mut last_sequence)) = self.wait_for_turn(ticket) else { return Ok(false) };
         for batch in batches {
             self.log.admin().name_collection(&batch.collection).map_err(|error| batch_error(batch, error))?;
+        }
+        if let (0, Some(first)) = (ticket, batches.first()) {
+            self.load.begin(first.stream)?;
         }
         let mut pending = Vec::with_capacity(batches.len());
         for batch in batches {
             let started = Instant::now();
-            position.advance_batch(batch.stream, batch.batch.len() as u64, &batch.checksum)?;
+            position.advance_batch(batch.batch.len() as u64, &batch.checksum)?;
             let sequence = position.sequence();
-            if let Some(local) = local {
+            if let Some(local) = self.log.log() {
                 // The condition lets the batch and its predecessor be in flight together.
-                let options = AppendOptions::new().producer(producer, sequence).last_sequence(last_sequence);
+                let options =
+                    AppendOptions::new().producer(self.load.producer, sequence).last_sequence(last_sequence);
                 match local.stream(batch.stream).submit_with(&batch.batch, &options) {
                     Ok(submitted) => pending.push((submitted, started)),
                     // If a predecessor failed, its error is the cause of this one.
@@ -193,36 +176,25 @@ impl<'a> Pipeline<'a> {
                     }
                 }
             } else {
-                self.record_ack(
-                    batch,
-                    self.submit_remote(batch, producer, last_sequence, sequence)?,
-                    started,
-                )?;
+                self.record_ack(batch, self.submit_remote(batch, last_sequence, sequence)?, started)?;
             }
             last_sequence = Some(sequence);
         }
-        if marker.is_some() {
-            self.wait_for_acks(batches, pending)?;
-            self.pass_turn(ticket, position, load_sequence);
-        } else {
-            self.pass_turn(ticket, position, last_sequence);
-            self.wait_for_acks(batches, pending)?;
-        }
-        self.order.lock().committed += 1;
-        self.order_changed.notify_all();
+        self.pass_turn(ticket, position, last_sequence);
+        self.wait_for_acks(batches, pending)?;
         Ok(true)
     }
 
-    /// Writes a batch to a server, provided that the producer's last batch has the sequence number `last`.
+    /// Writes a batch to a server, provided that the load's last batch has the sequence number `last`.
     fn submit_remote(
         &self,
         batch: &StreamBatch,
-        producer: ProducerId,
         last: Option<u64>,
         sequence: u64,
     ) -> Result<Appended, CliError> {
-        let options = SubmitOptions::new().producer(producer, sequence);
-        let options = options.condition(Condition::LastSequence(last));
+        let producer = self.load.producer;
+        let options =
+            SubmitOptions::new().producer(producer, sequence).condition(Condition::LastSequence(last));
         let error = match self.log.collection(batch.stream).append_encoded(&batch.batch, &options) {
             Ok(appended) => return Ok(appended),
             Err(error @ Error::OutcomeUnknown { .. }) => return Err(batch_error(batch, error)),
@@ -231,7 +203,7 @@ impl<'a> Pipeline<'a> {
         if matches!(error.kind(), ErrorKind::Conflict | ErrorKind::InvalidArgument)
             && self.log.last_sequence(producer).is_ok_and(|current| current > last)
         {
-            let error = CliError::new(Exit::Locked, "another process is loading the same input");
+            let error = CliError::new(Exit::Locked, "another process is running the same load");
             return Err(batch_error(batch, error.help("wait for it to end")));
         }
         Err(batch_error(batch, error))
@@ -273,16 +245,16 @@ impl<'a> Pipeline<'a> {
         Ok(())
     }
 
-    /// Blocks until it is this ticket's turn and, if `drain` is set, until all earlier chunks are committed.
+    /// Blocks until it is this ticket's turn.
     ///
     /// Returns the position and last sequence number of the load, or `None` if an earlier chunk failed.
-    fn wait_for_turn(&self, ticket: u64, drain: bool) -> Option<(InputPosition, Option<u64>)> {
+    fn wait_for_turn(&self, ticket: u64) -> Option<(InputPosition, Option<u64>)> {
         let mut order = self.order.lock();
         loop {
             if order.failure.as_ref().is_some_and(|(failed, _)| *failed <= ticket) {
                 return None;
             }
-            if order.next_ticket == ticket && (!drain || order.committed == ticket) {
+            if order.next_ticket == ticket {
                 return Some((order.submitted.clone(), order.last_sequence));
             }
             self.order_changed.wait(&mut order);

@@ -8,11 +8,9 @@ use stratalog::StreamId;
 
 use crate::error::{CliError, Exit};
 
-/// The low bits of a sequence number hold the checksum. The record count and
-/// [`SPANS_COLLECTIONS`] follow.
-const CHECKSUM_BITS: u32 = 24;
-const SPANS_COLLECTIONS: u64 = 1 << 63;
-const MAX_RECORDS: u64 = (1 << (63 - CHECKSUM_BITS)) - 1;
+/// The low bits of a sequence number hold the checksum, and the high bits the record count.
+const CHECKSUM_BITS: u32 = 28;
+const MAX_RECORDS: u64 = u64::MAX >> CHECKSUM_BITS;
 
 /// A running checksum of records and their streams.
 #[derive(Debug, Clone, Default)]
@@ -31,8 +29,6 @@ impl RecordsChecksum {
 pub(super) struct InputPosition {
     records: u64,
     checksum: RecordsChecksum,
-    first_stream: Option<StreamId>,
-    spans_collections: bool,
 }
 
 impl InputPosition {
@@ -44,19 +40,12 @@ impl InputPosition {
     pub(super) fn advance(&mut self, stream: StreamId, payload: &[u8]) {
         self.records += 1;
         self.checksum.add(stream, payload);
-        self.note_stream(stream);
     }
 
     /// Advances past a batch. Fails if the record count no longer fits in a sequence number.
-    pub(super) fn advance_batch(
-        &mut self,
-        stream: StreamId,
-        records: u64,
-        checksum: &RecordsChecksum,
-    ) -> Result<(), CliError> {
+    pub(super) fn advance_batch(&mut self, records: u64, checksum: &RecordsChecksum) -> Result<(), CliError> {
         self.records += records;
         self.checksum.0.combine(&checksum.0);
-        self.note_stream(stream);
         if self.records > MAX_RECORDS {
             let message = format!("an ingest is limited to {MAX_RECORDS} records");
             return Err(CliError::new(Exit::Usage, message).help("ingest the rest as a separate input"));
@@ -64,19 +53,14 @@ impl InputPosition {
         Ok(())
     }
 
-    fn note_stream(&mut self, stream: StreamId) {
-        self.spans_collections |= *self.first_stream.get_or_insert(stream) != stream;
-    }
-
     pub(super) fn sequence(&self) -> u64 {
         let checksum = u64::from(self.checksum.0.clone().finalize());
-        let flag = if self.spans_collections { SPANS_COLLECTIONS } else { 0 };
-        flag | self.records << CHECKSUM_BITS | checksum & ((1 << CHECKSUM_BITS) - 1)
+        self.records << CHECKSUM_BITS | checksum & ((1 << CHECKSUM_BITS) - 1)
     }
 
     /// Extracts the record count from a sequence number.
     pub(super) fn record_count(sequence: u64) -> u64 {
-        (sequence >> CHECKSUM_BITS) & MAX_RECORDS
+        sequence >> CHECKSUM_BITS
     }
 }
 
@@ -96,7 +80,7 @@ mod tests {
             for batch in [head, tail] {
                 let mut checksum = RecordsChecksum::default();
                 batch.iter().for_each(|record| checksum.add(stream, record));
-                batched.advance_batch(stream, batch.len() as u64, &checksum).unwrap();
+                batched.advance_batch(batch.len() as u64, &checksum).unwrap();
             }
             assert_eq!(batched.sequence(), one_by_one.sequence());
         }

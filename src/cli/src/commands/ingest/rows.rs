@@ -1,4 +1,4 @@
-//! Presents the rows of a Parquet file as input lines, so that they are batched and resumed like JSON Lines.
+//! Presents the rows of a Parquet file as input lines, so that they are batched and skipped like JSON Lines.
 //!
 //! A line holds the length of the collection's name as a `usize`, the name and the encoded record.
 
@@ -71,8 +71,7 @@ impl Rows {
         self.reported_bytes = share;
 
         let Some(row) = row else { return Ok(None) };
-        let cells = (read == 1).then(|| self.reader.first_cells().into());
-        let location = Location { file: self.name.clone(), line: read, is_row: true, cells };
+        let location = Location { file: self.name.clone(), line: read, is_row: true };
         let collection = row.collection.as_deref().unwrap_or(crate::collection::DEFAULT);
         line.extend_from_slice(&collection.len().to_ne_bytes());
         line.extend_from_slice(collection.as_bytes());

@@ -15,8 +15,9 @@ use crate::formatting::{bytes, count, quantity};
 pub(super) struct Summary {
     #[serde(skip)]
     location: String,
+    load_id: String,
     records: u64,
-    /// The number of records that `--resume` found already in the log.
+    /// The number of records that earlier runs of the load had stored.
     skipped_records: u64,
     batches: u64,
     /// The number of bytes written to the log.
@@ -37,6 +38,7 @@ impl Summary {
     /// Creates a summary. `before` holds a local log's commit stats at the start of the ingest.
     pub(super) fn new(
         location: String,
+        load_id: String,
         log: &Ingest,
         before: Option<CommitStats>,
         acked: &AckStats,
@@ -52,6 +54,7 @@ impl Summary {
         let micros = |quantile| Some(latencies?.value_at_quantile(quantile) as f64 / 1e3);
         Ok(Summary {
             location,
+            load_id,
             records: acked.records,
             skipped_records,
             batches: acked.batches,

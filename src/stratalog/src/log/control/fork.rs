@@ -9,7 +9,6 @@ use crate::error::{Error, Resource, Result};
 use crate::format::control::{Control, Fork, Point};
 use crate::ids::{LogOffset, StreamId};
 use crate::log::metadata::Metadata;
-use crate::log::metadata::attributes::{ANCESTORS, fork_ancestors};
 use crate::log::metadata::cursors::check_cursor_count;
 use crate::log::read::reader::Reader;
 use crate::log::read::source::RecordSource;
@@ -64,8 +63,8 @@ fn fork_start(
     Err(Error::out_of_range("from", format_args!("at most {next} (the source's next log offset)"), from))
 }
 
-/// Returns the control records for the fork's purge point, cursors and ancestors, and for the parts that
-/// `source` inherited.
+/// Returns the control records for the fork's purge point and cursors, and for the parts that `source`
+/// inherited.
 ///
 /// The part for the source's own records is added later, under the write lock.
 fn fork_records(
@@ -89,9 +88,7 @@ fn fork_records(
         let to = if position < purge_point { position } else { position.max(start) };
         Control::Advance { stream, name: name.to_owned(), to, generation }
     });
-    let ancestors = fork_ancestors(source, state.attributes().get(source, ANCESTORS));
-    let ancestors = state.attributes().plan(&[target], ANCESTORS, Some(&ancestors))?;
-    Ok(parts.map(Control::Fork).chain(purge).chain(cursors).chain(ancestors).collect())
+    Ok(parts.map(Control::Fork).chain(purge).chain(cursors).collect())
 }
 
 /// Stages the fork and blocks until it is committed. Returns the last log offset that both streams share.

@@ -14,9 +14,7 @@ pub(crate) fn forget(
     upto: &dyn Fn(ProducerId) -> SeqId,
 ) -> Result<u64> {
     appender.check_running()?;
-    let keep = |last: &ProducerEntry| {
-        last.id.producer.is_permanent() || last.first_seq > upto(last.id.producer).0.min(committed)
-    };
+    let keep = |last: &ProducerEntry| last.first_seq > upto(last.id.producer).0.min(committed);
     let removed = {
         let _checkpoint_guard = checkpointer.lock();
         // The table may be large, so filter it outside the write lock. Only a checkpoint could replace

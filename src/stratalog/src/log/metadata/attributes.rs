@@ -22,22 +22,6 @@ const MAX_STREAM_NAME_BYTES: usize = 255;
 /// The key under which a stream's name is stored. Applications cannot use it, because it is empty.
 pub(crate) const NAME_KEY: &str = "";
 
-/// The attribute of a fork that lists the streams from which it descends, starting with its source.
-///
-/// The value consists of up to 64 IDs of 16 bytes. If there are more ancestors, the last ID is all zeros.
-pub const ANCESTORS: &str = "stratalog.ancestors";
-
-/// Returns the [`ANCESTORS`] of a new fork, given its source and that stream's own.
-#[must_use]
-pub fn fork_ancestors(source: StreamId, earlier: Option<&[u8]>) -> Vec<u8> {
-    let mut ancestors = [source.as_bytes(), earlier.unwrap_or_default()].concat();
-    if ancestors.len() > 64 * 16 {
-        ancestors.truncate(63 * 16);
-        ancestors.extend(StreamId::NIL.as_bytes());
-    }
-    ancestors
-}
-
 /// The attributes of all streams.
 #[derive(Debug, Default)]
 pub(crate) struct Attributes {

@@ -433,8 +433,6 @@ impl WriteState {
         if upto.log_offset > inherited_upto {
             controls.insert(count, Control::Fork(Fork { stream: target, source, upto }));
         }
-        // A fork that inherits no records has no ancestors.
-        controls.retain(|control| upto.log_offset > 0 || !matches!(control, Control::Attribute { .. }));
         if controls.is_empty() {
             return Ok(None);
         }
