@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use stratalog::check::{self, InspectItem, SegmentInfo};
+use stratalog::check::{self, InspectItem, SegmentHeader};
 use stratalog::ingest::{Envelope, Metadata, MetadataValue, OperationRecord, SparseVector, write_line};
 use stratalog::storage::MemoryStorage;
 use stratalog_fuzz::{directory, files, history, inspect, options};
@@ -112,7 +112,7 @@ fn main() -> std::io::Result<()> {
     }
 
     for (name, flags, operations, is_covered) in [
-        ("forked", 0, &FORKED[..], (|segment| segment.compacted) as fn(&SegmentInfo) -> bool),
+        ("forked", 0, &FORKED[..], (|segment| segment.compacted) as fn(&SegmentHeader) -> bool),
         ("recycled", 16, &RECYCLED, |segment| segment.recycled),
     ] {
         let storage = history::build(&options(flags), operations, true).0;
@@ -143,7 +143,7 @@ fn main() -> std::io::Result<()> {
     Ok(())
 }
 
-fn segments(storage: &MemoryStorage) -> Vec<SegmentInfo> {
+fn segments(storage: &MemoryStorage) -> Vec<SegmentHeader> {
     let items = files(storage).into_iter().flat_map(|(name, _)| inspect(storage, &name));
     items.filter_map(|item| if let InspectItem::Segment(info) = item { Some(info) } else { None }).collect()
 }

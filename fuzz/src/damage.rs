@@ -41,18 +41,18 @@ impl Damage {
         };
         let header_is_unchanged = is_unchanged(0, SEGMENT_HEADER_BYTES);
         let witnessed = match item {
-            InspectItem::Checkpoint(checkpoint) if before == after => checkpoint.next_seq_id.0 - 1,
-            InspectItem::Segment(segment) if header_is_unchanged => segment.durable_upto.0,
+            InspectItem::Checkpoint(checkpoint) if before == after => checkpoint.next_seq - 1,
+            InspectItem::Segment(segment) if header_is_unchanged => segment.durable_upto,
             InspectItem::Frame(frame) => {
-                let count = frame.record_bytes.len().max(frame.controls.len()) as u64;
-                let seq_ids = frame.first_seq_id.0..frame.first_seq_id.0 + count;
-                if !(header_is_unchanged && is_unchanged(frame.position, frame.bytes)) {
+                let count = u64::from(frame.header.count);
+                let seq_ids = frame.header.first_seq..frame.header.first_seq + count;
+                if !(header_is_unchanged && is_unchanged(frame.position, frame.header.frame_bytes())) {
                     return self.frames.push(seq_ids);
                 }
                 if self.frames.is_empty() {
                     self.intact_prefix = seq_ids.end - 1;
                 }
-                frame.durable_upto.0
+                frame.header.durable_upto
             }
             _ => return,
         };

@@ -152,6 +152,7 @@ pub mod backend;
 mod batch;
 pub mod check;
 mod error;
+#[allow(missing_docs, reason = "only the hidden `check::inspect` exposes these types")]
 mod format;
 #[cfg(feature = "fuzzing")]
 #[doc(hidden)]

@@ -10,7 +10,7 @@ use std::fs;
 use std::sync::Arc;
 use std::time::Duration;
 
-use stratalog::check::{self, ControlInfo, FrameKind, InspectItem};
+use stratalog::check::{self, Control, FrameKind, InspectItem};
 use stratalog::ingest::{Encoding, Operation, OperationRecord, RecordView};
 use stratalog::storage::MemoryStorage;
 use stratalog::{CompactOptions, Durability, Error, Log, LogOffset, Retention, SeqId};
@@ -120,20 +120,20 @@ impl Used {
         match item {
             InspectItem::Segment(_) => self.add("segment flags", bits(file[60])),
             InspectItem::Checkpoint(_) => self.add("checkpoint flags", bits(file[72])),
-            InspectItem::CheckpointControl(ControlInfo::Produced { .. }) => {
+            InspectItem::Control(Control::Produced(_)) => {
                 self.add("control kinds", [forge::PRODUCED]);
             }
             InspectItem::Frame(frame) => {
                 let bytes = &file[frame.position as usize..];
                 self.add("frame kinds", [bytes[4]]);
                 self.add("frame flags", bits(bytes[5]));
-                let is_loss =
-                    frame.kind == FrameKind::Witness && frame.durable_upto.0 + 1 < frame.first_seq_id.0;
+                let is_loss = frame.header.kind == FrameKind::Witness
+                    && frame.header.durable_upto + 1 < frame.header.first_seq;
                 self.add("loss markers", is_loss.then_some(1));
                 let entries = frame.record_bytes.len() + usize::from(frame.producer.is_some());
                 let mut body = &bytes[64 + 8 * entries..];
                 for len in frame.record_bytes.into_iter().map(|len| len as usize) {
-                    match frame.kind {
+                    match frame.header.kind {
                         FrameKind::Control => self.add("control kinds", [body[0]]),
                         _ => self.add_payload(&body[..len]),
                     }

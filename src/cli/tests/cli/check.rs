@@ -19,8 +19,8 @@ fn create_log(tmp: &TestDir) -> (String, PathBuf) {
 
 /// Flips a bit in the second record of the second batch. Returns the record's position and SeqId.
 fn corrupt_record(segment: &PathBuf) -> (u64, u64) {
-    let items = json_lines(&run(&format!("inspect {} --json --records", segment.display())).success());
-    let batch = items.iter().filter(|line| line["type"] == "batch").nth(1).unwrap();
+    let items = json_lines(&run(&format!("inspect {} --json", segment.display())).success());
+    let batch = items.iter().filter(|line| line["header"]["kind"] == "batch").nth(1).unwrap();
     let lengths = batch["record_bytes"].as_array().unwrap();
     // Skip the header and the table, which has an entry per record and one for the producer sequence.
     let table = 64 + 8 * (lengths.len() as u64 + 1);
@@ -29,7 +29,7 @@ fn corrupt_record(segment: &PathBuf) -> (u64, u64) {
     let mut bytes = fs::read(segment).unwrap();
     bytes[position as usize + 3] ^= 8;
     fs::write(segment, bytes).unwrap();
-    (position, batch["first_seq_id"].as_u64().unwrap() + 1)
+    (position, batch["header"]["first_seq"].as_u64().unwrap() + 1)
 }
 
 #[test]
@@ -85,7 +85,8 @@ fn corruption_is_located_and_repaired_only_with_yes() {
         .unwrap();
     assert_eq!((&finding["file"], &finding["position"]), (&name.as_str().into(), &position.into()));
     assert_eq!((&finding["first_seq_id"], &finding["last_seq_id"]), (&seq_id.into(), &seq_id.into()));
-    let text = run(&format!("inspect {}", segment.display())).text();
+    let text = run(&format!("inspect {} --records", segment.display())).text();
+    assert!(text.contains("record bytes [") && text.contains(r#"value: "default""#), "{text}");
     assert!(text.contains(&format!("{position}  CORRUPT record: SeqId {seq_id},")), "{text}");
 
     let before = files(&tmp.path("log"));
@@ -122,7 +123,7 @@ fn inspect_supports_every_file_type() {
         kinds.extend(items.iter().map(|line| line["type"].as_str().unwrap().to_owned()));
     }
     for kind in
-        ["segment", "batch", "witness", "checkpoint", "checkpoint_stream", "index", "index_stream", "other"]
+        ["segment", "frame", "control", "checkpoint", "checkpoint_stream", "index", "index_stream", "other"]
     {
         assert!(kinds.iter().any(|actual| actual == kind), "{kind} in {kinds:?}");
     }

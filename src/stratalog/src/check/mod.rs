@@ -1,7 +1,6 @@
-//! Verification, inspection and repair of a log's files.
+//! Verification and repair of a log's files.
 //!
 //! * [`verify`] reads every file and reports all corruption. It can run while the log is open.
-//! * [`inspect`] decodes the structure of a single file, for debugging.
 //! * [`repair`] removes corrupt records and keeps all others under their original SeqIds and log offsets.
 //!   Opening a log never does this implicitly.
 //!
@@ -18,13 +17,13 @@ mod stream_tracker;
 
 pub(crate) use copy::verify_copy;
 pub use finding::{Finding, Progress, Severity, VerifyReport};
-pub use inspect::{
-    CheckpointInfo, ControlInfo, CorruptRecord, FrameInfo, FrameKind, IndexInfo, InspectItem, ProducerInfo,
-    SegmentInfo, inspect,
-};
+#[doc(hidden)]
+pub use inspect::{Frame, InspectItem, inspect};
 pub use repair::{RepairAction, RepairReport, force_repair, plan_repair, repair};
 
 use crate::error::Result;
+#[doc(hidden)]
+pub use crate::format::{control::Control, frame::Kind as FrameKind, segment_header::SegmentHeader};
 use crate::storage::Storage;
 
 /// Reads every file of the log in `storage` and reports all corruption, with its position and the affected

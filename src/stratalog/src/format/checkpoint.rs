@@ -56,10 +56,11 @@ const FLAG_CLEAN: u32 = 1;
 
 /// The next log offset and the SeqId range of a stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct StreamState {
-    pub(crate) next_log_offset: u64,
-    pub(crate) first_seq: u64,
-    pub(crate) last_seq: u64,
+#[cfg_attr(feature = "json", derive(serde::Serialize))]
+pub struct StreamState {
+    pub next_log_offset: u64,
+    pub first_seq: u64,
+    pub last_seq: u64,
 }
 
 impl StreamState {
@@ -98,15 +99,16 @@ impl StreamState {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct CheckpointHeader {
-    pub(crate) log_id: LogId,
-    pub(crate) generation: u64,
-    pub(crate) next_seq: u64,
+#[cfg_attr(feature = "json", derive(serde::Serialize))]
+pub struct CheckpointHeader {
+    pub log_id: LogId,
+    pub generation: u64,
+    pub next_seq: u64,
     /// The base SeqId of the segment in which recovery starts.
-    pub(crate) scan_base: u64,
-    pub(crate) scan_position: u64,
-    pub(crate) last_micros: i64,
-    pub(crate) clean: bool,
+    pub scan_base: u64,
+    pub scan_position: u64,
+    pub last_micros: i64,
+    pub clean: bool,
 }
 
 impl CheckpointHeader {

@@ -51,10 +51,11 @@ const STREAM_BYTES: usize = size_of::<StreamId>();
 
 /// An inclusive position in a stream, as both a SeqId and a log offset.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
-pub(crate) struct Point {
-    pub(crate) seq: u64,
+#[cfg_attr(feature = "json", derive(serde::Serialize))]
+pub struct Point {
+    pub seq: u64,
     /// The offset of the stream's last record at or before `seq`, or 0 if there is none.
-    pub(crate) log_offset: u64,
+    pub log_offset: u64,
 }
 
 impl Point {
@@ -69,9 +70,10 @@ impl Point {
 
 /// The producer ID and sequence number that identify an idempotent batch. It is stored after the records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct ProducerSequence {
-    pub(crate) producer: ProducerId,
-    pub(crate) sequence: u64,
+#[cfg_attr(feature = "json", derive(serde::Serialize))]
+pub struct ProducerSequence {
+    pub producer: ProducerId,
+    pub sequence: u64,
 }
 
 impl ProducerSequence {
@@ -94,12 +96,13 @@ impl ProducerSequence {
 
 /// The last batch appended by a producer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct ProducerEntry {
-    pub(crate) id: ProducerSequence,
-    pub(crate) stream: StreamId,
-    pub(crate) first_seq: u64,
-    pub(crate) first_log_offset: u64,
-    pub(crate) count: u32,
+#[cfg_attr(feature = "json", derive(serde::Serialize))]
+pub struct ProducerEntry {
+    pub id: ProducerSequence,
+    pub stream: StreamId,
+    pub first_seq: u64,
+    pub first_log_offset: u64,
+    pub count: u32,
 }
 
 impl ProducerEntry {
@@ -138,11 +141,12 @@ impl ProducerEntry {
 
 /// Declares that `stream` inherits a prefix of the records stored in the frames of `source`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Fork {
-    pub(crate) stream: StreamId,
-    pub(crate) source: StreamId,
+#[cfg_attr(feature = "json", derive(serde::Serialize))]
+pub struct Fork {
+    pub stream: StreamId,
+    pub source: StreamId,
     /// The last inherited record.
-    pub(crate) upto: Point,
+    pub upto: Point,
 }
 
 /// The type tag in the first byte of a control record.
@@ -196,7 +200,8 @@ impl ControlKind {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Control {
+#[cfg_attr(feature = "json", derive(serde::Serialize), serde(tag = "action", rename_all = "snake_case"))]
+pub enum Control {
     /// Moves a cursor to `to`, unless it is already further ahead.
     Advance { stream: StreamId, name: String, to: Point, generation: u32 },
     /// Moves a cursor to `to` unconditionally.

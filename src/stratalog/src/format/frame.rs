@@ -48,7 +48,8 @@ const KNOWN_FLAGS: u8 = FLAG_COMMITTED_WHEN_WRITTEN | FLAG_PRODUCER;
 /// The type tag of a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
-pub(crate) enum Kind {
+#[cfg_attr(feature = "json", derive(serde::Serialize), serde(rename_all = "snake_case"))]
+pub enum Kind {
     /// Records of one stream.
     Batch = 1,
     /// An empty frame which proves that all earlier frames are durable. It lets recovery distinguish
@@ -90,19 +91,20 @@ impl RecordEntry {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct FrameHeader {
-    pub(crate) kind: Kind,
-    pub(crate) committed_when_written: bool,
-    pub(crate) has_producer: bool,
-    pub(crate) count: u32,
-    pub(crate) body_bytes: u32,
+#[cfg_attr(feature = "json", derive(serde::Serialize))]
+pub struct FrameHeader {
+    pub kind: Kind,
+    pub committed_when_written: bool,
+    pub has_producer: bool,
+    pub count: u32,
+    pub body_bytes: u32,
     /// The SeqId of the first record. For a witness, the next SeqId to be assigned.
-    pub(crate) first_seq: u64,
+    pub first_seq: u64,
     /// The highest SeqId that was durable when the frame was written.
-    pub(crate) durable_upto: u64,
-    pub(crate) stream: StreamId,
-    pub(crate) first_log_offset: u64,
-    pub(crate) unix_micros: i64,
+    pub durable_upto: u64,
+    pub stream: StreamId,
+    pub first_log_offset: u64,
+    pub unix_micros: i64,
 }
 
 /// Rounds `len` up to the alignment of frames and records.
@@ -187,7 +189,7 @@ impl FrameHeader {
     }
 
     /// Returns the total size of the frame.
-    pub(crate) fn frame_bytes(&self) -> u64 {
+    pub fn frame_bytes(&self) -> u64 {
         declared_len(u64::from(self.count) + u64::from(self.has_producer), self.body_bytes)
     }
 

@@ -86,12 +86,13 @@ pub(crate) struct Run {
 
 /// The fields that must match between an index and its segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Identity {
-    pub(crate) log_id: LogId,
-    pub(crate) base: u64,
-    pub(crate) end: u64,
-    pub(crate) data_end: u64,
-    pub(crate) salt: u32,
+#[cfg_attr(feature = "json", derive(serde::Serialize))]
+pub struct Identity {
+    pub log_id: LogId,
+    pub base: u64,
+    pub end: u64,
+    pub data_end: u64,
+    pub salt: u32,
 }
 
 pub(crate) fn encode(identity: &Identity, entries: &[IndexEntry], runs: &[Run]) -> Vec<u8> {

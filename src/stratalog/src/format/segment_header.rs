@@ -32,24 +32,25 @@ const FLAG_RECYCLED: u32 = 2;
 const FLAG_COMPACTED: u32 = 4;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct SegmentHeader {
-    pub(crate) log_id: LogId,
+#[cfg_attr(feature = "json", derive(serde::Serialize))]
+pub struct SegmentHeader {
+    pub log_id: LogId,
     /// The SeqId of the first record that this segment may hold.
-    pub(crate) base: u64,
+    pub base: u64,
     /// The highest SeqId that was durable before this segment was renamed into place.
-    pub(crate) durable_upto: u64,
-    pub(crate) created_micros: i64,
+    pub durable_upto: u64,
+    pub created_micros: i64,
     /// A random seed for frame checksums, which changes whenever the file is reused.
-    pub(crate) salt: u32,
-    pub(crate) rewritten: bool,
+    pub salt: u32,
+    pub rewritten: bool,
     /// Whether compaction wrote this segment. If so, it supersedes other segments that start within its
     /// range.
-    pub(crate) compacted: bool,
+    pub compacted: bool,
     /// Whether stale data from an earlier use of the file may follow the last frame.
-    pub(crate) recycled: bool,
+    pub recycled: bool,
     /// The exclusive end of a rewritten segment's SeqId range, or 0 for other segments. A rewritten segment
     /// is corrupt unless its last frame is a witness with this SeqId.
-    pub(crate) end: u64,
+    pub end: u64,
 }
 
 /// Reads the salt from a header without validating it.

@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use stratalog::backend::CollectionStart;
-use stratalog::check::{self, FrameInfo, FrameKind, InspectItem, Severity};
+use stratalog::check::{self, Frame, FrameKind, InspectItem, Severity};
 use stratalog::ingest::IngestOptions;
 use stratalog::storage::{MemoryStorage, Storage};
 use stratalog::{
@@ -141,7 +141,7 @@ fn checkpoint_seq_id(storage: &MemoryStorage) -> SeqId {
     for name in ["checkpoint-0", "checkpoint-1"] {
         check::inspect(storage, name, &mut |item| {
             if let InspectItem::Checkpoint(info) = item {
-                next = next.max(info.next_seq_id);
+                next = next.max(SeqId(info.next_seq));
             }
             Ok(())
         })
@@ -151,12 +151,12 @@ fn checkpoint_seq_id(storage: &MemoryStorage) -> SeqId {
 }
 
 /// Returns the frames that contain control records or a producer sequence, with their file names.
-fn control_frames(storage: &MemoryStorage) -> Vec<(String, FrameInfo)> {
+fn control_frames(storage: &MemoryStorage) -> Vec<(String, Frame)> {
     let mut frames = Vec::new();
     for file in segments(storage) {
         check::inspect(storage, &file, &mut |item| {
             if let InspectItem::Frame(info) = item
-                && (info.kind == FrameKind::Control || info.producer.is_some())
+                && (info.header.kind == FrameKind::Control || info.producer.is_some())
             {
                 frames.push((file.clone(), info));
             }
@@ -167,8 +167,8 @@ fn control_frames(storage: &MemoryStorage) -> Vec<(String, FrameInfo)> {
     frames
 }
 
-fn seq_ids(info: &FrameInfo) -> Range<u64> {
-    let first = info.first_seq_id.0;
+fn seq_ids(info: &Frame) -> Range<u64> {
+    let first = info.header.first_seq;
     first..first + info.record_bytes.len() as u64
 }
 
@@ -177,13 +177,11 @@ fn corrupt_control_record_never_advances_state(sweep: &Sweep) {
         let checkpoint_end = checkpoint_seq_id(&storage);
         let before = read_state(&storage.copy().unwrap());
         for (n, (file, info)) in control_frames(&storage).iter().enumerate() {
-            let after_checkpoint = info.first_seq_id >= checkpoint_end;
-            let bits = info.position * 8 + n as u64 % 7..(info.position + info.bytes) * 8;
+            let after_checkpoint = SeqId(info.header.first_seq) >= checkpoint_end;
+            let bits = info.position * 8 + n as u64 % 7..(info.position + info.header.frame_bytes()) * 8;
             for bit in sweep.sample(bits.step_by(7)) {
-                let context = format!(
-                    "bit {bit} of {file}, after a checkpoint {after_checkpoint}, {:?}",
-                    info.controls
-                );
+                let context =
+                    format!("bit {bit} of {file}, after a checkpoint {after_checkpoint}, {:?}", info.header);
                 let corrupt = with_flipped(&storage, file, bit, || storage.copy().unwrap());
                 if after_checkpoint {
                     assert!(open(&corrupt).is_err_and(|error| error.is_corruption()), "{context}");
@@ -193,7 +191,7 @@ fn corrupt_control_record_never_advances_state(sweep: &Sweep) {
                 let report = repair(&corrupt).unwrap();
                 assert_clean(&corrupt, &context);
                 let current = read_state(&corrupt);
-                let affected = if info.kind == FrameKind::Batch { seq_ids(info) } else { 0..0 };
+                let affected = if info.header.kind == FrameKind::Batch { seq_ids(info) } else { 0..0 };
                 assert_safe(&current, &before, &affected, &context);
                 if !after_checkpoint {
                     assert_eq!(
@@ -305,7 +303,7 @@ fn retry_is_deduplicated_after_repair() {
         open(storage).unwrap().stream(stream(2)).append_with(["by a producer"], &append_options).unwrap()
     };
     let first = retry(&storage.copy().unwrap());
-    assert_eq!(first.first_seq_id, producer_frame.first_seq_id);
+    assert_eq!(first.first_seq_id.0, producer_frame.header.first_seq);
     // Corrupting another frame makes repair rewrite the segment, including the producer sequence.
     for without_checkpoints in [false, true] {
         let corrupt = storage.copy().unwrap();

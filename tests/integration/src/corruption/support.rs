@@ -206,7 +206,7 @@ pub(super) fn frames(storage: &dyn Storage) -> Vec<FrameSpan> {
         check::inspect(storage, &file, &mut |item| {
             if let InspectItem::Frame(info) = item {
                 let count = info.record_bytes.len() as u64;
-                assert_eq!(info.kind == FrameKind::Witness, count == 0);
+                assert_eq!(info.header.kind == FrameKind::Witness, count == 0);
                 let producer_entries = u64::from(info.producer.is_some());
                 let mut position = info.position + 64 + 8 * (count + producer_entries);
                 let records = info.record_bytes.iter().map(|len| {
@@ -214,13 +214,13 @@ pub(super) fn frames(storage: &dyn Storage) -> Vec<FrameSpan> {
                     position += u64::from(*len).next_multiple_of(8);
                     start..position
                 });
-                let (start, first) = (info.position, info.first_seq_id.0);
+                let (start, first) = (info.position, info.header.first_seq);
                 let records = records.collect();
                 let seq_ids = first..first + count;
                 frames.push(FrameSpan {
                     file: file.clone(),
                     start,
-                    end: start + info.bytes,
+                    end: start + info.header.frame_bytes(),
                     seq_ids,
                     records,
                 });

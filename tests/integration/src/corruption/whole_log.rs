@@ -361,7 +361,7 @@ fn assert_complete(storage: &MemoryStorage, image: &Image) {
     for file in segments(storage) {
         check::inspect(storage, &file, &mut |item| {
             if let InspectItem::Frame(info) = item {
-                *kinds.entry(format!("{:?}", info.kind)).or_insert(0) += 1;
+                *kinds.entry(format!("{:?}", info.header.kind)).or_insert(0) += 1;
                 producer_frames += u64::from(info.producer.is_some());
             }
             Ok(())
