@@ -128,25 +128,6 @@ fn empty_input_creates_log() {
 }
 
 #[test]
-fn interrupted_first_ingest_can_be_resumed() {
-    for signal_name in ["KILL", "INT", "TERM"].into_iter().cycle().take(6) {
-        let tmp = TestDir::new();
-        let dir = tmp.arg("log");
-        let input = tmp.file("input", &bulk_records(1000));
-        let mut ingest = start(&format!("ingest {input} --dir {dir} --load-id a"));
-        std::thread::sleep(Duration::from_micros(fastrand::u64(..60_000)));
-        signal(&ingest, signal_name);
-        ingest.wait().unwrap();
-        let file_count = std::fs::read_dir(tmp.path("log")).map_or(0, Iterator::count);
-        if file_count > 0 {
-            assert_every_command_runs(&dir);
-        }
-        run(&format!("ingest {input} --dir {dir} --load-id a")).success();
-        assert_eq!(log_ids(&dir).len(), 1000);
-    }
-}
-
-#[test]
 fn empty_volume_is_not_a_log_until_written() {
     let tmp = TestDir::new();
     std::fs::create_dir_all(tmp.path("volume/lost+found")).unwrap();

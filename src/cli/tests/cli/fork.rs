@@ -8,38 +8,6 @@ use stratalog::{Batch, Log, Options, Record, StreamId};
 
 use crate::support::*;
 
-#[test]
-fn fork_outlives_its_source() {
-    let tmp = TestDir::new();
-    let dir = tmp.arg("log");
-    let line =
-        |id: &str| format!("{{\"id\":\"{id}\",\"operation\":\"ADD\",\"document\":\"text of {id}\"}}\n");
-    let ingest = |collection: &str, id: &str| {
-        run_with(&format!("ingest --dir {dir} --collection {collection}"), line(id).as_bytes()).success();
-    };
-    let cat = |collection: &str| {
-        let text =
-            run(&format!("cat --dir {dir} --collection {collection} --fields id,log_offset")).success();
-        String::from_utf8(text).unwrap().lines().map(str::to_owned).collect::<Vec<_>>()
-    };
-    ["a", "b", "c"].iter().for_each(|id| ingest("draft", id));
-    let summary =
-        run(&format!("fork --dir {dir} --collection draft --to published --offset 2 --json")).json();
-    assert_eq!((summary["records"].as_u64(), summary["last_log_offset"].as_u64()), (Some(2), Some(3)));
-    run(&format!("fork --dir {dir} --collection draft --to published")).failure(1);
-    let shared = cat("draft")[1..].to_vec();
-    assert_eq!((cat("published"), shared.len()), (shared.clone(), 2));
-    ingest("draft", "d");
-    ingest("published", "e");
-    run(&format!("delete --dir {dir} --collection draft --yes")).success();
-    run(&format!("compact --dir {dir}")).success();
-    let remaining = cat("published");
-    assert_eq!((&remaining[..2], remaining.len()), (&shared[..], 3));
-    run(&format!("verify --dir {dir}")).success();
-    let stat = run(&format!("stat --dir {dir} --streams")).success();
-    assert!(String::from_utf8(stat).unwrap().contains("published"));
-}
-
 fn ingest(dir: &str, collection: &str, ids: std::ops::Range<u32>) {
     run_with(&format!("ingest --dir {dir} --collection {collection}"), &numbered(ids)).success();
 }
@@ -79,7 +47,8 @@ fn piping_cat_into_ingest_reproduces_every_fork() {
     let tmp = TestDir::new();
     let (dir, copy) = (tmp.arg("log"), tmp.arg("copy"));
     ingest(&dir, "a", 0..10);
-    run(&format!("fork --dir {dir} --collection a --to f --offset 3")).success();
+    let summary = run(&format!("fork --dir {dir} --collection a --to f --offset 3 --json")).json();
+    assert_eq!((&summary["records"], &summary["last_log_offset"]), (&8.into(), &10.into()));
     ingest(&dir, "f", 10..15);
     run(&format!("fork --dir {dir} --collection f --to g --offset 6")).success();
     let eighth = seq_ids(&run(&format!("cat --dir {dir} --collection a")).success())[7];

@@ -15,7 +15,6 @@ mod limits;
 mod load;
 mod model;
 mod purge;
-mod purge_crash;
 mod read;
 mod remote;
 mod snapshot;

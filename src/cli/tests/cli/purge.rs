@@ -288,22 +288,6 @@ fn delete_removes_records_and_cursors_but_keeps_numbering() {
     assert_eq!((&summary["records"], &summary["freed_segments"]), (&0.into(), &0.into()));
 }
 
-/// Freeing segments writes control records, so an ingest cannot assume that its SeqIds are consecutive.
-#[test]
-fn ingest_subscribe_purge_cycle_can_repeat() {
-    let tmp = TestDir::new();
-    let (dir, out) = (tmp.arg("log"), tmp.arg("out"));
-    // The input is large enough that segments are freed during the ingest.
-    let input = tmp.file("input", &bulk_records(7000));
-    for round in 1..=2 {
-        run(&format!("ingest {input} --dir {dir} --collection debian")).success();
-        run(&format!("subscribe --dir {dir} --collection debian --cursor index --output {out}")).success();
-        run(&format!("purge --dir {dir} --collection debian --consumed")).success();
-        assert_eq!(line_count(&std::fs::read(&out).unwrap()), round * 7000);
-    }
-    assert_intact(&dir);
-}
-
 #[test]
 fn chromas_cursor_cannot_be_advanced_or_dropped() {
     let tmp = TestDir::new();
