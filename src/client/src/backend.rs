@@ -73,7 +73,7 @@ pub(crate) fn connect(address: &str, options: &ClientOptions) -> Result<Ingest> 
         info,
         rpc,
     };
-    Ingest::new(Arc::new(backend), cache, options.consumers.clone())
+    Ingest::new(Arc::new(backend), cache, &options.hub)
 }
 
 impl RemoteBackend {

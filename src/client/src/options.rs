@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use secrecy::{ExposeSecret as _, SecretString};
 use stratalog::Error as LogError;
-use stratalog::ingest::{ConsumerOptions, Error, Ingest, Result};
+use stratalog::HubOptions;
+use stratalog::ingest::{Error, Ingest, Result};
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::transport::Endpoint;
 
@@ -31,7 +32,7 @@ const MAX_FRAME_BYTES: u32 = 1 << 20;
 #[derive(Debug, Clone)]
 pub struct ClientOptions {
     pub(crate) deadline: Duration,
-    pub(crate) consumers: ConsumerOptions,
+    pub(crate) hub: HubOptions,
     token: Option<SecretString>,
     #[cfg(feature = "tls")]
     root: Option<Vec<u8>>,
@@ -43,7 +44,7 @@ impl Default for ClientOptions {
     fn default() -> Self {
         ClientOptions {
             deadline: Duration::from_secs(30),
-            consumers: ConsumerOptions::new(),
+            hub: HubOptions::new(),
             token: None,
             #[cfg(feature = "tls")]
             root: None,
@@ -69,10 +70,10 @@ impl ClientOptions {
         self
     }
 
-    /// Sets the options for subscriptions and cursors.
+    /// Sets the limits on the threads that run subscriptions.
     #[must_use]
-    pub fn consumers(mut self, options: ConsumerOptions) -> Self {
-        self.consumers = options;
+    pub fn hub(mut self, options: HubOptions) -> Self {
+        self.hub = options;
         self
     }
 

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
+use stratalog::HubOptions;
 use stratalog::Retention;
-use stratalog::ingest::{ConsumerOptions, Ingest, Result};
+use stratalog::ingest::{Ingest, Result};
 
 use crate::backend;
 
@@ -22,7 +23,7 @@ const MAX_BATCH_RECORDS: usize = 1 << 20;
 #[derive(Debug, Clone)]
 pub struct PostgresOptions {
     pub(crate) deadline: Duration,
-    pub(crate) consumers: ConsumerOptions,
+    pub(crate) hub: HubOptions,
     pub(crate) connections: usize,
     pub(crate) idle_timeout: Duration,
     pub(crate) schema: String,
@@ -37,7 +38,7 @@ impl Default for PostgresOptions {
     fn default() -> Self {
         PostgresOptions {
             deadline: Duration::from_secs(30),
-            consumers: ConsumerOptions::new(),
+            hub: HubOptions::new(),
             connections: 32,
             idle_timeout: Duration::from_secs(30),
             schema: "stratalog".to_owned(),
@@ -66,10 +67,10 @@ impl PostgresOptions {
         self
     }
 
-    /// Sets the options for subscriptions and cursors.
+    /// Sets the limits on the threads that run subscriptions.
     #[must_use]
-    pub fn consumers(mut self, options: ConsumerOptions) -> Self {
-        self.consumers = options;
+    pub fn hub(mut self, options: HubOptions) -> Self {
+        self.hub = options;
         self
     }
 

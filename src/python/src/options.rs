@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use pyo3::prelude::*;
 use pyo3::types::{PyBool, PyDict};
-use stratalog::ingest::{self, Condition, ConsumerOptions, IngestOptions, SubmitOptions};
+use stratalog::ingest::{self, Condition, SubmitOptions};
 use stratalog::{
     CompactOptions, Delivery, Durability, HubOptions, LogOffset, Options, PermanentError, ProducerId,
     ReadMode, Record, Retention, SeqId, Start, SubscribeOptions,
@@ -58,30 +58,25 @@ impl<'py, B> Parser<'py, B> {
     }
 
     /// Parses the options that every backend has.
-    fn consumers(&mut self) -> PyResult<ConsumerOptions> {
-        let mut options = ConsumerOptions::new();
-        if let Some(purge) = self.take("purge_on_advance", plain)? {
-            options = options.purge_on_advance(purge);
-        }
-        if let Some(threads) = self.take("max_callback_threads", plain)? {
-            options = options.hub(HubOptions::new().max_threads(threads));
-        }
-        Ok(options)
+    fn hub(&mut self) -> PyResult<HubOptions> {
+        let threads = self.take("max_callback_threads", plain)?;
+        Ok(threads.map_or_else(HubOptions::new, |threads| HubOptions::new().max_threads(threads)))
     }
 
     /// Returns the builder, or an error if an argument is unknown.
     fn finish(self) -> PyResult<B> {
-        match self.remaining.iter().next() {
-            Some((name, _)) => {
-                Err(unexpected_value("option", &format!("one of {}", self.known.join(", ")), name))
-            }
-            None => Ok(self.builder),
-        }
+        let Some((name, _)) = self.remaining.iter().next() else { return Ok(self.builder) };
+        Err(match name.to_string().as_str() {
+            "purge_on_advance" => invalid_argument(
+                "purge_on_advance is not an option; subscribe with purge=True, or call purge_consumed",
+            ),
+            _ => unexpected_value("option", &format!("one of {}", self.known.join(", ")), name),
+        })
     }
 }
 
 /// Parses the options of a local log.
-pub(crate) fn for_local(kwargs: &Bound<'_, PyDict>, read_only: bool) -> PyResult<(Options, IngestOptions)> {
+pub(crate) fn for_local(kwargs: &Bound<'_, PyDict>, read_only: bool) -> PyResult<Options> {
     let mut parser = Parser::new(kwargs, Options::new())?.set("read_mode", read_mode, Options::read_mode)?;
     if !read_only {
         parser = parser
@@ -103,8 +98,8 @@ pub(crate) fn for_local(kwargs: &Bound<'_, PyDict>, read_only: bool) -> PyResult
                 Options::compact_in_background,
             )?;
     }
-    let ingest = IngestOptions::new().consumers(parser.consumers()?);
-    Ok((parser.finish()?, ingest))
+    let hub = parser.hub()?;
+    Ok(parser.finish()?.hub(hub))
 }
 
 /// Parses a retention policy.
@@ -132,8 +127,8 @@ pub(crate) fn for_service(kwargs: &Bound<'_, PyDict>) -> PyResult<ClientOptions>
         .set("token", plain::<String>, ClientOptions::token)?
         .set("root_certificate", plain::<Vec<u8>>, ClientOptions::root_certificate)?;
     let identity = (parser.take("certificate", plain::<Vec<u8>>)?, parser.take("key", plain::<Vec<u8>>)?);
-    let consumers = parser.consumers()?;
-    let options = parser.finish()?.consumers(consumers);
+    let hub = parser.hub()?;
+    let options = parser.finish()?.hub(hub);
     match identity {
         (Some(certificate), Some(key)) => Ok(options.identity(certificate, key)),
         (None, None) => Ok(options),

@@ -7,7 +7,7 @@ use std::time::Duration;
 use pyo3::prelude::*;
 use pyo3::types::PyDict;
 use stratalog::ingest::Cancellation;
-use stratalog::ingest::{Consumer as _, Error, Ingest, LogRecord, Producer as _};
+use stratalog::ingest::{Consumer as _, Error, Ingest, IngestOptions, LogRecord, Producer as _};
 use stratalog::{Error as LogError, Log, LogOffset, ProducerId, SeqId, StreamId, StreamName, SubscriptionId};
 
 use crate::batch::Batch;
@@ -47,7 +47,7 @@ impl Store {
         if read_only && directory.is_none() {
             return Err(invalid_argument("an in-memory log cannot be read-only"));
         }
-        let (log, options) = options::for_local(kwargs, read_only)?;
+        let (log, options) = (options::for_local(kwargs, read_only)?, IngestOptions::new());
         Store::new(py, move || {
             Ok(match directory.map(|directory| directory.0) {
                 Some(directory) if read_only => options.wrap(log.open_read_only(directory)?)?,

@@ -1,33 +1,39 @@
 //! Operations on a log that few applications need.
 
+#[cfg(feature = "metrics")]
+use std::collections::BTreeMap;
+
 use crate::error::Result;
 use crate::ids::{ProducerId, SeqId, StreamId};
-use crate::log::Log;
-use crate::log::stats::{DirectoryStats, DiskUsage, OverrunCursor, SnapshotOrigin};
+use crate::log::control::producers;
+use crate::log::engine::Engine;
+use crate::log::maintenance::retention;
+use crate::log::stats::{self, DirectoryStats, DiskUsage, OverrunCursor, SnapshotOrigin};
+use crate::log::{Log, recovery};
 
 impl Log {
     /// Returns the operations for monitoring, migrating and serving the log.
     #[must_use]
     pub fn admin(&self) -> Admin<'_> {
-        Admin(self)
+        Admin(&self.engine)
     }
 }
 
 /// Operations for monitoring, migrating and serving a [`Log`], returned by [`Log::admin`].
 #[derive(Debug, Clone, Copy)]
-pub struct Admin<'a>(&'a Log);
+pub struct Admin<'a>(&'a Engine);
 
 impl Admin<'_> {
     /// Returns whether the log was closed through any of its handles.
     #[must_use]
     pub fn is_closed(&self) -> bool {
-        self.0.is_closed()
+        self.0.source.check_open().is_err()
     }
 
     /// Returns the source of this log if it was created by [`snapshot`](Log::snapshot).
     #[must_use]
     pub fn origin(&self) -> Option<SnapshotOrigin> {
-        self.0.origin()
+        self.0.origin.as_ref().map(SnapshotOrigin::from_file)
     }
 
     /// Checks that the log accepts appends and has space for another segment. Use it as a readiness probe.
@@ -37,7 +43,7 @@ impl Admin<'_> {
     /// Fails if the log is closed, read-only or poisoned, or if the
     /// [volume is full](crate::Error::is_volume_full).
     pub fn check_writable(&self) -> Result<()> {
-        self.0.check_writable()
+        self.0.appender.check_writable()
     }
 
     /// Returns whether the volume is full or within a few segments of it, so that it is time to purge.
@@ -45,7 +51,7 @@ impl Admin<'_> {
     /// This costs one system call, so it can precede each append.
     #[must_use]
     pub fn is_volume_low(&self) -> bool {
-        self.0.is_volume_low()
+        self.0.reclaimer.is_urgent()
     }
 
     /// Returns the space that the log occupies, by purpose, and the free space on its volume.
@@ -55,7 +61,8 @@ impl Admin<'_> {
     /// Returns [`Error::Io`](crate::Error::Io) if the directory cannot be listed, and
     /// [`Error::Closed`](crate::Error::Closed) if the log is closed.
     pub fn disk_usage(&self) -> Result<DiskUsage> {
-        self.0.disk_usage()
+        self.0.source.check_open()?;
+        stats::disk_usage(&self.0.store)
     }
 
     /// Returns statistics about the files in the log's directory.
@@ -69,7 +76,11 @@ impl Admin<'_> {
     /// [`Error::Io`](crate::Error::Io) if reading fails, and [`Error::Closed`](crate::Error::Closed) if the
     /// log is closed.
     pub fn directory_stats(&self) -> Result<DirectoryStats> {
-        self.0.directory_stats()
+        let Engine { store, metadata, source, .. } = self.0;
+        source.check_open()?;
+        recovery::retry_conflicts(store.storage(), || {
+            stats::directory_stats(store, metadata, source, &self.0.stats())
+        })
     }
 
     /// Returns the cursors whose consumers lost records to
@@ -78,7 +89,7 @@ impl Admin<'_> {
     /// A cursor is listed until it is advanced to at least its stream's purge point. This scans all cursors.
     #[must_use]
     pub fn overrun_cursors(&self) -> Vec<OverrunCursor> {
-        self.0.overrun_cursors()
+        retention::overrun_cursors(&self.0.metadata.read())
     }
 
     /// [Refreshes](Log::refresh) a read-only log, and returns the number of complete records that it still
@@ -91,7 +102,8 @@ impl Admin<'_> {
     ///
     /// Returns the same errors as [`refresh`](Log::refresh).
     pub fn unconfirmed_records(&self) -> Result<u64> {
-        self.0.unconfirmed_records()
+        self.0.source.check_open()?;
+        Ok(self.0.source.refresh()?.unconfirmed)
     }
 
     /// Sets the [gauges](crate::telemetry#gauges) of this log. Requires the `metrics` feature.
@@ -101,7 +113,21 @@ impl Admin<'_> {
     /// Returns the errors of [`disk_usage`](Self::disk_usage).
     #[cfg(feature = "metrics")]
     pub fn record_metrics(&self) -> Result<()> {
-        self.0.record_metrics()
+        let set = |name: &'static str, help: &'static str, value: u64| {
+            metrics::gauge!(description: help, name).set(value as f64);
+        };
+        let is_full = self.check_writable().is_err_and(|error| error.is_volume_full());
+        let (stats, usage) = (self.0.stats(), self.disk_usage()?);
+        set("stratalog_log_bytes", "Size of the log", usage.log_bytes);
+        set("stratalog_segments", "Segments that contain records", stats.segments as u64);
+        set("stratalog_producers", "Producers tracked for deduplication", stats.producers);
+        set("stratalog_queued_bytes", "Size of the batches waiting to be committed", stats.queued_bytes);
+        set("stratalog_volume_full", "Whether the volume has no space for another segment", is_full.into());
+        if let Some(volume) = usage.volume {
+            set("stratalog_volume_bytes", "Size of the volume", volume.total_bytes);
+            set("stratalog_volume_available_bytes", "Free space on the volume", volume.available_bytes);
+        }
+        Ok(())
     }
 
     /// Sets the gauge `stratalog_cursor_lag_records` for each cursor name. Requires the `metrics` feature.
@@ -109,7 +135,17 @@ impl Admin<'_> {
     /// The gauge of a dropped cursor keeps its last value, unless the exporter has an idle timeout.
     #[cfg(feature = "metrics")]
     pub fn record_cursor_metrics(&self) {
-        self.0.record_cursor_metrics();
+        let cursors: Vec<_> =
+            self.0.metadata.read().cursors().map(|(stream, name, _)| (stream, name.to_owned())).collect();
+        let mut lags = BTreeMap::<String, u64>::new();
+        for (stream, name) in cursors {
+            let lag = crate::log::read::backlog::count(&self.0.source, stream, &name);
+            *lags.entry(name).or_default() += lag;
+        }
+        metrics::describe_gauge!("stratalog_cursor_lag_records", "Unconsumed records, by cursor name");
+        for (name, lag) in lags {
+            metrics::gauge!("stratalog_cursor_lag_records", "name" => name).set(lag as f64);
+        }
     }
 
     /// Forgets the producers that have not appended after `upto`, and returns how many were removed.
@@ -123,7 +159,8 @@ impl Admin<'_> {
     /// the [checkpoint](Log::checkpoint) cannot be written, in which case the producers may reappear after a
     /// crash.
     pub fn forget_producers(&self, upto: SeqId) -> Result<u64> {
-        self.0.forget_producers(upto)
+        self.0.source.check_committed(upto)?;
+        self.forget_producers_by(|_| upto)
     }
 
     /// Like [`forget_producers`](Self::forget_producers), with a separate SeqId for each producer.
@@ -134,7 +171,7 @@ impl Admin<'_> {
     ///
     /// Fails if the [checkpoint](Log::checkpoint) cannot be written.
     pub fn forget_producers_by(&self, upto: impl Fn(ProducerId) -> SeqId) -> Result<u64> {
-        self.0.forget_producers_by(upto)
+        producers::forget(&self.0.appender, &self.0.checkpointer, self.0.source.committed().0, &upto)
     }
 
     /// Registers a stream name and returns its ID, which equals [`StreamId::named(name)`](StreamId::named).
@@ -148,7 +185,7 @@ impl Admin<'_> {
     /// [`Error::Limit`](crate::Error::Limit) if it exceeds 255 bytes. Also fails if the log is closed,
     /// read-only or poisoned.
     pub fn name_stream(&self, name: &str) -> Result<StreamId> {
-        self.0.name_stream(name)
+        self.0.attributes.name_stream(name)
     }
 
     /// Skips ahead to the SeqId `next`, so that this log can continue the numbering of another log.
@@ -162,7 +199,7 @@ impl Admin<'_> {
     /// past [`LogOffset::MAX_START`](crate::LogOffset::MAX_START), in addition to the errors of
     /// [`Stream::append`](crate::Stream::append).
     pub fn continue_at(&self, next: SeqId) -> Result<()> {
-        self.0.continue_at(next)
+        self.0.gap_writer().continue_at(next)
     }
 
     /// Resets the timestamp of future records to the system clock.
@@ -176,6 +213,8 @@ impl Admin<'_> {
     ///
     /// Returns the same errors as [`checkpoint`](Log::checkpoint).
     pub fn reset_time(&self) -> Result<()> {
-        self.0.reset_time()
+        self.0.appender.lock_running()?.sequencer.last_micros = self.0.store.storage().unix_micros();
+        self.0.retention.reset_ages()?;
+        self.0.checkpointer.write(false)
     }
 }

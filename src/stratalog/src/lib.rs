@@ -178,7 +178,7 @@ pub use error::{Corruption, Error, ErrorKind, Resource, Result};
 #[cfg(feature = "async")]
 pub use hub::BatchStream;
 pub use hub::{
-    ConsumeError, Delivery, Hub, PermanentError, Pull, PullOptions, Start, SubscribeOptions, Subscription,
+    ConsumeError, Delivery, PermanentError, Pull, PullOptions, Start, SubscribeOptions, Subscription,
     SubscriptionId, SubscriptionState, SubscriptionStatus,
 };
 pub use ids::{LogId, LogOffset, ParseIdError, ProducerId, SeqId, StreamId};

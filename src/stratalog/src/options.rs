@@ -294,7 +294,7 @@ impl Options {
         self
     }
 
-    /// Sets the limits on the log's subscriptions and their threads.
+    /// Sets the limits on the threads that run the log's subscriptions, including those of its collections.
     #[must_use]
     pub fn hub(mut self, options: HubOptions) -> Self {
         self.hub = options;
@@ -422,12 +422,11 @@ impl CompactOptions {
 #[derive(Debug, Clone)]
 pub struct HubOptions {
     pub(crate) max_threads: usize,
-    pub(crate) max_terminated: usize,
 }
 
 impl Default for HubOptions {
     fn default() -> Self {
-        HubOptions { max_threads: 4_096, max_terminated: 16_384 }
+        HubOptions { max_threads: 4_096 }
     }
 }
 
@@ -449,18 +448,8 @@ impl HubOptions {
         self
     }
 
-    /// Sets how many terminated subscriptions keep their status, up to 1,048,576. Defaults to 16,384.
-    ///
-    /// The oldest are evicted first and counted by [`Hub::evicted_statuses`](crate::Hub::evicted_statuses).
-    #[must_use]
-    pub fn max_terminated(mut self, subscriptions: usize) -> Self {
-        self.max_terminated = subscriptions;
-        self
-    }
-
     pub(crate) fn validate(&self) -> Result<()> {
-        check_range("max_threads", self.max_threads as u64, 1, 65_536)?;
-        check_range("max_terminated", self.max_terminated as u64, 0, 1 << 20)
+        check_range("max_threads", self.max_threads as u64, 1, 65_536)
     }
 }
 

@@ -93,7 +93,7 @@ impl Log {
     pub fn restore(snapshot: impl AsRef<Path>, directory: impl AsRef<Path>) -> Result<SnapshotReport> {
         let source = Options::new().read_mode(ReadMode::Positioned).open_read_only(&snapshot)?;
         // The first segments of a snapshot form a valid log. Only `ORIGIN` or a checkpoint shows where it ends.
-        let mut has_end = source.origin().is_some();
+        let mut has_end = source.admin().origin().is_some();
         for name in names::CHECKPOINTS {
             has_end |= file_ops::find(source.snapshot_source()?.store.storage(), name)?.is_some();
         }

@@ -452,7 +452,6 @@ fn follow(run: &Run<'_>, session: &Session, history: &SharedHistory, done: &Atom
 }
 
 fn subscribe(log: &Log, codec: Codec, history: &SharedHistory, done: &AtomicBool) {
-    let hub = log.hub();
     let delivered: Arc<Mutex<Vec<stratalog::Record>>> = Arc::default();
     let sink = Arc::clone(&delivered);
     let start = log.stream(stream_id(1)).purge_point().map_or(SeqId(0), |point| point.seq_id);
@@ -471,7 +470,7 @@ fn subscribe(log: &Log, codec: Codec, history: &SharedHistory, done: &AtomicBool
     while subscription.is_ok() && !done.load(Ordering::Acquire) {
         std::thread::yield_now();
     }
-    hub.close();
+    drop(subscription);
     let mut last = 0;
     for record in delivered.lock().iter() {
         let mut history = history.lock();

@@ -6,7 +6,7 @@ use parking_lot::Mutex;
 use stratalog::ingest::{self, Condition, Ingest, IngestOptions, Producer, SubmitOptions};
 use stratalog::storage::Storage;
 use stratalog::{
-    AppendOptions, Cursor, Delivery, Hub, Log, LogOffset, Options, ProducerId, Pull, PullOptions, PurgePoint,
+    AppendOptions, Cursor, Delivery, Log, LogOffset, Options, ProducerId, Pull, PullOptions, PurgePoint,
     Record, Result, SeqId, Start, SubscribeOptions,
 };
 
@@ -20,7 +20,8 @@ pub(crate) type Delivered = Arc<Mutex<Vec<Record>>>;
 /// An open log, accessed through one of the API layers.
 pub(crate) enum Handle {
     Log(Log),
-    Hub(Hub, Delivered),
+    /// A log with an inline subscription to stream 0.
+    Hub(Log, Delivered),
     Ingest(Ingest),
 }
 
@@ -46,18 +47,17 @@ impl Handle {
                 IngestOptions::new().log(options.clone()).open_storage(storage).map(Handle::Ingest)
             }
             Layer::Hub => {
-                let hub = options.open_storage(storage)?.hub();
+                let log = options.open_storage(storage)?;
                 let delivered = Delivered::default();
                 let sink = Arc::clone(&delivered);
                 let inline = SubscribeOptions::new().start(Start::Now).delivery(Delivery::Inline);
-                hub.log()
-                    .stream(stream_id(0))
+                log.stream(stream_id(0))
                     .subscribe(inline, move |records| {
                         sink.lock().extend_from_slice(records);
                         Ok(())
                     })?
                     .detach();
-                Ok(Handle::Hub(hub, delivered))
+                Ok(Handle::Hub(log, delivered))
             }
         }
     }
@@ -65,8 +65,7 @@ impl Handle {
     #[allow(clippy::unwrap_used, reason = "the model checker opens only local logs")]
     pub(crate) fn log(&self) -> &Log {
         match self {
-            Handle::Log(log) => log,
-            Handle::Hub(hub, _) => hub.log(),
+            Handle::Log(log) | Handle::Hub(log, _) => log,
             Handle::Ingest(ingest) => ingest.log().unwrap(),
         }
     }
@@ -75,7 +74,7 @@ impl Handle {
     pub(crate) fn pull(&self, stream: u64, options: PullOptions) -> Option<Result<Pull>> {
         match self {
             Handle::Log(_) => None,
-            Handle::Hub(hub, _) => Some(hub.log().stream(stream_id(stream)).pull(options)),
+            Handle::Hub(log, _) => Some(log.stream(stream_id(stream)).pull(options)),
             Handle::Ingest(ingest) => {
                 Some(ingest.collection(stream_id(stream)).pull(options).map_err(Into::into))
             }
@@ -98,8 +97,9 @@ impl Handle {
             append_options = append_options.producer(producer, sequence);
         }
         let appended = match self {
-            Handle::Log(log) => log.stream(id).append_with(codec.batch(ids), &append_options)?,
-            Handle::Hub(hub, _) => hub.log().stream(id).append_with(codec.batch(ids), &append_options)?,
+            Handle::Log(log) | Handle::Hub(log, _) => {
+                log.stream(id).append_with(codec.batch(ids), &append_options)?
+            }
             Handle::Ingest(ingest) => {
                 let mut options = SubmitOptions::new();
                 if let Some((producer, sequence)) = conditions.producer {
@@ -178,11 +178,7 @@ impl Handle {
 
     pub(crate) fn close(&self) -> Result<()> {
         match self {
-            Handle::Log(log) => log.close(),
-            Handle::Hub(hub, _) => {
-                hub.close();
-                hub.log().close()
-            }
+            Handle::Log(log) | Handle::Hub(log, _) => log.close(),
             Handle::Ingest(ingest) => to_log_result(ingest.close()),
         }
     }

@@ -86,10 +86,9 @@ fn dropping_last_handle_closes_log_on_any_thread() {
 fn close_with_active_subscription_does_not_hang() {
     explore(|| {
         let (_disk, log) = new_log();
-        let hub = log.hub();
         let deliveries = Arc::new(Deliveries::default());
         let options = SubscribeOptions::new().start(Start::After(SeqId(0)));
-        let id = hub.log().stream(stream(1)).subscribe(options, deliveries.callback()).unwrap().detach();
+        let subscription = log.stream(stream(1)).subscribe(options, deliveries.callback()).unwrap();
         let producer = spawn_with(&log, |log| {
             for n in 0..2 {
                 match log.stream(stream(1)).append(&batch(0, n)) {
@@ -100,25 +99,21 @@ fn close_with_active_subscription_does_not_hang() {
         });
         log.close().unwrap();
         producer.join().unwrap();
-        hub.unsubscribe(&id);
-        hub.close();
+        drop(subscription);
         let seq_ids = deliveries.seq_ids();
         assert_eq!(seq_ids, (1..=seq_ids.len() as u64).collect::<Vec<_>>());
     });
 }
 
 #[test]
-fn dropping_hub_during_append_does_not_hang() {
+fn dropping_subscribed_log_during_append_does_not_hang() {
     explore(|| {
         let (_disk, log) = new_log();
-        let hub = log.hub();
-        hub.log()
-            .stream(stream(1))
+        log.stream(stream(1))
             .subscribe(SubscribeOptions::new(), |_: &[stratalog::Record]| Ok(()))
             .unwrap()
             .detach();
         let producer = spawn_producer(&log, 0, 2);
-        drop(hub);
         drop(log);
         producer.join().unwrap();
     });

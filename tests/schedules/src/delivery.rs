@@ -12,7 +12,6 @@ use crate::pull::next_batch;
 fn append_returns_after_inline_callback() {
     explore(|| {
         let (_disk, log) = new_log();
-        let hub = log.hub();
         let deliveries = Arc::new(Deliveries::default());
         let sink = Arc::clone(&deliveries);
         let callback = move |records: &[stratalog::Record]| {
@@ -20,16 +19,15 @@ fn append_returns_after_inline_callback() {
             sink.record(records);
             Ok(())
         };
-        hub.log()
-            .stream(stream(1))
+        log.stream(stream(1))
             .subscribe(SubscribeOptions::new().delivery(Delivery::Inline), callback)
             .unwrap()
             .detach();
         let producers = (0..3).map(|producer| {
-            let (hub, deliveries) = (hub.clone(), Arc::clone(&deliveries));
+            let (log, deliveries) = (log.clone(), Arc::clone(&deliveries));
             thread::spawn(move || {
                 for n in 0..2 {
-                    let appended = hub.log().stream(stream(1)).append(&batch(producer, n)).unwrap();
+                    let appended = log.stream(stream(1)).append(&batch(producer, n)).unwrap();
                     assert!(
                         deliveries.seq_ids().contains(&appended.first_seq_id.0),
                         "append returned before delivery"
@@ -39,29 +37,6 @@ fn append_returns_after_inline_callback() {
         });
         join_all(producers);
         assert_eq!(deliveries.seq_ids(), [1, 2, 3, 4, 5, 6]);
-        hub.close();
-        log.close().unwrap();
-    });
-}
-
-#[test]
-fn inline_subscription_receives_appends_that_bypass_hub() {
-    explore(|| {
-        let (_disk, log) = new_log();
-        let hub = log.hub();
-        let deliveries = Arc::new(Deliveries::default());
-        hub.log()
-            .stream(stream(1))
-            .subscribe(SubscribeOptions::new().delivery(Delivery::Inline), deliveries.callback())
-            .unwrap()
-            .detach();
-        let producer = spawn_producer(&log, 0, 2);
-        for n in 0..2 {
-            hub.log().stream(stream(1)).append(&batch(1, n)).unwrap();
-        }
-        assert_eq!(deliveries.wait(4), [1, 2, 3, 4]);
-        producer.join().unwrap();
-        hub.close();
         log.close().unwrap();
     });
 }
@@ -70,8 +45,7 @@ fn inline_subscription_receives_appends_that_bypass_hub() {
 fn pull_returns_each_record_once_in_order() {
     explore(|| {
         let (_disk, log) = new_log();
-        let hub = log.hub();
-        let mut pull = hub.log().stream(stream(1)).pull(PullOptions::new().start(SeqId(0))).unwrap();
+        let mut pull = log.stream(stream(1)).pull(PullOptions::new().start(SeqId(0))).unwrap();
         let producers: Vec<_> = (0..2).map(|producer| spawn_producer(&log, producer, 2)).collect();
         let mut seq_ids = Vec::new();
         while seq_ids.len() < 4 {
@@ -86,7 +60,6 @@ fn pull_returns_each_record_once_in_order() {
         assert_eq!(seq_ids, [1, 2, 3, 4]);
         join_all(producers);
         drop(pull);
-        hub.close();
         log.close().unwrap();
     });
 }
@@ -120,9 +93,7 @@ fn each_of_many_pulls_returns_each_record_once_in_order() {
 fn blocked_pull_finishes_when_another_stream_reaches_its_end() {
     explore(|| {
         let (_disk, log) = new_log();
-        let hub = log.hub();
-        let mut pull =
-            hub.log().stream(stream(1)).pull(PullOptions::new().start(SeqId(0)).end(SeqId(2))).unwrap();
+        let mut pull = log.stream(stream(1)).pull(PullOptions::new().start(SeqId(0)).end(SeqId(2))).unwrap();
         let producer = spawn_with(&log, |log| {
             (0..2).for_each(|n| _ = log.stream(stream(2)).append(&batch(0, n)).unwrap())
         });
@@ -130,18 +101,16 @@ fn blocked_pull_finishes_when_another_stream_reaches_its_end() {
         assert!(pull.is_finished());
         producer.join().unwrap();
         drop(pull);
-        hub.close();
         log.close().unwrap();
     });
 }
 
 #[test]
-fn blocked_pull_fails_when_hub_or_log_closes() {
+fn blocked_pull_fails_when_log_closes() {
     explore(|| {
         let (_disk, log) = new_log();
-        let hub = log.hub();
         let consumers = (0..2).map(|i| {
-            let mut pull = hub.log().stream(stream(1)).pull(PullOptions::new().start(SeqId(0))).unwrap();
+            let mut pull = log.stream(stream(1)).pull(PullOptions::new().start(SeqId(0))).unwrap();
             thread::spawn(move || {
                 let result = match i {
                     0 => pull.next_batch(None),
@@ -152,7 +121,7 @@ fn blocked_pull_fails_when_hub_or_log_closes() {
         });
         let consumers: Vec<_> = consumers.collect();
         let closer = spawn_with(&log, |log| log.close().unwrap());
-        hub.close();
+        log.close().unwrap();
         closer.join().unwrap();
         join_all(consumers);
     });

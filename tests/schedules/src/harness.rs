@@ -7,7 +7,7 @@ use shuttle::scheduler::{PctScheduler, RandomScheduler, ReplayScheduler, Schedul
 use shuttle::sync::{Condvar, Mutex};
 use shuttle::thread::{self, JoinHandle};
 use shuttle::{Config, Runner};
-use stratalog::{Batch, ConsumeError, Hub, Log, Options, Record, SeqId, StreamId};
+use stratalog::{Batch, ConsumeError, Log, Options, Record, SeqId, StreamId};
 
 use crate::disk::Disk;
 
@@ -99,13 +99,6 @@ pub(crate) fn join_all<T>(threads: impl IntoIterator<Item = JoinHandle<T>>) -> V
 pub(crate) fn spawn_producer(log: &Log, producer: u64, count: u64) -> JoinHandle<()> {
     spawn_with(log, move |log| {
         (0..count).for_each(|n| _ = log.stream(stream(1)).append(&batch(producer, n)).unwrap())
-    })
-}
-
-/// Like [`spawn_producer`], but appends through a hub.
-pub(crate) fn spawn_hub_producer(hub: &Hub, producer: u64, count: u64) -> JoinHandle<()> {
-    spawn_with(hub, move |hub| {
-        (0..count).for_each(|n| _ = hub.log().stream(stream(1)).append(&batch(producer, n)).unwrap())
     })
 }
 

@@ -67,17 +67,15 @@ fn visible_seq_id_is_valid_for_cursors_and_pulls() {
         explore(move || {
             let disk = Disk::default();
             let log = open(&options().durability(durability), &disk);
-            let hub = log.hub();
             let producer = spawn_producer(&log, 0, 2);
             let mut reader = log.stream(stream(1)).read(..).unwrap();
             for _ in 0..2 {
                 let last_read = reader.wait_record(None).unwrap().unwrap().seq_id;
                 assert!(log.committed() >= last_read, "{last_read} was seen before it was committed");
                 log.stream(stream(1)).cursor("reader").advance(last_read).unwrap();
-                hub.log().stream(stream(1)).pull(PullOptions::new().start(Start::After(last_read))).unwrap();
+                log.stream(stream(1)).pull(PullOptions::new().start(Start::After(last_read))).unwrap();
             }
             producer.join().unwrap();
-            hub.close();
             log.close().unwrap();
         });
     }
@@ -87,12 +85,11 @@ fn visible_seq_id_is_valid_for_cursors_and_pulls() {
 fn subscription_advances_cursor_during_appends() {
     explore(|| {
         let (_disk, log) = new_log();
-        let hub = log.hub();
         let options = SubscribeOptions::new()
             .start(Start::Cursor("c".into()))
             .advance_cursor(true)
             .max_batch_records(1);
-        let id = hub.log().stream(stream(1)).subscribe(options, |_: &[Record]| Ok(())).unwrap().detach();
+        let subscription = log.stream(stream(1)).subscribe(options, |_: &[Record]| Ok(())).unwrap();
         let mut last = SeqId(0);
         for n in 0..2 {
             last = log.stream(stream(1)).append(&batch(0, n)).unwrap().first_seq_id;
@@ -100,9 +97,8 @@ fn subscription_advances_cursor_during_appends() {
         while log.stream(stream(1)).cursor("c").get().is_none_or(|cursor| cursor.seq_id < last) {
             thread::yield_now();
         }
-        let status = hub.status(&id).unwrap();
+        let status = subscription.status();
         assert_eq!(status.failures, 0, "{status:?}");
-        hub.close();
         log.close().unwrap();
     });
 }

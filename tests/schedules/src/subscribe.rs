@@ -7,8 +7,7 @@ use stratalog::{HubOptions, SeqId, Start, SubscribeOptions, SubscriptionState};
 
 use crate::disk::Disk;
 use crate::harness::{
-    Deliveries, batch, explore, join_all, new_log, open, options, spawn_hub_producer, spawn_producer,
-    spawn_with, stream,
+    Deliveries, batch, explore, join_all, new_log, open, options, spawn_producer, spawn_with, stream,
 };
 
 #[test]
@@ -16,8 +15,7 @@ fn subscribe_during_appends_delivers_each_record_once_in_order() {
     explore(|| {
         let (disk, log) = new_log();
         log.stream(stream(1)).append(&batch(9, 0)).unwrap();
-        let hub = log.hub();
-        let producers: Vec<_> = (0..2).map(|producer| spawn_hub_producer(&hub, producer, 2)).collect();
+        let producers: Vec<_> = (0..2).map(|producer| spawn_producer(&log, producer, 2)).collect();
         let deliveries = Arc::new(Deliveries::default());
         let (sink, unsynced) = (Arc::clone(&deliveries), Arc::new(Deliveries::default()));
         let unsynced_sink = Arc::clone(&unsynced);
@@ -28,18 +26,15 @@ fn subscribe_during_appends_delivers_each_record_once_in_order() {
             sink.record(records);
             Ok(())
         };
-        let id = hub
-            .log()
+        let subscription = log
             .stream(stream(1))
             .subscribe(SubscribeOptions::new().start(Start::After(SeqId(0))), callback)
-            .unwrap()
-            .detach();
+            .unwrap();
         assert_eq!(deliveries.wait(5), [1, 2, 3, 4, 5]);
         join_all(producers);
-        hub.unsubscribe(&id);
+        drop(subscription);
         assert_eq!(deliveries.seq_ids(), [1, 2, 3, 4, 5]);
         assert_eq!(unsynced.seq_ids(), [0; 0], "records were delivered before they were durable");
-        hub.close();
         log.close().unwrap();
     });
 }
@@ -49,17 +44,14 @@ fn subscribe_during_appends_delivers_each_record_once_in_order() {
 fn delivery_continues_if_it_starts_before_subscribe_returns() {
     explore(|| {
         let (_disk, log) = new_log();
-        let hub = log.hub();
         let producer = spawn_producer(&log, 0, 3);
         let deliveries = Arc::new(Deliveries::default());
-        hub.log()
-            .stream(stream(1))
+        log.stream(stream(1))
             .subscribe(SubscribeOptions::new().start(Start::After(SeqId(0))), deliveries.callback())
             .unwrap()
             .detach();
         assert_eq!(deliveries.wait(3), [1, 2, 3]);
         producer.join().unwrap();
-        hub.close();
         log.close().unwrap();
     });
 }
@@ -68,15 +60,10 @@ fn delivery_continues_if_it_starts_before_subscribe_returns() {
 fn subscription_from_tail_has_no_gaps() {
     explore(|| {
         let (_disk, log) = new_log();
-        let hub = log.hub();
-        let producer = spawn_hub_producer(&hub, 0, 3);
+        let producer = spawn_producer(&log, 0, 3);
         let before = log.committed().0;
         let deliveries = Arc::new(Deliveries::default());
-        hub.log()
-            .stream(stream(1))
-            .subscribe(SubscribeOptions::new(), deliveries.callback())
-            .unwrap()
-            .detach();
+        log.stream(stream(1)).subscribe(SubscribeOptions::new(), deliveries.callback()).unwrap().detach();
         let after = log.committed().0;
         producer.join().unwrap();
         log.stream(stream(1)).append(&batch(9, 0)).unwrap();
@@ -87,7 +74,6 @@ fn subscription_from_tail_has_no_gaps() {
         // Records committed during the call to `subscribe` may also be delivered.
         let seq_ids = deliveries.wait((5 - first) as usize);
         assert_eq!(seq_ids, (first..=4).collect::<Vec<_>>());
-        hub.close();
         log.close().unwrap();
     });
 }
@@ -96,7 +82,6 @@ fn subscription_from_tail_has_no_gaps() {
 fn subscription_ends_when_another_stream_reaches_its_end() {
     explore(|| {
         let (_disk, log) = new_log();
-        let hub = log.hub();
         let deliveries = Arc::new(Deliveries::default());
         let options = SubscribeOptions::new().start(Start::After(SeqId(0))).end(SeqId(3));
         let producer = spawn_with(&log, |log| {
@@ -104,14 +89,13 @@ fn subscription_ends_when_another_stream_reaches_its_end() {
             log.stream(stream(2)).append(&batch(0, 1)).unwrap();
             log.stream(stream(2)).append(&batch(0, 2)).unwrap();
         });
-        let id = hub.log().stream(stream(1)).subscribe(options, deliveries.callback()).unwrap().detach();
+        let subscription = log.stream(stream(1)).subscribe(options, deliveries.callback()).unwrap();
         producer.join().unwrap();
         assert_eq!(deliveries.wait(1), [1]);
-        while hub.status(&id).unwrap().state != SubscriptionState::Ended {
+        while subscription.status().state != SubscriptionState::Ended {
             thread::yield_now();
         }
         assert_eq!(deliveries.seq_ids(), [1]);
-        hub.close();
         log.close().unwrap();
     });
 }
@@ -120,8 +104,7 @@ fn subscription_ends_when_another_stream_reaches_its_end() {
 fn failed_delivery_is_retried_in_order() {
     explore(|| {
         let (_disk, log) = new_log();
-        let hub = log.hub();
-        let producer = spawn_hub_producer(&hub, 0, 3);
+        let producer = spawn_producer(&log, 0, 3);
         let deliveries = Arc::new(Deliveries::default());
         let (sink, mut failures) = (Arc::clone(&deliveries), 2);
         let callback = move |records: &[stratalog::Record]| {
@@ -132,14 +115,12 @@ fn failed_delivery_is_retried_in_order() {
             sink.record(records);
             Ok(())
         };
-        hub.log()
-            .stream(stream(1))
+        log.stream(stream(1))
             .subscribe(SubscribeOptions::new().start(Start::After(SeqId(0))), callback)
             .unwrap()
             .detach();
         assert_eq!(deliveries.wait(3), [1, 2, 3]);
         producer.join().unwrap();
-        hub.close();
         log.close().unwrap();
     });
 }
@@ -148,18 +129,16 @@ fn failed_delivery_is_retried_in_order() {
 fn two_subscriptions_share_one_worker() {
     explore(|| {
         let log = open(&options().hub(HubOptions::new().max_threads(1)), &Disk::default());
-        let hub = log.hub();
         let deliveries: Vec<_> = (0..2).map(|_| Arc::new(Deliveries::default())).collect();
-        let producer = spawn_hub_producer(&hub, 0, 3);
+        let producer = spawn_producer(&log, 0, 3);
         for deliveries in &deliveries {
             let options = SubscribeOptions::new().start(Start::After(SeqId(0))).max_batch_records(1);
-            hub.log().stream(stream(1)).subscribe(options, deliveries.callback()).unwrap().detach();
+            log.stream(stream(1)).subscribe(options, deliveries.callback()).unwrap().detach();
         }
         for deliveries in &deliveries {
             assert_eq!(deliveries.wait(3), [1, 2, 3]);
         }
         producer.join().unwrap();
-        hub.close();
         log.close().unwrap();
     });
 }

@@ -4,11 +4,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use shuttle::thread;
-use stratalog::{ConsumeError, Delivery, Record, SeqId, Start, SubscribeOptions, SubscriptionId};
+use stratalog::ingest::{Consumer as _, IngestOptions};
+use stratalog::{ConsumeError, Delivery, Error, Record, SeqId, Start, SubscribeOptions, SubscriptionId};
 
-use crate::harness::{
-    batch, explore, join_all, new_log, spawn_hub_producer, spawn_producer, spawn_with, stream,
-};
+use crate::harness::{batch, explore, join_all, new_log, spawn_producer, spawn_with, stream};
 
 /// Tracks the activity of a callback. It uses standard atomics, so it adds no scheduling points.
 #[derive(Default)]
@@ -52,22 +51,19 @@ impl Drop for DropGuard {
 
 fn check_unsubscribe(delivery: Delivery) {
     let (_disk, log) = new_log();
-    let hub = log.hub();
     let probe = Arc::new(Probe::default());
-    let producer = spawn_hub_producer(&hub, 0, 3);
+    let producer = spawn_producer(&log, 0, 3);
     let options =
         SubscribeOptions::new().start(Start::After(SeqId(0))).max_batch_records(1).delivery(delivery);
-    let id = hub.log().stream(stream(1)).subscribe(options, probe.callback()).unwrap().detach();
-    hub.unsubscribe(&id);
+    let subscription = log.stream(stream(1)).subscribe(options, probe.callback()).unwrap();
+    drop(subscription);
     let calls = probe.assert_idle();
     assert!(probe.dropped.load(Ordering::SeqCst), "the callback was not dropped");
-    assert!(hub.status(&id).is_none());
     producer.join().unwrap();
-    hub.log().stream(stream(1)).append(&batch(1, 0)).unwrap();
-    assert_eq!(probe.assert_idle(), calls, "called after it was unsubscribed");
-    hub.close();
+    log.stream(stream(1)).append(&batch(1, 0)).unwrap();
     assert_eq!(probe.assert_idle(), calls, "called after it was unsubscribed");
     log.close().unwrap();
+    assert_eq!(probe.assert_idle(), calls, "called after it was unsubscribed");
 }
 
 #[test]
@@ -85,47 +81,47 @@ fn concurrent_unsubscribes_both_wait_for_callback_drop() {
     for delivery in [Delivery::Threaded, Delivery::Inline] {
         explore(move || {
             let (_disk, log) = new_log();
-            let hub = log.hub();
             let probe = Arc::new(Probe::default());
-            let producer = spawn_hub_producer(&hub, 0, 3);
+            let producer = spawn_producer(&log, 0, 3);
             let options = SubscribeOptions::new().start(Start::After(SeqId(0))).delivery(delivery);
-            let id = hub.log().stream(stream(1)).subscribe(options, probe.callback()).unwrap().detach();
+            let id = log.stream(stream(1)).subscribe(options, probe.callback()).unwrap().detach();
+            let ingest = IngestOptions::new().wrap(log.clone()).unwrap();
             let threads = (0..2).map(|_| {
-                let (hub, id, probe) = (hub.clone(), id.clone(), Arc::clone(&probe));
+                let (ingest, id, probe) = (ingest.clone(), id.clone(), Arc::clone(&probe));
                 thread::spawn(move || {
-                    hub.unsubscribe(&id);
+                    ingest.unsubscribe(&id).unwrap();
                     probe.assert_idle();
                     assert!(probe.dropped.load(Ordering::SeqCst), "the callback was not dropped");
-                    assert!(hub.status(&id).is_none());
+                    assert!(ingest.subscription(&id).unwrap().is_none());
                 })
             });
             join_all(threads);
             producer.join().unwrap();
-            hub.close();
             log.close().unwrap();
         });
     }
 }
 
 #[test]
-fn no_callback_runs_after_the_hub_was_closed() {
+fn no_callback_runs_after_the_log_was_closed() {
     explore(|| {
         let (_disk, log) = new_log();
-        let hub = log.hub();
         let probes: Vec<_> = (0..2).map(|_| Arc::new(Probe::default())).collect();
-        let producer = spawn_producer(&log, 0, 3);
+        let producer = spawn_with(&log, |log| {
+            let result = (0..3).try_for_each(|n| log.stream(stream(1)).append(&batch(0, n)).map(drop));
+            assert!(matches!(result, Ok(()) | Err(Error::Closed)), "{result:?}");
+        });
         for (probe, delivery) in probes.iter().zip([Delivery::Threaded, Delivery::Inline]) {
             let options =
                 SubscribeOptions::new().start(Start::After(SeqId(0))).max_batch_records(1).delivery(delivery);
-            hub.log().stream(stream(1)).subscribe(options, probe.callback()).unwrap().detach();
+            log.stream(stream(1)).subscribe(options, probe.callback()).unwrap().detach();
         }
-        let closer = spawn_with(&hub, |hub| hub.close());
-        hub.close();
+        let closer = spawn_with(&log, |log| log.close().unwrap());
+        log.close().unwrap();
         let calls: Vec<_> = probes.iter().map(|probe| probe.assert_idle()).collect();
         producer.join().unwrap();
         closer.join().unwrap();
         assert_eq!(probes.iter().map(|probe| probe.assert_idle()).collect::<Vec<_>>(), calls);
-        log.close().unwrap();
     });
 }
 
@@ -133,29 +129,27 @@ fn no_callback_runs_after_the_hub_was_closed() {
 fn callbacks_unsubscribing_each_other_do_not_deadlock() {
     explore(|| {
         let (_disk, log) = new_log();
-        let hub = log.hub();
         let counts: Vec<_> = (0..2).map(|_| Arc::new(AtomicUsize::new(0))).collect();
-        let names = ["a", "b"];
+        let (names, ingest) = (["a", "b"], IngestOptions::new().wrap(log.clone()).unwrap());
         for (count, (own_id, other_id)) in counts.iter().zip([(names[0], names[1]), (names[1], names[0])]) {
-            let (count, callback_hub) = (Arc::clone(count), hub.clone());
+            let (count, ingest) = (Arc::clone(count), ingest.clone());
             let callback = move |_: &[Record]| {
                 count.fetch_add(1, Ordering::SeqCst);
                 // Each callback may wait for the other to finish, which must not deadlock.
-                callback_hub.unsubscribe(&SubscriptionId::from(other_id));
-                callback_hub.unsubscribe(&SubscriptionId::from(own_id));
+                ingest.unsubscribe(&SubscriptionId::from(other_id))?;
+                ingest.unsubscribe(&SubscriptionId::from(own_id))?;
                 Ok(())
             };
             let options =
                 SubscribeOptions::new().id(own_id).start(Start::After(SeqId(0))).max_batch_records(1);
-            hub.log().stream(stream(1)).subscribe(options, callback).unwrap().detach();
+            log.stream(stream(1)).subscribe(options, callback).unwrap().detach();
         }
-        let producer = spawn_hub_producer(&hub, 0, 3);
+        let producer = spawn_producer(&log, 0, 3);
         producer.join().unwrap();
-        names.iter().for_each(|name| hub.unsubscribe(&SubscriptionId::from(*name)));
+        names.iter().for_each(|name| ingest.unsubscribe(&SubscriptionId::from(*name)).unwrap());
         for count in counts {
             assert!(count.load(Ordering::SeqCst) <= 1, "called again after it unsubscribed itself");
         }
-        hub.close();
         log.close().unwrap();
     });
 }

@@ -6,6 +6,7 @@ use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use criterion::{Criterion, SamplingMode, Throughput};
+use stratalog::ingest::{Consumer as _, IngestOptions};
 use stratalog::{Delivery, Log, Options, SeqId, Start, SubscribeOptions};
 
 use crate::append::append_concurrently;
@@ -28,8 +29,8 @@ fn unsynced() -> SubscribeOptions {
 }
 
 fn unsubscribe_all(log: &Log) {
-    let hub = log.hub();
-    hub.statuses().iter().for_each(|status| hub.unsubscribe(&status.id));
+    let ingest = IngestOptions::new().wrap(log.clone()).unwrap();
+    ingest.status().unwrap().subscriptions.iter().for_each(|status| ingest.unsubscribe(&status.id).unwrap());
 }
 
 /// Adds `subscribers` subscriptions. The returned channel yields the current time whenever all of them

@@ -70,8 +70,6 @@ class Compaction(TypedDict, total=False):
 class CommonOptions(TypedDict, total=False):
     """Options for both local and remote logs."""
 
-    purge_on_advance: bool
-    """Whether advancing a cursor also purges the records that all cursors have consumed."""
     max_callback_threads: int
     """The maximum number of threads that run subscription callbacks."""
 

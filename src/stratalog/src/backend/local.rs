@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::{
@@ -12,13 +13,14 @@ use crate::ingest::{
     Cancellation, CollectionInfo, CollectionStatus, Condition, IngestStatus, PendingSubmit, Result,
     SubmitOptions,
 };
+use crate::log::engine::Engine;
 use crate::log::metadata::attributes::NAME_KEY;
-use crate::log::metadata::claims::CursorStore;
-use crate::log::stats::{CompactReport, StreamStats};
+use crate::log::read::lookup;
+use crate::log::stats::{self, CompactReport, StreamStats};
 use crate::log::{Append, SnapshotReport};
 use crate::{
     AppendOptions, Appended, Backlog, Batch, CompactOptions, Cursor, Error as LogError, Log, LogOffset,
-    ProducerId, PurgePoint, Record, Retention, SeqId, StreamId,
+    PendingAppend, ProducerId, PurgePoint, Reader, Record, Retention, SeqId, StreamId,
 };
 
 /// How long a conditional submit competes with other writers before it reports a conflict.
@@ -35,12 +37,16 @@ impl LocalBackend {
     pub(crate) fn new(log: Log) -> Self {
         let info = BackendInfo {
             address: String::new(),
-            max_batch_records: log.options().max_batch_records as usize,
-            max_batch_bytes: log.options().max_batch_bytes,
+            max_batch_records: log.engine.options.max_batch_records as usize,
+            max_batch_bytes: log.engine.options.max_batch_bytes,
             timeout: CONTENTION_TIMEOUT,
             conditions: ConditionSupport::OffsetOnSubmit,
         };
         LocalBackend { log, info }
+    }
+
+    fn engine(&self) -> &Engine {
+        &self.log.engine
     }
 
     fn collection_status(
@@ -56,7 +62,7 @@ impl LocalBackend {
             newest_seq_id: stats.map_or(SeqId(0), |stats| stats.last_seq_id),
             log_offsets: start..stats.map_or(start, |stats| stats.last_log_offset.next().max(start)),
             purged,
-            is_fork: self.log.is_fork(id),
+            is_fork: self.engine().metadata.inherited(id).is_some(),
         }
     }
 }
@@ -68,33 +74,26 @@ impl Backend for LocalBackend {
 
     fn check_open(&self) -> Result<()> {
         // A poisoned log can still be read, so it counts as open.
-        Ok(self.log.check_open()?)
+        Ok(self.engine().source.check_open()?)
     }
 
     fn submit(&self, id: StreamId, batch: &Batch, options: &SubmitOptions) -> Result<PendingSubmit> {
-        let pending = self.log.submit_with(&Append {
-            stream: id,
-            name: None,
-            batch,
-            options: &append_options(options),
-        })?;
+        let append = Append { stream: id, name: None, batch, options: &append_options(options) };
+        let pending = PendingAppend::submit(&self.engine().appender, &append)?;
         Ok(PendingSubmit::new(async move { Ok(pending.await?) }))
     }
 
     fn append(&self, id: StreamId, batch: &Batch, options: &SubmitOptions) -> Result<Appended> {
-        Ok(self.log.append_with(&Append {
-            stream: id,
-            name: None,
-            batch,
-            options: &append_options(options),
-        })?)
+        // `Stream::append` would also run inline subscriptions, which the collection does.
+        let append = Append { stream: id, name: None, batch, options: &append_options(options) };
+        Ok(self.engine().appender.append(&append)?)
     }
 
     fn read(&self, id: StreamId, from: ReadFrom, max_records: usize, max_bytes: u64) -> Result<Vec<Record>> {
         let mut reader = match from {
-            ReadFrom::Offset(offset) => self.log.stream_reader(id, offset..)?,
+            ReadFrom::Offset(offset) => self.log.stream(id).read(offset..)?,
             ReadFrom::After(seq_id) => {
-                self.log.stream_reader_by_seq_id(id, (Bound::Excluded(seq_id), Bound::Unbounded))?
+                self.log.stream(id).read((Bound::Excluded(seq_id), Bound::Unbounded))?
             }
         };
         let (mut records, mut bytes) = (Vec::new(), 0);
@@ -112,15 +111,15 @@ impl Backend for LocalBackend {
 
     fn wait_for_commit(&self, id: StreamId, offset: LogOffset) -> Result<()> {
         // The records before `offset` may be in flight as well.
-        let mut reader = self.log.reader_ahead(id, offset);
+        let mut reader = Reader::for_stream(Arc::clone(&self.engine().source), id, &(offset..));
         Ok(reader.wait_record(Some(COMMIT_WAIT)).map(drop)?)
     }
 
     fn collection(&self, id: StreamId) -> Result<CollectionStatus> {
         // The stream's end is read last, so that it covers both `committed` and a concurrent purge.
         let committed = self.log.committed();
-        let purged = self.log.purge_point(id);
-        Ok(self.collection_status(id, committed, purged, self.log.stream_stats(id)))
+        let purged = self.engine().metadata.find_purge_point(id);
+        Ok(self.collection_status(id, committed, purged, self.engine().source.stream_stats(id)))
     }
 
     fn list_collections(&self, after: Option<StreamId>, limit: usize) -> Result<Vec<CollectionInfo>> {
@@ -129,18 +128,24 @@ impl Backend for LocalBackend {
         let mut names = self.log.stream_names();
         let describe = |stats: StreamStats| {
             let id = stats.stream;
-            let status = self.collection_status(id, committed, self.log.purge_point(id), Some(stats));
+            let status = self.collection_status(
+                id,
+                committed,
+                self.engine().metadata.find_purge_point(id),
+                Some(stats),
+            );
             CollectionInfo::new(id, names.remove(&id), status)
         };
         Ok(page.map(describe).collect())
     }
 
     fn collection_sizes(&self) -> Result<BTreeMap<StreamId, u64>> {
-        Ok(self.log.stream_sizes()?)
+        let Engine { store, metadata, source, .. } = self.engine();
+        Ok(stats::stream_sizes(store, metadata, source)?)
     }
 
     fn name_collection(&self, name: &str) -> Result<()> {
-        Ok(self.log.name_stream(name).map(drop)?)
+        Ok(self.engine().attributes.name_stream(name).map(drop)?)
     }
 
     fn last_sequence(&self, producer: ProducerId) -> Result<Option<u64>> {
@@ -148,24 +153,26 @@ impl Backend for LocalBackend {
     }
 
     fn first_log_offset_since(&self, id: StreamId, unix_micros: i64) -> Result<LogOffset> {
-        Ok(self.log.first_log_offset_since(id, unix_micros)?)
+        Ok(self.log.stream(id).first_log_offset_since(unix_micros)?)
     }
 
     fn log_offset_at(&self, id: StreamId, seq_id: SeqId) -> Result<LogOffset> {
-        let purged = self.log.purge_point(id).map_or(LogOffset(0), |point| point.log_offset);
-        Ok(self.log.log_offset_at(id, seq_id)?.max(purged))
+        let Engine { metadata, source, .. } = self.engine();
+        source.check_committed(seq_id)?;
+        let purged = metadata.purge_point(id).log_offset;
+        Ok(LogOffset(lookup::log_offset_at(source, id, seq_id)?.max(purged)))
     }
 
     fn seq_id_at(&self, id: StreamId, offset: LogOffset) -> Result<Option<SeqId>> {
-        Ok(self.log.seq_id_at(id, offset)?)
+        Ok(lookup::seq_id_at(&self.engine().source, id, offset)?)
     }
 
     fn cursors(&self, id: StreamId) -> Result<Vec<Cursor>> {
-        Ok(self.log.stream_cursors(id))
+        Ok(self.log.stream(id).cursors())
     }
 
     fn cursor_state(&self, id: StreamId, name: &str) -> Result<CursorState> {
-        Ok(self.log.cursor_state(id, name)?)
+        Ok(self.engine().cursors.state(id, name))
     }
 
     fn update_cursor(
@@ -175,19 +182,19 @@ impl Backend for LocalBackend {
         update: CursorUpdate,
         generation: u64,
     ) -> Result<CursorState> {
-        Ok(self.log.update_cursor(id, name, update, generation)?)
+        Ok(self.engine().cursors.update(id, name, update, generation)?)
     }
 
     fn set_attribute(&self, ids: &[StreamId], key: &str, value: Option<&[u8]>) -> Result<()> {
-        Ok(self.log.update_attribute(ids, key, value)?)
+        Ok(self.engine().attributes.set(ids, key, value)?)
     }
 
     fn attributes(&self, id: StreamId) -> Result<Attributes> {
-        Ok(self.log.attributes(id))
+        Ok(self.log.stream(id).attributes())
     }
 
     fn find_attributes(&self, prefix: &str) -> Result<BTreeMap<StreamId, Attributes>> {
-        let (state, mut found) = (self.log.control_state(), BTreeMap::<_, Attributes>::new());
+        let (state, mut found) = (self.engine().metadata.read(), BTreeMap::<_, Attributes>::new());
         for (id, key, value) in state.attributes().iter() {
             if key != NAME_KEY && key.starts_with(prefix) {
                 found.entry(id).or_default().insert(key.to_owned(), value.to_vec());
@@ -197,7 +204,7 @@ impl Backend for LocalBackend {
     }
 
     fn backlog(&self, id: StreamId, name: &str) -> Result<u64> {
-        Ok(self.log.backlog(id, name))
+        Ok(self.log.stream(id).cursor(name).backlog())
     }
 
     fn backlogs(&self, name: &str, min_records: u64) -> Result<Vec<Backlog>> {
@@ -206,8 +213,8 @@ impl Backend for LocalBackend {
 
     fn purge(&self, id: StreamId, upto: Option<SeqId>) -> Result<Option<PurgePoint>> {
         Ok(match upto {
-            Some(upto) => Some(self.log.purge(id, upto)?),
-            None => self.log.purge_consumed(id)?,
+            Some(upto) => Some(self.engine().purger.purge(id, upto)?),
+            None => self.engine().purger.purge_consumed(id)?,
         })
     }
 
@@ -220,45 +227,47 @@ impl Backend for LocalBackend {
     }
 
     fn fork(&self, source: StreamId, target: StreamId, from: LogOffset) -> Result<LogOffset> {
-        Ok(self.log.fork(source, target, from)?)
+        Ok(self.log.stream(source).fork(target, from)?)
     }
 
     fn continue_at(&self, id: StreamId, next: LogOffset) -> Result<()> {
-        Ok(self.log.continue_stream_at(id, next)?)
+        Ok(self.log.stream(id).continue_at(next)?)
     }
 
     fn continue_all(&self, starts: &BTreeMap<StreamId, CollectionStart>) -> Result<Vec<StreamId>> {
-        Ok(self.log.continue_streams(starts)?)
+        Ok(self.engine().gap_writer().continue_streams(starts)?)
     }
 
     fn delete(&self, id: StreamId) -> Result<()> {
         Cancellation::check_current()?;
         super::check_deletable(id, &self.attributes(id)?)?;
-        Ok(self.log.delete_stream(id)?)
+        Ok(self.log.stream(id).delete()?)
     }
 
     fn delete_if_empty(&self, id: StreamId) -> Result<bool> {
         Cancellation::check_current()?;
-        Ok(self.log.delete_stream_if_empty(id)?)
+        Ok(self.engine().purger.delete_stream(id, false)?)
     }
 
     fn tombstones(&self) -> Result<BTreeMap<StreamId, LogOffset>> {
-        Ok(self.log.tombstones())
+        let tombstones: Vec<_> = self.engine().metadata.read().purged.tombstones().collect();
+        let next_offsets = tombstones.into_iter().map(|(id, upto)| (id, LogOffset(upto.log_offset).next()));
+        Ok(next_offsets.filter(|(id, _)| self.engine().source.existing_stream_stats(*id).is_none()).collect())
     }
 
     fn reset(&self, on_accept: &dyn Fn()) -> Result<()> {
-        if self.log.is_read_only() {
+        if self.engine().source.is_read_only() {
             return Err(LogError::ReadOnly.into());
         }
         on_accept();
         let mut ids: BTreeSet<_> = self.log.streams().iter().map(|stats| stats.stream).collect();
         // A collection can have cursors and attributes without ever having held a record.
-        ids.extend(self.log.control_state().attributes().iter().map(|(id, ..)| id));
+        ids.extend(self.engine().metadata.read().attributes().iter().map(|(id, ..)| id));
         ids.extend(self.log.cursors().iter().map(|cursor| cursor.stream));
         // A reset includes Chroma's collections, which `delete` protects.
         ids.into_iter().try_for_each(|id| {
             Cancellation::check_current()?;
-            Ok(self.log.delete_stream(id)?)
+            Ok(self.log.stream(id).delete()?)
         })
     }
 
@@ -268,13 +277,13 @@ impl Backend for LocalBackend {
             // Read after the cursors, so that none of them is ahead of it.
             newest_seq_id: self.log.committed(),
             log_id: self.log.id().map_or(String::new(), |id| id.to_string()),
-            copy_of: self.log.origin().map(|origin| (origin.log_id.to_string(), origin.seq_id)),
+            copy_of: self.log.admin().origin().map(|origin| (origin.log_id.to_string(), origin.seq_id)),
             ..IngestStatus::default()
         })
     }
 
     fn check_ready(&self) -> Result<()> {
-        Ok(self.log.check_writable()?)
+        Ok(self.log.admin().check_writable()?)
     }
 
     fn snapshot(&self, target: &Path) -> Result<SnapshotReport> {

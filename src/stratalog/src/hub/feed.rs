@@ -2,18 +2,21 @@
 
 use std::fmt;
 use std::ops::Bound;
-use std::sync::Weak;
+use std::sync::{Arc, Weak};
 
 use crate::error::{Error, Result};
 use crate::ids::{LogOffset, SeqId, StreamId};
+use crate::log::engine::Engine;
 use crate::log::metadata::claims::CursorStore;
-use crate::log::{CommitObserver, CursorUpdate, Log, Reader, Record};
-use crate::position::Position;
+use crate::log::read::{lookup, start};
+use crate::log::{CommitObserver, CursorUpdate, Reader, Record};
+use crate::options::Maintenance;
+use crate::position::{Position, ReadRange};
 
 /// A source of committed records and cursors.
 ///
 /// The hub may call the methods marked as non-blocking while it holds a lock.
-pub(crate) trait Feed: CursorStore + Send + Sync + fmt::Debug {
+pub(crate) trait Feed: CursorStore + fmt::Debug {
     /// Returns the SeqId up to which the stream is readable and reflected in `newest`. Non-blocking.
     fn committed(&self, stream: StreamId) -> SeqId;
 
@@ -137,8 +140,8 @@ pub(crate) trait Feed: CursorStore + Send + Sync + fmt::Debug {
 
 /// Advances a cursor on a thread pool.
 #[cfg(feature = "async")]
-pub(crate) async fn advance_cursor_async<F: Feed + Clone + 'static>(
-    feed: F,
+pub(crate) async fn advance_cursor_async(
+    feed: Arc<dyn Feed>,
     stream: StreamId,
     name: &str,
     to: Position,
@@ -146,7 +149,7 @@ pub(crate) async fn advance_cursor_async<F: Feed + Clone + 'static>(
     let seq_id = match to {
         Position::SeqId(seq_id) => seq_id,
         Position::LogOffset(_) => {
-            let (feed, name) = (feed.clone(), name.to_owned());
+            let (feed, name) = (Arc::clone(&feed), name.to_owned());
             crate::pool::unblock(move || feed.resolve_for_cursor(stream, &name, to)).await?
         }
     };
@@ -167,84 +170,86 @@ impl FeedReader for Reader {
     }
 }
 
-impl Feed for Log {
+impl Feed for Engine {
     fn committed(&self, _stream: StreamId) -> SeqId {
-        Log::committed(self)
+        self.source.committed()
     }
 
     fn log_committed(&self) -> SeqId {
-        Log::committed(self)
+        self.source.committed()
     }
 
     fn durable(&self) -> SeqId {
-        Log::durable(self)
+        SeqId(self.store.watermarks.durable())
     }
 
     fn is_durable(&self, seq_id: SeqId) -> bool {
-        Log::is_durable(self, seq_id)
+        let watermarks = &self.store.watermarks;
+        watermarks.depends_on(seq_id.0) <= watermarks.durable()
     }
 
     fn sync_through(&self, seq_id: SeqId) -> Result<()> {
-        Log::sync_through(self, seq_id)
+        if self.is_durable(seq_id) || self.is_read_only() {
+            return Ok(());
+        }
+        self.appender.sync_through(seq_id.0)
     }
 
     fn newest(&self, stream: StreamId) -> Option<(SeqId, LogOffset)> {
-        self.stream_stats(stream).map(|stats| (stats.last_seq_id, stats.last_log_offset))
+        self.source.stream_stats(stream).map(|stats| (stats.last_seq_id, stats.last_log_offset))
     }
 
     fn fetch_newest(&self, stream: StreamId) -> Result<Option<(SeqId, LogOffset)>> {
-        Ok(self.stream_stats(stream).map(|stats| (stats.last_seq_id, stats.last_log_offset)))
+        Ok(self.newest(stream))
     }
 
     fn read(&self, stream: StreamId, after: SeqId, end: Option<SeqId>) -> Result<Box<dyn FeedReader>> {
-        let end = end.map_or(Bound::Unbounded, Bound::Included);
-        Ok(Box::new(self.stream_reader_by_seq_id(stream, (Bound::Excluded(after), end))?))
+        let range = ReadRange::SeqIds(Bound::Excluded(after), end.map_or(Bound::Unbounded, Bound::Included));
+        Ok(Box::new(start::read_stream(&self.source, stream, range)?))
     }
 
     fn purge_epoch(&self) -> Option<u64> {
         // Shared records need a timer to expire them.
-        self.may_start_threads().then(|| Log::purge_epoch(self))
+        (self.options.maintenance == Maintenance::Threads).then(|| self.metadata.purge_epoch())
     }
 
     fn is_fork(&self, stream: StreamId) -> bool {
-        Log::is_fork(self, stream)
+        self.metadata.inherited(stream).is_some()
     }
 
     fn check_not_purged(&self, stream: StreamId, seq_id: SeqId) -> Result<()> {
-        Log::check_not_purged(self, stream, seq_id)
+        self.metadata.check_not_purged(stream, seq_id)
     }
 
     fn seq_id_at(&self, stream: StreamId, log_offset: LogOffset) -> Result<Option<SeqId>> {
-        Log::seq_id_at(self, stream, log_offset)
+        lookup::seq_id_at(&self.source, stream, log_offset)
     }
 
     fn purge_consumed(&self, stream: StreamId) -> Result<()> {
-        let slowest = self.stream_cursors(stream).into_iter().map(|cursor| cursor.seq_id).min();
-        match slowest {
-            Some(slowest) if self.purge_crosses_segment(stream, slowest) => {
-                Log::purge_consumed(self, stream).map(drop)
-            }
-            _ => Ok(()),
+        if self.purger.may_free_segment(stream) {
+            self.purger.purge_consumed(stream)?;
         }
+        Ok(())
     }
 
     fn is_read_only(&self) -> bool {
-        Log::is_read_only(self)
+        self.source.is_read_only()
     }
 
     fn refresh(&self) -> Result<()> {
-        Log::refresh(self).map(drop)
+        self.source.check_open()?;
+        self.source.refresh().map(drop)
     }
 
     fn check_process(&self) -> Result<()> {
-        Log::check_process(self)
+        self.appender.check_process()
     }
 
     fn observe(&self, observer: Weak<dyn CommitObserver>) {
-        Log::observe(self, observer);
+        self.appender.observers.add(observer);
     }
 
     fn random(&self) -> u64 {
-        Log::random(self)
+        self.store.storage().random()
     }
 }

@@ -15,7 +15,8 @@ use crate::ids::{SeqId, StreamId};
 /// It keeps its log open, so dropping other handles does not affect it.
 ///
 /// Dropping it unsubscribes, and blocks until a running callback has returned and been dropped. The callback
-/// must therefore not be waiting for the dropping thread. It may drop its own subscription.
+/// must therefore not be waiting for the dropping thread. A callback may drop any subscription of its own log,
+/// because a drop that would deadlock there only prevents further calls.
 #[must_use = "dropping a `Subscription` ends it; keep it, or call `detach`"]
 pub struct Subscription {
     hub: SharedHub,
@@ -58,8 +59,8 @@ impl Subscription {
         self.hub.wait_until_consumed(&self.shared, seq_id, timeout)
     }
 
-    /// Lets the subscription run without this handle, and returns its ID for use with the
-    /// [`Hub`](super::Hub).
+    /// Lets the subscription run without this handle, and returns its ID, by which an
+    /// [`Ingest`](crate::ingest::Ingest) can monitor and unsubscribe it.
     ///
     /// It no longer keeps the log open, and ends when it is unsubscribed or the log closes. If its
     /// callback holds a handle to the log, the log must be closed explicitly.

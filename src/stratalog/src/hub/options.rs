@@ -119,7 +119,7 @@ impl SubscribeOptions {
         self
     }
 
-    /// Sets the ID, which must be unique among the hub's active subscriptions. Defaults to a random ID.
+    /// Sets the ID, which must be unique among the log's active subscriptions. Defaults to a random ID.
     #[must_use]
     pub fn id(mut self, id: impl Into<SubscriptionId>) -> Self {
         self.id = Some(id.into());
@@ -239,11 +239,6 @@ impl SubscribeOptions {
     /// Returns the delivery mode, if set.
     pub(crate) fn get_delivery(&self) -> Option<Delivery> {
         self.delivery
-    }
-
-    /// Returns `true` if the start cursor is advanced after each batch.
-    pub(crate) fn get_advance_cursor(&self) -> bool {
-        self.advance_cursor
     }
 
     pub(super) fn validate(&self) -> Result<()> {

@@ -75,7 +75,7 @@ impl Pull {
     /// [sync](crate::SubscribeOptions::allow_unsynced) of the batch.
     ///
     /// # Errors
-    /// Returns [`Error::Closed`](crate::Error::Closed) if the log or its hub is closed. A read error, such as
+    /// Returns [`Error::Closed`](crate::Error::Closed) if the log is closed. A read error, such as
     /// corruption, is reported after the records that precede it, and the next call continues past it. If
     /// the records cannot be synced, the log is poisoned and every further call fails.
     pub fn next_batch(&mut self, timeout: Option<Duration>) -> Result<Vec<Record>> {

@@ -35,6 +35,8 @@ use crate::sync::{Condvar, Instant, OrderedMutex};
 const SPAWN_INTERVAL: Duration = Duration::from_millis(1);
 /// The maximum delay in detecting that commits to other streams have reached the end of a range.
 const END_CHECK_DELAY: Duration = Duration::from_millis(2);
+/// The number of terminated subscriptions whose status can still be looked up by ID.
+const MAX_RETAINED_STATUSES: usize = 16_384;
 
 /// The scheduling state of a subscription.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -186,10 +188,6 @@ impl Scheduler {
 
     pub(super) fn is_saturated(&self) -> bool {
         self.state.lock().workers.is_saturated()
-    }
-
-    pub(super) fn evicted_statuses(&self) -> u64 {
-        self.state.lock().evicted
     }
 
     /// Queues idle subscriptions after a commit. Does not take the lock if the iterator is empty.
@@ -687,8 +685,6 @@ struct State {
     cursor_owners: HashMap<(StreamId, String), u64>,
     /// Terminated subscriptions whose status is retained, oldest first.
     terminated: VecDeque<u64>,
-    max_terminated: usize,
-    evicted: u64,
     /// Subscriptions waiting for a worker, with the time they were queued. An entry becomes stale if its
     /// subscription is claimed inline or cancelled.
     queue: VecDeque<(u64, Instant)>,
@@ -706,8 +702,7 @@ struct State {
 
 impl State {
     fn new(options: &HubOptions) -> Self {
-        let workers = Workers::new(options.max_threads);
-        State { workers, max_terminated: options.max_terminated, ..State::default() }
+        State { workers: Workers::new(options.max_threads), ..State::default() }
     }
 
     fn insert(&mut self, subscription: &Arc<Subscription>) {
@@ -862,11 +857,10 @@ impl State {
     fn retain_status(&mut self, key: u64) {
         self.release_cursor(key);
         self.terminated.push_back(key);
-        if self.terminated.len() > self.max_terminated
+        if self.terminated.len() > MAX_RETAINED_STATUSES
             && let Some(oldest) = self.terminated.pop_front()
         {
             self.remove(oldest);
-            self.evicted += 1;
         }
     }
 

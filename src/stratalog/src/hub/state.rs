@@ -62,7 +62,7 @@ impl Drop for CloseOnDrop {
 pub(crate) struct HubState {
     /// Unique within the process.
     id: u64,
-    pub(super) feed: Arc<dyn Feed>,
+    pub(crate) feed: Arc<dyn Feed>,
     pub(super) dispatcher: Arc<Dispatcher>,
     /// Set if the log is read-only. Only the timer uses it.
     pub(super) poller: Option<Mutex<Poller>>,
@@ -388,10 +388,6 @@ impl HubState {
         let mut all = self.scheduler().all();
         all.sort_unstable_by(|(a, _), (b, _)| a.id.cmp(&b.id));
         all.iter().map(|(subscription, phase)| self.status_of(subscription, *phase)).collect()
-    }
-
-    pub(crate) fn evicted_statuses(&self) -> u64 {
-        self.scheduler().evicted_statuses()
     }
 
     pub(super) fn status_of(&self, subscription: &Subscription, phase: Phase) -> SubscriptionStatus {

@@ -28,7 +28,7 @@ impl Admin<'_> {
     #[must_use]
     pub fn is_nonblocking(&self) -> bool {
         // A read-only log has to read its newest records to count them.
-        self.0.log().is_some_and(|log| !log.is_read_only())
+        self.0.log().is_some_and(|log| !log.engine.source.is_read_only())
     }
 
     /// Ensures that the writes whose [`Cancellation`](super::Cancellation) has been cancelled take effect
@@ -165,11 +165,7 @@ impl Admin<'_> {
         update: CursorUpdate,
         generation: u64,
     ) -> Result<CursorState> {
-        let state = self.0.backend()?.update_cursor(collection, name, update, generation)?;
-        if matches!(update, CursorUpdate::Advance(_)) {
-            self.0.purge_after_advance(collection);
-        }
-        Ok(state)
+        self.0.backend()?.update_cursor(collection, name, update, generation)
     }
 
     /// Like [`Collection::continue_at`](super::Collection::continue_at) for many collections, at a far lower

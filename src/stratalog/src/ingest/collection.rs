@@ -268,12 +268,9 @@ impl Collection {
     where
         F: FnMut(&[LogRecord]) -> Result<(), ConsumeError> + Send + 'static,
     {
-        let (mut options, defaults) = (options.into(), &self.ingest.0.options);
+        let mut options = options.into();
         if options.get_delivery().is_none() {
-            options = options.delivery(defaults.delivery);
-        }
-        if options.get_advance_cursor() && defaults.purge_on_advance {
-            options = options.purge(true);
+            options = options.delivery(self.ingest.0.delivery);
         }
         let mut buffer = Vec::new();
         let callback = move |records: &[Record]| {

@@ -56,9 +56,7 @@ impl CollectionCursor {
     /// rolled back and was not opened. To continue, drop the subscriptions, pull consumers and other cursor
     /// handles that opened it earlier, and open it again.
     pub fn advance(&self, to: impl Into<Position>) -> Result<Cursor> {
-        let cursor = self.claim()?.advance(self.resolve(to.into())?)?;
-        self.collection.ingest.purge_after_advance(self.collection.id());
-        Ok(cursor)
+        Ok(self.claim()?.advance(self.resolve(to.into())?)?)
     }
 
     /// Like [`advance`](Self::advance), but does not block the executor. Requires the `async` feature.
@@ -66,19 +64,9 @@ impl CollectionCursor {
     /// Cancellation behaves as in [`StreamCursor::advance_async`](crate::StreamCursor::advance_async).
     #[cfg(feature = "async")]
     pub async fn advance_async(&self, to: impl Into<Position>) -> Result<Cursor> {
-        use super::handle::Source;
-        use crate::hub::advance_cursor_async;
-
-        let (ingest, id, to) = (self.collection.ingest.clone(), self.collection.id(), to.into());
+        let (ingest, id, to) = (&self.collection.ingest, self.collection.id(), to.into());
         ingest.0.backend.check_open()?;
-        let cursor = match &ingest.0.source {
-            Source::Local(log) => advance_cursor_async(log.clone(), id, &self.name, to).await,
-            Source::Remote(feed) => advance_cursor_async(feed.clone(), id, &self.name, to).await,
-        }?;
-        if ingest.0.options.purge_on_advance {
-            crate::pool::unblock(move || ingest.purge_after_advance(id)).await;
-        }
-        Ok(cursor)
+        Ok(crate::hub::advance_cursor_async(ingest.0.hub.feed.clone(), id, &self.name, to).await?)
     }
 
     /// Durably moves the cursor back to a log offset or SeqId.

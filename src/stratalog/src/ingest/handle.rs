@@ -7,8 +7,8 @@ use std::time::Duration;
 use std::{fmt, slice};
 
 use super::{
-    Admin, Collection, CollectionInfo, Consume, Consumer, ConsumerOptions, Error, IngestOptions,
-    IngestStatus, OperationRecord, PendingSubmit, Producer, Result,
+    Admin, Collection, CollectionInfo, Consume, Consumer, Error, IngestOptions, IngestStatus,
+    OperationRecord, PendingSubmit, Producer, Result,
 };
 use crate::backend::{Backend, CachedFeed, LocalBackend, StatusCache};
 use crate::hub::{Feed, SharedHub};
@@ -19,8 +19,8 @@ use crate::log::stats::CompactReport;
 use crate::sync::Mutex;
 use crate::telemetry::event;
 use crate::{
-    Backlog, Batch, CompactOptions, Error as LogError, Log, ProducerId, PurgePoint, Resource, Retention,
-    SeqId, StreamId, StreamName, SubscribeOptions, SubscriptionId, SubscriptionStatus,
+    Backlog, Batch, CompactOptions, Delivery, Error as LogError, HubOptions, Log, ProducerId, PurgePoint,
+    Resource, Retention, SeqId, StreamId, StreamName, SubscribeOptions, SubscriptionId, SubscriptionStatus,
 };
 
 /// The maximum number of names that a handle remembers having registered.
@@ -61,8 +61,9 @@ pub struct Ingest(pub(super) Arc<Inner>);
 pub(super) struct Inner {
     pub(super) hub: SharedHub,
     pub(super) backend: Arc<dyn Backend>,
-    pub(super) source: Source,
-    pub(super) options: ConsumerOptions,
+    source: Source,
+    /// The default for subscriptions.
+    pub(super) delivery: Delivery,
     /// The remote collections that this handle has named.
     named: Mutex<HashSet<StreamId>>,
     /// The async appends that need a thread to reach the backend's queue.
@@ -71,9 +72,9 @@ pub(super) struct Inner {
 }
 
 /// The source of records for subscriptions.
-pub(super) enum Source {
+enum Source {
     Local(Log),
-    Remote(CachedFeed),
+    Remote(Arc<StatusCache>),
 }
 
 #[allow(clippy::missing_errors_doc, reason = "common errors are documented on the type")]
@@ -98,34 +99,32 @@ impl Ingest {
     ///
     /// # Errors
     /// Returns [`LogError::OutOfRange`] if an option is invalid.
-    pub fn new(backend: Arc<dyn Backend>, cache: Arc<StatusCache>, options: ConsumerOptions) -> Result<Self> {
-        let feed = CachedFeed { backend: Arc::clone(&backend), cache, claims: Arc::new(Claims::new()) };
-        options.hub.validate()?;
-        let hub = SharedHub::new(Arc::new(feed.clone()), &options.hub);
-        Ok(Ingest(Arc::new(Inner {
-            hub,
-            backend,
-            source: Source::Remote(feed),
-            options,
-            named: Mutex::default(),
-            #[cfg(feature = "async")]
-            async_appends: Arc::default(),
-        })))
+    pub fn new(backend: Arc<dyn Backend>, cache: Arc<StatusCache>, options: &HubOptions) -> Result<Self> {
+        options.validate()?;
+        let feed = CachedFeed {
+            backend: Arc::clone(&backend),
+            cache: Arc::clone(&cache),
+            claims: Arc::new(Claims::new()),
+        };
+        let hub = SharedHub::new(Arc::new(feed), options);
+        Ok(Ingest::assemble(hub, backend, Source::Remote(cache), Delivery::default()))
     }
 
-    pub(super) fn local(log: Log, options: ConsumerOptions) -> crate::Result<Self> {
+    pub(super) fn local(log: Log, delivery: Delivery) -> crate::Result<Self> {
         let backend = Arc::new(LocalBackend::new(log.clone()));
-        options.hub.validate()?;
-        let hub = SharedHub::new(Arc::new(log.clone()), &options.hub);
-        Ok(Ingest(Arc::new(Inner {
+        Ok(Ingest::assemble(log.hub()?, backend, Source::Local(log), delivery))
+    }
+
+    fn assemble(hub: SharedHub, backend: Arc<dyn Backend>, source: Source, delivery: Delivery) -> Self {
+        Ingest(Arc::new(Inner {
             hub,
             backend,
-            source: Source::Local(log),
-            options,
+            source,
+            delivery,
             named: Mutex::default(),
             #[cfg(feature = "async")]
             async_appends: Arc::default(),
-        })))
+        }))
     }
 
     /// Returns a handle to a collection, given its name or its ID. This is cheap and does no I/O.
@@ -140,7 +139,7 @@ impl Ingest {
         Admin(self)
     }
 
-    /// Returns the underlying log if it is local. Records appended directly to it also reach subscribers.
+    /// Returns the underlying log if it is local. It shares its subscriptions with this handle.
     #[must_use]
     pub fn log(&self) -> Option<&Log> {
         match &self.0.source {
@@ -233,8 +232,7 @@ impl Ingest {
         let backend = self.backend()?;
         // Subscriptions are read first, so that none of them is ahead of the newest SeqId.
         let subscriptions = self.0.hub.statuses();
-        let evicted_subscriptions = self.0.hub.evicted_statuses();
-        Ok(IngestStatus { subscriptions, evicted_subscriptions, ..backend.status()? })
+        Ok(IngestStatus { subscriptions, ..backend.status()? })
     }
 
     /// Writes a consistent copy of the log to a new or empty directory. See [`Log::snapshot`].
@@ -245,7 +243,7 @@ impl Ingest {
         self.backend()?.snapshot(target)
     }
 
-    /// Ends this handle's subscriptions and deletes all collections and cursors.
+    /// Ends the subscriptions of this handle or its local log, and deletes all collections and cursors.
     ///
     /// SeqIds and log offsets are not reused. Records submitted concurrently may survive.
     ///
@@ -277,8 +275,8 @@ impl Ingest {
         self.await_async_appends()?;
         self.0.hub.close();
         let result = self.0.backend.close();
-        if let Source::Remote(feed) = &self.0.source {
-            feed.cache.close();
+        if let Source::Remote(cache) = &self.0.source {
+            cache.close();
         }
         result
     }
@@ -332,25 +330,15 @@ impl Ingest {
         Ok(&*self.0.backend)
     }
 
-    pub(super) fn purge_after_advance(&self, collection: StreamId) {
-        if self.0.options.purge_on_advance {
-            // The advance itself succeeded, and the next one retries the purge.
-            let _ = self.feed().purge_consumed(collection);
-        }
-    }
-
     pub(super) fn feed(&self) -> &dyn Feed {
-        match &self.0.source {
-            Source::Local(log) => log,
-            Source::Remote(feed) => feed,
-        }
+        &*self.0.hub.feed
     }
 
     /// Refreshes the status of a remote collection and keeps it cached until the returned guard is dropped.
     pub(super) fn watch(&self, collection: StreamId) -> Result<Option<impl Sized>> {
         let backend = self.backend()?;
-        let Source::Remote(feed) = &self.0.source else { return Ok(None) };
-        let guard = feed.cache.pin(collection);
+        let Source::Remote(cache) = &self.0.source else { return Ok(None) };
+        let guard = cache.pin(collection);
         backend.watch(collection)?;
         Ok(Some(guard))
     }

@@ -59,7 +59,7 @@ pub use handle::Ingest;
 #[cfg(feature = "json")]
 pub use json::{Envelope, JsonError, JsonLine, parse_line, parse_metadata, write_line, write_metadata};
 pub use log_record::{LogRecord, NotARecord};
-pub use options::{ConsumerOptions, IngestOptions, SubmitOptions};
+pub use options::{IngestOptions, SubmitOptions};
 pub use pending::PendingSubmit;
 pub use record::{
     DuplicateKeyError, Embedding, EmbeddingRef, Encoding, Metadata, MetadataValue, Operation,

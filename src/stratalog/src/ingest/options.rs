@@ -1,28 +1,25 @@
-//! Options for opening an [`Ingest`], consuming from it and submitting to it.
+//! Options for opening an [`Ingest`] and submitting to it.
 
 use std::path::Path;
 use std::sync::Arc;
 
 use super::{Condition, Ingest};
 use crate::storage::{MemoryStorage, Storage};
-use crate::{Delivery, HubOptions, Log, Options, ProducerId, Result};
+use crate::{Delivery, Log, Options, ProducerId, Result};
 
 /// Options for opening a local [`Ingest`].
 ///
 /// ```
 /// use stratalog::Options;
-/// use stratalog::ingest::{ConsumerOptions, IngestOptions};
+/// use stratalog::ingest::IngestOptions;
 ///
-/// let ingest = IngestOptions::new()
-///     .log(Options::new().segment_bytes(16 << 20))
-///     .consumers(ConsumerOptions::new().purge_on_advance(true))
-///     .ephemeral()?;
+/// let ingest = IngestOptions::new().log(Options::new().segment_bytes(16 << 20)).ephemeral()?;
 /// # Ok::<(), stratalog::Error>(())
 /// ```
 #[derive(Debug, Clone, Default)]
 pub struct IngestOptions {
     log: Options,
-    consumers: ConsumerOptions,
+    delivery: Delivery,
 }
 
 impl IngestOptions {
@@ -39,10 +36,10 @@ impl IngestOptions {
         self
     }
 
-    /// Sets the options for subscriptions and cursors.
+    /// Sets the delivery mode of subscriptions that do not specify one. Defaults to [`Delivery::Threaded`].
     #[must_use]
-    pub fn consumers(mut self, options: ConsumerOptions) -> Self {
-        self.consumers = options;
+    pub fn delivery(mut self, delivery: Delivery) -> Self {
+        self.delivery = delivery;
         self
     }
 
@@ -73,48 +70,9 @@ impl IngestOptions {
     /// Wraps an open log, which keeps its own options and may be read-only.
     ///
     /// # Errors
-    /// Returns [`OutOfRange`](crate::Error::OutOfRange) if a consumer option is invalid.
+    /// Returns [`Forked`](crate::Error::Forked) if the log belongs to the parent process.
     pub fn wrap(&self, log: Log) -> Result<Ingest> {
-        Ingest::local(log, self.consumers.clone())
-    }
-}
-
-/// Options for all subscriptions and cursors of an [`Ingest`], on any backend.
-#[derive(Debug, Clone, Default)]
-pub struct ConsumerOptions {
-    pub(super) hub: HubOptions,
-    pub(super) delivery: Delivery,
-    pub(super) purge_on_advance: bool,
-}
-
-impl ConsumerOptions {
-    /// Creates the default options.
-    #[must_use]
-    pub fn new() -> Self {
-        Self::default()
-    }
-
-    /// Configures the threads that run callbacks.
-    #[must_use]
-    pub fn hub(mut self, options: HubOptions) -> Self {
-        self.hub = options;
-        self
-    }
-
-    /// Sets the delivery mode of subscriptions that do not specify one. Defaults to [`Delivery::Threaded`].
-    #[must_use]
-    pub fn delivery(mut self, delivery: Delivery) -> Self {
-        self.delivery = delivery;
-        self
-    }
-
-    /// Sets whether advancing a cursor also purges the records that all cursors have passed.
-    ///
-    /// A local log defers the purge until purging could free a segment. Defaults to `false`.
-    #[must_use]
-    pub fn purge_on_advance(mut self, purge: bool) -> Self {
-        self.purge_on_advance = purge;
-        self
+        Ingest::local(log, self.delivery)
     }
 }
 

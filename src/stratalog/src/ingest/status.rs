@@ -57,10 +57,8 @@ impl CollectionInfo {
 pub struct IngestStatus {
     /// The highest committed SeqId in any collection, or 0 if there is none.
     pub newest_seq_id: SeqId,
-    /// The active and recently terminated subscriptions, excluding those that were unsubscribed.
+    /// The active subscriptions, and the last 16,384 that have terminated without being unsubscribed.
     pub subscriptions: Vec<SubscriptionStatus>,
-    /// The number of terminated subscriptions that are no longer listed.
-    pub evicted_subscriptions: u64,
     /// The cursors of all collections.
     pub cursors: Vec<Cursor>,
     /// The log's unique ID, or an empty string if it has none.

@@ -1,10 +1,12 @@
 //! Assembles the components of an open log, and starts and stops them.
 
+use std::fmt;
 use std::sync::{Arc, OnceLock};
 
 use crate::error::{Error, Result};
 use crate::format::origin::OriginFile;
-use crate::ids::SeqId;
+use crate::ids::{SeqId, StreamId};
+use crate::log::control::attributes::AttributeWriter;
 use crate::log::control::cursors::Cursors;
 use crate::log::control::gap::GapWriter;
 use crate::log::control::purge::Purger;
@@ -15,7 +17,9 @@ use crate::log::maintenance::checkpoint::Checkpointer;
 use crate::log::maintenance::compaction::Compactor;
 use crate::log::maintenance::reclaim::Reclaimer;
 use crate::log::maintenance::retention::RetentionEnforcer;
-use crate::log::metadata::Metadata;
+use crate::log::metadata::claims::{Claims, CursorStore};
+use crate::log::metadata::cursors::{CursorState, CursorUpdate};
+use crate::log::metadata::{Metadata, PurgePoint};
 use crate::log::notify::{CheckpointTrigger, Signals};
 use crate::log::read::source::RecordSource;
 use crate::log::recovery::apply::RecoveryReport;
@@ -32,24 +36,25 @@ use crate::sync::atomic::Ordering;
 
 /// An open log, which is closed when dropped.
 ///
-/// Only `Log` handles own it. Readers and tasks hold the components that they need, so they do not keep the
+/// Only `Log` handles and the hub own it. Readers and tasks hold the components that they need, so they do not keep the
 /// log open. Each component has its own locks, which are ranked in [`lock_order`](super::lock_order).
 pub(crate) struct Engine {
-    pub(super) options: Options,
-    pub(super) store: Arc<SegmentStore>,
-    pub(super) metadata: Arc<Metadata>,
-    pub(super) appender: Arc<Appender>,
-    pub(super) source: Arc<RecordSource>,
-    pub(super) checkpointer: Arc<Checkpointer>,
-    pub(super) reclaimer: Arc<Reclaimer>,
-    pub(super) compactor: Arc<Compactor>,
-    pub(super) retention: Arc<RetentionEnforcer>,
-    pub(super) scheduler: Arc<Scheduler>,
-    pub(super) cursors: Cursors,
-    pub(super) purger: Purger,
-    pub(super) recovery_report: RecoveryReport,
+    pub(crate) options: Options,
+    pub(crate) store: Arc<SegmentStore>,
+    pub(crate) metadata: Arc<Metadata>,
+    pub(crate) appender: Arc<Appender>,
+    pub(crate) source: Arc<RecordSource>,
+    pub(crate) checkpointer: Arc<Checkpointer>,
+    pub(crate) reclaimer: Arc<Reclaimer>,
+    pub(crate) compactor: Arc<Compactor>,
+    pub(crate) retention: Arc<RetentionEnforcer>,
+    pub(crate) scheduler: Arc<Scheduler>,
+    pub(crate) attributes: AttributeWriter,
+    pub(crate) cursors: Cursors,
+    pub(crate) purger: Purger,
+    pub(crate) recovery_report: RecoveryReport,
     /// Set if the log was created as a snapshot of another log.
-    pub(super) origin: Option<OriginFile>,
+    pub(crate) origin: Option<OriginFile>,
     /// Serializes calls to `close`.
     closing: Mutex<()>,
     /// The result of the first close. Every caller needs it, since any of them may have submitted batches.
@@ -84,6 +89,11 @@ impl Engine {
             Scheduler::new(&options, &store, &appender, &checkpointer, &reclaimer, &compactor, &retention);
         Engine {
             scheduler: Arc::new(scheduler),
+            attributes: AttributeWriter {
+                metadata: Arc::clone(&metadata),
+                appender: Arc::clone(&appender),
+                reclaimer: Arc::clone(&reclaimer),
+            },
             cursors: Cursors {
                 metadata: Arc::clone(&metadata),
                 appender: Arc::clone(&appender),
@@ -124,7 +134,7 @@ impl Engine {
         Ok(())
     }
 
-    pub(super) fn gap_writer(&self) -> GapWriter<'_> {
+    pub(crate) fn gap_writer(&self) -> GapWriter<'_> {
         let Engine { store, metadata, appender, checkpointer, .. } = self;
         GapWriter { store, metadata, appender, checkpointer }
     }
@@ -222,6 +232,39 @@ impl Engine {
         let _ = self.compactor.merge_small_segments(false);
         self.store.reserve.resize_for(&self.store.segments());
         Ok(())
+    }
+}
+
+impl CursorStore for Engine {
+    fn claims(&self) -> &Claims {
+        &self.metadata.claims
+    }
+
+    fn cursor_state(&self, stream: StreamId, name: &str) -> Result<CursorState> {
+        Ok(self.cursors.state(stream, name))
+    }
+
+    fn update_cursor(
+        &self,
+        stream: StreamId,
+        name: &str,
+        update: CursorUpdate,
+        generation: u64,
+    ) -> Result<CursorState> {
+        self.cursors.update(stream, name, update, generation)
+    }
+
+    fn purge_point(&self, stream: StreamId) -> Result<Option<PurgePoint>> {
+        Ok(self.metadata.find_purge_point(stream))
+    }
+}
+
+impl fmt::Debug for Engine {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Log")
+            .field("storage", &self.store.storage().name())
+            .field("committed", &self.source.committed())
+            .finish_non_exhaustive()
     }
 }
 

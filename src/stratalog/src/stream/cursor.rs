@@ -4,7 +4,8 @@ use super::Stream;
 use crate::error::{Error, Result};
 use crate::hub::Feed as _;
 use crate::ids::SeqId;
-use crate::log::metadata::claims::LeaseSlot;
+use crate::log::metadata::claims::{ClaimedCursor, LeaseSlot};
+use crate::log::read::backlog;
 use crate::log::{Cursor, Reader};
 use crate::position::Position;
 
@@ -44,7 +45,7 @@ impl StreamCursor {
     /// Returns the cursor's position, or `None` if it does not exist.
     #[must_use]
     pub fn get(&self) -> Option<Cursor> {
-        self.stream.log.cursor(self.stream.id, &self.name)
+        self.stream.engine().cursors.state(self.stream.id, &self.name).cursor
     }
 
     /// Returns the position from which a consumer must resume. A missing cursor is created at the purge
@@ -57,7 +58,7 @@ impl StreamCursor {
     ///
     /// Fails if the name is invalid, and returns any error of [`Stream::append`].
     pub fn open(&self) -> Result<Cursor> {
-        let (cursor, lease) = self.stream.log.claim_cursor(self.stream.id, &self.name)?.open()?;
+        let (cursor, lease) = self.claim()?.open()?;
         *self.lease.lock() = Some(lease);
         Ok(cursor)
     }
@@ -72,7 +73,7 @@ impl StreamCursor {
     pub fn read(&self) -> Result<Reader> {
         let missing = || Error::CursorNotFound { stream: self.stream.id, name: self.name.clone() };
         let cursor =
-            if self.stream.log.is_read_only() { self.get().ok_or_else(missing) } else { self.open() };
+            if self.stream.engine().is_read_only() { self.get().ok_or_else(missing) } else { self.open() };
         self.stream.read(cursor?.log_offset.next()..)
     }
 
@@ -92,7 +93,7 @@ impl StreamCursor {
     /// * [`Error::OutOfRange`] if the name is empty, or [`Error::Limit`] if it exceeds 255 bytes.
     /// * Any error of [`Stream::append`].
     pub fn advance(&self, to: impl Into<Position>) -> Result<Cursor> {
-        self.stream.log.advance_cursor(self.stream.id, &self.name, self.resolve(to.into())?)
+        self.claim()?.advance(self.resolve(to.into())?)
     }
 
     /// Like [`advance`](Self::advance), but waits for the commit on a thread pool instead of blocking the
@@ -108,9 +109,9 @@ impl StreamCursor {
     /// afterwards. That never undoes a later advance, rollback or removal.
     #[cfg(feature = "async")]
     pub async fn advance_async(&self, to: impl Into<Position>) -> Result<Cursor> {
-        self.stream.log.check_process()?;
-        let (log, to) = (self.stream.log.clone(), to.into());
-        crate::hub::advance_cursor_async(log, self.stream.id, &self.name, to).await
+        self.stream.engine().check_process()?;
+        let (engine, to) = (self.stream.log.engine.clone(), to.into());
+        crate::hub::advance_cursor_async(engine, self.stream.id, &self.name, to).await
     }
 
     /// Moves the cursor back, so that its consumer receives the records after a log offset or SeqId again.
@@ -124,7 +125,7 @@ impl StreamCursor {
     /// * [`Error::Purged`] if `to` is before the purge point.
     /// * Any error of [`Stream::append`].
     pub fn rollback(&self, to: impl Into<Position>) -> Result<Cursor> {
-        self.stream.log.rollback_cursor(self.stream.id, &self.name, self.resolve(to.into())?)
+        self.claim()?.rollback(self.resolve(to.into())?)
     }
 
     /// Removes the cursor, so that it no longer blocks purges. Returns whether it existed.
@@ -134,7 +135,7 @@ impl StreamCursor {
     /// Returns the same errors as [`Stream::append`].
     pub fn remove(&self) -> Result<bool> {
         self.lease.lock().take();
-        self.stream.log.drop_cursor(self.stream.id, &self.name)
+        self.claim()?.remove()
     }
 
     /// Returns the number of records after the cursor, without reading them.
@@ -142,10 +143,15 @@ impl StreamCursor {
     /// If the cursor does not exist, all unpurged records are counted.
     #[must_use]
     pub fn backlog(&self) -> u64 {
-        self.stream.log.backlog(self.stream.id, &self.name)
+        backlog::count(&self.stream.engine().source, self.stream.id, &self.name)
+    }
+
+    fn claim(&self) -> Result<ClaimedCursor<'_>> {
+        self.stream.engine().appender.check_running()?;
+        Ok(ClaimedCursor::new(self.stream.engine(), self.stream.id, &self.name))
     }
 
     fn resolve(&self, position: Position) -> Result<SeqId> {
-        self.stream.log.resolve_for_cursor(self.stream.id, &self.name, position)
+        self.stream.engine().resolve_for_cursor(self.stream.id, &self.name, position)
     }
 }

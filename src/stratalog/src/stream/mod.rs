@@ -10,10 +10,14 @@ pub use cursor::StreamCursor;
 
 use crate::batch::{Batch, IntoBatch};
 use crate::error::{Error, Result};
-use crate::hub::{ConsumeError, Feed as _, Hub, Pull, PullOptions, SubscribeOptions, Subscription};
+use crate::hub::{ConsumeError, Feed as _, Pull, PullOptions, SubscribeOptions, Subscription};
 use crate::ids::{LogOffset, StreamId};
 #[cfg(feature = "async")]
 use crate::log::cancellation::CancelOnDrop;
+use crate::log::control::fork;
+use crate::log::engine::Engine;
+use crate::log::metadata::attributes::NAME_KEY;
+use crate::log::read::{lookup, start};
 use crate::log::stats::StreamStats;
 use crate::log::{
     Append, AppendOptions, Appended, AsyncAppend, Cursor, Log, PendingAppend, PurgePoint, Reader, Record,
@@ -87,6 +91,10 @@ impl Stream {
         &self.log
     }
 
+    fn engine(&self) -> &Engine {
+        &self.log.engine
+    }
+
     /// Appends records as one batch, and blocks until they are committed.
     ///
     /// `records` is an array or other iterator of byte strings, or a [`&Batch`](Batch), which can be reused
@@ -137,8 +145,8 @@ impl Stream {
 
     #[inline]
     fn append_batch(&self, batch: &Batch, options: &AppendOptions) -> Result<Appended> {
-        let append = || self.log.append_with(&self.arguments(batch, options));
-        match Hub::with_inline_subscriptions(&self.log) {
+        let append = || self.engine().appender.append(&self.arguments(batch, options));
+        match self.log.inline_hub() {
             Some(hub) => hub.append(self.id, append),
             None => append(),
         }
@@ -185,7 +193,7 @@ impl Stream {
     ///
     /// Returns the same errors as [`append_with`](Self::append_with).
     pub fn append_async_with(&self, records: impl IntoBatch, options: &AppendOptions) -> AsyncAppend {
-        self.log.append_async(&self.arguments(&records.into_batch(), options))
+        AsyncAppend::new(&self.engine().appender, &self.arguments(&records.into_batch(), options))
     }
 
     /// Queues a batch without waiting for it to be committed.
@@ -223,7 +231,7 @@ impl Stream {
     ///
     /// Returns the same errors as [`append_with`](Self::append_with).
     pub fn submit_with(&self, records: impl IntoBatch, options: &AppendOptions) -> Result<PendingAppend> {
-        self.log.submit_with(&self.arguments(&records.into_batch(), options))
+        PendingAppend::submit(&self.engine().appender, &self.arguments(&records.into_batch(), options))
     }
 
     /// Returns a reader over the records in a range of [`LogOffset`]s or [`SeqId`](crate::SeqId)s, in order.
@@ -253,10 +261,7 @@ impl Stream {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn read(&self, range: impl Into<ReadRange>) -> Result<Reader> {
-        match range.into() {
-            ReadRange::LogOffsets(start, end) => self.log.stream_reader(self.id, (start, end)),
-            ReadRange::SeqIds(start, end) => self.log.stream_reader_by_seq_id(self.id, (start, end)),
-        }
+        start::read_stream(&self.engine().source, self.id, range.into())
     }
 
     /// Returns an iterator over the records in a range, from newest to oldest.
@@ -280,7 +285,7 @@ impl Stream {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn read_rev(&self, range: impl Into<ReadRange>) -> Result<ReverseReader> {
-        self.log.reverse_reader(self.id, range.into())
+        ReverseReader::new(&self.engine().source, self.id, range.into())
     }
 
     /// Returns the last committed record, or `None` if the stream is empty or fully purged.
@@ -309,7 +314,11 @@ impl Stream {
     /// Returns the same errors as [`Log::record`].
     pub fn record(&self, position: impl Into<Position>) -> Result<Option<Record>> {
         match position.into() {
-            Position::LogOffset(log_offset) => self.log.record_at(self.id, log_offset),
+            Position::LogOffset(log_offset) => {
+                self.engine().source.check_open()?;
+                Reader::for_stream(Arc::clone(&self.engine().source), self.id, &(log_offset..=log_offset))
+                    .next_record()
+            }
             Position::SeqId(seq_id) => match self.read(seq_id..=seq_id) {
                 Err(Error::NotCommitted { .. }) => Ok(None),
                 reader => reader?.next_record(),
@@ -327,7 +336,7 @@ impl Stream {
     ///
     /// Returns the same errors as [`Log::first_seq_id_since`].
     pub fn first_log_offset_since(&self, unix_micros: i64) -> Result<LogOffset> {
-        self.log.first_log_offset_since(self.id, unix_micros)
+        lookup::first_log_offset_since(&self.engine().source, self.id, unix_micros)
     }
 
     /// Calls `consume` on a background thread with the stream's records, first those that are already
@@ -359,7 +368,7 @@ impl Stream {
     ///   cursor.
     /// * [`Error::ReadOnly`] if `advance_cursor` is set and the log is read-only.
     /// * [`Error::CursorNotFound`] if the cursor does not exist and the log is read-only.
-    /// * [`Error::Closed`] if the log or its [hub](Hub::close) is closed.
+    /// * [`Error::Closed`] if the log is closed.
     /// * [`Error::Io`] if a thread could not be spawned.
     ///
     /// # Examples
@@ -389,9 +398,8 @@ impl Stream {
     where
         F: FnMut(&[Record]) -> Result<(), ConsumeError> + Send + 'static,
     {
-        self.log.check_process()?;
         let consume_all = move |records: &[Record]| consume(records).map(|()| records.len());
-        Subscription::new(Hub::of(&self.log), self.id, &options.into(), Box::new(consume_all))
+        Subscription::new(self.log.hub()?, self.id, &options.into(), Box::new(consume_all))
     }
 
     /// Creates a consumer that fetches batches on demand, blocking or in async code.
@@ -403,8 +411,7 @@ impl Stream {
     /// Fails if the log is closed, or if the options or range are invalid. See
     /// [`subscribe`](Self::subscribe).
     pub fn pull(&self, options: impl Into<PullOptions>) -> Result<Pull> {
-        self.log.check_process()?;
-        Pull::new(Hub::of(&self.log), self.id, &options.into())
+        Pull::new(self.log.hub()?, self.id, &options.into())
     }
 
     /// Returns a handle to the cursor `name`, which stores a consumer's position. This writes nothing.
@@ -416,7 +423,8 @@ impl Stream {
     /// Returns the positions of the stream's cursors, sorted by name.
     #[must_use]
     pub fn cursors(&self) -> Vec<Cursor> {
-        self.log.stream_cursors(self.id)
+        let state = self.engine().metadata.read();
+        state.stream_cursors(&self.id).map(|(name, point)| Cursor::from_point(self.id, name, point)).collect()
     }
 
     /// Stores a small value with the stream, such as a Raft vote or the position of a snapshot.
@@ -443,7 +451,7 @@ impl Stream {
     /// ```
     pub fn set_attribute(&self, key: &str, value: impl AsRef<[u8]>) -> Result<()> {
         self.store_name()?;
-        self.log.set_attribute(self.id, key, value)
+        self.engine().attributes.set(&[self.id], key, Some(value.as_ref()))
     }
 
     /// Like [`set_attribute`](Self::set_attribute), but waits on a thread pool. Requires the `async` feature.
@@ -469,19 +477,21 @@ impl Stream {
     ///
     /// Returns the same errors as [`set_attribute`](Self::set_attribute).
     pub fn remove_attribute(&self, key: &str) -> Result<()> {
-        self.log.remove_attribute(self.id, key)
+        self.engine().attributes.set(&[self.id], key, None)
     }
 
     /// Returns the value of an [attribute](Self::set_attribute), if it exists.
     #[must_use]
     pub fn attribute(&self, key: &str) -> Option<Vec<u8>> {
-        self.log.attribute(self.id, key)
+        let state = self.engine().metadata.read();
+        state.attributes().of(self.id).find(|(stored, _)| *stored == key).map(|(_, value)| value.to_vec())
     }
 
     /// Returns the stream's [attributes](Self::set_attribute) by key.
     #[must_use]
     pub fn attributes(&self) -> BTreeMap<String, Vec<u8>> {
-        self.log.attributes(self.id)
+        let state = self.engine().metadata.read();
+        state.attributes().of(self.id).map(|(key, value)| (key.to_owned(), value.to_vec())).collect()
     }
 
     /// Purges the records up to and including a log offset or SeqId, and returns the purge point.
@@ -497,7 +507,7 @@ impl Stream {
     /// * [`Error::Io`] if freeing segments fails. The records stay purged, and the next purge tries again.
     /// * Any error of [`append`](Self::append).
     pub fn purge(&self, upto: impl Into<Position>) -> Result<PurgePoint> {
-        self.log.purge(self.id, self.log.resolve(self.id, upto.into())?)
+        self.engine().purger.purge(self.id, self.engine().resolve(self.id, upto.into())?)
     }
 
     /// Like [`purge`](Self::purge), but waits on a thread pool. Requires the `async` feature.
@@ -521,13 +531,13 @@ impl Stream {
     ///
     /// Returns the same errors as [`purge`](Self::purge), except for [`Error::BlockedByCursor`].
     pub fn purge_consumed(&self) -> Result<Option<PurgePoint>> {
-        self.log.purge_consumed(self.id)
+        self.engine().purger.purge_consumed(self.id)
     }
 
     /// Returns the position up to which the stream is purged, or `None` if it has never been purged.
     #[must_use]
     pub fn purge_point(&self) -> Option<PurgePoint> {
-        self.log.purge_point(self.id)
+        self.engine().metadata.find_purge_point(self.id)
     }
 
     /// Creates the stream `target` as a fork of this one, and returns the last log offset that they share.
@@ -572,7 +582,8 @@ impl Stream {
     pub fn fork(&self, target: impl Into<StreamName>, from: LogOffset) -> Result<LogOffset> {
         let target = self.log.stream(target);
         target.store_name()?;
-        self.log.fork(self.id, target.id, from)
+        let Engine { metadata, appender, source, .. } = self.engine();
+        fork::fork(metadata, appender, source, self.id, target.id, from)
     }
 
     /// Skips ahead to the log offset `next`, typically to migrate a stream from another system.
@@ -591,7 +602,7 @@ impl Stream {
     /// * Any error of [`append`](Self::append).
     pub fn continue_at(&self, next: LogOffset) -> Result<()> {
         self.store_name()?;
-        self.log.continue_stream_at(self.id, next)
+        self.engine().gap_writer().continue_stream_at(self.id, next)
     }
 
     /// Deletes the stream, with its records, cursors, attributes and name.
@@ -604,28 +615,31 @@ impl Stream {
     ///
     /// Returns the same errors as [`purge`](Self::purge), except that cursors never block a deletion.
     pub fn delete(&self) -> Result<()> {
-        self.log.delete_stream(self.id)
+        self.engine().purger.delete_stream(self.id, true).map(drop)
     }
 
     /// Returns statistics about the committed records, or `None` if the stream has never had a record or is
     /// deleted.
     #[must_use]
     pub fn stats(&self) -> Option<StreamStats> {
-        self.log.existing_stream_stats(self.id)
+        self.engine().source.existing_stream_stats(self.id)
     }
 
     /// Stores the handle's name. Must precede each write that can create the stream, except for an append.
     pub(crate) fn store_name(&self) -> Result<()> {
-        self.unstored_name().map_or(Ok(()), |name| self.log.name_stream(name).map(drop))
+        self.unstored_name().map_or(Ok(()), |name| self.engine().attributes.name_stream(name).map(drop))
     }
 
     #[inline]
     fn unstored_name(&self) -> Option<&str> {
         let name = self.name.as_ref()?;
-        let epoch = self.log.purge_epoch();
+        let Engine { metadata, appender, .. } = self.engine();
+        let epoch = metadata.purge_epoch();
         if name.stored_in_epoch.load(Ordering::Acquire) != epoch {
             // A forked child must not take a lock. Its write fails later.
-            if self.log.check_process().is_err() || !self.log.has_name(self.id) {
+            if appender.check_process().is_err()
+                || metadata.read().attributes().get(self.id, NAME_KEY).is_none()
+            {
                 return Some(&name.text);
             }
             name.stored_in_epoch.store(epoch, Ordering::Release);

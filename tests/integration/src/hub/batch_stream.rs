@@ -6,14 +6,14 @@ use std::time::Duration;
 use futures_util::stream::FusedStream;
 use futures_util::{FutureExt, StreamExt, TryStreamExt};
 use stratalog::storage::MemoryStorage;
-use stratalog::{BatchStream, Error, Hub, Options, PullOptions, SeqId, Start};
+use stratalog::{BatchStream, Error, Log, Options, PullOptions, SeqId, Start};
 use testkit::wrapped::Gate;
 use testkit::{TIMEOUT, batch, fill, stream};
 
-use super::{seq_ids, setup};
+use super::{memory_log, seq_ids};
 
-fn from_start(hub: &Hub, options: PullOptions) -> BatchStream {
-    hub.log().stream(stream(1)).pull(options.start(SeqId(0))).unwrap().into_stream()
+fn from_start(log: &Log, options: PullOptions) -> BatchStream {
+    log.stream(stream(1)).pull(options.start(SeqId(0))).unwrap().into_stream()
 }
 
 async fn next(batches: &mut BatchStream) -> Result<Option<Vec<u64>>, Error> {
@@ -23,9 +23,9 @@ async fn next(batches: &mut BatchStream) -> Result<Option<Vec<u64>>, Error> {
 
 #[tokio::test]
 async fn yields_stored_then_live_records_and_ends_with_its_range() {
-    let (log, hub) = setup();
+    let log = memory_log();
     log.stream(stream(1)).append(batch(0, 3, 20)).unwrap();
-    let mut batches = from_start(&hub, PullOptions::new().max_batch_records(2).end(SeqId(5)));
+    let mut batches = from_start(&log, PullOptions::new().max_batch_records(2).end(SeqId(5)));
     assert_eq!(next(&mut batches).await.unwrap().unwrap(), [1, 2]);
     assert_eq!(next(&mut batches).await.unwrap().unwrap(), [3]);
     assert!(tokio::time::timeout(Duration::from_millis(10), batches.next()).await.is_err());
@@ -40,10 +40,10 @@ async fn yields_stored_then_live_records_and_ends_with_its_range() {
 
 #[tokio::test]
 async fn ends_after_an_error() {
-    let (log, hub) = setup();
+    let log = memory_log();
     let last = fill(&log, stream(1), 10);
     let (mut purged, mut closed) =
-        (from_start(&hub, PullOptions::new()), from_start(&hub, PullOptions::new()));
+        (from_start(&log, PullOptions::new()), from_start(&log, PullOptions::new()));
     assert_eq!(next(&mut closed).await.unwrap().unwrap().len(), 10);
     log.stream(stream(1)).purge(SeqId(last.0 - 1)).unwrap();
     assert!(matches!(next(&mut purged).await, Err(Error::Purged { .. })));
@@ -57,8 +57,8 @@ async fn ends_after_an_error() {
 
 #[tokio::test]
 async fn cancelled_reads_lose_no_records() {
-    let (log, hub) = setup();
-    let mut batches = from_start(&hub, PullOptions::new().max_batch_records(1));
+    let log = memory_log();
+    let mut batches = from_start(&log, PullOptions::new().max_batch_records(1));
     let mut seen = Vec::new();
     for n in 0..200 {
         log.stream(stream(1)).append(batch(n, 1, 20)).unwrap();
@@ -90,8 +90,8 @@ async fn cursor_update_does_not_block_and_survives_cancellation() {
     assert!(matches!(backwards, Err(Error::CursorDirection { .. })));
     log.close().unwrap();
 
-    let hub = Options::new().open_storage(Arc::new(storage)).unwrap().hub();
+    let log = Options::new().open_storage(Arc::new(storage)).unwrap();
     let mut batches =
-        hub.log().stream(stream(1)).pull(PullOptions::new().start(Start::cursor("c"))).unwrap().into_stream();
+        log.stream(stream(1)).pull(PullOptions::new().start(Start::cursor("c"))).unwrap().into_stream();
     assert_eq!(next(&mut batches).await.unwrap().unwrap(), [3]);
 }

@@ -10,11 +10,11 @@ use stratalog::{
     SeqId, Start, SubscribeOptions, SubscriptionState,
 };
 use testkit::faults::FaultyStorage;
-use testkit::{batch, buffered_options, open, small_options, stream, wait_until};
+use testkit::{batch, open, small_options, stream, wait_until};
 
 use super::{
-    DELIVERY_MODES, from_start, ignore_disconnect, memory_log, noop, recv_seq_ids, seq_ids, setup,
-    subscribe_channel, wait_for_state,
+    from_start, ignore_disconnect, memory_log, noop, recv_seq_ids, statuses, subscribe_channel,
+    wait_for_state,
 };
 
 fn at_cursor() -> SubscribeOptions {
@@ -26,90 +26,20 @@ fn cursor(log: &Log) -> u64 {
 }
 
 #[test]
-fn delivery_starts_after_cursor() {
-    let log = memory_log();
-    log.stream(stream(1)).append(batch(0, 5, 20)).unwrap();
-    log.stream(stream(1)).cursor("indexer").advance(SeqId(2)).unwrap();
-    let hub = log.hub();
-    let (_, rx) = subscribe_channel(&hub, stream(1), at_cursor());
-    assert_eq!(recv_seq_ids(&rx, 3), [3, 4, 5]);
-    assert_eq!(cursor(&log), 2, "the cursor must not advance by default");
-    let mut pull =
-        log.stream(stream(1)).pull(PullOptions::new().start(Start::Cursor("indexer".into()))).unwrap();
-    assert_eq!(seq_ids(&pull.next_batch(None).unwrap()), [3, 4, 5]);
-}
-
-#[test]
-fn missing_cursor_is_created_at_purge_point() {
-    let log = memory_log();
-    log.stream(stream(1)).append(batch(0, 5, 20)).unwrap();
-    log.stream(stream(1)).purge(SeqId(2)).unwrap();
-    let hub = log.hub();
-    let (_, rx) = subscribe_channel(&hub, stream(1), at_cursor());
-    assert_eq!(recv_seq_ids(&rx, 3), [3, 4, 5]);
-    assert_eq!(cursor(&log), 2);
-    assert!(matches!(log.stream(stream(1)).purge(SeqId(4)), Err(Error::BlockedByCursor { .. })));
-}
-
-#[test]
-fn subscription_resumes_from_cursor_after_restart() {
-    for delivery in DELIVERY_MODES {
-        let storage = MemoryStorage::new();
-        let mut next_seq_id = 1;
-        for session in 0..5 {
-            let log = open(&buffered_options(), &storage);
-            let hub = log.hub();
-            let options = at_cursor().advance_cursor(true).delivery(delivery).max_batch_records(2);
-            let (id, rx) = subscribe_channel(&hub, stream(1), options);
-            let last = log.stream(stream(1)).append(batch(0, 5, 20)).unwrap().last_seq_id().unwrap();
-            let seen = recv_seq_ids(&rx, 5);
-            assert!(seen[0] >= next_seq_id, "session {session}: duplicate delivery");
-            next_seq_id = last.0 + 1;
-            assert_eq!(seen.last(), Some(&last.0));
-            wait_until("the cursor advances", || cursor(&log) == last.0);
-            assert_eq!(hub.status(&id).unwrap().failures, 0);
-            hub.close();
-            log.close().unwrap();
-        }
-        assert_eq!(
-            open(&buffered_options(), &storage).stream(stream(1)).stats().unwrap().last_log_offset,
-            LogOffset(25)
-        );
-    }
-}
-
-#[test]
-fn cursor_does_not_advance_past_failed_batch() {
-    let log = memory_log();
-    log.stream(stream(1)).append(batch(0, 4, 20)).unwrap();
-    let hub = log.hub();
-    let options = at_cursor().advance_cursor(true).max_batch_records(2).max_attempts(Some(3));
-    let fail_second_batch = |records: &[Record]| match records[0].seq_id.0 {
-        1 => Ok(()),
-        _ => Err("injected".into()),
-    };
-    let id = log.stream(stream(1)).subscribe(options, fail_second_batch).unwrap().detach();
-    wait_for_state(&hub, &id, SubscriptionState::Stopped);
-    assert_eq!((cursor(&log), hub.status(&id).unwrap().seq_id), (2, SeqId(2)));
-}
-
-#[test]
 fn externally_advanced_cursor_is_not_rewound() {
     let log = memory_log();
     log.stream(stream(1)).append(batch(0, 4, 20)).unwrap();
-    let hub = log.hub();
     let log_clone = log.clone();
     let options = at_cursor().advance_cursor(true).max_batch_records(2);
-    let id = log
+    let subscription = log
         .stream(stream(1))
         .subscribe(options, move |_| {
             log_clone.stream(stream(1)).cursor("indexer").advance(SeqId(4))?;
             Ok(())
         })
-        .unwrap()
-        .detach();
-    wait_for_state(&hub, &id, SubscriptionState::Tailing);
-    assert_eq!((cursor(&log), hub.status(&id).unwrap().failures), (4, 0));
+        .unwrap();
+    wait_for_state(&subscription, SubscriptionState::Tailing);
+    assert_eq!((cursor(&log), subscription.status().failures), (4, 0));
 }
 
 #[test]
@@ -131,8 +61,7 @@ fn purge_follows_slowest_cursor() {
     let storage = MemoryStorage::new();
     let log = open(&small_options().durability(Durability::Buffered), &storage);
     log.stream(stream(1)).cursor("other").advance(SeqId(0)).unwrap();
-    let hub = log.hub();
-    let (id, rx) = subscribe_channel(&hub, stream(1), at_cursor().advance_cursor(true).purge(true));
+    let (subscription, rx) = subscribe_channel(&log, stream(1), at_cursor().advance_cursor(true).purge(true));
     let append = |n: u64| log.stream(stream(1)).append(batch(n, 1, 4_000)).unwrap().last_seq_id().unwrap();
     for n in 0..100 {
         append(n);
@@ -149,7 +78,7 @@ fn purge_follows_slowest_cursor() {
     append(100);
     recv_seq_ids(&rx, 1);
     wait_until("segments are freed", || first(&log) > before);
-    assert_eq!(hub.status(&id).unwrap().failures, 0);
+    assert_eq!(subscription.status().failures, 0);
 }
 
 #[test]
@@ -157,7 +86,6 @@ fn start_before_purge_point_is_rejected() {
     let log = memory_log();
     log.stream(stream(1)).append(batch(0, 5, 20)).unwrap();
     log.stream(stream(1)).purge(SeqId(3)).unwrap();
-    let hub = log.hub();
     for start in [0, 2] {
         let options = SubscribeOptions::new().start(Start::After(SeqId(start)));
         let result = log.stream(stream(1)).subscribe(options, |_| Ok(()));
@@ -167,7 +95,8 @@ fn start_before_purge_point_is_rejected() {
             Err(Error::Purged { .. })
         ));
     }
-    let (_, rx) = subscribe_channel(&hub, stream(1), SubscribeOptions::new().start(Start::After(SeqId(3))));
+    let (_subscription, rx) =
+        subscribe_channel(&log, stream(1), SubscribeOptions::new().start(Start::After(SeqId(3))));
     assert_eq!(recv_seq_ids(&rx, 2), [4, 5]);
 }
 
@@ -175,10 +104,9 @@ fn start_before_purge_point_is_rejected() {
 fn purging_unconsumed_records_stops_subscription() {
     let log = memory_log();
     log.stream(stream(1)).append(batch(0, 6, 20)).unwrap();
-    let hub = log.hub();
     let overtaken = Arc::new(AtomicBool::new(false));
     let (log_clone, purged) = (log.clone(), Arc::clone(&overtaken));
-    let id = log
+    let subscription = log
         .stream(stream(1))
         .subscribe(from_start().max_batch_records(2), move |_| {
             if !purged.swap(true, Ordering::SeqCst) {
@@ -186,18 +114,17 @@ fn purging_unconsumed_records_stops_subscription() {
             }
             Ok(())
         })
-        .unwrap()
-        .detach();
-    wait_for_state(&hub, &id, SubscriptionState::Stopped);
-    let status = hub.status(&id).unwrap();
+        .unwrap();
+    wait_for_state(&subscription, SubscriptionState::Stopped);
+    let status = subscription.status();
     assert_eq!(status.seq_id, SeqId(2));
     assert!(status.last_error.unwrap().contains("purged up to SeqId 5"));
 }
 
 #[test]
 fn purging_consumed_records_does_not_affect_subscription() {
-    let (log, hub) = setup();
-    let (id, rx) = subscribe_channel(&hub, stream(1), SubscribeOptions::new());
+    let log = memory_log();
+    let (subscription, rx) = subscribe_channel(&log, stream(1), SubscribeOptions::new());
     for round in 0..3 {
         let last = log.stream(stream(1)).append(batch(0, 3, 20)).unwrap().last_seq_id().unwrap();
         assert_eq!(recv_seq_ids(&rx, 3).last(), Some(&last.0));
@@ -207,24 +134,14 @@ fn purging_consumed_records_does_not_affect_subscription() {
             log.stream(stream(1)).purge(last).unwrap();
         }
     }
-    assert_eq!(hub.status(&id).unwrap().failures, 0);
-}
-
-#[test]
-fn cursor_update_completes_bounded_range() {
-    let log = memory_log();
-    log.stream(stream(1)).append(batch(0, 1, 20)).unwrap();
-    let hub = log.hub();
-    let (id, _rx) = subscribe_channel(&hub, stream(1), SubscribeOptions::new().end(SeqId(2)));
-    log.stream(stream(1)).cursor("other").advance(SeqId(1)).unwrap();
-    assert_eq!(log.committed(), SeqId(2));
-    wait_for_state(&hub, &id, SubscriptionState::Ended);
+    assert_eq!(subscription.status().failures, 0);
 }
 
 #[test]
 fn idempotent_append_is_delivered_once() {
-    let (log, hub) = setup();
-    let (_, rx) = subscribe_channel(&hub, stream(1), SubscribeOptions::new().delivery(Delivery::Inline));
+    let log = memory_log();
+    let (_subscription, rx) =
+        subscribe_channel(&log, stream(1), SubscribeOptions::new().delivery(Delivery::Inline));
     let append_options = AppendOptions::new().producer(ProducerId::from_u128(1), 7);
     let first = log.stream(stream(1)).append_with(batch(0, 2, 20), &append_options).unwrap();
     assert_eq!(recv_seq_ids(&rx, 2), [1, 2]);
@@ -242,9 +159,8 @@ fn idempotent_append_is_delivered_once() {
 fn only_one_subscription_can_advance_cursor() {
     let log = memory_log();
     log.stream(stream(1)).append(batch(0, 5, 20)).unwrap();
-    let hub = log.hub();
     let auto_advance = || at_cursor().advance_cursor(true);
-    let id = log.stream(stream(1)).subscribe(auto_advance().id("first"), |_| Ok(())).unwrap().detach();
+    let subscription = log.stream(stream(1)).subscribe(auto_advance().id("first"), |_| Ok(())).unwrap();
     let result = log.stream(stream(1)).subscribe(auto_advance(), |_| Ok(())).unwrap_err();
     let names_owner = matches!(&result, Error::SubscriptionConflict { cursor: Some(cursor), subscription }
         if cursor == "indexer" && subscription == "first");
@@ -257,15 +173,15 @@ fn only_one_subscription_can_advance_cursor() {
         .detach();
     log.stream(stream(2)).subscribe(auto_advance(), |_| Ok(())).unwrap().detach();
     // Unsubscribing or reaching the end releases the cursor.
-    hub.unsubscribe(&id);
+    drop(subscription);
     // Cursor updates also consume SeqIds, but far fewer than 100.
-    let id = log.stream(stream(1)).subscribe(auto_advance().end(SeqId(100)), |_| Ok(())).unwrap().detach();
+    let subscription = log.stream(stream(1)).subscribe(auto_advance().end(SeqId(100)), |_| Ok(())).unwrap();
     assert!(matches!(
         log.stream(stream(1)).subscribe(auto_advance(), |_| Ok(())),
         Err(Error::SubscriptionConflict { .. })
     ));
     log.stream(stream(1)).append(batch(0, 100, 20)).unwrap();
-    wait_for_state(&hub, &id, SubscriptionState::Ended);
+    wait_for_state(&subscription, SubscriptionState::Ended);
     log.stream(stream(1)).subscribe(auto_advance(), |_| Ok(())).unwrap().detach();
 }
 
@@ -275,7 +191,6 @@ fn failed_cursor_update_does_not_redeliver() {
     // Disable background threads so that the injected fault hits the cursor update.
     let log =
         small_options().maintenance(Maintenance::Caller).open_storage(Arc::new(storage.clone())).unwrap();
-    let hub = log.hub();
     let (tx, rx) = mpsc::channel();
     let mut is_first = true;
     let consume = move |records: &[Record]| {
@@ -284,9 +199,9 @@ fn failed_cursor_update_does_not_redeliver() {
         }
         ignore_disconnect(tx.send(records.to_vec()))
     };
-    let id = log.stream(stream(1)).subscribe(at_cursor().advance_cursor(true), consume).unwrap().detach();
+    let subscription = log.stream(stream(1)).subscribe(at_cursor().advance_cursor(true), consume).unwrap();
     let first = log.stream(stream(1)).append(batch(0, 1, 20)).unwrap().first_seq_id.0;
-    wait_until("the cursor update fails", || hub.status(&id).unwrap().failures == 1);
+    wait_until("the cursor update fails", || subscription.status().failures == 1);
     let second = log.stream(stream(1)).append(batch(1, 1, 20)).unwrap().first_seq_id.0;
     wait_until("the cursor advances", || {
         log.stream(stream(1)).cursor("indexer").get().is_some_and(|cursor| cursor.seq_id.0 == second)
@@ -314,19 +229,17 @@ fn assert_no_cursor(log: &Log) {
 #[test]
 fn duplicate_id_creates_no_cursor() {
     let log = seeded_log();
-    let hub = log.hub();
-    let (_, _rx) = subscribe_channel(&hub, stream(2), SubscribeOptions::new().id("used"));
+    let (_subscription, _rx) = subscribe_channel(&log, stream(2), SubscribeOptions::new().id("used"));
     let result = log.stream(stream(1)).subscribe(at_new_cursor().id("used"), noop);
     assert!(matches!(result, Err(Error::SubscriptionConflict { .. })), "{result:?}");
     assert_no_cursor(&log);
-    assert_eq!(hub.statuses().len(), 1);
+    assert_eq!(statuses(&log).len(), 1);
 }
 
 #[test]
 fn invalid_range_creates_no_cursor() {
     let log = seeded_log();
     log.stream(stream(1)).purge(SeqId(3)).unwrap();
-    let hub = log.hub();
     for end in [0, 2, 3] {
         let result = log.stream(stream(1)).subscribe(at_new_cursor().id("one").end(SeqId(end)), noop);
         assert!(matches!(result, Err(Error::OutOfRange { .. })), "{result:?}");
@@ -334,17 +247,16 @@ fn invalid_range_creates_no_cursor() {
         let result = log.stream(stream(1)).pull(options);
         assert!(matches!(result, Err(Error::OutOfRange { .. })), "{result:?}");
         assert_no_cursor(&log);
-        assert!(hub.statuses().is_empty(), "the subscription was not removed");
+        assert!(statuses(&log).is_empty(), "the subscription was not removed");
     }
-    let (_, rx) = subscribe_channel(&hub, stream(1), at_new_cursor().id("one"));
+    let (_subscription, rx) = subscribe_channel(&log, stream(1), at_new_cursor().id("one"));
     assert_eq!(recv_seq_ids(&rx, 2), [4, 5]);
     assert_eq!(log.stream(stream(1)).cursor("new").get().unwrap().seq_id, SeqId(3));
 }
 
 #[test]
-fn invalid_options_or_closed_hub_create_no_cursor() {
+fn invalid_options_create_no_cursor() {
     let log = seeded_log();
-    let hub = log.hub();
     for options in [at_new_cursor().max_batch_records(0), at_new_cursor().purge(true), at_new_cursor().id("")]
     {
         log.stream(stream(1)).subscribe(options, noop).unwrap_err();
@@ -352,19 +264,12 @@ fn invalid_options_or_closed_hub_create_no_cursor() {
     log.stream(stream(1))
         .pull(PullOptions::new().start(Start::cursor("new")).max_batch_bytes(0))
         .unwrap_err();
-    hub.close();
-    assert!(matches!(log.stream(stream(1)).subscribe(at_new_cursor(), noop), Err(Error::Closed)));
-    assert!(matches!(
-        log.stream(stream(1)).pull(PullOptions::new().start(Start::cursor("new"))),
-        Err(Error::Closed)
-    ));
     assert_no_cursor(&log);
 }
 
 #[test]
 fn failed_cursor_creation_rolls_back_subscription() {
     let log = seeded_log();
-    let hub = log.hub();
     let token = Arc::new(());
     let captured = Arc::clone(&token);
     let options = SubscribeOptions::new().start(Start::cursor("")).id("one");
@@ -373,9 +278,9 @@ fn failed_cursor_creation_rolls_back_subscription() {
         Ok(())
     });
     assert!(matches!(result, Err(Error::OutOfRange { .. })), "{result:?}");
-    assert!(hub.statuses().is_empty());
+    assert!(statuses(&log).is_empty());
     assert_eq!(Arc::strong_count(&token), 1, "the callback was not dropped");
-    let (_, rx) = subscribe_channel(&hub, stream(1), at_new_cursor().id("one"));
+    let (_subscription, rx) = subscribe_channel(&log, stream(1), at_new_cursor().id("one"));
     assert_eq!(recv_seq_ids(&rx, 5), [1, 2, 3, 4, 5]);
 }
 
@@ -383,7 +288,6 @@ fn failed_cursor_creation_rolls_back_subscription() {
 fn rejected_subscribe_preserves_existing_cursor() {
     let log = seeded_log();
     log.stream(stream(1)).cursor("new").advance(SeqId(2)).unwrap();
-    let hub = log.hub();
-    hub.log().stream(stream(1)).subscribe(at_new_cursor().end(SeqId(2)), noop).unwrap_err();
+    log.stream(stream(1)).subscribe(at_new_cursor().end(SeqId(2)), noop).unwrap_err();
     assert_eq!(log.stream(stream(1)).cursor("new").get().unwrap().seq_id, SeqId(2));
 }

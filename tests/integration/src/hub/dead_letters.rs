@@ -5,13 +5,13 @@ use std::sync::mpsc;
 use stratalog::{ConsumeError, PermanentError, SeqId, SubscriptionState};
 use testkit::{TIMEOUT, batch, fill, stream};
 
-use super::{DELIVERY_MODES, from_start, seq_ids, setup, wait_for_state};
+use super::{DELIVERY_MODES, from_start, memory_log, seq_ids, wait_for_state};
 
 #[test]
 fn hook_receives_only_rejected_records_in_order() {
     let is_bad = |seq_id: &u64| [1, 7, 8, 20].contains(seq_id);
     for delivery in DELIVERY_MODES {
-        let (log, hub) = setup();
+        let log = memory_log();
         log.stream(stream(1)).append(batch(0, 20, 20)).unwrap();
         let (tx, rx) = mpsc::channel();
         let rejected = tx.clone();
@@ -19,16 +19,16 @@ fn hook_receives_only_rejected_records_in_order() {
             assert_eq!(message, "bad");
             Ok(rejected.send((record.seq_id.0, true))?)
         });
-        let id = log.stream(stream(1)).subscribe(options, move |records| {
+        let subscription = log.stream(stream(1)).subscribe(options, move |records| {
             if seq_ids(records).iter().any(is_bad) {
                 return Err(PermanentError::new("bad").into());
             }
             Ok(records.iter().try_for_each(|record| tx.send((record.seq_id.0, false)))?)
         });
-        assert!(id.unwrap().wait_for(SeqId(20), Some(TIMEOUT)).unwrap());
+        assert!(subscription.unwrap().wait_for(SeqId(20), Some(TIMEOUT)).unwrap());
         let expected: Vec<_> = (1..=20).map(|seq_id| (seq_id, is_bad(&seq_id))).collect();
         assert_eq!(rx.try_iter().collect::<Vec<_>>(), expected);
-        hub.close();
+        log.close().unwrap();
         assert_eq!(rx.try_recv(), Err(mpsc::TryRecvError::Disconnected), "the hook must be dropped");
     }
 }
@@ -40,11 +40,11 @@ fn record_is_not_skipped_after_temporary_error_or_failed_hook() {
     let permanent: Behavior = || Err(PermanentError::new("bad").into());
     let succeed: Behavior = || Ok(());
     for (callback, hook) in [(temporary, succeed), (permanent, temporary), (permanent, permanent)] {
-        let (log, hub) = setup();
+        let log = memory_log();
         fill(&log, stream(1), 2);
         let options = from_start().max_attempts(2).dead_letter(move |_, _| hook());
-        let id = log.stream(stream(1)).subscribe(options, move |_| callback()).unwrap().detach();
-        wait_for_state(&hub, &id, SubscriptionState::Stopped);
-        assert_eq!(hub.status(&id).unwrap().seq_id, SeqId(0));
+        let subscription = log.stream(stream(1)).subscribe(options, move |_| callback()).unwrap();
+        wait_for_state(&subscription, SubscriptionState::Stopped);
+        assert_eq!(subscription.status().seq_id, SeqId(0));
     }
 }

@@ -50,7 +50,7 @@ fn assert_resumes(consume: impl Fn(&Log, &SimulatedStorage) -> SeqId) {
 fn subscriber_resumes_after_power_cut() {
     for delivery in DELIVERY_MODES {
         assert_resumes(|log, _| {
-            let (_, rx) = subscribe_channel(&log.hub(), stream(1), from_start().delivery(delivery));
+            let (_subscription, rx) = subscribe_channel(&log, stream(1), from_start().delivery(delivery));
             recv_seq_ids(&rx, 5);
             append(log, 1);
             SeqId(recv_seq_ids(&rx, 1)[0])
@@ -101,11 +101,11 @@ fn consumers_of_a_follower_wait_for_the_writer_to_sync() {
         log.sync().unwrap();
         append(&log, 3);
         let follower = open_follower(&Options::new(), &storage);
-        let (hub, range) = (follower.hub(), PullOptions::new().start(Start::Oldest).end(SeqId(5)));
+        let range = PullOptions::new().start(Start::Oldest).end(SeqId(5));
         let pull = |options: &PullOptions| follower.stream(stream(1)).pull(options.clone()).unwrap();
         assert_eq!(read_stream(&follower, stream(1)).len(), 5);
         assert_eq!(pull(&range.clone().allow_unsynced(true)).next_batch(None).unwrap().len(), 5);
-        let subscribe = || subscribe_channel(&hub, stream(1), from_start().end(SeqId(5)));
+        let subscribe = || subscribe_channel(&follower, stream(1), from_start().end(SeqId(5)));
         let mut consumers: Vec<_> = (0..count).map(|_| (pull(&range), subscribe())).collect();
         for (pull, (_, rx)) in &mut consumers {
             assert_eq!(seq_ids(&pull.next_batch(None).unwrap()), [1, 2]);
@@ -116,9 +116,9 @@ fn consumers_of_a_follower_wait_for_the_writer_to_sync() {
         }
         assert!(consumers.iter().all(|(_, (_, rx))| rx.try_recv().is_err()));
         confirm(&log).unwrap();
-        for (pull, (id, rx)) in &mut consumers {
+        for (pull, (subscription, rx)) in &mut consumers {
             assert_eq!(recv_seq_ids(rx, 3), [3, 4, 5]);
-            wait_for_state(&hub, id, SubscriptionState::Ended);
+            wait_for_state(subscription, SubscriptionState::Ended);
             assert_eq!(seq_ids(&pull.next_batch(None).unwrap()), [3, 4, 5]);
         }
     }
@@ -164,7 +164,7 @@ fn allow_unsynced_causes_no_sync() {
         let log = open(&unsynced(), &MemoryStorage::new());
         append(&log, 1);
         let options = from_start().start(Start::Now).delivery(delivery).allow_unsynced(true);
-        let (_, rx) = subscribe_channel(&log.hub(), stream(1), options);
+        let (_subscription, rx) = subscribe_channel(&log, stream(1), options);
         append(&log, 2);
         assert_eq!((recv_seq_ids(&rx, 2), log.durable()), (vec![2, 3], SeqId(0)));
     }
@@ -177,13 +177,13 @@ fn consumers_share_a_sync_that_does_not_block_producers() {
     append(&log, 1);
     let syncs = log.stats().commits.syncs;
     gate.close();
-    let subscribe = |_| subscribe_channel(&log.hub(), stream(1), from_start()).1;
+    let subscribe = |_| subscribe_channel(&log, stream(1), from_start());
     let receivers: Vec<_> = (0..4).map(subscribe).collect();
     gate.wait_until_blocked();
     log.stream(stream(2)).append(batch(0, 1, 10)).unwrap();
-    assert!(receivers.iter().all(|rx| rx.try_recv().is_err()));
+    assert!(receivers.iter().all(|(_, rx)| rx.try_recv().is_err()));
     gate.open();
-    receivers.iter().for_each(|rx| assert_eq!(recv_seq_ids(rx, 1), [1]));
+    receivers.iter().for_each(|(_, rx)| assert_eq!(recv_seq_ids(rx, 1), [1]));
     assert_eq!((log.stats().commits.syncs - syncs, log.durable()), (1, SeqId(1)));
 }
 
@@ -203,10 +203,10 @@ fn failed_sync_delivers_only_the_durable_records() {
         assert!(matches!(pull.next_batch(None), Err(Error::Poisoned(_))));
     }
     for delivery in DELIVERY_MODES {
-        let (id, rx) = subscribe_channel(&log.hub(), stream(1), from_start().delivery(delivery));
-        wait_for_state(&log.hub(), &id, SubscriptionState::Stopped);
+        let (subscription, rx) = subscribe_channel(&log, stream(1), from_start().delivery(delivery));
+        wait_for_state(&subscription, SubscriptionState::Stopped);
         assert_eq!(seq_ids(&rx.try_iter().flatten().collect::<Vec<_>>()), [1, 2]);
-        assert!(log.hub().status(&id).unwrap().last_error.unwrap().contains("injected: sync"));
+        assert!(subscription.status().last_error.unwrap().contains("injected: sync"));
     }
 }
 

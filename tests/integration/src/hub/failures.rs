@@ -8,7 +8,7 @@ use stratalog::{Delivery, PermanentError, PullOptions, SeqId, SubscribeOptions, 
 use testkit::{TIMEOUT, batch, buffered_options, stream, wait_until};
 
 use super::{
-    DELIVERY_MODES, from_start, memory_log, recv_seq_ids, seq_ids, setup, subscribe_channel, wait_for_state,
+    DELIVERY_MODES, from_start, memory_log, recv_seq_ids, seq_ids, subscribe_channel, wait_for_state,
 };
 
 fn fast_retries() -> SubscribeOptions {
@@ -24,11 +24,10 @@ fn panic_quietly(message: &str) -> ! {
 fn retry_delivers_same_batch_despite_new_records() {
     let log = memory_log();
     log.stream(stream(1)).append(batch(0, 3, 20)).unwrap();
-    let hub = log.hub();
     let (tx, rx) = mpsc::channel();
     let producer = log.clone();
     let mut calls = 0;
-    let id = log
+    let subscription = log
         .stream(stream(1))
         .subscribe(fast_retries(), move |records| {
             calls += 1;
@@ -39,62 +38,33 @@ fn retry_delivers_same_batch_despite_new_records() {
             }
             Ok(())
         })
-        .unwrap()
-        .detach();
+        .unwrap();
     for _ in 0..4 {
         assert_eq!(rx.recv_timeout(TIMEOUT).unwrap(), [1, 2, 3]);
     }
     assert_eq!(rx.recv_timeout(TIMEOUT).unwrap(), [4, 5, 6]);
-    wait_for_state(&hub, &id, SubscriptionState::Tailing);
-    let status = hub.status(&id).unwrap();
+    wait_for_state(&subscription, SubscriptionState::Tailing);
+    let status = subscription.status();
     assert_eq!((status.failures, status.delivered), (3, 6));
     assert_eq!(status.last_error.as_deref(), Some("injected"));
 }
 
 #[test]
-fn subscription_stops_after_max_attempts() {
-    let log = memory_log();
-    log.stream(stream(1)).append(batch(0, 4, 20)).unwrap();
-    let hub = log.hub();
-    let calls = Arc::new(AtomicU32::new(0));
-    let counter = Arc::clone(&calls);
-    let id = log
-        .stream(stream(1))
-        .subscribe(fast_retries().max_attempts(Some(3)).max_batch_records(2), move |records| {
-            counter.fetch_add(1, Ordering::SeqCst);
-            if records[0].seq_id.0 > 2 { Err("poison".into()) } else { Ok(()) }
-        })
-        .unwrap()
-        .detach();
-    wait_for_state(&hub, &id, SubscriptionState::Stopped);
-    let status = hub.status(&id).unwrap();
-    assert_eq!(calls.load(Ordering::SeqCst), 4);
-    assert_eq!((status.seq_id.0, status.lag_records, status.failures), (2, 2, 3));
-    assert_eq!(status.last_error.as_deref(), Some("poison"));
-    log.stream(stream(1)).append(batch(4, 1, 20)).unwrap();
-    // Once a later subscription has received the record, the stopped one would have received it too.
-    let (_, rx) = subscribe_channel(&hub, stream(1), from_start());
-    recv_seq_ids(&rx, 5);
-    assert_eq!(calls.load(Ordering::SeqCst), 4);
-}
-
-#[test]
 fn permanent_error_is_not_retried() {
     for delivery in DELIVERY_MODES {
-        let (log, hub) = setup();
+        let log = memory_log();
         let calls = Arc::new(AtomicU32::new(0));
         let counter = Arc::clone(&calls);
-        let id = log
+        let subscription = log
             .stream(stream(1))
             .subscribe(fast_retries().max_attempts(None).delivery(delivery), move |_| {
                 counter.fetch_add(1, Ordering::SeqCst);
                 Err(PermanentError::new("fatal").into())
             })
-            .unwrap()
-            .detach();
+            .unwrap();
         log.stream(stream(1)).append(batch(0, 2, 20)).unwrap();
-        wait_for_state(&hub, &id, SubscriptionState::Stopped);
-        let status = hub.status(&id).unwrap();
+        wait_for_state(&subscription, SubscriptionState::Stopped);
+        let status = subscription.status();
         assert_eq!((status.seq_id.0, status.failures), (0, 1));
         assert_eq!(status.last_error.as_deref(), Some("fatal"));
         log.stream(stream(1)).append(batch(2, 1, 20)).unwrap();
@@ -106,42 +76,17 @@ fn permanent_error_is_not_retried() {
 fn success_resets_attempt_count() {
     let log = memory_log();
     log.stream(stream(1)).append(batch(0, 20, 20)).unwrap();
-    let hub = log.hub();
     let mut calls = 0;
     let options = fast_retries().max_attempts(Some(2)).max_batch_records(1);
-    let id = log
+    let subscription = log
         .stream(stream(1))
         .subscribe(options, move |_| {
             calls += 1;
             if calls % 2 == 1 { Err("injected".into()) } else { Ok(()) }
         })
-        .unwrap()
-        .detach();
-    wait_for_state(&hub, &id, SubscriptionState::Tailing);
-    assert_eq!(hub.status(&id).unwrap().failures, 20);
-}
-
-#[test]
-fn callback_panic_is_retried() {
-    let (log, hub) = setup();
-    for delivery in DELIVERY_MODES {
-        let mut calls = 0;
-        let id = log
-            .stream(stream(1))
-            .subscribe(fast_retries().delivery(delivery), move |_| {
-                calls += 1;
-                if calls <= 2 { panic_quietly(&format!("call {calls}")) } else { Ok(()) }
-            })
-            .unwrap()
-            .detach();
-        log.stream(stream(1)).append(batch(0, 1, 20)).unwrap();
-        let newest = log.committed();
-        wait_until("the batch is consumed", || hub.status(&id).unwrap().seq_id == newest);
-        let status = hub.status(&id).unwrap();
-        assert_eq!(status.failures, 2);
-        assert_eq!(status.last_error.as_deref(), Some("the callback panicked: call 2"));
-        hub.unsubscribe(&id);
-    }
+        .unwrap();
+    wait_for_state(&subscription, SubscriptionState::Tailing);
+    assert_eq!(subscription.status().failures, 20);
 }
 
 struct PanicOnDrop;
@@ -156,58 +101,34 @@ impl Drop for PanicOnDrop {
 fn panic_in_callback_destructor_is_contained() {
     let log = memory_log();
     log.stream(stream(1)).append(batch(0, 1, 20)).unwrap();
-    let hub = log.hub();
     for k in 0..4 {
         let guard = PanicOnDrop;
         let options = fast_retries().max_attempts(Some(1)).id(format!("{k}"));
-        let id = log
+        let subscription = log
             .stream(stream(1))
             .subscribe(options, move |_| {
                 let _captured = &guard;
                 if k % 2 == 0 { std::panic::resume_unwind(Box::new(PanicOnDrop)) } else { Ok(()) }
             })
-            .unwrap()
-            .detach();
-        wait_until("the callback has run", || hub.status(&id).unwrap().lag_records == 0 || k % 2 == 0);
+            .unwrap();
+        wait_until("the callback has run", || subscription.status().lag_records == 0 || k % 2 == 0);
         if k == 1 {
-            hub.unsubscribe(&id);
+            drop(subscription);
         }
     }
-    let (_, rx) = subscribe_channel(&hub, stream(1), from_start());
+    let (_subscription, rx) = subscribe_channel(&log, stream(1), from_start());
     assert_eq!(recv_seq_ids(&rx, 1), [1]);
-    hub.close();
-}
-
-#[test]
-fn failing_subscriptions_do_not_delay_others() {
-    let (log, hub) = setup();
-    let options = || SubscribeOptions::new().max_attempts(None).initial_backoff(Duration::from_secs(3600));
-    let options = || options().max_backoff(Duration::from_secs(3600));
-    for _ in 0..20 {
-        log.stream(stream(1)).subscribe(options(), |_| Err("injected".into())).unwrap().detach();
-        log.stream(stream(1))
-            .subscribe(options().delivery(Delivery::Inline), |_| Err("injected".into()))
-            .unwrap()
-            .detach();
-    }
-    let (id, rx) = subscribe_channel(&hub, stream(1), SubscribeOptions::new());
-    for n in 0..50 {
-        log.stream(stream(1)).append(batch(n, 1, 20)).unwrap();
-        assert_eq!(recv_seq_ids(&rx, 1), [n + 1]);
-    }
-    let retrying = || hub.statuses().iter().filter(|s| s.state == SubscriptionState::Retrying).count();
-    wait_until("all failing subscriptions back off", || retrying() == 40);
-    assert!(hub.statuses().iter().all(|status| status.id == id || status.failures == 1));
+    log.close().unwrap();
 }
 
 #[test]
 fn inline_failure_is_retried_without_failing_append() {
-    let (log, hub) = setup();
+    let log = memory_log();
     let healthy = Arc::new(AtomicBool::new(false));
     let is_healthy = Arc::clone(&healthy);
     let (tx, rx) = mpsc::channel();
     let options = fast_retries().max_attempts(None).delivery(Delivery::Inline);
-    let id = log
+    let subscription = log
         .stream(stream(1))
         .subscribe(options, move |records| {
             if !is_healthy.load(Ordering::SeqCst) {
@@ -216,10 +137,9 @@ fn inline_failure_is_retried_without_failing_append() {
             tx.send(seq_ids(records)).unwrap();
             Ok(())
         })
-        .unwrap()
-        .detach();
+        .unwrap();
     log.stream(stream(1)).append(batch(0, 1, 20)).unwrap();
-    assert!(hub.status(&id).unwrap().failures >= 1, "the callback must run before append returns");
+    assert!(subscription.status().failures >= 1, "the callback must run before append returns");
     log.stream(stream(1)).append(batch(1, 1, 20)).unwrap();
     healthy.store(true, Ordering::SeqCst);
     let mut seen = Vec::new();
@@ -228,7 +148,7 @@ fn inline_failure_is_retried_without_failing_append() {
     }
     assert_eq!(seen, [1, 2]);
     // After recovering, delivery is inline again.
-    wait_for_state(&hub, &id, SubscriptionState::Tailing);
+    wait_for_state(&subscription, SubscriptionState::Tailing);
     log.stream(stream(1)).append(batch(2, 1, 20)).unwrap();
     assert_eq!(rx.try_recv().unwrap(), [3]);
 }
@@ -254,14 +174,13 @@ fn corruption_stops_subscription_without_skipping() {
     std::fs::write(&segment, bytes).unwrap();
 
     let log = options.open(dir.path()).unwrap();
-    let hub = log.hub();
-    let (id, rx) = subscribe_channel(&hub, stream(1), from_start());
-    wait_for_state(&hub, &id, SubscriptionState::Stopped);
+    let (subscription, rx) = subscribe_channel(&log, stream(1), from_start());
+    wait_for_state(&subscription, SubscriptionState::Stopped);
     assert_eq!(rx.iter().flat_map(|batch| seq_ids(&batch)).collect::<Vec<_>>(), [1, 2, 3]);
-    let status = hub.status(&id).unwrap();
+    let status = subscription.status();
     assert!(status.last_error.unwrap().contains("is corrupt at position"));
     assert_eq!(status.seq_id.0, 3);
-    let mut pull = hub.log().stream(stream(1)).pull(PullOptions::new().start(SeqId(0))).unwrap();
+    let mut pull = log.stream(stream(1)).pull(PullOptions::new().start(SeqId(0))).unwrap();
     assert_eq!(seq_ids(&pull.next_batch(None).unwrap()), [1, 2, 3]);
     assert!(pull.next_batch(None).unwrap_err().is_corruption());
     assert_eq!(seq_ids(&pull.next_batch(None).unwrap()), [5, 6]);

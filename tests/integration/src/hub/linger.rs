@@ -4,15 +4,17 @@ use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use stratalog::{Delivery, Error, PermanentError, SeqId};
-use testkit::{TIMEOUT, batch, fill, spawn_with, stream};
+use testkit::{TIMEOUT, batch, fill, stream};
 
-use super::{from_start, ignore_disconnect, noop, recv_seq_ids, seq_ids, setup, subscribe_channel};
+use super::{
+    from_start, ignore_disconnect, ingest, memory_log, noop, recv_seq_ids, seq_ids, subscribe_channel,
+};
 
 #[test]
 fn partial_batch_is_delivered_after_linger() {
-    let (log, hub) = setup();
+    let log = memory_log();
     let linger = Duration::from_millis(30);
-    let (_, rx) = subscribe_channel(&hub, stream(1), from_start().linger(linger));
+    let (_subscription, rx) = subscribe_channel(&log, stream(1), from_start().linger(linger));
     for seq_id in 1..=2 {
         let started = Instant::now();
         fill(&log, stream(1), 1);
@@ -23,9 +25,9 @@ fn partial_batch_is_delivered_after_linger() {
 
 #[test]
 fn linger_ends_for_full_batch_waiter_or_end_of_range() {
-    let (log, hub) = setup();
+    let log = memory_log();
     let options = from_start().linger(Duration::MAX).max_batch_records(3).end(SeqId(6));
-    let (id, rx) = subscribe_channel(&hub, stream(1), options);
+    let (subscription, rx) = subscribe_channel(&log, stream(1), options);
     let append_and_linger = || {
         fill(&log, stream(1), 1);
         assert!(rx.recv_timeout(Duration::from_millis(20)).is_err());
@@ -36,7 +38,7 @@ fn linger_ends_for_full_batch_waiter_or_end_of_range() {
     assert_eq!(seq_ids(&rx.recv_timeout(TIMEOUT).unwrap()), [1, 2, 3]);
 
     append_and_linger();
-    assert!(hub.wait_for(&id, SeqId(4), Some(TIMEOUT)).unwrap());
+    assert!(subscription.wait_for(SeqId(4), Some(TIMEOUT)).unwrap());
     assert_eq!(seq_ids(&rx.try_recv().unwrap()), [4]);
 
     append_and_linger();
@@ -47,47 +49,41 @@ fn linger_ends_for_full_batch_waiter_or_end_of_range() {
 #[test]
 fn inline_subscription_cannot_linger() {
     let options = from_start().linger(TIMEOUT).delivery(Delivery::Inline);
-    assert!(matches!(setup().1.log().stream(stream(1)).subscribe(options, noop), Err(Error::Invalid(_))));
+    assert!(matches!(memory_log().stream(stream(1)).subscribe(options, noop), Err(Error::Invalid(_))));
 }
 
 #[test]
 fn wait_accepts_any_committed_seq_id() {
-    let (log, hub) = setup();
-    let id = log.stream(stream(1)).subscribe(from_start(), noop).unwrap().detach();
+    let log = memory_log();
+    let subscription = log.stream(stream(1)).subscribe(from_start(), noop).unwrap();
     log.stream(stream(2)).append(batch(0, 2, 20)).unwrap();
-    assert!(hub.wait_for(&id, SeqId(2), Some(Duration::MAX)).unwrap());
-    assert!(matches!(hub.wait_for(&id, SeqId(3), None), Err(Error::NotCommitted { .. })));
-    assert!(hub.wait_for(&"unknown".into(), SeqId(1), None).is_err());
+    assert!(subscription.wait_for(SeqId(2), Some(Duration::MAX)).unwrap());
+    assert!(matches!(subscription.wait_for(SeqId(3), None), Err(Error::NotCommitted { .. })));
+    assert!(ingest(&log).wait_for(&"unknown".into(), SeqId(1), None).is_err());
 }
 
 #[test]
 fn wait_ends_on_timeout_failure_or_close() {
-    let (log, hub) = setup();
+    let log = memory_log();
     fill(&log, stream(1), 1);
-    let id = hub
-        .log()
+    let subscription = log
         .stream(stream(1))
         .subscribe(from_start(), |_| Err(PermanentError::new("injected").into()))
-        .unwrap()
-        .detach();
-    assert!(hub.wait_for(&id, SeqId(1), Some(TIMEOUT)).unwrap_err().to_string().contains("injected"));
+        .unwrap();
+    assert!(subscription.wait_for(SeqId(1), Some(TIMEOUT)).unwrap_err().to_string().contains("injected"));
 
-    let id = hub
-        .log()
-        .stream(stream(1))
-        .subscribe(from_start().max_attempts(None), |_| Err("down".into()))
-        .unwrap()
-        .detach();
-    assert!(!hub.wait_for(&id, SeqId(1), Some(Duration::from_millis(5))).unwrap());
-    let waiter = spawn_with(&hub, move |hub| hub.wait_for(&id, SeqId(1), None));
-    hub.close();
+    let subscription =
+        log.stream(stream(1)).subscribe(from_start().max_attempts(None), |_| Err("down".into())).unwrap();
+    assert!(!subscription.wait_for(SeqId(1), Some(Duration::from_millis(5))).unwrap());
+    let waiter = std::thread::spawn(move || subscription.wait_for(SeqId(1), None));
+    log.close().unwrap();
     assert!(matches!(waiter.join().unwrap(), Err(Error::Closed)));
 }
 
 #[test]
 fn callback_cannot_wait_for_itself() {
-    let (log, hub) = setup();
-    let ((tx, rx), inner) = (mpsc::channel(), hub.clone());
+    let log = memory_log();
+    let ((tx, rx), inner) = (mpsc::channel(), ingest(&log));
     log.stream(stream(1))
         .subscribe(from_start().id("self"), move |_| {
             ignore_disconnect(tx.send(inner.wait_for(&"self".into(), SeqId(1), None)))
@@ -95,6 +91,9 @@ fn callback_cannot_wait_for_itself() {
         .unwrap()
         .detach();
     fill(&log, stream(1), 1);
-    assert!(matches!(rx.recv_timeout(TIMEOUT).unwrap(), Err(Error::Invalid(_))));
-    hub.close();
+    assert!(matches!(
+        rx.recv_timeout(TIMEOUT).unwrap(),
+        Err(stratalog::ingest::Error::Log(Error::Invalid(_)))
+    ));
+    log.close().unwrap();
 }

@@ -20,19 +20,18 @@ use super::{
 fn control_records_complete_bounded_ranges() {
     let log = open(&small_options(), &MemoryStorage::new());
     log.stream(stream(1)).append(batch(0, 3, 20)).unwrap();
-    let hub = log.hub();
     let subscribe_until =
         |end| log.stream(stream(2)).subscribe(SubscribeOptions::new().end(SeqId(end)), |_| Ok(()));
-    let ends = [4, 5, 6].map(|end| subscribe_until(end).unwrap().detach());
+    let ends = [4, 5, 6].map(|end| subscribe_until(end).unwrap());
     let commits: [&dyn Fn() -> stratalog::Result<()>; 3] = [
         &|| log.stream(stream(1)).purge(SeqId(1)).map(|_| ()),
         &|| log.stream(stream(1)).cursor("new").advance(SeqId(2)).map(|_| ()),
         &|| log.stream(stream(1)).delete(),
     ];
     for (end, commit) in ends.iter().zip(commits) {
-        wait_for_state(&hub, end, SubscriptionState::Tailing);
+        wait_for_state(end, SubscriptionState::Tailing);
         commit().unwrap();
-        wait_for_state(&hub, end, SubscriptionState::Ended);
+        wait_for_state(end, SubscriptionState::Ended);
     }
 }
 
@@ -40,10 +39,8 @@ fn control_records_complete_bounded_ranges() {
 fn records_committed_by_maintenance_are_delivered() {
     // Without background threads, only the checkpoint and the purge can commit these batches.
     let log = open(&small_options().maintenance(Maintenance::Caller), &MemoryStorage::new());
-    let hub = log.hub();
     let (tx, rx) = mpsc::channel();
-    hub.log()
-        .stream(stream(1))
+    log.stream(stream(1))
         .subscribe(from_start(), move |records| ignore_disconnect(tx.send(records.to_vec())))
         .unwrap()
         .detach();
@@ -60,10 +57,9 @@ fn records_committed_by_maintenance_are_delivered() {
 fn consumers_receive_inherited_records() {
     let log = memory_log();
     log.stream(stream(1)).append(batch(0, 3, 20)).unwrap();
-    let hub = log.hub();
-    let threaded = subscribe_channel(&hub, stream(2), from_start());
-    let inline = subscribe_channel(&hub, stream(2), from_start().delivery(Delivery::Inline));
-    let newest = subscribe_channel(&hub, stream(2), SubscribeOptions::new());
+    let threaded = subscribe_channel(&log, stream(2), from_start());
+    let inline = subscribe_channel(&log, stream(2), from_start().delivery(Delivery::Inline));
+    let newest = subscribe_channel(&log, stream(2), SubscribeOptions::new());
     let mut pull = log.stream(stream(2)).pull(PullOptions::new().start(Start::After(SeqId(0)))).unwrap();
     assert!(pull.next_batch(Some(Duration::ZERO)).unwrap().is_empty());
     // The consumers are already positioned past the records that the fork will inherit.
@@ -75,7 +71,7 @@ fn consumers_receive_inherited_records() {
     assert_eq!(recv_seq_ids(&threaded.1, 5), expected);
     assert_eq!(recv_seq_ids(&inline.1, 5), expected);
     assert_eq!(recv_seq_ids(&newest.1, 2), [8, appended]);
-    assert_eq!(recv_seq_ids(&subscribe_channel(&hub, stream(2), from_start()).1, 5), expected);
+    assert_eq!(recv_seq_ids(&subscribe_channel(&log, stream(2), from_start()).1, 5), expected);
     let pulled: Vec<u64> = pull.next_batch(None).unwrap().iter().map(|record| record.seq_id.0).collect();
     assert_eq!(pulled, expected);
 }
@@ -85,18 +81,17 @@ fn fork_rewinds_subscription_position() {
     let log = memory_log();
     log.stream(stream(1)).append(batch(0, 3, 20)).unwrap();
     log.sync().unwrap();
-    let hub = log.hub();
     let backoff = Duration::from_secs(3_600);
     let options = from_start().max_batch_records(1).initial_backoff(backoff).max_backoff(backoff);
     let fail_second_record = |records: &[Record]| match records[0].seq_id {
         SeqId(1) => Ok(()),
         _ => Err("injected".into()),
     };
-    let id = log.stream(stream(2)).subscribe(options, fail_second_record).unwrap().detach();
-    assert_eq!(hub.status(&id).unwrap().seq_id, SeqId(3));
+    let subscription = log.stream(stream(2)).subscribe(options, fail_second_record).unwrap();
+    assert_eq!(subscription.status().seq_id, SeqId(3));
     log.stream(stream(1)).fork(stream(2), LogOffset(1)).unwrap();
-    wait_until("the second record fails", || hub.status(&id).unwrap().failures == 1);
-    let status = hub.status(&id).unwrap();
+    wait_until("the second record fails", || subscription.status().failures == 1);
+    let status = subscription.status();
     assert_eq!((status.seq_id, status.lag_records, status.delivered), (SeqId(1), 2, 1), "{status:?}");
 }
 
@@ -105,11 +100,10 @@ fn fork_rewinds_subscription_position() {
 fn start_before_inherited_range_stops_subscription() {
     let log = memory_log();
     log.stream(stream(1)).append(batch(0, 3, 20)).unwrap();
-    let hub = log.hub();
-    let (id, rx) = subscribe_channel(&hub, stream(2), from_start());
+    let (subscription, rx) = subscribe_channel(&log, stream(2), from_start());
     log.stream(stream(1)).fork(stream(2), LogOffset(3)).unwrap();
-    wait_for_state(&hub, &id, SubscriptionState::Stopped);
-    let error = hub.status(&id).unwrap().last_error.unwrap();
+    wait_for_state(&subscription, SubscriptionState::Stopped);
+    let error = subscription.status().last_error.unwrap();
     assert!(error.contains("purged"), "{error}");
     assert!(rx.try_recv().is_err());
 }
@@ -117,8 +111,7 @@ fn start_before_inherited_range_stops_subscription() {
 #[test]
 fn repeated_purge_does_not_stop_caught_up_subscription() {
     let log = open(&small_options(), &MemoryStorage::new());
-    let hub = log.hub();
-    let (id, rx) = subscribe_channel(&hub, stream(1), from_start());
+    let (subscription, rx) = subscribe_channel(&log, stream(1), from_start());
     log.stream(stream(1)).append(batch(0, 3, 20)).unwrap();
     recv_seq_ids(&rx, 3);
     log.stream(stream(2)).append(batch(3, 6, 20)).unwrap();
@@ -130,7 +123,7 @@ fn repeated_purge_does_not_stop_caught_up_subscription() {
         }
         let next = log.stream(stream(1)).append(batch(9, 1, 20)).unwrap();
         assert_eq!(recv_seq_ids(&rx, 1), [next.first_seq_id.0]);
-        assert_ne!(hub.status(&id).unwrap().state, SubscriptionState::Stopped);
+        assert_ne!(subscription.status().state, SubscriptionState::Stopped);
     }
 }
 
@@ -148,8 +141,7 @@ fn read_only_subscription_survives_segment_reclaim() {
     let before = segments();
     log.stream(stream(2)).purge(log.committed()).unwrap();
     assert!(segments() < before, "no segment was reclaimed");
-    let hub = follower.hub();
-    let (_, rx) = subscribe_channel(&hub, stream(1), SubscribeOptions::new());
+    let (_subscription, rx) = subscribe_channel(&follower, stream(1), SubscribeOptions::new());
     let appended = log.stream(stream(1)).append(batch(0, 1, 10)).unwrap();
     assert_eq!(recv_seq_ids(&rx, 1), [appended.first_seq_id.0]);
 }
@@ -161,11 +153,11 @@ fn read_only_log_is_polled() {
     let writer = options.open(dir.path()).unwrap();
     writer.stream(stream(1)).append(batch(0, 2, 20)).unwrap();
     let follower = Log::open_read_only(dir.path()).unwrap();
-    let hub = follower.hub();
-    let (_, rx) = subscribe_channel(&hub, stream(1), from_start());
-    let (_, inline) = subscribe_channel(&hub, stream(1), from_start().delivery(Delivery::Inline));
-    let (bounded, _rx) = subscribe_channel(&hub, stream(3), from_start().end(SeqId(5)));
-    let mut pull = hub.log().stream(stream(1)).pull(PullOptions::new().start(SeqId(0))).unwrap();
+    let (_subscription, rx) = subscribe_channel(&follower, stream(1), from_start());
+    let (_subscription, inline) =
+        subscribe_channel(&follower, stream(1), from_start().delivery(Delivery::Inline));
+    let (bounded, _rx) = subscribe_channel(&follower, stream(3), from_start().end(SeqId(5)));
+    let mut pull = follower.stream(stream(1)).pull(PullOptions::new().start(SeqId(0))).unwrap();
     let mut pulled = Vec::new();
     while pulled.len() < 2 {
         pulled.extend(seq_ids(&pull.next_batch(Some(TIMEOUT)).unwrap()));
@@ -179,8 +171,8 @@ fn read_only_log_is_polled() {
     assert_eq!((recv_seq_ids(&rx, 1), recv_seq_ids(&inline, 1)), (vec![3], vec![3]));
     assert_eq!(with_timeout("a pull", move || waiter.join().unwrap()), [3]);
     writer.stream(stream(2)).append(batch(0, 2, 20)).unwrap();
-    wait_for_state(&hub, &bounded, SubscriptionState::Ended);
-    with_timeout("close", move || hub.close());
+    wait_for_state(&bounded, SubscriptionState::Ended);
+    with_timeout("close", move || follower.close().unwrap());
 }
 
 #[test]
@@ -190,9 +182,8 @@ fn external_refresh_does_not_hide_commits() {
     let writer = options.open(dir.path()).unwrap();
     writer.stream(stream(1)).append(batch(0, 1, 20)).unwrap();
     let follower = Log::open_read_only(dir.path()).unwrap();
-    let hub = follower.hub();
-    let (_, rx) = subscribe_channel(&hub, stream(1), from_start());
-    let mut pull = hub.log().stream(stream(1)).pull(PullOptions::new().start(SeqId(0))).unwrap();
+    let (_subscription, rx) = subscribe_channel(&follower, stream(1), from_start());
+    let mut pull = follower.stream(stream(1)).pull(PullOptions::new().start(SeqId(0))).unwrap();
     for n in 1..20 {
         assert_eq!(recv_seq_ids(&rx, 1), [n]);
         assert_eq!(seq_ids(&pull.next_batch(Some(TIMEOUT)).unwrap()), [n]);

@@ -1,6 +1,7 @@
 //! Tests for subscriptions and pull consumers.
 
 mod batch_stream;
+mod collections;
 mod cursors;
 mod dead_letters;
 mod durability;
@@ -22,10 +23,11 @@ use std::sync::mpsc::Receiver;
 use std::sync::{Arc, mpsc};
 use std::thread;
 
+use stratalog::ingest::{Ingest, IngestOptions};
 use stratalog::storage::MemoryStorage;
 use stratalog::{
-    ConsumeError, Delivery, Durability, Hub, HubOptions, Log, Record, SeqId, Start, StreamId,
-    SubscribeOptions, SubscriptionId, SubscriptionState,
+    ConsumeError, Delivery, Durability, HubOptions, Log, Record, SeqId, Start, StreamId, SubscribeOptions,
+    Subscription, SubscriptionState, SubscriptionStatus,
 };
 use testkit::{TIMEOUT, buffered_options, open, quiet_options, wait_until};
 
@@ -35,16 +37,16 @@ fn memory_log() -> Log {
     open(&quiet_options().durability(Durability::Buffered), &MemoryStorage::new())
 }
 
-/// Returns an empty in-memory log and a hub for it.
-fn setup() -> (Log, Hub) {
-    let log = memory_log();
-    let hub = log.hub();
-    (log, hub)
+fn log_with_hub(options: HubOptions) -> stratalog::Result<Log> {
+    buffered_options().hub(options).open_storage(Arc::new(MemoryStorage::new()))
 }
 
-fn hub_with(options: HubOptions) -> stratalog::Result<(Log, Hub)> {
-    let log = buffered_options().hub(options).open_storage(Arc::new(MemoryStorage::new()))?;
-    Ok((log.clone(), log.hub()))
+fn ingest(log: &Log) -> Ingest {
+    IngestOptions::new().wrap(log.clone()).unwrap()
+}
+
+fn statuses(log: &Log) -> Vec<SubscriptionStatus> {
+    ingest(log).status().unwrap().subscriptions
 }
 
 fn noop(_: &[Record]) -> Result<(), ConsumeError> {
@@ -57,18 +59,14 @@ fn from_start() -> SubscribeOptions {
 
 /// Subscribes with a callback that forwards every batch to the returned channel.
 fn subscribe_channel(
-    hub: &Hub,
+    log: &Log,
     stream: StreamId,
     options: SubscribeOptions,
-) -> (SubscriptionId, Receiver<Vec<Record>>) {
+) -> (Subscription, Receiver<Vec<Record>>) {
     let (tx, rx) = mpsc::channel();
-    let id = hub
-        .log()
-        .stream(stream)
-        .subscribe(options, move |batch| ignore_disconnect(tx.send(batch.to_vec())))
-        .unwrap()
-        .detach();
-    (id, rx)
+    let subscription =
+        log.stream(stream).subscribe(options, move |batch| ignore_disconnect(tx.send(batch.to_vec())));
+    (subscription.unwrap(), rx)
 }
 
 /// Lets a callback succeed even if the test has dropped its receiver.
@@ -90,8 +88,8 @@ fn recv_seq_ids(rx: &Receiver<Vec<Record>>, n: usize) -> Vec<u64> {
     seen
 }
 
-fn wait_for_state(hub: &Hub, id: &SubscriptionId, state: SubscriptionState) {
-    wait_until(&format!("{state:?}"), || hub.status(id).unwrap().state == state);
+fn wait_for_state(subscription: &Subscription, state: SubscriptionState) {
+    wait_until(&format!("{state:?}"), || subscription.status().state == state);
 }
 
 /// Runs `run` on another thread and panics if it does not finish in time.

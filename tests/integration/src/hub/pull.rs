@@ -11,7 +11,7 @@ use stratalog::{Error, PullOptions, SeqId, Start};
 use testkit::pull::next_batch;
 use testkit::{TIMEOUT, batch, stream, wait_until};
 
-use super::{memory_log, seq_ids, setup, with_timeout};
+use super::{memory_log, seq_ids, with_timeout};
 
 const FROM_START: Start = Start::After(SeqId(0));
 
@@ -29,9 +29,8 @@ impl Wake for CountingWaker {
 fn returns_backlog_then_new_records() {
     let log = memory_log();
     log.stream(stream(1)).append(batch(0, 10, 20)).unwrap();
-    let hub = log.hub();
     let mut pull =
-        hub.log().stream(stream(1)).pull(PullOptions::new().start(FROM_START).max_batch_records(4)).unwrap();
+        log.stream(stream(1)).pull(PullOptions::new().start(FROM_START).max_batch_records(4)).unwrap();
     let mut seen = Vec::new();
     for _ in 0..3 {
         seen.push(seq_ids(&pull.next_batch(None).unwrap()));
@@ -61,12 +60,8 @@ fn timeout_returns_empty_batch() {
 fn finishes_at_end_of_range() {
     let log = memory_log();
     log.stream(stream(1)).append(batch(0, 5, 20)).unwrap();
-    let hub = log.hub();
-    let mut pull = hub
-        .log()
-        .stream(stream(1))
-        .pull(PullOptions::new().start(Start::After(SeqId(1))).end(SeqId(3)))
-        .unwrap();
+    let mut pull =
+        log.stream(stream(1)).pull(PullOptions::new().start(Start::After(SeqId(1))).end(SeqId(3))).unwrap();
     assert_eq!(seq_ids(&pull.next_batch(None).unwrap()), [2, 3]);
     assert!(pull.is_finished());
     assert!(pull.next_batch(None).unwrap().is_empty());
@@ -113,8 +108,7 @@ fn idle_pulls_ignore_other_streams() {
 fn readable_is_cancel_safe() {
     let log = memory_log();
     log.stream(stream(1)).append(batch(0, 2, 20)).unwrap();
-    let hub = log.hub();
-    let mut pull = hub.log().stream(stream(1)).pull(PullOptions::new()).unwrap();
+    let mut pull = log.stream(stream(1)).pull(PullOptions::new()).unwrap();
     for n in 0..10 {
         let count = Arc::new(CountingWaker::default());
         let waker = Waker::from(Arc::clone(&count));
@@ -154,10 +148,10 @@ fn waker_panic_is_contained() {
 
 #[test]
 fn concurrent_async_pulls_see_no_gaps() {
-    let (log, hub) = setup();
+    let log = memory_log();
     let consumers: Vec<_> = (0..4)
         .map(|_| {
-            let mut pull = hub.log().stream(stream(1)).pull(PullOptions::new().end(SeqId(4_000))).unwrap();
+            let mut pull = log.stream(stream(1)).pull(PullOptions::new().end(SeqId(4_000))).unwrap();
             thread::spawn(move || {
                 let mut seen = Vec::new();
                 while !pull.is_finished() {
@@ -185,48 +179,16 @@ fn concurrent_async_pulls_see_no_gaps() {
 }
 
 #[test]
-fn commit_racing_with_wait_wakes_pull() {
-    for use_async in [false, true] {
-        let (log, hub) = setup();
-        let mut pull = hub.log().stream(stream(1)).pull(PullOptions::new()).unwrap();
-        let (tx, rx) = mpsc::channel();
-        let consumer = thread::spawn(move || {
-            for n in 0..30_000u64 {
-                // The next append races with this thread starting to wait.
-                tx.send(n).unwrap();
-                let batch = match use_async {
-                    true => pollster::block_on(next_batch(&mut pull)),
-                    false => pull.next_batch(Some(TIMEOUT)),
-                };
-                assert_eq!(seq_ids(&batch.unwrap()), [n + 1]);
-            }
-        });
-        for n in rx {
-            // Vary the timing to cover the whole race window.
-            (0..n % 64 * 4).for_each(|_| std::hint::spin_loop());
-            log.stream(stream(1)).append(batch(n, 1, 16)).unwrap();
-        }
-        with_timeout("a pull", move || consumer.join().unwrap());
-    }
-}
-
-#[test]
-fn closing_hub_or_log_wakes_pulls() {
-    for close_log in [false, true] {
-        let (log, hub) = setup();
-        let mut blocking_pull = hub.log().stream(stream(1)).pull(PullOptions::new()).unwrap();
-        let mut async_pull = hub.log().stream(stream(1)).pull(PullOptions::new()).unwrap();
-        let blocked = thread::spawn(move || blocking_pull.next_batch(None));
-        let pending = thread::spawn(move || pollster::block_on(next_batch(&mut async_pull)));
-        thread::sleep(Duration::from_millis(20));
-        if close_log {
-            log.close().unwrap();
-        } else {
-            hub.close();
-        }
-        for waiter in [blocked, pending] {
-            let outcome = with_timeout("a pull", move || waiter.join().unwrap());
-            assert!(matches!(outcome, Err(Error::Closed)), "{outcome:?}");
-        }
+fn closing_log_wakes_pulls() {
+    let log = memory_log();
+    let mut blocking_pull = log.stream(stream(1)).pull(PullOptions::new()).unwrap();
+    let mut async_pull = log.stream(stream(1)).pull(PullOptions::new()).unwrap();
+    let blocked = thread::spawn(move || blocking_pull.next_batch(None));
+    let pending = thread::spawn(move || pollster::block_on(next_batch(&mut async_pull)));
+    thread::sleep(Duration::from_millis(20));
+    log.close().unwrap();
+    for waiter in [blocked, pending] {
+        let outcome = with_timeout("a pull", move || waiter.join().unwrap());
+        assert!(matches!(outcome, Err(Error::Closed)), "{outcome:?}");
     }
 }

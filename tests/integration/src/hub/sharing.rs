@@ -237,7 +237,9 @@ fn all_kinds_of_consumers_receive_every_record_in_order() {
         let log = memory_log();
         let subscribe = |n: usize| {
             let options = from_start().delivery(DELIVERY_MODES[n % 2]).max_batch_records(5 + n);
-            subscribe_channel(&log.hub(), stream(1), options).1
+            let (subscription, rx) = subscribe_channel(&log, stream(1), options);
+            subscription.detach();
+            rx
         };
         let channels: Vec<_> = (0..CONSUMERS).map(subscribe).collect();
         let consume = |n: usize| {

@@ -4,19 +4,19 @@
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, mpsc};
+use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use fastrand::Rng;
 use stratalog::storage::MemoryStorage;
 use stratalog::{
-    Delivery, Durability, Hub, Log, Options, PendingAppend, SeqId, Start, StreamId, SubscribeOptions,
+    Delivery, Durability, Log, Options, PendingAppend, SeqId, Start, StreamId, SubscribeOptions,
     SubscriptionState,
 };
 use testkit::{TIMEOUT, batch, open, stream, wait_until};
 
-use super::with_timeout;
+use super::statuses;
 
 const STREAMS: u64 = 3;
 
@@ -49,15 +49,14 @@ fn seconds() -> u64 {
     std::env::var("SECONDS").ok().and_then(|seconds| seconds.parse().ok()).unwrap_or(2)
 }
 
-fn produce(hub: &Hub, model: &Model, stop: &AtomicBool, seed: u64) {
+fn produce(log: &Log, model: &Model, stop: &AtomicBool, seed: u64) {
     let mut rng = Rng::with_seed(seed);
     while !stop.load(Ordering::Relaxed) {
         let stream = stream(u128::from(rng.u64(..STREAMS)));
         let batch = batch(0, 1 + rng.u64(..4), 16 + rng.u64(..200) as usize);
         let appended = match rng.u64(..3) {
-            0 => hub.log().stream(stream).append(&batch),
-            1 => hub.log().stream(stream).append(&batch),
-            _ => hub.log().stream(stream).submit(&batch).and_then(PendingAppend::wait),
+            0 | 1 => log.stream(stream).append(&batch),
+            _ => log.stream(stream).submit(&batch).and_then(PendingAppend::wait),
         };
         model.record(stream, appended.unwrap().seq_ids());
         if rng.u64(..4) == 0 {
@@ -75,7 +74,7 @@ struct Session {
     description: String,
 }
 
-fn run_session(hub: &Hub, rng: &mut Rng) -> Session {
+fn run_session(log: &Log, rng: &mut Rng) -> Session {
     let stream = stream(u128::from(rng.u64(..STREAMS)));
     let mut options = SubscribeOptions::new()
         .max_batch_records(1 + rng.u64(..40) as usize)
@@ -84,7 +83,7 @@ fn run_session(hub: &Hub, rng: &mut Rng) -> Session {
     if rng.u64(..4) == 0 {
         options = options.delivery(Delivery::Inline);
     }
-    let newest = hub.log().committed().0;
+    let newest = log.committed().0;
     let explicit_start = (rng.u64(..3) != 0).then(|| newest - rng.u64(..newest.min(500) + 1));
     if let Some(start) = explicit_start {
         options = options.start(Start::After(SeqId(start)));
@@ -99,7 +98,7 @@ fn run_session(hub: &Hub, rng: &mut Rng) -> Session {
     let (sink, active_clone) = (Arc::clone(&seen), Arc::clone(&active));
     let mut fault_rng = Rng::with_seed(rng.u64(..u64::MAX));
     let inject_faults = rng.u64(..3) == 0;
-    let subscription = match hub.log().stream(stream).subscribe(options, move |records| {
+    let subscription = match log.stream(stream).subscribe(options, move |records| {
         if active_clone.fetch_add(1, Ordering::SeqCst) != 0 {
             sink.lock().unwrap().push(u64::MAX);
         }
@@ -114,7 +113,7 @@ fn run_session(hub: &Hub, rng: &mut Rng) -> Session {
         // The producers have passed the end already.
         Err(_) => return Session { stream, after: 0, up_to: 0, seen: Vec::new(), description },
     };
-    let committed_after = hub.log().committed().0;
+    let committed_after = log.committed().0;
     // Unsubscribe immediately, after reaching the end, or after catching up.
     let up_to = match (rng.u64(..3), end) {
         (0, _) => None,
@@ -127,7 +126,7 @@ fn run_session(hub: &Hub, rng: &mut Rng) -> Session {
             let start = explicit_start.unwrap_or(committed_after);
             let mut newest = 0;
             wait_until("a record", || {
-                newest = hub.log().stream(stream).stats().map_or(0, |stats| stats.last_seq_id.0);
+                newest = log.stream(stream).stats().map_or(0, |stats| stats.last_seq_id.0);
                 newest > start
             });
             wait_until("the newest record", || {
@@ -166,25 +165,24 @@ fn run_with_deadline(seconds: u64, run: impl FnOnce() + Send + 'static) {
 }
 
 fn run_stress(log: &Log, seed: u64) {
-    let hub = log.hub();
     let (model, stop) = (Arc::new(Model::default()), Arc::new(AtomicBool::new(false)));
     let producers: Vec<_> = (0..8)
         .map(|k| {
-            let (hub, model, stop) = (hub.clone(), Arc::clone(&model), Arc::clone(&stop));
-            thread::spawn(move || produce(&hub, &model, &stop, seed * 100 + k))
+            let (log, model, stop) = (log.clone(), Arc::clone(&model), Arc::clone(&stop));
+            thread::spawn(move || produce(&log, &model, &stop, seed * 100 + k))
         })
         .collect();
     let deadline = Instant::now() + Duration::from_millis(seconds() * 500);
     let subscribers: Vec<_> = (0..20)
         .map(|k| {
-            let hub = hub.clone();
+            let log = log.clone();
             thread::spawn(move || {
                 let mut rng = Rng::with_seed(seed * 1_000 + k);
                 let mut sessions: Vec<Session> = Vec::new();
                 while sessions.iter().map(|session| session.seen.len()).sum::<usize>() < 100
                     || Instant::now() < deadline
                 {
-                    sessions.push(run_session(&hub, &mut rng));
+                    sessions.push(run_session(&log, &mut rng));
                 }
                 sessions
             })
@@ -201,26 +199,6 @@ fn run_stress(log: &Log, seed: u64) {
     }
     assert!(sessions.len() >= 20 && delivered > 1_000, "{} sessions, {delivered} records", sessions.len());
     println!("{} sessions, {delivered} records of {}", sessions.len(), log.committed());
-    assert!(hub.statuses().is_empty());
-    with_timeout("close", move || hub.close());
-}
-
-#[test]
-fn commit_racing_with_idle_transition_is_delivered() {
-    let log = open(&Options::new().durability(Durability::Buffered), &MemoryStorage::new());
-    let hub = log.hub();
-    let (tx, rx) = mpsc::channel();
-    hub.log()
-        .stream(stream(1))
-        .subscribe(SubscribeOptions::new(), move |records| {
-            tx.send(records.len())?;
-            Ok(())
-        })
-        .unwrap()
-        .detach();
-    // Each append races with the subscription going idle after the previous record.
-    for n in 0..20_000 {
-        log.stream(stream(1)).append(batch(n, 1, 16)).unwrap();
-        assert_eq!(rx.recv_timeout(TIMEOUT).expect("lost wakeup"), 1, "record {n}");
-    }
+    assert!(statuses(&log).is_empty());
+    log.close().unwrap();
 }

@@ -3,15 +3,12 @@
 use std::panic::panic_any;
 use std::sync::{Arc, Mutex, mpsc};
 use std::task::{Context, Wake, Waker};
-use std::thread;
 
 use stratalog::storage::MemoryStorage;
-use stratalog::{
-    Delivery, Hub, Log, Maintenance, PullOptions, Record, Start, SubscribeOptions, SubscriptionId,
-};
+use stratalog::{Delivery, Log, Maintenance, PullOptions, Record, SubscribeOptions, Subscription};
 use testkit::pull::next_batch;
 use testkit::wrapped::Gate;
-use testkit::{TIMEOUT, batch, open, small_options, stream};
+use testkit::{TIMEOUT, batch, small_options, stream};
 
 type Call = Box<dyn FnOnce() + Send>;
 
@@ -39,10 +36,9 @@ fn gated_log(maintenance: Maintenance) -> (Log, Gate) {
 }
 
 /// Asserts that `call` returns when invoked from a waker while a callback is blocked.
-fn assert_returns_in_waker(call: fn(Hub, &SubscriptionId)) {
+fn assert_returns_in_waker(call: fn(Log, Subscription)) {
     for wake_pull in [false, true] {
         let (log, gate) = gated_log(Maintenance::Threads);
-        let hub = log.hub();
         let (entered_tx, entered_rx) = mpsc::channel();
         let (release_tx, release_rx) = mpsc::channel::<()>();
         let consume = move |_: &[Record]| {
@@ -50,17 +46,16 @@ fn assert_returns_in_waker(call: fn(Hub, &SubscriptionId)) {
             release_rx.recv()?;
             Ok(())
         };
-        let id = log
+        let subscription = log
             .stream(stream(1))
             .subscribe(SubscribeOptions::new().delivery(Delivery::Threaded), consume)
-            .unwrap()
-            .detach();
+            .unwrap();
         log.stream(stream(1)).append(batch(0, 1, 20)).unwrap();
         entered_rx.recv_timeout(TIMEOUT).unwrap();
         let mut pull = log.stream(stream(2)).pull(PullOptions::new()).unwrap();
-        let (tx, rx) = mpsc::channel();
+        let ((tx, rx), handle) = (mpsc::channel(), log.clone());
         let waker = waker(move || {
-            call(hub, &id);
+            call(handle, subscription);
             tx.send(()).unwrap();
         });
         let mut context = Context::from_waker(&waker);
@@ -79,40 +74,13 @@ fn assert_returns_in_waker(call: fn(Hub, &SubscriptionId)) {
 }
 
 #[test]
-fn waker_can_close_hub() {
-    assert_returns_in_waker(|hub, _| hub.close());
-}
-
-#[test]
-fn waker_can_drop_last_handle() {
-    assert_returns_in_waker(|hub, _| drop(hub));
+fn waker_cannot_close_log() {
+    assert_returns_in_waker(|log, _subscription| assert!(log.close().is_err()));
 }
 
 #[test]
 fn waker_can_unsubscribe() {
-    assert_returns_in_waker(|hub, id| hub.unsubscribe(id));
-}
-
-/// The subscription is marked as running on the thread that creates its cursor, so waiting would deadlock.
-#[test]
-fn waker_can_close_hub_during_subscribe() {
-    let (log, gate) = gated_log(Maintenance::Caller);
-    let hub = log.hub();
-    gate.close();
-    let hub_clone = hub.clone();
-    let options = SubscribeOptions::new().start(Start::cursor("new"));
-    thread::spawn(move || hub_clone.log().stream(stream(1)).subscribe(options, |_| Ok(())));
-    gate.wait_until_blocked();
-    let (tx, rx) = mpsc::channel();
-    let waker = waker(move || {
-        hub.close();
-        tx.send(()).unwrap();
-    });
-    // The thread blocked at the gate is the leader, and will also commit this batch.
-    let mut pending = Box::pin(log.stream(stream(2)).submit(batch(1, 1, 20)).unwrap());
-    assert!(pending.as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
-    gate.open();
-    rx.recv_timeout(TIMEOUT).unwrap_or_else(|_| panic!("the waker deadlocked"));
+    assert_returns_in_waker(|_, subscription| drop(subscription));
 }
 
 struct PanicOnDrop;
@@ -126,27 +94,10 @@ impl Drop for PanicOnDrop {
 #[test]
 fn panicking_payload_destructor_does_not_fail_append() {
     let (log, _gate) = gated_log(Maintenance::Caller);
-    let hub = log.hub();
-    let mut pull = hub.log().stream(stream(1)).pull(PullOptions::new()).unwrap();
+    let mut pull = log.stream(stream(1)).pull(PullOptions::new()).unwrap();
     let mut next = Box::pin(next_batch(&mut pull));
     let waker = waker(|| panic_any(PanicOnDrop));
     assert!(next.as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
     log.stream(stream(1)).append(batch(0, 1, 20)).unwrap();
-    assert_eq!(pollster::block_on(next).unwrap().len(), 1);
-}
-
-#[test]
-fn waker_can_create_hub() {
-    let log = open(&small_options(), &MemoryStorage::new());
-    let hub = log.hub();
-    let (tx, rx) = mpsc::channel();
-    let log_clone = log.clone();
-    let waker = waker(move || tx.send(log_clone.hub()).unwrap());
-    let mut pull = hub.log().stream(stream(1)).pull(PullOptions::new()).unwrap();
-    let mut next = Box::pin(next_batch(&mut pull));
-    assert!(next.as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
-    let producer = thread::spawn(move || log.stream(stream(1)).append(batch(1, 1, 10)).unwrap());
-    rx.recv_timeout(TIMEOUT).unwrap();
-    producer.join().unwrap();
     assert_eq!(pollster::block_on(next).unwrap().len(), 1);
 }

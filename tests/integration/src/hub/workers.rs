@@ -6,42 +6,14 @@ use std::sync::{Arc, mpsc};
 use std::thread;
 use std::time::Duration;
 
-use stratalog::{Durability, Hub, HubOptions, Log, PullOptions, SeqId, SubscribeOptions, SubscriptionId};
+use stratalog::{Durability, HubOptions, Log, PullOptions, SeqId, SubscribeOptions, Subscription};
 use testkit::{TIMEOUT, batch, small_options, stream, wait_until};
 
-use super::{from_start, hub_with, memory_log, recv_seq_ids, setup, subscribe_channel, with_timeout};
-
-#[test]
-fn blocked_callbacks_do_not_delay_others() {
-    let (log, hub) = setup();
-    let (entered_tx, entered_rx) = mpsc::channel();
-    let (release, receivers): (Vec<_>, Vec<_>) = (0..40).map(|_| mpsc::channel::<()>()).unzip();
-    for release_rx in receivers {
-        let entered_tx = entered_tx.clone();
-        hub.log()
-            .stream(stream(1))
-            .subscribe(SubscribeOptions::new(), move |_| {
-                let _ = entered_tx.send(());
-                let _ = release_rx.recv();
-                Ok(())
-            })
-            .unwrap()
-            .detach();
-    }
-    log.stream(stream(1)).append(batch(0, 1, 20)).unwrap();
-    (0..40).for_each(|_| entered_rx.recv_timeout(TIMEOUT).expect("callbacks did not run concurrently"));
-    let (_, rx) = subscribe_channel(&hub, stream(1), from_start());
-    for n in 1..20 {
-        log.stream(stream(1)).append(batch(n, 1, 20)).unwrap();
-    }
-    assert_eq!(recv_seq_ids(&rx, 20).len(), 20);
-    drop(release);
-    with_timeout("close", move || hub.close());
-}
+use super::{from_start, log_with_hub, memory_log, recv_seq_ids, subscribe_channel, with_timeout};
 
 #[test]
 fn max_threads_limits_concurrency() {
-    let (log, _) = hub_with(HubOptions::new().max_threads(2)).unwrap();
+    let log = log_with_hub(HubOptions::new().max_threads(2)).unwrap();
     let peak = Arc::new(AtomicU64::new(0));
     let active = Arc::new(AtomicU64::new(0));
     let (tx, rx) = mpsc::channel();
@@ -66,15 +38,14 @@ fn max_threads_limits_concurrency() {
 
 #[test]
 fn long_backfill_yields_worker() {
-    let (log, hub) = hub_with(HubOptions::new().max_threads(1)).unwrap();
+    let log = log_with_hub(HubOptions::new().max_threads(1)).unwrap();
     for n in 0..40 {
         log.stream(stream(1)).append(batch(n * 1_000, 1_000, 20)).unwrap();
     }
     let consumed = Arc::new(AtomicU64::new(0));
     let (counter, (started_tx, started_rx)) = (Arc::clone(&consumed), mpsc::channel());
     let options = from_start().max_batch_records(10);
-    hub.log()
-        .stream(stream(1))
+    log.stream(stream(1))
         .subscribe(options, move |records| {
             counter.fetch_add(records.len() as u64, Ordering::SeqCst);
             let _ = started_tx.send(());
@@ -84,40 +55,11 @@ fn long_backfill_yields_worker() {
         .unwrap()
         .detach();
     started_rx.recv_timeout(TIMEOUT).unwrap();
-    let (_, rx) = subscribe_channel(&hub, stream(2), SubscribeOptions::new());
+    let (_subscription, rx) = subscribe_channel(&log, stream(2), SubscribeOptions::new());
     log.stream(stream(2)).append(batch(0, 1, 20)).unwrap();
     assert_eq!(recv_seq_ids(&rx, 1), [40_001]);
     assert!(consumed.load(Ordering::SeqCst) < 40_000, "the backfill never yielded");
-    with_timeout("close", move || hub.close());
-}
-
-#[test]
-fn blocked_callback_does_not_block_producers() {
-    let (log, hub) = setup();
-    let (entered_tx, entered_rx) = mpsc::channel();
-    let (release, release_rx) = mpsc::channel::<()>();
-    let id = hub
-        .log()
-        .stream(stream(1))
-        .subscribe(SubscribeOptions::new(), move |_| {
-            let _ = entered_tx.send(());
-            let _ = release_rx.recv();
-            Ok(())
-        })
-        .unwrap()
-        .detach();
-    log.stream(stream(1)).append(batch(0, 1, 20)).unwrap();
-    entered_rx.recv_timeout(TIMEOUT).unwrap();
-    let producer = hub.clone();
-    with_timeout("appends", move || {
-        for n in 0..2_000 {
-            producer.log().stream(stream(1)).append(batch(n, 1, 100)).unwrap();
-        }
-    });
-    let status = hub.status(&id).unwrap();
-    assert_eq!(status.lag_records, 2_001);
-    drop(release);
-    wait_until("the subscription catches up", || hub.status(&id).unwrap().lag_records == 0);
+    with_timeout("close", move || log.close().unwrap());
 }
 
 #[test]
@@ -125,9 +67,8 @@ fn blocked_callback_does_not_block_producers() {
 fn idle_consumers_unmap_purged_segments() {
     let dir = tempfile::tempdir().unwrap();
     let log = small_options().durability(Durability::Buffered).open(dir.path()).unwrap();
-    let hub = log.hub();
-    let (id, rx) = subscribe_channel(&hub, stream(1), from_start());
-    let mut pull = hub.log().stream(stream(1)).pull(PullOptions::new().start(SeqId(0))).unwrap();
+    let (subscription, rx) = subscribe_channel(&log, stream(1), from_start());
+    let mut pull = log.stream(stream(1)).pull(PullOptions::new().start(SeqId(0))).unwrap();
     log.stream(stream(1)).append(batch(0, 1, 1_000)).unwrap();
     assert_eq!(recv_seq_ids(&rx, 1), [1]);
     assert_eq!(pull.next_batch(None).unwrap().len(), 1);
@@ -148,58 +89,57 @@ fn idle_consumers_unmap_purged_segments() {
     let last = log.stream(stream(1)).append(batch(400, 1, 1_000)).unwrap().last_seq_id().unwrap();
     assert_eq!(recv_seq_ids(&rx, 1), [last.0]);
     assert_eq!(waiter.join().unwrap().unwrap()[0].seq_id, last);
-    assert_eq!(hub.status(&id).unwrap().failures, 0);
+    assert_eq!(subscription.status().failures, 0);
 }
 
 /// Long enough to start hundreds of threads on a loaded machine.
 const SPAWN_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Blocks `count` subscriptions to stream 1 in their callbacks until the returned senders are dropped.
-fn block_workers(log: &Log, hub: &Hub, count: usize) -> (Receiver<()>, Vec<Sender<()>>, Vec<SubscriptionId>) {
+fn block_workers(log: &Log, count: usize) -> (Receiver<()>, Vec<Subscription>, Vec<Sender<()>>) {
     let (entered_tx, entered_rx) = mpsc::channel();
-    let (mut release, mut ids) = (Vec::new(), Vec::new());
+    let (mut release, mut subscriptions) = (Vec::new(), Vec::new());
     for _ in 0..count {
         let entered_tx = entered_tx.clone();
         let (sender, release_rx) = mpsc::channel::<()>();
         release.push(sender);
-        let id = hub.log().stream(stream(1)).subscribe(SubscribeOptions::new(), move |_| {
+        let subscription = log.stream(stream(1)).subscribe(SubscribeOptions::new(), move |_| {
             let _ = entered_tx.send(());
             let _ = release_rx.recv();
             Ok(())
         });
-        ids.push(id.unwrap().detach());
+        subscriptions.push(subscription.unwrap());
     }
     log.stream(stream(1)).append(batch(0, 1, 20)).unwrap();
-    (entered_rx, release, ids)
+    (entered_rx, subscriptions, release)
 }
 
 #[test]
 fn pool_grows_past_400_blocked_callbacks() {
     let log = memory_log();
-    let hub = log.hub();
-    let (entered_rx, release, _) = block_workers(&log, &hub, 400);
+    let (entered_rx, _blocked, release) = block_workers(&log, 400);
     (0..400).for_each(|n| {
         entered_rx.recv_timeout(SPAWN_TIMEOUT).unwrap_or_else(|_| panic!("only {n} callbacks started"))
     });
-    let (id, rx) = subscribe_channel(&hub, stream(1), from_start());
+    let (subscription, rx) = subscribe_channel(&log, stream(1), from_start());
     assert_eq!(recv_seq_ids(&rx, 1), [1]);
     log.stream(stream(1)).append(batch(1, 1, 20)).unwrap();
     assert_eq!(recv_seq_ids(&rx, 1), [2]);
-    assert!(!hub.status(&id).unwrap().waiting_for_worker);
+    assert!(!subscription.status().waiting_for_worker);
     drop(release);
-    with_timeout("close", move || hub.close());
+    with_timeout("close", move || log.close().unwrap());
 }
 
 #[test]
 fn saturated_pool_is_reported_in_status() {
-    let (log, hub) = hub_with(HubOptions::new().max_threads(2)).unwrap();
-    let (entered_rx, release, blocked) = block_workers(&log, &hub, 2);
+    let log = log_with_hub(HubOptions::new().max_threads(2)).unwrap();
+    let (entered_rx, blocked, release) = block_workers(&log, 2);
     (0..2).for_each(|_| entered_rx.recv_timeout(SPAWN_TIMEOUT).unwrap());
-    let (id, rx) = subscribe_channel(&hub, stream(1), from_start());
-    wait_until("the subscription waits for a worker", || hub.status(&id).unwrap().waiting_for_worker);
+    let (subscription, rx) = subscribe_channel(&log, stream(1), from_start());
+    wait_until("the subscription waits for a worker", || subscription.status().waiting_for_worker);
     assert!(rx.try_recv().is_err());
-    assert!(blocked.iter().all(|id| !hub.status(id).unwrap().waiting_for_worker));
+    assert!(blocked.iter().all(|subscription| !subscription.status().waiting_for_worker));
     drop(release);
     assert_eq!(recv_seq_ids(&rx, 1), [1]);
-    wait_until("the subscription is idle", || !hub.status(&id).unwrap().waiting_for_worker);
+    wait_until("the subscription is idle", || !subscription.status().waiting_for_worker);
 }

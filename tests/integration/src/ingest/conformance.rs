@@ -1,7 +1,7 @@
 //! Runs the conformance suite on disk, and in memory with inline delivery.
 
 use stratalog::Delivery;
-use stratalog::ingest::{ConsumerOptions, Ingest, IngestOptions, Result};
+use stratalog::ingest::{Ingest, IngestOptions, Result};
 use tempfile::TempDir;
 use testkit::conformance::{self, Backend};
 use testkit::small_options;
@@ -37,7 +37,7 @@ impl Drop for Local {
 }
 
 fn inline() -> Local {
-    let options = options().consumers(ConsumerOptions::new().delivery(Delivery::Inline));
+    let options = options().delivery(Delivery::Inline);
     Local { ingest: options.ephemeral().unwrap(), directory: None }
 }
 

@@ -4,8 +4,8 @@ use std::sync::{Arc, mpsc};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use stratalog::ingest::{
-    Condition, Consumer as _, ConsumerOptions, Error, Ingest, IngestOptions, LogRecord, OperationRecord,
-    Producer as _, SubmitOptions,
+    Condition, Consumer as _, Error, Ingest, IngestOptions, LogRecord, OperationRecord, Producer as _,
+    SubmitOptions,
 };
 use stratalog::storage::{MemoryStorage, Storage as _};
 use stratalog::{
@@ -94,41 +94,11 @@ fn deliver_waits_for_direct_log_appends() {
 
 #[test]
 fn default_delivery_mode_is_configurable() {
-    let ingest =
-        small_segments().consumers(ConsumerOptions::new().delivery(Delivery::Inline)).ephemeral().unwrap();
+    let ingest = small_segments().delivery(Delivery::Inline).ephemeral().unwrap();
     let (_, inline) = subscribe(&ingest, SubscribeOptions::new()).unwrap();
     for n in 1..=50 {
         ingest.submit_embedding(COLLECTION, &record(n)).unwrap();
         assert_eq!(inline.try_iter().collect::<Vec<_>>(), [n]);
-    }
-}
-
-#[test]
-fn purge_on_advance_reclaims_segments() {
-    for (purge, by_subscription) in [(true, false), (true, true), (false, false), (false, true)] {
-        let ingest =
-            small_segments().consumers(ConsumerOptions::new().purge_on_advance(purge)).ephemeral().unwrap();
-        ingest.collection(COLLECTION).cursor("c").advance(SeqId(0)).unwrap();
-        let options =
-            SubscribeOptions::new().start(Start::cursor("c")).advance_cursor(true).delivery(Delivery::Inline);
-        let subscription = by_subscription.then(|| subscribe(&ingest, options).unwrap());
-        let mut max_segments = 0;
-        for _ in 0..60 {
-            let last = *ingest.submit_embeddings(COLLECTION, &records(50)).unwrap().last().unwrap();
-            if !by_subscription {
-                ingest.collection(COLLECTION).cursor("c").advance(last).unwrap();
-            }
-            max_segments = max_segments.max(ingest.log().unwrap().stats().segments);
-        }
-        if let Some((_, rx)) = &subscription {
-            assert_eq!(take(rx, 3_000).len(), 3_000);
-            wait_until("the cursor catches up", || {
-                ingest.collection(COLLECTION).cursor("c").backlog().unwrap() == 0
-            });
-        }
-        // The test writes about 700 KiB into 64 KiB segments.
-        assert_eq!(max_segments > 8, !purge, "{max_segments} segments, {purge}, {by_subscription}");
-        ingest.close().unwrap();
     }
 }
 

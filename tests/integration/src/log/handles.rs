@@ -6,8 +6,8 @@ use std::{io, thread};
 
 use stratalog::storage::MemoryStorage;
 use stratalog::{
-    Batch, Bytes, Delivery, Error, HubOptions, Log, LogOffset, Reader, SeqId, Start, Stream, StreamId,
-    SubscribeOptions, Subscription, SubscriptionState,
+    Batch, Bytes, Delivery, Error, Log, LogOffset, Reader, SeqId, Start, Stream, StreamId, SubscribeOptions,
+    Subscription, SubscriptionState,
 };
 use testkit::{TIMEOUT, buffered_options, open};
 
@@ -200,8 +200,7 @@ fn closing_log_wakes_pull_next_to_subscription() {
 
 #[test]
 fn handle_is_independent_of_its_reused_id() {
-    let options = buffered_options().hub(HubOptions::new().max_terminated(0));
-    let stream = open(&options, &MemoryStorage::new()).stream("s");
+    let stream = open(&buffered_options(), &MemoryStorage::new()).stream("s");
     let end = stream.append(["a"]).unwrap().first_seq_id;
     let inline = SubscribeOptions::new().id("id").delivery(Delivery::Inline);
     let (ended, _first) = forward(&stream, inline.clone().start(Start::Oldest).end(end));

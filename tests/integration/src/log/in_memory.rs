@@ -126,43 +126,38 @@ fn follower_reads_during_appends() {
 
 #[test]
 fn threaded_and_inline_subscribers_receive_concurrent_appends() {
-    let hub = open(&miri_options().hub(HubOptions::new().max_threads(2)), &MemoryStorage::new()).hub();
-    hub.log().stream(stream(1)).append(["before"]).unwrap();
+    let log = open(&miri_options().hub(HubOptions::new().max_threads(2)), &MemoryStorage::new());
+    log.stream(stream(1)).append(["before"]).unwrap();
     let (tx, rx) = mpsc::channel();
     let from_start = || SubscribeOptions::new().start(Start::After(SeqId(0)));
-    let threaded = hub
-        .log()
+    let threaded = log
         .stream(stream(1))
         .subscribe(from_start(), move |batch| {
             let result: Result<(), _> = batch.iter().try_for_each(|record| tx.send(record.seq_id));
             Ok(result?)
         })
-        .unwrap()
-        .detach();
+        .unwrap();
     let count = Arc::new(AtomicU64::new(0));
     let callback_count = Arc::clone(&count);
     let inline = from_start().delivery(Delivery::Inline);
-    let inline = hub
-        .log()
+    let inline = log
         .stream(stream(1))
         .subscribe(inline, move |batch| {
             callback_count.fetch_add(batch.len() as u64, Ordering::Relaxed);
             Ok(())
         })
-        .unwrap()
-        .detach();
+        .unwrap();
     run_threads(2, |_| {
         for _ in 0..2 {
-            hub.log().stream(stream(1)).append(["after"]).unwrap();
+            log.stream(stream(1)).append(["after"]).unwrap();
         }
     });
     assert_eq!(count.load(Ordering::Relaxed), 5, "inline delivery should finish before append returns");
     assert_eq!(rx.iter().take(5).map(|seq_id| seq_id.0).collect::<Vec<_>>(), [1, 2, 3, 4, 5]);
-    hub.unsubscribe(&threaded);
+    drop(threaded);
     assert!(rx.recv().is_err(), "the callback was not dropped");
-    hub.unsubscribe(&inline);
-    hub.close();
-    hub.log().close().unwrap();
+    drop(inline);
+    log.close().unwrap();
 }
 
 #[test]

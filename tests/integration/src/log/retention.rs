@@ -116,9 +116,8 @@ fn overrun_is_reported_until_cursor_advances() {
     let log = open(&small_options(), &clock);
     assert_overrun(&log, "reopened");
     // A subscription must not silently skip the lost records.
-    let hub = log.hub();
     let start = || PullOptions::new().start(Start::Cursor("slow".into()));
-    let result = hub.log().stream(stream(1)).pull(start()).map(drop);
+    let result = log.stream(stream(1)).pull(start()).map(drop);
     assert!(matches!(result, Err(Error::Purged { past_cursor: true, .. })), "{result:?}");
     let result = log.stream(stream(1)).cursor("slow").advance(SeqId(48));
     assert!(matches!(result, Err(Error::Purged { past_cursor: true, .. })), "{result:?}");
@@ -127,10 +126,7 @@ fn overrun_is_reported_until_cursor_advances() {
     assert_eq!(log.stream(stream(1)).purge_consumed().unwrap().unwrap().seq_id, SeqId(49));
     log.stream(stream(1)).cursor("slow").advance(SeqId(49)).unwrap();
     assert_eq!(log.admin().overrun_cursors(), []);
-    assert_eq!(
-        hub.log().stream(stream(1)).pull(start()).unwrap().next_batch(None).unwrap()[0].seq_id,
-        SeqId(50)
-    );
+    assert_eq!(log.stream(stream(1)).pull(start()).unwrap().next_batch(None).unwrap()[0].seq_id, SeqId(50));
     let error = log.record(SeqId(49)).unwrap_err();
     assert!(matches!(error, Error::Purged { past_cursor: false, .. }), "{error}");
 }

@@ -140,14 +140,12 @@ fn stats_exclude_batches_awaiting_sync() {
     let log = options.open_storage(gate.before("sync", &MemoryStorage::new())).unwrap();
     log.stream(stream(1)).append(batch(0, 3, 20)).unwrap();
     log.stream(stream(1)).cursor("c").advance(SeqId(1)).unwrap();
-    let hub = log.hub();
     // The callback always fails, so the lag equals the number of committed records.
     let options = SubscribeOptions::new()
         .start(SeqId(0))
         .initial_backoff(Duration::from_secs(60))
         .max_backoff(Duration::from_secs(60));
-    let id =
-        hub.log().stream(stream(1)).subscribe(options, |_| Err("injected failure".into())).unwrap().detach();
+    let subscription = log.stream(stream(1)).subscribe(options, |_| Err("injected failure".into())).unwrap();
 
     let _guard = OpenOnDrop(gate.clone());
     gate.close();
@@ -167,11 +165,11 @@ fn stats_exclude_batches_awaiting_sync() {
     );
     let backlogs = log.backlogs("c", 1).unwrap();
     assert_eq!(backlogs.iter().map(|backlog| backlog.records).collect::<Vec<_>>(), [2]);
-    assert_eq!(hub.status(&id).unwrap().lag_records, 3);
+    assert_eq!(subscription.status().lag_records, 3);
 
     gate.open();
     pending.into_iter().for_each(|pending| assert!(pending.wait().is_ok()));
     assert_eq!((last_offset(&log, 1), last_offset(&log, 2)), (Some(3 + 4 + 38 * 5), Some(38)));
     assert_eq!(log.stream(stream(1)).cursor("c").backlog(), 2 + 4 + 38 * 5);
-    assert_eq!(hub.status(&id).unwrap().lag_records, 3 + 4 + 38 * 5);
+    assert_eq!(subscription.status().lag_records, 3 + 4 + 38 * 5);
 }

@@ -5,7 +5,7 @@ use std::thread;
 use std::time::Duration;
 
 use stratalog::storage::MemoryStorage;
-use stratalog::{Error, Hub, Log, LogOffset, Reader, SeqId, Start, SubscribeOptions};
+use stratalog::{Error, Log, LogOffset, Reader, SeqId, Start, SubscribeOptions};
 use testkit::faults::FaultyStorage;
 use testkit::{TIMEOUT, batch, buffered_options, fill, open, small_options, stream};
 
@@ -58,11 +58,9 @@ fn log_reader_continues_after_free_and_roll() {
 }
 
 /// Subscribes to stream 2 and waits for `first`. The channel receives the SeqIds of later records.
-fn subscriber(log: &Log, first: SeqId) -> (Hub, mpsc::Receiver<SeqId>) {
-    let hub = log.hub();
+fn subscriber(log: &Log, first: SeqId) -> mpsc::Receiver<SeqId> {
     let (tx, rx) = mpsc::channel();
-    hub.log()
-        .stream(stream(2))
+    log.stream(stream(2))
         .subscribe(SubscribeOptions::new().start(Start::After(SeqId(0))), move |records| {
             records.iter().for_each(|record| tx.send(record.seq_id).unwrap());
             Ok(())
@@ -72,14 +70,14 @@ fn subscriber(log: &Log, first: SeqId) -> (Hub, mpsc::Receiver<SeqId>) {
     assert_eq!(rx.recv_timeout(TIMEOUT).unwrap(), first);
     // Give the subscription time to reach the tail.
     thread::sleep(Duration::from_millis(50));
-    (hub, rx)
+    rx
 }
 
 /// The pause is usually long enough for the hub to evict the idle reader.
 #[test]
 fn idle_subscriber_skips_no_records() {
     let (log, first) = three_segment_log();
-    let (_hub, rx) = subscriber(&log, first);
+    let rx = subscriber(&log, first);
     let second = free_and_roll(&log, first);
     thread::sleep(Duration::from_millis(3_000));
     let third = log.stream(stream(2)).append(["three"]).unwrap().first_seq_id;
@@ -90,7 +88,7 @@ fn idle_subscriber_skips_no_records() {
 #[test]
 fn subscriber_does_not_wait_for_another_commit() {
     let (log, first) = three_segment_log();
-    let (_hub, rx) = subscriber(&log, first);
+    let rx = subscriber(&log, first);
     let second = free_and_roll(&log, first);
     assert_eq!(rx.recv_timeout(TIMEOUT).ok(), Some(second));
 }

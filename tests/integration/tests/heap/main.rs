@@ -165,37 +165,36 @@ fn slow_subscriber_does_not_grow_heap() {
     let _guard = serialize();
     let directory = tempfile::tempdir().unwrap();
     let options = Options::new().durability(Durability::Buffered).segment_bytes(8 << 20);
-    let hub = options.open(directory.path()).unwrap().hub();
+    let log = options.open(directory.path()).unwrap();
     let (resume_tx, resume_rx) = mpsc::channel::<()>();
     let (batch_tx, batch_rx) = mpsc::channel();
     let start = SubscribeOptions::new().start(Start::After(SeqId(0))).id("slow");
-    hub.log()
+    let subscription = log
         .stream(stream(1))
         .subscribe(start, move |records| {
             batch_tx.send(records.len())?;
             resume_rx.recv()?;
             Ok(())
         })
-        .unwrap()
-        .detach();
+        .unwrap();
     let mut batch = Batch::new();
     (0..50).for_each(|n| batch.push(&payload(n, 2_000)));
     // Warm up until the buffers and segments have reached their full size.
     for _ in 0..200 {
-        hub.log().stream(stream(1)).append(&batch).unwrap();
+        log.stream(stream(1)).append(&batch).unwrap();
     }
     batch_rx.recv_timeout(TIMEOUT).unwrap();
     let before = heap_bytes();
     for _ in 0..1_000 {
-        hub.log().stream(stream(1)).append(&batch).unwrap();
+        log.stream(stream(1)).append(&batch).unwrap();
     }
     // Preallocation of the next segment may briefly hold a buffer.
     let growth = || heap_bytes().saturating_sub(before);
     wait_until("the heap returns to its baseline", || growth() < 1 << 20);
-    let status = hub.statuses().remove(0);
+    let status = subscription.status();
     let lag_bytes = status.lag_records * 2_000;
     println!("lag: {lag_bytes} bytes, heap growth: {} bytes", growth());
     assert!(lag_bytes >= 100_000_000, "{status:?}");
     drop(resume_tx);
-    hub.close();
+    log.close().unwrap();
 }

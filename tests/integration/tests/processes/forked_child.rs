@@ -114,34 +114,33 @@ fn child_runs_its_own_logs_on_its_own_threads() {
 #[test]
 fn hub_calls_fail_in_child() {
     let dir = tempfile::tempdir().unwrap();
-    let hub = Log::open(dir.path()).unwrap().hub();
+    let log = Log::open(dir.path()).unwrap();
     let (stream, batch) = (StreamId::from_u128(1), Batch::one(b"record"));
-    let subscription =
-        hub.log().stream(stream).subscribe(SubscribeOptions::new(), |_| Ok(())).unwrap().detach();
-    let pull = || hub.log().stream(stream).pull(PullOptions::new());
+    let pull = || log.stream(stream).pull(PullOptions::new());
     let done = AtomicBool::new(false);
     let results = thread::scope(|scope| {
         for _ in 0..2 {
             scope.spawn(|| {
                 while !done.load(Ordering::Relaxed) {
-                    hub.log().stream(stream).append(&batch).unwrap();
+                    log.stream(stream).append(&batch).unwrap();
                     drop(pull());
                 }
             });
         }
         let fork_child = || {
             let mut inherited_pull = pull().unwrap();
+            let subscription = log.stream(stream).subscribe(SubscribeOptions::new(), |_| Ok(())).unwrap();
             run_in_child(|| {
                 let results = [
                     inherited_pull.next_batch(None).map(drop),
-                    hub.log().stream(stream).append(&batch).map(drop),
-                    hub.log().stream(stream).submit(&batch).map(drop),
-                    hub.log().stream(stream).subscribe(SubscribeOptions::new(), |_| Ok(())).map(drop),
+                    log.stream(stream).append(&batch).map(drop),
+                    log.stream(stream).submit(&batch).map(drop),
+                    log.stream(stream).subscribe(SubscribeOptions::new(), |_| Ok(())).map(drop),
                     pull().map(drop),
                 ];
                 drop(inherited_pull);
-                hub.unsubscribe(&subscription);
-                hub.close();
+                drop(subscription);
+                let _ = log.close();
                 results.iter().filter(|result| matches!(result, Err(Error::Forked { .. }))).count()
             })
         };

@@ -134,21 +134,16 @@ fn positioned_reader(directory: &Path, segments: u64) {
 
 fn subscriber(directory: &Path, segments: u64) {
     let log = small_options().open(directory).unwrap();
-    let hub = log.hub();
     let seen = Arc::new(AtomicU64::new(0));
     let count = Arc::clone(&seen);
     let callback = move |records: &[Record]| {
         count.fetch_add(records.len() as u64, Ordering::Relaxed);
         Ok(())
     };
-    hub.log()
-        .stream(stream(1))
-        .subscribe(SubscribeOptions::new().start(SeqId(0)), callback)
-        .unwrap()
-        .detach();
+    log.stream(stream(1)).subscribe(SubscribeOptions::new().start(SeqId(0)), callback).unwrap().detach();
     wait_until("all records are delivered", || seen.load(Ordering::Relaxed) == segments / 2);
     assert!(usage(directory).0 <= 24);
-    hub.close();
+    log.close().unwrap();
 }
 
 fn purge_and_verify(directory: &Path, segments: u64) {

@@ -54,7 +54,6 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
 use std::time::Duration;
 
-pub use purges::check_purge_on_advance;
 use stratalog::ingest::{self, Ingest};
 use support::Client;
 pub use support::Interceptor;

@@ -182,18 +182,3 @@ pub(super) fn purges_survive_restart(backend: &mut dyn Backend) -> TestResult {
     assert_eq!(ingest.collection(collection(2)).cursor("c").backlog()?, 0);
     Ok(())
 }
-
-/// Checks that advancing a cursor purges an empty remote backend that was opened with `purge_on_advance`.
-///
-/// # Errors
-/// Returns a description of the violation if the check fails.
-pub fn check_purge_on_advance(backend: &dyn Backend) -> TestResult {
-    let ingest = Client::new(backend);
-    let seq_ids = ingest.submit(1, 0..5)?;
-    ingest.advance_cursor(collection(1), "c", seq_ids[1])?;
-    assert_eq!(ingest.collection(collection(1)).log_offsets()?.start.0, 3);
-    let options = SubscribeOptions::new().start(stratalog::Start::cursor("c")).end(seq_ids[3]);
-    ingest.wait_until_ended(&ingest.subscriber(1, options.advance_cursor(true))?.id)?;
-    assert_eq!(ingest.collection(collection(1)).log_offsets()?.start.0, 5);
-    Ok(())
-}

@@ -1,5 +1,7 @@
 //! Changing the attributes and names of streams.
 
+use std::sync::Arc;
+
 use crate::error::Result;
 use crate::ids::StreamId;
 use crate::log::cancellation::Cancellation;
@@ -8,59 +10,51 @@ use crate::log::metadata::Metadata;
 use crate::log::metadata::attributes::{NAME_KEY, check_attribute, check_stream_name};
 use crate::log::write::group_commit::Appender;
 
-/// Durably sets an attribute of each of `streams`, or removes it if `value` is `None`.
-pub(crate) fn set(
-    metadata: &Metadata,
-    appender: &Appender,
-    reclaimer: &Reclaimer,
-    streams: &[StreamId],
-    key: &str,
-    value: Option<&[u8]>,
-) -> Result<()> {
-    check_attribute(key, value)?;
-    // The value may describe earlier batches, so it must not become durable without them.
-    appender.await_waiting()?;
-    // Concurrent calls must not add more keys than a stream may have.
-    let guard = metadata.lock_purges();
-    // Under the lock, so that a cancelled call cannot overwrite the value of a later one.
-    Cancellation::check_current()?;
-    commit(metadata, appender, streams, key, value)?;
-    drop(guard);
-    reclaimer.free_control_segments();
-    // Even an unchanged value may have been committed by another call that has yet to sync it.
-    appender.sync_all()
+/// Commits changes to attributes, which include the names of streams.
+#[derive(Debug)]
+pub(crate) struct AttributeWriter {
+    pub(crate) metadata: Arc<Metadata>,
+    pub(crate) appender: Arc<Appender>,
+    pub(crate) reclaimer: Arc<Reclaimer>,
 }
 
-/// Stores the name of the stream [`StreamId::named(name)`](StreamId::named), unless it is a UUID.
-pub(crate) fn name_stream(
-    metadata: &Metadata,
-    appender: &Appender,
-    reclaimer: &Reclaimer,
-    name: &str,
-) -> Result<StreamId> {
-    check_stream_name(name)?;
-    appender.check_running()?;
-    let stream = StreamId::named(name);
-    let is_stored = metadata.read().attributes().get(stream, NAME_KEY) == Some(name.as_bytes());
-    if !is_stored && name.parse::<StreamId>().is_err() {
-        if appender.is_volume_full() {
-            // Every rejected append can bring a new name, so names may not use the reserved disk space.
-            drop(appender.resume_appends(0)?);
-        }
-        commit(metadata, appender, &[stream], NAME_KEY, Some(name.as_bytes()))?;
-        reclaimer.free_control_segments();
+impl AttributeWriter {
+    /// Durably sets an attribute of each of `streams`, or removes it if `value` is `None`.
+    pub(crate) fn set(&self, streams: &[StreamId], key: &str, value: Option<&[u8]>) -> Result<()> {
+        check_attribute(key, value)?;
+        // The value may describe earlier batches, so it must not become durable without them.
+        self.appender.await_waiting()?;
+        // Concurrent calls must not add more keys than a stream may have.
+        let guard = self.metadata.lock_purges();
+        // Under the lock, so that a cancelled call cannot overwrite the value of a later one.
+        Cancellation::check_current()?;
+        self.commit(streams, key, value)?;
+        drop(guard);
+        self.reclaimer.free_control_segments();
+        // Even an unchanged value may have been committed by another call that has yet to sync it.
+        self.appender.sync_all()
     }
-    Ok(stream)
-}
 
-/// Commits a change to each stream whose attribute has another value.
-fn commit(
-    metadata: &Metadata,
-    appender: &Appender,
-    streams: &[StreamId],
-    key: &str,
-    value: Option<&[u8]>,
-) -> Result<()> {
-    let controls = metadata.read().attributes().plan(streams, key, value)?;
-    if controls.is_empty() { Ok(()) } else { appender.commit_controls(&controls, false).map(drop) }
+    /// Stores the name of the stream [`StreamId::named(name)`](StreamId::named), unless it is a UUID.
+    pub(crate) fn name_stream(&self, name: &str) -> Result<StreamId> {
+        check_stream_name(name)?;
+        self.appender.check_running()?;
+        let stream = StreamId::named(name);
+        let is_stored = self.metadata.read().attributes().get(stream, NAME_KEY) == Some(name.as_bytes());
+        if !is_stored && name.parse::<StreamId>().is_err() {
+            if self.appender.is_volume_full() {
+                // Every rejected append can bring a new name, so names may not use the reserved disk space.
+                drop(self.appender.resume_appends(0)?);
+            }
+            self.commit(&[stream], NAME_KEY, Some(name.as_bytes()))?;
+            self.reclaimer.free_control_segments();
+        }
+        Ok(stream)
+    }
+
+    /// Commits a change to each stream whose attribute has another value.
+    fn commit(&self, streams: &[StreamId], key: &str, value: Option<&[u8]>) -> Result<()> {
+        let controls = self.metadata.read().attributes().plan(streams, key, value)?;
+        if controls.is_empty() { Ok(()) } else { self.appender.commit_controls(&controls, false).map(drop) }
+    }
 }

@@ -60,6 +60,14 @@ impl Purger {
         Ok(Some(PurgePoint::from_point(self.metadata.purge_point(stream))))
     }
 
+    /// Returns whether the stream's slowest cursor is in a later segment than its purge point.
+    pub(crate) fn may_free_segment(&self, stream: StreamId) -> bool {
+        let slowest = self.metadata.read().slowest_cursor(&stream).map_or(0, |(_, point)| point.seq);
+        let segments = self.store.segments();
+        let segment_index = |seq: u64| segments.partition_point(|segment| segment.base() <= seq);
+        segment_index(self.metadata.purge_point(stream).seq) < segment_index(slowest)
+    }
+
     /// Deletes a stream. Unless `with_records` is set, this never removes a record, and returns `false` if
     /// the stream has any.
     pub(crate) fn delete_stream(&self, stream: StreamId, with_records: bool) -> Result<bool> {

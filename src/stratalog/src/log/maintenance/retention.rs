@@ -775,9 +775,9 @@ mod tests {
         let options = Options::new().segment_bytes(64 << 10).maintenance(Maintenance::Caller);
         let log = options.open_storage(Arc::new(MemoryStorage::new())).unwrap();
         for n in 0..400 {
-            log.append(StreamId::from_u128(n % 7), &Batch::one(&[7; 2_000])).unwrap();
+            log.stream(StreamId::from_u128(n % 7)).append(Batch::one(&[7; 2_000])).unwrap();
         }
-        log.advance_cursor(StreamId::from_u128(3), "slow", SeqId(4)).unwrap();
+        log.stream(StreamId::from_u128(3)).cursor("slow").advance(SeqId(4)).unwrap();
         log
     }
 

@@ -21,7 +21,7 @@ use crate::sync::{Mutex, OrderedMutex};
 const MAX_ATTEMPTS: usize = 100;
 
 /// A handle to storage that can update cursors conditionally.
-pub(crate) trait CursorStore {
+pub(crate) trait CursorStore: Send + Sync {
     fn claims(&self) -> &Claims;
 
     fn cursor_state(&self, stream: StreamId, name: &str) -> Result<CursorState>;
@@ -251,17 +251,18 @@ impl<'a> ClaimedCursor<'a> {
 /// The update starts only once its condition is fixed, so that it cannot undo a rollback or removal that
 /// follows the cancellation of the future.
 #[cfg(feature = "async")]
-pub(crate) async fn advance_async<S: CursorStore + Clone + Send + 'static>(
-    store: S,
+pub(crate) async fn advance_async(
+    store: Arc<dyn CursorStore>,
     stream: StreamId,
     name: &str,
     seq_id: SeqId,
 ) -> Result<Cursor> {
     for _ in 0..MAX_ATTEMPTS {
         let (first, second) = ((store.clone(), name.to_owned()), (store.clone(), name.to_owned()));
-        let condition = move || ClaimedCursor::new(&first.0, stream, &first.1).condition();
+        let condition = move || ClaimedCursor::new(&*first.0, stream, &first.1).condition();
         let condition = crate::pool::unblock(condition).await?;
-        let advance = move || ClaimedCursor::new(&second.0, stream, &second.1).try_advance(seq_id, condition);
+        let advance =
+            move || ClaimedCursor::new(&*second.0, stream, &second.1).try_advance(seq_id, condition);
         if let Some(cursor) = crate::pool::unblock(advance).await? {
             return Ok(cursor);
         }

@@ -141,6 +141,11 @@ impl Metadata {
         self.control.read().purge_point(&stream).unwrap_or_default()
     }
 
+    /// Returns the stream's purge point, or `None` if it has never been purged.
+    pub(crate) fn find_purge_point(&self, stream: StreamId) -> Option<PurgePoint> {
+        self.control.read().purge_point(&stream).map(PurgePoint::from_point)
+    }
+
     /// Fails if `seq_id` is before the stream's purge point.
     pub(crate) fn check_not_purged(&self, stream: StreamId, seq_id: SeqId) -> Result<()> {
         let purge_point = self.purge_point(stream);

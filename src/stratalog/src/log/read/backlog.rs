@@ -33,6 +33,12 @@ impl Backlog {
     }
 }
 
+/// Implements [`StreamCursor::backlog`](crate::StreamCursor::backlog).
+pub(crate) fn count(source: &RecordSource, stream: StreamId, name: &str) -> u64 {
+    let last_offset = source.stream_stats(stream).map_or(0, |stats| stats.last_log_offset.0);
+    last_offset.saturating_sub(source.metadata.consumed_point(stream, name).log_offset)
+}
+
 /// Implements [`Log::backlogs`](crate::Log::backlogs).
 pub(crate) fn backlogs(source: &Arc<RecordSource>, name: &str, min_records: u64) -> Result<Vec<Backlog>> {
     source.check_open()?;

@@ -63,7 +63,8 @@ pub(crate) fn read_record(source: &RecordSource, seq_id: SeqId) -> Result<Option
     }))
 }
 
-/// Implements [`Log::seq_id_at`](crate::Log::seq_id_at).
+/// Returns the SeqId of a committed record, or the SeqId of the purge point if the record was purged.
+/// A record that was lost to corruption maps to the last readable record before it.
 pub(crate) fn seq_id_at(
     source: &Arc<RecordSource>,
     stream: StreamId,

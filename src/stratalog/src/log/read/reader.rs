@@ -1316,10 +1316,10 @@ mod tests {
             let log = options.open_storage(Arc::new(MemoryStorage::new())).unwrap();
             for n in 0..300_u32 {
                 let batch = Batch::one(&n.to_le_bytes().repeat(200));
-                log.append(StreamId::from_u128(u128::from(n % 2)), &batch).unwrap();
+                log.stream(StreamId::from_u128(u128::from(n % 2))).append(&batch).unwrap();
             }
             let (all_records, stream) =
-                (read_all(log.reader(..).unwrap()), read_all(log.stream_reader(STREAM, ..).unwrap()));
+                (read_all(log.reader(..).unwrap()), read_all(log.stream(STREAM).read(..).unwrap()));
             let segments = log.engine.store.segments();
             assert!(segments.len() > 3);
 
@@ -1329,9 +1329,9 @@ mod tests {
             let readers = [
                 (log.reader(..), second + 10),
                 (log.reader(seq_id..), 10),
-                (log.stream_reader(STREAM, ..), second / 2 + 10),
-                (log.stream_reader(STREAM, log_offset..), 10),
-                (log.stream_reader_by_seq_id(STREAM, seq_id..), 10),
+                (log.stream(STREAM).read(..), second / 2 + 10),
+                (log.stream(STREAM).read(log_offset..), 10),
+                (log.stream(STREAM).read(seq_id..), 10),
             ];
             let readers = readers.map(|(reader, records)| {
                 let mut reader = reader.unwrap();
@@ -1351,7 +1351,7 @@ mod tests {
 
             // New readers see all records in the new files.
             assert_eq!(read_all(log.reader(..).unwrap()), all_records);
-            assert_eq!(read_all(log.stream_reader(STREAM, ..).unwrap()), stream);
+            assert_eq!(read_all(log.stream(STREAM).read(..).unwrap()), stream);
             for record in &all_records {
                 assert_eq!(log.record(record.seq_id).unwrap().as_ref(), Some(record));
             }

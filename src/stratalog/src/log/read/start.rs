@@ -4,15 +4,31 @@
 //! in a power loss or a restore. Waiting there would skip the new records that reuse the earlier positions.
 
 use std::ops::RangeBounds;
+use std::sync::Arc;
 use std::time::Duration;
 
 use crate::error::{Error, Result};
 use crate::ids::{LogOffset, SeqId, StreamId};
-use crate::log::read::reader::bounds;
+use crate::log::read::reader::{Reader, bounds};
 use crate::log::read::source::RecordSource;
+use crate::position::ReadRange;
 
 /// How long a follower waits for the writer to confirm the records before the start.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Implements [`Stream::read`](crate::Stream::read).
+pub(crate) fn read_stream(source: &Arc<RecordSource>, stream: StreamId, range: ReadRange) -> Result<Reader> {
+    match range {
+        ReadRange::LogOffsets(start, end) => {
+            check_offsets(source, stream, &(start, end))?;
+            Ok(Reader::for_stream(Arc::clone(source), stream, &(start, end)))
+        }
+        ReadRange::SeqIds(start, end) => {
+            check_seq_ids(source, &(start, end))?;
+            Ok(Reader::for_stream_by_seq(Arc::clone(source), stream, &(start, end)))
+        }
+    }
+}
 
 /// Fails if the log is closed, or if `range` starts after the next SeqId.
 pub(crate) fn check_seq_ids(source: &RecordSource, range: &impl RangeBounds<SeqId>) -> Result<()> {

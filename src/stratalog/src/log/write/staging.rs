@@ -755,13 +755,13 @@ mod tests {
     fn writes_fail_after_seq_ids_are_exhausted() {
         let storage = closed_log(SeqId::MAX.0 - 2, 1);
         let log = open(&storage);
-        assert_eq!(log.append(STREAM, &batch(2)).unwrap().first_seq_id, SeqId(SeqId::MAX.0 - 2));
-        assert!(matches!(log.append(STREAM, &batch(2)), Err(Error::Exhausted)));
-        assert_eq!(log.append(STREAM, &batch(1)).unwrap().first_seq_id, SeqId::MAX);
+        assert_eq!(log.stream(STREAM).append(batch(2)).unwrap().first_seq_id, SeqId(SeqId::MAX.0 - 2));
+        assert!(matches!(log.stream(STREAM).append(batch(2)), Err(Error::Exhausted)));
+        assert_eq!(log.stream(STREAM).append(batch(1)).unwrap().first_seq_id, SeqId::MAX);
         for _ in 0..2 {
-            assert!(matches!(log.append(STREAM, &batch(1)), Err(Error::Exhausted)));
-            assert!(matches!(log.advance_cursor(STREAM, "reader", SeqId::MAX), Err(Error::Exhausted)));
-            assert!(matches!(log.purge(STREAM, SeqId::MAX), Err(Error::Exhausted)));
+            assert!(matches!(log.stream(STREAM).append(batch(1)), Err(Error::Exhausted)));
+            assert!(matches!(log.stream(STREAM).cursor("reader").advance(SeqId::MAX), Err(Error::Exhausted)));
+            assert!(matches!(log.stream(STREAM).purge(SeqId::MAX), Err(Error::Exhausted)));
             log.checkpoint().unwrap();
         }
         let read = |log: &Log| -> Vec<u64> {
@@ -772,19 +772,19 @@ mod tests {
         assert_eq!(read(&log), expected);
         let recovered = open(&storage.copy().unwrap());
         assert_eq!(read(&recovered), expected);
-        assert!(matches!(recovered.append(STREAM, &batch(1)), Err(Error::Exhausted)));
+        assert!(matches!(recovered.stream(STREAM).append(batch(1)), Err(Error::Exhausted)));
         log.close().unwrap();
         let reopened = open(&storage);
         assert_eq!(read(&reopened), expected);
-        assert!(matches!(reopened.append(STREAM, &batch(1)), Err(Error::Exhausted)));
+        assert!(matches!(reopened.stream(STREAM).append(batch(1)), Err(Error::Exhausted)));
     }
 
     #[test]
     fn exhausted_stream_does_not_affect_other_streams() {
         // A log offset never exceeds its SeqId, so the SeqIds must be nearly exhausted too.
         let log = open(&closed_log(SeqId::MAX.0 - 1, LogOffset::MAX.0));
-        assert_eq!(log.append(STREAM, &batch(1)).unwrap().first_log_offset, LogOffset::MAX);
-        assert!(matches!(log.append(STREAM, &batch(1)), Err(Error::Exhausted)));
-        log.append(StreamId::from_u128(2), &batch(1)).unwrap();
+        assert_eq!(log.stream(STREAM).append(batch(1)).unwrap().first_log_offset, LogOffset::MAX);
+        assert!(matches!(log.stream(STREAM).append(batch(1)), Err(Error::Exhausted)));
+        log.stream(StreamId::from_u128(2)).append(batch(1)).unwrap();
     }
 }

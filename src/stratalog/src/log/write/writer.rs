@@ -545,7 +545,7 @@ mod tests {
     fn open_log(durability: Durability) -> Log {
         let options = Options::new().durability(durability).maintenance(Maintenance::Caller);
         let log = options.open_storage(Arc::new(MemoryStorage::new())).unwrap();
-        log.append(StreamId::from_u128(1), &Batch::one(b"before")).unwrap();
+        log.stream(StreamId::from_u128(1)).append(Batch::one(b"before")).unwrap();
         log
     }
 

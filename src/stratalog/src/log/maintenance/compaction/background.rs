@@ -346,16 +346,16 @@ mod tests {
         let log = options().open_storage(Arc::new(storage.clone())).unwrap();
         for n in 0..900_u32 {
             let stream = if n % 2 == 0 { KEPT } else { DELETED };
-            log.append(stream, &Batch::one(&n.to_le_bytes().repeat(2_000))).unwrap();
+            log.stream(stream).append(Batch::one(&n.to_le_bytes().repeat(2_000))).unwrap();
         }
-        log.delete_stream(DELETED).unwrap();
+        log.stream(DELETED).delete().unwrap();
         assert!(log.engine.store.segments().len() > 2);
         let pass = SleepingPass::start(&log);
         while log.stats().compaction.read_bytes == 0 {
             assert!(pass.step(), "compaction finished too early");
         }
         assert_eq!(temporary_file_count(&storage), 1);
-        let expected = read_all(log.stream_reader(KEPT, ..).unwrap());
+        let expected = read_all(log.stream(KEPT).read(..).unwrap());
         assert_eq!(expected.len(), 450);
         (storage, log, pass, expected)
     }
@@ -370,7 +370,7 @@ mod tests {
 
     #[track_caller]
     fn assert_intact(storage: &MemoryStorage, log: &Log, expected: &[Record]) {
-        assert_eq!(read_all(log.stream_reader(KEPT, ..).unwrap()), expected);
+        assert_eq!(read_all(log.stream(KEPT).read(..).unwrap()), expected);
         assert_eq!(temporary_file_count(storage), 0);
         let report = check::verify(storage, &mut |_| {}).unwrap();
         assert!(report.is_clean(), "{:?}", report.findings);
@@ -380,7 +380,7 @@ mod tests {
     fn readers_see_every_record_once_during_compaction() {
         let (storage, log, pass, expected) = start_compaction();
         let start = |count: usize| {
-            let mut readers = [log.reader(..).unwrap(), log.stream_reader(KEPT, ..).unwrap()];
+            let mut readers = [log.reader(..).unwrap(), log.stream(KEPT).read(..).unwrap()];
             let seen =
                 readers.each_mut().map(|reader| reader.take(count).map(Result::unwrap).collect::<Vec<_>>());
             (readers, seen)
@@ -453,15 +453,15 @@ mod tests {
         pass.finish();
         log.close().unwrap();
         let log = options().open_storage(Arc::new(storage.clone())).unwrap();
-        assert_eq!(read_all(log.stream_reader(KEPT, remaining[0].log_offset..).unwrap()), remaining);
+        assert_eq!(read_all(log.stream(KEPT).read(remaining[0].log_offset..).unwrap()), remaining);
     }
 
     #[test]
     fn purge_can_free_segment_being_copied() {
         let (storage, log, pass, _) = start_compaction();
-        log.append(DELETED, &Batch::one(b"last")).unwrap();
+        log.stream(DELETED).append(Batch::one(b"last")).unwrap();
         let before = log.engine.store.segments().len();
-        log.delete_stream(KEPT).unwrap();
+        log.stream(KEPT).delete().unwrap();
         assert!(log.engine.store.segments().len() < before);
         pass.finish();
         assert_intact(&storage, &log, &[]);
@@ -474,15 +474,15 @@ mod tests {
         let copy = MemoryStorage::new();
         log.snapshot_to(&copy).unwrap();
         let copy = options().open_storage(Arc::new(copy)).unwrap();
-        assert_eq!(read_all(copy.stream_reader(KEPT, ..).unwrap()), expected);
+        assert_eq!(read_all(copy.stream(KEPT).read(..).unwrap()), expected);
         let mut has_work = true;
         while has_work {
-            log.append(KEPT, &Batch::one(&[7; 300_000])).unwrap();
+            log.stream(KEPT).append(Batch::one(&[7; 300_000])).unwrap();
             log.checkpoint().unwrap();
             has_work = pass.step();
         }
         assert!(log.stats().compaction.rewritten > 1);
-        let records = read_all(log.stream_reader(KEPT, ..).unwrap());
+        let records = read_all(log.stream(KEPT).read(..).unwrap());
         assert!(records.len() > expected.len());
         expected.extend_from_slice(&records[expected.len()..]);
         assert_intact(&storage, &log, &expected);
@@ -493,9 +493,9 @@ mod tests {
         let storage = MemoryStorage::new();
         let log = options().open_storage(Arc::new(storage)).unwrap();
         for n in 0..900_u32 {
-            log.append(KEPT, &Batch::one(&n.to_le_bytes().repeat(2_000))).unwrap();
+            log.stream(KEPT).append(Batch::one(&n.to_le_bytes().repeat(2_000))).unwrap();
         }
-        log.purge(KEPT, crate::SeqId(400)).unwrap(); // Purges half of a segment.
+        log.stream(KEPT).purge(crate::SeqId(400)).unwrap(); // Purges half of a segment.
         log.run_maintenance().unwrap();
         assert_eq!(log.stats().compaction.rewritten, 0);
         let expired = Instant::now().checked_sub(DRAIN_TIMEOUT).unwrap();
@@ -504,10 +504,10 @@ mod tests {
         state.draining.values_mut().for_each(|(_, since)| *since = expired);
         drop(state);
         // Purging another stream triggers a new pass.
-        log.append(DELETED, &Batch::one(b"a")).unwrap();
-        log.delete_stream(DELETED).unwrap();
+        log.stream(DELETED).append(Batch::one(b"a")).unwrap();
+        log.stream(DELETED).delete().unwrap();
         log.run_maintenance().unwrap();
         assert!(log.stats().compaction.rewritten > 0);
-        assert_eq!(read_all(log.stream_reader(KEPT, ..).unwrap()).len(), 500);
+        assert_eq!(read_all(log.stream(KEPT).read(..).unwrap()).len(), 500);
     }
 }

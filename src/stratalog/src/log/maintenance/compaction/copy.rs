@@ -177,14 +177,14 @@ mod tests {
             for stream in STREAMS {
                 let mut batch = Batch::new();
                 (0..3).for_each(|index| batch.push(format!("{session} {stream} {index}").as_bytes()));
-                log.append(stream, &batch).unwrap();
+                log.stream(stream).append(&batch).unwrap();
             }
             if session == 6 && purged {
                 // This purge point is in the middle of a batch.
                 let seq_id_at =
-                    |offset| log.record_at(STREAMS[0], crate::LogOffset(offset)).unwrap().unwrap().seq_id;
-                log.purge(STREAMS[0], seq_id_at(8)).unwrap();
-                log.delete_stream(STREAMS[1]).unwrap();
+                    |offset| log.stream(STREAMS[0]).record(crate::LogOffset(offset)).unwrap().unwrap().seq_id;
+                log.stream(STREAMS[0]).purge(seq_id_at(8)).unwrap();
+                log.stream(STREAMS[1]).delete().unwrap();
             }
             log.close().unwrap();
         }
@@ -203,7 +203,7 @@ mod tests {
     }
 
     fn read_streams(log: &Log) -> Vec<Vec<Record>> {
-        let read = |stream| log.stream_reader(stream, ..).unwrap().map(Result::unwrap).collect();
+        let read = |stream| log.stream(stream).read(..).unwrap().map(Result::unwrap).collect();
         STREAMS.into_iter().map(read).collect()
     }
 
@@ -240,7 +240,7 @@ mod tests {
                 assert_eq!(read_streams(&reader), expected, "{context}");
                 let log = open(&crashed);
                 assert_eq!(read_streams(&log), expected, "{context}");
-                log.append(STREAMS[2], &Batch::one(b"after")).unwrap();
+                log.stream(STREAMS[2]).append(Batch::one(b"after")).unwrap();
                 log.close().unwrap();
                 assert_clean(&crashed, &context);
             }
