@@ -58,6 +58,10 @@ pub enum ReadMode {
 #[non_exhaustive]
 pub enum Maintenance {
     /// The work runs on a pool of threads that all logs in the process share. An idle log has no thread.
+    ///
+    /// If the process cannot start a thread, a call that needs one fails with [`Error::Io`] and writes nothing.
+    /// Work that is due meanwhile is reported in [`background_error`](crate::stats::LogStats::background_error)
+    /// and runs once a thread is available. Until then, a buffered log rejects appends, which it could not sync.
     #[default]
     Threads,
     /// The log starts no threads, and the application calls

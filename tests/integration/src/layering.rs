@@ -21,7 +21,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("batch", &["format", "error", "ids"]),
     ("options", &["format", "error", "ids"]),
     ("storage", &["sync", "error", "ids"]),
-    ("pool", &["storage", "sync", "error"]),
+    ("pool", &["storage", "telemetry", "sync", "error"]),
     ("segment", &["format", "storage", "batch", "options", "sync", "error", "ids"]),
     (
         "log",

@@ -20,8 +20,7 @@ use crate::log::Record;
 /// executor. The stream reads one batch at a time, only on demand, and uses no thread while it waits for a
 /// commit. See the [crate documentation](crate#async-code) for an example.
 ///
-/// Waking many streams at once can grow that pool to 500 threads. The environment variable
-/// `BLOCKING_MAX_THREADS` changes the limit.
+/// Waking many streams at once can start up to 500 threads.
 ///
 /// The stream ends after the [last record of its range](crate::PullOptions::end) or after yielding an error,
 /// so it never skips a record. It yields [`Error::Closed`](crate::Error::Closed) when its log is closed.
@@ -38,7 +37,7 @@ use crate::log::Record;
 #[must_use = "streams do nothing unless polled"]
 pub struct BatchStream {
     /// `None` once the stream has ended.
-    next: Option<BoxFuture<'static, (Pull, Result<Vec<Record>>)>>,
+    next: Option<BoxFuture<'static, Result<(Pull, Vec<Record>)>>>,
     position: SeqId,
 }
 
@@ -56,15 +55,16 @@ impl BatchStream {
     }
 }
 
-async fn next_batch(mut pull: Pull) -> (Pull, Result<Vec<Record>>) {
+async fn next_batch(mut pull: Pull) -> Result<(Pull, Vec<Record>)> {
     loop {
         let result;
         (result, pull) = match pull.next_shared_batch() {
             Some(batch) => (Ok(batch), pull),
-            None => crate::pool::unblock(move || (pull.next_batch(Some(Duration::ZERO)), pull)).await,
+            None => crate::pool::unblock(move || (pull.next_batch(Some(Duration::ZERO)), pull))?.await,
         };
-        if pull.is_finished() || !result.as_ref().is_ok_and(Vec::is_empty) {
-            return (pull, result);
+        let batch = result?;
+        if pull.is_finished() || !batch.is_empty() {
+            return Ok((pull, batch));
         }
         pull.readable().await;
     }
@@ -75,13 +75,14 @@ impl Stream for BatchStream {
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let Some(next) = &mut self.next else { return Poll::Ready(None) };
-        let (pull, result) = ready!(next.as_mut().poll(context));
-        self.position = pull.seq_id();
+        let result = ready!(next.as_mut().poll(context));
         self.next = None;
-        if result.is_ok() && !pull.is_finished() {
+        let (pull, batch) = result?;
+        self.position = pull.seq_id();
+        if !pull.is_finished() {
             self.next = Some(Box::pin(next_batch(pull)));
         }
-        Poll::Ready((!result.as_ref().is_ok_and(Vec::is_empty)).then_some(result))
+        Poll::Ready((!batch.is_empty()).then_some(Ok(batch)))
     }
 }
 

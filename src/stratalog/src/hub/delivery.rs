@@ -255,7 +255,7 @@ fn finish(
     task: Box<Task>,
     outcome: Outcome,
 ) -> Option<Box<Task>> {
-    let next = match outcome {
+    let mut next = match outcome {
         Outcome::CaughtUp => Ok(Yield::Idle),
         Outcome::Preempted => Ok(Yield::Queued),
         Outcome::Lingering(deadline) => Ok(Yield::Linger(deadline)),
@@ -275,6 +275,13 @@ fn finish(
             backoff.map(Yield::Backoff).ok_or(Termination::Stopped)
         }
     };
+    // An inline subscription does not need the timer until its first retry.
+    if matches!(next, Ok(Yield::Backoff(_)))
+        && let Err(error) = state.scheduler().require_timer()
+    {
+        subscription.record_error(error.to_string());
+        next = Err(Termination::Stopped);
+    }
     let (task, reason) = match next {
         Err(reason) => (task, reason),
         Ok(next) => match state.scheduler().suspend(state.feed.as_ref(), subscription, task, next) {

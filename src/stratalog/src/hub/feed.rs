@@ -150,7 +150,7 @@ pub(crate) async fn advance_cursor_async(
         Position::SeqId(seq_id) => seq_id,
         Position::LogOffset(_) => {
             let (feed, name) = (Arc::clone(&feed), name.to_owned());
-            crate::pool::unblock(move || feed.resolve_for_cursor(stream, &name, to)).await?
+            crate::pool::unblock(move || feed.resolve_for_cursor(stream, &name, to))?.await?
         }
     };
     crate::log::metadata::claims::advance_async(feed, stream, name, seq_id).await

@@ -10,7 +10,7 @@ use super::lock_order;
 use super::options::{BatchLimits, PullOptions};
 use super::reader::{BatchReader, ReaderCache, Records};
 use super::state::SharedHub;
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::ids::{SeqId, StreamId};
 use crate::log::Record;
 use crate::log::deferred::wake;
@@ -40,6 +40,8 @@ pub struct Pull {
     finished: bool,
     /// Whether the last read found no records.
     is_caught_up: bool,
+    /// Why `readable` could not wait. The next read returns it.
+    wait_error: Option<Error>,
     reader: BatchReader,
     cache: Arc<ReaderCache>,
     waker: Arc<PullWaker>,
@@ -58,6 +60,7 @@ impl Pull {
             position: start,
             finished: false,
             is_caught_up: false,
+            wait_error: None,
             reader: BatchReader::new(stream, start, end, allow_unsynced),
             cache: Arc::default(),
             waker: Arc::new(PullWaker::new(state.next_key())),
@@ -75,10 +78,11 @@ impl Pull {
     /// [sync](crate::SubscribeOptions::allow_unsynced) of the batch.
     ///
     /// # Errors
-    /// Returns [`Error::Closed`](crate::Error::Closed) if the log is closed. A read error, such as
+    /// Returns [`Error::Closed`] if the log is closed. A read error, such as
     /// corruption, is reported after the records that precede it, and the next call continues past it. If
     /// the records cannot be synced, the log is poisoned and every further call fails.
     pub fn next_batch(&mut self, timeout: Option<Duration>) -> Result<Vec<Record>> {
+        self.wait_error.take().map_or(Ok(()), Err)?;
         let deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
         loop {
             self.waker.reset();
@@ -90,7 +94,7 @@ impl Pull {
             if timeout == Some(Duration::ZERO) {
                 return Ok(Vec::new());
             }
-            if self.prepare_wait() && !self.waker.wait(deadline) {
+            if self.prepare_wait()? && !self.waker.wait(deadline) {
                 return Ok(Vec::new());
             }
         }
@@ -101,14 +105,16 @@ impl Pull {
     /// This does not read, so it never blocks and is cancel safe. Follow it with a call that has a zero
     /// timeout, on a thread that may block. `into_stream` does both, and needs the `async` feature.
     pub async fn readable(&mut self) {
-        if self.is_caught_up && self.prepare_wait() {
-            let registration = Registration(&self.waker);
-            poll_fn(
-                |context| {
-                    if registration.0.register(context.waker()) { Poll::Pending } else { Poll::Ready(()) }
-                },
-            )
-            .await;
+        match if self.is_caught_up { self.prepare_wait() } else { Ok(false) } {
+            Ok(true) => {
+                let registration = Registration(&self.waker);
+                let poll = |waker: &Waker| {
+                    if registration.0.register(waker) { Poll::Pending } else { Poll::Ready(()) }
+                };
+                poll_fn(|context| poll(context.waker())).await;
+            }
+            Ok(false) => {}
+            Err(error) => self.wait_error = Some(error),
         }
     }
 
@@ -181,7 +187,7 @@ impl Pull {
     }
 
     /// Prepares to wait for a commit. Returns `false` if the caller should read again instead.
-    fn prepare_wait(&mut self) -> bool {
+    fn prepare_wait(&mut self) -> Result<bool> {
         let feed = self.state.feed.as_ref();
         self.state.scheduler().suspend_pull(feed, self.end, &self.waker, &mut self.reader, &self.cache)
     }

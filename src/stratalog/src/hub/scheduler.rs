@@ -33,6 +33,8 @@ use crate::sync::{Condvar, Instant, OrderedMutex};
 
 /// Delay between worker spawns, since one more worker may be enough to drain the queue.
 const SPAWN_INTERVAL: Duration = Duration::from_millis(1);
+/// Delay after a worker could not be started.
+const SPAWN_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// The maximum delay in detecting that commits to other streams have reached the end of a range.
 const END_CHECK_DELAY: Duration = Duration::from_millis(2);
 /// The number of terminated subscriptions whose status can still be looked up by ID.
@@ -186,8 +188,16 @@ impl Scheduler {
         state.slots.values().map(|slot| (Arc::clone(&slot.subscription), slot.phase)).collect()
     }
 
-    pub(super) fn is_saturated(&self) -> bool {
-        self.state.lock().workers.is_saturated()
+    /// Returns whether more workers are ruled out, and the error if the hub lacks a thread that it needs.
+    pub(super) fn thread_status(&self) -> (bool, Option<Error>) {
+        let state = self.state.lock();
+        let error = state.workers.error.clone().filter(|_| !state.queue.is_empty());
+        (state.workers.is_saturated() || error.is_some(), error.or_else(|| self.timer.check().err()))
+    }
+
+    /// Starts the timer, unless it is already active.
+    pub(super) fn require_timer(&self) -> Result<()> {
+        self.start_timer(&mut self.state.lock())
     }
 
     /// Queues idle subscriptions after a commit. Does not take the lock if the iterator is empty.
@@ -250,15 +260,9 @@ impl Scheduler {
             }
             Yield::Backoff(delay) => {
                 let deadline = Instant::now() + delay;
+                state.set_phase(key, Phase::Backoff(deadline));
+                state.timer.retries.insert((deadline, key));
                 self.wake_timer(&mut state, deadline);
-                if state.pool.is_some() {
-                    state.set_phase(key, Phase::Backoff(deadline));
-                    state.timer.retries.insert((deadline, key));
-                } else {
-                    // The timer could not be started, so let the next commit trigger the retry.
-                    subscription.notified.swap(false, Ordering::AcqRel);
-                    state.set_phase(key, Phase::Idle);
-                }
             }
         }
         drop(state);
@@ -275,21 +279,22 @@ impl Scheduler {
         waker: &Arc<PullWaker>,
         reader: &mut BatchReader,
         cache: &Arc<ReaderCache>,
-    ) -> bool {
+    ) -> Result<bool> {
         let mut state = self.state.lock();
         if feed.is_read_only() || end.is_some() {
-            // These wakeups come from the timer. If it cannot be spawned, the wait may just take longer.
-            let _ = self.start_timer(&mut state);
+            // These wakeups come from the timer.
+            self.start_timer(&mut state)?;
+            self.timer.check()?;
         }
         if let Some(end) = end
             && !self.add_end_waiter(&mut state, feed, end, waker.key, EndWaiter::Pull(Arc::clone(waker)))
         {
-            return false;
+            return Ok(false);
         }
         let uncached = self.cache_reader(&mut state, reader, cache);
         drop(state);
         drop(uncached);
-        true
+        Ok(true)
     }
 
     /// Caches an idle reader. If no timer is running to expire it, returns it to be dropped after unlocking.
@@ -429,13 +434,23 @@ impl Scheduler {
     }
 
     /// Ends any linger, and blocks until the subscription reaches `upto`, is cancelled or `deadline` passes.
-    pub(super) fn wait_for(&self, subscription: &Subscription, upto: SeqId, deadline: Option<Instant>) {
+    ///
+    /// Fails if the hub has no worker and cannot start one.
+    pub(super) fn wait_for(
+        &self,
+        subscription: &Subscription,
+        upto: SeqId,
+        deadline: Option<Instant>,
+    ) -> Result<()> {
         subscription.awaited.fetch_max(upto.0, Ordering::SeqCst);
         // An idle subscription must also run, so that its position passes the records of other streams.
         subscription.notified.swap(true, Ordering::AcqRel);
         let mut state = self.state.lock();
         state.wake(subscription.key);
         self.dispatch(&mut state);
+        if state.workers.is_empty() && state.phase(subscription.key) == Some(Phase::Queued) {
+            state.workers.error.clone().map_or(Ok(()), Err)?;
+        }
         self.position_waiters.fetch_add(1, Ordering::Relaxed);
         // Pairs with the fence in `notify_position_waiters`.
         fence(Ordering::SeqCst);
@@ -447,6 +462,7 @@ impl Scheduler {
             }
         }
         self.position_waiters.fetch_sub(1, Ordering::Relaxed);
+        Ok(())
     }
 
     /// Wakes the threads that are waiting for a subscription's position to advance.
@@ -550,17 +566,25 @@ impl Scheduler {
     }
 
     fn add_worker(&self, state: &mut State) {
-        // If this fails, jobs stay queued and the next call tries again.
-        let _ = self.start_timer(state);
-        let (Some(pool), Some(scheduler)) = (&state.pool, self.this.upgrade()) else { return };
-        let has_thread = pool.spawn(move || scheduler.run_worker());
-        state.workers.add(has_thread);
+        state.workers.error = self.start_worker(state).err();
+        if state.workers.error.is_some() {
+            let retry = Instant::now() + SPAWN_RETRY_INTERVAL;
+            state.timer.next_spawn = Some(retry);
+            self.wake_timer(state, retry);
+        }
+    }
+
+    fn start_worker(&self, state: &mut State) -> Result<()> {
+        self.start_timer(state)?;
+        let (Some(pool), Some(scheduler)) = (&state.pool, self.this.upgrade()) else { return Ok(()) };
+        pool.spawn(move || scheduler.run_worker())?;
+        state.workers.record_start();
+        Ok(())
     }
 
     fn run_worker(&self) {
         let mut state = self.state.lock();
-        state.workers.record_start();
-        // `join` does not wait for a worker that has no thread yet, so this one must not touch the log.
+        // `join` does not wait for a worker that is not running yet, so this one must not touch the log.
         if self.is_closed() {
             return;
         }
@@ -592,7 +616,7 @@ impl Scheduler {
 
     /// Ensures that the timer runs no later than `deadline`.
     fn wake_timer(&self, state: &mut State, deadline: Instant) {
-        // If this fails, the next call tries again.
+        // Callers that depend on the timer have started it, or have recorded the error.
         let _ = self.start_timer(state);
         if state.timer.wakeup.is_none_or(|wakeup| deadline < wakeup) {
             state.timer.wakeup = Some(deadline);
@@ -631,8 +655,8 @@ impl Scheduler {
         let now = Instant::now();
         let is_stalled = state.spawn_deadline().is_some_and(|deadline| deadline <= now);
         if is_stalled || (!state.queue.is_empty() && state.workers.can_add_now()) {
-            self.add_worker(&mut state);
             state.timer.next_spawn = Some(now + SPAWN_INTERVAL);
+            self.add_worker(&mut state);
         }
         let deadlines = [state.spawn_deadline(), state.timer.next_deadline(), next_poll];
         state.timer.wakeup = deadlines.into_iter().flatten().min();

@@ -365,7 +365,7 @@ impl HubState {
             return Err(Error::NotCommitted { seq_id, committed });
         }
         let deadline = timeout.map(|timeout| Instant::now() + timeout.min(MAX_DELAY));
-        self.scheduler().wait_for(subscription, seq_id, deadline);
+        self.scheduler().wait_for(subscription, seq_id, deadline)?;
         // A subscription can reach `seq_id` and then end, so the position is read last.
         let terminated = subscription.is_cancelled();
         let reached = subscription.position() >= seq_id;
@@ -391,8 +391,13 @@ impl HubState {
     }
 
     pub(super) fn status_of(&self, subscription: &Subscription, phase: Phase) -> SubscriptionStatus {
-        let waiting_for_worker = phase == Phase::Queued && self.scheduler().is_saturated();
-        subscription.status(self.feed.as_ref(), phase, waiting_for_worker)
+        let (is_saturated, error) = self.scheduler().thread_status();
+        let mut status =
+            subscription.status(self.feed.as_ref(), phase, phase == Phase::Queued && is_saturated);
+        if let Some(error) = error.filter(|_| !matches!(phase, Phase::Running(_) | Phase::Terminated(_))) {
+            status.last_error = Some(error.to_string());
+        }
+        status
     }
 }
 
@@ -550,10 +555,11 @@ impl Dispatcher {
         if subscribers.pulls.len() <= MAX_DIRECT_WAKEUPS {
             subscribers.pulls.iter().for_each(|pull| pull.wake());
         } else if subscribers.unannounced.fetch_add(1, Ordering::AcqRel) == 0 {
-            let subscribers = Arc::clone(subscribers);
-            match self.scheduler.pool() {
-                Some(pool) => pool.spawn_or_run(move || subscribers.announce_commits()),
-                None => subscribers.announce_commits(),
+            let shared = Arc::clone(subscribers);
+            // Another thread only saves time here.
+            if self.scheduler.pool().is_none_or(|pool| pool.spawn(move || shared.announce_commits()).is_err())
+            {
+                subscribers.announce_commits();
             }
         }
     }

@@ -71,10 +71,8 @@ pub(super) fn run(state: &HubState, role: Role) {
 pub(super) struct Workers {
     count: usize,
     max: usize,
-    /// The number of workers that are not running yet.
-    starting: usize,
-    /// Whether the last worker has to wait for a thread.
-    lacks_thread: bool,
+    /// The error that kept the last worker from starting.
+    pub(super) error: Option<Error>,
     /// When recent workers finished. The last one is replaced first, so that surplus ones expire.
     finished: Vec<Instant>,
 }
@@ -84,26 +82,24 @@ impl Workers {
         Workers { max, ..Workers::default() }
     }
 
-    /// Returns `true` if no worker can be added.
+    pub(super) fn is_empty(&self) -> bool {
+        self.count == 0
+    }
+
+    /// Returns `true` if no worker may be added.
     pub(super) fn is_saturated(&self) -> bool {
-        self.count >= self.max || (self.lacks_thread && self.starting > 0)
+        self.count >= self.max
     }
 
     /// Returns whether to add a worker even though the queue has not stalled.
     pub(super) fn can_add_now(&self) -> bool {
         let was_needed = self.finished.last().is_some_and(|finished| finished.elapsed() < WORKER_TTL);
-        self.count == 0 || (was_needed && !self.is_saturated())
-    }
-
-    pub(super) fn add(&mut self, has_thread: bool) {
-        self.finished.pop();
-        self.count += 1;
-        self.starting += 1;
-        self.lacks_thread = !has_thread;
+        self.is_empty() || (was_needed && !self.is_saturated())
     }
 
     pub(super) fn record_start(&mut self) {
-        self.starting -= 1;
+        self.finished.pop();
+        self.count += 1;
     }
 
     pub(super) fn record_finish(&mut self) {

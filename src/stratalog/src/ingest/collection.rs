@@ -134,7 +134,12 @@ impl Collection {
         async move {
             let appended = pending?.await?;
             if let Some(last) = appended.last_seq_id().filter(|_| ingest.0.hub.delivers_inline()) {
-                crate::pool::unblock(move || ingest.0.hub.deliver_committed(id, last)).await;
+                let deliver = move || ingest.0.hub.deliver_committed(id, last);
+                match crate::pool::unblock(deliver.clone()) {
+                    Ok(delivered) => delivered.await,
+                    // The batch is stored, so an error would invite a retry that duplicates it.
+                    Err(_) => deliver(),
+                }
             }
             Ok(appended.check_retry(count)?)
         }
@@ -155,7 +160,7 @@ impl Collection {
             return Ok(PendingSubmit::new(async move { Ok(pending.await?) }));
         }
         let (collection, options, token) = (self.clone(), options.clone(), super::Cancellation::current());
-        let enqueued = queue.run(Box::new(move || token.scope(|| collection.enqueue(&batch, &options))));
+        let enqueued = queue.run(Box::new(move || token.scope(|| collection.enqueue(&batch, &options))))?;
         Ok(PendingSubmit::new(async move { enqueued.await?.await }))
     }
 
@@ -377,7 +382,7 @@ impl Collection {
     pub async fn purge_async(&self, upto: impl Into<Position>) -> Result<PurgePoint> {
         self.ingest.feed().check_process()?;
         let (collection, upto) = (self.clone(), upto.into());
-        crate::pool::unblock(move || collection.purge(upto)).await
+        crate::pool::unblock(move || collection.purge(upto))?.await
     }
 
     /// Purges the records that every cursor has passed, and returns the purge point.

@@ -288,7 +288,7 @@ impl Ingest {
     pub async fn close_async(&self) -> Result<()> {
         self.feed().check_process()?;
         let ingest = self.clone();
-        crate::pool::unblock(move || ingest.close()).await
+        crate::pool::unblock(move || ingest.close())?.await
     }
 
     /// Returns whether any async append has yet to reach the backend.

@@ -26,10 +26,12 @@ struct State {
 
 impl InOrder {
     /// Queues `call` and returns a future for its result. Dropping that withdraws a call that has not started.
+    ///
+    /// Fails if no thread can be started.
     pub(super) fn run<T: Send + 'static>(
         self: &Arc<Self>,
         call: Box<dyn FnOnce() -> T + Send>,
-    ) -> impl Future<Output = T> + Send + use<T> {
+    ) -> crate::Result<impl Future<Output = T> + Send + use<T>> {
         let slot = Arc::new(Mutex::new((None, None::<Waker>)));
         let sender = Arc::clone(&slot);
         let call = move || {
@@ -38,22 +40,21 @@ impl InOrder {
             waker.into_iter().for_each(wake);
         };
         let mut state = self.state.lock();
+        if state.running.is_none() {
+            let queue = Arc::clone(self);
+            crate::pool::unblock(move || queue.run_all())?.detach();
+            state.running = Some(state.next_key);
+        }
         let entry = Entry { queue: Arc::clone(self), key: state.next_key };
         state.calls.insert(entry.key, Box::new(call));
         state.next_key += 1;
-        if state.running.is_none() {
-            state.running = Some(entry.key);
-            drop(state);
-            let queue = Arc::clone(self);
-            crate::pool::unblock(move || queue.run_all()).detach();
-        }
-        poll_fn(move |context| {
+        Ok(poll_fn(move |context| {
             let (_entry, mut slot) = (&entry, slot.lock());
             slot.1 = Some(context.waker().clone());
             slot.0.take().map_or(Poll::Pending, |result| {
                 Poll::Ready(result.unwrap_or_else(|panic| resume_unwind(panic)))
             })
-        })
+        }))
     }
 
     fn run_all(&self) {

@@ -5,23 +5,24 @@
 //! most one job per millisecond, and a thread that finishes a job takes the next one that is due. Many short
 //! jobs with the same deadline therefore share a few threads.
 //!
-//! If the process cannot start a thread, the timekeeper runs the job itself, and the next thread to become
-//! free takes its place. Jobs are then late, but never dropped.
+//! If the process cannot start a thread, a job that was to run at once fails. A [`Task`] that is due stays
+//! queued, and [reports](Task::check) an error until it has run. The timekeeper itself never runs a job.
 
 #[cfg(feature = "async")]
 mod unblock;
 
 use std::collections::{BTreeMap, HashMap};
-use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
+use std::{fmt, io};
 
 use crate::error::{Error, Result};
 use crate::storage::{self, ForkGuard};
 use crate::sync::atomic::{AtomicBool, Ordering};
 use crate::sync::thread::{self, Builder, JoinHandle, ThreadId};
 use crate::sync::{Condvar, Instant, Mutex, MutexGuard};
+use crate::telemetry;
 
 #[cfg(feature = "async")]
 pub(crate) use unblock::unblock;
@@ -33,6 +34,9 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The minimum interval at which the timekeeper hands jobs to other threads.
 const HANDOFF_INTERVAL: Duration = Duration::from_millis(1);
+
+/// How long the timekeeper waits after it has failed to start a thread.
+const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A handle to the pool. Dropping the last one ends its threads.
 #[derive(Clone)]
@@ -70,8 +74,7 @@ impl Pool {
             return Ok(Pool(owner));
         }
         let threads = Arc::new(Threads::default());
-        let started = threads.start_timekeeper(&mut threads.state.lock());
-        started.map_err(|e| Error::io("start thread", THREAD_NAME, e))?;
+        threads.start_thread(&mut threads.state.lock(), Threads::keep_time)?;
         let owner = Arc::new(Owner {
             threads,
             process: ForkGuard::new(),
@@ -82,29 +85,18 @@ impl Pool {
         Ok(Pool(owner))
     }
 
-    /// Runs `job` on another thread. Returns `false` if it has to wait, because no thread can be started.
-    pub(crate) fn spawn(&self, job: impl FnOnce() + Send + 'static) -> bool {
-        self.0.threads.run_now(self.job(job)).is_none()
-    }
-
-    /// Runs `job` on another thread, or on this one if no thread can be started. In the queue, it could be
-    /// stuck behind a callback that waits for it.
-    pub(crate) fn spawn_or_run(&self, job: impl FnOnce() + Send + 'static) {
-        let mut state = self.0.threads.state.lock();
-        let Ok(thread) = self.0.threads.claim_thread(&mut state) else {
-            drop(state);
-            return job();
-        };
-        state.assigned.insert(thread, self.job(job));
-    }
-
-    /// Returns a job that keeps the pool alive while it runs.
-    fn job(&self, run: impl FnOnce() + Send + 'static) -> Job {
+    /// Runs `job` on another thread, or fails if no thread can be started.
+    pub(crate) fn spawn(&self, job: impl FnOnce() + Send + 'static) -> Result<()> {
+        // The job keeps the pool alive while it runs.
         let pool = self.clone();
-        Job::Once(Box::new(move || {
-            run();
+        let mut state = self.0.threads.state.lock();
+        let thread = self.0.threads.claim_thread(&mut state)?;
+        let run = move || {
+            job();
             drop(pool);
-        }))
+        };
+        state.assigned.insert(thread, Job::Once(Box::new(run)));
+        Ok(())
     }
 }
 
@@ -134,6 +126,8 @@ struct TaskInner {
     run_finished: Condvar,
     /// Set under the lock.
     stopped: AtomicBool,
+    /// Set while the task is due and no thread can be started for it.
+    lacks_thread: AtomicBool,
 }
 
 #[derive(Default)]
@@ -153,7 +147,7 @@ enum Phase {
     Running {
         thread: ThreadId,
         again: Option<Instant>,
-        /// Set by [`Task::run_now`]. The next run must then not queue behind a job that may wait for it.
+        /// Set by [`Task::run_now`]. The next run then follows at once, and needs no other thread.
         keeps_thread: bool,
     },
 }
@@ -174,21 +168,29 @@ impl Task {
         self.0.schedule(&mut self.0.state.lock(), deadline);
     }
 
-    /// Runs the task at once. Returns `false` if the caller must not wait for it, because the task is not
-    /// active or no thread can be started.
-    pub(crate) fn run_now(&self) -> bool {
+    /// Runs the task at once, or fails if no thread can be started. Does nothing unless the task is active.
+    pub(crate) fn run_now(&self) -> Result<()> {
         let TaskState { work, phase } = &mut *self.0.state.lock();
-        let Some((pool, _)) = work.as_ref().filter(|_| !self.is_stopped()) else { return false };
+        let Some((pool, _)) = work.as_ref().filter(|_| !self.is_stopped()) else { return Ok(()) };
         match phase {
             Phase::Running { keeps_thread, .. } => *keeps_thread = true,
             Phase::Assigned => {}
             Phase::Idle | Phase::Queued(_) => {
+                pool.0.threads.assign(&mut pool.0.threads.state.lock(), &self.0)?;
                 pool.0.threads.cancel(*phase);
-                let job = Job::Task(Arc::clone(&self.0));
-                *phase = pool.0.threads.run_now(job).map_or(Phase::Assigned, Phase::Queued);
+                *phase = Phase::Assigned;
             }
         }
-        !matches!(phase, Phase::Queued(_))
+        Ok(())
+    }
+
+    /// Fails while the task is overdue because no thread can be started.
+    #[inline]
+    pub(crate) fn check(&self) -> Result<()> {
+        if self.0.lacks_thread.load(Ordering::Relaxed) && !self.is_stopped() {
+            return Err(start_error(io::Error::other("background work is overdue for lack of threads")));
+        }
+        Ok(())
     }
 
     /// Prevents further runs.
@@ -233,8 +235,7 @@ impl TaskInner {
             phase => {
                 let threads = &pool.0.threads;
                 threads.cancel(*phase);
-                let job = Job::Task(Arc::clone(self));
-                *phase = Phase::Queued(threads.enqueue(&mut threads.state.lock(), deadline, job));
+                *phase = Phase::Queued(threads.enqueue(deadline, Arc::clone(self)));
             }
         }
     }
@@ -249,6 +250,7 @@ impl TaskInner {
         let Some((pool, work)) = state.work.clone() else { return false };
         pool.0.threads.cancel(state.phase);
         state.phase = Phase::Running { thread: thread::current().id(), again: None, keeps_thread: false };
+        self.lacks_thread.store(false, Ordering::Relaxed);
         drop(state);
         let delay = catch_unwind(AssertUnwindSafe(move || work())).unwrap_or(None);
         drop(pool);
@@ -269,7 +271,6 @@ impl TaskInner {
 }
 
 enum Job {
-    KeepTime,
     Once(Box<dyn FnOnce() + Send>),
     Task(Arc<TaskInner>),
 }
@@ -287,44 +288,32 @@ struct Threads {
 
 #[derive(Default)]
 struct State {
-    queue: BTreeMap<Key, Job>,
+    queue: BTreeMap<Key, Arc<TaskInner>>,
     queued_jobs: u64,
     /// The threads that wait for a job. The last one is used first, so that surplus ones time out.
     idle: Vec<(ThreadId, Arc<Condvar>)>,
     /// The jobs that their threads have yet to pick up.
     assigned: HashMap<ThreadId, Job>,
     handles: Vec<JoinHandle<()>>,
-    has_timekeeper: bool,
     /// When the timekeeper next wakes up, or `None` if it sleeps until it is notified.
     wakeup: Option<Instant>,
     closed: bool,
 }
 
 impl State {
-    fn pop_due(&mut self) -> Option<Job> {
-        self.queue.first_entry().filter(|entry| entry.key().0 <= Instant::now()).map(|entry| entry.remove())
+    fn first_due(&self) -> Option<(Key, Arc<TaskInner>)> {
+        let (key, task) = self.queue.first_key_value().filter(|(key, _)| key.0 <= Instant::now())?;
+        Some((*key, Arc::clone(task)))
     }
 }
 
 impl Threads {
-    /// Gives `job` to a thread. If there is none, queues it and returns its key.
-    fn run_now(self: &Arc<Self>, job: Job) -> Option<Key> {
+    fn enqueue(&self, deadline: Instant, task: Arc<TaskInner>) -> Key {
         let mut state = self.state.lock();
-        let Ok(thread) = self.claim_thread(&mut state) else {
-            return Some(self.enqueue(&mut state, Instant::now(), job));
-        };
-        state.assigned.insert(thread, job);
-        None
-    }
-
-    fn enqueue(self: &Arc<Self>, state: &mut State, deadline: Instant, job: Job) -> Key {
         state.queued_jobs += 1;
         let key = (deadline, state.queued_jobs);
-        state.queue.insert(key, job);
-        if !state.has_timekeeper {
-            // After a failure, the next thread that finishes its job becomes the timekeeper.
-            let _ = self.start_timekeeper(state);
-        } else if state.wakeup.is_none_or(|wakeup| deadline < wakeup) {
+        state.queue.insert(key, task);
+        if state.wakeup.is_none_or(|wakeup| deadline < wakeup) {
             state.wakeup = Some(deadline);
             self.deadline_changed.notify_one();
         }
@@ -337,61 +326,54 @@ impl Threads {
         }
     }
 
-    fn start_timekeeper(self: &Arc<Self>, state: &mut State) -> std::io::Result<()> {
+    fn assign(self: &Arc<Self>, state: &mut State, task: &Arc<TaskInner>) -> Result<()> {
         let thread = self.claim_thread(state)?;
-        state.assigned.insert(thread, Job::KeepTime);
-        state.has_timekeeper = true;
+        state.assigned.insert(thread, Job::Task(Arc::clone(task)));
         Ok(())
     }
 
     /// Wakes or starts a thread. The caller must assign it a job before releasing the lock.
-    fn claim_thread(self: &Arc<Self>, state: &mut State) -> std::io::Result<ThreadId> {
-        if let Some((thread, woken)) = state.idle.pop() {
-            woken.notify_one();
-            return Ok(thread);
-        }
-        storage::check_thread_memory()?;
+    fn claim_thread(self: &Arc<Self>, state: &mut State) -> Result<ThreadId> {
+        let Some((thread, woken)) = state.idle.pop() else {
+            return self.start_thread(state, Threads::run_jobs);
+        };
+        woken.notify_one();
+        Ok(thread)
+    }
+
+    fn start_thread(self: &Arc<Self>, state: &mut State, main: fn(&Arc<Self>)) -> Result<ThreadId> {
+        storage::check_thread_memory().map_err(start_error)?;
         let threads = Arc::clone(self);
-        let handle = Builder::new().name(THREAD_NAME.to_owned()).spawn(move || threads.run_thread())?;
+        let handle = Builder::new().name(THREAD_NAME.to_owned()).spawn(move || main(&threads));
+        let handle = handle.map_err(start_error)?;
         let thread = handle.thread().id();
         state.handles.push(handle);
         Ok(thread)
     }
 
-    fn run_thread(self: &Arc<Self>) {
+    fn run_jobs(self: &Arc<Self>) {
         let (thread, woken) = (thread::current().id(), Arc::new(Condvar::new()));
         let mut state = self.state.lock();
-        while let Some(job) = self.next_job(&mut state, thread, &woken) {
-            match job {
-                Job::KeepTime => self.keep_time(&mut state, thread),
-                Job::Task(task) => MutexGuard::unlocked(&mut state, move || while task.run() {}),
+        while let Some(job) = Threads::next_job(&mut state, thread, &woken) {
+            MutexGuard::unlocked(&mut state, move || match job {
+                Job::Task(task) => while task.run() {},
                 // The panic hook has reported the error.
-                Job::Once(run) => {
-                    MutexGuard::unlocked(&mut state, || drop(catch_unwind(AssertUnwindSafe(run))))
-                }
-            }
+                Job::Once(run) => drop(catch_unwind(AssertUnwindSafe(run))),
+            });
         }
         state.handles.retain(|handle| handle.thread().id() != thread);
     }
 
     /// Waits for a job. Returns `None` if the thread should exit.
-    fn next_job(
-        &self,
-        state: &mut MutexGuard<'_, State>,
-        thread: ThreadId,
-        woken: &Arc<Condvar>,
-    ) -> Option<Job> {
+    fn next_job(state: &mut MutexGuard<'_, State>, thread: ThreadId, woken: &Arc<Condvar>) -> Option<Job> {
         if let Some(job) = state.assigned.remove(&thread) {
             return Some(job);
         }
         if state.closed {
             return None;
         }
-        if !std::mem::replace(&mut state.has_timekeeper, true) {
-            return Some(Job::KeepTime);
-        }
-        if let Some(job) = state.pop_due() {
-            return Some(job);
+        if let Some((key, _)) = state.first_due() {
+            return state.queue.remove(&key).map(Job::Task);
         }
         state.idle.push((thread, Arc::clone(woken)));
         let deadline = Instant::now() + IDLE_TIMEOUT;
@@ -405,26 +387,36 @@ impl Threads {
         state.assigned.remove(&thread)
     }
 
-    /// Hands jobs to other threads when they are due. Returns if this thread has to run one, or must exit.
-    fn keep_time(self: &Arc<Self>, state: &mut MutexGuard<'_, State>, this_thread: ThreadId) {
-        let mut next_handoff = Instant::now();
+    /// Hands tasks to other threads when they are due, until the pool is closed.
+    fn keep_time(self: &Arc<Self>) {
+        let (mut state, mut next_handoff) = (self.state.lock(), Instant::now());
         while !state.closed {
             if next_handoff <= Instant::now()
-                && let Some(job) = state.pop_due()
+                && let Some((key, task)) = state.first_due()
             {
-                let thread = self.claim_thread(state).unwrap_or(this_thread);
-                state.assigned.insert(thread, job);
-                if thread == this_thread {
-                    state.has_timekeeper = false;
-                    return;
+                if let Err(error) = self.assign(&mut state, &task) {
+                    next_handoff = Instant::now() + RETRY_INTERVAL;
+                    Threads::report_overdue(&mut state, &error);
+                    continue;
                 }
+                state.queue.remove(&key);
                 next_handoff = Instant::now() + HANDOFF_INTERVAL;
             }
             state.wakeup = state.queue.keys().next().map(|(deadline, _)| next_handoff.max(*deadline));
             match state.wakeup {
-                Some(wakeup) => drop(self.deadline_changed.wait_until(state, wakeup)),
-                None => self.deadline_changed.wait(state),
+                Some(wakeup) => drop(self.deadline_changed.wait_until(&mut state, wakeup)),
+                None => self.deadline_changed.wait(&mut state),
             }
+        }
+    }
+
+    /// Marks the tasks that are due, and reports `error` unless all of them were already marked.
+    #[cold]
+    fn report_overdue(state: &mut MutexGuard<'_, State>, error: &Error) {
+        let due = state.queue.range(..=(Instant::now(), u64::MAX));
+        let marked = due.filter(|(_, task)| !task.lacks_thread.swap(true, Ordering::Relaxed)).count();
+        if marked > 0 {
+            MutexGuard::unlocked(state, || telemetry::report_background_error("thread pool", error));
         }
     }
 
@@ -444,40 +436,6 @@ impl Threads {
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// The other task stands for a callback that waits for the first, as it may for the committer.
-    #[test]
-    fn task_that_is_awaited_runs_again_before_queued_jobs() {
-        // No thread is started while there seems to be a timekeeper, so this thread is the only one.
-        let threads = Arc::new(Threads::default());
-        threads.state.lock().has_timekeeper = true;
-        let pool = Pool(Arc::new(Owner {
-            threads: Arc::clone(&threads),
-            process: ForkGuard::new(),
-            #[cfg(feature = "async")]
-            calls: Mutex::default(),
-        }));
-        let (awaited, other) = (Arc::new(Task::default()), Task::default());
-        let runs = Arc::new(Mutex::new(Vec::new()));
-        let (task, log) = (Arc::clone(&awaited), Arc::clone(&runs));
-        awaited.start(&pool, move || {
-            let is_first = log.lock().is_empty();
-            log.lock().push(if is_first && task.run_now() { "promised" } else { "awaited" });
-            None
-        });
-        let (closer, log) = (Arc::clone(&threads), Arc::clone(&runs));
-        other.start(&pool, move || {
-            log.lock().push("other");
-            closer.close();
-            None
-        });
-        awaited.notify();
-        other.notify();
-        threads.run_thread();
-        assert_eq!(*runs.lock(), ["promised", "awaited", "other"]);
-        awaited.join();
-    }
+fn start_error(error: io::Error) -> Error {
+    Error::io("start thread", THREAD_NAME, error)
 }

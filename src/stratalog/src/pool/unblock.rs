@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 use async_task::{Builder, Runnable};
 
 use super::Pool;
+use crate::error::Result;
 
 /// Further calls wait for one of these to finish, so that a frozen disk does not use up all threads.
 const MAX_CONCURRENT_CALLS: usize = 500;
@@ -18,29 +19,25 @@ pub(super) struct Calls {
 /// Starts `call` on another thread, and returns a future for its result. Dropping the future cancels the
 /// call, unless it has started.
 ///
-/// If the pool has no idle thread and cannot start one, the call runs before this function returns.
-pub(crate) fn unblock<T: Send + 'static>(call: impl FnOnce() -> T + Send + 'static) -> async_task::Task<T> {
-    let (runnable, task) = Builder::new().propagate_panic(true).spawn(|()| async { call() }, schedule);
-    runnable.schedule();
-    task
-}
-
-fn schedule(call: Runnable) {
-    let Ok(pool) = Pool::shared() else {
-        call.run();
-        return;
-    };
+/// Fails without running `call` if no thread can be started.
+pub(crate) fn unblock<T: Send + 'static>(
+    call: impl FnOnce() -> T + Send + 'static,
+) -> Result<async_task::Task<T>> {
+    let pool = Pool::shared()?;
+    // The future completes in its first poll, so it is never scheduled again.
+    let (call, task) = Builder::new().propagate_panic(true).spawn(|()| async { call() }, drop::<Runnable>);
     let mut calls = pool.0.calls.lock();
-    calls.waiting.push_back(call);
     if calls.running < MAX_CONCURRENT_CALLS {
-        calls.running += 1;
-        drop(calls);
-        pool.clone().spawn_or_run(move || {
-            while let Some(call) = next_call(&pool) {
+        let owner = pool.clone();
+        pool.spawn(move || {
+            while let Some(call) = next_call(&owner) {
                 call.run();
             }
-        });
+        })?;
+        calls.running += 1;
     }
+    calls.waiting.push_back(call);
+    Ok(task)
 }
 
 /// Returns `None` if the calling job should finish.

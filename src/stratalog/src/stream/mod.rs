@@ -156,7 +156,7 @@ impl Stream {
     /// for the commit. This works on any executor.
     ///
     /// Neither the call nor the future blocks or performs I/O, unless the log uses
-    /// [`Maintenance::Caller`](crate::Maintenance::Caller) or the process cannot start a thread.
+    /// [`Maintenance::Caller`](crate::Maintenance::Caller).
     ///
     /// Batches are committed in the order of the calls, whenever their futures are polled. Later appends,
     /// attributes, forks, deletions, [`Log::sync`] and [`Log::close`] all wait their turn. A batch that is waiting

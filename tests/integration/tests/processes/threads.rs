@@ -1,4 +1,4 @@
-//! Tests that logs share their threads, and keep working when the process cannot start any.
+//! Tests that logs share their threads, and report an error when the process cannot start any.
 //!
 //! Limits and thread counts apply to a whole process, so each test runs in a process of its own.
 
@@ -8,9 +8,11 @@ use std::sync::{Arc, RwLock};
 use std::time::Duration;
 
 use rustix::process::{Resource, Rlimit, Uid, geteuid, getrlimit, setrlimit};
-use stratalog::ingest::{Condition, IngestOptions, OperationRecord, SubmitOptions};
 use stratalog::storage::MemoryStorage;
-use stratalog::{Durability, Log, LogOffset, Options, Retention, Start, SubscribeOptions, Subscription};
+use stratalog::{
+    Delivery, Durability, Log, LogOffset, Options, PullOptions, Retention, SeqId, Start, SubscribeOptions,
+    Subscription, SubscriptionState,
+};
 use testkit::wrapped::{HookedStorage, no_hook};
 use testkit::{
     batch, manual_options, open, quiet_options, read_all, small_options, stream, thread_count, wait_until,
@@ -31,9 +33,25 @@ fn become_unprivileged() {
     }
 }
 
-fn forbid_threads() {
+/// Keeps the process from starting threads until the returned function is called.
+fn forbid_threads() -> impl FnOnce() {
+    let limit = getrlimit(Resource::Nproc).current;
     set_limit(Resource::Nproc, Some(0));
     assert!(std::thread::Builder::new().spawn(|| ()).is_err());
+    move || set_limit(Resource::Nproc, limit)
+}
+
+#[track_caller]
+fn assert_lacks_thread<T: std::fmt::Debug>(result: stratalog::Result<T>) {
+    assert!(result.as_ref().is_err_and(|error| error.to_string().contains("start thread")), "{result:?}");
+}
+
+/// Opens a log, and returns once the pool has only the thread that keeps time.
+fn open_idle(options: &Options, storage: &MemoryStorage) -> Log {
+    let threads = thread_count();
+    let log = open(options, storage);
+    wait_until("the idle threads exit", || thread_count() == threads + 1);
+    log
 }
 
 fn count_records(log: &Log, id: u128) -> (Subscription, Arc<AtomicU64>) {
@@ -53,7 +71,6 @@ fn assert_background_work_runs() {
         let options = quiet_options().durability(durability).queue_bytes(64 << 10);
         let log = open(&options, &storage);
         let (_copies, copied) = count_records(&log, 2);
-        // With a single thread, a callback that writes must not wait for the committer.
         let copy = log.stream(stream(2));
         let copier = log.stream(stream(1)).subscribe(SubscribeOptions::new(), move |records| {
             pollster::block_on(copy.submit(batch(0, records.len() as u64, 10))?)?;
@@ -79,72 +96,70 @@ fn assert_background_work_runs() {
 }
 
 #[test]
-fn open_fails_without_a_thread_and_one_thread_is_enough() {
+fn only_a_log_without_background_work_opens_without_threads() {
     in_own_process(|| {
         become_unprivileged();
-        let (limit, storage) = (getrlimit(Resource::Nproc).current, MemoryStorage::new());
-        forbid_threads();
-        let error = Options::new().open_storage(Arc::new(storage.clone())).unwrap_err();
-        assert!(error.to_string().contains("start thread"), "{error}");
+        let _allow_threads = forbid_threads();
+        assert_lacks_thread(Options::new().open_storage(Arc::new(MemoryStorage::new())));
 
-        let manual = open(&manual_options(), &MemoryStorage::new()).stream(stream(1));
-        let appended = manual.append(["record"]).unwrap();
-        pollster::block_on(manual.cursor("reader").advance_async(appended.first_seq_id)).unwrap();
+        let log = open(&manual_options(), &MemoryStorage::new());
+        let orders = log.stream(stream(1));
+        assert_lacks_thread(orders.subscribe(Start::Now, |_| Ok(())));
+        let inline = SubscribeOptions::new().delivery(Delivery::Inline);
+        let failing = orders.subscribe(inline, |_| Err("injected".into())).unwrap();
+        pollster::block_on(orders.submit(["record"]).unwrap()).unwrap();
+        orders.append(["record"]).unwrap();
+        assert_eq!(failing.status().state, SubscriptionState::Stopped, "a retry needs the timer");
+        assert_lacks_thread(orders.pull(PullOptions::new().end(SeqId(9))).unwrap().next_batch(None));
+        log.run_maintenance().unwrap();
+        log.close().unwrap();
+    });
+}
 
-        set_limit(Resource::Nproc, limit);
-        let threads = thread_count();
-        let _first = open(&Options::new(), &storage);
-        forbid_threads();
+#[test]
+fn calls_that_need_a_thread_fail_and_write_nothing() {
+    in_own_process(|| {
+        become_unprivileged();
+        let storage = MemoryStorage::new();
+        let log = open_idle(&quiet_options(), &storage);
+        let (orders, allow_threads) = (log.stream(stream(1)), forbid_threads());
+        let (subscription, seen) = count_records(&log, 1);
+        let first = orders.append(["first"]).unwrap().first_seq_id;
+
+        assert_lacks_thread(orders.submit(["rejected"]).unwrap().wait());
+        assert_lacks_thread(pollster::block_on(orders.append_async(["rejected"])));
+        assert_lacks_thread(pollster::block_on(orders.cursor("reader").advance_async(first)));
+        assert_lacks_thread(pollster::block_on(log.sync_async()));
+        assert_lacks_thread(subscription.wait_for(first, None));
+        let status = subscription.status();
+        assert!(status.waiting_for_worker && status.last_error.unwrap().contains("start thread"));
+
+        allow_threads();
+        wait_until("delivery resumes by itself", || seen.load(Ordering::SeqCst) == 1);
+        assert_eq!(orders.submit(["second"]).unwrap().wait().unwrap().first_log_offset, LogOffset(2));
+        log.close().unwrap();
+        let payloads = read_all(&open(&quiet_options(), &storage)).into_iter().map(|record| record.payload);
+        assert_eq!(payloads.collect::<Vec<_>>(), ["first", "second"]);
         assert_background_work_runs();
-        assert_eq!(thread_count(), threads + 1);
     });
 }
 
 #[test]
-fn callback_on_the_only_thread_does_not_wait_for_queued_async_calls() {
+fn buffered_log_rejects_appends_while_it_cannot_sync() {
     in_own_process(|| {
         become_unprivileged();
-        let log = open(&quiet_options(), &MemoryStorage::new());
-        forbid_threads();
-        let (copies, log_in_callback) =
-            (IngestOptions::new().wrap(log.clone()).unwrap().collection(stream(2)), log.clone());
-        let (sender, offsets) = std::sync::mpsc::channel();
-        let subscription = log.stream(stream(1)).subscribe(SubscribeOptions::new(), move |_| {
-            // This condition reads the log, so the append needs a thread.
-            let condition = Condition::NoneWritten { ids: vec!["a".into()], since: LogOffset(0) };
-            let records = [OperationRecord::delete("a")];
-            let first = copies.append_async_with(&records, &SubmitOptions::new().condition(condition));
-            let second = copies.append(&records)?;
-            pollster::block_on(log_in_callback.sync_async())?;
-            Ok(sender.send([pollster::block_on(first)?, second].map(|batch| batch.first_log_offset.0))?)
-        });
-        // Dropping the subscription would wait for a callback that hangs.
-        subscription.unwrap().detach();
-        log.stream(stream(1)).append(["record"]).unwrap();
-        assert_eq!(offsets.recv_timeout(testkit::TIMEOUT), Ok([1, 2]));
-        log.close().unwrap();
-    });
-}
+        let storage = MemoryStorage::new();
+        // The pool exists already, so only the periodic sync needs another thread.
+        let _other = open_idle(&quiet_options(), &MemoryStorage::new());
+        let allow_threads = forbid_threads();
+        let log = open(&quiet_options().durability(Durability::SyncEvery(TICK)), &storage);
+        let orders = log.stream(stream(1));
+        wait_until("the sync is overdue", || log.stats().background_error.is_some());
+        assert_lacks_thread(orders.append(["rejected"]));
 
-#[test]
-fn callback_on_the_only_thread_does_not_wait_for_queued_wakeups() {
-    in_own_process(|| {
-        become_unprivileged();
-        let log = open(&quiet_options(), &MemoryStorage::new());
-        forbid_threads();
-        let copies = log.stream(stream(2));
-        let mut pulls: Vec<_> = (0..100).map(|_| copies.pull(Start::Oldest).unwrap()).collect();
-        let (sender, done) = std::sync::mpsc::channel();
-        let subscription = log.stream(stream(1)).subscribe(SubscribeOptions::new(), move |_| {
-            assert!(pulls[0].next_batch(Some(Duration::ZERO))?.is_empty());
-            copies.append(["copy"])?;
-            pollster::block_on(pulls[0].readable());
-            Ok(sender.send(())?)
-        });
-        subscription.unwrap().detach();
-        log.stream(stream(1)).append(["record"]).unwrap();
-        assert_eq!(done.recv_timeout(testkit::TIMEOUT), Ok(()));
-        log.close().unwrap();
+        allow_threads();
+        wait_until("an append is accepted", || orders.append(["accepted"]).is_ok());
+        wait_until("it is synced", || log.durable() == SeqId(1));
     });
 }
 
@@ -171,7 +186,10 @@ fn lack_of_address_space_does_not_abort() {
         let used = statm.split(' ').next().unwrap().parse::<u64>().unwrap() * 4_096;
         for free in (1_900..2_400).step_by(4) {
             set_limit(Resource::As, Some(used + (free << 10)));
-            pollster::block_on(log.stream(stream(1)).submit(["record"]).unwrap()).unwrap();
+            let result = pollster::block_on(log.stream(stream(1)).submit(["record"]).unwrap());
+            if result.is_err() {
+                assert_lacks_thread(result);
+            }
         }
         log.close().unwrap();
     });

@@ -81,7 +81,7 @@ impl Scheduler {
     /// Returns the last error of a background task that will be retried.
     pub(crate) fn error(&self) -> Option<Error> {
         let error = self.error.lock().clone();
-        error.or_else(|| self.compactor.schedule.error())
+        error.or_else(|| self.appender.check_threads().err()).or_else(|| self.compactor.schedule.error())
     }
 
     /// Implements [`Log::run_maintenance`](crate::Log::run_maintenance).

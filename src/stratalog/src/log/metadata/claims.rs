@@ -260,10 +260,10 @@ pub(crate) async fn advance_async(
     for _ in 0..MAX_ATTEMPTS {
         let (first, second) = ((store.clone(), name.to_owned()), (store.clone(), name.to_owned()));
         let condition = move || ClaimedCursor::new(&*first.0, stream, &first.1).condition();
-        let condition = crate::pool::unblock(condition).await?;
+        let condition = crate::pool::unblock(condition)?.await?;
         let advance =
             move || ClaimedCursor::new(&*second.0, stream, &second.1).try_advance(seq_id, condition);
-        if let Some(cursor) = crate::pool::unblock(advance).await? {
+        if let Some(cursor) = crate::pool::unblock(advance)?.await? {
             return Ok(cursor);
         }
     }

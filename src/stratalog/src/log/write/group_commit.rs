@@ -31,13 +31,14 @@
 //! A thread that is about to block usually leads, because that saves a context switch. After one group it
 //! returns to its caller and leaves the next group to the *committer*, a background task. The committer
 //! also leads for submitted batches that no thread is blocked on, and when it is worth
-//! [waiting](super::group_delay) for a larger group. In a log without background threads, or if no thread
-//! can be started, the leader continues until nothing is staged.
+//! [waiting](super::group_delay) for a larger group. In a log without background threads, the leader
+//! continues until nothing is staged.
 //!
 //! # Failures
 //!
 //! A failed write fails the rest of its group and also the staged group, whose SeqIds and file positions
 //! depend on it, and the waiting batches. They are rolled back, and the next append starts a new segment.
+//! The staged and waiting batches also fail if no thread can be started for the committer.
 //! After a failed sync or a panic in the leader, the contents of the disk are unknown, so the log is
 //! *poisoned* and rejects all further writes.
 
@@ -84,8 +85,6 @@ const OVERDUE_IDLE_DELAYS: u32 = 10;
 enum Caller {
     /// The thread has just staged a frame and is about to block on its ticket.
     Append,
-    /// The thread has just staged a batch and must not block.
-    Submit,
     /// The thread cannot stage its batch until the queue drains.
     QueueFull,
     /// The thread commits only if no other thread is doing so.
@@ -114,7 +113,6 @@ impl Caller {
                 let leads = state.leader.should_lead(state.group.blocked_threads, has_committer);
                 Some(if leads { Role::Lead } else { Role::Delegate })
             }
-            Caller::Submit => Some(Role::Delegate),
             Caller::QueueFull if !state.leader.has_leader() && !has_committer => Some(Role::Lead),
             Caller::QueueFull => Some(Role::AwaitLeader),
             // Leading saves a context switch to the committer.
@@ -176,8 +174,16 @@ impl Appender {
         self.writer.syncs_each_group
     }
 
+    /// Returns whether groups can be left to the committer. Closing the log stops it.
     pub(crate) fn has_committer(&self) -> bool {
-        self.options.maintenance == Maintenance::Threads
+        self.options.maintenance == Maintenance::Threads && !self.committer.is_stopped()
+    }
+
+    /// Fails while background work is overdue because no thread can be started.
+    #[inline]
+    pub(crate) fn check_threads(&self) -> Result<()> {
+        self.committer.check()?;
+        self.signals.maintenance.check()
     }
 
     pub(crate) fn counters(&self) -> &Counters {
@@ -265,25 +271,34 @@ impl Appender {
         state
     }
 
-    /// Wakes the committer, unless there is a leader or a wakeup is already pending. Returns `false` if the
-    /// committer cannot run.
-    fn wake_committer(&self, state: &mut WriteState) -> bool {
-        if state.leader.request_wakeup() {
-            self.work_available.notify_one();
-            if !self.committer.run_now() {
-                state.leader.clear_wakeup();
-                return false;
-            }
+    /// Wakes the committer, unless there is a leader or a wakeup is already pending.
+    fn wake_committer(&self, state: &mut WriteState) -> Result<()> {
+        if !state.leader.request_wakeup() {
+            return Ok(());
         }
-        true
+        self.work_available.notify_one();
+        self.committer.run_now().inspect_err(|_| state.leader.clear_wakeup())
     }
 
-    /// Leaves the staged group to the committer. If that cannot run, this thread commits the group.
+    /// Leaves the staged and waiting batches to the committer, if there is one.
     fn delegate<'a>(&'a self, mut state: WriteGuard<'a>) -> WriteGuard<'a> {
-        while self.has_committer() && state.needs_leader() && !self.wake_committer(&mut state) {
-            state = self.lead(state);
+        let has_work = state.needs_leader() || state.needs_space();
+        if has_work
+            && self.has_committer()
+            && let Err(error) = self.wake_committer(&mut state)
+        {
+            return self.reject(state, error);
         }
         state
+    }
+
+    /// Fails the staged and waiting batches as a failed write would. There must be no leader.
+    #[cold]
+    fn reject<'a>(&'a self, mut state: WriteGuard<'a>, error: Error) -> WriteGuard<'a> {
+        state.leader.begin();
+        let (group, next_seq) = (state.take_group(), self.store.watermarks.committed() + 1);
+        let failure = Some(WriteFailure { error, poison: false });
+        self.finish(state, group, WriteProgress { next_seq, bytes: 0, sync_time: None, failure })
     }
 
     /// Asks the committer to write a [witness](Self::write_witness) when the log next becomes idle.
@@ -304,7 +319,7 @@ impl Appender {
         self.committer.join();
         let mut state = self.lock();
         state.leader.clear_wakeup();
-        drop(self.delegate(state));
+        drop(self.drive(state, Caller::Opportunistic));
     }
 
     /// Rejects new appends and commits the submitted ones. Returns `None` if the log was already closed.
@@ -385,7 +400,7 @@ impl Appender {
                 self.await_place(state, &place).map(|(appended, ticket)| Progress::Staged(appended, ticket))
             }
             progress => {
-                self.hand_over(state);
+                drop(self.delegate(state));
                 Ok(progress)
             }
         }
@@ -396,7 +411,7 @@ impl Appender {
         self.check_arguments(append)?;
         let mut state = self.lock();
         let progress = self.enqueue(&mut state, append, false)?;
-        self.hand_over(state);
+        drop(self.delegate(state));
         Ok(progress)
     }
 
@@ -406,16 +421,8 @@ impl Appender {
             let mut state = self.lock();
             let _batch = state.waiting.remove(place.key);
             self.stage_waiting(&mut state, self.options.queue_bytes);
-            self.hand_over(state);
+            drop(self.delegate(state));
         }
-    }
-
-    /// Leaves the staged and waiting batches to the committer.
-    fn hand_over<'a>(&'a self, mut state: WriteGuard<'a>) {
-        while self.has_committer() && state.needs_space() && !self.wake_committer(&mut state) {
-            state = self.find_space(state);
-        }
-        drop(self.drive(state, Caller::Submit));
     }
 
     /// Writes a control record, blocks until it is committed and applied, and returns its SeqId.
@@ -482,10 +489,7 @@ impl Appender {
         state.target.capacity = CapacityPlan::new(initial, self.options.segment_bytes);
         state.target.capacity.record_allocation(capacity, initial);
         self.stage_waiting(&mut state, self.options.queue_bytes);
-        if state.needs_leader() {
-            self.wake_committer(&mut state);
-        }
-        Ok(state)
+        Ok(self.delegate(state))
     }
 
     /// Blocks until everything staged so far has been committed or rolled back. Fails in the latter case.
@@ -558,6 +562,10 @@ impl Appender {
         append.name.map_or(Ok(()), check_stream_name)?;
         check_limits(append.batch, &self.options)?;
         self.check_process()?;
+        // Only background work makes a buffered append durable.
+        if !self.syncs_each_group() {
+            self.check_threads()?;
+        }
         deferred::check_not_in_waker()
     }
 
@@ -731,7 +739,7 @@ impl Appender {
         let next_seq = if failure.is_some() { header.first_seq } else { header.next_seq() };
         let state = self.finish(state, group, WriteProgress { next_seq, bytes: 0, sync_time: None, failure });
         if self.has_committer() {
-            self.hand_over(state);
+            drop(self.delegate(state));
         } else {
             drop(self.drive(state, Caller::Opportunistic));
         }
@@ -778,12 +786,11 @@ impl Appender {
     // On the append path `caller` is a constant, so inlining removes the branches of the other callers.
     #[inline(always)]
     fn drive<'a>(&'a self, mut state: WriteGuard<'a>, caller: Caller) -> WriteGuard<'a> {
-        let has_committer = self.has_committer();
-        match caller.role(&mut state, has_committer) {
+        match caller.role(&mut state, self.has_committer()) {
             Some(Role::Lead) => {
                 state = self.lead(state);
                 // Threads that staged batches in the meantime rely on this leader to commit or delegate them.
-                while !has_committer && state.needs_leader() {
+                while state.needs_leader() && !self.has_committer() {
                     state = self.lead(state);
                 }
                 if !matches!(caller, Caller::Committer) {
@@ -791,10 +798,10 @@ impl Appender {
                 }
             }
             Some(Role::Delegate) => state = self.delegate(state),
-            Some(Role::AwaitLeader) if state.leader.has_leader() || self.wake_committer(&mut state) => {
-                state.wait(&self.group_finished);
-            }
-            Some(Role::AwaitLeader) => state = self.delegate(self.lead(state)),
+            Some(Role::AwaitLeader) => match self.wake_committer(&mut state) {
+                Ok(()) => state.wait(&self.group_finished),
+                Err(error) => state = self.reject(state, error),
+            },
             None => {}
         }
         state
@@ -869,9 +876,6 @@ impl Appender {
         state.names_in_flight.retain(|_, seq| *seq > committed);
         let Some(failure) = &mut progress.failure else {
             self.stage_waiting(state, self.options.queue_bytes);
-            if state.needs_space() {
-                self.wake_committer(state);
-            }
             return None;
         };
 
@@ -895,7 +899,8 @@ impl Appender {
         if can_fill && state.is_idle() && self.has_committer() {
             state.pauses.begin_pause(self.store.storage().unix_micros());
             if state.needs_idle_fill() {
-                self.wake_committer(state);
+                // The fill is only an optimization.
+                let _ = self.wake_committer(state);
             }
         }
     }
@@ -918,7 +923,7 @@ impl Appender {
             let capacity = tail.position + unused_bytes;
             tail.capacity = capacity;
             self.with_active_segment(state, |active| active.truncate(capacity).or(Ok(())));
-            self.hand_over(self.drive(self.lock(), Caller::Opportunistic));
+            drop(self.delegate(self.drive(self.lock(), Caller::Opportunistic)));
         }
         Ok(())
     }
