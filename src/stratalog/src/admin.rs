@@ -9,6 +9,7 @@ use crate::log::control::producers;
 use crate::log::engine::Engine;
 use crate::log::maintenance::retention;
 use crate::log::stats::{self, DirectoryStats, DiskUsage, OverrunCursor, SnapshotOrigin};
+use crate::log::write::full_volume;
 use crate::log::{Log, recovery};
 
 impl Log {
@@ -43,7 +44,7 @@ impl Admin<'_> {
     /// Fails if the log is closed, read-only or poisoned, or if the
     /// [volume is full](crate::Error::is_volume_full).
     pub fn check_writable(&self) -> Result<()> {
-        self.0.appender.check_writable()
+        full_volume::check_writable(&self.0.appender)
     }
 
     /// Returns whether the volume is full or within a few segments of it, so that it is time to purge.

@@ -9,6 +9,7 @@ use crate::ids::{LogOffset, SeqId, StreamId};
 use crate::log::engine::Engine;
 use crate::log::metadata::claims::CursorStore;
 use crate::log::read::{lookup, start};
+use crate::log::write::flush;
 use crate::log::{CommitObserver, CursorUpdate, Reader, Record};
 use crate::options::Maintenance;
 use crate::position::{Position, ReadRange};
@@ -192,7 +193,7 @@ impl Feed for Engine {
         if self.is_durable(seq_id) || self.is_read_only() {
             return Ok(());
         }
-        self.appender.sync_through(seq_id.0)
+        flush::sync_through(&self.appender, seq_id.0)
     }
 
     fn newest(&self, stream: StreamId) -> Option<(SeqId, LogOffset)> {

@@ -29,6 +29,7 @@ use crate::log::stats::{CommitStats, LogStats, Watermarks};
 use crate::log::write::group_commit::Appender;
 use crate::log::write::staging::WriteState;
 use crate::log::write::writer::GroupWriter;
+use crate::log::write::{committer, flush, idle};
 use crate::options::Options;
 use crate::pool::{Pool, Task};
 use crate::sync::Mutex;
@@ -127,7 +128,7 @@ impl Engine {
     pub(super) fn start(&self) -> Result<()> {
         if self.appender.has_committer() {
             let pool = Pool::shared()?;
-            self.appender.start_committer(&pool);
+            committer::start(&self.appender, &pool);
             self.compactor.start(&pool);
             self.scheduler.start(&pool);
         }
@@ -181,7 +182,7 @@ impl Engine {
         let _closing = self.closing.lock();
         let flushed = (!self.source.is_read_only()).then(|| self.appender.begin_close()).flatten();
         self.appender.signals.maintenance.stop();
-        self.appender.stop_committer();
+        committer::stop(&self.appender);
         self.appender.signals.maintenance.join();
         self.compactor.schedule.stop();
         // The failure of one batch must not keep the others from becoming durable.
@@ -207,11 +208,11 @@ impl Engine {
 
     /// Syncs the log, writes the final checkpoint and indexes, and releases unused space.
     fn finish_clean_shutdown(&self) -> Result<()> {
-        self.appender.sync_all()?;
+        flush::sync_all(&self.appender)?;
         let has_writes = self.appender.counters().groups.load(Ordering::Relaxed) > 0;
         let is_dirty = !self.recovery_report.clean || has_writes || self.appender.signals.checkpoint.is_due();
         if self.store.watermarks.committed() > 0 && is_dirty {
-            self.appender.write_witness();
+            idle::write_witness(&self.appender);
             self.checkpointer.write(true)?;
         }
         let active = self.appender.lock().target.active.take();

@@ -32,7 +32,7 @@ pub(crate) mod read;
 pub(crate) mod recovery;
 pub(crate) mod snapshot;
 pub mod stats;
-mod write;
+pub(crate) mod write;
 
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -46,6 +46,7 @@ use crate::ids::{LogId, ProducerId, SeqId, StreamId};
 use crate::log::engine::Engine;
 use crate::log::read::{backlog, lookup, start};
 use crate::log::snapshot::SnapshotSource;
+use crate::log::write::flush;
 use crate::options::{CompactOptions, Options, Retention};
 use crate::storage::{DiskStorage, Storage};
 
@@ -253,7 +254,7 @@ impl Log {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn sync(&self) -> Result<()> {
-        self.engine.appender.barrier(|| self.engine.appender.sync_all())
+        flush::barrier(&self.engine.appender, || flush::sync_all(&self.engine.appender))
     }
 
     /// Like [`sync`](Log::sync), but waits on a thread pool. Requires the `async` feature.
@@ -467,7 +468,7 @@ impl Log {
     /// Returns [`Error::Io`] if writing fails, in which case the previous checkpoint remains valid. A
     /// checkpoint includes a [`sync`](Log::sync), and also returns its errors.
     pub fn checkpoint(&self) -> Result<()> {
-        self.engine.appender.barrier(|| self.engine.checkpointer.write(false))
+        flush::barrier(&self.engine.appender, || self.engine.checkpointer.write(false))
     }
 
     /// Runs pending background work on the calling thread.

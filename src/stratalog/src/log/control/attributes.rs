@@ -9,6 +9,7 @@ use crate::log::maintenance::reclaim::Reclaimer;
 use crate::log::metadata::Metadata;
 use crate::log::metadata::attributes::{NAME_KEY, check_attribute, check_stream_name};
 use crate::log::write::group_commit::Appender;
+use crate::log::write::{flush, full_volume};
 
 /// Commits changes to attributes, which include the names of streams.
 #[derive(Debug)]
@@ -32,7 +33,7 @@ impl AttributeWriter {
         drop(guard);
         self.reclaimer.free_control_segments();
         // Even an unchanged value may have been committed by another call that has yet to sync it.
-        self.appender.sync_all()
+        flush::sync_all(&self.appender)
     }
 
     /// Stores the name of the stream [`StreamId::named(name)`](StreamId::named), unless it is a UUID.
@@ -44,7 +45,7 @@ impl AttributeWriter {
         if !is_stored && name.parse::<StreamId>().is_err() {
             if self.appender.is_volume_full() {
                 // Every rejected append can bring a new name, so names may not use the reserved disk space.
-                drop(self.appender.resume_appends(0)?);
+                drop(full_volume::resume_appends(&self.appender, 0)?);
             }
             self.commit(&[stream], NAME_KEY, Some(name.as_bytes()))?;
             self.reclaimer.free_control_segments();

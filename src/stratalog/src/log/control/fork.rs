@@ -12,6 +12,7 @@ use crate::log::metadata::Metadata;
 use crate::log::metadata::cursors::check_cursor_count;
 use crate::log::read::reader::Reader;
 use crate::log::read::source::RecordSource;
+use crate::log::write::full_volume;
 use crate::log::write::group_commit::Appender;
 
 /// The maximum number of cursors that a fork or gap can update, since all updates must fit in one frame.
@@ -102,7 +103,7 @@ fn commit_fork(
     if state.target.volume_full {
         // A fork adds data, so it may not use the reserved disk space.
         drop(state);
-        state = appender.resume_appends(0)?;
+        state = full_volume::resume_appends(appender, 0)?;
     }
     let stamp = appender.stamp();
     let staged = state.stage_fork(source, target, controls, stamp, || appender.new_salt())?;

@@ -17,6 +17,7 @@ use crate::log::files::SegmentStore;
 use crate::log::maintenance::checkpoint::Checkpointer;
 use crate::log::metadata::Metadata;
 use crate::log::metadata::cursors::MAX_CURSORS;
+use crate::log::write::flush;
 use crate::log::write::group_commit::Appender;
 use crate::log::write::group_commit::WriteGuard;
 use crate::log::write::staging::WriteState;
@@ -131,10 +132,10 @@ impl GapWriter<'_> {
             let mut is_at_target = || plan(&self.appender.lock()).map(|gap| gap.is_none());
             if is_at_target()? {
                 // The check included batches in flight, which may still be rolled back.
-                self.appender.settle()?;
+                flush::settle(&self.appender)?;
                 if is_at_target()? {
                     // An earlier call may have committed the gap and then failed before syncing it.
-                    return self.appender.sync_all();
+                    return flush::sync_all(&self.appender);
                 }
             }
             self.prepare_gap()?;

@@ -15,6 +15,7 @@ use crate::format::ages::{Ages, Interval, MAX_AGES_BYTES, MAX_INTERVALS};
 use crate::log::files::SegmentStore;
 use crate::log::read::lookup::first_batch_since;
 use crate::log::read::source::RecordSource;
+use crate::log::write::flush;
 use crate::log::write::group_commit::Appender;
 use crate::log::{deferred, lock_order};
 use crate::segment::names::AGES;
@@ -123,7 +124,7 @@ impl AgeTracker {
         }
         *saved_at = Some(ages.elapsed);
         // After a power loss, new records would take over the age of lost ones with the same SeqIds.
-        appender.sync_all()?;
+        flush::sync_all(appender)?;
         // The previous file remains valid, and a full volume must not keep retention from freeing space.
         let bytes = ages.encode(self.store.context.writer_log_id());
         let _ = atomic_file::write(self.store.storage(), AGES, &bytes);

@@ -19,6 +19,7 @@ use crate::log::metadata::producers::FrozenProducers;
 use crate::log::metadata::streams::{StreamStates, merge};
 use crate::log::recovery::checkpoints::{LoadedCheckpoints, read_file};
 use crate::log::write::completion::Ticket;
+use crate::log::write::flush;
 use crate::log::write::group_commit::Appender;
 use crate::log::write::group_commit::WriteGuard;
 use crate::segment::names;
@@ -164,7 +165,7 @@ impl Checkpointer {
             let barrier = self.lock_for_barrier(header.clean)?.stage_barrier();
             self.commit(&barrier, header.clean)?;
         }
-        self.appender.sync_all()?;
+        flush::sync_all(&self.appender)?;
         let segments = self.store.segments();
         let bases = segments.iter().map(|segment| segment.base()).filter(|base| *base <= header.scan_base);
         let bases: Vec<u64> = bases.collect();

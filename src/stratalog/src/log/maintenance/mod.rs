@@ -30,6 +30,7 @@ use crate::log::maintenance::preallocation::WriteRate;
 use crate::log::maintenance::reclaim::Reclaimer;
 use crate::log::maintenance::retention::RetentionEnforcer;
 use crate::log::write::group_commit::Appender;
+use crate::log::write::{flush, idle};
 use crate::options::{Durability, Options};
 use crate::pool::Pool;
 use crate::sync::atomic::Ordering;
@@ -86,13 +87,13 @@ impl Scheduler {
 
     /// Implements [`Log::run_maintenance`](crate::Log::run_maintenance).
     pub(crate) fn run_once(&self) -> Result<()> {
-        self.appender.settle()?;
+        flush::settle(&self.appender)?;
         let maintenance_result = self.maintain();
         // Run these even if `maintain` failed, because they can free space on a full disk.
         let retention_result = self.retention.run(false);
         let compaction_result = self.compactor.run_background_pass(&|_| {});
         maintenance_result.and(retention_result).and(compaction_result)?;
-        self.appender.write_witness();
+        idle::write_witness(&self.appender);
         self.appender.check_running()
     }
 
@@ -138,7 +139,7 @@ impl Scheduler {
         let checkpoint_is_due = self.appender.signals.checkpoint.is_due();
         // A checkpoint syncs everything, too.
         if self.sync_interval().is_some() || self.store.unsynced.should_sync() && !checkpoint_is_due {
-            self.appender.sync_all()?;
+            flush::sync_all(&self.appender)?;
         }
         let spare_result =
             preallocation::prepare_spare(&self.store, &self.appender).and(self.release_space());

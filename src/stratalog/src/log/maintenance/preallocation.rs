@@ -10,6 +10,7 @@ use crate::log::files::SegmentStore;
 use crate::log::files::allocator::INITIAL_SEGMENT_BYTES;
 use crate::log::files::reserve::{MAX_COPY_BYTES, recent_sizes};
 use crate::log::write::group_commit::Appender;
+use crate::log::write::idle;
 use crate::storage::Storage;
 
 /// The period over which the write rate is measured.
@@ -56,7 +57,7 @@ pub(crate) fn release_space(store: &SegmentStore, appender: &Appender, recent_by
         return Ok(());
     }
     allowance = allowance.next_multiple_of(INITIAL_SEGMENT_BYTES).min(segment_bytes);
-    appender.truncate_active(allowance)?;
+    idle::truncate_active(appender, allowance)?;
 
     // On a volume that another program has filled, the spare is the space for copying a large segment.
     let needed = sizes().fold(allowance, u64::max);

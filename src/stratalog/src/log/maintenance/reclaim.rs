@@ -22,6 +22,7 @@ use crate::log::files::allocator::recycle_limit;
 use crate::log::lock_order;
 use crate::log::maintenance::checkpoint::Checkpointer;
 use crate::log::metadata::Metadata;
+use crate::log::write::flush;
 use crate::log::write::group_commit::Appender;
 use crate::options::Options;
 use crate::segment::Segment;
@@ -124,7 +125,7 @@ impl Reclaimer {
                 // Repeat the record so that they see it before the files disappear.
                 self.appender.commit_control(Control::Freed { first: last.base(), end: last.end_seq() })?;
             }
-            self.appender.sync_all()?;
+            flush::sync_all(&self.appender)?;
             // If the log was closed or poisoned, the sync guarantees nothing. Leave the files to recovery.
             self.appender.check_running()?;
             self.store.segments.remove(&dead);

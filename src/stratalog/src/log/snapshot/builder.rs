@@ -29,6 +29,7 @@ use crate::log::recovery::listing::DirectoryListing;
 use crate::log::recovery::rule::ScanMode;
 use crate::log::recovery::{RecoveredState, random_log_id, recover_state, retry_conflicts};
 use crate::log::snapshot::{self, SnapshotReport, SnapshotSource, target};
+use crate::log::write::flush;
 use crate::segment::scan::read_header;
 use crate::segment::{LogContext, LogFiles, names};
 use crate::storage::atomic_file::{self, AtomicFile};
@@ -189,7 +190,7 @@ impl<'a> SnapshotBuilder<'a> {
     fn sync_writer(&self) -> Result<u64> {
         if !self.log.records.is_read_only() {
             self.log.appender.check_running()?;
-            self.log.appender.sync_all()?;
+            flush::sync_all(self.log.appender)?;
             // Write the indexes now so that the snapshot includes them. Errors are ignored, because a missing
             // index only slows reads.
             let _ = self.log.store.segments.store_indexes();
@@ -347,7 +348,7 @@ impl<'a> SnapshotBuilder<'a> {
 /// never happens if the writer was killed. A snapshot must include that commit.
 pub(crate) fn last_seq(log: SnapshotSource<'_>) -> Result<u64> {
     if !log.records.is_read_only() {
-        log.appender.settle()?;
+        flush::settle(log.appender)?;
         return Ok(log.store.last_visible_seq());
     }
     let (next_seq, _) =

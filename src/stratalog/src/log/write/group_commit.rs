@@ -29,10 +29,13 @@
 //! # Choosing the leader
 //!
 //! A thread that is about to block usually leads, because that saves a context switch. After one group it
-//! returns to its caller and leaves the next group to the *committer*, a background task. The committer
+//! returns to its caller and leaves the next group to the [*committer*](super::committer), a background task. The committer
 //! also leads for submitted batches that no thread is blocked on, and when it is worth
 //! [waiting](super::group_delay) for a larger group. In a log without background threads, the leader
 //! continues until nothing is staged.
+//!
+//! Other modules build on these steps: [`flush`](super::flush) waits for commits and syncs them,
+//! [`full_volume`] resumes appends once there is space, and [`idle`] uses the pauses between groups.
 //!
 //! # Failures
 //!
@@ -44,45 +47,37 @@
 
 use std::mem;
 use std::sync::Arc;
-use std::time::Duration;
 
 use crate::error::{Error, Result};
 use crate::format::checkpoint::StreamState;
 use crate::format::control::Control;
 use crate::format::frame::FrameHeader;
-use crate::format::{DATA_START, MIN_SEGMENT_BYTES};
 use crate::ids::{ProducerId, StreamId};
 use crate::log::cancellation::Cancellation;
 use crate::log::deferred;
 use crate::log::files::SegmentStore;
-use crate::log::files::allocator::{self, CapacityPlan};
 use crate::log::lock_order;
 use crate::log::metadata::attributes::{NAME_KEY, check_stream_name};
 use crate::log::notify::Signals;
 use crate::log::observers::Observers;
 use crate::log::write::completion::{GroupCompletion, Ticket};
-use crate::log::write::staging::{
-    CommitGroup, FrameStamp, WritePosition, WriteState, append_result, check_limits,
-};
+use crate::log::write::staging::{CommitGroup, FrameStamp, WriteState, append_result, check_limits};
 use crate::log::write::waiting::Place;
-use crate::log::write::writer::{ActiveSegment, Counters, GroupWriter, WriteFailure, WriteProgress};
-use crate::log::write::{Append, Appended, Progress};
-use crate::options::{Durability, Maintenance, Options};
-use crate::pool::{Pool, Task};
+use crate::log::write::writer::{Counters, GroupWriter, WriteFailure, WriteProgress};
+use crate::log::write::{Append, Appended, Progress, full_volume, idle};
+use crate::options::{Maintenance, Options};
+use crate::pool::Task;
 use crate::storage::ForkGuard;
-use crate::sync::{Condvar, Instant, OrderedMutex, OrderedMutexGuard, thread};
+use crate::sync::{Condvar, OrderedMutex, OrderedMutexGuard};
 use crate::telemetry::event;
 
 /// The maximum number of attempts to commit control records on a full volume. Two suffice unless appends
 /// resume and fill the volume again in between.
 const MAX_CONTROL_ATTEMPTS: u32 = 16;
 
-/// A buffered log that does not become idle is synced after this many times [`Options::idle_sync_delay`].
-const OVERDUE_IDLE_DELAYS: u32 = 10;
-
 /// The reason why a thread wants the staged group to be committed.
 #[derive(Debug, Clone, Copy)]
-enum Caller {
+pub(super) enum Caller {
     /// The thread has just staged a frame and is about to block on its ticket.
     Append,
     /// The thread cannot stage its batch until the queue drains.
@@ -128,8 +123,8 @@ pub(crate) type WriteGuard<'a> = OrderedMutexGuard<'a, WriteState>;
 /// The write lock is never held during I/O or while waiting for a group, so async code may take it.
 #[derive(Debug)]
 pub(crate) struct Appender {
-    options: Options,
-    store: Arc<SegmentStore>,
+    pub(super) options: Options,
+    pub(super) store: Arc<SegmentStore>,
     pub(crate) signals: Arc<Signals>,
     pub(super) writer: GroupWriter,
     pub(crate) observers: Observers,
@@ -140,10 +135,10 @@ pub(crate) struct Appender {
     direct_write: OrderedMutex<()>,
     state: OrderedMutex<WriteState>,
     /// Notified when a leader finishes, which frees queue capacity, and when the log is closed or poisoned.
-    group_finished: Condvar,
-    committer: Task,
+    pub(super) group_finished: Condvar,
+    pub(super) committer: Task,
     /// Ends the committer's group delay.
-    work_available: Condvar,
+    pub(super) work_available: Condvar,
 }
 
 impl Appender {
@@ -256,116 +251,9 @@ impl Appender {
         self.lock().sequencer.producers.last_batch(&producer).map(|last| last.id.sequence)
     }
 
-    /// Gives the threads of the previous group time to stage their next batches, so that they share one sync.
-    fn delay_group<'a>(&'a self, state: WriteGuard<'a>) -> WriteGuard<'a> {
-        drop(state);
-        thread::yield_now();
-        let mut state = self.lock();
-        let blocked = state.group.blocked_threads;
-        if let Some(delay) = state.leader.group_delay(blocked, state.sync_time) {
-            crate::storage::minimize_timer_slack();
-            state.wait_for(&self.work_available, delay);
-            let has_grown = state.group.blocked_threads > blocked;
-            state.leader.finish_delay(has_grown);
-        }
-        state
-    }
-
-    /// Wakes the committer, unless there is a leader or a wakeup is already pending.
-    fn wake_committer(&self, state: &mut WriteState) -> Result<()> {
-        if !state.leader.request_wakeup() {
-            return Ok(());
-        }
-        self.work_available.notify_one();
-        self.committer.run_now().inspect_err(|_| state.leader.clear_wakeup())
-    }
-
-    /// Leaves the staged and waiting batches to the committer, if there is one.
-    fn delegate<'a>(&'a self, mut state: WriteGuard<'a>) -> WriteGuard<'a> {
-        let has_work = state.needs_leader() || state.needs_space();
-        if has_work
-            && self.has_committer()
-            && let Err(error) = self.wake_committer(&mut state)
-        {
-            return self.reject(state, error);
-        }
-        state
-    }
-
-    /// Fails the staged and waiting batches as a failed write would. There must be no leader.
-    #[cold]
-    fn reject<'a>(&'a self, mut state: WriteGuard<'a>, error: Error) -> WriteGuard<'a> {
-        state.leader.begin();
-        let (group, next_seq) = (state.take_group(), self.store.watermarks.committed() + 1);
-        let failure = Some(WriteFailure { error, poison: false });
-        self.finish(state, group, WriteProgress { next_seq, bytes: 0, sync_time: None, failure })
-    }
-
-    /// Asks the committer to write a [witness](Self::write_witness) when the log next becomes idle.
-    pub(crate) fn request_witness(&self, state: &mut WriteState) {
-        if !state.needs_witness {
-            state.needs_witness = true;
-            self.committer.notify();
-        }
-    }
-
-    pub(crate) fn start_committer(self: &Arc<Self>, pool: &Pool) {
-        let appender = Arc::clone(self);
-        self.committer.start(pool, move || appender.run_committer());
-    }
-
-    /// Stops the committer, and commits the group that was left to it.
-    pub(crate) fn stop_committer(&self) {
-        self.committer.join();
-        let mut state = self.lock();
-        state.leader.clear_wakeup();
-        drop(self.drive(state, Caller::Opportunistic));
-    }
-
-    /// Rejects new appends and commits the submitted ones. Returns `None` if the log was already closed.
-    pub(crate) fn begin_close(&self) -> Option<Result<()>> {
-        let mut state = self.lock();
-        match &state.stopped {
-            Some(Error::Closed) => return None,
-            Some(stopped) => return Some(Err(stopped.clone())),
-            None => state.stopped = Some(Error::Closed),
-        }
-        self.stage_waiting(&mut state, u64::MAX);
-        state.fail_waiting(&Error::Closed);
-        let barrier = state.stage_barrier();
-        drop(state);
-        self.group_finished.notify_all();
-        Some(self.commit_unassisted(&barrier))
-    }
-
-    /// Poisons the log, which fails all pending and future writes. Returns `error` with the directory added.
-    pub(crate) fn poison(&self, error: Error) -> Error {
-        let error = error.in_directory(|| self.store.storage().name());
-        event!(ERROR, "the log rejects writes until it is reopened", error = error);
-        let mut state = self.lock();
-        state.stopped = Some(error.poisoned());
-        state.fail_waiting(&error.poisoned());
-        self.group_finished.notify_all();
-        // A leader fails the staged group itself, when it reacquires the lock and sees the error.
-        if !state.leader.has_leader() {
-            self.fail_staged(state, error.clone());
-        }
-        error
-    }
-
-    /// Rolls back the staged group and fails its tickets. There must be no leader.
-    fn fail_staged(&self, mut state: WriteGuard<'_>, error: Error) {
-        let staged = state.discard_staged(self.store.watermarks.committed() + 1);
-        drop(state);
-        staged.complete(0, Some(error));
-    }
-
-    /// Blocks until there is no leader. A leader may still be writing after the log has been poisoned.
-    pub(crate) fn await_leader(&self) {
-        let mut state = self.lock();
-        while state.leader.has_leader() {
-            state.wait(&self.group_finished);
-        }
+    /// Returns whether appends are being rejected because the volume is full.
+    pub(crate) fn is_volume_full(&self) -> bool {
+        self.lock().target.volume_full
     }
 
     /// Appends a batch and blocks until it is committed.
@@ -460,102 +348,6 @@ impl Appender {
         }
     }
 
-    /// Returns whether appends are being rejected because the volume is full.
-    pub(crate) fn is_volume_full(&self) -> bool {
-        self.lock().target.volume_full
-    }
-
-    /// Implements [`Admin::check_writable`](crate::Admin::check_writable).
-    pub(crate) fn check_writable(&self) -> Result<()> {
-        // Once an append has been rejected, space for a small segment does not show that a retry would fit.
-        let was_rejected = self.lock_running()?.target.volume_full;
-        let capacity = if was_rejected { self.options.segment_bytes } else { MIN_SEGMENT_BYTES };
-        let store = &*self.store;
-        let mut slot = store.allocator.lock_spare();
-        store.allocator.check_space(&mut slot, store.storage(), &store.reserve, &store.segments(), capacity)
-    }
-
-    /// Accepts appends again after the volume was full, if a segment for a frame of `bytes` can be allocated.
-    #[cold]
-    pub(crate) fn resume_appends(&self, bytes: u64) -> Result<WriteGuard<'_>> {
-        let initial = allocator::initial_capacity(None, self.options.segment_bytes);
-        let capacity =
-            self.store.reserve.fit_segment(initial, &self.store.segments()).unwrap_or(MIN_SEGMENT_BYTES);
-        let mut slot = self.store.allocator.lock_spare();
-        *slot = Some(self.store.allocate_for_appends(&mut slot, capacity.max(DATA_START + bytes))?);
-        drop(slot);
-        let mut state = self.lock_running()?;
-        state.target.volume_full = false;
-        state.target.capacity = CapacityPlan::new(initial, self.options.segment_bytes);
-        state.target.capacity.record_allocation(capacity, initial);
-        self.stage_waiting(&mut state, self.options.queue_bytes);
-        Ok(self.delegate(state))
-    }
-
-    /// Blocks until everything staged so far has been committed or rolled back. Fails in the latter case.
-    pub(crate) fn flush(&self) -> Result<()> {
-        let mut state = self.lock_running()?;
-        if state.is_idle() {
-            return Ok(());
-        }
-        let ticket = state.stage_barrier();
-        self.commit(&ticket, state)
-    }
-
-    /// Like [`flush`](Self::flush), but leaves it to the owners of failed batches to handle their errors.
-    pub(crate) fn settle(&self) -> Result<()> {
-        self.flush().or_else(|_| self.check_running())
-    }
-
-    /// Syncs every segment that has unsynced data, oldest first. A failure poisons the log.
-    pub(crate) fn sync_all(&self) -> Result<()> {
-        if let Err(error @ Error::Poisoned(_)) = self.check_running() {
-            return Err(error);
-        }
-        let syncs = self.store.unsynced.sync_all(&self.store.watermarks).map_err(|e| self.poison(e))?;
-        self.writer.counters.record_syncs(syncs);
-        Ok(())
-    }
-
-    /// Makes the visible records up to `seq` durable. This commits nothing, so a waker may call it.
-    #[cold]
-    pub(crate) fn sync_through(&self, seq: u64) -> Result<()> {
-        self.check_process()?;
-        let watermarks = &self.store.watermarks;
-        let seq = watermarks.depends_on(seq.min(self.store.last_visible_seq()));
-        // Records become visible just before the watermark advances, and a sync may not cover them until then.
-        watermarks.wait(None, || watermarks.committed() >= seq || self.check_open().is_err());
-        let stopped = self.lock().stopped.clone();
-        if !matches!(stopped, Some(Error::Poisoned(_))) && self.check_open().is_ok() {
-            let syncs = self.store.unsynced.sync_through(watermarks, seq).map_err(|e| self.poison(e))?;
-            self.writer.counters.record_syncs(syncs);
-        }
-        if watermarks.durable() >= seq { Ok(()) } else { Err(stopped.unwrap_or(Error::Closed)) }
-    }
-
-    /// Commits the batches in flight and calls `persist`, then fails if any submitted batch was not written.
-    pub(crate) fn barrier(&self, persist: impl FnOnce() -> Result<()>) -> Result<()> {
-        let flushed = self.await_waiting().and_then(|()| self.flush());
-        let submitted = self.check_submitted();
-        // The failure of one batch must not keep the others from becoming durable.
-        let persisted = self.check_running().and_then(|()| persist());
-        flushed.and(persisted).and(submitted)
-    }
-
-    /// Fails if a submitted batch has failed and its owner has not received the error.
-    pub(crate) fn check_submitted(&self) -> Result<()> {
-        self.check_process()?;
-        self.lock().unreported.check()
-    }
-
-    /// Records that the owner of a failed batch has received its error.
-    #[cold]
-    pub(crate) fn mark_failure_reported(&self) {
-        if self.check_process().is_ok() {
-            self.lock().unreported.remove_one();
-        }
-    }
-
     /// Performs the checks that precede taking any lock.
     #[inline]
     fn check_arguments(&self, append: &Append<'_>) -> Result<()> {
@@ -623,7 +415,7 @@ impl Appender {
     }
 
     /// Stages waiting batches for as long as they fit into a queue of `limit` bytes.
-    fn stage_waiting(&self, state: &mut WriteState, limit: u64) {
+    pub(super) fn stage_waiting(&self, state: &mut WriteState, limit: u64) {
         while let Some((key, _)) = state.waiting.first().filter(|(_, bytes)| state.has_room(*bytes, limit))
             && let Some(waiting) = state.waiting.remove(key)
         {
@@ -631,34 +423,6 @@ impl Appender {
             waiting.finish(state, outcome);
         }
         self.group_finished.notify_all();
-    }
-
-    /// Looks for space for the first waiting batch on a volume that was full, and fails it if there is none.
-    #[cold]
-    fn find_space<'a>(&'a self, state: WriteGuard<'a>) -> WriteGuard<'a> {
-        let Some((key, bytes)) = state.waiting.first() else { return state };
-        drop(state);
-        self.resume_appends(bytes).unwrap_or_else(|error| {
-            let mut state = self.lock();
-            if let Some(waiting) = state.waiting.remove(key) {
-                waiting.finish(&mut state, Err(error));
-                self.stage_waiting(&mut state, self.options.queue_bytes);
-            }
-            self.drive(state, Caller::Opportunistic)
-        })
-    }
-
-    /// Blocks until no batch with a key below `end` is waiting.
-    fn await_keys_before<'a>(&'a self, mut state: WriteGuard<'a>, end: u64) {
-        while state.waiting.first().is_some_and(|(key, _)| key < end) {
-            // A waker may be running on the committer.
-            let caller = if deferred::in_waker() && state.needs_leader() {
-                Caller::Opportunistic
-            } else {
-                Caller::QueueFull
-            };
-            state = if state.needs_space() { self.find_space(state) } else { self.drive(state, caller) };
-        }
     }
 
     /// Blocks until a waiting batch has been staged or rejected.
@@ -678,6 +442,199 @@ impl Appender {
         let end = state.waiting.end();
         self.await_keys_before(state, end);
         Ok(())
+    }
+
+    /// Blocks until no batch with a key below `end` is waiting.
+    fn await_keys_before<'a>(&'a self, mut state: WriteGuard<'a>, end: u64) {
+        while state.waiting.first().is_some_and(|(key, _)| key < end) {
+            // A waker may be running on the committer.
+            let caller = if deferred::in_waker() && state.needs_leader() {
+                Caller::Opportunistic
+            } else {
+                Caller::QueueFull
+            };
+            state = if state.needs_space() {
+                full_volume::find_space(self, state)
+            } else {
+                self.drive(state, caller)
+            };
+        }
+    }
+
+    /// Blocks until the frame that was just staged under `state` is committed.
+    pub(crate) fn commit<'a>(&'a self, ticket: &Ticket, mut state: WriteGuard<'a>) -> Result<()> {
+        state.group.blocked_threads += 1;
+        drop(self.drive(state, Caller::Append));
+        ticket.wait()
+    }
+
+    /// Commits the staged group, unless another thread is doing so.
+    pub(crate) fn assist(&self) {
+        drop(self.drive(self.lock(), Caller::Opportunistic));
+    }
+
+    /// Blocks until a ticket that was issued earlier has completed.
+    pub(crate) fn wait(&self, ticket: &Ticket) -> Result<()> {
+        // A completed ticket must not contend for the write lock.
+        if ticket.try_result().is_none() {
+            self.assist();
+        }
+        ticket.wait()
+    }
+
+    /// Like [`wait`](Self::wait), for a thread that cannot rely on the committer, which may have exited or
+    /// may be this thread.
+    pub(crate) fn commit_unassisted(&self, ticket: &Ticket) -> Result<()> {
+        let mut state = self.lock();
+        while ticket.try_result().is_none() && !state.is_idle() {
+            if state.leader.has_leader() {
+                state.wait(&self.group_finished);
+            } else {
+                state = self.drive(state, Caller::Opportunistic);
+            }
+        }
+        drop(state);
+        ticket.wait()
+    }
+
+    /// Carries out the caller's [`Role`]. Every group commit starts here.
+    // On the append path `caller` is a constant, so inlining removes the branches of the other callers.
+    #[inline(always)]
+    pub(super) fn drive<'a>(&'a self, mut state: WriteGuard<'a>, caller: Caller) -> WriteGuard<'a> {
+        match caller.role(&mut state, self.has_committer()) {
+            Some(Role::Lead) => {
+                state = self.lead(state);
+                // Threads that staged batches in the meantime rely on this leader to commit or delegate them.
+                while state.needs_leader() && !self.has_committer() {
+                    state = self.lead(state);
+                }
+                if !matches!(caller, Caller::Committer) {
+                    state = self.delegate(state);
+                }
+            }
+            Some(Role::Delegate) => state = self.delegate(state),
+            Some(Role::AwaitLeader) => match self.wake_committer(&mut state) {
+                Ok(()) => state.wait(&self.group_finished),
+                Err(error) => state = self.reject(state, error),
+            },
+            None => {}
+        }
+        state
+    }
+
+    /// Leaves the staged and waiting batches to the committer, if there is one.
+    pub(super) fn delegate<'a>(&'a self, mut state: WriteGuard<'a>) -> WriteGuard<'a> {
+        let has_work = state.needs_leader() || state.needs_space();
+        if has_work
+            && self.has_committer()
+            && let Err(error) = self.wake_committer(&mut state)
+        {
+            return self.reject(state, error);
+        }
+        state
+    }
+
+    /// Wakes the committer, unless there is a leader or a wakeup is already pending.
+    pub(super) fn wake_committer(&self, state: &mut WriteState) -> Result<()> {
+        if !state.leader.request_wakeup() {
+            return Ok(());
+        }
+        self.work_available.notify_one();
+        self.committer.run_now().inspect_err(|_| state.leader.clear_wakeup())
+    }
+
+    /// Asks the committer to write a [witness](idle::write_witness) when the log next becomes idle.
+    pub(crate) fn request_witness(&self, state: &mut WriteState) {
+        if !state.needs_witness {
+            state.needs_witness = true;
+            self.committer.notify();
+        }
+    }
+
+    /// Commits the staged group and completes its tickets. The lock is released during I/O and callbacks.
+    fn lead<'a>(&'a self, mut state: WriteGuard<'a>) -> WriteGuard<'a> {
+        state.leader.begin();
+        let process_check = self.check_process();
+        let group = state.take_group();
+        let mut active = state.target.active.take();
+        drop(state);
+
+        // The leader now owns the group and the active segment, so it can write without the lock.
+        let guard = PanicGuard { appender: self, group: Some(&group.completion) };
+        let progress = self.writer.write_group(&mut active, &group, process_check);
+        mem::forget(guard);
+
+        let mut state = self.lock();
+        state.target.active = active;
+        self.finish(state, group, progress)
+    }
+
+    /// Steps down after writing `group`, and completes its tickets.
+    fn finish<'a>(
+        &'a self,
+        mut state: WriteGuard<'a>,
+        mut group: CommitGroup,
+        mut progress: WriteProgress,
+    ) -> WriteGuard<'a> {
+        let failed_next_group = self.step_down(&mut state, &mut group, &mut progress);
+        drop(state);
+
+        let error = progress.failure.map(|failure| failure.error);
+        // Complete both groups before running any waker. A waker may drop the last handle, which joins
+        // threads that may be waiting for the second group.
+        let defer_wakers = failed_next_group.is_some().then(|| deferred::defer_while(()));
+        for completion in [Some(&group.completion), failed_next_group.as_ref()].into_iter().flatten() {
+            completion.complete(progress.next_seq, error.clone());
+        }
+        drop(defer_wakers);
+        self.observers.committed(group.streams.iter().copied());
+        group.clear();
+        let mut state = self.lock();
+        state.spare_group = Some(group);
+        state
+    }
+
+    /// Ends the leader's turn and records what was committed. After a failure, it rolls back the rest and
+    /// returns the staged group, which the caller must complete.
+    fn step_down(
+        &self,
+        state: &mut WriteState,
+        group: &mut CommitGroup,
+        progress: &mut WriteProgress,
+    ) -> Option<Arc<GroupCompletion>> {
+        state.leader.end(group.blocked_threads + state.group.blocked_threads);
+        if let Some(time) = progress.sync_time {
+            state.sync_time = (state.sync_time * 7 + time) / 8;
+            if group.records > 0 || !group.controls.is_empty() {
+                idle::begin_pause(self, state);
+            }
+        }
+        if let Some(error @ Error::Poisoned(_)) = &state.stopped {
+            // A background sync failed during the write, so nothing in this group may be acknowledged.
+            progress.next_seq = 0;
+            progress.failure = Some(WriteFailure { error: error.clone(), poison: true });
+        }
+        state.queued_bytes = state.queued_bytes.saturating_sub(group.bytes.len() as u64);
+        let committed = self.store.watermarks.committed();
+        state.sequencer.commit(committed, &mut group.streams);
+        state.names_in_flight.retain(|_, seq| *seq > committed);
+        let Some(failure) = &mut progress.failure else {
+            self.stage_waiting(state, self.options.queue_bytes);
+            return None;
+        };
+
+        self.group_finished.notify_all();
+        failure.error = failure.error.clone().in_directory(|| self.store.storage().name());
+        if self.store.reserve.can_recover_from(&failure.error) && !state.target.volume_full {
+            state.target.volume_full = true;
+            self.store.reserve.request_reclaim();
+            self.signals.maintenance.notify();
+        }
+        let submitted = group.submitted.iter().chain(&state.group.submitted);
+        let failed = submitted.filter(|seq| **seq >= progress.next_seq).count();
+        state.unreported.add(failed as u64, &failure.error);
+        state.fail_waiting(&failure.error);
+        Some(state.roll_back(committed, failure))
     }
 
     /// Prepares a [direct write](Self::write_direct), or returns `None` if the batch must be enqueued.
@@ -746,294 +703,81 @@ impl Appender {
         ticket.wait().map(|()| append_result(header))
     }
 
-    /// Blocks until the frame that was just staged under `state` is committed.
-    pub(crate) fn commit<'a>(&'a self, ticket: &Ticket, mut state: WriteGuard<'a>) -> Result<()> {
-        state.group.blocked_threads += 1;
-        drop(self.drive(state, Caller::Append));
-        ticket.wait()
-    }
-
-    /// Commits the staged group, unless another thread is doing so.
-    pub(crate) fn assist(&self) {
-        drop(self.drive(self.lock(), Caller::Opportunistic));
-    }
-
-    /// Blocks until a ticket that was issued earlier has completed.
-    pub(crate) fn wait(&self, ticket: &Ticket) -> Result<()> {
-        // A completed ticket must not contend for the write lock.
-        if ticket.try_result().is_none() {
-            self.assist();
-        }
-        ticket.wait()
-    }
-
-    /// Like [`wait`](Self::wait), for a thread that cannot rely on the committer, which may have exited or
-    /// may be this thread.
-    pub(crate) fn commit_unassisted(&self, ticket: &Ticket) -> Result<()> {
-        let mut state = self.lock();
-        while ticket.try_result().is_none() && !state.is_idle() {
-            if state.leader.has_leader() {
-                state.wait(&self.group_finished);
-            } else {
-                state = self.drive(state, Caller::Opportunistic);
-            }
-        }
-        drop(state);
-        ticket.wait()
-    }
-
-    /// Carries out the caller's [`Role`]. Every group commit starts here.
-    // On the append path `caller` is a constant, so inlining removes the branches of the other callers.
-    #[inline(always)]
-    fn drive<'a>(&'a self, mut state: WriteGuard<'a>, caller: Caller) -> WriteGuard<'a> {
-        match caller.role(&mut state, self.has_committer()) {
-            Some(Role::Lead) => {
-                state = self.lead(state);
-                // Threads that staged batches in the meantime rely on this leader to commit or delegate them.
-                while state.needs_leader() && !self.has_committer() {
-                    state = self.lead(state);
-                }
-                if !matches!(caller, Caller::Committer) {
-                    state = self.delegate(state);
-                }
-            }
-            Some(Role::Delegate) => state = self.delegate(state),
-            Some(Role::AwaitLeader) => match self.wake_committer(&mut state) {
-                Ok(()) => state.wait(&self.group_finished),
-                Err(error) => state = self.reject(state, error),
-            },
-            None => {}
-        }
-        state
-    }
-
-    /// Commits the staged group and completes its tickets. The lock is released during I/O and callbacks.
-    fn lead<'a>(&'a self, mut state: WriteGuard<'a>) -> WriteGuard<'a> {
+    /// Fails the staged and waiting batches as a failed write would. There must be no leader.
+    #[cold]
+    fn reject<'a>(&'a self, mut state: WriteGuard<'a>, error: Error) -> WriteGuard<'a> {
         state.leader.begin();
-        let process_check = self.check_process();
-        let group = state.take_group();
-        let mut active = state.target.active.take();
-        drop(state);
-
-        // The leader now owns the group and the active segment, so it can write without the lock.
-        let guard = PanicGuard { appender: self, group: Some(&group.completion) };
-        let progress = self.writer.write_group(&mut active, &group, process_check);
-        mem::forget(guard);
-
-        let mut state = self.lock();
-        state.target.active = active;
-        self.finish(state, group, progress)
+        let (group, next_seq) = (state.take_group(), self.store.watermarks.committed() + 1);
+        let failure = Some(WriteFailure { error, poison: false });
+        self.finish(state, group, WriteProgress { next_seq, bytes: 0, sync_time: None, failure })
     }
 
-    /// Steps down after writing `group`, and completes its tickets.
-    fn finish<'a>(
-        &'a self,
-        mut state: WriteGuard<'a>,
-        mut group: CommitGroup,
-        mut progress: WriteProgress,
-    ) -> WriteGuard<'a> {
-        let failed_next_group = self.step_down(&mut state, &mut group, &mut progress);
-        drop(state);
-
-        let error = progress.failure.map(|failure| failure.error);
-        // Complete both groups before running any waker. A waker may drop the last handle, which joins
-        // threads that may be waiting for the second group.
-        let defer_wakers = failed_next_group.is_some().then(|| deferred::defer_while(()));
-        for completion in [Some(&group.completion), failed_next_group.as_ref()].into_iter().flatten() {
-            completion.complete(progress.next_seq, error.clone());
-        }
-        drop(defer_wakers);
-        self.observers.committed(group.streams.iter().copied());
-        group.clear();
+    /// Poisons the log, which fails all pending and future writes. Returns `error` with the directory added.
+    pub(crate) fn poison(&self, error: Error) -> Error {
+        let error = error.in_directory(|| self.store.storage().name());
+        event!(ERROR, "the log rejects writes until it is reopened", error = error);
         let mut state = self.lock();
-        state.spare_group = Some(group);
-        state
-    }
-
-    /// Ends the leader's turn and records what was committed. After a failure, it rolls back the rest and
-    /// returns the staged group, which the caller must complete.
-    fn step_down(
-        &self,
-        state: &mut WriteState,
-        group: &mut CommitGroup,
-        progress: &mut WriteProgress,
-    ) -> Option<Arc<GroupCompletion>> {
-        state.leader.end(group.blocked_threads + state.group.blocked_threads);
-        if let Some(time) = progress.sync_time {
-            state.sync_time = (state.sync_time * 7 + time) / 8;
-            if group.records > 0 || !group.controls.is_empty() {
-                self.begin_pause(state);
-            }
-        }
-        if let Some(error @ Error::Poisoned(_)) = &state.stopped {
-            // A background sync failed during the write, so nothing in this group may be acknowledged.
-            progress.next_seq = 0;
-            progress.failure = Some(WriteFailure { error: error.clone(), poison: true });
-        }
-        state.queued_bytes = state.queued_bytes.saturating_sub(group.bytes.len() as u64);
-        let committed = self.store.watermarks.committed();
-        state.sequencer.commit(committed, &mut group.streams);
-        state.names_in_flight.retain(|_, seq| *seq > committed);
-        let Some(failure) = &mut progress.failure else {
-            self.stage_waiting(state, self.options.queue_bytes);
-            return None;
-        };
-
+        state.stopped = Some(error.poisoned());
+        state.fail_waiting(&error.poisoned());
         self.group_finished.notify_all();
-        failure.error = failure.error.clone().in_directory(|| self.store.storage().name());
-        if self.store.reserve.can_recover_from(&failure.error) && !state.target.volume_full {
-            state.target.volume_full = true;
-            self.store.reserve.request_reclaim();
-            self.signals.maintenance.notify();
+        // A leader fails the staged group itself, when it reacquires the lock and sees the error.
+        if !state.leader.has_leader() {
+            self.fail_staged(state, error.clone());
         }
-        let submitted = group.submitted.iter().chain(&state.group.submitted);
-        let failed = submitted.filter(|seq| **seq >= progress.next_seq).count();
-        state.unreported.add(failed as u64, &failure.error);
-        state.fail_waiting(&failure.error);
-        Some(state.roll_back(committed, failure))
+        error
     }
 
-    /// Starts to time a pause if the log has become idle, and wakes the committer if it should zero-fill.
-    fn begin_pause(&self, state: &mut WriteState) {
-        let can_fill = state.target.active.as_ref().is_some_and(|active| active.zero_filler.is_enabled());
-        if can_fill && state.is_idle() && self.has_committer() {
-            state.pauses.begin_pause(self.store.storage().unix_micros());
-            if state.needs_idle_fill() {
-                // The fill is only an optimization.
-                let _ = self.wake_committer(state);
-            }
-        }
-    }
-
-    /// Zero-fills ahead of the next group.
-    fn fill_while_idle(&self, state: WriteGuard<'_>) {
-        self.with_active_segment(state, |active| {
-            self.writer.counters.record_syncs(1);
-            active.fill_while_idle().map_err(|error| self.poison(error))
-        });
-    }
-
-    /// Truncates the active segment to `unused_bytes` of free space, if it has more than twice as much and
-    /// no group is in flight. Errors are ignored, because they only waste that space.
-    pub(crate) fn truncate_active(&self, unused_bytes: u64) -> Result<()> {
-        let mut state = self.lock_running()?;
-        let is_idle = state.is_idle();
-        let has_excess = |tail: &&mut WritePosition| tail.capacity - tail.position > 2 * unused_bytes;
-        if let Some(tail) = state.target.position.as_mut().filter(|tail| is_idle && has_excess(tail)) {
-            let capacity = tail.position + unused_bytes;
-            tail.capacity = capacity;
-            self.with_active_segment(state, |active| active.truncate(capacity).or(Ok(())));
-            drop(self.delegate(self.drive(self.lock(), Caller::Opportunistic)));
-        }
-        Ok(())
-    }
-
-    /// Modifies the file of an idle log. Becoming the leader keeps other threads away from it. `modify` must
-    /// poison the log if it fails, and the caller must see to any group that was staged meanwhile.
-    fn with_active_segment(
-        &self,
-        mut state: WriteGuard<'_>,
-        modify: impl FnOnce(&mut ActiveSegment) -> Result<()>,
-    ) {
-        let Some(mut active) = state.target.active.take() else { return };
-        state.leader.begin();
+    /// Rolls back the staged group and fails its tickets. There must be no leader.
+    pub(super) fn fail_staged(&self, mut state: WriteGuard<'_>, error: Error) {
+        let staged = state.discard_staged(self.store.watermarks.committed() + 1);
         drop(state);
+        staged.complete(0, Some(error));
+    }
 
-        let guard = PanicGuard { appender: self, group: None };
-        let error = modify(&mut active).err();
-        mem::forget(guard);
+    /// Fails if a submitted batch has failed and its owner has not received the error.
+    pub(crate) fn check_submitted(&self) -> Result<()> {
+        self.check_process()?;
+        self.lock().unreported.check()
+    }
 
+    /// Records that the owner of a failed batch has received its error.
+    #[cold]
+    pub(crate) fn mark_failure_reported(&self) {
+        if self.check_process().is_ok() {
+            self.lock().unreported.remove_one();
+        }
+    }
+
+    /// Rejects new appends and commits the submitted ones. Returns `None` if the log was already closed.
+    pub(crate) fn begin_close(&self) -> Option<Result<()>> {
         let mut state = self.lock();
-        let waiters = state.group.blocked_threads;
-        state.leader.end(waiters);
-        state.target.active = Some(active);
+        match &state.stopped {
+            Some(Error::Closed) => return None,
+            Some(stopped) => return Some(Err(stopped.clone())),
+            None => state.stopped = Some(Error::Closed),
+        }
+        self.stage_waiting(&mut state, u64::MAX);
+        state.fail_waiting(&Error::Closed);
+        let barrier = state.stage_barrier();
+        drop(state);
         self.group_finished.notify_all();
-        if let Some(poisoned @ Error::Poisoned(_)) = state.stopped.clone() {
-            self.fail_staged(state, error.unwrap_or(poisoned));
-        }
+        Some(self.commit_unassisted(&barrier))
     }
 
-    /// Commits delegated groups until the log is idle, then zero-fills ahead of the next group. Returns the
-    /// time until a witness is due.
-    fn run_committer(&self) -> Option<Duration> {
+    /// Blocks until there is no leader. A leader may still be writing after the log has been poisoned.
+    pub(crate) fn await_leader(&self) {
         let mut state = self.lock();
-        loop {
-            if state.leader.should_delay(state.group.blocked_threads) {
-                state = self.delay_group(state);
-            }
-            state.leader.clear_wakeup();
-            if state.needs_leader() {
-                state = self.drive(state, Caller::Committer);
-            } else if state.needs_space() {
-                state = self.find_space(state);
-            } else if state.needs_idle_fill() {
-                self.fill_while_idle(state);
-                state = self.lock();
-            } else if state.needs_witness && state.stopped.is_none() {
-                let (next_seq, delay) = (state.sequencer.next_seq, self.options.idle_sync_delay);
-                let unchanged = state.quiet_since.filter(|(seq, _)| *seq == next_seq && state.is_idle());
-                let Some((_, since)) = unchanged else {
-                    state.quiet_since = Some((next_seq, Instant::now()));
-                    self.request_overdue_sync(&mut state);
-                    return Some(delay);
-                };
-                let remaining = delay.saturating_sub(since.elapsed());
-                if !remaining.is_zero() {
-                    return Some(remaining);
-                }
-                state.quiet_since = None;
-                drop(state);
-                self.write_witness();
-                state = self.lock();
-            } else {
-                return None;
-            }
-        }
-    }
-
-    /// Asks for a sync if a trickle of appends keeps a buffered log from becoming idle. The consumers of
-    /// a follower would otherwise wait for the next checkpoint.
-    fn request_overdue_sync(&self, state: &mut WriteState) {
-        if self.options.durability != Durability::Buffered {
-            return;
-        }
-        let durable = self.store.watermarks.durable();
-        match state.durable_since.filter(|(seq, _)| *seq == durable) {
-            None => state.durable_since = Some((durable, Instant::now())),
-            Some((_, since)) if since.elapsed() / OVERDUE_IDLE_DELAYS >= self.options.idle_sync_delay => {
-                self.store.unsynced.mark_overdue();
-                self.signals.maintenance.notify();
-            }
-            Some(_) => {}
-        }
-    }
-
-    /// Syncs the log and appends a *witness*: an empty frame which records that all earlier frames are
-    /// durable.
-    ///
-    /// The witness lets recovery distinguish corruption of the last records from a torn tail. Errors are not
-    /// returned, because they either poison the log or are harmless.
-    pub(crate) fn write_witness(&self) {
-        if self.sync_all().is_err() {
-            return;
-        }
-        let mut state = self.lock();
-        let is_durable = self.store.watermarks.durable() + 1 == state.sequencer.next_seq;
-        if !state.needs_witness || !state.is_idle() || !is_durable {
-            return;
-        }
-        state.needs_witness = false;
-        if state.stage_witness(self.store.storage().unix_micros()) {
-            drop(self.drive(state, Caller::Opportunistic));
+        while state.leader.has_leader() {
+            state.wait(&self.group_finished);
         }
     }
 }
 
 /// Poisons the log and fails all tickets if the leader panics, so that no thread waits forever.
-struct PanicGuard<'a> {
-    appender: &'a Appender,
+pub(super) struct PanicGuard<'a> {
+    pub(super) appender: &'a Appender,
     /// The group being written, if any.
-    group: Option<&'a Arc<GroupCompletion>>,
+    pub(super) group: Option<&'a Arc<GroupCompletion>>,
 }
 
 impl Drop for PanicGuard<'_> {

@@ -1,8 +1,12 @@
 //! The write path, which stages, writes, syncs and publishes batches. See [`group_commit`] for an overview.
 
+pub(crate) mod committer;
 pub(crate) mod completion;
+pub(crate) mod flush;
+pub(crate) mod full_volume;
 pub(crate) mod group_commit;
 pub(crate) mod group_delay;
+pub(crate) mod idle;
 mod pauses;
 pub(crate) mod staging;
 mod unreported;

@@ -27,7 +27,6 @@ use crate::log::write::writer::{ActiveSegment, WriteFailure};
 use crate::log::write::{AppendOptions, Appended};
 use crate::options::Options;
 use crate::storage::StorageLock;
-use crate::sync::Instant;
 
 /// The maximum buffer capacity that is kept for reuse after a group has been written.
 const MAX_RETAINED_BUFFER_BYTES: usize = 8 << 20;
@@ -80,12 +79,8 @@ pub(crate) struct WriteState {
     pub(crate) sync_time: Duration,
     pub(super) pauses: PausePredictor,
     /// Whether frames have been staged since the last
-    /// [witness](super::group_commit::Appender::write_witness).
+    /// [witness](super::idle::write_witness).
     pub(crate) needs_witness: bool,
-    /// The next SeqId when the committer last found the log idle, and since when it has been unchanged.
-    pub(super) quiet_since: Option<(u64, Instant)>,
-    /// The durable SeqId when the committer last found the log busy, and since when it has been unchanged.
-    pub(super) durable_since: Option<(u64, Instant)>,
     pub(super) unreported: UnreportedFailures,
     /// The error to return for writes if the log is closed, read-only or poisoned.
     pub(crate) stopped: Option<Error>,
@@ -111,8 +106,6 @@ impl WriteState {
             sync_time: Duration::ZERO,
             pauses: PausePredictor::default(),
             needs_witness: false,
-            quiet_since: None,
-            durable_since: None,
             unreported: UnreportedFailures::default(),
             stopped: None,
         }

@@ -47,6 +47,7 @@ use crate::log::maintenance::preallocation;
 use crate::log::maintenance::reclaim::Reclaimer;
 use crate::log::metadata::Metadata;
 use crate::log::recovery::listing;
+use crate::log::write::flush;
 use crate::log::write::group_commit::Appender;
 use crate::options::{CompactOptions, Options};
 use crate::segment::names::{self, FileKind};
@@ -276,7 +277,7 @@ impl Compactor {
             // Followers only apply a control record once a later frame proves that it is durable.
             self.appender.commit_control(Control::noop())?;
         }
-        self.appender.sync_all()?;
+        flush::sync_all(&self.appender)?;
         self.appender.check_running()
     }
 
