@@ -37,9 +37,12 @@ use crate::log::Record;
 #[must_use = "streams do nothing unless polled"]
 pub struct BatchStream {
     /// `None` once the stream has ended.
-    next: Option<BoxFuture<'static, Result<(Pull, Vec<Record>)>>>,
+    next: Option<NextBatch>,
     position: SeqId,
 }
+
+/// A read that owns the consumer, and returns it with the batch.
+type NextBatch = BoxFuture<'static, Result<(Pull, Vec<Record>)>>;
 
 impl BatchStream {
     pub(super) fn new(pull: Pull) -> Self {

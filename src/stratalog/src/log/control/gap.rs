@@ -132,10 +132,10 @@ impl GapWriter<'_> {
             let mut is_at_target = || plan(&self.appender.lock()).map(|gap| gap.is_none());
             if is_at_target()? {
                 // The check included batches in flight, which may still be rolled back.
-                flush::settle(&self.appender)?;
+                flush::settle(self.appender)?;
                 if is_at_target()? {
                     // An earlier call may have committed the gap and then failed before syncing it.
-                    return flush::sync_all(&self.appender);
+                    return flush::sync_all(self.appender);
                 }
             }
             self.prepare_gap()?;

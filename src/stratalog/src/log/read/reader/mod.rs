@@ -1,27 +1,35 @@
 //! Sequential readers over the whole log or a single stream.
+//!
+//! A [`Reader`] moves from segment to segment and follows purges. Within a segment, a [`SegmentPosition`] finds the
+//! next frame, and a [`frame::CurrentFrame`] its records. If a stream's log offsets are not consecutive, [`gap`] decides why.
+
+mod frame;
+mod gap;
+mod position;
+mod with_forks;
 
 use std::cmp::Reverse;
 use std::fmt;
-use std::ops::{Bound, Range, RangeBounds};
+use std::ops::{Bound, RangeBounds};
 use std::sync::Arc;
 use std::time::Duration;
+
+use gap::{Cause, Evidence, Gap};
+use position::SegmentPosition;
+pub use with_forks::WithForks;
 
 use crate::error::{Error, Result};
 use crate::format::checkpoint::StreamState;
 use crate::format::control::Point;
-use crate::format::frame::{Kind, RecordEntry, padded};
+use crate::format::frame::Kind;
 use crate::format::{ALIGNMENT, DATA_START, FormatError};
 use crate::ids::{LogOffset, SeqId, StreamId};
 use crate::log::metadata::control_state::StreamPart;
 use crate::log::read::lookup::read_record;
 use crate::log::read::source::RecordSource;
 use crate::log::read::{Record, RecordRef};
-use crate::segment::{Frame, FrameWindow, OpenSegment, Segment, StreamFrames, View};
+use crate::segment::{Frame, Segment, View};
 use crate::sync::Instant;
-
-/// The number of frames that a stream reader prefetches. A stream's frames are scattered across the segment,
-/// so the hardware prefetcher cannot predict them.
-const PREFETCH_FRAMES: usize = 3;
 
 /// Reads committed records in order, optionally waiting for new ones.
 ///
@@ -63,10 +71,6 @@ pub struct Reader {
     end_seq: u64,
     segments: Arc<Vec<Arc<Segment>>>,
     location: Option<SegmentPosition>,
-    /// Corruption that a stream reader has skipped. The next valid frame shows whether it affects the range.
-    corruption: Option<Error>,
-    /// Whether a stream reader has used an index that lacks corrupt frames, so it may have passed some unseen.
-    saw_unindexed: bool,
     /// An error to return before the first record.
     first_error: Option<Error>,
     /// The log's purge epoch when the reader last checked for purges.
@@ -82,72 +86,37 @@ pub struct Reader {
 /// The records that a reader returns.
 enum Scope {
     Log,
-    Stream {
-        id: StreamId,
-        /// The stream whose frames contain the next record. For a fork, this may be an ancestor.
-        part: StreamPart,
-        next_log_offset: u64,
-        end_log_offset: u64,
-        /// Whether `next_log_offset` is exact. A reader that starts at a SeqId learns it from its first
-        /// record.
-        offset_known: bool,
-        /// Whether the reader has been in a rewritten segment since the last record, which can explain a gap.
-        saw_rewritten: bool,
-    },
+    Stream(StreamScope),
+}
+
+/// A stream reader's position in its stream.
+struct StreamScope {
+    id: StreamId,
+    /// The stream whose frames contain the next record. For a fork, this may be an ancestor.
+    part: StreamPart,
+    next_log_offset: u64,
+    end_log_offset: u64,
+    /// Whether `next_log_offset` is exact. A reader that starts at a SeqId learns it from its first record.
+    offset_known: bool,
+    evidence: Evidence,
 }
 
 impl Scope {
+    /// Returns the stream if the reader may have passed corrupt frames of it.
+    fn suspected_stream(&self) -> Option<StreamId> {
+        let Scope::Stream(stream) = self else { return None };
+        stream.evidence.suspects_corruption().then_some(stream.id)
+    }
+
     /// Returns the number of records in `frame` that precede the reader's position.
     fn records_to_skip(&self, frame: &Frame, next_seq: u64) -> u64 {
         let by_seq = next_seq.saturating_sub(frame.header.first_seq);
         match self {
             Scope::Log => by_seq,
-            Scope::Stream { next_log_offset, .. } => {
+            Scope::Stream(StreamScope { next_log_offset, .. }) => {
                 by_seq.max(next_log_offset.saturating_sub(frame.header.first_log_offset))
             }
         }
-    }
-}
-
-/// A reader's position within a segment.
-struct SegmentPosition {
-    segment: Arc<Segment>,
-    /// The file that all positions refer to. It stays open even if the segment is compacted or freed.
-    open: Option<Arc<OpenSegment>>,
-    view: View,
-    /// The position of a log reader's next frame, or `None` if it has to seek to `next_seq`.
-    position: Option<u64>,
-    /// The positions of a stream reader's upcoming frames.
-    frames: StreamFrames,
-    window: FrameWindow,
-    /// A stream reader has visited all of its frames up to this position.
-    visited_upto: u64,
-    /// Whether the file is missing or is not a valid segment of this log.
-    unreadable: bool,
-    /// Whether a frame has been read from the file.
-    started: bool,
-    current: CurrentFrame,
-}
-
-impl SegmentPosition {
-    fn new(segment: Arc<Segment>, view: View) -> Self {
-        SegmentPosition {
-            segment,
-            open: None,
-            view,
-            position: Some(DATA_START),
-            frames: StreamFrames::new(),
-            window: FrameWindow::default(),
-            visited_upto: 0,
-            unreadable: false,
-            started: false,
-            current: CurrentFrame::NONE,
-        }
-    }
-
-    /// Returns `true` if reading has started and the segment may have more frames.
-    fn is_in_progress(&self) -> bool {
-        self.started && (self.position.is_some() || !self.frames.is_empty())
     }
 }
 
@@ -165,14 +134,14 @@ impl Reader {
     ) -> Self {
         let (next, end) = bounds(range, |offset| offset.0);
         let part = source.metadata.part(id, next);
-        let scope = Scope::Stream {
+        let scope = Scope::Stream(StreamScope {
             id,
             part,
             next_log_offset: next,
             end_log_offset: end,
             offset_known: true,
-            saw_rewritten: false,
-        };
+            evidence: Evidence::default(),
+        });
         let first = source.metadata.first_seq_hint(&part.stream);
         Self::new(source, scope, first, u64::MAX).start_after_purge(range.start_bound() != Bound::Unbounded)
     }
@@ -184,14 +153,14 @@ impl Reader {
     ) -> Self {
         let (next, end) = bounds(range, |seq| seq.0);
         let part = source.metadata.part_by_seq(id, next);
-        let scope = Scope::Stream {
+        let scope = Scope::Stream(StreamScope {
             id,
             part,
             next_log_offset: 1,
             end_log_offset: u64::MAX,
             offset_known: false,
-            saw_rewritten: false,
-        };
+            evidence: Evidence::default(),
+        });
         let first = source.metadata.first_seq_hint(&part.stream);
         let reader =
             Self::new(source, scope, next, end).start_after_purge(range.start_bound() != Bound::Unbounded);
@@ -208,8 +177,6 @@ impl Reader {
             end_seq,
             segments,
             location: None,
-            corruption: None,
-            saw_unindexed: false,
             first_error: None,
             purge_epoch: 0,
             purge_cache: PurgeCache::default(),
@@ -395,11 +362,8 @@ impl Reader {
             let Some(index) = self.locate_segment()? else { return Ok(false) };
             // Load these before searching. The search then sees everything that they describe, and if the
             // segment already has a successor, it cannot grow afterwards.
-            let suspected_corruption = self.suspects_corruption();
-            let committed = match self.scope {
-                Scope::Stream { id, .. } if suspected_corruption => self.source.committed_stream(id),
-                _ => None,
-            };
+            let suspected = self.scope.suspected_stream();
+            let committed = suspected.and_then(|id| self.source.committed_stream(id));
             let visible = self.source.store.watermarks.committed();
             let has_next = self.segments.get(index + 1).is_some();
             if !self.open_segment()? {
@@ -423,17 +387,12 @@ impl Reader {
                     continue;
                 }
             }
-            if self.suspects_corruption() == suspected_corruption {
-                self.missing_tail_error(visible, committed).map_or(Ok(()), Err)?;
+            if self.scope.suspected_stream() == suspected {
+                self.check_tail(visible, committed)?;
                 self.finished |= self.location.as_ref().is_some_and(|at| at.segment.base() >= self.end_seq);
                 return Ok(false);
             }
         }
-    }
-
-    /// Returns whether a stream reader may have passed corrupt frames of its stream.
-    fn suspects_corruption(&self) -> bool {
-        self.corruption.is_some() || self.saw_unindexed
     }
 
     /// Loads the next frame of the current segment. Returns `false` if there is none.
@@ -441,7 +400,7 @@ impl Reader {
     fn next_frame_in_segment(&mut self) -> Result<bool> {
         match &self.scope {
             Scope::Log => self.next_log_frame(),
-            Scope::Stream { .. } => self.next_stream_frame(),
+            Scope::Stream(_) => self.next_stream_frame(),
         }
     }
 
@@ -537,129 +496,74 @@ impl Reader {
     }
 
     fn next_stream_frame(&mut self) -> Result<bool> {
-        let suspects_corruption = self.suspects_corruption();
-        let Scope::Stream { id, part, next_log_offset, end_log_offset, offset_known, saw_rewritten } =
-            &mut self.scope
-        else {
-            return Ok(false);
-        };
+        let Scope::Stream(stream) = &mut self.scope else { return Ok(false) };
         let Some(location) = self.location.as_mut().filter(|location| !location.unreadable) else {
             return Ok(false);
         };
-        // Only the stream's next frame shows whether a rewritten, corrupt or freed segment has lost any of its
-        // records.
+        let metadata = &self.source.metadata;
+        // Only the stream's next frame shows whether records before the end have been lost.
         if location.segment.base() >= self.end_seq
-            && !*saw_rewritten
-            && !suspects_corruption
-            && !self.source.metadata.read().any_freed_in(self.next_seq, self.end_seq)
+            && !stream.evidence.may_have_lost(metadata, self.next_seq..self.end_seq)
         {
             self.finished = true;
             return Ok(false);
         }
-        let Some(open) = &location.open else { return Ok(false) };
-        let metadata = &self.source.metadata;
-        loop {
-            let mut prefetched = PREFETCH_FRAMES - 1;
-            if *next_log_offset > part.upto.log_offset {
-                *part = metadata.part(*id, *next_log_offset);
-                location.frames.clear();
+        if !location.load_stream_frame(stream, metadata)? {
+            return Ok(false);
+        }
+        let header = &location.current.frame.header;
+        if header.first_log_offset > stream.next_log_offset && stream.next_log_offset < stream.end_log_offset
+        {
+            let gap = Gap::before_frame(self.next_seq, header);
+            match gap.classify(&self.source, stream, self.end_seq) {
+                Ok(Cause::NothingMissing) => {}
+                cause => return self.stop_at_gap(cause),
             }
-            if location.frames.is_empty() {
-                let log_offsets = *next_log_offset..*end_log_offset;
-                location.frames = open.stream_frames(&part.stream, log_offsets, location.visited_upto)?;
-                self.saw_unindexed |= open.has_unindexed_frames()?;
-                prefetched = 0;
+        }
+        stream.evidence.corruption = None;
+        stream.evidence.saw_rewritten = location.open.as_ref().is_some_and(|open| open.header.rewritten);
+        location.started = true;
+        // Inherited records are returned with the fork's stream ID.
+        location.current.frame.header.stream = stream.id;
+        self.begin_frame();
+        Ok(true)
+    }
+
+    /// Acts on the gap before the frame that was just loaded. The next call loads that frame again.
+    #[cold]
+    fn stop_at_gap(&mut self, cause: Result<Cause>) -> Result<bool> {
+        let (Scope::Stream(stream), Some(location)) = (&mut self.scope, &mut self.location) else {
+            return Ok(false);
+        };
+        let (position, corruption) = (location.unload_stream_frame(), stream.evidence.corruption.take());
+        match cause? {
+            Cause::NothingMissing | Cause::Purged => self.pass_purge_point().map_or(Ok(true), Err),
+            Cause::LostBeyondRange => {
+                self.finished = true;
+                Ok(false)
             }
-            let Some(position) = location.frames.front().copied() else {
-                if part.upto.seq >= open.end_seq() {
-                    return Ok(false);
-                }
-                *part = metadata.part(*id, part.upto.log_offset + 1);
-                continue;
-            };
-            if !location.window.contains(position) {
-                let frame_bytes = location.current.frame.header.frame_bytes();
-                open.request_frames(location.window.advance(location.frames.as_slices().0, frame_bytes));
-            }
-            let previous = location.visited_upto;
-            location.current.clear();
-            let loaded = open.load_frame(&mut location.view, position, &mut location.current.frame)?;
-            location.frames.pop_front();
-            location.visited_upto = position;
-            for ahead in (prefetched..PREFETCH_FRAMES).filter_map(|i| location.frames.get(i)) {
-                location.view.prefetch_frame(*ahead, location.current.frame.header.frame_bytes());
-            }
-            if let Err(error) = loaded {
-                self.corruption.get_or_insert_with(|| error.in_file(location.segment.name(), position));
-                continue;
-            }
-            let header = &location.current.frame.header;
-            if !header.is_batch_of(&part.stream) {
-                self.corruption.get_or_insert_with(|| open.index_mismatch_error(position, &part.stream));
-                continue;
-            }
-            let first = header.first_log_offset;
-            if first > part.upto.log_offset {
-                // The ancestor appended this frame after the fork.
-                *part = metadata.part(*id, part.upto.log_offset + 1);
-                (location.visited_upto, location.frames) = (previous, StreamFrames::new());
-                continue;
-            }
-            if first + u64::from(header.count) <= *next_log_offset {
-                continue;
-            }
-            let corruption = self.corruption.take();
-            let gap = first > *next_log_offset && *next_log_offset < *end_log_offset;
-            let may_follow_loss = || {
-                *saw_rewritten
-                    || self.saw_unindexed
-                    || metadata.read().any_freed_in(self.next_seq, header.first_seq)
-            };
-            let mut is_missing = gap && (*offset_known || corruption.is_some());
-            if gap && !is_missing && may_follow_loss() {
-                let result = is_lost(&self.source, *id, first - 1, self.next_seq..header.first_seq);
-                is_missing = result.inspect_err(|_| {
-                    // The next call examines this frame again.
-                    location.frames.push_front(position);
-                    location.visited_upto = position - 1;
-                })?;
-            }
-            if is_missing {
-                let missing_offset = if *offset_known { *next_log_offset } else { first - 1 };
-                if self.source.metadata.purge_point(*id).log_offset >= missing_offset {
-                    location.frames.push_front(position);
-                    location.visited_upto = position - 1;
-                    return self.pass_purge_point().map_or(Ok(true), Err);
-                }
-                if is_loss_beyond(&self.source, *id, self.next_seq..header.first_seq, self.end_seq) {
-                    self.finished = true;
-                    return Ok(false);
-                }
+            Cause::Lost => {
+                let header = &location.current.frame.header;
+                let (found, passed) = (header.first_log_offset, self.next_seq..header.first_seq);
+                let expected =
+                    LogOffset(if stream.offset_known { stream.next_log_offset } else { found - 1 });
+                stream.next_log_offset = found;
                 // The records may have been lost earlier, in a segment that has since been freed.
-                let freed = self.source.metadata.read().any_freed_in(self.next_seq, header.first_seq);
-                *next_log_offset = first;
-                location.frames.push_front(position);
-                location.visited_upto = position - 1;
-                return Err(if let Some(corruption) = corruption {
-                    corruption
-                } else if *saw_rewritten || freed {
-                    Error::Gone { first: SeqId(self.next_seq), next: SeqId(header.first_seq) }
-                } else {
-                    Error::log_offset_mismatch(
+                let was_removed = stream.evidence.may_have_removed(&self.source.metadata, passed.clone());
+                Err(match corruption {
+                    Some(corruption) => corruption,
+                    None if was_removed => {
+                        Error::Gone { first: SeqId(passed.start), next: SeqId(passed.end) }
+                    }
+                    None => Error::log_offset_mismatch(
                         location.segment.name(),
                         position,
-                        *id,
-                        LogOffset(missing_offset),
-                        LogOffset(first),
-                    )
-                });
+                        stream.id,
+                        expected,
+                        LogOffset(found),
+                    ),
+                })
             }
-            *saw_rewritten = open.header.rewritten;
-            location.started = true;
-            // Inherited records are returned with the fork's stream ID.
-            location.current.frame.header.stream = *id;
-            self.begin_frame();
-            return Ok(true);
         }
     }
 
@@ -711,7 +615,7 @@ impl Reader {
         };
         let first = match self.scope {
             Scope::Log => self.next_seq.max(location.segment.base()),
-            Scope::Stream { .. } => location.segment.base(),
+            Scope::Stream(_) => location.segment.base(),
         };
         if !location.segment.has_records_from(first) {
             return Ok(true);
@@ -719,16 +623,16 @@ impl Reader {
         let open = location.open.take().map_or_else(|| location.segment.open(), Ok);
         match open {
             Ok(open) => {
-                if let Scope::Stream { saw_rewritten, .. } = &mut self.scope {
-                    *saw_rewritten |= open.header.rewritten;
+                if let Scope::Stream(stream) = &mut self.scope {
+                    stream.evidence.saw_rewritten |= open.header.rewritten;
                 }
                 let open = location.open.insert(open);
                 Ok(!self.source.load_purges_of(open)?)
             }
             Err(error @ (Error::Corrupt(_) | Error::UnsupportedVersion { .. })) => {
                 location.unreadable = true;
-                if let Scope::Stream { .. } = self.scope {
-                    self.corruption.get_or_insert(error);
+                if let Scope::Stream(stream) = &mut self.scope {
+                    stream.evidence.corruption.get_or_insert(error);
                     return Ok(true);
                 }
                 self.next_seq = self.next_seq.max(location.segment.end_seq());
@@ -751,64 +655,53 @@ impl Reader {
         }
     }
 
-    /// Returns an error if a stream reader has reached the end of the log without finding all of the stream's
-    /// records, which means that the last ones are corrupt or were removed.
+    /// Fails if a stream reader has reached the end of the log without finding all of the stream's records.
     ///
     /// `visible` is the committed watermark from before the search. If the reader suspects corruption, which may
     /// also affect records appended since the last checkpoint, `committed` is the stream's state from that time.
-    fn missing_tail_error(&mut self, visible: u64, committed: Option<StreamState>) -> Option<Error> {
-        let Scope::Stream { id, next_log_offset, end_log_offset, offset_known, .. } = &mut self.scope else {
-            return None;
-        };
-        let corruption = self.corruption.take();
-        if corruption.is_some() && !*offset_known {
-            self.finished |= is_loss_beyond(&self.source, *id, self.next_seq..visible + 1, self.end_seq);
-            return corruption.filter(|_| !self.finished);
-        }
-        let stream_state = committed.or_else(|| self.source.metadata.hint(*id).0)?;
-        if self.source.metadata.purge_point(*id).log_offset >= *next_log_offset && *offset_known {
-            return self.pass_purge_point();
-        }
-        let missing = if *offset_known {
-            *next_log_offset < stream_state.next_log_offset.min(*end_log_offset)
-        } else {
-            let unread = self.next_seq..stream_state.last_seq + 1;
-            match is_lost(&self.source, *id, stream_state.next_log_offset - 1, unread) {
-                Ok(is_lost) => is_lost,
-                Err(error) => return Some(error),
+    fn check_tail(&mut self, visible: u64, committed: Option<StreamState>) -> Result<()> {
+        let Scope::Stream(stream) = &mut self.scope else { return Ok(()) };
+        // A reader that does not know its log offset cannot tell whether a corrupt frame was one of its own.
+        let is_blind = stream.evidence.corruption.is_some() && !stream.offset_known;
+        let state = committed.or_else(|| self.source.metadata.hint(stream.id).0).filter(|_| !is_blind);
+        let cause = match state {
+            Some(state) => {
+                Gap::at_tail(self.next_seq, visible, state).classify(&self.source, stream, self.end_seq)
             }
+            None if is_blind => {
+                Gap::unbounded(self.next_seq, visible).classify(&self.source, stream, self.end_seq)
+            }
+            None => Ok(Cause::NothingMissing),
         };
-        if !missing || visible < stream_state.last_seq {
-            return None;
+        let corruption = stream.evidence.corruption.take();
+        match cause? {
+            Cause::NothingMissing => return Ok(()),
+            Cause::Purged => return self.pass_purge_point().map_or(Ok(()), Err),
+            Cause::LostBeyondRange => {
+                self.finished = true;
+                return Ok(());
+            }
+            Cause::Lost => {}
         }
-        if is_loss_beyond(&self.source, *id, self.next_seq..visible + 1, self.end_seq) {
-            self.finished = true;
-            return None;
-        }
-        let (id, expected_offset) = (*id, LogOffset(*next_log_offset));
-        *next_log_offset = stream_state.next_log_offset;
-        self.finished |= *next_log_offset >= *end_log_offset;
-        if corruption.is_some() {
-            return corruption;
-        }
-        self.next_seq = self.next_seq.max(stream_state.last_seq + 1);
+        let Some(state) = state else { return corruption.map_or(Ok(()), Err) };
+        let (id, first_missing) = (stream.id, LogOffset(stream.next_log_offset));
+        stream.next_log_offset = state.next_log_offset;
+        self.finished |= stream.next_log_offset >= stream.end_log_offset;
+        corruption.map_or(Ok(()), Err)?;
+        self.next_seq = self.next_seq.max(state.last_seq + 1);
         // A point read of the last record produces a more specific error.
-        Some(match read_record(&self.source, SeqId(stream_state.last_seq)) {
-            Err(error) => error,
-            Ok(_) => {
-                let newest = LogOffset(stream_state.next_log_offset - 1);
-                let last = self.segments.last().map_or_else(String::new, |segment| segment.name().to_owned());
-                let expected =
-                    format!("log offset {expected_offset} of stream {id}, which ends at log offset {newest}");
-                Error::corrupt(last, 0, expected, "the end of the log")
-            }
-        })
+        read_record(&self.source, SeqId(state.last_seq))?;
+        let newest = LogOffset(state.next_log_offset - 1);
+        let last = self.segments.last().map_or_else(String::new, |segment| segment.name().to_owned());
+        let expected =
+            format!("log offset {first_missing} of stream {id}, which ends at log offset {newest}");
+        Err(Error::corrupt(last, 0, expected, "the end of the log"))
     }
 
     fn new_view(&self) -> View {
         match self.scope {
             Scope::Log => View::sequential(),
-            Scope::Stream { .. } => View::random_access(),
+            Scope::Stream(_) => View::random_access(),
         }
     }
 
@@ -833,7 +726,7 @@ impl Reader {
                     return Ok(None);
                 }
                 location.position = None;
-                if let Scope::Stream { offset_known: false, .. } = self.scope
+                if let Scope::Stream(StreamScope { offset_known: false, .. }) = self.scope
                     && segment.has_records_from(next_seq)
                     && let Ok(open) = segment.open()
                 {
@@ -887,7 +780,7 @@ impl Reader {
     fn is_at_end(&self) -> bool {
         match &self.scope {
             Scope::Log => false,
-            Scope::Stream { next_log_offset, end_log_offset, .. } => {
+            Scope::Stream(StreamScope { next_log_offset, end_log_offset, .. }) => {
                 self.next_seq >= self.end_seq || next_log_offset >= end_log_offset
             }
         }
@@ -904,7 +797,10 @@ impl Reader {
 
     /// Rewinds to the inherited records if the stream was empty and has since become a fork.
     fn apply_fork(&mut self) {
-        let Scope::Stream { id, part, next_log_offset, offset_known, .. } = &mut self.scope else { return };
+        let Scope::Stream(StreamScope { id, part, next_log_offset, offset_known, .. }) = &mut self.scope
+        else {
+            return;
+        };
         if part.stream != *id {
             return;
         }
@@ -921,7 +817,10 @@ impl Reader {
     }
 
     fn apply_purge_point(&mut self) -> Option<Error> {
-        let Scope::Stream { id, next_log_offset, end_log_offset, offset_known, .. } = &mut self.scope else {
+        let Scope::Stream(StreamScope {
+            id, next_log_offset, end_log_offset, offset_known, evidence, ..
+        }) = &mut self.scope
+        else {
             self.purge_cache =
                 PurgeCache { any_purged: self.source.metadata.read().any_purged(), last: None };
             return self.purged_ahead_error();
@@ -933,6 +832,7 @@ impl Reader {
             return None;
         }
         let stream = *id;
+        evidence.corruption = None;
         *next_log_offset = log_offset + 1;
         self.next_seq = self.next_seq.max(seq + 1);
         self.finished = *next_log_offset >= *end_log_offset || self.next_seq >= self.end_seq;
@@ -940,7 +840,6 @@ impl Reader {
         if let Some(SegmentPosition { view, current, .. }) = &mut self.location {
             current.skip(view, &self.scope, self.next_seq);
         }
-        self.corruption = None;
         let upto = Point { seq, log_offset };
         (self.accepted_purges < u64::MAX).then(|| self.source.metadata.purged_error(stream, upto))
     }
@@ -1012,7 +911,7 @@ impl Reader {
         let Some(SegmentPosition { current, .. }) = &self.location else { return };
         let header = &current.frame.header;
         self.next_seq = header.first_seq + current.next as u64;
-        if let Scope::Stream { next_log_offset, offset_known, .. } = &mut self.scope {
+        if let Scope::Stream(StreamScope { next_log_offset, offset_known, .. }) = &mut self.scope {
             *next_log_offset = header.first_log_offset + current.next as u64;
             *offset_known = true;
         }
@@ -1056,45 +955,6 @@ impl fmt::Debug for Reader {
     }
 }
 
-/// Returns whether the record at `log_offset` has been lost, and may have had one of the given SeqIds.
-///
-/// A reader that starts at a SeqId does not know which log offset to expect first, so this is its only way to
-/// detect a gap.
-#[cold]
-fn is_lost(
-    source: &Arc<RecordSource>,
-    stream: StreamId,
-    log_offset: u64,
-    seq_ids: Range<u64>,
-) -> Result<bool> {
-    if seq_ids.is_empty() {
-        return Ok(false);
-    }
-    let offset = LogOffset(log_offset);
-    match Reader::for_stream(Arc::clone(source), stream, &(offset..=offset)).peek_position() {
-        Err(Error::Gone { .. } | Error::Corrupt(_)) => {}
-        Err(error @ Error::Io { .. }) => return Err(error),
-        _ => return Ok(false),
-    }
-    Ok(may_hide_records(source, stream, seq_ids))
-}
-
-/// Returns whether the records that a stream reader has missed among `passed` all come at or after `end_seq`.
-#[cold]
-fn is_loss_beyond(source: &Arc<RecordSource>, stream: StreamId, passed: Range<u64>, end_seq: u64) -> bool {
-    end_seq < passed.end
-        && !may_hide_records(source, stream, passed.start..end_seq)
-        && may_hide_records(source, stream, end_seq..passed.end)
-}
-
-/// Returns whether `stream` may have had records with these SeqIds. This does not rely on its index entries.
-fn may_hide_records(source: &Arc<RecordSource>, stream: StreamId, seq_ids: Range<u64>) -> bool {
-    let is_freed = !seq_ids.is_empty() && source.metadata.read().any_freed_in(seq_ids.start, seq_ids.end);
-    let reader = Reader::for_log(Arc::clone(source), &(SeqId(seq_ids.start)..SeqId(seq_ids.end)));
-    is_freed
-        || !reader.skip_purged().with_forks().all(|record| record.is_ok_and(|record| record.stream != stream))
-}
-
 /// Converts a range of one-based positions to an inclusive start and an exclusive end.
 pub(super) fn bounds<T>(range: &impl RangeBounds<T>, number: impl Fn(&T) -> u64) -> (u64, u64) {
     let first = match range.start_bound() {
@@ -1116,159 +976,6 @@ struct PurgeCache {
     any_purged: bool,
     /// The stream of the previous frame and its purge point.
     last: Option<(StreamId, Point)>,
-}
-
-/// The frame being read and the position within it.
-struct CurrentFrame {
-    frame: Frame,
-    /// The records with indexes `next..stop` have yet to be read.
-    next: usize,
-    stop: usize,
-    /// Whether the reader's range ends in this frame.
-    ends_range: bool,
-    /// The byte offset of the next record within the frame.
-    start: usize,
-    /// The byte offset and length of the most recently consumed record.
-    record_span: (usize, usize),
-}
-
-impl CurrentFrame {
-    const NONE: CurrentFrame = CurrentFrame {
-        frame: Frame::NONE,
-        next: 0,
-        stop: 0,
-        ends_range: false,
-        start: 0,
-        record_span: (0, 0),
-    };
-
-    /// Discards the remaining records before another frame is loaded.
-    #[inline]
-    fn clear(&mut self) {
-        (self.next, self.stop, self.ends_range) = (0, 0, false);
-    }
-
-    /// Selects the records of a newly loaded frame that are within the reader's range.
-    #[inline(always)]
-    fn begin(&mut self, view: &View, scope: &Scope, next_seq: u64, end_seq: u64) {
-        let header = &self.frame.header;
-        let mut end = end_seq.saturating_sub(header.first_seq);
-        if let Scope::Stream { end_log_offset, .. } = scope {
-            end = end.min(end_log_offset.saturating_sub(header.first_log_offset));
-        }
-        self.ends_range = end <= u64::from(header.count);
-        self.stop = end.min(u64::from(header.count)) as usize;
-        (self.next, self.start) = (0, header.body_offset());
-        self.skip(view, scope, next_seq);
-    }
-
-    /// Skips the records before the reader's position.
-    #[inline]
-    fn skip(&mut self, view: &View, scope: &Scope, next_seq: u64) {
-        let records_to_skip = scope.records_to_skip(&self.frame, next_seq).min(self.stop as u64) as usize;
-        if records_to_skip > self.next {
-            (self.next, self.start) = (records_to_skip, view.record_start(&self.frame, records_to_skip));
-        }
-    }
-
-    /// Returns the length and checksum of the next record.
-    #[inline]
-    fn entry(&self, view: &View) -> Option<RecordEntry> {
-        if self.next < self.stop { view.entry(&self.frame, self.next) } else { None }
-    }
-
-    #[inline]
-    fn consume(&mut self, entry: RecordEntry) {
-        self.record_span = (self.start, entry.len as usize);
-        self.start += padded(entry.len as usize);
-        self.next += 1;
-    }
-
-    #[inline]
-    fn try_consume(&mut self, view: &View) -> bool {
-        let Some(entry) = self.entry(view) else { return false };
-        let is_valid = view.record(&self.frame, entry, self.start).is_ok();
-        if is_valid {
-            self.consume(entry);
-        }
-        is_valid
-    }
-
-    /// Returns the SeqId and log offset of the next record, if it is in this frame and in the range.
-    fn next_position(&self) -> Option<(u64, u64)> {
-        let (header, index) = (&self.frame.header, self.next as u64);
-        (self.next < self.stop).then(|| (header.first_seq + index, header.first_log_offset + index))
-    }
-
-    /// Returns the most recently consumed record, which has already been verified.
-    #[inline]
-    fn record<'v>(&self, view: &'v View) -> RecordRef<'v> {
-        let (start, len) = self.record_span;
-        RecordRef::new(view, &self.frame, self.next.saturating_sub(1), view.slice(&self.frame, start, len))
-    }
-}
-
-/// A reader that returns each record once for every stream that contains it.
-///
-/// Created by [`Reader::with_forks`].
-#[derive(Debug)]
-pub struct WithForks {
-    reader: Reader,
-    /// Copies of the current record that have not been returned yet, in reverse order.
-    pending: Vec<Record>,
-}
-
-impl WithForks {
-    fn new(reader: Reader) -> Self {
-        WithForks { reader, pending: Vec::new() }
-    }
-
-    /// Returns the next record, or `None` at the end of the range or of the committed records.
-    ///
-    /// # Errors
-    /// See [`Reader::next_record`].
-    pub fn next_record(&mut self) -> Result<Option<Record>> {
-        self.next_with(Reader::next_record)
-    }
-
-    /// Returns the next record, waiting up to `timeout` (or indefinitely) for one to be committed.
-    ///
-    /// # Errors
-    /// See [`Reader::wait_record`].
-    pub fn wait_record(&mut self, timeout: Option<Duration>) -> Result<Option<Record>> {
-        let started = Instant::now();
-        self.next_with(|reader| {
-            reader.wait_record(timeout.map(|timeout| timeout.saturating_sub(started.elapsed())))
-        })
-    }
-
-    /// Returns `true` once every record of a bounded range has been returned.
-    #[must_use]
-    pub fn is_finished(&self) -> bool {
-        self.pending.is_empty() && self.reader.is_finished()
-    }
-
-    fn next_with(&mut self, read: impl Fn(&mut Reader) -> Result<Option<Record>>) -> Result<Option<Record>> {
-        if let Scope::Stream { .. } = self.reader.scope {
-            return read(&mut self.reader);
-        }
-        while self.pending.is_empty() {
-            let Some(record) = read(&mut self.reader)? else { return Ok(None) };
-            let state = self.reader.source.metadata.read();
-            let streams = state.streams_containing(&record.stream, record.log_offset.0);
-            let copy = |stream| Record { stream, ..record.clone() };
-            self.pending.extend(streams.rev().map(copy));
-        }
-        Ok(self.pending.pop())
-    }
-}
-
-impl Iterator for WithForks {
-    type Item = Result<Record>;
-
-    fn next(&mut self) -> Option<Self::Item> {
-        self.next_record().transpose()
-    }
 }
 
 #[cfg(test)]
