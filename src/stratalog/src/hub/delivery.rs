@@ -131,12 +131,13 @@ fn deliver_batches(
         if let Err(outcome) = advance_cursor(state, subscription, task) {
             return outcome;
         }
+        let is_behind = has_more || task.reader.stopped_early(records);
         // Subscriptions that are behind take turns, so that they stay close enough to share their records.
-        let takes_turns = records.is_shared() && (has_more || task.reader.stopped_early(records));
-        if (takes_turns && target.is_none())
-            || (target.is_none_or(|target| subscription.position() >= target)
-                && started.elapsed() > TIME_SLICE)
-        {
+        let takes_turns = is_behind && records.is_shared() && target.is_none();
+        // One that has nothing left finishes here, because an inline one would otherwise move to a worker.
+        let has_work = is_behind || subscription.notified.load(Ordering::Acquire);
+        let has_reached_target = target.is_none_or(|target| subscription.position() >= target);
+        if takes_turns || (has_work && has_reached_target && started.elapsed() > TIME_SLICE) {
             return Outcome::Preempted;
         }
     }

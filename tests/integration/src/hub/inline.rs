@@ -24,6 +24,10 @@ fn record_calls(log: &Log, options: SubscribeOptions) -> Calls {
     let calls = Calls::default();
     let sink = Arc::clone(&calls);
     let consume = move |records: &[Record]| {
+        // This exceeds the time slice, after which a subscription with more work yields to a worker.
+        if records[0].seq_id == SeqId(1) {
+            thread::sleep(Duration::from_millis(15));
+        }
         sink.lock().unwrap().push((thread::current().id(), seq_ids(records)));
         Ok(())
     };
