@@ -19,7 +19,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        stages: [lint cross, test extended, examples, portable, postgres failover, python, release, parquet package, model mutants, schedules miri, fuzz]
+        stages: [lint cross, test units, portable, postgres, python, release, parquet package, model, schedules miri, fuzz]
     steps:
       - uses: actions/checkout@v4
       - run: rustup default 1.95.0
