@@ -50,7 +50,7 @@ fn assert_resumes(consume: impl Fn(&Log, &SimulatedStorage) -> SeqId) {
 fn subscriber_resumes_after_power_cut() {
     for delivery in DELIVERY_MODES {
         assert_resumes(|log, _| {
-            let (_subscription, rx) = subscribe_channel(&log, stream(1), from_start().delivery(delivery));
+            let (_subscription, rx) = subscribe_channel(log, stream(1), from_start().delivery(delivery));
             recv_seq_ids(&rx, 5);
             append(log, 1);
             SeqId(recv_seq_ids(&rx, 1)[0])

@@ -1,15 +1,15 @@
 //! Blocking and async pull consumers.
 
 use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, mpsc};
 use std::task::{Context, Poll, Wake, Waker};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use stratalog::{Error, PullOptions, SeqId, Start};
 use testkit::pull::next_batch;
-use testkit::{TIMEOUT, batch, stream, wait_until};
+use testkit::{batch, stream, wait_until};
 
 use super::{memory_log, seq_ids, with_timeout};
 

@@ -199,6 +199,6 @@ fn run_stress(log: &Log, seed: u64) {
     }
     assert!(sessions.len() >= 20 && delivered > 1_000, "{} sessions, {delivered} records", sessions.len());
     println!("{} sessions, {delivered} records of {}", sessions.len(), log.committed());
-    assert!(statuses(&log).is_empty());
+    assert!(statuses(log).is_empty());
     log.close().unwrap();
 }
