@@ -29,8 +29,8 @@
 //! # Choosing the leader
 //!
 //! A thread that is about to block usually leads, because that saves a context switch. After one group it
-//! returns to its caller and leaves the next group to the [*committer*](super::committer), a background task. The committer
-//! also leads for submitted batches that no thread is blocked on, and when it is worth
+//! returns to its caller and leaves the next group to the [*committer*](super::committer), a background
+//! task. The committer also leads for submitted batches that no thread is blocked on, and when it is worth
 //! [waiting](super::group_delay) for a larger group. In a log without background threads, the leader
 //! continues until nothing is staged.
 //!

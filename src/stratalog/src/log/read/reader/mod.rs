@@ -1,7 +1,8 @@
 //! Sequential readers over the whole log or a single stream.
 //!
-//! A [`Reader`] moves from segment to segment and follows purges. Within a segment, a [`SegmentPosition`] finds the
-//! next frame, and a [`frame::CurrentFrame`] its records. If a stream's log offsets are not consecutive, [`gap`] decides why.
+//! A [`Reader`] moves from segment to segment and follows purges. Within a segment, a [`SegmentPosition`]
+//! finds the next frame, and a [`frame::CurrentFrame`] its records. If a stream's log offsets are not
+//! consecutive, [`gap`] decides why.
 
 mod frame;
 mod gap;
