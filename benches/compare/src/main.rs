@@ -163,6 +163,9 @@ fn run(args: &Args) -> Result<()> {
     let path = args.out.join("throughput.svg");
     fs::write(&path, report.to_svg()?).with_context(|| format!("failed to write {}", path.display()))?;
     write!(stdout(), "{report}")?;
+    if args.skip_sync_check {
+        eprintln!("warning: the sync check was skipped");
+    }
     if args.quick {
         eprintln!("warning: results from --quick are not meaningful");
     }

@@ -59,8 +59,8 @@ pub(crate) fn serve(dir: &Path) -> Result<()> {
     config.listen.set_port(0);
     let ingest = Ingest::open(dir)?;
     tokio::runtime::Runtime::new()?.block_on(async {
-        let server = Server::bind(ingest, config).await?;
+        let server = Server::bind(ingest, config).await.map_err(anyhow::Error::from_boxed)?;
         println!("listening on {}", server.address());
-        Ok(server.run(std::future::pending()).await?)
+        server.run(std::future::pending()).await.map_err(anyhow::Error::from_boxed)
     })
 }
