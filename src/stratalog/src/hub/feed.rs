@@ -2,7 +2,9 @@
 
 use std::fmt;
 use std::ops::Bound;
-use std::sync::{Arc, Weak};
+#[cfg(feature = "async")]
+use std::sync::Arc;
+use std::sync::Weak;
 
 use crate::error::{Error, Result};
 use crate::ids::{LogOffset, SeqId, StreamId};
