@@ -34,7 +34,7 @@ pub(crate) enum Command {
     /// Run this when migrating from Chroma's log service and after a restore, before the writers start. If
     /// the log is in a directory, stop the service first. The command can safely be repeated.
     ImportPositions(ImportArgs),
-    /// Copy a stopped log into an empty one, preserving offsets, cursors, attributes and names
+    /// Copy a stopped log into a new one, preserving offsets, cursors, attributes and names
     ///
     /// The source is never changed. If the command is interrupted, remove the target's directory or drop its
     /// schema, and start again.

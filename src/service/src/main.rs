@@ -82,7 +82,9 @@ fn redact(mut error: clap::Error) -> clap::Error {
 
 /// Tells a user who looks for a further option of `migrate` that there is none.
 fn explain(mut error: clap::Error) -> clap::Error {
+    let is_option = error.get(ContextKind::InvalidArg).is_some_and(|arg| arg.to_string().starts_with("--"));
     if error.kind() == ErrorKind::UnknownArgument
+        && is_option
         && std::env::args_os().nth(1).is_some_and(|arg| arg == "migrate")
     {
         let tip = "migrate always copies the whole log and keeps the source; afterwards, remove unwanted collections \

@@ -1,4 +1,4 @@
-//! Copies a stopped log into an empty one, for example from a directory to PostgreSQL.
+//! Copies a stopped log into a new one, for example from a directory to PostgreSQL.
 //!
 //! Log offsets, tombstones, cursors, attributes and names are preserved, and the source is only read. The
 //! target is marked as [`INCOMPLETE`] until the copy has been verified, so an interrupted one cannot be opened.
@@ -13,7 +13,7 @@ use stratalog::backend::{Attributes, CollectionStart, INCOMPLETE};
 use stratalog::ingest::{
     Condition, Error, Ingest, IngestOptions, LogRecord, Producer as _, Result, SubmitOptions,
 };
-use stratalog::{Batch, Cursor, Error as LogError, Location, Log, LogOffset, StreamId};
+use stratalog::{Batch, Cursor, Error as LogError, ErrorKind, Location, Log, LogOffset, StreamId};
 use tempfile::TempDir;
 
 use crate::markers;
@@ -82,13 +82,13 @@ fn open_read_only(directory: &Path) -> Result<Log> {
     Ok(log)
 }
 
-/// Copies the log at `from` to `to`, which must be empty and is created if necessary.
+/// Copies the log at `from` to `to`, where it creates a new log.
 ///
 /// `on_progress` is called after each batch with the number of records verified so far and the total.
 ///
 /// # Errors
 /// Fails without copying anything if the source is missing, empty or in use, if retention has overrun one of
-/// its cursors, or if the target is not empty. After any later error, which includes a change to either log,
+/// its cursors, or if `to` already has a log. After any later error, which includes a change to either log,
 /// the target cannot be opened and must be removed.
 pub fn run(
     from: &str,
@@ -102,10 +102,7 @@ pub fn run(
     if collections.is_empty() {
         return Err(invalid("the source has no collections; check its location"));
     }
-    let target = open(to, allow_single_node).map_err(|error| invalid(format!("target: {error}")))?;
-    if !Collection::list(&target)?.is_empty() {
-        return Err(invalid("the target is not empty; migrate to a new directory or schema"));
-    }
+    let target = create_target(to, allow_single_node).map_err(|error| invalid(format!("target: {error}")))?;
     let (marked, key) = (target.collection(INCOMPLETE.0), INCOMPLETE.1);
     marked.set_attribute(
         key,
@@ -119,8 +116,32 @@ pub fn run(
     marked.remove_attribute(key)?;
     target.close()?;
     source.ingest.close()?;
-    let count = collections.values().filter(|collection| !collection.is_deleted).count();
+    let count = collections
+        .values()
+        .filter(|collection| !collection.is_deleted && collection.offsets.end > LogOffset(1))
+        .count();
     Ok(MigrationStats { collections: count as u64, records: total })
+}
+
+/// Creates the target's log, or fails without changing an existing one.
+///
+/// Even an empty log is refused, because a service that has it open would serve the unfinished copy.
+fn create_target(location: &str, allow_single_node: bool) -> Result<Ingest> {
+    let exists = match Location::parse(location)? {
+        Location::Directory(directory) => open_read_only(directory).is_ok(),
+        _ => match open_existing(location, allow_single_node) {
+            Err(error) if error.kind() != ErrorKind::InvalidArgument => return Err(error),
+            result => result.is_ok(),
+        },
+    };
+    if !exists {
+        let target = open(location, allow_single_node)?;
+        // Another process may have created the log since.
+        if Collection::list(&target)?.is_empty() {
+            return Ok(target);
+        }
+    }
+    Err(invalid("it already has a log; migrate to a new directory or schema"))
 }
 
 /// Copies `collections`, and verifies that both logs then hold exactly those.

@@ -158,10 +158,29 @@ fn used_target_is_rejected() {
         let ingest = to.open();
         use_log(&ingest);
         ingest.close().unwrap();
-        let before = contents(&to);
-        assert_fails(run(&from, &to, |_, _| ()), "not empty; migrate to a new directory or schema");
+        let (before, files_before) = (contents(&to), files(&to));
+        assert_fails(run(&from, &to, |_, _| ()), "already has a log; migrate to a new directory or schema");
+        assert!(files(&to) == files_before, "the target's files changed");
         assert_eq!(contents(&to), before);
     }
+}
+
+/// Its service would acknowledge writes to the unfinished copy.
+#[test]
+fn empty_target_that_is_open_is_rejected() {
+    let (from, to) = (filled(TestLog::directory_only()), TestLog::new());
+    let running = to.open();
+    assert_fails(run(&from, &to, |_, _| ()), "target: ");
+    assert!(running.collections().unwrap().is_empty());
+}
+
+#[test]
+fn snapshot_is_not_changed_by_being_named_as_the_target() {
+    let (from, to) = (filled(TestLog::directory_only()), TestLog::directory_only());
+    Log::open_read_only(from.directory()).unwrap().snapshot(to.directory()).unwrap();
+    let before = files(&to);
+    assert_fails(run(&from, &to, |_, _| ()), "already has a log");
+    assert!(files(&to) == before, "the target's files changed");
 }
 
 #[test]
@@ -208,7 +227,7 @@ fn last_commit_of_a_killed_writer_is_copied() {
 
 /// Unlike a directory, a database cannot be locked against other programs.
 #[test]
-fn change_to_either_database_is_detected() {
+fn change_to_a_source_database_is_detected() {
     if !is_postgres() {
         return;
     }
@@ -218,15 +237,15 @@ fn change_to_either_database_is_detected() {
         |log| log.collection(A).set_attribute("vote", "new").unwrap(),
         |log| drop(log.collection(StreamId::from_u128(3)).cursor("index").advance(SeqId(0)).unwrap()),
     ];
-    for (index, change) in [0, 1, 1, 0].into_iter().zip(changes) {
+    for change in changes {
         let logs = [filled(TestLog::new()), TestLog::new()];
-        let other = logs[index].open();
+        let other = logs[0].open();
         let result = run(&logs[0], &logs[1], |done, total| {
             if done == total {
                 change(&other)
             }
         });
-        assert_fails(result, ["changed in the source", "changed in the target"][index]);
+        assert_fails(result, "changed in the source");
         assert_fails(migrate::open(&location(&logs[1]), true), "unfinished migration");
     }
 }
