@@ -57,6 +57,13 @@ pub(crate) struct LogArgs {
 pub(crate) fn check_is_path(path: &Path) -> Result<(), CliError> {
     match Location::parse(path) {
         Ok(Location::Directory(_)) => Ok(()),
+        Ok(Location::Postgres(_)) => Err(CliError::new(
+            Exit::Usage,
+            "expected a path, found a PostgreSQL connection string",
+        )
+        .help(
+            "this argument must be local; other commands reach a database through `stratalogd --backend URL`",
+        )),
         _ => Err(CliError::new(Exit::Usage, "expected a path, found a URL or connection string")
             .help("this argument must be local; if it is a path, prefix it with ./")),
     }

@@ -49,6 +49,7 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
     // Validate the input first so that an invalid file leaves no directory behind.
     let custom_input = args.records.as_deref().map(read_lines).transpose()?;
     let dir = args.dir.clone().map_or_else(temporary_directory, Ok)?;
+    crate::log_directory::check_is_path(&dir)?;
     check_empty(&dir)?;
     let [log, acks, output_file, sample] =
         ["log", "acks", "consumed", "sample.jsonl.gz"].map(|name| dir.join(name));

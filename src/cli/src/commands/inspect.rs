@@ -36,6 +36,7 @@ impl Args {
 }
 
 pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
+    crate::log_directory::check_is_path(&args.file)?;
     let name = args.file.file_name().and_then(|name| name.to_str());
     let Some(name) = name.filter(|_| !args.file.is_dir()) else {
         let message = format!("{} is not a file", args.file.display());

@@ -307,11 +307,19 @@ fn inapplicable_options_are_rejected() {
 fn postgres_is_reached_through_the_service() {
     let dir = tempfile::tempdir().unwrap();
     for address in ["postgres://log:hunter2@db/log", "host=db password=hunter2"] {
-        for command in
-            ["ingest --acks acks", "stat", "stat --allow-single-node", "cat", "compact", "snapshot backup"]
-        {
-            let output =
-                stratalog().current_dir(&dir).args(command.split(' ')).args(["--log", address]).output();
+        for command in [
+            "ingest --acks acks --log",
+            "stat --log",
+            "stat --allow-single-node --log",
+            "cat --log",
+            "compact --log",
+            "snapshot backup --log",
+            "verify",
+            "recover --dir",
+            "inspect",
+            "demo --dir",
+        ] {
+            let output = stratalog().current_dir(&dir).args(command.split(' ')).arg(address).output();
             let error = CliOutput::from(output.unwrap()).failure(2);
             assert!(
                 error.contains("stratalogd --backend") && !error.contains("hunter2"),

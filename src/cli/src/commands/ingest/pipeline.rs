@@ -153,11 +153,11 @@ impl<'a> Pipeline<'a> {
     /// Submits a chunk in order and waits for it to commit. Returns `false` if an earlier chunk failed.
     fn write(&self, ticket: u64, batches: &[StreamBatch]) -> Result<bool, CliError> {
         let Some((mut position, mut last_sequence)) = self.wait_for_turn(ticket) else { return Ok(false) };
-        for batch in batches {
-            self.log.admin().name_collection(&batch.collection).map_err(|error| batch_error(batch, error))?;
-        }
         if let (0, Some(first)) = (ticket, batches.first()) {
             self.load.begin(first.stream)?;
+        }
+        for batch in batches {
+            self.log.admin().name_collection(&batch.collection).map_err(|error| batch_error(batch, error))?;
         }
         let mut pending = Vec::with_capacity(batches.len());
         for batch in batches {
