@@ -70,6 +70,9 @@ impl<'py, B> Parser<'py, B> {
             "purge_on_advance" => invalid_argument(
                 "purge_on_advance is not an option; subscribe with purge=True, or call purge_consumed",
             ),
+            "drop_tombstones" => invalid_argument(
+                "drop_tombstones is not an option; call compact without it, and use a new name to start at offset 1",
+            ),
             _ => unexpected_value("option", &format!("one of {}", self.known.join(", ")), name),
         })
     }

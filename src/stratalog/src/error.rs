@@ -5,6 +5,9 @@ use std::{fmt, io, iter};
 
 use crate::ids::{LogOffset, ProducerId, SeqId, StreamId};
 
+/// The operation of the only [`Error::Io`] that is not about a file.
+pub(crate) const START_THREAD: &str = "start thread";
+
 /// A `Result` whose error type defaults to [`Error`].
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
@@ -566,7 +569,7 @@ impl Error {
     /// Prefixes a bare file name in an I/O error with its directory.
     pub(crate) fn in_directory(self, directory: impl Fn() -> String) -> Error {
         match self {
-            Error::Io { operation, file, source } if !file.contains('/') => {
+            Error::Io { operation, file, source } if !file.contains('/') && operation != START_THREAD => {
                 Error::Io { operation, file: format!("{}/{file}", directory()), source }
             }
             Error::Poisoned(cause) => Error::Poisoned(Arc::new((*cause).clone().in_directory(directory))),

@@ -17,7 +17,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 use std::{fmt, io};
 
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, START_THREAD};
 use crate::storage::{self, ForkGuard};
 use crate::sync::atomic::{AtomicBool, Ordering};
 use crate::sync::thread::{self, Builder, JoinHandle, ThreadId};
@@ -437,5 +437,5 @@ impl Threads {
 }
 
 fn start_error(error: io::Error) -> Error {
-    Error::io("start thread", THREAD_NAME, error)
+    Error::io(START_THREAD, THREAD_NAME, error)
 }
