@@ -345,7 +345,7 @@ impl Store {
             Ok(Some(result)) => result.map(|()| true).map_err(exception),
             unfinished => {
                 // A blocked callback must not prevent syncing the log and unlocking its directory.
-                let closed = self.get()?.log().map_or(Ok(()), |log| py.detach(|| log.close()));
+                let closed = self.get()?.log().map_or(Ok(()), |log| py.detach(|| log.admin().force_close()));
                 unfinished?;
                 closed.map(|()| false).map_err(exception)
             }

@@ -31,6 +31,17 @@ impl Admin<'_> {
         self.0.source.check_open().is_err()
     }
 
+    /// Like [`Log::close`], but does not wait for running callbacks. Use it when one of them is stuck.
+    ///
+    /// Their cursors are not advanced, so their batches are delivered again after a restart.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`Log::close`].
+    pub fn force_close(&self) -> Result<()> {
+        self.0.close()
+    }
+
     /// Returns the source of this log if it was created by [`snapshot`](Log::snapshot).
     #[must_use]
     pub fn origin(&self) -> Option<SnapshotOrigin> {

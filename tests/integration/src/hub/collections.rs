@@ -77,3 +77,22 @@ fn closing_the_log_waits_for_a_collections_callback_and_stores_its_cursor() {
     let cursor = Ingest::open(directory.path()).unwrap().collection("c").cursor("indexer").get();
     assert_eq!(cursor.unwrap().unwrap().log_offset, LogOffset(3));
 }
+
+#[test]
+fn forced_close_does_not_wait_for_a_callback_or_store_its_cursor() {
+    let directory = tempfile::tempdir().unwrap();
+    let ingest = Ingest::open(directory.path()).unwrap();
+    ingest.collection("c").append(&records(3)).unwrap();
+    let ((entered_tx, entered), (release, released)) = (mpsc::channel(), mpsc::channel::<()>());
+    let subscription = ingest.collection("c").subscribe(advancing(), move |_| {
+        entered_tx.send(())?;
+        Ok(released.recv_timeout(TIMEOUT)?)
+    });
+    entered.recv_timeout(TIMEOUT).unwrap();
+
+    ingest.log().unwrap().admin().force_close().unwrap();
+    let reopened = Ingest::open(directory.path()).unwrap();
+    release.send(()).unwrap();
+    drop(subscription);
+    assert_eq!(reopened.collection("c").cursor("indexer").backlog().unwrap(), 3);
+}
