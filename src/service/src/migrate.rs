@@ -183,7 +183,7 @@ fn copy(
 /// The log that is being copied.
 struct Source {
     ingest: Ingest,
-    _locks: Vec<File>,
+    _locks: Vec<SharedLock>,
     _snapshot: Option<TempDir>,
 }
 
@@ -198,9 +198,9 @@ impl Source {
         };
         // A writer locks both of these. Shared locks exclude it without the changes that opening the log for
         // writing would make. Where locking is not possible, the final comparison still detects a writer.
-        let locks: Vec<_> =
-            [".", "LOCK"].iter().filter_map(|name| File::open(directory.join(name)).ok()).collect();
-        if locks.iter().any(|file| matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock))) {
+        let open = |name| File::open(directory.join(name)).ok().map(SharedLock);
+        let locks: Vec<_> = [".", "LOCK"].into_iter().filter_map(open).collect();
+        if locks.iter().any(|lock| matches!(lock.0.try_lock_shared(), Err(TryLockError::WouldBlock))) {
             return Err(invalid(format!(
                 "{} is in use; stop the program that writes to it",
                 directory.display()
@@ -239,6 +239,15 @@ impl Source {
             }
         }
         Ok(collections)
+    }
+}
+
+struct SharedLock(File);
+
+impl Drop for SharedLock {
+    /// Unlocks explicitly, because a child process shares the lock between `fork` and `exec`.
+    fn drop(&mut self) {
+        let _ = self.0.unlock();
     }
 }
 
