@@ -1,28 +1,16 @@
 //! Conditions under which a memory map fails. They affect a whole process, so each test runs in a child.
 
-use std::process::Command;
+use std::fs;
 use std::time::Duration;
-use std::{env, fs};
 
 use rustix::mm::{MlockAllFlags, mlockall};
 use rustix::process::{Resource, Rlimit, Uid, getrlimit, getuid, setrlimit};
 use stratalog::{Durability, Maintenance, Options, ReadMode};
 use testkit::{batch, mapped_files, read_all, stream};
 
-const CHILD_VAR: &str = "STRATALOG_TEST_CHILD";
+use crate::in_own_process;
 
 const BUFFERED_MODES: [Durability; 2] = [Durability::Buffered, Durability::SyncEvery(Duration::from_secs(1))];
-
-/// Runs `body` in a new process that executes only the current test.
-fn in_child_process(body: impl FnOnce()) {
-    if env::var_os(CHILD_VAR).is_some() {
-        return body();
-    }
-    let test = std::thread::current().name().unwrap().to_owned();
-    let mut command = Command::new(env::current_exe().unwrap());
-    let output = command.args(["--exact", &test]).env(CHILD_VAR, "1").output().unwrap();
-    assert!(String::from_utf8_lossy(&output.stdout).contains("1 passed"), "{output:?}");
-}
 
 /// Appends `count` small records, syncs, and reads them back before and after reopening the log.
 fn write_and_read(options: &Options, count: u64) {
@@ -39,7 +27,7 @@ fn write_and_read(options: &Options, count: u64) {
 /// The kernel rejects `MADV_DONTNEED` for locked pages.
 #[test]
 fn buffered_modes_work_with_locked_memory() {
-    in_child_process(|| {
+    in_own_process(|| {
         mlockall(MlockAllFlags::FUTURE).unwrap();
         for durability in BUFFERED_MODES {
             write_and_read(&testkit::manual_options().durability(durability), 5);
@@ -50,7 +38,7 @@ fn buffered_modes_work_with_locked_memory() {
 /// After `mlockall`, a mapping that would exceed `RLIMIT_MEMLOCK` fails with `EAGAIN`.
 #[test]
 fn segments_may_exceed_the_limit_on_locked_memory() {
-    in_child_process(|| {
+    in_own_process(|| {
         let limit = getrlimit(Resource::Memlock);
         let current = limit.current.map_or(6 << 20, |bytes| bytes.min(6 << 20));
         setrlimit(Resource::Memlock, Rlimit { current: Some(current), ..limit }).unwrap();
@@ -71,7 +59,7 @@ fn segments_may_exceed_the_limit_on_locked_memory() {
 
 #[test]
 fn positioned_mode_maps_no_file() {
-    in_child_process(|| {
+    in_own_process(|| {
         for durability in BUFFERED_MODES {
             let directory = tempfile::tempdir().unwrap();
             let options = Options::new().durability(durability).read_mode(ReadMode::Positioned);

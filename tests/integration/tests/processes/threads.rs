@@ -4,9 +4,10 @@
 
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, RwLock};
+use std::sync::{Arc, Barrier, RwLock};
 use std::time::Duration;
 
+use memmap2::MmapMut;
 use rustix::process::{Resource, Rlimit, Uid, geteuid, getrlimit, setrlimit};
 use stratalog::storage::MemoryStorage;
 use stratalog::{
@@ -177,21 +178,52 @@ fn many_pull_consumers_start_no_thread_if_the_caller_does_the_maintenance() {
     });
 }
 
+/// Leaves the process `free_kib` of address space. No thread may be starting, since that changes its usage.
+fn limit_address_space(free_kib: u64) {
+    let status = std::fs::read_to_string("/proc/self/status").unwrap();
+    let used_kib = status.split_whitespace().skip_while(|word| *word != "VmSize:").nth(1).unwrap();
+    set_limit(Resource::As, Some((used_kib.parse::<u64>().unwrap() + free_kib) << 10));
+}
+
 /// The standard library aborts if a thread's stack fits into the address space, but nothing else does.
 #[test]
 fn lack_of_address_space_does_not_abort() {
     in_own_process(|| {
-        let log = open(&small_options(), &MemoryStorage::new());
-        let statm = std::fs::read_to_string("/proc/self/statm").unwrap();
-        let used = statm.split(' ').next().unwrap().parse::<u64>().unwrap() * 4_096;
-        for free in (1_900..2_400).step_by(4) {
-            set_limit(Resource::As, Some(used + (free << 10)));
-            let result = pollster::block_on(log.stream(stream(1)).submit(["record"]).unwrap());
-            if result.is_err() {
-                assert_lacks_thread(result);
+        let submit = || {
+            let log = small_options().open_storage(Arc::new(MemoryStorage::new()))?;
+            pollster::block_on(log.stream(stream(1)).submit(["record"])?)?;
+            log.close()
+        };
+        for free_kib in (1_900..16_000).step_by(4) {
+            limit_address_space(free_kib);
+            match submit() {
+                Ok(()) => return,
+                result => assert_lacks_thread(result),
             }
         }
-        log.close().unwrap();
+        panic!("no thread was started although there is room for several");
+    });
+}
+
+#[test]
+fn refusing_a_thread_leaves_the_address_space_to_other_threads() {
+    in_own_process(|| {
+        let barrier = Barrier::new(2);
+        std::thread::scope(|scope| {
+            let other = scope.spawn(|| {
+                barrier.wait();
+                barrier.wait();
+                (0..50_000).filter(|_| MmapMut::map_anon(1 << 20).is_err()).count()
+            });
+            barrier.wait();
+            limit_address_space(4_000);
+            barrier.wait();
+            while !other.is_finished() {
+                assert_lacks_thread(small_options().open_storage(Arc::new(MemoryStorage::new())));
+            }
+            set_limit(Resource::As, getrlimit(Resource::As).maximum);
+            assert_eq!(other.join().unwrap(), 0, "allocations failed");
+        });
     });
 }
 

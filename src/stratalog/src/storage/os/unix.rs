@@ -1,7 +1,7 @@
 //! Resource limits, errors and the uptime on Unix.
 
-use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::{fs, io};
 
 use memmap2::MmapMut;
 use rustix::io::Errno;
@@ -12,6 +12,9 @@ pub(crate) use crate::storage::platform::{minimize_timer_slack, pid, pinned_byte
 
 /// Mappings may use up to `RLIMIT_AS` divided by this value, leaving the rest for the heap and stacks.
 const ADDRESS_SPACE_DIVISOR: u64 = 4;
+
+/// The bytes that must be free to start a thread: its 2 MiB stack, and room for its first allocations.
+const THREAD_ADDRESS_SPACE: u64 = 6 << 20;
 
 /// The errors that a simulated disk chooses from. The first is a generic I/O error.
 #[cfg(feature = "test-util")]
@@ -58,10 +61,22 @@ pub(crate) fn check_thread_memory() -> io::Result<()> {
     if cfg!(any(miri, shuttle)) {
         return Ok(());
     }
+    // Mapping this much as a trial would briefly take it from other threads, whose allocations would abort.
+    if free_address_space().is_some_and(|bytes| bytes < THREAD_ADDRESS_SPACE) {
+        return Err(Errno::NOMEM.into());
+    }
     // Alternating the protection keeps the kernel from merging adjacent maps.
-    let map_pair =
-        |_| io::Result::Ok((MmapMut::map_anon(1 << 20)?.make_read_only()?, MmapMut::map_anon(1 << 12)?));
+    let map_pair = |_| io::Result::Ok((MmapMut::map_anon(1)?.make_read_only()?, MmapMut::map_anon(1)?));
     (0..6).map(map_pair).collect::<io::Result<Vec<_>>>().map(drop)
+}
+
+/// Returns the number of bytes left under `RLIMIT_AS`, or `None` if there is no limit or the usage is unknown.
+fn free_address_space() -> Option<u64> {
+    let limit = getrlimit(Resource::As).current?;
+    let status = fs::read("/proc/self/status").ok()?;
+    let status = String::from_utf8_lossy(&status);
+    let used_kib: u64 = status.split_once("\nVmSize:")?.1.split_whitespace().next()?.parse().ok()?;
+    Some(limit.saturating_sub(used_kib << 10))
 }
 
 /// Returns the maximum number of file descriptors that the process may open.
