@@ -203,7 +203,8 @@ impl Checkpoint {
         }
         // Only the checkpoint of an empty log has no segments.
         let last = self.segments().last();
-        let ends_at_scan_base = last.map_or(header.next_seq == 1, |last| last == header.scan_base);
+        let is_empty_log = (header.next_seq, header.scan_position) == (1, DATA_START);
+        let ends_at_scan_base = last.map_or(is_empty_log, |last| last == header.scan_base);
         // The leading 0 ensures that the first base SeqId is at least 1.
         if !ends_at_scan_base || !std::iter::once(0).chain(self.segments()).is_sorted_by(|a, b| a < b) {
             let expected = format!("ascending segments from 1 to {}, the scan base", header.scan_base);

@@ -303,3 +303,18 @@ fn header_with_wrong_base_loses_nothing() {
         }
     }
 }
+
+/// The first append creates the segment into which the checkpoint of an empty log points.
+#[test]
+fn checkpoint_without_segments_cannot_point_past_the_first_frame() {
+    for scan_position in [4_104, 8_192, 1 << 62] {
+        let storage = MemoryStorage::new();
+        open(&storage).unwrap().checkpoint().unwrap();
+        forge_checkpoints(&storage, |checkpoint| forge::put(&mut checkpoint.header, 56, scan_position));
+        assert!(!verify(&storage).is_clean(), "position {scan_position}");
+
+        let log = open(&storage).unwrap();
+        append(&log, 0);
+        assert_eq!(read_all(&open(&storage.copy().unwrap()).unwrap()), read_all(&log));
+    }
+}
