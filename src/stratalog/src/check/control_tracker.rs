@@ -165,11 +165,6 @@ impl ControlTracker {
         }
     }
 
-    /// Returns the purge points in the frames scanned so far.
-    pub(super) fn observed_purges(&self) -> impl Iterator<Item = (StreamId, Point)> {
-        self.observed.purge_points()
-    }
-
     /// Returns whether a control record that no checkpoint covers is known to be lost.
     pub(super) fn any_lost(&self) -> bool {
         !self.lost.is_empty()

@@ -1,11 +1,12 @@
 //! Tracks the log offsets of each stream across lost and freed records.
 //!
 //! Log offsets are never reused, so a repair must find the end of each stream even if its last records are
-//! lost. Lost records are attributed to streams using, in order: a gap before a stream's next frame, the
-//! checkpoint, and the corrupt frame header itself. Any that remain could belong to any stream without later
-//! records, so each of those streams skips that many log offsets.
+//! lost. The checkpoint covers the losses before it. Later ones are attributed to streams using a gap between
+//! two frames of a stream, or else the corrupt frame header itself. Any that remain could belong to any stream
+//! without later records, so each of those streams skips that many log offsets.
 
 use std::collections::{HashMap, HashSet};
+use std::ops::Range;
 
 use crate::format::checkpoint::{StreamState, StreamTable};
 use crate::format::control::Point;
@@ -26,8 +27,12 @@ pub(super) struct StreamTracker {
     streams: HashMap<StreamId, StreamState>,
     /// Ranges that were lost along with their frame headers, in ascending order.
     lost: Vec<Gap>,
-    /// The number of lost records not yet attributed to a stream.
-    unattributed: u64,
+    /// The log offsets of each stream that are known to be among the lost records.
+    lost_offsets: Vec<(StreamId, Range<u64>)>,
+    /// The last record of each stream that a control record after a loss refers to.
+    references: HashMap<StreamId, Point>,
+    /// The last SeqId that an earlier repair removed, or 0.
+    last_repaired: u64,
     corrupt_headers: Vec<FrameHeader>,
     /// Ranges that were purged and reclaimed, in ascending order.
     freed: Vec<Gap>,
@@ -42,8 +47,12 @@ impl StreamTracker {
     pub(super) fn mark_lost(&mut self, first: u64, end: u64) {
         if first < end {
             self.lost.push(Gap { first, end });
-            self.unattributed += end - first;
         }
+    }
+
+    /// Records that an earlier repair removed the lost SeqIds before `end`.
+    pub(super) fn mark_repaired(&mut self, end: u64) {
+        self.last_repaired = end - 1;
     }
 
     /// Records that `first..end` were freed or compacted away, which explains gaps up to a purge point.
@@ -72,13 +81,11 @@ impl StreamTracker {
         }
     }
 
-    /// Adds a stream whose frames were all lost, but whose purge point shows how far it had come.
-    pub(super) fn add_purged(&mut self, stream: &StreamId, upto: Point) {
-        let index = self.lost.partition_point(|lost| lost.end <= upto.seq);
-        if !self.streams.contains_key(stream)
-            && self.lost.get(index).is_some_and(|lost| lost.first <= upto.seq)
-        {
-            self.continue_at(stream, upto);
+    /// Records that a cursor, purge or fork refers to `point`, which may be the only trace of `stream`.
+    pub(super) fn add_reference(&mut self, stream: StreamId, point: Point) {
+        let last = self.references.get(&stream).map_or(0, |last| last.log_offset);
+        if self.any_lost() && point.log_offset > last {
+            self.references.insert(stream, point);
         }
     }
 
@@ -143,10 +150,11 @@ impl StreamTracker {
         if offset != expected && !(missing && (lost || freed)) {
             return Err(expected);
         }
-        if offset > expected {
-            // Purged offsets may have been freed, so they do not account for lost records.
-            self.unattributed =
-                self.unattributed.saturating_sub(offset.saturating_sub(expected.max(purged + 1)));
+        // A gap proves a loss only if it follows a frame that is newer than any repair. Otherwise, the repair
+        // may have skipped its offsets, or a lost fork record may have inherited them.
+        if offset > expected && lost && last_seq > self.last_repaired {
+            // Purged offsets may have been freed instead.
+            self.lost_offsets.push((header.stream, expected.max(purged + 1)..offset));
         }
         let lost_first = self.lost.first().filter(|_| offset > 1).map_or(header.first_seq, |lost| lost.first);
         let state = StreamState {
@@ -208,40 +216,47 @@ impl StreamTracker {
         checkpoint_end: u64,
         mut on_skip: impl FnMut(&StreamId, StreamState, StreamState),
     ) -> (Vec<(StreamId, StreamState)>, bool) {
-        let mut only_in_table = 0_u64;
         for (stream, stored) in table.iter() {
-            let state = self.streams.entry(stream).or_insert(StreamState { next_log_offset: 1, ..stored });
-            only_in_table =
-                only_in_table.saturating_add(stored.next_log_offset.saturating_sub(state.next_log_offset));
+            let state = self.streams.entry(stream).or_insert(stored);
             state.next_log_offset = state.next_log_offset.max(stored.next_log_offset);
             state.first_seq = state.first_seq.min(stored.first_seq);
             state.last_seq = state.last_seq.max(stored.last_seq);
         }
-        let lost_since_checkpoint =
-            self.lost.iter().map(|lost| lost.end.saturating_sub(lost.first.max(checkpoint_end))).sum();
-        // The table also counts freed records, which must not explain a loss after the checkpoint.
-        let lost_before_checkpoint =
-            self.lost.iter().map(|lost| lost.end.min(checkpoint_end).saturating_sub(lost.first)).sum();
-        let attributed = only_in_table.min(lost_before_checkpoint);
-        self.unattributed = self.unattributed.saturating_sub(attributed).min(lost_since_checkpoint);
-        let controls_lost = self.apply_corrupt_headers(checkpoint_end);
-        if let Some(last) = self.lost.last().filter(|_| self.unattributed > 0) {
-            for (stream, state) in self.streams.iter_mut().filter(|(_, state)| state.last_seq < last.first) {
+        let mut unattributed = self.count_unattributed(table, checkpoint_end);
+        let controls_lost = self.apply_corrupt_headers(checkpoint_end, &mut unattributed);
+        for (stream, point) in std::mem::take(&mut self.references) {
+            if !self.streams.contains_key(&stream) {
+                self.continue_at(&stream, point);
+            }
+        }
+        if let Some(last) = self.lost.last().filter(|_| unattributed > 0) {
+            for (stream, state) in self.streams.iter_mut().filter(|(_, state)| state.last_seq < last.end - 1)
+            {
                 let before = *state;
                 // The count may include records that a purge point already covers, but a log offset never
                 // exceeds its SeqId.
-                state.next_log_offset = state.next_log_offset.saturating_add(self.unattributed).min(last.end);
+                state.next_log_offset = state.next_log_offset.saturating_add(unattributed).min(last.end);
                 state.last_seq = last.end - 1;
                 on_skip(stream, before, *state);
             }
         }
         let mut states: Vec<_> = self.streams.into_iter().collect();
         states.sort_unstable_by_key(|(stream, _)| *stream);
-        (states, controls_lost || self.unattributed > 0)
+        (states, controls_lost || unattributed > 0)
+    }
+
+    /// Returns the number of SeqIds lost since the checkpoint that no gap in a stream accounts for.
+    fn count_unattributed(&self, table: &StreamTable, checkpoint_end: u64) -> u64 {
+        let lost = self.lost.iter().map(|lost| lost.end.saturating_sub(lost.first.max(checkpoint_end)));
+        let attributed = self.lost_offsets.iter().map(|(stream, offsets)| {
+            let first_unlisted = table.find(stream).map_or(1, |stored| stored.next_log_offset);
+            offsets.end.saturating_sub(offsets.start.max(first_unlisted))
+        });
+        attributed.fold(lost.sum(), u64::saturating_sub)
     }
 
     /// Attributes lost records using plausible corrupt headers. Returns whether any were control records.
-    fn apply_corrupt_headers(&mut self, checkpoint_end: u64) -> bool {
+    fn apply_corrupt_headers(&mut self, checkpoint_end: u64, unattributed: &mut u64) -> bool {
         let mut controls_lost = false;
         for header in &self.corrupt_headers {
             let previous = self.streams.get(&header.stream).copied();
@@ -256,14 +271,14 @@ impl StreamTracker {
                 && header.first_seq >= checkpoint_end
             {
                 controls_lost = true;
-                self.unattributed = self.unattributed.saturating_sub(count);
+                *unattributed = unattributed.saturating_sub(count);
                 continue;
             }
             let plausible = header.kind == Kind::Batch && fits && header.first_log_offset == expected;
-            if !plausible || self.unattributed < count {
+            if !plausible || *unattributed < count {
                 continue;
             }
-            self.unattributed -= count;
+            *unattributed -= count;
             let first_seq = previous.map_or(header.first_seq, |state| state.first_seq);
             let (next_log_offset, last_seq) = (expected + count, header.next_seq() - 1);
             self.streams.insert(header.stream, StreamState { next_log_offset, first_seq, last_seq });
@@ -322,7 +337,7 @@ mod tests {
         let mut tracker = StreamTracker::default();
         tracker.mark_lost(1, 3);
         tracker.mark_lost(3, 4);
-        tracker.add_purged(&StreamId([1; 16]), Point { seq: 2, log_offset: 2 });
+        tracker.add_reference(StreamId([1; 16]), Point { seq: 2, log_offset: 2 });
         let (states, _) = tracker.finish(&StreamTable::default(), 1, |_, _, _| ());
         assert_eq!(next_offset(&states, 1), Some(4));
     }

@@ -21,6 +21,7 @@ mod files;
 mod forged;
 mod fuzz_findings;
 mod hostile_input;
+mod lost_frames;
 mod open;
 mod power_cut;
 mod reclaim;

@@ -116,8 +116,6 @@ impl ScanResult {
                 (StreamTable::default(), 1)
             }
         };
-        let unlisted = self.controls.observed_purges().filter(|(stream, _)| table.find(stream).is_none());
-        unlisted.for_each(|(stream, upto)| streams.add_purged(&stream, upto));
         streams.finish(&table, end, |stream, before, after| self.controls.skip_offsets(stream, before, after))
     }
 

@@ -326,6 +326,7 @@ impl<'a> SegmentScan<'a> {
             self.result.mark_compacted(self.expected_seq, lost_from);
             if lost_from < header.first_seq {
                 self.result.mark_lost(lost_from, header.first_seq);
+                self.result.streams.mark_repaired(header.first_seq);
                 self.gaps.push((lost_from, header.first_seq));
             }
         }
@@ -389,7 +390,10 @@ impl<'a> SegmentScan<'a> {
                     self.result.mark_control_lost(seq, &header.stream);
                     contradicts = true;
                 }
-                Ok(control) if !frame.is_record_corrupt(index) => self.result.controls.apply(seq, &control),
+                Ok(control) if !frame.is_record_corrupt(index) => {
+                    self.result.streams.add_reference(control.source_stream(), control.point());
+                    self.result.controls.apply(seq, &control);
+                }
                 _ => self.result.mark_control_lost(seq, &header.stream),
             }
         }

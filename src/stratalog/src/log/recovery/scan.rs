@@ -202,15 +202,23 @@ impl<'a> Scan<'a> {
     fn skip_lost_offsets(&mut self) {
         let Some(streams) = self.streams.as_deref_mut().filter(|_| !self.lost.is_empty()) else { return };
         let (mut sum, end) = (0, self.lost.last().map_or(0, |last| last.end));
+        // A cursor, purge or fork may be the only trace of a stream.
+        for (_, control) in &self.replay.controls {
+            let (stream, point) = (control.source_stream(), control.point());
+            if point.log_offset >= streams.next_log_offset(&stream) {
+                streams.advance(&stream, point.log_offset, point.seq, 1);
+            }
+        }
         let sums = self.lost.iter().rev().map(|lost| {
             sum += lost.end - lost.start;
             sum
         });
         let suffix_sums: Vec<u64> = sums.collect();
         for (stream, state) in streams.all() {
-            let earlier = self.lost.partition_point(|lost| lost.start <= state.last_seq);
-            if let Some(count) = suffix_sums.iter().rev().nth(earlier) {
-                streams.advance(&stream, state.next_log_offset, end - count, *count);
+            let earlier = self.lost.partition_point(|lost| lost.end - 1 <= state.last_seq);
+            if let Some(sum) = suffix_sums.iter().rev().nth(earlier) {
+                let count = (end - 1 - state.last_seq).min(*sum);
+                streams.advance(&stream, state.next_log_offset, end - count, count);
             }
         }
     }
