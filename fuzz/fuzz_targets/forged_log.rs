@@ -29,7 +29,10 @@ fn check_reads(log: &Log, storage: &MemoryStorage, model: Option<&Model>) {
     }
     for record in records.iter().take(50) {
         if let Ok(Some(actual)) = log.record(record.seq_id) {
-            assert_eq!(&actual, record);
+            // If a forged frame has another's SeqId, the index and a scan may each find a different one.
+            let is_ambiguous = || model.is_none() && forged::frames_claiming(storage, record.seq_id) > 1;
+            assert_eq!(actual.seq_id, record.seq_id);
+            assert!(actual == *record || is_ambiguous(), "{actual:?} differs from {record:?}");
         }
         if let Ok(Some(actual)) = log.stream(record.stream).record(record.log_offset) {
             assert_eq!((actual.stream, actual.log_offset), (record.stream, record.log_offset));

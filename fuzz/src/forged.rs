@@ -4,6 +4,8 @@
 //! forgery = action u8 | file u8 | item u16 | field u8 | value kind u8 | value u16
 //! ```
 
+use stratalog::SeqId;
+use stratalog::check::InspectItem;
 use stratalog::storage::MemoryStorage;
 
 use crate::forge::{self, Checkpoint, Control, Index, Run, Stream};
@@ -66,6 +68,16 @@ pub fn apply(storage: &MemoryStorage, forgery: [u8; 8]) -> bool {
         crate::write_file(storage, name, &bytes);
     }
     name.ends_with(".segment")
+}
+
+/// Returns the number of frames whose SeqIds include `seq_id`.
+pub fn frames_claiming(storage: &MemoryStorage, seq_id: SeqId) -> usize {
+    let segments = crate::files(storage).into_iter().filter(|(name, _)| name.ends_with(".segment"));
+    let claims = |item: &InspectItem| {
+        let InspectItem::Frame(frame) = item else { return false };
+        seq_id.0.checked_sub(frame.header.first_seq).is_some_and(|index| index < frame.header.count.into())
+    };
+    segments.flat_map(|(name, _)| crate::inspect(storage, &name)).filter(claims).count()
 }
 
 fn nth<T>(items: &mut [T], item: u16) -> Option<&mut T> {
