@@ -159,7 +159,7 @@ impl SegmentOrder {
                 order.add(base, SlotContent::Unknown);
             }
         }
-        let compacted = order.remove_superseded(checkpoint);
+        let compacted = order.remove_superseded(storage, checkpoint);
         for base in checkpoint.iter().flat_map(|checkpoint| checkpoint.segments()) {
             let needed = !order.freed.is_freed(base) && !compacted.supersedes(base, &order.freed);
             if !order.contains(base) && needed {
@@ -196,7 +196,11 @@ impl SegmentOrder {
     }
 
     /// Removes the slots of segments that compaction has merged into another segment.
-    fn remove_superseded(&mut self, checkpoint: Option<&Checkpoint>) -> CompactedRanges {
+    fn remove_superseded(
+        &mut self,
+        storage: &dyn Storage,
+        checkpoint: Option<&Checkpoint>,
+    ) -> CompactedRanges {
         let mut compacted = CompactedRanges::default();
         self.slots.sort_unstable_by_key(|slot| slot.base);
         let bases: Vec<u64> = self.slots.iter().map(|slot| slot.base).collect();
@@ -206,7 +210,7 @@ impl SegmentOrder {
         for slot in &self.slots {
             if let SlotContent::Segment(header) | SlotContent::CorruptHeader(_, Some(header)) = &slot.content
             {
-                compacted.add(header);
+                compacted.add(storage, header);
             }
         }
         for slot in self.slots.extract_if(.., |slot| compacted.supersedes(slot.base, &self.freed)) {

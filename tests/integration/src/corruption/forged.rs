@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use stratalog::storage::MemoryStorage;
-use stratalog::{Record, SeqId};
+use stratalog::{CompactOptions, Record, SeqId};
 use testkit::forge::{self, Checkpoint, Control, Index};
 
 use super::support::{
@@ -317,4 +317,41 @@ fn checkpoint_without_segments_cannot_point_past_the_first_frame() {
         append(&log, 0);
         assert_eq!(read_all(&open(&storage.copy().unwrap()).unwrap()), read_all(&log));
     }
+}
+
+#[test]
+fn compacted_segment_with_a_forged_end_supersedes_no_live_segment() {
+    let storage = MemoryStorage::new();
+    let options = testkit::manual_options().checkpoint_bytes(1 << 30);
+    let log = testkit::open(&options, &storage);
+    (0..66).for_each(|n| append(&log, n));
+    (1..5).for_each(|n| log.stream(stream(n)).delete().unwrap());
+    log.compact(&CompactOptions::new()).unwrap();
+    (66..120).for_each(|n| append(&log, n));
+    let storage = storage.copy().unwrap();
+
+    let name = &segments(&storage)[0];
+    let mut bytes = read_file(&storage, name);
+    forge::put(&mut bytes, 64, 1 << 40);
+    forge::update_checksum(&mut bytes[..128]);
+    write(&storage, name, &bytes);
+    assert_eq!(records_in(&storage), read_all(&log));
+    assert_clean(&storage, "forged end");
+}
+
+#[test]
+fn clean_checkpoint_before_durable_frames_is_rejected() {
+    let storage = MemoryStorage::new();
+    let log = testkit::open(&testkit::manual_options().checkpoint_bytes(1 << 30), &storage);
+    append(&log, 0);
+    log.checkpoint().unwrap();
+    (1..40).for_each(|n| append(&log, n));
+    let storage = storage.copy().unwrap();
+    forge_checkpoints(&storage, |checkpoint| checkpoint.header[72] = 1);
+
+    assert!(!verify(&storage).is_clean());
+    let reader = options().open_storage_read_only(Arc::new(storage.clone()));
+    assert!(reader.is_err_and(|error| error.is_corruption()));
+    repair(&storage).unwrap();
+    assert_repaired(&storage, &read_all(&log), &(0..0), "clean flag");
 }

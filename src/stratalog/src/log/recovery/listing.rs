@@ -23,6 +23,7 @@ use crate::format::frame::Kind;
 use crate::format::segment_header::SegmentHeader;
 use crate::ids::{SeqId, StreamId};
 use crate::log::metadata::control_state::ControlState;
+use crate::segment::header_recovery::read_footer;
 use crate::segment::names::{self, FileKind};
 use crate::segment::scan::{Scanner, read_header};
 use crate::segment::{LogContext, LogFiles, Segment};
@@ -313,7 +314,7 @@ impl CompactedRanges {
             let Some(file) = file_ops::find(files.storage, &name)? else { continue };
             match read_header(file.as_ref(), &name) {
                 Ok(header) if (header.log_id, header.base) == (files.log_id(header.log_id), *base) => {
-                    ranges.add(&header);
+                    ranges.add(files.storage, &header);
                 }
                 Ok(_) | Err(Error::Corrupt(_)) => {}
                 Err(error) => return Err(error),
@@ -322,8 +323,20 @@ impl CompactedRanges {
         Ok(ranges)
     }
 
-    pub(crate) fn add(&mut self, header: &SegmentHeader) {
-        self.0.extend(header.compacted.then_some((header.base, header.end)));
+    /// Adds the range of a segment if it is compacted.
+    ///
+    /// The segments in that range will be deleted, so it extends only as far as both copies of the header agree.
+    /// A second copy that cannot be read is ignored.
+    pub(crate) fn add(&mut self, storage: &dyn Storage, header: &SegmentHeader) {
+        if header.compacted {
+            let name = names::segment(header.base);
+            let footer = file_ops::open(storage, &name).and_then(|file| read_footer(file.as_ref(), &name));
+            let end = match footer {
+                Ok(Some(footer)) if footer.salt == header.salt => footer.end.min(header.end),
+                _ => header.end,
+            };
+            self.0.push((header.base, end));
+        }
     }
 
     /// Returns `true` if an earlier compacted segment has all the live records of the segment at `base`. A

@@ -117,6 +117,8 @@ struct CurrentSegment<'s> {
     scanner: Scanner<'s>,
     /// The file position of the next frame.
     position: u64,
+    /// Whether the log was closed cleanly at `position`, so that no writer can add a frame there.
+    is_closed: bool,
 }
 
 impl<'a> Scan<'a> {
@@ -168,11 +170,13 @@ impl<'a> Scan<'a> {
             self.replay.end.durable = self.replay.end.durable.max(header.durable_upto);
             let scanner = Scanner::new(file.as_ref(), &name, header.salt)?;
             let position = if index == first { start.position } else { DATA_START };
-            let mut current = CurrentSegment { index, name: &name, header, next_base, scanner, position };
+            let is_closed = start.clean && index == first;
+            let mut current =
+                CurrentSegment { index, name: &name, header, next_base, scanner, position, is_closed };
             if index == first {
                 self.check_start(&current)?;
             }
-            let stop_reason = if start.clean && index == first {
+            let stop_reason = if is_closed {
                 // After a clean shutdown, the log can only continue in a segment that starts at the next
                 // SeqId. Any other data was never acknowledged.
                 let expected_seq = self.replay.end.next_seq;
@@ -415,6 +419,7 @@ impl<'a> Scan<'a> {
     /// Rereads the frame and returns `true` if a concurrent writer has completed it.
     fn is_now_complete(&self, file: &dyn StorageFile, current: &CurrentSegment<'_>) -> Result<bool> {
         Ok(self.mode != ScanMode::Recover
+            && !current.is_closed
             && Scanner::new(file, current.name, current.header.salt)?.frame_at(current.position)?.is_ok())
     }
 }
