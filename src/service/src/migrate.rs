@@ -87,9 +87,9 @@ fn open_read_only(directory: &Path) -> Result<Log> {
 /// `on_progress` is called after each batch with the number of records verified so far and the total.
 ///
 /// # Errors
-/// Fails without copying anything if the source is missing, empty or in use, if retention has overrun one of
-/// its cursors, or if `to` already has a log. After any later error, which includes a change to either log,
-/// the target cannot be opened and must be removed.
+/// Fails without copying anything if the source is missing, empty or a directory that is in use, if retention
+/// has overrun one of its cursors, or if `to` already has a log or is inside the source. After any later error,
+/// which includes a change to either log, the target cannot be opened and must be removed.
 pub fn run(
     from: &str,
     to: &str,
@@ -101,6 +101,9 @@ pub fn run(
     let collections = source.list()?;
     if collections.is_empty() {
         return Err(invalid("the source has no collections; check its location"));
+    }
+    if is_inside(Path::new(to), Path::new(from)) && matches!(Location::parse(to)?, Location::Directory(_)) {
+        return Err(invalid("target: it is inside the source; migrate to a new directory elsewhere"));
     }
     let target = create_target(to, allow_single_node).map_err(|error| invalid(format!("target: {error}")))?;
     let (marked, key) = (target.collection(INCOMPLETE.0), INCOMPLETE.1);
@@ -121,6 +124,12 @@ pub fn run(
         .filter(|collection| !collection.is_deleted && collection.offsets.end > LogOffset(1))
         .count();
     Ok(MigrationStats { collections: count as u64, records: total })
+}
+
+/// Returns whether `path` would be created in `directory` or below it.
+fn is_inside(path: &Path, directory: &Path) -> bool {
+    let parent = std::path::absolute(path).ok().and_then(|path| path.parent()?.canonicalize().ok());
+    parent.zip(directory.canonicalize().ok()).is_some_and(|(parent, directory)| parent.starts_with(directory))
 }
 
 /// Creates the target's log, or fails without changing an existing one.

@@ -184,6 +184,17 @@ fn snapshot_is_not_changed_by_being_named_as_the_target() {
 }
 
 #[test]
+fn target_inside_the_source_is_rejected() {
+    let from = filled(TestLog::directory_only());
+    let before = files(&from);
+    for name in ["copy", "00000000000000009999.segment"] {
+        let to = format!("{}/{name}", location(&from));
+        assert_fails(migrate::run(&location(&from), &to, true, |_, _| ()), "inside the source");
+    }
+    assert!(files(&from) == before, "the source's files changed");
+}
+
+#[test]
 fn partial_migration_is_rejected() {
     let (from, to) = (filled(TestLog::directory_only()), TestLog::directory_only());
     for arguments in [&["--keep-source"][..], &["--collection", "a"], &["--collection=a"]] {
