@@ -28,6 +28,7 @@ pub(crate) struct Args {
 }
 
 pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
+    log_directory::check_is_path(&args.dir)?;
     let report = log_directory::check_exists(&args.snapshot)
         .and_then(|()| Ok(Log::restore(&args.snapshot, &args.dir)?))
         .map_err(|error| error.in_log(&args.snapshot))?;

@@ -316,6 +316,7 @@ fn postgres_is_reached_through_the_service() {
             "snapshot backup --log",
             "verify",
             "recover --dir",
+            "restore backup --dir",
             "inspect",
             "demo --dir",
         ] {

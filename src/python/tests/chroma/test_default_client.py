@@ -80,7 +80,7 @@ def test_mismatched_producer_and_consumer_are_rejected(tmp_path: Path) -> None:
 
 
 def test_unknown_names_point_to_the_wrapper_and_the_server() -> None:
-    with pytest.raises(AttributeError, match="stratalog.chroma.wrap.*stratalog-chroma serve"):
-        stratalog.chroma.client("data")  # type: ignore[attr-defined]
+    with pytest.raises(ImportError, match="stratalog.chroma.wrap.*stratalog-chroma serve"):
+        from stratalog.chroma import client  # type: ignore[attr-defined]
     with pytest.raises(ValueError, match="unknown Chroma setting 'service'.*stratalog-chroma serve"):
         stratalog.chroma.settings(service="127.0.0.1:50051")

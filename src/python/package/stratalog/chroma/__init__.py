@@ -35,7 +35,9 @@ else:
     def __getattr__(name: str) -> object:
         if name in ("StrataLog", "settings"):
             return getattr(import_module(".plugin", __name__), name)
-        raise AttributeError(
+        # `from ... import` discards the message of an AttributeError.
+        error = ImportError if name in ("client", "leave") else AttributeError
+        raise error(
             f"module {__name__!r} has no attribute {name!r}; pass a stock client to stratalog.chroma.wrap, run "
             "`stratalog-chroma serve`, or give stratalog.chroma.settings() to Chroma's legacy engine"
         )

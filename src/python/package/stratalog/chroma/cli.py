@@ -38,7 +38,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if unknown:
         # A value may be a connection string, so it is not repeated.
         flag = unknown[0].partition("=")[0] if unknown[0].startswith("-") else "without a flag"
-        parser.error(f"unrecognized argument {flag}; {LOG_ADVICE}")
+        advice = LOG_ADVICE if flag == "--takeover" else "see --help"
+        parser.error(f"unrecognized argument {flag}; {advice}")
     logging.basicConfig(format="%(asctime)s %(levelname)s %(message)s")
     logging.getLogger("stratalog").setLevel(logging.INFO)
     try:
