@@ -19,7 +19,18 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        stages: [lint cross, test units, portable, postgres, python, release, parquet package, model, schedules miri, fuzz]
+        stages:
+          - lint cross compare
+          - test units extended
+          - portable
+          - postgres failover
+          - python chroma
+          - release
+          - parquet package
+          - examples
+          - model mutants
+          - schedules miri
+          - fuzz
     steps:
       - uses: actions/checkout@v4
       - run: rustup default 1.95.0
