@@ -120,6 +120,12 @@ impl StreamTracker {
         !self.lost.is_empty()
     }
 
+    /// Returns whether any SeqId after the last frame of `stream` was lost.
+    pub(super) fn may_have_lost_end(&self, stream: &StreamId) -> bool {
+        let last_seq = self.streams.get(stream).map_or(0, |state| state.last_seq);
+        self.lost.last().is_some_and(|lost| lost.end - 1 > last_seq)
+    }
+
     /// Records that `stream` has no frames up to `upto` and continues after it.
     pub(super) fn continue_at(&mut self, stream: &StreamId, upto: Point) {
         let previous = self.streams.get(stream).copied();

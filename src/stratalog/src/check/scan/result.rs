@@ -147,8 +147,9 @@ impl ScanResult {
     pub(super) fn contradicts(&self, control: &Control) -> bool {
         let checkpoint = self.newest_checkpoint();
         let checkpoint_end = checkpoint.map_or(1, |checkpoint| checkpoint.header.next_seq);
-        let has_gaps = self.streams.any_lost() || self.streams.any_freed_after(checkpoint_end);
         let stream = control.source_stream();
+        let has_gaps =
+            self.streams.may_have_lost_end(&stream) || self.streams.any_freed_after(checkpoint_end);
         let stored = checkpoint.and_then(|checkpoint| checkpoint.streams.find(&stream));
         let stored_offset = stored.map_or(0, |state| state.next_log_offset - 1);
         let max_offset = self.streams.last_log_offset(&stream).max(stored_offset);
