@@ -15,7 +15,7 @@ use stratalog_fuzz::{files, forged, history, open, open_read_only, options, read
 
 const MAX_FORGERIES: usize = 6;
 
-/// Exercises every read path. `model` is `None` if frames were forged, since the records may then differ.
+/// Exercises every read path. `model` is `None` if a forgery may have changed the records.
 fn check_reads(log: &Log, storage: &MemoryStorage, model: Option<&Model>) {
     let bytes = files(storage).iter().map(|(_, content)| content.len()).sum();
     let (records, _) = read_all(log, bytes);
@@ -74,11 +74,11 @@ fuzz_target!(|data: &[u8]| {
     let Some((flags, operations, forgeries)) = history::split_input(data) else { return };
     let options = options(flags & !8);
     let (storage, model) = history::build(&options, operations, flags & 4 != 0);
-    let mut frames_forged = false;
+    let mut records_forged = false;
     for forgery in forgeries.as_chunks::<8>().0.iter().take(MAX_FORGERIES) {
-        frames_forged |= forged::apply(&storage, *forgery);
+        records_forged |= forged::apply(&storage, *forgery);
     }
-    let model = (!frames_forged).then_some(&model);
+    let model = (!records_forged).then_some(&model);
     let Ok(report) = check::verify(&storage, &mut |_| {}) else { return };
     if let Ok(log) = open_read_only(&options, &storage) {
         check_reads(&log, &storage, model);

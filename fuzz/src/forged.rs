@@ -14,6 +14,7 @@ use crate::forge::{self, Checkpoint, Control, Index, Run, Stream};
 const ALL_FILES: u8 = 0x80;
 const HEADER_BYTES: usize = 128;
 const CONTROL_FRAME: u8 = 3;
+const FORK_RECORD: u8 = 8;
 
 /// Returns a replacement for `original`: a small, nearby or extreme value.
 fn mutate(original: u64, kind: u8, value: u16) -> u64 {
@@ -41,7 +42,8 @@ fn stream(value: u16) -> [u8; 16] {
     u128::from(value % 6).to_be_bytes()
 }
 
-/// Applies one forgery. Returns whether it targeted a segment, and so may have changed the records.
+/// Applies one forgery. Returns whether it targeted a segment or invented a fork, and so may have changed
+/// the records.
 pub fn apply(storage: &MemoryStorage, forgery: [u8; 8]) -> bool {
     let [action, file, low, high, field, kind, value_low, value_high] = forgery;
     let (item, value) = (u16::from_le_bytes([low, high]), u16::from_le_bytes([value_low, value_high]));
@@ -56,6 +58,7 @@ pub fn apply(storage: &MemoryStorage, forgery: [u8; 8]) -> bool {
     let targets = names
         .iter()
         .filter(|other| *other == name || (action & ALL_FILES != 0 && file_type(other) == file_type(name)));
+    let mut invented_fork = false;
     for name in targets {
         let mut bytes = crate::read_file(storage, name);
         if name.ends_with(".segment") {
@@ -63,11 +66,19 @@ pub fn apply(storage: &MemoryStorage, forgery: [u8; 8]) -> bool {
         } else if name.ends_with(".index") {
             bytes = forge_index(&bytes, action & !ALL_FILES, item, field, kind, value);
         } else {
+            let original_forks = forks(&bytes);
             bytes = forge_checkpoint(&bytes, action & !ALL_FILES, item, field, kind, value);
+            invented_fork |= forks(&bytes).iter().any(|fork| !original_forks.contains(fork));
         }
         crate::write_file(storage, name, &bytes);
     }
-    name.ends_with(".segment")
+    invented_fork || name.ends_with(".segment")
+}
+
+/// Returns the stream and the source of each fork in a checkpoint.
+fn forks(checkpoint: &[u8]) -> Vec<([u8; 16], Vec<u8>)> {
+    let controls = Checkpoint::parse(checkpoint).controls.into_iter();
+    controls.filter(|control| control.kind == FORK_RECORD).map(|fork| (fork.stream, fork.name)).collect()
 }
 
 /// Returns the number of frames whose SeqIds include `seq_id`.
