@@ -157,6 +157,20 @@ pub enum Error {
         /// The newest committed SeqId.
         committed: SeqId,
     },
+    /// A position belongs to a history that this log does not have. Nothing was written.
+    ///
+    /// The log has lost the record at that position, for example in a restore or in a power loss before a sync.
+    /// Discard whatever was derived from records after `shared`, and resume there.
+    #[error(
+        "SeqId {seq_id} is not in the history of this log, which may have been restored or replaced; the \
+         histories part after SeqId {shared}, so undo the later records and resume from there"
+    )]
+    Diverged {
+        /// The requested SeqId.
+        seq_id: SeqId,
+        /// The last SeqId of this log before `seq_id`, or 0 if there is none.
+        shared: SeqId,
+    },
     /// An advance would move the cursor backward, or a rollback would move it forward.
     #[error("cannot move cursor {cursor:?} of stream {stream}: {}", if requested < current {
         format!("expected at least SeqId {current}, found {requested}; use rollback")
@@ -463,6 +477,7 @@ impl Error {
             | Error::InvalidDestination { .. }
             | Error::UnsupportedVersion { .. } => ErrorKind::InvalidArgument,
             Error::Conflict { .. }
+            | Error::Diverged { .. }
             | Error::StreamExists { .. }
             | Error::StaleSequence { .. }
             | Error::SequenceGap { .. }
