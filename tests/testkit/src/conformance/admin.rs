@@ -12,7 +12,7 @@ pub(super) fn collections_are_listed_in_pages(ingest: &Client) -> TestResult {
     for n in [3, 1, 5, 2, 4] {
         ingest.submit(n, 0..n)?;
     }
-    ingest.purge_upto(collection(3), SeqId(2))?;
+    ingest.purge_upto(collection(3), ingest.read(3)?[1].seq_id)?;
     ingest.advance_cursor(collection(6), "without records", SeqId(0))?;
     let all = ingest.collections()?;
     assert!(all.iter().map(|entry| entry.id).eq((1..=5).map(collection)), "{all:?}");
@@ -87,7 +87,7 @@ pub(super) fn seek_by_time_skips_purged_records(ingest: &Client) -> TestResult {
         ingest.submit(1, 0..2)?;
     }
     let all = ingest.read(1)?;
-    ingest.purge_upto(collection(1), SeqId(3))?;
+    ingest.purge_upto(collection(1), all[2].seq_id)?;
     let times = all.iter().flat_map(|record| [record.unix_micros, record.unix_micros + 1]);
     for time in times.chain([i64::MIN, i64::MAX]) {
         let first = all[3..].iter().find(|record| record.unix_micros >= time);
@@ -100,7 +100,7 @@ pub(super) fn retention_stops_at_cursors(ingest: &Client) -> TestResult {
     for n in 1..=3 {
         ingest.submit(n, 0..5)?;
     }
-    ingest.advance_cursor(collection(1), "c", SeqId(2))?;
+    ingest.advance_cursor(collection(1), "c", ingest.read(1)?[1].seq_id)?;
     let age = |millis| Retention::new().max_age(Duration::from_millis(millis));
     assert_err!(ingest.apply_retention(&age(0), None), Error::Log(LogError::OutOfRange { .. }));
     assert_eq!(ingest.apply_retention(&age(86_400_000).max_log_bytes(1 << 30), None)?, 0);

@@ -11,7 +11,7 @@ pub(super) fn empty_batch_writes_nothing(ingest: &Client) -> TestResult {
     let options = SubmitOptions::new();
     assert_eq!(ingest.submit_async(collection(1), &[], &options)?.wait()?.count, 0);
     assert_eq!(ingest.status()?.newest_seq_id, SeqId(0));
-    assert_eq!(ingest.submit_embedding(collection(1), &record(0))?, SeqId(1));
+    assert_eq!(ingest.submit_with(collection(1), &[record(0)], &options)?.first_log_offset, LogOffset(1));
     Ok(())
 }
 
@@ -22,7 +22,7 @@ pub(super) fn duplicate_ids_get_distinct_seq_ids(ingest: &Client) -> TestResult 
         .map(|(index, name)| OperationRecord::upsert(name).embedding([f32::from(index)]))
         .collect();
     let assigned = ingest.submit_embeddings(collection(1), &batch)?;
-    assert_eq!(assigned, seq_range(1..=6));
+    assert_eq!(assigned, consecutive(assigned[0], 6));
     let stored = ingest.read(1)?;
     assert_eq!(seq_ids(&stored), assigned);
     for (index, stored) in stored.iter().enumerate() {
@@ -32,8 +32,9 @@ pub(super) fn duplicate_ids_get_distinct_seq_ids(ingest: &Client) -> TestResult 
 }
 
 pub(super) fn single_records_get_consecutive_seq_ids(ingest: &Client) -> TestResult {
-    for n in 1..=5 {
-        assert_eq!(ingest.submit_embedding(collection(1), &record(n))?, SeqId(n), "n = {n}");
+    let first = ingest.submit_embedding(collection(1), &record(1))?;
+    for n in 2..=5 {
+        assert_eq!(ingest.submit_embedding(collection(1), &record(n))?, SeqId(first.0 + n - 1), "n = {n}");
     }
     let stored = ingest.read(1)?;
     assert_eq!(ids(&stored), ["id 1", "id 2", "id 3", "id 4", "id 5"]);
@@ -61,8 +62,7 @@ pub(super) fn largest_batch_is_accepted_exhaustive(ingest: &Client) -> TestResul
 
 fn check_batch_size(ingest: &Client, size: usize) -> TestResult {
     let assigned = ingest.submit_embeddings(collection(1), &vec![OperationRecord::delete("a"); size])?;
-    assert_eq!(assigned.len(), size);
-    assert_eq!(assigned.last(), Some(&SeqId(size as u64)));
+    assert_eq!(assigned, consecutive(assigned[0], size));
     assert_eq!(ingest.read(1)?.len(), size);
     Ok(())
 }
@@ -110,13 +110,13 @@ pub(super) fn concurrent_batches_are_not_interleaved(ingest: &Client) -> TestRes
         let assigned = assigned?;
         for (n, batch) in assigned.iter().enumerate() {
             let first = batch.first().copied().unwrap_or_default();
-            assert_eq!(*batch, seq_range(first.0..=first.0 + 6), "n = {n}");
+            assert_eq!(*batch, consecutive(first, 7), "n = {n}");
         }
         assert!(assigned.is_sorted(), "a producer's later batch got earlier SeqIds");
         all_seq_ids.extend(assigned.into_iter().flatten());
     }
     all_seq_ids.sort_unstable();
-    assert_eq!(all_seq_ids, seq_range(1..=4 * 30 * 7));
+    assert_eq!(all_seq_ids, consecutive(all_seq_ids[0], 4 * 30 * 7));
     Ok(())
 }
 
@@ -126,7 +126,7 @@ pub(super) fn async_submits_keep_their_order(ingest: &Client) -> TestResult {
         .map(|n| ingest.submit_async(collection(1), &records(n * 3..n * 3 + 3), &options))
         .collect::<Result<_>>()?;
     for (n, pending) in (0..10u64).zip(pending) {
-        assert_eq!(assigned_seq_ids(pending.wait()?), seq_range(n * 3 + 1..=n * 3 + 3), "n = {n}");
+        assert_eq!(pending.wait()?.first_log_offset, LogOffset(n * 3 + 1), "n = {n}");
     }
     assert_eq!(ingest.read(1)?.len(), 30);
     Ok(())

@@ -135,7 +135,6 @@ pub(super) fn inline_callback_can_unsubscribe_itself(ingest: &Client) -> TestRes
 pub(super) fn callback_can_subscribe(ingest: &Client) -> TestResult {
     for delivery in [Delivery::Threaded, Delivery::Inline] {
         ingest.submit(1, 0..3)?;
-        let newest = ingest.status()?.newest_seq_id;
         let (client, (tx, rx)) = (ingest.clone(), mpsc::channel());
         let options = SubscribeOptions::new().delivery(delivery);
         let mut inner_options = Some(options.clone().start(SeqId(0)));
@@ -146,7 +145,7 @@ pub(super) fn callback_can_subscribe(ingest: &Client) -> TestResult {
         })?;
         ingest.submit_embedding(collection(1), &record(3))?;
         let mut subscriber = rx.recv_timeout(ingest.timeout)?;
-        let expected = seq_range(1..=newest.0 + 1);
+        let expected = seq_ids(&ingest.read(1)?);
         assert_eq!(seq_ids(&subscriber.take(expected.len())?), expected, "{delivery:?}");
         ingest.unsubscribe(&outer.id)?;
     }
@@ -242,7 +241,7 @@ pub(super) fn panicking_waker_does_not_block_submits(ingest: &Client) -> TestRes
     let result = run_in_waker(ingest, |_| -> () { resume_unwind(Box::new("injected panic")) });
     assert!(result.is_err());
     let next = ingest.submit_embedding(collection(1), &record(1))?;
-    assert!(next > SeqId(1), "{next:?}");
+    assert!(next > ingest.read(1)?[0].seq_id, "{next:?}");
     Ok(())
 }
 

@@ -46,7 +46,7 @@ pub(super) fn sequence_condition_rejects_overlapping_batch(ingest: &Client) -> T
 }
 
 pub(super) fn offset_conflict_reports_both_offsets(ingest: &Client) -> TestResult {
-    ingest.submit(1, 0..3)?;
+    let at = ingest.fill(1, 3)?;
     for offset in [0, 1, 3, 5] {
         assert_err!(
             ingest.submit_with(collection(1), &records(0..1), &at_offset(offset)),
@@ -54,7 +54,7 @@ pub(super) fn offset_conflict_reports_both_offsets(ingest: &Client) -> TestResul
                 if (stream, expected, next) == (collection(1), LogOffset(offset), LogOffset(4))
         );
     }
-    assert_eq!(ingest.status()?.newest_seq_id, SeqId(3));
+    assert_eq!(ingest.status()?.newest_seq_id, at[3]);
     Ok(())
 }
 
@@ -74,7 +74,7 @@ pub(super) fn id_conflict_reports_latest_write(ingest: &Client) -> TestResult {
     for id in ["a", "b", "a", "c"] {
         upsert(ingest, id, &SubmitOptions::new())?;
     }
-    let third = SeqId(if ingest.has_global_order { 4 } else { 3 });
+    let third = ingest.read(1)?[2].seq_id;
     for (ids, since) in [(vec!["x", "a"], 0), (vec!["a"], 2)] {
         assert_err!(
             upsert(ingest, "d", &none_written(&ids, since)),
@@ -107,8 +107,8 @@ pub(super) fn id_condition_ignores_earlier_writes(ingest: &Client) -> TestResult
 }
 
 pub(super) fn id_condition_on_purged_range_fails(ingest: &Client) -> TestResult {
-    ingest.submit(1, 0..5)?;
-    ingest.purge_upto(collection(1), SeqId(3))?;
+    let at = ingest.fill(1, 5)?;
+    ingest.purge_upto(collection(1), at[3])?;
     assert_err!(
         upsert(ingest, "x", &none_written(&["x"], 2)),
         Error::Log(LogError::Purged { log_offset: LogOffset(3), .. })
@@ -175,10 +175,10 @@ pub(super) fn async_submit_enforces_conditions(ingest: &Client) -> TestResult {
             .submit_async(collection(1), &[OperationRecord::upsert(id)], options)
             .and_then(|pending| pending.wait())
     };
-    assert_eq!(assigned_seq_ids(submit("a", &none_written(&["a"], 0))?), [SeqId(1)]);
+    let first = submit("a", &none_written(&["a"], 0))?.first_seq_id;
     assert_err!(
         submit("a", &none_written(&["a"], 0)),
-        Error::IdConflict { log_offset: LogOffset(1), seq_id: SeqId(1), .. }
+        Error::IdConflict { log_offset: LogOffset(1), seq_id, .. } if seq_id == first
     );
     assert_err!(submit("b", &at_offset(1)), Error::Log(LogError::Conflict { next: LogOffset(2), .. }));
     // Pipelined batches must not overtake a conditional batch.
@@ -194,6 +194,6 @@ pub(super) fn async_submit_enforces_conditions(ingest: &Client) -> TestResult {
         .map(|pending| pending.wait().map(assigned_seq_ids))
         .collect::<Result<Vec<_>>>()?
         .concat();
-    assert_eq!(assigned, seq_range(2..=11));
+    assert_eq!(assigned, consecutive(first.next(), 10));
     Ok(())
 }

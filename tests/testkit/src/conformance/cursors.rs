@@ -21,11 +21,10 @@ fn wait_until_consumed(ingest: &Client, subscriber: &Subscriber) -> TestResult {
 
 pub(super) fn create_list_and_drop_cursor(ingest: &Client) -> TestResult {
     ingest.submit(2, 0..2)?;
-    ingest.submit(1, 0..5)?;
+    let at = ingest.fill(1, 5)?;
     assert_eq!(ingest.collection(collection(1)).cursors()?, []);
-    let cursor = ingest.advance_cursor(collection(1), "indexer", SeqId(5))?;
-    let log_offset = LogOffset(if ingest.has_global_order { 3 } else { 5 });
-    let expected = Cursor::new(collection(1), "indexer", SeqId(5), log_offset);
+    let cursor = ingest.advance_cursor(collection(1), "indexer", at[3])?;
+    let expected = Cursor::new(collection(1), "indexer", at[3], LogOffset(3));
     assert_eq!(cursor, expected);
     assert_eq!(ingest.collection(collection(1)).cursors()?, [expected]);
     assert!(ingest.collection(collection(1)).cursor("indexer").remove()?);
@@ -34,64 +33,63 @@ pub(super) fn create_list_and_drop_cursor(ingest: &Client) -> TestResult {
     Ok(())
 }
 
-pub(super) fn collection_handle_takes_log_offsets(ingest: &Client) -> TestResult {
+pub(super) fn collection_handle_takes_seq_ids(ingest: &Client) -> TestResult {
     let offsets = |records: stratalog::ingest::LogRecords| {
         records.map(|entry| Ok(entry?.log_offset.0)).collect::<Result<Vec<_>, Error>>()
     };
     ingest.submit(2, 0..2)?;
-    let handle = ingest.collection("by offset");
+    let handle = ingest.collection("named");
     let first = handle.append(&records(0..5))?.first_seq_id;
-    assert!(ingest.collections()?.iter().any(|info| info.name.as_deref() == Some("by offset")));
-    assert_eq!(offsets(handle.read(LogOffset(2)..LogOffset(4))?)?, [2, 3]);
+    assert!(ingest.collections()?.iter().any(|info| info.name.as_deref() == Some("named")));
+    assert_eq!(offsets(handle.read(first.next()..SeqId(first.0 + 3))?)?, [2, 3]);
     assert_eq!(offsets(handle.read(first..=first.next())?)?, [1, 2]);
 
     let cursor = handle.cursor("c");
-    assert_eq!(cursor.advance(LogOffset(2))?.seq_id, first.next());
-    assert_err!(cursor.advance(LogOffset(6)), Error::Log(LogError::OutOfRange { .. }));
+    assert_eq!(cursor.advance(first.next())?.log_offset, LogOffset(2));
     assert_eq!(offsets(cursor.read()?)?, [3, 4, 5]);
-    assert_eq!(handle.purge(LogOffset(2))?.log_offset, LogOffset(2));
-    assert_err!(cursor.rollback(LogOffset(1)), Error::Log(LogError::Purged { .. }));
+    assert_eq!(handle.purge(first.next())?.log_offset, LogOffset(2));
+    assert_err!(cursor.rollback(first), Error::Log(LogError::Purged { .. }));
     assert_eq!(offsets(handle.read(..)?)?, [3, 4, 5]);
-    for (start, expected) in [(Start::Oldest, 3), (Start::At(LogOffset(4)), 4)] {
+    for (start, expected) in [(Start::Oldest, 3), (SeqId(first.0 + 2).into(), 4)] {
         assert_eq!(handle.pull(start)?.next_batch(Some(ingest.timeout))?[0].log_offset, LogOffset(expected));
     }
     Ok(())
 }
 
 pub(super) fn advance_cannot_move_cursor_back(ingest: &Client) -> TestResult {
-    ingest.submit(1, 0..5)?;
+    let at = ingest.fill(1, 5)?;
     // Advancing to the current position is allowed.
-    for seq_id in [0, 2, 4, 4].map(SeqId) {
+    for seq_id in [at[0], at[2], at[4], at[4]] {
         assert_eq!(ingest.advance_cursor(collection(1), "c", seq_id)?.seq_id, seq_id);
     }
     assert_err!(
-        ingest.advance_cursor(collection(1), "c", SeqId(3)),
+        ingest.advance_cursor(collection(1), "c", at[3]),
         Error::Log(LogError::CursorDirection { .. })
     );
-    assert_eq!(cursor_seq_id(ingest, 1, "c")?, Some(SeqId(4)));
+    assert_eq!(cursor_seq_id(ingest, 1, "c")?, Some(at[4]));
     Ok(())
 }
 
 pub(super) fn rollback_moves_cursor_back(ingest: &Client) -> TestResult {
-    ingest.submit(1, 0..5)?;
+    let at = ingest.fill(1, 5)?;
     assert_err!(
-        ingest.collection(collection(1)).cursor("c").rollback(SeqId(1)),
+        ingest.collection(collection(1)).cursor("c").rollback(at[1]),
         Error::Log(LogError::CursorNotFound { name, .. }) if name == "c"
     );
-    ingest.advance_cursor(collection(1), "c", SeqId(4))?;
+    ingest.advance_cursor(collection(1), "c", at[4])?;
     assert_err!(
-        ingest.collection(collection(1)).cursor("c").rollback(SeqId(5)),
+        ingest.collection(collection(1)).cursor("c").rollback(at[5]),
         Error::Log(LogError::CursorDirection { .. })
     );
-    assert_eq!(ingest.collection(collection(1)).cursor("c").rollback(SeqId(1))?.seq_id, SeqId(1));
+    assert_eq!(ingest.collection(collection(1)).cursor("c").rollback(at[1])?.seq_id, at[1]);
     assert_eq!(ingest.collection(collection(1)).cursor("c").backlog()?, 4);
     assert_eq!(ingest.collection(collection(1)).cursor("c").rollback(SeqId(0))?.seq_id, SeqId(0));
     Ok(())
 }
 
 pub(super) fn cursor_past_newest_record_is_rejected(ingest: &Client) -> TestResult {
-    ingest.submit(1, 0..5)?;
-    for seq_id in [SeqId(1_000), ingest.max_seqid(), SeqId(u64::MAX)] {
+    let at = ingest.fill(1, 5)?;
+    for seq_id in [SeqId(at[5].0 + 1_000), ingest.max_seqid(), SeqId(u64::MAX)] {
         assert_err!(
             ingest.advance_cursor(collection(1), "c", seq_id),
             Error::Log(LogError::NotCommitted { .. })
@@ -102,17 +100,16 @@ pub(super) fn cursor_past_newest_record_is_rejected(ingest: &Client) -> TestResu
 }
 
 pub(super) fn cursors_are_independent(ingest: &Client) -> TestResult {
-    ingest.submit(1, 0..5)?;
-    ingest.submit(2, 0..5)?;
+    let at = ingest.fill(1, 5)?;
+    let others = ingest.fill(2, 5)?;
     let names = ["a", "A", "a ", "\0", "名前"];
-    let base = if ingest.has_global_order { 5 } else { 0 };
     for (index, name) in (1..).zip(names) {
-        ingest.advance_cursor(collection(1), name, SeqId(index))?;
-        ingest.advance_cursor(collection(2), name, SeqId(index + base))?;
+        ingest.advance_cursor(collection(1), name, at[index])?;
+        ingest.advance_cursor(collection(2), name, others[index])?;
     }
     for (index, name) in (1..).zip(names) {
-        assert_eq!(cursor_seq_id(ingest, 1, name)?, Some(SeqId(index)), "name = {name:?}");
-        assert_eq!(cursor_seq_id(ingest, 2, name)?, Some(SeqId(index + base)), "name = {name:?}");
+        assert_eq!(cursor_seq_id(ingest, 1, name)?, Some(at[index]), "name = {name:?}");
+        assert_eq!(cursor_seq_id(ingest, 2, name)?, Some(others[index]), "name = {name:?}");
     }
     ingest.collection(collection(1)).cursor("a").remove()?;
     assert_eq!(ingest.collection(collection(1)).cursors()?.len(), 4);
@@ -121,23 +118,23 @@ pub(super) fn cursors_are_independent(ingest: &Client) -> TestResult {
 }
 
 pub(super) fn subscription_starts_at_cursor(ingest: &Client) -> TestResult {
-    ingest.submit(1, 0..5)?;
-    ingest.advance_cursor(collection(1), "c", SeqId(3))?;
+    let at = ingest.fill(1, 5)?;
+    ingest.advance_cursor(collection(1), "c", at[3])?;
     let mut subscriber = ingest.subscriber(1, SubscribeOptions::new().start(Start::cursor("c")))?;
-    assert_eq!(seq_ids(&subscriber.take(2)?), [SeqId(4), SeqId(5)]);
-    assert_eq!(cursor_seq_id(ingest, 1, "c")?, Some(SeqId(3)));
+    assert_eq!(seq_ids(&subscriber.take(2)?), [at[4], at[5]]);
+    assert_eq!(cursor_seq_id(ingest, 1, "c")?, Some(at[3]));
     Ok(())
 }
 
 pub(super) fn subscription_creates_missing_cursor_at_purge_point(ingest: &Client) -> TestResult {
-    ingest.submit(1, 0..5)?;
-    ingest.purge_upto(collection(1), SeqId(2))?;
+    let at = ingest.fill(1, 5)?;
+    ingest.purge_upto(collection(1), at[2])?;
     let mut subscriber = ingest.subscriber(1, SubscribeOptions::new().start(Start::cursor("new")))?;
-    assert_eq!(seq_ids(&subscriber.take(3)?), [SeqId(3), SeqId(4), SeqId(5)]);
+    assert_eq!(seq_ids(&subscriber.take(3)?), [at[3], at[4], at[5]]);
     // The new cursor blocks later purges.
     assert_eq!(ingest.cursor(1, "new")?.map(|(_, offset)| offset), Some(LogOffset(2)));
     assert_err!(
-        ingest.purge_upto(collection(1), SeqId(4)),
+        ingest.purge_upto(collection(1), at[4]),
         Error::Log(LogError::BlockedByCursor { cursor, .. }) if cursor == "new"
     );
     Ok(())
@@ -166,36 +163,36 @@ pub(super) fn subscription_advances_cursor(ingest: &Client) -> TestResult {
 }
 
 pub(super) fn cursor_stops_before_failed_records(ingest: &Client) -> TestResult {
-    ingest.submit(1, 0..4)?;
+    let at = ingest.fill(1, 4)?;
     ingest.advance_cursor(collection(1), "c", SeqId(0))?;
     let options =
         fast_retries().start(Start::cursor("c")).advance_cursor(true).max_batch_records(2).max_attempts(3);
     let subscriber = ingest.subscriber_with(1, options, |records| {
-        match records.iter().find(|r| r.seq_id >= SeqId(3)) {
+        match records.iter().find(|r| r.log_offset >= LogOffset(3)) {
             Some(_) => Err("stuck".into()),
             None => Ok(()),
         }
     })?;
     ingest.wait_until_stopped(&subscriber.id)?;
-    assert_eq!(cursor_seq_id(ingest, 1, "c")?, Some(SeqId(2)));
+    assert_eq!(cursor_seq_id(ingest, 1, "c")?, Some(at[2]));
     Ok(())
 }
 
 pub(super) fn cursors_survive_restart(backend: &mut dyn Backend) -> TestResult {
     let ingest = Client::new(backend);
-    ingest.submit(1, 0..5)?;
-    ingest.advance_cursor(collection(1), "kept", SeqId(2))?;
-    ingest.advance_cursor(collection(1), "kept", SeqId(4))?;
-    ingest.advance_cursor(collection(1), "back", SeqId(5))?;
-    ingest.collection(collection(1)).cursor("back").rollback(SeqId(1))?;
-    ingest.advance_cursor(collection(1), "gone", SeqId(3))?;
+    let at = ingest.fill(1, 5)?;
+    ingest.advance_cursor(collection(1), "kept", at[2])?;
+    ingest.advance_cursor(collection(1), "kept", at[4])?;
+    ingest.advance_cursor(collection(1), "back", at[5])?;
+    ingest.collection(collection(1)).cursor("back").rollback(at[1])?;
+    ingest.advance_cursor(collection(1), "gone", at[3])?;
     ingest.collection(collection(1)).cursor("gone").remove()?;
     drop(ingest);
     let Some(ingest) = Client::restart(backend)? else { return Ok(()) };
     let mut actual: Vec<_> =
-        ingest.collection(collection(1)).cursors()?.into_iter().map(|c| (c.name, c.seq_id.0)).collect();
+        ingest.collection(collection(1)).cursors()?.into_iter().map(|c| (c.name, c.seq_id)).collect();
     actual.sort_unstable();
-    assert_eq!(actual, [("back".to_owned(), 1), ("kept".to_owned(), 4)]);
+    assert_eq!(actual, [("back".to_owned(), at[1]), ("kept".to_owned(), at[4])]);
     Ok(())
 }
 
@@ -220,18 +217,19 @@ pub(super) fn consumer_resumes_from_cursor_after_restart(backend: &mut dyn Backe
 
 pub(super) fn backlog_counts_records_after_cursor(ingest: &Client) -> TestResult {
     assert_eq!(ingest.collection(collection(1)).cursor("c").backlog()?, 0);
+    let mut at = vec![SeqId(0)];
     for n in 0..5 {
-        ingest.submit(n % 2, 0..3)?;
+        at.extend(ingest.submit(n % 2, 0..3)?);
     }
     assert_eq!(ingest.collection(collection(1)).cursor("c").backlog()?, 6);
+    // Collection 1 has records 4 to 6 and 10 to 12.
     let cases = match ingest.has_global_order {
-        // Collection 1 has SeqIds 4 to 6 and 10 to 12.
         true => vec![(0, 6), (3, 6), (4, 5), (8, 3), (11, 1), (12, 0), (15, 0)],
-        false => vec![(0, 6), (1, 5), (5, 1), (6, 0)],
+        false => vec![(0, 6), (4, 5), (11, 1), (12, 0)],
     };
-    for (seq_id, remaining) in cases {
-        ingest.advance_cursor(collection(1), "c", SeqId(seq_id))?;
-        assert_eq!(ingest.collection(collection(1)).cursor("c").backlog()?, remaining, "seq_id = {seq_id}");
+    for (index, remaining) in cases {
+        ingest.advance_cursor(collection(1), "c", at[index])?;
+        assert_eq!(ingest.collection(collection(1)).cursor("c").backlog()?, remaining, "index = {index}");
     }
     ingest.submit_embedding(collection(1), &record(9))?;
     assert_eq!(ingest.collection(collection(1)).cursor("c").backlog()?, 1);
@@ -260,59 +258,68 @@ pub(super) fn backlogs_are_filtered_by_size(ingest: &Client) -> TestResult {
     Ok(())
 }
 
-/// Changes to cursor "c" of collection 1, which is at SeqId 4, each with the position that it leaves.
-type Reset = (fn(&Client) -> Result<(), Error>, Option<SeqId>);
+/// Changes to cursor "c" of collection 1, which is at record 4, each with the log offset that it leaves.
+type Reset = (fn(&Client) -> Result<(), Error>, Option<usize>);
 const RESETS: [Reset; 5] = [
-    (|ingest| ingest.collection(collection(1)).cursor("c").rollback(SeqId(1)).map(drop), Some(SeqId(1))),
-    (|ingest| ingest.collection(collection(1)).cursor("c").rollback(SeqId(4)).map(drop), Some(SeqId(4))),
+    (|ingest| roll_back(ingest, 1), Some(1)),
+    (|ingest| roll_back(ingest, 4), Some(4)),
     (|ingest| ingest.collection(collection(1)).cursor("c").remove().map(drop), None),
     (
         |ingest| {
             ingest.collection(collection(1)).cursor("c").remove()?;
             ingest.collection(collection(1)).cursor("c").open().map(drop)
         },
-        Some(SeqId(0)),
+        Some(0),
     ),
     (|ingest| ingest.delete_log(collection(1)), None),
 ];
 
-/// Puts cursor "c" at SeqId 4, wherever it was.
-fn prepare_reset(ingest: &Client) -> Result<(), Error> {
+fn roll_back(ingest: &Client, offset: u64) -> Result<(), Error> {
+    let handle = ingest.collection(collection(1));
+    handle.cursor("c").rollback(handle.seq_id_at(LogOffset(offset))?.unwrap()).map(drop)
+}
+
+/// Puts cursor "c" at record 4, wherever it was.
+fn prepare_reset(ingest: &Client, at: &[SeqId]) -> Result<(), Error> {
     ingest.collection(collection(1)).cursor("c").remove()?;
-    ingest.advance_cursor(collection(1), "c", SeqId(4)).map(drop)
+    ingest.advance_cursor(collection(1), "c", at[4]).map(drop)
 }
 
 /// Asserts that no update under one of `generations` changes cursor "c".
-fn assert_outdated(ingest: &Client, generations: &[u64], expected: Option<SeqId>) -> TestResult {
+fn assert_outdated(
+    ingest: &Client,
+    at: &[SeqId],
+    generations: &[u64],
+    expected: Option<usize>,
+) -> TestResult {
     for &generation in generations {
-        for update in [CursorUpdate::Advance(SeqId(5)), CursorUpdate::Rollback(SeqId(0)), CursorUpdate::Drop]
-        {
+        for update in [CursorUpdate::Advance(at[5]), CursorUpdate::Rollback(SeqId(0)), CursorUpdate::Drop] {
             assert_err!(
                 ingest.admin().update_cursor(collection(1), "c", update, generation),
                 Error::Log(LogError::CursorReset { .. })
             );
         }
     }
-    assert_eq!(cursor_seq_id(ingest, 1, "c")?, expected);
+    assert_eq!(cursor_seq_id(ingest, 1, "c")?, expected.map(|offset| at[offset]));
     Ok(())
 }
 
 pub(super) fn late_cursor_updates_are_rejected(backend: &mut dyn Backend) -> TestResult {
     let mut ingest = Client::new(backend);
-    ingest.submit(1, 0..5)?;
+    let at = ingest.fill(1, 5)?;
     let state = |ingest: &Client| ingest.admin().cursor_state(collection(1), "c");
     // Even the removal of a missing cursor must stop a creation that is still in flight.
     let mut generations = vec![state(&ingest)?.generation];
     assert!(!ingest.collection(collection(1)).cursor("c").remove()?);
-    assert_outdated(&ingest, &generations, None)?;
+    assert_outdated(&ingest, &at, &generations, None)?;
     for (reset, expected) in RESETS {
-        prepare_reset(&ingest)?;
+        prepare_reset(&ingest, &at)?;
         generations.push(state(&ingest)?.generation);
         reset(&ingest)?;
-        assert_outdated(&ingest, &generations, expected)?;
+        assert_outdated(&ingest, &at, &generations, expected)?;
         let before = state(&ingest)?;
         ingest = Client::restart(backend)?.unwrap_or(ingest);
-        assert_outdated(&ingest, &generations, expected)?;
+        assert_outdated(&ingest, &at, &generations, expected)?;
         assert!(expected.is_none() || state(&ingest)? == before);
     }
     Ok(())
@@ -332,9 +339,9 @@ pub(super) fn other_changes_keep_a_cursors_generation(ingest: &Client) -> TestRe
 }
 
 pub(super) fn subscription_does_not_overwrite_a_reset(ingest: &Client) -> TestResult {
-    ingest.submit(1, 0..4)?;
+    let at = ingest.fill(1, 4)?;
     for (reset, expected) in RESETS {
-        prepare_reset(ingest)?;
+        prepare_reset(ingest, &at)?;
         ingest.submit(1, 0..1)?;
         let (client, (tx, rx)) = (ingest.clone(), std::sync::mpsc::channel());
         let options = SubscribeOptions::new().start(Start::cursor("c")).advance_cursor(true);
@@ -344,23 +351,23 @@ pub(super) fn subscription_does_not_overwrite_a_reset(ingest: &Client) -> TestRe
         rx.recv()??;
         let error = ingest.subscription(&subscriber.id)?.and_then(|status| status.last_error);
         assert!(error.as_ref().is_some_and(|error| error.contains("rolled back or removed")), "{error:?}");
-        assert_eq!(cursor_seq_id(ingest, 1, "c")?, expected);
+        assert_eq!(cursor_seq_id(ingest, 1, "c")?, expected.map(|offset| at[offset]));
         ingest.unsubscribe(&subscriber.id)?;
     }
     Ok(())
 }
 
 pub(super) fn pull_consumer_does_not_overwrite_a_reset(ingest: &Client) -> TestResult {
-    ingest.submit(1, 0..5)?;
+    let at = ingest.fill(1, 5)?;
     let start = || ingest.pull(collection(1), PullOptions::new().start(Start::cursor("c")));
     for (reset, expected) in RESETS {
-        prepare_reset(ingest)?;
+        prepare_reset(ingest, &at)?;
         let mut pull = start()?;
         pull.next_batch(None)?;
         reset(ingest)?;
-        let advance = || ingest.advance_cursor(collection(1), "c", SeqId(5));
+        let advance = || ingest.advance_cursor(collection(1), "c", at[5]);
         assert_err!(advance(), Error::Log(LogError::CursorReset { .. }));
-        assert_eq!(cursor_seq_id(ingest, 1, "c")?, expected);
+        assert_eq!(cursor_seq_id(ingest, 1, "c")?, expected.map(|offset| at[offset]));
         // The handle cannot tell two consumers apart, so the old one must end first.
         let _new = start()?;
         assert_err!(advance(), Error::Log(LogError::CursorReset { .. }));
@@ -371,13 +378,13 @@ pub(super) fn pull_consumer_does_not_overwrite_a_reset(ingest: &Client) -> TestR
 }
 
 pub(super) fn reading_consumer_does_not_overwrite_a_reset(ingest: &Client) -> TestResult {
-    ingest.submit(1, 0..5)?;
+    let at = ingest.fill(1, 5)?;
     for (reset, _) in RESETS {
-        prepare_reset(ingest)?;
+        prepare_reset(ingest, &at)?;
         let [old, new] = [(); 2].map(|()| ingest.collection(collection(1)).cursor("c"));
         old.open()?;
         reset(ingest)?;
-        let advance = || old.advance(SeqId(5));
+        let advance = || old.advance(at[5]);
         assert_err!(advance(), Error::Log(LogError::CursorReset { .. }));
         new.open()?;
         assert_err!(advance(), Error::Log(LogError::CursorReset { .. }));
@@ -386,32 +393,29 @@ pub(super) fn reading_consumer_does_not_overwrite_a_reset(ingest: &Client) -> Te
 }
 
 pub(super) fn opened_cursor_must_be_reopened_after_a_rollback(ingest: &Client) -> TestResult {
-    ingest.submit(1, 0..5)?;
+    let at = ingest.fill(1, 5)?;
     assert_eq!(ingest.collection(collection(1)).cursor("c").open()?.seq_id, SeqId(0));
-    ingest.advance_cursor(collection(1), "c", SeqId(4))?;
-    ingest.collection(collection(1)).cursor("c").rollback(SeqId(1))?;
-    assert_err!(
-        ingest.advance_cursor(collection(1), "c", SeqId(5)),
-        Error::Log(LogError::CursorReset { .. })
-    );
-    assert_eq!(ingest.collection(collection(1)).cursor("c").open()?.seq_id, SeqId(1));
-    ingest.advance_cursor(collection(1), "c", SeqId(2))?;
+    ingest.advance_cursor(collection(1), "c", at[4])?;
+    ingest.collection(collection(1)).cursor("c").rollback(at[1])?;
+    assert_err!(ingest.advance_cursor(collection(1), "c", at[5]), Error::Log(LogError::CursorReset { .. }));
+    assert_eq!(ingest.collection(collection(1)).cursor("c").open()?.seq_id, at[1]);
+    ingest.advance_cursor(collection(1), "c", at[2])?;
     Ok(())
 }
 
 pub(super) fn unopened_cursor_must_be_opened_after_a_rollback(ingest: &Client) -> TestResult {
-    ingest.submit(1, 0..5)?;
+    let at = ingest.fill(1, 5)?;
     let (id, admin) = (collection(1), ingest.admin());
-    ingest.advance_cursor(id, "advanced", SeqId(4))?;
+    ingest.advance_cursor(id, "advanced", at[4])?;
     // This handle has not used the second cursor before it rolls it back.
     let generation = admin.cursor_state(id, "unused")?.generation;
-    admin.update_cursor(id, "unused", CursorUpdate::Advance(SeqId(4)), generation)?;
+    admin.update_cursor(id, "unused", CursorUpdate::Advance(at[4]), generation)?;
     for name in ["advanced", "unused"] {
         let cursor = ingest.collection(id).cursor(name);
-        cursor.rollback(SeqId(1))?;
-        assert_err!(cursor.advance(SeqId(5)), Error::Log(LogError::CursorReset { .. }));
-        assert_eq!(cursor.open()?.seq_id, SeqId(1));
-        cursor.advance(SeqId(2))?;
+        cursor.rollback(at[1])?;
+        assert_err!(cursor.advance(at[5]), Error::Log(LogError::CursorReset { .. }));
+        assert_eq!(cursor.open()?.seq_id, at[1]);
+        cursor.advance(at[2])?;
     }
     Ok(())
 }

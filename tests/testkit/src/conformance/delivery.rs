@@ -12,7 +12,7 @@ use super::TestResult;
 use super::support::*;
 
 pub(super) fn submits_during_backfill_are_delivered_once(ingest: &Client) -> TestResult {
-    ingest.submit(1, 0..10)?;
+    let at = ingest.fill(1, 10)?;
     let options = SubscribeOptions::new().start(SeqId(0)).max_batch_records(5).delivery(Delivery::Threaded);
     let (mut subscriber, gate) = ingest.blocking_subscriber(options)?;
     // The callback now blocks in the middle of the backfill.
@@ -24,7 +24,7 @@ pub(super) fn submits_during_backfill_are_delivered_once(ingest: &Client) -> Tes
     while actual.len() < 30 {
         actual.extend(seq_ids(&subscriber.next_batch()?));
     }
-    assert_eq!(actual, seq_range(1..=30));
+    assert_eq!(actual, consecutive(at[1], 30));
     Ok(())
 }
 
@@ -89,16 +89,16 @@ pub(super) fn slow_callback_does_not_block_others(ingest: &Client) -> TestResult
     let threaded = || SubscribeOptions::new().delivery(Delivery::Threaded);
     let (mut slow, gate) = ingest.blocking_subscriber(threaded())?;
     let mut fast = ingest.subscriber(1, threaded())?;
-    ingest.submit_embedding(collection(1), &record(0))?;
+    let first = ingest.submit_embedding(collection(1), &record(0))?;
     slow.next_batch()?;
     for n in 1..200 {
         ingest.submit_embedding(collection(1), &record(n))?;
     }
     // The slow subscriber is still blocked in its first call.
-    assert_eq!(seq_ids(&fast.take(200)?), seq_range(1..=200));
+    assert_eq!(seq_ids(&fast.take(200)?), consecutive(first, 200));
     assert_eq!(slow.drain().len(), 0);
     drop(gate);
-    assert_eq!(seq_ids(&slow.take(199)?), seq_range(2..=200));
+    assert_eq!(seq_ids(&slow.take(199)?), consecutive(first.next(), 199));
     Ok(())
 }
 
@@ -163,8 +163,8 @@ pub(super) fn deliver_waits_for_inline_callbacks(ingest: &Client) -> TestResult 
 
 pub(super) fn inline_callback_error_does_not_fail_submit(ingest: &Client) -> TestResult {
     let mut subscriber = ingest.faulty_subscriber(fast_retries().delivery(Delivery::Inline), 2, fail)?;
-    assert_eq!(ingest.submit_embedding(collection(1), &record(0))?, SeqId(1));
-    assert_eq!(seq_ids(&subscriber.take(3)?), [SeqId(1); 3]);
+    let first = ingest.submit_embedding(collection(1), &record(0))?;
+    assert_eq!(seq_ids(&subscriber.take(3)?), [first; 3]);
     Ok(())
 }
 
@@ -185,12 +185,12 @@ pub(super) fn inline_delivery_is_ordered_with_concurrent_producers(ingest: &Clie
         })
     });
     producers.join()?.into_iter().collect::<Result<(), _>>()?;
-    assert_eq!(seq_ids(&subscriber.drain()), seq_range(1..=200));
+    assert_eq!(seq_ids(&subscriber.drain()), consecutive(ingest.read(1)?[0].seq_id, 200));
     Ok(())
 }
 
 pub(super) fn failed_batch_is_redelivered(ingest: &Client) -> TestResult {
-    ingest.submit(1, 0..5)?;
+    let at = ingest.fill(1, 5)?;
     let mut subscriber =
         ingest.faulty_subscriber(fast_retries().start(SeqId(0)).max_batch_records(2), 3, fail)?;
     let first = subscriber.next_batch()?;
@@ -199,7 +199,7 @@ pub(super) fn failed_batch_is_redelivered(ingest: &Client) -> TestResult {
     }
     let mut actual = seq_ids(&first);
     actual.extend(seq_ids(&subscriber.take(5 - first.len())?));
-    assert_eq!(actual, seq_range(1..=5));
+    assert_eq!(actual, at[1..=5]);
     Ok(())
 }
 
@@ -212,7 +212,7 @@ pub(super) fn failing_callback_does_not_block_others(ingest: &Client) -> TestRes
     assert_eq!(healthy.take(50)?.len(), 50);
     for _ in 0..12 {
         let batch = failing.next_batch()?;
-        assert_eq!(batch.first().map(|r| r.seq_id), Some(SeqId(1)));
+        assert_eq!(batch.first().map(|r| r.log_offset.0), Some(1));
     }
     ingest.unsubscribe(&failing.id)?;
     Ok(())
@@ -233,7 +233,7 @@ pub(super) fn status_reports_callback_failures(ingest: &Client) -> TestResult {
 
 pub(super) fn subscription_stops_after_max_attempts(ingest: &Client) -> TestResult {
     let mut subscriber = ingest.faulty_subscriber(fast_retries().max_attempts(4), usize::MAX, fail)?;
-    ingest.submit_embedding(collection(1), &record(0))?;
+    let first = ingest.submit_embedding(collection(1), &record(0))?;
     ingest.wait_until_stopped(&subscriber.id)?;
     let status = ingest.subscription(&subscriber.id)?.ok_or("the status is missing")?;
     assert_eq!((status.failures, status.delivered), (4, 0));
@@ -243,7 +243,7 @@ pub(super) fn subscription_stops_after_max_attempts(ingest: &Client) -> TestResu
     let mut sentinel = ingest.subscriber(1, SubscribeOptions::new())?;
     ingest.submit_embedding(collection(1), &record(1))?;
     sentinel.take(1)?;
-    assert_eq!(seq_ids(&subscriber.drain()), [SeqId(1); 4]);
+    assert_eq!(seq_ids(&subscriber.drain()), [first; 4]);
     Ok(())
 }
 
@@ -251,10 +251,10 @@ pub(super) fn panicking_callback_is_retried(ingest: &Client) -> TestResult {
     // Unlike `panic!`, this prints nothing.
     let panic = || resume_unwind(Box::new("injected panic"));
     let mut subscriber = ingest.faulty_subscriber(fast_retries(), 2, panic)?;
-    ingest.submit_embedding(collection(1), &record(0))?;
-    assert_eq!(seq_ids(&subscriber.take(3)?), [SeqId(1); 3]);
+    let first = ingest.submit_embedding(collection(1), &record(0))?;
+    assert_eq!(seq_ids(&subscriber.take(3)?), [first; 3]);
     ingest.submit_embedding(collection(1), &record(1))?;
-    assert_eq!(seq_ids(&subscriber.take(1)?), [SeqId(2)]);
+    assert_eq!(seq_ids(&subscriber.take(1)?), [first.next()]);
     let status = ingest.subscription(&subscriber.id)?.ok_or("the status is missing")?;
     assert_eq!(status.failures, 2);
     let error = status.last_error.unwrap_or_default();

@@ -7,8 +7,8 @@ use super::support::*;
 use super::{Backend, TestResult};
 
 pub(super) fn calls_after_close_fail(ingest: &Client) -> TestResult {
-    ingest.submit(1, 0..3)?;
-    ingest.advance_cursor(collection(1), "c", SeqId(1))?;
+    let at = ingest.fill(1, 3)?;
+    ingest.advance_cursor(collection(1), "c", at[1])?;
     ingest.close()?;
     let (id, name, options) = (collection(1), "c", SubmitOptions::new());
     let results = [
@@ -18,13 +18,13 @@ pub(super) fn calls_after_close_fail(ingest: &Client) -> TestResult {
         ("submit_with", ingest.submit_with(id, &records(0..2), &options).map(drop)),
         ("submit_async", ingest.submit_async(id, &records(0..2), &options).and_then(|p| p.wait()).map(drop)),
         ("purge_log", ingest.purge_log(id).map(drop)),
-        ("purge_upto", ingest.purge_upto(id, SeqId(1)).map(drop)),
+        ("purge_upto", ingest.purge_upto(id, at[1]).map(drop)),
         ("delete_log", ingest.delete_log(id)),
         ("subscribe", ingest.subscriber(1, SubscribeOptions::new()).map(drop)),
         ("subscribe from 0", ingest.subscriber(1, SubscribeOptions::new().start(SeqId(0))).map(drop)),
         ("unsubscribe", ingest.unsubscribe(&"unknown".into())),
         ("subscription", ingest.subscription(&"unknown".into()).map(drop)),
-        ("advance_cursor", ingest.advance_cursor(id, name, SeqId(2)).map(drop)),
+        ("advance_cursor", ingest.advance_cursor(id, name, at[2]).map(drop)),
         ("rollback_cursor", ingest.collection(id).cursor(name).rollback(SeqId(0)).map(drop)),
         ("drop_cursor", ingest.collection(id).cursor(name).remove().map(drop)),
         ("cursors", ingest.collection(id).cursors().map(drop)),
@@ -89,8 +89,8 @@ pub(super) fn close_is_idempotent(ingest: &Client) -> TestResult {
 
 pub(super) fn reset_drops_collections_cursors_and_subscriptions(ingest: &Client) -> TestResult {
     for n in 1..=3 {
-        ingest.submit(n, 0..n)?;
-        ingest.advance_cursor(collection(n), "c", SeqId(1))?;
+        let at = ingest.fill(n, n)?;
+        ingest.advance_cursor(collection(n), "c", at[1])?;
     }
     let mut subscriber = ingest.subscriber(1, SubscribeOptions::new())?;
     ingest.reset()?;
@@ -109,28 +109,28 @@ pub(super) fn reset_drops_collections_cursors_and_subscriptions(ingest: &Client)
 }
 
 pub(super) fn numbering_continues_after_reset(ingest: &Client) -> TestResult {
-    ingest.submit(1, 0..5)?;
+    let at = ingest.fill(1, 5)?;
     ingest.reset()?;
     let start = ingest.newest(1)?;
     let next = ingest.submit_embedding(collection(1), &record(5))?;
-    assert!(next > SeqId(5), "{next:?}");
+    assert!(next > at[5], "{next:?}");
     let stored = ingest.read_after(1, start)?;
     assert_eq!(stored.first().map(|r| r.log_offset), Some(LogOffset(6)));
     Ok(())
 }
 
 pub(super) fn status_lists_subscriptions_and_cursors(ingest: &Client) -> TestResult {
-    ingest.submit(1, 0..5)?;
-    ingest.advance_cursor(collection(1), "c", SeqId(2))?;
+    let at = ingest.fill(1, 5)?;
+    ingest.advance_cursor(collection(1), "c", at[2])?;
     for id in ["one", "two"] {
         ingest.subscriber(1, SubscribeOptions::new().id(id))?;
     }
     let status = ingest.status()?;
-    assert!(status.newest_seq_id >= SeqId(5));
+    assert!(status.newest_seq_id >= at[5]);
     let mut actual: Vec<_> = status.subscriptions.iter().map(|s| s.id.to_string()).collect();
     actual.sort_unstable();
     assert_eq!(actual, ["one", "two"]);
     let actual: Vec<_> = status.cursors.iter().map(|c| (c.name.as_str(), c.seq_id)).collect();
-    assert_eq!(actual, [("c", SeqId(2))]);
+    assert_eq!(actual, [("c", at[2])]);
     Ok(())
 }

@@ -73,7 +73,7 @@ pub trait Backend: Send {
         Ok(None)
     }
 
-    /// Returns whether all collections share one SeqId sequence. If not, SeqIds equal log offsets.
+    /// Returns whether all collections share one SeqId sequence.
     fn has_global_order(&self) -> bool {
         true
     }
@@ -276,7 +276,7 @@ cases! { $
         rollback_moves_cursor_back
         cursor_past_newest_record_is_rejected
         cursors_are_independent
-        collection_handle_takes_log_offsets
+        collection_handle_takes_seq_ids
         subscription_starts_at_cursor
         subscription_creates_missing_cursor_at_purge_point
         auto_advance_requires_cursor_start

@@ -9,24 +9,24 @@ use super::support::*;
 use super::{Backend, TestResult};
 
 pub(super) fn seq_ids_are_contiguous(ingest: &Client) -> TestResult {
-    let mut expected = [1; 4];
+    let mut newest = [None; 4];
     for n in 0..30 {
         let sequence = if ingest.has_global_order { 0 } else { n as usize % 4 };
         for seq_id in ingest.submit(n % 4, 0..1 + n % 3)? {
-            assert_eq!(seq_id, SeqId(expected[sequence]));
-            expected[sequence] += 1;
+            let previous = newest[sequence].replace(seq_id);
+            assert!(previous.is_none_or(|previous| previous.next() == seq_id), "{previous:?}, {seq_id}");
         }
     }
-    let newest = expected.iter().max().map(|expected| SeqId(expected - 1));
+    let newest = newest.into_iter().flatten().max();
     assert_eq!(Some(ingest.status()?.newest_seq_id), newest);
     Ok(())
 }
 
 pub(super) fn log_offsets_are_contiguous_per_collection(ingest: &Client) -> TestResult {
     for n in 0..30 {
-        ingest.submit(n % 3, 0..1 + n % 2)?;
+        let assigned = ingest.submit(n % 3, 0..1 + n % 2)?;
         // A cursor update may consume a SeqId, but never a log offset.
-        ingest.advance_cursor(collection(n % 3), "reader", SeqId(n / 3))?;
+        ingest.advance_cursor(collection(n % 3), "reader", assigned[0])?;
     }
     for n in 0..3 {
         let stored = ingest.read(n)?;
@@ -43,11 +43,11 @@ pub(super) fn numbering_continues_after_restart(backend: &mut dyn Backend) -> Te
     let ingest = Client::new(backend);
     ingest.submit(1, 0..3)?;
     ingest.submit(2, 0..2)?;
+    let newest = ingest.newest(1)?;
     drop(ingest);
     let Some(ingest) = Client::restart(backend)? else { return Ok(()) };
-    let expected = SeqId(if ingest.has_global_order { 6 } else { 4 });
-    assert_eq!(ingest.submit_embedding(collection(1), &record(3))?, expected);
-    let stored = ingest.read_after(1, expected.previous())?;
+    assert!(ingest.submit_embedding(collection(1), &record(3))? > newest);
+    let stored = ingest.read_after(1, newest)?;
     assert_eq!(stored.first().map(|r| r.log_offset), Some(LogOffset(4)));
     Ok(())
 }
@@ -170,7 +170,7 @@ pub(super) fn seq_id_maps_to_log_offset(ingest: &Client) -> TestResult {
         assert_eq!(offset_at(others[1])?, LogOffset(3));
     }
     assert_eq!(offset_at(second[1])?, LogOffset(5));
-    assert_err!(offset_at(SeqId(1 << 40)), Error::Log(LogError::NotCommitted { .. }));
+    assert_err!(offset_at(SeqId(1 << 60)), Error::Log(LogError::NotCommitted { .. }));
     Ok(())
 }
 
@@ -190,7 +190,7 @@ pub(super) fn collection_status_is_current(ingest: &Client) -> TestResult {
     assert_eq!(purged.log_offsets, LogOffset(3)..LogOffset(4));
     ingest.collection(collection(1)).fork(collection(3), LogOffset(3))?;
     assert!(ingest.collection(collection(3)).stats()?.is_fork);
-    assert!(purged.committed >= others[1]);
+    assert!(purged.committed >= if ingest.has_global_order { others[1] } else { assigned[2] });
     Ok(())
 }
 

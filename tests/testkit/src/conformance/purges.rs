@@ -6,45 +6,41 @@ use stratalog::{Error as LogError, LogOffset, PurgePoint, SeqId, StreamId, Subsc
 use super::support::*;
 use super::{Backend, TestResult};
 
-fn point(seq_id: u64, log_offset: u64) -> PurgePoint {
-    PurgePoint::new(SeqId(seq_id), LogOffset(log_offset))
-}
-
 pub(super) fn purge_log_without_cursors_drops_nothing(ingest: &Client) -> TestResult {
     ingest.submit(1, 0..5)?;
     ingest.submit(2, 0..5)?;
     // Cursors of other collections are ignored.
-    ingest.advance_cursor(collection(2), "c", SeqId(5))?;
+    ingest.advance_cursor(collection(2), "c", ingest.newest(2)?)?;
     assert_eq!(ingest.purge_log(collection(1))?, None);
     assert_eq!(ingest.read(1)?.len(), 5);
     Ok(())
 }
 
 pub(super) fn purge_log_stops_at_slowest_cursor(ingest: &Client) -> TestResult {
-    ingest.submit(1, 0..10)?;
-    ingest.advance_cursor(collection(1), "fast", SeqId(8))?;
-    ingest.advance_cursor(collection(1), "slow", SeqId(3))?;
-    assert_eq!(ingest.purge_log(collection(1))?, Some(point(3, 3)));
-    let remaining = ingest.read_after(1, SeqId(3))?;
-    assert_eq!(seq_ids(&remaining), seq_range(4..=10));
+    let at = ingest.fill(1, 10)?;
+    ingest.advance_cursor(collection(1), "fast", at[8])?;
+    ingest.advance_cursor(collection(1), "slow", at[3])?;
+    assert_eq!(ingest.purge_log(collection(1))?, Some(PurgePoint::new(at[3], LogOffset(3))));
+    let remaining = ingest.read_after(1, at[3])?;
+    assert_eq!(seq_ids(&remaining), at[4..=10]);
     assert_eq!(remaining.first().map(|r| r.log_offset), Some(LogOffset(4)));
     assert_eq!(ingest.collection(collection(1)).cursor("unknown").backlog()?, 7);
     ingest.collection(collection(1)).cursor("slow").remove()?;
-    assert_eq!(ingest.purge_log(collection(1))?, Some(point(8, 8)));
+    assert_eq!(ingest.purge_log(collection(1))?, Some(PurgePoint::new(at[8], LogOffset(8))));
     Ok(())
 }
 
 pub(super) fn cursor_blocks_purge(ingest: &Client) -> TestResult {
-    ingest.submit(1, 0..10)?;
-    ingest.advance_cursor(collection(1), "c", SeqId(4))?;
+    let at = ingest.fill(1, 10)?;
+    ingest.advance_cursor(collection(1), "c", at[4])?;
     assert_err!(
-        ingest.purge_upto(collection(1), SeqId(5)),
-        Error::Log(LogError::BlockedByCursor { cursor, current: SeqId(4), requested: SeqId(5), .. })
-            if cursor == "c"
+        ingest.purge_upto(collection(1), at[5]),
+        Error::Log(LogError::BlockedByCursor { cursor, current, requested, .. })
+            if cursor == "c" && (current, requested) == (at[4], at[5])
     );
     assert_eq!(ingest.read(1)?.len(), 10);
-    assert_eq!(ingest.purge_upto(collection(1), SeqId(4))?, point(4, 4));
-    assert_eq!(ingest.read_after(1, SeqId(4))?.len(), 6);
+    assert_eq!(ingest.purge_upto(collection(1), at[4])?, PurgePoint::new(at[4], LogOffset(4)));
+    assert_eq!(ingest.read_after(1, at[4])?.len(), 6);
     Ok(())
 }
 
@@ -69,22 +65,22 @@ fn subscribe_error(ingest: &Client, start: SeqId) -> TestResult<String> {
 }
 
 pub(super) fn subscribing_before_purge_point_fails(ingest: &Client) -> TestResult {
-    ingest.submit(1, 0..10)?;
-    ingest.purge_upto(collection(1), SeqId(4))?;
+    let at = ingest.fill(1, 10)?;
+    ingest.purge_upto(collection(1), at[4])?;
     for start in [0, 1, 3] {
-        check_purged(ingest, SeqId(start), point(4, 4))?;
+        check_purged(ingest, at[start], PurgePoint::new(at[4], LogOffset(4)))?;
     }
-    let mut subscriber = ingest.subscriber(1, SubscribeOptions::new().start(SeqId(4)))?;
-    assert_eq!(seq_ids(&subscriber.take(6)?), seq_range(5..=10));
+    let mut subscriber = ingest.subscriber(1, SubscribeOptions::new().start(at[4]))?;
+    assert_eq!(seq_ids(&subscriber.take(6)?), at[5..=10]);
     Ok(())
 }
 
 pub(super) fn purge_stops_lagging_subscription(ingest: &Client) -> TestResult {
-    ingest.submit(1, 0..10)?;
-    let options = fast_retries().max_attempts(None).start(SeqId(5));
+    let at = ingest.fill(1, 10)?;
+    let options = fast_retries().max_attempts(None).start(at[5]);
     let mut subscriber = ingest.faulty_subscriber(options, usize::MAX, fail)?;
     subscriber.next_batch()?;
-    ingest.purge_upto(collection(1), SeqId(10))?;
+    ingest.purge_upto(collection(1), at[10])?;
     ingest.wait_until_stopped(&subscriber.id)?;
     let message =
         ingest.subscription(&subscriber.id)?.and_then(|status| status.last_error).unwrap_or_default();
@@ -97,7 +93,7 @@ pub(super) fn purge_does_not_affect_other_collections(ingest: &Client) -> TestRe
         ingest.submit(n % 2, n..n + 2)?;
     }
     let before = ingest.read(0)?;
-    ingest.purge_upto(collection(1), SeqId(15))?;
+    ingest.purge_upto(collection(1), ingest.read(1)?[6].seq_id)?;
     assert_eq!(ingest.read(0)?, before);
     ingest.delete_log(collection(1))?;
     assert_eq!(ingest.read(0)?, before);
@@ -105,24 +101,24 @@ pub(super) fn purge_does_not_affect_other_collections(ingest: &Client) -> TestRe
 }
 
 pub(super) fn cursor_before_purge_point_is_rejected(ingest: &Client) -> TestResult {
-    ingest.submit(1, 0..10)?;
-    ingest.advance_cursor(collection(1), "c", SeqId(6))?;
+    let at = ingest.fill(1, 10)?;
+    ingest.advance_cursor(collection(1), "c", at[6])?;
     ingest.purge_log(collection(1))?;
     assert_err!(
-        ingest.collection(collection(1)).cursor("c").rollback(SeqId(5)),
-        Error::Log(LogError::Purged { seq_id: SeqId(6), .. })
+        ingest.collection(collection(1)).cursor("c").rollback(at[5]),
+        Error::Log(LogError::Purged { seq_id, .. }) if seq_id == at[6]
     );
     assert_err!(
-        ingest.advance_cursor(collection(1), "new", SeqId(2)),
-        Error::Log(LogError::Purged { seq_id: SeqId(6), .. })
+        ingest.advance_cursor(collection(1), "new", at[2]),
+        Error::Log(LogError::Purged { seq_id, .. }) if seq_id == at[6]
     );
     assert_eq!(ingest.collection(collection(1)).cursor("c").backlog()?, 4);
     Ok(())
 }
 
 pub(super) fn delete_drops_records_and_cursors(ingest: &Client) -> TestResult {
-    ingest.submit(1, 0..10)?;
-    ingest.advance_cursor(collection(1), "c", SeqId(2))?;
+    let at = ingest.fill(1, 10)?;
+    ingest.advance_cursor(collection(1), "c", at[2])?;
     // A cursor blocks a purge, but not a delete.
     ingest.delete_log(collection(1))?;
     assert_eq!(ingest.collection(collection(1)).cursors()?, []);
@@ -171,14 +167,14 @@ pub(super) fn deleted_collection_is_not_listed(backend: &mut dyn Backend) -> Tes
 
 pub(super) fn purges_survive_restart(backend: &mut dyn Backend) -> TestResult {
     let ingest = Client::new(backend);
-    ingest.submit(1, 0..10)?;
+    let at = ingest.fill(1, 10)?;
     ingest.submit(2, 0..10)?;
-    ingest.purge_upto(collection(1), SeqId(4))?;
+    ingest.purge_upto(collection(1), at[4])?;
     ingest.delete_log(collection(2))?;
     drop(ingest);
     let Some(ingest) = Client::restart(backend)? else { return Ok(()) };
-    check_purged(&ingest, SeqId(0), point(4, 4))?;
-    assert_eq!(ingest.read_after(1, SeqId(4))?.len(), 6);
+    check_purged(&ingest, SeqId(0), PurgePoint::new(at[4], LogOffset(4)))?;
+    assert_eq!(ingest.read_after(1, at[4])?.len(), 6);
     assert_eq!(ingest.collection(collection(2)).cursor("c").backlog()?, 0);
     Ok(())
 }

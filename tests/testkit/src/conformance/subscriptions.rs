@@ -9,87 +9,90 @@ use super::support::*;
 pub(super) fn default_start_delivers_only_new_records(ingest: &Client) -> TestResult {
     ingest.submit(1, 0..5)?;
     let mut subscriber = ingest.subscriber(1, SubscribeOptions::new().start(None))?;
-    ingest.submit(1, 5..7)?;
-    assert_eq!(seq_ids(&subscriber.take(2)?), seq_range(6..=7));
+    let assigned = ingest.submit(1, 5..7)?;
+    assert_eq!(seq_ids(&subscriber.take(2)?), assigned);
     Ok(())
 }
 
 pub(super) fn start_at_zero_delivers_all_records(ingest: &Client) -> TestResult {
     // The first subscription starts while the log is still empty.
     let mut early = ingest.subscriber(1, SubscribeOptions::new().start(SeqId(0)))?;
-    ingest.submit(1, 0..5)?;
+    let at = ingest.fill(1, 5)?;
     let mut late = ingest.subscriber(1, SubscribeOptions::new().start(ingest.min_seqid()))?;
-    assert_eq!(seq_ids(&early.take(5)?), seq_range(1..=5));
-    assert_eq!(seq_ids(&late.take(5)?), seq_range(1..=5));
+    assert_eq!(seq_ids(&early.take(5)?), at[1..=5]);
+    assert_eq!(seq_ids(&late.take(5)?), at[1..=5]);
     Ok(())
 }
 
 pub(super) fn start_at_newest_delivers_next_record(ingest: &Client) -> TestResult {
-    ingest.submit(1, 0..5)?;
-    let mut subscriber = ingest.subscriber(1, SubscribeOptions::new().start(SeqId(5)))?;
-    ingest.submit_embedding(collection(1), &record(5))?;
-    assert_eq!(seq_ids(&subscriber.take(1)?), [SeqId(6)]);
+    let at = ingest.fill(1, 5)?;
+    let mut subscriber = ingest.subscriber(1, SubscribeOptions::new().start(at[5]))?;
+    let next = ingest.submit_embedding(collection(1), &record(5))?;
+    assert_eq!(seq_ids(&subscriber.take(1)?), [next]);
     Ok(())
 }
 
 pub(super) fn start_is_exclusive_and_end_inclusive(ingest: &Client) -> TestResult {
+    let mut at = vec![SeqId(0)];
     for n in 0..4 {
-        ingest.submit(1, n * 5..n * 5 + 5)?;
+        at.extend(ingest.submit(1, n * 5..n * 5 + 5)?);
     }
     for (start, end) in [(0, 20), (0, 1), (4, 5), (5, 6), (3, 12), (19, 20), (7, 8)] {
-        let options = SubscribeOptions::new().start(SeqId(start)).end(SeqId(end));
+        let options = SubscribeOptions::new().start(at[start]).end(at[end]);
         let mut subscriber = ingest.subscriber(1, options)?;
         ingest.wait_until_ended(&subscriber.id)?;
-        assert_eq!(seq_ids(&subscriber.drain()), seq_range(start + 1..=end));
+        assert_eq!(seq_ids(&subscriber.drain()), at[start + 1..=end]);
     }
     Ok(())
 }
 
 pub(super) fn subscription_ends_at_end_of_range(ingest: &Client) -> TestResult {
-    ingest.submit(1, 0..5)?;
-    let mut subscriber = ingest.subscriber(1, SubscribeOptions::new().start(SeqId(0)).end(SeqId(5)))?;
+    let at = ingest.fill(1, 5)?;
+    let mut subscriber = ingest.subscriber(1, SubscribeOptions::new().start(SeqId(0)).end(at[5]))?;
     // The subscription must end without waiting for a later record.
     ingest.wait_until_ended(&subscriber.id)?;
     ingest.submit(1, 5..8)?;
-    let mut sentinel = ingest.subscriber(1, SubscribeOptions::new().start(SeqId(5)))?;
+    let mut sentinel = ingest.subscriber(1, SubscribeOptions::new().start(at[5]))?;
     sentinel.take(3)?;
-    assert_eq!(seq_ids(&subscriber.drain()), seq_range(1..=5));
+    assert_eq!(seq_ids(&subscriber.drain()), at[1..=5]);
     Ok(())
 }
 
 pub(super) fn subscription_waits_for_future_end(ingest: &Client) -> TestResult {
-    let mut subscriber = ingest.subscriber(1, SubscribeOptions::new().end(SeqId(3)))?;
-    ingest.submit_embedding(collection(1), &record(0))?;
-    assert_eq!(seq_ids(&subscriber.take(1)?), [SeqId(1)]);
+    let end = SeqId(ingest.submit(1, 0..1)?[0].0 + 3);
+    let mut subscriber = ingest.subscriber(1, SubscribeOptions::new().end(end))?;
+    let first = ingest.submit_embedding(collection(1), &record(0))?;
+    assert_eq!(seq_ids(&subscriber.take(1)?), [first]);
     // This batch straddles the end.
     ingest.submit(1, 1..6)?;
     ingest.wait_until_ended(&subscriber.id)?;
-    assert_eq!(seq_ids(&subscriber.drain()), seq_range(2..=3));
+    assert_eq!(seq_ids(&subscriber.drain()), [first.next(), end]);
     Ok(())
 }
 
 pub(super) fn end_can_belong_to_another_collection(ingest: &Client) -> TestResult {
-    ingest.submit(1, 0..2)?;
-    let mut subscriber = ingest.subscriber(1, SubscribeOptions::new().start(SeqId(0)).end(SeqId(4)))?;
+    let at = ingest.fill(1, 2)?;
+    let mut subscriber =
+        ingest.subscriber(1, SubscribeOptions::new().start(SeqId(0)).end(SeqId(at[2].0 + 2)))?;
     // Without a global order, only the collection's own records can reach the end.
-    let (other, last) = if ingest.has_global_order { (2, 2) } else { (1, 4) };
+    let (other, count) = if ingest.has_global_order { (2, 2) } else { (1, 4) };
     ingest.submit(other, 0..3)?;
     ingest.wait_until_ended(&subscriber.id)?;
-    assert_eq!(seq_ids(&subscriber.drain()), seq_range(1..=last));
+    assert_eq!(seq_ids(&subscriber.drain()), consecutive(at[1], count));
     Ok(())
 }
 
 pub(super) fn empty_range_is_rejected(ingest: &Client) -> TestResult {
-    ingest.submit(1, 0..5)?;
+    let at = ingest.fill(1, 5)?;
     for (start, end) in [(0, 0), (3, 3), (4, 2), (5, 1)] {
         assert_err!(
-            ingest.subscriber(1, SubscribeOptions::new().start(SeqId(start)).end(SeqId(end))),
+            ingest.subscriber(1, SubscribeOptions::new().start(at[start]).end(at[end])),
             Error::Log(LogError::OutOfRange { .. })
         );
     }
     // The default start is the newest SeqId, so this range is empty too.
     assert_err!(
-        ingest.subscriber(1, SubscribeOptions::new().end(SeqId(5))),
+        ingest.subscriber(1, SubscribeOptions::new().end(at[5])),
         Error::Log(LogError::OutOfRange { .. })
     );
     assert_eq!(ingest.status()?.subscriptions.len(), 0);
@@ -97,14 +100,16 @@ pub(super) fn empty_range_is_rejected(ingest: &Client) -> TestResult {
 }
 
 pub(super) fn start_past_newest_record_is_rejected(ingest: &Client) -> TestResult {
-    for newest in [0, 5].map(SeqId) {
-        for start in [newest.next(), SeqId(1_000_000), ingest.max_seqid(), SeqId(u64::MAX)] {
+    let mut starts = vec![ingest.max_seqid(), SeqId(u64::MAX)];
+    for _ in 0..2 {
+        for &start in &starts {
             assert_err!(
                 ingest.subscriber(1, SubscribeOptions::new().start(start)),
                 Error::Log(LogError::NotCommitted { .. })
             );
         }
-        ingest.submit(1, 0..5)?;
+        let newest = ingest.submit(1, 0..5)?[4];
+        starts.extend([newest.next(), SeqId(newest.0 + 1_000_000)]);
     }
     Ok(())
 }
@@ -140,21 +145,21 @@ pub(super) fn other_collections_are_not_delivered(ingest: &Client) -> TestResult
 }
 
 pub(super) fn every_subscriber_receives_all_records(ingest: &Client) -> TestResult {
-    let mut subscribers = Vec::new();
+    let (mut subscribers, mut assigned) = (Vec::new(), Vec::new());
     for _ in 0..8 {
         let subscriber = ingest.subscriber(1, SubscribeOptions::new().start(SeqId(0)))?;
-        ingest.submit(1, 0..5)?;
+        assigned.extend(ingest.submit(1, 0..5)?);
         subscribers.push(subscriber);
     }
     for (index, subscriber) in subscribers.iter_mut().enumerate() {
-        assert_eq!(seq_ids(&subscriber.take(40)?), seq_range(1..=40), "index = {index}");
+        assert_eq!(seq_ids(&subscriber.take(40)?), assigned, "index = {index}");
     }
     Ok(())
 }
 
 pub(super) fn delivery_respects_batch_limit(ingest: &Client) -> TestResult {
-    ingest.submit(1, 0..100)?;
-    let options = SubscribeOptions::new().start(SeqId(0)).end(SeqId(100)).max_batch_records(32);
+    let at = ingest.fill(1, 100)?;
+    let options = SubscribeOptions::new().start(SeqId(0)).end(at[100]).max_batch_records(32);
     let mut subscriber = ingest.subscriber(1, options)?;
     let mut sizes = Vec::new();
     while sizes.iter().sum::<usize>() < 100 {
@@ -179,13 +184,12 @@ pub(super) fn status_reports_subscription_progress(ingest: &Client) -> TestResul
     assert!(ingest.subscription(&"unknown".into())?.is_none());
     let mut subscriber = ingest.subscriber(1, SubscribeOptions::new().start(SeqId(0)).id("indexer"))?;
     ingest.submit(2, 0..2)?;
-    ingest.submit(1, 0..5)?;
+    let at = ingest.fill(1, 5)?;
     subscriber.take(5)?;
-    let last = SeqId(if ingest.has_global_order { 7 } else { 5 });
     ingest.wait_for_status(&subscriber.id, |status| {
         status.is_some_and(|s| {
             (s.log_offset, s.lag_records, s.delivered, s.failures) == (LogOffset(5), 0, 5, 0)
-                && s.seq_id >= last
+                && s.seq_id >= at[5]
                 && s.state == SubscriptionState::Tailing
                 && (s.id == subscriber.id && s.stream == collection(1) && s.last_error.is_none())
         })

@@ -95,6 +95,11 @@ impl Client {
         self.submit_embeddings(collection(n), &records(range))
     }
 
+    /// Submits the first `count` records of collection `n`. Returns their SeqIds, indexed by log offset.
+    pub(super) fn fill(&self, n: u64, count: u64) -> Result<Vec<SeqId>> {
+        Ok([vec![SeqId(0)], self.submit(n, 0..count)?].concat())
+    }
+
     /// Returns the newest SeqId in the sequence that collection `n` uses.
     pub(super) fn newest(&self, n: u64) -> Result<SeqId> {
         Ok(if self.has_global_order {
@@ -290,8 +295,8 @@ pub(super) fn records(range: Range<u64>) -> Vec<OperationRecord> {
     range.map(record).collect()
 }
 
-pub(super) fn seq_range(range: std::ops::RangeInclusive<u64>) -> Vec<SeqId> {
-    range.map(SeqId).collect()
+pub(super) fn consecutive(first: SeqId, count: usize) -> Vec<SeqId> {
+    (first.0..).take(count).map(SeqId).collect()
 }
 
 pub(super) fn assigned_seq_ids(appended: Appended) -> Vec<SeqId> {
