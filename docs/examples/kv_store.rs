@@ -13,7 +13,7 @@ use std::io;
 use std::sync::Arc;
 
 use stratalog::storage::{Access, DiskStorage, Storage};
-use stratalog::{Durability, LogOffset, Options, Stream};
+use stratalog::{Durability, Options, SeqId, Stream};
 
 fn main() -> io::Result<()> {
     let directory = tempfile::tempdir()?;
@@ -40,7 +40,7 @@ pub struct Store {
     files: Arc<dyn Storage>,
     memtable: BTreeMap<String, String>,
     /// The last record that the memtable reflects.
-    applied: LogOffset,
+    applied: SeqId,
 }
 
 impl Store {
@@ -55,12 +55,12 @@ impl Store {
             Err(error) if error.kind() == io::ErrorKind::NotFound => (0, BTreeMap::new()),
             Err(error) => return Err(error),
         };
-        let mut store = Store { writes, files, memtable, applied: LogOffset(applied) };
+        let mut store = Store { writes, files, memtable, applied: SeqId(applied) };
         // Unlike `read(..)`, this fails if the log does not continue where the snapshot ends.
         for record in store.writes.read(store.applied.next()..)? {
             let record = record?;
             let (key, value) = serde_json::from_slice(&record.payload)?;
-            store.apply(record.log_offset, key, value);
+            store.apply(record.seq_id, key, value);
         }
         Ok(store)
     }
@@ -78,24 +78,24 @@ impl Store {
         let records = changes.iter().map(serde_json::to_vec).collect::<Result<Vec<_>, _>>()?;
         // If the append fails, the memtable must stay as it is.
         let appended = self.writes.append(records)?;
-        for (offset, (key, value)) in appended.log_offsets().zip(changes) {
-            self.apply(offset, key.to_string(), value.map(String::from));
+        for (seq_id, (key, value)) in appended.seq_ids().zip(changes) {
+            self.apply(seq_id, key.to_string(), value.map(String::from));
         }
         Ok(())
     }
 
-    fn apply(&mut self, offset: LogOffset, key: String, value: Option<String>) {
+    fn apply(&mut self, seq_id: SeqId, key: String, value: Option<String>) {
         match value {
             Some(value) => self.memtable.insert(key, value),
             None => self.memtable.remove(&key),
         };
-        self.applied = offset;
+        self.applied = seq_id;
     }
 
     /// Saves the memtable and frees the log's space. A crash between any two steps loses nothing.
     pub fn snapshot(&self) -> io::Result<()> {
         // 1. Sync the log. In a buffered mode, a power loss could otherwise leave it behind the snapshot, and
-        //    new writes would get offsets that the snapshot claims to cover.
+        //    the store would fail to open with `Error::Diverged`.
         self.writes.log().sync()?;
 
         // 2. Replace the snapshot atomically. The data and its position share a file, so they always agree.

@@ -209,7 +209,9 @@ impl<C: RaftTypeConfig> RaftLogStorage<C> for LogStore<C> {
         let state = self.state.read().await;
         let first_needed = state.entries.first_key_value().map_or(state.last, |(_, (_, offset))| *offset);
         drop(state);
-        self.stream.purge_async(first_needed.previous()).await?;
+        let stream = self.stream.clone();
+        spawn_blocking(move || stream.purge(stream.seq_id_at(first_needed.previous())?.unwrap_or_default()))
+            .await??;
         Ok(())
     }
 

@@ -20,7 +20,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use stratalog::ingest::{Embedding, Ingest, LogRecord, Operation, parse_line};
 use stratalog::storage::{Access, DiskStorage, Storage};
-use stratalog::{LogOffset, PermanentError, Start, Subscription};
+use stratalog::{PermanentError, SeqId, Start, Subscription};
 use usearch::{IndexOptions, MetricKind, ScalarKind};
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
@@ -73,7 +73,7 @@ impl VectorIndex {
     ) -> Result<VectorIndex> {
         let collection = ingest.collection(collection);
         let state = State::load(&*files, dimensions)?;
-        let mut saved = state.applied;
+        let (start, mut unsaved) = (Start::After(state.applied), 0);
         let state = Arc::new(Mutex::new(state));
 
         // The cursor keeps unsaved records from being purged. It does not say where to resume, because a
@@ -82,17 +82,18 @@ impl VectorIndex {
         cursor.open()?;
 
         let (shared, source) = (Arc::clone(&state), collection.clone());
-        let subscription = collection.subscribe(Start::At(saved.next()), move |records| {
+        let subscription = collection.subscribe(start, move |records| {
             let mut state = shared.lock();
             for record in records {
                 state.apply(record)?;
             }
-            if state.applied.0 - saved.0 >= save_every {
+            unsaved += records.len() as u64;
+            if unsaved >= save_every {
                 // The order matters: the saved index must not end up behind the cursor.
                 state.save(&*files)?;
                 cursor.advance(state.applied)?;
                 source.purge_consumed()?;
-                saved = state.applied;
+                unsaved = 0;
             }
             Ok(())
         })?;
@@ -119,13 +120,13 @@ struct State {
     keys: HashMap<String, u64>,
     ids: HashMap<u64, String>,
     /// The last record that the graph reflects.
-    applied: LogOffset,
+    applied: SeqId,
 }
 
 impl State {
     fn apply(&mut self, entry: &LogRecord) -> Result<()> {
         // If the callback fails, for example to save the index, it receives the whole batch again.
-        if entry.log_offset <= self.applied {
+        if entry.seq_id <= self.applied {
             return Ok(());
         }
         let (id, key) = (entry.record.id(), entry.log_offset.0);
@@ -151,7 +152,7 @@ impl State {
             }
             _ => {}
         }
-        self.applied = entry.log_offset;
+        self.applied = entry.seq_id;
         Ok(())
     }
 
@@ -196,6 +197,6 @@ impl State {
         // HNSW is randomized, so a replay builds a different graph. A wide search hides the difference.
         graph.change_expansion_search(512);
         let ids = keys.iter().map(|(id, key)| (*key, id.clone())).collect();
-        Ok(State { graph, keys, ids, applied: LogOffset(applied) })
+        Ok(State { graph, keys, ids, applied: SeqId(applied) })
     }
 }

@@ -9,11 +9,11 @@ use std::fs;
 use std::io::ErrorKind;
 use std::ops::Deref;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use serde::Serialize;
-use stratalog::ingest::{Ingest, IngestOptions, IngestStatus};
-use stratalog::{Location, Log, Options, SeqId};
+use stratalog::ingest::Ingest;
+use stratalog::{Location, Log, Options};
 
 use crate::error::{CliError, Exit};
 use crate::formatting::{bytes, quantity};
@@ -125,69 +125,6 @@ pub(crate) fn check_not_file(dir: &Path) -> Result<(), CliError> {
     match fs::metadata(dir) {
         Ok(metadata) if !metadata.is_dir() => Err(not_a_directory(dir)),
         _ => Ok(()),
-    }
-}
-
-/// Returns whether `log` is the log with this `id`, or a copy of it that includes SeqId `upto`.
-pub(crate) fn shares_history(log: &IngestStatus, id: &str, upto: SeqId) -> bool {
-    log.log_id == id || log.copy_of.as_ref().is_some_and(|(origin, last)| origin == id && upto <= *last)
-}
-
-/// Detects that a followed log was replaced, which would otherwise leave the follower waiting forever.
-///
-/// Remote backends detect this themselves.
-#[derive(Debug)]
-pub(crate) struct ReplacementCheck {
-    last_check: Instant,
-}
-
-impl ReplacementCheck {
-    const INTERVAL: Duration = Duration::from_secs(1);
-
-    pub(crate) fn new() -> Self {
-        ReplacementCheck { last_check: Instant::now() }
-    }
-
-    /// Fails if the directory now holds a different log or an older copy.
-    ///
-    /// Call this while idle. It reopens the log at most once per [`Self::INTERVAL`].
-    pub(crate) fn check(&mut self, log: &Ingest, dir: &Path) -> Result<(), CliError> {
-        if self.last_check.elapsed() < Self::INTERVAL {
-            return Ok(());
-        }
-        self.last_check = Instant::now();
-        Self::check_now(log, dir)
-    }
-
-    /// Reports a replaced log as the root cause of `error`, if applicable.
-    pub(crate) fn explain(error: CliError, log: &Ingest, dir: &Path) -> CliError {
-        match error {
-            CliError::OutputClosed => error,
-            CliError::Failed(_) => Self::check_now(log, dir).err().unwrap_or(error),
-        }
-    }
-
-    fn check_now(log: &Ingest, dir: &Path) -> Result<(), CliError> {
-        let Some(log) = log.log() else { return Ok(()) };
-        let committed = log.committed();
-        let context = format!("the log in {} was removed or replaced", dir.display());
-        let current = open_read_only(dir).map_err(|error| error.context(context))?;
-        let current = IngestOptions::new().wrap(current)?.status()?;
-        if let Some(id) = log.id().filter(|id| !shares_history(&current, &id.to_string(), committed)) {
-            let found = if current.log_id.is_empty() { "none" } else { &current.log_id };
-            let message = format!("expected log {id} in {}, found log {found}", dir.display());
-            return Err(CliError::failed(message)
-                .help("the log was replaced; run the command again to follow the new one"));
-        }
-        if current.newest_seq_id < committed {
-            let (dir, end) = (dir.display(), current.newest_seq_id);
-            let message = format!(
-                "expected a log up to SeqId {committed} in {dir}, found one that ends at SeqId {end}"
-            );
-            return Err(CliError::failed(message)
-                .help("an older copy was restored; run the command again to follow it"));
-        }
-        Ok(())
     }
 }
 

@@ -171,7 +171,7 @@ impl Admin<'_> {
     /// the [checkpoint](Log::checkpoint) cannot be written, in which case the producers may reappear after a
     /// crash.
     pub fn forget_producers(&self, upto: SeqId) -> Result<u64> {
-        self.0.source.check_committed(upto)?;
+        self.0.source.check_position(upto)?;
         self.forget_producers_by(|_| upto)
     }
 
@@ -202,13 +202,12 @@ impl Admin<'_> {
 
     /// Skips ahead to the SeqId `next`, so that this log can continue the numbering of another log.
     ///
-    /// The next record is assigned `next`, or a later SeqId if the log first writes a control record. Skipped
-    /// SeqIds are never assigned. Does nothing if `next` is already the next SeqId.
+    /// The next record is assigned `next` or a later SeqId. Does nothing if the log has already reached it.
     ///
     /// # Errors
     ///
-    /// Returns [`Error::OutOfRange`](crate::Error::OutOfRange) if `next` was already assigned or would skip
-    /// past [`LogOffset::MAX_START`](crate::LogOffset::MAX_START), in addition to the errors of
+    /// Returns [`Error::OutOfRange`](crate::Error::OutOfRange) if `next` is 0 or exceeds
+    /// [`LogOffset::MAX_START`](crate::LogOffset::MAX_START), in addition to the errors of
     /// [`Stream::append`](crate::Stream::append).
     pub fn continue_at(&self, next: SeqId) -> Result<()> {
         self.0.gap_writer().continue_at(next)
@@ -219,7 +218,7 @@ impl Admin<'_> {
     /// Timestamps normally never decrease, so a clock that was once far ahead pins all later records to that
     /// time (see [`LogStats::newest_unix_micros`](crate::stats::LogStats::newest_unix_micros)). This method
     /// lets timestamps step back once. It also makes [retention](crate::Retention) date the existing records by
-    /// their timestamps, which counts the time that the machine was off and the time before a restore.
+    /// their timestamps, which counts the time that the machine was off.
     ///
     /// # Errors
     ///

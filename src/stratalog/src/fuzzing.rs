@@ -71,7 +71,7 @@ pub fn controls(bytes: &[u8]) -> Option<Vec<u8>> {
 pub fn index(bytes: &[u8]) -> Option<Vec<u64>> {
     let decoded = Index::decode(&Bytes::copy_from_slice(bytes)).ok()?;
     let mut positions = Vec::new();
-    for delta in [0, 1, 1 << 16, u32::MAX] {
+    for delta in [0, 1, 1 << 16, u64::MAX] {
         let entries = decoded.entry_at(delta);
         positions.extend(entries.map(|(entry, _)| entry.position()));
         positions.extend(entries.and_then(|(_, next)| next).map(|next| next.position()));

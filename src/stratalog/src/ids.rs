@@ -9,8 +9,9 @@ use uuid::fmt::{Hyphenated, Simple};
 
 /// The sequence number of a record across all streams of a log.
 ///
-/// SeqIds start at 1, increase in commit order, and are never reused once durable. Cursor updates,
-/// purges, forks, deletions and freed segments also consume SeqIds, so readers can observe gaps.
+/// SeqIds increase in commit order and are never reused, even after a restore, so they are the positions from
+/// which to resume. Each writer starts from the current time in microseconds, and a SeqId that the log has
+/// skipped fails with [`Error::Diverged`](crate::Error::Diverged). To count records, use [`LogOffset`]s.
 ///
 /// As a bound, 0 means "before the first record".
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
@@ -23,7 +24,8 @@ impl SeqId {
 
 /// The position of a record within its stream.
 ///
-/// Log offsets start at 1, are consecutive in commit order, and are never reused once durable.
+/// Log offsets start at 1, are consecutive in commit order, and survive purges. A log that has lost its last
+/// records assigns their offsets again, so save a [`SeqId`] in order to resume.
 ///
 /// As a bound, 0 means "before the first record".
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]

@@ -49,7 +49,7 @@
 //! let billing = orders.cursor("billing");
 //! for record in billing.read()? {
 //!     // Process the record before saving the position, so that a crash cannot skip it.
-//!     billing.advance(record?.log_offset)?;
+//!     billing.advance(record?.seq_id)?;
 //! }
 //!
 //! orders.purge_consumed()?;
@@ -59,22 +59,22 @@
 //!
 //! # Replaying after a snapshot
 //!
-//! An application that saves its own state needs no cursor. It stores the last applied log offset with that
+//! An application that saves its own state needs no cursor. It stores the last applied SeqId with that
 //! state, purges the stream up to it, and replays the rest when it starts. If the log does not continue
 //! exactly where the saved state ends, [`Stream::read`] fails instead of skipping records.
 //!
 //! ```
-//! # use stratalog::LogOffset;
+//! # use stratalog::SeqId;
 //! # let dir = tempfile::tempdir()?;
 //! # let writes = stratalog::Log::open(dir.path())?.stream("writes");
 //! # writes.append(["a = 1"])?;
-//! # let load_snapshot = || std::io::Result::Ok((Vec::new(), LogOffset(0)));
+//! # let load_snapshot = || std::io::Result::Ok((Vec::new(), SeqId(0)));
 //! # let save_snapshot_durably = |_, _| std::io::Result::Ok(());
 //! let (mut state, mut applied) = load_snapshot()?;
 //! for record in writes.read(applied.next()..)? {
 //!     let record = record?;
 //!     state.push(record.payload);
-//!     applied = record.log_offset;
+//!     applied = record.seq_id;
 //! }
 //!
 //! // With a buffered `Durability`, a power loss could otherwise leave the log behind the snapshot.
@@ -187,6 +187,6 @@ pub use log::{
     Reader, Record, RecordRef, ReverseReader, WithForks, stats,
 };
 pub use options::{CompactOptions, Durability, HubOptions, Maintenance, Options, ReadMode, Retention};
-pub use position::{Position, ReadRange, StreamName};
+pub use position::StreamName;
 pub use storage::location::Location;
 pub use stream::{Stream, StreamCursor};

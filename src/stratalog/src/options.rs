@@ -475,8 +475,8 @@ pub(crate) fn check_range(name: &'static str, value: u64, min: u64, max: u64) ->
 /// while a cursor protects it may be purged as soon as the cursor moves, even if the log has shrunk since.
 ///
 /// A local log measures ages with the machine's uptime, so a wrong system clock neither purges young records
-/// nor keeps old ones. Time during which the machine is off does not count. Records from before the log first
-/// had an age limit are dated by their timestamps.
+/// nor keeps old ones. Time during which the machine is off does not count. Records keep their ages in a
+/// snapshot and after a restore.
 ///
 /// Sizes are checked about once a second, and ages 64 times per `max_age`. Files are removed after a sync, so
 /// a log that is written faster than the disk can keep up may exceed its limits by ten seconds' worth of

@@ -10,14 +10,13 @@ use crate::log::snapshot::builder::{SnapshotBuilder, last_seq};
 use crate::log::snapshot::target;
 use crate::log::{Log, SnapshotReport};
 use crate::options::{Options, ReadMode};
-use crate::segment::names;
-use crate::storage::{Storage, file_ops};
+use crate::storage::Storage;
 
 impl Log {
     /// Writes a consistent, durable copy of the log to `target`, without blocking appends. `target` must
     /// be a new or empty directory, so a snapshot never replaces an earlier one.
     ///
-    /// The snapshot contains everything committed before the call, including cursors, purge points and
+    /// The snapshot contains everything committed before the call, including cursors, purge points, ages and
     /// producers. It first waits for the batches that are in flight. A read-only log copies every batch that
     /// recovery would keep, including a last commit that its readers do not see yet. The whole copy is
     /// verified before it is published. Corrupt index files are omitted.
@@ -92,14 +91,9 @@ impl Log {
     /// * Any error of [`open_read_only`](Log::open_read_only) or [`snapshot`](Log::snapshot).
     pub fn restore(snapshot: impl AsRef<Path>, directory: impl AsRef<Path>) -> Result<SnapshotReport> {
         let source = Options::new().read_mode(ReadMode::Positioned).open_read_only(&snapshot)?;
-        // The first segments of a snapshot form a valid log. Only `ORIGIN` or a checkpoint shows where it ends.
-        let mut has_end = source.admin().origin().is_some();
-        for name in names::CHECKPOINTS {
-            has_end |= file_ops::find(source.snapshot_source()?.store.storage(), name)?.is_some();
-        }
-        if !has_end {
+        if source.id().is_none() && source.admin().origin().is_none() {
             let directory = snapshot.as_ref().display().to_string();
-            let found = "no snapshot, or an incomplete copy of one".to_owned();
+            let found = "no snapshot".to_owned();
             return Err(Error::NotALog { directory, found });
         }
         source.snapshot(directory)

@@ -289,8 +289,8 @@ fn write_streams() -> Files {
         record.encode_into(&mut payload).unwrap();
         source.append([payload]).unwrap();
     }
-    source.cursor("reader").advance(LogOffset(4)).unwrap();
-    source.cursor("reader").rollback(LogOffset(2)).unwrap();
+    source.cursor("reader").advance(source.seq_id_at(LogOffset(4)).unwrap().unwrap()).unwrap();
+    source.cursor("reader").rollback(source.seq_id_at(LogOffset(2)).unwrap().unwrap()).unwrap();
     source.set_attribute("key", "value").unwrap();
     source.fork(stream(4), LogOffset(2)).unwrap();
     log.admin().continue_at(SeqId(1000)).unwrap();

@@ -400,7 +400,7 @@ fn consume(log: &Log, codec: Codec, stream: u64, history: &SharedHistory) {
     let position =
         log.stream(stream_id(stream)).cursor(cursor_name(0)).get().map_or(0, |cursor| cursor.log_offset.0);
     let purged = log.stream(stream_id(stream)).purge_point().map_or(0, |point| point.log_offset.0);
-    let reader = log.stream(stream_id(stream)).read(LogOffset(position.max(purged) + 1)..);
+    let reader = log.stream(stream_id(stream)).read_offsets(LogOffset(position.max(purged) + 1)..);
     let Some(reader) = history.lock().ok_or_record(reader) else { return };
     let mut last = None;
     for record in reader.take(20) {

@@ -11,6 +11,7 @@ mod handle;
 mod history;
 mod observe;
 mod payload;
+mod positions;
 mod program;
 mod retention;
 mod run;

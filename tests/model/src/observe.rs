@@ -168,7 +168,7 @@ pub(crate) fn check_replays(log: &Log, previous: &State, observed: &State) -> Re
         let (before, now) = (previous.stream(n), observed.stream(n));
         for offset in [1, before.purged + 1, before.last_offset()] {
             let Some(seq) = before.get(offset).and_then(|entry| entry.seq) else { continue };
-            let by_offset = replay(log.stream(stream_id(n)).read(LogOffset(offset + 1)..))?;
+            let by_offset = replay(log.stream(stream_id(n)).read_offsets(LogOffset(offset + 1)..))?;
             let is_complete = (now.purged..=now.last_offset()).contains(&offset);
             let expected = is_complete.then(|| now.last_offset() - offset);
             check_equal("P18", "a read from a log offset", &[expected], &[by_offset])?;
@@ -196,7 +196,7 @@ pub(crate) fn check_replays(log: &Log, previous: &State, observed: &State) -> Re
 /// Returns the number of records in a read, or `None` if it reports that some are missing.
 fn replay(reader: stratalog::Result<Reader>) -> Result<Option<u64>, Error> {
     match reader.and_then(|mut reader| reader.try_fold(0, |count, record| record.map(|_| count + 1))) {
-        Err(Error::NotCommitted { .. } | Error::OutOfRange { .. } | Error::Purged { .. }) => Ok(None),
+        Err(Error::Diverged { .. } | Error::OutOfRange { .. } | Error::Purged { .. }) => Ok(None),
         result => result.map(Some),
     }
 }

@@ -12,6 +12,7 @@ use crate::handle::Handle;
 use crate::history::History;
 use crate::observe::{ObserveError, check_replays, observe};
 use crate::payload::Codec;
+use crate::positions::Positions;
 use crate::program::{Crash, Faults, Layer, Program, Session, SyncMode};
 use crate::retention::{Batches, TICK_MICROS};
 use crate::session::SessionRunner;
@@ -58,6 +59,7 @@ pub fn run(program: &Program, wrap: &StorageWrapper) -> (Stats, Result<(), Viola
         codec: Codec { ingest: program.ingest },
         storage: SimulatedStorage::new(program.disk_seed),
         history: History::default(),
+        positions: Positions::default(),
         rng: fastrand::Rng::with_seed(program.disk_seed ^ 0xC0FF_EE00),
         next_number: 1,
         batches: Batches::default(),
@@ -82,6 +84,7 @@ pub(crate) struct Run<'a> {
     pub(crate) codec: Codec,
     pub(crate) storage: SimulatedStorage,
     pub(crate) history: History,
+    pub(crate) positions: Positions,
     pub(crate) rng: fastrand::Rng,
     /// The next unused record number.
     pub(crate) next_number: u64,
@@ -119,6 +122,7 @@ pub(crate) fn options(session: &Session) -> Options {
 impl Run<'_> {
     fn run_sessions(&mut self) -> Result<(), Violation> {
         let sessions = &self.program.sessions;
+        self.storage.set_clock(self.epoch() + 1_000_000);
         for (index, session) in sessions.iter().enumerate() {
             (self.session, self.op) = (index, None);
             self.run_session(session)?;
@@ -169,7 +173,16 @@ impl Run<'_> {
             self.op = Some(index);
             self.stats.operations += 1;
             runner.step(self, op)?;
+            // After a crash, the log runs on, but nothing that it acknowledges reaches the disk.
+            if self.storage.crashed().is_none() {
+                self.positions.save(&self.history.live);
+            }
+            if index == 3 && session.close {
+                self.positions.backup = Some(self.storage.after_kill());
+            }
         }
+        runner.handle.iter().try_for_each(|handle| self.positions.check(handle.log()))?;
+        self.positions.check_backup(self.storage.unix_micros())?;
         self.op = Some(session.ops.len());
         if session.close {
             runner.close(self)?;
@@ -198,10 +211,15 @@ impl Run<'_> {
         (self.wrap)(&self.storage)
     }
 
+    /// Returns the time at which the program starts. Half of all programs have a clock that was never set.
+    fn epoch(&self) -> i64 {
+        (self.program.disk_seed % 2) as i64 * 1_800_000_000_000_000
+    }
+
     /// Advances the clock past the timestamp of every record.
     pub(crate) fn advance_clock(&mut self) {
         // This exceeds any earlier clock setting and grows with each operation.
-        let now = 1_000_000_000_000 + TICK_MICROS * self.stats.operations as i64;
+        let now = self.epoch() + 1_000_000_000_000 + TICK_MICROS * self.stats.operations as i64;
         self.storage.set_clock(now);
         self.batches.observe_clock(now);
     }
@@ -224,6 +242,8 @@ impl Run<'_> {
             }
         };
         self.batches.note_open();
+        self.positions.recover(handle.log());
+        self.positions.check(handle.log())?;
         let observed = observe(handle.log(), self.codec).and_then(|observed| {
             check_replays(handle.log(), &self.history.live, &observed).map(|()| observed)
         });

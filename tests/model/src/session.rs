@@ -346,6 +346,7 @@ impl<'a> SessionRunner<'a> {
             return Ok(());
         }
         run.history.mark_all_durable();
+        run.positions.backup = Some(target.after_kill());
         self.check_snapshot(run, &target)
     }
 
@@ -679,19 +680,8 @@ impl<'a> SessionRunner<'a> {
 
     fn skip_seq_ids(&mut self, run: &mut Run<'_>, gap: u64) -> CheckResult {
         self.settle_pending(run, true)?;
-        let try_next = || {
-            let next = self.handle.as_ref().map_or(1, |handle| handle.log().committed().0 + 1) + gap;
-            (next, self.with_handle(|handle| handle.log().admin().continue_at(SeqId(next))))
-        };
-        let (mut next, mut result) = try_next();
-        // A background thread may have a control record in flight.
-        for _ in 0..if self.session.threads { 1_000 } else { 0 } {
-            if !matches!(result, Err(Error::OutOfRange { .. })) {
-                break;
-            }
-            std::thread::sleep(Duration::from_millis(1));
-            (next, result) = try_next();
-        }
+        let next = self.handle.as_ref().map_or(1, |handle| handle.log().committed().0 + 1) + gap;
+        let result = self.with_handle(|handle| handle.log().admin().continue_at(SeqId(next)));
         let step = (gap > 0).then_some(Step::SkipSeqIds { seq: next - 1 });
         self.record_control(run, result, step).map(drop)
     }

@@ -219,6 +219,12 @@ pub fn last_offset(log: &Log, stream: StreamId) -> Option<u64> {
     last.or_else(|| Some(log.stream(stream).purge_point()?.log_offset)).map(|offset| offset.0)
 }
 
+/// Returns the SeqId of the record of `stream` at `log_offset`.
+#[track_caller]
+pub fn seq_at(log: &Log, stream: StreamId, log_offset: u64) -> SeqId {
+    log.stream(stream).seq_id_at(LogOffset(log_offset)).unwrap().unwrap()
+}
+
 pub fn read_stream(log: &Log, stream: StreamId) -> Vec<Record> {
     log.stream(stream).read(..).unwrap().map(|record| record.unwrap()).collect()
 }
@@ -243,12 +249,12 @@ pub fn assert_clean_with(storage: &dyn Storage, context: &str) {
     assert!(report.is_clean(), "{context}: {report:#?}");
 }
 
-/// Asserts that SeqIds and per-stream log offsets are contiguous and that timestamps never decrease.
+/// Asserts that SeqIds increase, that per-stream log offsets are contiguous and that timestamps never decrease.
 pub fn assert_well_formed(records: &[Record]) {
     let mut offsets = std::collections::HashMap::new();
     let mut time = i64::MIN;
-    for (k, record) in records.iter().enumerate() {
-        assert_eq!(record.seq_id, SeqId(k as u64 + 1));
+    assert!(records.is_sorted_by(|a, b| a.seq_id < b.seq_id));
+    for record in records {
         let expected = offsets.entry(record.stream).or_insert(0u64);
         *expected += 1;
         assert_eq!(record.log_offset, LogOffset(*expected));

@@ -65,7 +65,9 @@ fn single_stream(c: &mut Criterion) {
         group.throughput(Throughput::Elements(1));
         group.bench_function(format!("seek/streams={streams}"), |b| {
             let log = &*log;
-            b.iter(|| log.stream(source).read(LogOffset(RECORDS / 2)..).unwrap().next().unwrap().unwrap());
+            b.iter(|| {
+                log.stream(source).read_offsets(LogOffset(RECORDS / 2)..).unwrap().next().unwrap().unwrap()
+            });
         });
     }
 }

@@ -1,7 +1,6 @@
 //! The `tail` command.
 
 use crate::error::{CliError, Exit};
-use crate::log_directory::ReplacementCheck;
 use crate::output::{self, Output};
 use crate::reader::Start;
 use crate::records::{ReadArgs, RecordPrinter};
@@ -31,7 +30,6 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
     let log = target.open_read_only()?;
     let start = args.read.since.map_or(Start::Last(args.lines), Start::Time);
     let mut printer = RecordPrinter::new(&args.read, &log, start, None)?;
-    let mut replacement = ReplacementCheck::new();
     let mut explain = args.lines > 0;
     loop {
         while printer.next(out)? {}
@@ -46,11 +44,8 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
             Ok(Some(record)) => printer.print(out, &record)?,
             Ok(None) if output::is_closed() => return Err(CliError::OutputClosed),
             Ok(None) if printer.deadline_passed() && !log_directory::wait_for_last_commit(&log)? => break,
-            Ok(None) => replacement.check(&log, target.location)?,
-            Err(error) => {
-                let explain = |error| ReplacementCheck::explain(error, &log, target.location);
-                printer.skip(out, error).map_err(explain)?;
-            }
+            Ok(None) => {}
+            Err(error) => printer.skip(out, error)?,
         }
     }
     log_directory::note_unconfirmed(&log, target.location)?;

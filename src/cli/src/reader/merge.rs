@@ -128,7 +128,7 @@ fn first_offset(log: &Ingest, id: StreamId, status: &CollectionStatus, start: St
         Start::Offset(offset) => offset,
         Start::Time(time) => log.collection(id).first_log_offset_since(time)?,
         Start::Last(count) => LogOffset(offsets.end.0.saturating_sub(count)).max(offsets.start),
-        Start::SeqId(first) if first > status.newest_seq_id => offsets.end,
+        Start::SeqId(first) if first > status.committed.next() => offsets.end,
         Start::SeqId(first) => {
             // The lookup clamps to the purge point, so check for a purge and let the read report it.
             let before = log.collection(id).log_offset_at(SeqId(first.0.saturating_sub(1)))?;

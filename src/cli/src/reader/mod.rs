@@ -70,7 +70,7 @@ impl RecordReader {
         let mut omit = 0;
         let reader = match (start, stream) {
             (Start::Oldest, Some(stream)) if end.is_none() => log.stream(stream).read(..),
-            (Start::Offset(offset), Some(stream)) => log.stream(stream).read(offset..),
+            (Start::Offset(offset), Some(stream)) => log.stream(stream).read_offsets(offset..),
             (Start::Oldest | Start::Offset(_), _) => from_seq_id(None),
             (Start::SeqId(first), _) => from_seq_id(Some(first)),
             (Start::Time(time), Some(_)) => from_seq_id(Some(log.first_seq_id_since(time)?)),
@@ -80,7 +80,7 @@ impl RecordReader {
             (Start::Last(count), Some(stream)) => {
                 let purged = log.stream(stream).purge_point().map_or(0, |point| point.log_offset.0);
                 let last = log.stream(stream).stats().map_or(purged, |stats| stats.last_log_offset.0);
-                log.stream(stream).read(LogOffset(last.saturating_sub(count)).next()..)
+                log.stream(stream).read_offsets(LogOffset(last.saturating_sub(count)).next()..)
             }
             (Start::Last(count), None) => {
                 let (first, records) = last_records(log, count)?;
@@ -136,16 +136,18 @@ pub(crate) fn is_lost(error: &Error) -> bool {
 /// Finds a suffix of the log with at least `lines` records, or the whole log, and returns its first SeqId
 /// and length. Records must be counted, because control records consume SeqIds and forks share them.
 fn last_records(log: &Log, lines: u64) -> Result<(SeqId, u64), CliError> {
-    let newest = log.committed();
-    let mut window = lines;
-    loop {
-        let first = SeqId(newest.0.saturating_sub(window) + 1);
-        let records = count(log, first, newest)?;
-        if records >= lines || first == SeqId(1) {
-            return Ok((first, records));
+    let (mut before, mut window, mut records) = (log.committed(), lines, 0);
+    while records < lines && before > SeqId(0) {
+        let last = before;
+        before = SeqId(last.0.saturating_sub(window));
+        if let Err(Error::Diverged { shared, .. }) = log.check_position(before) {
+            before = shared;
+        } else {
+            window = window.saturating_mul(2);
         }
-        window = window.saturating_mul(2).max(1024);
+        records += count(log, before.next(), last)?;
     }
+    Ok((before.next(), records))
 }
 
 /// Counts the records from `first` to `last`.

@@ -100,8 +100,8 @@ impl Feed for CachedFeed {
         }
     }
 
-    fn seq_id_at(&self, stream: StreamId, log_offset: LogOffset) -> Result<Option<SeqId>> {
-        Ok(self.backend.seq_id_at(stream, log_offset)?)
+    fn check_position(&self, stream: StreamId, seq_id: SeqId) -> Result<()> {
+        Ok(self.backend.log_offset_at(stream, seq_id).map(drop)?)
     }
 
     fn store_position(&self, stream: StreamId, name: &str, seq_id: SeqId, generation: u64) -> Result<()> {

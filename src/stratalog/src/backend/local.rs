@@ -91,7 +91,7 @@ impl Backend for LocalBackend {
 
     fn read(&self, id: StreamId, from: ReadFrom, max_records: usize, max_bytes: u64) -> Result<Vec<Record>> {
         let mut reader = match from {
-            ReadFrom::Offset(offset) => self.log.stream(id).read(offset..)?,
+            ReadFrom::Offset(offset) => self.log.stream(id).read_offsets(offset..)?,
             ReadFrom::After(seq_id) => {
                 self.log.stream(id).read((Bound::Excluded(seq_id), Bound::Unbounded))?
             }
@@ -158,7 +158,7 @@ impl Backend for LocalBackend {
 
     fn log_offset_at(&self, id: StreamId, seq_id: SeqId) -> Result<LogOffset> {
         let Engine { metadata, source, .. } = self.engine();
-        source.check_committed(seq_id)?;
+        source.check_position(seq_id)?;
         let purged = metadata.purge_point(id).log_offset;
         Ok(LogOffset(lookup::log_offset_at(source, id, seq_id)?.max(purged)))
     }

@@ -83,6 +83,7 @@ impl ControlTracker {
             }
             Control::Purge { .. }
             | Control::Freed { .. }
+            | Control::Skipped { .. }
             | Control::Produced(_)
             | Control::Fork(_)
             | Control::Attribute { .. } => {}
@@ -94,6 +95,18 @@ impl ControlTracker {
         if entry.first_seq >= self.checkpoint_end {
             self.producers.set(entry);
         }
+    }
+
+    /// Returns the parts of `first..end` that are not known to have been skipped.
+    pub(super) fn assigned(&self, mut first: u64, end: u64) -> Vec<(u64, u64)> {
+        let mut parts = Vec::new();
+        for skipped in self.control_state.skipped.after(first).take_while(|skipped| skipped.start < end) {
+            parts.push((first, skipped.start));
+            first = skipped.end;
+        }
+        parts.push((first, end));
+        parts.retain(|(first, end)| first < end);
+        parts
     }
 
     /// Records that no segment holds the SeqIds `first..end`.

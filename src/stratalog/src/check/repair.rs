@@ -49,7 +49,7 @@ pub struct RepairReport {
     pub quarantined: Vec<String>,
     /// The SeqIds of the lost records, in ascending order.
     pub lost: Vec<RangeInclusive<SeqId>>,
-    /// The number of lost records.
+    /// The number of lost SeqIds, which is an upper bound on the number of lost records.
     pub lost_records: u64,
     /// The highest SeqId known to have been assigned. Appends continue after it.
     pub last_seq_id: SeqId,
@@ -226,7 +226,8 @@ impl<'a> Repair<'a> {
         let mut lost: Vec<(u64, u64)> = corruption
             .filter(|finding| !self.affects_header_only(finding))
             .filter_map(|finding| finding.seq_ids.as_ref())
-            .map(|range| (range.start().0, range.end().0))
+            .flat_map(|range| self.scan.controls.assigned(range.start().0, range.end().0 + 1))
+            .map(|(first, end)| (first, end - 1))
             .collect();
         lost.extend(self.report.lost.iter().map(|range| (range.start().0, range.end().0)));
         lost.sort_unstable();
@@ -401,6 +402,7 @@ impl<'a> Repair<'a> {
             scan_position: DATA_START,
             last_micros: self.scan.end.last_micros,
             clean: true,
+            spent_seqs: 0,
         };
         for change in changes {
             self.record_action(names::checkpoint(generation + 1), change);

@@ -14,7 +14,6 @@ use crate::log::metadata::control_state::ControlState;
 use crate::log::recovery::listing::{
     CompactedRanges, FreedContents, inspect_freed_segment, matches_checkpoint, not_freed_error,
 };
-use crate::log::recovery::scan::gap_before;
 use crate::segment::scan::FrameCursor;
 use crate::segment::{LogFiles, header_recovery, names, scan};
 use crate::storage::{Storage, StorageFile, file_ops};
@@ -340,9 +339,7 @@ fn find_freed_ranges(
     for (k, (name, header)) in segments.iter().enumerate().skip(first) {
         durable = durable.max(header.durable_upto);
         let bound = segments.get(k + 1).map_or(u64::MAX, |(_, next)| next.base);
-        let mut contiguous = checkpoint.is_none()
-            || expected_seq == header.base
-            || gap_before(storage, header.base).is_ok_and(|first| first == Some(expected_seq));
+        let mut contiguous = checkpoint.is_none() || expected_seq == header.base;
         expected_seq = header.base;
         // If the file has vanished, it was freed, and a later segment records that.
         let Some(file) = file_ops::find(storage, name).ok().flatten() else { continue };

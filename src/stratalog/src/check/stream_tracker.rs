@@ -239,9 +239,9 @@ impl StreamTracker {
             for (stream, state) in self.streams.iter_mut().filter(|(_, state)| state.last_seq < last.end - 1)
             {
                 let before = *state;
-                // The count may include records that a purge point already covers, but a log offset never
-                // exceeds its SeqId.
-                state.next_log_offset = state.next_log_offset.saturating_add(unattributed).min(last.end);
+                // Earlier losses, which can include a long skip, cannot have been records of this stream.
+                let count = unattributed.min(last.end - 1 - state.last_seq);
+                state.next_log_offset = state.next_log_offset.saturating_add(count).min(last.end);
                 state.last_seq = last.end - 1;
                 on_skip(stream, before, *state);
             }

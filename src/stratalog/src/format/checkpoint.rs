@@ -5,7 +5,7 @@
 //!   8  version      u32       56  scan position  u64     96  controls bytes       u64
 //!  12  checksum     u32       64  last time, us  i64    104  tombstones           u64
 //!  16  log id       16 bytes  72  flags          u32
-//!  32  generation   u64       76  0              u32
+//!  32  generation   u64       76  spent SeqIds   u32
 //!  40  next SeqId   u64       80  segments       u64
 //! 112  segments x ( base SeqId u64 )                                             ascending
 //!      streams  x ( stream 16 | next log_offset u64 | first SeqId u64 | last SeqId u64 )    sorted
@@ -23,8 +23,8 @@ use bytes::Bytes;
 use super::control::{Control, PRODUCER_ENTRY_BYTES, Point, ProducerEntry};
 use super::field::Field;
 use super::{
-    ALIGNMENT, CHECKPOINT_MAGIC, DATA_START, FormatError, HeaderError, HeaderLogId, MAX_NEXT,
-    MAX_SEGMENT_SEQS, check_header, new_header, update_checksum,
+    ALIGNMENT, CHECKPOINT_MAGIC, DATA_START, FormatError, HeaderError, HeaderLogId, MAX_NEXT, check_header,
+    new_header, update_checksum,
 };
 use crate::ids::{LogId, ProducerId, SeqId, StreamId};
 
@@ -36,8 +36,8 @@ type ScanBase = Field<u64, { NextSeq::END }>;
 type ScanPosition = Field<u64, { ScanBase::END }>;
 type LastMicros = Field<i64, { ScanPosition::END }>;
 type Flags = Field<u32, { LastMicros::END }>;
-type Padding = Field<u32, { Flags::END }>;
-type Segments = Field<u64, { Padding::END }>;
+type SpentSeqs = Field<u32, { Flags::END }>;
+type Segments = Field<u64, { SpentSeqs::END }>;
 type Streams = Field<u64, { Segments::END }>;
 type ControlBytes = Field<u64, { Streams::END }>;
 type Tombstones = Field<u64, { ControlBytes::END }>;
@@ -50,6 +50,9 @@ type NextLogOffset = Field<u64, { Stream::END }>;
 type FirstSeq = Field<u64, { NextLogOffset::END }>;
 type LastSeq = Field<u64, { FirstSeq::END }>;
 const STREAM_ENTRY_BYTES: usize = LastSeq::END;
+
+/// How far a control record may refer beyond the scan position.
+const MAX_SEQS_AHEAD: u64 = u32::MAX as u64;
 
 /// Set if the log was closed cleanly, so nothing was written after the scan position.
 const FLAG_CLEAN: u32 = 1;
@@ -109,6 +112,8 @@ pub struct CheckpointHeader {
     pub scan_position: u64,
     pub last_micros: i64,
     pub clean: bool,
+    /// The number of SeqIds from `next_seq` on that may have been assigned to records which were then lost.
+    pub spent_seqs: u32,
 }
 
 impl CheckpointHeader {
@@ -162,6 +167,7 @@ impl Checkpoint {
                 scan_position: ScanPosition::get(header),
                 last_micros: LastMicros::get(header),
                 clean: Flags::get(header) & FLAG_CLEAN != 0,
+                spent_seqs: SpentSeqs::get(header),
             },
             segments: bytes.slice(HEADER_BYTES..segments),
             streams: StreamTable {
@@ -196,10 +202,6 @@ impl Checkpoint {
         }
         if header.scan_position < DATA_START || !header.scan_position.is_multiple_of(ALIGNMENT) {
             return fail(ScanPosition::AT, "the position of a frame", header.scan_position.to_string());
-        }
-        if header.next_seq - header.scan_base > MAX_SEGMENT_SEQS {
-            let expected = format!("a next SeqId that segment {} can hold", header.scan_base);
-            return fail(NextSeq::AT, &expected, header.next_seq.to_string());
         }
         // Only the checkpoint of an empty log has no segments.
         let last = self.segments().last();
@@ -247,20 +249,26 @@ impl Checkpoint {
     /// offset it inherited.
     ///
     /// Control records are captured after the stream table, so unless the log was closed they may refer to
-    /// records appended in between. Producers are captured together with the stream table.
+    /// records appended in between. Producers are captured together with the stream table, and a
+    /// checkpoint that a skip has overtaken is captured again.
     fn check_control(&self, control: &Control, forks: &HashMap<StreamId, u64>) -> Result<(), FormatError> {
         let newest = self.header.next_seq - 1;
-        control.check_max_seq(if self.header.clean || matches!(control, Control::Produced(_)) {
-            newest
-        } else {
-            newest.saturating_add(MAX_SEGMENT_SEQS)
-        })?;
+        control.check_max_seq(
+            if self.header.clean || matches!(control, Control::Produced(_) | Control::Skipped { .. }) {
+                newest
+            } else {
+                newest.saturating_add(MAX_SEQS_AHEAD)
+            },
+        )?;
         let point = match control {
             Control::Advance { to: point, .. }
             | Control::Purge { upto: point, .. }
             | Control::Delete { upto: point, .. } => *point,
             Control::Fork(fork) => fork.upto,
-            Control::Freed { .. } | Control::Produced(_) | Control::Attribute { value: Some(_), .. } => {
+            Control::Freed { .. }
+            | Control::Skipped { .. }
+            | Control::Produced(_)
+            | Control::Attribute { value: Some(_), .. } => {
                 return Ok(());
             }
             Control::Rollback { .. } | Control::Drop { .. } | Control::Attribute { value: None, .. } => {
@@ -280,17 +288,7 @@ impl Checkpoint {
     /// This can exceed the scan position, because any record that a control record refers to is synced before
     /// the checkpoint is written.
     pub(crate) fn durable(&self) -> u64 {
-        let upto = |control: &Control| match control {
-            Control::Advance { to, .. } => to.seq,
-            Control::Purge { upto, .. } | Control::Delete { upto, .. } => upto.seq,
-            Control::Fork(fork) => fork.upto.seq,
-            Control::Freed { end, .. } => end.saturating_sub(1),
-            Control::Rollback { .. }
-            | Control::Drop { .. }
-            | Control::Attribute { .. }
-            | Control::Produced(_) => 0,
-        };
-        self.controls.iter().map(upto).fold(self.header.next_seq.saturating_sub(1), u64::max)
+        self.controls.iter().map(Control::newest_seq).fold(self.header.next_seq.saturating_sub(1), u64::max)
     }
 
     pub(crate) fn segments(&self) -> impl Iterator<Item = u64> + '_ {
@@ -375,6 +373,7 @@ pub(crate) fn encode(header: &CheckpointHeader, segments: &[u64], contents: &Con
         ScanPosition::set(bytes, header.scan_position);
         LastMicros::set(bytes, header.last_micros);
         Flags::set(bytes, if header.clean { FLAG_CLEAN } else { 0 });
+        SpentSeqs::set(bytes, header.spent_seqs);
         Segments::set(bytes, segments.len() as u64);
         Streams::set(bytes, streams.len() as u64);
         Tombstones::set(bytes, tombstones.len() as u64);
@@ -476,6 +475,7 @@ mod tests {
             scan_position: 8192,
             last_micros: 77,
             clean: true,
+            spent_seqs: 0,
         };
         let state = |n| StreamState { next_log_offset: n, first_seq: 1, last_seq: 50 };
         let mut controls = Vec::new();

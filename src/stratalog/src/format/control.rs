@@ -163,6 +163,7 @@ enum ControlKind {
     Fork = 8,
     Set = 9,
     Unset = 10,
+    Skipped = 11,
 }
 
 impl ControlKind {
@@ -178,6 +179,7 @@ impl ControlKind {
             Self::Fork,
             Self::Set,
             Self::Unset,
+            Self::Skipped,
         ]
         .into_iter()
         .find(|kind| *kind as u8 == byte)
@@ -188,7 +190,9 @@ impl ControlKind {
         match self {
             ControlKind::Advance | ControlKind::Rollback => (1..=MAX_CURSOR_NAME_BYTES, 0..=u32::MAX),
             ControlKind::Drop => (1..=MAX_CURSOR_NAME_BYTES, 0..=0),
-            ControlKind::Purge | ControlKind::Delete | ControlKind::Freed => (0..=0, 0..=0),
+            ControlKind::Purge | ControlKind::Delete | ControlKind::Freed | ControlKind::Skipped => {
+                (0..=0, 0..=0)
+            }
             ControlKind::Produced => {
                 (PRODUCER_SEQUENCE_BYTES..=PRODUCER_SEQUENCE_BYTES, 1..=MAX_BATCH_RECORDS as u32)
             }
@@ -215,6 +219,9 @@ pub enum Control {
     Delete { stream: StreamId, upto: Point },
     /// Records that the segments with SeqIds `first..end` were fully purged and freed.
     Freed { first: u64, end: u64 },
+    /// Records that the SeqIds `first..end` were never assigned in this history of the log. A skip frame
+    /// implies it. In a control frame, it lets the following records move the end of a stream.
+    Skipped { first: u64, end: u64 },
     /// Records a producer's last batch. Only checkpoints use this, since frames identify their producer.
     Produced(ProducerEntry),
     /// Forks a stream.
@@ -227,6 +234,12 @@ impl Control {
     /// Returns a record that has no effect, for when the log needs a frame.
     pub(crate) fn noop() -> Control {
         Control::Purge { stream: StreamId::NIL, upto: Point::default() }
+    }
+
+    /// Returns the record that a skip frame implies, and its SeqId.
+    pub(crate) fn from_skip_frame(header: &FrameHeader) -> (u64, Control) {
+        let end = header.next_seq() - 1;
+        (end, Control::Skipped { first: header.first_seq, end })
     }
 
     pub(crate) fn encode_into(&self, out: &mut Vec<u8>) {
@@ -246,6 +259,9 @@ impl Control {
             Control::Delete { stream, upto } => (ControlKind::Delete, *stream, no_name, *upto, 0),
             Control::Freed { first, end } => {
                 (ControlKind::Freed, StreamId::NIL, no_name, Point { seq: *first, log_offset: *end }, 0)
+            }
+            Control::Skipped { first, end } => {
+                (ControlKind::Skipped, StreamId::NIL, no_name, Point { seq: *first, log_offset: *end }, 0)
             }
             Control::Produced(entry) => {
                 id = entry.id.encode();
@@ -298,12 +314,12 @@ impl Control {
         }
         let Some(kind) = ControlKind::from_byte(KindByte::get(header)) else {
             let found = format!("{}, which a newer version may have written", KindByte::get(header));
-            return Err(FormatError::new(KindByte::AT as u64, "a control record type from 1 to 10", found));
+            return Err(FormatError::new(KindByte::AT as u64, "a control record type from 1 to 11", found));
         };
         let (name_range, count_range) = kind.limits();
         let fields_ok = match kind {
             ControlKind::Drop | ControlKind::Set | ControlKind::Unset => point == Point::default(),
-            ControlKind::Freed => stream == StreamId::NIL,
+            ControlKind::Freed | ControlKind::Skipped => stream == StreamId::NIL,
             ControlKind::Fork => point.log_offset > 0,
             _ => true,
         };
@@ -328,10 +344,11 @@ impl Control {
             ControlKind::Drop => Control::Drop { stream, name: text()? },
             ControlKind::Purge => Control::Purge { stream, upto: point },
             ControlKind::Delete => Control::Delete { stream, upto: point },
-            ControlKind::Freed if point.seq < point.log_offset => {
-                Control::Freed { first: point.seq, end: point.log_offset }
+            ControlKind::Freed | ControlKind::Skipped if !(1..point.log_offset).contains(&point.seq) => {
+                return Err(field_error(Seq::AT, "0 < first < end"));
             }
-            ControlKind::Freed => return Err(field_error(Seq::AT, "first < end")),
+            ControlKind::Freed => Control::Freed { first: point.seq, end: point.log_offset },
+            ControlKind::Skipped => Control::Skipped { first: point.seq, end: point.log_offset },
             ControlKind::Produced => Control::Produced(ProducerEntry {
                 id: name
                     .first_chunk()
@@ -379,6 +396,7 @@ impl Control {
             | Control::Delete { upto: point, .. } => point.seq,
             Control::Drop { .. } | Control::Attribute { .. } => 0,
             Control::Freed { end, .. } => end.saturating_sub(1),
+            Control::Skipped { end, .. } => *end,
             Control::Produced(entry) => {
                 entry.first_seq.saturating_add(u64::from(entry.count)).saturating_sub(1)
             }
@@ -425,7 +443,10 @@ impl Control {
             | Control::Delete { upto: point, .. } => *point,
             Control::Produced(entry) => Point { seq: entry.first_seq, log_offset: entry.first_log_offset },
             Control::Fork(fork) => fork.upto,
-            Control::Drop { .. } | Control::Freed { .. } | Control::Attribute { .. } => Point::default(),
+            Control::Drop { .. }
+            | Control::Freed { .. }
+            | Control::Skipped { .. }
+            | Control::Attribute { .. } => Point::default(),
         }
     }
 
@@ -461,7 +482,7 @@ impl Control {
             | Control::Attribute { stream, .. } => *stream,
             Control::Produced(entry) => entry.stream,
             Control::Fork(fork) => fork.stream,
-            Control::Freed { .. } => StreamId::NIL,
+            Control::Freed { .. } | Control::Skipped { .. } => StreamId::NIL,
         }
     }
 
@@ -506,6 +527,7 @@ mod tests {
             Control::Purge { stream, upto: to },
             Control::Delete { stream, upto: Point::default() },
             Control::Freed { first: 1, end: SeqId::MAX.0 + 1 },
+            Control::Skipped { first: 3, end: 1 << 50 },
             Control::Produced(ProducerEntry {
                 id: ProducerSequence { producer: ProducerId([3; 16]), sequence: u64::MAX },
                 stream,
@@ -554,7 +576,7 @@ mod tests {
             for len in 1..bytes.len() {
                 assert!(Control::decode_all(&bytes[..len]).is_err(), "{control:?} truncated to {len}");
             }
-            for (offset, value) in [(0, 0), (0, 11), (1, 1), (2, 200), (15, 0xff)] {
+            for (offset, value) in [(0, 0), (0, 12), (1, 1), (2, 200), (15, 0xff)] {
                 let mut corrupt = bytes.clone();
                 corrupt[offset] = value;
                 assert!(Control::decode_all(&corrupt).is_err(), "{control:?} with {value} at {offset}");

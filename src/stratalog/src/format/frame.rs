@@ -57,6 +57,8 @@ pub enum Kind {
     Witness = 2,
     /// Control records, which consume SeqIds but no log offsets.
     Control = 3,
+    /// An empty frame that skips SeqIds, and takes the next one itself. Its log offset is the number skipped.
+    Skip = 4,
 }
 
 impl Kind {
@@ -66,8 +68,15 @@ impl Kind {
             1 => Some(Kind::Batch),
             2 => Some(Kind::Witness),
             3 => Some(Kind::Control),
+            4 => Some(Kind::Skip),
             _ => None,
         }
+    }
+
+    /// Returns the number of SeqIds that a frame with these header fields covers.
+    #[inline(always)]
+    fn seq_count(self, count: u32, first_log_offset: u64) -> u64 {
+        if self == Kind::Skip { first_log_offset.saturating_add(1) } else { count.into() }
     }
 }
 
@@ -180,7 +189,7 @@ impl FrameHeader {
 
     /// Returns the SeqId after the frame's last record.
     pub(crate) fn next_seq(&self) -> u64 {
-        self.first_seq.saturating_add(u64::from(self.count))
+        self.first_seq.saturating_add(self.kind.seq_count(self.count, self.first_log_offset))
     }
 
     /// Returns the log offset after the frame's last record.
@@ -240,11 +249,12 @@ impl FrameHeader {
 
     /// Returns the next SeqId and the frame size from an unverified header, for skipping over frames.
     pub(crate) fn stride(bytes: &[u8]) -> Option<(u64, u64)> {
-        let header =
-            bytes.first_chunk::<FRAME_HEADER_BYTES>().filter(|header| Self::is_plausible(*header))?;
-        let count = u64::from(Count::get(header));
-        let entries = count + u64::from(Flags::get(header) & FLAG_PRODUCER != 0);
-        Some((FirstSeq::get(header).saturating_add(count), declared_len(entries, BodyBytes::get(header))))
+        let header = bytes.first_chunk::<FRAME_HEADER_BYTES>()?;
+        let (kind, count) = (Kind::from_byte(KindByte::get(header))?, Count::get(header));
+        let next_seq =
+            FirstSeq::get(header).saturating_add(kind.seq_count(count, FirstLogOffset::get(header)));
+        let entries = u64::from(count) + u64::from(Flags::get(header) & FLAG_PRODUCER != 0);
+        Some((next_seq, declared_len(entries, BodyBytes::get(header))))
     }
 
     /// Parses a header and checks that its fields are in range and the frame fits in `remaining` bytes.
@@ -266,7 +276,7 @@ impl FrameHeader {
         let Some(kind) = Kind::from_byte(kind) else {
             return Err(FormatError::new(
                 KindByte::AT as u64,
-                "a frame (kind 1 to 3)",
+                "a frame (kind 1 to 4)",
                 format!("kind {kind}"),
             ));
         };
@@ -298,7 +308,8 @@ impl FrameHeader {
     fn check_bounds(&self, remaining: u64) -> Result<(), FormatError> {
         let count_ok = match self.kind {
             Kind::Batch => (1..=MAX_BATCH_RECORDS as u32).contains(&self.count),
-            Kind::Witness => self.count == 0 && self.body_bytes == 0 && !self.has_producer,
+            Kind::Skip if self.first_log_offset == 0 => false,
+            Kind::Witness | Kind::Skip => self.count == 0 && self.body_bytes == 0 && !self.has_producer,
             Kind::Control => (1..=MAX_BATCH_RECORDS as u32).contains(&self.count) && !self.has_producer,
         };
         let body_ok =

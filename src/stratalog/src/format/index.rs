@@ -6,9 +6,9 @@
 //!  12  checksum     u32       56  salt           u32     72  zeros up to 96
 //!  16  log id       16 bytes  60  entries        u32
 //!  32  base SeqId   u64
-//!  96  entries x ( SeqId - base u32 | position / 8 u32 )             sparse
+//!  96  entries x ( SeqId - base u64 | position / 8 u32 )             sparse
 //!      streams x ( stream 16 | first log_offset u64 | first frame u32 | frames u32 )    sorted
-//!      frames  x ( log_offset - first u32 | position / 8 u32 )       in order within a stream
+//!      frames  x ( log_offset - first u64 | position / 8 u32 )       in order within a stream
 //! ```
 //!
 //! The checksum covers all bytes after it. The salt detects a stale index after the segment is rewritten.
@@ -31,7 +31,7 @@ type Entries = Field<u32, { Salt::END }>;
 type Streams = Field<u32, { Entries::END }>;
 type Frames = Field<u32, { Streams::END }>;
 
-type EntryDelta = Field<u32, 0>;
+type EntryDelta = Field<u64, 0>;
 type EntrySlot = Field<u32, { EntryDelta::END }>;
 const ENTRY_BYTES: usize = EntrySlot::END;
 
@@ -45,14 +45,14 @@ const RUN_BYTES: usize = RunFrames::END;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct IndexEntry {
     /// The frame's first SeqId relative to the segment, or its first log offset relative to the run.
-    pub(crate) delta: u32,
+    pub(crate) delta: u64,
     /// The file position divided by the alignment, which addresses up to 32 GiB.
     pub(crate) slot: u32,
 }
 
 impl IndexEntry {
     pub(crate) fn new(delta: u64, position: u64) -> IndexEntry {
-        IndexEntry { delta: delta as u32, slot: (position / ALIGNMENT) as u32 }
+        IndexEntry { delta, slot: (position / ALIGNMENT) as u32 }
     }
 
     pub(crate) fn position(self) -> u64 {
@@ -212,7 +212,7 @@ impl Index {
     }
 
     /// Returns the last entry of the SeqId index at or before `delta`, and its successor.
-    pub(crate) fn entry_at(&self, delta: u32) -> Option<(IndexEntry, Option<IndexEntry>)> {
+    pub(crate) fn entry_at(&self, delta: u64) -> Option<(IndexEntry, Option<IndexEntry>)> {
         search_entries(self.entries.len() / ENTRY_BYTES, delta, |i| IndexEntry::nth(&self.entries, i))
     }
 
@@ -288,7 +288,7 @@ impl StoredRun {
 
     /// Returns the index of the last frame that starts at or before `log_offset`.
     pub(crate) fn frame_containing(&self, log_offset: u64) -> Option<usize> {
-        let delta = u32::try_from(log_offset.checked_sub(self.first_log_offset)?).unwrap_or(u32::MAX);
+        let delta = log_offset.checked_sub(self.first_log_offset)?;
         self.partition_point(|entry| entry.delta <= delta).checked_sub(1)
     }
 }
@@ -302,7 +302,7 @@ const MAX_INTERPOLATION_STEPS: u32 = 6;
 /// each probe is a likely cache miss.
 pub(crate) fn search_entries(
     len: usize,
-    delta: u32,
+    delta: u64,
     get: impl Fn(usize) -> Option<IndexEntry>,
 ) -> Option<(IndexEntry, Option<IndexEntry>)> {
     let mut low = get(0).filter(|first| first.delta <= delta)?;
@@ -315,8 +315,8 @@ pub(crate) fn search_entries(
     let mut steps = 0;
     while end - first > 1 {
         let middle = if steps < MAX_INTERPOLATION_STEPS {
-            let (distance, span) = (u64::from(delta - low.delta), u64::from(high.delta - low.delta));
-            first + (distance * (end - first) as u64 / span) as usize
+            let (distance, span) = (delta - low.delta, high.delta - low.delta);
+            first + (distance.saturating_mul((end - first) as u64) / span) as usize
         } else {
             first + (end - first) / 2
         };
@@ -379,7 +379,7 @@ mod tests {
     fn rejects_unsorted_tables() {
         // Corrupts fields in each of the three tables.
         for (offset, value) in
-            [(96, 20), (108, 1), (112, u32::MAX), (136, 1), (140, 3), (140, 0), (176, 9), (180, 9000)]
+            [(96, 20), (116, 1), (120, u32::MAX), (144, 1), (148, 3), (148, 0), (184, 9), (192, 9000)]
         {
             let corrupt = patched(sample(), offset, &u32::to_le_bytes(value));
             assert!(Index::decode(&corrupt).is_err(), "{value} at {offset}");

@@ -45,9 +45,6 @@ pub(crate) const MAX_SEGMENT_BYTES: u64 = 16 << 30;
 
 /// The maximum value of a "next SeqId" or "next log offset" field.
 const MAX_NEXT: u64 = SeqId::MAX.0 + 1;
-/// The limit on SeqIds per segment, imposed by the 32-bit deltas in its index.
-pub(crate) const MAX_SEGMENT_SEQS: u64 = u32::MAX as u64;
-
 // Fields common to all file headers.
 type Magic = Field<[u8; 8], 0>;
 type Version = Field<u32, { Magic::END }>;

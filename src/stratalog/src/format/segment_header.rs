@@ -12,8 +12,8 @@
 
 use super::field::Field;
 use super::{
-    FormatError, HeaderError, HeaderLogId, MAX_NEXT, MAX_SEGMENT_SEQS, SEGMENT_HEADER_BYTES, SEGMENT_MAGIC,
-    check_header, new_header, update_checksum,
+    FormatError, HeaderError, HeaderLogId, MAX_NEXT, SEGMENT_HEADER_BYTES, SEGMENT_MAGIC, check_header,
+    new_header, update_checksum,
 };
 use crate::ids::{LogId, SeqId};
 
@@ -114,10 +114,8 @@ impl SegmentHeader {
             let found = self.end.to_string();
             return Err(FormatError::new(End::AT as u64, "an end SeqId consistent with the flags", found));
         }
-        // In a segment written by recovery or repair, `durable_upto` can cover the segment's own records.
-        let end = if self.rewritten { self.end } else { self.base.saturating_add(MAX_SEGMENT_SEQS) };
-        if self.durable_upto >= end {
-            let expected = format!("a durable_upto below {end}");
+        if self.rewritten && self.durable_upto >= self.end {
+            let expected = format!("a durable_upto below {}", self.end);
             return Err(FormatError::new(DurableUpto::AT as u64, expected, self.durable_upto.to_string()));
         }
         Ok(())

@@ -2,19 +2,16 @@
 
 use std::fmt;
 use std::ops::Bound;
-#[cfg(feature = "async")]
-use std::sync::Arc;
-use std::sync::Weak;
+use std::sync::{Arc, Weak};
 
-use crate::error::{Error, Result};
+use crate::error::Result;
 use crate::ids::{LogOffset, SeqId, StreamId};
 use crate::log::engine::Engine;
 use crate::log::metadata::claims::CursorStore;
-use crate::log::read::{lookup, start};
+use crate::log::read::start;
 use crate::log::write::flush;
 use crate::log::{CommitObserver, CursorUpdate, Reader, Record};
 use crate::options::Maintenance;
-use crate::position::{Position, ReadRange};
 
 /// A source of committed records and cursors.
 ///
@@ -63,46 +60,8 @@ pub(crate) trait Feed: CursorStore + fmt::Debug {
     /// Fails with [`crate::Error::Purged`] if `seq_id` is before the stream's purge point.
     fn check_not_purged(&self, stream: StreamId, seq_id: SeqId) -> Result<()>;
 
-    /// Returns the SeqId at `log_offset`, the purge point if it was purged, or `None` if it is not committed.
-    fn seq_id_at(&self, stream: StreamId, log_offset: LogOffset) -> Result<Option<SeqId>>;
-
-    /// Converts a position to a SeqId. A purged log offset maps to the purge point.
-    fn resolve(&self, stream: StreamId, position: Position) -> Result<SeqId> {
-        match position {
-            Position::SeqId(seq_id) => Ok(seq_id),
-            Position::LogOffset(LogOffset(0)) => Ok(SeqId(0)),
-            Position::LogOffset(offset) => match self.seq_id_at(stream, offset)? {
-                Some(seq_id) => Ok(seq_id),
-                None => {
-                    let (_, last) = self.fetch_newest(stream)?.unwrap_or_default();
-                    let expected = format_args!("at most {last}, the last log offset of stream {stream}");
-                    Err(Error::out_of_range("log_offset", expected, offset))
-                }
-            },
-        }
-    }
-
-    /// Converts a log offset to a SeqId. Fails if records after that offset have been purged.
-    fn resolve_unpurged(&self, stream: StreamId, offset: LogOffset) -> Result<SeqId> {
-        let seq_id = self.resolve(stream, offset.into())?;
-        // The purge point is read second, so that it covers a purge that affected the lookup.
-        match self.purge_point(stream)? {
-            Some(point) if offset < point.log_offset => {
-                self.check_not_purged(stream, SeqId(0)).map(|()| seq_id)
-            }
-            Some(point) => Ok(seq_id.max(point.seq_id)),
-            None => Ok(seq_id),
-        }
-    }
-
-    /// Converts the position to which a cursor is to be moved.
-    fn resolve_for_cursor(&self, stream: StreamId, name: &str, position: Position) -> Result<SeqId> {
-        let Position::LogOffset(offset) = position else { return self.resolve(stream, position) };
-        let seq_id = self.resolve_unpurged(stream, offset)?;
-        // A cursor that was moved by SeqId may be past the SeqId of its own log offset.
-        let cursor = self.cursor_state(stream, name)?.cursor.filter(|cursor| cursor.log_offset <= offset);
-        Ok(cursor.map_or(seq_id, |cursor| seq_id.max(cursor.seq_id)))
-    }
+    /// Fails unless `seq_id` is committed and part of the stream's history.
+    fn check_position(&self, stream: StreamId, seq_id: SeqId) -> Result<()>;
 
     /// Durably moves a subscription's cursor forward, provided that it still has `generation`.
     fn store_position(&self, stream: StreamId, name: &str, seq_id: SeqId, generation: u64) -> Result<()> {
@@ -139,24 +98,6 @@ pub(crate) trait Feed: CursorStore + fmt::Debug {
 
     /// Returns a random number, used to generate subscription IDs.
     fn random(&self) -> u64;
-}
-
-/// Advances a cursor on a thread pool.
-#[cfg(feature = "async")]
-pub(crate) async fn advance_cursor_async(
-    feed: Arc<dyn Feed>,
-    stream: StreamId,
-    name: &str,
-    to: Position,
-) -> Result<crate::log::Cursor> {
-    let seq_id = match to {
-        Position::SeqId(seq_id) => seq_id,
-        Position::LogOffset(_) => {
-            let (feed, name) = (Arc::clone(&feed), name.to_owned());
-            crate::pool::unblock(move || feed.resolve_for_cursor(stream, &name, to))?.await?
-        }
-    };
-    crate::log::metadata::claims::advance_async(feed, stream, name, seq_id).await
 }
 
 /// A sequential reader of one stream.
@@ -207,8 +148,9 @@ impl Feed for Engine {
     }
 
     fn read(&self, stream: StreamId, after: SeqId, end: Option<SeqId>) -> Result<Box<dyn FeedReader>> {
-        let range = ReadRange::SeqIds(Bound::Excluded(after), end.map_or(Bound::Unbounded, Bound::Included));
-        Ok(Box::new(start::read_stream(&self.source, stream, range)?))
+        self.source.check_open()?;
+        let range = (Bound::Excluded(after), end.map_or(Bound::Unbounded, Bound::Included));
+        Ok(Box::new(Reader::for_stream_by_seq(Arc::clone(&self.source), stream, &range)))
     }
 
     fn purge_epoch(&self) -> Option<u64> {
@@ -224,8 +166,8 @@ impl Feed for Engine {
         self.metadata.check_not_purged(stream, seq_id)
     }
 
-    fn seq_id_at(&self, stream: StreamId, log_offset: LogOffset) -> Result<Option<SeqId>> {
-        lookup::seq_id_at(&self.source, stream, log_offset)
+    fn check_position(&self, _stream: StreamId, seq_id: SeqId) -> Result<()> {
+        start::check_position(&self.source, seq_id)
     }
 
     fn purge_consumed(&self, stream: StreamId) -> Result<()> {

@@ -27,8 +27,6 @@ use std::sync::Arc;
 
 #[cfg(feature = "async")]
 pub use batch_stream::BatchStream;
-#[cfg(feature = "async")]
-pub(crate) use feed::advance_cursor_async;
 pub(crate) use feed::{Feed, FeedReader};
 pub use handle::Subscription;
 pub use options::{Delivery, PullOptions, Start, SubscribeOptions};

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::{ConsumeError, SubscriptionId};
 use crate::error::{Error, Result};
-use crate::ids::{LogOffset, SeqId};
+use crate::ids::SeqId;
 use crate::log::Record;
 use crate::options::check_range;
 
@@ -24,8 +24,6 @@ pub enum Start {
     Now,
     /// Starts with the oldest record that has not been purged.
     Oldest,
-    /// Starts with the record at this log offset, which may be the stream's next one.
-    At(LogOffset),
     /// Starts after the given SeqId.
     After(SeqId),
     /// Starts after the named durable cursor. A missing cursor is created at the stream's purge point, and
@@ -77,7 +75,7 @@ pub enum Delivery {
 /// ```
 /// use stratalog::{SeqId, Start, SubscribeOptions};
 ///
-/// let first_thousand = SubscribeOptions::new().id("indexer").start(SeqId(0)).end(SeqId(1_000));
+/// let everything = SubscribeOptions::new().id("indexer").start(SeqId(0));
 /// let resumable = SubscribeOptions::new().start(Start::cursor("indexer")).advance_cursor(true);
 /// ```
 #[derive(Debug, Clone, Default)]

@@ -126,7 +126,6 @@ impl HubState {
         let start = match start {
             Start::Now => self.feed.committed(stream),
             Start::Oldest => self.feed.purge_point(stream)?.map_or(SeqId(0), |point| point.seq_id),
-            Start::At(offset) => self.feed.resolve_unpurged(stream, offset.previous())?,
             Start::After(seq_id) => check_start(self.feed.as_ref(), stream, *seq_id)?,
             Start::Cursor(name) => cursor_start(self.feed.as_ref(), stream, name)?,
         };
@@ -406,10 +405,7 @@ fn cannot_wait(id: &SubscriptionId, seq_id: SeqId, reason: &str) -> Error {
 }
 
 fn check_start(feed: &dyn Feed, stream: StreamId, start: SeqId) -> Result<SeqId> {
-    let committed = feed.committed(stream);
-    if start > committed {
-        return Err(Error::NotCommitted { seq_id: start, committed });
-    }
+    feed.check_position(stream, start)?;
     feed.check_not_purged(stream, start).map(|()| start)
 }
 

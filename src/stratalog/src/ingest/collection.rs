@@ -11,9 +11,10 @@ use super::{
 };
 use crate::backend::local::append_options;
 use crate::backend::{ConditionSupport, ReadFrom};
+use crate::log::read::reader::bounds;
 use crate::{
-    Appended, Batch, ConsumeError, Cursor, LogOffset, PermanentError, Position, Pull, PullOptions,
-    PurgePoint, ReadRange, Record, SeqId, Stream, StreamId, StreamName, SubscribeOptions, Subscription,
+    Appended, Batch, ConsumeError, Cursor, LogOffset, PermanentError, Pull, PullOptions, PurgePoint, Record,
+    SeqId, Stream, StreamId, StreamName, SubscribeOptions, Subscription,
 };
 
 /// A handle to one collection of an [`Ingest`], created by [`Ingest::collection`].
@@ -34,7 +35,7 @@ use crate::{
 /// for entry in indexer.read()? {
 ///     let entry = entry?;
 ///     println!("{}", entry.record.id());
-///     indexer.advance(entry.log_offset)?;
+///     indexer.advance(entry.seq_id)?;
 /// }
 /// packages.purge_consumed()?;
 /// # Ok::<(), stratalog::ingest::Error>(())
@@ -225,26 +226,37 @@ impl Collection {
         })
     }
 
-    /// Returns an iterator over the records in a range of [`LogOffset`]s or [`SeqId`]s, in order.
+    /// Returns an iterator over the records in a range of [`SeqId`]s, in order.
     ///
     /// Use `..` to read the records that have not been purged.
     ///
     /// # Errors
     /// Returns [`Purged`](crate::Error::Purged) if the start was purged, and
+    /// [`Diverged`](crate::Error::Diverged) or [`NotCommitted`](crate::Error::NotCommitted) if it is not in the
+    /// log's history.
+    pub fn read(&self, range: impl RangeBounds<SeqId>) -> Result<LogRecords> {
+        let (first, end) = bounds(&range, |seq_id| seq_id.0);
+        if end < u64::MAX
+            && let Err(error @ Error::Log(crate::Error::Diverged { .. })) =
+                self.log_offset_at(SeqId(end).previous())
+        {
+            return Err(error);
+        }
+        let from = (range.start_bound() != Bound::Unbounded).then_some(ReadFrom::After(SeqId(first - 1)));
+        LogRecords::new(self, from, (SeqId(end), LogOffset(u64::MAX)))
+    }
+
+    /// Like [`read`](Self::read), for whichever records now have these log offsets.
+    ///
+    /// This cannot detect a restore, so do not use it to resume from a saved position.
+    ///
+    /// # Errors
+    /// Returns [`Purged`](crate::Error::Purged) if the start was purged, and
     /// [`OutOfRange`](crate::Error::OutOfRange) if it is after the next log offset.
-    pub fn read(&self, range: impl Into<ReadRange>) -> Result<LogRecords> {
-        let range = range.into();
-        let from = match range {
-            ReadRange::LogOffsets(Bound::Included(offset), _) => ReadFrom::Offset(offset.max(LogOffset(1))),
-            ReadRange::LogOffsets(Bound::Excluded(offset), _) => ReadFrom::Offset(offset.next()),
-            ReadRange::SeqIds(Bound::Included(seq_id), _) => ReadFrom::After(seq_id.previous()),
-            ReadRange::SeqIds(Bound::Excluded(seq_id), _) => ReadFrom::After(seq_id),
-            _ => ReadFrom::Offset(self.log_offsets()?.start),
-        };
-        let mut records =
-            LogRecords { collection: self.clone(), range, next: Some(from), page: VecDeque::new() };
-        records.fetch()?;
-        Ok(records)
+    pub fn read_offsets(&self, range: impl RangeBounds<LogOffset>) -> Result<LogRecords> {
+        let (first, end) = bounds(&range, |offset| offset.0);
+        let from = (range.start_bound() != Bound::Unbounded).then_some(ReadFrom::Offset(LogOffset(first)));
+        LogRecords::new(self, from, (SeqId(u64::MAX), LogOffset(end)))
     }
 
     /// Reads up to `max_records` committed records with up to `max_bytes` of payload, starting at `from`.
@@ -366,22 +378,20 @@ impl Collection {
         self.ingest.backend()?.seq_id_at(self.id, log_offset)
     }
 
-    /// Purges the records up to and including a log offset or SeqId, and returns the purge point.
+    /// Purges the records up to and including a SeqId, and returns the purge point.
     ///
     /// # Errors
     /// Returns [`BlockedByCursor`](crate::Error::BlockedByCursor) and purges nothing if a cursor is before
     /// `upto`.
-    pub fn purge(&self, upto: impl Into<Position>) -> Result<PurgePoint> {
-        let backend = self.ingest.backend()?;
-        let seq_id = self.ingest.feed().resolve(self.id, upto.into())?;
-        Ok(backend.purge(self.id, Some(seq_id))?.unwrap_or(PurgePoint::new(seq_id, LogOffset(0))))
+    pub fn purge(&self, upto: SeqId) -> Result<PurgePoint> {
+        Ok(self.ingest.backend()?.purge(self.id, Some(upto))?.unwrap_or(PurgePoint::new(upto, LogOffset(0))))
     }
 
     /// Like [`purge`](Self::purge), but waits on a thread pool. Requires the `async` feature.
     #[cfg(feature = "async")]
-    pub async fn purge_async(&self, upto: impl Into<Position>) -> Result<PurgePoint> {
+    pub async fn purge_async(&self, upto: SeqId) -> Result<PurgePoint> {
         self.ingest.feed().check_process()?;
-        let (collection, upto) = (self.clone(), upto.into());
+        let collection = self.clone();
         crate::pool::unblock(move || collection.purge(upto))?.await
     }
 
@@ -447,23 +457,28 @@ impl Collection {
 #[must_use = "iterators are lazy and do nothing unless consumed"]
 pub struct LogRecords {
     collection: Collection,
-    range: ReadRange,
+    /// The exclusive end of the range.
+    end: (SeqId, LogOffset),
     /// The start of the next page, or `None` if there is none.
     next: Option<ReadFrom>,
     page: VecDeque<Record>,
 }
 
 impl LogRecords {
+    /// Fetches the first page, which starts with the oldest record if `from` is `None`.
+    fn new(collection: &Collection, from: Option<ReadFrom>, end: (SeqId, LogOffset)) -> Result<Self> {
+        let next =
+            if from.is_some() { from } else { Some(ReadFrom::Offset(collection.log_offsets()?.start)) };
+        let mut records = LogRecords { collection: collection.clone(), end, next, page: VecDeque::new() };
+        records.fetch().map(|()| records)
+    }
+
     fn fetch(&mut self) -> Result<()> {
         let Some(from) = self.next.take() else { return Ok(()) };
         self.page = self.collection.ingest.backend()?.read_page(self.collection.id, from)?.into();
-        let range = self.range;
-        let is_before_end = |seq_id, log_offset| match range {
-            ReadRange::LogOffsets(_, end) => (Bound::Unbounded, end).contains(&log_offset),
-            ReadRange::SeqIds(_, end) => (Bound::Unbounded, end).contains(&seq_id),
-        };
+        let is_before_end = |seq_id, log_offset| seq_id < self.end.0 && log_offset < self.end.1;
         let last = self.page.back().filter(|last| is_before_end(last.seq_id.next(), last.log_offset.next()));
-        self.next = last.map(|last| ReadFrom::Offset(last.log_offset.next()));
+        self.next = last.map(|last| ReadFrom::After(last.seq_id));
         self.page.retain(|record| is_before_end(record.seq_id, record.log_offset));
         Ok(())
     }

@@ -2,7 +2,7 @@
 
 use super::{Collection, LogRecords, Result};
 use crate::log::metadata::claims::{ClaimedCursor, LeaseSlot};
-use crate::{Cursor, Position, SeqId};
+use crate::{Cursor, SeqId};
 
 /// A handle to a named cursor, created by [`Collection::cursor`]. See [`Collection`] for an example.
 ///
@@ -39,37 +39,35 @@ impl CollectionCursor {
 
     /// [Opens](Self::open) the cursor and returns the records after it. Reading does not move the cursor.
     pub fn read(&self) -> Result<LogRecords> {
-        self.collection.read(self.open()?.log_offset.next()..)
+        self.collection.read(self.open()?.seq_id.next()..)
     }
 
-    /// Durably moves the cursor forward to a log offset or SeqId, creating it if necessary.
-    ///
-    /// On a remote backend, a log offset costs extra round trips.
+    /// Durably moves the cursor forward to a SeqId, creating it if necessary.
     ///
     /// # Errors
-    /// Returns [`OutOfRange`](crate::Error::OutOfRange) or [`NotCommitted`](crate::Error::NotCommitted) if
-    /// `to` is not committed, and [`CursorDirection`](crate::Error::CursorDirection) if it is before the
+    /// Returns [`Diverged`](crate::Error::Diverged) or [`NotCommitted`](crate::Error::NotCommitted) if
+    /// `to` is not in the log, and [`CursorDirection`](crate::Error::CursorDirection) if it is before the
     /// cursor.
     ///
     /// Returns [`CursorReset`](crate::Error::CursorReset) if the cursor was rolled back or removed since it
     /// was [opened](Self::open) or first advanced through this [`Ingest`](super::Ingest), or if it has ever been
     /// rolled back and was not opened. To continue, drop the subscriptions, pull consumers and other cursor
     /// handles that opened it earlier, and open it again.
-    pub fn advance(&self, to: impl Into<Position>) -> Result<Cursor> {
-        Ok(self.claim()?.advance(self.resolve(to.into())?)?)
+    pub fn advance(&self, to: SeqId) -> Result<Cursor> {
+        Ok(self.claim()?.advance(to)?)
     }
 
     /// Like [`advance`](Self::advance), but does not block the executor. Requires the `async` feature.
     ///
     /// Cancellation behaves as in [`StreamCursor::advance_async`](crate::StreamCursor::advance_async).
     #[cfg(feature = "async")]
-    pub async fn advance_async(&self, to: impl Into<Position>) -> Result<Cursor> {
-        let (ingest, id, to) = (&self.collection.ingest, self.collection.id(), to.into());
+    pub async fn advance_async(&self, to: SeqId) -> Result<Cursor> {
+        let (ingest, id) = (&self.collection.ingest, self.collection.id());
         ingest.0.backend.check_open()?;
-        Ok(crate::hub::advance_cursor_async(ingest.0.hub.feed.clone(), id, &self.name, to).await?)
+        Ok(crate::log::metadata::claims::advance_async(ingest.0.hub.feed.clone(), id, &self.name, to).await?)
     }
 
-    /// Durably moves the cursor back to a log offset or SeqId.
+    /// Durably moves the cursor back to a SeqId.
     ///
     /// A consumer that is already running fails with [`CursorReset`](crate::Error::CursorReset) at its next
     /// advance.
@@ -78,8 +76,8 @@ impl CollectionCursor {
     /// Returns [`CursorNotFound`](crate::Error::CursorNotFound) if the cursor does not exist,
     /// [`Purged`](crate::Error::Purged) if `to` is before the purge point, and
     /// [`CursorDirection`](crate::Error::CursorDirection) if it is after the cursor.
-    pub fn rollback(&self, to: impl Into<Position>) -> Result<Cursor> {
-        Ok(self.claim()?.rollback(self.resolve(to.into())?)?)
+    pub fn rollback(&self, to: SeqId) -> Result<Cursor> {
+        Ok(self.claim()?.rollback(to)?)
     }
 
     /// Removes the cursor and returns whether it existed.
@@ -97,9 +95,5 @@ impl CollectionCursor {
         let ingest = &self.collection.ingest;
         ingest.0.backend.check_open()?;
         Ok(ClaimedCursor::new(ingest.feed(), self.collection.id(), &self.name))
-    }
-
-    fn resolve(&self, position: Position) -> Result<SeqId> {
-        Ok(self.collection.ingest.feed().resolve_for_cursor(self.collection.id(), &self.name, position)?)
     }
 }

@@ -136,8 +136,8 @@ impl Engine {
     }
 
     pub(crate) fn gap_writer(&self) -> GapWriter<'_> {
-        let Engine { store, metadata, appender, checkpointer, .. } = self;
-        GapWriter { store, metadata, appender, checkpointer }
+        let Engine { metadata, appender, checkpointer, .. } = self;
+        GapWriter { metadata, appender, checkpointer }
     }
 
     /// Implements [`Log::stats`](crate::Log::stats).

@@ -305,11 +305,29 @@ impl Log {
     ///
     /// * [`Error::Corrupt`] if the record is corrupt.
     /// * [`Error::Purged`] if the record was purged.
+    /// * [`Error::Diverged`] if the SeqId belongs to another history of the log.
     /// * [`Error::Gone`] if its segment was freed or a repair removed the record.
     /// * [`Error::Io`] if reading fails, or [`Error::Closed`] if the log is closed.
     pub fn record(&self, seq_id: SeqId) -> Result<Option<Record>> {
         self.engine.source.check_open()?;
-        lookup::read_record(&self.engine.source, seq_id)
+        match lookup::read_record(&self.engine.source, seq_id) {
+            Ok(Some(record)) => Ok(Some(record)),
+            missing => self.engine.source.check_not_skipped(seq_id).and(missing),
+        }
+    }
+
+    /// Checks that a saved position is part of this log's history, as every method that takes one does.
+    ///
+    /// Zero is always valid, and so is the SeqId of a purged record.
+    ///
+    /// # Errors
+    ///
+    /// * [`Error::Diverged`] if the log has lost the record at `seq_id`, for example in a restore.
+    /// * [`Error::NotCommitted`] if the log ends before `seq_id`. A read-only log first
+    ///   [refreshes](Log::refresh), and waits up to a second for the writer to confirm its last commit.
+    /// * [`Error::Closed`] if the log is closed.
+    pub fn check_position(&self, seq_id: SeqId) -> Result<()> {
+        start::check_position(&self.engine.source, seq_id)
     }
 
     /// Returns a reader over the records of all streams in a range of SeqIds, in order.
@@ -322,9 +340,7 @@ impl Log {
     ///
     /// # Errors
     ///
-    /// * [`Error::NotCommitted`] if the range starts after the next SeqId. A read-only log first
-    ///   [refreshes](Log::refresh), and waits up to a second for the writer to confirm its last commit.
-    /// * [`Error::Closed`] if the log is closed.
+    /// Returns the same errors as [`Stream::read`](crate::Stream::read).
     pub fn reader(&self, range: impl RangeBounds<SeqId>) -> Result<Reader> {
         start::check_seq_ids(&self.engine.source, &range)?;
         Ok(Reader::for_log(Arc::clone(&self.engine.source), &range))
@@ -366,7 +382,8 @@ impl Log {
     ///
     /// # Errors
     ///
-    /// Returns the same errors as [`open_read_only`](Log::open_read_only).
+    /// Returns the same errors as [`open_read_only`](Log::open_read_only). If the log has lost records
+    /// that this handle could read, it fails with [`Error::Diverged`] and must be opened again.
     pub fn refresh(&self) -> Result<bool> {
         self.engine.source.check_open()?;
         Ok(self.engine.source.refresh()?.has_new_records)
@@ -496,8 +513,8 @@ impl Log {
 
     pub(crate) fn snapshot_source(&self) -> Result<SnapshotSource<'_>> {
         self.engine.source.check_open()?;
-        let Engine { store, appender, source, origin, .. } = &*self.engine;
-        Ok(SnapshotSource { store, appender, records: source, origin: *origin })
+        let Engine { store, appender, source, retention, origin, .. } = &*self.engine;
+        Ok(SnapshotSource { store, appender, records: source, ages: &retention.ages, origin: *origin })
     }
 }
 

@@ -6,12 +6,12 @@ use std::sync::Arc;
 use crate::error::{Error, Result};
 use crate::ids::SeqId;
 use crate::log::engine::Engine;
-use crate::log::files::SegmentStore;
 use crate::log::files::allocator::{self, CapacityPlan};
 use crate::log::files::reserve::SpaceReserve;
+use crate::log::files::{SegmentStore, unsynced};
 use crate::log::metadata::producers::Producers;
 use crate::log::metadata::streams::Streams;
-use crate::log::metadata::{Metadata, StreamHints};
+use crate::log::metadata::{Metadata, StreamHints, skipped};
 use crate::log::recovery::apply::{self, RecoveryReport};
 use crate::log::recovery::rule::ScanMode;
 use crate::log::recovery::scan::{Replay, Scan};
@@ -43,7 +43,7 @@ pub(crate) fn open_writable(mut options: Options, storage: Arc<dyn Storage>) -> 
         corrupt_checkpoints: checkpoints.corrupt.iter().map(ToString::to_string).collect(),
         ..RecoveryReport::default()
     };
-    let origin = snapshot::load_origin(storage.as_ref(), &listing)?;
+    let origin = snapshot::load_origin(storage.as_ref(), &listing, replay.end.next_seq)?;
     let checkpoint_bytes = newest.map_or(0, |newest| newest.file_bytes);
     let reserve = SpaceReserve::open(Arc::clone(&storage), options.segment_bytes, checkpoint_bytes);
     options.segment_bytes = reserve.segment_bytes();
@@ -61,7 +61,12 @@ pub(crate) fn open_writable(mut options: Options, storage: Arc<dyn Storage>) -> 
     let allowed_bytes = reserve.fit_segment(initial_bytes, &segments).unwrap_or(initial_bytes);
     capacity.record_allocation(allowed_bytes, initial_bytes);
     let hints = StreamHints { table: streams.table().clone(), next_seq: start.next_seq };
-    let write_state = WriteState::new(new_sequencer(&replay, streams, producers), capacity, Some(lock));
+    let unsynced = if report.clean { 0 } else { unsynced::max_records(options.checkpoint_bytes) };
+    let spent = newest.map_or(0, |newest| newest.header.next_seq + u64::from(newest.header.spent_seqs));
+    let unused = spent.max(replay.end.next_seq + unsynced);
+    let skip_to = skipped::first_seq(storage.as_ref(), unused, replay.end.last_micros);
+    let sequencer = Sequencer { skip_to, ..new_sequencer(&replay, streams, producers) };
+    let write_state = WriteState::new(sequencer, capacity, Some(lock));
     let metadata = Metadata::new(control, hints, write_state.sequencer.next_seq);
     let store = SegmentStore::new(
         context,
@@ -112,7 +117,7 @@ pub(crate) fn try_open_follower(options: Options, storage: Arc<dyn Storage>) -> 
     if !listing.superseded.is_empty() {
         source.reload_segments()?;
     }
-    engine.origin = snapshot::load_origin(engine.store.storage(), &listing)?;
+    engine.origin = snapshot::load_origin(store.storage(), &listing, store.watermarks.committed() + 1)?;
     engine.recovery_report = RecoveryReport {
         clean: start.clean,
         last_seq_id: SeqId(engine.store.watermarks.committed()),
@@ -124,5 +129,13 @@ pub(crate) fn try_open_follower(options: Options, storage: Arc<dyn Storage>) -> 
 
 fn new_sequencer(replay: &Replay, streams: Streams, producers: Producers) -> Sequencer {
     let (next_seq, last_micros) = (replay.end.next_seq, replay.end.last_micros);
-    Sequencer { next_seq, last_micros, streams, producers, uncommitted: Default::default(), rollbacks: 0 }
+    Sequencer {
+        next_seq,
+        skip_to: 0,
+        last_micros,
+        streams,
+        producers,
+        uncommitted: Default::default(),
+        rollbacks: 0,
+    }
 }

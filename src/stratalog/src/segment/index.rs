@@ -34,7 +34,6 @@ impl SegmentIndex {
 
     /// Returns the last entry at or before SeqId `base + delta`, and its successor.
     pub(super) fn entry_at(&self, delta: u64) -> Option<(IndexEntry, Option<IndexEntry>)> {
-        let delta = u32::try_from(delta).unwrap_or(u32::MAX);
         match self {
             SegmentIndex::Unloaded => None,
             SegmentIndex::Stored(index) => index.entry_at(delta),
@@ -120,7 +119,7 @@ impl MemoryIndex {
         run.frames.push(IndexEntry::new(first.saturating_sub(run.first_log_offset), position));
     }
 
-    pub(crate) fn entry_at(&self, delta: u32) -> Option<(IndexEntry, Option<IndexEntry>)> {
+    pub(crate) fn entry_at(&self, delta: u64) -> Option<(IndexEntry, Option<IndexEntry>)> {
         search_entries(self.entries.len(), delta, |i| self.entries.get(i).copied())
     }
 

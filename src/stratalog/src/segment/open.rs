@@ -460,8 +460,8 @@ impl OpenSegment {
         self.fill_header(view, position)?;
         if let Some((entry, Some(next))) = entries {
             let bytes = next.position().saturating_sub(entry.position());
-            let records = u64::from(next.delta.saturating_sub(entry.delta));
-            view.prefetch_record(position, bytes, records, delta.saturating_sub(u64::from(entry.delta)));
+            let records = next.delta.saturating_sub(entry.delta);
+            view.prefetch_record(position, bytes, records, delta.saturating_sub(entry.delta));
         }
         match self.skip_to(view, position, seq) {
             Some(frame) => Ok(frame),
@@ -559,7 +559,7 @@ impl OpenSegment {
             }),
             SegmentIndex::Built(index) => {
                 index.run(stream).map_or_else(StreamFrames::new, |(base, frames)| {
-                    let delta = u32::try_from(log_offset.saturating_sub(base)).unwrap_or(u32::MAX);
+                    let delta = log_offset.saturating_sub(base);
                     let first = frames.partition_point(|entry| entry.delta <= delta).saturating_sub(1);
                     let first = first.max(frames.partition_point(|entry| entry.position() <= after));
                     page(frames.iter().skip(first).copied(), log_offsets.end.saturating_sub(base))
@@ -680,11 +680,11 @@ impl OpenSegment {
             let (mut any_live, mut last) = (false, 0);
             let is_draining = !ranges.overlaps_offsets(run.first_log_offset, run.first_log_offset);
             for (i, entry) in run.frames.iter().enumerate() {
-                let first = run.first_log_offset.saturating_add(entry.delta.into());
+                let first = run.first_log_offset.saturating_add(entry.delta);
                 // Live records form a suffix of the batch, so checking the first record is enough.
                 usage.any_dead |= !ranges.overlaps_offsets(first, first);
                 let is_live = if let Some(next) = run.frames.get(i + 1) {
-                    last = run.first_log_offset.saturating_add(next.delta.into()).saturating_sub(1);
+                    last = run.first_log_offset.saturating_add(next.delta).saturating_sub(1);
                     ranges.overlaps_offsets(first, last)
                 } else {
                     let frame = self.frame_at(&mut View::random_access(), entry.position())?;
@@ -794,7 +794,7 @@ impl OpenSegment {
         let mut batches = Vec::new();
         for run in &sizes.runs {
             let live_ranges = live_ranges(&run.stream);
-            let offset = |entry: &IndexEntry| run.first_log_offset.saturating_add(entry.delta.into());
+            let offset = |entry: &IndexEntry| run.first_log_offset.saturating_add(entry.delta);
             for (i, entry) in run.frames.iter().enumerate() {
                 let next = run.frames.get(i + 1);
                 // Forks end at batch boundaries, so the live records are always a suffix of the batch.
@@ -821,7 +821,7 @@ impl OpenSegment {
 /// Returns the positions of the first entry, and of those after it whose delta is below `end`.
 fn page(entries: impl Iterator<Item = IndexEntry> + Clone, end: u64) -> StreamFrames {
     let entries = entries.take(MAX_STREAM_FRAMES);
-    let len = entries.clone().take_while(|entry| u64::from(entry.delta) < end).count();
+    let len = entries.clone().take_while(|entry| entry.delta < end).count();
     entries.take(len.max(1)).map(IndexEntry::position).collect()
 }
 

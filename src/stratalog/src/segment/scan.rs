@@ -355,7 +355,7 @@ impl<'a> FrameCursor<'a> {
                         let decoded = Control::decode_at(bytes, header.first_seq + u64::from(index));
                         decoded.err().map(|error| corrupt(error, true))
                     }
-                    (Ok(()), Kind::Batch | Kind::Witness) => None,
+                    (Ok(()), Kind::Batch | Kind::Witness | Kind::Skip) => None,
                 }
             });
         Ok(Ok(CheckedFrame { position, header, corrupt_records: corrupt.collect() }))

@@ -94,7 +94,7 @@ impl BatchSizes {
     ///
     /// The distance to the next entry may include other batches and control records. Those consume SeqIds, so
     /// the distance is the batch's size only if the SeqIds differ by exactly its number of records.
-    pub(super) fn indexed_bytes(&self, entry: IndexEntry, records: u32) -> Option<u64> {
+    pub(super) fn indexed_bytes(&self, entry: IndexEntry, records: u64) -> Option<u64> {
         let i = self.entries.binary_search_by_key(&entry.position(), |entry| entry.position()).ok()?;
         let (current, next) = (self.entries.get(i)?, self.entries.get(i + 1)?);
         next.position()

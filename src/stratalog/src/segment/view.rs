@@ -83,9 +83,9 @@ impl View {
     /// Prefetches the interpolated position of `delta`, to overlap the cache miss with the index lookup.
     pub(super) fn prefetch_estimate(&self, first: IndexEntry, last: IndexEntry, delta: u64) {
         let slots = u64::from(last.slot.saturating_sub(first.slot));
-        let records = u64::from(last.delta.saturating_sub(first.delta));
-        let preceding = delta.saturating_sub(u64::from(first.delta)).min(records);
-        let Some(slot) = (slots * preceding).checked_div(records) else { return };
+        let records = last.delta.saturating_sub(first.delta);
+        let preceding = delta.saturating_sub(first.delta).min(records);
+        let Some(slot) = slots.saturating_mul(preceding).checked_div(records) else { return };
         let record_bytes = (slots * ALIGNMENT / records).min(RANDOM_READ_BYTES);
         let from = first.position() + slot * ALIGNMENT;
         prefetch(self.peek(from, record_bytes as usize).unwrap_or_default());
@@ -96,7 +96,7 @@ impl View {
     pub(super) fn prefetch_record(&self, position: u64, bytes: u64, records: u64, i: u64) {
         let fetch =
             |from: u64, len: u64| prefetch(self.peek(position + from, len as usize).unwrap_or_default());
-        let body_offset = (FRAME_HEADER_BYTES as u64) + records * RECORD_ENTRY_BYTES as u64;
+        let body_offset = (FRAME_HEADER_BYTES as u64) + records.min(bytes) * RECORD_ENTRY_BYTES as u64;
         let Some(record_bytes) = bytes.checked_sub(body_offset).and_then(|body| body.checked_div(records))
         else {
             return;

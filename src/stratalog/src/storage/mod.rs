@@ -116,6 +116,18 @@ pub trait Storage: Send + Sync + fmt::Debug {
         None
     }
 
+    /// Returns whether [`lock`](Self::lock) leaves a file named `LOCK`. If so, a directory that has only
+    /// segments is rejected as an incomplete copy. Defaults to `false`.
+    fn has_lock_file(&self) -> bool {
+        false
+    }
+
+    /// Returns the directory that has taken this one's place since it was opened, as in a restore, so that a
+    /// read-only log does not wait for a writer that has moved on. Defaults to `None`.
+    fn replacement(&self) -> Option<Arc<dyn Storage>> {
+        None
+    }
+
     /// Returns the size and free space of the volume, or `None` (the default) if they are unknown or
     /// unlimited.
     ///

@@ -7,7 +7,6 @@ use crate::ids::SeqId;
 use crate::log::metadata::claims::{ClaimedCursor, LeaseSlot};
 use crate::log::read::backlog;
 use crate::log::{Cursor, Reader};
-use crate::position::Position;
 
 /// A handle to a named cursor, created by [`Stream::cursor`].
 ///
@@ -25,7 +24,7 @@ use crate::position::Position;
 /// for record in billing.read()? {
 ///     let record = record?;
 ///     // Process the record before saving the position, so that a crash cannot skip it.
-///     billing.advance(record.log_offset)?;
+///     billing.advance(record.seq_id)?;
 /// }
 /// assert_eq!(billing.backlog(), 0);
 /// # Ok::<(), Box<dyn std::error::Error>>(())
@@ -74,17 +73,17 @@ impl StreamCursor {
         let missing = || Error::CursorNotFound { stream: self.stream.id, name: self.name.clone() };
         let cursor =
             if self.stream.engine().is_read_only() { self.get().ok_or_else(missing) } else { self.open() };
-        self.stream.read(cursor?.log_offset.next()..)
+        self.stream.read_offsets(cursor?.log_offset.next()..)
     }
 
-    /// Records that the consumer has processed the stream up to and including a log offset or SeqId.
+    /// Records that the consumer has processed the stream up to and including a SeqId.
     ///
     /// Creates the cursor if it does not exist, and does nothing if it is already at `to`. The update is
     /// committed like an append: it has the same durability, and concurrent calls share one sync.
     ///
     /// # Errors
     ///
-    /// * [`Error::OutOfRange`] or [`Error::NotCommitted`] if that log offset or SeqId is not committed.
+    /// * [`Error::Diverged`] or [`Error::NotCommitted`] if `to` is not in the log's history.
     /// * [`Error::CursorDirection`] if the cursor is past `to`. See [`rollback`](Self::rollback).
     /// * [`Error::CursorReset`] if the cursor was rolled back and has not been [opened](Self::open) since,
     ///   which also applies after a restart, or if it was removed under a consumer. Drop the subscriptions, pull
@@ -92,8 +91,8 @@ impl StreamCursor {
     /// * [`Error::Purged`] if `to` is before the purge point.
     /// * [`Error::OutOfRange`] if the name is empty, or [`Error::Limit`] if it exceeds 255 bytes.
     /// * Any error of [`Stream::append`].
-    pub fn advance(&self, to: impl Into<Position>) -> Result<Cursor> {
-        self.claim()?.advance(self.resolve(to.into())?)
+    pub fn advance(&self, to: SeqId) -> Result<Cursor> {
+        self.claim()?.advance(to)
     }
 
     /// Like [`advance`](Self::advance), but waits for the commit on a thread pool instead of blocking the
@@ -108,13 +107,13 @@ impl StreamCursor {
     /// If the future is dropped after its first poll, the cursor may still advance, now or shortly
     /// afterwards. That never undoes a later advance, rollback or removal.
     #[cfg(feature = "async")]
-    pub async fn advance_async(&self, to: impl Into<Position>) -> Result<Cursor> {
+    pub async fn advance_async(&self, to: SeqId) -> Result<Cursor> {
         self.stream.engine().check_process()?;
-        let (engine, to) = (self.stream.log.engine.clone(), to.into());
-        crate::hub::advance_cursor_async(engine, self.stream.id, &self.name, to).await
+        let engine = self.stream.log.engine.clone();
+        crate::log::metadata::claims::advance_async(engine, self.stream.id, &self.name, to).await
     }
 
-    /// Moves the cursor back, so that its consumer receives the records after a log offset or SeqId again.
+    /// Moves the cursor back, so that its consumer receives the records after a SeqId again.
     ///
     /// Until the cursor is [opened](Self::open) again, advancing it fails with [`Error::CursorReset`].
     ///
@@ -124,8 +123,8 @@ impl StreamCursor {
     /// * [`Error::CursorDirection`] if `to` is ahead of the cursor.
     /// * [`Error::Purged`] if `to` is before the purge point.
     /// * Any error of [`Stream::append`].
-    pub fn rollback(&self, to: impl Into<Position>) -> Result<Cursor> {
-        self.claim()?.rollback(self.resolve(to.into())?)
+    pub fn rollback(&self, to: SeqId) -> Result<Cursor> {
+        self.claim()?.rollback(to)
     }
 
     /// Removes the cursor, so that it no longer blocks purges. Returns whether it existed.
@@ -149,9 +148,5 @@ impl StreamCursor {
     fn claim(&self) -> Result<ClaimedCursor<'_>> {
         self.stream.engine().appender.check_running()?;
         Ok(ClaimedCursor::new(self.stream.engine(), self.stream.id, &self.name))
-    }
-
-    fn resolve(&self, position: Position) -> Result<SeqId> {
-        self.stream.engine().resolve_for_cursor(self.stream.id, &self.name, position)
     }
 }

@@ -4,14 +4,17 @@ mod cursor;
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::ops::{Bound, RangeBounds};
 use std::sync::Arc;
 
 pub use cursor::StreamCursor;
 
 use crate::batch::{Batch, IntoBatch};
-use crate::error::{Error, Result};
-use crate::hub::{ConsumeError, Feed as _, Pull, PullOptions, SubscribeOptions, Subscription};
-use crate::ids::{LogOffset, StreamId};
+#[cfg(doc)]
+use crate::error::Error;
+use crate::error::Result;
+use crate::hub::{ConsumeError, Pull, PullOptions, SubscribeOptions, Subscription};
+use crate::ids::{LogOffset, SeqId, StreamId};
 #[cfg(feature = "async")]
 use crate::log::cancellation::CancelOnDrop;
 use crate::log::control::fork;
@@ -23,7 +26,7 @@ use crate::log::{
     Append, AppendOptions, Appended, AsyncAppend, Cursor, Log, PendingAppend, PurgePoint, Reader, Record,
     ReverseReader,
 };
-use crate::position::{Position, ReadRange, StreamName};
+use crate::position::StreamName;
 use crate::sync::atomic::{AtomicU64, Ordering};
 
 impl Log {
@@ -58,10 +61,10 @@ impl Log {
 /// # let dir = tempfile::tempdir()?;
 /// let log = Log::open(dir.path())?;
 /// let orders = log.stream("orders");
-/// orders.append(["created", "paid", "shipped"])?;
+/// let appended = orders.append(["created", "paid", "shipped"])?;
 /// assert_eq!(orders.record(LogOffset(2))?.unwrap().payload, "paid");
 ///
-/// orders.purge(LogOffset(1))?;
+/// orders.purge(appended.first_seq_id)?;
 /// assert_eq!(orders.read(..)?.count(), 2);
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
@@ -234,34 +237,50 @@ impl Stream {
         PendingAppend::submit(&self.engine().appender, &self.arguments(&records.into_batch(), options))
     }
 
-    /// Returns a reader over the records in a range of [`LogOffset`]s or [`SeqId`](crate::SeqId)s, in order.
+    /// Returns a reader over the records in a range of [`SeqId`]s, in order.
     ///
     /// If the range has a start, the reader returns every record from there or
     /// [reports](Reader#missing-records) that some are missing. Use `..` to read the records that remain.
     ///
     /// # Errors
     ///
-    /// * [`Error::OutOfRange`] if the range starts after the stream's next log offset, or
-    ///   [`Error::NotCommitted`] if it starts after the log's next SeqId. A read-only log first
+    /// * [`Error::Diverged`] if the range belongs to another history, as it can after a restore.
+    /// * [`Error::NotCommitted`] if it starts after the log's next SeqId. A read-only log first
     ///   [refreshes](Log::refresh), and waits up to a second for the writer to confirm its last commit.
     /// * [`Error::Closed`] if the log is closed.
     ///
     /// # Examples
     ///
     /// ```
-    /// # use stratalog::LogOffset;
     /// # let dir = tempfile::tempdir()?;
     /// # let orders = stratalog::Log::open(dir.path())?.stream("orders");
-    /// orders.append(["created", "paid"])?;
+    /// let already_applied = orders.append(["created", "paid"])?.first_seq_id;
     ///
-    /// let already_applied = LogOffset(1);
     /// for record in orders.read(already_applied.next()..)? {
     ///     assert_eq!(record?.payload, "paid");
     /// }
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
-    pub fn read(&self, range: impl Into<ReadRange>) -> Result<Reader> {
-        start::read_stream(&self.engine().source, self.id, range.into())
+    pub fn read(&self, range: impl RangeBounds<SeqId>) -> Result<Reader> {
+        if (range.start_bound(), range.end_bound()) == (Bound::Unbounded, Bound::Unbounded) {
+            // A reader that knows its first log offset reports lost records more precisely.
+            return self.read_offsets(..);
+        }
+        start::check_seq_ids(&self.engine().source, &range)?;
+        Ok(Reader::for_stream_by_seq(Arc::clone(&self.engine().source), self.id, &range))
+    }
+
+    /// Like [`read`](Self::read), for whichever records now have these log offsets.
+    ///
+    /// This cannot detect a restore, so do not use it to resume from a saved position.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::OutOfRange`] if the range starts after the stream's next log offset, and
+    /// [`Error::Closed`] if the log is closed.
+    pub fn read_offsets(&self, range: impl RangeBounds<LogOffset>) -> Result<Reader> {
+        start::check_offsets(&self.engine().source, self.id, &range)?;
+        Ok(Reader::for_stream(Arc::clone(&self.engine().source), self.id, &range))
     }
 
     /// Returns an iterator over the records in a range, from newest to oldest.
@@ -284,8 +303,8 @@ impl Stream {
     /// assert_eq!([&latest[0].payload, &latest[1].payload], ["shipped", "paid"]);
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
-    pub fn read_rev(&self, range: impl Into<ReadRange>) -> Result<ReverseReader> {
-        ReverseReader::new(&self.engine().source, self.id, range.into())
+    pub fn read_rev(&self, range: impl RangeBounds<SeqId>) -> Result<ReverseReader> {
+        ReverseReader::new(&self.engine().source, self.id, &range)
     }
 
     /// Returns the last committed record, or `None` if the stream is empty or fully purged.
@@ -307,23 +326,26 @@ impl Stream {
         }
     }
 
-    /// Returns the record at a log offset or SeqId, or `None` if the stream has committed no such record.
+    /// Returns the record at a log offset, or `None` if the stream has committed no such record.
     ///
     /// # Errors
     ///
     /// Returns the same errors as [`Log::record`].
-    pub fn record(&self, position: impl Into<Position>) -> Result<Option<Record>> {
-        match position.into() {
-            Position::LogOffset(log_offset) => {
-                self.engine().source.check_open()?;
-                Reader::for_stream(Arc::clone(&self.engine().source), self.id, &(log_offset..=log_offset))
-                    .next_record()
-            }
-            Position::SeqId(seq_id) => match self.read(seq_id..=seq_id) {
-                Err(Error::NotCommitted { .. }) => Ok(None),
-                reader => reader?.next_record(),
-            },
-        }
+    pub fn record(&self, log_offset: LogOffset) -> Result<Option<Record>> {
+        self.engine().source.check_open()?;
+        Reader::for_stream(Arc::clone(&self.engine().source), self.id, &(log_offset..=log_offset))
+            .next_record()
+    }
+
+    /// Returns the SeqId at `log_offset`, the purge point if it was purged, or `None` if it is not committed.
+    ///
+    /// A record that was lost to corruption maps to the last readable record before it.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Io`] if reading fails, and [`Error::Closed`] if the log is closed.
+    pub fn seq_id_at(&self, log_offset: LogOffset) -> Result<Option<SeqId>> {
+        lookup::seq_id_at(&self.engine().source, self.id, log_offset)
     }
 
     /// Returns the log offset of the first record appended at or after a time, or the next log offset if
@@ -362,7 +384,7 @@ impl Stream {
     ///
     /// * [`Error::OutOfRange`] if an option is invalid, or the end is not after the start.
     /// * [`Error::Invalid`] if two options conflict.
-    /// * [`Error::NotCommitted`] or [`Error::OutOfRange`] if the start is beyond the end of the stream.
+    /// * [`Error::Diverged`] or [`Error::NotCommitted`] if the start is not in the log's history.
     /// * [`Error::Purged`] if the start is before the stream's purge point.
     /// * [`Error::SubscriptionConflict`] if an active subscription has the same ID or advances the same
     ///   cursor.
@@ -494,7 +516,7 @@ impl Stream {
         state.attributes().of(self.id).map(|(key, value)| (key.to_owned(), value.to_vec())).collect()
     }
 
-    /// Purges the records up to and including a log offset or SeqId, and returns the purge point.
+    /// Purges the records up to and including a SeqId, and returns the purge point.
     ///
     /// Purged records can no longer be read. Segments without live records are freed immediately, and
     /// [compaction](Log::compact) reclaims the remaining space. The purge point never moves back, so it may
@@ -503,11 +525,11 @@ impl Stream {
     /// # Errors
     ///
     /// * [`Error::BlockedByCursor`] if a cursor of the stream has not reached `upto`.
-    /// * [`Error::OutOfRange`] or [`Error::NotCommitted`] if that log offset or SeqId is not committed.
+    /// * [`Error::Diverged`] or [`Error::NotCommitted`] if `upto` is not in the log's history.
     /// * [`Error::Io`] if freeing segments fails. The records stay purged, and the next purge tries again.
     /// * Any error of [`append`](Self::append).
-    pub fn purge(&self, upto: impl Into<Position>) -> Result<PurgePoint> {
-        self.engine().purger.purge(self.id, self.engine().resolve(self.id, upto.into())?)
+    pub fn purge(&self, upto: SeqId) -> Result<PurgePoint> {
+        self.engine().purger.purge(self.id, upto)
     }
 
     /// Like [`purge`](Self::purge), but waits on a thread pool. Requires the `async` feature.
@@ -518,8 +540,8 @@ impl Stream {
     ///
     /// Returns the same errors as [`purge`](Self::purge).
     #[cfg(feature = "async")]
-    pub async fn purge_async(&self, upto: impl Into<Position>) -> Result<PurgePoint> {
-        let (id, upto) = (self.id, upto.into());
+    pub async fn purge_async(&self, upto: SeqId) -> Result<PurgePoint> {
+        let id = self.id;
         self.log.unblock(move |log| log.stream(id).purge(upto)).await
     }
 

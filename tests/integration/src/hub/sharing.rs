@@ -127,7 +127,10 @@ fn batches_are_as_large_as_each_consumers_limits_allow() {
         let (id, count) = if round == 120 { (1, 5_000) } else { (random.u128(1..3), random.u64(1..10)) };
         log.stream(stream(id)).append(batch(round, count, random.usize(8..200))).unwrap();
         all.extend(
-            log.stream(stream(1)).read(LogOffset(all.len() as u64 + 1)..).unwrap().map(Result::unwrap),
+            log.stream(stream(1))
+                .read_offsets(LogOffset(all.len() as u64 + 1)..)
+                .unwrap()
+                .map(Result::unwrap),
         );
         for _ in 0..CONSUMERS {
             let (pull, max_records, max_bytes, end, consumed) = &mut consumers[random.usize(..CONSUMERS)];
@@ -149,7 +152,7 @@ fn purged_records_are_not_delivered_because_another_consumer_has_read_them() {
     let mut pulls = caught_up_pulls(&log, CONSUMERS);
     log.stream(stream(1)).append(batch(1, 3, 100)).unwrap();
     assert_eq!(seq_ids(&poll(&mut pulls[0]).unwrap()), [2, 3, 4]);
-    log.stream(stream(1)).purge(LogOffset(3)).unwrap();
+    log.stream(stream(1)).purge(testkit::seq_at(&log, stream(1), 3)).unwrap();
     for pull in &mut pulls[1..] {
         assert!(matches!(poll(pull), Err(Error::Purged { .. })));
         assert_eq!(seq_ids(&poll(pull).unwrap()), [4]);

@@ -62,7 +62,7 @@ fn range_reads() {
 
         let mut expected = records.clone();
         expected.retain(|record| record.stream == stream(2) && offsets.contains(&record.log_offset));
-        match log.stream(stream(2)).read(offsets) {
+        match log.stream(stream(2)).read_offsets(offsets) {
             // The stream has 250 records.
             reader if from > 251 => assert!(matches!(reader, Err(stratalog::Error::OutOfRange { .. }))),
             reader => assert_eq!(collect(reader), expected, "{from}..{to}"),

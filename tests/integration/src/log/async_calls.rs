@@ -119,11 +119,22 @@ fn async_calls_perform_no_io_on_an_idle_log() {
                 events.append_async([[7; 2_000]]).await.unwrap();
                 events.submit_with(["b"], &AppendOptions::new().fail_if_full()).unwrap().await.unwrap();
                 assert_eq!(batches.next().await.unwrap().unwrap().len(), 2);
-                events.cursor("c").advance_async(LogOffset(2 * n)).await.unwrap();
+                events
+                    .cursor("c")
+                    .advance_async(events.seq_id_at(LogOffset(2 * n)).unwrap().unwrap())
+                    .await
+                    .unwrap();
             }
             events.set_attribute_async("vote", "7").await.unwrap();
             assert_eq!(events.attribute("vote").unwrap(), b"7");
-            assert_eq!(events.purge_async(LogOffset(70)).await.unwrap().log_offset, LogOffset(70));
+            assert_eq!(
+                events
+                    .purge_async(events.seq_id_at(LogOffset(70)).unwrap().unwrap())
+                    .await
+                    .unwrap()
+                    .log_offset,
+                LogOffset(70)
+            );
             log.close_async().await.unwrap();
             assert!(matches!(events.append_async(["late"]).await, Err(Error::Closed)));
             // Dropping the last handles of a closed log does no I/O either.
@@ -283,7 +294,7 @@ fn collection_appends_keep_their_order_without_blocking() {
         }
         assert_eq!(append(12).await.unwrap().first_log_offset, LogOffset(11));
         assert_eq!(subscription.status().failures, 0);
-        notes.purge_async(LogOffset(3)).await.unwrap();
+        notes.purge_async(notes.seq_id_at(LogOffset(3)).unwrap().unwrap()).await.unwrap();
         ingest.close_async().await.unwrap();
     });
 }

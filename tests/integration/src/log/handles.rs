@@ -49,29 +49,22 @@ fn append_accepts_batches_and_iterators() {
 #[test]
 fn reads_take_offsets_or_seq_ids() {
     let stream = interleaved();
-    assert_eq!(text(stream.read(LogOffset(2)..LogOffset(4))), "23");
+    assert_eq!(text(stream.read_offsets(LogOffset(2)..LogOffset(4))), "23");
     assert_eq!(text(stream.read(SeqId(3)..=SeqId(6))), "23");
-    assert_eq!(stream.record(SeqId(4)).unwrap(), stream.record(LogOffset(2)).unwrap());
-    for seq_id in [0, 3, 9, 100] {
-        assert_eq!(stream.record(SeqId(seq_id)).unwrap(), None, "{seq_id}");
-    }
+    let seq_ids = [0, 2, 5].map(|offset| stream.seq_id_at(LogOffset(offset)).unwrap());
+    assert_eq!(seq_ids, [Some(SeqId(0)), Some(SeqId(4)), None]);
 }
 
 #[test]
-fn cursor_and_purge_take_offsets() {
+fn cursor_reads_after_its_position_or_the_purge_point() {
     let stream = interleaved();
     let cursor = stream.cursor("c");
-    // SeqId 5 is past the record at offset 2, so advancing to that offset must not count as moving back.
-    cursor.advance(SeqId(5)).unwrap();
-    assert_eq!(cursor.advance(LogOffset(2)).unwrap().seq_id, SeqId(5));
-    assert!(matches!(cursor.advance(LogOffset(1)), Err(Error::CursorDirection { .. })));
-    assert!(matches!(cursor.advance(LogOffset(5)), Err(Error::OutOfRange { .. })));
-    assert!(matches!(stream.purge(LogOffset(3)), Err(Error::BlockedByCursor { .. })));
+    assert_eq!(cursor.advance(SeqId(5)).unwrap().log_offset, LogOffset(2));
     assert_eq!(text(cursor.read()), "34");
 
-    assert_eq!(stream.purge(LogOffset(2)).unwrap().seq_id, SeqId(4));
-    assert_eq!(stream.purge(LogOffset(1)).unwrap().log_offset, LogOffset(2));
-    for purged in [LogOffset(0), LogOffset(1)] {
+    assert_eq!(stream.purge(SeqId(5)).unwrap().seq_id, SeqId(4));
+    assert_eq!(stream.purge(SeqId(2)).unwrap().log_offset, LogOffset(2));
+    for purged in [SeqId(0), SeqId(2)] {
         assert!(matches!(cursor.rollback(purged), Err(Error::Purged { .. })));
         assert!(matches!(stream.cursor("new").advance(purged), Err(Error::Purged { .. })));
     }
@@ -79,18 +72,17 @@ fn cursor_and_purge_take_offsets() {
 }
 
 #[test]
-fn subscription_starts_at_offset_or_oldest_record() {
+fn subscription_starts_after_seq_id_or_at_oldest_record() {
     let stream = interleaved();
-    stream.purge(LogOffset(1)).unwrap();
-    for (start, first) in
-        [(Start::Oldest, "2"), (Start::At(LogOffset(2)), "2"), (Start::At(LogOffset(4)), "4")]
+    stream.purge(SeqId(2)).unwrap();
+    for (start, first) in [(Start::Oldest, "2"), (Start::After(SeqId(2)), "2"), (Start::After(SeqId(6)), "4")]
     {
         let (_subscription, rx) = forward(&stream, start);
         assert_eq!(rx.recv_timeout(TIMEOUT).unwrap(), first);
     }
-    assert!(matches!(stream.pull(Start::At(LogOffset(1))), Err(Error::Purged { .. })));
-    assert!(matches!(stream.pull(Start::At(LogOffset(6))), Err(Error::OutOfRange { .. })));
-    let mut pull = stream.pull(Start::At(LogOffset(5))).unwrap();
+    assert!(matches!(stream.pull(Start::After(SeqId(0))), Err(Error::Purged { .. })));
+    assert!(matches!(stream.pull(Start::After(SeqId(10))), Err(Error::NotCommitted { .. })));
+    let mut pull = stream.pull(Start::After(SeqId(8))).unwrap();
     stream.append(["5"]).unwrap();
     assert_eq!(pull.next_batch(None).unwrap()[0].payload, "5");
 }

@@ -31,6 +31,7 @@ mod options;
 mod partial_listings;
 #[cfg(unix)] // Windows has no owner and mode bits.
 mod permissions;
+mod positions;
 mod preallocate;
 mod producers;
 mod purge;

@@ -30,7 +30,7 @@ fn read_below_purge_point_fails_then_resumes() {
     let is_purged =
         |error: Error| matches!(error, Error::Purged { seq_id: SeqId(4), log_offset: LogOffset(4), .. });
     for start in [1, 4] {
-        let mut reader = log.stream(stream(1)).read(LogOffset(start)..).unwrap();
+        let mut reader = log.stream(stream(1)).read_offsets(LogOffset(start)..).unwrap();
         assert!(is_purged(reader.next_record().unwrap_err()));
         assert_eq!(reader.next_record().unwrap().unwrap().log_offset, LogOffset(5));
         let mut reader = log.stream(stream(1)).read(SeqId(start)..).unwrap();
@@ -212,7 +212,7 @@ fn corrupt_segment_with_live_record_is_not_freed() {
         }
     }
     let log = open(&small_options(), &storage);
-    let result = log.stream(stream(2)).read(LogOffset(1)..).unwrap().next_record();
+    let result = log.stream(stream(2)).read_offsets(LogOffset(1)..).unwrap().next_record();
     assert!(result.is_err(), "{result:?}");
     log.stream(stream(1)).purge(last).unwrap();
     assert!(segment_names(&storage).contains(&first), "a segment with a live record was freed");
@@ -244,7 +244,7 @@ fn follower_opens_while_checkpointed_segment_is_freed() {
 fn finished_reader_ignores_purge() {
     let log = open(&small_options(), &MemoryStorage::new());
     fill(&log, stream(1), 10);
-    let mut by_offset = log.stream(stream(1)).read(LogOffset(1)..=LogOffset(5)).unwrap();
+    let mut by_offset = log.stream(stream(1)).read_offsets(LogOffset(1)..=LogOffset(5)).unwrap();
     let mut by_seq_id = log.stream(stream(1)).read(SeqId(1)..=SeqId(5)).unwrap();
     for _ in 0..5 {
         by_offset.next_record().unwrap().unwrap();

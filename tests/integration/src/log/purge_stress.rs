@@ -61,7 +61,7 @@ fn read_randomly(log: &Log, rng: &mut Rng) {
         3 => {
             let end = log.stream(id).stats().map_or(1, |stats| stats.last_log_offset.next().0);
             let start = LogOffset(end.saturating_sub(rng.u64(..50)).max(1));
-            assert_contiguous(log.stream(id).read(start..).unwrap(), id);
+            assert_contiguous(log.stream(id).read_offsets(start..).unwrap(), id);
         }
         _ => match log.record(start) {
             Ok(_) | Err(Error::Purged { .. } | Error::Gone { .. }) => {}

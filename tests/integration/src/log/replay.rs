@@ -46,15 +46,15 @@ fn read_from_a_position_lost_in_a_power_cut_fails() {
             for error in readers.map(Result::unwrap_err) {
                 assert!(matches!(error, Error::NotCommitted { committed: SeqId(50), .. }), "{error}");
             }
-            let error = log.stream(stream(1)).read(LogOffset(first)..).unwrap_err();
+            let error = log.stream(stream(1)).read_offsets(LogOffset(first)..).unwrap_err();
             assert!(matches!(error, Error::OutOfRange { .. }) && error.to_string().contains("51"), "{error}");
         }
-        assert!(log.stream(stream(2)).read(LogOffset(2)..).is_err());
+        assert!(log.stream(stream(2)).read_offsets(LogOffset(2)..).is_err());
 
         // The position just after the last record is valid, and lookups still return `None`.
         assert_eq!(log.reader(SeqId(51)..).unwrap().count(), 0);
-        assert_eq!(log.stream(stream(1)).read(LogOffset(51)..).unwrap().count(), 0);
-        assert_eq!(log.stream(stream(2)).read(LogOffset(1)..).unwrap().count(), 0);
+        assert_eq!(log.stream(stream(1)).read_offsets(LogOffset(51)..).unwrap().count(), 0);
+        assert_eq!(log.stream(stream(2)).read_offsets(LogOffset(1)..).unwrap().count(), 0);
         assert_eq!(log.stream(stream(1)).record(LogOffset(101)).unwrap(), None);
     }
 }
@@ -67,7 +67,7 @@ fn follower_catches_up_before_it_rejects_a_position() {
     append_to(&log, &[1; 3]);
     assert_eq!(outcomes(follower.reader(SeqId(3)..).unwrap()), [3]);
     append_to(&log, &[1; 3]);
-    assert_eq!(outcomes(follower.stream(stream(1)).read(LogOffset(6)..).unwrap()), [6]);
+    assert_eq!(outcomes(follower.stream(stream(1)).read_offsets(LogOffset(6)..).unwrap()), [6]);
 }
 
 #[test]
@@ -83,7 +83,7 @@ fn log_reader_reports_purged_records_after_its_start() {
         assert_eq!(outcomes(log.reader(SeqId(4)..).unwrap()), [4, 5, 6]);
         assert_eq!(outcomes(log.reader(..).unwrap()), [1, 2, 4, 5, 6]);
         assert_eq!(outcomes(log.reader(SeqId(2)..).unwrap().skip_purged()), [2, 4, 5, 6]);
-        assert_eq!(outcomes(log.stream(stream(2)).read(LogOffset(1)..).unwrap().skip_purged()), [5]);
+        assert_eq!(outcomes(log.stream(stream(2)).read_offsets(LogOffset(1)..).unwrap().skip_purged()), [5]);
     };
     check(&log);
     assert_eq!(outcomes(log.reader(SeqId(1)..SeqId(3)).unwrap()), [1, 2]);

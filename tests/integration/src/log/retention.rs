@@ -91,7 +91,7 @@ fn overrun_is_reported_until_cursor_advances() {
             "{context}"
         );
         assert_eq!((overrun[0].purged.seq_id, overrun[0].lost_records), (SeqId(49), 39), "{context}");
-        let error = log.stream(stream(1)).read(LogOffset(11)..).unwrap().next_record().unwrap_err();
+        let error = log.stream(stream(1)).read_offsets(LogOffset(11)..).unwrap().next_record().unwrap_err();
         assert!(
             matches!(error, Error::Purged { past_cursor: true, seq_id: SeqId(49), .. }),
             "{context}: {error}"

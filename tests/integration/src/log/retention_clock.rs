@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use stratalog::{Error, Log, LogOffset, Retention};
+use stratalog::{Error, Log, Retention};
 use testkit::clock::ClockedStorage;
 use testkit::{
     assert_clean, log_offsets, manual_options, open, open_follower, small_options, stream, wait_until,
@@ -177,7 +177,7 @@ fn new_policy_wakes_the_maintenance_thread() {
     let clock = ClockedStorage::at(START);
     let log = open(&small_options(), &clock);
     append_hourly(&log, &clock, 20);
-    log.stream(stream(1)).cursor("slow").advance(LogOffset(5)).unwrap();
+    log.stream(stream(1)).cursor("slow").advance(testkit::seq_at(&log, stream(1), 5)).unwrap();
     // The purge could overtake a reader.
     let purged = || log.stream(stream(1)).purge_point().map(|point| point.log_offset.0);
     log.set_retention_up_to_cursors(max_age_hours(10)).unwrap();

@@ -4,7 +4,7 @@ use std::ops::Bound;
 
 use fastrand::Rng;
 use stratalog::storage::{Access, MemoryStorage, Storage};
-use stratalog::{CompactOptions, Error, Log, LogOffset, ReadMode, ReadRange, Record, Result, SeqId};
+use stratalog::{CompactOptions, Error, Log, LogOffset, ReadMode, Record, Result, SeqId};
 use testkit::clock::ClockedStorage;
 use testkit::{batch, manual_options, open, open_follower, payload, read_file, segment_names, stream};
 
@@ -16,11 +16,13 @@ fn seq_id(result: Result<Record>) -> Option<SeqId> {
     }
 }
 
-fn random_bound<T>(rng: &mut Rng, max: u64, wrap: fn(u64) -> T) -> Bound<T> {
-    match rng.u8(..4) {
-        0 => Bound::Unbounded,
-        1 => Bound::Excluded(wrap(rng.u64(..=max))),
-        _ => Bound::Included(wrap(rng.u64(..=max))),
+fn random_bound(log: &Log, rng: &mut Rng, max: u64) -> Bound<SeqId> {
+    let is_skipped = |seq_id| matches!(log.check_position(seq_id), Err(Error::Diverged { .. }));
+    match (rng.u8(..4), SeqId(rng.u64(..=max))) {
+        (_, seq_id) if is_skipped(seq_id) || is_skipped(seq_id.previous()) => random_bound(log, rng, max),
+        (0, _) => Bound::Unbounded,
+        (1, seq_id) => Bound::Excluded(seq_id),
+        (_, seq_id) => Bound::Included(seq_id),
     }
 }
 
@@ -28,15 +30,9 @@ fn check_against_forward_reads(log: &Log, rng: &mut Rng, context: &str) {
     for stream in (0..6).map(|n| log.stream(stream(n))) {
         let last = stream.read(..).unwrap().last().transpose().unwrap();
         assert_eq!(stream.last_record().unwrap(), last, "{context}");
-        let (offsets, seq_ids) =
-            (stream.stats().map_or(0, |stats| stats.last_log_offset.0), log.committed().0);
+        let end = log.committed().0;
         for _ in 0..6 {
-            let range = if rng.bool() {
-                let start = random_bound(rng, offsets, LogOffset);
-                ReadRange::LogOffsets(start, random_bound(rng, 2 * offsets, LogOffset))
-            } else {
-                ReadRange::SeqIds(random_bound(rng, seq_ids, SeqId), random_bound(rng, 2 * seq_ids, SeqId))
-            };
+            let range = (random_bound(log, rng, end), random_bound(log, rng, 2 * end));
             let mut forward: Vec<_> = stream.read(range).unwrap().map(seq_id).collect();
             let mut reversed: Vec<_> = stream.read_rev(range).unwrap().map(seq_id).collect();
             reversed.reverse();
@@ -65,7 +61,7 @@ fn matches_forward_reads_across_forks_purges_gaps_and_compaction() {
                 _ if step % 30 == 29 => {
                     source.fork(stream(3 + step / 30), LogOffset(last / 2)).unwrap();
                 }
-                0 => drop(source.purge(LogOffset(rng.u64(..=last))).unwrap()),
+                0 => drop(source.purge(testkit::seq_at(&log, source.id(), rng.u64(..=last))).unwrap()),
                 1 => log.admin().continue_at(SeqId(log.committed().0 + 50)).unwrap(),
                 2 => drop(log.compact(&CompactOptions::new()).unwrap()),
                 3 => {
@@ -100,10 +96,10 @@ fn concurrent_purge_and_compaction_end_the_read_at_the_purge_point() {
     log.checkpoint().unwrap();
     log.run_maintenance().unwrap();
     let follower = open_follower(&manual_options(), &storage);
-    let mut readers = [&log, &follower].map(|log| log.stream(stream(1)).read_rev(LogOffset(1)..).unwrap());
+    let mut readers = [&log, &follower].map(|log| log.stream(stream(1)).read_rev(SeqId(1)..).unwrap());
     readers.iter_mut().for_each(|reader| assert_eq!(reader.nth(9).unwrap().unwrap().log_offset.0, 91));
     log.stream(stream(0)).delete().unwrap();
-    log.stream(stream(1)).purge(LogOffset(30)).unwrap();
+    log.stream(stream(1)).purge(SeqId(60)).unwrap();
     log.compact(&CompactOptions::new()).unwrap();
     for reader in readers {
         let expected = (31..=90).rev().map(|offset| Some(SeqId(2 * offset))).chain([None]);

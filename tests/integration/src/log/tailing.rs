@@ -27,7 +27,7 @@ fn free_and_roll(log: &Log, up_to: SeqId) -> SeqId {
 #[test]
 fn stream_reader_continues_after_free_and_roll() {
     let (log, first) = three_segment_log();
-    let mut reader = log.stream(stream(2)).read(LogOffset(1)..).unwrap();
+    let mut reader = log.stream(stream(2)).read_offsets(LogOffset(1)..).unwrap();
     assert_eq!(reader.next_record().unwrap().unwrap().seq_id, first);
     assert!(reader.next_record().unwrap().is_none());
     let second = free_and_roll(&log, first);
@@ -37,7 +37,7 @@ fn stream_reader_continues_after_free_and_roll() {
 #[test]
 fn stream_reader_continues_after_free_roll_and_checkpoint() {
     let (log, first) = three_segment_log();
-    let mut reader = log.stream(stream(2)).read(LogOffset(1)..).unwrap();
+    let mut reader = log.stream(stream(2)).read_offsets(LogOffset(1)..).unwrap();
     assert_eq!(reader.next_record().unwrap().unwrap().seq_id, first);
     assert!(reader.next_record().unwrap().is_none());
     let second = free_and_roll(&log, first);

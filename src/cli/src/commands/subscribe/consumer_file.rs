@@ -37,7 +37,6 @@ pub(super) struct ConsumerFile {
 pub(super) struct LastRecord {
     pub(super) seq_id: SeqId,
     pub(super) log_offset: LogOffset,
-    pub(super) line: Vec<u8>,
 }
 
 /// The fields that identify a record.
@@ -95,10 +94,6 @@ impl ConsumerFile {
         sync_parent_dir(path).map_err(io_error("sync the directory of"))?;
         let file = BufWriter::with_capacity(64 << 10, file);
         Ok((ConsumerFile { path: path.to_owned(), file, unsynced_bytes: 0 }, end.last))
-    }
-
-    pub(super) fn path(&self) -> &Path {
-        &self.path
     }
 
     pub(super) fn write(&mut self, line: &[u8]) -> Result<(), CliError> {
@@ -168,7 +163,7 @@ fn read_lines(
             (Some(line), last) if last.is_none_or(|last| last.seq_id.0 < line.seq_id) => {
                 let (seq_id, log_offset) = (SeqId(line.seq_id), LogOffset(line.log_offset));
                 end.position += text.len() as u64;
-                end.last = Some(LastRecord { seq_id, log_offset, line: std::mem::take(&mut text) });
+                end.last = Some(LastRecord { seq_id, log_offset });
             }
             _ if text.len() as u64 == MAX_LINE_BYTES => {
                 return Ok(Some(Err(unrecognized_data(end.position))));

@@ -1,7 +1,6 @@
 //! The `subscribe` command.
 
 mod consumer_file;
-mod source;
 mod start;
 
 use std::path::PathBuf;
@@ -12,7 +11,6 @@ use stratalog::{Error, Log, Record, SeqId, StreamId};
 
 use crate::collection::Names;
 use crate::error::{CliError, Exit};
-use crate::log_directory::ReplacementCheck;
 use crate::output::{self, Output};
 use crate::reader::{self, RecordReader};
 use crate::records::RecordFormatter;
@@ -30,7 +28,7 @@ use consumer_file::ConsumerFile;
 /// once it has delivered the existing records.
 ///
 /// With --output, each record is written to the file exactly once, even across crashes and without a
-/// cursor. FILE.source identifies the log, so that the file is never resumed from a different one.
+/// cursor. A file whose last record the log has lost, as in a restore, is never resumed.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     #[command(flatten)]
@@ -112,9 +110,6 @@ fn subscribe(args: &Args, log: &Ingest, stop: &StopSignal, out: &mut Output) -> 
             (Sink::File(file), last)
         }
     };
-    if let (Some(last), Some(path)) = (&last, &args.output) {
-        source::check(log, stream, status.committed, path, last)?;
-    }
     let start = start::resolve(args, log, &status, cursor.as_ref(), last.as_ref())?;
     let reader = RecordReader::open(log, Some(stream), start, args.to.map(SeqId))?;
     // Create the cursor only after validation, or a rejected consumer would block purges.
@@ -122,7 +117,6 @@ fn subscribe(args: &Args, log: &Ingest, stop: &StopSignal, out: &mut Output) -> 
         start::persist_cursor(log, cursor, last.as_ref())?;
     }
     let formatter = RecordFormatter::new(args.raw, Names::load(log, Some(&args.collection))?);
-    let file_is_empty = last.is_none();
     Subscriber {
         args,
         log,
@@ -132,7 +126,6 @@ fn subscribe(args: &Args, log: &Ingest, stop: &StopSignal, out: &mut Output) -> 
         reader,
         formatter,
         sink,
-        file_is_empty,
         last_written: None,
         batch_len: 0,
         awaits_sync: false,
@@ -154,8 +147,6 @@ struct Subscriber<'a> {
     reader: RecordReader,
     formatter: RecordFormatter,
     sink: Sink<'a>,
-    /// Whether the output file is still empty.
-    file_is_empty: bool,
     last_written: Option<SeqId>,
     batch_len: u32,
     /// Whether the next record is held back until a buffered writer has synced it.
@@ -165,7 +156,6 @@ struct Subscriber<'a> {
 impl Subscriber<'_> {
     fn run(mut self) -> Result<(), CliError> {
         let mut last_record = Instant::now();
-        let mut replacement = ReplacementCheck::new();
         let location = self.args.log.target().location;
         while !self.stop.received() {
             // Load this first, so that the read below covers at least this SeqId.
@@ -191,18 +181,13 @@ impl Subscriber<'_> {
             }
             if self.awaits_sync {
                 std::thread::sleep(POLL_INTERVAL);
-                let refreshed = self.log.log().map_or(Ok(false), Log::refresh);
-                refreshed.map_err(|error| ReplacementCheck::explain(error.into(), self.log, location))?;
-                replacement.check(self.log, location)?;
+                self.log.log().map_or(Ok(false), Log::refresh)?;
                 continue;
             }
             match self.reader.wait_record() {
                 Ok(Some(record)) => self.write(&record)?,
-                Ok(None) => replacement.check(self.log, location)?,
-                Err(error) => {
-                    let explain = |error| ReplacementCheck::explain(error, self.log, location);
-                    self.skip_missing(error).map_err(explain)?;
-                }
+                Ok(None) => {}
+                Err(error) => self.skip_missing(error)?,
             }
         }
         if self.awaits_sync {
@@ -239,12 +224,7 @@ impl Subscriber<'_> {
         let line = self.formatter.line(record)?;
         match &mut self.sink {
             Sink::Stdout(out) => out.bytes(line)?,
-            Sink::File(file) => {
-                if std::mem::take(&mut self.file_is_empty) {
-                    source::write(self.log, self.stream, file.path())?;
-                }
-                file.write(line)?;
-            }
+            Sink::File(file) => file.write(line)?,
         }
         self.last_written = Some(record.seq_id);
         self.batch_len += 1;

@@ -62,12 +62,17 @@ pub(super) fn resolve(
     last: Option<&LastRecord>,
 ) -> Result<Start, CliError> {
     let (stream, newest) = (StreamId::named(&args.collection), status.committed);
-    if let Some(last) = last.filter(|last| last.seq_id > newest) {
-        let message = format!("the output ends at SeqId {}, but the log ends at SeqId {newest}", last.seq_id);
-        return Err(CliError::failed(message).help(
-            "if the writer crashed, run `stratalog recover`; if the log was restored from an older copy, \
-             use a new --output file",
-        ));
+    if let Some(last) = last {
+        log.collection(stream).log_offset_at(last.seq_id).map_err(|error| match error.into() {
+            error @ (Error::Diverged { .. } | Error::NotCommitted { .. }) => CliError::failed(format!(
+                "cannot resume the output: {error}"
+            ))
+            .help(
+                "if the writer crashed, run `stratalog recover`; if the log was restored or replaced, use a \
+                     new --output file",
+            ),
+            error => error.into(),
+        })?;
     }
     if let (Some(cursor), Some(last), Some(path)) = (cursor, last, &args.output)
         && cursor.log_offset > last.log_offset

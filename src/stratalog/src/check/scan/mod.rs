@@ -174,8 +174,7 @@ impl<'a> LogScan<'a> {
         // An unreadable ORIGIN is reported with the other files.
         let has_origin = self.files.iter().any(|file| file.kind == FileKind::Origin);
         let origin = if has_origin { read_origin(self.storage).ok().flatten() } else { None };
-        let snapshot_end =
-            origin.filter(|origin| !origin.was_opened_for_writing()).map(|origin| origin.last_seq);
+        let snapshot_end = origin.map(|origin| origin.last_seq);
         checkpoints.chain(headers).chain(snapshot_end).max().unwrap_or(0)
     }
 

@@ -12,9 +12,9 @@ use crate::format::checkpoint::CheckpointHeader;
 use crate::format::control::{Control, Point, ProducerEntry};
 use crate::format::frame::Kind;
 use crate::format::segment_header::SegmentHeader;
-use crate::format::{DATA_START, FormatError, MAX_SEGMENT_SEQS, SEGMENT_HEADER_BYTES};
+use crate::format::{DATA_START, FRAME_HEADER_BYTES, FormatError, RECORD_ENTRY_BYTES, SEGMENT_HEADER_BYTES};
 use crate::log::recovery::rule::{self, Decision, FrameProbe, ScanMode, ScanPoint};
-use crate::log::recovery::scan::{LaterSegment, Truncation, declared_gap, look_ahead, out_of_order};
+use crate::log::recovery::scan::{LaterSegment, Truncation, look_ahead, out_of_order};
 use crate::segment::scan::{CheckedFrame, FrameCursor, raw_records};
 use crate::segment::{MemoryIndex, header_recovery, names};
 use crate::storage::{Storage, StorageFile, file_ops};
@@ -347,6 +347,10 @@ impl<'a> SegmentScan<'a> {
                 self.apply_controls(frame)?;
                 self.result.report.controls += intact_count;
             }
+            Kind::Skip => {
+                let (seq, control) = Control::from_skip_frame(header);
+                self.result.controls.apply(seq, &control);
+            }
             Kind::Witness => {}
         }
         self.result.report.frames += 1;
@@ -369,7 +373,7 @@ impl<'a> SegmentScan<'a> {
         for (index, (_, _, bytes)) in (0..).zip(raw_records(header, content)) {
             let seq = header.first_seq + u64::from(index);
             let control = Control::decode_at(bytes, seq);
-            after_gap |= declared_gap(header, control.as_ref().ok()).is_some();
+            after_gap |= matches!(control, Ok(Control::Skipped { .. }));
             match &control {
                 // A corrupt record could name any stream and offset.
                 _ if frame.is_record_corrupt(index) => {}
@@ -455,7 +459,7 @@ impl<'a> SegmentScan<'a> {
 
     /// Reports a corrupt range and seeks to the next valid frame. Returns `false` if there is none.
     fn skip_corruption(&mut self, error: &FormatError) -> Result<bool> {
-        let (position, expected_seq) = (self.cursor.position, self.expected_seq);
+        let (position, mut expected_seq) = (self.cursor.position, self.expected_seq);
         let written = self.cursor.scanner.torn_tail_bytes(position, expected_seq, &self.header)?;
         if written == 0 && self.next_base.is_some() {
             // The segment is truncated. The gap is reported when the next segment is reached.
@@ -465,7 +469,7 @@ impl<'a> SegmentScan<'a> {
         if let Ok(header) = self.cursor.scanner.peek_header(position)? {
             self.result.streams.add_corrupt_header(header);
         }
-        let bound = self.next_base.unwrap_or(self.header.base.saturating_add(MAX_SEGMENT_SEQS));
+        let bound = self.next_base.unwrap_or(u64::MAX);
         let next =
             self.cursor.seek(|header| header.first_seq >= expected_seq && header.next_seq() <= bound)?;
         let seq = match &next {
@@ -475,6 +479,17 @@ impl<'a> SegmentScan<'a> {
                 self.next_base.unwrap_or(self.result.end.durable + 1).max(expected_seq)
             }
         };
+        // The SeqIds for which the start of a segment has no room were skipped.
+        if position == DATA_START
+            && !self.header.rewritten
+            && next.is_some()
+            && let Some(room) = self.cursor.position.checked_sub(position + FRAME_HEADER_BYTES as u64)
+            && let end = (seq - 1).saturating_sub(room / RECORD_ENTRY_BYTES as u64)
+            && end > expected_seq
+        {
+            self.result.controls.apply(end, &Control::Skipped { first: expected_seq, end });
+            expected_seq = end;
+        }
         let finding = Finding::from_format_error(Severity::Corruption, self.name, position, error)
             .affecting(expected_seq, seq);
         self.result.add(if expected_seq == seq { finding.remedy(LOSSLESS_REPAIR) } else { finding });
@@ -495,7 +510,12 @@ impl<'a> SegmentScan<'a> {
     /// Adds a note about the records that an earlier repair removed.
     fn note_gaps(&mut self) {
         let (Some((first, _)), Some((_, end))) = (self.gaps.first(), self.gaps.last()) else { return };
-        let missing: u64 = self.gaps.iter().map(|(first, end)| end - first).sum();
+        let missing: u64 = self
+            .gaps
+            .iter()
+            .flat_map(|(first, end)| self.result.controls.assigned(*first, *end))
+            .map(|(first, end)| end - first)
+            .sum();
         let found = format!("a segment that lost {missing} of its records in an earlier repair");
         let finding = Finding::note(self.name, "all SeqIds of the segment", found);
         self.result.add(if self.gaps.len() == 1 { finding.affecting(*first, *end) } else { finding });

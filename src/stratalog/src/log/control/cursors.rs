@@ -103,7 +103,7 @@ impl Cursors {
     fn check_update(&self, name: &str, seq_id: SeqId) -> Result<()> {
         self.appender.check_running()?;
         check_cursor_name(name)?;
-        self.source.check_committed(seq_id)
+        self.source.check_position(seq_id)
     }
 }
 

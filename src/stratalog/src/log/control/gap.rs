@@ -1,27 +1,20 @@
 //! Skips SeqIds and log offsets, so that a log or stream can continue the numbering of another.
 //!
-//! The skipped SeqIds form a *gap*. A new segment starts after the gap, and its first frame marks them as
-//! freed. This is atomic, because recovery does not continue into a segment after an unexplained gap.
-//!
-//! To skip log offsets, the same frame marks them as purged. The stream then looks as if it had records in
-//! the freed range, so the rest of the log needs no special handling.
+//! A log offset never exceeds its SeqId, so SeqIds are skipped first. One control frame then marks the skipped
+//! log offsets as purged, so the rest of the log needs no special handling.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use crate::error::{Error, Resource, Result};
 use crate::format::control::{Control, MAX_CONTROLS_PER_FRAME, Point};
 use crate::ids::{LogOffset, SeqId, StreamId};
 use crate::log::control::fork::MAX_CURSORS_PER_FRAME;
-use crate::log::files::SegmentStore;
 use crate::log::maintenance::checkpoint::Checkpointer;
 use crate::log::metadata::Metadata;
 use crate::log::metadata::cursors::MAX_CURSORS;
 use crate::log::write::flush;
 use crate::log::write::group_commit::Appender;
-use crate::log::write::group_commit::WriteGuard;
 use crate::log::write::staging::WriteState;
-use crate::segment::Segment;
 
 /// The position at which an empty collection continues. See
 /// [`Admin::continue_logs`](crate::ingest::Admin::continue_logs).
@@ -33,9 +26,10 @@ pub struct CollectionStart {
     pub cursor: Option<String>,
 }
 
-/// A range of skipped SeqIds, from the next unassigned SeqId up to but excluding `end`.
+/// A jump in SeqIds and log offsets.
 #[derive(Default)]
 struct Gap {
+    /// The lowest SeqId that the control frame may have.
     end: u64,
     /// The streams whose log offsets are also skipped, sorted by ID, each with its next log offset.
     starts: Vec<(StreamId, u64)>,
@@ -45,7 +39,6 @@ struct Gap {
 
 /// Commits gaps.
 pub(crate) struct GapWriter<'a> {
-    pub(crate) store: &'a SegmentStore,
     pub(crate) metadata: &'a Metadata,
     pub(crate) appender: &'a Appender,
     pub(crate) checkpointer: &'a Checkpointer,
@@ -54,14 +47,9 @@ pub(crate) struct GapWriter<'a> {
 impl GapWriter<'_> {
     /// Implements [`Admin::continue_at`](crate::Admin::continue_at).
     pub(crate) fn continue_at(&self, next: SeqId) -> Result<()> {
-        let state = self.appender.lock_running()?;
-        check_jump("SeqId", state.sequencer.next_seq, next.0)?;
-        drop(state);
+        check_jump("SeqId", 1, next.0)?;
         self.skip_ahead(|state| {
-            let current = state.sequencer.next_seq;
-            // The control record takes the SeqId just before `next`, unless that would leave the gap empty.
-            let end = next.0.saturating_sub(1).max(current + 1);
-            Ok((next.0 > current).then_some(Gap { end, ..Gap::default() }))
+            Ok((next.0 > state.sequencer.next_seq).then_some(Gap { end: next.0 - 1, ..Gap::default() }))
         })
     }
 
@@ -83,8 +71,11 @@ impl GapWriter<'_> {
             }
             let cursors = metadata.read().stream_cursors(&stream).count();
             Resource::StreamCursors.check(cursors, MAX_CURSORS_PER_FRAME)?;
-            let end = next.0.max(state.sequencer.next_seq + 1);
-            Ok((next.0 > current).then(|| Gap { end, starts: vec![(stream, next.0)], ..Gap::default() }))
+            Ok((next.0 > current).then(|| Gap {
+                end: next.0 - 1,
+                starts: vec![(stream, next.0)],
+                ..Gap::default()
+            }))
         })
     }
 
@@ -99,9 +90,8 @@ impl GapWriter<'_> {
         let _guards = (metadata.lock_cursors_shared(), metadata.lock_purges());
         let mut nonempty = Vec::new();
         self.skip_ahead(|state| {
-            nonempty.clear();
             let control = metadata.read();
-            let mut gap = Gap { end: state.sequencer.next_seq + 1, ..Gap::default() };
+            let mut gap = Gap::default();
             for (&stream, start) in starts {
                 let end = state.sequencer.streams.next_log_offset(&stream);
                 if control.purge_point(&stream).unwrap_or_default().log_offset + 1 < end {
@@ -109,7 +99,7 @@ impl GapWriter<'_> {
                     continue;
                 }
                 if start.next.0 > end {
-                    gap.end = gap.end.max(start.next.0);
+                    gap.end = gap.end.max(start.next.0 - 1);
                     gap.starts.push((stream, start.next.0));
                 }
                 let missing = start.cursor.as_ref().filter(|name| control.cursor(&stream, name).is_none());
@@ -126,35 +116,37 @@ impl GapWriter<'_> {
 
     /// Durably commits the gap that `plan` computes under the write lock. `plan` returns `None` if no gap is
     /// needed.
-    fn skip_ahead(&self, mut plan: impl FnMut(&WriteState) -> Result<Option<Gap>>) -> Result<()> {
-        self.appender.check_running()?;
-        loop {
-            let mut is_at_target = || plan(&self.appender.lock()).map(|gap| gap.is_none());
-            if is_at_target()? {
-                // The check included batches in flight, which may still be rolled back.
-                flush::settle(self.appender)?;
-                if is_at_target()? {
-                    // An earlier call may have committed the gap and then failed before syncing it.
-                    return flush::sync_all(self.appender);
-                }
-            }
-            self.prepare_gap()?;
-            // A checkpoint positioned before the gap must not include the gap's control records.
-            let checkpoint_guard = self.checkpointer.lock();
-            let committed = self.commit_gap(&mut plan)?;
-            drop(checkpoint_guard);
-            if committed {
-                // With a checkpoint, the gap survives even if its control record is later corrupted.
-                return self.checkpointer.write(false);
-            }
+    fn skip_ahead(&self, plan: impl FnOnce(&WriteState) -> Result<Option<Gap>>) -> Result<()> {
+        // The failure of an earlier batch must not fail this call too.
+        flush::settle(self.appender)?;
+        let mut state = self.appender.lock_running()?;
+        let Some(gap) = plan(&state)? else {
+            let barrier = state.stage_barrier();
+            self.appender.commit(&barrier, state)?;
+            // An earlier call may have committed the gap and then failed before syncing it.
+            return flush::sync_all(self.appender);
+        };
+        let seq = state.skip_to(gap.end);
+        let controls = self.gap_records(&gap, state.sequencer.next_seq, seq);
+        Resource::BatchRecords.check(controls.len(), MAX_CONTROLS_PER_FRAME)?;
+        state.sequencer.check_overflow(controls.len() as u64, 1)?;
+        for &(stream, next) in &gap.starts {
+            state.sequencer.continue_stream(stream, next, seq);
         }
+        let stream = if let [(stream, _)] = *gap.starts { stream } else { StreamId::NIL };
+        self.appender.request_witness(&mut state);
+        let ticket =
+            state.stage_controls(stream, controls, self.appender.stamp(), || self.appender.new_salt());
+        self.appender.commit(&ticket, state)?;
+        // With a checkpoint, the gap survives even if its control records are later corrupted.
+        self.checkpointer.write(false)
     }
 
-    /// Returns the control records for the first frame after the gap.
-    fn gap_records(&self, state: &WriteGuard<'_>, gap: &Gap) -> Vec<Control> {
-        let mut controls = vec![Control::Freed { first: state.sequencer.next_seq, end: gap.end }];
+    /// Returns the records of the control frame at `seq`, which follows a skip from `first`.
+    fn gap_records(&self, gap: &Gap, first: u64, seq: u64) -> Vec<Control> {
+        let mut controls = vec![Control::Skipped { first, end: seq - 1 }];
         let metadata = self.metadata.read();
-        let point_before = |next: u64| Point { seq: gap.end - 1, log_offset: next - 1 };
+        let point_before = |next: u64| Point { seq, log_offset: next - 1 };
         let advance = |stream, name: &str, to| {
             let generation = metadata.cursor_generation(&stream, name);
             let generation = generation.unwrap_or_else(|| self.metadata.generations.of_missing(stream));
@@ -176,37 +168,6 @@ impl GapWriter<'_> {
         }
         controls
     }
-
-    /// Ensures that a record and a checkpoint precede the gap, as recovery requires.
-    fn prepare_gap(&self) -> Result<()> {
-        if is_last_segment_empty(&self.store.segments()) {
-            // Recovery crosses a gap only from a non-empty segment, so write a control record that has no
-            // effect.
-            self.appender.commit_control(Control::noop())?;
-        }
-        // Recovery treats freed SeqIds in a log without a checkpoint as a sign that the checkpoint was lost.
-        if self.checkpointer.generation() == 0 { self.checkpointer.write(false) } else { Ok(()) }
-    }
-
-    /// Stages the planned gap and blocks until it is committed. Returns false if the caller must start over.
-    fn commit_gap(&self, plan: impl FnOnce(&WriteState) -> Result<Option<Gap>>) -> Result<bool> {
-        let mut state = self.appender.lock_running()?;
-        let Some(gap) = plan(&state)? else { return Ok(false) };
-        if is_last_segment_empty(&self.store.segments()) {
-            // Another thread started a segment and then failed to write to it.
-            return Ok(false);
-        }
-        let controls = self.gap_records(&state, &gap);
-        Resource::BatchRecords.check(controls.len(), MAX_CONTROLS_PER_FRAME)?;
-        self.appender.request_witness(&mut state);
-        let ticket = state
-            .stage_gap(gap.end, &gap.starts, controls, self.appender.stamp(), || self.appender.new_salt())?;
-        self.appender.commit(&ticket, state).map(|()| true)
-    }
-}
-
-fn is_last_segment_empty(segments: &[Arc<Segment>]) -> bool {
-    segments.last().is_none_or(|last| last.end_seq() == last.base())
 }
 
 /// Checks that `next` equals `current` or is a permitted jump ahead. The limit is absolute, so repeated jumps

@@ -27,7 +27,7 @@ impl Purger {
     /// Implements [`Stream::purge`](crate::Stream::purge).
     pub(crate) fn purge(&self, stream: StreamId, upto: SeqId) -> Result<PurgePoint> {
         self.appender.check_running()?;
-        self.source.check_committed(upto)?;
+        self.source.check_position(upto)?;
         let guard = self.metadata.lock_purges();
         let slowest =
             self.metadata.read().slowest_cursor(&stream).map(|(name, point)| (name.to_owned(), point));

@@ -12,6 +12,7 @@ use std::io;
 use std::sync::Arc;
 
 use crate::error::{Error, Result};
+use crate::format::{MAX_BATCH_RECORDS, RECORD_ENTRY_BYTES};
 use crate::log::lock_order;
 use crate::log::notify::AtomicWatermarks;
 use crate::segment::Segment;
@@ -25,6 +26,13 @@ const SYNC_CHUNK_BYTES: u64 = 2 << 20;
 
 /// The backlog at which appends wait for a sync. A background sync starts at half of it.
 const MAX_UNITS: u64 = 16;
+
+/// Returns an upper bound on the number of records that can be committed without being durable.
+pub(crate) fn max_records(checkpoint_bytes: u64) -> u64 {
+    // A unit can be exceeded by one write.
+    let limit = checkpoint_bytes.saturating_mul(2) / RECORD_ENTRY_BYTES as u64;
+    (limit + MAX_BATCH_RECORDS as u64).min(u32::MAX.into())
+}
 
 /// The segment files that may contain unsynced data.
 #[derive(Debug)]

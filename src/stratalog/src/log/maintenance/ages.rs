@@ -3,9 +3,9 @@
 //! That clock can jump, and timestamps never decrease, so one bad reading affects all later records. Ages are
 //! therefore measured with the machine's uptime. Each reading notes which SeqIds have been committed since the
 //! previous one, and timestamps only locate a record within such an interval. Records that no saved
-//! interval covers, as in a restored log, count as new unless the owner vouches for the clock.
+//! interval covers count as new unless the owner vouches for the clock.
 //!
-//! The intervals are saved in a file. While the log is closed, time counts as far as both clocks confirm it:
+//! The intervals are saved in a file, also in snapshots. While the log is closed, time counts as far as both clocks confirm it:
 //! a wrong system clock does not affect the uptime, and a reboot can only make the uptime advance too little.
 
 use std::sync::Arc;
@@ -13,11 +13,9 @@ use std::sync::Arc;
 use crate::error::Result;
 use crate::format::ages::{Ages, Interval, MAX_AGES_BYTES, MAX_INTERVALS};
 use crate::log::files::SegmentStore;
+use crate::log::lock_order;
 use crate::log::read::lookup::first_batch_since;
 use crate::log::read::source::RecordSource;
-use crate::log::write::flush;
-use crate::log::write::group_commit::Appender;
-use crate::log::{deferred, lock_order};
 use crate::segment::names::AGES;
 use crate::storage::{atomic_file, file_ops};
 use crate::sync::OrderedMutex;
@@ -31,6 +29,7 @@ pub(crate) struct AgeTracker {
     store: Arc<SegmentStore>,
     /// The reading from when the log was opened.
     opened: Reading,
+    is_read_only: bool,
     /// `None` until an age is first needed.
     state: OrderedMutex<Option<State>>,
 }
@@ -94,9 +93,9 @@ fn merge_intervals(intervals: &mut Vec<Interval>, now: i64) {
 }
 
 impl AgeTracker {
-    pub(crate) fn new(store: &Arc<SegmentStore>) -> Self {
+    pub(crate) fn new(store: &Arc<SegmentStore>, is_read_only: bool) -> Self {
         let state = OrderedMutex::new(lock_order::AGES, None);
-        AgeTracker { store: Arc::clone(store), opened: Reading::now(store), state }
+        AgeTracker { store: Arc::clone(store), opened: Reading::now(store), is_read_only, state }
     }
 
     /// Returns the SeqId before which all records are more than `age_micros` old.
@@ -115,27 +114,31 @@ impl AgeTracker {
     }
 
     /// Saves the intervals. Without `force`, this does nothing shortly after the previous save.
-    pub(crate) fn save(&self, appender: &Appender, force: bool) -> Result<()> {
-        let mut state = deferred::lock(&self.state);
+    pub(crate) fn save(&self, force: bool) -> Result<()> {
+        let mut state = self.state.lock();
         let State { ages, saved_at } = self.update(&mut state)?;
         let is_recent = saved_at.is_some_and(|at| ages.elapsed.saturating_sub(at) < SAVE_INTERVAL_MICROS);
         if is_recent && !force || self.store.watermarks.committed() == 0 {
             return Ok(());
         }
         *saved_at = Some(ages.elapsed);
-        // After a power loss, new records would take over the age of lost ones with the same SeqIds.
-        flush::sync_all(appender)?;
         // The previous file remains valid, and a full volume must not keep retention from freeing space.
         let bytes = ages.encode(self.store.context.writer_log_id());
         let _ = atomic_file::write(self.store.storage(), AGES, &bytes);
         Ok(())
     }
 
+    /// Returns the contents of the file for a snapshot, or `None` if the log is empty.
+    pub(crate) fn encode(&self) -> Result<Option<Vec<u8>>> {
+        let log_id = self.store.context.known_log_id().filter(|_| self.store.watermarks.committed() > 0);
+        log_id.map(|log_id| Ok(self.update(&mut self.state.lock())?.ages.encode(log_id))).transpose()
+    }
+
     /// Forgets the intervals, and dates the existing records by their timestamps.
-    pub(crate) fn reset(&self, appender: &Appender) -> Result<()> {
+    pub(crate) fn reset(&self) -> Result<()> {
         let ages = Reading::now(&self.store).first_ages(i64::MIN);
         *self.state.lock() = Some(State { ages, saved_at: None });
-        self.save(appender, true)
+        self.save(true)
     }
 
     /// Loads the state if necessary, and adds a reading to it.
@@ -153,7 +156,9 @@ impl AgeTracker {
         let len = file.map_or(Ok(0), |file| file_ops::read(file.as_ref(), AGES, &mut bytes, 0))?;
         bytes.truncate(len);
         let Some(mut ages) = Ages::decode(&bytes, self.store.context.writer_log_id()) else {
-            return Ok(State { ages: self.opened.first_ages(0), saved_at: None });
+            // A log's first writer may have yet to save its intervals. It has run for no longer than the machine.
+            let start = if self.is_read_only { self.opened.uptime.saturating_neg() } else { 0 };
+            return Ok(State { ages: self.opened.first_ages(start), saved_at: None });
         };
         let Reading { committed, uptime, unix_micros } = self.opened;
         // The log may have been restored to an earlier state.

@@ -151,7 +151,7 @@ impl Checkpointer {
     }
 
     /// Writes `pending` to the older file. Returns `None` if it has become stale, either because appends were
-    /// rolled back or because a stream was forked and then purged.
+    /// rolled back, SeqIds were skipped, or a stream was forked and then purged.
     fn write_pending(&self, pending: PendingCheckpoint) -> Result<Option<Checkpoint>> {
         let PendingCheckpoint { mut header, rollbacks, dirty_streams, table, producers, barrier, .. } =
             pending;
@@ -219,6 +219,12 @@ impl Checkpointer {
             scan_position,
             last_micros: state.sequencer.last_micros,
             clean,
+            spent_seqs: state
+                .sequencer
+                .skip_to
+                .saturating_sub(state.sequencer.next_seq)
+                .try_into()
+                .unwrap_or(u32::MAX),
         };
         let appended_bytes = self.appender.signals.checkpoint.begin();
         let producers = state.sequencer.producers.freeze();

@@ -10,7 +10,7 @@
 //!   and enforces retention.
 //! * The *compaction task* runs [background compaction](compaction::background).
 
-mod ages;
+pub(crate) mod ages;
 pub(crate) mod checkpoint;
 pub(crate) mod compaction;
 pub(crate) mod preallocation;

@@ -52,7 +52,7 @@ pub struct RetentionStats {
 /// Enforces the log's retention policies.
 #[derive(Debug)]
 pub(crate) struct RetentionEnforcer {
-    ages: AgeTracker,
+    pub(crate) ages: AgeTracker,
     store: Arc<SegmentStore>,
     metadata: Arc<Metadata>,
     appender: Arc<Appender>,
@@ -106,7 +106,7 @@ impl RetentionEnforcer {
             past_cursors: options.retention_past_cursors,
         };
         RetentionEnforcer {
-            ages: AgeTracker::new(store),
+            ages: AgeTracker::new(store, source.is_read_only()),
             store: Arc::clone(store),
             metadata: Arc::clone(metadata),
             appender: Arc::clone(appender),
@@ -137,14 +137,14 @@ impl RetentionEnforcer {
 
     /// Makes retention trust the system clock and the existing timestamps.
     pub(crate) fn reset_ages(&self) -> Result<()> {
-        self.ages.reset(&self.appender)
+        self.ages.reset()
     }
 
     /// Saves the ages of the records if the session `has_writes` or an age limit. A later session may be the
     /// first to need them.
     pub(crate) fn close(&self, has_writes: bool) -> Result<()> {
         let has_limit = self.state.lock().policies.has_age_limit();
-        if has_writes || has_limit { self.ages.save(&self.appender, true) } else { Ok(()) }
+        if has_writes || has_limit { self.ages.save(true) } else { Ok(()) }
     }
 
     /// Implements [`Log::apply_retention`](crate::Log::apply_retention).
@@ -173,7 +173,7 @@ impl RetentionEnforcer {
         }
         if retention.max_age.is_some() {
             // Without saved ages, the next session would count the records as new again.
-            self.ages.save(&self.appender, false)?;
+            self.ages.save(false)?;
         }
         Ok(dropped)
     }
@@ -257,8 +257,7 @@ impl RetentionEnforcer {
         // Reclaiming waits for the disk. If that counted towards the round's duration, a slow disk would
         // delay the next round and fill up.
         let reclaim_result = if any_purged { self.compactor.reclaim_space() } else { Ok(()) };
-        let save_result =
-            if current.has_age_limit() { self.ages.save(&self.appender, false) } else { Ok(()) };
+        let save_result = if current.has_age_limit() { self.ages.save(false) } else { Ok(()) };
         complete.and(reclaim_result).and(save_result)
     }
 }
@@ -679,7 +678,7 @@ impl StreamSizes {
         for run in &sizes.runs {
             // In a log with many streams, most need only one chunk.
             let chunks = self.streams.entry(run.stream).or_insert_with(|| VecDeque::with_capacity(1));
-            let offset = |delta: u32| run.first_log_offset.saturating_add(delta.into());
+            let offset = |delta| run.first_log_offset.saturating_add(delta);
             let batches_up_to = |last: u64| run.frames.partition_point(|entry| offset(entry.delta) <= last);
             let counted = batches_up_to(chunks.back().map_or(0, |chunk| chunk.last.log_offset));
             let dead = batches_up_to(first_live(&run.stream)).saturating_sub(1);

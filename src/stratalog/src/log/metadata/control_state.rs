@@ -10,6 +10,7 @@ use crate::format::control::{Control, Fork, Point};
 use crate::ids::StreamId;
 use crate::log::metadata::attributes::Attributes;
 use crate::log::metadata::purge_points::PurgePoints;
+use crate::log::metadata::skipped::SkippedRanges;
 use crate::segment::{InheritedRange, LiveRanges};
 
 /// The result of applying all committed control records.
@@ -21,6 +22,7 @@ pub(crate) struct ControlState {
     pub(crate) purged: PurgePoints,
     /// The SeqId ranges that no longer have a segment, as `first -> end`. Ranges never touch or overlap.
     freed: BTreeMap<u64, u64>,
+    pub(crate) skipped: SkippedRanges,
     forks: Forks,
 }
 
@@ -72,6 +74,7 @@ impl ControlState {
             }
             Control::Attribute { stream, key, value } => self.attributes.set(*stream, key, value.as_deref()),
             Control::Freed { first, end } => self.mark_freed(*first, *end),
+            Control::Skipped { first, end } => self.skipped.add(*first..*end),
             Control::Produced(_) => {}
             Control::Fork(fork) => self.forks.add(fork, self.purge_point(&fork.stream).unwrap_or_default()),
         }
@@ -255,6 +258,9 @@ impl ControlState {
         }
         for (first, end) in &self.freed {
             Control::Freed { first: *first, end: *end }.encode_into(bytes);
+        }
+        for range in self.skipped.after(0) {
+            Control::Skipped { first: range.start, end: range.end }.encode_into(bytes);
         }
         contents
     }

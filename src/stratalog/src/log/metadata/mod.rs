@@ -7,6 +7,7 @@ pub(crate) mod control_state;
 pub(crate) mod cursors;
 pub(crate) mod producers;
 pub(crate) mod purge_points;
+pub(crate) mod skipped;
 pub(crate) mod streams;
 
 use std::ops::{Deref, DerefMut};

@@ -9,13 +9,16 @@
 //!
 //! A frame that the writer could still roll back stays hidden until it has a *witness*: a later frame,
 //! segment header or checkpoint which proves that it is durable.
+//!
+//! If the log loses records that a follower has already exposed, every refresh fails with [`Error::Diverged`].
 
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use crate::error::{Error, Result};
 use crate::format::checkpoint::{Checkpoint, StreamTable};
 use crate::format::control::Control;
+use crate::ids::SeqId;
 use crate::log::files::SegmentStore;
 use crate::log::lock_order;
 use crate::log::metadata::Metadata;
@@ -26,11 +29,12 @@ use crate::log::recovery::checkpoints;
 use crate::log::recovery::listing::DirectoryListing;
 use crate::log::recovery::rule::ScanMode;
 use crate::log::recovery::scan::{Replay, Scan, ScanStart};
-use crate::log::recovery::{checkpoint_state, retry_conflicts};
+use crate::log::recovery::{checkpoint_state, ownership, retry_conflicts, scan_tail};
 use crate::log::write::group_commit::Appender;
+use crate::options::ReadMode;
 use crate::segment::scan::read_header;
-use crate::segment::{FileEnd, Segment, names};
-use crate::storage::file_ops;
+use crate::segment::{FileEnd, LogFiles, Segment, names};
+use crate::storage::{Storage, file_ops};
 use crate::sync::OrderedMutex;
 
 /// The starting point and result of a scan.
@@ -69,7 +73,7 @@ enum State {
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Refreshed {
     pub(crate) has_new_records: bool,
-    /// The number of SeqIds that stay hidden because they have no witness.
+    /// The number of records that stay hidden because they have no witness.
     pub(crate) unconfirmed: u64,
 }
 
@@ -106,12 +110,25 @@ impl Follower {
     /// Publishes the records committed after the tail and advances it.
     pub(crate) fn refresh(&self) -> Result<Refreshed> {
         let mut tail = self.tail.lock();
-        retry_conflicts(self.store.storage(), || self.try_refresh(&mut tail, ScanMode::Poll).map(Some))
+        let (storage, seen) = (self.store.storage(), SeqId(tail.next_seq - 1));
+        if let Some(checked) = storage.replacement().and_then(|other| check_history(other.as_ref(), seen)) {
+            checked?;
+            return Err(Error::Invalid(format!("the log in {} was replaced; open it again", storage.name())));
+        }
+        retry_conflicts(storage, || self.try_refresh(&mut tail, ScanMode::Poll).map(Some))
+            .map_err(|error| check_history(storage, seen).and_then(Result::err).unwrap_or(error))
     }
 
     /// Like [`refresh`](Self::refresh), but may fail if the writer removes or replaces a file meanwhile.
     fn try_refresh(&self, tail: &mut ScanStart, mode: ScanMode) -> Result<Refreshed> {
         let CompletedScan { start, mut replay, restart } = self.scan_with_witnesses(*tail, mode)?;
+        if let Some(restart) = &restart {
+            let seen = SeqId(tail.next_seq - 1);
+            if replay.end.confirmed() < seen.0 || restart.control.skipped.check(seen).is_err() {
+                // The caller tries again, and then finds out whether the log has lost records.
+                return Err(Error::io("find", names::segment(tail.base), io::ErrorKind::NotFound.into()));
+            }
+        }
         let ends = visible_ends(&replay, replay.end.confirmed());
         let Some(last) = ends.last() else { return Ok(Refreshed::default()) };
         let has_new_records = last.end_seq > self.store.watermarks.committed() + 1;
@@ -155,7 +172,8 @@ impl Follower {
             generation,
         };
         self.store.watermarks.set(last.end_seq - 1, tail.durable);
-        Ok(Refreshed { has_new_records, unconfirmed: end.next_seq.saturating_sub(last.end_seq) })
+        let hidden = end.unsynced.iter().filter(|frame| frame.first_seq >= last.end_seq);
+        Ok(Refreshed { has_new_records, unconfirmed: hidden.map(|frame| frame.records).sum() })
     }
 
     /// Loads the newest checkpoint if it is not `known` and ends by `end_seq`. Also returns its generation.
@@ -362,6 +380,20 @@ impl Follower {
         drop(state);
         self.store.segments.replace(list);
     }
+}
+
+/// Checks that the log in `storage` has the position `seq_id`. Returns `None` if there is no readable log.
+fn check_history(storage: &dyn Storage, seq_id: SeqId) -> Option<Result<()>> {
+    ownership::check(storage).ok()?;
+    let state = scan_tail(LogFiles::new(storage, &OnceLock::new()), ReadMode::Positioned).ok()?;
+    // An empty directory may be about to receive a copy.
+    state.end()?;
+    let shared = SeqId(state.replay.end.next_seq - 1);
+    Some(if seq_id > shared {
+        Err(Error::Diverged { seq_id, shared })
+    } else {
+        state.control_state.skipped.check(seq_id)
+    })
 }
 
 /// Returns the next state, depending on whether the scan reached the last segment.

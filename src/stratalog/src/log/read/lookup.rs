@@ -68,19 +68,18 @@ pub(crate) fn read_record(source: &RecordSource, seq_id: SeqId) -> Result<Option
 pub(crate) fn seq_id_at(
     source: &Arc<RecordSource>,
     stream: StreamId,
-    mut offset: LogOffset,
+    offset: LogOffset,
 ) -> Result<Option<SeqId>> {
     source.check_open()?;
-    loop {
-        let purge_point = source.metadata.purge_point(stream);
-        if offset.0 <= purge_point.log_offset {
-            return Ok(Some(SeqId(purge_point.seq)));
+    let purge_point = source.metadata.purge_point(stream);
+    if offset.0 <= purge_point.log_offset {
+        return Ok(Some(SeqId(purge_point.seq)));
+    }
+    match Reader::for_stream(Arc::clone(source), stream, &(offset..=offset)).peek_position() {
+        Err(Error::Corrupt(_) | Error::Gone { .. } | Error::Purged { .. }) => {
+            Ok(Some(SeqId(last_readable(source, stream, |record| record.log_offset < offset)?.seq)))
         }
-        match Reader::for_stream(Arc::clone(source), stream, &(offset..=offset)).peek_position() {
-            // Callers advance cursors and purge up to the result, so it must never be too high.
-            Err(Error::Corrupt(_) | Error::Gone { .. } | Error::Purged { .. }) => offset = offset.previous(),
-            position => return Ok(position?.map(|(seq, _)| SeqId(seq))),
-        }
+        position => Ok(position?.map(|(seq, _)| SeqId(seq))),
     }
 }
 
@@ -189,18 +188,30 @@ pub(crate) fn log_offset_at(source: &Arc<RecordSource>, stream: StreamId, seq_id
     }
     let mut reader = Reader::for_stream_by_seq(Arc::clone(source), stream, &(seq_id.next()..));
     match reader.peek_position() {
-        Ok(Some((_, log_offset))) => return Ok(log_offset - 1),
-        Ok(None) | Err(Error::Corrupt(_) | Error::Gone { .. }) => {}
-        Err(error) => return Err(error),
+        Ok(Some((_, log_offset))) => Ok(log_offset - 1),
+        Ok(None) | Err(Error::Corrupt(_) | Error::Gone { .. }) => {
+            Ok(last_readable(source, stream, |record| record.seq_id <= seq_id)?.log_offset)
+        }
+        Err(error) => Err(error),
     }
-    // The next record is unreadable, so scan from the start instead. This may underestimate the offset, which
-    // is safe because it never skips or purges an unprocessed record.
-    let mut last_offset = source.metadata.purge_point(stream).log_offset;
+}
+
+/// Scans a stream for the last readable record that `is_before` a lost one, or else returns the purge point.
+///
+/// The result may be too low, which is safe because it never skips or purges an unprocessed record.
+fn last_readable(
+    source: &Arc<RecordSource>,
+    stream: StreamId,
+    is_before: impl Fn(&Record) -> bool,
+) -> Result<Point> {
+    let mut last = source.metadata.purge_point(stream);
     let mut reader = Reader::for_stream(Arc::clone(source), stream, &..);
     loop {
         match reader.next_record() {
-            Ok(Some(record)) if record.seq_id <= seq_id => last_offset = record.log_offset.0,
-            Ok(_) => return Ok(last_offset),
+            Ok(Some(record)) if is_before(&record) => {
+                last = Point { seq: record.seq_id.0, log_offset: record.log_offset.0 }
+            }
+            Ok(_) => return Ok(last),
             Err(Error::Corrupt(_) | Error::Gone { .. } | Error::Purged { .. }) => {}
             Err(error) => return Err(error),
         }

@@ -4,7 +4,7 @@
 //! compaction and corruption need no handling beyond that of [`Reader`].
 
 use std::fmt;
-use std::ops::{Bound, Range};
+use std::ops::{Bound, Range, RangeBounds};
 use std::sync::Arc;
 
 use crate::error::{Error, Result};
@@ -14,7 +14,6 @@ use crate::log::read::lookup::{log_offset_at, resolve_seq};
 use crate::log::read::reader::{Reader, bounds};
 use crate::log::read::source::RecordSource;
 use crate::log::read::{Record, start};
-use crate::position::ReadRange;
 
 const MAX_CHUNK_RECORDS: u64 = 256;
 /// The maximum total size of a chunk's payloads, unless it has only one.
@@ -42,43 +41,32 @@ pub struct ReverseReader {
 }
 
 impl ReverseReader {
-    pub(crate) fn new(source: &Arc<RecordSource>, stream: StreamId, range: ReadRange) -> Result<Self> {
-        let has_start = match range {
-            ReadRange::LogOffsets(start, end) => {
-                start::check_offsets(source, stream, &(start, end))?;
-                start != Bound::Unbounded
-            }
-            ReadRange::SeqIds(start, end) => {
-                start::check_seq_ids(source, &(start, end))?;
-                start != Bound::Unbounded
-            }
-        };
+    pub(crate) fn new(
+        source: &Arc<RecordSource>,
+        stream: StreamId,
+        range: &impl RangeBounds<SeqId>,
+    ) -> Result<Self> {
+        start::check_seq_ids(source, range)?;
         let last = source.committed_stream(stream).map(|state| state.end()).unwrap_or_default();
-        let mut chunk = Vec::new();
-        let ((first, end), (first_seq, end_seq)) = match range {
-            ReadRange::LogOffsets(start, end) => (bounds(&(start, end), |offset| offset.0), (1, u64::MAX)),
-            ReadRange::SeqIds(start, end) => {
-                let (first, end) = bounds(&(start, end), |seq_id| seq_id.0);
-                let purged = source.metadata.purge_point(stream);
-                let offset_at = |seq: u64| {
-                    let before = SeqId(seq.saturating_sub(1).min(last.seq));
-                    log_offset_at(source, stream, before).map(|offset| offset + 1)
-                };
-                // The log offsets of purged SeqIds are unknown, so the last one stands for all of them.
-                let first_offset = if first <= purged.seq { purged.log_offset } else { offset_at(first)? };
-                let end_offset = if first < end { offset_at(end)?.max(purged.log_offset + 1) } else { 0 };
-                if end <= last.seq {
-                    chunk.extend(trailing_error(source, stream, first..end)?.map(Err));
-                }
-                ((first_offset.max(1), end_offset), (first, end))
-            }
+        let (first_seq, end_seq) = bounds(range, |seq_id| seq_id.0);
+        let purged = source.metadata.purge_point(stream);
+        let offset_at = |seq: u64| {
+            let before = SeqId(seq.saturating_sub(1).min(last.seq));
+            log_offset_at(source, stream, before).map(|offset| offset + 1)
         };
+        // The log offsets of purged SeqIds are unknown, so the last one stands for all of them.
+        let first = if first_seq <= purged.seq { purged.log_offset.max(1) } else { offset_at(first_seq)? };
+        let end = if first_seq < end_seq { offset_at(end_seq)?.max(purged.log_offset + 1) } else { 0 };
+        let mut chunk = Vec::new();
+        if end_seq <= last.seq {
+            chunk.extend(trailing_error(source, stream, first_seq..end_seq)?.map(Err));
+        }
         Ok(ReverseReader {
             source: Arc::clone(source),
             stream,
             offsets: first..end.min(last.log_offset + 1),
             seq_ids: first_seq..end_seq.min(last.seq + 1),
-            has_start,
+            has_start: range.start_bound() != Bound::Unbounded,
             is_finished: first >= end && chunk.is_empty(),
             chunk,
             chunk_records: 1,
@@ -100,7 +88,8 @@ impl ReverseReader {
                 Ok(record) if !self.seq_ids.contains(&record.seq_id.0) => continue,
                 Ok(record) => {
                     bytes += record.payload.len();
-                    if bytes > MAX_CHUNK_BYTES && record.log_offset.0 > first {
+                    let is_full = bytes > MAX_CHUNK_BYTES || chunk.len() as u64 >= MAX_CHUNK_RECORDS;
+                    if is_full && record.log_offset.0 > first {
                         chunk.clear();
                         (first, bytes) = (record.log_offset.0, record.payload.len());
                     }
@@ -114,7 +103,9 @@ impl ReverseReader {
             chunk.push(result);
         }
         let growth = if 2 * bytes <= MAX_CHUNK_BYTES { 2 } else { 1 };
-        self.chunk_records = ((end - first) * growth).min(MAX_CHUNK_RECORDS);
+        // A repair can skip a vast number of log offsets.
+        let limit = if chunk.iter().any(Result::is_ok) { MAX_CHUNK_RECORDS } else { u64::MAX };
+        self.chunk_records = ((end - first) * growth).min(limit);
         (self.chunk, self.offsets.end, self.seq_ids.end) = (chunk, first, end_seq);
         Ok(())
     }

@@ -59,10 +59,27 @@ impl RecordSource {
         SeqId(self.store.last_visible_seq())
     }
 
-    /// Fails if `seq_id` is not visible to readers yet.
-    pub(crate) fn check_committed(&self, seq_id: SeqId) -> Result<()> {
+    /// Fails unless `seq_id` is committed and part of this log's history. Every position that a caller passes
+    /// goes through here.
+    pub(crate) fn check_position(&self, seq_id: SeqId) -> Result<()> {
+        // A skip is applied before it becomes visible, so the end must be read first.
         let committed = self.committed();
-        if seq_id > committed { Err(Error::NotCommitted { seq_id, committed }) } else { Ok(()) }
+        self.metadata.read().skipped.check(seq_id)?;
+        if seq_id <= committed {
+            Ok(())
+        } else if seq_id.0 < self.appender.lock().sequencer.skip_to {
+            Err(Error::Diverged { seq_id, shared: committed })
+        } else {
+            Err(Error::NotCommitted { seq_id, committed })
+        }
+    }
+
+    /// Like [`check_position`](Self::check_position), but accepts a SeqId that the log has yet to reach.
+    pub(crate) fn check_not_skipped(&self, seq_id: SeqId) -> Result<()> {
+        match self.check_position(seq_id) {
+            Err(Error::NotCommitted { .. }) => Ok(()),
+            result => result,
+        }
     }
 
     /// Makes one attempt to scan a read-only log that is being opened.

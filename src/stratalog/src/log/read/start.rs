@@ -1,42 +1,27 @@
-//! Checks that a log has reached the position at which a read starts.
-//!
-//! A position beyond the end usually comes from state that the application saved before the log lost records,
-//! in a power loss or a restore. Waiting there would skip the new records that reuse the earlier positions.
+//! Checks the positions between which a caller wants to read.
 
 use std::ops::RangeBounds;
-use std::sync::Arc;
 use std::time::Duration;
 
 use crate::error::{Error, Result};
 use crate::ids::{LogOffset, SeqId, StreamId};
-use crate::log::read::reader::{Reader, bounds};
+use crate::log::read::reader::bounds;
 use crate::log::read::source::RecordSource;
-use crate::position::ReadRange;
 
 /// How long a follower waits for the writer to confirm the records before the start.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Implements [`Stream::read`](crate::Stream::read).
-pub(crate) fn read_stream(source: &Arc<RecordSource>, stream: StreamId, range: ReadRange) -> Result<Reader> {
-    match range {
-        ReadRange::LogOffsets(start, end) => {
-            check_offsets(source, stream, &(start, end))?;
-            Ok(Reader::for_stream(Arc::clone(source), stream, &(start, end)))
-        }
-        ReadRange::SeqIds(start, end) => {
-            check_seq_ids(source, &(start, end))?;
-            Ok(Reader::for_stream_by_seq(Arc::clone(source), stream, &(start, end)))
-        }
-    }
+/// Fails if the log is closed, or if `range` starts after the next SeqId or belongs to another history.
+pub(crate) fn check_seq_ids(source: &RecordSource, range: &impl RangeBounds<SeqId>) -> Result<()> {
+    let (first, end) = bounds(range, |seq_id| seq_id.0);
+    check_position(source, SeqId(first - 1))?;
+    if end == u64::MAX { Ok(()) } else { source.check_not_skipped(SeqId(end).previous()) }
 }
 
-/// Fails if the log is closed, or if `range` starts after the next SeqId.
-pub(crate) fn check_seq_ids(source: &RecordSource, range: &impl RangeBounds<SeqId>) -> Result<()> {
-    let (first, _) = bounds(range, |seq_id| seq_id.0);
-    if has_reached(source, || first - 1 <= source.committed().0)? {
-        return Ok(());
-    }
-    Err(Error::NotCommitted { seq_id: SeqId(first - 1), committed: source.committed() })
+/// Implements [`Log::check_position`](crate::Log::check_position).
+pub(crate) fn check_position(source: &RecordSource, seq_id: SeqId) -> Result<()> {
+    has_reached(source, || seq_id <= source.committed())?;
+    source.check_position(seq_id)
 }
 
 /// Fails if the log is closed, or if `range` starts after the stream's next log offset.

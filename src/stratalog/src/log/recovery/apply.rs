@@ -140,7 +140,7 @@ pub(crate) fn apply(
     }
     let last = replay.segments.last().filter(|_| !clean).map(|last| last.base);
     truncate_tail(storage, last, replay.end.torn, &replay.end.unreachable)?;
-    report.rewritten_records = replay.end.unsynced.iter().map(|frame| frame.next_seq - frame.first_seq).sum();
+    report.rewritten_records = replay.end.unsynced.iter().map(|frame| frame.records).sum();
     let rewritten = rewrite(context, reserve, replay)?;
     quarantine(storage, &listing.unreadable_freed)?;
     trim(context, replay, &rewritten);
@@ -149,7 +149,6 @@ pub(crate) fn apply(
     let checkpointed = listing.segments.iter().copied().take_while(|base| *base < start.base);
     let mut ends: Vec<(u64, Option<(u64, FileEnd)>)> = checkpointed.map(|base| (base, None)).collect();
     let first_rewritten = rewritten.first().map_or(u64::MAX, |file| file.base);
-    // An empty segment at the start of a SeqId gap is part of the freed range.
     let retained = replay.segments.iter().filter(|scanned| !control_state.is_freed(scanned.base));
     let retained = retained.filter(|scanned| scanned.base < first_rewritten);
     ends.extend(retained.chain(&rewritten).map(|file| (file.base, Some((file.end_seq, file.end())))));

@@ -36,7 +36,7 @@ use crate::log::recovery::checkpoints::LoadedCheckpoints;
 use crate::log::recovery::listing::DirectoryListing;
 use crate::log::recovery::rule::ScanMode;
 use crate::log::recovery::scan::{Replay, Scan, ScanStart};
-use crate::options::Options;
+use crate::options::{Options, ReadMode};
 use crate::segment::scan::read_header;
 use crate::segment::{LogContext, LogFiles, names};
 use crate::storage::{Storage, file_ops};
@@ -181,6 +181,13 @@ pub(crate) fn recover_state(
     };
     check_segments(files, listing, checkpoint, &recovered.control_state)?;
     Ok(recovered)
+}
+
+/// Scans from the newest checkpoint to the last complete frame, while a writer may be active.
+pub(crate) fn scan_tail(files: LogFiles<'_>, mode: ReadMode) -> Result<RecoveredState> {
+    let newest = checkpoints::load(files.storage, mode, &DirectoryListing::read(files.storage)?)?.newest;
+    // List again, because the checkpoint may be newer than the first listing.
+    recover_state(files, &mut DirectoryListing::read(files.storage)?, newest.as_ref(), ScanMode::Follow)
 }
 
 /// Replays a log that has no checkpoint.

@@ -35,17 +35,30 @@ pub(crate) fn check(storage: &dyn Storage) -> Result<()> {
         return Ok(());
     }
     let mut first_foreign = None;
-    for file in list_files(storage)? {
-        match examine(storage, &file)? {
-            Evidence::Log => return Ok(()),
+    let files = list_files(storage)?;
+    for file in &files {
+        match examine(storage, file)? {
+            Evidence::Log => return check_has_end(storage, &files),
             Evidence::Blank => {}
-            Evidence::Foreign => _ = first_foreign.get_or_insert(file.name),
+            Evidence::Foreign => _ = first_foreign.get_or_insert(&file.name),
         }
     }
     match first_foreign {
         None => Ok(()),
         Some(name) => Err(Error::NotALog { directory: storage.name(), found: format!("{name:?}") }),
     }
+}
+
+/// Rejects part of a copy. The first segments of a log form a valid log, so only a checkpoint or `ORIGIN` shows
+/// where it ends. A log that has neither yet still has the lock file of its first writer.
+fn check_has_end(storage: &dyn Storage, files: &[ListedFile]) -> Result<()> {
+    let is_proof =
+        |file: &ListedFile| matches!(file.kind, FileKind::Checkpoint | FileKind::Origin | FileKind::Lock);
+    if !storage.has_lock_file() || files.iter().any(is_proof) {
+        return Ok(());
+    }
+    let found = "an incomplete copy of one, without a checkpoint, ORIGIN or LOCK; copy the remaining files";
+    Err(Error::NotALog { directory: storage.name(), found: found.into() })
 }
 
 fn examine(storage: &dyn Storage, ListedFile { name, kind, is_file }: &ListedFile) -> Result<Evidence> {

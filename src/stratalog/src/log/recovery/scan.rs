@@ -21,7 +21,7 @@ use crate::log::metadata::streams::Streams;
 use crate::log::recovery::rule::{self, Decision, FrameProbe, Lookahead, ScanMode, ScanPoint, Witness};
 use crate::segment::scan::{Scanner, raw_records, read_header};
 use crate::segment::{FileEnd, LogFiles, check_identity, names};
-use crate::storage::{Storage, StorageFile, file_ops};
+use crate::storage::{StorageFile, file_ops};
 
 /// The position and state from which a scan starts.
 #[derive(Debug, Clone, Copy)]
@@ -152,16 +152,12 @@ impl<'a> Scan<'a> {
     fn replay_segments(mut self, start: ScanStart) -> Result<Replay> {
         let first = self.segments.partition_point(|base| *base < start.base);
         for (index, base) in self.segments.iter().copied().enumerate().skip(first) {
-            let next_base =
-                self.segments.get(index + 1).copied().map(|next| self.end_before(next)).transpose()?;
+            let next_base = self.segments.get(index + 1).copied();
             let name = names::segment(base);
             // The checkpoint of an empty log lists no segments, so the first base has to be checked too.
             let expected_seq = if index == first { start.base } else { self.replay.end.next_seq };
             if base != expected_seq {
-                if self.end_before(base)? != expected_seq {
-                    return Err(missing_segment_error(&name, expected_seq, base));
-                }
-                self.replay.end.next_seq = base;
+                return Err(missing_segment_error(&name, expected_seq, base));
             }
             let file = file_ops::open(self.files.storage, &name)?;
             // A header is synced before its file is renamed into place, so it is never partly written.
@@ -227,11 +223,6 @@ impl<'a> Scan<'a> {
         }
     }
 
-    /// Returns the SeqId at which the predecessor of the segment at `base` must end, allowing for a gap.
-    fn end_before(&self, base: u64) -> Result<u64> {
-        Ok(gap_before(self.files.storage, base)?.unwrap_or(base))
-    }
-
     /// Checks that the start position is valid in the first segment.
     fn check_start(&self, current: &CurrentSegment<'_>) -> Result<()> {
         let is_mid_segment = current.position > DATA_START && self.replay.end.next_seq < current.header.end;
@@ -277,6 +268,7 @@ impl<'a> Scan<'a> {
             match header.kind {
                 Kind::Batch => self.replay_batch(current, &header)?,
                 Kind::Control => self.replay_controls(current, &header)?,
+                Kind::Skip => self.replay.controls.push(Control::from_skip_frame(&header)),
                 Kind::Witness => {}
             }
             self.replay.end.advance(current.header.base, current.position, &header);
@@ -307,7 +299,7 @@ impl<'a> Scan<'a> {
         for (seq, (offset, _, bytes)) in (header.first_seq..).zip(raw_records(header, content)) {
             let to_error = |error| invalid_control_error(name, position + offset, error);
             let control = Control::decode_at(bytes, seq).map_err(to_error)?;
-            after_gap |= declared_gap(header, Some(&control)).is_some();
+            after_gap |= matches!(control, Control::Skipped { .. });
             let (stream, point) = (control.stream(), control.point());
             // A fork or a gap moves the end of a stream without a batch.
             let last_seq =
@@ -547,6 +539,7 @@ pub(crate) struct UnsyncedFrame {
     pub(crate) end_position: u64,
     pub(crate) first_seq: u64,
     pub(crate) next_seq: u64,
+    pub(crate) records: u64,
 }
 
 /// The location and length of a torn tail.
@@ -596,40 +589,11 @@ impl LogEnd {
                 end_position: position + header.frame_bytes(),
                 first_seq: header.first_seq,
                 next_seq: header.next_seq(),
+                records: header.count.into(),
             });
         }
         while self.unsynced.front().is_some_and(|frame| frame.next_seq - 1 <= self.durable) {
             self.unsynced.pop_front();
         }
-    }
-}
-
-/// Returns the start of the deliberate SeqId gap before the segment at `base`, if its first record declares
-/// one. This distinguishes such a gap from a missing segment.
-pub(crate) fn gap_before(storage: &dyn Storage, base: u64) -> Result<Option<u64>> {
-    let name = names::segment(base);
-    let Some(file) = file_ops::find(storage, &name)? else { return Ok(None) };
-    let salt = match read_header(file.as_ref(), &name) {
-        Ok(header) if header.base == base => header.salt,
-        // The error is reported when the segment itself is scanned.
-        Ok(_) | Err(Error::Corrupt(_) | Error::UnsupportedVersion { .. }) => return Ok(None),
-        Err(error) => return Err(error),
-    };
-    let mut raw_header = [0; FRAME_HEADER_BYTES];
-    file_ops::read(file.as_ref(), &name, &mut raw_header, DATA_START)?;
-    if !FrameHeader::peek(&raw_header, u64::MAX).is_ok_and(|header| header.kind == Kind::Control) {
-        return Ok(None);
-    }
-    let mut scanner = Scanner::new(file.as_ref(), &name, salt)?;
-    let Ok(header) = scanner.frame_at(DATA_START)? else { return Ok(None) };
-    let (_, body) = header.split(scanner.frame_content(DATA_START, &header)?);
-    Ok(declared_gap(&header, Control::decode(body).ok().map(|(first, _)| first).as_ref()))
-}
-
-/// Returns the start of the gap if `first` is a `Freed` record whose range ends at its own frame.
-pub(crate) fn declared_gap(header: &FrameHeader, first: Option<&Control>) -> Option<u64> {
-    match first {
-        Some(Control::Freed { first, end }) if *end == header.first_seq => Some(*first),
-        _ => None,
     }
 }

@@ -27,11 +27,11 @@ use crate::ids::{LogId, SeqId};
 use crate::log::recovery::checkpoints::load;
 use crate::log::recovery::listing::DirectoryListing;
 use crate::log::recovery::rule::ScanMode;
-use crate::log::recovery::{RecoveredState, random_log_id, recover_state, retry_conflicts};
+use crate::log::recovery::{RecoveredState, random_log_id, recover_state, retry_conflicts, scan_tail};
 use crate::log::snapshot::{self, SnapshotReport, SnapshotSource, target};
 use crate::log::write::flush;
 use crate::segment::scan::read_header;
-use crate::segment::{LogContext, LogFiles, names};
+use crate::segment::{LogFiles, names};
 use crate::storage::atomic_file::{self, AtomicFile};
 use crate::storage::{Storage, StorageFile, file_ops};
 
@@ -96,27 +96,19 @@ impl<'a> SnapshotBuilder<'a> {
         let target = self.transfer.target;
         let target_error = |error| with_target_path(target, error);
         snapshot::mark_incomplete(target).map_err(target_error)?;
-        // A log that lost its last segments and its checkpoints still looks valid, so check its length too.
-        let snapshot = self.log.origin.filter(|origin| !origin.was_opened_for_writing());
-        let required_seq =
-            self.log.store.last_visible_seq().max(snapshot.map_or(0, |origin| origin.last_seq));
+        let required_seq = self.log.store.last_visible_seq();
         let mut state = retry_conflicts(self.transfer.source, || self.try_capture())?;
         let (next_seq, _) = state.recovered.next_seq_and_time();
-        if next_seq <= required_seq {
-            let found =
-                format!("a log that ends at SeqId {}; a segment is missing or truncated", next_seq - 1);
-            return Err(Error::corrupt(
-                names::segment(next_seq),
-                0,
-                format!("records up to SeqId {required_seq}"),
-                found,
-            ));
-        }
+        snapshot::check_reaches(next_seq, required_seq)?;
         // The source's index of a partly copied segment may cover frames that the snapshot lacks.
         for base in state.segments.iter().filter(|base| Some(**base) != self.partial_segment) {
             self.transfer.link_or_copy_named(&names::index(*base))?;
         }
         self.write_checkpoints(&mut state).map_err(target_error)?;
+        if let Some(ages) = self.log.ages.encode()? {
+            atomic_file::write(target, names::AGES, &ages).map_err(target_error)?;
+            self.transfer.written_bytes += ages.len() as u64;
+        }
         target::remove_unlisted(target, &state.segments).map_err(target_error)?;
         verify(target).map_err(target_error)?;
         let bytes = target::size(target).map_err(target_error)?;
@@ -256,7 +248,8 @@ impl<'a> SnapshotBuilder<'a> {
         if self.log.store.last_visible_seq() >= self.last_seq {
             return Ok(end);
         }
-        let scanned = scan_tail(&self.log.store.context)?.replay.segments;
+        let scanned =
+            scan_tail(self.log.store.context.files(), self.log.store.context.read_mode)?.replay.segments;
         Ok(match scanned.last().map(|last| ((last.base, last.end_position), Some(last.salt))) {
             Some((location, salt)) if location > end.location => {
                 SnapshotEnd { location, salt, last_seq: None, ..end }
@@ -329,6 +322,7 @@ impl<'a> SnapshotBuilder<'a> {
             scan_position,
             last_micros,
             clean: true,
+            spent_seqs: 0,
         };
         let contents = checkpoint_contents(&mut state.recovered, next_seq - 1);
         for generation in [1, 2] {
@@ -351,17 +345,11 @@ pub(crate) fn last_seq(log: SnapshotSource<'_>) -> Result<u64> {
         flush::settle(log.appender)?;
         return Ok(log.store.last_visible_seq());
     }
+    let context = &log.store.context;
     let (next_seq, _) =
-        retry_conflicts(log.store.storage(), || scan_tail(&log.store.context).map(Some))?.next_seq_and_time();
+        retry_conflicts(log.store.storage(), || scan_tail(context.files(), context.read_mode).map(Some))?
+            .next_seq_and_time();
     Ok(next_seq - 1)
-}
-
-/// Scans from the newest checkpoint to the last complete frame, as recovery does, without modifying the log.
-fn scan_tail(context: &LogContext) -> Result<RecoveredState> {
-    let storage = context.storage.as_ref();
-    let newest = load(storage, context.read_mode, &DirectoryListing::read(storage)?)?.newest;
-    // List again, because the checkpoint may be newer than the first listing.
-    recover_state(context.files(), &mut DirectoryListing::read(storage)?, newest.as_ref(), ScanMode::Follow)
 }
 
 /// Syncs a segment of another process's log, unless the writer has freed or replaced it. The writer syncs the

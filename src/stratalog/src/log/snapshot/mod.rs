@@ -19,11 +19,12 @@ use crate::error::{CREATE, Error, Result};
 use crate::format::origin::{ORIGIN_BYTES, OriginFile};
 use crate::ids::{LogId, SeqId};
 use crate::log::files::SegmentStore;
+use crate::log::maintenance::ages::AgeTracker;
 use crate::log::read::source::RecordSource;
 use crate::log::recovery::listing::DirectoryListing;
 use crate::log::recovery::random_log_id;
 use crate::log::write::group_commit::Appender;
-use crate::segment::names::ORIGIN;
+use crate::segment::names::{self, ORIGIN};
 use crate::storage::atomic_file::{self, temporary};
 use crate::storage::{Access, Storage, file_ops, read_full};
 
@@ -33,6 +34,7 @@ pub(crate) struct SnapshotSource<'a> {
     pub(crate) store: &'a SegmentStore,
     pub(crate) appender: &'a Appender,
     pub(crate) records: &'a RecordSource,
+    pub(crate) ages: &'a AgeTracker,
     /// Set if the log was itself created as a snapshot.
     pub(crate) origin: Option<OriginFile>,
 }
@@ -86,15 +88,31 @@ pub(crate) fn read_origin(storage: &dyn Storage) -> Result<Option<OriginFile>> {
     OriginFile::decode(bytes.get(..len).unwrap_or_default()).map(Some).map_err(|e| e.in_file(ORIGIN))
 }
 
-/// Reads the `ORIGIN` file when opening a log. A corrupt file yields an unknown origin without any IDs.
-pub(crate) fn load_origin(storage: &dyn Storage, listing: &DirectoryListing) -> Result<Option<OriginFile>> {
+/// Reads the `ORIGIN` file when opening a log that ends before `next_seq`, and checks that no copied record is
+/// missing. A corrupt file yields an unknown origin without any IDs.
+pub(crate) fn load_origin(
+    storage: &dyn Storage,
+    listing: &DirectoryListing,
+    next_seq: u64,
+) -> Result<Option<OriginFile>> {
     if !listing.origin {
         return Ok(None);
     }
     match read_origin(storage) {
         Err(Error::Corrupt(_)) => Ok(Some(OriginFile::default())),
+        Ok(Some(origin)) => check_reaches(next_seq, origin.last_seq).map(|()| Some(origin)),
         result => result,
     }
+}
+
+/// Fails if a log that ends before `next_seq` lacks `required_seq`. One that has lost its last segments and its
+/// checkpoints otherwise looks valid.
+fn check_reaches(next_seq: u64, required_seq: u64) -> Result<()> {
+    if next_seq > required_seq {
+        return Ok(());
+    }
+    let found = format!("a log that ends at SeqId {}; a segment is missing or truncated", next_seq - 1);
+    Err(Error::corrupt(names::segment(next_seq), 0, format!("records up to SeqId {required_seq}"), found))
 }
 
 /// Durably assigns a new log ID to a snapshot that has none. This must precede the first append.

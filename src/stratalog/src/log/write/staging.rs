@@ -13,7 +13,7 @@ use crate::error::{Error, Resource, Result};
 use crate::format::checkpoint::StreamState;
 use crate::format::control::{Control, Fork, PRODUCER_SEQUENCE_BYTES, Point, ProducerEntry};
 use crate::format::frame::{self, FrameHeader, Kind, RecordEntry};
-use crate::format::{DATA_START, MIN_SEGMENT_BYTES};
+use crate::format::{DATA_START, FRAME_HEADER_BYTES, MIN_SEGMENT_BYTES};
 use crate::ids::{LogOffset, ProducerId, SeqId, StreamId};
 use crate::log::files::allocator::{self, CapacityPlan};
 use crate::log::metadata::producers::Producers;
@@ -177,7 +177,7 @@ impl WriteState {
         }
         self.end_pause(stamp);
         let FrameHeader { first_seq, first_log_offset, .. } = header;
-        let seed = self.reserve_frame(header.frame_bytes(), new_salt);
+        let seed = self.reserve_frame(header.frame_bytes(), stamp, new_salt);
         let trailer = options.producer.map(|id| id.encode());
         let entry = trailer.map(|bytes| RecordEntry::new(&bytes));
         header.encode_into(batch.table().iter().copied().chain(entry), seed, &mut self.group.bytes);
@@ -213,7 +213,7 @@ impl WriteState {
         new_salt: impl FnOnce() -> u32,
     ) -> Result<(u64, Ticket)> {
         self.sequencer.check_overflow(1, 1)?;
-        let first_seq = self.sequencer.next_seq;
+        let first_seq = self.sequencer.next_assigned();
         if let Control::Delete { stream, upto: upto @ Point::MAX } = &mut control {
             *upto = self.sequencer.streams.find(stream).unwrap_or(StreamState::EMPTY).end();
         }
@@ -221,19 +221,18 @@ impl WriteState {
     }
 
     /// Stages control records as one atomic frame. The caller must have checked that enough SeqIds remain.
-    fn stage_controls(
+    pub(crate) fn stage_controls(
         &mut self,
         stream: StreamId,
-        controls: impl IntoIterator<Item = Control>,
+        controls: impl IntoIterator<Item = Control> + AsRef<[Control]>,
         stamp: FrameStamp,
         new_salt: impl FnOnce() -> u32,
     ) -> Ticket {
         self.end_pause(stamp);
-        let first_seq = self.sequencer.next_seq;
+        let first_seq = self.sequencer.next_assigned();
         let mut batch = Batch::new();
-        for (seq, control) in (first_seq..).zip(controls) {
+        for control in controls.as_ref() {
             batch.push_with(|bytes| control.encode_into(bytes));
-            self.group.controls.push((seq, control));
         }
         let header = FrameHeader {
             kind: Kind::Control,
@@ -247,9 +246,10 @@ impl WriteState {
             first_log_offset: 0,
             unix_micros: self.sequencer.next_timestamp(stamp.now_micros),
         };
-        let seed = self.reserve_frame(header.frame_bytes(), new_salt);
+        let seed = self.reserve_frame(header.frame_bytes(), stamp, new_salt);
         header.encode_into(batch.table().iter().copied(), seed, &mut self.group.bytes);
         self.group.bytes.extend_from_slice(batch.body());
+        self.group.controls.extend((first_seq..).zip(controls));
         self.sequencer.next_seq += batch.len() as u64;
         self.stage_barrier()
     }
@@ -284,17 +284,19 @@ impl WriteState {
     }
 
     /// Reserves `len` bytes for a frame, in a new segment if necessary. Returns the frame's checksum seed.
-    fn reserve_frame(&mut self, len: u64, new_salt: impl FnOnce() -> u32) -> u32 {
+    fn reserve_frame(&mut self, len: u64, stamp: FrameStamp, new_salt: impl FnOnce() -> u32) -> u32 {
         self.queued_bytes += len;
         let current = self.target.position.filter(|tail| tail.position + len <= tail.capacity);
-        let tail = current.unwrap_or_else(|| self.roll(len, new_salt()));
+        let tail = current.unwrap_or_else(|| self.roll(len, stamp, new_salt()));
         self.target.position = Some(WritePosition { position: tail.position + len, ..tail });
         frame::seed(tail.salt, tail.position)
     }
 
-    /// Plans a new segment whose first frame is `len` bytes long. The leader creates the file.
-    fn roll(&mut self, len: u64, salt: u32) -> WritePosition {
-        let base = self.sequencer.next_seq;
+    /// Plans a new segment for a frame of `len` bytes, after any pending skip. The leader creates the file.
+    fn roll(&mut self, len: u64, stamp: FrameStamp, salt: u32) -> WritePosition {
+        let (base, skip) = (self.sequencer.next_seq, self.sequencer.take_skip(stamp));
+        let skip_bytes = skip.map_or(0, |_| FRAME_HEADER_BYTES);
+        let len = len + skip_bytes as u64;
         let control_only = self.target.volume_full;
         let capacity = if control_only {
             MIN_SEGMENT_BYTES.max(DATA_START + len)
@@ -304,14 +306,19 @@ impl WriteState {
         let (offset, unix_micros) = (self.group.bytes.len(), self.sequencer.last_micros);
         self.group.rolls.push(SegmentRoll {
             offset,
-            previous_end: base,
+            skip_bytes,
             base,
             salt,
             capacity,
             unix_micros,
             control_only,
         });
-        WritePosition { base, salt, position: DATA_START, capacity }
+        if let Some(skip) = skip {
+            skip.encode_into([].into_iter(), frame::seed(salt, DATA_START), &mut self.group.bytes);
+            self.group.controls.push(Control::from_skip_frame(&skip));
+            self.queued_bytes += skip.frame_bytes();
+        }
+        WritePosition { base, salt, position: DATA_START + skip_bytes as u64, capacity }
     }
 
     /// Takes the staged group and replaces it with an empty one.
@@ -333,7 +340,7 @@ impl WriteState {
         self.discard_staged(committed + 1)
     }
 
-    /// Discards everything from `next_seq` onwards. Those SeqIds will be reassigned in a new segment.
+    /// Discards everything from `next_seq` onwards. A new segment will skip those SeqIds.
     pub(crate) fn discard_staged(&mut self, next_seq: u64) -> Arc<GroupCompletion> {
         let staged = std::mem::take(&mut self.group);
         self.sequencer.roll_back(next_seq);
@@ -430,57 +437,22 @@ impl WriteState {
             return Ok(None);
         }
         self.sequencer.check_overflow(controls.len() as u64, 1)?;
-        let first_seq = self.sequencer.next_seq;
-        if upto.log_offset > 0 {
-            self.sequencer.uncommitted.push_back(UndoEntry {
-                first_seq,
-                stream: target,
-                previous,
-                producer: None,
-            });
-        }
+        let first_seq = self.sequencer.next_assigned();
         for (seq, control) in (first_seq..).zip(&controls) {
             if let Control::Fork(part) = control {
-                self.sequencer.streams.continue_at(&target, part.upto.log_offset + 1, seq);
+                self.sequencer.continue_stream(target, part.upto.log_offset + 1, seq);
             }
         }
         let ticket = self.stage_controls(target, controls, stamp, new_salt);
         Ok(Some((LogOffset(upto.log_offset), ticket)))
     }
 
-    /// Stages `controls` as the first frame of a new segment that starts at the SeqId `end`. Each stream in
-    /// `starts` continues at the given log offset.
-    pub(crate) fn stage_gap(
-        &mut self,
-        end: u64,
-        starts: &[(StreamId, u64)],
-        controls: Vec<Control>,
-        stamp: FrameStamp,
-        new_salt: impl FnOnce() -> u32,
-    ) -> Result<Ticket> {
-        let gap_start = self.sequencer.next_seq;
-        let last = end.saturating_add(controls.len() as u64).saturating_sub(1);
-        if last > SeqId::MAX.0 {
-            return Err(Error::Exhausted);
-        }
-        self.sequencer.next_seq = end;
+    /// Makes the next frame skip ahead to `seq` or later, and returns the SeqId that it will have.
+    pub(crate) fn skip_to(&mut self, seq: u64) -> u64 {
+        let sequencer = &mut self.sequencer;
+        sequencer.skip_to = sequencer.skip_to.max(seq).max(sequencer.next_seq + 1);
         self.target.position = None;
-        let stream = if let [(stream, _)] = *starts { stream } else { StreamId::NIL };
-        let ticket = self.stage_controls(stream, controls, stamp, new_salt);
-        if let Some(roll) = self.group.rolls.last_mut() {
-            roll.previous_end = gap_start;
-        }
-        for &(stream, next) in starts {
-            let previous = self.sequencer.streams.find(&stream);
-            self.sequencer.uncommitted.push_back(UndoEntry {
-                first_seq: end,
-                stream,
-                previous,
-                producer: None,
-            });
-            self.sequencer.streams.continue_at(&stream, next, end - 1);
-        }
-        Ok(ticket)
+        sequencer.next_assigned()
     }
 }
 
@@ -560,8 +532,8 @@ impl CommitGroup {
 pub(crate) struct SegmentRoll {
     /// The offset of the segment's first frame in the group's buffer.
     pub(crate) offset: usize,
-    /// The end of the previous segment's SeqId range. This is below `base` if there is a gap.
-    pub(crate) previous_end: u64,
+    /// The size of the skip frame at `offset`, or 0 if there is none.
+    pub(crate) skip_bytes: usize,
     pub(crate) base: u64,
     pub(crate) salt: u32,
     pub(crate) capacity: u64,
@@ -574,7 +546,10 @@ pub(crate) struct SegmentRoll {
 /// Assigns SeqIds, log offsets and timestamps, and tracks the sequence numbers of producers.
 #[derive(Debug)]
 pub(crate) struct Sequencer {
+    /// The SeqId at which the next frame starts.
     pub(crate) next_seq: u64,
+    /// The lowest SeqId that may be assigned. If it is after `next_seq`, the next segment starts with a skip.
+    pub(crate) skip_to: u64,
     pub(crate) last_micros: i64,
     pub(crate) streams: Streams,
     pub(crate) producers: Producers,
@@ -602,6 +577,33 @@ pub(crate) struct FrameStamp {
 }
 
 impl Sequencer {
+    /// Returns the SeqId of the next record or control record.
+    #[inline]
+    pub(crate) fn next_assigned(&self) -> u64 {
+        // A skip frame passes at least one SeqId, and takes another.
+        if self.skip_to > self.next_seq { self.skip_to.max(self.next_seq + 2) } else { self.next_seq }
+    }
+
+    /// Performs the pending skip, if there is one, and returns its frame.
+    fn take_skip(&mut self, stamp: FrameStamp) -> Option<FrameHeader> {
+        let first_seq = self.next_seq;
+        self.next_seq = self.next_assigned();
+        (first_seq < self.next_seq).then(|| FrameHeader {
+            kind: Kind::Skip,
+            committed_when_written: stamp.committed_when_written,
+            durable_upto: stamp.durable_upto.min(first_seq - 1),
+            first_log_offset: self.next_seq - first_seq - 1,
+            ..FrameHeader::witness(first_seq, self.last_micros)
+        })
+    }
+
+    /// Moves the end of a stream to `next_log_offset`, as the control record at `seq` does.
+    pub(crate) fn continue_stream(&mut self, stream: StreamId, next_log_offset: u64, seq: u64) {
+        let previous = self.streams.find(&stream);
+        self.uncommitted.push_back(UndoEntry { first_seq: seq, stream, previous, producer: None });
+        self.streams.continue_at(&stream, next_log_offset, seq);
+    }
+
     /// Builds the frame header for the next batch, without consuming its SeqIds.
     fn batch_header(
         &mut self,
@@ -618,7 +620,7 @@ impl Sequencer {
             has_producer: false,
             count: batch.len() as u32,
             body_bytes: batch.body().len() as u32,
-            first_seq: self.next_seq,
+            first_seq: self.next_assigned(),
             durable_upto: stamp.durable_upto.min(self.next_seq - 1),
             stream,
             first_log_offset,
@@ -627,8 +629,8 @@ impl Sequencer {
     }
 
     /// Fails if `count` more records would exhaust the SeqIds or the stream's log offsets.
-    fn check_overflow(&self, count: u64, first_log_offset: u64) -> Result<()> {
-        let last = self.next_seq.checked_add(count - 1).filter(|last| *last <= SeqId::MAX.0);
+    pub(crate) fn check_overflow(&self, count: u64, first_log_offset: u64) -> Result<()> {
+        let last = self.next_assigned().checked_add(count - 1).filter(|last| *last <= SeqId::MAX.0);
         let next_offset = first_log_offset.checked_add(count).filter(|next| *next <= SeqId::MAX.0);
         if last.is_none() || next_offset.is_none() { Err(Error::Exhausted) } else { Ok(()) }
     }
@@ -679,6 +681,10 @@ impl Sequencer {
                 self.producers.restore(producer, last_batch);
             }
         }
+        if next_seq < self.next_seq {
+            // A follower may have seen the discarded records.
+            self.skip_to = self.skip_to.max(self.next_seq + 1);
+        }
         self.next_seq = next_seq;
         self.rollbacks += 1;
     }
@@ -726,6 +732,7 @@ mod tests {
             scan_position: DATA_START,
             last_micros: 0,
             clean: true,
+            spent_seqs: 0,
         };
         let state = StreamState { next_log_offset, first_seq: next_seq - 1, last_seq: next_seq - 1 };
         let streams = [(STREAM, state)].into_iter().filter(|_| next_log_offset > 1).collect();
@@ -735,7 +742,10 @@ mod tests {
     }
 
     fn open(storage: &MemoryStorage) -> Log {
-        Options::new().open_storage(Arc::new(storage.clone())).unwrap()
+        let log = Options::new().open_storage(Arc::new(storage.clone())).unwrap();
+        // A jump would pass the last few SeqIds.
+        log.engine.appender.lock().sequencer.skip_to = 0;
+        log
     }
 
     fn batch(records: usize) -> Batch {

@@ -137,17 +137,16 @@ impl GroupWriter {
     ) -> Result<(), WriteFailure> {
         let mut rolls = group.rolls.iter().peekable();
         while progress.bytes < group.bytes.len() {
-            let roll = rolls.next_if(|roll| roll.offset == progress.bytes);
-            if let Some(roll) = roll {
-                self.roll(active, roll)?;
+            if let Some(roll) = rolls.next_if(|roll| roll.offset == progress.bytes) {
+                let skip = group.bytes.get(roll.offset..roll.offset + roll.skip_bytes);
+                self.roll(active, roll, skip.unwrap_or_default())?;
             }
             let end = rolls.peek().map_or(group.bytes.len(), |roll| roll.offset);
-            let next_seq = rolls.peek().map_or(group.next_seq, |roll| roll.previous_end);
+            let next_seq = rolls.peek().map_or(group.next_seq, |roll| roll.base);
             let Some(part) = group.bytes.get(progress.bytes..end).filter(|part| !part.is_empty()) else {
                 return Err(WriteFailure::internal("segment rolls are out of order"));
             };
-            let result = self.write_part(active, part, next_seq, group);
-            progress.sync_time = result.map_err(|failure| failure.poison_if_gap(roll))?;
+            progress.sync_time = self.write_part(active, part, next_seq, group)?;
             if let Some(time) = progress.sync_time {
                 telemetry::fsync_seconds(time.as_secs_f64());
             }
@@ -204,6 +203,9 @@ impl GroupWriter {
             // the inherited ones.
             self.store.watermarks.note_fork(next_seq - 1);
             self.metadata.apply(controls);
+        } else if let Some(skip) = controls.iter().rposition(|(_, c)| matches!(c, Control::Skipped { .. })) {
+            // A skipped SeqId must never look committed.
+            self.metadata.apply(&controls[skip..=skip]);
         }
         self.publish(active, next_seq)?;
         Ok(sync_time)
@@ -282,8 +284,13 @@ impl GroupWriter {
         result.map_err(WriteFailure::internal)
     }
 
-    /// Creates a new segment and makes it the active one.
-    fn roll(&self, active: &mut Option<ActiveSegment>, roll: &SegmentRoll) -> Result<(), WriteFailure> {
+    /// Creates a new segment and makes it the active one. `skip` is its skip frame, which may be empty.
+    fn roll(
+        &self,
+        active: &mut Option<ActiveSegment>,
+        roll: &SegmentRoll,
+        skip: &[u8],
+    ) -> Result<(), WriteFailure> {
         let recoverable = |error| WriteFailure { error, poison: false };
         let fatal =
             |operation, file: &str, e| WriteFailure { error: Error::io(operation, file, e), poison: true };
@@ -315,9 +322,12 @@ impl GroupWriter {
             end: 0,
         };
         file.write_at(&header.encode(), 0).map_err(|e| recoverable(Error::io("write", SPARE, e)))?;
+        if !self.syncs_each_group && !skip.is_empty() {
+            // After a power loss, the next writer must know where the lost SeqIds began.
+            file.write_at(skip, DATA_START).map_err(|e| recoverable(Error::io("write", SPARE, e)))?;
+        }
         file.sync().map_err(|e| fatal("sync", SPARE, e))?;
-        let result = storage.rename(SPARE, &name).map_err(|e| recoverable(Error::io("rename", SPARE, e)));
-        result.map_err(|failure| failure.poison_if_gap(Some(roll)))?;
+        storage.rename(SPARE, &name).map_err(|e| recoverable(Error::io("rename", SPARE, e)))?;
         if let Some(replace_guard) = replace_guard {
             replace_guard.finish();
         }
@@ -325,8 +335,7 @@ impl GroupWriter {
         storage.sync_directory().map_err(|e| fatal("sync directory", &storage.name(), e))?;
         self.counters.record_syncs(2);
 
-        let (segment, open) = Segment::open_active(&store.context, roll.base)
-            .map_err(|error| recoverable(error).poison_if_gap(Some(roll)))?;
+        let (segment, open) = Segment::open_active(&store.context, roll.base).map_err(recoverable)?;
         let segment = Arc::new(segment);
         if !self.syncs_each_group {
             store.unsynced.push(Arc::clone(&segment), Arc::clone(&file));
@@ -407,14 +416,6 @@ impl WriteFailure {
     /// Reports a failed sync, which cannot be retried.
     fn sync(active: &ActiveSegment, error: io::Error) -> Self {
         WriteFailure { error: Error::io("sync", active.segment.name(), error), poison: true }
-    }
-
-    /// Poisons the log if `roll` follows a gap. Use this once the new segment may exist on disk.
-    ///
-    /// A rollback would assign the skipped SeqIds to new records, which recovery could then treat as freed.
-    fn poison_if_gap(mut self, roll: Option<&SegmentRoll>) -> Self {
-        self.poison |= roll.is_some_and(|roll| roll.previous_end < roll.base);
-        self
     }
 }
 
@@ -552,7 +553,7 @@ mod tests {
     fn roll(offset: usize, base: u64) -> SegmentRoll {
         SegmentRoll {
             offset,
-            previous_end: base,
+            skip_bytes: 0,
             base,
             salt: 1,
             capacity: 1 << 16,

@@ -182,6 +182,13 @@ impl Directory {
         Ok(())
     }
 
+    /// Opens the directory that is now at this one's original path, if it is a different one.
+    pub(super) fn replacement(&self) -> Option<Directory> {
+        let (old, new) = (rustix::fs::fstat(&self.handle).ok()?, rustix::fs::stat(&self.absolute_path).ok()?);
+        let is_same = (old.st_dev, old.st_ino) == (new.st_dev, new.st_ino);
+        if is_same { None } else { Self::open(&self.absolute_path).ok() }
+    }
+
     /// Returns `false` if the directory has been removed.
     pub(super) fn is_linked(&self) -> io::Result<bool> {
         Ok(!self.counts_links || platform::links(&self.handle)? > 0)

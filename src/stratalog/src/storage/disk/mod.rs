@@ -182,6 +182,14 @@ impl Storage for DiskStorage {
         self.directory.sync()
     }
 
+    fn has_lock_file(&self) -> bool {
+        true
+    }
+
+    fn replacement(&self) -> Option<Arc<dyn Storage>> {
+        Some(Arc::new(DiskStorage::new(self.directory.replacement()?)))
+    }
+
     fn os_directory(&self) -> Option<&File> {
         Some(self.directory.handle())
     }

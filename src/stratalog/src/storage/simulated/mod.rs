@@ -35,7 +35,7 @@ impl SimulatedStorage {
     #[must_use]
     pub fn new(seed: u64) -> Self {
         let mut rng = Rng::with_seed(seed);
-        Self::from_disk(Disk { fault_rng: rng.fork(), rng, clock: 1_000_000, ..Disk::default() })
+        Self::from_disk(Disk { fault_rng: rng.fork(), rng, ..Disk::default() })
     }
 
     fn from_disk(disk: Disk) -> Self {

@@ -101,6 +101,10 @@ impl Storage for DiskStorage {
         sys::space(&self.directory.join("")).ok()
     }
 
+    fn has_lock_file(&self) -> bool {
+        true
+    }
+
     fn unix_micros(&self) -> i64 {
         os::unix_micros()
     }

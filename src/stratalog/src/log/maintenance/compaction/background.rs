@@ -453,7 +453,7 @@ mod tests {
         pass.finish();
         log.close().unwrap();
         let log = options().open_storage(Arc::new(storage.clone())).unwrap();
-        assert_eq!(read_all(log.stream(KEPT).read(remaining[0].log_offset..).unwrap()), remaining);
+        assert_eq!(read_all(log.stream(KEPT).read_offsets(remaining[0].log_offset..).unwrap()), remaining);
     }
 
     #[test]

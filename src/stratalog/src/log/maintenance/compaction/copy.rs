@@ -139,11 +139,11 @@ impl Copier<'_> {
             let keeps =
                 |index: u32| filter.keeps(&frame.header, u64::from(index.min(frame.header.count - 1)));
             match (frame.header.kind, filter) {
-                (Kind::Batch, _) | (Kind::Control, RecordFilter::All) => {
+                (Kind::Batch, _) | (Kind::Control | Kind::Skip, RecordFilter::All) => {
                     let content = cursor.scanner.frame_content(position, &frame.header)?;
                     writer.copy_records(&frame.header, content, keeps, false)?;
                 }
-                (Kind::Control, RecordFilter::Live(_)) | (Kind::Witness, _) => {}
+                (Kind::Control | Kind::Skip, RecordFilter::Live(_)) | (Kind::Witness, _) => {}
             }
             (expected_seq, *last_micros) = (next, (*last_micros).max(unix_micros));
             cursor.position = position + frame.header.frame_bytes();

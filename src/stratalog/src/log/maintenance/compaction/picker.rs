@@ -7,8 +7,8 @@ use std::collections::HashMap;
 use std::ops::Range;
 
 use crate::error::Result;
+use crate::format::DATA_START;
 use crate::format::frame::Kind;
-use crate::format::{DATA_START, MAX_SEGMENT_SEQS};
 use crate::ids::StreamId;
 use crate::log::maintenance::compaction::copy::SegmentRange;
 use crate::options::CompactOptions;
@@ -116,13 +116,9 @@ pub(crate) fn pick_groups(
             bytes = u64::MAX;
             continue;
         }
-        let fits = groups.last().and_then(|group| Some((group.first()?, group.last()?))).is_some_and(
-            |(first, last)| {
-                last.range.end == next.range.base
-                    && next.range.end - first.range.base < MAX_SEGMENT_SEQS
-                    && bytes.saturating_add(next.live_bytes) <= max_bytes
-            },
-        );
+        let fits = groups.last().and_then(|group| group.last()).is_some_and(|last| {
+            last.range.end == next.range.base && bytes.saturating_add(next.live_bytes) <= max_bytes
+        });
         match groups.last_mut().filter(|_| fits) {
             Some(group) => group.push(*next),
             None => {
@@ -160,9 +156,9 @@ pub(crate) fn pick_small_segments<E>(
     let (mut bytes, mut level_count) = (0u64, 0);
     let mut first = segments.len();
     while let Some(next) = first.checked_sub(1) {
-        let (Some(source), Some(last)) = (segments.get(next), segments.last()) else { break };
+        let Some(source) = segments.get(next) else { break };
         let is_adjacent = segments.get(first).is_none_or(|newer| source.end == newer.base);
-        if !is_adjacent || last.end - source.base >= MAX_SEGMENT_SEQS {
+        if !is_adjacent {
             break;
         }
         let file_bytes = size(next)?;

@@ -957,7 +957,7 @@ impl fmt::Debug for Reader {
 }
 
 /// Converts a range of one-based positions to an inclusive start and an exclusive end.
-pub(super) fn bounds<T>(range: &impl RangeBounds<T>, number: impl Fn(&T) -> u64) -> (u64, u64) {
+pub(crate) fn bounds<T>(range: &impl RangeBounds<T>, number: impl Fn(&T) -> u64) -> (u64, u64) {
     let first = match range.start_bound() {
         Bound::Included(n) => number(n),
         Bound::Excluded(n) => number(n).saturating_add(1),
@@ -1038,7 +1038,7 @@ mod tests {
                 (log.reader(..), second + 10),
                 (log.reader(seq_id..), 10),
                 (log.stream(STREAM).read(..), second / 2 + 10),
-                (log.stream(STREAM).read(log_offset..), 10),
+                (log.stream(STREAM).read_offsets(log_offset..), 10),
                 (log.stream(STREAM).read(seq_id..), 10),
             ];
             let readers = readers.map(|(reader, records)| {
