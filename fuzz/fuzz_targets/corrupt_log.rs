@@ -7,7 +7,7 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use stratalog::{SeqId, StreamId};
+use stratalog::StreamId;
 use stratalog_fuzz::damage::Damage;
 use stratalog_fuzz::{assert_reads_agree, files, history, open, open_read_only, options, read_all};
 
@@ -43,7 +43,7 @@ fuzz_target!(|data: &[u8]| {
     records.iter().for_each(|record| model.assert_contains(record));
     model.assert_valid_metadata(&log, None);
     assert_reads_agree(&log, &records);
-    for seq_id in (1..=log.committed().0).map(SeqId) {
+    for seq_id in stratalog_fuzz::positions(&log) {
         if let Ok(actual) = log.record(seq_id) {
             assert!(actual.is_some() || !model.is_record(seq_id), "committed SeqId {seq_id} is missing");
             actual.iter().for_each(|record| model.assert_contains(record));

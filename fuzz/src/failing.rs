@@ -144,7 +144,7 @@ impl Run {
         let Some(log) = &self.log else { return };
         let stream = Self::stream(argument);
         let allowed = self.cursors.entry(stream).or_insert_with(|| BTreeSet::from([None]));
-        let to = SeqId(log.committed().0 * fraction as u64 / 63);
+        let to = crate::position_at(log, fraction);
         let result = match fraction % 8 {
             0 => log.stream(stream).cursor(CURSOR).remove().map(|_| None),
             1 => log.stream(stream).cursor(CURSOR).rollback(to).map(|cursor| Some(cursor.seq_id)),
@@ -166,7 +166,7 @@ impl Run {
     fn purge(&mut self, argument: u8, fraction: usize) {
         let Some(log) = &self.log else { return };
         let stream = Self::stream(argument);
-        let target = SeqId(log.committed().0 * fraction as u64 / 63);
+        let target = crate::position_at(log, fraction);
         let bound = match fraction % 8 {
             0 => {
                 let allowed = self.cursors.entry(stream).or_insert_with(|| BTreeSet::from([None]));

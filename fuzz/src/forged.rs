@@ -168,7 +168,7 @@ fn forge_index(bytes: &[u8], action: u8, item: u16, field: u8, kind: u8, value: 
         1 => remove(&mut forged.positions, item),
         2 => {
             if let Some(entry) = nth(&mut forged.positions, item) {
-                entry.0 = mutate(u64::from(entry.0), kind, value) as u32;
+                entry.0 = mutate(entry.0, kind, value);
             }
         }
         3 => {
@@ -195,7 +195,7 @@ fn forge_index(bytes: &[u8], action: u8, item: u16, field: u8, kind: u8, value: 
         }
         _ => {
             let frames = forged.positions.iter().take(1 + usize::from(field % 4)).enumerate();
-            let frames = frames.map(|(i, (_, slot))| (i as u32, *slot)).collect::<Vec<_>>();
+            let frames = frames.map(|(i, (_, slot))| (i as u64, *slot)).collect::<Vec<_>>();
             if !frames.is_empty() {
                 let first_log_offset = mutate(1, kind, value);
                 forged.runs.retain(|run| run.stream != stream(item));

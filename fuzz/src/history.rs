@@ -199,7 +199,7 @@ impl Model {
     /// Runs a cursor or purge operation. The log may reject the randomly chosen position.
     fn consume(&mut self, log: &Log, operation: u8, argument: u8) {
         let stream = stream_id(argument);
-        let target = SeqId(log.committed().0 * u64::from(argument / 4) / 63);
+        let target = crate::position_at(log, usize::from(argument / 4));
         match operation {
             8 | 9 => {
                 let current = self.state.cursors.get(&stream).copied().unwrap_or_default();

@@ -84,6 +84,21 @@ pub fn read_all(log: &Log, bytes: usize) -> (Vec<Record>, usize) {
     (records, errors)
 }
 
+/// Returns the SeqIds that `log` has assigned, in order and starting with 0.
+pub fn positions(log: &Log) -> Vec<SeqId> {
+    let previous = |seq_id: &SeqId| (seq_id.0 > 0).then(|| testkit::position_before(log, seq_id.0 - 1));
+    // Damage can make a log forget what it has skipped.
+    let mut positions: Vec<_> = std::iter::successors(Some(log.committed()), previous).take(10_000).collect();
+    positions.reverse();
+    positions
+}
+
+/// Returns the position that is `fraction` / 63 of the way through `log`.
+fn position_at(log: &Log, fraction: usize) -> SeqId {
+    let positions = positions(log);
+    positions[(positions.len() - 1) * fraction / 63]
+}
+
 /// Asserts that point reads by SeqId and by log offset match the sequentially read `records`.
 pub fn assert_reads_agree(log: &Log, records: &[Record]) {
     for record in records.iter().take(200) {

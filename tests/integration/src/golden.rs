@@ -23,11 +23,15 @@ const A: StreamId = StreamId::from_u128(0xa1);
 const B: StreamId = StreamId::from_u128(0xb2);
 const C: StreamId = StreamId::from_u128(0xc3);
 
+/// The times at which the second and third sessions start, and therefore their first SeqIds.
+const SECOND: u64 = 0x0007_0000_0000_0001;
+const THIRD: u64 = 0x0007_0001_0000_0001;
+
 /// Returns the records written to the golden log.
 fn expected_records() -> Vec<Record> {
     let mut operation = Vec::new();
     complete_record().encode_into(&mut operation).unwrap();
-    // SeqIds 9, 10, 12, 14 and 15 are control records.
+    // The other SeqIds of the third session are control records.
     let records: [(u64, StreamId, u64, i64, &[u8]); 10] = [
         (1, A, 1, 0, b"first"),
         (2, A, 2, 0, b""),
@@ -35,10 +39,10 @@ fn expected_records() -> Vec<Record> {
         (4, A, 3, 2, b"third"),
         (5, B, 2, 3, b"in doubt"),
         (6, B, 3, 3, b"in doubt as well"),
-        (7, C, 1, 4, b"alpha"),
-        (8, C, 2, 4, b"be"),
-        (11, B, 4, 9, b"of a producer"),
-        (13, A, 4, 11, b"last"),
+        (SECOND, C, 1, 4, b"alpha"),
+        (SECOND + 1, C, 2, 4, b"be"),
+        (THIRD + 2, B, 4, 9, b"of a producer"),
+        (THIRD + 4, A, 4, 11, b"last"),
     ];
     let record = |(seq_id, stream, log_offset, unix_micros, payload): (_, _, _, _, &[u8])| {
         Record::new(SeqId(seq_id), stream, LogOffset(log_offset), unix_micros, payload.to_vec().into())
@@ -59,8 +63,8 @@ fn v1_log_is_readable() {
     assert_metadata(&log);
     // A retry of the producer's batch writes nothing.
     let retry = log.stream(B).append_with(["of a producer"], &producer_options()).unwrap();
-    assert_eq!((retry.first_seq_id, retry.first_log_offset), (SeqId(11), LogOffset(4)));
-    assert_eq!(log.committed(), SeqId(15));
+    assert_eq!((retry.first_seq_id, retry.first_log_offset), (SeqId(THIRD + 2), LogOffset(4)));
+    assert_eq!(log.committed(), SeqId(THIRD + 6));
     let operation = log.stream(B).record(LogOffset(1)).unwrap().unwrap();
     assert_eq!(RecordView::decode(operation.payload).unwrap().to_record(), complete_record());
 }
@@ -74,7 +78,7 @@ fn compacted_log_matches_golden_files() {
     assert!(check::verify(&storage, &mut |_| {}).unwrap().is_clean());
     let log = open(&storage);
     assert_eq!(read_all(&log), compacted_records());
-    assert_eq!(log.stream(B).purge_point().unwrap().seq_id, SeqId(6));
+    assert_eq!(log.stream(B).purge_point().unwrap().seq_id, SeqId(SECOND + 2));
     // The other tests cover checkpoints.
     let actual = write_compacted_log();
     assert_eq!(actual.keys().collect::<Vec<_>>(), files.keys().collect::<Vec<_>>());
@@ -98,7 +102,7 @@ fn attributes_match_golden_files() {
 
 fn write_attributes() -> Files {
     let storage = MemoryStorage::new();
-    let log = open_without_threads(&storage);
+    let log = open_without_threads(&storage, 0);
     log.admin().name_stream("orders").unwrap();
     log.stream(A).set_attribute("vote", [0, 255, 7]).unwrap();
     log.stream(A).set_attribute("índex", "").unwrap();
@@ -111,24 +115,28 @@ fn write_attributes() -> Files {
 fn compacted_records() -> Vec<Record> {
     let mut records = expected_records()[..8].to_vec();
     records.retain(|record| record.stream != B);
-    // The timestamps differ because the log is written in different sessions.
-    records.iter_mut().zip([0, 0, 4, 8, 8]).for_each(|(record, time)| record.unix_micros = time);
+    // The SeqIds and timestamps differ because the log is written in different sessions.
+    for (record, (seq, time)) in
+        records.iter_mut().zip([(1, 0), (2, 0), (SECOND, 4), (THIRD, 8), (THIRD + 1, 8)])
+    {
+        (record.seq_id, record.unix_micros) = (SeqId(seq), time);
+    }
     records
 }
 
 fn write_compacted_log() -> Files {
     let storage = MemoryStorage::new();
     let golden_records = expected_records();
-    for session in [&golden_records[..3], &golden_records[3..6], &golden_records[6..8]] {
-        let log = open_without_threads(&storage);
-        for records in session.chunk_by(|a, b| a.stream == b.stream) {
+    for (range, time) in [(0..3, 0), (3..6, SECOND), (6..8, THIRD)] {
+        let log = open_without_threads(&storage, time);
+        for records in golden_records[range].chunk_by(|a, b| a.stream == b.stream) {
             let mut batch = Batch::new();
             records.iter().for_each(|record| batch.push(&record.payload));
             log.stream(records[0].stream).append(&batch).unwrap();
         }
         log.close().unwrap();
     }
-    let log = open_without_threads(&storage);
+    let log = open_without_threads(&storage, 0);
     log.stream(B).delete().unwrap();
     assert_eq!(log.compact(&CompactOptions::new()).unwrap().merged, 2);
     log.close().unwrap();
@@ -136,8 +144,8 @@ fn write_compacted_log() -> Files {
 }
 
 /// Opens the log without background threads, which makes checkpoints and indexes deterministic.
-fn open_without_threads(storage: &MemoryStorage) -> Log {
-    open_with(&options().maintenance(Maintenance::Caller), storage)
+fn open_without_threads(storage: &MemoryStorage, unix_micros: u64) -> Log {
+    open_at(&options().maintenance(Maintenance::Caller), storage, unix_micros)
 }
 
 /// Returns the records that remain after stream A is purged up to SeqId 2.
@@ -153,7 +161,7 @@ fn producer_options() -> AppendOptions {
 fn assert_metadata(log: &Log) {
     let cursor =
         |stream, name, seq_id, log_offset| Cursor::new(stream, name, SeqId(seq_id), LogOffset(log_offset));
-    assert_eq!(log.cursors(), [cursor(A, "índex", 8, 3), cursor(C, "reader", 7, 1)]);
+    assert_eq!(log.cursors(), [cursor(A, "índex", SECOND + 1, 3), cursor(C, "reader", SECOND, 1)]);
     assert_eq!(log.stream(A).purge_point().unwrap().seq_id, SeqId(2));
     assert_eq!(log.stream(B).purge_point(), None);
 }
@@ -259,15 +267,15 @@ fn write_golden_log() -> (Files, Files) {
     let crashed = storage.copy().unwrap();
     let crashed_files = files(&crashed);
 
-    let log = open(&crashed);
+    let log = open_at(&options(), &crashed, SECOND);
     assert_eq!(log.recovery().rewritten_records, 2);
     append(&log, 6..8);
     log.checkpoint().unwrap();
     log.close().unwrap();
 
-    let log = open(&crashed);
-    log.stream(A).cursor("índex").advance(SeqId(8)).unwrap();
-    log.stream(C).cursor("reader").advance(SeqId(7)).unwrap();
+    let log = open_at(&options(), &crashed, THIRD);
+    log.stream(A).cursor("índex").advance(SeqId(SECOND + 1)).unwrap();
+    log.stream(C).cursor("reader").advance(SeqId(SECOND)).unwrap();
     log.stream(B).append_with(["of a producer"], &producer_options()).unwrap();
     log.stream(A).purge(SeqId(2)).unwrap();
     append(&log, 9..10);
@@ -284,20 +292,20 @@ fn options() -> Options {
 }
 
 fn open(storage: &MemoryStorage) -> Log {
-    open_with(&options(), storage)
+    open_at(&options(), storage, 0)
 }
 
 /// Stops the simulated clock until the log is open, so that the files do not depend on how often that reads it.
-struct StoppedClock(OnceLock<()>);
+struct StoppedClock(OnceLock<()>, u64);
 
 impl Hooks for StoppedClock {
     fn unix_micros(&self) -> Option<i64> {
-        self.0.get().is_none().then_some(0)
+        self.0.get().is_none().then_some(self.1 as i64)
     }
 }
 
-fn open_with(options: &Options, storage: &MemoryStorage) -> Log {
-    let storage = WrappedStorage::new(Arc::new(storage.clone()), StoppedClock(OnceLock::new()));
+fn open_at(options: &Options, storage: &MemoryStorage, unix_micros: u64) -> Log {
+    let storage = WrappedStorage::new(Arc::new(storage.clone()), StoppedClock(OnceLock::new(), unix_micros));
     let log = testkit::open(options, &storage);
     storage.hooks.0.get_or_init(|| ());
     log

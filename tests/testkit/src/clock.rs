@@ -1,11 +1,12 @@
-//! In-memory storage with a manually controlled clock.
+//! Storage with a controlled clock.
 
 use std::io;
+use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 
 use super::wrapped::{Hooks, WrappedStorage};
-use stratalog::storage::MemoryStorage;
+use stratalog::storage::{DiskStorage, MemoryStorage, Storage};
 
 #[derive(Default)]
 pub struct Clock {
@@ -58,4 +59,19 @@ impl Hooks for Clock {
     fn unix_micros(&self) -> Option<i64> {
         Some(self.now.load(Ordering::SeqCst))
     }
+}
+
+/// A clock that has not been set when it is first read.
+struct SetLate(AtomicBool);
+
+impl Hooks for SetLate {
+    fn unix_micros(&self) -> Option<i64> {
+        (!self.0.swap(true, Ordering::SeqCst)).then_some(0)
+    }
+}
+
+/// Returns a directory in which a new log numbers the records of its first session from SeqId 1.
+pub fn numbered_from_one(directory: impl AsRef<Path>) -> Arc<dyn Storage> {
+    let disk = DiskStorage::create(directory.as_ref()).unwrap();
+    Arc::new(WrappedStorage::new(Arc::new(disk), SetLate(AtomicBool::new(false))))
 }

@@ -149,27 +149,27 @@ impl Checkpoint {
 pub struct Run {
     pub stream: [u8; 16],
     pub first_log_offset: u64,
-    pub frames: Vec<(u32, u32)>,
+    pub frames: Vec<(u64, u32)>,
 }
 
 /// A parsed index file.
 #[derive(Debug, Clone)]
 pub struct Index {
     pub header: [u8; 96],
-    pub positions: Vec<(u32, u32)>,
+    pub positions: Vec<(u64, u32)>,
     pub runs: Vec<Run>,
 }
 
 impl Index {
     pub fn parse(bytes: &[u8]) -> Index {
         let (header, mut rest) = bytes.split_first_chunk::<96>().unwrap();
-        let pair = |bytes: &[u8]| (u32_at(bytes, 0), u32_at(bytes, 4));
-        let positions = (0..u32_at(header, 60)).map(|_| pair(rest.split_off(..8).unwrap())).collect();
+        let pair = |bytes: &[u8]| (u64_at(bytes, 0), u32_at(bytes, 8));
+        let positions = (0..u32_at(header, 60)).map(|_| pair(rest.split_off(..12).unwrap())).collect();
         let entries: Vec<&[u8]> = (0..u32_at(header, 64)).map(|_| rest.split_off(..32).unwrap()).collect();
         let runs = entries.into_iter().map(|entry| Run {
             stream: entry[..16].try_into().unwrap(),
             first_log_offset: u64_at(entry, 16),
-            frames: (0..u32_at(entry, 28)).map(|_| pair(rest.split_off(..8).unwrap())).collect(),
+            frames: (0..u32_at(entry, 28)).map(|_| pair(rest.split_off(..12).unwrap())).collect(),
         });
         let runs = runs.collect();
         Index { header: *header, positions, runs }
@@ -177,7 +177,7 @@ impl Index {
 
     pub fn bytes(&self) -> Vec<u8> {
         let mut out = self.header.to_vec();
-        let pair = |out: &mut Vec<u8>, (a, b): (u32, u32)| {
+        let pair = |out: &mut Vec<u8>, (a, b): (u64, u32)| {
             out.extend_from_slice(&a.to_le_bytes());
             out.extend_from_slice(&b.to_le_bytes());
         };
@@ -186,7 +186,7 @@ impl Index {
         for run in &self.runs {
             out.extend_from_slice(&run.stream);
             out.extend_from_slice(&run.first_log_offset.to_le_bytes());
-            pair(&mut out, (first, run.frames.len() as u32));
+            out.extend([first, run.frames.len() as u32].into_iter().flat_map(u32::to_le_bytes));
             first += run.frames.len() as u32;
         }
         self.runs.iter().flat_map(|run| &run.frames).for_each(|frame| pair(&mut out, *frame));

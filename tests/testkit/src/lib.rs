@@ -219,6 +219,14 @@ pub fn last_offset(log: &Log, stream: StreamId) -> Option<u64> {
     last.or_else(|| Some(log.stream(stream).purge_point()?.log_offset)).map(|offset| offset.0)
 }
 
+/// Returns the last valid position at or before `seq`.
+pub fn position_before(log: &Log, seq: u64) -> SeqId {
+    match log.check_position(SeqId(seq)) {
+        Err(stratalog::Error::Diverged { shared, .. }) => shared,
+        _ => SeqId(seq),
+    }
+}
+
 /// Returns the SeqId of the record of `stream` at `log_offset`.
 #[track_caller]
 pub fn seq_at(log: &Log, stream: StreamId, log_offset: u64) -> SeqId {

@@ -27,6 +27,7 @@ pub fn fill(directory: &Path, segments: u64, record: impl Fn(u64) -> (StreamId, 
     }
     assert_eq!(log.stats().segments as u64, segments);
     let disk = DiskStorage::create(directory).unwrap();
+    let _lock = disk.lock().unwrap();
     for entry in memory.list().unwrap() {
         let bytes = crate::read_file(&memory, &entry.name);
         disk.create(&entry.name, 0).unwrap().write_at(&bytes, 0).unwrap();

@@ -79,11 +79,11 @@ fn random(c: &mut Criterion) {
     for (mib, bytes) in log_sizes().flat_map(|mib| RECORD_SIZES.map(|bytes| (mib, bytes))) {
         let log = LazyCell::new(|| TempLog::with_size(mib, &batch(1, bytes), STREAMS));
         group.bench_function(format!("seq_id/{mib}MiB/{bytes}B"), |b| {
-            let records = log.committed().0;
-            b.iter(|| log.record(SeqId(rng.u64(1..=records))).unwrap().unwrap());
+            let seq_ids = log.first_seq_id_since(0).unwrap().0..=log.committed().0;
+            b.iter(|| log.record(SeqId(rng.u64(seq_ids.clone()))).unwrap().unwrap());
         });
         group.bench_function(format!("log_offset/{mib}MiB/{bytes}B"), |b| {
-            let records = log.committed().0 / STREAMS;
+            let records = log.stats().commits.records / STREAMS;
             b.iter(|| {
                 log.stream(stream(rng.u64(..STREAMS)))
                     .record(LogOffset(rng.u64(1..=records)))
@@ -92,8 +92,8 @@ fn random(c: &mut Criterion) {
             });
         });
         group.bench_function(format!("timestamp/{mib}MiB/{bytes}B"), |b| {
-            let [first, last] =
-                [SeqId(1), log.committed()].map(|seq_id| log.record(seq_id).unwrap().unwrap().unix_micros);
+            let [first, last] = [log.first_seq_id_since(0).unwrap(), log.committed()]
+                .map(|seq_id| log.record(seq_id).unwrap().unwrap().unix_micros);
             b.iter(|| log.first_seq_id_since(rng.i64(first..=last)).unwrap());
         });
     }

@@ -8,7 +8,7 @@ use stratalog::backend::{CHROMA_OWNER, check_deletable};
 use stratalog::ingest::{Ingest, Producer as _};
 
 use crate::error::{CliError, Exit};
-use crate::formatting::{count, escape_control, list, quantity};
+use crate::formatting::{escape_control, list, quantity};
 use crate::log_directory::FreedSpace;
 use crate::output::Output;
 use crate::target::ReportArgs;
@@ -91,7 +91,7 @@ impl fmt::Display for Summary<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let verb = if self.done { "deleted " } else { "would delete" };
         let (records, name) = (quantity(self.records, "record"), escape_control(self.collection));
-        let last = count(self.last_seq_id);
+        let last = self.last_seq_id;
         writeln!(f, "{verb} {records} from {name}, up to SeqId {last} (cursors: {})", list(&self.cursors))?;
         match &self.freed {
             Some(freed) => write!(f, "{freed}"),

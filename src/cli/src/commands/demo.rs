@@ -180,7 +180,7 @@ impl Demo {
             });
             let status = kill_when(child, || {
                 check_stop(&self.stop)?;
-                Ok(self.acknowledged()? >= target)
+                self.acknowledged().map(|(first, last)| last - first >= target)
             });
             drop(tx);
             status
@@ -188,17 +188,18 @@ impl Demo {
         if let Some(status) = status {
             return Err(CliError::failed(format!("the writer exited before it was killed ({status})")));
         }
-        self.acknowledged().map(SeqId)
+        self.acknowledged().map(|(_, last)| SeqId(last))
     }
 
-    /// Returns the highest acknowledged SeqId.
-    fn acknowledged(&self) -> Result<u64, CliError> {
+    /// Returns the lowest and highest acknowledged SeqIds.
+    fn acknowledged(&self) -> Result<(u64, u64), CliError> {
         let text = match fs::read_to_string(&self.acks) {
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(0),
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => String::new(),
             result => result.map_err(CliError::io("read", &self.acks))?,
         };
         let lines = text.split_inclusive('\n').filter_map(|line| line.strip_suffix('\n'));
-        Ok(lines.filter_map(|line| line.parse().ok()).max().unwrap_or(0))
+        let seq_ids = lines.filter_map(|line| line.parse().ok());
+        Ok(seq_ids.clone().min().zip(seq_ids.max()).unwrap_or_default())
     }
 
     fn resume_ingest(&self) -> Result<(), CliError> {

@@ -7,7 +7,7 @@ use serde_json::json;
 use stratalog::stats::RecoveryReport;
 
 use crate::error::{CliError, Exit};
-use crate::formatting::{bytes, count, quantity};
+use crate::formatting::{bytes, quantity};
 use crate::log_directory::{self, LogArgs};
 use crate::output::Output;
 
@@ -59,7 +59,7 @@ impl Serialize for RecoverySummary<'_> {
 impl fmt::Display for RecoverySummary<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let report = self.0;
-        let last = count(report.last_seq_id.0);
+        let last = report.last_seq_id;
         if report.clean {
             writeln!(f, "the log was closed cleanly; its last SeqId is {last}")?;
         } else {

@@ -11,7 +11,7 @@ use stratalog::storage::DiskStorage;
 
 use super::verify;
 use crate::error::{CliError, Exit};
-use crate::formatting::{count, escape_control, quantity};
+use crate::formatting::{escape_control, quantity};
 use crate::log_directory::{self, LogArgs};
 use crate::output::Output;
 
@@ -86,7 +86,7 @@ impl fmt::Display for Summary<'_> {
         for ids in &report.lost {
             writeln!(f, "{lost}: SeqIds {} to {}", ids.start(), ids.end())?;
         }
-        let (records, last) = (quantity(report.lost_records, "record"), count(report.last_seq_id.0));
+        let (records, last) = (quantity(report.lost_records, "record"), report.last_seq_id);
         match self.done {
             true => {
                 writeln!(f, "lost {records}; the last SeqId is {last}, and lost SeqIds will not be reused")

@@ -8,7 +8,7 @@ use serde_json::json;
 use stratalog::stats::SnapshotReport;
 
 use crate::error::{CliError, Exit};
-use crate::formatting::{bytes, count, quantity};
+use crate::formatting::{bytes, quantity};
 use crate::log_directory;
 use crate::output::Output;
 use crate::target::LogFlag;
@@ -64,7 +64,7 @@ impl Serialize for CopySummary<'_> {
 impl fmt::Display for CopySummary<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let report = &self.report;
-        let (seq_id, segments) = (count(report.seq_id.0), quantity(report.segments, "segment"));
+        let (seq_id, segments) = (report.seq_id, quantity(report.segments, "segment"));
         writeln!(f, "copied   everything up to SeqId {seq_id} to {}", self.directory.display())?;
         let (total, written) = (bytes(report.bytes), bytes(report.written_bytes));
         let is_shared = report.written_bytes + ORIGIN_FILE_BYTES < report.bytes;

@@ -8,7 +8,7 @@ use stratalog::check::{self, Finding, Severity, VerifyReport};
 use stratalog::storage::DiskStorage;
 
 use crate::error::{CliError, Exit};
-use crate::formatting::{bytes, count, escape_control, quantity};
+use crate::formatting::{bytes, escape_control, quantity};
 use crate::log_directory::{self, LogArgs};
 use crate::output::Output;
 use crate::progress;
@@ -68,8 +68,7 @@ impl fmt::Display for Summary<'_> {
         let files = quantity(report.files, "file");
         let segments = quantity(report.segments, "segment");
         let (frames, records) = (quantity(report.frames, "frame"), quantity(report.records, "record"));
-        let (size, last, durable) =
-            (bytes(report.bytes), count(report.last_seq_id.0), count(report.durable.0));
+        let (size, last, durable) = (bytes(report.bytes), report.last_seq_id, report.durable);
         writeln!(f, "{size} in {files}: {segments} with {frames} and {records}")?;
         writeln!(f, "last SeqId {last}, durable up to SeqId {durable}")?;
         report

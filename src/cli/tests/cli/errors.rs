@@ -147,7 +147,7 @@ fn help_succeeds_and_lists_exit_codes() {
 fn grouped_numbers_are_accepted_and_negative_values_rejected() {
     let tmp = TestDir::new();
     let dir = tmp.arg("log");
-    run_with(&format!("ingest --dir {dir}"), &numbered(0..1200)).success();
+    append_lines(&log_from_one(&dir), "default", &numbered(0..1200));
     assert_eq!(
         ids(&run(&format!("cat --dir {dir} --from 1,100 --limit 3")).success()),
         numbered_ids(1098..1101)

@@ -6,10 +6,8 @@ use crate::support::*;
 /// the SeqIds 2 to 1,001.
 fn multi_segment_log(tmp: &TestDir) -> String {
     let dir = tmp.arg("log");
-    let input = tmp.file("input", &bulk_records(1000));
-    for collection in ["x", "y"] {
-        run(&format!("ingest {input} --dir {dir} --collection {collection}")).success();
-    }
+    append_lines(&log_from_one(&dir), "x", &bulk_records(1000));
+    run_with(&format!("ingest --dir {dir} --collection y"), &bulk_records(1000)).success();
     dir
 }
 
@@ -86,7 +84,8 @@ fn invalid_arguments_change_nothing() {
     run(&format!("cursors --dir {dir} --collection b --advance c --to 30")).success();
     let long = "n".repeat(256);
     for (line, code) in [
-        ("cursors --collection b --advance c --to 92", 2),
+        ("cursors --collection b --advance c --to 92", 1),
+        ("cursors --collection b --advance c --to 9000000000000000", 2),
         ("cursors --collection b --advance c --to 29", 2),
         ("cursors --collection b --rollback c --to 31", 2),
         ("cursors --collection b --rollback unknown --to 3", 1),
@@ -99,7 +98,8 @@ fn invalid_arguments_change_nothing() {
         (&format!("cursors --collection b --advance {long} --to 31"), 2),
         ("purge --collection b", 2),
         ("purge --collection b --to 3 --consumed", 2),
-        ("purge --collection b --to 93", 2),
+        ("purge --collection b --to 93", 1),
+        ("purge --collection b --to 9000000000000000", 2),
         ("purge --collection unknown --to 3", 1),
         ("delete --collection unknown --yes", 1),
         ("delete --yes", 2),
@@ -175,8 +175,8 @@ fn stat_reports_live_dead_and_pinned_bytes() {
     let dir = multi_segment_log(&tmp);
     let stat = || run(&format!("stat --dir {dir} --json")).json();
     let before = stat();
-    // Only the control records of the two names are not live.
-    assert_eq!((&before["dead_bytes"], &before["cursors"]), (&240.into(), &0.into()));
+    // Only the control records of the two names and a skip frame are not live.
+    assert_eq!((&before["dead_bytes"], &before["cursors"]), (&304.into(), &0.into()));
     run(&format!("cursors --dir {dir} --collection x --advance slow --to 601")).success();
     run(&format!("purge --dir {dir} --collection x --consumed")).success();
     let stat = stat();

@@ -91,9 +91,12 @@ fn undecodable_payload_requires_raw() {
     log.close().unwrap();
     let dir = tmp.arg("log");
     let stderr = run(&format!("cat --dir {dir}")).failure(1);
-    assert!(stderr.contains("SeqId 1: operation record:") && stderr.contains("--raw"), "{stderr}");
+    assert!(
+        stderr.contains(&format!("SeqId {}: operation record:", log.committed())) && stderr.contains("--raw"),
+        "{stderr}"
+    );
     let raw = run(&format!("cat --dir {dir} --raw")).json();
-    assert_eq!((&raw["seq_id"], &raw["payload_hex"]), (&1.into(), &"0068656c6c6fff".into()));
+    assert_eq!((&raw["seq_id"], &raw["payload_hex"]), (&log.committed().0.into(), &"0068656c6c6fff".into()));
 }
 
 #[test]
@@ -129,7 +132,7 @@ fn stat_is_accurate_with_and_without_writer() {
         log.stream(stratalog::StreamId::from_u128(n % 5)).append(&batch).unwrap();
     }
     eventually("the last commit becomes visible", || {
-        run(&format!("stat --dir {dir} --json")).json()["committed"] == 350
+        run(&format!("stat --dir {dir} --json")).json()["committed"] == log.committed().0
     });
     let stat = run(&format!("stat --dir {dir} --streams --json")).json();
     assert_eq!((&stat["streams"], &stat["checkpoint"]["last_seq_id"]), (&7.into(), &300.into()));
@@ -137,7 +140,8 @@ fn stat_is_accurate_with_and_without_writer() {
     log.close().unwrap();
     let text = run(&format!("stat --dir {dir} --streams")).text();
     assert!(
-        text.contains("committed 350, durable 350") && text.contains("00000000-0000-0000-0000-000000000004"),
+        text.contains(&format!("committed {0}, durable {0}", log.committed()))
+            && text.contains("00000000-0000-0000-0000-000000000004"),
         "{text}"
     );
 }
@@ -158,7 +162,7 @@ fn unconfirmed_records_appear_after_recovery() {
     let visible = ids(&before.stdout).len();
     let report = run(&format!("recover --dir {dir} --json")).json();
     let recovered = log_ids(&dir).len();
-    assert!(recovered >= acked && report["last_seq_id"] == recovered as u64 + 1);
+    assert!(recovered >= acked && report["last_seq_id"] == run(&format!("tail {dir} -n 1")).json()["seq_id"]);
     assert_eq!(before.stderr.contains("stratalog recover"), visible < recovered, "{}", before.stderr);
     assert_eq!(report["rewritten_records"], (recovered - visible) as u64);
     let text = run(&format!("recover --dir {dir}")).text();
@@ -220,7 +224,7 @@ fn output_uses_collection_names() {
 fn tail_does_not_count_control_records() {
     let tmp = TestDir::new();
     let dir = tmp.arg("log");
-    run_with(&format!("ingest --dir {dir}"), &numbered(0..30)).success();
+    append_lines(&log_from_one(&dir), "default", &numbered(0..30));
     for to in 2..=16 {
         run(&format!("cursors --dir {dir} --collection default --advance c --to {to}")).success();
     }
@@ -250,7 +254,9 @@ fn follower_fails_when_log_is_replaced() {
         // The exit code is 6 if the follower checked while the directory was missing.
         let code = output.code.filter(|code| [1, 6].contains(code)).unwrap();
         let stderr = output.failure(code);
-        let is_explained = ["found log", "was removed or replaced"].iter().any(|text| stderr.contains(text));
+        let is_explained = ["the histories part after SeqId 0", "was removed or replaced"]
+            .iter()
+            .any(|text| stderr.contains(text));
         assert!(is_explained, "{command}: {stderr}");
     }
 }
@@ -264,7 +270,7 @@ fn paused_readers_survive_compaction() {
         let command = format!("ingest --dir {dir} --collection {collection}");
         run_with(&command, &bulk_records(200)).success();
     };
-    ingest("kept");
+    append_lines(&log_from_one(&dir), "kept", &bulk_records(200));
     ingest("junk");
     let readers = ["cat", "tail -n 200", "subscribe --to 201"].map(|command| {
         let mut reader = start(&format!("{command} --dir {dir} --collection kept"));

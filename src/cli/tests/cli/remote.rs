@@ -85,8 +85,11 @@ fn commands_work(log: &str) {
     expect(&format!("cat --collection a --from {} --to {}", seq_id(3), seq_id(6)), 3..7);
     expect("cat --collection b --offset 3 --limit 2", 152..154);
     expect(&format!("cat --since {} --until {}", time(150), time(160)), 150..160);
-    cli("cat --from 1000").fails_with(2, "beyond the end of the log");
-    cli("cat --collection b --from 1000").fails_with(2, "beyond the end of the log");
+    cli("cat --from 9000000000000000").fails_with(2, "beyond the end of the log");
+    cli("cat --collection b --from 9000000000000000").fails_with(2, "beyond the end of the log");
+    for command in ["cat --from", "subscribe --from", "purge --to", "cursors --advance c --to"] {
+        cli(&format!("{command} 1000 --collection b")).fails_with(1, "the histories part after SeqId 0");
+    }
     cli("cat --collection b --offset 12").fails_with(2, "at most 11");
     expect("cat --since 9999-12-31T00:00:00Z", 0..0);
     expect("tail -n 45", 155..200);
@@ -240,6 +243,7 @@ fn repaired_log_is_read_backed_up_and_erased() {
     let tmp = TestDir::new();
     let (dir, backup) = (tmp.arg("log"), tmp.arg("backup"));
     run_with(&format!("ingest --dir {dir} --batch 10"), &bulk_records(50)).success();
+    let last = &run(&format!("tail {dir} -n 1")).json()["seq_id"];
     let segment = tmp.path("log/00000000000000000001.segment");
     let mut bytes = std::fs::read(&segment).unwrap();
     bytes[50_000..55_000].fill(1);
@@ -254,8 +258,9 @@ fn repaired_log_is_read_backed_up_and_erased() {
     assert!(log_ids(url).len() < 51);
     for log in [url, &backup] {
         for command in ["cat", "subscribe"] {
-            let read =
-                |options| run(&format!("{command} {log} --collection default --from 1 --to 51 {options}"));
+            let read = |options| {
+                run(&format!("{command} {log} --collection default --from 1 --to {last} {options}"))
+            };
             read("").fails_with(1, "--skip-purged");
             assert_eq!(ids(&read("--skip-purged").success()).len(), log_ids(url).len() - 1);
         }

@@ -31,11 +31,11 @@ fn snapshot_of_live_log_can_be_restored() {
     let log = small_segments().open(tmp.path("log")).unwrap();
     fill(&log, 130);
     let summary = run(&format!("snapshot --dir {dir} {target} --json")).json();
-    assert_eq!(summary["seq_id"], 130);
+    assert_eq!(summary["seq_id"], log.committed().0);
     let (written, total) = (summary["written_bytes"].as_u64(), summary["bytes"].as_u64());
     assert!(written < Some(70_000) && total > Some(390_000), "{summary}");
     let text = run(&format!("snapshot --dir {dir} {}", tmp.arg("second"))).text();
-    assert!(text.contains("up to SeqId 130") && text.contains("shared"), "{text}");
+    assert!(text.contains(&format!("up to SeqId {}", log.committed())) && text.contains("shared"), "{text}");
 
     assert_intact(&target);
     log.close().unwrap();
@@ -46,7 +46,7 @@ fn snapshot_of_live_log_can_be_restored() {
     assert!(run(&format!("cat --dir {restored} --raw")).success() == all);
     let stat = run(&format!("stat --dir {restored} --json")).json();
     assert_eq!(stat["copy_of"]["log"], log.id().unwrap().to_string());
-    assert_eq!(stat["copy_of"]["seq_id"], 130);
+    assert_eq!(stat["copy_of"]["seq_id"], log.committed().0);
 }
 
 #[test]
@@ -140,7 +140,8 @@ fn output_resumes_from_restored_log_unless_diverged() {
     run_with(&format!("ingest --dir {restored}"), &numbered(50..52)).success();
     subscribe(&restored, &old).success();
     subscribe(&dir, &old).failure(1);
-    subscribe(&restored, &new).fails_with(1, "diverged after SeqId 21");
+    subscribe(&restored, &new)
+        .fails_with(1, &format!("the histories part after SeqId {}", seq_ids(&lines)[19]));
 }
 
 #[test]

@@ -190,7 +190,7 @@ fn output_file_is_exactly_once_across_kills() {
 fn stdout_is_ordered_and_at_least_once_across_kills() {
     let tmp = TestDir::new();
     let dir = tmp.arg("log");
-    run_with(&format!("ingest --dir {dir} --collection demo"), &bulk_records(400)).success();
+    append_lines(&log_from_one(&dir), "demo", &bulk_records(400));
     // The collection's name has the first SeqId.
     let mut next = 2;
     for round in 0.. {
@@ -246,7 +246,7 @@ fn torn_tail_of_output_is_truncated() {
 fn output_larger_than_scan_window_is_resumed() {
     let tmp = TestDir::new();
     let dir = tmp.arg("log");
-    run(&format!("ingest {SAMPLE} --dir {dir} --collection demo")).success();
+    append_lines(&log_from_one(&dir), "demo", &sample());
     let file = tmp.arg("out");
     let all = run(&format!("cat --dir {dir}")).success();
     assert!(all.len() > 4 << 20);
@@ -271,13 +271,16 @@ fn unrelated_output_file_is_not_modified() {
     tmp.file("word", b"milk");
     let other_dir = tmp.arg("other");
     run_with(&format!("ingest --dir {other_dir}"), &numbered(0..500)).success();
-    run(&format!("subscribe --dir {other_dir} --collection default --output {} --to 400", tmp.arg("longer")))
-        .success();
+    run(&format!(
+        "subscribe --dir {other_dir} --collection default --output {} --until-idle 1ms",
+        tmp.arg("longer")
+    ))
+    .success();
     for (file, collection, message) in [
         ("a", "b", "a record of collection"),
         ("notes", "b", "unrecognized data at position 0"),
         ("word", "b", "unrecognized data at position 0"),
-        ("longer", "default", "came from log"),
+        ("longer", "default", "the histories part after"),
     ] {
         let before = std::fs::read(tmp.path(file)).unwrap();
         run_with(&format!("ingest --dir {dir} --collection default"), &numbered(0..1)).success();
@@ -417,11 +420,8 @@ fn output_from_recreated_log_is_rejected() {
     std::fs::remove_dir_all(&dir).unwrap();
     run_with(&format!("ingest --dir {dir}"), &numbered(1000..1300)).success();
     for flags in ["", "--cursor c", "--from 50"] {
-        subscribe(flags).fails_with(1, "came from log");
+        subscribe(flags).fails_with(1, "the histories part after");
     }
-    // Without the source file, the last record reveals the mismatch.
-    std::fs::remove_file(tmp.path("out.source")).unwrap();
-    subscribe("").fails_with(1, "differs from the log");
     assert_eq!(std::fs::read(&out).unwrap(), before);
     // A new output file receives every record.
     std::fs::remove_file(&out).unwrap();
@@ -440,13 +440,16 @@ fn output_from_diverged_copy_is_rejected() {
     run_with(&format!("ingest --dir {dir}"), &numbered(100..200)).success();
     subscribe().success();
     copy_dir(&tmp.path("copy"), &tmp.path("log"));
-    subscribe().fails_with(1, "the output ends at SeqId 201, but the log ends at SeqId 101");
+    subscribe().fails_with(1, "beyond the end of the log");
     run_with(&format!("ingest --dir {dir}"), &numbered(500..800)).success();
-    subscribe().fails_with(1, "differs from the log");
+    subscribe().fails_with(
+        1,
+        &format!("the histories part after SeqId {}", seq_ids(&std::fs::read(&out).unwrap())[99]),
+    );
 }
 
 #[test]
-fn output_ending_in_purged_record_requires_source_file() {
+fn output_ending_in_purged_record_is_resumed() {
     let tmp = TestDir::new();
     let (dir, out) = (tmp.arg("log"), tmp.arg("out"));
     let subscribe = || run(&format!("subscribe --dir {dir} --collection default --cursor c --output {out}"));
@@ -456,9 +459,6 @@ fn output_ending_in_purged_record_requires_source_file() {
     run_with(&format!("ingest --dir {dir}"), &numbered(100..120)).success();
     subscribe().success();
     assert_eq!(ids(&std::fs::read(&out).unwrap()), numbered_ids(0..120));
-    run(&format!("purge --dir {dir} --collection default --consumed")).success();
-    std::fs::remove_file(tmp.path("out.source")).unwrap();
-    subscribe().fails_with(1, "out.source is missing");
 }
 
 #[test]
@@ -468,11 +468,9 @@ fn undelivered_deleted_records_require_skip_purged() {
     let subscribe =
         |flags: &str| run(&format!("subscribe --dir {dir} --collection default --output {out} {flags}"));
     for cursor in ["--cursor c", "--until-idle 1ms"] {
-        for name in ["out", "out.source"] {
-            let _ = std::fs::remove_file(tmp.path(name));
-        }
+        let _ = std::fs::remove_file(&out);
         let _ = std::fs::remove_dir_all(&dir);
-        run_with(&format!("ingest --dir {dir}"), &numbered(0..100)).success();
+        append_lines(&log_from_one(&dir), "default", &numbered(0..100));
         subscribe(&format!("{cursor} --to 41")).success();
         run(&format!("delete --dir {dir} --collection default --yes")).success();
         run_with(&format!("ingest --dir {dir}"), &numbered(100..110)).success();

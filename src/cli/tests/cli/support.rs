@@ -6,6 +6,7 @@ use std::process::{Child, Command, Output, Stdio};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
+use stratalog::ingest::{Ingest, IngestOptions, parse_line};
 pub(crate) use testkit::files;
 
 pub(crate) const SAMPLE: &str =
@@ -153,11 +154,12 @@ pub(crate) fn line(n: u32, collection: Option<&str>) -> String {
         + "\n"
 }
 
-/// Removes timestamps from `cat` output so that different logs can be compared.
+/// Removes SeqIds and timestamps from `cat` output so that different logs can be compared.
 pub(crate) fn strip_timestamps(stdout: &[u8]) -> Vec<u8> {
     let parts = str::from_utf8(stdout).unwrap().split_inclusive('\n').flat_map(|line| {
         let (head, tail) = line.split_once("\"unix_micros\":").unwrap();
-        [head, tail.split_once(',').unwrap().1]
+        let (before, after) = head.split_once("\"seq_id\":").unwrap();
+        [before, after.split_once(',').unwrap().1, tail.split_once(',').unwrap().1]
     });
     parts.collect::<String>().into_bytes()
 }
@@ -203,14 +205,27 @@ pub(crate) fn eventually(description: &str, mut condition: impl FnMut() -> bool)
     }
 }
 
+/// Creates a log whose SeqIds start at 1, so that a test can spell them out.
+pub(crate) fn log_from_one(dir: &str) -> Ingest {
+    let options = stratalog::Options::new().durability(stratalog::Durability::Buffered);
+    IngestOptions::new().log(options).open_storage(testkit::clock::numbered_from_one(dir)).unwrap()
+}
+
+pub(crate) fn append_lines(log: &Ingest, collection: &str, input: &[u8]) {
+    let lines = input.split_inclusive(|byte| *byte == b'\n');
+    let records: Vec<_> = lines.map(|line| parse_line(line).unwrap().record).collect();
+    records.chunks(100).for_each(|batch| _ = log.collection(collection).append(batch).unwrap());
+}
+
 /// Creates a log of the records 3 to `last`. Every third goes to "b" and the rest to "a".
 ///
 /// The two names take the first SeqIds, so each record's number is its SeqId.
 pub(crate) fn two_collections(tmp: &TestDir, last: u32) -> String {
     let dir = tmp.arg("log");
-    let record = |n: u32| line(n, Some(if n.is_multiple_of(3) { "b" } else { "a" }));
-    let input: String = (3..=last).map(record).collect();
-    run_with(&format!("ingest --dir {dir} --batch 40"), input.as_bytes()).success();
+    let log = log_from_one(&dir);
+    ["b", "a"].into_iter().for_each(|name| _ = log.admin().name_collection(name).unwrap());
+    (3..=last).for_each(|n| append_lines(&log, if n % 3 == 0 { "b" } else { "a" }, &numbered(n..n + 1)));
+    log.close().unwrap();
     dir
 }
 

@@ -33,14 +33,15 @@ fn commands_need_neither_write_nor_read_access_to_the_parent() {
             "snapshot --dir log backup",
             "snapshot --dir log work/nightly",
             "restore backup --dir restored",
-            "purge --dir restored --collection default --to 12",
+            "fork --dir restored --collection default --to copy",
+            "purge --dir restored --collection default --keep-bytes 1",
             "compact --dir restored",
             "verify --dir restored",
         ] {
             run_in(&sandbox, arguments).success();
         }
         assert_eq!(ids(&fs::read(sandbox.path("work/output")).unwrap()), numbered_ids(0..100));
-        assert_eq!(ids(&run_in(&sandbox, "cat --dir restored").success()), numbered_ids(10..100));
+        assert_eq!(ids(&run_in(&sandbox, "cat --dir restored").success()), numbered_ids(0..100));
     }
 }
 
@@ -93,7 +94,7 @@ fn service_user_can_use_administrator_backups() {
         for name in files(&sandbox.path(directory)).keys() {
             assert_eq!(owner(&format!("{directory}/{name}")), owner("work"), "{directory}/{name}");
         }
-        run_in(&sandbox, &format!("purge --dir {directory} --collection default --to 10")).success();
+        run_in(&sandbox, &format!("purge --dir {directory} --collection default --keep-bytes 1")).success();
     }
     assert_eq!(owner("work/other/00000000000000000001.segment"), owner(""));
 }
@@ -107,7 +108,7 @@ fn maintenance_by_an_administrator_does_not_lock_out_the_service_user() {
     // Covers a log that has been written to, one that has not, and an empty directory.
     for directory in ["log", "restored", "backup"] {
         for arguments in
-            ["ingest work/input", "purge --collection default --to 10", "compact", "repair --yes"]
+            ["ingest work/input", "purge --collection default --keep-bytes 1", "compact", "repair --yes"]
         {
             if arguments.starts_with("repair") {
                 fs::write(sandbox.path(directory).join("checkpoint-0"), "corrupt").unwrap();

@@ -43,7 +43,8 @@ pub(crate) fn open_writable(mut options: Options, storage: Arc<dyn Storage>) -> 
         corrupt_checkpoints: checkpoints.corrupt.iter().map(ToString::to_string).collect(),
         ..RecoveryReport::default()
     };
-    let origin = snapshot::load_origin(storage.as_ref(), &listing, replay.end.next_seq)?;
+    let origin = snapshot::load_origin(storage.as_ref(), &listing)?;
+    snapshot::check_reaches(replay.end.next_seq, origin.map_or(0, |origin| origin.last_seq))?;
     let checkpoint_bytes = newest.map_or(0, |newest| newest.file_bytes);
     let reserve = SpaceReserve::open(Arc::clone(&storage), options.segment_bytes, checkpoint_bytes);
     options.segment_bytes = reserve.segment_bytes();
@@ -89,8 +90,11 @@ pub(crate) fn open_writable(mut options: Options, storage: Arc<dyn Storage>) -> 
 /// Opens a read-only log. This may fail if the writer removes or replaces a file meanwhile.
 pub(crate) fn try_open_follower(options: Options, storage: Arc<dyn Storage>) -> Result<Engine> {
     ownership::check(storage.as_ref())?;
-    let DiscoveredLog { context, mut listing, checkpoints, start } =
+    let DiscoveredLog { context, mut listing, checkpoints, mut start } =
         discover(&options, storage, OpenMode::ReadOnly)?;
+    let origin = snapshot::load_origin(context.storage.as_ref(), &listing)?;
+    let copied = origin.map_or(0, |origin| origin.last_seq);
+    start.durable = start.durable.max(copied);
     let newest = checkpoints.newest.as_ref();
     let (table, control, producers) = checkpoint_state(newest);
     let segments = listing.sealed_before(&context, &control, start.base);
@@ -117,7 +121,8 @@ pub(crate) fn try_open_follower(options: Options, storage: Arc<dyn Storage>) -> 
     if !listing.superseded.is_empty() {
         source.reload_segments()?;
     }
-    engine.origin = snapshot::load_origin(store.storage(), &listing, store.watermarks.committed() + 1)?;
+    snapshot::check_reaches(store.watermarks.committed() + 1, copied)?;
+    engine.origin = origin;
     engine.recovery_report = RecoveryReport {
         clean: start.clean,
         last_seq_id: SeqId(engine.store.watermarks.committed()),

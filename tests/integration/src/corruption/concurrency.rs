@@ -181,7 +181,7 @@ fn verify_during_appends(sweep: &Sweep, options: &Options, storage: &Arc<dyn Sto
     });
     log.close().unwrap();
     let report = verify(storage.as_ref());
-    assert!(report.is_clean() && report.records == report.last_seq_id.0, "{:#?}", report.findings);
+    assert!(report.is_clean() && report.records == log.stats().commits.records, "{:#?}", report.findings);
 }
 
 fn verify_is_clean_during_appends_in_memory(sweep: &Sweep) {

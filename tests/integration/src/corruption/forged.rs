@@ -101,16 +101,16 @@ fn live_segments_marked_as_freed_are_not_removed() {
 #[test]
 fn wrong_first_seq_id_of_freed_stream_is_detected() {
     let storage = MemoryStorage::new();
-    let session = |n: u64, purged: Option<SeqId>| {
+    let session = |n: u64, purges: bool| {
         let log = open(&storage).unwrap();
         log.stream(stream(n)).append(["one"]).unwrap();
-        purged.map(|up_to| log.stream(stream(2)).purge(up_to).unwrap());
+        purges.then(|| log.stream(stream(2)).purge(log.committed()).unwrap());
         log.close().unwrap();
     };
-    session(1, None);
-    session(2, None);
-    session(1, None);
-    session(1, Some(SeqId(2)));
+    session(1, false);
+    session(2, false);
+    session(1, false);
+    session(1, true);
     assert!(verify(&storage).is_clean() && !bases(&storage).contains(&2), "{:?}", bases(&storage));
     forge_checkpoints(&storage, |checkpoint| {
         let freed_stream = checkpoint.streams.iter_mut().find(|entry| entry.id == *stream(2).as_bytes());
@@ -118,7 +118,7 @@ fn wrong_first_seq_id_of_freed_stream_is_detected() {
     });
     assert!(!verify(&storage).is_clean());
     repair(&storage).unwrap();
-    session(2, None);
+    session(2, false);
     assert_clean(&storage, "verify");
 }
 

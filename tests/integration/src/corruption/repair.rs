@@ -178,7 +178,7 @@ fn plan_matches_repair_and_changes_nothing() {
 #[test]
 fn log_can_be_repaired_repeatedly() {
     let mut storage = closed_log();
-    let mut lost = 0;
+    let (mut appended, mut lost) = (verify(&storage).records, 0);
     for round in 0..6u64 {
         let spans: Vec<_> = frames(&storage).into_iter().filter(|frame| !frame.seq_ids.is_empty()).collect();
         let frame = &spans[(round as usize * 31) % spans.len()];
@@ -192,7 +192,8 @@ fn log_can_be_repaired_repeatedly() {
         let log = open(&storage).unwrap();
         assert_eq!(scan_log(&log).records, before, "round {round}");
         fill(&log, round * 100..round * 100 + 8);
-        assert_eq!(log.committed().0, verify(&storage).records + lost, "round {round}");
+        appended += log.stats().commits.records;
+        assert_eq!(appended, verify(&storage).records + lost, "round {round}");
         // Alternate between clean shutdowns and crashes.
         if round % 2 == 0 {
             log.close().unwrap();

@@ -206,7 +206,7 @@ pub(super) fn frames(storage: &dyn Storage) -> Vec<FrameSpan> {
         check::inspect(storage, &file, &mut |item| {
             if let InspectItem::Frame(info) = item {
                 let count = info.record_bytes.len() as u64;
-                assert_eq!(info.header.kind == FrameKind::Witness, count == 0);
+                assert_eq!(matches!(info.header.kind, FrameKind::Witness | FrameKind::Skip), count == 0);
                 let producer_entries = u64::from(info.producer.is_some());
                 let mut position = info.position + 64 + 8 * (count + producer_entries);
                 let records = info.record_bytes.iter().map(|len| {

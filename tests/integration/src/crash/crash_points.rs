@@ -35,7 +35,7 @@ enum Step {
     Close,
     /// Kills the process and reopens the log with the page cache intact.
     Kill,
-    /// Skips ahead to a SeqId.
+    /// Skips this many SeqIds.
     ContinueAt(u64),
     /// Makes an empty stream skip ahead: stream, log offset.
     ContinueStream(u64, u64),
@@ -78,6 +78,7 @@ const PROGRAM: &[Step] = &[
 /// Skips ahead in a new log, after a kill, after a clean close, and in an empty segment.
 const GAPS: &[Step] = &[
     Step::ContinueAt(20),
+    Step::ContinueAt(2),
     Step::Append(0, 2, 60),
     Step::ContinueStream(1, 90),
     Step::Kill,
@@ -94,6 +95,7 @@ const GAPS: &[Step] = &[
 
 /// Skips ahead in two streams at once, first in a new log and then with and without an existing cursor.
 const SHARED_GAPS: &[Step] = &[
+    Step::ContinueBoth([30, 2]),
     Step::ContinueBoth([40, 7]),
     Step::Append(0, 2, 600),
     Step::Kill,
@@ -257,7 +259,7 @@ fn run(program: &[Step], call: u64) -> Run {
                 state.cursors.extend(cursor.map(|offset| (to, offset.max(first - 1))));
                 state.purge(to, first - 1);
             }
-            Step::ContinueAt(seq) => log.admin().continue_at(SeqId(seq)).unwrap(),
+            Step::ContinueAt(gap) => log.admin().continue_at(SeqId(log.committed().0 + gap)).unwrap(),
             Step::ContinueStream(n, offset) => {
                 log.stream(stream(n.into())).continue_at(LogOffset(offset)).unwrap();
                 state.last_offset.insert(n, offset - 1);

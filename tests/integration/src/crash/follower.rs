@@ -46,7 +46,7 @@ fn continues_after_writer_recovers() {
         writer.stream(stream(1)).append(batch(n, 1, 400)).unwrap();
     }
     follower.refresh().unwrap();
-    assert_eq!(follower.committed(), SeqId(150));
+    assert_eq!(follower.committed(), writer.committed());
     assert_eq!(read_all(&follower), read_all(&writer));
 }
 
@@ -127,7 +127,7 @@ fn follows_initially_empty_log() {
 }
 
 #[test]
-fn rolls_back_when_writer_closes_after_failed_write() {
+fn diverges_after_seeing_a_failed_write() {
     let memory = MemoryStorage::new();
     let slot: Arc<Mutex<Option<Log>>> = Arc::default();
     let hook_slot = Arc::clone(&slot);
@@ -153,16 +153,12 @@ fn rolls_back_when_writer_closes_after_failed_write() {
     slot.lock().take();
     assert_eq!(follower.committed(), SeqId(4), "the follower did not see the failed frame");
     log.close().unwrap();
-    follower.refresh().unwrap();
-    assert_eq!(follower.committed(), SeqId(3));
-    assert_eq!(read_all(&follower), read_stream(&follower, stream(1)));
-    assert_eq!(read_all(&follower).len(), 3);
-    // The follower continues from the rolled-back position.
-    let log = open(&buffered_options(), &memory);
-    log.stream(stream(1)).append(batch(10, 2, 50)).unwrap();
-    follower.refresh().unwrap();
-    assert_eq!(read_all(&follower), read_all(&log));
-    assert_eq!(read_all(&follower).len(), 5);
+    for _ in 0..2 {
+        let result = follower.refresh();
+        assert!(matches!(result, Err(stratalog::Error::Diverged { shared: SeqId(3), .. })), "{result:?}");
+        open(&buffered_options(), &memory).stream(stream(1)).append(batch(10, 2, 50)).unwrap();
+    }
+    assert_eq!(read_all(&open_follower(&buffered_options(), &memory)).len(), 7);
 }
 
 /// Recovery can rewrite unconfirmed frames into a segment before the follower's position. The follower

@@ -8,7 +8,7 @@ use stratalog::{Delivery, PermanentError, PullOptions, SeqId, SubscribeOptions, 
 use testkit::{TIMEOUT, batch, buffered_options, stream, wait_until};
 
 use super::{
-    DELIVERY_MODES, from_start, memory_log, recv_seq_ids, seq_ids, subscribe_channel, wait_for_state,
+    DELIVERY_MODES, from_start, memory_log, offsets, recv_seq_ids, seq_ids, subscribe_channel, wait_for_state,
 };
 
 fn fast_retries() -> SubscribeOptions {
@@ -176,12 +176,12 @@ fn corruption_stops_subscription_without_skipping() {
     let log = options.open(dir.path()).unwrap();
     let (subscription, rx) = subscribe_channel(&log, stream(1), from_start());
     wait_for_state(&subscription, SubscriptionState::Stopped);
-    assert_eq!(rx.iter().flat_map(|batch| seq_ids(&batch)).collect::<Vec<_>>(), [1, 2, 3]);
+    assert_eq!(rx.iter().flat_map(|batch| offsets(&batch)).collect::<Vec<_>>(), [1, 2, 3]);
     let status = subscription.status();
     assert!(status.last_error.unwrap().contains("is corrupt at position"));
-    assert_eq!(status.seq_id.0, 3);
+    assert_eq!(status.log_offset.0, 3);
     let mut pull = log.stream(stream(1)).pull(PullOptions::new().start(SeqId(0))).unwrap();
-    assert_eq!(seq_ids(&pull.next_batch(None).unwrap()), [1, 2, 3]);
+    assert_eq!(offsets(&pull.next_batch(None).unwrap()), [1, 2, 3]);
     assert!(pull.next_batch(None).unwrap_err().is_corruption());
-    assert_eq!(seq_ids(&pull.next_batch(None).unwrap()), [5, 6]);
+    assert_eq!(offsets(&pull.next_batch(None).unwrap()), [5, 6]);
 }

@@ -58,7 +58,7 @@ fn detached_subscription_does_not_keep_log_open() {
         let (subscription, rx) = subscribe_channel(&log, stream(1), SubscribeOptions::new());
         subscription.detach();
         log.stream(stream(1)).append(batch(n, 1, 20)).unwrap();
-        assert_eq!(recv_seq_ids(&rx, 1), [n + 1]);
+        assert_eq!(recv_seq_ids(&rx, 1), [testkit::seq_at(&log, stream(1), n + 1).0]);
     }
 }
 

@@ -151,12 +151,12 @@ fn read_only_log_is_polled() {
     let dir = tempfile::tempdir().unwrap();
     let options = buffered_options().durability(Durability::Sync).idle_sync_delay(Duration::from_millis(5));
     let writer = options.open(dir.path()).unwrap();
-    writer.stream(stream(1)).append(batch(0, 2, 20)).unwrap();
+    let n = writer.stream(stream(1)).append(batch(0, 2, 20)).unwrap().first_seq_id.0;
     let follower = Log::open_read_only(dir.path()).unwrap();
     let (_subscription, rx) = subscribe_channel(&follower, stream(1), from_start());
     let (_subscription, inline) =
         subscribe_channel(&follower, stream(1), from_start().delivery(Delivery::Inline));
-    let (bounded, _rx) = subscribe_channel(&follower, stream(3), from_start().end(SeqId(5)));
+    let (bounded, _rx) = subscribe_channel(&follower, stream(3), from_start().end(SeqId(n + 4)));
     let mut pull = follower.stream(stream(1)).pull(PullOptions::new().start(SeqId(0))).unwrap();
     let mut pulled = Vec::new();
     while pulled.len() < 2 {
@@ -164,12 +164,12 @@ fn read_only_log_is_polled() {
     }
     assert_eq!(
         (recv_seq_ids(&rx, 2), recv_seq_ids(&inline, 2), pulled),
-        (vec![1, 2], vec![1, 2], vec![1, 2])
+        (vec![n, n + 1], vec![n, n + 1], vec![n, n + 1])
     );
     let waiter = thread::spawn(move || seq_ids(&pull.next_batch(Some(TIMEOUT)).unwrap()));
     writer.stream(stream(1)).append(batch(2, 1, 20)).unwrap();
-    assert_eq!((recv_seq_ids(&rx, 1), recv_seq_ids(&inline, 1)), (vec![3], vec![3]));
-    assert_eq!(with_timeout("a pull", move || waiter.join().unwrap()), [3]);
+    assert_eq!((recv_seq_ids(&rx, 1), recv_seq_ids(&inline, 1)), (vec![n + 2], vec![n + 2]));
+    assert_eq!(with_timeout("a pull", move || waiter.join().unwrap()), [n + 2]);
     writer.stream(stream(2)).append(batch(0, 2, 20)).unwrap();
     wait_for_state(&bounded, SubscriptionState::Ended);
     with_timeout("close", move || follower.close().unwrap());
@@ -180,11 +180,11 @@ fn external_refresh_does_not_hide_commits() {
     let dir = tempfile::tempdir().unwrap();
     let options = buffered_options().durability(Durability::Sync).idle_sync_delay(Duration::from_millis(1));
     let writer = options.open(dir.path()).unwrap();
-    writer.stream(stream(1)).append(batch(0, 1, 20)).unwrap();
+    let first = writer.stream(stream(1)).append(batch(0, 1, 20)).unwrap().first_seq_id.0;
     let follower = Log::open_read_only(dir.path()).unwrap();
     let (_subscription, rx) = subscribe_channel(&follower, stream(1), from_start());
     let mut pull = follower.stream(stream(1)).pull(PullOptions::new().start(SeqId(0))).unwrap();
-    for n in 1..20 {
+    for n in first..first + 19 {
         assert_eq!(recv_seq_ids(&rx, 1), [n]);
         assert_eq!(seq_ids(&pull.next_batch(Some(TIMEOUT)).unwrap()), [n]);
         writer.stream(stream(1)).append(batch(n, 1, 20)).unwrap();

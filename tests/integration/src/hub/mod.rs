@@ -78,6 +78,10 @@ fn seq_ids(records: &[Record]) -> Vec<u64> {
     records.iter().map(|record| record.seq_id.0).collect()
 }
 
+fn offsets(records: &[Record]) -> Vec<u64> {
+    records.iter().map(|record| record.log_offset.0).collect()
+}
+
 /// Receives batches until at least `n` records have arrived, and returns their SeqIds.
 fn recv_seq_ids(rx: &Receiver<Vec<Record>>, n: usize) -> Vec<u64> {
     let mut seen = Vec::new();

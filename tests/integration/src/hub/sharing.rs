@@ -17,7 +17,9 @@ use stratalog::{
 use testkit::wrapped::{Hooks, WrappedStorage};
 use testkit::{TIMEOUT, batch, buffered_options, open, payload, read_stream, stream, wait_until};
 
-use super::{DELIVERY_MODES, from_start, memory_log, recv_seq_ids, seq_ids, subscribe_channel, with_timeout};
+use super::{
+    DELIVERY_MODES, from_start, memory_log, offsets, recv_seq_ids, seq_ids, subscribe_channel, with_timeout,
+};
 
 const CONSUMERS: usize = 20;
 
@@ -202,7 +204,7 @@ fn every_consumer_reports_a_corrupt_record_or_frame() {
         if is_last {
             append();
         }
-        pulls.iter_mut().for_each(|pull| assert_eq!(seq_ids(&poll(pull).unwrap()), [3], "{context}"));
+        pulls.iter_mut().for_each(|pull| assert_eq!(offsets(&poll(pull).unwrap()), [3], "{context}"));
     }
 }
 

@@ -69,17 +69,17 @@ fn idle_consumers_unmap_purged_segments() {
     let log = small_options().durability(Durability::Buffered).open(dir.path()).unwrap();
     let (subscription, rx) = subscribe_channel(&log, stream(1), from_start());
     let mut pull = log.stream(stream(1)).pull(PullOptions::new().start(SeqId(0))).unwrap();
-    log.stream(stream(1)).append(batch(0, 1, 1_000)).unwrap();
-    assert_eq!(recv_seq_ids(&rx, 1), [1]);
+    let first = log.stream(stream(1)).append(batch(0, 1, 1_000)).unwrap().first_seq_id;
+    assert_eq!(recv_seq_ids(&rx, 1), [first.0]);
     assert_eq!(pull.next_batch(None).unwrap().len(), 1);
     let waiter = thread::spawn(move || pull.next_batch(None));
     for n in 0..400 {
         log.stream(stream(2)).append(batch(n, 1, 2_000)).unwrap();
     }
-    log.stream(stream(1)).purge(SeqId(1)).unwrap();
+    log.stream(stream(1)).purge(first).unwrap();
     log.stream(stream(2)).purge(log.committed()).unwrap();
     assert!(
-        log.admin().directory_stats().unwrap().segments[0].first_seq_id > SeqId(1),
+        log.admin().directory_stats().unwrap().segments[0].first_seq_id > first,
         "no segment was reclaimed"
     );
     wait_until("deleted segments are unmapped", || {

@@ -20,6 +20,11 @@ fn small_segments() -> IngestOptions {
     IngestOptions::new().log(testkit::small_options())
 }
 
+/// Opens a log with a simulated clock, whose SeqIds start at 1.
+fn in_memory() -> Ingest {
+    IngestOptions::new().open_storage(Arc::new(MemoryStorage::new())).unwrap()
+}
+
 fn record(n: u64) -> OperationRecord {
     OperationRecord::upsert(format!("id {n}")).embedding(vec![n as f32; 32])
 }
@@ -28,14 +33,14 @@ fn records(count: u64) -> Vec<OperationRecord> {
     (0..count).map(record).collect()
 }
 
-/// Subscribes with a callback that forwards each SeqId to the returned channel.
+/// Subscribes with a callback that forwards each log offset to the returned channel.
 fn subscribe(
     ingest: &Ingest,
     options: SubscribeOptions,
 ) -> stratalog::ingest::Result<(SubscriptionId, mpsc::Receiver<u64>)> {
     let (tx, rx) = mpsc::channel();
     let consume = move |records: &[LogRecord]| {
-        records.iter().try_for_each(|entry| tx.send(entry.seq_id.0)).map_err(Into::into)
+        records.iter().try_for_each(|entry| tx.send(entry.log_offset.0)).map_err(Into::into)
     };
     Ok((ingest.subscribe(COLLECTION, options, Box::new(consume))?, rx))
 }
@@ -70,7 +75,7 @@ fn undecodable_record_stops_subscription() {
 
 #[test]
 fn direct_log_appends_are_delivered() {
-    let ingest = Ingest::ephemeral().unwrap();
+    let ingest = in_memory();
     let (_, threaded) = subscribe(&ingest, SubscribeOptions::new()).unwrap();
     let (_, inline) = subscribe(&ingest, SubscribeOptions::new().delivery(Delivery::Inline)).unwrap();
     let mut batch = Batch::new();
@@ -81,7 +86,7 @@ fn direct_log_appends_are_delivered() {
 
 #[test]
 fn deliver_waits_for_direct_log_appends() {
-    let ingest = Ingest::ephemeral().unwrap();
+    let ingest = in_memory();
     let (_, rx) = subscribe(&ingest, SubscribeOptions::new().delivery(Delivery::Inline)).unwrap();
     let mut payload = Vec::new();
     record(1).encode_into(&mut payload).unwrap();
@@ -104,7 +109,7 @@ fn default_delivery_mode_is_configurable() {
 
 #[test]
 fn retry_with_different_length_is_rejected() {
-    let ingest = Ingest::ephemeral().unwrap();
+    let ingest = in_memory();
     let options = SubmitOptions::new().producer(ProducerId::from_u128(1), 1);
     ingest.collection(COLLECTION).append_with(&records(3), &options).unwrap();
     for retry in [
@@ -121,7 +126,7 @@ fn retry_with_different_length_is_rejected() {
 
 #[test]
 fn id_condition_fails_on_undecodable_record() {
-    let ingest = Ingest::ephemeral().unwrap();
+    let ingest = in_memory();
     ingest.log().unwrap().stream(COLLECTION).append(["not a record"]).unwrap();
     let unwritten = |since| Condition::NoneWritten { ids: vec!["a".into()], since: LogOffset(since) };
     let submit = |since| {
@@ -136,7 +141,7 @@ fn id_condition_fails_on_undecodable_record() {
 
 #[test]
 fn id_condition_waits_for_batches_in_flight() {
-    let ingest = Ingest::ephemeral().unwrap();
+    let ingest = in_memory();
     let unwritten = SubmitOptions::new()
         .condition(Condition::NoneWritten { ids: vec!["guarded".into()], since: LogOffset(0) });
     for round in 0..50u64 {
@@ -155,7 +160,7 @@ fn id_condition_waits_for_batches_in_flight() {
 
 #[test]
 fn async_submit_works_without_tokio() {
-    let ingest = Ingest::ephemeral().unwrap();
+    let ingest = in_memory();
     let seq_ids = pollster::block_on(async {
         let first = ingest.collection(COLLECTION).submit(&records(2))?;
         let second = ingest.collection(COLLECTION).submit(&records(1))?;
@@ -185,7 +190,7 @@ fn dropping_last_handle_closes_log() {
 #[test]
 fn callback_can_close_log() {
     for delivery in [Delivery::Threaded, Delivery::Inline] {
-        let ingest = Ingest::ephemeral().unwrap();
+        let ingest = in_memory();
         let (handle, (tx, rx)) = (ingest.clone(), mpsc::channel());
         let consume = move |_: &[LogRecord]| {
             tx.send(handle.close())?;
@@ -200,7 +205,7 @@ fn callback_can_close_log() {
 
 #[test]
 fn fork_supports_cursors_conditions_and_subscriptions() {
-    let ingest = Ingest::ephemeral().unwrap();
+    let ingest = in_memory();
     ingest.submit_embeddings(COLLECTION, &records(3)).unwrap();
     ingest.collection(COLLECTION).cursor("compaction").advance(SeqId(2)).unwrap();
     let fork = StreamId::from_u128(8);
@@ -237,10 +242,10 @@ fn read_only_log_allows_subscriptions_but_not_writes() {
     assert_eq!(take(&rx, 3), [1, 2, 3]);
     let results = [
         ("submit", ingest.submit_embeddings(COLLECTION, &records(1)).map(drop)),
-        ("purge_upto", ingest.collection(COLLECTION).purge(SeqId(2)).map(drop)),
+        ("purge_upto", ingest.collection(COLLECTION).purge(SeqId(0)).map(drop)),
         ("delete_log", ingest.delete_log(COLLECTION)),
         ("fork_log", ingest.collection(COLLECTION).fork(StreamId::from_u128(8), LogOffset(1)).map(drop)),
-        ("advance_cursor", ingest.collection(COLLECTION).cursor("c").advance(SeqId(2)).map(drop)),
+        ("advance_cursor", ingest.collection(COLLECTION).cursor("c").advance(SeqId(0)).map(drop)),
         ("reset", ingest.reset()),
     ];
     for (method, result) in results {
@@ -250,7 +255,7 @@ fn read_only_log_allows_subscriptions_but_not_writes() {
 
 /// Returns a log with six records, the fourth of which is not an operation record.
 fn log_with_undecodable_record() -> Ingest {
-    let ingest = Ingest::ephemeral().unwrap();
+    let ingest = in_memory();
     ingest.submit_embeddings(COLLECTION, &records(3)).unwrap();
     ingest.log().unwrap().stream(COLLECTION).append(["not a record"]).unwrap();
     ingest.submit_embeddings(COLLECTION, &records(2)).unwrap();

@@ -170,7 +170,7 @@ fn record_outlives_log() {
     let dir = tempfile::tempdir().unwrap();
     let log = small_options().open(dir.path()).unwrap();
     log.stream(stream(1)).append(batch(7, 1, 3_000)).unwrap();
-    let record = log.record(SeqId(1)).unwrap().unwrap();
+    let record = log.record(log.committed()).unwrap().unwrap();
     log.close().unwrap();
     drop(log);
     drop(dir);

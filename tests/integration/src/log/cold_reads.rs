@@ -23,7 +23,8 @@ fn bytes_fetched_by_thread() -> u64 {
 fn bytes_fetched(directory: &Path, mode: ReadMode, opens_segments: bool, read: Read) -> u64 {
     let log = Options::new().read_mode(mode).open_read_only(directory).unwrap();
     if !opens_segments {
-        (0..RECORDS_PER_STREAM).for_each(|n| _ = log.record(SeqId(n * STREAMS + 250)).unwrap());
+        (0..RECORDS_PER_STREAM)
+            .for_each(|n| _ = log.record(SeqId(log.committed().0 - n * STREAMS - 250)).unwrap());
     }
     for entry in fs::read_dir(directory).unwrap() {
         let path = entry.unwrap().path();
@@ -65,7 +66,7 @@ fn scattered_reads_do_not_fetch_their_surroundings() {
         }),
         ("by SeqId", |log| {
             for n in 0..RECORDS_PER_STREAM {
-                log.record(SeqId(n * STREAMS + 300)).unwrap().unwrap();
+                log.record(SeqId(log.committed().0 - n * STREAMS - 300)).unwrap().unwrap();
             }
         }),
     ];

@@ -345,7 +345,7 @@ fn short_sessions_leave_few_files() {
         assert_clean(&storage);
         let log = open(&options, &storage);
         assert_eq!(read_all(&log).len(), sessions as usize);
-        assert_eq!(read_all(&log).last().unwrap().seq_id.0, sessions);
+        assert_eq!(read_all(&log).last().unwrap().seq_id, log.committed());
         // The segments alone must be enough to recover every record.
         log.close().unwrap();
         ["checkpoint-0", "checkpoint-1"].into_iter().for_each(|name| storage.remove(name).unwrap());

@@ -32,14 +32,14 @@ fn new_log_starts_at_given_seq_id() {
             let log = open(&options, &storage);
             log.admin().continue_at(SeqId(first)).unwrap();
             let appended = log.stream(stream(1)).append(batch(0, 2, 9)).unwrap();
-            // The control records consume two SeqIds.
-            let first = if first == 3 { 4 } else { first };
+            // A skip consumes at least three SeqIds.
+            let first = first.max(4);
             assert_eq!((appended.first_seq_id, appended.first_log_offset), (SeqId(first), LogOffset(1)));
             check_all_views(&options, &storage, log, |log, context| {
                 let seq_ids: Vec<u64> = read_all(log).iter().map(|record| record.seq_id.0).collect();
                 assert_eq!(seq_ids, [first, first + 1], "{context}");
                 let before = log.record(SeqId(first / 2));
-                assert!(first < 5 || matches!(before, Err(Error::Gone { .. })), "{context}: {before:?}");
+                assert!(first < 5 || matches!(before, Err(Error::Diverged { .. })), "{context}: {before:?}");
             });
         }
     }
@@ -79,10 +79,7 @@ fn existing_records_are_kept() {
                 read_stream(log, stream(1)).iter().map(|record| record.log_offset.0).collect();
             assert_eq!(offsets, (1..=12).collect::<Vec<_>>(), "{context}");
             let error = log.record(SeqId(5_000)).unwrap_err();
-            assert!(
-                matches!(error, Error::Gone { next: SeqId(next), .. } if next < 1 << 40),
-                "{context}: {error}"
-            );
+            assert!(matches!(error, Error::Diverged { shared: SeqId(3_999), .. }), "{context}: {error}");
         });
         assert_eq!(reader.next_record().unwrap().unwrap().seq_id, SeqId(3_000));
     }
@@ -97,12 +94,12 @@ fn moving_backwards_is_rejected() {
         assert!(matches!(error, Error::OutOfRange { .. }), "{error}");
     };
     for invalid in [0, 1, 5, u64::MAX] {
-        assert_rejected(log.admin().continue_at(SeqId(invalid)));
         assert_rejected(log.stream(stream(1)).continue_at(LogOffset(invalid)));
     }
     assert_rejected(log.stream(stream(2)).continue_at(LogOffset(0)));
     let before = log.committed();
-    log.admin().continue_at(SeqId(6)).unwrap();
+    [0, u64::MAX].into_iter().for_each(|next| assert_rejected(log.admin().continue_at(SeqId(next))));
+    [1, 6].into_iter().for_each(|reached| log.admin().continue_at(SeqId(reached)).unwrap());
     log.stream(stream(1)).continue_at(LogOffset(6)).unwrap();
     log.stream(stream(2)).continue_at(LogOffset(1)).unwrap();
     assert_eq!(log.committed(), before, "a no-op wrote a control record");

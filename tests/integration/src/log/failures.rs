@@ -139,9 +139,9 @@ fn failed_appends_do_not_reappear_after_close() {
     log.close().unwrap();
     let log = open(&small_options(), &*storage.inner);
     assert_eq!(log.committed(), SeqId(1));
-    // The SeqIds and offsets of the failed appends are reassigned.
+    // Only the offsets of the failed appends are reassigned.
     let appended = log.stream(stream(1)).append(batch(1, 1, 100)).unwrap();
-    assert_eq!((appended.first_seq_id.0, appended.first_log_offset.0), (2, 2));
+    assert!(appended.first_seq_id.0 > 6 && appended.first_log_offset.0 == 2, "{appended:?}");
     assert_eq!(log.stream(stream(3)).append(batch(2, 1, 100)).unwrap().first_log_offset.0, 1);
     assert_well_formed(&read_all(&log));
 }

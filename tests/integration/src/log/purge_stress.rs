@@ -11,7 +11,7 @@ use testkit::{batch, open, open_follower, run_threads, sampled_tests, small_opti
 
 fn purge_or_advance(log: &Log, rng: &mut Rng) {
     let id = stream(rng.u128(1..=3));
-    let position = SeqId(log.committed().0.saturating_sub(rng.u64(..40)));
+    let position = testkit::position_before(log, log.committed().0.saturating_sub(rng.u64(..40)));
     match rng.u8(..4) {
         0 => match log.stream(id).purge(position) {
             Ok(_) | Err(Error::BlockedByCursor { .. }) => {}
@@ -54,7 +54,7 @@ fn assert_contiguous(mut reader: Reader, id: StreamId) {
 
 fn read_randomly(log: &Log, rng: &mut Rng) {
     let id = stream(rng.u128(1..=3));
-    let start = SeqId(log.committed().0.saturating_sub(rng.u64(..120)).max(1));
+    let start = testkit::position_before(log, log.committed().0.saturating_sub(rng.u64(1..120))).next();
     match rng.u8(..5) {
         0 => assert_ascending(log.reader(start..).unwrap().skip_purged().take(60)),
         1 | 2 => assert_contiguous(log.stream(id).read(start..).unwrap(), id),

@@ -44,7 +44,14 @@ fn read_from_a_position_lost_in_a_power_cut_fails() {
                 log.stream(stream(1)).read(SeqId(first)..),
             ];
             for error in readers.map(Result::unwrap_err) {
-                assert!(matches!(error, Error::NotCommitted { committed: SeqId(50), .. }), "{error}");
+                assert!(
+                    matches!(
+                        error,
+                        Error::Diverged { shared: SeqId(50), .. }
+                            | Error::NotCommitted { committed: SeqId(50), .. }
+                    ),
+                    "{error}"
+                );
             }
             let error = log.stream(stream(1)).read_offsets(LogOffset(first)..).unwrap_err();
             assert!(matches!(error, Error::OutOfRange { .. }) && error.to_string().contains("51"), "{error}");
@@ -147,12 +154,12 @@ fn repaired_log() -> (Log, u64, u64) {
 
 fn repaired_storage() -> MemoryStorage {
     let storage = MemoryStorage::new();
-    for streams in [&[1, 2, 1][..], &[1, 2, 1], &[3, 1, 1]] {
-        // Every session starts a new segment. Large records keep the segments from being merged.
-        let log = open(&manual_options(), &storage);
-        streams.iter().for_each(|n| _ = log.stream(stream(*n)).append(batch(0, 1, 15_000)).unwrap());
-        log.close().unwrap();
+    let log = open(&manual_options(), &storage);
+    for n in [1, 2, 1, 1, 2, 1, 3, 1, 1] {
+        // Three records fill a segment.
+        log.stream(stream(n)).append(batch(0, 1, 18_000)).unwrap();
     }
+    log.close().unwrap();
     storage.remove(&segment_names(&storage)[1]).unwrap();
     assert_eq!(check::repair(Arc::new(storage.clone())).unwrap().lost, [SeqId(4)..=SeqId(6)]);
     storage

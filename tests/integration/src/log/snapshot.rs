@@ -54,7 +54,7 @@ fn includes_committed_records_and_opens_without_scan() {
         let copy = options.open(&target).unwrap();
         assert!(copy.recovery().clean && copy.recovery().scanned_bytes == 0, "{:?}", copy.recovery());
         assert!(read_all(&copy) == records_up_to(&log, report.seq_id));
-        assert_eq!(copy.stream(stream(0)).append(["new"]).unwrap().first_seq_id, report.seq_id.next());
+        assert!(copy.stream(stream(0)).append(["new"]).unwrap().first_seq_id > log.committed());
     }
 }
 
@@ -66,16 +66,18 @@ fn captures_cursors_purge_points_and_producers() {
     for n in 0..100 {
         log.stream(stream(n % 2)).append(batch(n as u64, 1, 3_000)).unwrap();
     }
+    let first = read_all(&log)[0].seq_id;
+    let nth = |n: u64| SeqId(first.0 + n - 1);
     log.stream(stream(2)).append_with(["first"], &producer(1)).unwrap();
-    log.stream(stream(0)).cursor("index").advance(SeqId(41)).unwrap();
+    log.stream(stream(0)).cursor("index").advance(nth(41)).unwrap();
     log.checkpoint().unwrap();
-    log.stream(stream(0)).cursor("index").advance(SeqId(61)).unwrap();
+    log.stream(stream(0)).cursor("index").advance(nth(61)).unwrap();
     log.stream(stream(0)).purge_consumed().unwrap();
-    log.stream(stream(1)).purge(SeqId(50)).unwrap();
+    log.stream(stream(1)).purge(nth(50)).unwrap();
     let report = log.snapshot(dir.path().join("copy")).unwrap();
 
-    log.stream(stream(0)).cursor("index").advance(SeqId(81)).unwrap();
-    log.stream(stream(0)).cursor("another").advance(SeqId(81)).unwrap();
+    log.stream(stream(0)).cursor("index").advance(nth(81)).unwrap();
+    log.stream(stream(0)).cursor("another").advance(nth(81)).unwrap();
     log.stream(stream(0)).purge_consumed().unwrap();
     log.stream(stream(1)).delete().unwrap();
     log.stream(stream(2)).append_with(["second"], &producer(2)).unwrap();
@@ -84,14 +86,14 @@ fn captures_cursors_purge_points_and_producers() {
     assert_dir_clean(&dir.path().join("copy"));
     let copy = small_options().open(dir.path().join("copy")).unwrap();
     let cursors: Vec<_> = copy.cursors().into_iter().map(|cursor| (cursor.name, cursor.seq_id)).collect();
-    assert_eq!(cursors, [("index".to_owned(), SeqId(61))]);
-    assert_eq!((purge_seq_id(&copy, stream(0)), purge_seq_id(&copy, stream(1))), (SeqId(61), SeqId(50)));
+    assert_eq!(cursors, [("index".to_owned(), nth(61))]);
+    assert_eq!((purge_seq_id(&copy, stream(0)), purge_seq_id(&copy, stream(1))), (nth(61), nth(50)));
     assert_eq!(read_stream(&copy, stream(1)).len(), 25);
     assert_eq!(copy.last_sequence(ProducerId::from_u128(7)), Some(1));
     let retry = copy.stream(stream(2)).append_with(["first"], &producer(1)).unwrap();
     assert!(retry.first_seq_id <= report.seq_id && retry.first_log_offset == LogOffset(1));
     let next = copy.stream(stream(0)).append(["next"]).unwrap();
-    assert_eq!((next.first_seq_id, next.first_log_offset), (report.seq_id.next(), LogOffset(51)));
+    assert!(next.first_seq_id > report.seq_id && next.first_log_offset == LogOffset(51), "{next:?}");
 }
 
 /// Stops the test's threads when dropped, even after a panic.
@@ -201,7 +203,7 @@ fn empty_and_fully_purged_logs_can_be_copied() {
     let copy = small_options().open(&target).unwrap();
     assert!(read_all(&copy).is_empty() && copy.committed() == report.seq_id);
     let next = copy.stream(stream(1)).append(["next"]).unwrap();
-    assert_eq!((next.first_seq_id, next.first_log_offset), (report.seq_id.next(), LogOffset(61)));
+    assert!(next.first_seq_id > report.seq_id && next.first_log_offset == LogOffset(61), "{next:?}");
 }
 
 #[test]

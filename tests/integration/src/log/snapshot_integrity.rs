@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use stratalog::storage::DiskStorage;
-use stratalog::{Durability, Error, Log, Maintenance, Options, SeqId, check};
+use stratalog::{Durability, Error, Log, Maintenance, Options, check};
 #[cfg(unix)]
 use testkit::unprivileged::{mode, set_mode};
 #[cfg(unix)]
@@ -175,7 +175,7 @@ fn incomplete_backup_is_not_restored() {
     let storage = DiskStorage::existing(backup).unwrap();
     assert!(!check::verify(&storage, &mut |_| {}).unwrap().is_clean());
     check::force_repair(Arc::new(storage)).unwrap();
-    assert_eq!(Log::restore(backup, backup.with_file_name("repaired")).unwrap().seq_id, SeqId(RECORDS));
+    assert_eq!(Log::restore(backup, backup.with_file_name("repaired")).unwrap().seq_id, log.committed());
     paths(backup, "").iter().for_each(|path| Corruption::Remove.apply(path));
     assert!(matches!(Log::restore(backup, &restored), Err(Error::NotALog { .. })));
     assert!(!restored.exists());
@@ -200,7 +200,7 @@ fn includes_last_batch_of_live_or_killed_writer() {
             for source in [&live, &killed] {
                 let reader = Log::open_read_only(source).unwrap();
                 let (visible, backup) = (reader.committed(), source.with_extension("backup"));
-                assert_eq!(reader.snapshot(&backup).unwrap().seq_id, SeqId(1_000));
+                assert_eq!(reader.snapshot(&backup).unwrap().seq_id, log.committed());
                 assert_intact(&backup, 1_000);
                 assert!(reader.committed() == visible && files(source) == image);
             }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::{fs, thread};
 
 use stratalog::storage::DiskStorage;
-use stratalog::{Error, Log, Maintenance, SeqId, check};
+use stratalog::{Error, Log, Maintenance, check};
 use testkit::{batch, files, quiet_options, read_all, small_options, stream};
 
 fn append_records(log: &Log, from: u64, count: u64) {
@@ -161,7 +161,7 @@ fn restore_creates_log_and_never_overwrites() {
     let restored_log = small_options().open(&restored).unwrap();
     assert!(read_all(&restored_log) == read_all(&log));
     append_records(&restored_log, 100, 60);
-    restored_log.stream(stream(1)).purge(SeqId(80)).unwrap();
+    restored_log.stream(stream(1)).purge(testkit::seq_at(&restored_log, stream(1), 80)).unwrap();
     restored_log.close().unwrap();
     assert!(files(&target) == before, "the snapshot changed");
     assert!(matches!(Log::restore(dir.path().join("none"), dir.path().join("new")), Err(Error::Io { .. })));

@@ -106,7 +106,7 @@ fn sync_fails_until_the_error_of_a_submitted_batch_is_received() {
         }
         submit_and_forget(&log, 1);
         log.sync().unwrap();
-        assert_eq!(log.durable(), SeqId(1));
+        assert_eq!(log.durable(), testkit::read_all(&log)[0].seq_id);
         log.close().unwrap();
     }
 }
@@ -118,10 +118,10 @@ fn every_barrier_reports_a_failed_batch_that_nobody_waits_for() {
         let (storage, options) = (FaultyStorage::default(), manual_options().durability(durability));
         let log = open(&options, &storage);
         drop(submit_to_full_volume(&log, &storage));
-        log.stream(stream(2)).append(batch(0, 1, 100)).unwrap();
+        let appended = log.stream(stream(2)).append(batch(0, 1, 100)).unwrap();
         for barrier in [Log::sync, Log::sync, Log::checkpoint, Log::close, Log::close] {
             assert_reports_failed_batch(barrier(&log));
-            assert_eq!(log.durable(), SeqId(1));
+            assert_eq!(log.durable(), appended.first_seq_id);
         }
         let reopened = open(&options, &storage);
         assert!(reopened.recovery().clean);

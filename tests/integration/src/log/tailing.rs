@@ -109,11 +109,11 @@ fn reader_follows_segment_replaced_after_failed_append() {
             (log.reader(..).unwrap(), log.stream(stream(1)).read(..).unwrap());
         let (mut seen, mut seen_in_stream) = (Vec::new(), Vec::new());
         storage.fail_nth(nth, false);
-        let (mut appended, mut errors) = (0, Vec::new());
+        let (mut expected, mut errors) = (Vec::new(), Vec::new());
         for n in 0..8 {
             // Each record fills a segment.
             match log.stream(stream(1)).append(batch(n, 1, 50 << 10)) {
-                Ok(_) => appended += 1,
+                Ok(appended) => expected.push(appended.first_seq_id),
                 Err(error) => errors.push(error),
             }
             drain(&mut log_reader, &mut seen);
@@ -122,8 +122,9 @@ fn reader_follows_segment_replaced_after_failed_append() {
         failures += errors.len();
         // If the log is poisoned during a commit, that append fails but may still be visible.
         let is_poisoned = matches!(errors.first(), Some(Error::Poisoned(_)));
-        let unacknowledged = u64::from(is_poisoned && log.committed() > SeqId(appended));
-        let expected: Vec<SeqId> = (1..=appended + unacknowledged).map(SeqId).collect();
+        if is_poisoned && log.committed() > expected.last().copied().unwrap_or_default() {
+            expected.push(log.committed());
+        }
         assert_eq!(seen, expected, "{nth} {errors:?} {options:?}");
         assert_eq!(seen_in_stream, expected, "{nth} {errors:?} {options:?}");
     }

@@ -58,7 +58,8 @@ fn search_matches_linear_scan() {
                 }
                 14 => drop(log.stream(id).cursor("a").advance(log.committed())),
                 15..=16 => {
-                    let up_to = SeqId(log.committed().0.saturating_sub(rng.u64(..12)));
+                    let up_to =
+                        testkit::position_before(&log, log.committed().0.saturating_sub(rng.u64(..12)));
                     log.stream(id).cursor("a").remove().unwrap();
                     log.stream(id).purge(up_to).unwrap();
                 }

@@ -102,11 +102,12 @@ fn repair_keeps_streams_deleted_when_they_skip_lost_offsets() {
     let log = log_with_deletion(&storage);
     log.close().unwrap();
     let log = open(&manual_options(), &storage);
-    let lost = log.stream(KEPT).append(batch(0, 1, 100)).unwrap().first_seq_id;
+    log.stream(KEPT).append(batch(0, 1, 100)).unwrap();
     (0..2).for_each(|_| assert!(append(&log, stream(3), 1) > 0));
     let crashed = storage.copy().unwrap();
-    let segment = crashed.open(&format!("{:020}.segment", lost.0), Access::Write).unwrap();
-    segment.write_at(&[0xff; 64], 4_096).unwrap();
+    let segment = crashed.open(&testkit::segment_names(&crashed).pop().unwrap(), Access::Write).unwrap();
+    // The batch follows a skip frame.
+    segment.write_at(&[0xff; 64], 4_096 + 64).unwrap();
     check::force_repair(Arc::new(crashed.clone())).unwrap();
     let log = open(&manual_options(), &crashed);
     assert_eq!(listed(&log), [KEPT, stream(3)]);

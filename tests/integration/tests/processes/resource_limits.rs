@@ -114,13 +114,13 @@ fn writer(directory: &Path, segments: u64) {
     for maintenance in [Maintenance::Threads, Maintenance::Caller] {
         let log =
             buffered_options().maintenance(maintenance).checkpoint_bytes(1 << 40).open(directory).unwrap();
-        let (before, mut peak) = (log.committed().0, 0);
+        let (before, mut peak) = (log.stats().commits.records, 0);
         for n in 1..=200 {
             log.stream(stream(3)).append(batch(n, 1, RECORD_BYTES)).unwrap();
             peak = peak.max(usage(directory).0);
         }
         assert!(peak <= 40, "{peak} descriptors with {maintenance:?}");
-        assert_eq!(log.committed().0, before + 200);
+        assert_eq!(log.stats().commits.records, before + 200);
         read_and_measure(&log, directory, segments);
         log.close().unwrap();
     }

@@ -111,7 +111,7 @@ fn only_a_log_without_background_work_opens_without_threads() {
         pollster::block_on(orders.submit(["record"]).unwrap()).unwrap();
         orders.append(["record"]).unwrap();
         assert_eq!(failing.status().state, SubscriptionState::Stopped, "a retry needs the timer");
-        assert_lacks_thread(orders.pull(PullOptions::new().end(SeqId(9))).unwrap().next_batch(None));
+        assert_lacks_thread(orders.pull(PullOptions::new().end(SeqId::MAX)).unwrap().next_batch(None));
         log.run_maintenance().unwrap();
         log.close().unwrap();
     });
@@ -160,7 +160,7 @@ fn buffered_log_rejects_appends_while_it_cannot_sync() {
 
         allow_threads();
         wait_until("an append is accepted", || orders.append(["accepted"]).is_ok());
-        wait_until("it is synced", || log.durable() == SeqId(1));
+        wait_until("it is synced", || log.durable() > SeqId(0));
     });
 }
 

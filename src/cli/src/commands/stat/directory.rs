@@ -11,7 +11,7 @@ use stratalog::stats::{CheckpointStats, DirectoryStats, SegmentStats, Watermarks
 
 use super::row;
 use crate::collection::Names;
-use crate::formatting::{bytes, count, list, quantity, table, utc};
+use crate::formatting::{bytes, list, quantity, table, utc};
 
 /// Clock skew below this threshold is normal and is not reported.
 const MAX_CLOCK_SKEW_SECS: u64 = 60;
@@ -96,7 +96,6 @@ impl<'a> DirectoryReport<'a> {
 
     pub(super) fn write_watermarks(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Watermarks { committed, durable, .. } = self.stats.watermarks;
-        let (committed, durable) = (count(committed.0), count(durable.0));
         row(f, "watermarks", format!("committed {committed}, durable {durable}"))?;
         if self.unconfirmed_records() > 0 {
             let hidden = quantity(self.unconfirmed_records(), "more record");
@@ -141,7 +140,7 @@ impl<'a> DirectoryReport<'a> {
             let age = self.age_seconds(checkpoint);
             let age = age.map_or("at an unknown time".to_owned(), |age| format!("{age:.0} s ago"));
             let clean = if checkpoint.clean { " (clean shutdown)" } else { "" };
-            let (generation, last) = (checkpoint.generation, count(checkpoint.last_seq_id.0));
+            let (generation, last) = (checkpoint.generation, checkpoint.last_seq_id);
             format!("generation {generation}, up to SeqId {last}, written {age}{clean}")
         });
         row("checkpoint", checkpoint.unwrap_or("none yet".into()))?;
@@ -214,7 +213,7 @@ impl Segment<'_> {
             others => format!(" and {}", quantity(others, "other")),
         };
         let cursor = match (&pin.cursor, self.cursor_seq_id) {
-            (Some(cursor), Some(seq_id)) => format!("cursor {cursor} at SeqId {}", count(seq_id)),
+            (Some(cursor), Some(seq_id)) => format!("cursor {cursor} at SeqId {seq_id}"),
             _ => "without a cursor".to_owned(),
         };
         format!("collection {} ({cursor}){others}", self.names.get(pin.stream))

@@ -161,11 +161,11 @@ impl fmt::Display for Report<'_> {
             row(f, "service", format!("stratalogd {version}"))?;
         }
         if let Some((log, last)) = &status.copy_of {
-            row(f, "copy of", format!("log {log} up to SeqId {}", count(last.0)))?;
+            row(f, "copy of", format!("log {log} up to SeqId {last}"))?;
         }
         match &self.directory {
             Some(directory) => directory.write_watermarks(f)?,
-            None => row(f, "committed", count(status.newest_seq_id.0))?,
+            None => row(f, "committed", status.newest_seq_id.to_string())?,
         }
         let purged = match collections.iter().filter(|entry| entry.status.purged.is_some()).count() {
             0 => String::new(),

@@ -164,6 +164,7 @@ fn read_lines(
                 let (seq_id, log_offset) = (SeqId(line.seq_id), LogOffset(line.log_offset));
                 end.position += text.len() as u64;
                 end.last = Some(LastRecord { seq_id, log_offset });
+                text.clear();
             }
             _ if text.len() as u64 == MAX_LINE_BYTES => {
                 return Ok(Some(Err(unrecognized_data(end.position))));

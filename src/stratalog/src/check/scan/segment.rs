@@ -373,7 +373,13 @@ impl<'a> SegmentScan<'a> {
         for (index, (_, _, bytes)) in (0..).zip(raw_records(header, content)) {
             let seq = header.first_seq + u64::from(index);
             let control = Control::decode_at(bytes, seq);
-            after_gap |= matches!(control, Ok(Control::Skipped { .. }));
+            // A corrupt record directly after a skip frame may have declared a gap too.
+            let follows_skip = index == 0 && frame.position == DATA_START + FRAME_HEADER_BYTES as u64;
+            if matches!(control, Ok(Control::Skipped { .. })) || follows_skip && frame.is_record_corrupt(0) {
+                // The skipped log offsets count as records that were freed here.
+                self.result.streams.mark_freed(seq, seq + 1);
+                after_gap = true;
+            }
             match &control {
                 // A corrupt record could name any stream and offset.
                 _ if frame.is_record_corrupt(index) => {}

@@ -115,8 +115,17 @@ impl Follower {
             checked?;
             return Err(Error::Invalid(format!("the log in {} was replaced; open it again", storage.name())));
         }
-        retry_conflicts(storage, || self.try_refresh(&mut tail, ScanMode::Poll).map(Some))
-            .map_err(|error| check_history(storage, seen).and_then(Result::err).unwrap_or(error))
+        retry_conflicts(storage, || self.try_refresh(&mut tail, ScanMode::Poll).map(Some)).map_err(|error| {
+            match check_history(storage, seen) {
+                Some(Err(diverged)) => diverged,
+                None if error.is_not_found() => Error::io(
+                    "follow",
+                    storage.name(),
+                    io::Error::new(io::ErrorKind::NotFound, "the log was removed or replaced"),
+                ),
+                _ => error,
+            }
+        })
     }
 
     /// Like [`refresh`](Self::refresh), but may fail if the writer removes or replaces a file meanwhile.

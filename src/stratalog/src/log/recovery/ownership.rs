@@ -50,14 +50,19 @@ pub(crate) fn check(storage: &dyn Storage) -> Result<()> {
 }
 
 /// Rejects part of a copy. The first segments of a log form a valid log, so only a checkpoint or `ORIGIN` shows
-/// where it ends. A log that has neither yet still has the lock file of its first writer.
+/// where it ends. A log that has neither yet still has the working files of its first writer.
 fn check_has_end(storage: &dyn Storage, files: &[ListedFile]) -> Result<()> {
-    let is_proof =
-        |file: &ListedFile| matches!(file.kind, FileKind::Checkpoint | FileKind::Origin | FileKind::Lock);
+    let is_proof = |file: &ListedFile| {
+        matches!(
+            file.kind,
+            FileKind::Checkpoint | FileKind::Origin | FileKind::Lock | FileKind::Reserve | FileKind::Spare
+        )
+    };
     if !storage.has_lock_file() || files.iter().any(is_proof) {
         return Ok(());
     }
-    let found = "an incomplete copy of one, without a checkpoint, ORIGIN or LOCK; copy the remaining files";
+    let found = "an incomplete copy of one, without a checkpoint, ORIGIN or LOCK; copy the remaining \
+                 files, or create an empty LOCK to accept it as it is";
     Err(Error::NotALog { directory: storage.name(), found: found.into() })
 }
 

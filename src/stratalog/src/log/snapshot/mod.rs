@@ -88,26 +88,20 @@ pub(crate) fn read_origin(storage: &dyn Storage) -> Result<Option<OriginFile>> {
     OriginFile::decode(bytes.get(..len).unwrap_or_default()).map(Some).map_err(|e| e.in_file(ORIGIN))
 }
 
-/// Reads the `ORIGIN` file when opening a log that ends before `next_seq`, and checks that no copied record is
-/// missing. A corrupt file yields an unknown origin without any IDs.
-pub(crate) fn load_origin(
-    storage: &dyn Storage,
-    listing: &DirectoryListing,
-    next_seq: u64,
-) -> Result<Option<OriginFile>> {
+/// Reads the `ORIGIN` file when opening a log. A corrupt file yields an unknown origin without any IDs.
+pub(crate) fn load_origin(storage: &dyn Storage, listing: &DirectoryListing) -> Result<Option<OriginFile>> {
     if !listing.origin {
         return Ok(None);
     }
     match read_origin(storage) {
         Err(Error::Corrupt(_)) => Ok(Some(OriginFile::default())),
-        Ok(Some(origin)) => check_reaches(next_seq, origin.last_seq).map(|()| Some(origin)),
         result => result,
     }
 }
 
 /// Fails if a log that ends before `next_seq` lacks `required_seq`. One that has lost its last segments and its
 /// checkpoints otherwise looks valid.
-fn check_reaches(next_seq: u64, required_seq: u64) -> Result<()> {
+pub(crate) fn check_reaches(next_seq: u64, required_seq: u64) -> Result<()> {
     if next_seq > required_seq {
         return Ok(());
     }
