@@ -52,8 +52,7 @@ struct RemoteBackend {
 
 pub(crate) fn connect(address: &str, options: &ClientOptions) -> Result<Ingest> {
     let rpc = Arc::new(RpcClient::new(address, options)?);
-    let status = call!(rpc, ReadOnly, get_status(v1::GetStatusRequest {}))?;
-    rpc.history.record_status(&status);
+    let status = rpc.identify(call!(rpc, ReadOnly, get_status(v1::GetStatusRequest {}))?);
     let info = BackendInfo {
         address: address.to_owned(),
         max_batch_records: status.max_batch_records as usize,
@@ -61,7 +60,7 @@ pub(crate) fn connect(address: &str, options: &ClientOptions) -> Result<Ingest> 
         timeout: options.deadline,
         conditions: ConditionSupport::All,
     };
-    let cache = Arc::default();
+    let cache = Arc::clone(&rpc.cache);
     let (task, submits) = SubmitStream::new(&rpc);
     rpc.runtime.spawn(task.run());
     let backend = RemoteBackend {
@@ -84,7 +83,6 @@ impl RemoteBackend {
         batch: &Batch,
         options: &SubmitOptions,
     ) -> Result<(oneshot::Receiver<BatchResult>, Receipt)> {
-        self.rpc.history.check()?;
         let deadline = Instant::now() + self.rpc.deadline;
         let records = copy_records(batch);
         let bytes = records.iter().map(Bytes::len).sum();
@@ -140,9 +138,8 @@ impl RemoteBackend {
             receipt.confirm();
             let appended = result.map_err(Arc::unwrap_or_clone)?;
             if let Some(last) = appended.last_seq_id() {
-                let mut status = CollectionStatus::new(last);
-                status.newest_seq_id = last;
-                status.log_offsets.end = LogOffset(appended.first_log_offset.0 + u64::from(appended.count));
+                let offset = LogOffset(appended.first_log_offset.0 + u64::from(appended.count) - 1);
+                let status = CollectionStatus::ending_at(last, offset);
                 if cache.update(id, &status) {
                     cache.notify(id);
                 }
@@ -152,11 +149,15 @@ impl RemoteBackend {
     }
 
     fn get_collection(&self, id: StreamId, with_cursors: bool) -> Result<v1::Collection> {
-        let request = v1::GetCollectionRequest { collection: id.to_string(), with_cursors };
-        let response = call!(self.rpc, ReadOnly, get_collection(request))?;
-        self.rpc.history.record_collection(id, &response.status());
-        self.cache.update(id, &response.status());
-        Ok(response)
+        loop {
+            let before = self.cache.get(id);
+            let request = v1::GetCollectionRequest { collection: id.to_string(), with_cursors };
+            let response = call!(self.rpc, ReadOnly, get_collection(request))?;
+            if !before.is_some_and(|before| self.cache.rewind(id, &before, &response.status())) {
+                self.cache.update(id, &response.status());
+                return Ok(response);
+            }
+        }
     }
 
     fn locate(&self, id: StreamId, at: At) -> Result<Option<v1::Position>> {
@@ -215,12 +216,7 @@ impl Backend for RemoteBackend {
         let decode = |entry: v1::Record| {
             Record::new(SeqId(entry.seq_id), id, LogOffset(entry.log_offset), entry.unix_micros, entry.record)
         };
-        let records: Vec<_> =
-            call!(self.rpc, ReadOnly, read(request))?.records.into_iter().map(decode).collect();
-        if let Some(last) = records.last() {
-            self.rpc.history.record_read(last);
-        }
-        Ok(records)
+        Ok(call!(self.rpc, ReadOnly, read(request))?.records.into_iter().map(decode).collect())
     }
 
     fn collection(&self, id: StreamId) -> Result<CollectionStatus> {
@@ -228,20 +224,9 @@ impl Backend for RemoteBackend {
     }
 
     fn watch(&self, id: StreamId) -> Result<()> {
-        self.rpc.history.check()?;
-        let is_new = self.watcher.add(id)?;
+        self.watcher.add(id)?;
         // The watch stream may lag behind writes that other clients have just completed.
-        let offsets = self.collection(id)?.log_offsets;
-        if is_new && !offsets.is_empty() {
-            // A consumer that starts at the end reads nothing, but detecting a rollback requires a record's
-            // timestamp. An unreadable record must not prevent subscribing after it.
-            let _ = self.read(id, ReadFrom::Offset(offsets.end.previous()), 1, 1);
-        }
-        Ok(())
-    }
-
-    fn check_history(&self, _id: StreamId) -> Result<()> {
-        self.rpc.history.check()
+        self.collection(id).map(drop)
     }
 
     fn list_collections(&self, mut after: Option<StreamId>, limit: usize) -> Result<Vec<CollectionInfo>> {
@@ -401,7 +386,6 @@ impl Backend for RemoteBackend {
 
     fn status(&self) -> Result<IngestStatus> {
         let response = call!(self.rpc, ReadOnly, get_status(v1::GetStatusRequest {}))?;
-        self.rpc.history.record_status(&response);
         let mut status = IngestStatus::default();
         status.newest_seq_id = SeqId(response.newest_seq_id);
         status.cursors = response.cursors.into_iter().map(Cursor::try_from).collect::<Result<_>>()?;
@@ -414,7 +398,7 @@ impl Backend for RemoteBackend {
     }
 
     fn snapshot(&self, target: &Path) -> Result<SnapshotReport> {
-        // The download is not retried, so verify a restarted service first.
+        // The download is not retried, so learn of a restarted service first.
         self.status()?;
         snapshot::fetch(&self.rpc, target)
     }

@@ -8,8 +8,9 @@
 //! [`Unreachable`](stratalog::ingest::Error::Unreachable) if nothing was written, and otherwise with
 //! [`OutcomeUnknown`](stratalog::ingest::Error::OutcomeUnknown).
 //!
-//! A client is bound to the log that it first connected to. If that log is replaced or rolled back,
-//! subscriptions stop and all later requests fail with [`ErrorKind::Repair`](stratalog::ErrorKind::Repair).
+//! If the log is restored or replaced, a consumer whose position was lost fails with
+//! [`Diverged`](stratalog::Error::Diverged). So do the writes of a client whose records were lost, until it is
+//! replaced by a new one.
 //!
 //! # Examples
 //!
@@ -34,7 +35,6 @@
 //! ```
 
 mod backend;
-mod history;
 mod options;
 mod producers;
 mod rpc;

@@ -1,15 +1,18 @@
-//! RPCs with deadlines, retries and verification of the service instance.
+//! RPCs with deadlines and retries.
 
 use std::error::Error as _;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use backon::{BackoffBuilder as _, ExponentialBuilder};
-use stratalog::ErrorKind;
+use parking_lot::Mutex;
+use stratalog::backend::StatusCache;
 use stratalog::ingest::{Cancellation, Error, Result};
+use stratalog::{ErrorKind, SeqId, StreamId};
 use stratalog_proto::idempotency::RequestId;
+use stratalog_proto::v1::GetStatusResponse;
 use stratalog_proto::v1::ingest_client::IngestClient;
-use stratalog_proto::{INSTANCE_HEADER, INSTANCES_HEADER, epoch, status};
+use stratalog_proto::{INSTANCE_HEADER, INSTANCES_HEADER, LAST_APPEND_HEADER, epoch, status};
 use stratalog_runtime::{Runtime, Writer};
 use tokio::time::{self, Instant};
 use tonic::metadata::{Ascii, MetadataValue};
@@ -17,12 +20,11 @@ use tonic::transport::Channel;
 use tonic::{Code, ConnectError, Request, Response, Status};
 
 use crate::ClientOptions;
-use crate::history::{History, MAX_INSTANCES};
 
 const INITIAL_BACKOFF: Duration = Duration::from_millis(5);
 const MAX_BACKOFF: Duration = Duration::from_secs(1);
-
-const VERIFY_TIMEOUT: Duration = Duration::from_secs(60);
+/// The number of instances to remember if they share the log. A load balancer can spread requests over them.
+const MAX_INSTANCES: usize = 32;
 
 /// Returns the endless sequence of delays between attempts.
 pub(crate) fn backoff() -> impl Iterator<Item = Duration> {
@@ -56,10 +58,14 @@ pub(crate) struct RpcClient {
     client: IngestClient<Channel>,
     authorization: Option<MetadataValue<Ascii>>,
     pub(crate) address: String,
-    pub(crate) history: History,
+    pub(crate) cache: Arc<StatusCache>,
+    /// The last acknowledged record. A log that has lost any of this client's records has lost this one.
+    pub(crate) last_append: Mutex<Option<(StreamId, SeqId)>>,
+    /// The first response, which identifies the log.
+    first_status: OnceLock<GetStatusResponse>,
+    /// The service instances that may execute a request, newest first.
+    instances: Mutex<Vec<String>>,
     writer: OnceLock<Arc<Writer>>,
-    /// Held while a service instance is being verified.
-    verifying: Arc<tokio::sync::Mutex<()>>,
     pub(crate) deadline: Duration,
 }
 
@@ -77,11 +83,19 @@ impl RpcClient {
             client,
             authorization,
             address: address.to_owned(),
-            history: History::default(),
+            cache: Arc::default(),
+            last_append: Mutex::default(),
+            first_status: OnceLock::new(),
+            instances: Mutex::default(),
             writer: OnceLock::new(),
-            verifying: Arc::default(),
             deadline: options.deadline,
         })
+    }
+
+    /// Records the first response.
+    pub(crate) fn identify(&self, status: GetStatusResponse) -> &GetStatusResponse {
+        self.instances.lock().push(status.instance.clone());
+        self.first_status.get_or_init(|| GetStatusResponse { cursors: Vec::new(), ..status })
     }
 
     fn request<T>(&self, message: T, timeout: Duration) -> Request<T> {
@@ -93,8 +107,12 @@ impl RpcClient {
     /// Builds a request without a timeout, for a streaming RPC.
     pub(crate) fn streaming_request<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
-        if let Some(instances) = self.history.instances().and_then(|names| names.parse().ok()) {
-            request.metadata_mut().insert(INSTANCES_HEADER, instances);
+        let instances = self.first_status.get().map(|_| self.instances.lock().join(","));
+        let last_append = self.last_append.lock().map(|(id, seq_id)| format!("{id}:{seq_id}"));
+        for (key, value) in [(INSTANCES_HEADER, instances), (LAST_APPEND_HEADER, last_append)] {
+            if let Some(value) = value.and_then(|value| value.parse().ok()) {
+                request.metadata_mut().insert(key, value);
+            }
         }
         if let Some(authorization) = &self.authorization {
             request.metadata_mut().insert("authorization", authorization.clone());
@@ -104,7 +122,8 @@ impl RpcClient {
 
     /// Returns the writer for the service's log, which the first response has identified.
     pub(crate) fn writer(&self) -> &Arc<Writer> {
-        self.writer.get_or_init(|| Writer::shared(self.history.log_id()))
+        let log_id = || self.first_status.get().map(|status| status.log_id.clone()).unwrap_or_default();
+        self.writer.get_or_init(|| Writer::shared(log_id()))
     }
 
     pub(crate) fn client(&self) -> IngestClient<Channel> {
@@ -170,7 +189,7 @@ impl RpcClient {
                 }
                 id.insert_into(request.metadata_mut(), may_have_arrived.then_some(&recipients));
             }
-            let response = self.with_verification(call(self.client(), request));
+            let response = call(self.client(), request);
             let result = time::timeout(remaining, response).await.unwrap_or_else(|_| {
                 Err(Status::deadline_exceeded(format!("no response within {:?}", self.deadline)))
             });
@@ -197,9 +216,9 @@ impl RpcClient {
                     return Err(self.no_response(effect, &status, true));
                 }
                 Some(error) => return Err(error),
-                None if self.is_now_verified(&status) => delays = backoff(),
+                None if self.accept_instance(&status) => delays = backoff(),
                 // Once connected, a client waits for a bad certificate to be replaced.
-                None if tls_advice(&status).is_some() && self.history.log_id().is_empty() => {
+                None if tls_advice(&status).is_some() && self.first_status.get().is_none() => {
                     let message =
                         format!("TLS handshake with {} failed: {}", self.address, describe(&status));
                     return Err(Error::Remote { kind: ErrorKind::InvalidArgument, message });
@@ -237,52 +256,18 @@ impl RpcClient {
         Error::Remote { kind: ErrorKind::InvalidArgument, message }
     }
 
-    /// Awaits a call. If an unverified service instance rejects it, verifies the instance for the next retry.
-    pub(crate) async fn with_verification<T>(
-        self: &Arc<Self>,
-        call: impl Future<Output = Result<T, Status>>,
-    ) -> Result<T, Status> {
-        let check = || self.history.check().map_err(|error| status::to_status(&error));
-        check()?;
-        let status = match call.await {
-            Ok(response) => return Ok(response),
-            Err(status) => status,
-        };
-        if let Some(instance) = rejecting_instance(&status).map(str::to_owned) {
-            let (guard, rpc) = (Arc::clone(&self.verifying).lock_owned().await, Arc::clone(self));
-            // A separate task, so that a verification that outlasts the caller's deadline still completes.
-            let _ = tokio::spawn(async move {
-                rpc.verify(&instance).await;
-                drop(guard);
-            })
-            .await;
-            check()?;
+    /// If an unlisted instance has rejected a call, lists it and returns `true`. A retry need not back off.
+    pub(crate) fn accept_instance(&self, status: &Status) -> bool {
+        let Some(instance) = rejecting_instance(status) else { return false };
+        let mut instances = self.instances.lock();
+        if !instances.iter().any(|listed| listed == instance) {
+            // This precedes the instance's first response, so no consumer can skip to the end of a restored log.
+            self.cache.invalidate();
+            let is_shared = self.first_status.get().is_some_and(|status| status.service.is_empty());
+            instances.insert(0, instance.to_owned());
+            instances.truncate(if is_shared { MAX_INSTANCES } else { 1 });
         }
-        Err(status)
-    }
-
-    async fn verify(&self, instance: &str) {
-        // A load balancer may route the verification to a different instance.
-        for _ in 0..MAX_INSTANCES {
-            if self.history.is_verified(instance) || self.history.check().is_err() {
-                return;
-            }
-            let mut request = self.request(self.history.verification_request(), VERIFY_TIMEOUT);
-            request.metadata_mut().remove(INSTANCES_HEADER);
-            match self.client().verify_history(request).await {
-                Ok(response) => self.history.add_instance(response.into_inner()),
-                Err(status) if status.code() == Code::DataLoss => {
-                    self.history.fail(&self.address, status.message())
-                }
-                // The next rejected call tries again.
-                Err(_) => return,
-            }
-        }
-    }
-
-    /// Returns whether the instance that rejected a call is now verified, so that a retry need not back off.
-    pub(crate) fn is_now_verified(&self, status: &Status) -> bool {
-        rejecting_instance(status).is_some_and(|instance| self.history.is_verified(instance))
+        true
     }
 
     fn no_response(&self, effect: Effect, status: &Status, may_have_arrived: bool) -> Error {
@@ -323,8 +308,8 @@ fn may_still_commit(status: &Status) -> bool {
     }
 }
 
-/// Returns the service instance's ID if it rejected the call because the client has not verified it.
-pub(crate) fn rejecting_instance(status: &Status) -> Option<&str> {
+/// Returns the service instance's ID if it rejected the call because the client has not listed it.
+fn rejecting_instance(status: &Status) -> Option<&str> {
     status.metadata().get(INSTANCE_HEADER)?.to_str().ok()
 }
 

@@ -302,7 +302,7 @@ impl SubmitStream {
         let rpc = Arc::clone(&self.rpc);
         let mut request = rpc.streaming_request(requests.map(Outgoing::into_request));
         epoch::insert(request.metadata_mut(), self.epoch);
-        let mut connect = pin!(rpc.with_verification(client.submit_all(request)));
+        let mut connect = pin!(client.submit_all(request));
         let result = loop {
             tokio::select! {
                 result = &mut connect => break Some(result),
@@ -324,7 +324,7 @@ impl SubmitStream {
                 self.last_error = rpc::describe(&status);
                 if rpc::was_refused(&status) {
                     // The service read none of the batches.
-                    return rpc.is_now_verified(&status);
+                    return rpc.accept_instance(&status);
                 }
                 if !rpc::is_transport_error(&status) {
                     // A retry would be rejected too.
@@ -414,9 +414,10 @@ impl SubmitStream {
         }
         let Some(batch) = self.pop_oldest() else { return false };
         if let (Ok(appended), Ok(id)) = (&result, batch.request.collection.parse()) {
-            self.rpc.history.record_append(id, appended);
+            *self.rpc.last_append.lock() = appended.last_seq_id().map(|last| (id, last));
         }
-        if let Err(Error::OutcomeUnknown { .. }) = result {
+        // A new epoch needs a new stream, at whose start the service also checks the last append.
+        if let Err(Error::OutcomeUnknown { .. } | Error::Log(stratalog::Error::Diverged { .. })) = result {
             self.rpc.writer().end(self.epoch);
         }
         let result = match result {
@@ -554,7 +555,7 @@ mod tests {
             let rpc = RpcClient::new("http://127.0.0.1:1", &ClientOptions::new()).unwrap();
             // Tests of the same log would end each other's epochs.
             let log_id = ProducerId::temporary(HOUR).to_string();
-            rpc.history.record_status(&v1::GetStatusResponse { log_id, ..Default::default() });
+            rpc.identify(v1::GetStatusResponse { log_id, ..Default::default() });
             let (stream, handle) = SubmitStream::new(&Arc::new(rpc));
             Fixture { stream, handle }
         }

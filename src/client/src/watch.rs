@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
 use stratalog::backend::StatusCache;
-use stratalog::ingest::{Error, Result};
+use stratalog::ingest::{CollectionStatus, Error, Result};
 use stratalog::{Error as LogError, Resource, SeqId, StreamId};
 use stratalog_proto::MAX_WATCHED_COLLECTIONS;
 use stratalog_proto::v1::{WatchRequest, WatchResponse};
@@ -14,7 +14,6 @@ use tokio::sync::Notify;
 use tokio::sync::mpsc::{self, UnboundedReceiver, UnboundedSender};
 use tokio::{task, time};
 use tokio_stream::wrappers::UnboundedReceiverStream;
-use tonic::Code;
 
 use crate::rpc::{self, RpcClient};
 
@@ -42,12 +41,12 @@ struct State {
 struct Watch {
     /// The number of the request that added it to the current stream. Earlier responses do not cover it.
     request: u64,
-    /// Whether the service has sent its initial status.
-    is_confirmed: bool,
+    /// The status that the service has last sent.
+    reported: Option<CollectionStatus>,
 }
 
 impl Watcher {
-    /// Starts a watcher that runs until it is stopped or the log is found to have been replaced.
+    /// Starts a watcher that runs until it is stopped.
     pub(crate) fn spawn(rpc: &Arc<RpcClient>, cache: &Arc<StatusCache>) -> Arc<Self> {
         let (additions, rx) = mpsc::unbounded_channel();
         let watcher = Arc::new(Watcher {
@@ -63,36 +62,30 @@ impl Watcher {
             tokio::select! {
                 () = this.run(rx) => {}
                 () = this.shutdown.notified() => {}
-                () = this.rpc.history.failed() => {
-                    this.stop();
-                    // Idle consumers notice the failure only when they are woken.
-                    task::block_in_place(|| this.ids().into_iter().for_each(|id| this.cache.notify(id)));
-                }
             }
         });
         watcher
     }
 
-    /// Watches a collection and blocks until the service confirms it. Returns whether the watch is new.
-    pub(crate) fn add(&self, id: StreamId) -> Result<bool> {
+    /// Watches a collection and blocks until the service confirms it.
+    pub(crate) fn add(&self, id: StreamId) -> Result<()> {
         let mut state = self.state.lock();
-        let is_new = !state.watches.contains_key(&id);
-        if is_new {
+        if !state.watches.contains_key(&id) {
             let (size, limit) = (state.watches.len() as u64 + 1, MAX_WATCHED_COLLECTIONS as u64);
             if size > limit {
                 return Err(LogError::Limit { resource: Resource::WatchedCollections, size, limit }.into());
             }
-            state.watches.insert(id, Watch { request: u64::MAX, is_confirmed: false });
+            state.watches.insert(id, Watch { request: u64::MAX, reported: None });
             let _ = self.additions.send(id);
         }
         let is_pending = |state: &mut State| {
-            !state.is_stopped && state.watches.get(&id).is_some_and(|watch| !watch.is_confirmed)
+            !state.is_stopped && state.watches.get(&id).is_some_and(|watch| watch.reported.is_none())
         };
         if self.state_changed.wait_while_for(&mut state, is_pending, self.rpc.deadline).timed_out() {
             let reason = format!("timed out waiting for the status of collection {id}");
             return Err(Error::Unreachable { address: self.rpc.address.clone(), reason });
         }
-        Ok(is_new)
+        Ok(())
     }
 
     pub(crate) fn stop(&self) {
@@ -142,9 +135,9 @@ impl Watcher {
             send(ids, &[]);
         }
         let request = self.rpc.streaming_request(UnboundedReceiverStream::new(rx));
-        let mut responses = match self.rpc.with_verification(self.rpc.client().watch(request)).await {
+        let mut responses = match self.rpc.client().watch(request).await {
             Ok(responses) => responses.into_inner(),
-            Err(status) => return self.rpc.is_now_verified(&status),
+            Err(status) => return self.rpc.accept_instance(&status),
         };
         let (mut made_progress, mut eviction) = (false, time::interval(EVICTION_INTERVAL));
         let mut report = time::interval(REPORT_INTERVAL);
@@ -158,11 +151,6 @@ impl Watcher {
                         task::yield_now().await;
                         made_progress |= is_valid;
                         is_valid
-                    }
-                    // The database was restored while the service kept running.
-                    Err(status) if status.code() == Code::DataLoss => {
-                        self.rpc.history.fail(&self.rpc.address, status.message());
-                        false
                     }
                     Ok(None) | Err(_) => false,
                 },
@@ -186,19 +174,23 @@ impl Watcher {
     fn apply(&self, response: WatchResponse) -> bool {
         for collection in response.collections {
             let Ok(id) = collection.collection.parse() else { return false };
-            self.rpc.history.record_collection(id, &collection.status());
             let mut state = self.state.lock();
             if let Some(watch) = state.watches.get_mut(&id).filter(|watch| watch.request <= response.requests)
             {
-                self.cache.update(id, &collection.status());
-                watch.is_confirmed = true;
+                let status = collection.status();
+                // A database can be restored while the service keeps running.
+                if watch.reported.replace(status.clone()).is_some_and(|previous| status.is_behind(&previous))
+                {
+                    self.cache.invalidate();
+                }
+                self.cache.update(id, &status);
                 drop(state);
                 self.state_changed.notify_all();
                 self.cache.notify(id);
             }
         }
         if response.committed > 0 {
-            let is_covered = |watch: &Watch| watch.is_confirmed && watch.request <= response.requests;
+            let is_covered = |watch: &Watch| watch.reported.is_some() && watch.request <= response.requests;
             let idle: Vec<_> = self
                 .state
                 .lock()
@@ -208,12 +200,6 @@ impl Watcher {
                 .map(|(id, _)| *id)
                 .collect();
             self.cache.advance(SeqId(response.committed), &idle);
-            // Subscriptions to idle collections now move past these SeqIds too.
-            for id in self.rpc.history.collections() {
-                if let Some(status) = self.cache.get(id) {
-                    self.rpc.history.record_collection(id, &status);
-                }
-            }
         }
         true
     }

@@ -16,7 +16,7 @@ use tokio_postgres::{Client, NoTls, Statement};
 use uuid::Uuid;
 
 const ROUNDS: usize = 14;
-const APPEND: &str = "select append_batches($1, $2, $3, $4, $5, $6, $7, $8, $9, '{}', $10, $11, 1)";
+const APPEND: &str = "select append_batches($1, $2, $3, $4, $5, $6, $7, $8, $9, '{}', $10, $11, null, 0)";
 
 /// Pairs of client count and batch size. Each batch must fit in one row.
 const WORKLOADS: [(usize, usize); 4] = [(1, 1), (64, 1), (1, 100), (16, 100)];

@@ -12,7 +12,7 @@ use std::time::Duration;
 use bytes::BytesMut;
 use parking_lot::Mutex;
 use stratalog::backend::FailedBatches;
-use stratalog::ingest::{Cancellation, Error, Result};
+use stratalog::ingest::{Cancellation, CollectionStatus, Error, Result};
 use stratalog::{Appended, Error as LogError, LogOffset, ProducerId, SeqId, StreamId};
 use stratalog_runtime::Permit;
 use tokio::sync::oneshot;
@@ -23,12 +23,13 @@ use uuid::Uuid;
 
 use crate::failure::{decode_error, invalid};
 use crate::payload;
-use crate::query::{Outcome, Query, decode_sequence, encode_sequence, params, to_bigint, uuid};
+use crate::query::{Outcome, Query, Response, decode_sequence, encode_sequence, params, to_bigint, uuid};
 use crate::schema::versioned;
-use crate::store::{Collection, Store};
+use crate::store::Store;
 
-const APPEND: &str =
-    versioned!("append_batches($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14)");
+const APPEND: &str = versioned!(
+    "append_batches($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15) result, seq_ids($1, result)"
+);
 
 /// The throughput assumed when extending the timeout of a large group.
 const BYTES_PER_SECOND: u64 = 8 << 20;
@@ -207,40 +208,48 @@ impl AppendQueue {
     /// Writes a group in one transaction, and returns the completed batches with their results.
     async fn commit(&self, id: StreamId, group: Vec<QueuedBatch>) -> Vec<(QueuedBatch, BatchResult)> {
         let deadline = group.iter().map(|batch| batch.deadline).min().unwrap_or_else(Instant::now);
-        if let Err(error) = self.store.check_history(id) {
-            return self.fail(id, group, &error);
-        }
-        let cached = self.store.cached(id);
+        let known = *self.store.last_append.lock();
         // A producer's sequence number cannot replace the request number. It is not stored when a retry skips
         // a cancelled batch, so a delayed first attempt could still write that batch.
         let response = self
             .store
             .database
-            .call_idempotent(|caller, number| append_query(id, &group, caller, number, cached.next), deadline)
+            .call_idempotent(|caller, number| append_query(id, &group, caller, number, known), deadline)
             .await;
-        let outcomes = match response.and_then(|response| response.outcomes()) {
-            Ok(outcomes) => match outcomes[..] {
-                [Outcome::RecordsLost(next)] => {
-                    let error = self.store.record_loss(id, cached.next, next);
-                    return self.fail(id, group, &error);
-                }
-                _ => outcomes,
-            },
+        let outcomes = match response.and_then(|response| self.publish(id, known, &response)) {
+            Ok(outcomes) => outcomes,
             Err(error) => return self.fail(id, group, &error),
         };
-        // This commit was replicated, so all earlier records have been replicated too.
-        let end_offsets = outcomes.iter().filter_map(|outcome| match outcome {
-            Outcome::Done(first, count) => Some(first + count),
-            _ => None,
-        });
-        if let Some(next) = end_offsets.max() {
-            self.store.publish(id, Collection { next, ..Collection::default() });
-        }
         let pair_with_result = |(batch, outcome)| {
             let result = batch_result(id, &batch, outcome);
             (batch, result)
         };
         self.finish(id, group.into_iter().zip(outcomes).map(pair_with_result).collect())
+    }
+
+    /// Caches the result of an append that followed the record `known`. Returns each outcome with its SeqId.
+    fn publish(
+        &self,
+        id: StreamId,
+        known: (StreamId, SeqId),
+        response: &Response,
+    ) -> Result<Vec<(Outcome, SeqId)>> {
+        let outcomes: Vec<_> = response.outcomes()?.into_iter().zip(response.seq_ids()?).collect();
+        if let [(Outcome::RecordsLost(shared), _)] = outcomes[..] {
+            // The loss is reported once, because a service must go on to serve its other clients.
+            *self.store.last_append.lock() = (known.0, SeqId(shared));
+            return Err(LogError::Diverged { seq_id: known.1, shared: SeqId(shared) }.into());
+        }
+        // This commit was replicated, so all earlier records have been replicated too.
+        let ends = outcomes.iter().filter_map(|(outcome, seq_id)| match outcome {
+            Outcome::Done(first, count) => Some((SeqId(seq_id.0 + count - 1), LogOffset(first + count - 1))),
+            _ => None,
+        });
+        if let Some((seq_id, offset)) = ends.max() {
+            *self.store.last_append.lock() = (id, seq_id);
+            self.store.publish(id, &CollectionStatus::ending_at(seq_id, offset));
+        }
+        Ok(outcomes)
     }
 }
 
@@ -284,7 +293,13 @@ impl ToSql for RequiredOffset {
     to_sql_checked!();
 }
 
-fn append_query(id: StreamId, group: &[QueuedBatch], caller: Uuid, number: i64, cached_next: u64) -> Query {
+fn append_query(
+    id: StreamId,
+    group: &[QueuedBatch],
+    caller: Uuid,
+    number: i64,
+    known: (StreamId, SeqId),
+) -> Query {
     let records = group.iter().map(|batch| &batch.records[..]).collect::<Vec<_>>().concat();
     let sizes: Vec<_> = group.iter().map(|batch| batch.records.len() as i32).collect();
     let counts: Vec<_> = group.iter().map(|batch| batch.count as i32).collect();
@@ -309,9 +324,8 @@ fn append_query(id: StreamId, group: &[QueuedBatch], caller: Uuid, number: i64, 
     let conflicts: Vec<_> = group.iter().map(|batch| batch.last_sequence.map(first_conflict)).collect();
     let extra_timeout = Duration::from_secs(records.len() as u64 / BYTES_PER_SECOND);
     let (row_sizes, row_counts) = payload::split_rows(&records, TARGET_ROW_BYTES);
-    let (id, cached_next) = (uuid(id), to_bigint(cached_next));
     let params = params![
-        id,
+        uuid(id),
         caller,
         number,
         records,
@@ -323,16 +337,17 @@ fn append_query(id: StreamId, group: &[QueuedBatch], caller: Uuid, number: i64, 
         repeat_since,
         row_sizes,
         row_counts,
-        cached_next,
+        uuid(known.0),
+        to_bigint(known.1.0),
         conflicts
     ];
     let tokens = group.iter().map(|batch| batch.cancellation.clone()).collect();
     Query { extra_timeout, tokens, ..Query::write(APPEND, params) }
 }
 
-fn batch_result(id: StreamId, batch: &QueuedBatch, outcome: Outcome) -> Result<Appended> {
+fn batch_result(id: StreamId, batch: &QueuedBatch, (outcome, seq_id): (Outcome, SeqId)) -> Result<Appended> {
     match (outcome, batch.producer) {
-        (Outcome::Done(first, count), _) => Ok(Appended::new(SeqId(first), LogOffset(first), count as u32)),
+        (Outcome::Done(first, count), _) => Ok(Appended::new(seq_id, LogOffset(first), count as u32)),
         (Outcome::StaleSequence(last), Some((producer, found))) => {
             let last = decode_sequence(last);
             Err(match batch.last_sequence.filter(|_| last < found) {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use stratalog::backend::{
     Attributes, Backend, BackendInfo, CollectionStart, ConditionSupport, CursorState, CursorUpdate,
-    INCOMPLETE, MAX_STREAM_ATTRIBUTES, PAGE_BYTES, PAGE_RECORDS, ReadFrom, check_deletable,
+    INCOMPLETE, MAX_STREAM_ATTRIBUTES, PAGE_BYTES, PAGE_RECORDS, RESTORED, ReadFrom, check_deletable,
 };
 use stratalog::ingest::{
     Cancellation, CollectionInfo, CollectionStatus, Condition, Ingest, IngestStatus, PendingSubmit, Result,
@@ -32,7 +32,7 @@ use crate::query::{
 };
 use crate::retention::Policy;
 use crate::schema::versioned;
-use crate::store::{Collection, Store, purged_error};
+use crate::store::{Store, decode_cursor, decode_status, purged_error, select_status};
 use crate::{PostgresOptions, open, payload, schema, status, watch};
 
 /// Matches the default of a local log.
@@ -45,18 +45,31 @@ const ROWS_PER_STATEMENT: usize = 5_000;
 /// Extra time allowed for copying the records of a fork.
 const FORK_TIMEOUT: Duration = Duration::from_secs(600);
 
-const COLLECTIONS: &str = "
-    select next_offset, purged_offset, fork_offset, id, name from collections
-    where next_offset - 1 > deleted_offset and id >= $1 order by id limit $2";
+const COLLECTIONS: &str = select_status!(
+    ", id, name from collections where next_offset - 1 > deleted_offset and id >= $1 order by id limit $2"
+);
+const OFFSET_AT: &str = select_status!(
+    ", greatest(found, purged_offset) from offset_at($1, $2) found left join collections on id = $1"
+);
+const SEQ_ID_AT: &str = select_status!(
+    ", seq_at(id, greatest(least($2, next_offset), purged_offset)) from collections where id = $1"
+);
 const TOMBSTONES: &str =
     "select id, next_offset from collections where deleted_offset > 0 and deleted_offset = next_offset - 1";
 const SIZES: &str = "select id, stored_bytes from collections where has_records";
 const LAST_SEQUENCE: &str = "select number from requests where caller = $1 and collection is not null";
 const DELETE: &str = versioned!("delete_collections($1, $2, $3)");
+const ADVANCE_CURSOR: &str = versioned!("advance_cursor($1, $2, $3, $4, $5, $6) result, seq_ids($1, result)");
+const ROLLBACK_CURSOR: &str =
+    versioned!("rollback_cursor($1, $2, $3, $4, $5, $6) result, seq_ids($1, result)");
+const DELETE_CURSOR: &str = versioned!("delete_cursor($1, $2, $3, $4, $5) result, seq_ids($1, result)");
 const CURSOR_STATE: &str = "
-    select log_offset, coalesce(generation, cursor_generation)
+    select id, $2, log_offset, seq_at(id, log_offset), coalesce(generation, cursor_generation)
     from collections left join cursors on collection = id and cursors.name = $2 where id = $1";
 const ATTRIBUTES: &str = "select key, value from attributes where collection = $1";
+const PEEK_ATTRIBUTES: &str = "
+    select key, value from attributes where collection = $1
+    union all select $2, '' from metadata where origin <> row_origin(xmin)";
 const FIND_ATTRIBUTES: &str =
     "select key, value, collection from attributes where substr(key, 1, length($1)) = $1";
 const BACKLOGS: &str = "
@@ -200,6 +213,14 @@ impl PostgresBackend {
         self.store.run(|store| async move { store.database.call_idempotent(query, store.deadline()).await })
     }
 
+    /// Converts between a log offset and a SeqId. Also returns the collection's status.
+    fn locate(&self, sql: &'static str, id: StreamId, position: u64) -> Result<(CollectionStatus, u64)> {
+        let query = Query::read(sql, params![uuid(id), to_bigint(position)]);
+        let (status, response) =
+            self.store.run(|store| async move { store.query_collection(id, query).await })?;
+        Ok((status, response.rows.first().map_or(Ok(0), |row| get_u64(row, 5))?))
+    }
+
     /// Refreshes the cache after a write. Errors are ignored because the write itself has succeeded.
     fn refresh(&self, id: StreamId) {
         let _ = self.collection(id);
@@ -243,9 +264,8 @@ impl Backend for PostgresBackend {
     }
 
     fn read(&self, id: StreamId, from: ReadFrom, max_records: usize, max_bytes: u64) -> Result<Vec<Record>> {
-        let mut records = self
-            .store
-            .run(|store| async move { store.read(id, first_offset(from), max_records, max_bytes).await })?;
+        let mut records =
+            self.store.run(|store| async move { store.read(id, from, max_records, max_bytes).await })?;
         // A payload keeps its whole row in memory, which would let a small result far exceed `max_bytes`.
         if records.iter().map(|record| record.payload.len()).sum::<usize>() < 2 * TARGET_ROW_BYTES {
             records.iter_mut().for_each(|record| record.payload = record.payload.to_vec().into());
@@ -254,17 +274,11 @@ impl Backend for PostgresBackend {
     }
 
     fn read_page(&self, id: StreamId, from: ReadFrom) -> Result<Vec<Record>> {
-        let from = first_offset(from);
         self.store.run(|store| async move { store.read_rows(id, from, PAGE_RECORDS, PAGE_BYTES).await })
     }
 
     fn collection(&self, id: StreamId) -> Result<CollectionStatus> {
-        self.store.run(|store| async move { Ok(store.collection(id).await?.status()) })
-    }
-
-    fn check_history(&self, id: StreamId) -> Result<()> {
-        self.store.check_history(id)?;
-        self.store.poll_error.lock().clone().map_or(Ok(()), Err)
+        self.store.run(|store| async move { store.collection(id).await })
     }
 
     fn list_collections(&self, after: Option<StreamId>, limit: usize) -> Result<Vec<CollectionInfo>> {
@@ -273,8 +287,8 @@ impl Backend for PostgresBackend {
         };
         let query = Query::read(COLLECTIONS, params![Uuid::from_u128(first), to_bigint(limit as u64)]);
         let decode = |row: &Row| {
-            let name = get::<Option<&[u8]>>(row, 4)?.map(|name| String::from_utf8_lossy(name).into_owned());
-            Ok(CollectionInfo::new(get_id(row, 3)?, name, Collection::from_row(row)?.status()))
+            let name = get::<Option<&[u8]>>(row, 6)?.map(|name| String::from_utf8_lossy(name).into_owned());
+            Ok(CollectionInfo::new(get_id(row, 5)?, name, decode_status(Some(row))?))
         };
         self.store.read_durable(query)?.rows.iter().map(decode).collect()
     }
@@ -297,16 +311,12 @@ impl Backend for PostgresBackend {
     }
 
     fn log_offset_at(&self, id: StreamId, seq_id: SeqId) -> Result<LogOffset> {
-        let CollectionStatus { committed, log_offsets, .. } = self.collection(id)?;
-        if seq_id > committed {
-            return Err(LogError::NotCommitted { seq_id, committed }.into());
-        }
-        Ok(LogOffset(seq_id.0).max(log_offsets.start.previous()))
+        Ok(LogOffset(self.locate(OFFSET_AT, id, seq_id.0)?.1))
     }
 
     fn seq_id_at(&self, id: StreamId, offset: LogOffset) -> Result<Option<SeqId>> {
-        let offsets = self.collection(id)?.log_offsets;
-        Ok((offset < offsets.end).then(|| SeqId(offset.max(offsets.start.previous()).0)))
+        let (status, seq_id) = self.locate(SEQ_ID_AT, id, offset.0)?;
+        Ok((offset < status.log_offsets.end).then_some(SeqId(seq_id)))
     }
 
     fn cursors(&self, id: StreamId) -> Result<Vec<Cursor>> {
@@ -317,11 +327,8 @@ impl Backend for PostgresBackend {
         let query = Query::read(CURSOR_STATE, params![uuid(id), name.as_bytes().to_vec()]);
         let response = self.store.read_durable(query)?;
         let Some(row) = response.rows.first() else { return Ok(CursorState { cursor: None, generation: 0 }) };
-        let offset = get::<Option<i64>>(row, 0)?.map(i64::unsigned_abs);
-        Ok(CursorState {
-            cursor: offset.map(|offset| cursor_at(id, name, offset)),
-            generation: get_u64(row, 1)?,
-        })
+        let cursor = get::<Option<i64>>(row, 2)?.map(|_| decode_cursor(row)).transpose()?;
+        Ok(CursorState { cursor, generation: get_u64(row, 4)? })
     }
 
     fn update_cursor(
@@ -332,32 +339,30 @@ impl Backend for PostgresBackend {
         generation: u64,
     ) -> Result<CursorState> {
         let (sql, position) = match update {
-            CursorUpdate::Advance(to) => (versioned!("advance_cursor($1, $2, $3, $4, $5, $6)"), Some(to)),
-            CursorUpdate::Rollback(to) => (versioned!("rollback_cursor($1, $2, $3, $4, $5, $6)"), Some(to)),
-            CursorUpdate::Drop => (versioned!("delete_cursor($1, $2, $3, $4, $5)"), None),
+            CursorUpdate::Advance(to) => (ADVANCE_CURSOR, Some(to)),
+            CursorUpdate::Rollback(to) => (ROLLBACK_CURSOR, Some(to)),
+            CursorUpdate::Drop => (DELETE_CURSOR, None),
         };
         let mut params = params![uuid(stream), name.as_bytes().to_vec(), to_bigint(generation)];
         if let Some(position) = position {
             check_cursor_name(name)?;
-            self.store.check_history(stream)?;
             params.extend(params![to_bigint(position.0)]);
         }
         let (cursor, requested) = (name.to_owned(), position.unwrap_or_default());
-        let error = match self.call_idempotent(sql, params)?.outcome()? {
+        let response = self.call_idempotent(sql, params)?;
+        let seq_id = response.seq_ids()?.pop().unwrap_or_default();
+        let error = match response.outcome()? {
             Outcome::Done(offset, generation) => {
-                let offset = if position.is_some() { Some(offset) } else { offset.checked_sub(1) };
-                return Ok(CursorState {
-                    cursor: offset.map(|offset| cursor_at(stream, name, offset)),
-                    generation,
-                });
+                let cursor = Some(Cursor::new(stream, name, seq_id, LogOffset(offset)));
+                return Ok(CursorState { cursor, generation });
             }
-            Outcome::NotCommitted(newest) => {
-                LogError::NotCommitted { seq_id: requested, committed: SeqId(newest) }
+            Outcome::CursorNotFound(generation) if position.is_none() => {
+                return Ok(CursorState { cursor: None, generation });
             }
-            Outcome::Purged(upto) => purged_error(stream, upto, &self.cursors(stream)?),
-            Outcome::CursorAt(offset) => {
-                LogError::CursorDirection { stream, cursor, current: SeqId(offset), requested }
+            Outcome::Purged(upto) => {
+                purged_error(stream, PurgePoint::new(seq_id, LogOffset(upto)), &self.cursors(stream)?)
             }
+            Outcome::CursorAt(_) => LogError::CursorDirection { stream, cursor, current: seq_id, requested },
             Outcome::CursorReset => LogError::CursorReset { stream, cursor },
             _ => LogError::CursorNotFound { stream, name: cursor },
         };
@@ -386,8 +391,12 @@ impl Backend for PostgresBackend {
     }
 
     fn peek_attributes(&self, id: StreamId) -> Result<Attributes> {
-        let response = self.store.call(Query::read(ATTRIBUTES, params![uuid(id)]))?;
-        response.rows.iter().map(decode_attribute).collect()
+        let query = Query::read(PEEK_ATTRIBUTES, params![uuid(id), RESTORED.as_bytes()]);
+        self.store.call(query)?.rows.iter().map(decode_attribute).collect()
+    }
+
+    fn confirm_restore(&self) -> Result<()> {
+        self.store.call(Query::write(versioned!("confirm_restore()"), params![])).map(drop)
     }
 
     fn peek_attributes_with_cursors(&self, id: StreamId) -> Result<(Attributes, Vec<Cursor>)> {
@@ -419,25 +428,19 @@ impl Backend for PostgresBackend {
     }
 
     fn purge(&self, id: StreamId, upto: Option<SeqId>) -> Result<Option<PurgePoint>> {
-        self.store.check_history(id)?;
         let params = params![uuid(id), upto.map(|upto| to_bigint(upto.0))];
-        let query = Query::write(versioned!("purge_collection($1, $2)"), params);
+        let query = Query::write(versioned!("purge_collection($1, $2), seq_ids($1, result)"), params);
         let response = self.store.call(query)?;
-        let requested = upto.unwrap_or_default();
+        let (requested, seq_id) = (upto.unwrap_or_default(), response.seq_ids()?.pop().unwrap_or_default());
         match (response.outcome()?, response.rows.first()) {
             (Outcome::Done(_, 0), _) if upto.is_none() => Ok(None),
             (Outcome::Done(purged, _), _) => {
-                self.store.publish(id, Collection { next: purged + 1, purged, ..Collection::default() });
                 self.spawn_reclaim(Some(id));
-                Ok(Some(PurgePoint::new(SeqId(purged), LogOffset(purged))))
+                Ok(Some(PurgePoint::new(seq_id, LogOffset(purged))))
             }
-            (Outcome::NotCommitted(newest), _) => {
-                Err(LogError::NotCommitted { seq_id: requested, committed: SeqId(newest) }.into())
-            }
-            (Outcome::CursorAt(offset), Some(row)) => {
+            (Outcome::CursorAt(_), Some(row)) => {
                 let cursor = get_name(row, 1)?;
-                Err(LogError::BlockedByCursor { stream: id, cursor, current: SeqId(offset), requested }
-                    .into())
+                Err(LogError::BlockedByCursor { stream: id, cursor, current: seq_id, requested }.into())
             }
             _ => Err(decode_error("a purge point")),
         }
@@ -457,8 +460,7 @@ impl Backend for PostgresBackend {
         }
         for id in [source, target] {
             self.wait_for_batches(id)?;
-            // This fails if the collection has lost records, which the fork would otherwise hide. It also keeps
-            // the copy's much longer time limit from being spent waiting for an outage to end.
+            // This keeps the copy's much longer time limit from being spent waiting for an outage to end.
             self.collection(id)?;
         }
         let query = move |caller, number| {
@@ -580,15 +582,4 @@ fn check_cursor_name(name: &str) -> Result<()> {
 
 fn decode_attribute(row: &Row) -> Result<(String, Vec<u8>)> {
     Ok((get_name(row, 0)?, get(row, 1)?))
-}
-
-fn cursor_at(id: StreamId, name: &str, offset: u64) -> Cursor {
-    Cursor::new(id, name, SeqId(offset), LogOffset(offset))
-}
-
-fn first_offset(from: ReadFrom) -> u64 {
-    match from {
-        ReadFrom::Offset(offset) => offset.0,
-        ReadFrom::After(seq_id) => seq_id.0.saturating_add(1),
-    }
 }

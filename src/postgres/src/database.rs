@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use backon::{BackoffBuilder as _, ExponentialBuilder};
 use parking_lot::Mutex;
+use stratalog::Error as LogError;
 use stratalog::backend::Epoch;
 use stratalog::ingest::{Cancellation, Error, Result};
 use stratalog_runtime::{Attempt, Writer};
@@ -67,6 +68,17 @@ impl Database {
 
     /// Runs an idempotent query, retrying transient failures until the deadline or cancellation.
     pub(crate) async fn call(&self, query: &Query, deadline: Instant) -> Result<Response> {
+        match self.retry(query, deadline).await {
+            // A deposed primary does not know its successor's SeqIds.
+            Err(Error::Log(LogError::Diverged { .. } | LogError::NotCommitted { .. })) => {
+                self.barrier(deadline).await?;
+                self.retry(query, deadline).await
+            }
+            result => result,
+        }
+    }
+
+    async fn retry(&self, query: &Query, deadline: Instant) -> Result<Response> {
         let (mut delays, mut attempts, mut may_have_committed) = (BACKOFF.build(), 0, false);
         let (start, mut reason) = (Instant::now(), String::new());
         while let Some(result) = self.attempt(query, attempts, deadline).await {
@@ -176,7 +188,7 @@ impl Database {
             let mut last_barrier = self.last_barrier.lock().await;
             if last_barrier.0 < min_number {
                 let number = self.barriers_started.fetch_add(1, Ordering::SeqCst) + 1;
-                let response = self.call(&Query::maintenance(BARRIER, Vec::new()), deadline).await?;
+                let response = self.retry(&Query::maintenance(BARRIER, Vec::new()), deadline).await?;
                 *last_barrier = (number, response.timeline);
             }
             Ok(last_barrier.1)

@@ -2,8 +2,8 @@
 
 use std::fmt;
 
-use stratalog::ErrorKind;
 use stratalog::ingest::Error;
+use stratalog::{Error as LogError, ErrorKind, SeqId};
 use tokio_postgres::error::{DbError, Severity};
 
 /// The text in the error with which the server rolls back a late write.
@@ -37,6 +37,9 @@ impl Failure {
                 remote(ErrorKind::InvalidArgument)
             };
         };
+        if let Some(error) = error.as_db_error().and_then(position_error) {
+            return Failure::Fatal(error.into());
+        }
         match code.code() {
             "22P02" if describe(error).contains(DEADLINE_EXPIRED) => {
                 Failure::Transient(DEADLINE_EXPIRED.to_owned())
@@ -115,8 +118,19 @@ impl fmt::Display for Failure {
     }
 }
 
+/// Decodes an error that `offset_at` has raised.
+fn position_error(error: &DbError) -> Option<LogError> {
+    let (seq_id, shared) = error.detail()?.split_once(' ')?;
+    let (seq_id, shared) = (SeqId(seq_id.parse().ok()?), SeqId(shared.parse().ok()?));
+    match error.code().code() {
+        "SL003" => Some(LogError::Diverged { seq_id, shared }),
+        "SL004" => Some(LogError::NotCommitted { seq_id, committed: shared }),
+        _ => None,
+    }
+}
+
 pub(crate) fn invalid(message: String) -> Error {
-    stratalog::Error::Invalid(message).into()
+    LogError::Invalid(message).into()
 }
 
 /// Returns the error for a response that does not have the expected shape.

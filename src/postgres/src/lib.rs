@@ -4,7 +4,7 @@
 //! replication: each commit waits for a synchronous standby. When Patroni or a managed service promotes a new
 //! primary, the backend reconnects to it. Any number of processes may write to the same collection.
 //!
-//! Collections are numbered independently, and a record's SeqId equals its log offset.
+//! Collections are numbered independently, so a SeqId is a position only in its own collection.
 //!
 //! ```no_run
 //! use stratalog::StreamId;

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use stratalog::StreamId;
 use stratalog::ingest::{Cancellation, Result};
+use stratalog::{SeqId, StreamId};
 use tokio_postgres::Row;
 use tokio_postgres::types::{ToSql, Type};
 use uuid::Uuid;
@@ -99,6 +99,12 @@ impl Response {
         self.outcomes()?.first().copied().ok_or_else(|| decode_error("a result"))
     }
 
+    /// Returns the SeqId of the log offset in each outcome. The query must have called `seq_ids`.
+    pub(crate) fn seq_ids(&self) -> Result<Vec<SeqId>> {
+        let values: Vec<i64> = self.row()?.try_get("seq_ids").map_err(|_| decode_error("SeqIds"))?;
+        Ok(values.into_iter().map(|value| SeqId(value.unsigned_abs())).collect())
+    }
+
     /// Returns the row of a query that always has one.
     pub(crate) fn row(&self) -> Result<&Row> {
         self.rows.first().ok_or_else(|| decode_error("a row"))
@@ -142,21 +148,19 @@ pub(crate) enum Outcome {
     OffsetMismatch(u64),
     /// The producer has written a later batch. Contains that batch's encoded sequence number.
     StaleSequence(i64),
-    /// The position is past the end of the collection. Contains the newest log offset.
-    NotCommitted(u64),
     /// The position has been purged. Contains the purge point.
     Purged(u64),
     /// A cursor's position prevents the operation. Contains that position.
     CursorAt(u64),
-    /// The cursor does not exist.
-    CursorNotFound,
+    /// The cursor does not exist. Contains its generation.
+    CursorNotFound(u64),
     /// The cursor does not have the expected generation.
     CursorReset,
     /// The target collection is not empty.
     Exists,
     /// The batch is a retry of one that was written to a different collection.
     OtherCollection,
-    /// The database has lost acknowledged records. Contains the collection's next log offset.
+    /// The database has lost acknowledged records. Contains the last SeqId before them.
     RecordsLost(u64),
     /// A collection already has the maximum number of attributes.
     TooManyAttributes,
@@ -169,10 +173,9 @@ impl Outcome {
             0 => Outcome::Done(unsigned(first), unsigned(second)),
             1 => Outcome::OffsetMismatch(unsigned(first)),
             2 => Outcome::StaleSequence(first),
-            3 => Outcome::NotCommitted(unsigned(first)),
             4 => Outcome::Purged(unsigned(first)),
             5 => Outcome::CursorAt(unsigned(first)),
-            6 => Outcome::CursorNotFound,
+            6 => Outcome::CursorNotFound(unsigned(second)),
             7 => Outcome::Exists,
             8 => Outcome::OtherCollection,
             9 => Outcome::RecordsLost(unsigned(first)),

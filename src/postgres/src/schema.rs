@@ -42,7 +42,7 @@ pub(crate) const INSPECT: &str = "
     select has_schema_privilege(n.oid, 'usage'),
         exists (select from pg_class where relnamespace = n.oid and relname = 'metadata')
     from pg_namespace n where nspname = $1::text";
-const INSERT: &str = "insert into metadata values ($1, $2)";
+const INSERT: &str = "insert into metadata values ($1, $2, row_origin(pg_current_xact_id()::xid))";
 
 /// Checks that PostgreSQL accepts `name` as a schema name without changing its meaning.
 pub(crate) fn check_name(name: &str) -> Result<()> {

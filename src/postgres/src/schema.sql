@@ -1,4 +1,4 @@
--- Schema version 1. Positions are log offsets, which start at 1 and also serve as SeqIds.
+-- Schema version 1. Positions are stored as log offsets, which start at 1. `spans` maps them to SeqIds.
 --
 -- A new log is created from this file. Any change requires a new version.
 
@@ -7,12 +7,19 @@
 -- A single row that identifies the log.
 create table metadata (
     version int not null,
-    log_id uuid not null
+    log_id uuid not null,
+    -- The `row_origin` of this row, unless the log has been restored since an operator last confirmed it.
+    origin text not null,
+    -- The start time of the server on which that happened.
+    confirmed_on timestamptz
 );
+alter table metadata replica identity full;
 
 create table collections (
     id uuid primary key,
     next_offset bigint not null default 1,
+    -- The SeqId of the log offset before `next_offset`.
+    newest_seq bigint not null default 0,
     -- The last purged log offset.
     purged_offset bigint not null default 0,
     -- The last deleted log offset. If that is the last one assigned, the row is only a tombstone.
@@ -31,6 +38,19 @@ create table collections (
     cursor_generation bigint not null default 0
 ) with (fillfactor = 50);
 create index collections_with_records on collections (id) where has_records;
+
+-- Each row starts a run of consecutive SeqIds, in which log offset `base_offset + n` has SeqId `base_seq + n`.
+-- Its first record has n = 1. The SeqIds between `previous_seq` and `base_seq` were skipped.
+create table spans (
+    collection uuid,
+    base_seq bigint,
+    base_offset bigint not null,
+    previous_seq bigint not null,
+    -- Only the server that created the row may continue the run, and only while the row is not a copy.
+    server_start timestamptz not null,
+    origin text not null,
+    primary key (collection, base_seq)
+);
 
 -- Each row holds consecutive records. The rows that one transaction appends share a timestamp.
 create table batches (
@@ -97,13 +117,12 @@ create table epochs (
 --   0  success (for an append: first log offset, record count)
 --   1  offset mismatch (next log offset)
 --   2  stale sequence number (the producer's latest)
---   3  not committed (newest log offset)
 --   4  purged (purge point)
 --   5  blocked by a cursor's position (that position)
---   6  cursor not found
+--   6  cursor not found (0, the generation)
 --   7  collection not empty
 --   8  the original batch was written to another collection
---   9  acknowledged records were lost (next log offset)
+--   9  acknowledged records were lost (the last SeqId before them)
 --  11  too many attributes
 --  20  the cursor has a different generation
 
@@ -122,6 +141,92 @@ end $$;
 
 create function current_unix_micros() returns bigint language sql as $$
     select (extract(epoch from clock_timestamp()) * 1000000)::bigint
+$$;
+
+-- Identifies the database and transaction that wrote a row. A dump or a template changes one of them.
+create function row_origin(writer xid) returns text language plpgsql stable as $$
+begin
+    return (select oid from pg_database where datname = current_database()) || ' ' || writer;
+end $$;
+
+-- Returns whether the collection's next SeqId is certain to be unused. Every way to lose commits either starts
+-- another server or copies the rows.
+--
+-- An import fills `spans` within one statement, so a plan for a small table would take quadratic time.
+create function can_continue(target uuid) returns boolean language plpgsql stable set enable_seqscan = off as $$
+begin
+    return (
+        select server_start = pg_postmaster_start_time() and origin = row_origin(xmin)
+        from spans where collection = target order by base_seq desc limit 1) is true;
+end $$;
+
+-- Returns the SeqId to jump to from `newest`. A clock that is behind, or would use up the SeqIds below 2^53, is
+-- replaced by a distance that depends on `chance`, which is from 0 to 1.
+create function jump_from(newest bigint, chance float8) returns bigint language sql as $$
+    select case when micros between newest + 2 and 2 ^ 52 then micros
+        else newest + (2 ^ 32 + chance * 2 ^ 36)::bigint end
+    from current_unix_micros() micros
+$$;
+
+-- Starts a span after log offset `base` of a locked collection, and returns its `base_seq`. Of the spans that
+-- start before the purge point, the newest 1,000 are kept.
+create function start_span(state collections, base bigint)
+returns bigint language plpgsql set enable_seqscan = off as $$
+declare
+    seq bigint := case when can_continue(state.id) then state.newest_seq + 1
+        else jump_from(state.newest_seq, random()) end;
+begin
+    delete from spans where collection = state.id and base_seq <= (
+        select base_seq from spans where collection = state.id and base_offset < state.purged_offset
+        order by base_seq desc offset 1000 limit 1);
+    insert into spans
+    values (state.id, seq, base, state.newest_seq, pg_postmaster_start_time(), row_origin(pg_current_xact_id()::xid));
+    return seq;
+end $$;
+
+-- Returns the SeqId of a committed log offset.
+create function seq_at(target uuid, log_offset bigint) returns bigint language plpgsql stable as $$
+begin
+    return coalesce((
+        select base_seq + (log_offset - base_offset) from spans
+        where collection = target and base_offset < log_offset order by base_seq desc limit 1), 0);
+end $$;
+
+-- Converts the first value of each triple from a log offset to a SeqId. The function is volatile, so that it
+-- sees a span that the same statement has started.
+create function seq_ids(target uuid, results bigint[]) returns bigint[] language plpgsql as $$
+begin
+    return array(select seq_at(target, results[i]) from generate_series(2, cardinality(results), 3) i order by i);
+end $$;
+
+-- Returns the last SeqId up to `seq` that is in the collection's history.
+create function shared_seq(target uuid, seq bigint) returns bigint language plpgsql stable as $$
+begin
+    return least(seq, coalesce(
+        (select previous_seq from spans where collection = target and base_seq > seq order by base_seq limit 1),
+        (select newest_seq from collections where id = target), 0));
+end $$;
+
+-- Checks a SeqId that a caller has passed, and returns its log offset.
+create function offset_at(target uuid, seq bigint) returns bigint language plpgsql stable strict as $$
+declare
+    shared bigint := shared_seq(target, seq);
+begin
+    if shared = seq then
+        return coalesce((
+            select base_offset + (seq - base_seq) from spans
+            where collection = target and base_seq <= seq order by base_seq desc limit 1), 0);
+    elsif exists (select from spans where collection = target and base_seq > seq)
+        -- The next append will skip it.
+        or not can_continue(target) and seq < jump_from(shared, 0)
+    then
+        raise 'the SeqId was skipped' using errcode = 'SL003', detail = seq || ' ' || shared;
+    end if;
+    raise 'the SeqId is not committed' using errcode = 'SL004', detail = seq || ' ' || shared;
+end $$;
+
+create function confirm_restore() returns void language sql as $$
+    update metadata set origin = row_origin(pg_current_xact_id()::xid), confirmed_on = pg_postmaster_start_time()
 $$;
 
 -- Runs at the end of every write, with the epochs of the writers on whose behalf it is made, in descending
@@ -267,13 +372,13 @@ end $$;
 -- `payload` is the concatenation of the batches. The next six arrays have one element per batch.
 -- `required_offsets` holds its required first log offset, or null. A batch with an entry in `repeat_since` is
 -- skipped if it equals the newest records and none predates that time. `row_sizes` and `row_counts` split
--- `payload` into rows, so that a small read does not have to fetch a large group. `known_next_offset` is the
--- end of the collection that the client has already seen. A batch is rejected if its producer has reached its
+-- `payload` into rows, so that a small read does not have to fetch a large group. `known_seq` is the
+-- last record that the client has appended, to `known_collection`. A batch is rejected if its producer has reached its
 -- entry in `conflicting_sequences`.
 create function append_batches(
     target uuid, caller_id uuid, request bigint, payload bytea,
     sizes int[], counts int[], producers uuid[], sequences bigint[], required_offsets bigint[],
-    repeat_since bigint[], row_sizes int[], row_counts int[], known_next_offset bigint,
+    repeat_since bigint[], row_sizes int[], row_counts int[], known_collection uuid, known_seq bigint,
     conflicting_sequences bigint[] default null
 ) returns bigint[] language plpgsql as $$
 declare
@@ -290,8 +395,10 @@ declare
     overlap int;
     suffix bytea;
 begin
-    if state.next_offset < known_next_offset then
-        return array[9, state.next_offset, 0];
+    if shared_seq(known_collection, known_seq) < known_seq then
+        -- Nothing else tells a point-in-time recovery or a lagging standby from an ordinary failover.
+        update metadata set origin = '' where confirmed_on is distinct from pg_postmaster_start_time();
+        return array[9, shared_seq(known_collection, known_seq), 0];
     elsif results is not null then
         return results;
     end if;
@@ -356,9 +463,12 @@ begin
                 sum(size) over (order by i) as total_size, sum(count) over (order by i) as total_count
             from unnest(row_sizes, row_counts) with ordinality chunk (size, count, i)
         ) chunks;
+        if not can_continue(target) then
+            state.newest_seq := start_span(state, state.next_offset - 1);
+        end if;
         update collections
         set next_offset = end_offset, newest_unix_micros = batch_micros, has_records = true,
-            stored_bytes = stored_bytes + length(payload)
+            newest_seq = state.newest_seq + (end_offset - next_offset), stored_bytes = stored_bytes + length(payload)
         where id = target;
     end if;
     return store_results(caller_id, request, results);
@@ -399,9 +509,10 @@ end $$;
 
 -- Moves a cursor forward, creating it if necessary. Returns its log offset and generation.
 create function advance_cursor(
-    target uuid, caller_id uuid, request bigint, cursor_name bytea, expected bigint, upto bigint
+    target uuid, caller_id uuid, request bigint, cursor_name bytea, expected bigint, seq bigint
 ) returns bigint[] language plpgsql as $$
 declare
+    upto bigint := offset_at(target, seq);
     results bigint[] := load_results(caller_id, request);
     state collections;
     stored cursors;
@@ -413,7 +524,7 @@ begin
     -- The fast path does not lock the collection, so it never blocks appends.
     update cursors set log_offset = upto
     where collection = target and name = cursor_name and generation = expected and log_offset <= upto
-        and (select upto >= purged_offset and upto < next_offset from collections where id = target);
+        and (select upto >= purged_offset from collections where id = target);
     if found then
         results := array[0, upto, expected];
     else
@@ -421,7 +532,6 @@ begin
         -- Lock the cursor too, since a concurrent request may move it on the fast path.
         select * into stored from cursors where collection = target and name = cursor_name for no key update;
         results := case
-            when upto >= state.next_offset then array[3, state.next_offset - 1, 0]
             when coalesce(stored.generation, state.cursor_generation) <> expected then array[20, 0, 0]
             when stored.log_offset > upto then array[5, stored.log_offset, 0]
             when stored.log_offset is distinct from upto and upto < state.purged_offset
@@ -438,9 +548,10 @@ end $$;
 
 -- Moves an existing cursor back. Returns its log offset and new generation.
 create function rollback_cursor(
-    target uuid, caller_id uuid, request bigint, cursor_name bytea, expected bigint, upto bigint
+    target uuid, caller_id uuid, request bigint, cursor_name bytea, expected bigint, seq bigint
 ) returns bigint[] language plpgsql as $$
 declare
+    upto bigint := offset_at(target, seq);
     state collections := lock_collection(target);
     results bigint[] := load_results(caller_id, request);
     stored cursors;
@@ -450,7 +561,6 @@ begin
     end if;
     select * into stored from cursors where collection = target and name = cursor_name;
     results := case
-        when upto >= state.next_offset then array[3, state.next_offset - 1, 0]
         when coalesce(stored.generation, state.cursor_generation) <> expected then array[20, 0, 0]
         when stored.log_offset is null then array[6, 0, 0]
         when upto > stored.log_offset then array[5, stored.log_offset, 0]
@@ -465,7 +575,7 @@ begin
     return store_results(caller_id, request, results);
 end $$;
 
--- Deletes a cursor. Returns the log offset that follows it, or 0 if it did not exist, and the new generation.
+-- Deletes a cursor. Returns its log offset and the new generation.
 create function delete_cursor(
     target uuid, caller_id uuid, request bigint, cursor_name bytea, expected bigint
 ) returns bigint[] language plpgsql as $$
@@ -481,26 +591,26 @@ begin
     if coalesce(stored.generation, state.cursor_generation) <> expected then
         results := array[20, 0, 0];
     else
-        results := array[0, coalesce(stored.log_offset + 1, 0), state.cursor_generation + 2];
+        results := case when found then array[0, stored.log_offset] else array[6, 0] end
+            || state.cursor_generation + 2;
         update collections set cursor_generation = results[3] where id = target;
         delete from cursors where collection = target and name = cursor_name;
     end if;
     return store_results(caller_id, request, results);
 end $$;
 
--- Moves the purge point to `upto`, or to the slowest cursor if `upto` is null. Returns the purge point and
+-- Moves the purge point to `seq`, or to the slowest cursor if `seq` is null. Returns the purge point and
 -- whether any cursor exists.
-create function purge_collection(target uuid, upto bigint, out result bigint[], out blocking_cursor bytea)
+create function purge_collection(target uuid, seq bigint, out result bigint[], out blocking_cursor bytea)
 language plpgsql as $$
 declare
     state collections := lock_collection(target);
+    upto bigint := offset_at(target, seq);
     slowest cursors;
 begin
     select * into slowest from cursors where collection = target order by log_offset, name limit 1;
     upto := coalesce(upto, slowest.log_offset, state.purged_offset);
-    if upto >= state.next_offset then
-        result := array[3, state.next_offset - 1, 0];
-    elsif slowest.log_offset < upto then
+    if slowest.log_offset < upto then
         result := array[5, slowest.log_offset, 0];
         blocking_cursor := slowest.name;
     else
@@ -651,7 +761,7 @@ begin
     else
         with origin as (
             select next_offset, greatest(purged_offset, start - 1) as purged_offset, newest_unix_micros,
-                purged_offset as source_purged
+                newest_seq, purged_offset as source_purged
             from collections where id = source
         ), copied_batches as (
             insert into batches
@@ -661,6 +771,9 @@ begin
                     select coalesce(max(first_offset), 1) from batches
                     where collection = source and first_offset <= (select purged_offset + 1 from origin))
             returning octet_length(records) as size
+        ), copied_spans as (
+            insert into spans
+            select target, base_seq, base_offset, previous_seq, server_start, '' from spans where collection = source
         ), copied_cursors as (
             insert into cursors
             -- An overrun cursor keeps its position, so that its consumer still learns that it lost records.
@@ -671,7 +784,7 @@ begin
         )
         update collections
         set next_offset = origin.next_offset, purged_offset = origin.purged_offset,
-            fork_offset = origin.next_offset - 1,
+            fork_offset = origin.next_offset - 1, newest_seq = origin.newest_seq,
             newest_unix_micros = origin.newest_unix_micros,
             has_records = origin.purged_offset < origin.next_offset - 1,
             stored_bytes = (select coalesce(sum(size), 0) from copied_batches)
@@ -712,6 +825,9 @@ begin
         returning id
     )
     select array_agg(id) into moved_ids from moved;
+    -- The purge point takes one SeqId, however many log offsets were skipped.
+    update collections set newest_seq = start_span(collections, purged_offset - 1) + 1
+    where id = any(moved_ids) and purged_offset > 0;
     update cursors set log_offset = (select purged_offset from collections where id = collection)
     where collection = any(moved_ids);
     insert into cursors

@@ -11,9 +11,9 @@ use crate::open::STANDBYS;
 use crate::query::{Query, Response, get_u64, params};
 use crate::store::{Store, decode_cursor};
 
-const CURSORS: &str = "select collection, name, log_offset from cursors order by collection, name";
+const CURSORS: &str = "select collection, name, log_offset, seq_at(collection, log_offset) from cursors order by collection, name";
 const TOTALS: &str = "
-    select coalesce(max(next_offset), 1) - 1, coalesce(sum(stored_bytes), 0)::bigint,
+    select coalesce(max(newest_seq), 0), coalesce(sum(stored_bytes), 0)::bigint,
         (select count(collection) from requests)
     from collections";
 

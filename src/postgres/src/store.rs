@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use stratalog::backend::{Attributes, StatusCache};
+use stratalog::backend::{Attributes, ReadFrom, StatusCache};
 use stratalog::ingest::{Cancellation, CollectionStatus, Error, Result};
 use stratalog::{Cursor, Error as LogError, ErrorKind, LogOffset, PurgePoint, Record, SeqId, StreamId};
 use stratalog_runtime::Runtime;
@@ -26,26 +26,41 @@ use crate::schema::versioned;
 /// `xmin` identifies the transaction that last wrote the row.
 /// Returns a collection's cursors, and also its attributes if `$2` is set. Only the latter have a value.
 const CURSORS: &str = "
-    select collection, name, log_offset, xmin::text, null as value from cursors where collection = $1
-    union all select collection, key, 0, '', value from attributes where collection = $1 and $2
+    select collection, name, log_offset, seq_at(collection, log_offset), null as value, xmin::text
+    from cursors where collection = $1
+    union all select collection, key, 0, 0, value, '' from attributes where collection = $1 and $2
     order by name";
-const COLLECTION: &str = "select next_offset, purged_offset, fork_offset from collections where id = $1";
+
+/// Builds a query for the [status](decode_status) of collections, which continues with more columns.
+macro_rules! select_status {
+    ($rest:literal) => {
+        concat!(
+            "select next_offset, purged_offset, fork_offset, newest_seq, seq_at(id, purged_offset)",
+            $rest
+        )
+    };
+}
+pub(crate) use select_status;
+
+const COLLECTION: &str = select_status!(" from collections where id = $1");
 
 /// Selects a collection and up to 1,000 of its rows from one snapshot. The rows start with the one that
-/// contains log offset $2, and end before log offset $3 or after $4 bytes.
-const RECORDS: &str = "
-    select next_offset, purged_offset, fork_offset, first_offset, record_count, unix_micros, records
-    from collections left join lateral (
+/// contains log offset $2 or follows SeqId $3, and end after $4 records or $5 bytes.
+const RECORDS: &str = select_status!(
+    ", start, first_offset, record_count, unix_micros, records, seq_at(id, first_offset)
+    from coalesce($2, offset_at($1, $3) + 1) start left join collections on id = $1 left join lateral (
         select * from (
             select *, sum(octet_length(records)) over (order by first_offset) as total_bytes
             from batches
-            where collection = id and $2 < next_offset and $2 > purged_offset and first_offset < $3
+            where collection = id and start < next_offset and start > purged_offset
+                and first_offset < start + least($4, next_offset - start)
                 and first_offset >=
-                    (select max(first_offset) from batches where collection = id and first_offset <= $2)
+                    (select max(first_offset) from batches where collection = id and first_offset <= start)
             order by first_offset limit 1000
-        ) candidates where total_bytes - octet_length(records) < $4
+        ) candidates where total_bytes - octet_length(records) < $5
     ) page on true
-    where id = $1 order by first_offset";
+    order by first_offset"
+);
 
 /// Finds fully purged rows that were left behind, for example because the purging process exited.
 const RECLAIMABLE: &str = "
@@ -58,50 +73,20 @@ const MAX_CURSOR_DIGESTS: usize = 100_000;
 /// The maximum number of rows deleted in one transaction.
 const MAX_RECLAIM_ROWS: i32 = 1_000;
 
-/// A row of the `collections` table.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct Collection {
-    /// The next log offset to assign.
-    pub(crate) next: u64,
-    /// The last purged log offset.
-    pub(crate) purged: u64,
-    /// The last log offset that a fork has inherited.
-    pub(crate) fork_offset: Option<u64>,
-}
-
-/// Ignores `fork_offset`, which is not cached. A fork that inherits records also changes `next`.
-impl PartialEq for Collection {
-    fn eq(&self, other: &Self) -> bool {
-        (self.next, self.purged) == (other.next, other.purged)
+/// Decodes the first five columns of a row, which are null or absent if the collection does not exist.
+pub(crate) fn decode_status(row: Option<&Row>) -> Result<CollectionStatus> {
+    let Some(row) = row.filter(|row| !matches!(row.try_get(0), Ok(None::<i64>))) else {
+        return Ok(CollectionStatus::new(SeqId(0)));
+    };
+    let (next, purged) = (LogOffset(get_u64(row, 0)?), LogOffset(get_u64(row, 1)?));
+    if next <= purged {
+        return Err(decode_error("the state of a collection"));
     }
-}
-
-impl Default for Collection {
-    fn default() -> Self {
-        Collection { next: 1, purged: 0, fork_offset: None }
-    }
-}
-
-impl Collection {
-    /// Decodes the first three columns of `row`.
-    pub(crate) fn from_row(row: &Row) -> Result<Self> {
-        match (get_u64(row, 0)?, get_u64(row, 1)?, row.try_get::<_, Option<i64>>(2)) {
-            (next, purged, Ok(fork_offset)) if next > purged => {
-                Ok(Collection { next, purged, fork_offset: fork_offset.map(i64::unsigned_abs) })
-            }
-            _ => Err(decode_error("the state of a collection")),
-        }
-    }
-
-    pub(crate) fn status(&self) -> CollectionStatus {
-        let mut status = CollectionStatus::new(SeqId(self.next - 1));
-        status.newest_seq_id = status.committed;
-        status.log_offsets = LogOffset(self.purged + 1)..LogOffset(self.next);
-        status.purged =
-            (self.purged > 0).then(|| PurgePoint::new(SeqId(self.purged), LogOffset(self.purged)));
-        status.is_fork = self.fork_offset > Some(self.purged);
-        status
-    }
+    let mut status = CollectionStatus::ending_at(SeqId(get_u64(row, 3)?), next.previous());
+    status.log_offsets.start = purged.next();
+    status.purged = (purged.0 > 0).then_some(PurgePoint::new(SeqId(get_u64(row, 4)?), purged));
+    status.is_fork = get::<Option<i64>>(row, 2)? > Some(to_bigint(purged.0));
+    Ok(status)
 }
 
 /// The database of a log and the cached state of its collections.
@@ -109,10 +94,8 @@ pub(crate) struct Store {
     pub(crate) runtime: Runtime,
     pub(crate) database: Database,
     pub(crate) cache: Arc<StatusCache>,
-    /// The error with which the server refused the latest poll for new records. It stops the consumers.
-    pub(crate) poll_error: Mutex<Option<Error>>,
-    /// The collections that have lost acknowledged records.
-    losses: Mutex<HashMap<StreamId, Error>>,
+    /// The last record that this handle has appended. A database that has lost any of them has lost this one.
+    pub(crate) last_append: Mutex<(StreamId, SeqId)>,
     /// A hash of each collection's cursors when they were last known to be replicated.
     cursor_digests: Mutex<HashMap<StreamId, u64>>,
     timeout: Duration,
@@ -124,8 +107,7 @@ impl Store {
             runtime,
             database,
             cache: Arc::default(),
-            poll_error: Mutex::default(),
-            losses: Mutex::default(),
+            last_append: Mutex::new((StreamId::from_u128(0), SeqId(0))),
             cursor_digests: Mutex::default(),
             timeout,
         }
@@ -159,62 +141,41 @@ impl Store {
     }
 
     /// Returns the cached state of a collection, treating an unknown one as empty.
-    pub(crate) fn cached(&self, id: StreamId) -> Collection {
-        self.cache.get(id).map_or_else(Collection::default, |status| Collection {
-            next: status.log_offsets.end.0,
-            purged: status.log_offsets.start.previous().0,
-            fork_offset: None,
-        })
+    pub(crate) fn cached(&self, id: StreamId) -> CollectionStatus {
+        self.cache.get(id).unwrap_or_else(|| CollectionStatus::new(SeqId(0)))
     }
 
     /// Caches replicated state, and wakes consumers if it adds records.
-    pub(crate) fn publish(&self, id: StreamId, collection: Collection) {
-        if self.cache.insert(id, &collection.status()) {
+    pub(crate) fn publish(&self, id: StreamId, status: &CollectionStatus) {
+        if self.cache.insert(id, status) {
             self.cache.notify(id);
         }
     }
 
-    /// Permanently fails a collection whose next log offset has moved backwards, and returns the error.
-    pub(crate) fn record_loss(&self, id: StreamId, expected_next: u64, actual_next: u64) -> Error {
-        let message = format!(
-            "collection {id}: expected newest log offset {}, found {}; the database has lost acknowledged \
-             writes and may have been restored from an older copy",
-            expected_next - 1,
-            actual_next.saturating_sub(1)
-        );
-        let error = Error::Remote { kind: ErrorKind::Repair, message };
-        self.losses.lock().insert(id, error.clone());
-        self.cache.notify(id);
-        error
-    }
-
-    /// Fails if the collection has ever lost records, even if other writers have refilled it since.
-    pub(crate) fn check_history(&self, id: StreamId) -> Result<()> {
-        self.losses.lock().get(&id).cloned().map_or(Ok(()), Err)
-    }
-
     /// Fetches the state of a collection, which includes every acknowledged append.
-    pub(crate) async fn collection(&self, id: StreamId) -> Result<Collection> {
+    pub(crate) async fn collection(&self, id: StreamId) -> Result<CollectionStatus> {
         Ok(self.query_collection(id, Query::read(COLLECTION, params![uuid(id)])).await?.0)
     }
 
-    /// Runs a query whose first columns are a [`Collection`], and waits until its result is replicated.
-    async fn query_collection(&self, id: StreamId, query: Query) -> Result<(Collection, Vec<Row>)> {
+    /// Runs a query that starts with a collection's status, and waits until its result is replicated.
+    pub(crate) async fn query_collection(
+        &self,
+        id: StreamId,
+        query: Query,
+    ) -> Result<(CollectionStatus, Response)> {
         let (database, deadline) = (&self.database, self.deadline());
         loop {
-            self.check_history(id)?;
             let before = self.cached(id);
             let response = database.call(&query, deadline).await?;
-            let current = response.rows.first().map(Collection::from_row).transpose()?.unwrap_or_default();
-            if current.next < before.next {
-                return Err(self.record_loss(id, before.next, current.next));
-            }
-            let is_replicated = current == self.cached(id) && database.is_recently_confirmed(&response);
+            let (current, cached) = (decode_status(response.rows.first())?, self.cached(id));
+            let is_replicated = (current.committed, &current.log_offsets)
+                == (cached.committed, &cached.log_offsets)
+                && database.is_recently_confirmed(&response);
             // A barrier commit confirms that these rows are replicated only if no failover happened since.
             if is_replicated || database.barrier(deadline).await? == response.timeline {
-                self.publish(id, current);
-                *self.poll_error.lock() = None;
-                return Ok((current, response.rows));
+                self.cache.rewind(id, &before, &current);
+                self.publish(id, &current);
+                return Ok((current, response));
             }
         }
     }
@@ -223,7 +184,7 @@ impl Store {
     pub(crate) async fn read(
         &self,
         id: StreamId,
-        from: u64,
+        from: ReadFrom,
         max_records: usize,
         max_bytes: u64,
     ) -> Result<Vec<Record>> {
@@ -241,10 +202,13 @@ impl Store {
                 if bytes > max_bytes && !records.is_empty() {
                     return Ok(records);
                 }
-                next = record.log_offset.0 + 1;
+                next = ReadFrom::After(record.seq_id);
                 records.push(record);
             }
-            if records.len() == max_records || bytes >= max_bytes || next == self.cached(id).next {
+            if records.len() == max_records
+                || bytes >= max_bytes
+                || next == ReadFrom::After(self.cached(id).newest_seq_id)
+            {
                 return Ok(records);
             }
         }
@@ -255,25 +219,34 @@ impl Store {
     pub(crate) async fn read_rows(
         &self,
         id: StreamId,
-        from: u64,
+        from: ReadFrom,
         max_records: usize,
         max_bytes: u64,
     ) -> Result<Vec<Record>> {
-        let from = from.max(1);
-        let end = from.saturating_add(max_records.max(1) as u64);
-        let params = params![uuid(id), to_bigint(from), to_bigint(end), to_bigint(max_bytes.max(1))];
-        let (collection, rows) = self.query_collection(id, Query::read(RECORDS, params)).await?;
-        if from <= collection.purged {
-            return Err(purged_error(id, collection.purged, &self.cursors(id).await?).into());
+        let (offset, seq_id) = match from {
+            ReadFrom::Offset(offset) => (Some(to_bigint(offset.0.max(1))), None),
+            ReadFrom::After(seq_id) => (None, Some(to_bigint(seq_id.0))),
+        };
+        let params = params![
+            uuid(id),
+            offset,
+            seq_id,
+            to_bigint(max_records.max(1) as u64),
+            to_bigint(max_bytes.max(1))
+        ];
+        let (status, response) = self.query_collection(id, Query::read(RECORDS, params)).await?;
+        let from = LogOffset(get_u64(response.row()?, 5)?);
+        if let Some(point) = status.purged.filter(|point| from <= point.log_offset) {
+            return Err(purged_error(id, point, &self.cursors(id).await?).into());
         }
-        if from > collection.next {
-            return Err(LogError::read_past_end(id, LogOffset(from), LogOffset(collection.next)).into());
+        if from > status.log_offsets.end {
+            return Err(LogError::read_past_end(id, from, status.log_offsets.end).into());
         }
-        if from == collection.next {
+        if from == status.log_offsets.end {
             return Ok(Vec::new());
         }
-        let (mut records, mut next) = (Vec::new(), from);
-        for batch in rows.iter().map(decode_batch) {
+        let (mut records, mut next) = (Vec::new(), from.0);
+        for batch in response.rows.iter().map(decode_batch) {
             // Records before a gap are valid. If two rows overlap, either may be wrong, so the whole page
             // fails.
             let is_gap = batch.as_ref().is_none_or(|(first, ..)| *first > next);
@@ -286,14 +259,20 @@ impl Store {
                     "collection {id} is corrupt at log offset {next}: {reason}; restore it from a backup"
                 ),
             };
-            let (first, count, micros, bytes) =
+            let (first, count, micros, bytes, first_seq) =
                 batch.ok_or_else(|| corrupt("the row is missing".to_owned()))?;
             if first > next || first < next && !records.is_empty() || first + count <= next {
                 return Err(corrupt(format!("the nearest row holds {count} records starting at {first}")));
             }
             let payloads = payload::decode(bytes, count as usize).map_err(corrupt)?;
             for payload in payloads.into_iter().skip((next - first) as usize) {
-                records.push(Record::new(SeqId(next), id, LogOffset(next), micros, payload));
+                records.push(Record::new(
+                    SeqId(first_seq + (next - first)),
+                    id,
+                    LogOffset(next),
+                    micros,
+                    payload,
+                ));
                 next += 1;
             }
         }
@@ -323,7 +302,7 @@ impl Store {
                     continue;
                 }
                 cursors.push(decode_cursor(row)?);
-                (get::<&[u8]>(row, 1)?, get_u64(row, 2)?, get::<&str>(row, 3)?).hash(&mut hasher);
+                (get::<&[u8]>(row, 1)?, get_u64(row, 2)?, get::<&str>(row, 5)?).hash(&mut hasher);
             }
             let is_unchanged = self.cursor_digests.lock().get(&id) == Some(&hasher.finish());
             if is_unchanged && database.is_recently_confirmed(&response)
@@ -361,19 +340,19 @@ impl Store {
     }
 }
 
-pub(crate) fn purged_error(stream: StreamId, upto: u64, cursors: &[Cursor]) -> LogError {
-    let past_cursor = cursors.iter().any(|cursor| cursor.log_offset.0 < upto);
-    LogError::Purged { stream, seq_id: SeqId(upto), log_offset: LogOffset(upto), past_cursor }
+pub(crate) fn purged_error(stream: StreamId, upto: PurgePoint, cursors: &[Cursor]) -> LogError {
+    let past_cursor = cursors.iter().any(|cursor| cursor.log_offset < upto.log_offset);
+    LogError::Purged { stream, seq_id: upto.seq_id, log_offset: upto.log_offset, past_cursor }
 }
 
-/// Decodes a row that starts with the columns of the `cursors` table.
+/// Decodes a row that starts with a cursor's collection, name, log offset and SeqId.
 pub(crate) fn decode_cursor(row: &Row) -> Result<Cursor> {
-    let offset = get_u64(row, 2)?;
-    Ok(Cursor::new(get_id(row, 0)?, get_name(row, 1)?, SeqId(offset), LogOffset(offset)))
+    Ok(Cursor::new(get_id(row, 0)?, get_name(row, 1)?, SeqId(get_u64(row, 3)?), LogOffset(get_u64(row, 2)?)))
 }
 
-/// Decodes the first log offset, record count, timestamp and payload from a row of [`RECORDS`].
-fn decode_batch(row: &Row) -> Option<(u64, u64, i64, Bytes)> {
-    let count = u64::try_from(row.try_get::<_, i32>(4).ok()?).ok()?;
-    Some((get_u64(row, 3).ok()?, count, row.try_get(5).ok()?, Bytes::copy_from_slice(row.try_get(6).ok()?)))
+/// Decodes the first log offset, record count, timestamp, payload and first SeqId from a row of [`RECORDS`].
+fn decode_batch(row: &Row) -> Option<(u64, u64, i64, Bytes, u64)> {
+    let count = u64::try_from(row.try_get::<_, i32>(7).ok()?).ok()?;
+    let payload = Bytes::copy_from_slice(row.try_get(9).ok()?);
+    Some((get_u64(row, 6).ok()?, count, row.try_get(8).ok()?, payload, get_u64(row, 10).ok()?))
 }

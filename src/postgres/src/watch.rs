@@ -9,8 +9,8 @@ use stratalog::ingest::Result;
 use stratalog::telemetry::report_background_error;
 use tokio::time::{self, Instant};
 
-use crate::query::{Query, get_id, params, uuid};
-use crate::store::{Collection, Store};
+use crate::query::{Query, get_id, params, to_bigint, uuid};
+use crate::store::{Store, decode_status, select_status};
 
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -20,8 +20,11 @@ const RECLAIM_INTERVAL: Duration = Duration::from_secs(600);
 /// The number of cached collections above which unused ones are evicted.
 const CACHE_CAPACITY: usize = 100_000;
 
-const COLLECTIONS: &str =
-    "select next_offset, purged_offset, fork_offset, id from collections where id = any($1)";
+/// Selects those of the collections $1 whose newest SeqId is not $2, or whose first log offset is not $3.
+const CHANGED: &str = select_status!(
+    ", id from unnest($1, $2, $3) known (id, seq, start) left join collections using (id)
+    where coalesce(newest_seq, 0) <> seq or coalesce(purged_offset, 0) + 1 <> start"
+);
 
 /// Starts the tasks, which run until the store is closed or dropped.
 pub(crate) fn spawn(store: &Arc<Store>) {
@@ -36,9 +39,9 @@ async fn poll_periodically(store: Weak<Store>) {
         let Some(store) = store.upgrade() else { return };
         let start = Instant::now();
         // After any other kind of failure, the next poll picks up what this one missed.
-        let refusal = poll(&store).await.err().filter(|error| error.kind() == ErrorKind::InvalidArgument);
-        store.poll_error.lock().clone_from(&refusal);
-        if refusal.is_some() {
+        if poll(&store).await.is_err_and(|error| error.kind() == ErrorKind::InvalidArgument) {
+            // The consumers get the same refusal when they check their positions.
+            store.cache.invalidate();
             store.cache.in_use().into_iter().for_each(|id| store.cache.notify(id));
         }
         store.cache.evict(CACHE_CAPACITY);
@@ -48,27 +51,23 @@ async fn poll_periodically(store: Weak<Store>) {
 
 async fn poll(store: &Store) -> Result<()> {
     // Captured before the query, so that a concurrent append is not mistaken for data loss.
-    let before: Vec<_> = store.cache.in_use().into_iter().map(|id| (id, store.cached(id))).collect();
+    let before: HashMap<_, _> = store.cache.in_use().into_iter().map(|id| (id, store.cached(id))).collect();
     if before.is_empty() {
         return Ok(());
     }
-    let ids: Vec<_> = before.iter().map(|(id, _)| uuid(*id)).collect();
-    let response = store.database.call(&Query::read(COLLECTIONS, params![ids]), store.deadline()).await?;
-    let rows = response.rows.iter().map(|row| Ok((get_id(row, 3)?, Collection::from_row(row)?)));
-    let collections = rows.collect::<Result<HashMap<_, _>>>()?;
-    let mut updates = Vec::new();
-    for (id, before) in before {
-        // A restore can remove the collection's row altogether.
-        let current = collections.get(&id).copied().unwrap_or_default();
-        if current.next < before.next {
-            store.record_loss(id, before.next, current.next);
-        } else if current != store.cached(id) {
-            updates.push((id, current));
-        }
-    }
-    let is_current = updates.is_empty() && store.database.is_recently_confirmed(&response);
+    let (ids, seq_ids, starts): (Vec<_>, Vec<_>, Vec<_>) = before
+        .iter()
+        .map(|(id, status)| (uuid(*id), to_bigint(status.committed.0), to_bigint(status.log_offsets.start.0)))
+        .collect();
+    let query = Query::read(CHANGED, params![ids, seq_ids, starts]);
+    let response = store.database.call(&query, store.deadline()).await?;
+    let is_current = response.rows.is_empty() && store.database.is_recently_confirmed(&response);
     if !is_current && store.database.barrier(store.deadline()).await? == response.timeline {
-        updates.into_iter().for_each(|(id, collection)| store.publish(id, collection));
+        for row in &response.rows {
+            let (id, current) = (get_id(row, 5)?, decode_status(Some(row))?);
+            store.cache.rewind(id, before.get(&id).unwrap_or(&current), &current);
+            store.publish(id, &current);
+        }
     }
     Ok(())
 }

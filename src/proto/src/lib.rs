@@ -37,8 +37,8 @@ pub const INSTANCES_HEADER: &str = "stratalog-instances";
 /// Error metadata: the service instance that rejected a request because [`INSTANCES_HEADER`] did not list it.
 pub const INSTANCE_HEADER: &str = "stratalog-instance";
 
-/// The maximum number of observations in a `VerifyHistory` request.
-pub const MAX_OBSERVATIONS: usize = 1_024;
+/// Request metadata: the collection and SeqId of the client's last acknowledged record, separated by a colon.
+pub const LAST_APPEND_HEADER: &str = "stratalog-last-append";
 
 /// The maximum number of collections in one `Watch` stream.
 pub const MAX_WATCHED_COLLECTIONS: usize = 100_000;

@@ -157,6 +157,8 @@ impl ImportArgs {
         let positions = read_positions(&self.file)?;
         let log = migrate::open(self.log.expose_secret(), self.allow_single_node)?;
         import_positions(&log, &positions, self.no_replay)?;
+        // The import at startup does not do this, because its file may be as old as the backup.
+        log.admin().confirm_restore()?;
         Ok(log.close()?)
     }
 }
@@ -187,7 +189,7 @@ pub(crate) fn import_positions(log: &Ingest, positions: &Positions, no_replay: b
         let message = format!(
             "{count} of {total} positions were not imported. If nothing has been pushed since the log was \
              restored, run `stratalogd import-positions --no-replay`; otherwise, run `stratalogd advance` \
-             for each collection above"
+             for each collection above, and import again"
         );
         return Err(message.into());
     }

@@ -6,7 +6,7 @@
 
 use std::collections::HashMap;
 
-use stratalog::backend::{Attributes, CHROMA_OWNER, CursorState, CursorUpdate};
+use stratalog::backend::{Attributes, CHROMA_OWNER, CursorState, CursorUpdate, RESTORED};
 use stratalog::ingest::{Error, Ingest, Result};
 use stratalog::{Cursor, Error as LogError, LogOffset, SeqId, StreamId};
 
@@ -82,6 +82,11 @@ impl Markers {
     /// Returns whether the collection is Chroma's. The service purges and deletes only those.
     pub(crate) fn is_owned(&self) -> bool {
         self.attributes.contains_key(CHROMA_OWNER)
+    }
+
+    /// Returns whether the log has been restored since Chroma's positions were last imported.
+    pub(crate) fn is_restored(&self) -> bool {
+        self.attributes.contains_key(RESTORED)
     }
 
     /// Returns whether Chroma owns the collection or has reported progress on it.
@@ -342,15 +347,15 @@ mod tests {
     #[test]
     fn slow_progress_report_does_not_undo_a_rollback() {
         let (ingest, id) = (Ingest::ephemeral().unwrap(), StreamId::from_u128(1));
-        ingest.submit_embeddings(id, &vec![OperationRecord::delete("a"); 100]).unwrap();
+        let seq_ids = ingest.submit_embeddings(id, &vec![OperationRecord::delete("a"); 100]).unwrap();
         let missing = ingest.admin().cursor_state(id, COMPACTION_CURSOR).unwrap();
         // The removal of another cursor does not fail a report.
         ingest.collection(id).cursor(FENCE_CURSOR).remove().unwrap();
-        advance_cursor_from(&ingest, id, COMPACTION_CURSOR, SeqId(100), missing.clone()).unwrap();
+        advance_cursor_from(&ingest, id, COMPACTION_CURSOR, seq_ids[99], missing.clone()).unwrap();
         let existing = ingest.admin().cursor_state(id, COMPACTION_CURSOR).unwrap();
-        ingest.collection(id).cursor(COMPACTION_CURSOR).rollback(SeqId(10)).unwrap();
+        ingest.collection(id).cursor(COMPACTION_CURSOR).rollback(seq_ids[9]).unwrap();
         for state in [missing, existing] {
-            advance_cursor_from(&ingest, id, COMPACTION_CURSOR, SeqId(100), state).unwrap_err();
+            advance_cursor_from(&ingest, id, COMPACTION_CURSOR, seq_ids[99], state).unwrap_err();
         }
         assert_eq!(compacted(&ingest, id).unwrap(), LogOffset(10));
     }

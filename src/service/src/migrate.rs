@@ -16,7 +16,7 @@ use stratalog::ingest::{
 use stratalog::{Batch, Cursor, Error as LogError, ErrorKind, Location, Log, LogOffset, StreamId};
 use tempfile::TempDir;
 
-use crate::markers;
+use crate::markers::{self, Markers};
 
 /// Limits on each batch of copied records.
 const BATCH_RECORDS: usize = 10_000;
@@ -199,11 +199,9 @@ struct Source {
 impl Source {
     fn open(location: &str, allow_single_node: bool) -> Result<Source> {
         let Location::Directory(directory) = Location::parse(location)? else {
-            return Ok(Source {
-                ingest: open_existing(location, allow_single_node)?,
-                _locks: Vec::new(),
-                _snapshot: None,
-            });
+            let ingest = open_existing(location, allow_single_node)?;
+            check_reconciled(&ingest)?;
+            return Ok(Source { ingest, _locks: Vec::new(), _snapshot: None });
         };
         // A writer locks both of these. Shared locks exclude it without the changes that opening the log for
         // writing would make. Where locking is not possible, the final comparison still detects a writer.
@@ -216,6 +214,7 @@ impl Source {
             )));
         }
         let (mut log, mut snapshot) = (open_read_only(directory)?, None);
+        check_reconciled(&IngestOptions::new().wrap(log.clone())?)?;
         // A read-only log hides the last commit of a writer that was killed, but its snapshots include it.
         if log.admin().unconfirmed_records()? > 0 {
             let failed = |error: &dyn Display| {
@@ -249,6 +248,16 @@ impl Source {
         }
         Ok(collections)
     }
+}
+
+/// Fails if the log rejects Chroma's pushes because it was restored, which its copy would not know.
+fn check_reconciled(ingest: &Ingest) -> Result<()> {
+    if Markers::read(ingest, INCOMPLETE.0)?.is_restored() && !Markers::read_all(ingest)?.is_empty() {
+        return Err(invalid(
+            "it is a copy of a Chroma cluster's log; run `stratalogd import-positions` on it first",
+        ));
+    }
+    Ok(())
 }
 
 struct SharedLock(File);

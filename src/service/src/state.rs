@@ -17,7 +17,6 @@ use crate::commits::CommitNotifier;
 use crate::config::Config;
 use crate::epochs::Epochs;
 use crate::error::{RpcResult, internal};
-use crate::ingest_service::instance::Instance;
 use crate::limits::{Budget, CallResources};
 use crate::locks::PushLocks;
 use crate::space::Space;
@@ -30,7 +29,8 @@ pub(crate) struct State {
     pub(crate) ingest: Ingest,
     pub(crate) config: Config,
     pub(crate) budget: Budget,
-    pub(crate) instance: Instance,
+    /// Identifies this process.
+    pub(crate) instance: String,
     pub(crate) commits: Arc<CommitNotifier>,
     pub(crate) push_locks: PushLocks,
     pub(crate) space: Space,
@@ -52,7 +52,7 @@ impl State {
         let shutdown = CancellationToken::new();
         Ok(State {
             budget: Budget::new(&config.limits, shutdown.clone()),
-            instance: Instance::new(&ingest, &config)?,
+            instance: uuid::Uuid::new_v4().simple().to_string(),
             commits: CommitNotifier::register(&ingest)?,
             push_locks: PushLocks::default(),
             space: Space::default(),
@@ -96,7 +96,7 @@ impl State {
     /// Waits until the committed records up to `seq_id` are durable.
     ///
     /// Only the acknowledgement of an append may precede a sync. A client may store any other position that it
-    /// is told, and would then skip the records that reuse it after a power loss.
+    /// is told, which a power loss must not take back.
     pub(crate) async fn sync_through(self: &Arc<Self>, seq_id: SeqId) -> RpcResult<()> {
         if self.ingest.log().is_none_or(|log| log.durable() >= seq_id.min(log.committed())) {
             return Ok(());

@@ -10,7 +10,9 @@ use parking_lot::Mutex;
 use stratalog::ingest::{Cancellation, Condition, Error, Ingest, OperationRecord, Producer, SubmitOptions};
 use stratalog::{Error as LogError, LogOffset, ProducerId};
 
-use crate::support::{A, B, address, collection, open, options, record, record_ids, schema, sql, subscribe};
+use crate::support::{
+    A, B, address, collection, open, options, record, record_ids, schema, seq_id, sql, subscribe,
+};
 
 #[test]
 fn async_submits_preserve_order() {
@@ -303,7 +305,7 @@ fn repeated_batches_are_detected_as_on_a_directory() {
         };
         assert_eq!(offsets, [1, 2, 4, 3, 1, 5, 6, 7, 8, 3, 9]);
         assert_eq!(wait(submit("e", i64::MAX)), 10);
-        log.collection(collection(n)).purge(stratalog::SeqId(9)).unwrap();
+        log.collection(collection(n)).purge(seq_id(&log, collection(n), 9)).unwrap();
         assert_eq!(wait(submit("ee", 0)), 11);
     }
 }

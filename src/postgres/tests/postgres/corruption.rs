@@ -4,7 +4,7 @@ use std::fs::OpenOptions;
 use std::os::unix::fs::FileExt;
 
 use stratalog::ingest::Producer;
-use stratalog::{ErrorKind, LogOffset, SeqId};
+use stratalog::{ErrorKind, LogOffset};
 
 use crate::servers::PrivateServer;
 use crate::support::{address, collection, open, options, record, record_ids, schema, sql};
@@ -63,32 +63,6 @@ fn corrupt_row_reports_log_offset() {
             }
         }
     }
-}
-
-/// Appending after a restore would reuse log offsets that consumers have already passed.
-#[test]
-fn open_handle_detects_restore_from_older_backup() {
-    let schema = schema();
-    let ingest = open(&schema);
-    for n in 0..3 {
-        ingest.submit_embeddings(collection(1), &[record(n.to_string())]).unwrap();
-    }
-    sql(
-        &address(),
-        &format!(
-            "delete from {schema}.batches where first_offset > 1;
-            update {schema}.collections set next_offset = 2"
-        ),
-    );
-    let submit = ingest.submit_embeddings(collection(1), &[record("new")]).map(drop);
-    let read = ingest.collection(collection(1)).read_page(LogOffset(1), 10, 1 << 20).map(drop);
-    for result in [submit, read] {
-        let error = result.unwrap_err();
-        assert!(error.kind() == ErrorKind::Repair && error.to_string().contains("older copy"), "{error}");
-    }
-    // A new handle continues from the restored state.
-    let seq_ids = open(&schema).submit_embeddings(collection(1), &[record("new")]);
-    assert_eq!(seq_ids.unwrap(), [SeqId(2)]);
 }
 
 #[test]
@@ -150,14 +124,4 @@ fn bit_flip_in_data_file_never_returns_wrong_records() {
         server.control("start", 1);
     }
     assert!(errors > 0, "none of the {flips} bit flips affected a read");
-}
-
-#[test]
-fn fork_detects_records_lost_from_its_source() {
-    let schema = schema();
-    let ingest = open(&schema);
-    ingest.submit_embedding(collection(1), &record("a")).unwrap();
-    sql(&address(), &format!("truncate {schema}.collections, {schema}.batches"));
-    let error = ingest.collection(collection(1)).fork(collection(2), LogOffset(1)).unwrap_err().to_string();
-    assert!(error.contains("lost acknowledged"), "{error}");
 }

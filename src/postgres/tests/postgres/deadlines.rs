@@ -41,15 +41,16 @@ fn check_late_writes(ingest: &Ingest, server: &PrivateServer) {
     wait_until("a write succeeds", || ingest.collection(id).append_with(&[record("in time")], &once).is_ok());
     let result = while_frozen(server, || ingest.submit_embedding(id, &record("late")));
     assert!(matches!(result, Err(Error::OutcomeUnknown { .. } | Error::Unreachable { .. })), "{result:?}");
+    let first = retry_timeouts(DEADLINE, || ingest.collection(id).stats()).newest_seq_id;
     // This prepares the statement, so that the next call can send it to the frozen server. A successful
     // purge would start a background task, which could take the only connection.
     wait_until("a purge is rejected", || {
         matches!(
-            ingest.collection(id).purge(SeqId(9)),
+            ingest.collection(id).purge(SeqId::MAX),
             Err(Error::Log(stratalog::Error::NotCommitted { .. }))
         )
     });
-    while_frozen(server, || ingest.collection(id).purge(SeqId(1))).unwrap_err();
+    while_frozen(server, || ingest.collection(id).purge(first)).unwrap_err();
     assert_eq!(retry_timeouts(DEADLINE, || ingest.collection(id).log_offsets()), LogOffset(1)..LogOffset(2));
 }
 

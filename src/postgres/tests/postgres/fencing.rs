@@ -3,11 +3,11 @@
 use std::thread;
 
 use stratalog::ingest::{Cancellation, Error, Ingest, Producer, Result, SubmitOptions};
-use stratalog::{CompactOptions, Error as LogError, LogOffset, SeqId, StreamId};
+use stratalog::{CompactOptions, Error as LogError, LogOffset, StreamId};
 use testkit::wait_until;
 
 use crate::daemon::Daemon;
-use crate::support::{A, B, address, direct_address, open, record, record_ids, schema, sql};
+use crate::support::{A, B, address, direct_address, open, record, record_ids, schema, seq_id, sql};
 
 type Write = fn(&Ingest, StreamId) -> Result<()>;
 
@@ -137,7 +137,7 @@ fn first_attempt_does_not_follow_its_retry() {
     let stall = Stall::next(&schema, "purge_collection");
     assert_eq!(log.purge_log(A).unwrap(), None);
     append(&log, A, "new").unwrap();
-    log.collection(A).cursor("reader").advance(SeqId(1)).unwrap();
+    log.collection(A).cursor("reader").advance(seq_id(&log, A, 1)).unwrap();
     stall.resume();
     assert_eq!(contents(&log, A), ["new"]);
 }

@@ -15,6 +15,7 @@ mod fencing;
 mod libpq;
 mod pooler;
 mod quorum;
+mod restores;
 mod retention;
 mod schema;
 mod servers;

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use stratalog::ingest::Producer;
-use stratalog::{ErrorKind, LogOffset, SeqId};
+use stratalog::{ErrorKind, LogOffset};
 
 use crate::servers::{PgBouncer, PrivateServer};
 use crate::support::{
-    collection, connect_with_deadline, direct_address, options, record, record_ids, schema, sql,
+    collection, connect_with_deadline, direct_address, options, record, record_ids, schema, seq_id, sql,
 };
 
 #[test]
@@ -41,7 +41,10 @@ fn session_state_leaks_in_neither_direction() {
 fn session_mode_works() {
     let pooler = PgBouncer::start(&direct_address(), "pool_mode = session");
     let ingest = options(&schema()).connect(&pooler.address).unwrap();
-    assert_eq!(ingest.submit_embedding(collection(1), &record("a")).unwrap(), SeqId(1));
+    assert_eq!(
+        ingest.submit_embedding(collection(1), &record("a")).unwrap(),
+        seq_id(&ingest, collection(1), 1)
+    );
 }
 
 #[test]

@@ -16,7 +16,7 @@ use testkit::{TIMEOUT, spawn_with, wait_until, with_timeout};
 use tokio::sync::oneshot;
 
 use crate::servers::{PgBouncer, PrivateServer, Process, ServerDirectory, signal};
-use crate::support::{collection, options, psql, record, schema, sql};
+use crate::support::{collection, options, psql, record, schema, seq_id, sql};
 
 const STANDBY_NAMES: &str = "ANY 1 (receiver)";
 /// How long to watch for a premature result. This is enough for a commit and one retry.
@@ -110,7 +110,7 @@ fn cancelled_commit_is_not_acknowledged() {
     // The retry finds the first attempt's result, but must still wait for the standby.
     assert!(rx.recv_timeout(QUIET_PERIOD).is_err(), "acknowledged an unreplicated write");
     cluster.thaw_standby();
-    assert_eq!(rx.recv_timeout(Duration::from_secs(20)).unwrap().unwrap(), SeqId(2));
+    assert_eq!(rx.recv_timeout(Duration::from_secs(20)).unwrap().unwrap(), seq_id(&ingest, collection(1), 2));
     assert_eq!(ingest.collection(collection(1)).log_offsets().unwrap().end, LogOffset(3));
 }
 
@@ -172,7 +172,10 @@ fn role_database_and_url_settings_cannot_weaken_commits() {
                 cluster.primary.sql(waiting).lines().any(|pid| pid != cancelled_pid)
             });
             cluster.thaw_standby();
-            assert_eq!(rx.recv_timeout(Duration::from_secs(30)).unwrap().unwrap(), SeqId(2));
+            assert_eq!(
+                rx.recv_timeout(Duration::from_secs(30)).unwrap().unwrap(),
+                seq_id(&ingest, collection(1), 2)
+            );
         }
     }
 }
@@ -181,7 +184,7 @@ fn role_database_and_url_settings_cannot_weaken_commits() {
 fn unreplicated_record_is_invisible() {
     let (cluster, schema) = (Cluster::start(), schema());
     let (writer, reader) = (cluster.connect(&schema), cluster.connect(&schema));
-    writer.submit_embedding(collection(1), &record("before")).unwrap();
+    let first = writer.submit_embedding(collection(1), &record("before")).unwrap();
     let (tx, rx) = mpsc::channel();
     let delivery_tx = tx.clone();
     let consume = move |records: &[LogRecord]| {
@@ -189,7 +192,7 @@ fn unreplicated_record_is_invisible() {
             .iter()
             .try_for_each(|entry| delivery_tx.send(format!("delivered {}", entry.record.id())))?)
     };
-    reader.subscribe(collection(1), SubscribeOptions::new().start(SeqId(1)), Box::new(consume)).unwrap();
+    reader.subscribe(collection(1), SubscribeOptions::new().start(first), Box::new(consume)).unwrap();
     cluster.freeze_standby();
     let write_handle = writer.clone();
     let submit = thread::spawn(move || write_handle.submit_embedding(collection(1), &record("a")));
@@ -223,16 +226,17 @@ fn purge_deletes_rows_only_after_replication() {
     for n in 0..5 {
         ingest.submit_embedding(collection(1), &record(format!("{n}"))).unwrap();
     }
+    let third = seq_id(&ingest, collection(1), 3);
     let rows = || cluster.primary.sql(&format!("select count(*) from {schema}.batches"));
     cluster.freeze_standby();
     let handle = ingest.clone();
-    let purge = thread::spawn(move || handle.collection(collection(1)).purge(SeqId(3)));
+    let purge = thread::spawn(move || handle.collection(collection(1)).purge(third));
     // Make the purge's writes visible on the primary without replicating them.
     (0..3).for_each(|_| cluster.cancel_commit(""));
     thread::sleep(Duration::from_millis(500));
     assert_eq!(rows(), "5");
     cluster.thaw_standby();
-    assert_eq!(purge.join().unwrap().unwrap().seq_id, SeqId(3));
+    assert_eq!(purge.join().unwrap().unwrap().seq_id, third);
     wait_until("the purged rows are deleted", || rows() == "2");
     assert_eq!(ingest.collection(collection(1)).log_offsets().unwrap().start.0, 4);
 }
@@ -259,7 +263,10 @@ fn database_owner_needs_no_other_privileges() {
     let (_, host) = cluster.primary.address.rsplit_once('@').unwrap();
     let url = format!("postgres://{name}@{}/{name}?schema=second", host.split('/').next().unwrap());
     let ingest = PostgresOptions::new().connect(&url).unwrap();
-    assert_eq!(ingest.submit_embedding(collection(1), &record("a")).unwrap(), SeqId(1));
+    assert_eq!(
+        ingest.submit_embedding(collection(1), &record("a")).unwrap(),
+        seq_id(&ingest, collection(1), 1)
+    );
 }
 
 #[test]
@@ -274,7 +281,7 @@ fn clearing_standby_names_does_not_acknowledge_commit() {
     assert!(rx.recv_timeout(QUIET_PERIOD).is_err(), "acknowledged an unreplicated write");
     cluster.primary.set("synchronous_standby_names", STANDBY_NAMES);
     cluster.thaw_standby();
-    assert_eq!(rx.recv_timeout(Duration::from_secs(30)).unwrap().unwrap(), SeqId(2));
+    assert_eq!(rx.recv_timeout(Duration::from_secs(30)).unwrap().unwrap(), seq_id(&ingest, collection(1), 2));
     assert_eq!(ingest.collection(collection(1)).log_offsets().unwrap().end, LogOffset(3));
 }
 
@@ -351,7 +358,7 @@ fn promote(standby: &ServerDirectory) {
 fn single_node_mode_waits_for_standby_added_later() {
     let (primary, directory) = (PrivateServer::start(), ServerDirectory::new());
     let ingest = options("log").deadline(Duration::from_secs(120)).connect(&primary.address).unwrap();
-    ingest.submit_embedding(collection(1), &record("a")).unwrap();
+    let first = ingest.submit_embedding(collection(1), &record("a")).unwrap();
     primary.set("synchronous_standby_names", "*");
 
     let submit = thread::spawn(move || ingest.submit_embedding(collection(1), &record("b")));
@@ -359,7 +366,7 @@ fn single_node_mode_waits_for_standby_added_later() {
     wait_until("the commit blocks", || submit.is_finished() || sql(&primary.address, waiting) != "0");
     assert!(!submit.is_finished(), "the commit did not wait for the standby");
     let _standby = start_standby(&primary, &directory);
-    assert_eq!(submit.join().unwrap().unwrap(), SeqId(2));
+    assert_eq!(submit.join().unwrap().unwrap(), first.next());
 
     drop(primary);
     promote(&directory);
@@ -385,7 +392,7 @@ fn pooled_commit_waits_for_standby() {
         assert!(rx.recv_timeout(QUIET_PERIOD).is_err(), "acknowledged an unreplicated write");
         cluster.primary.set("synchronous_standby_names", STANDBY_NAMES);
         cluster.thaw_standby();
-        assert_eq!(rx.recv_timeout(TIMEOUT).unwrap().unwrap(), SeqId(2));
+        assert_eq!(rx.recv_timeout(TIMEOUT).unwrap().unwrap(), seq_id(&ingest, collection(1), 2));
     }
 }
 

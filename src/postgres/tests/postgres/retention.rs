@@ -6,10 +6,10 @@ use std::thread;
 use std::time::Duration;
 
 use stratalog::ingest::{Error, Ingest, OperationRecord, Producer};
-use stratalog::{Error as LogError, LogOffset, PullOptions, Retention, SeqId};
+use stratalog::{Error as LogError, LogOffset, PullOptions, Retention};
 use testkit::wait_until;
 
-use crate::support::{A, B, address, collection, open, options, psql, record, schema, sql};
+use crate::support::{A, B, address, collection, open, options, psql, record, schema, seq_id, sql};
 
 /// A transaction that holds its locks until it is committed.
 struct Transaction {
@@ -44,7 +44,9 @@ fn concurrent_advance_never_moves_cursor_back() {
     let ingest = open(&schema);
     ingest.submit_embeddings(collection(1), &vec![record("a"); 9]).unwrap();
     let collection_lock = Transaction::begin(&format!("update {schema}.collections set name = name"));
-    let advance = thread::spawn(move || ingest.collection(collection(1)).cursor("a").advance(SeqId(7)));
+    let advance = thread::spawn(move || {
+        ingest.collection(collection(1)).cursor("a").advance(seq_id(&ingest, collection(1), 7))
+    });
     collection_lock.wait_until_blocking();
     sql(&address(), &format!("insert into {schema}.cursors select id, 'a', 5, 0 from {schema}.collections"));
     let cursor_lock = Transaction::begin(&format!("update {schema}.cursors set log_offset = 9"));
@@ -67,7 +69,7 @@ fn only_fully_purged_rows_are_deleted() {
     let rows = || sql(&address(), &format!("select count(*) from {schema}.batches"));
     assert_eq!(rows(), "10");
     // The purge point falls inside the fourth row, which must be kept.
-    ingest.collection(collection(1)).purge(SeqId(7)).unwrap();
+    ingest.collection(collection(1)).purge(seq_id(&ingest, collection(1), 7)).unwrap();
     wait_until("the purged rows are deleted", || rows() == "7");
     ingest.delete_log(collection(1)).unwrap();
     wait_until("all rows are deleted", || rows() == "0");
@@ -150,7 +152,8 @@ fn age_limits_stop_at_cursors_or_overrun_them() {
     for _ in 0..5 {
         ingest.submit_embedding(id, &record("a")).unwrap();
     }
-    ingest.collection(id).cursor("slow").advance(SeqId(2)).unwrap();
+    let at = [0, 1, 2, 3, 4, 5].map(|offset| seq_id(&ingest, id, offset));
+    ingest.collection(id).cursor("slow").advance(at[2]).unwrap();
     sql(
         &address(),
         &format!("update {schema}.batches set unix_micros = unix_micros - 7.2e9 where first_offset < 5"),
@@ -162,16 +165,16 @@ fn age_limits_stop_at_cursors_or_overrun_them() {
     let _enforcer = options(&schema).retention_past_cursors(limits).connect(&address()).unwrap();
     wait_until("unconsumed records expire", || rows() == "1");
 
-    assert_eq!(ingest.collection(id).cursors().unwrap()[0].seq_id, SeqId(2));
+    assert_eq!(ingest.collection(id).cursors().unwrap()[0].seq_id, at[2]);
     for result in [
         ingest.collection(id).read_page(LogOffset(3), 1, 1).map(drop),
-        ingest.collection(id).cursor("slow").advance(SeqId(3)).map(drop),
-        ingest.collection(id).pull(PullOptions::new().start(SeqId(2))).map(drop),
+        ingest.collection(id).cursor("slow").advance(at[3]).map(drop),
+        ingest.collection(id).pull(PullOptions::new().start(at[2])).map(drop),
     ] {
         assert!(matches!(result, Err(Error::Log(LogError::Purged { past_cursor: true, .. }))), "{result:?}");
     }
-    ingest.collection(id).purge(SeqId(5)).unwrap_err();
-    ingest.collection(id).cursor("slow").advance(SeqId(4)).unwrap();
+    ingest.collection(id).purge(at[5]).unwrap_err();
+    ingest.collection(id).cursor("slow").advance(at[4]).unwrap();
     options(&schema)
         .retention_past_cursors(Retention::new().max_log_bytes(0))
         .connect(&address())

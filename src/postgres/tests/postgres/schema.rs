@@ -6,7 +6,7 @@ use stratalog::ingest::{OperationRecord, Producer};
 use stratalog::{CompactOptions, LogOffset, Retention, SeqId};
 
 use crate::support::{
-    collection, connect_with_deadline, direct_address as address, open, options, record, schema, sql,
+    collection, connect_with_deadline, direct_address as address, open, options, record, schema, seq_id, sql,
 };
 
 /// Returns the contents of the tables.
@@ -25,7 +25,7 @@ fn schema_matches_version_1() {
     let code = include_str!("../../src/schema.sql").lines().filter(|line| !line.trim().starts_with("--"));
     let words: Vec<&str> = code.flat_map(str::split_whitespace).collect();
     let checksum = crc32fast::hash(words.join(" ").as_bytes());
-    assert_eq!(checksum, 1345339323, "a change to schema.sql needs a new version and a migration");
+    assert_eq!(checksum, 937140148, "a change to schema.sql needs a new version and a migration");
 
     let schema = schema();
     open(&schema).submit_embedding(collection(1), &OperationRecord::delete("a")).unwrap();
@@ -41,14 +41,14 @@ fn schema_matches_version_1() {
 fn open_handle_stops_writing_when_the_version_rises() {
     let (schema, id) = (schema(), collection(1));
     let ingest = options(&schema).connect(&address()).unwrap();
-    ingest.submit_embeddings(id, &[record("a"), record("b")]).unwrap();
-    ingest.collection(id).cursor("reader").advance(SeqId(1)).unwrap();
+    let seq_ids = ingest.submit_embeddings(id, &[record("a"), record("b")]).unwrap();
+    ingest.collection(id).cursor("reader").advance(seq_ids[0]).unwrap();
     let monitor = connect_with_deadline(&schema, &crate::support::address(), Duration::from_secs(5));
     let before = contents(&schema);
     sql(&address(), &format!("update {schema}.metadata set version = 99"));
     let results = [
         ingest.submit_embedding(id, &record("c")).map(drop),
-        ingest.collection(id).cursor("reader").advance(SeqId(2)).map(drop),
+        ingest.collection(id).cursor("reader").advance(seq_ids[1]).map(drop),
         ingest.collection(id).cursor("reader").rollback(SeqId(0)).map(drop),
         ingest.collection(id).cursor("reader").remove().map(drop),
         ingest.purge_log(id).map(drop),
@@ -58,6 +58,7 @@ fn open_handle_stops_writing_when_the_version_rises() {
         ingest.collection(id).set_attribute("key", "value"),
         ingest.delete_log(id),
         ingest.reset(),
+        ingest.admin().confirm_restore(),
     ];
     for result in results {
         let error = result.unwrap_err().to_string();
@@ -89,8 +90,8 @@ fn table_privileges_suffice() {
     let ((role, url), schema) = (create_role(), schema());
     let owner = open(&schema);
     owner.submit_embeddings(collection(1), &["a", "b", "c", "d"].map(record)).unwrap();
-    owner.collection(collection(1)).cursor("reader").advance(SeqId(2)).unwrap();
-    owner.collection(collection(1)).purge(SeqId(1)).unwrap();
+    owner.collection(collection(1)).cursor("reader").advance(seq_id(&owner, collection(1), 2)).unwrap();
+    owner.collection(collection(1)).purge(seq_id(&owner, collection(1), 1)).unwrap();
     let connect = || options(&schema).connect(&url);
     assert!(connect().unwrap_err().to_string().contains("grant usage"));
     let grants = format!(

@@ -6,7 +6,7 @@ use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use stratalog::ingest::{Consumer, Error, Ingest, LogRecord, OperationRecord};
-use stratalog::{SeqId, StreamId, SubscribeOptions};
+use stratalog::{LogOffset, SeqId, StreamId, SubscribeOptions};
 use stratalog_postgres::PostgresOptions;
 
 pub(crate) const A: StreamId = StreamId::from_u128(1);
@@ -50,6 +50,11 @@ pub(crate) fn collection(n: u128) -> StreamId {
 
 pub(crate) fn record(id: impl Into<String>) -> OperationRecord {
     OperationRecord::upsert(id).embedding([0.5, -1.0])
+}
+
+/// Returns the SeqId of the unpurged record at a log offset.
+pub(crate) fn seq_id(ingest: &Ingest, id: StreamId, offset: u64) -> SeqId {
+    ingest.collection(id).seq_id_at(LogOffset(offset)).unwrap().unwrap()
 }
 
 pub(crate) fn record_ids(records: &[LogRecord]) -> Vec<String> {

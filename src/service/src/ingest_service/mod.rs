@@ -1,7 +1,6 @@
 //! Implements `stratalog.v1.Ingest` on top of any backend.
 
 mod idempotency;
-pub(crate) mod instance;
 mod read;
 pub(crate) mod snapshot;
 mod submit;
@@ -14,7 +13,7 @@ use std::time::Duration;
 use stratalog::backend::CursorUpdate;
 use stratalog::ingest::{Cancellation, Producer as _};
 use stratalog::{CompactOptions, LogOffset, ProducerId, Retention, SeqId, StreamId};
-use stratalog_proto::MAX_LISTED_COLLECTIONS;
+use stratalog_proto::{LAST_APPEND_HEADER, MAX_LISTED_COLLECTIONS};
 use tokio::sync::mpsc;
 use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;
@@ -46,7 +45,7 @@ pub(crate) struct IngestService {
 
 impl IngestService {
     pub(crate) fn new(state: Arc<State>) -> Self {
-        IngestService { idempotency: IdempotencyCache::new(state.instance.name.clone()), state }
+        IngestService { idempotency: IdempotencyCache::new(state.instance.clone()), state }
     }
 
     fn reply<T>(&self, result: RpcResult<T>) -> Reply<T> {
@@ -131,8 +130,8 @@ impl ingest_server::Ingest for IngestService {
                 max_batch_bytes: ingest.max_batch_bytes().min(config.limits.max_message_bytes),
                 max_message_bytes: config.limits.max_message_bytes,
                 // If several instances share the log, an unrestricted call may have reached any of them.
-                service: if instance.is_exclusive { instance.name.clone() } else { String::new() },
-                instance: instance.name.clone(),
+                service: if ingest.log().is_some() { instance.clone() } else { String::new() },
+                instance: instance.clone(),
                 log_id: status.log_id,
                 copied_upto_seq_id: copied_upto.0,
                 copy_of,
@@ -140,10 +139,6 @@ impl ingest_server::Ingest for IngestService {
             })
         })
         .await
-    }
-
-    async fn verify_history(&self, request: Request<VerifyHistoryRequest>) -> Reply<VerifyHistoryResponse> {
-        self.handle(request, |state, request| Ok(state.instance.verify(&state.ingest, request)?)).await
     }
 
     async fn get_collection(&self, request: Request<GetCollectionRequest>) -> Reply<Collection> {
@@ -391,6 +386,30 @@ impl ingest_server::Ingest for IngestService {
         }
         self.handle_once(request, |state, _| Ok(state.ingest.reset().map(|()| ResetResponse {})?)).await
     }
+}
+
+/// Rejects a write whose client has lost the record in `last_append`, on which the write may depend.
+///
+/// Cursor updates and purges are exempt, because they name a position of their own.
+pub(crate) async fn check_last_append(
+    state: &Arc<State>,
+    path: &str,
+    last_append: &str,
+) -> Result<(), Status> {
+    const WRITES: [&str; 8] =
+        ["Submit", "SubmitAll", "Fork", "Continue", "SetAttribute", "ApplyRetention", "Delete", "Reset"];
+    if !path.rsplit_once('/').is_some_and(|(_, method)| WRITES.contains(&method)) {
+        return Ok(());
+    }
+    let (id, seq_id) = last_append.split_once(':').unwrap_or_default();
+    let (Ok(id), Ok(seq_id)) = (id.parse::<StreamId>(), seq_id.parse().map(SeqId)) else {
+        return Err(Status::invalid_argument(format!("{LAST_APPEND_HEADER} must be COLLECTION:SEQ_ID")));
+    };
+    let check = move |state: &State| match state.ingest.log() {
+        Some(log) => log.check_position(seq_id).map_err(|error| RpcError::Backend(error.into())),
+        None => Ok(state.ingest.collection(id).log_offset_at(seq_id).map(drop)?),
+    };
+    state.lookup(check).await.map_err(|error| to_status(state, error))
 }
 
 /// Converts an error into a status, and starts a shutdown if the log must be reopened.

@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use stratalog::{LogOffset, SeqId, StreamId};
+use stratalog::backend::ReadFrom;
+use stratalog::{LogOffset, SeqId};
 use stratalog_proto::response::ResponseFormat;
 
 use super::{ResponseStream, parse_collection, shutting_down, spawn_stream, touch_collection};
@@ -18,10 +19,10 @@ const DEFAULT_PAGE_RECORDS: u32 = 10_000;
 /// The protobuf overhead allowed for each record, in addition to its stored size.
 const RECORD_OVERHEAD_BYTES: u64 = 32;
 
-/// Returns one page of records, and the offset at which the next page starts.
+/// Returns one page of records, and the start of the next page.
 ///
 /// While memory is short, the page is small enough to overtake the large reads.
-pub(super) async fn read(state: &Arc<State>, request: &ReadRequest) -> RpcResult<(Page, LogOffset)> {
+pub(super) async fn read(state: &Arc<State>, request: &ReadRequest) -> RpcResult<(Page, Start)> {
     let records = if request.max_records == 0 { DEFAULT_PAGE_RECORDS } else { request.max_records };
     let bytes = if request.max_bytes == 0 { DEFAULT_PAGE_BYTES } else { request.max_bytes };
     // Half of the message is reserved for encoding overhead.
@@ -52,32 +53,25 @@ fn read_page(
     request: &ReadRequest,
     size: PageSize,
     memory: Reservation,
-) -> RpcResult<Result<(Page, LogOffset), PageSize>> {
+) -> RpcResult<Result<(Page, Start), PageSize>> {
     let id = touch_collection(state, &request.collection)?;
-    let from = start_offset(state, id, request.start)?.max(LogOffset(1));
+    let start = match request.start {
+        Some(start) => start,
+        None => Start::FromLogOffset(state.ingest.collection(id).log_offsets()?.start.0),
+    };
+    let from = match start {
+        Start::FromLogOffset(offset) => ReadFrom::Offset(LogOffset(offset.max(1))),
+        Start::AfterSeqId(seq_id) => ReadFrom::After(SeqId(seq_id)),
+    };
     let records = state.ingest.collection(id).read_page(from, size.records, size.bytes)?;
     let actual = PageSize::of(&records);
     if actual.cost(&state.budget) > memory.bytes() {
         return Ok(Err(actual));
     }
     records.last().map_or(Ok(()), |last| state.ingest.admin().sync_through(last.seq_id))?;
-    let next = records.last().map_or(from, |last| last.log_offset.next());
+    let next = records.last().map_or(start, |last| Start::AfterSeqId(last.seq_id.0));
     let format = if request.operations { ResponseFormat::ReadOperations } else { ResponseFormat::ReadStored };
     Ok(Ok((Page::new(records, format, memory, &state.budget)?, next)))
-}
-
-fn start_offset(state: &State, id: StreamId, start: Option<Start>) -> RpcResult<LogOffset> {
-    match start {
-        None => Ok(state.ingest.collection(id).log_offsets()?.start),
-        Some(Start::FromLogOffset(offset)) => Ok(LogOffset(offset)),
-        Some(Start::AfterSeqId(seq_id)) => {
-            // The lookup clamps to the purge point, so a concurrent purge must be checked for afterwards.
-            let last = state.ingest.collection(id).log_offset_at(SeqId(seq_id))?;
-            let purged = state.ingest.collection(id).stats()?.purged.filter(|point| seq_id < point.seq_id.0);
-            // Starting at a purged offset makes the read fail instead of silently skipping records.
-            Ok(purged.map_or(last.next(), |point| point.log_offset))
-        }
-    }
 }
 
 /// Streams pages at the client's pace, and waits for new commits once the client has caught up.
@@ -94,7 +88,7 @@ pub(super) fn subscribe(state: &Arc<State>, mut request: ReadRequest) -> RpcResu
                 result = read(&state, &request) => result?,
                 () = tx.closed() => return Ok(()),
             };
-            request.start = Some(Start::FromLogOffset(next.0));
+            request.start = Some(next);
             if page.is_empty() {
                 drop(page);
                 tokio::select! {

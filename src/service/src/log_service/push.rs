@@ -93,6 +93,9 @@ pub(super) fn fork(state: &State, request: &ForkLogsRequest) -> RpcResult<ForkLo
 /// Checks that a collection is neither fenced nor too far ahead of the compactor, and returns its markers.
 fn admit(state: &State, id: StreamId) -> RpcResult<Markers> {
     let markers = Markers::read(&state.ingest, id)?;
+    if markers.is_restored() {
+        return Err(status::restored().into());
+    }
     if let Some(position) = markers.fence() {
         return Err(status::fenced(id, position).into());
     }

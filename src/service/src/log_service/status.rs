@@ -52,6 +52,14 @@ pub(super) fn fenced(id: StreamId, position: LogOffset) -> Status {
     ))
 }
 
+/// Reports that Chroma's positions may be past the end of any collection.
+pub(super) fn restored() -> Status {
+    Status::failed_precondition(
+        "the log was restored. Pushes are rejected because Chroma may never read them; export the current \
+         positions from Chroma's system database, then run `stratalogd import-positions --no-replay`",
+    )
+}
+
 pub(super) fn from_error(error: &Error) -> Status {
     let message = error.to_string();
     match error {

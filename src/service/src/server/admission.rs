@@ -10,9 +10,9 @@ use axum::http::header::AUTHORIZATION;
 use axum::middleware::Next;
 use axum::response::Response;
 use stratalog::backend::Epoch;
-use stratalog_proto::INSTANCES_HEADER;
 use stratalog_proto::epoch::{self, EPOCH_HEADER};
 use stratalog_proto::status::overloaded;
+use stratalog_proto::{INSTANCE_HEADER, INSTANCES_HEADER, LAST_APPEND_HEADER};
 use tokio::time;
 use tonic::Status;
 use tracing::warn;
@@ -23,6 +23,7 @@ use super::request_body::RequestBody;
 use super::response_body::ResponseBody;
 use crate::auth::{Credentials, Role};
 use crate::error::internal;
+use crate::ingest_service::check_last_append;
 use crate::limits::{Budget, CallResources, Reservation};
 use crate::state::{CALL, State};
 use crate::throttle::Throttle;
@@ -62,6 +63,17 @@ fn epoch(request: &Request) -> Result<Option<Epoch>, Status> {
     epoch::parse(value.as_bytes()).map(Some)
 }
 
+/// Rejects a request that is restricted to other instances.
+fn check_instance(request: &Request, instance: &str) -> Result<(), Status> {
+    let Some(header) = request.headers().get(INSTANCES_HEADER) else { return Ok(()) };
+    if header.to_str().is_ok_and(|names| names.split(',').any(|name| name == instance)) {
+        return Ok(());
+    }
+    let mut status = Status::unavailable(format!("{INSTANCES_HEADER} does not list this instance"));
+    status.metadata_mut().insert(INSTANCE_HEADER, instance.parse().map_err(internal)?);
+    Err(status)
+}
+
 /// Parses the `grpc-timeout` header, which tonic enforces but does not expose.
 fn deadline(request: &Request) -> Option<Instant> {
     let mut timeout = request.headers().get("grpc-timeout")?.to_str().ok()?.chars();
@@ -90,6 +102,10 @@ impl Admission {
     async fn run(self: Arc<Self>, mut request: Request, next: Next) -> Result<Response, Status> {
         let gauge = self.state.metrics.track_request();
         let call = Arc::new(self.admit(&mut request)?);
+        if let Some(value) = request.headers().get(LAST_APPEND_HEADER) {
+            let path = request.uri().path();
+            check_last_append(&call.admission.state, path, value.to_str().unwrap_or_default()).await?;
+        }
         let request = RequestBody::limit(request, Arc::clone(&call)).await?;
         call.resources.set_slot(call.method.acquire_slot().await?);
         let timeout = if call.method.role == Some(Role::Admin) { Duration::MAX } else { HANDLER_TIMEOUT };
@@ -113,7 +129,7 @@ impl Admission {
             })?;
             granted = Some(role);
             self.peers.establish(peer)?;
-            self.state.instance.admit(request.headers())?;
+            check_instance(request, &self.state.instance)?;
         }
         let guard = peer.track_call();
         let overhead = if method.role.is_some() || self.peers.is_established(peer) {

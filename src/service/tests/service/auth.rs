@@ -165,7 +165,7 @@ async fn reserved_cursors_and_attributes_require_admin_rights() {
             ClientOptions::new().token(token).connect(&format!("http://{}", service.address)).unwrap();
         for name in ["index", "compaction", "chroma-ahead"] {
             for error in [
-                client.collection(id).cursor(name).advance(SeqId(1)).err(),
+                client.collection(id).cursor(name).advance(seq_id(&client, id, 1)).err(),
                 client.collection(id).cursor(name).rollback(SeqId(0)).err(),
                 client.collection(id).cursor(name).remove().err(),
             ] {

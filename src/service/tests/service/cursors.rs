@@ -113,9 +113,9 @@ async fn start_with_late_update() -> (TestServer, Ingest, Arc<Delay>) {
 #[tokio::test(flavor = "multi_thread")]
 async fn late_advance_does_not_undo_a_rollback() {
     let (service, client, delay) = start_with_late_update().await;
-    service.ingest.collection(ID).cursor(NAME).advance(SeqId(10)).unwrap();
-    client.collection(ID).cursor(NAME).advance(SeqId(100)).unwrap();
-    client.collection(ID).cursor(NAME).rollback(SeqId(10)).unwrap();
+    service.ingest.collection(ID).cursor(NAME).advance(seq_id(&service.ingest, ID, 10)).unwrap();
+    client.collection(ID).cursor(NAME).advance(seq_id(&service.ingest, ID, 100)).unwrap();
+    client.collection(ID).cursor(NAME).rollback(seq_id(&service.ingest, ID, 10)).unwrap();
     delay.release().await;
     assert_eq!(position(&client), Some(10));
     client.purge_log(ID).unwrap();
@@ -126,7 +126,7 @@ async fn late_advance_does_not_undo_a_rollback() {
 #[tokio::test(flavor = "multi_thread")]
 async fn late_creation_does_not_undo_a_removal() {
     let (service, client, delay) = start_with_late_update().await;
-    client.collection(ID).cursor(NAME).advance(SeqId(100)).unwrap();
+    client.collection(ID).cursor(NAME).advance(seq_id(&service.ingest, ID, 100)).unwrap();
     assert!(client.collection(ID).cursor(NAME).remove().unwrap());
     delay.release().await;
     assert_eq!(position(&client), None);
@@ -136,10 +136,10 @@ async fn late_creation_does_not_undo_a_removal() {
 #[tokio::test(flavor = "multi_thread")]
 async fn late_rollback_does_not_undo_an_advance() {
     let (service, client, delay) = start_with_late_update().await;
-    service.ingest.collection(ID).cursor(NAME).advance(SeqId(50)).unwrap();
-    client.collection(ID).cursor(NAME).rollback(SeqId(10)).unwrap();
+    service.ingest.collection(ID).cursor(NAME).advance(seq_id(&service.ingest, ID, 50)).unwrap();
+    client.collection(ID).cursor(NAME).rollback(seq_id(&service.ingest, ID, 10)).unwrap();
     client.collection(ID).cursor(NAME).open().unwrap();
-    client.collection(ID).cursor(NAME).advance(SeqId(100)).unwrap();
+    client.collection(ID).cursor(NAME).advance(seq_id(&service.ingest, ID, 100)).unwrap();
     delay.release().await;
     assert_eq!(position(&client), Some(100));
     service.shutdown().await;
@@ -156,11 +156,11 @@ async fn removal_with_unknown_outcome_does_not_undo_a_later_advance() {
     let (addresses, state) = ([first.address, second.address], Arc::clone(&delay));
     let upstream = move || Some(addresses[usize::from(state.held.lock().is_some())]);
     let client = connect(delaying(upstream, Arc::clone(&delay)).await);
-    client.collection(ID).cursor(NAME).advance(SeqId(10)).unwrap();
+    client.collection(ID).cursor(NAME).advance(seq_id(&ingest, ID, 10)).unwrap();
     delay.hold_update();
     let result = client.collection(ID).cursor(NAME).remove();
     assert!(matches!(result, Err(Error::OutcomeUnknown { .. })), "{result:?}");
-    client.collection(ID).cursor(NAME).advance(SeqId(20)).unwrap();
+    client.collection(ID).cursor(NAME).advance(seq_id(&ingest, ID, 20)).unwrap();
     delay.release().await;
     assert_eq!(position(&ingest), Some(20));
 }
@@ -170,9 +170,9 @@ async fn first_advance_of_another_handle_does_not_undo_a_rollback() {
     let service = TestServer::start().await;
     let [consumer, admin] = [(); 2].map(|()| connect(service.address));
     let last = submit(&admin, 10);
-    admin.collection(ID).cursor(NAME).advance(LogOffset(5)).unwrap();
+    admin.collection(ID).cursor(NAME).advance(seq_id(&admin, ID, 5)).unwrap();
     assert_eq!(position(&consumer), Some(5));
-    admin.collection(ID).cursor(NAME).rollback(LogOffset(2)).unwrap();
+    admin.collection(ID).cursor(NAME).rollback(seq_id(&admin, ID, 2)).unwrap();
     let cursor = consumer.collection(ID).cursor(NAME);
     assert_reset(cursor.advance(last));
     assert_eq!(cursor.open().unwrap().log_offset, LogOffset(2));

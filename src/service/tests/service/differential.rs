@@ -395,14 +395,6 @@ impl<'a> Call<'a> {
                 describe(stream.map(Result::unwrap).filter(|response| response.requests > 0).next().await)
             }
             "GetStatus" => describe(send!(self.ingest.get_status(GetStatusRequest {})).cursors),
-            "VerifyHistory" => {
-                let (seq_id, log_offset) = (self.seq_id(), self.offset());
-                let observation = Observation { collection, seq_id, log_offset, ..Default::default() };
-                let log_id = self.observer.status().unwrap().log_id;
-                let request =
-                    VerifyHistoryRequest { log_id, observations: vec![observation], ..Default::default() };
-                describe(send!(self.ingest.verify_history(request)).instance.len())
-            }
             "GetCollection" => reply!(
                 self.ingest.get_collection(GetCollectionRequest { collection, with_cursors: count > 0 })
             ),

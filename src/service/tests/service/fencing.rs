@@ -250,7 +250,7 @@ async fn earlier_epoch_is_rejected_across_a_restart() {
     service.shutdown().await;
 
     let service = TestServer::with_log(&log, |_| ()).await;
-    assert_rejected(submit(&service, Some(&first), 1).await, Code::Unavailable, "not verified");
+    assert_rejected(submit(&service, Some(&first), 1).await, Code::Unavailable, "does not list");
     assert_rejected(submit(&service, None, 1).await, Code::InvalidArgument, INSTANCES_HEADER);
     if is_postgres() {
         let second = instance(&service).await;

@@ -119,9 +119,7 @@ async fn malformed_messages_are_harmless(count: usize) {
         let message = random_message(&mut rng);
         if let Err(status) = call(&channel, path, Request::new(message.clone())).await {
             // A random log ID is correctly reported as a different log.
-            let is_mismatch = path.ends_with("/VerifyHistory") && status.code() == Code::DataLoss;
-            let is_expected =
-                is_mismatch || !matches!(status.code(), Code::Unknown | Code::Unavailable | Code::DataLoss);
+            let is_expected = !matches!(status.code(), Code::Unknown | Code::Unavailable | Code::DataLoss);
             assert!(
                 is_expected && !status.message().contains("internal error"),
                 "{path} {message:?}: {status:?}"
@@ -173,7 +171,7 @@ async fn continue_cannot_exhaust_seq_ids() {
         service.update(&id, limit as i64 - 1).await.unwrap();
         assert_eq!(service.push(&id, 1).await.unwrap().first_inserted_record_offset, Some(limit as i64));
     }
-    assert!(service.ingest.status().unwrap().newest_seq_id.0 < limit + 100, "the jumps must not add up");
+    assert_seq_ids_follow_the_clock(&service);
     service.shutdown().await;
 }
 
@@ -260,6 +258,12 @@ async fn assert_unchanged(mut service: TestServer, populated: &str, empty: &str)
     assert_eq!(service.push(populated, 1).await.unwrap().first_inserted_record_offset, Some(4));
     assert_eq!(service.push(empty, 1).await.unwrap().first_inserted_record_offset, Some(1));
     assert_eq!(service.pull(populated, 1, 4).await.unwrap().len(), 4);
-    assert!(service.ingest.status().unwrap().newest_seq_id.0 < 100);
+    assert_seq_ids_follow_the_clock(&service);
     service.shutdown().await;
+}
+
+/// Asserts that no request has used up SeqIds.
+fn assert_seq_ids_follow_the_clock(service: &TestServer) {
+    let newest = service.ingest.status().unwrap().newest_seq_id;
+    assert!(u128::from(newest.0) < std::time::UNIX_EPOCH.elapsed().unwrap().as_micros() + 100, "{newest}");
 }

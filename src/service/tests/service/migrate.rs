@@ -244,7 +244,7 @@ fn change_to_a_source_database_is_detected() {
     }
     let changes: [fn(&Ingest); 4] = [
         |log| append(log, A, 1),
-        |log| _ = log.collection(A).purge(SeqId(1)).unwrap(),
+        |log| _ = log.collection(A).purge(seq_id(log, A, 1)).unwrap(),
         |log| log.collection(A).set_attribute("vote", "new").unwrap(),
         |log| drop(log.collection(StreamId::from_u128(3)).cursor("index").advance(SeqId(0)).unwrap()),
     ];

@@ -6,6 +6,7 @@ use stratalog::backend::CollectionStart;
 use stratalog::ingest::{IngestOptions, OperationRecord, Producer as _};
 use stratalog::{LogOffset, Maintenance, Options, SeqId, StreamId};
 use stratalog_service::positions::{self, Positions};
+use tonic::Code;
 
 use crate::support::*;
 
@@ -153,4 +154,40 @@ fn import_writes_under_a_kilobyte_per_collection() {
     }
     let collections = log.open().collections().unwrap();
     assert!(collections.iter().map(|info| (info.id, info.status.log_offsets.end.previous())).eq(expected));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn restored_log_rejects_pushes_until_positions_are_imported() {
+    let (mut log, id) = (TestLog::new(), A.to_string());
+    let mut service = TestServer::with_log(&log, |_| ()).await;
+    service.push(&id, 50).await.unwrap();
+    service.shutdown().await;
+    // The second backup includes the confirmation of the first restore.
+    for position in [100, 200] {
+        let restored = TestLog::new();
+        log.restore_to(&restored);
+        log = restored;
+        // Neither an old file at startup nor an incomplete import counts.
+        let (old, current) = (temp_file(&format!("{A} 0")), format!("{A} {position}"));
+        Daemon::spawn(Daemon::command(&log).arg("--positions").arg(old.path())).0.terminate();
+        assert!(!import(&log, &current, &[]).status.success());
+        let target = TestLog::new();
+        let migration =
+            stratalog_service::migrate::run(&log.arguments()[1], &target.arguments()[1], true, |_, _| ());
+        assert!(migration.unwrap_err().to_string().contains("import-positions"));
+
+        let mut service = TestServer::with_log(&log, |_| ()).await;
+        for id in [&id, &new_id()] {
+            assert_rejected(service.push(id, 80).await, Code::FailedPrecondition, "import-positions");
+            assert_rejected(service.fork(id, &new_id()).await, Code::FailedPrecondition, "import-positions");
+        }
+        connect(service.address).submit_embedding(B, &OperationRecord::delete("not Chroma's")).unwrap();
+        service.shutdown().await;
+
+        assert!(import(&log, &current, &["--no-replay"]).status.success());
+        let mut service = TestServer::with_log(&log, |_| ()).await;
+        service.push(&id, 80).await.unwrap();
+        assert_eq!(service.pull(&id, position + 1, 80).await.unwrap().len(), 80);
+        service.shutdown().await;
+    }
 }

@@ -1,15 +1,14 @@
-//! A client fails when its log is replaced or rolled back, and keeps working across restarts.
+//! When the log behind a service goes back in time, lost positions fail and shared ones stay valid.
 
 use std::fmt::Debug;
 use std::net::SocketAddr;
 use std::sync::mpsc;
-use std::thread;
 
 use stratalog::ingest::{Consumer as _, Error, Ingest, LogRecord, OperationRecord, Producer as _};
 use stratalog::{
-    ErrorKind, Log, LogOffset, PullOptions, SeqId, StreamId, SubscribeOptions, SubscriptionId,
-    SubscriptionState,
+    Error as LogError, LogOffset, SeqId, Start, StreamId, SubscribeOptions, SubscriptionId, SubscriptionState,
 };
+use stratalog_service::v1::ReadRequest;
 use testkit::{TIMEOUT, wait_until};
 use tokio::runtime::Runtime;
 
@@ -66,8 +65,12 @@ impl Deployment {
     }
 }
 
-fn write(ingest: &Ingest, id: StreamId, count: usize) {
-    ingest.submit_embeddings(id, &vec![OperationRecord::delete("a"); count]).unwrap();
+fn write(ingest: &Ingest, id: StreamId, count: usize) -> SeqId {
+    ingest
+        .submit_embeddings(id, &vec![OperationRecord::delete("a"); count])
+        .unwrap()
+        .pop()
+        .unwrap_or_default()
 }
 
 fn write_offline(log: &TestLog, id: StreamId, count: usize) {
@@ -76,21 +79,23 @@ fn write_offline(log: &TestLog, id: StreamId, count: usize) {
     ingest.close().unwrap();
 }
 
-/// Returns a log with 10 records in `A`, and a copy of it with the same identity.
+/// Returns a log with 10 records and a cursor in `A`, and a copy of it with the same identity.
 fn log_and_copy() -> (TestLog, TestLog) {
     let (log, copy) = (TestLog::new(), TestLog::new());
-    write_offline(&log, A, 10);
+    let ingest = log.open();
+    write(&ingest, A, 10);
+    ingest.collection(A).cursor("consumer").open().unwrap();
+    ingest.close().unwrap();
     log.copy_to(&copy);
     (log, copy)
 }
 
 #[track_caller]
-fn assert_log_replaced<T: Debug>(result: Result<T, impl Into<Error>>) {
-    let error = result.map_err(Into::into).unwrap_err();
-    assert!(
-        error.kind() == ErrorKind::Repair && error.to_string().contains("replaced or rolled back"),
-        "{error}"
-    );
+fn divergence<T: Debug>(result: Result<T, impl Into<Error>>) -> (SeqId, SeqId) {
+    match result.map_err(Into::into) {
+        Err(Error::Log(LogError::Diverged { seq_id, shared })) => (seq_id, shared),
+        other => panic!("expected Diverged, found {other:?}"),
+    }
 }
 
 /// A subscription to `A` with an advancing cursor.
@@ -107,7 +112,7 @@ impl Subscriber {
             Ok(records.iter().try_for_each(|entry| tx.send(entry.log_offset.0))?)
         };
         let options = SubscribeOptions::new()
-            .start(stratalog::Start::Cursor("consumer".into()))
+            .start(Start::Cursor("consumer".into()))
             .advance_cursor(true)
             .max_attempts(None);
         Subscriber {
@@ -130,107 +135,74 @@ impl Subscriber {
         assert_eq!(self.offsets.recv_timeout(TIMEOUT), Err(mpsc::RecvTimeoutError::Disconnected));
         let status = || self.client.subscription(&self.id).unwrap().unwrap();
         wait_until("the subscription stops", || status().state == SubscriptionState::Stopped);
-        assert!(status().last_error.unwrap().contains("older copy"), "{:?}", status());
+        assert!(status().last_error.unwrap().contains("histories part"), "{:?}", status());
     }
 }
 
-#[test]
-fn snapshot_restore_stops_subscribers_before_cursor_moves() {
-    let mut deployment = Deployment::new(&TestLog::directory_only());
-    let mut subscriber = Subscriber::new(&deployment.connect());
-    write(deployment.ingest(), A, 10);
-    subscriber.receive(1, 10);
-    let backup = TestLog::directory_only();
-    deployment.ingest().snapshot(&backup.directory()).unwrap();
-    write(deployment.ingest(), A, 20);
-    subscriber.receive(11, 30);
-    for _ in 0..2 {
-        let restored = TestLog::directory_only();
-        Log::open_read_only(backup.directory()).unwrap().snapshot(restored.directory()).unwrap();
-        deployment.serve(&restored);
-        write(deployment.ingest(), A, 100);
+/// Goes back from 100 records to a backup with `kept` of them, and appends 80.
+fn check_rollback(kept: u64, back_up: fn(&TestLog, &TestLog)) {
+    // The clients come back either before or after the log has grown again.
+    for early in [0, 80] {
+        let (log, copy) = (TestLog::new(), TestLog::new());
+        write_offline(&log, A, 50);
+        back_up(&log, &copy);
+        let mut deployment = Deployment::new(&log);
+        let (producer, consumer) = (deployment.connect(), deployment.connect());
+        let (shared, lost) = (seq_id(&consumer, A, kept), write(&producer, A, 50));
+        let subscriber = Subscriber::new(&consumer);
+        subscriber.receive(1, 100);
+        // This subscriber starts at the cursor, so it has not received any record.
+        let resumed = Subscriber::new(&deployment.connect());
+        let [mut behind, mut ahead] =
+            [shared, lost].map(|start| consumer.collection(A).pull(Start::After(start)).unwrap());
+        deployment.serve_after(&copy, |ingest| _ = write(ingest, A, early));
+
         subscriber.assert_stops();
-        assert_eq!(deployment.ingest().purge_log(A).unwrap().unwrap().log_offset, LogOffset(10));
-        subscriber = Subscriber::new(&deployment.connect());
-        subscriber.receive(11, 110);
+        resumed.assert_stops();
+        assert_eq!(divergence(ahead.next_batch(Some(TIMEOUT))), (lost, shared));
+        write(&consumer, A, 80 - early);
+        for result in [
+            producer.submit_embedding(A, &OperationRecord::delete("a")).map(drop),
+            producer.submit_embedding(B, &OperationRecord::delete("a")).map(drop),
+            producer.collection(A).fork(B, LogOffset(1)).map(drop),
+            producer.collection(B).continue_at(LogOffset(50)),
+            producer.delete_log(A),
+            producer.reset(),
+        ] {
+            assert_eq!(divergence(result), (lost, shared));
+        }
+        for client in [&producer, &consumer, &deployment.connect()] {
+            let collection = client.collection(A);
+            for result in [
+                collection.read(lost.next()..).map(drop),
+                collection.pull(Start::After(lost)).map(drop),
+                collection.subscribe(Start::After(lost), |_| Ok(())).map(drop),
+                collection.cursor("other").advance(lost).map(drop),
+                collection.cursor("other").rollback(lost).map(drop),
+                collection.purge(lost).map(drop),
+            ] {
+                assert_eq!(divergence(result), (lost, shared));
+            }
+            assert_eq!(collection.read(shared.next()..).unwrap().count(), 80);
+        }
+        let batch = behind.next_batch(Some(TIMEOUT)).unwrap();
+        assert!(batch.iter().map(|record| record.log_offset.0).eq(kept + 1..=kept + 80));
     }
 }
 
 #[test]
-fn no_request_reaches_a_different_log() {
-    let calls: &[fn(&Ingest)] = &[
-        |client| assert_log_replaced(client.submit_embedding(A, &OperationRecord::delete("a"))),
-        |client| assert_log_replaced(client.collection(A).read_page(LogOffset(1), 1, 1)),
-        |client| assert_log_replaced(client.collection(A).pull(PullOptions::new())),
-        |client| assert_log_replaced(client.subscribe(A, SubscribeOptions::new(), Box::new(|_| Ok(())))),
-        |client| assert_log_replaced(client.collection(A).cursor("consumer").advance(SeqId(5))),
-        |client| assert_log_replaced(client.collection(A).purge(SeqId(5))),
-        |client| assert_log_replaced(client.collection(A).fork(B, LogOffset(1))),
-        |client| assert_log_replaced(client.collection(B).continue_at(LogOffset(50))),
-        |client| assert_log_replaced(client.delete_log(A)),
-        |client| assert_log_replaced(client.reset()),
-        |client| assert_log_replaced(client.status()),
-        |client| assert_log_replaced(client.snapshot(&TestLog::directory_only().directory())),
-    ];
-    let mut deployment = Deployment::new(&TestLog::new());
-    write(deployment.ingest(), B, 1);
-    let clients: Vec<_> = calls.iter().map(|_| deployment.connect()).collect();
-    deployment.serve_after(&TestLog::new(), |ingest| write(ingest, A, 10));
-    for (first_call, client) in calls.iter().zip(&clients) {
-        first_call(client);
-        calls.iter().for_each(|call| call(client));
-    }
-    let status = deployment.ingest().status().unwrap();
-    assert_eq!((status.newest_seq_id, status.cursors), (SeqId(10), vec![]));
-    assert_eq!(deployment.ingest().collection(A).log_offsets().unwrap(), LogOffset(1)..LogOffset(11));
+fn restored_backup_fails_lost_positions() {
+    check_rollback(50, TestLog::restore_to);
 }
 
 #[test]
-fn empty_replacement_log_fails_consumers_and_retries() {
-    let mut deployment = Deployment::new(&TestLog::new());
-    write(deployment.ingest(), B, 1);
-    let subscriber = Subscriber::new(&deployment.connect());
-    let (consumer, producer) = (deployment.connect(), deployment.connect());
-    let mut pull = consumer.collection(A).pull(PullOptions::new()).unwrap();
-    let puller = thread::spawn(move || pull.next_batch(Some(TIMEOUT)));
-    deployment.stop();
-    let pending =
-        producer.collection(A).submit_with(&[OperationRecord::delete("a")], &Default::default()).unwrap();
-    deployment.serve(&TestLog::new());
-    assert!(pending.wait().unwrap_err().to_string().contains("replaced or rolled back"));
-    assert_log_replaced(puller.join().unwrap());
-    subscriber.assert_stops();
-    assert_eq!(deployment.ingest().status().unwrap().newest_seq_id, SeqId(0));
+fn plain_copy_fails_lost_positions() {
+    check_rollback(50, TestLog::copy_to);
 }
 
 #[test]
-fn rollback_with_same_log_id_is_detected() {
-    let (log, copy) = log_and_copy();
-    let mut deployment = Deployment::new(&log);
-    let (producer, unaffected) = (deployment.connect(), deployment.connect());
-    assert_eq!(unaffected.collection(A).read_page(LogOffset(1), 100, u64::MAX).unwrap().len(), 10);
-    write(&producer, A, 20);
-    deployment.serve(&copy);
-    assert_log_replaced(producer.submit_embedding(A, &OperationRecord::delete("a")));
-    assert_eq!(unaffected.collection(A).log_offsets().unwrap().end, LogOffset(11));
-}
-
-#[test]
-fn rollback_is_detected_after_log_regrows() {
-    let (log, copy) = log_and_copy();
-    write_offline(&log, A, 20);
-    let mut deployment = Deployment::new(&log);
-    let subscriber = Subscriber::new(&deployment.connect());
-    subscriber.receive(1, 30);
-    // This subscriber starts at the cursor, so it has not received any record.
-    let resumed = Subscriber::new(&deployment.connect());
-    // The new records have the same numbers and contents as the lost ones.
-    write_offline(&copy, A, 20);
-    write_offline(&copy, B, 100);
-    write_offline(&copy, A, 80);
-    deployment.serve(&copy);
-    subscriber.assert_stops();
-    resumed.assert_stops();
+fn empty_volume_fails_lost_positions() {
+    check_rollback(0, |_, _| ());
 }
 
 #[test]
@@ -239,57 +211,45 @@ fn idle_subscriber_skips_nothing_after_rollback() {
     let mut deployment = Deployment::new(&log);
     let subscriber = Subscriber::new(&deployment.connect());
     subscriber.receive(1, 10);
+    // In a directory, the subscriber passes these SeqIds, but it depends on none of them.
     write(deployment.ingest(), B, 20);
     subscriber.client.admin().deliver(A).unwrap();
     write_offline(&copy, A, 100);
     deployment.serve(&copy);
-    // In a directory, the new records reuse SeqIds that the subscriber has passed.
-    if is_postgres() { subscriber.receive(11, 110) } else { subscriber.assert_stops() }
+    subscriber.receive(11, 110);
 }
 
 #[test]
-fn producer_detects_rollback_after_other_writes() {
-    let (log, copy) = (TestLog::directory_only(), TestLog::directory_only());
-    write_offline(&log, A, 10);
-    log.copy_to(&copy);
-    let mut deployment = Deployment::new(&log);
-    let producer = deployment.connect();
-    write(&producer, A, 20);
-    deployment.serve_after(&copy, |ingest| write(ingest, A, 100));
-    assert_log_replaced(producer.submit_embedding(A, &OperationRecord::delete("a")));
-}
-
-#[test]
-fn in_place_restore_stops_subscribers() {
+fn database_can_be_restored_under_a_running_service() {
+    if !is_postgres() {
+        return;
+    }
     // With no records, the collection is missing from the copy altogether.
     for copied in [0, 10] {
         let (log, copy) = (TestLog::new(), TestLog::new());
         write_offline(&log, A, copied);
         log.copy_to(&copy);
-        write_offline(&log, A, 30 - copied);
         let mut deployment = Deployment::new(&log);
+        let producer = deployment.connect();
+        let lost = write(&producer, A, 30 - copied);
         let subscriber = Subscriber::new(&deployment.connect());
         subscriber.receive(1, 30);
-        if is_postgres() {
-            // A database can be restored while the service keeps running.
-            copy.copy_to(&log);
-            subscriber.assert_stops();
-            write_offline(&log, A, 100);
-            let ingest = deployment.ingest();
-            for result in [
-                ingest.collection(A).read_page(LogOffset(31), 1, 1).map(drop),
-                ingest.collection(A).cursor("consumer").advance(SeqId(30)).map(drop),
-                ingest.collection(A).purge(SeqId(30)).map(drop),
-                ingest.submit_embedding(A, &OperationRecord::delete("a")).map(drop),
-            ] {
-                assert_eq!(result.unwrap_err().kind(), ErrorKind::Repair);
-            }
-        } else {
-            deployment.stop();
-            copy.copy_to(&log);
-            deployment.serve(&log);
-            subscriber.assert_stops();
+        let (runtime, service) = (&deployment.runtime, deployment.service.as_mut().unwrap());
+        let request = ReadRequest { collection: A.to_string(), ..Default::default() };
+        let mut stub = runtime.block_on(service.ingest_client());
+        let mut pages = runtime.block_on(stub.subscribe(request)).unwrap().into_inner();
+        assert_eq!(runtime.block_on(pages.message()).unwrap().unwrap().records.len(), 30);
+
+        copy.copy_to(&log);
+        subscriber.assert_stops();
+        assert_rejected(runtime.block_on(pages.message()), tonic::Code::FailedPrecondition, "histories part");
+        runtime.block_on(service.push(&A.to_string(), 1)).unwrap_err();
+        log.open().admin().confirm_restore().unwrap();
+        for _ in 0..2 {
+            assert_eq!(divergence(producer.submit_embedding(A, &OperationRecord::delete("a"))).0, lost);
         }
+        runtime.block_on(service.push(&A.to_string(), 1)).unwrap();
+        Subscriber::new(&deployment.connect()).receive(1, copied as u64 + 1);
     }
 }
 
@@ -303,7 +263,7 @@ fn restarts_purges_forks_and_resets_are_not_mistaken_for_rollbacks() {
     let changes: [fn(&Ingest); 6] = [
         |_| (),
         |ingest| assert_eq!(ingest.collection(A).fork(B, LogOffset(2)).unwrap(), LogOffset(5)),
-        |ingest| write(ingest, B, 3),
+        |ingest| _ = write(ingest, B, 3),
         |ingest| assert!(ingest.purge_log(A).unwrap().is_some()),
         |ingest| ingest.reset().unwrap(),
         |ingest| ingest.collection(B).continue_at(LogOffset(1_000)).unwrap(),

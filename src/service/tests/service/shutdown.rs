@@ -41,7 +41,8 @@ async fn shutdown_under_load_keeps_acknowledged_records() {
         })
         .collect();
     // With more records than producers, at least one push has been acknowledged.
-    while service.ingest.status().unwrap().newest_seq_id.0 < 20 {
+    while service.ingest.backlogs("none", 1).unwrap().iter().map(|backlog| backlog.records).sum::<u64>() < 20
+    {
         assert!(producers.iter().all(|producer| !producer.is_finished()), "a push failed");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }

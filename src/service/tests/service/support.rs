@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use stratalog::Options;
 use stratalog::ingest::{Ingest, IngestOptions};
+use stratalog::{LogOffset, Options, SeqId, StreamId};
 use stratalog_client::ClientOptions;
 use stratalog_service::chroma::log_service_client::LogServiceClient;
 use stratalog_service::chroma::*;
@@ -83,7 +83,7 @@ impl TestLog {
         let status = if let Some((from, to)) = self.schema.as_ref().zip(target.schema.as_ref()) {
             // Opening the log creates its tables.
             target.open().close().unwrap();
-            let tables = ["metadata", "collections", "batches", "cursors", "requests"];
+            let tables = ["metadata", "collections", "spans", "batches", "cursors", "attributes", "requests"];
             let copy =
                 |table| format!("delete from {to}.{table}; insert into {to}.{table} table {from}.{table};");
             psql(&tables.map(copy).concat())
@@ -94,6 +94,14 @@ impl TestLog {
             Command::new("cp").arg("-a").args([self.directory(), target.directory()]).status()
         };
         assert!(status.unwrap().success());
+    }
+
+    /// Fills the empty log `target` as the documented backup and restore do.
+    pub(crate) fn restore_to(&self, target: &TestLog) {
+        if self.schema.is_some() {
+            return self.copy_to(target);
+        }
+        stratalog::Log::open_read_only(self.directory()).unwrap().snapshot(target.directory()).unwrap();
     }
 
     /// Points a service's configuration at this log.
@@ -402,6 +410,11 @@ pub(crate) fn temp_file(contents: &str) -> NamedTempFile {
     let file = NamedTempFile::new().unwrap();
     std::fs::write(file.path(), contents).unwrap();
     file
+}
+
+/// Returns the SeqId of the unpurged record at a log offset.
+pub(crate) fn seq_id(ingest: &Ingest, id: StreamId, offset: u64) -> SeqId {
+    ingest.collection(id).seq_id_at(LogOffset(offset)).unwrap().unwrap()
 }
 
 /// Returns a unique collection ID.

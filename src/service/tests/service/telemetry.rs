@@ -5,7 +5,7 @@ use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
 
 use stratalog::ingest::{Consumer as _, OperationRecord, Producer as _};
-use stratalog::{LogOffset, SeqId, SubscribeOptions};
+use stratalog::{LogOffset, SubscribeOptions};
 use stratalog_service::v1::SubmitRequest;
 use testkit::wait_until;
 
@@ -20,7 +20,7 @@ async fn metrics_and_status_page_report_activity() {
     service.push("no id", 1).await.unwrap_err();
     let first = service.ingest.collection(&id).seq_id_at(LogOffset(1)).unwrap().unwrap();
     service.ingest.collection(&id).cursor("indexer").advance(first).unwrap();
-    service.ingest.collection(&id).cursor("a\"} 1\nb").advance(SeqId(1)).unwrap();
+    service.ingest.collection(&id).cursor("a\"} 1\nb").advance(first).unwrap();
     // Each batch in a stream counts as a request.
     let mut client = service.ingest_client().await;
     let batch = |collection: &str| SubmitRequest { collection: collection.to_owned(), ..Default::default() };
@@ -32,8 +32,7 @@ async fn metrics_and_status_page_report_activity() {
     for line in [
         "stratalog_requests_total{method=\"Submit\",code=\"Ok\"} 2",
         "stratalog_requests_total{method=\"Submit\",code=\"InvalidArgument\"} 1",
-        // PostgreSQL numbers each collection separately, and its cursors use no SeqIds.
-        if is_postgres() { "stratalog_newest_seq_id 3" } else { "stratalog_newest_seq_id 10" },
+        &format!("stratalog_newest_seq_id {}", service.ingest.status().unwrap().newest_seq_id),
         "stratalog_cursors{name=\"compaction\"} 2",
         r#"stratalog_cursors{name="a\"} 1\nb"} 1"#,
         "stratalog_cursor_lag_records{name=\"indexer\"} 2",
@@ -121,7 +120,7 @@ fn daemon_reports_recovery_writes_and_deletions() {
     for _ in 0..3 {
         client.submit_embeddings(id, &records).unwrap();
     }
-    client.collection(id).cursor("indexer").advance(SeqId(1)).unwrap();
+    client.collection(id).cursor("indexer").advance(seq_id(&client, id, 1)).unwrap();
     for (name, value) in [
         ("written_records_total", 15),
         ("commit_seconds_count", 3),

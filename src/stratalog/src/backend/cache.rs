@@ -22,6 +22,7 @@ struct State {
     entries: HashMap<StreamId, Entry>,
     /// The committed SeqId of the whole log, or 0 if collections are numbered independently.
     committed: SeqId,
+    invalidations: u64,
 }
 
 #[derive(Debug, Default)]
@@ -34,7 +35,7 @@ impl Entry {
     /// Updates can arrive out of order, so each field only moves forward. Returns whether records were added.
     fn merge(&mut self, update: &CollectionStatus) -> bool {
         let status = self.status.get_or_insert_with(|| CollectionStatus::new(SeqId(0)));
-        let has_grown = update.log_offsets.end > status.log_offsets.end;
+        let has_grown = update.newest_seq_id > status.newest_seq_id;
         status.committed = status.committed.max(update.committed);
         status.newest_seq_id = status.newest_seq_id.max(update.newest_seq_id);
         status.log_offsets.start = status.log_offsets.start.max(update.log_offsets.start);
@@ -62,6 +63,32 @@ impl StatusCache {
     /// Merges `status` only if the collection already has an entry. Returns whether it has one.
     pub fn update(&self, id: StreamId, status: &CollectionStatus) -> bool {
         self.state.lock().entries.get_mut(&id).map(|entry| entry.merge(status)).is_some()
+    }
+
+    /// Replaces the entry of a collection that has lost writes, and returns whether it has.
+    ///
+    /// `before` must have been cached before `current` was requested. This can overwrite a concurrent update, so
+    /// fetch the status again afterwards. The caller must not hold a lock.
+    pub fn rewind(&self, id: StreamId, before: &CollectionStatus, current: &CollectionStatus) -> bool {
+        if !current.is_behind(before) {
+            return false;
+        }
+        let mut state = self.state.lock();
+        state.entries.entry(id).and_modify(|entry| entry.status = Some(current.clone()));
+        state.committed = state.committed.min(current.committed);
+        state.invalidations += 1;
+        drop(state);
+        self.notify(id);
+        true
+    }
+
+    /// Makes each consumer check its position before it next reads, because the log may have been restored.
+    pub fn invalidate(&self) {
+        self.state.lock().invalidations += 1;
+    }
+
+    pub(super) fn invalidations(&self) -> u64 {
+        self.state.lock().invalidations
     }
 
     /// Wakes the consumers of a collection that has grown or failed. The caller must not hold a lock.

@@ -27,7 +27,6 @@ impl CachedFeed {
         match request() {
             Err(error) if error.kind() == ErrorKind::InvalidArgument => {
                 self.backend.check_open()?;
-                self.backend.check_history(id)?;
                 self.backend.collection(id).map_err(|error| ingest::Error::Unreachable {
                     address: self.backend.info().address.clone(),
                     reason: error.to_string(),
@@ -101,7 +100,12 @@ impl Feed for CachedFeed {
     }
 
     fn check_position(&self, stream: StreamId, seq_id: SeqId) -> Result<()> {
-        Ok(self.backend.log_offset_at(stream, seq_id).map(drop)?)
+        match self.backend.log_offset_at(stream, seq_id) {
+            // The position is checked before the lookup, and a corrupt record must not keep a consumer from
+            // starting after it.
+            Err(error) if error.kind() == ErrorKind::Repair => Ok(()),
+            result => Ok(result.map(drop)?),
+        }
     }
 
     fn store_position(&self, stream: StreamId, name: &str, seq_id: SeqId, generation: u64) -> Result<()> {
@@ -113,8 +117,8 @@ impl Feed for CachedFeed {
         Ok(self.backend.purge(stream, None).map(drop)?)
     }
 
-    fn check_history(&self, stream: StreamId) -> Result<()> {
-        Ok(self.backend.check_history(stream)?)
+    fn invalidations(&self) -> u64 {
+        self.cache.invalidations()
     }
 
     fn observe(&self, observer: Weak<dyn CommitObserver>) {

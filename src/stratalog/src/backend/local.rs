@@ -7,7 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::{
-    Attributes, Backend, BackendInfo, CollectionStart, ConditionSupport, CursorState, CursorUpdate, ReadFrom,
+    Attributes, Backend, BackendInfo, CollectionStart, ConditionSupport, CursorState, CursorUpdate,
+    INCOMPLETE, RESTORED, ReadFrom,
 };
 use crate::ingest::{
     Cancellation, CollectionInfo, CollectionStatus, Condition, IngestStatus, PendingSubmit, Result,
@@ -27,6 +28,8 @@ use crate::{
 const CONTENTION_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long to wait for another writer's batch. The wait is bounded because that batch may fail.
 const COMMIT_WAIT: Duration = Duration::from_millis(10);
+/// The stream and key of the attribute that identifies the last confirmed restore.
+const CONFIRMED: (StreamId, &str) = (INCOMPLETE.0, "stratalog.local.confirmed");
 
 pub(crate) struct LocalBackend {
     log: Log,
@@ -47,6 +50,11 @@ impl LocalBackend {
 
     fn engine(&self) -> &Engine {
         &self.log.engine
+    }
+
+    /// Identifies the snapshot from which the log was restored, if any.
+    fn restore_id(&self) -> Option<Vec<u8>> {
+        self.log.admin().origin().map(|origin| format!("{} {}", origin.log_id, origin.seq_id).into())
     }
 
     fn collection_status(
@@ -191,6 +199,19 @@ impl Backend for LocalBackend {
 
     fn attributes(&self, id: StreamId) -> Result<Attributes> {
         Ok(self.log.stream(id).attributes())
+    }
+
+    fn peek_attributes(&self, id: StreamId) -> Result<Attributes> {
+        let mut attributes = self.attributes(id)?;
+        if self.restore_id().is_some_and(|id| self.log.stream(CONFIRMED.0).attribute(CONFIRMED.1) != Some(id))
+        {
+            attributes.insert(RESTORED.to_owned(), Vec::new());
+        }
+        Ok(attributes)
+    }
+
+    fn confirm_restore(&self) -> Result<()> {
+        self.set_attribute(&[CONFIRMED.0], CONFIRMED.1, self.restore_id().as_deref())
     }
 
     fn find_attributes(&self, prefix: &str) -> Result<BTreeMap<StreamId, Attributes>> {

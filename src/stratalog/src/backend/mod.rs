@@ -45,6 +45,9 @@ pub type Attributes = BTreeMap<String, Vec<u8>>;
 /// The attribute in which the log service records that a Chroma cluster uses a collection.
 pub const CHROMA_OWNER: &str = "stratalog.chroma.owner";
 
+/// The attribute that [`Backend::peek_attributes`] adds while a restore has not been confirmed.
+pub const RESTORED: &str = "stratalog.local.restored";
+
 /// Fails if the collection belongs to a Chroma cluster. A backend that stores collections itself must call
 /// this before it [deletes](Backend::delete) one.
 ///
@@ -103,6 +106,12 @@ pub enum ReadFrom {
     After(SeqId),
 }
 
+impl From<LogOffset> for ReadFrom {
+    fn from(offset: LogOffset) -> Self {
+        ReadFrom::Offset(offset)
+    }
+}
+
 /// Storage for collections, their cursors and their attributes.
 ///
 /// Methods may block and may be called from any thread, including from wakers. They must provide the
@@ -150,12 +159,6 @@ pub trait Backend: Send + Sync {
     /// Loads a collection into the [`StatusCache`] and keeps the entry up to date while it is in use.
     fn watch(&self, id: StreamId) -> Result<()> {
         self.collection(id).map(drop)
-    }
-
-    /// Fails if consumers must stop, because the collection has lost records (for example in a restore) or
-    /// access to it has been revoked. Must not block.
-    fn check_history(&self, _id: StreamId) -> Result<()> {
-        Ok(())
     }
 
     /// Lists up to `limit` collections that have held a record and are not deleted, in order of ID, starting
@@ -226,7 +229,12 @@ pub trait Backend: Send + Sync {
         self.attributes(id)
     }
 
-    /// Combines [`peek_attributes`](Self::peek_attributes) and [`cursors`](Self::cursors).
+    /// Durably clears [`RESTORED`] until the next restore. Unsupported by default.
+    fn confirm_restore(&self) -> Result<()> {
+        Err(self.info().unsupported("confirming a restore"))
+    }
+
+    /// Combines [`peek_attributes`](Self::peek_attributes) and [`cursors`](Self::cursors). May omit [`RESTORED`].
     fn peek_attributes_with_cursors(&self, id: StreamId) -> Result<(Attributes, Vec<Cursor>)> {
         Ok((self.peek_attributes(id)?, self.cursors(id)?))
     }

@@ -232,7 +232,10 @@ fn advance_cursor(state: &HubState, subscription: &Subscription, task: &mut Task
         }
         // The update was refused for good, for example because of a rollback or a missing privilege.
         Err(
-            error @ (Error::CursorReset { .. } | Error::Backend { kind: ErrorKind::InvalidArgument, .. }),
+            error @ (Error::CursorReset { .. }
+            | Error::Diverged { .. }
+            | Error::NotCommitted { .. }
+            | Error::Backend { kind: ErrorKind::InvalidArgument, .. }),
         ) => {
             subscription.record_failed_attempt(describe(error));
             return Err(Outcome::Terminated(Termination::Stopped));
@@ -271,8 +274,6 @@ fn finish(
         }
         Outcome::Failed(message) => {
             let backoff = subscription.options.retry.backoff(subscription.record_failed_attempt(message));
-            // Retrying a cursor update cannot succeed once the stream has lost records.
-            let backoff = backoff.filter(|_| state.feed.check_history(subscription.stream).is_ok());
             backoff.map(Yield::Backoff).ok_or(Termination::Stopped)
         }
     };

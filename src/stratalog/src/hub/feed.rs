@@ -86,11 +86,9 @@ pub(crate) trait Feed: CursorStore + fmt::Debug {
         Ok(())
     }
 
-    /// Fails if the stream has lost records, for example in a restore. Non-blocking.
-    ///
-    /// A feed that detects a loss notifies its observers, so that idle consumers call this and stop.
-    fn check_history(&self, _stream: StreamId) -> Result<()> {
-        Ok(())
+    /// Returns a counter that changes whenever the log may have been restored. Non-blocking.
+    fn invalidations(&self) -> u64 {
+        0
     }
 
     /// Notifies `observer` of commits until it is dropped.

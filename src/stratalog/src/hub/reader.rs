@@ -47,6 +47,10 @@ pub(super) struct BatchReader {
     start: SeqId,
     /// The SeqId through which the stream has been consumed.
     position: SeqId,
+    /// The last consumed record, or `start`. Unlike `position`, this does not follow other streams' commits.
+    consumed: SeqId,
+    /// The feed's invalidations when the position was last checked.
+    invalidations: u64,
     /// Set until the first record is read. An empty stream can still become a fork, and then inherits
     /// records that precede `position`.
     check_fork: bool,
@@ -70,6 +74,8 @@ impl BatchReader {
             stream,
             start,
             position: start,
+            consumed: start,
+            invalidations: 0,
             check_fork: true,
             end,
             allow_unsynced,
@@ -108,7 +114,11 @@ impl BatchReader {
         if let Some(error) = self.error.take() {
             return Err(error);
         }
-        feed.check_history(self.stream)?;
+        let invalidations = feed.invalidations();
+        if invalidations != self.invalidations {
+            self.check_position(feed)?;
+            self.invalidations = invalidations;
+        }
         // The record at `last` may be gone, and an empty shared batch would then skip those after it.
         let upto = match last.is_none().then(|| self.read_shared(feed, limits, true, records)).flatten() {
             Some(upto) => upto,
@@ -120,6 +130,24 @@ impl BatchReader {
             }
         };
         if self.needs_sync(feed, records) { self.sync(feed, upto, records) } else { Ok(upto) }
+    }
+
+    /// Fails if the log has lost a consumed record. SeqIds that were merely passed may be lost.
+    #[cold]
+    fn check_position(&mut self, feed: &dyn Feed) -> Result<()> {
+        self.rewind();
+        // This corrects the cached status, from which `position` would otherwise advance to a lost SeqId.
+        feed.fetch_newest(self.stream)?;
+        let check = |seq_id| match feed.check_position(self.stream, seq_id) {
+            Err(Error::NotCommitted { committed, .. }) => Err(Error::Diverged { seq_id, shared: committed }),
+            result => result,
+        };
+        check(self.consumed)?;
+        match check(self.position) {
+            Err(Error::Diverged { .. }) => self.position = self.consumed,
+            result => result?,
+        }
+        Ok(())
     }
 
     /// Returns the last SeqId that may be read. A read-only feed cannot sync, so it has to wait for the writer.
@@ -258,6 +286,7 @@ impl BatchReader {
     /// Marks the records through `upto` as consumed.
     pub(super) fn advance(&mut self, upto: SeqId) {
         self.position = self.position.max(upto);
+        self.consumed = upto;
     }
 
     /// Rewinds to the consumed position, so that unconsumed records are read again.

@@ -127,6 +127,12 @@ impl Admin<'_> {
         self.0.backend()?.peek_attributes(collection)
     }
 
+    /// Records that the consumers which store only log offsets have been reconciled with a restored log. Until
+    /// then, [`peek_attributes`](Self::peek_attributes) includes [`RESTORED`](crate::backend::RESTORED).
+    pub fn confirm_restore(&self) -> Result<()> {
+        self.0.backend()?.confirm_restore()
+    }
+
     /// Combines [`peek_attributes`](Self::peek_attributes) and
     /// [`Collection::cursors`](super::Collection::cursors) in one round trip.
     pub fn peek_attributes_with_cursors(

@@ -267,8 +267,13 @@ impl Collection {
     /// # Errors
     /// Returns the errors of [`read`](Self::read), and [`Error::NotARecord`] if the first record cannot be
     /// decoded.
-    pub fn read_page(&self, from: LogOffset, max_records: usize, max_bytes: u64) -> Result<Vec<LogRecord>> {
-        let records = self.ingest.backend()?.read(self.id, ReadFrom::Offset(from), max_records, max_bytes)?;
+    pub fn read_page(
+        &self,
+        from: impl Into<ReadFrom>,
+        max_records: usize,
+        max_bytes: u64,
+    ) -> Result<Vec<LogRecord>> {
+        let records = self.ingest.backend()?.read(self.id, from.into(), max_records, max_bytes)?;
         let mut decoded = Vec::with_capacity(records.len());
         decode_prefix(records, &mut decoded).map_err(Error::NotARecord)?;
         Ok(decoded)

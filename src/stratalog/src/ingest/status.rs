@@ -29,6 +29,22 @@ impl CollectionStatus {
         let log_offsets = LogOffset(1)..LogOffset(1);
         CollectionStatus { committed, newest_seq_id: SeqId(0), log_offsets, purged: None, is_fork: false }
     }
+
+    /// Creates the status of an unpurged collection from the position of its newest record.
+    #[must_use]
+    pub fn ending_at(seq_id: SeqId, log_offset: LogOffset) -> Self {
+        let log_offsets = LogOffset(1)..log_offset.next();
+        CollectionStatus { newest_seq_id: seq_id, log_offsets, ..CollectionStatus::new(seq_id) }
+    }
+
+    /// Returns whether `other` reflects a write that this status does not.
+    #[must_use]
+    pub fn is_behind(&self, other: &CollectionStatus) -> bool {
+        self.committed < other.committed
+            || self.newest_seq_id < other.newest_seq_id
+            || self.log_offsets.start < other.log_offsets.start
+            || self.log_offsets.end < other.log_offsets.end
+    }
 }
 
 /// An entry in a [listing](super::Ingest::collections) of collections.

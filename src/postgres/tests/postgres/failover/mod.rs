@@ -146,7 +146,7 @@ fn rolled_back_record_is_never_read() {
     let records = rx.recv_timeout(Duration::from_secs(120)).unwrap().unwrap();
     assert!(records.is_empty(), "read a record that the failover rolled back");
     let seq_id = reader.submit_embedding(collection(1), &record("after")).unwrap();
-    assert_eq!(seq_id.0, 3);
+    assert_eq!(reader.collection(collection(1)).log_offset_at(seq_id).unwrap().0, 3);
     cluster.nodes.control("start", primary);
     cluster.wait_until_healthy();
 }

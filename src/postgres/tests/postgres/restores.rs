@@ -1,0 +1,292 @@
+//! However a database goes back in time, lost positions fail and shared ones stay valid.
+
+use std::fmt::Debug;
+use std::process::Command;
+use std::sync::mpsc::RecvTimeoutError;
+
+use stratalog::backend::RESTORED;
+use stratalog::ingest::{Error, Ingest, Producer};
+use stratalog::{Error as LogError, LogOffset, SeqId, Start};
+use testkit::{TIMEOUT, wait_until};
+
+use crate::servers::{PrivateServer, Process, ServerDirectory};
+use crate::support::{A, B, address, direct_address, open, options, psql, record, schema, sql, subscribe};
+
+const YEAR_MICROS: i64 = 365 * 86_400_000_000;
+
+/// Appends to `A`, and returns the last SeqId.
+fn write(log: &Ingest, count: usize) -> SeqId {
+    log.submit_embeddings(A, &vec![record("a"); count]).unwrap()[count - 1]
+}
+
+fn is_restored(log: &Ingest) -> bool {
+    log.admin().peek_attributes(B).unwrap().contains_key(RESTORED)
+}
+
+#[track_caller]
+fn divergence<T: Debug>(result: Result<T, impl Into<Error>>) -> (SeqId, SeqId) {
+    match result.map_err(Into::into) {
+        Err(Error::Log(LogError::Diverged { seq_id, shared })) => (seq_id, shared),
+        other => panic!("expected Diverged, found {other:?}"),
+    }
+}
+
+fn assert_lost(log: &Ingest, lost: SeqId, shared: SeqId) {
+    let collection = log.collection(A);
+    for result in [
+        collection.read(lost.next()..).map(drop),
+        collection.read(..=lost).map(drop),
+        collection.pull(Start::After(lost)).map(drop),
+        collection.subscribe(Start::After(lost), |_| Ok(())).map(drop),
+        collection.log_offset_at(lost).map(drop),
+        collection.cursor("c").advance(lost).map(drop),
+        collection.cursor("c").rollback(lost).map(drop),
+        collection.purge(lost).map(drop),
+    ] {
+        assert_eq!(divergence(result), (lost, shared));
+    }
+}
+
+/// Goes back from 100 records to 50, and appends 80. `is_copy` says whether the restore rewrites the rows.
+fn check_restore(url: &str, is_copy: bool, back_up: impl FnOnce(), restore: impl FnOnce()) {
+    let connect = || options("log").connect(url).unwrap();
+    let (writer, reader) = (connect(), connect());
+    let shared = write(&writer, 50);
+    back_up();
+    let lost = write(&writer, 50);
+    let idle = subscribe(&reader, A);
+    (1..=100).for_each(|offset| assert_eq!(idle.recv_timeout(TIMEOUT).unwrap().0, offset));
+    let [mut behind, mut ahead] =
+        [shared, lost].map(|start| reader.collection(A).pull(Start::After(start)).unwrap());
+    assert!(!is_restored(&writer));
+    restore();
+
+    assert_eq!(idle.recv_timeout(TIMEOUT), Err(RecvTimeoutError::Disconnected));
+    assert_eq!(divergence(ahead.next_batch(Some(TIMEOUT))), (lost, shared));
+    let restarted = connect();
+    assert_lost(&restarted, lost, shared);
+    assert_eq!(is_restored(&restarted), is_copy);
+    let newest = write(&restarted, 80);
+    assert!(lost < newest && newest.0 < 1 << 53, "{newest}");
+    for log in [&writer, &reader, &restarted] {
+        assert_lost(log, lost, shared);
+        let records = log.collection(A).read(shared.next()..).unwrap();
+        assert!(records.map(|entry| entry.unwrap().log_offset.0).eq(51..=130));
+    }
+    let batch = behind.next_batch(Some(TIMEOUT)).unwrap();
+    assert!(batch.iter().map(|record| record.seq_id.0).eq(newest.0 - 79..=newest.0));
+
+    assert_eq!(divergence(writer.submit_embedding(B, &record("b"))), (lost, shared));
+    assert!(is_restored(&restarted));
+    restarted.admin().confirm_restore().unwrap();
+    assert_eq!(write(&writer, 1), newest.next());
+    assert!(!is_restored(&writer));
+}
+
+fn run(command: &mut Command) {
+    let output = command.stderr(std::process::Stdio::piped()).output().unwrap();
+    assert!(output.status.success(), "{command:?}: {output:?}");
+}
+
+/// Creates a database on the shared server, and returns its name and address.
+fn create_database() -> (String, String) {
+    let name = schema();
+    sql(&direct_address(), &format!("create database {name}"));
+    let url = format!("{}/{name}", direct_address().rsplit_once('/').unwrap().0);
+    (name, url)
+}
+
+fn recreate_database(name: &str, template: &str) {
+    sql(&direct_address(), &format!("drop database {name} with (force)"));
+    sql(&direct_address(), &format!("create database {name} template {template}"));
+}
+
+/// Restores a dump that was made with `flag`, in a transaction that starts with the SQL from `prepare`.
+fn check_dump(flag: &str, prepare: impl FnOnce(&str) -> String) {
+    let ((name, url), directory) = (create_database(), ServerDirectory::new());
+    let dump = || run(directory.command("pg_dump").args([flag, "-f", "dump", &url]));
+    check_restore(&url, true, dump, || {
+        let args = ["-X1", "-vON_ERROR_STOP=on", "-c", &prepare(&name), "-f", "dump", &url];
+        run(directory.command("psql").args(args));
+    });
+}
+
+#[test]
+fn dump_into_a_new_database() {
+    check_dump("--no-owner", |name| {
+        recreate_database(name, "template0");
+        String::new()
+    });
+}
+
+#[test]
+fn data_only_dump_under_any_clock() {
+    let tables = ["metadata", "collections", "spans", "batches", "requests", "epochs"];
+    for years in [0, -1, 1, 500] {
+        let clock = format!(
+            "create or replace function log.current_unix_micros() returns bigint language sql
+            as 'select (extract(epoch from clock_timestamp()) * 1000000)::bigint + {}'",
+            years * YEAR_MICROS
+        );
+        check_dump("--data-only", |_| {
+            tables.map(|table| format!("delete from log.{table};")).concat() + &clock
+        });
+    }
+}
+
+#[test]
+fn database_from_a_template() {
+    let ((name, url), template) = (create_database(), schema());
+    let back_up = || {
+        let disconnect =
+            format!("select pg_terminate_backend(pid) from pg_stat_activity where datname = '{name}'");
+        sql(&direct_address(), &disconnect);
+        sql(&direct_address(), &format!("create database {template} template {name}"));
+    };
+    check_restore(&url, true, back_up, || recreate_database(&name, &template));
+}
+
+#[test]
+fn empty_database() {
+    let schema = schema();
+    let lost = write(&open(&schema), 100);
+    sql(&address(), &format!("drop schema {schema} cascade"));
+    let log = open(&schema);
+    assert_lost(&log, lost, SeqId(0));
+    write(&log, 180);
+    assert_lost(&log, lost, SeqId(0));
+}
+
+/// A primary, and a directory for the server that replaces it.
+struct Servers(PrivateServer, ServerDirectory);
+
+impl Servers {
+    fn new() -> Self {
+        Servers(PrivateServer::start(), ServerDirectory::new())
+    }
+
+    fn address(&self) -> String {
+        format!(
+            "host=127.0.0.1,{} port={},5432 user=postgres",
+            self.1.0.path().display(),
+            self.0.sql("show port")
+        )
+    }
+
+    fn back_up(&self, flags: &[&str]) {
+        run(self
+            .1
+            .command("pg_basebackup")
+            .args(["-Ddata", "-cfast", "-N", "-d", &self.0.address])
+            .args(flags));
+    }
+
+    fn start_copy(&self, settings: &[&str]) -> Process {
+        let mut command = self.1.command("postgres");
+        Process::spawn(command.args(["-Ddata", "-p5432", "-h", "", "-k"]).arg(self.1.0.path()).args(settings))
+    }
+
+    fn wait_for_copy(&self, condition: &str) {
+        wait_until(condition, || {
+            psql(&self.1.address()).args(["-c", condition]).output().unwrap().stdout == b"t\n"
+        });
+    }
+}
+
+#[test]
+fn base_backup() {
+    let servers = Servers::new();
+    let mut copy = None;
+    check_restore(
+        &servers.address(),
+        false,
+        || servers.back_up(&[]),
+        || {
+            servers.0.control("stop", 1);
+            copy = Some(servers.start_copy(&[]));
+            servers.wait_for_copy("select true");
+        },
+    );
+}
+
+#[test]
+fn point_in_time_recovery() {
+    let servers = Servers::new();
+    servers.0.set("wal_keep_size", "1GB");
+    servers.back_up(&[]);
+    std::fs::write(servers.1.0.path().join("data/recovery.signal"), "").unwrap();
+    let fetch = format!("--restore_command=cp {}/pg_wal/%f %p", servers.0.sql("show data_directory"));
+    let mark = || drop(servers.0.sql("select pg_create_restore_point('half')"));
+    let mut copy = None;
+    check_restore(&servers.address(), false, mark, || {
+        servers.0.control("stop", 1);
+        copy = Some(servers.start_copy(&[
+            &fetch,
+            "--recovery_target_name=half",
+            "--recovery_target_action=promote",
+        ]));
+        servers.wait_for_copy("select not pg_is_in_recovery()");
+    });
+}
+
+#[test]
+fn promotion_of_a_lagging_standby() {
+    let servers = Servers::new();
+    servers.back_up(&["-R"]);
+    let _standby = servers.start_copy(&[]);
+    let disconnect = || {
+        servers.wait_for_copy("select next_offset = 51 from log.collections");
+        sql(&servers.1.address(), "alter system set primary_conninfo = ''");
+        servers.wait_for_copy("select pg_reload_conf() and not exists (select from pg_stat_wal_receiver)");
+    };
+    check_restore(&servers.address(), false, disconnect, || {
+        servers.0.control("stop", 1);
+        servers.wait_for_copy("select pg_promote()");
+    });
+}
+
+#[test]
+fn restarts_and_vacuum_lose_no_position() {
+    let server = PrivateServer::start();
+    let log = options("log").connect(&server.address).unwrap();
+    let (delivered, first) = (subscribe(&log, A), write(&log, 1));
+    server.sql("vacuum (full, freeze) log.metadata, log.spans");
+    assert_eq!(write(&log, 1), first.next());
+    server.control("stop", 1);
+    server.control("start", 1);
+    let third = write(&log, 1);
+    for (start, count) in [(first, 3), (first.next().next(), 1), (third, 1), (third.next(), 0)] {
+        assert_eq!(log.collection(A).read(start..).unwrap().count(), count);
+    }
+    (1..=3).for_each(|offset| assert_eq!(delivered.recv_timeout(TIMEOUT).unwrap().0, offset));
+    assert!(!is_restored(&log));
+}
+
+#[test]
+fn fork_and_deletion_keep_the_history() {
+    let log = open(&schema());
+    let shared = write(&log, 5);
+    log.collection(A).fork(B, LogOffset(1)).unwrap();
+    let (foreign, fork) = (write(&log, 5), log.collection(B));
+    fork.append(&vec![record("b"); 10]).unwrap();
+    assert_eq!(fork.read(shared..).unwrap().count(), 11);
+    assert_eq!(divergence(fork.purge(foreign)), (foreign, shared));
+    fork.delete().unwrap();
+    fork.continue_at(LogOffset::MAX_START).unwrap();
+    assert!(fork.append(&[record("b")]).unwrap().first_seq_id.0 < 1 << 53);
+    assert_eq!(fork.read(..).unwrap().count(), 1);
+    assert_eq!(divergence(fork.purge(foreign)), (foreign, shared));
+}
+
+#[test]
+fn purged_spans_are_bounded() {
+    let schema = schema();
+    let log = open(&schema);
+    let oldest = write(&log, 1);
+    log.collection(A).purge(oldest).unwrap();
+    let skip = format!("select continue_collection('{A}', n) from generate_series(3, 1100) n");
+    sql(&direct_address(), &format!("set search_path = {schema}; {skip}"));
+    assert_eq!(sql(&address(), &format!("select count(*) from {schema}.spans")), "1001");
+    assert!(matches!(log.collection(A).read(oldest.next()..), Err(Error::Log(LogError::Purged { .. }))));
+    assert_eq!(log.collection(A).log_offset_at(write(&log, 1)).unwrap(), LogOffset(1100));
+}
