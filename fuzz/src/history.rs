@@ -168,8 +168,13 @@ impl Model {
         let last = self.producers.get(&producer).copied();
         let options = |sequence| AppendOptions::new().producer(ProducerId::from_u128(producer), sequence);
         if let Some((sequence, stream, appended)) = last.filter(|_| argument & 0x80 != 0) {
-            let retry = log.stream(stream).append_with(["again"], &options(sequence));
-            assert_eq!(retry.unwrap(), appended, "a retry");
+            let retry = |payload: &[u8]| log.stream(stream).append_with([payload], &options(sequence));
+            assert!(matches!(retry(b"different"), Err(Error::SequenceReused { .. })));
+            match retry(&self.records[&appended.first_seq_id].payload) {
+                // The model does not tell deletions from purges.
+                Err(Error::SequenceReused { .. }) => assert!(self.purged[&stream] >= appended.first_seq_id),
+                result => assert_eq!(result.unwrap(), appended, "a retry"),
+            }
             return;
         }
         let sequence = last.map_or(1, |(sequence, ..)| sequence + 1);

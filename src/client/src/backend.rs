@@ -21,15 +21,13 @@ use stratalog::{
 use stratalog_proto::MAX_LISTED_COLLECTIONS;
 use stratalog_proto::v1::{self, locate_request::At, read_request::Start, submit_request};
 use stratalog_runtime::{InFlightLimit, Receipt};
-use tokio::sync::oneshot;
+use tokio::sync::{mpsc, oneshot};
 use tokio::task;
 use tokio::time::Instant;
 
 use crate::rpc::Effect::{Idempotent, Maintenance, NonIdempotent, ReadOnly};
 use crate::rpc::RpcClient;
-use crate::submit_stream::{
-    BatchProducer, BatchResult, InFlightBatch, MAX_BATCHES, MAX_BYTES, SubmitHandle, SubmitStream,
-};
+use crate::submit_stream::{InFlightBatch, MAX_BATCHES, MAX_BYTES, SubmitStream};
 use crate::watch::Watcher;
 use crate::{ClientOptions, snapshot};
 
@@ -46,7 +44,7 @@ struct RemoteBackend {
     rpc: Arc<RpcClient>,
     cache: Arc<StatusCache>,
     watcher: Arc<Watcher>,
-    submits: SubmitHandle,
+    submits: mpsc::UnboundedSender<InFlightBatch>,
     in_flight: InFlightLimit,
 }
 
@@ -82,24 +80,20 @@ impl RemoteBackend {
         id: StreamId,
         batch: &Batch,
         options: &SubmitOptions,
-    ) -> Result<(oneshot::Receiver<BatchResult>, Receipt)> {
+    ) -> Result<(oneshot::Receiver<Result<Appended>>, Receipt)> {
         let deadline = Instant::now() + self.rpc.deadline;
         let records = copy_records(batch);
         let bytes = records.iter().map(Bytes::len).sum();
         let permit = self.in_flight.acquire(&self.rpc.runtime, id, bytes, options.fail_if_full)?;
-        let producer = match options.producer {
-            Some((producer, sequence)) => BatchProducer::Explicit(producer, sequence),
-            None => BatchProducer::Unassigned,
-        };
+        // The placeholder reserves space for the size check.
+        let (producer, sequence) = options.producer.unwrap_or((ProducerId::default(), u64::MAX));
+        let producer = Bytes::copy_from_slice(producer.as_bytes());
         let request = v1::SubmitRequest {
             collection: id.to_string(),
             records,
-            producer: Some(producer.to_proto()),
+            producer: Some(v1::Producer { id: producer, sequence, input_position: options.input_position }),
             condition: options.condition.clone().map(|condition| match condition {
                 Condition::NextOffset(next) => submit_request::Condition::NextLogOffset(next.0),
-                Condition::LastSequence(sequence) => {
-                    submit_request::Condition::LastSequence(v1::LastSequence { sequence })
-                }
                 Condition::NoneWritten { ids, since } => {
                     submit_request::Condition::NoneWritten(v1::NoneWritten { ids, since: since.0 })
                 }
@@ -115,7 +109,8 @@ impl RemoteBackend {
         }
         let (tx, rx) = oneshot::channel();
         let receipt = permit.receipt();
-        self.submits.submit(&self.rpc, InFlightBatch::new(request, (tx, permit), producer, deadline))?;
+        let batch = InFlightBatch::new(request, (tx, permit), options.producer.map(|(id, _)| id), deadline);
+        self.submits.send(batch).map_err(|_| LogError::Closed)?;
         Ok((rx, receipt))
     }
 
@@ -128,7 +123,7 @@ impl RemoteBackend {
     fn complete(
         &self,
         id: StreamId,
-        rx: oneshot::Receiver<BatchResult>,
+        rx: oneshot::Receiver<Result<Appended>>,
         receipt: Receipt,
     ) -> impl Future<Output = Result<Appended>> + use<> {
         let (cache, address) = (Arc::clone(&self.cache), self.info.address.clone());
@@ -136,7 +131,7 @@ impl RemoteBackend {
             let closed = |_| Error::OutcomeUnknown { address, reason: "the client was closed".to_owned() };
             let result = rx.await.map_err(closed)?;
             receipt.confirm();
-            let appended = result.map_err(Arc::unwrap_or_clone)?;
+            let appended = result?;
             if let Some(last) = appended.last_seq_id() {
                 let offset = LogOffset(appended.first_log_offset.0 + u64::from(appended.count) - 1);
                 let status = CollectionStatus::ending_at(last, offset);
@@ -257,9 +252,10 @@ impl Backend for RemoteBackend {
         call!(self.rpc, Idempotent, name_collection(request)).map(drop)
     }
 
-    fn last_sequence(&self, producer: ProducerId) -> Result<Option<u64>> {
+    fn last_batch(&self, producer: ProducerId) -> Result<Option<(u64, u64)>> {
         let request = v1::GetProducerRequest { id: Bytes::copy_from_slice(producer.as_bytes()) };
-        Ok(call!(self.rpc, ReadOnly, get_producer(request))?.last_sequence)
+        let response = call!(self.rpc, ReadOnly, get_producer(request))?;
+        Ok(response.last_sequence.map(|sequence| (sequence, response.input_position)))
     }
 
     fn first_log_offset_since(&self, id: StreamId, unix_micros: i64) -> Result<LogOffset> {

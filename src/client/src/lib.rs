@@ -36,7 +36,6 @@
 
 mod backend;
 mod options;
-mod producers;
 mod rpc;
 mod snapshot;
 mod submit_stream;

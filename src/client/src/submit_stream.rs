@@ -4,8 +4,8 @@
 //! resent, and the service deduplicates them by producer ID and sequence number. The outcome of a sent batch
 //! is unknown only if it times out or its retry is rejected.
 //!
-//! A producer has one batch on the wire at a time. The log remembers only its latest, so a batch that was
-//! rejected or not acknowledged could not be retried once a later one had been written.
+//! A producer has one batch on the wire at a time, because the log can repeat only its latest result. A batch
+//! that has no producer borrows a temporary one.
 //!
 //! A stream belongs to one [`Epoch`]. Once that has ended, the stream takes no more batches, and is replaced
 //! as soon as its own have been answered.
@@ -16,8 +16,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use parking_lot::Mutex;
-use stratalog::backend::{Epoch, FailedBatches};
+use stratalog::backend::Epoch;
 use stratalog::ingest::{Cancellation, Error, Result};
 use stratalog::{Appended, Error as LogError, ErrorKind, LogOffset, ProducerId, SeqId};
 use stratalog_proto::v1::{self, SubmitOutcome, SubmitRequest, submit_outcome};
@@ -29,15 +28,16 @@ use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::{Status, Streaming};
 
-use crate::producers::ProducerPool;
 use crate::rpc::{self, RpcClient};
 
 /// Limits on the batches in flight, beyond which a submit blocks.
 pub(crate) const MAX_BATCHES: u32 = 1_024;
 pub(crate) const MAX_BYTES: u32 = 64 << 20;
 
-/// The result of a batch. The error is shared with [`FailedBatches`].
-pub(crate) type BatchResult = Result<Appended, Arc<Error>>;
+/// The maximum number of temporary producers in use.
+const MAX_TEMPORARY: usize = 64;
+/// The time allowed for a batch to reach the log, in addition to the client's deadline.
+const TRANSIT_MARGIN: Duration = Duration::from_secs(30);
 
 /// The reason reported when a batch times out on a healthy connection.
 const TIMED_OUT: &str = "timed out waiting for a response";
@@ -47,8 +47,10 @@ const TIMED_OUT: &str = "timed out waiting for a response";
 pub(crate) struct InFlightBatch {
     request: SubmitRequest,
     /// The caller's result channel, or `None` once a failure has been reported.
-    waiter: Option<(oneshot::Sender<BatchResult>, Permit)>,
-    producer: BatchProducer,
+    waiter: Option<(oneshot::Sender<Result<Appended>>, Permit)>,
+    /// The producer that the caller has supplied.
+    producer: Option<ProducerId>,
+    temporary: Option<Temporary>,
     deadline: Instant,
     cancellation: Cancellation,
     /// The monotonic clock stops while the machine is suspended, so the batch's age needs the system clock.
@@ -58,39 +60,19 @@ pub(crate) struct InFlightBatch {
     is_retry: bool,
 }
 
-/// The producer ID and sequence number that identify a batch.
-#[derive(Debug)]
-pub(crate) enum BatchProducer {
-    /// The batch is waiting for a producer from the client's pool.
-    Unassigned,
-    /// A producer from the pool, which has no other batch in flight.
-    Pooled(ProducerId, u64),
-    /// A producer supplied by the caller, whose later batches wait for this one.
-    Explicit(ProducerId, u64),
+/// A producer that the client has generated.
+#[derive(Debug, Clone, Copy)]
+struct Temporary {
+    id: ProducerId,
+    next_sequence: u64,
+    /// A time before the producer's last batch was written.
+    used_at: SystemTime,
 }
 
-impl BatchProducer {
-    /// Encodes the producer. An unassigned one yields a placeholder of the maximum size.
-    pub(crate) fn to_proto(&self) -> v1::Producer {
-        let (id, sequence) = match *self {
-            BatchProducer::Unassigned => (ProducerId::default(), u64::MAX),
-            BatchProducer::Pooled(id, sequence) | BatchProducer::Explicit(id, sequence) => (id, sequence),
-        };
-        v1::Producer { id: Bytes::copy_from_slice(id.as_bytes()), sequence }
-    }
-
-    /// Returns the producer ID and sequence number if the caller supplied them.
-    fn explicit(&self) -> Option<(ProducerId, u64)> {
-        match self {
-            BatchProducer::Unassigned | BatchProducer::Pooled(..) => None,
-            BatchProducer::Explicit(producer, sequence) => Some((*producer, *sequence)),
-        }
-    }
-
-    fn release(&self, pool: &mut ProducerPool) {
-        if let BatchProducer::Pooled(id, sequence) = *self {
-            pool.release((id, sequence));
-        }
+impl Temporary {
+    /// Returns whether half of the time to live has passed. One half is for idling, and the other for retries.
+    fn may_expire(&self, since: SystemTime) -> bool {
+        Some(since.elapsed().unwrap_or_default()) > self.id.time_to_live().map(|time| time / 2)
     }
 }
 
@@ -111,14 +93,15 @@ impl Outgoing {
 impl InFlightBatch {
     pub(crate) fn new(
         request: SubmitRequest,
-        waiter: (oneshot::Sender<BatchResult>, Permit),
-        producer: BatchProducer,
+        waiter: (oneshot::Sender<Result<Appended>>, Permit),
+        producer: Option<ProducerId>,
         deadline: Instant,
     ) -> Self {
         InFlightBatch {
             request,
             waiter: Some(waiter),
             producer,
+            temporary: None,
             deadline,
             cancellation: Cancellation::current(),
             submitted_at: SystemTime::now(),
@@ -133,24 +116,13 @@ impl InFlightBatch {
 
     /// Returns whether the deadline has passed, or the service may soon forget the batch's producer.
     fn is_expired(&self, now: Instant) -> bool {
-        let max_age = match self.producer {
-            BatchProducer::Pooled(id, _) => id.time_to_live().map(|time| time / 2),
-            BatchProducer::Unassigned | BatchProducer::Explicit(..) => None,
-        };
-        self.deadline <= now
-            || max_age.is_some_and(|max| self.submitted_at.elapsed().unwrap_or_default() > max)
-    }
-
-    /// Returns whether both batches have the same explicit producer.
-    fn has_same_producer(&self, other: &InFlightBatch) -> bool {
-        let producers = [self, other].map(|batch| batch.producer.explicit().map(|(producer, _)| producer));
-        producers[0].is_some() && producers[0] == producers[1]
+        self.deadline <= now || self.temporary.is_some_and(|producer| producer.may_expire(self.submitted_at))
     }
 }
 
 /// Reports the result of a batch.
-fn finish((tx, permit): (oneshot::Sender<BatchResult>, Permit), result: BatchResult) {
-    permit.finish(result.as_ref().err().map(Arc::as_ref));
+fn finish((tx, permit): (oneshot::Sender<Result<Appended>>, Permit), result: Result<Appended>) {
+    permit.finish(result.as_ref().err());
     let _ = tx.send(result);
 }
 
@@ -162,32 +134,12 @@ enum StreamEnd {
     Closed { made_progress: bool },
 }
 
-/// The sending half of a [`SubmitStream`].
-#[derive(Debug)]
-pub(crate) struct SubmitHandle {
-    tx: mpsc::UnboundedSender<InFlightBatch>,
-    failures: Arc<Mutex<FailedBatches>>,
-}
-
-impl SubmitHandle {
-    /// Enqueues a batch. Fails if its producer has yet to receive the error of an earlier batch.
-    pub(crate) fn submit(&self, rpc: &RpcClient, batch: InFlightBatch) -> Result<()> {
-        // The lock is held while enqueuing, so that `expire` sees every batch that passed this check.
-        let mut failures = self.failures.lock();
-        failures.remove(batch.producer.explicit());
-        match failures.earlier_failure(batch.producer.explicit(), &rpc.address) {
-            Some(error) => Err(error),
-            None => self.tx.send(batch).map_err(|_| LogError::Closed.into()),
-        }
-    }
-}
-
 /// The background task that sends batches and reports their results.
 pub(crate) struct SubmitStream {
     rpc: Arc<RpcClient>,
-    producers: ProducerPool,
+    /// The idle temporary producers. The last is reused first, so that the service sees few of them.
+    idle: Vec<Temporary>,
     rx: mpsc::UnboundedReceiver<InFlightBatch>,
-    failures: Arc<Mutex<FailedBatches>>,
     /// The unacknowledged batches, oldest first.
     in_flight: VecDeque<InFlightBatch>,
     /// The number of leading batches in `in_flight` that have been queued on the current connection.
@@ -201,24 +153,22 @@ pub(crate) struct SubmitStream {
 }
 
 impl SubmitStream {
-    pub(crate) fn new(rpc: &Arc<RpcClient>) -> (SubmitStream, SubmitHandle) {
+    pub(crate) fn new(rpc: &Arc<RpcClient>) -> (SubmitStream, mpsc::UnboundedSender<InFlightBatch>) {
         let (tx, rx) = mpsc::unbounded_channel();
-        let failures = Arc::default();
         let stream = SubmitStream {
             rpc: Arc::clone(rpc),
-            producers: ProducerPool::new(rpc.deadline),
+            idle: Vec::new(),
             rx,
-            failures: Arc::clone(&failures),
             in_flight: VecDeque::new(),
             queued: 0,
             epoch: rpc.writer().epoch(),
             next_deadline: None,
             last_error: TIMED_OUT.to_owned(),
         };
-        (stream, SubmitHandle { tx, failures })
+        (stream, tx)
     }
 
-    /// Runs until the handle is dropped and every batch has completed.
+    /// Runs until the sender is dropped and every batch has completed.
     pub(crate) async fn run(mut self) {
         let mut delays = rpc::backoff();
         while self.wait_for_batch().await {
@@ -234,7 +184,7 @@ impl SubmitStream {
         }
     }
 
-    /// Waits for a batch to send. Returns `false` if none is left and the handle has been dropped.
+    /// Waits for a batch to send. Returns `false` if none is left and the sender has been dropped.
     async fn wait_for_batch(&mut self) -> bool {
         self.expire(&OnceLock::from(false));
         if self.in_flight.is_empty()
@@ -261,16 +211,25 @@ impl SubmitStream {
             if batch.cancellation.is_cancelled() {
                 return false;
             }
-            if matches!(batch.producer, BatchProducer::Explicit(..))
-                && self.in_flight.iter().take(self.queued).any(|earlier| earlier.has_same_producer(batch))
-            {
+            let must_wait = match batch.producer {
+                Some(_) => {
+                    self.in_flight.iter().take(self.queued).any(|sent| sent.producer == batch.producer)
+                }
+                None => self.queued >= MAX_TEMPORARY,
+            };
+            if must_wait {
                 break;
             }
             let batch = &mut self.in_flight[self.queued];
-            if matches!(batch.producer, BatchProducer::Unassigned) {
-                let Some((id, sequence)) = self.producers.take() else { break };
-                batch.producer = BatchProducer::Pooled(id, sequence);
-                batch.request.producer = Some(batch.producer.to_proto());
+            if batch.producer.is_none() && batch.temporary.is_none() {
+                let idle = self.idle.pop().filter(|producer| !producer.may_expire(producer.used_at));
+                let producer = batch.temporary.insert(idle.unwrap_or_else(|| Temporary {
+                    id: ProducerId::temporary(2 * (self.rpc.deadline + TRANSIT_MARGIN)),
+                    next_sequence: 1,
+                    used_at: batch.submitted_at,
+                }));
+                let (id, sequence) = (Bytes::copy_from_slice(producer.id.as_bytes()), producer.next_sequence);
+                batch.request.producer = Some(v1::Producer { id, sequence, input_position: 0 });
             }
             batch.is_retry = batch.may_have_arrived;
             let _ = outgoing.send(Outgoing { request: batch.request.clone(), deadline: batch.deadline });
@@ -279,12 +238,24 @@ impl SubmitStream {
         true
     }
 
-    /// Removes the oldest batch and releases its producer.
     fn pop_oldest(&mut self) -> Option<InFlightBatch> {
-        let batch = self.in_flight.pop_front()?;
         self.queued = self.queued.saturating_sub(1);
-        batch.producer.release(&mut self.producers);
-        Some(batch)
+        self.in_flight.pop_front()
+    }
+
+    /// Makes the temporary producer of an answered batch idle, provided that its next sequence number is certain.
+    fn release(&mut self, batch: &InFlightBatch, result: &Result<Appended>) {
+        let Some(producer) = batch.temporary else { return };
+        let (next_sequence, used_at) = (producer.next_sequence + 1, batch.submitted_at);
+        match result {
+            Ok(_) => self.idle.push(Temporary { next_sequence, used_at, ..producer }),
+            // The log has forgotten this producer early, and probably the others too.
+            Err(Error::Log(LogError::SequenceGap { .. })) => self.idle.clear(),
+            Err(
+                Error::IdConflict { .. } | Error::Log(LogError::Conflict { .. } | LogError::QueueFull { .. }),
+            ) if !batch.is_retry => self.idle.push(producer),
+            Err(_) => {}
+        }
     }
 
     /// Runs one stream until it fails. Returns whether it made progress.
@@ -328,7 +299,7 @@ impl SubmitStream {
                 }
                 if !rpc::is_transport_error(&status) {
                     // A retry would be rejected too.
-                    while self.reject_oldest(&status, &send_gate) {}
+                    while self.reject_oldest(&status) {}
                 }
                 false
             }
@@ -376,7 +347,7 @@ impl SubmitStream {
                         }
                         if !rpc::is_transport_error(&status) {
                             // Responses arrive in order, so the oldest batch caused the error.
-                            self.reject_oldest(&status, &send_gate);
+                            self.reject_oldest(&status);
                         }
                         return StreamEnd::Closed { made_progress };
                     }
@@ -420,7 +391,13 @@ impl SubmitStream {
         if let Err(Error::OutcomeUnknown { .. } | Error::Log(stratalog::Error::Diverged { .. })) = result {
             self.rpc.writer().end(self.epoch);
         }
+        self.release(&batch, &result);
         let result = match result {
+            Err(Error::Log(LogError::SequenceReused { .. })) if batch.temporary.is_some() => {
+                Err(self.outcome_unknown("the collection was deleted before the batch was acknowledged"))
+            }
+            // The earlier attempt was just as early.
+            Err(Error::Log(LogError::SequenceGap { .. })) if batch.producer.is_some() => result,
             // A temporary failure says nothing about the earlier attempt.
             Err(error) if batch.is_retry && error.kind() == ErrorKind::Retry => {
                 Err(self.outcome_unknown(&error.to_string()))
@@ -428,27 +405,17 @@ impl SubmitStream {
             result => result,
         };
         if let Some(waiter) = batch.waiter {
-            let send_gate = OnceLock::from(true);
-            finish(waiter, result.map_err(|error| self.fail(&batch.producer, error, &send_gate)));
+            finish(waiter, result);
         }
         true
-    }
-
-    /// Records the failure of a batch, and fails any later ones from its producer.
-    fn fail(&mut self, producer: &BatchProducer, error: Error, send_gate: &OnceLock<bool>) -> Arc<Error> {
-        let error = self.failures.lock().insert(producer.explicit(), error);
-        if producer.explicit().is_some() {
-            self.expire(send_gate);
-        }
-        error
     }
 
     fn outcome_unknown(&self, reason: &str) -> Error {
         Error::OutcomeUnknown { address: self.rpc.address.clone(), reason: reason.to_owned() }
     }
 
-    /// Fails the oldest batch and any later ones from its producer. Returns `false` if nothing is in flight.
-    fn reject_oldest(&mut self, status: &Status, send_gate: &OnceLock<bool>) -> bool {
+    /// Fails the oldest batch. Returns `false` if nothing is in flight.
+    fn reject_oldest(&mut self, status: &Status) -> bool {
         let Some(batch) = self.pop_oldest() else { return false };
         let Some(waiter) = batch.waiter else { return true };
         // A proxy may have rejected the batch after forwarding it.
@@ -458,7 +425,7 @@ impl SubmitStream {
         } else {
             status::from_status(status).unwrap_or_else(|| self.rpc.rejection(status))
         };
-        finish(waiter, Err(self.fail(&batch.producer, error, send_gate)));
+        finish(waiter, Err(error));
         true
     }
 
@@ -473,23 +440,17 @@ impl SubmitStream {
         }
     }
 
-    /// Fails the batches that were cancelled or have timed out, and any later ones from the producers of the
-    /// latter (see [`FailedBatches`]). Returns whether any batch failed.
+    /// Fails the batches that were cancelled or have timed out. Returns whether any batch failed.
     ///
     /// `send_gate` is closed, if still unset, before a queued batch is reported as unsent.
     fn expire(&mut self, send_gate: &OnceLock<bool>) -> bool {
-        let failures = Arc::clone(&self.failures);
-        let mut failures = failures.lock();
-        failures.prune();
         while let Ok(batch) = self.rx.try_recv() {
             self.add(batch);
         }
-        let (now, mut failed) = (Instant::now(), Vec::new());
+        let (now, mut has_failures) = (Instant::now(), false);
         for (index, batch) in self.in_flight.iter_mut().enumerate() {
-            let explicit = batch.producer.explicit();
             let is_cancelled = batch.cancellation.is_cancelled();
-            let earlier_failure = failures.earlier_failure(explicit, &self.rpc.address);
-            if !is_cancelled && !batch.is_expired(now) && earlier_failure.is_none() {
+            if !is_cancelled && !batch.is_expired(now) {
                 continue;
             }
             let Some(waiter) = batch.waiter.take() else { continue };
@@ -503,24 +464,16 @@ impl SubmitStream {
             } else if is_cancelled {
                 LogError::Cancelled.into()
             } else {
-                earlier_failure.unwrap_or(Error::Unreachable { address, reason })
+                Error::Unreachable { address, reason }
             };
-            failed.push((waiter, failures.insert(explicit.filter(|_| !is_cancelled), error)));
+            finish(waiter, Err(error));
+            has_failures = true;
         }
-        drop(failures);
         // A failed batch must not be sent, because its caller may have resubmitted it.
-        for batch in self.in_flight.split_off(self.queued) {
-            match batch.waiter {
-                Some(_) => self.in_flight.push_back(batch),
-                None => batch.producer.release(&mut self.producers),
-            }
-        }
+        let unsent = self.in_flight.split_off(self.queued);
+        self.in_flight.extend(unsent.into_iter().filter(|batch| batch.waiter.is_some()));
         let pending = self.in_flight.iter().filter(|batch| batch.waiter.is_some());
         self.next_deadline = pending.map(|batch| batch.deadline).min();
-        let has_failures = !failed.is_empty();
-        for (waiter, error) in failed {
-            finish(waiter, Err(error));
-        }
         has_failures
     }
 }
@@ -547,7 +500,7 @@ mod tests {
 
     struct Fixture {
         stream: SubmitStream,
-        handle: SubmitHandle,
+        handle: mpsc::UnboundedSender<InFlightBatch>,
     }
 
     impl Fixture {
@@ -560,11 +513,7 @@ mod tests {
             Fixture { stream, handle }
         }
 
-        fn submit(
-            &self,
-            producer: BatchProducer,
-            deadline: Instant,
-        ) -> Result<oneshot::Receiver<BatchResult>> {
+        fn submit(&self, deadline: Instant) -> oneshot::Receiver<Result<Appended>> {
             let info = BackendInfo {
                 address: String::new(),
                 max_batch_records: 1,
@@ -575,9 +524,10 @@ mod tests {
             let limit = InFlightLimit::new(&info, Arc::clone(self.stream.rpc.writer()), 1, 1);
             let permit = limit.acquire(&self.stream.rpc.runtime, StreamId::from_u128(1), 1, true).unwrap();
             let (tx, rx) = oneshot::channel();
-            let request = SubmitRequest { producer: Some(producer.to_proto()), ..Default::default() };
-            let batch = InFlightBatch::new(request, (tx, permit), producer, deadline);
-            self.handle.submit(&self.stream.rpc, batch).map(|()| rx)
+            self.handle
+                .send(InFlightBatch::new(SubmitRequest::default(), (tx, permit), None, deadline))
+                .unwrap();
+            rx
         }
 
         /// Expires overdue batches and returns the number still pending.
@@ -587,16 +537,12 @@ mod tests {
         }
     }
 
-    fn explicit(producer: u128, sequence: u64) -> BatchProducer {
-        BatchProducer::Explicit(ProducerId::from_u128(producer), sequence)
-    }
-
     /// A batch that was blocked by backpressure can have an earlier deadline than the batches ahead of it.
     #[test]
     fn batches_can_expire_out_of_order() {
         let (mut fixture, now) = (Fixture::new(), Instant::now());
         for deadline in [now + HOUR, now] {
-            fixture.submit(BatchProducer::Unassigned, deadline).unwrap();
+            fixture.submit(deadline);
         }
         assert_eq!((fixture.pending_after_expiry(), fixture.stream.next_deadline), (1, Some(now + HOUR)));
     }
@@ -605,7 +551,7 @@ mod tests {
     #[test]
     fn batch_is_not_resent_after_suspend() {
         let mut fixture = Fixture::new();
-        let _rx = fixture.submit(BatchProducer::Unassigned, Instant::now() + HOUR).unwrap();
+        let _rx = fixture.submit(Instant::now() + HOUR);
         assert_eq!(fixture.pending_after_expiry(), 1);
         fixture.stream.send_ready(&mpsc::unbounded_channel().0);
         fixture.stream.in_flight[0].submitted_at -= HOUR;
@@ -615,63 +561,31 @@ mod tests {
     #[test]
     fn failed_batches_are_not_sent() {
         let (mut fixture, now) = (Fixture::new(), Instant::now());
-        let _receivers = [(1, now), (2, now + HOUR)]
-            .map(|(sequence, deadline)| fixture.submit(explicit(7, sequence), deadline).unwrap());
-        let _unrelated = fixture.submit(explicit(8, 9), now + HOUR).unwrap();
+        let _receivers = [now, now + HOUR].map(|deadline| fixture.submit(deadline));
         let (tx, mut rx) = mpsc::unbounded_channel();
         assert!(fixture.stream.expire(&OnceLock::from(true)));
         fixture.stream.send_ready(&tx);
-        drop(tx);
-        let sequence = |outgoing: Outgoing| outgoing.request.producer.map(|producer| producer.sequence);
-        assert_eq!((rx.try_recv().ok().and_then(sequence), rx.try_recv().is_err()), (Some(9), true));
+        assert_eq!((rx.try_recv().unwrap().deadline, rx.try_recv().is_err()), (now + HOUR, true));
     }
 
-    /// If a later batch were written, a retry of the failed one would be rejected as stale.
     #[test]
-    fn later_batches_fail_until_error_is_received() {
-        let (mut fixture, now) = (Fixture::new(), Instant::now());
-        let mut first = fixture.submit(explicit(7, 1), now).unwrap();
-        let mut second = fixture.submit(explicit(7, 2), now + HOUR).unwrap();
-        let _unrelated = fixture.submit(explicit(8, 2), now + HOUR).unwrap();
-        assert_eq!(fixture.pending_after_expiry(), 1);
-        fixture.submit(explicit(7, 3), now + HOUR).unwrap_err();
-        assert!(matches!(&*first.try_recv().unwrap().unwrap_err(), Error::Unreachable { .. }));
-        fixture.submit(explicit(7, 3), now + HOUR).unwrap_err();
-        second.try_recv().unwrap().unwrap_err();
-        for sequence in 1..=3 {
-            fixture.submit(explicit(7, sequence), now + HOUR).unwrap();
-        }
-    }
-
-    /// This happens if the service restarts with a lower message size limit.
-    #[test]
-    fn rejection_fails_later_batches() {
-        let (mut fixture, deadline) = (Fixture::new(), Instant::now() + HOUR);
-        let rx = [1, 2].map(|sequence| fixture.submit(explicit(7, sequence), deadline).unwrap());
-        assert_eq!(fixture.pending_after_expiry(), 2);
-        fixture.stream.send_ready(&mpsc::unbounded_channel().0);
-        let reject = |stream: &mut SubmitStream| {
-            stream.reject_oldest(&Status::out_of_range("large"), &OnceLock::from(true))
+    fn producer_is_replaced_unless_its_sequence_is_certain() {
+        let mut fixture = Fixture::new();
+        let mut send = |result: Result<Appended>, idle_time| {
+            let _rx = fixture.submit(Instant::now() + HOUR);
+            assert_eq!(fixture.pending_after_expiry(), 1);
+            fixture.stream.send_ready(&mpsc::unbounded_channel().0);
+            let mut batch = fixture.stream.pop_oldest().unwrap();
+            batch.submitted_at -= idle_time;
+            fixture.stream.release(&batch, &result);
+            batch.request.producer.unwrap().sequence
         };
-        assert!(reject(&mut fixture.stream));
-        assert_eq!(fixture.pending_after_expiry(), 0);
-        // The second batch has failed without being sent, but its error has not been received.
-        assert!(!reject(&mut fixture.stream));
-        fixture.submit(explicit(7, 3), deadline).unwrap_err();
-        for mut rx in rx {
-            rx.try_recv().unwrap().unwrap_err();
-        }
-        fixture.submit(explicit(7, 1), deadline).unwrap();
-    }
-
-    #[test]
-    fn resubmitting_unblocks_later_batches() {
-        let (mut fixture, now) = (Fixture::new(), Instant::now());
-        let _rx = fixture.submit(explicit(7, 1), now).unwrap();
-        assert_eq!(fixture.pending_after_expiry(), 0);
-        fixture.submit(explicit(7, 2), now + HOUR).unwrap_err();
-        for sequence in 1..=2 {
-            fixture.submit(explicit(7, sequence), now + HOUR).unwrap();
-        }
+        let full = LogError::QueueFull { queued_bytes: 1, limit: 1 };
+        let unknown = Error::OutcomeUnknown { address: String::new(), reason: String::new() };
+        assert_eq!(send(Ok(Appended::default()), Duration::ZERO), 1);
+        assert_eq!(send(Err(full.into()), Duration::ZERO), 2);
+        assert_eq!(send(Err(unknown), Duration::ZERO), 2);
+        assert_eq!(send(Ok(Appended::default()), HOUR), 1);
+        assert_eq!(send(Ok(Appended::default()), Duration::ZERO), 1);
     }
 }

@@ -3,16 +3,15 @@
 //! Each collection has at most one transaction in flight per handle. Batches that arrive in the meantime are
 //! written together by the next transaction, in submission order.
 
-use std::collections::{BTreeSet, HashMap, VecDeque};
-use std::mem;
+use std::collections::hash_map::Entry;
+use std::collections::{HashMap, VecDeque};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
 use parking_lot::Mutex;
-use stratalog::backend::FailedBatches;
-use stratalog::ingest::{Cancellation, CollectionStatus, Error, Result};
+use stratalog::ingest::{Cancellation, CollectionStatus, Result};
 use stratalog::{Appended, Error as LogError, LogOffset, ProducerId, SeqId, StreamId};
 use stratalog_runtime::Permit;
 use tokio::sync::oneshot;
@@ -21,14 +20,15 @@ use tokio::time::Instant;
 use tokio_postgres::types::{IsNull, ToSql, Type, to_sql_checked};
 use uuid::Uuid;
 
-use crate::failure::{decode_error, invalid};
+use crate::failure::decode_error;
 use crate::payload;
-use crate::query::{Outcome, Query, Response, decode_sequence, encode_sequence, params, to_bigint, uuid};
+use crate::query::{Outcome, Query, Response, params, to_bigint, uuid};
 use crate::schema::versioned;
 use crate::store::Store;
 
 const APPEND: &str = versioned!(
-    "append_batches($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15) result, seq_ids($1, result)"
+    "append_batches($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16) result, \
+     seq_ids($1, result)"
 );
 
 /// The throughput assumed when extending the timeout of a large group.
@@ -50,18 +50,15 @@ pub(crate) struct QueuedBatch {
     pub(crate) producer: Option<(ProducerId, u64)>,
     /// The log offset at which a conditional batch must start.
     pub(crate) required_offset: Option<LogOffset>,
-    /// If set, the producer must have no batch after this one.
-    pub(crate) last_sequence: Option<Option<u64>>,
+    pub(crate) checksum: u64,
+    pub(crate) input_position: u64,
     /// If set, the batch is skipped if it equals the newest records and none of them predates this time.
     pub(crate) repeat_since: Option<i64>,
     pub(crate) deadline: Instant,
     pub(crate) cancellation: Cancellation,
-    pub(crate) tx: oneshot::Sender<BatchResult>,
+    pub(crate) tx: oneshot::Sender<Result<Appended>>,
     pub(crate) permit: Permit,
 }
-
-/// The result of a batch. [`FailedBatches`] uses the `Arc` to detect when an error has been received.
-pub(crate) type BatchResult = Result<Appended, Arc<Error>>;
 
 /// The batches waiting to be committed, by collection.
 pub(crate) struct AppendQueue {
@@ -74,28 +71,8 @@ pub(crate) struct AppendQueue {
 struct QueueState {
     /// A collection has an entry, possibly empty, exactly while a commit task is running for it.
     batches: HashMap<StreamId, VecDeque<QueuedBatch>>,
-    failures: FailedBatches,
-    /// The sequence number and collection of each producer's batches that have no result yet.
-    producers: HashMap<ProducerId, Vec<(u64, StreamId)>>,
-}
-
-impl QueueState {
-    /// Records a batch's result and pairs the batch with it.
-    fn finish(&mut self, batch: QueuedBatch, result: Result<Appended>) -> (QueuedBatch, BatchResult) {
-        if let Some((producer, sequence)) = batch.producer
-            && let Some(pending) = self.producers.get_mut(&producer)
-            && let Some(index) = pending.iter().position(|(other, _)| *other == sequence)
-        {
-            pending.remove(index);
-            if pending.is_empty() {
-                self.producers.remove(&producer);
-            }
-        }
-        // The producer has given up a cancelled batch, so it holds back no others.
-        let retryable = batch.producer.filter(|_| !batch.cancellation.is_cancelled());
-        let result = result.map_err(|error| self.failures.insert(retryable, error));
-        (batch, result)
-    }
+    /// The collection of each producer's newest batch in flight, and its number of batches in flight.
+    producers: HashMap<ProducerId, (StreamId, usize)>,
 }
 
 impl AppendQueue {
@@ -106,23 +83,17 @@ impl AppendQueue {
         AppendQueue { store, max_group_bytes, state: Mutex::default() }
     }
 
-    /// Returns the collections for which `producer` has batches in flight.
-    pub(crate) fn collections_of(&self, producer: ProducerId) -> BTreeSet<StreamId> {
-        self.state.lock().producers.get(&producer).into_iter().flatten().map(|(_, id)| *id).collect()
+    /// Returns the collection of the newest batch that `producer` has in flight.
+    pub(crate) fn collection_of(&self, producer: ProducerId) -> Option<StreamId> {
+        self.state.lock().producers.get(&producer).map(|(id, _)| *id)
     }
 
     /// Enqueues a batch, and starts a commit task if its collection has none.
     pub(crate) fn submit(self: &Arc<Self>, id: StreamId, batch: QueuedBatch) {
-        let address = self.store.database.address();
         let mut state = self.state.lock();
-        state.failures.remove(batch.producer);
-        if let Some(error) = state.failures.earlier_failure(batch.producer, address) {
-            let result = state.finish(batch, Err(error));
-            drop(state);
-            return complete(vec![result]);
-        }
-        if let Some((producer, sequence)) = batch.producer {
-            state.producers.entry(producer).or_default().push((sequence, id));
+        if let Some((producer, _)) = batch.producer {
+            let entry = state.producers.entry(producer).or_insert((id, 0));
+            *entry = (id, entry.1 + 1);
         }
         let was_idle = !state.batches.contains_key(&id);
         state.batches.entry(id).or_default().push_back(batch);
@@ -132,33 +103,16 @@ impl AppendQueue {
         }
     }
 
-    /// Fails a whole group.
-    fn fail(&self, id: StreamId, group: Vec<QueuedBatch>, error: &Error) -> Vec<(QueuedBatch, BatchResult)> {
-        self.finish(id, group.into_iter().map(|batch| (batch, Err(error.clone()))).collect())
-    }
-
-    /// Records the results of a group, and fails the queued batches that follow a failure of their producer.
-    fn finish(
-        &self,
-        id: StreamId,
-        group: Vec<(QueuedBatch, Result<Appended>)>,
-    ) -> Vec<(QueuedBatch, BatchResult)> {
-        let address = self.store.database.address();
+    /// Records that the batches of a group are no longer in flight.
+    fn finish(&self, group: &[QueuedBatch]) {
         let mut state = self.state.lock();
-        state.failures.prune();
-        let mut results: Vec<_> =
-            group.into_iter().map(|(batch, result)| state.finish(batch, result)).collect();
-        if results.iter().all(|(_, result)| result.is_ok()) {
-            return results;
-        }
-        let queued = state.batches.get_mut(&id).map(mem::take).unwrap_or_default();
-        for batch in queued {
-            match state.failures.earlier_failure(batch.producer, address) {
-                Some(cause) => results.push(state.finish(batch, Err(cause))),
-                None => state.batches.entry(id).or_default().push_back(batch),
+        for (producer, _) in group.iter().filter_map(|batch| batch.producer) {
+            if let Entry::Occupied(entry) = state.producers.entry(producer).and_modify(|entry| entry.1 -= 1)
+                && entry.get().1 == 0
+            {
+                entry.remove();
             }
         }
-        results
     }
 
     /// Dequeues the next group. If there is none, marks the collection as idle and returns `None`.
@@ -171,14 +125,7 @@ impl AppendQueue {
             let exceeds_spread = group.first().is_some_and(|first| {
                 next.deadline.max(first.deadline) - next.deadline.min(first.deadline) > MAX_DEADLINE_SPREAD
             });
-            // If the earlier batch were rejected, this one would make its sequence number stale.
-            let follows_condition = next.producer.is_some_and(|(producer, _)| {
-                let mut earlier =
-                    group.iter().filter(|batch| batch.producer.is_some_and(|(id, _)| id == producer));
-                earlier.any(|batch| batch.required_offset.is_some() || batch.last_sequence.is_some())
-            });
             if exceeds_spread
-                || follows_condition
                 || group.len() == MAX_GROUP_BATCHES
                 || bytes > self.max_group_bytes && !group.is_empty()
             {
@@ -198,15 +145,16 @@ impl AppendQueue {
         let queue = Arc::clone(self);
         self.store.runtime.spawn(async move {
             let Some(group) = queue.next_group(id) else { return };
-            let outcomes = queue.commit(id, group).await;
+            let outcomes = queue.commit(id, &group).await;
+            queue.finish(&group);
             // The next group starts first, because a waker may block on another batch for this collection.
             queue.spawn_commit(id);
-            task::block_in_place(|| complete(outcomes));
+            task::block_in_place(|| complete(id, group, &outcomes));
         });
     }
 
-    /// Writes a group in one transaction, and returns the completed batches with their results.
-    async fn commit(&self, id: StreamId, group: Vec<QueuedBatch>) -> Vec<(QueuedBatch, BatchResult)> {
+    /// Writes a group in one transaction, and returns the outcome of each batch.
+    async fn commit(&self, id: StreamId, group: &[QueuedBatch]) -> Result<Vec<(Outcome, SeqId)>> {
         let deadline = group.iter().map(|batch| batch.deadline).min().unwrap_or_else(Instant::now);
         let known = *self.store.last_append.lock();
         // A producer's sequence number cannot replace the request number. It is not stored when a retry skips
@@ -214,17 +162,9 @@ impl AppendQueue {
         let response = self
             .store
             .database
-            .call_idempotent(|caller, number| append_query(id, &group, caller, number, known), deadline)
+            .call_idempotent(|caller, number| append_query(id, group, caller, number, known), deadline)
             .await;
-        let outcomes = match response.and_then(|response| self.publish(id, known, &response)) {
-            Ok(outcomes) => outcomes,
-            Err(error) => return self.fail(id, group, &error),
-        };
-        let pair_with_result = |(batch, outcome)| {
-            let result = batch_result(id, &batch, outcome);
-            (batch, result)
-        };
-        self.finish(id, group.into_iter().zip(outcomes).map(pair_with_result).collect())
+        self.publish(id, known, &response?)
     }
 
     /// Caches the result of an append that followed the record `known`. Returns each outcome with its SeqId.
@@ -253,13 +193,17 @@ impl AppendQueue {
     }
 }
 
-fn complete(outcomes: Vec<(QueuedBatch, BatchResult)>) {
+fn complete(id: StreamId, group: Vec<QueuedBatch>, outcomes: &Result<Vec<(Outcome, SeqId)>>) {
     // Release every permit first, because a waker may close the log, which waits for all permits.
-    let release = |(batch, result): (QueuedBatch, BatchResult)| {
-        batch.permit.finish(result.as_ref().err().map(Arc::as_ref));
+    let release = |(index, batch): (usize, QueuedBatch)| {
+        let result = match outcomes {
+            Ok(outcomes) => batch_result(id, &batch, outcomes.get(index).copied()),
+            Err(error) => Err(error.clone()),
+        };
+        batch.permit.finish(result.as_ref().err());
         (batch.tx, result)
     };
-    let outcomes: Vec<_> = outcomes.into_iter().map(release).collect();
+    let outcomes: Vec<_> = group.into_iter().enumerate().map(release).collect();
     for (tx, result) in outcomes {
         // A panicking waker must not prevent the remaining batches from completing.
         let _ = catch_unwind(AssertUnwindSafe(|| tx.send(result)));
@@ -308,7 +252,7 @@ fn append_query(
         .map(|batch| {
             batch
                 .producer
-                .map(|(id, sequence)| (Uuid::from_bytes(*id.as_bytes()), encode_sequence(sequence)))
+                .map(|(id, sequence)| (Uuid::from_bytes(*id.as_bytes()), to_bigint(sequence)))
                 .unzip()
         })
         .unzip();
@@ -320,8 +264,8 @@ fn append_query(
         })
         .collect();
     let repeat_since: Vec<_> = group.iter().map(|batch| batch.repeat_since).collect();
-    let first_conflict = |last: Option<u64>| encode_sequence(last.map_or(0, |last| last.saturating_add(1)));
-    let conflicts: Vec<_> = group.iter().map(|batch| batch.last_sequence.map(first_conflict)).collect();
+    let checksums: Vec<_> = group.iter().map(|batch| batch.checksum.cast_signed()).collect();
+    let positions: Vec<_> = group.iter().map(|batch| batch.input_position.cast_signed()).collect();
     let extra_timeout = Duration::from_secs(records.len() as u64 / BYTES_PER_SECOND);
     let (row_sizes, row_counts) = payload::split_rows(&records, TARGET_ROW_BYTES);
     let params = params![
@@ -339,26 +283,26 @@ fn append_query(
         row_counts,
         uuid(known.0),
         to_bigint(known.1.0),
-        conflicts
+        checksums,
+        positions
     ];
     let tokens = group.iter().map(|batch| batch.cancellation.clone()).collect();
     Query { extra_timeout, tokens, ..Query::write(APPEND, params) }
 }
 
-fn batch_result(id: StreamId, batch: &QueuedBatch, (outcome, seq_id): (Outcome, SeqId)) -> Result<Appended> {
+fn batch_result(id: StreamId, batch: &QueuedBatch, outcome: Option<(Outcome, SeqId)>) -> Result<Appended> {
+    let (outcome, seq_id) = outcome.ok_or_else(|| decode_error("an append result"))?;
     match (outcome, batch.producer) {
         (Outcome::Done(first, count), _) => Ok(Appended::new(seq_id, LogOffset(first), count as u32)),
-        (Outcome::StaleSequence(last), Some((producer, found))) => {
-            let last = decode_sequence(last);
-            Err(match batch.last_sequence.filter(|_| last < found) {
-                Some(expected) => LogError::SequenceGap { producer, expected, last: Some(last) }.into(),
-                None => LogError::StaleSequence { producer, last, found }.into(),
-            })
+        (Outcome::OutOfSequence(last), Some((producer, found))) if found < last => {
+            Err(LogError::StaleSequence { producer, last, found }.into())
         }
-        (Outcome::OtherCollection, Some((producer, sequence))) => Err(invalid(format!(
-            "cannot retry batch {sequence} of producer {producer} in collection {id}: it was submitted to \
-             another collection"
-        ))),
+        (Outcome::OutOfSequence(last), Some((producer, found))) => {
+            Err(LogError::SequenceGap { producer, last, found }.into())
+        }
+        (Outcome::SequenceReused, Some((producer, sequence))) => {
+            Err(LogError::SequenceReused { producer, sequence }.into())
+        }
         (Outcome::OffsetMismatch(next), _) => {
             batch.cancellation.check()?;
             let expected = batch.required_offset.unwrap_or_default();

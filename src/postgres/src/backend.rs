@@ -28,7 +28,7 @@ use crate::database::Database;
 use crate::failure::{decode_error, invalid};
 use crate::pool::Pool;
 use crate::query::{
-    Outcome, Param, Query, Response, decode_sequence, get, get_id, get_name, get_u64, params, to_bigint, uuid,
+    Outcome, Param, Query, Response, get, get_id, get_name, get_u64, params, to_bigint, uuid,
 };
 use crate::retention::Policy;
 use crate::schema::versioned;
@@ -57,7 +57,8 @@ const SEQ_ID_AT: &str = select_status!(
 const TOMBSTONES: &str =
     "select id, next_offset from collections where deleted_offset > 0 and deleted_offset = next_offset - 1";
 const SIZES: &str = "select id, stored_bytes from collections where has_records";
-const LAST_SEQUENCE: &str = "select number from requests where caller = $1 and collection is not null";
+const LAST_BATCH: &str =
+    "select number, input_position from requests where caller = $1 and collection is not null";
 const DELETE: &str = versioned!("delete_collections($1, $2, $3)");
 const ADVANCE_CURSOR: &str = versioned!("advance_cursor($1, $2, $3, $4, $5, $6) result, seq_ids($1, result)");
 const ROLLBACK_CURSOR: &str =
@@ -139,8 +140,17 @@ impl PostgresBackend {
         options: &SubmitOptions,
         repeat_since: Option<i64>,
     ) -> Result<PendingSubmit> {
-        if let Some((producer, sequence)) = options.producer {
-            self.follow_producer(id, producer, sequence, options)?;
+        // Collections commit independently, so the batch would be rejected if it overtook its predecessor.
+        match options
+            .producer
+            .and_then(|(producer, _)| self.queue.collection_of(producer))
+            .filter(|other| *other != id)
+        {
+            Some(_) if options.fail_if_full => {
+                return Err(LogError::QueueFull { queued_bytes: 0, limit: 0 }.into());
+            }
+            Some(other) => self.wait_for_batches(other)?,
+            None => {}
         }
         let (records, deadline) = (payload::encode(batch), self.store.deadline());
         let (tx, rx) = oneshot::channel();
@@ -155,10 +165,8 @@ impl PostgresBackend {
                 Some(Condition::NextOffset(next)) => Some(next),
                 _ => None,
             },
-            last_sequence: match options.condition {
-                Some(Condition::LastSequence(last)) => Some(last),
-                _ => None,
-            },
+            checksum: batch.checksum(),
+            input_position: options.input_position,
             repeat_since,
             deadline,
             cancellation: Cancellation::current(),
@@ -168,34 +176,8 @@ impl PostgresBackend {
         Ok(PendingSubmit::new(tokio::task::unconstrained(async {
             let result = rx.await.map_err(|_| LogError::Closed)?;
             receipt.confirm();
-            result.map_err(Arc::unwrap_or_clone)
+            result
         })))
-    }
-
-    /// Waits for the batches of `producer` that this one must follow, and fails if a required one is missing.
-    fn follow_producer(
-        &self,
-        id: StreamId,
-        producer: ProducerId,
-        sequence: u64,
-        options: &SubmitOptions,
-    ) -> Result<()> {
-        let required = if let Some(Condition::LastSequence(last)) = options.condition { last } else { None };
-        for other in self.queue.collections_of(producer) {
-            // Collections commit independently, so this batch could make one in another collection stale.
-            let could_overtake = other != id;
-            if could_overtake && options.fail_if_full {
-                return Err(LogError::QueueFull { queued_bytes: 0, limit: 0 }.into());
-            } else if could_overtake || required.is_some() {
-                self.wait_for_batches(other)?;
-            }
-        }
-        // The append itself checks only that there is no later batch.
-        let Some(required) = required else { return Ok(()) };
-        match self.last_sequence(producer)? {
-            Some(last) if last >= required.min(sequence) => Ok(()),
-            last => Err(LogError::SequenceGap { producer, expected: Some(required), last }.into()),
-        }
     }
 
     /// Waits for the batches in flight for a collection, which another kind of write could overtake.
@@ -305,9 +287,10 @@ impl Backend for PostgresBackend {
         self.store.call(query).map(drop)
     }
 
-    fn last_sequence(&self, producer: ProducerId) -> Result<Option<u64>> {
-        let query = Query::read(LAST_SEQUENCE, params![Uuid::from_bytes(*producer.as_bytes())]);
-        self.store.read_durable(query)?.rows.first().map(|row| get(row, 0).map(decode_sequence)).transpose()
+    fn last_batch(&self, producer: ProducerId) -> Result<Option<(u64, u64)>> {
+        let query = Query::read(LAST_BATCH, params![Uuid::from_bytes(*producer.as_bytes())]);
+        let decode = |row| Ok((get_u64(row, 0)?, get::<i64>(row, 1)?.cast_unsigned()));
+        self.store.read_durable(query)?.rows.first().map(decode).transpose()
     }
 
     fn log_offset_at(&self, id: StreamId, seq_id: SeqId) -> Result<LogOffset> {

@@ -146,8 +146,8 @@ pub(crate) enum Outcome {
     Done(u64, u64),
     /// The requested log offset is not allowed. Contains the collection's next log offset.
     OffsetMismatch(u64),
-    /// The producer has written a later batch. Contains that batch's encoded sequence number.
-    StaleSequence(i64),
+    /// The batch is neither its producer's next nor its last. Contains the last sequence number.
+    OutOfSequence(u64),
     /// The position has been purged. Contains the purge point.
     Purged(u64),
     /// A cursor's position prevents the operation. Contains that position.
@@ -158,8 +158,8 @@ pub(crate) enum Outcome {
     CursorReset,
     /// The target collection is not empty.
     Exists,
-    /// The batch is a retry of one that was written to a different collection.
-    OtherCollection,
+    /// The sequence number belongs to a different or deleted batch.
+    SequenceReused,
     /// The database has lost acknowledged records. Contains the last SeqId before them.
     RecordsLost(u64),
     /// A collection already has the maximum number of attributes.
@@ -172,12 +172,12 @@ impl Outcome {
         Ok(match status {
             0 => Outcome::Done(unsigned(first), unsigned(second)),
             1 => Outcome::OffsetMismatch(unsigned(first)),
-            2 => Outcome::StaleSequence(first),
+            2 => Outcome::OutOfSequence(unsigned(first)),
             4 => Outcome::Purged(unsigned(first)),
             5 => Outcome::CursorAt(unsigned(first)),
             6 => Outcome::CursorNotFound(unsigned(second)),
             7 => Outcome::Exists,
-            8 => Outcome::OtherCollection,
+            8 => Outcome::SequenceReused,
             9 => Outcome::RecordsLost(unsigned(first)),
             11 => Outcome::TooManyAttributes,
             20 => Outcome::CursorReset,
@@ -191,16 +191,6 @@ pub(crate) fn to_bigint(number: u64) -> i64 {
     i64::try_from(number).unwrap_or(i64::MAX)
 }
 
-/// Maps the full range of sequence numbers to `bigint`, preserving their order.
-pub(crate) fn encode_sequence(number: u64) -> i64 {
-    (number ^ 1 << 63) as i64
-}
-
-/// Reverses [`encode_sequence`].
-pub(crate) fn decode_sequence(encoded: i64) -> u64 {
-    encoded as u64 ^ 1 << 63
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -209,12 +199,5 @@ mod tests {
     fn unknown_status_code_is_not_a_success() {
         assert!(matches!(Outcome::decode([0, 1, 2]), Ok(Outcome::Done(1, 2))));
         assert!(Outcome::decode([10, 1, 2]).is_err() && Outcome::decode([-1, 1, 2]).is_err());
-    }
-
-    #[test]
-    fn sequence_encoding_preserves_order() {
-        let numbers = [0, 1, 5, i64::MAX as u64, 1 << 63, u64::MAX];
-        assert!(numbers.map(encode_sequence).is_sorted_by(|a, b| a < b));
-        assert_eq!(numbers.map(|number| decode_sequence(encode_sequence(number))), numbers);
     }
 }

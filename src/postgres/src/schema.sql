@@ -93,8 +93,10 @@ create table requests (
     results bigint[] not null,
     -- The time of the request, used to expire the row.
     unix_micros bigint not null,
-    -- The collection that a producer wrote to. Null for other callers.
-    collection uuid
+    -- These describe a producer's batch, and are null for other callers.
+    collection uuid,
+    checksum bigint,
+    input_position bigint
 ) with (fillfactor = 50);
 
 -- The highest epoch of each writer that has given up on a write. Any other writer is in epoch 0.
@@ -116,12 +118,12 @@ create table epochs (
 -- Most return one triple per operation, consisting of a status code and up to two values:
 --   0  success (for an append: first log offset, record count)
 --   1  offset mismatch (next log offset)
---   2  stale sequence number (the producer's latest)
+--   2  out of sequence (the producer's latest number)
 --   4  purged (purge point)
 --   5  blocked by a cursor's position (that position)
 --   6  cursor not found (0, the generation)
 --   7  collection not empty
---   8  the original batch was written to another collection
+--   8  the sequence number belongs to a different or deleted batch
 --   9  acknowledged records were lost (the last SeqId before them)
 --  11  too many attributes
 --  20  the cursor has a different generation
@@ -309,13 +311,16 @@ begin
 end $$;
 
 -- Stores and returns the results of a request.
-create function store_results(caller_id uuid, request bigint, new_results bigint[], target uuid default null)
-returns bigint[] language plpgsql as $$
+create function store_results(
+    caller_id uuid, request bigint, new_results bigint[],
+    target uuid default null, new_checksum bigint default null, new_position bigint default null
+) returns bigint[] language plpgsql as $$
 begin
-    insert into requests values (caller_id, request, new_results, current_unix_micros(), target)
+    insert into requests
+    values (caller_id, request, new_results, current_unix_micros(), target, new_checksum, new_position)
     on conflict (caller) do update
     set number = excluded.number, results = excluded.results, unix_micros = excluded.unix_micros,
-        collection = excluded.collection
+        collection = excluded.collection, checksum = excluded.checksum, input_position = excluded.input_position
     where requests.number < excluded.number;
     if not found then
         raise 'request % was superseded', request using errcode = 'serialization_failure';
@@ -373,13 +378,12 @@ end $$;
 -- `required_offsets` holds its required first log offset, or null. A batch with an entry in `repeat_since` is
 -- skipped if it equals the newest records and none predates that time. `row_sizes` and `row_counts` split
 -- `payload` into rows, so that a small read does not have to fetch a large group. `known_seq` is the
--- last record that the client has appended, to `known_collection`. A batch is rejected if its producer has reached its
--- entry in `conflicting_sequences`.
+-- last record that the client has appended, to `known_collection`. The last two arrays accompany `sequences`.
 create function append_batches(
     target uuid, caller_id uuid, request bigint, payload bytea,
     sizes int[], counts int[], producers uuid[], sequences bigint[], required_offsets bigint[],
     repeat_since bigint[], row_sizes int[], row_counts int[], known_collection uuid, known_seq bigint,
-    conflicting_sequences bigint[] default null
+    checksums bigint[] default null, input_positions bigint[] default null
 ) returns bigint[] language plpgsql as $$
 declare
     state collections := lock_collection(target);
@@ -407,14 +411,17 @@ begin
         batch_end := batch_end + sizes[i];
         if producers[i] is not null then
             select * into previous from requests where caller = producers[i];
-            if previous.number = sequences[i] and previous.collection is distinct from target then
+            if previous.number = sequences[i] and (
+                (previous.collection, previous.checksum) is distinct from (target, checksums[i])
+                or previous.results[2] <= state.deleted_offset
+            ) then
                 results := results || array[8, 0, 0]::bigint[];
                 continue;
             elsif previous.number = sequences[i] then
                 results := results || previous.results;
                 continue;
-            elsif previous.number > sequences[i] or previous.number >= conflicting_sequences[i] then
-                results := results || array[2, previous.number, 0];
+            elsif coalesce(previous.number, 0) + 1 <> sequences[i] then
+                results := results || array[2, coalesce(previous.number, 0), 0];
                 continue;
             end if;
         end if;
@@ -441,7 +448,8 @@ begin
             end if;
         end if;
         if producers[i] is not null then
-            perform store_results(producers[i], sequences[i], array[0, end_offset, counts[i]], target);
+            perform store_results(
+                producers[i], sequences[i], array[0, end_offset, counts[i]], target, checksums[i], input_positions[i]);
         end if;
         results := results || array[0, end_offset, counts[i]];
         accepted := accepted || i;

@@ -132,13 +132,19 @@ fn log_class(error: &LogError, fields: &Bound<'_, PyDict>) -> PyResult<&'static 
             "last" = last,
             "found" = found
         ),
-        SequenceGap { producer, expected, last } => class!(
+        SequenceGap { producer, last, found } => class!(
             fields,
             "SequenceGapError",
             "producer" = producer.to_string(),
-            "expected" = expected,
-            "last" = last
+            "last" = last,
+            "found" = found
         ),
+        SequenceReused { producer, sequence } => {
+            class!(fields, "SequenceReusedError", "producer" = producer.to_string(), "sequence" = sequence)
+        }
+        Diverged { seq_id, shared } => {
+            class!(fields, "DivergedError", "seq_id" = seq_id.0, "shared" = shared.0)
+        }
         BlockedByCursor { stream, cursor, current, requested } => class!(
             fields,
             "BlockedByCursorError",

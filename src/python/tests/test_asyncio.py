@@ -11,7 +11,7 @@ from urllib.parse import urlsplit
 import pytest
 import stratalog
 from stratalog import Ingest
-from stratalog.errors import OffsetConflictError
+from stratalog.errors import OffsetConflictError, OutcomeUnknownError, RetryError, StaleSequenceError
 
 from .conftest import service
 
@@ -99,17 +99,62 @@ def test_appends_keep_their_order_under_backpressure(tmp_path: Path) -> None:
         async with stratalog.Log.open(tmp_path, queue_bytes=1 << 16) as log:
             # A small batch could overtake a large one that is waiting for capacity.
             appends = (
-                log.stream("events").append_async(bytes(k % 2 << 14), producer=(7, k)) for k in range(200)
+                log.stream("events").append_async(bytes(k % 2 << 14), producer=(7, k + 1)) for k in range(200)
             )
             return await asyncio.gather(*appends)
 
     assert [seq_ids[0] for seq_ids in asyncio.run(run())] == list(range(2, 202))
 
 
+def test_concurrent_retries_are_stored_once_and_in_order(tmp_path: Path) -> None:
+    """Responses are lost until each task has failed twice, so that some retries are early and some stale."""
+    numbers, failures = iter(range(1, 375)), [0] * 8
+
+    async def produce(notes: stratalog.Collection, task: int) -> None:
+        for n in numbers:
+            while True:
+                try:
+                    with suppress(StaleSequenceError):
+                        await notes.append_async([{"id": str(n)}], producer=(7, n))
+                    break
+                except (RetryError, OutcomeUnknownError):
+                    failures[task] += 1
+                    await asyncio.sleep(0.002 * (-n % 8))
+
+    async def run(address: str) -> None:
+        url, outage = urlsplit(address), asyncio.Event()
+
+        async def copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, is_response: bool) -> None:
+            with suppress(ConnectionError):
+                while data := await reader.read(1 << 16):
+                    if is_response and outage.is_set() and min(failures) < 2:
+                        break
+                    writer.write(data)
+            writer.close()
+
+        async def relay(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+            server_reader, server_writer = await asyncio.open_connection(url.hostname, url.port)
+            await asyncio.gather(copy(reader, server_writer, False), copy(server_reader, writer, True))
+
+        proxy = await asyncio.start_server(relay, "127.0.0.1", 0)
+        proxied = f"http://127.0.0.1:{proxy.sockets[0].getsockname()[1]}"
+        async with await asyncio.to_thread(stratalog.connect, proxied, deadline=2) as ingest:
+            await ingest.collection("notes").append_async([{"id": "0"}])
+            outage.set()
+            async with asyncio.timeout(120):
+                await asyncio.gather(*(produce(ingest.collection("notes"), task) for task in range(8)))
+        proxy.close()
+
+    with service(tmp_path) as address, stratalog.connect(address) as direct:
+        asyncio.run(run(address))
+        assert [int(record.id) for record in direct.collection("notes").read()] == list(range(375))
+        assert direct.last_sequence(7) == 374
+
+
 def test_cancelled_submits_do_not_reorder_others(ingest: Ingest) -> None:
     async def run() -> None:
         submits = (
-            ingest.collection("notes").append_async([{"id": str(k)}], producer=(7, k)) for k in range(100)
+            ingest.collection("notes").append_async([{"id": str(k)}]) for k in range(100)
         )
         tasks = list(map(asyncio.create_task, submits))
         await asyncio.sleep(0)

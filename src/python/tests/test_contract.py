@@ -114,6 +114,13 @@ def test_producer_retry_is_idempotent(ingest: Ingest) -> None:
     assert ingest.collection("notes").append(ids("a"), producer=(producer_id, 1)) == first
     assert len(list(ingest.collection("notes").read())) == 1
     ingest.collection("notes").append(ids("b"), producer=(producer_id, 2))
+    with pytest.raises(errors.SequenceReusedError):
+        ingest.collection("notes").append(ids("c"), producer=(producer_id, 2))
+    with pytest.raises(errors.SequenceGapError) as gap:
+        ingest.collection("notes").append(ids("c"), producer=(producer_id, 4))
+    assert (gap.value.last, gap.value.found) == (2, 4)
+    with pytest.raises(errors.OutOfRangeError):
+        ingest.collection("notes").append([], producer=(producer_id, 3))
     with pytest.raises(errors.StaleSequenceError):
         ingest.collection("notes").append(ids("a"), producer=(producer_id, 1))
 
@@ -199,8 +206,8 @@ def test_calls_after_close_fail(ingest: Ingest) -> None:
 
 
 def test_names_producers_retention_and_compaction(ingest: Ingest) -> None:
-    first, _, last = (ingest.collection("notes").append(ids("a"), producer=(7, n))[0] for n in range(3))
-    assert (ingest.last_sequence(7), ingest.last_sequence(8)) == (2, None)
+    first, _, last = (ingest.collection("notes").append(ids("a"), producer=(7, n))[0] for n in (1, 2, 3))
+    assert (ingest.last_sequence(7), ingest.last_sequence(8)) == (3, None)
     ingest.collection("notes").cursor("index").advance(first)
     assert ingest.apply_retention("notes", max_stream_bytes=1) == 1
     ingest.compact()

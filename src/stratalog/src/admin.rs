@@ -163,7 +163,7 @@ impl Admin<'_> {
     /// Forgets the producers that have not appended after `upto`, and returns how many were removed.
     ///
     /// Use this to stay below [`Options::max_producers`](crate::Options::max_producers). Only forget
-    /// producers that will not retry, because their retries would be appended as new batches.
+    /// producers that have finished, because the log then expects their batch 1 again.
     ///
     /// # Errors
     ///

@@ -103,6 +103,15 @@ impl Batch {
         frame::frame_len(self.table.len(), self.body.len())
     }
 
+    /// Returns a checksum of the records, which a log compares to recognize a producer's retry.
+    #[must_use]
+    pub fn checksum(&self) -> u64 {
+        self.table.iter().fold(1, |sum, entry| {
+            let entry = u64::from(entry.checksum) << 32 | u64::from(entry.len);
+            (sum ^ entry).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(32)
+        })
+    }
+
     /// Removes all records, keeping the allocated memory.
     pub fn clear(&mut self) {
         self.table.clear();

@@ -214,10 +214,12 @@ pub enum Error {
         /// The existing stream.
         stream: StreamId,
     },
-    /// The producer has already appended a batch with a higher sequence number. Nothing was written.
+    /// The producer has already stored a batch with this sequence number, and later ones. Nothing was written.
+    ///
+    /// If this was a retry, an earlier attempt has succeeded.
     #[error(
-        "batch {found} of producer {producer} is stale: batch {last} was already appended, and only the \
-         latest batch can be retried"
+        "batch {found} of producer {producer} is stale: batches 1 to {last} are already stored, and only the \
+         latest can be compared with a retry"
     )]
     StaleSequence {
         /// The batch's producer.
@@ -227,20 +229,30 @@ pub enum Error {
         /// The sequence number of the rejected batch.
         found: u64,
     },
-    /// The producer's latest batch is not the expected predecessor of this one. Nothing was written.
+    /// An earlier batch of the producer is missing. Nothing was written, so retry once that batch is stored.
     #[error(
-        "sequence gap for producer {producer}: expected previous batch {}, found {}; resume after the \
-         producer's latest batch",
-        or_none(*expected),
-        or_none(*last)
+        "batch {found} of producer {producer} is early: the log has {last} of its batches; append the missing \
+         ones first, or start a new producer if the log has lost or forgotten them"
     )]
     SequenceGap {
         /// The batch's producer.
         producer: ProducerId,
-        /// The sequence number of the expected predecessor.
-        expected: Option<u64>,
-        /// The sequence number of the producer's latest batch.
-        last: Option<u64>,
+        /// The sequence number of the producer's latest batch, or 0 if the producer is unknown.
+        last: u64,
+        /// The sequence number of the rejected batch.
+        found: u64,
+    },
+    /// The producer's latest batch has this sequence number, but it has other records or another stream, or it
+    /// has been deleted. Nothing was written.
+    #[error(
+        "producer {producer} has used sequence number {sequence} for a different or deleted batch; give a new \
+         batch the next number"
+    )]
+    SequenceReused {
+        /// The batch's producer.
+        producer: ProducerId,
+        /// The sequence number of both batches.
+        sequence: u64,
     },
     /// A purge would remove records that a cursor has not consumed. Nothing was purged.
     #[error(
@@ -434,10 +446,6 @@ impl From<Error> for io::Error {
     }
 }
 
-fn or_none(sequence: Option<u64>) -> String {
-    sequence.map_or_else(|| "none".to_owned(), |sequence| sequence.to_string())
-}
-
 fn with_causes(error: &dyn std::error::Error) -> String {
     let chain = iter::successors(Some(error), |&error| error.source());
     chain.map(ToString::to_string).collect::<Vec<_>>().join(": ")
@@ -467,6 +475,7 @@ impl Error {
             | Error::OutOfRange { .. }
             | Error::Invalid(_)
             | Error::ReadOnly
+            | Error::SequenceReused { .. }
             | Error::SubscriptionConflict { .. }
             | Error::NotCommitted { .. }
             | Error::CursorDirection { .. }
@@ -480,12 +489,13 @@ impl Error {
             | Error::Diverged { .. }
             | Error::StreamExists { .. }
             | Error::StaleSequence { .. }
-            | Error::SequenceGap { .. }
             | Error::CursorReset { .. }
             | Error::BlockedByCursor { .. } => ErrorKind::Conflict,
-            Error::QueueFull { .. } | Error::Locked { .. } | Error::Cancelled | Error::Io { .. } => {
-                ErrorKind::Retry
-            }
+            Error::QueueFull { .. }
+            | Error::SequenceGap { .. }
+            | Error::Locked { .. }
+            | Error::Cancelled
+            | Error::Io { .. } => ErrorKind::Retry,
             Error::Closed | Error::Poisoned(_) | Error::SubmitFailed { .. } | Error::Internal(_) => {
                 ErrorKind::Reopen
             }

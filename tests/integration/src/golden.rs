@@ -154,7 +154,7 @@ fn unpurged() -> Vec<Record> {
 }
 
 fn producer_options() -> AppendOptions {
-    AppendOptions::new().producer(ProducerId::from_u128(0xd4), 7)
+    AppendOptions::new().producer(ProducerId::from_u128(0xd4), 1)
 }
 
 /// Asserts that `log` has the golden log's cursors and purge points.

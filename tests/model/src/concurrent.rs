@@ -87,7 +87,7 @@ impl ConcurrentHistory {
 
     /// Returns the state that the next session starts from.
     pub(crate) fn next_state(&self, mut observed: State) -> State {
-        observed.producers = self.base.producers;
+        observed.producers = self.base.producers.clone();
         observed
     }
 

@@ -201,8 +201,8 @@ pub enum AppendMode {
     Producer(u64),
     /// The producer's latest sequence number, which must be deduplicated.
     Retry(u64),
-    /// An older sequence number, which must be rejected.
-    Stale(u64),
+    /// Another batch under a used sequence number or after a gap, which must be rejected.
+    WrongSequence(u64),
 }
 
 impl Program {
@@ -402,7 +402,7 @@ impl Op {
                     5 => AppendMode::WrongOffset,
                     6..=7 => AppendMode::Producer(name),
                     8 => AppendMode::Retry(name),
-                    _ => AppendMode::Stale(name),
+                    _ => AppendMode::WrongSequence(name),
                 };
                 Op::Append { stream, count, len: generate_len(source), mode }
             }

@@ -502,10 +502,9 @@ impl<'a> SessionRunner<'a> {
         mode: AppendMode,
     ) -> CheckResult {
         let last_offset = run.history.live.stream(stream).last_offset() + self.in_flight_records(stream);
-        let last = |producer: u64| run.history.live.producers[producer as usize];
+        let last = |producer: u64| run.history.live.producers[producer as usize].clone();
         let mut conditions = Conditions::default();
-        let (mut stream, mut count, mut producer_sequence, mut original, mut must_fail) =
-            (stream, count, None, None, false);
+        let (mut stream, mut producer_sequence, mut original, mut must_fail) = (stream, None, None, false);
         match mode {
             AppendMode::Unconditional => {}
             AppendMode::Offset => conditions.next_offset = Some(last_offset + 1),
@@ -518,18 +517,24 @@ impl<'a> SessionRunner<'a> {
             }
             AppendMode::Retry(producer) => {
                 let Some(last) = last(producer) else { return Ok(()) };
-                (stream, original, producer_sequence) =
-                    (last.stream, Some(last), Some((producer, last.sequence)));
-                count = last.count;
+                producer_sequence = Some((producer, last.sequence));
+                (stream, must_fail, original) = (last.stream, last.is_deleted, Some(last));
             }
-            AppendMode::Stale(producer) => {
-                let Some(last) = last(producer).filter(|last| last.sequence > 1) else { return Ok(()) };
-                (stream, must_fail, producer_sequence) =
-                    (last.stream, true, Some((producer, last.sequence - 1)));
+            AppendMode::WrongSequence(producer) => {
+                let (latest, target) =
+                    last(producer).map_or((0, stream), |last| (last.sequence, last.stream));
+                let sequence = match stream {
+                    0 if latest > 1 => latest - 1,
+                    1 | 2 if latest > 0 => latest,
+                    _ => latest + 2,
+                };
+                (stream, must_fail, producer_sequence) = (target, true, Some((producer, sequence)));
             }
         }
         conditions.producer = producer_sequence.map(|(producer, sequence)| (producer_id(producer), sequence));
-        let ids = self.new_ids(run, count, if original.is_some() { 8 } else { len });
+        // Shorter records need not differ from each other.
+        let len = if must_fail { len.max(16) } else { len };
+        let ids = original.as_ref().map_or_else(|| self.new_ids(run, count, len), |last| last.ids.clone());
         let codec = run.codec;
         let result = self.with_handle(|handle| handle.append(stream, &ids, conditions, codec));
         // With background threads, an earlier batch may be acknowledged after this one.
@@ -537,7 +542,12 @@ impl<'a> SessionRunner<'a> {
         if must_fail {
             run.history.fail(failed);
             return match result {
-                Err(Error::Conflict { .. } | Error::StaleSequence { .. }) => Ok(()),
+                Err(
+                    Error::Conflict { .. }
+                    | Error::StaleSequence { .. }
+                    | Error::SequenceGap { .. }
+                    | Error::SequenceReused { .. },
+                ) => Ok(()),
                 Err(error) if self.is_expected_error(run, &error) => Ok(()),
                 other => Err(Violation::new("P9", format!("{mode:?} to be rejected"), format!("{other:?}"))),
             };
@@ -554,7 +564,7 @@ impl<'a> SessionRunner<'a> {
         run.history.fail(failed);
         if let Some(last) = original {
             let actual = (first_offset, seq_ids.len() as u64);
-            let expected = (last.first_offset, last.count);
+            let expected = (last.first_offset, last.ids.len() as u64);
             if actual != expected {
                 let expected = format!("the original result {expected:?}");
                 return Err(Violation::new("P4", expected, format!("{actual:?}")));

@@ -63,12 +63,13 @@ impl Stream {
 }
 
 /// A producer's most recent batch.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ProducerState {
     pub(crate) sequence: u64,
     pub(crate) stream: u64,
     pub(crate) first_offset: u64,
-    pub(crate) count: u64,
+    pub(crate) ids: Vec<RecordId>,
+    pub(crate) is_deleted: bool,
 }
 
 /// The contents of a log.
@@ -116,7 +117,7 @@ impl Default for State {
             streams,
             cursors: BTreeMap::new(),
             attributes: BTreeMap::new(),
-            producers: [None; 2],
+            producers: [None, None],
             last_seq: 0,
         }
     }
@@ -151,9 +152,14 @@ impl State {
                     self.last_seq = self.last_seq.max(last);
                 }
                 if let Some((producer, sequence)) = *producer_sequence {
-                    let count = records.len() as u64;
-                    self.producers[producer as usize] =
-                        Some(ProducerState { sequence, stream: *stream, first_offset, count });
+                    let ids = records.iter().map(|record| record.id).collect();
+                    self.producers[producer as usize] = Some(ProducerState {
+                        sequence,
+                        stream: *stream,
+                        first_offset,
+                        ids,
+                        is_deleted: false,
+                    });
                 }
             }
             Step::Cursor { stream, name, to } => {
@@ -177,6 +183,10 @@ impl State {
                 let last_offset = self.stream(*stream).last_offset();
                 self.streams[*stream as usize].purged = last_offset;
                 self.streams[*stream as usize].is_deleted = last_offset > 0;
+                self.producers
+                    .iter_mut()
+                    .flatten()
+                    .for_each(|last| last.is_deleted |= last.stream == *stream);
                 self.cursors.retain(|(owner, _), _| owner != stream);
                 self.attributes.retain(|(owner, _), _| owner != stream);
             }

@@ -11,7 +11,7 @@ use stratalog::ingest::{Cancellation, Condition, Error, Ingest, OperationRecord,
 use stratalog::{Error as LogError, LogOffset, ProducerId};
 
 use crate::support::{
-    A, B, address, collection, open, options, record, record_ids, schema, seq_id, sql, subscribe,
+    address, collection, open, options, record, record_ids, schema, seq_id, sql, subscribe,
 };
 
 #[test]
@@ -93,7 +93,7 @@ fn subscription_waits_for_append_through_another_handle() {
 fn retry_through_another_handle_is_deduplicated() {
     let schema = schema();
     let (first, second) = (open(&schema), open(&schema));
-    for sequence in [0, 1, u64::MAX] {
+    for sequence in 1..=3 {
         let options = SubmitOptions::new().producer(ProducerId::from_u128(7), sequence);
         let original =
             first.collection(collection(1)).append_with(&[record("a"), record("b")], &options).unwrap();
@@ -145,33 +145,6 @@ fn later_batches_fail_until_failed_batch_is_retried() {
     sql(&address(), &format!("drop trigger reject on {schema}.batches"));
     let offsets = [1, 2, 3].map(submit).map(|pending| pending.wait().unwrap().first_log_offset);
     assert_eq!(offsets, [2, 3, 4].map(LogOffset));
-}
-
-#[test]
-fn producer_can_skip_batch_after_receiving_its_error() {
-    let ingest = open_rejecting_large_records(&schema());
-    ingest.collection(collection(1)).append_with(&[large_record()], &with_sequence(1)).unwrap_err();
-    ingest.collection(collection(1)).append_with(&[record("c")], &with_sequence(2)).unwrap();
-}
-
-#[test]
-fn batch_cannot_overtake_unreceived_failure() {
-    let schema = schema();
-    let ingest = open_rejecting_large_records(&schema);
-    let submit = |sequence| {
-        ingest.collection(collection(1)).submit_with(&[large_record()], &with_sequence(sequence)).unwrap()
-    };
-    let [first, second] = [1, 2].map(submit);
-    first.wait().unwrap_err();
-    // This submit completes only after the second batch has failed too.
-    ingest.submit_embedding(collection(1), &record("unrelated")).unwrap();
-    sql(&address(), &format!("drop trigger reject on {schema}.batches"));
-    submit(1).wait().unwrap();
-    submit(3).wait().unwrap_err();
-    second.wait().unwrap_err();
-    for sequence in [2, 3] {
-        submit(sequence).wait().unwrap();
-    }
 }
 
 const ABANDONED: &str = "abandoned";
@@ -307,22 +280,5 @@ fn repeated_batches_are_detected_as_on_a_directory() {
         assert_eq!(wait(submit("e", i64::MAX)), 10);
         log.collection(collection(n)).purge(seq_id(&log, collection(n), 9)).unwrap();
         assert_eq!(wait(submit("ee", 0)), 11);
-    }
-}
-
-#[test]
-fn sequence_condition_requires_predecessor_in_any_collection() {
-    let ingest = open(&schema());
-    let submit = |id, last, sequence| {
-        let options = SubmitOptions::new().producer(ProducerId::from_u128(7), sequence);
-        ingest.collection(id).submit_with(&[record("a")], &options.condition(Condition::LastSequence(last)))
-    };
-    let chain = [(A, None, 1), (B, Some(1), 2), (A, Some(2), 3), (A, Some(3), 4)];
-    for pending in chain.map(|(id, last, sequence)| submit(id, last, sequence)) {
-        pending.unwrap().wait().unwrap();
-    }
-    for id in [A, B] {
-        let error = submit(id, Some(5), 6).and_then(|pending| pending.wait()).unwrap_err();
-        assert!(matches!(error, Error::Log(stratalog::Error::SequenceGap { last: Some(4), .. })), "{error}");
     }
 }

@@ -367,8 +367,7 @@ class BaseLog:
     def forget_producers(self, upto: int) -> int:
         """Forget the producers whose last batch starts at or before SeqId ``upto``, and return their number.
 
-        A retry of such a batch is written again.
-        Remote logs expire producers themselves and return 0.
+        The log then expects their batch 1 again. Remote logs expire producers themselves and return 0.
         """
         return self._store.forget_producers(upto)
 

@@ -166,19 +166,33 @@ class StreamExistsError(ConflictError):
 
 
 class StaleSequenceError(ConflictError):
-    """The producer has already submitted a batch with a higher sequence number. Nothing was written."""
+    """A batch with this sequence number is already stored, and so are later ones. Nothing was written."""
 
     producer: str
     last: int
     found: int
 
 
-class SequenceGapError(ConflictError):
-    """The producer's latest batch is not the expected predecessor of this one. Nothing was written."""
+class SequenceGapError(RetryError):
+    """An earlier batch of the producer is missing. ``last`` is 0 if it is unknown. Nothing was written."""
 
     producer: str
-    expected: int | None
-    last: int | None
+    last: int
+    found: int
+
+
+class SequenceReusedError(InvalidArgumentError):
+    """The sequence number belongs to a different or deleted batch. Nothing was written."""
+
+    producer: str
+    sequence: int
+
+
+class DivergedError(ConflictError):
+    """The log has lost ``seq_id``, for example in a restore. Undo what followed ``shared``, and resume there."""
+
+    seq_id: int
+    shared: int
 
 
 class CursorResetError(ConflictError):

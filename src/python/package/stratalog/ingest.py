@@ -112,16 +112,19 @@ class Collection(BaseStream):
 
         Args:
             records: The operations to store. Records that were read from a log are copied exactly.
-            producer: A producer ID and sequence number, which make it safe to retry the call.
+            producer: A producer ID and the number of this batch, from 1, which make it safe to retry the call.
             next_offset: If set, the batch is written only if its first record gets this log offset.
 
         Raises:
             RecordError: A record is invalid. Nothing was written.
             OffsetConflictError: ``next_offset`` did not match. Nothing was written.
+            SequenceGapError: An earlier batch of the producer is missing. Retry once it is stored.
+            StaleSequenceError: The producer has stored a batch with this number, and later ones.
+            SequenceReusedError: The number belongs to a different or deleted batch.
             OutcomeUnknownError: A remote log did not respond. Retry with the same ``producer``.
         """
         batch = _native.Batch.from_dicts(list(records))
-        return self._append(batch, producer, next_offset) if batch else range(0)
+        return self._append(batch, producer, next_offset)
 
     def append_columns(
         self,
@@ -143,7 +146,7 @@ class Collection(BaseStream):
         and a null row means that the record has no such field.
         """
         batch = _column_batch(operation, ids, embeddings, documents, uris, metadatas)
-        return self._append(batch, producer, next_offset) if batch else range(0)
+        return self._append(batch, producer, next_offset)
 
     async def append_async(
         self,
@@ -158,7 +161,7 @@ class Collection(BaseStream):
         cancelled call writes its whole batch or nothing; use ``producer`` to retry it safely.
         """
         batch = _native.Batch.from_dicts(list(records))
-        return await self._append_async(batch, producer, next_offset) if batch else range(0)
+        return await self._append_async(batch, producer, next_offset)
 
     async def append_columns_async(
         self,
@@ -174,7 +177,7 @@ class Collection(BaseStream):
     ) -> range:
         """Append columns without blocking the event loop. See ``append_columns``."""
         batch = _column_batch(operation, ids, embeddings, documents, uris, metadatas)
-        return await self._append_async(batch, producer, next_offset) if batch else range(0)
+        return await self._append_async(batch, producer, next_offset)
 
     def read(self, start: Position | str | None = None, end: int | None = None) -> Iterator[_native.LogRecord]:
         """Yield records after ``start`` (a SeqId, ``LogOffset`` or cursor name), through SeqId ``end``.

@@ -2,6 +2,7 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
+use std::time::Instant;
 
 use parking_lot::Mutex;
 use stratalog::ingest::Cancellation;
@@ -49,12 +50,15 @@ impl IdempotencyCache {
         let token = guard.token();
         let Some(id) = RequestId::from_metadata(metadata)? else { return call(token).await };
         let slot = self.slot(id, metadata)?;
-        // A separate task records the result even if the client disconnects while the call is in flight.
+        // A call may commit in steps, which a retry must not repeat. It therefore outlives its connection.
         let task = tokio::spawn(CallResources::current().scope(async move {
             let result = slot.get_or_try_init(|| async {
-                match call(token).await {
-                    // Nothing was written, so leave the slot empty for a retry.
-                    Err(status) if status.code() == Code::Cancelled => Err(status),
+                match call(guard.token()).await {
+                    Err(status) if status.code() == Code::Cancelled => match token.expiry() {
+                        Some(expiry) if expiry <= Instant::now() => Ok(Err(unknown("the request timed out"))),
+                        // The attempt was fenced, so leave the slot empty for one from a later epoch.
+                        _ => Err(status),
+                    },
                     result => Ok(result.map(|response| response.encode_to_vec())),
                 }
             });
@@ -69,9 +73,7 @@ impl IdempotencyCache {
             return Ok(Arc::clone(slot));
         }
         if was_sent_elsewhere(metadata, &self.instance) {
-            return Err(Status::aborted(
-                "another instance may have executed this request, so its outcome is unknown",
-            ));
+            return Err(unknown("another instance may have executed this request"));
         }
         if entries.slots.len() >= CAPACITY
             && let Some(oldest) = entries.insertion_order.pop_front()
@@ -81,4 +83,8 @@ impl IdempotencyCache {
         entries.insertion_order.push_back(id);
         Ok(Arc::clone(entries.slots.entry(id).or_default()))
     }
+}
+
+fn unknown(reason: &str) -> Status {
+    Status::aborted(format!("{reason}, so its outcome is unknown"))
 }

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use stratalog::backend::CursorUpdate;
-use stratalog::ingest::{Cancellation, Producer as _};
+use stratalog::ingest::Producer as _;
 use stratalog::{CompactOptions, LogOffset, ProducerId, Retention, SeqId, StreamId};
 use stratalog_proto::{LAST_APPEND_HEADER, MAX_LISTED_COLLECTIONS};
 use tokio::sync::mpsc;
@@ -78,12 +78,6 @@ impl IngestService {
         };
         self.idempotency.run(&metadata, call).await.map(Response::new)
     }
-}
-
-/// Runs a call that commits in steps. If a disconnect interrupted it, the retry would report only the rest of
-/// the work.
-fn run_to_completion<T>(call: impl FnOnce() -> T) -> T {
-    Cancellation::default().in_epoch(Cancellation::current().epoch()).scope(call)
 }
 
 #[async_trait]
@@ -199,7 +193,9 @@ impl ingest_server::Ingest for IngestService {
     async fn get_producer(&self, request: Request<GetProducerRequest>) -> Reply<GetProducerResponse> {
         self.handle(request, |state, request| {
             let id = request.id[..].try_into().map_err(|_| invalid_argument("a producer ID has 16 bytes"))?;
-            Ok(GetProducerResponse { last_sequence: state.ingest.last_sequence(ProducerId::from_bytes(id))? })
+            let (last_sequence, position) =
+                state.ingest.admin().last_batch(ProducerId::from_bytes(id))?.unzip();
+            Ok(GetProducerResponse { last_sequence, input_position: position.unwrap_or(0) })
         })
         .await
     }
@@ -331,7 +327,7 @@ impl ingest_server::Ingest for IngestService {
                 .max_stream_bytes(request.max_collection_bytes)
                 .max_log_bytes(request.max_log_bytes);
             let id = parse_optional_collection(&request.collection)?;
-            let purged_records = run_to_completion(|| state.ingest.apply_retention(&retention, id))?;
+            let purged_records = state.ingest.apply_retention(&retention, id)?;
             info!(collection = id.map(field::display), purged_records, "a client purged by age or size");
             Ok(ApplyRetentionResponse { purged_records })
         })
@@ -344,7 +340,7 @@ impl ingest_server::Ingest for IngestService {
                 .min_garbage_ratio(request.min_garbage_ratio)
                 .min_garbage_bytes(request.min_garbage_bytes)
                 .remove_quarantined(request.remove_quarantined);
-            Ok(run_to_completion(|| state.ingest.compact(&options))?.into())
+            Ok(state.ingest.compact(&options)?.into())
         })
         .await
     }

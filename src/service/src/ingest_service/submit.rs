@@ -1,6 +1,5 @@
 //! Handlers for `Submit` and `SubmitAll`.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,7 +7,7 @@ use futures_util::stream;
 use stratalog::ingest::{Cancellation, Condition, PendingSubmit, RecordView, SubmitOptions};
 use stratalog::{Appended, Batch, LogOffset, ProducerId};
 use stratalog_proto::record::from_wire;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio::time::{self, Instant};
 use tonic::{Code, Status};
@@ -32,37 +31,6 @@ struct InFlight {
     pending: Result<PendingSubmit, Status>,
     deadline: Option<Instant>,
     received: Instant,
-    /// For a conditional batch, reports whether it was accepted or rejected for good, and so needs no retry.
-    decided: Option<oneshot::Sender<bool>>,
-}
-
-/// The producers that have an unanswered conditional batch on a stream.
-///
-/// A local log rejects a batch as it is submitted. Other backends do so later, and also fail the producer's
-/// batches that arrive before the error is taken. Waiting for it gives those the same outcome everywhere.
-#[derive(Default)]
-struct ConditionalBatches(HashMap<[u8; 16], oneshot::Receiver<bool>>);
-
-impl ConditionalBatches {
-    /// Waits for the answer to the producer's last conditional batch. Tracks `request` if it is another.
-    ///
-    /// Fails if that batch needs a retry, which `request` would make stale.
-    async fn take_turn(&mut self, request: &SubmitRequest) -> RpcResult<Option<oneshot::Sender<bool>>> {
-        let Some(Ok(producer)) = request.producer.as_ref().map(|producer| producer.id[..].try_into()) else {
-            return Ok(None);
-        };
-        self.0.retain(|_, decided| decided.is_empty());
-        if let Some(decided) = self.0.remove(&producer)
-            && decided.await != Ok(true)
-        {
-            return Err(Status::unavailable("an earlier batch from the same producer failed").into());
-        }
-        Ok(request.condition.is_some().then(|| {
-            let (tx, rx) = oneshot::channel();
-            self.0.insert(producer, rx);
-            tx
-        }))
-    }
 }
 
 pub(super) async fn submit(state: &Arc<State>, request: SubmitRequest) -> RpcResult<SubmitResponse> {
@@ -81,7 +49,7 @@ pub(super) fn submit_all(
     state: &Arc<State>,
     requests: Messages<SubmitRequest>,
 ) -> ResponseStream<SubmitOutcome> {
-    // All batches share one token: skipping one and writing the next would break a producer's sequence.
+    // All batches share one token: skipping one and writing the next would reorder them once it is resent.
     let guard = CancelOnDrop::default();
     let (tx, batches) = mpsc::channel(MAX_IN_FLIGHT);
     let reader = enqueue_all(Arc::clone(state), requests, guard.token(), tx);
@@ -101,19 +69,13 @@ struct Responder {
 impl Responder {
     async fn next(mut self) -> Result<Option<(SubmitOutcome, Self)>, Status> {
         let state = &self.state;
-        let Some(InFlight { pending, deadline, received, decided }) = self.batches.recv().await else {
+        let Some(InFlight { pending, deadline, received }) = self.batches.recv().await else {
             let result = self.reader.await.map_err(internal)?;
             return result.map(|()| None).map_err(|error| to_status(state, error));
         };
         let commit = async { pending?.await.map_err(|error| to_status(state, error.into())) };
         let result = with_deadline(deadline, &self.guard.token(), commit).await;
         let code = if let Ok(Err(status)) | Err(status) = &result { status.code() } else { Code::Ok };
-        if let Some(tx) = decided {
-            let _ = tx.send(matches!(
-                code,
-                Code::Ok | Code::FailedPrecondition | Code::InvalidArgument | Code::NotFound
-            ));
-        }
         state.metrics.record_request("Submit", code, received.elapsed());
         let outcome = match result? {
             Ok(appended) => Outcome::Submitted(to_response(&appended)),
@@ -135,7 +97,6 @@ async fn enqueue_all(
     tx: mpsc::Sender<InFlight>,
 ) -> RpcResult<()> {
     let _gauge = state.metrics.track_stream(StreamKind::Submit);
-    let mut conditional = ConditionalBatches::default();
     loop {
         let request = tokio::select! {
             request = requests.next() => request?,
@@ -145,14 +106,9 @@ async fn enqueue_all(
         let Some(request) = request else { return Ok(()) };
         let (received, deadline) = (Instant::now(), deadline(&request)?);
         let token = token.expiring_at(deadline.map(Instant::into_std));
-        let enqueue_in_turn = async {
-            let is_local = state.ingest.admin().is_nonblocking();
-            let decided = if is_local { None } else { conditional.take_turn(&request).await? };
-            RpcResult::Ok((enqueue(&state, request, &token).await, decided))
-        };
-        let (pending, decided) = with_deadline(deadline, &token, enqueue_in_turn).await??;
+        let pending = with_deadline(deadline, &token, enqueue(&state, request, &token)).await?;
         CallResources::current().release_request();
-        if tx.send(InFlight { pending, deadline, received, decided }).await.is_err() {
+        if tx.send(InFlight { pending, deadline, received }).await.is_err() {
             return Ok(());
         }
     }
@@ -207,18 +163,16 @@ fn submit_options(request: &SubmitRequest, fail_if_full: bool) -> RpcResult<Subm
     if fail_if_full {
         options = options.fail_if_full();
     }
-    if let Some(Producer { id, sequence }) = &request.producer {
+    if let Some(Producer { id, sequence, input_position }) = &request.producer {
         let invalid =
             |_| invalid_argument(format!("invalid producer ID: expected 16 bytes, found {}", id.len()));
         options = options.producer(ProducerId::from_bytes(id[..].try_into().map_err(invalid)?), *sequence);
+        options.input_position = *input_position;
     }
     Ok(match request.condition.clone() {
         None => options,
         Some(submit_request::Condition::NextLogOffset(next)) => {
             options.condition(Condition::NextOffset(LogOffset(next)))
-        }
-        Some(submit_request::Condition::LastSequence(last)) => {
-            options.condition(Condition::LastSequence(last.sequence))
         }
         Some(submit_request::Condition::NoneWritten(condition)) => options
             .condition(Condition::NoneWritten { ids: condition.ids, since: LogOffset(condition.since) }),

@@ -214,19 +214,20 @@ impl<'a> Call<'a> {
 
     fn submit_request(&mut self) -> v1::SubmitRequest {
         use v1::submit_request::Condition;
-        let base = self.step as u64 / 30;
+        let base = self.step as u64 / 100;
         let condition = match self.rng.u8(..6) {
             0 => Some(Condition::NextLogOffset(self.offset().wrapping_add(1))),
             1 => Some(Condition::NoneWritten(v1::NoneWritten {
                 ids: vec![record(0).id],
                 since: self.offset(),
             })),
-            2 => Some(Condition::LastSequence(v1::LastSequence {
-                sequence: (base + self.rng.u64(..3)).checked_sub(2),
-            })),
             _ => None,
         };
-        let producer = v1::Producer { id: self.producer(), sequence: base + self.rng.u64(..2) };
+        let producer = v1::Producer {
+            id: self.producer(),
+            sequence: self.rng.u64(1..=base + 2),
+            input_position: self.step as u64,
+        };
         let (producer, operations) = (self.rng.bool().then_some(producer), self.records());
         v1::SubmitRequest {
             collection: self.id.to_string(),

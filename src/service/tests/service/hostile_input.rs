@@ -198,7 +198,7 @@ async fn extreme_values_in_stratalog_requests_are_harmless() {
             let request = v1::SubmitRequest { condition: Some(condition), ..submit(id.clone()) };
             assert_handled(client.submit(request).await);
         }
-        let producer = Some(v1::Producer { id: vec![7; 16].into(), sequence: n });
+        let producer = Some(v1::Producer { id: vec![7; 16].into(), sequence: n, input_position: n });
         assert_handled(client.submit(v1::SubmitRequest { producer, ..submit(new_id()) }).await);
         for start in [None, Some(Start::FromLogOffset(n)), Some(Start::AfterSeqId(n))] {
             let (collection, max_records) = (id.clone(), u32::MAX);

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::process::{Command, Output};
 use std::time::Duration;
 
-use stratalog::ingest::{Condition, Error, Ingest, OperationRecord, Producer as _, Result, SubmitOptions};
+use stratalog::ingest::{Error, Ingest, OperationRecord, Producer as _, Result, SubmitOptions};
 use stratalog::{Error as LogError, Log, LogOffset, Options, ProducerId, Retention, SeqId, StreamId};
 use stratalog_service::migrate::{self, MigrationStats};
 use testkit::wait_until;
@@ -263,21 +263,19 @@ fn change_to_a_source_database_is_detected() {
 
 /// The target does not know the source's producers, so it must not take a retry for a new batch.
 #[test]
-fn conditional_retry_is_refused_by_the_target() {
+fn retry_is_refused_by_the_target() {
     let (from, to) = (TestLog::directory_only(), TestLog::new());
-    let submit = |ingest: &Ingest, last, sequence| {
+    let submit = |ingest: &Ingest, sequence| {
         let options = SubmitOptions::new().producer(ProducerId::from_u128(1), sequence);
-        ingest
-            .collection(A)
-            .append_with(&[OperationRecord::delete("a")], &options.condition(Condition::LastSequence(last)))
+        ingest.collection(A).append_with(&[OperationRecord::delete("a")], &options)
     };
     let source = from.open();
-    submit(&source, None, 1).unwrap();
-    submit(&source, Some(1), 2).unwrap();
+    submit(&source, 1).unwrap();
+    submit(&source, 2).unwrap();
     source.close().unwrap();
     run(&from, &to, |_, _| ()).unwrap();
-    let retry = submit(&to.open(), Some(1), 2);
-    assert!(matches!(retry, Err(Error::Log(LogError::SequenceGap { last: None, .. }))), "{retry:?}");
+    let retry = submit(&to.open(), 2);
+    assert!(matches!(retry, Err(Error::Log(LogError::SequenceGap { last: 0, .. }))), "{retry:?}");
 }
 
 #[test]

@@ -15,7 +15,7 @@ use stratalog_client::ClientOptions;
 use stratalog_proto::idempotency::RequestId;
 use stratalog_service::v1::submit_outcome::Outcome;
 use stratalog_service::v1::submit_request::Condition;
-use stratalog_service::v1::{DeleteRequest, LastSequence, Producer, SubmitRequest};
+use stratalog_service::v1::{DeleteRequest, Producer, ResetRequest, SubmitRequest};
 use testkit::wait_until;
 use tonic::{Code, Request};
 
@@ -107,6 +107,41 @@ async fn delete_is_not_repeated_on_another_replica() {
     }
 }
 
+/// A reset deletes one collection at a time, so a second run would delete what was written during the first.
+#[tokio::test(flavor = "multi_thread")]
+async fn reset_is_not_restarted_after_a_disconnect() {
+    let gate = testkit::wrapped::Gate::default();
+    let storage = gate.before("sync", &stratalog::storage::MemoryStorage::new());
+    let ingest = stratalog::ingest::IngestOptions::new()
+        .log(testkit::manual_options().durability(stratalog::Durability::Sync))
+        .open_storage(storage)
+        .unwrap();
+    let service = TestServer::with_ingest(ingest, |config| config.allow_reset = true).await;
+    let [first, second] = [1, 2].map(|id| service.ingest.collection(StreamId::from_u128(id)));
+    for collection in [&first, &second] {
+        collection.append(&[OperationRecord::delete("old")]).unwrap();
+    }
+    let (id, mut client) = (RequestId::random(), service.ingest_client().await);
+    let reset = || {
+        let (mut client, mut request) = (client.clone(), Request::new(ResetRequest {}));
+        id.insert_into(request.metadata_mut(), None);
+        async move { client.reset(request).await }
+    };
+    let (attempt, retry) = (reset(), reset());
+    gate.close();
+    let attempt = tokio::spawn(attempt);
+    gate.wait_until_blocked();
+    attempt.abort();
+    attempt.await.unwrap_err();
+    // This call follows the cancellation on the same connection.
+    client.delete(DeleteRequest::default()).await.unwrap_err();
+    gate.open();
+    first.append(&[OperationRecord::delete("new")]).unwrap();
+    retry.await.unwrap();
+    assert_eq!([first, second].map(|collection| collection.read(..).unwrap().count()), [1, 0]);
+    service.shutdown().await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn retried_retention_reports_every_purged_record() {
     let service = TestServer::start().await;
@@ -161,7 +196,7 @@ fn batch(collection: u128, sequence: u64, condition: Option<Condition>) -> Submi
     SubmitRequest {
         collection: StreamId::from_u128(collection).to_string(),
         operations: vec![record(0)],
-        producer: Some(Producer { id: vec![1; 16].into(), sequence }),
+        producer: Some(Producer { id: vec![1; 16].into(), sequence, input_position: 0 }),
         condition,
         ..Default::default()
     }
@@ -176,7 +211,7 @@ async fn batch_does_not_overtake_a_conditional_one_that_needs_a_retry() {
     let trigger = format!(
         "create sequence {schema}.inserts; \
          create function {schema}.reject() returns trigger language plpgsql as \
-         $$ begin perform pg_sleep(2); raise 'full' using errcode = 'disk_full'; end $$; \
+         $$ begin raise 'full' using errcode = 'disk_full'; end $$; \
          create trigger reject before insert on {schema}.batches for each row \
          when (nextval('{schema}.inserts') = 1) execute function {schema}.reject()"
     );
@@ -184,8 +219,9 @@ async fn batch_does_not_overtake_a_conditional_one_that_needs_a_retry() {
     let mut client = service.ingest_client().await;
     let requests = [batch(1, 1, Some(Condition::NextLogOffset(1))), batch(1, 2, None)];
     let mut responses = client.submit_all(tokio_stream::iter(requests.clone())).await.unwrap().into_inner();
-    assert!(matches!(responses.message().await.unwrap().unwrap().outcome, Some(Outcome::Error(_))));
-    assert_rejected(responses.message().await, Code::Unavailable, "an earlier batch");
+    for _ in &requests {
+        assert!(matches!(responses.message().await.unwrap().unwrap().outcome, Some(Outcome::Error(_))));
+    }
     for (offset, request) in (1..).zip(requests) {
         assert_eq!(client.submit(request).await.unwrap().into_inner().first_log_offset, offset);
     }
@@ -196,16 +232,15 @@ async fn batch_does_not_overtake_a_conditional_one_that_needs_a_retry() {
 #[tokio::test(flavor = "multi_thread")]
 async fn rejected_batch_fails_only_the_batches_that_depend_on_it() {
     let service = TestServer::start().await;
-    let after = |sequence| Some(Condition::LastSequence(LastSequence { sequence: Some(sequence) }));
     let mut cases = Vec::new();
-    for first in (0..300).step_by(10) {
+    for first in (1..90).step_by(3) {
         cases.extend([
             (batch(1, first, None), Code::Ok),
             (batch(2, first, None), Code::InvalidArgument),
-            (batch(1, first + 1, after(first)), Code::Ok),
+            (batch(1, first + 1, None), Code::Ok),
             (batch(1, first + 2, Some(Condition::NextLogOffset(1))), Code::FailedPrecondition),
-            (batch(1, first + 3, after(first + 2)), Code::FailedPrecondition),
-            (batch(1, first + 4, None), Code::Ok),
+            (batch(1, first + 3, None), Code::FailedPrecondition),
+            (batch(1, first + 2, None), Code::Ok),
         ]);
     }
     let (requests, expected): (Vec<_>, Vec<_>) = cases.into_iter().unzip();

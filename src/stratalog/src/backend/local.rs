@@ -156,8 +156,8 @@ impl Backend for LocalBackend {
         Ok(self.engine().attributes.name_stream(name).map(drop)?)
     }
 
-    fn last_sequence(&self, producer: ProducerId) -> Result<Option<u64>> {
-        Ok(self.log.last_sequence(producer))
+    fn last_batch(&self, producer: ProducerId) -> Result<Option<(u64, u64)>> {
+        Ok(self.engine().appender.last_batch(producer).map(|last| (last.sequence, last.input_position)))
     }
 
     fn first_log_offset_since(&self, id: StreamId, unix_micros: i64) -> Result<LogOffset> {
@@ -317,14 +317,10 @@ impl Backend for LocalBackend {
 }
 
 pub(crate) fn append_options(submit: &SubmitOptions) -> AppendOptions {
-    let mut options = AppendOptions::new();
-    if let Some((producer, sequence)) = submit.producer {
-        options = options.producer(producer, sequence);
-    }
-    options = match submit.condition {
-        Some(Condition::NextOffset(next)) => options.first_log_offset(next),
-        Some(Condition::LastSequence(last)) => options.last_sequence(last),
-        Some(Condition::NoneWritten { .. }) | None => options,
+    let SubmitOptions { producer, input_position, fail_if_full, .. } = *submit;
+    let first_log_offset = match submit.condition {
+        Some(Condition::NextOffset(next)) => Some(next),
+        Some(Condition::NoneWritten { .. }) | None => None,
     };
-    if submit.fail_if_full { options.fail_if_full() } else { options }
+    AppendOptions { first_log_offset, producer, input_position, fail_if_full }
 }

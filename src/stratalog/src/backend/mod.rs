@@ -6,7 +6,6 @@
 //! network backends.
 
 mod cache;
-mod failed_batches;
 mod feed;
 pub(crate) mod local;
 mod repeats;
@@ -16,7 +15,6 @@ use std::path::Path;
 use std::time::Duration;
 
 pub use cache::StatusCache;
-pub use failed_batches::FailedBatches;
 pub(crate) use feed::CachedFeed;
 pub(crate) use local::LocalBackend;
 
@@ -89,9 +87,9 @@ impl BackendInfo {
 /// If it does not support `NoneWritten`, that condition is evaluated by reading the collection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ConditionSupport {
-    /// `NextOffset` and `LastSequence`, checked before [`Backend::submit`] returns.
+    /// `NextOffset`, checked before [`Backend::submit`] returns.
     OffsetOnSubmit,
-    /// `NextOffset` and `LastSequence`, checked when the batch is committed.
+    /// `NextOffset`, checked when the batch is committed.
     OffsetOnCommit,
     /// Every condition.
     All,
@@ -176,8 +174,8 @@ pub trait Backend: Send + Sync {
         Err(self.info().unsupported("collection names"))
     }
 
-    /// Returns the sequence number of a producer's last batch.
-    fn last_sequence(&self, _producer: ProducerId) -> Result<Option<u64>> {
+    /// Returns the sequence number and input position of a producer's last batch.
+    fn last_batch(&self, _producer: ProducerId) -> Result<Option<(u64, u64)>> {
         Err(self.info().unsupported("looking up producers"))
     }
 

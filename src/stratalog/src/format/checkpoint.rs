@@ -569,7 +569,12 @@ mod tests {
     }
 
     fn producer_entry(producer: u8, first_seq: u64) -> ProducerEntry {
-        let id = ProducerSequence { producer: ProducerId([producer; 16]), sequence: 3 };
+        let id = ProducerSequence {
+            producer: ProducerId([producer; 16]),
+            sequence: 3,
+            checksum: 4,
+            input_position: 5,
+        };
         ProducerEntry { id, stream: StreamId([9; 16]), first_seq, first_log_offset: 1, count: 2 }
     }
 

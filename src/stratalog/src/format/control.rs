@@ -33,6 +33,8 @@ const HEADER_BYTES: usize = Stream::END;
 
 type Producer = Field<ProducerId, 0>;
 type Sequence = Field<u64, { Producer::END }>;
+type BatchChecksum = Field<u64, { Sequence::END }>;
+type InputPosition = Field<u64, { BatchChecksum::END }>;
 
 /// The maximum length of a cursor name, in bytes.
 pub(crate) const MAX_CURSOR_NAME_BYTES: usize = 255;
@@ -43,7 +45,7 @@ pub(crate) const MAX_ATTRIBUTE_VALUE_BYTES: usize = 4096;
 /// The number of control records that fit in a frame even if they all have the longest name, but no value.
 pub(crate) const MAX_CONTROLS_PER_FRAME: usize = MAX_BODY_BYTES / (HEADER_BYTES + MAX_CURSOR_NAME_BYTES + 1);
 /// The encoded size of a [`ProducerSequence`].
-pub(crate) const PRODUCER_SEQUENCE_BYTES: usize = Sequence::END;
+pub(crate) const PRODUCER_SEQUENCE_BYTES: usize = InputPosition::END;
 /// The encoded size of a [`Control::Produced`] record.
 pub(crate) const PRODUCER_ENTRY_BYTES: usize = HEADER_BYTES + PRODUCER_SEQUENCE_BYTES;
 type EntrySequence = Field<[u8; PRODUCER_SEQUENCE_BYTES], HEADER_BYTES>;
@@ -68,12 +70,14 @@ impl Point {
     }
 }
 
-/// The producer ID and sequence number that identify an idempotent batch. It is stored after the records.
+/// The identity of an idempotent batch, which is stored after the records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[cfg_attr(feature = "json", derive(serde::Serialize))]
 pub struct ProducerSequence {
     pub producer: ProducerId,
     pub sequence: u64,
+    pub checksum: u64,
+    pub input_position: u64,
 }
 
 impl ProducerSequence {
@@ -81,11 +85,18 @@ impl ProducerSequence {
         let mut bytes = [0; PRODUCER_SEQUENCE_BYTES];
         Producer::set(&mut bytes, self.producer);
         Sequence::set(&mut bytes, self.sequence);
+        BatchChecksum::set(&mut bytes, self.checksum);
+        InputPosition::set(&mut bytes, self.input_position);
         bytes
     }
 
     pub(crate) fn decode(bytes: &[u8; PRODUCER_SEQUENCE_BYTES]) -> ProducerSequence {
-        ProducerSequence { producer: Producer::get(bytes), sequence: Sequence::get(bytes) }
+        ProducerSequence {
+            producer: Producer::get(bytes),
+            sequence: Sequence::get(bytes),
+            checksum: BatchChecksum::get(bytes),
+            input_position: InputPosition::get(bytes),
+        }
     }
 
     /// Reads the producer sequence at the end of a frame, if it has one.
@@ -529,7 +540,12 @@ mod tests {
             Control::Freed { first: 1, end: SeqId::MAX.0 + 1 },
             Control::Skipped { first: 3, end: 1 << 50 },
             Control::Produced(ProducerEntry {
-                id: ProducerSequence { producer: ProducerId([3; 16]), sequence: u64::MAX },
+                id: ProducerSequence {
+                    producer: ProducerId([3; 16]),
+                    sequence: u64::MAX,
+                    checksum: 6,
+                    input_position: 8,
+                },
                 stream,
                 first_seq: 5,
                 first_log_offset: 2,

@@ -7,7 +7,7 @@ use super::{CollectionInfo, Ingest, OperationRecord, PendingSubmit, Result, Subm
 use crate::backend::{Attributes, CollectionStart, CursorState, CursorUpdate};
 use crate::log::metadata::attributes::check_attribute;
 use crate::log::metadata::cursors::check_cursor_name;
-use crate::{CommitObserver, Error as LogError, LogOffset, SeqId, StreamId};
+use crate::{CommitObserver, Error as LogError, LogOffset, ProducerId, SeqId, StreamId};
 
 /// The maximum number of collections in one call to `Backend::continue_all`. A local log must fit their
 /// purge points and cursors in one frame.
@@ -81,7 +81,12 @@ impl Admin<'_> {
         }
         self.0.check_limits(&batch)?;
         let pending = self.0.backend()?.submit_unless_repeated(collection, &batch, since)?;
-        Ok(self.0.deliver_on_commit(collection, pending, batch.len()))
+        Ok(self.0.deliver_on_commit(collection, pending))
+    }
+
+    /// Returns the sequence number and [input position](SubmitOptions::input_position) of a producer's last batch.
+    pub fn last_batch(&self, producer: ProducerId) -> Result<Option<(u64, u64)>> {
+        self.0.backend()?.last_batch(producer)
     }
 
     /// Registers a name for listings and returns its ID, [`StreamId::named(name)`](StreamId::named).

@@ -12,6 +12,7 @@ use super::{
 use crate::backend::local::append_options;
 use crate::backend::{ConditionSupport, ReadFrom};
 use crate::log::read::reader::bounds;
+use crate::log::write::staging::check_sequence;
 use crate::{
     Appended, Batch, ConsumeError, Cursor, LogOffset, PermanentError, Pull, PullOptions, PurgePoint, Record,
     SeqId, Stream, StreamId, StreamName, SubscribeOptions, Subscription,
@@ -79,7 +80,7 @@ impl Collection {
         self.append_with(records, &SubmitOptions::new())
     }
 
-    /// Appends a batch idempotently or conditionally. An empty batch succeeds regardless of `options`.
+    /// Appends a batch idempotently or conditionally. An empty batch succeeds regardless of the condition.
     ///
     /// # Errors
     /// Returns the errors of [`append`](Self::append), [`SubmitOptions`] and [`Condition`].
@@ -90,6 +91,7 @@ impl Collection {
     /// Like [`append_with`](Self::append_with), for records encoded with [`OperationRecord::encode_into`].
     pub fn append_encoded(&self, batch: &Batch, options: &SubmitOptions) -> Result<Appended> {
         let (backend, id) = (self.ingest.backend()?, self.id);
+        check_sequence(batch, options.producer)?;
         if batch.is_empty() {
             return Ok(Appended::default());
         }
@@ -97,11 +99,10 @@ impl Collection {
         self.ingest.await_async_appends()?;
         self.store_name()?;
         let hub = &self.ingest.0.hub;
-        let appended = condition::enforce(backend, id, options, |options| {
+        condition::enforce(backend, id, options, |options| {
             hub.check_open()?;
             hub.append(id, || backend.append(id, batch, options))
-        })?;
-        Ok(appended.check_retry(batch.len())?)
+        })
     }
 
     /// Appends a batch from async code, on any backend and executor. Requires the `async` feature.
@@ -131,7 +132,7 @@ impl Collection {
         options: &SubmitOptions,
     ) -> impl Future<Output = Result<Appended>> + Send + use<> {
         let pending = self.ingest.encode(records).and_then(|batch| self.start_append(batch, options));
-        let (ingest, id, count) = (self.ingest.clone(), self.id, records.len());
+        let (ingest, id) = (self.ingest.clone(), self.id);
         async move {
             let appended = pending?.await?;
             if let Some(last) = appended.last_seq_id().filter(|_| ingest.0.hub.delivers_inline()) {
@@ -142,7 +143,7 @@ impl Collection {
                     Err(_) => deliver(),
                 }
             }
-            Ok(appended.check_retry(count)?)
+            Ok(appended)
         }
     }
 
@@ -179,7 +180,7 @@ impl Collection {
     /// Like [`submit`](Self::submit), with the given options.
     ///
     /// This also blocks to evaluate [`Condition::NoneWritten`], which on some backends takes until the batch
-    /// is committed. On PostgreSQL, [`Condition::LastSequence`] waits for the producer's earlier batches.
+    /// is committed. On PostgreSQL, it waits for the producer's batches to another collection.
     ///
     /// # Errors
     /// The errors of [`append_with`](Self::append_with) are returned either here or by the future.
@@ -196,12 +197,13 @@ impl Collection {
         if !options.fail_if_full {
             self.ingest.await_async_appends()?;
         }
-        Ok(self.ingest.deliver_on_commit(self.id, self.enqueue(batch, options)?, batch.len()))
+        Ok(self.ingest.deliver_on_commit(self.id, self.enqueue(batch, options)?))
     }
 
     /// Adds a batch to the backend's queue.
     fn enqueue(&self, batch: &Batch, options: &SubmitOptions) -> Result<PendingSubmit> {
         let (backend, id) = (self.ingest.backend()?, self.id);
+        check_sequence(batch, options.producer)?;
         if batch.is_empty() {
             return Ok(PendingSubmit::new(future::ready(Ok(Appended::default()))));
         }

@@ -24,13 +24,6 @@ pub enum Condition {
         /// newest record.
         since: LogOffset,
     },
-    /// The last batch of the [producer](SubmitOptions::producer) must have this sequence number, or the
-    /// producer must be unknown if it is `None`. Otherwise the submit fails with an error of the kind
-    /// [`Conflict`](crate::ErrorKind::Conflict).
-    ///
-    /// This keeps a batch from being written without its predecessor, and processes that share a producer ID
-    /// from writing the same records.
-    LastSequence(Option<u64>),
 }
 
 /// Calls `write`, reducing [`Condition::NoneWritten`] to a scan and an offset condition if the backend needs
@@ -41,10 +34,6 @@ pub(super) fn enforce<T>(
     options: &SubmitOptions,
     write: impl Fn(&SubmitOptions) -> Result<T>,
 ) -> Result<T> {
-    if let (Some(Condition::LastSequence(_)), None) = (&options.condition, options.producer) {
-        let message = "Condition::LastSequence requires a producer; set one with SubmitOptions::producer";
-        return Err(LogError::Invalid(message.into()).into());
-    }
     let Some(Condition::NoneWritten { ids, since }) = &options.condition else { return write(options) };
     if backend.info().conditions == ConditionSupport::All {
         return write(options);

@@ -160,19 +160,14 @@ impl Ingest {
         self.0.backend.info().max_batch_bytes
     }
 
-    pub(super) fn deliver_on_commit(
-        &self,
-        collection: StreamId,
-        pending: PendingSubmit,
-        count: usize,
-    ) -> PendingSubmit {
+    pub(super) fn deliver_on_commit(&self, collection: StreamId, pending: PendingSubmit) -> PendingSubmit {
         let ingest = self.clone();
         PendingSubmit::new(async move {
             let appended = pending.await?;
             if let Some(last) = appended.last_seq_id() {
                 ingest.0.hub.deliver_committed(collection, last);
             }
-            Ok(appended.check_retry(count)?)
+            Ok(appended)
         })
     }
 
@@ -198,7 +193,7 @@ impl Ingest {
 
     /// Returns the sequence number of a producer's last batch, or `None` if it is unknown or has expired.
     pub fn last_sequence(&self, producer: ProducerId) -> Result<Option<u64>> {
-        self.backend()?.last_sequence(producer)
+        Ok(self.admin().last_batch(producer)?.map(|(sequence, _)| sequence))
     }
 
     /// Lists the collections whose [backlog](super::CollectionCursor::backlog) is nonzero and at least

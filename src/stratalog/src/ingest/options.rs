@@ -91,6 +91,9 @@ impl IngestOptions {
 pub struct SubmitOptions {
     /// The producer ID and sequence number that make the submit idempotent.
     pub producer: Option<(ProducerId, u64)>,
+    /// How far the producer has read its input at the end of this batch, in its own units. It is stored with the
+    /// sequence number, and [`Admin::last_batch`](super::Admin::last_batch) returns both.
+    pub input_position: u64,
     /// The precondition for the write.
     pub condition: Option<Condition>,
     /// Whether to fail instead of blocking when the queue is full.
@@ -104,15 +107,9 @@ impl SubmitOptions {
         Self::default()
     }
 
-    /// Makes the submit idempotent.
+    /// Makes the submit idempotent. See [`AppendOptions::producer`](crate::AppendOptions::producer).
     ///
-    /// If `sequence` matches the producer's last batch, the submit writes nothing and returns the original
-    /// result, even after a restart or if its condition no longer holds. A lower sequence number fails with
-    /// [`StaleSequence`](crate::Error::StaleSequence).
-    ///
-    /// On a remote backend, a batch that fails also fails the producer's later batches, until the producer has
-    /// received each error or resubmits the batch. The service's client therefore sends a producer's batches
-    /// one at a time; use several producers for more throughput.
+    /// The service's client sends a producer's batches one at a time; use several producers for more throughput.
     #[must_use]
     pub fn producer(mut self, producer: ProducerId, sequence: u64) -> Self {
         self.producer = Some((producer, sequence));

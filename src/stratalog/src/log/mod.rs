@@ -296,7 +296,7 @@ impl Log {
     /// included.
     #[must_use]
     pub fn last_sequence(&self, producer: ProducerId) -> Option<u64> {
-        self.engine.appender.last_sequence(producer)
+        self.engine.appender.last_batch(producer).map(|last| last.sequence)
     }
 
     /// Returns the record with the given SeqId, or `None` if no such record has been committed.

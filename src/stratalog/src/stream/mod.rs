@@ -138,8 +138,8 @@ impl Stream {
     /// In addition to the errors of [`append`](Self::append), the following reject the batch before it is
     /// written:
     ///
-    /// * [`Error::Conflict`] or [`Error::SequenceGap`] if a condition is not met.
-    /// * [`Error::StaleSequence`] if the producer has already appended a later batch.
+    /// * [`Error::Conflict`] if the condition is not met.
+    /// * The errors of [`AppendOptions::producer`] if the batch is neither the producer's next nor a retry.
     /// * [`Error::Limit`] if a new producer would exceed [`max_producers`](crate::Options::max_producers).
     /// * [`Error::QueueFull`] if the queue is full and [`AppendOptions::fail_if_full`] is set.
     pub fn append_with(&self, records: impl IntoBatch, options: &AppendOptions) -> Result<Appended> {

@@ -48,7 +48,7 @@ fn write_control_records(log: &Log) {
     log.stream(stream(0)).cursor("reader").advance(log.committed()).unwrap();
     log.stream(stream(0)).purge_consumed().unwrap().unwrap();
     let first = append_records(log, 2, 3);
-    let append_options = AppendOptions::new().producer(PRODUCER, 7);
+    let append_options = AppendOptions::new().producer(PRODUCER, 1);
     log.stream(stream(2)).append_with(["by a producer"], &append_options).unwrap();
     let up_to = append_records(log, 0, 3);
     log.stream(stream(0)).cursor("reader").advance(up_to).unwrap();
@@ -299,7 +299,7 @@ fn retry_is_deduplicated_after_repair() {
     let (producer_file, producer_frame) =
         control_frames(&storage).into_iter().find(|(_, info)| info.producer.is_some()).unwrap();
     let retry = |storage: &MemoryStorage| {
-        let append_options = AppendOptions::new().producer(PRODUCER, 7);
+        let append_options = AppendOptions::new().producer(PRODUCER, 1);
         open(storage).unwrap().stream(stream(2)).append_with(["by a producer"], &append_options).unwrap()
     };
     let first = retry(&storage.copy().unwrap());

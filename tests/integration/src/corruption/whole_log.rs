@@ -45,7 +45,8 @@ fn run_session(storage: &MemoryStorage, session: u64, free_segments: bool) -> Lo
                     .as_bytes(),
             );
         }
-        let append_options = AppendOptions::new().producer(PRODUCER, session * 100 + n);
+        let append_options =
+            AppendOptions::new().producer(PRODUCER, log.last_sequence(PRODUCER).unwrap_or(0) + 1);
         let append_options = if n % 4 == 1 { append_options } else { AppendOptions::new() };
         let appended = log.stream(stream(n % 3)).append_with(&batch, &append_options).unwrap();
         if n % 5 == 2 {

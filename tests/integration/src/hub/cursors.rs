@@ -142,7 +142,7 @@ fn idempotent_append_is_delivered_once() {
     let log = memory_log();
     let (_subscription, rx) =
         subscribe_channel(&log, stream(1), SubscribeOptions::new().delivery(Delivery::Inline));
-    let append_options = AppendOptions::new().producer(ProducerId::from_u128(1), 7);
+    let append_options = AppendOptions::new().producer(ProducerId::from_u128(1), 1);
     let first = log.stream(stream(1)).append_with(batch(0, 2, 20), &append_options).unwrap();
     assert_eq!(recv_seq_ids(&rx, 2), [1, 2]);
     assert_eq!(log.stream(stream(1)).append_with(batch(0, 2, 20), &append_options).unwrap(), first);

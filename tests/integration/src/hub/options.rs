@@ -212,9 +212,9 @@ fn append_option_boundaries() {
             log.stream(stream(1)).append_with(&records, &AppendOptions::new().first_log_offset(next));
         assert!(matches!(result, Err(Error::Conflict { .. })), "{result:?}");
     }
-    for (n, sequence) in [0, 1, u64::MAX].into_iter().enumerate() {
-        let options = AppendOptions::new().producer(ProducerId::from_u128(n as u128), sequence);
-        let first = log.stream(stream(1)).append_with(&records, &options).unwrap();
-        assert_eq!(log.stream(stream(1)).append_with(&records, &options).unwrap(), first);
-    }
+    let append = |n| {
+        log.stream(stream(1)).append_with(&records, &AppendOptions::new().producer(ProducerId::default(), n))
+    };
+    assert!(matches!(append(0), Err(Error::OutOfRange { .. })));
+    assert!(matches!(append(u64::MAX), Err(Error::SequenceGap { .. })));
 }

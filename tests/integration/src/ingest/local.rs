@@ -9,7 +9,7 @@ use stratalog::ingest::{
 };
 use stratalog::storage::{MemoryStorage, Storage as _};
 use stratalog::{
-    Batch, Delivery, Error as LogError, Log, LogOffset, ProducerId, SeqId, Start, StreamId, SubscribeOptions,
+    Batch, Delivery, Error as LogError, Log, LogOffset, SeqId, Start, StreamId, SubscribeOptions,
     SubscriptionId, SubscriptionState, SubscriptionStatus,
 };
 use testkit::{TIMEOUT, manual_options, wait_until, with_timeout};
@@ -105,23 +105,6 @@ fn default_delivery_mode_is_configurable() {
         ingest.submit_embedding(COLLECTION, &record(n)).unwrap();
         assert_eq!(inline.try_iter().collect::<Vec<_>>(), [n]);
     }
-}
-
-#[test]
-fn retry_with_different_length_is_rejected() {
-    let ingest = in_memory();
-    let options = SubmitOptions::new().producer(ProducerId::from_u128(1), 1);
-    ingest.collection(COLLECTION).append_with(&records(3), &options).unwrap();
-    for retry in [
-        ingest.collection(COLLECTION).append_with(&records(2), &options),
-        ingest.collection(COLLECTION).submit_with(&records(2), &options).and_then(|pending| pending.wait()),
-    ] {
-        assert!(
-            matches!(&retry, Err(Error::Log(LogError::Invalid(message))) if message.contains("3 records")),
-            "{retry:?}"
-        );
-    }
-    assert_eq!(ingest.log().unwrap().committed(), SeqId(3));
 }
 
 #[test]

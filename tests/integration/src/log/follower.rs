@@ -225,7 +225,7 @@ fn answers_from_the_same_state_as_the_writer() {
         &|| log.stream(stream(0)).cursor("index").advance(log.committed()).map(drop),
         &|| log.stream(stream(0)).cursor("index").rollback(SeqId(1)).map(drop),
         &|| log.stream(stream(0)).fork(stream(1), LogOffset(2)).map(drop),
-        &|| append(1, 2, 7),
+        &|| append(1, 2, 1),
         &|| log.checkpoint(),
         &|| append(0, 1, 2),
         &|| log.admin().forget_producers(log.committed()).map(drop),

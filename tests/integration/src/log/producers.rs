@@ -27,22 +27,22 @@ fn producers_survive_crash_and_close() {
     let storage = MemoryStorage::new();
     let log = open(&buffered_options(), &storage);
     for n in 0..count {
-        assert_eq!(append(&log, n, 5).unwrap(), SeqId(n + 1));
+        assert_eq!(append(&log, n, 1).unwrap(), SeqId(n + 1));
     }
     // Some producers append again after a checkpoint.
     for n in (0..count).step_by(1000) {
-        append(&log, n, 6).unwrap();
+        append(&log, n, 2).unwrap();
     }
     let newest = log.committed();
     let assert_known = |log: &Log| {
         assert_eq!(log.stats().producers, count);
         for n in 0..count {
-            assert_eq!(log.last_sequence(producer(n)), Some(5 + u64::from(n % 1000 == 0)), "producer {n}");
+            assert_eq!(log.last_sequence(producer(n)), Some(1 + u64::from(n % 1000 == 0)), "producer {n}");
         }
         for n in (1..count).step_by(999) {
-            let sequence = 5 + u64::from(n % 1000 == 0);
+            let sequence = 1 + u64::from(n % 1000 == 0);
             let retry = append(log, n, sequence).unwrap();
-            assert!(sequence == 6 || retry == SeqId(n + 1), "producer {n}: {retry}");
+            assert!(sequence == 2 || retry == SeqId(n + 1), "producer {n}: {retry}");
         }
         assert_eq!(log.committed(), newest, "a retry was written");
     };
@@ -80,11 +80,11 @@ fn new_producer_is_rejected_when_table_is_full() {
     assert_eq!(log.admin().forget_producers(SeqId(2)).unwrap(), 1);
     assert_eq!((log.stats().producers, log.last_sequence(producer(1))), (2, None));
     append(&log, 3, 1).unwrap();
-    assert!(append(&log, 1, 2).is_err());
+    assert!(matches!(append(&log, 1, 2), Err(Error::SequenceGap { last: 0, .. })));
     // Forgetting is durable, and raising the limit also admits new producers.
     let log = open(&buffered_options().max_producers(4), &storage.copy().unwrap());
     assert_eq!((log.stats().producers, log.last_sequence(producer(1))), (3, None));
-    append(&log, 1, 2).unwrap();
+    append(&log, 1, 1).unwrap();
     log.close().unwrap();
 }
 
@@ -99,7 +99,7 @@ fn rejected_append_does_not_register_producer() {
     assert_eq!(log.stats().producers, 1);
 }
 
-/// A checkpoint takes 64 bytes per producer, and should add at most an eighth to the bytes appended.
+/// A checkpoint takes 80 bytes per producer, and should add at most an eighth to the bytes appended.
 fn checkpoint_write_amplification_is_bounded(count: u64) {
     let storage = MemoryStorage::new();
     // If background threads lagged, the backlog of reclaimable segments would justify extra checkpoints.
@@ -109,7 +109,7 @@ fn checkpoint_write_amplification_is_bounded(count: u64) {
         append(&log, n, 1).unwrap();
     }
     log.checkpoint().unwrap();
-    let size = 64 * count;
+    let size = 80 * count;
     let checkpoint_cost = |log: &Log, appended: u64| {
         let before = log.stats().checkpoint_generation;
         let batch_bytes = 64 << 10;
@@ -132,19 +132,13 @@ fn checkpoint_write_amplification_is_bounded(count: u64) {
 sampled_tests!(checkpoint_write_amplification_is_bounded, sample = 8_000, exhaustive = 20_000);
 
 #[test]
-fn retry_of_different_length_or_stream_is_rejected() {
-    let log = open(&buffered_options(), &MemoryStorage::new());
-    let (stream, options) = (log.stream(stream(1)), with_sequence(1, 1));
-    let original = stream.append_with(["a", "b"], &options).unwrap();
-    for records in [&["a"][..], &["a", "b", "c"]] {
-        let blocking = stream.append_with(records, &options);
-        let submitted = stream.submit_with(records, &options).and_then(|pending| pending.wait());
-        for result in [blocking, submitted] {
-            assert!(matches!(result, Err(Error::Invalid(_))), "{result:?}");
-        }
+fn different_retry_is_rejected_after_crash() {
+    let (storage, options) = (MemoryStorage::new(), with_sequence(1, 1));
+    let log = open(&buffered_options(), &storage);
+    let original = log.stream(stream(1)).append_with(["a", "b"], &options).unwrap();
+    let stream = open(&buffered_options(), &storage.copy().unwrap()).stream(stream(1));
+    for records in [["a", "c"], ["a", "b\0"], ["ab", ""]] {
+        assert!(matches!(stream.append_with(records, &options), Err(Error::SequenceReused { .. })));
     }
-    let error = log.stream(testkit::stream(2)).append_with(["a", "b"], &options).unwrap_err();
-    assert!(error.to_string().contains("its original stream"), "{error}");
     assert_eq!(stream.append_with(["a", "b"], &options).unwrap(), original);
-    assert_eq!(log.committed(), SeqId(2));
 }

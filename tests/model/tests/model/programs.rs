@@ -65,7 +65,7 @@ fn programs_cover_all_operations_and_faults() {
         "capacity: Some",
         "WrongOffset",
         "Retry",
-        "Stale(",
+        "WrongSequence(",
         "Ingest",
         "Hub",
         "concurrent: true",

@@ -69,13 +69,12 @@ pub(super) fn invalid_names_are_rejected(ingest: &Client) -> TestResult {
 pub(super) fn last_sequence_tracks_producer(ingest: &Client) -> TestResult {
     let producer = ProducerId::from_u128(7);
     assert_eq!(ingest.last_sequence(producer)?, None);
-    for n in 0..4 {
-        ingest.submit_with(
-            collection(n),
-            &records(0..1),
-            &SubmitOptions::new().producer(producer, n << 40),
-        )?;
-        assert_eq!(ingest.last_sequence(producer)?, Some(n << 40));
+    for n in 1..=4 {
+        let mut options = SubmitOptions::new().producer(producer, n);
+        options.input_position = u64::MAX / n;
+        ingest.submit_with(collection(n), &records(0..1), &options)?;
+        assert_eq!(ingest.last_sequence(producer)?, Some(n));
+        assert_eq!(ingest.admin().last_batch(producer)?, Some((n, u64::MAX / n)));
     }
     Ok(())
 }

@@ -150,7 +150,7 @@ fn record_count(ingest: &Client) -> TestResult<usize> {
 }
 
 pub(super) fn retry_is_idempotent(ingest: &Client) -> TestResult {
-    for sequence in [1, 2, 7] {
+    for sequence in 1..=3 {
         let first = ingest.submit_with(collection(1), &records(0..3), &idempotent(PRODUCER, sequence))?;
         ingest.submit(2, 0..1)?;
         let newest = ingest.status()?.newest_seq_id;
@@ -183,15 +183,58 @@ pub(super) fn retry_after_restart_is_idempotent(backend: &mut dyn Backend) -> Te
     Ok(())
 }
 
-pub(super) fn stale_sequence_is_rejected(ingest: &Client) -> TestResult {
-    ingest.submit_with(collection(1), &records(0..1), &idempotent(PRODUCER, 5))?;
-    for stale in [0, 4] {
-        assert_err!(
-            ingest.submit_with(collection(1), &records(0..1), &idempotent(PRODUCER, stale)),
-            Error::Log(LogError::StaleSequence { producer: PRODUCER, last: 5, found }) if found == stale
-        );
+pub(super) fn only_next_sequence_is_accepted(ingest: &Client) -> TestResult {
+    let submit = |n| ingest.submit_with(collection(1), &records(0..1), &idempotent(PRODUCER, n));
+    for next in 1..=3 {
+        for early in [next + 1, u64::MAX] {
+            assert_err!(
+                submit(early),
+                Error::Log(LogError::SequenceGap { producer: PRODUCER, last, found })
+                    if (last, found) == (next - 1, early)
+            );
+        }
+        assert_err!(submit(0), Error::Log(LogError::OutOfRange { .. }));
+        let empty = ingest.submit_with(collection(1), &[], &idempotent(PRODUCER, next));
+        assert_err!(empty, Error::Log(LogError::OutOfRange { .. }));
+        submit(next)?;
     }
-    assert_eq!(record_count(ingest)?, 1);
+    assert_err!(submit(2), Error::Log(LogError::StaleSequence { producer: PRODUCER, last: 3, found: 2 }));
+    assert_eq!(record_count(ingest)?, 3);
+    Ok(())
+}
+
+pub(super) fn reused_sequence_is_rejected(backend: &mut dyn Backend) -> TestResult {
+    let check = |ingest: Client| {
+        let submit = |n, ids: &str| {
+            let batch: Vec<_> = ids.split(' ').map(OperationRecord::delete).collect();
+            ingest.submit_with(collection(n), &batch, &idempotent(PRODUCER, 1))
+        };
+        assert_eq!(submit(1, "a b")?.first_log_offset, LogOffset(1));
+        for (n, ids) in [(1, "a c"), (1, "b a"), (1, "a"), (1, "a b c"), (2, "a b")] {
+            assert_err!(submit(n, ids), Error::Log(LogError::SequenceReused { sequence: 1, .. }));
+        }
+        assert_eq!(ids(&ingest.read(1)?), ["a", "b"]);
+        TestResult::Ok(())
+    };
+    check(Client::new(backend))?;
+    Client::restart(backend)?.map_or(Ok(()), check)
+}
+
+pub(super) fn concurrent_retries_are_stored_in_order(ingest: &Client) -> TestResult {
+    // Two threads submit each batch.
+    let threads = ingest.spawn_threads(4, |ingest, thread| {
+        let mut n = 1 + thread % 2;
+        while n <= 20 {
+            match ingest.submit_with(collection(1), &[record(n)], &idempotent(PRODUCER, n)) {
+                Ok(_) | Err(Error::Log(LogError::StaleSequence { .. })) => n += 2,
+                Err(Error::Log(LogError::SequenceGap { .. })) => std::thread::yield_now(),
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
+    });
+    threads.join()?.into_iter().collect::<Result<()>>()?;
+    assert_eq!(ids(&ingest.read(1)?), Vec::from_iter((1..=20).map(|n| format!("id {n}"))));
     Ok(())
 }
 
@@ -201,7 +244,7 @@ pub(super) fn rejected_batch_can_be_retried_in_order(ingest: &Client) -> TestRes
     // A local log rejects the batch at once.
     if let Ok(first) = submit(1, &conflicting) {
         let second = submit(2, &idempotent(PRODUCER, 2)).and_then(|pending| pending.wait());
-        assert_err!(second, Error::Unreachable { .. });
+        assert_err!(second, Error::Log(LogError::SequenceGap { last: 0, found: 2, .. }));
         assert_err!(first.wait(), Error::Log(LogError::Conflict { .. }));
     }
     for n in 1..=2 {
@@ -252,19 +295,31 @@ pub(super) fn conditional_retry_is_idempotent(ingest: &Client) -> TestResult {
     Ok(())
 }
 
-pub(super) fn retry_of_removed_batch_is_idempotent(ingest: &Client) -> TestResult {
-    for (sequence, removal) in (1..).zip(["purged", "deleted", "reset"]) {
-        let first = ingest.submit_with(collection(1), &records(0..3), &idempotent(PRODUCER, sequence))?;
-        match removal {
-            "purged" => drop(ingest.purge_upto(collection(1), first.last_seq_id().unwrap_or_default())?),
-            "deleted" => ingest.delete_log(collection(1))?,
-            _ => ingest.reset()?,
-        }
-        let offsets = ingest.collection(collection(1)).log_offsets()?;
-        assert!(offsets.is_empty(), "{offsets:?}");
-        let retry = ingest.submit_with(collection(1), &records(0..3), &idempotent(PRODUCER, sequence))?;
-        assert_eq!(retry, first, "removal = {removal}");
-        assert_eq!(ingest.collection(collection(1)).log_offsets()?, offsets);
-    }
+pub(super) fn retry_of_purged_batch_is_idempotent(ingest: &Client) -> TestResult {
+    ingest.submit(1, 0..1)?;
+    ingest.delete_log(collection(1))?;
+    let first = ingest.submit_with(collection(1), &records(0..3), &idempotent(PRODUCER, 1))?;
+    ingest.purge_upto(collection(1), first.last_seq_id().unwrap_or_default())?;
+    assert_eq!(ingest.submit_with(collection(1), &records(0..3), &idempotent(PRODUCER, 1))?, first);
+    assert_eq!(ingest.collection(collection(1)).log_offsets()?, LogOffset(5)..LogOffset(5));
+    Ok(())
+}
+
+pub(super) fn retry_of_deleted_batch_is_rejected(backend: &mut dyn Backend) -> TestResult {
+    let submit =
+        |ingest: &Client, n| ingest.submit_with(collection(1), &records(0..1), &idempotent(PRODUCER, n));
+    let ingest = Client::new(backend);
+    submit(&ingest, 1)?;
+    ingest.reset()?;
+    assert_err!(submit(&ingest, 1), Error::Log(LogError::SequenceReused { sequence: 1, .. }));
+    submit(&ingest, 2)?;
+    ingest.delete_log(collection(1))?;
+    assert_err!(submit(&ingest, 2), Error::Log(LogError::SequenceReused { sequence: 2, .. }));
+    // A later purge must not make the batch look consumed.
+    ingest.purge_upto(collection(1), ingest.submit_embedding(collection(1), &record(1))?)?;
+    drop(ingest);
+    let Some(ingest) = Client::restart(backend)? else { return Ok(()) };
+    assert_err!(submit(&ingest, 2), Error::Log(LogError::SequenceReused { sequence: 2, .. }));
+    assert_eq!(submit(&ingest, 3)?.first_log_offset, LogOffset(4));
     Ok(())
 }

@@ -27,24 +27,6 @@ pub(super) fn offset_condition_accepts_next_offset(ingest: &Client) -> TestResul
     Ok(())
 }
 
-pub(super) fn sequence_condition_rejects_overlapping_batch(ingest: &Client) -> TestResult {
-    let submit = |last, sequence| {
-        let options = SubmitOptions::new().producer(stratalog::ProducerId::from_u128(7), sequence);
-        upsert(ingest, "a", &options.condition(Condition::LastSequence(last))).map_err(|error| error.kind())
-    };
-    for (last, sequence) in [(None, 0), (Some(0), 10), (Some(10), 20)] {
-        let first = submit(last, sequence);
-        assert!(first.is_ok(), "{first:?}");
-        assert_eq!(submit(last, sequence), first);
-        assert_eq!(submit(last, sequence + 1), Err(stratalog::ErrorKind::Conflict));
-    }
-    assert_eq!(submit(Some(30), 40), Err(stratalog::ErrorKind::Conflict));
-    let without_producer = SubmitOptions::new().condition(Condition::LastSequence(None));
-    assert_err!(upsert(ingest, "a", &without_producer), Error::Log(LogError::Invalid(_)));
-    assert_eq!(ingest.collection(collection(1)).log_offsets()?.end, LogOffset(4));
-    Ok(())
-}
-
 pub(super) fn offset_conflict_reports_both_offsets(ingest: &Client) -> TestResult {
     let at = ingest.fill(1, 3)?;
     for offset in [0, 1, 3, 5] {

@@ -178,17 +178,19 @@ cases! { $
         dropped_async_submit_is_still_written
         retry_is_idempotent
         retry_after_restart_is_idempotent [restarts]
-        stale_sequence_is_rejected
+        only_next_sequence_is_accepted
+        reused_sequence_is_rejected [restarts]
+        concurrent_retries_are_stored_in_order
         producer_sequences_are_independent
         rejected_batch_can_be_retried_in_order
         producer_is_ordered_across_collections
         conditional_retry_is_idempotent
-        retry_of_removed_batch_is_idempotent
+        retry_of_purged_batch_is_idempotent
+        retry_of_deleted_batch_is_rejected [restarts]
     }
     conditions {
         offset_condition_accepts_next_offset
         offset_conflict_reports_both_offsets
-        sequence_condition_rejects_overlapping_batch
         id_condition_accepts_unwritten_ids
         id_conflict_reports_latest_write
         id_condition_ignores_earlier_writes

@@ -1,6 +1,6 @@
 //! Makes a load repeatable under its ID.
 //!
-//! A load is a producer whose ID is derived from the load's, and whose sequence number is its
+//! A load is a producer whose ID is derived from the load's, and whose batches carry their
 //! [position](super::position) in the input. The log thus records the progress atomically with each batch.
 //!
 //! A log can forget a producer, and then the load looks like one that was killed before its first batch. To tell
@@ -37,8 +37,8 @@ pub(super) struct Load<'a> {
     log: &'a Ingest,
     pub(super) id: String,
     pub(super) producer: ProducerId,
-    /// The sequence number of the last batch that an earlier run has stored.
-    pub(super) last_sequence: Option<u64>,
+    /// The sequence number and input position of the last batch that an earlier run has stored.
+    pub(super) last_batch: Option<(u64, u64)>,
     /// The next log offset of each collection that the load may write to, when this run started.
     ends: BTreeMap<StreamId, LogOffset>,
     /// Whether an earlier run has left an origin, and may therefore have submitted a batch.
@@ -59,9 +59,9 @@ impl<'a> Load<'a> {
             },
         };
         let producer = producer(&id);
-        let last_sequence = log.last_sequence(producer)?;
-        let load = Load { log, id, producer, last_sequence, ends, has_origin: origin.is_some() };
-        if last_sequence.is_none() && origin.is_some_and(|origin| origin != hash(&load.ends).as_bytes()) {
+        let last_batch = log.admin().last_batch(producer)?;
+        let load = Load { log, id, producer, last_batch, ends, has_origin: origin.is_some() };
+        if last_batch.is_none() && origin.is_some_and(|origin| origin != hash(&load.ends).as_bytes()) {
             return Err(load.forgotten());
         }
         Ok(load)
@@ -76,8 +76,8 @@ impl<'a> Load<'a> {
         progress: &ProgressBar,
     ) -> Result<InputPosition, CliError> {
         let mut position = InputPosition::default();
-        let Some(sequence) = self.last_sequence else { return Ok(position) };
-        let stored = InputPosition::record_count(sequence);
+        let Some((_, end)) = self.last_batch else { return Ok(position) };
+        let stored = InputPosition::record_count(end);
         let (mut payload, mut last_stream) = (Vec::new(), StreamId::from_u128(0));
         while position.records() < stored {
             let Some(chunk) = chunks.next_chunk()? else {
@@ -103,7 +103,7 @@ impl<'a> Load<'a> {
             progress.set_position(chunks.read_bytes());
             progress.set_message(format!("comparing {}", quantity(position.records(), "record")));
         }
-        if position.sequence() != sequence {
+        if position.encode() != end {
             return Err(
                 self.changed(format!("checksum mismatch in the first {}", quantity(stored, "record")))
             );

@@ -1,8 +1,8 @@
 //! Producer threads that encode chunks in parallel and submit them in input order.
 //!
 //! The log always holds a prefix of the input. Chunks are submitted in ticket order, and nothing is written
-//! after a failed batch. Each batch is conditional on its predecessor being the last one of the load, so
-//! processes that run the same load concurrently cannot duplicate a record.
+//! after a failed batch. The log accepts each sequence number once, so processes that run the same load
+//! concurrently cannot duplicate a record.
 
 use std::fs::File;
 use std::io::Write;
@@ -14,8 +14,8 @@ use std::time::Instant;
 use hdrhistogram::Histogram;
 use indicatif::ProgressBar;
 use parking_lot::{Condvar, Mutex};
-use stratalog::ingest::{Condition, Error, Ingest, SubmitOptions};
-use stratalog::{AppendOptions, Appended, ErrorKind, PendingAppend, SeqId};
+use stratalog::ingest::{Error, Ingest, PendingSubmit, SubmitOptions};
+use stratalog::{Error as LogError, SeqId};
 
 use super::chunks::{Chunk, Chunks};
 use super::encoder::{Encoder, StreamBatch};
@@ -40,7 +40,7 @@ struct SubmitOrder {
     /// The end of the input submitted so far.
     submitted: InputPosition,
     /// The sequence number of the last batch that the load has submitted.
-    last_sequence: Option<u64>,
+    last_sequence: u64,
     /// The ticket and error of the earliest chunk that failed.
     failure: Option<(u64, CliError)>,
 }
@@ -76,7 +76,7 @@ impl<'a> Pipeline<'a> {
         let order = SubmitOrder {
             next_ticket: 0,
             submitted: start,
-            last_sequence: load.last_sequence,
+            last_sequence: load.last_batch.map_or(0, |(sequence, _)| sequence),
             failure: None,
         };
         let stats = AckStats { acks, latencies: Histogram::new(2).ok(), ..AckStats::default() };
@@ -163,65 +163,42 @@ impl<'a> Pipeline<'a> {
         for batch in batches {
             let started = Instant::now();
             position.advance_batch(batch.batch.len() as u64, &batch.checksum)?;
-            let sequence = position.sequence();
-            if let Some(local) = self.log.log() {
-                // The condition lets the batch and its predecessor be in flight together.
-                let options =
-                    AppendOptions::new().producer(self.load.producer, sequence).last_sequence(last_sequence);
-                match local.stream(batch.stream).submit_with(&batch.batch, &options) {
-                    Ok(submitted) => pending.push((submitted, started)),
-                    // If a predecessor failed, its error is the cause of this one.
-                    Err(error) => {
-                        return self.wait_for_acks(batches, pending).and(Err(batch_error(batch, error)));
-                    }
+            last_sequence += 1;
+            let mut options = SubmitOptions::new().producer(self.load.producer, last_sequence);
+            options.input_position = position.encode();
+            match self.log.collection(batch.stream).submit_encoded(&batch.batch, &options) {
+                Ok(submitted) if self.log.log().is_some() => pending.push((submitted, started)),
+                // If another process has taken this number, the next batch must not follow its records.
+                Ok(submitted) => self.await_ack(batch, submitted, started)?,
+                // If a predecessor failed, its error is the cause of this one.
+                Err(error) => {
+                    return self.wait_for_acks(batches, pending).and(Err(batch_error(batch, error)));
                 }
-            } else {
-                self.record_ack(batch, self.submit_remote(batch, last_sequence, sequence)?, started)?;
             }
-            last_sequence = Some(sequence);
         }
         self.pass_turn(ticket, position, last_sequence);
         self.wait_for_acks(batches, pending)?;
         Ok(true)
     }
 
-    /// Writes a batch to a server, provided that the load's last batch has the sequence number `last`.
-    fn submit_remote(
-        &self,
-        batch: &StreamBatch,
-        last: Option<u64>,
-        sequence: u64,
-    ) -> Result<Appended, CliError> {
-        let producer = self.load.producer;
-        let options =
-            SubmitOptions::new().producer(producer, sequence).condition(Condition::LastSequence(last));
-        let error = match self.log.collection(batch.stream).append_encoded(&batch.batch, &options) {
-            Ok(appended) => return Ok(appended),
-            Err(error @ Error::OutcomeUnknown { .. }) => return Err(batch_error(batch, error)),
-            Err(error) => error,
-        };
-        if matches!(error.kind(), ErrorKind::Conflict | ErrorKind::InvalidArgument)
-            && self.log.last_sequence(producer).is_ok_and(|current| current > last)
-        {
-            let error = CliError::new(Exit::Locked, "another process is running the same load");
-            return Err(batch_error(batch, error.help("wait for it to end")));
-        }
-        Err(batch_error(batch, error))
-    }
-
     fn wait_for_acks(
         &self,
         batches: &[StreamBatch],
-        pending: Vec<(PendingAppend, Instant)>,
+        pending: Vec<(PendingSubmit, Instant)>,
     ) -> Result<(), CliError> {
-        for (batch, (pending, started)) in batches.iter().zip(pending) {
-            let appended = pending.wait().map_err(|error| batch_error(batch, error))?;
-            self.record_ack(batch, appended, started)?;
-        }
-        Ok(())
+        batches
+            .iter()
+            .zip(pending)
+            .try_for_each(|(batch, (pending, started))| self.await_ack(batch, pending, started))
     }
 
-    fn record_ack(&self, batch: &StreamBatch, appended: Appended, started: Instant) -> Result<(), CliError> {
+    fn await_ack(
+        &self,
+        batch: &StreamBatch,
+        pending: PendingSubmit,
+        started: Instant,
+    ) -> Result<(), CliError> {
+        let appended = pending.wait().map_err(|error| batch_error(batch, error))?;
         let mut stats = self.stats.lock();
         if let Some(latencies) = &mut stats.latencies {
             // The histogram resizes itself, so every value is in range.
@@ -248,7 +225,7 @@ impl<'a> Pipeline<'a> {
     /// Blocks until it is this ticket's turn.
     ///
     /// Returns the position and last sequence number of the load, or `None` if an earlier chunk failed.
-    fn wait_for_turn(&self, ticket: u64) -> Option<(InputPosition, Option<u64>)> {
+    fn wait_for_turn(&self, ticket: u64) -> Option<(InputPosition, u64)> {
         let mut order = self.order.lock();
         loop {
             if order.failure.as_ref().is_some_and(|(failed, _)| *failed <= ticket) {
@@ -261,7 +238,7 @@ impl<'a> Pipeline<'a> {
         }
     }
 
-    fn pass_turn(&self, ticket: u64, submitted: InputPosition, last_sequence: Option<u64>) {
+    fn pass_turn(&self, ticket: u64, submitted: InputPosition, last_sequence: u64) {
         let mut order = self.order.lock();
         (order.next_ticket, order.submitted, order.last_sequence) = (ticket + 1, submitted, last_sequence);
         drop(order);
@@ -280,8 +257,14 @@ impl<'a> Pipeline<'a> {
 }
 
 /// Adds the batch's line range to an error.
-fn batch_error(batch: &StreamBatch, error: impl Into<CliError>) -> CliError {
-    error.into().context(format!("{} to {}", batch.first, batch.last.line))
+fn batch_error(batch: &StreamBatch, error: Error) -> CliError {
+    let error = match error {
+        Error::Log(LogError::StaleSequence { .. } | LogError::SequenceReused { .. }) => {
+            CliError::new(Exit::Locked, "another process is running the same load").help("wait for it to end")
+        }
+        error => error.into(),
+    };
+    error.context(format!("{} to {}", batch.first, batch.last.line))
 }
 
 /// Fails the pipeline if a producer panics, so that the others do not wait forever.

@@ -1,6 +1,6 @@
-//! Input positions, encoded as producer sequence numbers.
+//! Input positions, encoded as 64-bit numbers.
 //!
-//! Each batch uses its end position as its sequence number. The log therefore records exactly how far an
+//! Each batch is stored with its end position. The log therefore records exactly how far an
 //! ingest got, even after a crash, a purge or a restore from an older copy.
 
 use crc32fast::Hasher;
@@ -8,7 +8,7 @@ use stratalog::StreamId;
 
 use crate::error::{CliError, Exit};
 
-/// The low bits of a sequence number hold the checksum, and the high bits the record count.
+/// The low bits of an encoded position hold the checksum, and the high bits the record count.
 const CHECKSUM_BITS: u32 = 28;
 const MAX_RECORDS: u64 = u64::MAX >> CHECKSUM_BITS;
 
@@ -42,7 +42,7 @@ impl InputPosition {
         self.checksum.add(stream, payload);
     }
 
-    /// Advances past a batch. Fails if the record count no longer fits in a sequence number.
+    /// Advances past a batch. Fails if the record count no longer fits in an encoded position.
     pub(super) fn advance_batch(&mut self, records: u64, checksum: &RecordsChecksum) -> Result<(), CliError> {
         self.records += records;
         self.checksum.0.combine(&checksum.0);
@@ -53,14 +53,14 @@ impl InputPosition {
         Ok(())
     }
 
-    pub(super) fn sequence(&self) -> u64 {
+    pub(super) fn encode(&self) -> u64 {
         let checksum = u64::from(self.checksum.0.clone().finalize());
         self.records << CHECKSUM_BITS | checksum & ((1 << CHECKSUM_BITS) - 1)
     }
 
-    /// Extracts the record count from a sequence number.
-    pub(super) fn record_count(sequence: u64) -> u64 {
-        sequence >> CHECKSUM_BITS
+    /// Extracts the record count from an encoded position.
+    pub(super) fn record_count(encoded: u64) -> u64 {
+        encoded >> CHECKSUM_BITS
     }
 }
 
@@ -82,11 +82,11 @@ mod tests {
                 batch.iter().for_each(|record| checksum.add(stream, record));
                 batched.advance_batch(batch.len() as u64, &checksum).unwrap();
             }
-            assert_eq!(batched.sequence(), one_by_one.sequence());
+            assert_eq!(batched.encode(), one_by_one.encode());
         }
-        assert_eq!(InputPosition::record_count(one_by_one.sequence()), 4);
+        assert_eq!(InputPosition::record_count(one_by_one.encode()), 4);
         let mut other = InputPosition::default();
         [&b"onet"[..], b"wo", b"", b"three"].iter().for_each(|record| other.advance(stream, record));
-        assert_ne!(other.sequence(), one_by_one.sequence());
+        assert_ne!(other.encode(), one_by_one.encode());
     }
 }

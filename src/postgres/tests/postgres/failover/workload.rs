@@ -115,7 +115,7 @@ impl Workload {
 /// Writes batches until stopped, retrying each one until it is acknowledged.
 fn write(ingest: &Ingest, writer: u64, flags: &Flags, acks: &Mutex<(Instant, Duration)>) -> Vec<Ack> {
     let mut acked = Vec::new();
-    for sequence in 0.. {
+    for sequence in 1.. {
         let batch: Vec<_> = (0..BATCH_SIZE).map(|k| record(format!("{writer} {sequence} {k}"))).collect();
         let options = SubmitOptions::new().producer(ProducerId::from_u128(writer.into()), sequence);
         let appended = loop {

@@ -1,15 +1,14 @@
 //! Tracks the last batch of each producer, which makes retries idempotent.
 //!
-//! Producers are never evicted automatically, because a retry from an evicted producer would be
-//! indistinguishable from a new batch.
+//! Producers are never evicted automatically, because an evicted producer cannot continue.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
 use crate::error::{Error, Resource, Result};
 use crate::format::checkpoint::ProducerTable;
-use crate::format::control::{Control, PRODUCER_ENTRY_BYTES, ProducerEntry, ProducerSequence};
-use crate::ids::{ProducerId, StreamId};
+use crate::format::control::{Control, PRODUCER_ENTRY_BYTES, ProducerEntry};
+use crate::ids::ProducerId;
 
 /// Additional capacity for temporary producers, so that other producers cannot lock them out.
 const TEMPORARY_RESERVE: u64 = 1 << 20;
@@ -44,55 +43,16 @@ impl Producers {
         entry.copied().unwrap_or_else(|| self.table.find(producer))
     }
 
-    /// Returns the original result if the batch `id` is a retry, or `None` if it is new.
-    pub(crate) fn find_duplicate(
-        &self,
-        id: ProducerSequence,
-        stream: StreamId,
-    ) -> Result<Option<ProducerEntry>> {
-        let Some(last) = self.last_batch(&id.producer) else { return Ok(None) };
-        let producer = id.producer;
-        if id.sequence > last.id.sequence {
-            return Ok(None);
-        }
-        if id.sequence < last.id.sequence {
-            return Err(Error::StaleSequence { producer, last: last.id.sequence, found: id.sequence });
-        }
-        if last.stream != stream {
-            return Err(Error::Invalid(format!(
-                "cannot retry batch {} of producer {producer} on stream {stream}; \
-                 retry it on its original stream {}",
-                id.sequence, last.stream
-            )));
-        }
-        Ok(Some(last))
-    }
-
-    /// Fails unless the producer's last batch has the sequence number `expected`.
-    pub(crate) fn check_last_sequence(
-        &self,
-        id: Option<ProducerSequence>,
-        expected: Option<u64>,
-    ) -> Result<()> {
-        let Some(id) = id else {
-            return Err(Error::Invalid(
-                "last_sequence requires a producer; set one with AppendOptions::producer".into(),
-            ));
-        };
-        let last = self.last_batch(&id.producer).map(|last| last.id.sequence);
-        if last != expected {
-            return Err(Error::SequenceGap { producer: id.producer, expected, last });
+    /// Fails unless `found` is the producer's next sequence number, and the table has space for the producer.
+    pub(crate) fn check_next(&self, producer: ProducerId, found: u64, limit: u64) -> Result<()> {
+        let last = self.last_batch(&producer).map_or(0, |last| last.id.sequence);
+        let limit = limit + producer.time_to_live().map_or(0, |_| TEMPORARY_RESERVE);
+        if last.checked_add(1) != Some(found) {
+            return Err(Error::SequenceGap { producer, last, found });
+        } else if last == 0 && self.count() >= limit {
+            return Err(Error::Limit { resource: Resource::Producers, size: self.count() + 1, limit });
         }
         Ok(())
-    }
-
-    /// Fails if the producer is new and the table has no space for it.
-    pub(crate) fn check_capacity(&self, id: ProducerSequence, limit: u64) -> Result<()> {
-        let limit = limit + id.producer.time_to_live().map_or(0, |_| TEMPORARY_RESERVE);
-        if self.count() < limit || self.last_batch(&id.producer).is_some() {
-            return Ok(());
-        }
-        Err(Error::Limit { resource: Resource::Producers, size: self.count() + 1, limit })
     }
 
     /// Records a producer's last batch and returns the previous one.
@@ -193,9 +153,16 @@ fn encode(changes: &LastBatches, table: &ProducerTable, out: &mut Vec<u8>) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::format::control::ProducerSequence;
+    use crate::ids::StreamId;
 
     fn entry(producer: u8, first_seq: u64) -> ProducerEntry {
-        let id = ProducerSequence { producer: ProducerId([producer; 16]), sequence: first_seq };
+        let id = ProducerSequence {
+            producer: ProducerId([producer; 16]),
+            sequence: first_seq,
+            checksum: 0,
+            input_position: 0,
+        };
         ProducerEntry { id, stream: StreamId([9; 16]), first_seq, first_log_offset: 1, count: 1 }
     }
 

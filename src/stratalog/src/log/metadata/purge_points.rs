@@ -24,12 +24,17 @@ pub(crate) struct PurgePoints {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct Entry {
     upto: Point,
-    is_tombstone: bool,
+    /// The purge point that the last deletion left.
+    deleted: Point,
 }
 
 impl Entry {
     fn tombstone(state: StreamState) -> Entry {
-        Entry { upto: state.end(), is_tombstone: true }
+        Entry { upto: state.end(), deleted: state.end() }
+    }
+
+    fn is_tombstone(&self) -> bool {
+        self.deleted == self.upto
     }
 }
 
@@ -81,32 +86,38 @@ impl PurgePoints {
     /// Returns whether a stream in `state` has had no record since it was deleted.
     pub(crate) fn is_deleted(&self, stream: &StreamId, state: StreamState) -> bool {
         self.entry(stream)
-            .is_some_and(|entry| entry.is_tombstone && entry.upto.log_offset >= state.end().log_offset)
+            .is_some_and(|entry| entry.is_tombstone() && entry.upto.log_offset >= state.end().log_offset)
+    }
+
+    /// Returns the last log offset that a deletion has removed from the stream, or 0.
+    pub(crate) fn last_deleted(&self, stream: &StreamId) -> u64 {
+        self.entry(stream).map_or(0, |entry| entry.deleted.log_offset)
     }
 
     /// Returns the tombstones. Their streams may have been written again since.
     pub(crate) fn tombstones(&self) -> impl Iterator<Item = (StreamId, Point)> {
-        self.entries().filter(|(_, entry)| entry.is_tombstone).map(|(stream, entry)| (stream, entry.upto))
+        self.entries().filter(|(_, entry)| entry.is_tombstone()).map(|(stream, entry)| (stream, entry.upto))
     }
 
     /// Moves a purge point forward to `upto`, and returns its new position.
     pub(crate) fn purge(&mut self, stream: &StreamId, upto: Point, is_deletion: bool) -> Point {
         let old = self.entry(stream).unwrap_or_default();
-        let is_tombstone = old.is_tombstone && old.upto.log_offset >= upto.log_offset
-            || is_deletion && upto.log_offset >= old.upto.log_offset;
         self.any_purged |= is_deletion || upto.log_offset > 0;
         if upto.log_offset == 0 {
             return old.upto;
         }
         self.max_seq = self.max_seq.max(upto.seq);
-        self.entries.insert(*stream, Entry { upto: old.upto.max(upto), is_tombstone });
-        old.upto.max(upto)
+        let deleted = if is_deletion { old.deleted.max(upto) } else { old.deleted };
+        let upto = old.upto.max(upto);
+        let deleted = if deleted.log_offset >= upto.log_offset { upto } else { deleted };
+        self.entries.insert(*stream, Entry { upto, deleted });
+        upto
     }
 
     pub(crate) fn clamp(&mut self, clamp: impl Fn(&StreamId, Point) -> Point) {
         let clamped = self.entries().filter_map(|(stream, entry)| {
             let upto = clamp(&stream, entry.upto);
-            (upto != entry.upto).then_some((stream, Entry { upto, ..entry }))
+            (upto != entry.upto).then_some((stream, Entry { upto, deleted: entry.deleted.min(upto) }))
         });
         self.entries.extend(clamped.collect::<Vec<_>>());
     }
@@ -120,10 +131,13 @@ impl PurgePoints {
         let mut others: Vec<_> = self.entries().filter(|(stream, _)| !is_encoded(stream)).collect();
         others.sort_unstable_by_key(|(stream, _)| *stream);
         let mut controls = Vec::new();
-        for (stream, Entry { upto, is_tombstone }) in others {
-            let control =
-                if is_tombstone { Control::Delete { stream, upto } } else { Control::Purge { stream, upto } };
-            control.encode_into(&mut controls);
+        for (stream, Entry { upto, deleted }) in others {
+            if deleted.log_offset > 0 {
+                Control::Delete { stream, upto: deleted }.encode_into(&mut controls);
+            }
+            if deleted != upto {
+                Control::Purge { stream, upto }.encode_into(&mut controls);
+            }
         }
         Contents { streams, tombstones, controls }
     }
@@ -133,7 +147,7 @@ impl PurgePoints {
     pub(crate) fn install(&mut self, checkpoint: &Checkpoint) {
         self.tombstones = checkpoint.streams.tombstones.clone();
         let stored = |stream: &StreamId| self.tombstones.find(stream).map(Entry::tombstone);
-        self.entries.retain(|stream, entry| !entry.is_tombstone || stored(stream) != Some(*entry));
+        self.entries.retain(|stream, entry| !entry.is_tombstone() || stored(stream) != Some(*entry));
         self.entries.shrink_to(2 * self.entries.len());
         // These streams have been written again, so the table no longer implies their purge points.
         for control in &checkpoint.controls {

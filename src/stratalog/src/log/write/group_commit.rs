@@ -50,7 +50,7 @@ use std::sync::Arc;
 
 use crate::error::{Error, Result};
 use crate::format::checkpoint::StreamState;
-use crate::format::control::Control;
+use crate::format::control::{Control, ProducerSequence};
 use crate::format::frame::FrameHeader;
 use crate::ids::{ProducerId, StreamId};
 use crate::log::cancellation::Cancellation;
@@ -61,7 +61,9 @@ use crate::log::metadata::attributes::{NAME_KEY, check_stream_name};
 use crate::log::notify::Signals;
 use crate::log::observers::Observers;
 use crate::log::write::completion::{GroupCompletion, Ticket};
-use crate::log::write::staging::{CommitGroup, FrameStamp, WriteState, append_result, check_limits};
+use crate::log::write::staging::{
+    CommitGroup, FrameStamp, WriteState, append_result, check_limits, check_sequence,
+};
 use crate::log::write::waiting::Place;
 use crate::log::write::writer::{Counters, GroupWriter, WriteFailure, WriteProgress};
 use crate::log::write::{Append, Appended, Progress, full_volume, idle};
@@ -246,9 +248,9 @@ impl Appender {
         self.stream(stream).map_or(0, |state| state.next_log_offset - 1)
     }
 
-    /// Returns the sequence number of a producer's last batch, including batches in flight.
-    pub(crate) fn last_sequence(&self, producer: ProducerId) -> Option<u64> {
-        self.lock().sequencer.producers.last_batch(&producer).map(|last| last.id.sequence)
+    /// Returns a producer's last batch, including batches in flight.
+    pub(crate) fn last_batch(&self, producer: ProducerId) -> Option<ProducerSequence> {
+        self.lock().sequencer.producers.last_batch(&producer).map(|last| last.id)
     }
 
     /// Returns whether appends are being rejected because the volume is full.
@@ -352,6 +354,7 @@ impl Appender {
     #[inline]
     fn check_arguments(&self, append: &Append<'_>) -> Result<()> {
         append.name.map_or(Ok(()), check_stream_name)?;
+        check_sequence(append.batch, append.options.producer)?;
         check_limits(append.batch, &self.options)?;
         self.check_process()?;
         // Only background work makes a buffered append durable.
@@ -374,7 +377,7 @@ impl Appender {
         let staged = if state.waiting.is_empty() && state.has_room(bytes, limit) {
             Some(self.stage(state, append)?)
         } else {
-            state.find_retry(append.stream, append.batch, append.options)?
+            state.find_retry(append, &self.writer.metadata)?
         };
         if let Some((appended, ticket)) = staged {
             if is_submitted {
@@ -397,7 +400,7 @@ impl Appender {
     /// A retry is not staged again. It receives a ticket for the original batch.
     fn stage(&self, state: &mut WriteState, append: &Append<'_>) -> Result<(Appended, Ticket)> {
         let Append { stream, name, batch, options } = *append;
-        if let Some(original) = state.find_retry(stream, batch, options)? {
+        if let Some(original) = state.find_retry(append, &self.writer.metadata)? {
             return Ok(original);
         }
         state.check_conditions(stream, options, self.options.max_producers)?;

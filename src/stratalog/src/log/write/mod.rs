@@ -21,7 +21,7 @@ use std::task::{Context, Poll};
 use crate::batch::Batch;
 use crate::error::{Error, Result};
 use crate::format::RECORD_ENTRY_BYTES;
-use crate::format::control::{PRODUCER_SEQUENCE_BYTES, ProducerSequence};
+use crate::format::control::PRODUCER_SEQUENCE_BYTES;
 use crate::ids::{LogOffset, ProducerId, SeqId, StreamId};
 use crate::log::deferred::in_waker;
 use crate::log::write::completion::Ticket;
@@ -68,8 +68,8 @@ impl Append<'_> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct AppendOptions {
     pub(crate) first_log_offset: Option<LogOffset>,
-    pub(crate) producer: Option<ProducerSequence>,
-    pub(crate) last_sequence: Option<Option<u64>>,
+    pub(crate) producer: Option<(ProducerId, u64)>,
+    pub(crate) input_position: u64,
     pub(crate) fail_if_full: bool,
 }
 
@@ -92,31 +92,17 @@ impl AppendOptions {
 
     /// Makes the append idempotent by tagging it with a producer ID and a sequence number.
     ///
-    /// Sequence numbers must increase, but may have gaps. Repeating the producer's last sequence number
-    /// returns the original result, without writing the batch or checking other conditions. That fails with
-    /// [`Error::Invalid`] if the stream or the number of records differs, and an earlier number fails with
-    /// [`Error::StaleSequence`]. A producer with several batches in flight should also set
-    /// [`first_log_offset`](Self::first_log_offset) or [`last_sequence`](Self::last_sequence), so that a
-    /// batch is never written without its predecessors.
+    /// A producer numbers its batches 1, 2, 3 and so on, across all streams, and none may be empty. Only the
+    /// next one is written: a later one fails with [`Error::SequenceGap`], and an earlier one with
+    /// [`Error::StaleSequence`]. Repeating the last batch returns the original result without checking other
+    /// conditions, or fails with [`Error::SequenceReused`] if it differs or has been deleted.
     ///
     /// Producers are remembered across restarts. Once there are
     /// [`max_producers`](crate::Options::max_producers), new ones fail with [`Error::Limit`] until
     /// [`Admin::forget_producers`](crate::Admin::forget_producers) is called.
     #[must_use]
     pub fn producer(mut self, producer: ProducerId, sequence: u64) -> Self {
-        self.producer = Some(ProducerSequence { producer, sequence });
-        self
-    }
-
-    /// Requires the producer's last batch to have this sequence number, or the append fails with
-    /// [`Error::SequenceGap`].
-    ///
-    /// `None` requires the producer to be new. Passing the number of the preceding batch guarantees that no
-    /// batch is stored without its predecessors, even across streams. [`producer`](Self::producer) must also
-    /// be set.
-    #[must_use]
-    pub fn last_sequence(mut self, last: Option<u64>) -> Self {
-        self.last_sequence = Some(last);
+        self.producer = Some((producer, sequence));
         self
     }
 
@@ -149,18 +135,6 @@ impl Appended {
     #[must_use]
     pub const fn new(first_seq_id: SeqId, first_log_offset: LogOffset, count: u32) -> Self {
         Appended { first_seq_id, first_log_offset, count }
-    }
-
-    /// Fails unless this can be the result for a batch of `count` records. If it cannot, the producer has
-    /// reused a sequence number for another batch.
-    pub(crate) fn check_retry(self, count: usize) -> Result<Self> {
-        if self.count as usize == count {
-            return Ok(self);
-        }
-        Err(Error::Invalid(format!(
-            "the retry differs from the original batch: expected {} records, found {count}; nothing was written",
-            self.count
-        )))
     }
 
     /// Returns the SeqIds of the records, in batch order.

@@ -11,11 +11,14 @@ use std::time::Duration;
 use crate::batch::Batch;
 use crate::error::{Error, Resource, Result};
 use crate::format::checkpoint::StreamState;
-use crate::format::control::{Control, Fork, PRODUCER_SEQUENCE_BYTES, Point, ProducerEntry};
+use crate::format::control::{
+    Control, Fork, PRODUCER_SEQUENCE_BYTES, Point, ProducerEntry, ProducerSequence,
+};
 use crate::format::frame::{self, FrameHeader, Kind, RecordEntry};
 use crate::format::{DATA_START, FRAME_HEADER_BYTES, MIN_SEGMENT_BYTES};
 use crate::ids::{LogOffset, ProducerId, SeqId, StreamId};
 use crate::log::files::allocator::{self, CapacityPlan};
+use crate::log::metadata::Metadata;
 use crate::log::metadata::producers::Producers;
 use crate::log::metadata::streams::Streams;
 use crate::log::write::completion::{GroupCompletion, Ticket};
@@ -24,7 +27,7 @@ use crate::log::write::pauses::PausePredictor;
 use crate::log::write::unreported::UnreportedFailures;
 use crate::log::write::waiting::WaitingBatches;
 use crate::log::write::writer::{ActiveSegment, WriteFailure};
-use crate::log::write::{AppendOptions, Appended};
+use crate::log::write::{Append, AppendOptions, Appended};
 use crate::options::Options;
 use crate::storage::StorageLock;
 
@@ -178,13 +181,19 @@ impl WriteState {
         self.end_pause(stamp);
         let FrameHeader { first_seq, first_log_offset, .. } = header;
         let seed = self.reserve_frame(header.frame_bytes(), stamp, new_salt);
-        let trailer = options.producer.map(|id| id.encode());
+        let id = options.producer.map(|(producer, sequence)| ProducerSequence {
+            producer,
+            sequence,
+            checksum: batch.checksum(),
+            input_position: options.input_position,
+        });
+        let trailer = id.map(|id| id.encode());
         let entry = trailer.map(|bytes| RecordEntry::new(&bytes));
         header.encode_into(batch.table().iter().copied().chain(entry), seed, &mut self.group.bytes);
         self.group.bytes.extend_from_slice(batch.body());
         self.group.bytes.extend_from_slice(trailer.as_ref().map_or(&[], |bytes| bytes.as_slice()));
 
-        let producer = options.producer.map(|id| {
+        let producer = id.map(|id| {
             let count = header.count;
             let entry = ProducerEntry { id, stream, first_seq, first_log_offset, count };
             (id.producer, self.sequencer.producers.set(entry))
@@ -353,26 +362,38 @@ impl WriteState {
     /// Returns the original result if the batch is a retry, with a ticket since it may still be in flight.
     pub(crate) fn find_retry(
         &mut self,
-        stream: StreamId,
-        batch: &Batch,
-        options: &AppendOptions,
+        append: &Append<'_>,
+        metadata: &Metadata,
     ) -> Result<Option<(Appended, Ticket)>> {
-        let Some(id) = options.producer else { return Ok(None) };
-        let Some(last) = self.sequencer.producers.find_duplicate(id, stream)? else { return Ok(None) };
-        let original = Appended::new(SeqId(last.first_seq), LogOffset(last.first_log_offset), last.count);
-        original.check_retry(batch.len())?;
+        let Some((producer, sequence)) = append.options.producer else { return Ok(None) };
+        let last = self.sequencer.producers.last_batch(&producer);
+        let Some(last) = last.filter(|last| sequence <= last.id.sequence) else { return Ok(None) };
+        // `StaleSequence` promises that the batch is stored, but those in the undo log may yet fail.
+        let earlier = self.sequencer.uncommitted.iter().filter_map(|undo| undo.producer?.1);
+        let entry = std::iter::once(last)
+            .chain(earlier)
+            .find(|entry| (entry.id.producer, entry.id.sequence) == (producer, sequence))
+            .ok_or(Error::StaleSequence { producer, last: last.id.sequence, found: sequence })?;
+        // The count alone differs if a repair has removed some of the original's records.
+        if (entry.stream, entry.count as usize, entry.id.checksum)
+            != (append.stream, append.batch.len(), append.batch.checksum())
+            || entry.first_log_offset <= metadata.read().purged.last_deleted(&entry.stream)
+        {
+            return Err(Error::SequenceReused { producer, sequence });
+        }
+        let original = Appended::new(SeqId(entry.first_seq), LogOffset(entry.first_log_offset), entry.count);
         Ok(Some((original, self.ticket(original.last_seq_id().unwrap_or_default().0))))
     }
 
-    /// Checks the conditions in `options`, and that the producer table has capacity for the producer.
+    /// Checks the conditions in `options`, and that the batch is its producer's next.
     pub(crate) fn check_conditions(
         &self,
         stream: StreamId,
         options: &AppendOptions,
         max_producers: u64,
     ) -> Result<()> {
-        if let Some(expected) = options.last_sequence {
-            self.sequencer.producers.check_last_sequence(options.producer, expected)?;
+        if let Some((producer, sequence)) = options.producer {
+            self.sequencer.producers.check_next(producer, sequence, max_producers)?;
         }
         if let Some(expected) = options.first_log_offset {
             let next = LogOffset(self.sequencer.streams.next_log_offset(&stream));
@@ -380,7 +401,7 @@ impl WriteState {
                 return Err(Error::Conflict { stream, expected, next });
             }
         }
-        options.producer.map_or(Ok(()), |id| self.sequencer.producers.check_capacity(id, max_producers))
+        Ok(())
     }
 
     /// Assigns SeqIds to a batch that bypasses the group, and encodes its header into `header_buffer`. Returns
@@ -462,6 +483,17 @@ pub(super) fn append_result(header: &FrameHeader) -> Appended {
         first_seq_id: SeqId(header.first_seq),
         first_log_offset: LogOffset(header.first_log_offset),
         count: header.count,
+    }
+}
+
+/// Rejects a sequence number that the log could not store, which would hold up the producer's later batches.
+pub(crate) fn check_sequence(batch: &Batch, producer: Option<(ProducerId, u64)>) -> Result<()> {
+    match producer {
+        Some((_, 0)) => Err(Error::out_of_range("sequence", "a number that counts batches from 1", 0)),
+        Some(_) if batch.is_empty() => {
+            Err(Error::out_of_range("batch", "records for its sequence number", "none"))
+        }
+        _ => Ok(()),
     }
 }
 
