@@ -102,18 +102,18 @@ impl Engine for LogEngine {
     fn producer(&self, id: usize) -> Result<Producer<'_>> {
         let stream = self.log.stream(stream(id as u64));
         let mut batch = Batch::new();
-        let mut purged = stream.purge_point().map_or(0, |point| point.seq_id.0);
+        let mut purged = stream.purge_point().map(|point| point.seq_id.0);
         Ok(Box::new(move |records| {
             batch.clear();
             records.iter().for_each(|record| batch.push(record));
             let latest = stream.append(&batch)?.first_seq_id.0;
             if let Some(retained) = self.retained_records
-                && latest > purged + 2 * retained
+                && latest > *purged.get_or_insert(latest) + 2 * retained
             {
-                purged = latest - retained;
+                let upto = *purged.insert(latest - retained);
                 // A consumer purges on its own thread, so the producer does not wait for files to be freed.
                 let stream = stream.clone();
-                let purge = move || stream.purge(SeqId(purged)).map(drop);
+                let purge = move || stream.purge(SeqId(upto)).map(drop);
                 self.purges.lock().push(thread::Builder::new().spawn(purge)?);
             }
             Ok(())
@@ -137,8 +137,10 @@ impl Engine for LogEngine {
     }
 
     fn lookup(&self) -> Result<Lookup<'_>> {
-        Ok(Box::new(|index, visit| {
-            visit(&self.log.record(SeqId(index + 1))?.context("record not found")?.payload);
+        // One session wrote the records, so their SeqIds are consecutive.
+        let first = self.log.reader(..)?.next().context("the log is empty")??.seq_id.0;
+        Ok(Box::new(move |index, visit| {
+            visit(&self.log.record(SeqId(first + index))?.context("record not found")?.payload);
             Ok(())
         }))
     }

@@ -265,7 +265,7 @@ impl Workload {
         let id = StreamId::from_u128(stream);
         let position = self.log.stream(id).cursor(CURSOR).get().map_or(0, |cursor| cursor.seq_id.0);
         let purged = self.log.stream(id).purge_point().map_or(0, |point| point.seq_id.0);
-        if target <= position.max(purged) {
+        if target <= position.max(purged) || self.log.check_position(SeqId(target)).is_err() {
             return Ok(());
         }
         self.history.write(&Message::Advance { stream, seq: target })?;
