@@ -34,7 +34,7 @@ fn commands_need_neither_write_nor_read_access_to_the_parent() {
             "snapshot --dir log work/nightly",
             "restore backup --dir restored",
             "fork --dir restored --collection default --to copy",
-            "purge --dir restored --collection default --keep-bytes 1",
+            "purge --dir restored --collection default --keep-bytes 1B",
             "compact --dir restored",
             "verify --dir restored",
         ] {
@@ -94,7 +94,7 @@ fn service_user_can_use_administrator_backups() {
         for name in files(&sandbox.path(directory)).keys() {
             assert_eq!(owner(&format!("{directory}/{name}")), owner("work"), "{directory}/{name}");
         }
-        run_in(&sandbox, &format!("purge --dir {directory} --collection default --keep-bytes 1")).success();
+        run_in(&sandbox, &format!("purge --dir {directory} --collection default --keep-bytes 1B")).success();
     }
     assert_eq!(owner("work/other/00000000000000000001.segment"), owner(""));
 }
@@ -108,7 +108,7 @@ fn maintenance_by_an_administrator_does_not_lock_out_the_service_user() {
     // Covers a log that has been written to, one that has not, and an empty directory.
     for directory in ["log", "restored", "backup"] {
         for arguments in
-            ["ingest work/input", "purge --collection default --keep-bytes 1", "compact", "repair --yes"]
+            ["ingest work/input", "purge --collection default --keep-bytes 1B", "compact", "repair --yes"]
         {
             if arguments.starts_with("repair") {
                 fs::write(sandbox.path(directory).join("checkpoint-0"), "corrupt").unwrap();

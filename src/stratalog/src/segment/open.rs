@@ -673,8 +673,11 @@ impl OpenSegment {
     pub(crate) fn usage(&self, live_ranges: impl Fn(&StreamId) -> LiveRanges) -> Result<SegmentUsage> {
         let mut batches = Vec::new();
         let mut usage = SegmentUsage::default();
-        // SeqIds not used by any stream belong to control records, unless compaction may have removed them.
-        let mut controls = if self.header.compacted { 0 } else { self.end_seq() - self.base() };
+        // After the first batch, SeqIds that no stream uses belong to control records. Only a compacted
+        // segment has others, because a skip starts a segment.
+        let first = self.with_index(SegmentIndex::bounds)?.filter(|_| !self.header.compacted);
+        let mut controls =
+            first.map_or(0, |(first, _)| (self.end_seq() - self.base()).saturating_sub(first.delta));
         for run in self.all_runs()? {
             let ranges = live_ranges(&run.stream);
             let (mut any_live, mut last) = (false, 0);
@@ -703,7 +706,7 @@ impl OpenSegment {
                 usage.pinned_by = fork.filter(|_| last <= ranges.purged.log_offset).or(Some(run.stream));
             }
         }
-        usage.control_bytes = controls * CONTROL_FRAME_BYTES;
+        usage.control_bytes = controls.saturating_mul(CONTROL_FRAME_BYTES);
         batches.sort_unstable();
         let end = self.data_end()?;
         usage.dead_bytes = batches.first().map_or(end, |(first, ..)| *first).saturating_sub(DATA_START);

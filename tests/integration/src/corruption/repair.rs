@@ -306,10 +306,8 @@ fn tear_repeatedly(recover: impl Fn(&MemoryStorage)) {
     for round in 1..4u8 {
         let options = options().durability(Durability::Buffered).checkpoint_bytes(1 << 30);
         let log = options.open_storage(Arc::new(storage.clone())).unwrap();
-        let first_seq_id = log.committed().0 + 1;
-        for _ in 0..20 {
-            log.stream(stream(1)).append(Batch::one(&[round; 9_000])).unwrap();
-        }
+        let append = |_| log.stream(stream(1)).append(Batch::one(&[round; 9_000])).unwrap().first_seq_id.0;
+        let first_seq_id = (0..20).map(append).min().unwrap();
         storage = storage.copy().unwrap();
         let first = frames(&storage).into_iter().find(|frame| frame.seq_ids.contains(&first_seq_id)).unwrap();
         flip_bit(&storage, &first.file, (first.end - 1) * 8);

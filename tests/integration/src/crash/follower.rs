@@ -34,7 +34,7 @@ fn continues_after_writer_recovers() {
             writer.sync().unwrap();
         }
     }
-    let follower = options.open_read_only(dir.path()).unwrap();
+    let follower = options.open_storage_read_only(storage()).unwrap();
     let records = read_all(&follower);
     assert_eq!(records.len(), 100);
     abandon(writer);
@@ -254,7 +254,7 @@ fn follow_two_recoveries(mode: ReadMode, read_before: bool) {
             writer.sync().unwrap();
         }
     }
-    let follower = options.open_read_only(dir.path()).unwrap();
+    let follower = options.open_storage_read_only(storage()).unwrap();
     if read_before {
         assert_eq!(read_all(&follower).len(), 400);
     }

@@ -63,7 +63,7 @@ fn read_randomly(log: &Log, rng: &mut Rng) {
             let start = LogOffset(end.saturating_sub(rng.u64(..50)).max(1));
             assert_contiguous(log.stream(id).read_offsets(start..).unwrap(), id);
         }
-        _ => match log.record(start) {
+        _ => match log.record(start.previous()) {
             Ok(_) | Err(Error::Purged { .. } | Error::Gone { .. }) => {}
             Err(error) => panic!("{error}"),
         },
@@ -78,7 +78,7 @@ fn read_randomly(log: &Log, rng: &mut Rng) {
 fn follow(follower: &Log) {
     for _ in 0..20 {
         follower.refresh().unwrap();
-        let start = SeqId(follower.committed().0.saturating_sub(20).max(1));
+        let start = testkit::position_before(follower, follower.committed().0.saturating_sub(21)).next();
         assert_ascending(follower.reader(start..).unwrap().skip_purged());
     }
 }

@@ -5,8 +5,9 @@
 //! previous one, and timestamps only locate a record within such an interval. Records that no saved
 //! interval covers count as new unless the owner vouches for the clock.
 //!
-//! The intervals are saved in a file, also in snapshots. While the log is closed, time counts as far as both clocks confirm it:
-//! a wrong system clock does not affect the uptime, and a reboot can only make the uptime advance too little.
+//! The intervals are saved in a file, which snapshots include. While the log is closed, time counts as far as
+//! both clocks confirm it: a wrong system clock does not affect the uptime, and a reboot can only make the
+//! uptime advance too little.
 
 use std::sync::Arc;
 
