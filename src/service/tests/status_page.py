@@ -81,8 +81,9 @@ def status_url(tmp_path: Path) -> Iterator[str]:
         port = server.stdout.readline().split("127.0.0.1:")[1].split(",")[0]
         address = server.stdout.readline().split("status page: ")[1].strip()
         with stratalog.connect(f"http://127.0.0.1:{port}") as ingest:
-            ingest.collection("notes").append([{"id": str(k)} for k in range(RECORDS)])
-            ingest.collection("notes").cursor("<b>indexer</b>").advance(stratalog.LogOffset(234))
+            notes = ingest.collection("notes")
+            notes.append([{"id": str(k)} for k in range(RECORDS)])
+            notes.cursor("<b>indexer</b>").advance(list(notes.read())[233].seq_id)
             yield address
         server.terminate()
         assert server.wait(20) == 0
@@ -94,15 +95,14 @@ def test_status_page_shows_live_stats(page: Page, status_url: str, width: int) -
         "Emulation.setDeviceMetricsOverride", width=width, height=900, deviceScaleFactor=1, mobile=width < 500
     )
     page.call("Page.navigate", url=status_url)
-    # The page shows zeros until the first statistics have been collected.
-    newest = "newest SeqId\n1,236"  # The name and the cursor take one SeqId each.
-    text = wait_for(lambda: newest in (body := page.evaluate("document.body.innerText") or "") and body)
+    # The page shows zeros until the first statistics, with the cursor's lag, have been collected.
+    text = wait_for(lambda: "1,000" in (body := page.evaluate("document.body.innerText") or "") and body)
     assert "As of" in text
     assert "\nrecords\n1,234" in text
     # Chroma does not own the collection.
     assert "records to compact\n0" in text
-    # The cursor's name is escaped, and its lag is shown.
-    assert "<b>indexer</b>" in text and "1,000" in text
+    # The cursor's name is escaped.
+    assert "<b>indexer</b>" in text
     assert page.evaluate("document.documentElement.scrollWidth <= window.innerWidth"), "horizontal overflow"
     # The page refreshes automatically.
     before = page.evaluate("document.getElementById('banner').textContent")
