@@ -26,10 +26,8 @@ use crate::query::{Outcome, Query, Response, params, to_bigint, uuid};
 use crate::schema::versioned;
 use crate::store::Store;
 
-const APPEND: &str = versioned!(
-    "append_batches($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16) result, \
-     seq_ids($1, result)"
-);
+const APPEND: &str =
+    versioned!("append_batches($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16)");
 
 /// The throughput assumed when extending the timeout of a large group.
 const BYTES_PER_SECOND: u64 = 8 << 20;

@@ -146,21 +146,18 @@ create function current_unix_micros() returns bigint language sql as $$
 $$;
 
 -- Identifies the database and transaction that wrote a row. A dump or a template changes one of them.
-create function row_origin(writer xid) returns text language plpgsql stable as $$
-begin
-    return (select oid from pg_database where datname = current_database()) || ' ' || writer;
-end $$;
+-- The database's OID is taken from the name of its directory, which is cheaper than querying the catalog.
+create function row_origin(writer xid) returns text language sql stable as $$
+    select split_part(reverse(pg_relation_filepath('pg_class')), '/', 2) || ' ' || writer::text
+$$;
 
--- Returns whether the collection's next SeqId is certain to be unused. Every way to lose commits either starts
--- another server or copies the rows.
---
--- An import fills `spans` within one statement, so a plan for a small table would take quadratic time.
-create function can_continue(target uuid) returns boolean language plpgsql stable set enable_seqscan = off as $$
-begin
-    return (
-        select server_start = pg_postmaster_start_time() and origin = row_origin(xmin)
-        from spans where collection = target order by base_seq desc limit 1) is true;
-end $$;
+-- Returns a collection's newest span if its next SeqId is certain to be unused. Every way to lose commits either
+-- starts another server or copies the rows.
+create function open_span(target uuid) returns table (base_seq bigint, base_offset bigint) language sql stable as $$
+    select base_seq, base_offset
+    from (select *, xmin from spans where collection = target order by base_seq desc limit 1) newest
+    where server_start = pg_postmaster_start_time() and origin = row_origin(xmin)
+$$;
 
 -- Returns the SeqId to jump to from `newest`. A clock that is behind, or would use up the SeqIds below 2^53, is
 -- replaced by a distance that depends on `chance`, which is from 0 to 1.
@@ -172,10 +169,12 @@ $$;
 
 -- Starts a span after log offset `base` of a locked collection, and returns its `base_seq`. Of the spans that
 -- start before the purge point, the newest 1,000 are kept.
+--
+-- An import fills `spans` within one statement, so a plan for a small table would take quadratic time.
 create function start_span(state collections, base bigint)
 returns bigint language plpgsql set enable_seqscan = off as $$
 declare
-    seq bigint := case when can_continue(state.id) then state.newest_seq + 1
+    seq bigint := case when exists (select from open_span(state.id)) then state.newest_seq + 1
         else jump_from(state.newest_seq, random()) end;
 begin
     delete from spans where collection = state.id and base_seq <= (
@@ -220,7 +219,7 @@ begin
             where collection = target and base_seq <= seq order by base_seq desc limit 1), 0);
     elsif exists (select from spans where collection = target and base_seq > seq)
         -- The next append will skip it.
-        or not can_continue(target) and seq < jump_from(shared, 0)
+        or not exists (select from open_span(target)) and seq < jump_from(shared, 0)
     then
         raise 'the SeqId was skipped' using errcode = 'SL003', detail = seq || ' ' || shared;
     end if;
@@ -383,11 +382,12 @@ create function append_batches(
     target uuid, caller_id uuid, request bigint, payload bytea,
     sizes int[], counts int[], producers uuid[], sequences bigint[], required_offsets bigint[],
     repeat_since bigint[], row_sizes int[], row_counts int[], known_collection uuid, known_seq bigint,
-    checksums bigint[] default null, input_positions bigint[] default null
-) returns bigint[] language plpgsql as $$
+    checksums bigint[] default null, input_positions bigint[] default null,
+    out results bigint[], out seq_ids bigint[]
+) language plpgsql as $$
 declare
     state collections := lock_collection(target);
-    results bigint[] := load_results(caller_id, request);
+    span record;
     batch_micros bigint := greatest(state.newest_unix_micros + 1, current_unix_micros());
     end_offset bigint := state.next_offset;
     accepted int[] := '{}';
@@ -399,12 +399,20 @@ declare
     overlap int;
     suffix bytea;
 begin
-    if shared_seq(known_collection, known_seq) < known_seq then
+    select * into span from open_span(target);
+    -- The first condition only saves the lookup.
+    if (known_collection = target and known_seq between span.base_seq and state.newest_seq) is not true
+        and shared_seq(known_collection, known_seq) < known_seq
+    then
         -- Nothing else tells a point-in-time recovery or a lagging standby from an ordinary failover.
         update metadata set origin = '' where confirmed_on is distinct from pg_postmaster_start_time();
-        return array[9, shared_seq(known_collection, known_seq), 0];
-    elsif results is not null then
-        return results;
+        results := array[9, shared_seq(known_collection, known_seq), 0];
+    else
+        results := load_results(caller_id, request);
+    end if;
+    if results is not null then
+        seq_ids := seq_ids(target, results);
+        return;
     end if;
     results := '{}';
     for i in 1 .. cardinality(counts) loop
@@ -471,7 +479,7 @@ begin
                 sum(size) over (order by i) as total_size, sum(count) over (order by i) as total_count
             from unnest(row_sizes, row_counts) with ordinality chunk (size, count, i)
         ) chunks;
-        if not can_continue(target) then
+        if span is null then
             state.newest_seq := start_span(state, state.next_offset - 1);
         end if;
         update collections
@@ -479,7 +487,11 @@ begin
             newest_seq = state.newest_seq + (end_offset - next_offset), stored_bytes = stored_bytes + length(payload)
         where id = target;
     end if;
-    return store_results(caller_id, request, results);
+    results := store_results(caller_id, request, results);
+    for i in 2 .. cardinality(results) by 3 loop
+        seq_ids := seq_ids || case when results[i] between state.next_offset and end_offset
+            then state.newest_seq + (results[i] - state.next_offset + 1) else seq_at(target, results[i]) end;
+    end loop;
 end $$;
 
 -- Stores a collection's name. The row is rewritten even if it has one, so that a retry waits for a standby.

@@ -35,7 +35,8 @@ const CURSORS: &str = "
 macro_rules! select_status {
     ($rest:literal) => {
         concat!(
-            "select next_offset, purged_offset, fork_offset, newest_seq, seq_at(id, purged_offset)",
+            "select next_offset, purged_offset, fork_offset, newest_seq,
+                case purged_offset when 0 then 0 else seq_at(id, purged_offset) end",
             $rest
         )
     };
@@ -45,17 +46,22 @@ pub(crate) use select_status;
 const COLLECTION: &str = select_status!(" from collections where id = $1");
 
 /// Selects a collection and up to 1,000 of its rows from one snapshot. The rows start with the one that
-/// contains log offset $2 or follows SeqId $3, and end after $4 records or $5 bytes.
-const RECORDS: &str = select_status!(
-    ", start, first_offset, record_count, unix_micros, records, seq_at(id, first_offset)
-    from coalesce($2, offset_at($1, $3) + 1) start left join collections on id = $1 left join lateral (
+/// contains log offset $2 or follows SeqId $3, and end after $4 records or $5 bytes, or with their span.
+/// `offset 0` keeps the lookups from being repeated for each row.
+const RECORDS: &str = concat!(
+    "select state.*, first_offset, record_count, unix_micros, records from (",
+    select_status!(
+        ", start, seq_at(id, least(start, next_offset)), least(start + least($4, coalesce(next_offset, 1) - start),
+            (select min(base_offset) + 1 from spans where collection = $1 and base_offset >= start)) as stop
+        from coalesce($2, offset_at($1, $3) + 1) start left join collections on id = $1 offset 0"
+    ),
+    ") state left join lateral (
         select * from (
             select *, sum(octet_length(records)) over (order by first_offset) as total_bytes
             from batches
-            where collection = id and start < next_offset and start > purged_offset
-                and first_offset < start + least($4, next_offset - start)
+            where collection = $1 and start < next_offset and start > purged_offset and first_offset < stop
                 and first_offset >=
-                    (select max(first_offset) from batches where collection = id and first_offset <= start)
+                    (select max(first_offset) from batches where collection = $1 and first_offset <= start)
             order by first_offset limit 1000
         ) candidates where total_bytes - octet_length(records) < $5
     ) page on true
@@ -245,7 +251,7 @@ impl Store {
         if from == status.log_offsets.end {
             return Ok(Vec::new());
         }
-        let (mut records, mut next) = (Vec::new(), from.0);
+        let (mut records, mut next, first_seq) = (Vec::new(), from.0, get_u64(response.row()?, 6)?);
         for batch in response.rows.iter().map(decode_batch) {
             // Records before a gap are valid. If two rows overlap, either may be wrong, so the whole page
             // fails.
@@ -259,7 +265,7 @@ impl Store {
                     "collection {id} is corrupt at log offset {next}: {reason}; restore it from a backup"
                 ),
             };
-            let (first, count, micros, bytes, first_seq) =
+            let (first, count, micros, bytes) =
                 batch.ok_or_else(|| corrupt("the row is missing".to_owned()))?;
             if first > next || first < next && !records.is_empty() || first + count <= next {
                 return Err(corrupt(format!("the nearest row holds {count} records starting at {first}")));
@@ -267,7 +273,7 @@ impl Store {
             let payloads = payload::decode(bytes, count as usize).map_err(corrupt)?;
             for payload in payloads.into_iter().skip((next - first) as usize) {
                 records.push(Record::new(
-                    SeqId(first_seq + (next - first)),
+                    SeqId(first_seq + (next - from.0)),
                     id,
                     LogOffset(next),
                     micros,
@@ -350,9 +356,8 @@ pub(crate) fn decode_cursor(row: &Row) -> Result<Cursor> {
     Ok(Cursor::new(get_id(row, 0)?, get_name(row, 1)?, SeqId(get_u64(row, 3)?), LogOffset(get_u64(row, 2)?)))
 }
 
-/// Decodes the first log offset, record count, timestamp, payload and first SeqId from a row of [`RECORDS`].
-fn decode_batch(row: &Row) -> Option<(u64, u64, i64, Bytes, u64)> {
-    let count = u64::try_from(row.try_get::<_, i32>(7).ok()?).ok()?;
-    let payload = Bytes::copy_from_slice(row.try_get(9).ok()?);
-    Some((get_u64(row, 6).ok()?, count, row.try_get(8).ok()?, payload, get_u64(row, 10).ok()?))
+/// Decodes the first log offset, record count, timestamp and payload from a row of [`RECORDS`].
+fn decode_batch(row: &Row) -> Option<(u64, u64, i64, Bytes)> {
+    let count = u64::try_from(row.try_get::<_, i32>(9).ok()?).ok()?;
+    Some((get_u64(row, 8).ok()?, count, row.try_get(10).ok()?, Bytes::copy_from_slice(row.try_get(11).ok()?)))
 }

@@ -258,6 +258,8 @@ fn restarts_and_vacuum_lose_no_position() {
     for (start, count) in [(first, 3), (first.next().next(), 1), (third, 1), (third.next(), 0)] {
         assert_eq!(log.collection(A).read(start..).unwrap().count(), count);
     }
+    let page = log.collection(A).read_page(LogOffset(1), 10, u64::MAX).unwrap();
+    assert!(page.iter().map(|entry| entry.seq_id).eq([first, first.next(), third]));
     (1..=3).for_each(|offset| assert_eq!(delivered.recv_timeout(TIMEOUT).unwrap().0, offset));
     assert!(!is_restored(&log));
 }
