@@ -249,8 +249,12 @@ impl SubmitStream {
         let (next_sequence, used_at) = (producer.next_sequence + 1, batch.submitted_at);
         match result {
             Ok(_) => self.idle.push(Temporary { next_sequence, used_at, ..producer }),
-            // The log has forgotten this producer early, and probably the others too.
-            Err(Error::Log(LogError::SequenceGap { .. })) => self.idle.clear(),
+            // The log has forgotten this producer early, and probably the others too. If it was restored, the
+            // service refuses the next epoch's stream.
+            Err(Error::Log(LogError::SequenceGap { .. })) => {
+                self.idle.clear();
+                self.rpc.writer().end(self.epoch);
+            }
             Err(
                 Error::IdConflict { .. } | Error::Log(LogError::Conflict { .. } | LogError::QueueFull { .. }),
             ) if !batch.is_retry => self.idle.push(producer),
@@ -388,7 +392,7 @@ impl SubmitStream {
             *self.rpc.last_append.lock() = appended.last_seq_id().map(|last| (id, last));
         }
         // A new epoch needs a new stream, at whose start the service also checks the last append.
-        if let Err(Error::OutcomeUnknown { .. } | Error::Log(stratalog::Error::Diverged { .. })) = result {
+        if let Err(Error::OutcomeUnknown { .. } | Error::Log(LogError::Diverged { .. })) = result {
             self.rpc.writer().end(self.epoch);
         }
         self.release(&batch, &result);

@@ -245,8 +245,14 @@ fn database_can_be_restored_under_a_running_service() {
         assert_rejected(runtime.block_on(pages.message()), tonic::Code::FailedPrecondition, "histories part");
         runtime.block_on(service.push(&A.to_string(), 1)).unwrap_err();
         log.open().admin().confirm_restore().unwrap();
+        let append = |client: &Ingest| client.submit_embedding(A, &OperationRecord::delete("a"));
+        if copied == 0 {
+            // The backend reports the loss only once, and not necessarily to the client that it affects.
+            assert_eq!(divergence(append(&service.ingest)).0, lost);
+            append(&producer).unwrap_err();
+        }
         for _ in 0..2 {
-            assert_eq!(divergence(producer.submit_embedding(A, &OperationRecord::delete("a"))).0, lost);
+            assert_eq!(divergence(append(&producer)).0, lost);
         }
         runtime.block_on(service.push(&A.to_string(), 1)).unwrap();
         Subscriber::new(&deployment.connect()).receive(1, copied as u64 + 1);
