@@ -151,34 +151,17 @@ pub(crate) fn for_submit(producer: Option<(u128, u64)>, next_offset: Option<u64>
     }
 }
 
-/// Parses a start position: an exclusive [`Position`], a cursor name, or `None` for new records only.
+/// Parses a start position: an exclusive SeqId, a cursor name, or `None` for new records only.
 pub(crate) fn start(value: &Bound<'_, PyAny>) -> PyResult<Start> {
     if value.is_none() {
         return Ok(Start::Now);
     }
-    match value.extract() {
-        Ok(Position(stratalog::Position::SeqId(seq_id))) => return Ok(Start::After(seq_id)),
-        Ok(Position(stratalog::Position::LogOffset(offset))) => return Ok(Start::At(offset.next())),
-        Err(_) => {}
+    if let Ok(seq_id) = value.extract() {
+        return Ok(Start::After(SeqId(seq_id)));
     }
-    let name: String = value
-        .extract()
-        .map_err(|_| expected("a non-negative SeqId or LogOffset, a cursor name or None", value))?;
+    let name: String =
+        value.extract().map_err(|_| expected("a non-negative SeqId, a cursor name or None", value))?;
     Ok(Start::cursor(name))
-}
-
-/// A SeqId, given as an integer, or a `stratalog.LogOffset`.
-pub(crate) struct Position(pub(crate) stratalog::Position);
-
-impl FromPyObject<'_, '_> for Position {
-    type Error = PyErr;
-
-    fn extract(value: Borrowed<'_, '_, PyAny>) -> PyResult<Self> {
-        Ok(Position(match value.getattr_opt("log_offset")? {
-            Some(offset) => LogOffset(offset.extract()?).into(),
-            None => SeqId(value.extract()?).into(),
-        }))
-    }
 }
 
 /// Parses the options of a subscription.

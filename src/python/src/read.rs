@@ -1,12 +1,10 @@
 //! Reads raw records from a local log.
 
-use std::ops;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use pyo3::prelude::*;
 use pyo3::types::PyList;
-use stratalog::{Position, StreamId};
 
 use crate::errors::exception;
 use crate::pool::SIGNAL_CHECK_INTERVAL;
@@ -24,48 +22,17 @@ struct ReaderState {
 }
 
 impl Reader {
-    /// Opens a reader for the records in `(start, end]` of one stream, or of all streams. Without a `start`,
-    /// it begins at the oldest remaining record.
+    /// Calls `open` once a read-only log has caught up with its writer.
     pub(crate) fn open(
+        py: Python<'_>,
         log: &stratalog::Log,
-        stream: Option<StreamId>,
-        start: Option<Position>,
-        end: Option<Position>,
-    ) -> stratalog::Result<Reader> {
-        log.refresh()?;
-        let seq_ids = range(start, end, |position| match position {
-            Position::SeqId(seq_id) => Some(seq_id),
-            Position::LogOffset(_) => None,
-        });
-        let log_offsets = range(start, end, |position| match position {
-            Position::LogOffset(log_offset) => Some(log_offset),
-            Position::SeqId(_) => None,
-        });
-        let reader = match (stream, seq_ids, log_offsets) {
-            (Some(stream), Some(seq_ids), _) => log.stream(stream).read(seq_ids)?,
-            (Some(stream), _, Some(log_offsets)) => log.stream(stream).read(log_offsets)?,
-            (None, Some(seq_ids), _) => log.reader(seq_ids)?,
-            _ => {
-                let message = "`start` and `end` must both be SeqIds, or both be log offsets of one stream";
-                return Err(stratalog::Error::Invalid(message.to_owned()));
-            }
-        };
-        Ok(Reader(ProcessLocal::new(Mutex::new(ReaderState {
-            reader: reader.with_forks(),
-            deferred_error: None,
-        }))))
+        open: impl FnOnce() -> stratalog::Result<stratalog::Reader> + Send,
+    ) -> PyResult<Reader> {
+        let reader = py
+            .detach(|| log.refresh().and_then(|_| open()).map(stratalog::Reader::with_forks))
+            .map_err(exception)?;
+        Ok(Reader(ProcessLocal::new(Mutex::new(ReaderState { reader, deferred_error: None }))))
     }
-}
-
-/// Returns the range `(start, end]`, or `None` if `convert` rejects either position.
-fn range<T>(
-    start: Option<Position>,
-    end: Option<Position>,
-    convert: fn(Position) -> Option<T>,
-) -> Option<(ops::Bound<T>, ops::Bound<T>)> {
-    let start =
-        start.map_or(Some(ops::Bound::Unbounded), |start| convert(start).map(ops::Bound::Excluded))?;
-    Some((start, end.map_or(Some(ops::Bound::Unbounded), |end| convert(end).map(ops::Bound::Included))?))
 }
 
 impl ReaderState {

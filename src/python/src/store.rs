@@ -1,11 +1,13 @@
 //! The native handle to an open log.
 
 use std::collections::BTreeMap;
+use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::sync::Arc;
 use std::time::Duration;
 
 use pyo3::prelude::*;
 use pyo3::types::PyDict;
+use stratalog::backend::{PAGE_BYTES, PAGE_RECORDS};
 use stratalog::ingest::Cancellation;
 use stratalog::ingest::{Consumer as _, Error, Ingest, IngestOptions, LogRecord, Producer as _};
 use stratalog::{Error as LogError, Log, LogOffset, ProducerId, SeqId, StreamId, StreamName, SubscriptionId};
@@ -15,7 +17,6 @@ use crate::callback::Callback;
 use crate::errors::{exception, invalid_argument, unexpected_value};
 use crate::handle::{AppendedTuple, Handle, appended_tuple};
 use crate::location::{Directory, reject_postgres};
-use crate::options::Position;
 use crate::pending::Pending;
 use crate::pool::{interruptible, with_timeout};
 use crate::process::ProcessLocal;
@@ -99,13 +100,38 @@ impl Store {
         &self,
         py: Python<'_>,
         stream: Option<Stream>,
-        start: Option<Position>,
-        end: Option<Position>,
+        start: Option<u64>,
+        end: Option<u64>,
     ) -> PyResult<Reader> {
         let log = self.log()?;
-        let stream = stream.map(|stream| stream.id);
-        py.detach(|| Reader::open(log, stream, start.map(|start| start.0), end.map(|end| end.0)))
-            .map_err(exception)
+        let range =
+            (start.map(SeqId).map_or(Unbounded, Excluded), end.map(SeqId).map_or(Unbounded, Included));
+        Reader::open(py, log, || match stream {
+            Some(stream) => log.stream(stream.id).read(range),
+            None => log.reader(range),
+        })
+    }
+
+    fn read_offsets(
+        &self,
+        py: Python<'_>,
+        stream: Stream,
+        start: u64,
+        stop: Option<u64>,
+    ) -> PyResult<Reader> {
+        let log = self.log()?;
+        let range = (Included(LogOffset(start)), stop.map(LogOffset).map_or(Unbounded, Excluded));
+        Reader::open(py, log, || log.stream(stream.id).read_offsets(range))
+    }
+
+    /// Returns the first page of the decoded records with the log offsets `start..stop`.
+    fn read_page(&self, py: Python<'_>, stream: Stream, start: u64, stop: Option<u64>) -> PyResult<Records> {
+        let start = start.max(1);
+        let count = stop.unwrap_or(u64::MAX).saturating_sub(start).min(PAGE_RECORDS as u64) as usize;
+        self.run(py, move |ingest| {
+            ingest.collection(stream.id).read_page(LogOffset(start), count, PAGE_BYTES)
+        })
+        .map(Records)
     }
 
     /// Opens a reader for the decoded records of a collection.
@@ -218,14 +244,9 @@ impl Store {
         self.run(py, move |ingest| ingest.collection(stream.id).cursor(&name).open()).map(cursor_tuple)
     }
 
-    fn advance_cursor(
-        &self,
-        py: Python<'_>,
-        stream: Stream,
-        name: String,
-        to: Position,
-    ) -> PyResult<CursorTuple> {
-        self.run(py, move |ingest| ingest.collection(stream.id).cursor(&name).advance(to.0)).map(cursor_tuple)
+    fn advance_cursor(&self, py: Python<'_>, stream: Stream, name: String, to: u64) -> PyResult<CursorTuple> {
+        self.run(py, move |ingest| ingest.collection(stream.id).cursor(&name).advance(SeqId(to)))
+            .map(cursor_tuple)
     }
 
     fn rollback_cursor(
@@ -233,9 +254,9 @@ impl Store {
         py: Python<'_>,
         stream: Stream,
         name: String,
-        to: Position,
+        to: u64,
     ) -> PyResult<CursorTuple> {
-        self.run(py, move |ingest| ingest.collection(stream.id).cursor(&name).rollback(to.0))
+        self.run(py, move |ingest| ingest.collection(stream.id).cursor(&name).rollback(SeqId(to)))
             .map(cursor_tuple)
     }
 
@@ -276,9 +297,9 @@ impl Store {
     }
 
     /// Purges through `upto`, or through the slowest cursor, and returns the SeqId of the purge point.
-    fn purge(&self, py: Python<'_>, stream: Stream, upto: Option<Position>) -> PyResult<Option<u64>> {
+    fn purge(&self, py: Python<'_>, stream: Stream, upto: Option<u64>) -> PyResult<Option<u64>> {
         let point = self.run(py, move |ingest| match upto {
-            Some(upto) => ingest.collection(stream.id).purge(upto.0).map(Some),
+            Some(upto) => ingest.collection(stream.id).purge(SeqId(upto)).map(Some),
             None => ingest.purge_log(stream.id),
         })?;
         Ok(point.map(|point| point.seq_id.0))
@@ -308,10 +329,10 @@ impl Store {
         Ok(streams.collect())
     }
 
-    /// Skips ahead so that the next record is assigned SeqId `next`.
-    fn continue_at(&self, py: Python<'_>, next: u64) -> PyResult<()> {
+    /// Raises an exception unless `seq_id` is in the history of a local log.
+    fn check_position(&self, py: Python<'_>, seq_id: u64) -> PyResult<()> {
         let log = self.log()?;
-        py.detach(|| log.admin().continue_at(SeqId(next))).map_err(exception)
+        py.detach(|| log.check_position(SeqId(seq_id))).map_err(exception)
     }
 
     /// Creates `target` with the records of `source`, without copying them.

@@ -25,7 +25,9 @@ def test_concurrent_submits_spawn_no_threads(tmp_path: Path) -> None:
     with Ingest.open(tmp_path) as ingest:
         before = set(threading.enumerate())
         ranges = asyncio.run(submit_all(ingest))
-        assert sorted(seq_id for seq_ids in ranges for seq_id in seq_ids) == list(range(2, 502))
+        assert sorted(seq_id for seq_ids in ranges for seq_id in seq_ids) == [
+            ranges[0][0] + k for k in range(500)
+        ]
         assert set(threading.enumerate()) <= before
 
 
@@ -91,19 +93,18 @@ def test_append_async(tmp_path: Path) -> None:
         return await log.stream("events").append_async([b"a", b"b"])
 
     with stratalog.Log.open(tmp_path) as log:
-        assert asyncio.run(run(log)) == range(2, 4)
+        assert list(asyncio.run(run(log))) == [log.newest_seq_id - 1, log.newest_seq_id]
 
 
 def test_appends_keep_their_order_under_backpressure(tmp_path: Path) -> None:
     async def run() -> list[range]:
         async with stratalog.Log.open(tmp_path, queue_bytes=1 << 16) as log:
             # A small batch could overtake a large one that is waiting for capacity.
-            appends = (
-                log.stream("events").append_async(bytes(k % 2 << 14), producer=(7, k + 1)) for k in range(200)
-            )
+            appends = (log.stream("events").append_async(bytes(k % 2 << 14)) for k in range(200))
             return await asyncio.gather(*appends)
 
-    assert [seq_ids[0] for seq_ids in asyncio.run(run())] == list(range(2, 202))
+    ranges = asyncio.run(run())
+    assert [seq_ids[0] - ranges[0][0] for seq_ids in ranges] == list(range(200))
 
 
 def test_concurrent_retries_are_stored_once_and_in_order(tmp_path: Path) -> None:
@@ -153,9 +154,7 @@ def test_concurrent_retries_are_stored_once_and_in_order(tmp_path: Path) -> None
 
 def test_cancelled_submits_do_not_reorder_others(ingest: Ingest) -> None:
     async def run() -> None:
-        submits = (
-            ingest.collection("notes").append_async([{"id": str(k)}]) for k in range(100)
-        )
+        submits = (ingest.collection("notes").append_async([{"id": str(k)}]) for k in range(100))
         tasks = list(map(asyncio.create_task, submits))
         await asyncio.sleep(0)
         for task in tasks[::2]:

@@ -7,7 +7,7 @@ from uuid import UUID, uuid4
 
 import pytest
 import stratalog
-from stratalog import PermanentError, Ingest, LogOffset, Records, errors
+from stratalog import PermanentError, Ingest, Records, errors
 
 
 def wait_until(condition: Callable[[], bool]) -> None:
@@ -61,8 +61,9 @@ def test_start_and_end_can_be_seq_ids_or_a_cursor(ingest: Ingest) -> None:
 
 
 def test_uncommitted_start_is_rejected(ingest: Ingest) -> None:
+    (last,) = ingest.collection("notes").append(ids("a"))
     with pytest.raises(errors.NotCommittedError):
-        ingest.collection("notes").subscribe(print, 7)
+        ingest.collection("notes").subscribe(print, last + 7)
 
 
 def test_duplicate_subscription_id_is_rejected(ingest: Ingest) -> None:
@@ -71,7 +72,9 @@ def test_duplicate_subscription_id_is_rejected(ingest: Ingest) -> None:
             ingest.collection("notes").subscribe(print, id="indexer")
 
 
-def test_exception_in_callback_is_logged_and_retried(ingest: Ingest, caplog: pytest.LogCaptureFixture) -> None:
+def test_exception_in_callback_is_logged_and_retried(
+    ingest: Ingest, caplog: pytest.LogCaptureFixture
+) -> None:
     calls: list[list[str]] = []
 
     def fail_twice(records: Records) -> None:
@@ -147,12 +150,14 @@ def test_purge_stops_at_slowest_cursor(ingest: Ingest) -> None:
         ingest.collection("notes").subscribe(print, 0)
 
 
-@pytest.mark.parametrize("start", [0, 1])
-def test_read_from_a_purged_position_fails(ingest: Ingest, start: int) -> None:
+@pytest.mark.parametrize("from_zero", [False, True])
+def test_read_from_a_purged_position_fails(ingest: Ingest, from_zero: bool) -> None:
     async def follow() -> None:
         await anext(ingest.collection("notes").follow(start))
 
-    ingest.collection("notes").purge(ingest.collection("notes").append(ids("a", "b", "c"))[1])
+    first, second, _ = ingest.collection("notes").append(ids("a", "b", "c"))
+    ingest.collection("notes").purge(second)
+    start = 0 if from_zero else first
     with pytest.raises(errors.PurgedError):
         next(ingest.collection("notes").read(start))
     with pytest.raises(errors.PurgedError):
@@ -160,17 +165,16 @@ def test_read_from_a_purged_position_fails(ingest: Ingest, start: int) -> None:
     assert [record.id for record in ingest.collection("notes").read()] == ["c"]
 
 
-def test_positions_can_be_log_offsets(ingest: Ingest) -> None:
+def test_read_by_log_offset(ingest: Ingest) -> None:
     notes = ingest.collection("notes")
     assert notes.stats() == (0, range(1, 1))
-    first, second, last = notes.append(ids("a", "b", "c"))
-    assert [record.id for record in notes.read(LogOffset(1))] == ["b", "c"]
-    assert notes.cursor("indexer").advance(LogOffset(3)).seq_id == last
-    assert notes.cursor("indexer").rollback(LogOffset(2)).seq_id == second
-    assert notes.purge(LogOffset(1)) == first
+    first, _, last = notes.append(ids("a", "b", "c"))
+    assert [record.id for record in notes.read_offsets(2)] == ["b", "c"]
+    assert [record.id for record in notes.read_offsets(1, 3)] == ["a", "b"]
+    assert notes.purge(first) == first
     assert notes.stats() == (last, range(2, 4))
     with pytest.raises(errors.PurgedError):
-        next(notes.read(LogOffset(0)))
+        next(notes.read_offsets(1))
 
 
 def test_cursor_results_and_reset_error(ingest: Ingest) -> None:

@@ -80,9 +80,10 @@ INVALID_CALLS: dict[str, tuple[str, Callable[[Any], object]]] = {
 @pytest.mark.parametrize("case", INVALID_CALLS)
 def test_invalid_call_is_rejected(ingest: Ingest, case: str) -> None:
     expected, call = INVALID_CALLS[case]
+    newest = ingest.newest_seq_id
     with pytest.raises(errors.InvalidArgumentError, match=expected):
         call(ingest)
-    assert (ingest.newest_seq_id, ingest.collection("notes").cursors()) == (5, [])
+    assert (ingest.newest_seq_id, ingest.collection("notes").cursors()) == (newest, [])
 
 
 def test_open_rejects_none() -> None:
@@ -91,7 +92,7 @@ def test_open_rejects_none() -> None:
 
 
 def test_purged_error_gives_resume_position(ingest: Ingest) -> None:
-    ingest.collection("notes").purge(3)
+    ingest.collection("notes").purge(ingest.newest_seq_id - 2)
     with pytest.raises(errors.PurgedError) as excinfo:
         ingest.collection("notes").subscribe(lambda _: None)
     seen: list[str] = []
@@ -113,7 +114,7 @@ def test_keyboard_interrupt_propagates_from_inline_callback(ingest: Ingest) -> N
         ingest.collection("other").subscribe(consume, inline=True)
     with pytest.raises(KeyboardInterrupt):
         ingest.collection("other").append([{"id": "a"}])
-    assert ingest.newest_seq_id == 7
+    assert ingest.collection("other").stats().log_offsets == range(1, 2)
     with pytest.raises(KeyboardInterrupt):
         ingest.collection("notes").subscribe(interrupt, inline=True)
     ingest.collection("third").append([{"id": "a"}])

@@ -50,13 +50,13 @@ def test_unreferenced_log_closes_after_last_unsubscribe(tmp_path: Path) -> None:
 def test_connection_survives_restart_but_rejects_different_log(tmp_path: Path) -> None:
     with service(tmp_path / "log") as address:
         ingest = stratalog.connect(address)
-        ingest.collection("notes").append([{"id": "a"}])
+        (saved,) = ingest.collection("notes").append([{"id": "a"}])
     listen = address.removeprefix("http://")
     with ingest:
         with service(tmp_path / "log", listen):
             assert len(list(ingest.collection("notes").read())) == 1
         with service(tmp_path / "other", listen):
-            with pytest.raises(errors.RepairError, match="replaced or rolled back"):
-                list(ingest.collection("notes").read())
-            with pytest.raises(errors.RepairError, match="replaced or rolled back"):
+            with pytest.raises(errors.DivergedError):
+                list(ingest.collection("notes").read(saved))
+            with pytest.raises(errors.DivergedError):
                 ingest.collection("notes").append([{"id": "b"}])

@@ -11,7 +11,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import stratalog
-from stratalog import Log, LogOffset, errors, Stream
+from stratalog import Log, errors, Stream
 
 from .conftest import files_containing
 from .test_contract import wait_until
@@ -24,23 +24,22 @@ def payloads(source: Log | Stream, *args: object, **options: object) -> list[byt
 
 def test_records_survive_reopen(tmp_path: Path) -> None:
     with Log.open(tmp_path / "log") as log:
-        # A new name uses one SeqId.
-        assert log.stream("events").append([b"a", b"b"]) == range(2, 4)
-        assert log.stream("others").append(b"c") == range(5, 6)
+        a, b = log.stream("events").append([b"a", b"b"])
+        log.stream("others").append(b"c")
     with Log.open(tmp_path / "log") as log:
         assert payloads(log) == [b"a", b"b", b"c"]
         assert payloads(log.stream("events")) == [b"a", b"b"]
-        assert payloads(log.stream("events"), 2) == [b"b"]
-        assert payloads(log, 0, 3) == [b"a", b"b"]
+        assert payloads(log.stream("events"), a) == [b"b"]
+        assert payloads(log, 0, b) == [b"a", b"b"]
 
 
 def test_sync_stat_and_stream_names(tmp_path: Path) -> None:
     with Log.open(tmp_path / "log", durability="buffered") as log:
-        log.stream("events").append([b"a", b"b"])
+        _, last = log.stream("events").append([b"a", b"b"])
         log.sync()
         assert list(log.stream_names().values()) == ["events"]
         stat = log.stat()
-        assert stat["durable"] == stat["committed"] == 3
+        assert stat["durable"] == stat["committed"] == last
 
 
 def test_acknowledged_records_survive_sigkill(tmp_path: Path) -> None:
@@ -139,8 +138,8 @@ def test_memory_is_read_only_buffer() -> None:
 def test_snapshot_restore_compact_and_verify(tmp_path: Path) -> None:
     with Log.open(tmp_path / "log") as log:
         log.stream("events").append([b"a" * 1000] * 1000)
-        log.stream("others").append(b"b")
-        assert log.snapshot(tmp_path / "copy")["seq_id"] == 1003
+        (last,) = log.stream("others").append(b"b")
+        assert log.snapshot(tmp_path / "copy")["seq_id"] == last
         log.stream("events").delete()
         with pytest.raises(errors.InvalidDestinationError, match="new or empty directory"):
             log.snapshot(tmp_path / "copy")
@@ -272,9 +271,8 @@ def test_read_by_log_offset() -> None:
     with Log.ephemeral() as log:
         events = log.stream("events")
         events.append([b"a", b"b", b"c"])
-        assert [record.payload for record in events.read(LogOffset(1), LogOffset(2))] == [b"b"]
-        with pytest.raises(errors.InvalidArgumentError):
-            next(events.read(LogOffset(1), 3))
+        assert [record.payload for record in events.read_offsets(2, 3)] == [b"b"]
+        assert [record.payload for record in events.read_offsets(2)] == [b"b", b"c"]
 
 
 def test_io_error_has_an_errno(tmp_path):

@@ -125,7 +125,7 @@ def test_records_around_undecodable_payload_are_readable(tmp_path: Path) -> None
 def test_columns_round_trip() -> None:
     vectors = np.arange(6, dtype=np.float32).reshape(3, 2)
     with Ingest.ephemeral() as ingest:
-        ingest.collection("notes").append_columns(
+        seq_ids = ingest.collection("notes").append_columns(
             ["a", "b", "c"],
             embeddings=vectors,
             documents=["first", None, "third"],
@@ -138,7 +138,7 @@ def test_columns_round_trip() -> None:
         assert np.array_equal(batch.embeddings, vectors)
         assert batch.documents == ["first", None, "third"]
         assert batch.metadatas == [None, {}, {"k": 1}]
-        assert (batch.seq_ids.tolist(), batch.log_offsets.tolist()) == ([2, 3, 4], [1, 2, 3])
+        assert (batch.seq_ids.tolist(), batch.log_offsets.tolist()) == (list(seq_ids), [1, 2, 3])
         assert (len(batch), batch[-1].id, [record.id for record in batch]) == (3, "c", ["a", "b", "c"])
 
 
@@ -189,10 +189,12 @@ def test_embedding_view_outlives_log() -> None:
 
 def test_repr() -> None:
     with Ingest.ephemeral() as ingest:
-        ingest.collection("notes").append([{"id": "a", "embedding": [0.5]}])
+        (n,) = ingest.collection("notes").append([{"id": "a", "embedding": [0.5]}])
         (batch,) = ingest.collection("notes").read_batches()
-        assert repr(batch) == "Records(<1 records, SeqIds 2 to 2>)"
-        assert repr(batch[0]) == "LogRecord(seq_id=2, operation='upsert', id=\"a\", embedding=<1 dimensions>)"
+        assert repr(batch) == f"Records(<1 records, SeqIds {n} to {n}>)"
+        assert (
+            repr(batch[0]) == f"LogRecord(seq_id={n}, operation='upsert', id=\"a\", embedding=<1 dimensions>)"
+        )
         assert repr(ingest) == "<Ingest in memory, open>"
     assert repr(ingest) == "<Ingest in memory, closed>"
     assert stratalog.__version__

@@ -12,7 +12,7 @@
 
 from ._native import VERSION as __version__
 from ._native import LogRecord, Record, Records, restore, verify
-from .base import Cursor, LogOffset, Retention, StreamCursor, StreamInfo, StreamStats
+from .base import Cursor, Retention, StreamCursor, StreamInfo, StreamStats
 from .errors import Error, PermanentError
 from .ingest import Collection, Ingest, Subscription
 from .log import Log, Stream
@@ -26,7 +26,6 @@ __all__ = [
     "Error",
     "Ingest",
     "Log",
-    "LogOffset",
     "LogRecord",
     "Metadata",
     "MetadataValue",

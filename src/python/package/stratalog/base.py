@@ -10,7 +10,6 @@ import threading
 import weakref
 from collections.abc import Iterable
 from contextlib import suppress
-from dataclasses import dataclass
 from typing import Any, Literal, NamedTuple, TypedDict
 from uuid import UUID
 
@@ -32,17 +31,6 @@ Producer = tuple[int | UUID, int]
 
 _EXIT_TIMEOUT = 2.0
 """Seconds that an exiting program waits for the callbacks of each log."""
-
-
-@dataclass(frozen=True)
-class LogOffset:
-    """Marks a position as a log offset, which counts the records of one stream from 1."""
-
-    log_offset: int
-
-
-Position = int | LogOffset
-"""A position in a stream. A plain integer is a SeqId."""
 
 
 class Retention(TypedDict, total=False):
@@ -81,9 +69,8 @@ class Options(CommonOptions, total=False):
     """With ``"sync"`` (the default), acknowledged records survive power loss. With ``"buffered"``, they
     survive a process crash. A number selects buffered writes with a sync at that interval, in seconds.
 
-    A power loss can take back buffered records and reuse their positions, so call ``sync`` before storing
-    one that an append, a read or a lookup has returned. ``subscribe`` and ``follow`` deliver only durable
-    records."""
+    A power loss can take back buffered records, whose SeqIds then raise ``DivergedError``. ``subscribe`` and
+    ``follow`` deliver only durable records."""
     segment_bytes: int
     """The size of a segment file. Defaults to 64 MiB."""
     checkpoint_bytes: int
@@ -152,8 +139,8 @@ class StreamCursor:
         """
         return Cursor(*self._store.open_cursor(self._stream, self.name))
 
-    def advance(self, to: Position) -> Cursor:
-        """Durably move the cursor forward to a SeqId or ``LogOffset``, creating it if necessary.
+    def advance(self, to: int) -> Cursor:
+        """Durably move the cursor forward to a SeqId, creating it if necessary.
 
         Raises:
             CursorResetError: The cursor was rolled back or removed while it was in use, or it has ever been
@@ -162,8 +149,8 @@ class StreamCursor:
         """
         return Cursor(*self._store.advance_cursor(self._stream, self.name, to))
 
-    def rollback(self, to: Position) -> Cursor:
-        """Move the cursor back to a SeqId or ``LogOffset``, which must not precede the purge point.
+    def rollback(self, to: int) -> Cursor:
+        """Move the cursor back to a SeqId, which must not precede the purge point.
 
         The cursor must be opened again before it can advance.
         """
@@ -217,8 +204,8 @@ class BaseStream:
         """Return the stream's attributes by key."""
         return self._store.attributes(self.name)
 
-    def purge(self, upto: Position) -> int | None:
-        """Remove the records through a SeqId or ``LogOffset``, and return the SeqId of the purge point.
+    def purge(self, upto: int) -> int | None:
+        """Remove the records through a SeqId, and return the SeqId of the purge point.
 
         Raises:
             BlockedByCursorError: A cursor has not reached ``upto``.

@@ -20,7 +20,6 @@ from .base import (
     BaseLog,
     BaseStream,
     CommonOptions,
-    Position,
     Producer,
     StreamName,
     forget_subscriptions,
@@ -179,21 +178,21 @@ class Collection(BaseStream):
         batch = _column_batch(operation, ids, embeddings, documents, uris, metadatas)
         return await self._append_async(batch, producer, next_offset)
 
-    def read(self, start: Position | str | None = None, end: int | None = None) -> Iterator[_native.LogRecord]:
-        """Yield records after ``start`` (a SeqId, ``LogOffset`` or cursor name), through SeqId ``end``.
+    def read(self, start: int | str | None = None, end: int | None = None) -> Iterator[_native.LogRecord]:
+        """Yield records after ``start`` (a SeqId or cursor name), through SeqId ``end``.
 
         By default, the read begins at the oldest remaining record. It syncs the records of a buffered log
         first, unless the log is read-only.
 
         Raises:
             PurgedError: Records after ``start`` have been purged.
-            NotCommittedError: The log ends before ``start``, for example because it lost unsynced records.
+            DivergedError: The log has lost the record at ``start``, for example in a restore.
         """
         for batch in self.read_batches(start, end):
             yield from batch
 
     def read_batches(
-        self, start: Position | str | None = None, end: int | None = None, *, max_batch_records: int = 1024
+        self, start: int | str | None = None, end: int | None = None, *, max_batch_records: int = 1024
     ) -> Iterator[_native.Records]:
         """Yield the same records as ``read``, in batches that provide column access."""
         if start is None:
@@ -204,8 +203,20 @@ class Collection(BaseStream):
         while batch := pull.try_next():
             yield batch
 
+    def read_offsets(self, start: int, stop: int | None = None) -> Iterator[_native.LogRecord]:
+        """Yield the records whose log offsets, which count from 1, are in ``range(start, stop)``.
+
+        A restored log assigns offsets again, so use ``read`` to resume from a saved position.
+
+        Raises:
+            PurgedError: The record at ``start`` has been purged.
+        """
+        while page := self._store.read_page(self.name, start, stop):
+            yield from page
+            start = page[-1].log_offset + 1
+
     def follow(
-        self, start: Position | str | None = 0, end: int | None = None, *, max_batch_records: int = 1024
+        self, start: int | str | None = 0, end: int | None = None, *, max_batch_records: int = 1024
     ) -> Follower:
         """Return an asynchronous iterator over batches of existing records and then new ones.
 
@@ -217,7 +228,7 @@ class Collection(BaseStream):
     def subscribe(
         self,
         consume: Callable[[_native.Records], object],
-        start: Position | str | None = 0,
+        start: int | str | None = 0,
         end: int | None = None,
         *,
         dead_letter: Callable[[_native.LogRecord, str], object] | None = None,
@@ -231,7 +242,7 @@ class Collection(BaseStream):
 
         Args:
             consume: A synchronous function that handles one batch.
-            start: An exclusive SeqId or ``LogOffset``, a cursor name, or ``None`` for new records only.
+            start: An exclusive SeqId, a cursor name, or ``None`` for new records only.
             end: The last SeqId to deliver.
             dead_letter: If set, ``PermanentError`` splits the batch until a single record fails. This
                 function receives that record and the error message, and delivery continues after it.
@@ -260,9 +271,8 @@ class Ingest(BaseLog):
     """A durable queue of operations on collections, which consumers receive in order.
 
     >>> with Ingest.ephemeral() as ingest:
-    ...     ingest.collection("notes").append_columns(["a", "b"], embeddings=[[0.5, 1.0], [1.0, 0.5]])
+    ...     seq_ids = ingest.collection("notes").append_columns(["a", "b"], embeddings=[[0.5, 1.0], [1.0, 0.5]])
     ...     next(ingest.collection("notes").read_batches()).embeddings.shape
-    range(2, 4)
     (2, 2)
     """
 

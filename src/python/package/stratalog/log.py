@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 from . import _native
-from .base import BaseLog, BaseStream, Position, Producer, StreamName
+from .base import BaseLog, BaseStream, Producer, StreamName
 
 _READ_BATCH_RECORDS = 1024
 
@@ -38,27 +38,30 @@ class Stream(BaseStream):
         return await self._append_async(_batch(payloads), producer, next_offset)
 
     def read(
-        self, start: Position | None = None, end: Position | None = None, *, wait: bool | float = False
+        self, start: int | None = None, end: int | None = None, *, wait: bool | float = False
     ) -> Iterator[_native.Record]:
-        """Yield the committed records in ``(start, end]``, which are SeqIds or ``LogOffset`` values.
+        """Yield the committed records in ``(start, end]``, which are SeqIds.
 
         By default, the read begins at the oldest remaining record. With ``wait=True``, the iterator blocks
         for new records indefinitely. A number sets an idle timeout in seconds.
 
         Raises:
             PurgedError: Records after ``start`` have been purged.
-            NotCommittedError: The log ends before ``start``, for example because it lost unsynced records.
+            DivergedError: The log has lost the record at ``start``, for example in a restore.
         """
         yield from _records(self._store.read(self.name, start, end), wait)
+
+    def read_offsets(self, start: int, stop: int | None = None) -> Iterator[_native.Record]:
+        """Yield the records whose log offsets are in ``range(start, stop)``. See ``Collection.read_offsets``."""
+        yield from _records(self._store.read_offsets(self.name, start, stop), False)
 
 
 class Log(BaseLog):
     """A log of byte records, grouped into streams.
 
     >>> with Log.ephemeral() as log:
-    ...     log.stream("events").append([b"first", b"second"])
+    ...     seq_ids = log.stream("events").append([b"first", b"second"])
     ...     [record.payload for record in log.stream("events").read()]
-    range(2, 4)
     [b'first', b'second']
     """
 

@@ -86,7 +86,9 @@ def test_log_behind_segments_is_rejected(tmp_path: Path) -> None:
     close_all()
     shutil.rmtree(data / "stratalog")
     os.rename(tmp_path / "backup", data / "stratalog")
-    with pytest.raises(RuntimeError, match="applied SeqId 20, but the log ends at 10"):
+    with stratalog.Log.open(data / "stratalog") as log:
+        log.stream("other").append(b"takes the log past the lost SeqIds")
+    with pytest.raises(RuntimeError, match="which the log has lost"):
         open_client(data)
 
     # The documented way to accept the loss.

@@ -109,9 +109,9 @@ def test_list_metadata_is_rejected_only_with_segments(tmp_path: Path) -> None:
 
 def test_reaching_end_does_not_affect_other_subscriptions(log: StrataLog) -> None:
     collection, first, second = uuid4(), Recorder(), Recorder()
-    log.subscribe(collection, first, start=0, end=2)
+    log.subscribe(collection, first, start=0, end=log.submit_embedding(collection, record("a")) + 1)
     log.subscribe(collection, second, start=0)
-    for id in "abc":
+    for id in "bc":
         log.submit_embedding(collection, record(id))
     assert (first.ids, second.ids) == (["a", "b"], ["a", "b", "c"])
 

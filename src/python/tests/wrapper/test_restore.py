@@ -5,13 +5,13 @@ import re
 import signal
 import time
 from contextlib import contextmanager
-from shutil import copytree
+from shutil import copytree, rmtree
 
 import chromadb
 import pytest
 import stratalog.chroma
 from stratalog.chroma.wrapper.replica import Replica
-from stratalog.errors import ConflictError, InvalidArgumentError
+from stratalog.errors import ConflictError, DivergedError, InvalidArgumentError
 
 from .conftest import persistent, rebuild, unapplied, wrap
 from .workload import contents
@@ -63,12 +63,59 @@ def test_older_log_does_not_overwrite_newer_records(history, stock, tmp_path, lo
             wrap(stock, backup)
         upsert(backup, "b", 4, resync=True)
     else:
-        upsert(backup, "b", 4, unapplied)  # Reuses a SeqId that Chroma has passed.
+        upsert(backup, "b", 4, unapplied)
         wrap(stock, backup).close()
     assert stock.get_collection("main").peek()["embeddings"].tolist() == [[3], [4]]
     upsert(tmp_path / "new", "c", 5, resync=True)
     with pytest.raises(ConflictError):
         wrap(stock, backup)
+
+
+@pytest.mark.parametrize(("restore", "history"), [(stratalog.restore, True), (copytree, False)])
+def test_restored_backlog_does_not_overwrite_a_server(restore, history, server, tmp_path, log, fresh):
+    def upsert(day, open=wrap):
+        with open(server.client, log, history=history) as client:
+            client.get_or_create_collection("main").upsert("day", [1], documents=day)
+
+    def documents():
+        return server.client.get_collection("main").get()["documents"]
+
+    upsert("monday", unapplied)
+    if restore is copytree:
+        copytree(log, tmp_path / "backup")
+    else:
+        with stratalog.Ingest.open(log) as ingest:
+            ingest.snapshot(tmp_path / "backup")
+    upsert("tuesday")
+    rmtree(log)
+    restore(tmp_path / "backup", log)
+    for _ in range(2):
+        with pytest.raises(ConflictError, match="restored or copied.*resync"):
+            wrap(server.client, log)
+    with wrap(server.client, log, resync=True) as client:
+        assert [letter.record["document"] for letter in client.dead_letters()] == ["monday"]
+    assert documents() == ["tuesday"]
+    if history:
+        rebuild(fresh, log)
+        assert contents(fresh) == contents(server.client)
+
+    # Neither a renamed log nor a copy without a backlog needs a resync.
+    upsert("wednesday", unapplied)
+    wrap(server.client, log.rename(tmp_path / "renamed")).close()
+    wrap(server.client, copytree(tmp_path / "renamed", log)).close()
+    assert documents() == ["wednesday"]
+
+
+def test_rebuild_until_a_lost_position_is_refused(stock, tmp_path, log, fresh):
+    with wrap(stock, log, history=True) as client:
+        client.create_collection("main")
+    backup = copytree(log, tmp_path / "backup")
+    with wrap(stock, log) as client:
+        client.get_collection("main").add("a", [1])
+        lost = client.flush()
+    wrap(stock, backup, resync=True).close()
+    with pytest.raises(DivergedError):
+        rebuild(fresh, backup, until=lost)
 
 
 def test_new_log_does_not_replace_one_with_a_backlog(stock, tmp_path, log):

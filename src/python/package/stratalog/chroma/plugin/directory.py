@@ -20,6 +20,7 @@ from chromadb.config import Settings
 from chromadb.db.impl.sqlite import SqliteDB
 
 from ... import _native
+from ...errors import DivergedError, NotCommittedError
 from ..wrapper.database import sync_path
 
 logger = logging.getLogger("stratalog")
@@ -100,14 +101,13 @@ def open_store(settings: Settings, db: SqliteDB, max_batch_records: int) -> _nat
             raise RuntimeError(
                 f"the log {log_dir} is missing; restore it from a backup. {_reset_advice(directory)}"
             )
-        applied = _max_applied_seq_id(cursor)
         if not in_use:
             _check_queue_is_empty(cursor, directory)
             _quarantine_log(directory)
-            with closing(_native.Store.open(log_dir, False, options)) as store:
-                if applied:  # The segments would skip new records with lower SeqIds.
-                    store.continue_at(applied + 1)
+            _native.Store.open(log_dir, False, options).close()
+            cursor.execute("UPDATE max_seq_id SET seq_id = 0")  # These positions belong to another log.
             write_guard(cursor)
+        (applied,) = cursor.execute("SELECT COALESCE(MAX(seq_id), 0) FROM max_seq_id").fetchone()
         collections = {row[0] for row in cursor.execute("SELECT id FROM collections").fetchall()}
     store = _native.Store.open(log_dir, False, options)
     try:
@@ -132,13 +132,13 @@ def storage_paths(directory: str) -> list[str]:
 
 
 def _check_not_behind(directory: str, store: _native.Store, applied: int) -> None:
-    """Reject a log that would reuse applied SeqIds, which would make the segments diverge silently."""
-    if (committed := store.committed()) < applied:
+    try:
+        store.check_position(applied)
+    except (DivergedError, NotCommittedError) as error:
         raise RuntimeError(
-            f"Chroma's segments in {directory} have applied SeqId {applied}, but the log ends at "
-            f"{committed}, so it has lost records. Restore the directory and its log from the same backup. "
-            + _reset_advice(directory)
-        )
+            f"Chroma's segments in {directory} have applied SeqId {applied}, which the log has lost. Restore "
+            f"the directory and its log from the same backup. {_reset_advice(directory)}"
+        ) from error
 
 
 def _reset_advice(directory: str) -> str:
@@ -182,10 +182,3 @@ def _remove_log(directory: str) -> None:
     os.rename(os.path.join(directory, _LOG_DIR), temp_dir)
     sync_path(Path(directory))
     shutil.rmtree(temp_dir)
-
-
-def _max_applied_seq_id(cursor: Any) -> int:
-    """Return the highest SeqId that any segment has persisted."""
-    seq_ids = [row[0] for row in cursor.execute("SELECT seq_id FROM max_seq_id").fetchall()]
-    # Older versions of Chroma stored them as big-endian bytes.
-    return max((int.from_bytes(n, "big") if isinstance(n, bytes) else n for n in seq_ids), default=0)

@@ -14,7 +14,7 @@ from ..._native import LogRecord, Records
 from ...errors import ClosedError, ConflictError, Error, PermanentError, RetryError
 from ...records import OperationRecord
 from .batching import INSERTS, Request, steps
-from .binding import Binding
+from .binding import ADVICE, Binding
 from .catalog import Base, Catalog
 from .checkpoint import Checkpoint
 from .database import Database, is_rejection
@@ -22,7 +22,7 @@ from .dead_letters import DeadLetters
 from .options import Options
 from .pace import Pace
 from .progress import OwnedProgress
-from .streams import Streams
+from .streams import MARKER, Streams, identify_files
 from .triage import Triage
 
 EMBEDDED_PURGE_DELAY = 1.0
@@ -71,17 +71,19 @@ class Applier:
             progress.save(checkpoint_id=self._checkpoint.id)
 
     def start(self) -> None:
-        if self._progress.state.location != self._database.location:
-            self._progress.save(location=self._database.location)
         writes = self._streams.writes
         if writes.positions().purged > (position := self._progress.state.position):
             raise ConflictError(
                 f"the writes after SeqId {position} were purged from {writes.name} before Chroma applied "
                 "them; restore the log from a backup, or use a new log"
             )
+        files = identify_files(writes.log)
+        if files != self._progress.state.files and not self._checkpoint:
+            self._set_backlog_aside()
+        self._progress.save(location=self._database.location, files=files)
         self._subscription = writes.collection.subscribe(
             self._consume,
-            start=position,
+            start=self._progress.state.position,
             dead_letter=self._dead_letter,
             linger=self._options.linger,
             max_batch_records=self._database.max_batch_size,
@@ -137,6 +139,20 @@ class Applier:
             self.measure(key)
             base = Base(position=self._progress.state.position, after=after, last=last)
             self._catalog.update(key, lambda entry: entry._replace(base=base))
+
+    def _set_backlog_aside(self) -> None:
+        """The original of a copied log may have applied this backlog, and newer writes after it."""
+        writes = self._streams.writes
+        for batch in writes.batches(self._progress.state.position, writes.positions().newest):
+            if not (records := [record for record in batch if record.id != MARKER]):
+                continue
+            if not self._options.resync:
+                raise ConflictError(
+                    "the log was restored or copied, so its unapplied writes could overwrite newer records; "
+                    f"{ADVICE}, which turns those writes into dead letters"
+                )
+            self._dead_letters.set_aside(records)
+            self._progress.save(position=batch[-1].seq_id, offset=batch[-1].log_offset)
 
     def _consume(self, records: Records) -> None:
         try:
@@ -224,7 +240,7 @@ class Applier:
         state, now = self._progress.state, time.time()
         changes: dict[str, Any] = {"position": last.seq_id, "offset": last.log_offset}
         if self._checkpoint:
-            self._checkpoint.save(last.seq_id, last.unix_micros)
+            self._checkpoint.save(last.seq_id)
         else:
             changes["checkpoint_id"] = None  # A server may be running on a formerly embedded database.
         if not self._catalog.history and now >= state.purge_time:

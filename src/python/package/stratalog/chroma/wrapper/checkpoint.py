@@ -20,8 +20,8 @@ from .original import QueuedWrite, last_writes, uses_plugin
 from .progress import OwnedProgress, Progress
 from .streams import FORMAT_VERSION, Stream, check_version, databases, split_id
 
-FORMAT = struct.Struct("<I16sQqq")
-"""The version, ``State.checkpoint_id``, the write's SeqId and time, and the Unix second of saving.
+FORMAT = struct.Struct("<I16sQq")
+"""The version, ``State.checkpoint_id``, the write's SeqId, and the Unix second of saving.
 
 This fits in a sector, so updates are atomic.
 """
@@ -57,8 +57,8 @@ class Checkpoint:
         self._progress = progress
         self.id = progress.state.checkpoint_id or uuid4().hex
 
-    def save(self, seq_id: int, unix_micros: int) -> None:
-        data = FORMAT.pack(FORMAT_VERSION, bytes.fromhex(self.id), seq_id, unix_micros, int(time.time()))
+    def save(self, seq_id: int) -> None:
+        data = FORMAT.pack(FORMAT_VERSION, bytes.fromhex(self.id), seq_id, int(time.time()))
         with open(os.open(self._path, os.O_WRONLY | os.O_CREAT, 0o666), "wb") as file:
             file.write(data)
             file.flush()
@@ -67,7 +67,7 @@ class Checkpoint:
     def is_current(self) -> bool:
         """Return whether the database has every write that the log has applied. This needs no lock."""
         position = self._progress.state.position
-        id, seq_id, *_ = self._read()
+        id, seq_id, _ = self._read()
         return id.hex() == self.id and seq_id >= position
 
     def recover(self, progress: OwnedProgress, catalog: Catalog, history: bool, resync: bool) -> None:
@@ -79,12 +79,11 @@ class Checkpoint:
                     f"the database in {self._path.parent} is older than the log, or was used with another "
                     f"log, according to {self._path.name}; {ADVICE}"
                 )
-            return self.save(state.position, 0)
-        _, seq_id, unix_micros, saved = self._read()
+            return self.save(state.position)
+        _, seq_id, saved = self._read()
         position, offset = state.position, state.offset
         for record in self._writes.records(position):
-            # A restored log assigns the lost SeqIds again, to writes with later times.
-            if record.seq_id > seq_id or record.unix_micros > unix_micros:
+            if record.seq_id > seq_id:
                 break
             position, offset = record.seq_id, record.log_offset
         if position < seq_id and history and not resync:
@@ -99,7 +98,7 @@ class Checkpoint:
                 "or a new log to discard them"
             )
         progress.save(position=position, offset=offset)
-        self.save(position, unix_micros)
+        self.save(position)
 
     def _overtaken(self, catalog: Catalog, position: int, saved: int) -> list[str]:
         """Return the collections with writes after ``position`` that others have changed since ``saved``."""
@@ -120,7 +119,7 @@ class Checkpoint:
                 overtaken[key] = not (is_own or last.id.startswith(UNUSED_PREFIX))
         return sorted(entries[key].name for key in overtaken if overtaken[key])
 
-    def _read(self) -> tuple[bytes, int, int, int]:
+    def _read(self) -> tuple[bytes, int, int]:
         data = self._path.read_bytes() if self._path.exists() else b""
         check_version(int.from_bytes(data[:4], "little"), str(self._path))
-        return FORMAT.unpack(data)[1:] if len(data) == FORMAT.size else (b"", 0, 0, 0)
+        return FORMAT.unpack(data)[1:] if len(data) == FORMAT.size else (b"", 0, 0)

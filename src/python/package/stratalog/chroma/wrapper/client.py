@@ -69,6 +69,7 @@ def wrap(
             backlog, which is how long a read can wait. This does not apply while Chroma is down.
         timeout: A waiting call raises ``RetryError`` if nothing is applied for this many seconds.
         resync: Whether to accept a database that was replaced, or changed by writes that bypassed the log.
+            In front of a server, the backlog of a restored or copied log becomes dead letters.
 
     Raises:
         ConflictError: The database does not match the log.

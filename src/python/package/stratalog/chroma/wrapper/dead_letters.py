@@ -49,12 +49,21 @@ class DeadLetters:
         # A crash before the applied position was saved causes the same record to be rejected again.
         if any(letter.seq_id == record.seq_id for letter in self._read(max(purged, newest - 1), newest)):
             return
-        notes = {"#seq_id": record.seq_id, "#error": error, "#in_history": in_history}
-        metadata: dict[str, Any] = {**(record.metadata or {}), **notes}
-        self._stream.append([{**_fields(record), "id": record.id, "metadata": metadata}])
+        self._stream.append([_letter(record, error, in_history)])
         logger.error(
             "Chroma rejected SeqId %d, which is kept in %s: %s", record.seq_id, self._stream.name, error
         )
+
+    def set_aside(self, records: list[LogRecord]) -> None:
+        """Keep writes that ``resync`` skips. The caller has asked for that, so they count as reported."""
+        is_reported = self._reported >= self._stream.positions().newest
+        last = self._stream.append_in_parts(
+            [_letter(record, "skipped by resync", True) for record in records]
+        )
+        logger.warning("resync skipped %d write(s), which are kept in %s", len(records), self._stream.name)
+        if is_reported:
+            self._stream.advance("reported", last)
+            self._reported = last
 
     def __iter__(self) -> Iterator[DeadLetter]:
         purged, newest, _ = self._stream.positions()
@@ -88,6 +97,11 @@ class DeadLetters:
                     fields["id"] = id
                 entry = self._catalog.entries.get(key)
                 yield DeadLetter(seq_id, entry.name if entry else key, fields, error, in_history)
+
+
+def _letter(record: LogRecord | Write, error: str, in_history: bool) -> OperationRecord:
+    notes: dict[str, Any] = {"#seq_id": record.seq_id, "#error": error, "#in_history": in_history}
+    return {**_fields(record), "id": record.id, "metadata": {**(record.metadata or {}), **notes}}
 
 
 def _fields(record: LogRecord | Write) -> OperationRecord:

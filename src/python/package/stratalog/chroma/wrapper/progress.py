@@ -30,6 +30,8 @@ class State(NamedTuple):
     """The ``Database.location`` at which the log was last applied."""
     checkpoint_id: str | None = None
     """Identifies this log in the database's ``Checkpoint``, if it has one."""
+    files: int | None = None
+    """The ``identify_files`` of the log that was last applied."""
 
 
 class Progress:

@@ -82,6 +82,7 @@ def rebuild(
     Raises:
         IncompleteHistoryError: ``until`` is outside the history or its window, part of the history was
             purged, writes bypassed the log, or a collection does not behave like the original.
+        DivergedError: The log has lost the SeqId ``until``, for example in a restore.
         InvalidArgumentError: The database is not empty, or ``until`` is invalid.
     """
     stock = check_client(client)
@@ -155,6 +156,7 @@ def find_end(writes: Stream, catalog: Catalog, until: int | datetime | None) -> 
     if isinstance(until, datetime):
         field, limit = "unix_micros", round(until.timestamp() * 1e6)
     elif type(until) is int and 0 <= until <= max(newest, writes.log.newest_seq_id):
+        writes.log._store.check_position(until)
         field, limit = "seq_id", until
     else:
         raise InvalidArgumentError(f"until: expected a datetime or a SeqId up to {newest}, found {until!r}")

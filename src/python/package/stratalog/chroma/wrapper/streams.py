@@ -10,7 +10,7 @@ from contextlib import AbstractContextManager, nullcontext, suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from ..._native import LogRecord, Records, check_path
+from ..._native import LogRecord, Records, check_path, creation_time
 from ...errors import (
     BatchSizeError,
     CursorDirectionError,
@@ -88,6 +88,13 @@ def open_log(log: LogSource, **options: Any) -> AbstractContextManager[Ingest]:
 def log_directory(log: Ingest) -> Path | None:
     """Return the log's directory, unless it is in memory."""
     return Path(log._location) if os.path.isfile(os.path.join(log._location, "LOCK")) else None
+
+
+def identify_files(log: Ingest) -> int | None:
+    """Return a number that survives renaming the log's directory, but not copying or restoring it."""
+    if directory := log_directory(log):
+        return creation_time(directory / "LOCK") or (directory / "LOCK").stat().st_ino
+    return None
 
 
 def databases(log: Ingest, stream: str = "writes") -> set[tuple[str, str]]:
