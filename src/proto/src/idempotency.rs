@@ -49,3 +49,9 @@ impl RequestId {
 pub fn was_sent_elsewhere(metadata: &MetadataMap, instance: &str) -> bool {
     metadata.get(RECIPIENTS_HEADER).is_some_and(|recipients| recipients.as_bytes() != instance.as_bytes())
 }
+
+/// Returns `true` if any instance may have executed an earlier attempt of the request.
+#[must_use]
+pub fn is_retry(metadata: &MetadataMap) -> bool {
+    metadata.contains_key(RECIPIENTS_HEADER)
+}

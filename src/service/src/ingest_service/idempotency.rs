@@ -2,11 +2,11 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use stratalog::ingest::Cancellation;
-use stratalog_proto::idempotency::{RequestId, was_sent_elsewhere};
+use stratalog_proto::idempotency::{RequestId, is_retry, was_sent_elsewhere};
 use tokio::sync::OnceCell;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
@@ -16,6 +16,8 @@ use crate::limits::CallResources;
 use crate::state::CancelOnDrop;
 
 const CAPACITY: usize = 4_096;
+/// How long a request without a deadline is assumed to be retried.
+const RETRY_PERIOD: Duration = Duration::from_hours(1);
 
 /// Holds the encoded response or the error once the request has completed.
 type Slot = Arc<OnceCell<Result<Vec<u8>, Status>>>;
@@ -28,7 +30,10 @@ pub(super) struct IdempotencyCache {
 #[derive(Default)]
 struct Entries {
     slots: HashMap<RequestId, Slot>,
-    insertion_order: VecDeque<RequestId>,
+    /// Each request and its deadline.
+    insertion_order: VecDeque<(RequestId, Instant)>,
+    /// The latest deadline of an evicted request.
+    evicted_until: Option<Instant>,
 }
 
 impl IdempotencyCache {
@@ -49,7 +54,7 @@ impl IdempotencyCache {
         let guard = CancelOnDrop::default();
         let token = guard.token();
         let Some(id) = RequestId::from_metadata(metadata)? else { return call(token).await };
-        let slot = self.slot(id, metadata)?;
+        let slot = self.slot(id, metadata, token.expiry().unwrap_or(Instant::now() + RETRY_PERIOD))?;
         // A call may commit in steps, which a retry must not repeat. It therefore outlives its connection.
         let task = tokio::spawn(CallResources::current().scope(async move {
             let result = slot.get_or_try_init(|| async {
@@ -67,20 +72,23 @@ impl IdempotencyCache {
         T::decode(task.await.map_err(internal)??.as_slice()).map_err(internal)
     }
 
-    fn slot(&self, id: RequestId, metadata: &MetadataMap) -> Result<Slot, Status> {
+    fn slot(&self, id: RequestId, metadata: &MetadataMap, deadline: Instant) -> Result<Slot, Status> {
         let mut entries = self.entries.lock();
         if let Some(slot) = entries.slots.get(&id) {
             return Ok(Arc::clone(slot));
         }
         if was_sent_elsewhere(metadata, &self.instance) {
             return Err(unknown("another instance may have executed this request"));
+        } else if is_retry(metadata) && entries.evicted_until > Some(Instant::now()) {
+            return Err(unknown("the service may have forgotten this request"));
         }
         if entries.slots.len() >= CAPACITY
-            && let Some(oldest) = entries.insertion_order.pop_front()
+            && let Some((oldest, until)) = entries.insertion_order.pop_front()
         {
             entries.slots.remove(&oldest);
+            entries.evicted_until = entries.evicted_until.max(Some(until));
         }
-        entries.insertion_order.push_back(id);
+        entries.insertion_order.push_back((id, deadline));
         Ok(Arc::clone(entries.slots.entry(id).or_default()))
     }
 }

@@ -15,7 +15,7 @@ use stratalog_client::ClientOptions;
 use stratalog_proto::idempotency::RequestId;
 use stratalog_service::v1::submit_outcome::Outcome;
 use stratalog_service::v1::submit_request::Condition;
-use stratalog_service::v1::{DeleteRequest, Producer, ResetRequest, SubmitRequest};
+use stratalog_service::v1::{DeleteRequest, GetStatusRequest, Producer, ResetRequest, SubmitRequest};
 use testkit::wait_until;
 use tonic::{Code, Request};
 
@@ -105,6 +105,25 @@ async fn delete_is_not_repeated_on_another_replica() {
     for service in services {
         service.shutdown().await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn delete_is_not_repeated_after_its_result_is_evicted() {
+    let service = TestServer::with_log(&TestLog::directory_only(), |_| ()).await;
+    let mut client = service.ingest_client().await;
+    let instance = client.get_status(GetStatusRequest {}).await.unwrap().into_inner().instance;
+    let mut delete = async |id: RequestId, recipients| {
+        let mut request = Request::new(DeleteRequest { collection: COLLECTION.to_string() });
+        id.insert_into(request.metadata_mut(), recipients);
+        client.delete(request).await
+    };
+    let id = RequestId::random();
+    delete(id, Some(instance.as_str())).await.unwrap();
+    for _ in 0..4_096 {
+        delete(RequestId::random(), None).await.unwrap();
+    }
+    assert_rejected(delete(id, Some(&instance)).await, Code::Aborted, "may have forgotten");
+    service.shutdown().await;
 }
 
 /// A reset deletes one collection at a time, so a second run would delete what was written during the first.

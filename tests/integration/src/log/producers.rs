@@ -142,3 +142,11 @@ fn different_retry_is_rejected_after_crash() {
     }
     assert_eq!(stream.append_with(["a", "b"], &options).unwrap(), original);
 }
+
+#[test]
+fn records_that_end_with_their_own_crc_are_told_apart() {
+    let stream = open(&buffered_options(), &MemoryStorage::new()).stream(stream(1));
+    stream.append_with([b"a\x43\xbe\xb7\xe8"], &with_sequence(1, 1)).unwrap();
+    let other = stream.append_with([b"b\xf9\xef\xbe\x71"], &with_sequence(1, 1));
+    assert!(matches!(other, Err(Error::SequenceReused { .. })), "{other:?}");
+}
