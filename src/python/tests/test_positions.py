@@ -70,6 +70,8 @@ def check_readers(notes: Collection, history: History) -> None:
         with history.diverges():
             read(history.lost)
         assert read(history.shared) == NEW
+    with history.diverges():
+        next(notes.read(end=history.lost))
 
 
 def check_writers(notes: Collection, history: History) -> None:

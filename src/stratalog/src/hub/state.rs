@@ -133,6 +133,9 @@ impl HubState {
             Some(end) if start >= end => {
                 Err(Error::out_of_range("end", format_args!("a SeqId after the start, {start}"), end))
             }
+            Some(end) if end <= self.feed.committed(stream) => {
+                self.feed.check_position(stream, end).map(|()| start)
+            }
             _ => Ok(start),
         }
     }
