@@ -114,8 +114,9 @@ impl SegmentHeader {
             let found = self.end.to_string();
             return Err(FormatError::new(End::AT as u64, "an end SeqId consistent with the flags", found));
         }
-        if self.rewritten && self.durable_upto >= self.end {
-            let expected = format!("a durable_upto below {}", self.end);
+        let end = if self.rewritten { self.end } else { MAX_NEXT };
+        if self.durable_upto >= end {
+            let expected = format!("a durable_upto below {end}");
             return Err(FormatError::new(DurableUpto::AT as u64, expected, self.durable_upto.to_string()));
         }
         Ok(())
@@ -166,7 +167,7 @@ mod tests {
             SegmentHeader { base: u64::MAX, ..header() },
             SegmentHeader { durable_upto: u64::MAX, ..header() },
             SegmentHeader { durable_upto: 99, ..header() },
-            SegmentHeader { durable_upto: 1 << 40, rewritten: false, end: 0, ..header() },
+            SegmentHeader { durable_upto: 1 << 63, rewritten: false, end: 0, ..header() },
             SegmentHeader { end: 41, ..header() },
             SegmentHeader { end: u64::MAX, ..header() },
             SegmentHeader { rewritten: false, ..header() },

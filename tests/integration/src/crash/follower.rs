@@ -265,7 +265,7 @@ fn follow_two_recoveries(mode: ReadMode, read_before: bool) {
         follower.refresh().unwrap();
     }
     abandon(writer);
-    let new_follower = options.open_read_only(dir.path()).unwrap();
+    let new_follower = options.open_storage_read_only(storage()).unwrap();
     assert_eq!(read_all(&new_follower).len(), 402);
     assert_eq!(read_all(&follower), read_all(&new_follower));
     assert_eq!(read_stream(&follower, stream(1)), read_stream(&new_follower, stream(1)));

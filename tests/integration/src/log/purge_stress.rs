@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use fastrand::Rng;
 use stratalog::storage::MemoryStorage;
-use stratalog::{Durability, Error, Log, LogOffset, ReadMode, Reader, Record, SeqId, StreamId};
+use stratalog::{Durability, Error, Log, LogOffset, ReadMode, Reader, Record, StreamId};
 use testkit::{batch, open, open_follower, run_threads, sampled_tests, small_options, stream};
 
 fn purge_or_advance(log: &Log, rng: &mut Rng) {

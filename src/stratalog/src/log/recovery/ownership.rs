@@ -5,7 +5,8 @@
 
 use crate::error::{Error, Result};
 use crate::format::{
-    AGES_MAGIC, CHECKPOINT_MAGIC, INDEX_MAGIC, MAX_BODY_BYTES, MIN_SEGMENT_BYTES, ORIGIN_MAGIC, SEGMENT_MAGIC,
+    AGES_MAGIC, CHECKPOINT_MAGIC, DATA_START, FRAME_HEADER_BYTES, INDEX_MAGIC, MAX_BODY_BYTES,
+    MIN_SEGMENT_BYTES, ORIGIN_MAGIC, SEGMENT_MAGIC,
 };
 use crate::log::recovery::listing::{ListedFile, list_files};
 use crate::segment::names::{self, FileKind};
@@ -98,7 +99,8 @@ fn has_signature(file: &dyn StorageFile, name: &str, signature: &[u8]) -> Result
     Ok(start.iter().zip(signature).filter(|(actual, expected)| actual != expected).count() <= 1)
 }
 
-/// Returns whether `file` consists of zeros, except for a partly written `signature`.
+/// Returns whether `file` consists of zeros, except for a partly written `signature` and the skip frame that
+/// is synced together with it.
 fn is_blank(file: &dyn StorageFile, name: &str, signature: &[u8]) -> Result<bool> {
     let size = file_ops::size(file, name)?;
     if size > MAX_FIRST_SEGMENT_BYTES {
@@ -107,8 +109,9 @@ fn is_blank(file: &dyn StorageFile, name: &str, signature: &[u8]) -> Result<bool
     let mut start = vec![0; signature.len()];
     file_ops::read(file, name, &mut start, 0)?;
     let mut is_blank = start.iter().zip(signature).all(|(byte, expected)| byte == expected || *byte == 0);
-    file_ops::read_chunks(file, name, signature.len() as u64, size, |bytes, _| {
-        is_blank &= bytes.iter().all(|byte| *byte == 0);
+    let skip_frame = DATA_START..DATA_START + FRAME_HEADER_BYTES as u64;
+    file_ops::read_chunks(file, name, signature.len() as u64, size, |bytes, position| {
+        is_blank &= bytes.iter().zip(position..).all(|(byte, at)| *byte == 0 || skip_frame.contains(&at));
         Ok(())
     })?;
     Ok(is_blank)
