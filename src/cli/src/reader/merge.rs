@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use stratalog::backend::{PAGE_BYTES, PAGE_RECORDS};
 use stratalog::ingest::{CollectionStatus, Ingest, LogRecord};
-use stratalog::{Error, LogOffset, Record, Result, SeqId, StreamId};
+use stratalog::{Error, ErrorKind, LogOffset, Record, Result, SeqId, StreamId};
 
 use super::{Start, is_lost};
 
@@ -49,6 +49,15 @@ impl Merge {
             pause: MIN_PAUSE,
         };
         merge.poll()?;
+        // A SeqId may be valid in only one collection.
+        if let Some(end) = end {
+            let mut checks = merge.collections.keys().map(|id| check_position(&merge.log, *id, end));
+            if let Some(Err(error @ Error::Diverged { .. })) = checks.next()
+                && !checks.any(|check| check.is_ok())
+            {
+                return Err(error);
+            }
+        }
         // Collections that appear later are read in full.
         merge.start = Start::Oldest;
         Ok(merge)
@@ -99,16 +108,26 @@ impl Merge {
             // Collections may be numbered independently, in which case the longest one ends the log.
             let committed = statuses.iter().map(|(_, status)| status.committed).max().unwrap_or_default();
             if first > committed.next() {
+                statuses
+                    .first()
+                    .map_or(Ok(()), |(id, _)| check_position(&self.log, *id, first.previous()))?;
                 return Err(Error::NotCommitted { seq_id: first.previous(), committed });
             }
         }
         for (id, status) in statuses {
             let offsets = &status.log_offsets;
             match self.collections.entry(id) {
-                Entry::Occupied(pages) => pages.into_mut().offsets.end = offsets.end,
+                Entry::Occupied(pages) => {
+                    let pages = pages.into_mut();
+                    pages.offsets.end = offsets.end;
+                    if pages.offsets.is_empty() && pages.seen != status.newest_seq_id {
+                        check_position(&self.log, id, pages.seen)?;
+                        pages.seen = status.newest_seq_id;
+                    }
+                }
                 Entry::Vacant(slot) => {
                     let first = first_offset(&self.log, id, &status, self.start)?.max(LogOffset(1));
-                    slot.insert(Pages::new(first..offsets.end));
+                    slot.insert(Pages::new(first..offsets.end, status.newest_seq_id));
                 }
             }
             self.committed = status.committed;
@@ -138,10 +157,21 @@ fn first_offset(log: &Ingest, id: StreamId, status: &CollectionStatus, start: St
     })
 }
 
+/// Fails unless `seq_id` is in the history of a collection.
+fn check_position(log: &Ingest, id: StreamId, seq_id: SeqId) -> Result<()> {
+    match log.collection(id).log_offset_at(seq_id) {
+        // The lookup follows the check, and the read reports missing records.
+        Err(error) if matches!(error.kind(), ErrorKind::Skip | ErrorKind::Repair) => Ok(()),
+        result => Ok(result.map(drop)?),
+    }
+}
+
 /// Reads one collection a page at a time.
 struct Pages {
     /// The offsets that have yet to be fetched.
     offsets: Range<LogOffset>,
+    /// The last fetched record, or at first the newest one. If the log loses it, `offsets` are meaningless.
+    seen: SeqId,
     page: VecDeque<LogRecord>,
     page_records: u64,
     /// Whether the previous record was lost. Consecutive lost records are reported once.
@@ -149,8 +179,8 @@ struct Pages {
 }
 
 impl Pages {
-    fn new(offsets: Range<LogOffset>) -> Self {
-        Pages { offsets, page: VecDeque::new(), page_records: FIRST_PAGE_RECORDS, in_gap: false }
+    fn new(offsets: Range<LogOffset>, seen: SeqId) -> Self {
+        Pages { offsets, seen, page: VecDeque::new(), page_records: FIRST_PAGE_RECORDS, in_gap: false }
     }
 
     fn unfetched(&self) -> u64 {
@@ -160,14 +190,15 @@ impl Pages {
     fn next(&mut self, log: &Ingest, id: StreamId, page_bytes: u64) -> Result<Option<LogRecord>> {
         while self.page.is_empty() && !self.offsets.is_empty() {
             let count = self.page_records.min(self.unfetched());
-            match log
-                .collection(id)
-                .read_page(self.offsets.start, count as usize, page_bytes)
-                .map_err(Error::from)
-            {
+            let page = log.collection(id).read_page(self.offsets.start, count as usize, page_bytes);
+            // This follows the read, during which the log may have been restored.
+            if page.as_ref().err().is_none_or(|error| error.kind() == ErrorKind::InvalidArgument) {
+                check_position(log, id, self.seen)?;
+            }
+            match page.map_err(Error::from) {
                 Ok(page) => {
                     let Some(last) = page.last() else { break };
-                    self.offsets.start = last.log_offset.next();
+                    (self.offsets.start, self.seen) = (last.log_offset.next(), last.seq_id);
                     self.page_records = (self.page_records * 2).min(PAGE_RECORDS as u64);
                     (self.page, self.in_gap) = (page.into(), false);
                 }

@@ -4,6 +4,7 @@ use std::io::Write as _;
 use std::path::Path;
 use std::process::Child;
 use std::sync::Arc;
+use std::sync::mpsc::RecvTimeoutError;
 
 use serde_json::Value;
 use stratalog::ingest::{Ingest, IngestOptions};
@@ -31,6 +32,10 @@ impl Service {
 
     fn with(log: Ingest, mut config: Config) -> Service {
         config.listen.set_port(0);
+        Service::bind(log, config)
+    }
+
+    fn bind(log: Ingest, config: Config) -> Service {
         let scheme = if config.tls.is_some() { "https" } else { "http" };
         let runtime = Runtime::new().unwrap();
         let server = runtime.block_on(Server::bind(log, config)).unwrap();
@@ -87,7 +92,14 @@ fn commands_work(log: &str) {
     expect(&format!("cat --since {} --until {}", time(150), time(160)), 150..160);
     cli("cat --from 9000000000000000").fails_with(2, "beyond the end of the log");
     cli("cat --collection b --from 9000000000000000").fails_with(2, "beyond the end of the log");
-    for command in ["cat --from", "subscribe --from", "purge --to", "cursors --advance c --to"] {
+    for command in [
+        "cat --from",
+        "cat --to",
+        "subscribe --from",
+        "subscribe --to",
+        "purge --to",
+        "cursors --advance c --to",
+    ] {
         cli(&format!("{command} 1000 --collection b")).fails_with(1, "the histories part after SeqId 0");
     }
     cli("cat --collection b --offset 12").fails_with(2, "at most 11");
@@ -162,6 +174,45 @@ fn followers_see_new_records(log: &str) {
         assert!(follower.wait().unwrap().success());
     }
     assert_eq!(cursor(log, "c").1, 2);
+}
+
+#[test]
+fn followers_continue_after_a_restore_only_from_shared_records() {
+    for (lost, added) in [(0, 80), (50, 0), (50, 50), (50, 80)] {
+        let tmp = TestDir::new();
+        let ingest =
+            |name, range| run_with(&format!("ingest --dir {}", tmp.arg(name)), &numbered(range)).success();
+        ingest("log", 0..50);
+        copy_dir(&tmp.path("log"), &tmp.path("copy"));
+        let shared = seq_ids(&run(&format!("cat {}", tmp.arg("log"))).success())[49];
+        ingest("log", 50..50 + lost);
+        ingest("copy", 100..100 + added);
+
+        // On an address of its own, no other test can take the port during the restart.
+        let mut config = Config::default();
+        config.listen = ([127, 0, 0, if cfg!(target_os = "linux") { 77 } else { 1 }], 0).into();
+        let service = Service::bind(Ingest::open(tmp.path("log")).unwrap(), config.clone());
+        let commands = ["tail -f -n 100", "subscribe --collection default"];
+        let mut followers = commands.map(|command| start(&format!("{command} {}", service.url)));
+        let lines = followers.each_mut().map(stdout_lines);
+        let expect = |lines, range| numbered_ids(range).iter().for_each(|id| expect_record(lines, id));
+        lines.iter().for_each(|lines| expect(lines, 0..50 + lost));
+        config.listen = service.url["http://".len()..].parse().unwrap();
+        drop(service);
+        let _service = Service::bind(Ingest::open(tmp.path("copy")).unwrap(), config);
+
+        for (mut follower, lines) in followers.into_iter().zip(&lines) {
+            if lost == 0 {
+                expect(lines, 100..180);
+                signal(&follower, "TERM");
+                assert!(follower.wait().unwrap().success());
+            } else {
+                assert_eq!(lines.recv_timeout(TIMEOUT), Err(RecvTimeoutError::Disconnected));
+                CliOutput::from(follower.wait_with_output().unwrap())
+                    .fails_with(1, &format!("the histories part after SeqId {shared}"));
+            }
+        }
+    }
 }
 
 /// Starts loading from a pipe, and waits until the log has its first record.
