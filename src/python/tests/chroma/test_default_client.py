@@ -64,13 +64,7 @@ def test_directory_stays_usable_after_default_client_reads_it(tmp_path: Path, co
     add(open_client(tmp_path).create_collection("notes"), range(count))
     close_all()
     collection = PersistentClient(tmp_path).get_or_create_collection("notes")
-    if count < 1000:
-        assert collection.count() == count
-    else:
-        with pytest.raises(
-            chromadb.errors.InternalError, match="expected u32"
-        ):  # The saved index has SeqIds.
-            collection.count()
+    assert collection.count() == count
     with pytest.raises(chromadb.errors.ChromaError, match="kept by stratalog"):
         add(collection, range(count, count + 1))
     close_all()

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import logging
 import sqlite3
+import weakref
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from threading import RLock
+from typing import Any
 from uuid import UUID, uuid4
 
 from chromadb.api.shared_system_client import SharedSystemClient
@@ -151,7 +153,10 @@ class StrataLog(Producer, Consumer):
         store = self._store()
         id = id or uuid4()
         consume = synchronous(consume_fn)
-        is_segment = isinstance(getattr(consume_fn, "__self__", None), SegmentImplementation)
+        consumer = getattr(consume_fn, "__self__", None)
+        is_segment = isinstance(consumer, SegmentImplementation)
+        if is_segment and hasattr(consumer, "_persist"):
+            _save_without_seq_ids(consumer)
 
         def deliver(records: _native.Records) -> None:
             consume(CODEC.log_records(records))
@@ -267,3 +272,15 @@ class StrataLog(Producer, Consumer):
                     )
                 self._log.ensure_guard(db)
         return self._log.store
+
+
+def _save_without_seq_ids(segment: Any) -> None:
+    """A vector index saves each record's SeqId. Nothing uses it, but the default client parses it as 32 bits."""
+    index = weakref.proxy(segment)
+    persist = type(segment)._persist
+
+    def save() -> None:
+        index._id_to_seq_id = dict.fromkeys(index._id_to_seq_id, 0)
+        persist(index)
+
+    segment._persist = save
