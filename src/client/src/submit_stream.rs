@@ -392,7 +392,7 @@ impl SubmitStream {
             *self.rpc.last_append.lock() = appended.last_seq_id().map(|last| (id, last));
         }
         // A new epoch needs a new stream, at whose start the service also checks the last append.
-        if let Err(Error::OutcomeUnknown { .. } | Error::Log(LogError::Diverged { .. })) = result {
+        if let Err(Error::OutcomeUnknown { .. } | Error::Unreachable { .. }) = result {
             self.rpc.writer().end(self.epoch);
         }
         self.release(&batch, &result);

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::stream;
-use stratalog::ingest::{Cancellation, Condition, PendingSubmit, RecordView, SubmitOptions};
-use stratalog::{Appended, Batch, LogOffset, ProducerId};
+use stratalog::ingest::{Cancellation, Condition, Error, PendingSubmit, RecordView, SubmitOptions};
+use stratalog::{Appended, Batch, Error as LogError, LogOffset, ProducerId};
 use stratalog_proto::record::from_wire;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
@@ -13,7 +13,7 @@ use tokio::time::{self, Instant};
 use tonic::{Code, Status};
 
 use super::{ResponseStream, parse_collection, shutting_down, to_status};
-use crate::error::{RpcResult, internal, invalid_argument, invalid_record};
+use crate::error::{RpcError, RpcResult, internal, invalid_argument, invalid_record};
 use crate::limits::CallResources;
 use crate::messages::Messages;
 use crate::space;
@@ -37,7 +37,10 @@ pub(super) async fn submit(state: &Arc<State>, request: SubmitRequest) -> RpcRes
     let guard = CancelOnDrop::default();
     let deadline = deadline(&request)?;
     let token = guard.token().expiring_at(deadline.map(Instant::into_std));
-    let commit = async { Ok(to_response(&enqueue(state, request, &token).await?.await?)) };
+    let commit = async {
+        let appended = enqueue(state, request, &token).await?.await.map_err(append_error)?;
+        Ok(to_response(&appended))
+    };
     with_deadline(deadline, &token, commit).await?
 }
 
@@ -73,7 +76,7 @@ impl Responder {
             let result = self.reader.await.map_err(internal)?;
             return result.map(|()| None).map_err(|error| to_status(state, error));
         };
-        let commit = async { pending?.await.map_err(|error| to_status(state, error.into())) };
+        let commit = async { pending?.await.map_err(|error| to_status(state, append_error(error))) };
         let result = with_deadline(deadline, &self.guard.token(), commit).await;
         let code = if let Ok(Err(status)) | Err(status) = &result { status.code() } else { Code::Ok };
         state.metrics.record_request("Submit", code, received.elapsed());
@@ -155,7 +158,18 @@ fn submit_batch(state: &State, request: &SubmitRequest, fail_if_full: bool) -> R
             .try_push_with(|bytes| record.encode_into(bytes))
             .map_err(|error| invalid_record(index, error))?;
     }
-    Ok(state.ingest.collection(id).submit_encoded(&batch, &options)?)
+    state.ingest.collection(id).submit_encoded(&batch, &options).map_err(append_error)
+}
+
+/// PostgreSQL fails one append after it has lost the service's previous one, which may have been any client's.
+fn append_error(error: Error) -> RpcError {
+    RpcError::Backend(match error {
+        Error::Log(LogError::Diverged { .. }) => Error::Unreachable {
+            address: "the service's database".to_owned(),
+            reason: "it has just been restored".to_owned(),
+        },
+        error => error,
+    })
 }
 
 fn submit_options(request: &SubmitRequest, fail_if_full: bool) -> RpcResult<SubmitOptions> {

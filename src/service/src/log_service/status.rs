@@ -97,6 +97,9 @@ pub(super) fn from_push_error(error: &Error) -> Status {
         Error::Log(LogError::Purged { .. }) => {
             Status::failed_precondition(format!("observed_log_offset is too old: {error}"))
         }
+        Error::Log(LogError::Diverged { .. }) => {
+            with_backoff(Status::unavailable("the database has just been restored"), "unavailable")
+        }
         // `Closed` is not among these, because closing a database connection abandons the commits in flight.
         Error::Log(LogError::QueueFull { .. }) | Error::Unreachable { .. } => from_error(error),
         Error::Log(cause) if cause.is_volume_full() => from_error(error),

@@ -8,7 +8,7 @@ use stratalog::ingest::{Consumer as _, Error, Ingest, LogRecord, OperationRecord
 use stratalog::{
     Error as LogError, LogOffset, SeqId, Start, StreamId, SubscribeOptions, SubscriptionId, SubscriptionState,
 };
-use stratalog_service::v1::ReadRequest;
+use stratalog_service::v1::{ReadRequest, SubmitRequest};
 use testkit::{TIMEOUT, wait_until};
 use tokio::runtime::Runtime;
 
@@ -247,9 +247,21 @@ fn database_can_be_restored_under_a_running_service() {
         log.open().admin().confirm_restore().unwrap();
         let append = |client: &Ingest| client.submit_embedding(A, &OperationRecord::delete("a"));
         if copied == 0 {
-            // The backend reports the loss only once, and not necessarily to the client that it affects.
-            assert_eq!(divergence(append(&service.ingest)).0, lost);
+            // A client that has lost nothing must not be told to undo its records.
+            let request = SubmitRequest {
+                collection: B.to_string(),
+                operations: vec![record(0)],
+                ..Default::default()
+            };
+            assert_rejected(
+                runtime.block_on(stub.submit(request.clone())),
+                tonic::Code::Unavailable,
+                "restored",
+            );
+            runtime.block_on(stub.submit(request)).unwrap();
             append(&producer).unwrap_err();
+        } else {
+            assert!(matches!(append(&producer), Err(Error::Unreachable { .. })));
         }
         for _ in 0..2 {
             assert_eq!(divergence(append(&producer)).0, lost);
