@@ -398,6 +398,8 @@ declare
     accepted_end int;
     overlap int;
     suffix bytea;
+    row_offset bigint := state.next_offset;
+    row_start int := 1;
 begin
     select * into span from open_span(target);
     -- The first condition only saves the lookup.
@@ -471,14 +473,12 @@ begin
             row_sizes := array[length(payload)];
             row_counts := array[end_offset - state.next_offset];
         end if;
-        insert into batches
-        select target, state.next_offset + total_count - count, count, batch_micros,
-            substr(payload, (1 + total_size - size)::int, size), cardinality(accepted) > 1
-        from (
-            select size, count,
-                sum(size) over (order by i) as total_size, sum(count) over (order by i) as total_count
-            from unnest(row_sizes, row_counts) with ordinality chunk (size, count, i)
-        ) chunks;
+        for i in 1 .. cardinality(row_sizes) loop
+            insert into batches values (target, row_offset, row_counts[i], batch_micros,
+                substr(payload, row_start, row_sizes[i]), cardinality(accepted) > 1);
+            row_offset := row_offset + row_counts[i];
+            row_start := row_start + row_sizes[i];
+        end loop;
         if span is null then
             state.newest_seq := start_span(state, state.next_offset - 1);
         end if;
