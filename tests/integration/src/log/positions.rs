@@ -228,14 +228,31 @@ fn partly_copied_snapshot_is_rejected_unless_it_has_every_record() {
 }
 
 #[test]
+fn empty_file_does_not_complete_a_partly_copied_snapshot() {
+    let dir = tempfile::tempdir().unwrap();
+    let log = manual_options().open(dir.path().join("log")).unwrap();
+    fill(&log, stream(1), 60);
+    log.snapshot(dir.path().join("backup")).unwrap();
+    for name in ["ORIGIN", "checkpoint-0"] {
+        let copy = dir.path().join(name);
+        write_files(&copy, files(&dir.path().join("backup")).iter().take(2));
+        fs::write(copy.join(name), "").unwrap();
+        assert!(matches!(Log::restore(&copy, dir.path().join("restored")), Err(Error::NotALog { .. })));
+        assert!(matches!(Log::open(&copy), Err(Error::NotALog { .. })));
+    }
+}
+
+#[test]
 fn records_keep_their_ages_in_a_restore() {
-    for from_follower in [false, true] {
+    for (from_follower, has_checkpoint) in [(false, false), (true, false), (true, true)] {
         let [storage, backup, restored] = [(); 3].map(|()| ClockedStorage::at(NOW));
         let log = open(&manual_options(), &storage);
         append(&log, 10);
         [&storage, &backup, &restored].iter().for_each(|storage| storage.advance(3_000_000));
         append(&log, 5);
-        log.checkpoint().unwrap();
+        if has_checkpoint {
+            log.checkpoint().unwrap();
+        }
         let source = if from_follower { open_follower(&manual_options(), &storage) } else { log.clone() };
         source.snapshot_to(&backup).unwrap();
         open_follower(&manual_options(), &backup).snapshot_to(&restored).unwrap();

@@ -156,17 +156,19 @@ impl AgeTracker {
         let file = file_ops::find(self.store.storage(), AGES)?;
         let len = file.map_or(Ok(0), |file| file_ops::read(file.as_ref(), AGES, &mut bytes, 0))?;
         bytes.truncate(len);
+        // A read-only log takes its first reading before it has scanned the records after the checkpoint.
+        let opened = if self.is_read_only { Reading::now(&self.store) } else { self.opened };
         let Some(mut ages) = Ages::decode(&bytes, self.store.context.writer_log_id()) else {
             // A log's first writer may have yet to save its intervals. It has run for no longer than the machine.
-            let start = if self.is_read_only { self.opened.uptime.saturating_neg() } else { 0 };
-            return Ok(State { ages: self.opened.first_ages(start), saved_at: None });
+            let start = if self.is_read_only { opened.uptime.saturating_neg() } else { 0 };
+            return Ok(State { ages: opened.first_ages(start), saved_at: None });
         };
-        let Reading { committed, uptime, unix_micros } = self.opened;
+        let Reading { committed, uptime, unix_micros } = opened;
         // The log may have been restored to an earlier state.
         ages.intervals.iter_mut().for_each(|interval| interval.last_seq = interval.last_seq.min(committed));
         let by_uptime = if uptime < ages.uptime { uptime } else { uptime.saturating_sub(ages.uptime) };
         let micros = by_uptime.min(unix_micros.saturating_sub(ages.unix_micros));
-        self.opened.add_to(&mut ages, micros);
+        opened.add_to(&mut ages, micros);
         Ok(State { ages, saved_at: None })
     }
 }

@@ -53,11 +53,10 @@ pub(crate) fn check(storage: &dyn Storage) -> Result<()> {
 /// Rejects part of a copy. The first segments of a log form a valid log, so only a checkpoint or `ORIGIN` shows
 /// where it ends. A log that has neither yet still has the working files of its first writer.
 fn check_has_end(storage: &dyn Storage, files: &[ListedFile]) -> Result<()> {
-    let is_proof = |file: &ListedFile| {
-        matches!(
-            file.kind,
-            FileKind::Checkpoint | FileKind::Origin | FileKind::Lock | FileKind::Reserve | FileKind::Spare
-        )
+    let is_proof = |file: &ListedFile| match file.kind {
+        // An interrupted copy can leave its last file empty.
+        FileKind::Checkpoint | FileKind::Origin => !matches!(examine(storage, file), Ok(Evidence::Blank)),
+        kind => matches!(kind, FileKind::Lock | FileKind::Reserve | FileKind::Spare),
     };
     if !storage.has_lock_file() || files.iter().any(is_proof) {
         return Ok(());
