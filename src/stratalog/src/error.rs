@@ -160,10 +160,11 @@ pub enum Error {
     /// A position belongs to a history that this log does not have. Nothing was written.
     ///
     /// The log has lost the record at that position, for example in a restore or in a power loss before a sync.
-    /// Discard whatever was derived from records after `shared`, and resume there.
+    /// Discard whatever was derived from records after `shared`, and resume after the last record that you keep.
+    /// If the log was restored more than once, that position may be lost too.
     #[error(
         "SeqId {seq_id} is not in the history of this log, which may have been restored or replaced; the \
-         histories part after SeqId {shared}, so undo the later records and resume from there"
+         histories part after SeqId {shared}, so undo the later records and resume after the last one left"
     )]
     Diverged {
         /// The requested SeqId.

@@ -189,7 +189,10 @@ class SequenceReusedError(InvalidArgumentError):
 
 
 class DivergedError(ConflictError):
-    """The log has lost ``seq_id``, for example in a restore. Undo what followed ``shared``, and resume there."""
+    """The log has lost ``seq_id``, for example in a restore. Undo what followed ``shared``.
+
+    Then resume after the last record that you have kept.
+    """
 
     seq_id: int
     shared: int
