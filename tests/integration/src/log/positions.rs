@@ -228,15 +228,15 @@ fn partly_copied_snapshot_is_rejected_unless_it_has_every_record() {
 }
 
 #[test]
-fn empty_file_does_not_complete_a_partly_copied_snapshot() {
+fn truncated_file_does_not_complete_a_partly_copied_snapshot() {
     let dir = tempfile::tempdir().unwrap();
     let log = manual_options().open(dir.path().join("log")).unwrap();
     fill(&log, stream(1), 60);
     log.snapshot(dir.path().join("backup")).unwrap();
-    for name in ["ORIGIN", "checkpoint-0"] {
-        let copy = dir.path().join(name);
+    for (name, len) in [("ORIGIN", 0), ("ORIGIN", 100), ("checkpoint-0", 0), ("checkpoint-0", 120)] {
+        let copy = dir.path().join(format!("{name}-{len}"));
         write_files(&copy, files(&dir.path().join("backup")).iter().take(2));
-        fs::write(copy.join(name), "").unwrap();
+        fs::write(copy.join(name), &files(&dir.path().join("backup"))[name][..len]).unwrap();
         assert!(matches!(Log::restore(&copy, dir.path().join("restored")), Err(Error::NotALog { .. })));
         assert!(matches!(Log::open(&copy), Err(Error::NotALog { .. })));
     }

@@ -4,11 +4,15 @@
 //! directory is a log only if one of its files has contents that a log wrote.
 
 use crate::error::{Error, Result};
+use crate::format::checkpoint::Checkpoint;
+use crate::format::origin::ORIGIN_BYTES;
 use crate::format::{
-    AGES_MAGIC, CHECKPOINT_MAGIC, DATA_START, FRAME_HEADER_BYTES, INDEX_MAGIC, MAX_BODY_BYTES,
+    AGES_MAGIC, CHECKPOINT_MAGIC, DATA_START, FRAME_HEADER_BYTES, HeaderError, INDEX_MAGIC, MAX_BODY_BYTES,
     MIN_SEGMENT_BYTES, ORIGIN_MAGIC, SEGMENT_MAGIC,
 };
+use crate::log::recovery::checkpoints::read_file;
 use crate::log::recovery::listing::{ListedFile, list_files};
+use crate::options::ReadMode;
 use crate::segment::names::{self, FileKind};
 use crate::storage::atomic_file::TEMP_SUFFIX;
 use crate::storage::{Storage, StorageFile, file_ops, lock_file};
@@ -53,9 +57,13 @@ pub(crate) fn check(storage: &dyn Storage) -> Result<()> {
 /// Rejects part of a copy. The first segments of a log form a valid log, so only a checkpoint or `ORIGIN` shows
 /// where it ends. A log that has neither yet still has the working files of its first writer.
 fn check_has_end(storage: &dyn Storage, files: &[ListedFile]) -> Result<()> {
+    // An interrupted copy can cut its last file short. Other errors are reported when the log is opened.
+    let read = |file: &ListedFile| read_file(storage, ReadMode::Positioned, &file.name).ok();
     let is_proof = |file: &ListedFile| match file.kind {
-        // An interrupted copy can leave its last file empty.
-        FileKind::Checkpoint | FileKind::Origin => !matches!(examine(storage, file), Ok(Evidence::Blank)),
+        FileKind::Origin => read(file).is_none_or(|bytes| bytes.len() >= ORIGIN_BYTES),
+        FileKind::Checkpoint => {
+            read(file).is_none_or(|bytes| !matches!(Checkpoint::decode(&bytes), Err(HeaderError::Invalid(_))))
+        }
         kind => matches!(kind, FileKind::Lock | FileKind::Reserve | FileKind::Spare),
     };
     if !storage.has_lock_file() || files.iter().any(is_proof) {
