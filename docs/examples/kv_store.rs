@@ -18,7 +18,7 @@ use stratalog::{Durability, Options, SeqId, Stream};
 fn main() -> io::Result<()> {
     let directory = tempfile::tempdir()?;
     let open = || {
-        let log = Options::new().durability(Durability::Buffered).open(directory.path().join("log"))?;
+        let log = Options::new().durability(Durability::BUFFERED).open(directory.path().join("log"))?;
         Store::open(log.stream("writes"), Arc::new(DiskStorage::create(&directory.path().join("data"))?))
     };
 

@@ -48,6 +48,7 @@ fn main() -> std::io::Result<()> {
                 continue;
             }
             "index" => ("index", tagged(3, &bytes)),
+            "ages" => continue,
             _ => ("checkpoint", tagged(2, &bytes)),
         };
         write_seed("frame_decode", seed.0, &seed.1)?;

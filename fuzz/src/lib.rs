@@ -16,14 +16,14 @@ use testkit::{faults, forge};
 /// Decodes log options from a flags byte: bit 0 selects buffered durability, bit 1 positioned reads,
 /// bit 3 background threads and bit 4 recycling.
 ///
-/// Segments are small so that short inputs fill several. The idle sync is disabled as it depends on timing.
+/// Segments are small so that short inputs fill several. The idle witness is disabled as it depends on timing.
 pub fn options(flags: u8) -> Options {
-    let durability = if flags & 1 == 0 { Durability::Sync } else { Durability::Buffered };
+    let durability = if flags & 1 == 0 { Durability::Sync } else { Durability::Buffered(None) };
     let read_mode = if flags & 2 == 0 { ReadMode::Mapped } else { ReadMode::Positioned };
     Options::new()
         .segment_bytes(64 << 10)
         .checkpoint_bytes(1 << 30)
-        .idle_sync_delay(std::time::Duration::from_secs(3600))
+        .witness_delay(std::time::Duration::from_secs(3600))
         .durability(durability)
         .read_mode(read_mode)
         .recycle(flags & 16 != 0)

@@ -37,7 +37,7 @@ struct Args {
     /// Include only these engines
     #[arg(long, value_delimiter = ',', value_parser = engines::find)]
     engines: Vec<EngineInfo>,
-    /// Record sizes in bytes [default: 2048; also 256 and 6656 for durable batches, and 256 for open loops]
+    /// Record sizes in bytes [default: 2048, or sizes that suit the workload]
     #[arg(long, value_delimiter = ',',
         value_parser = RangedU64ValueParser::<usize>::new().range(1..=262_144))]
     record_bytes: Vec<usize>,
@@ -89,6 +89,7 @@ impl Args {
             _ if !self.record_bytes.is_empty() => &self.record_bytes,
             Workload::DurableBatches => &[256, 2048, 6656],
             Workload::OpenLoop { .. } => &[256, 2048],
+            Workload::Queue { purge_interval: 32.., .. } => &[100],
             _ => &[2048],
         }
     }
@@ -127,6 +128,8 @@ fn run(args: &Args) -> Result<()> {
     let mut workloads = [1, 16, 64].map(|producers| Workload::Durable { producers }).to_vec();
     workloads.extend([Workload::DurableBatches, Workload::Pipelined]);
     workloads.extend([Workload::Buffered, Workload::BufferedBatches]);
+    let queue = |(batch_records, purge_interval)| Workload::Queue { batch_records, purge_interval };
+    workloads.extend([(100, 8), (100, 32), (1, 1024)].map(queue));
     workloads.extend([Workload::SequentialRead, Workload::RandomRead, Workload::Open]);
     workloads.extend([25, 50].map(|load_percent| Workload::OpenLoop { load_percent }));
     workloads.extend([Workload::BulkLoad, Workload::ColdReplay, Workload::ColdStreamRead]);

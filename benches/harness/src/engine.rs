@@ -30,7 +30,13 @@ impl EngineInfo {
     /// no separate streams.
     pub const fn new(name: &'static str, open: OpenFn) -> Self {
         let supports = |workload| {
-            !matches!(workload, Workload::Pipelined | Workload::OpenLoop { .. } | Workload::ColdStreamRead)
+            !matches!(
+                workload,
+                Workload::Pipelined
+                    | Workload::OpenLoop { .. }
+                    | Workload::ColdStreamRead
+                    | Workload::Queue { .. }
+            )
         };
         Self { name, can_reopen: true, warm_up_bytes: 8 << 20, supports, open }
     }
@@ -54,6 +60,10 @@ pub struct Config {
 /// Appends one batch and blocks until it is acknowledged.
 pub type Producer<'a> = Box<dyn FnMut(&[&[u8]]) -> Result<()> + 'a>;
 
+/// Appends a batch to the stream with the given index, reads it back, and purges the stream if the flag is set.
+/// Returns the number of records read.
+pub type Queue<'a> = Box<dyn FnMut(usize, &[&[u8]], bool) -> Result<usize> + 'a>;
+
 /// Receives the payload of each record that is read.
 pub type Visitor<'a> = &'a mut dyn FnMut(&[u8]);
 
@@ -76,6 +86,11 @@ pub trait Engine: Sync {
     /// Reads the records of the producer with the given ID.
     fn scan_stream(&mut self, _id: usize, _visit: Visitor<'_>) -> Result<()> {
         bail!("this engine does not keep the records of each producer apart")
+    }
+
+    /// Prepares this many streams for [`Workload::Queue`].
+    fn queue(&mut self, _streams: usize) -> Result<Queue<'_>> {
+        bail!("this engine cannot purge a stream")
     }
 
     /// Prepares for random reads.

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use stratalog::{Batch, Durability, Log, Options, ReadMode, Reader, SeqId, Start, StreamId, Subscription};
 
 use crate::Workload;
-use crate::engine::{Config, Engine, EngineInfo, Lookup, Producer, Visitor};
+use crate::engine::{Config, Engine, EngineInfo, Lookup, Producer, Queue, Visitor};
 
 /// Amount of recent data that [`RECYCLING`] retains when it purges.
 const RETAINED_BYTES: u64 = 64 << 20;
@@ -85,7 +85,7 @@ struct LogEngine {
 
 impl LogEngine {
     fn open(dir: &Path, config: Config, options: Options) -> Result<Self> {
-        let durability = if config.durable { Durability::Sync } else { Durability::Buffered };
+        let durability = if config.durable { Durability::Sync } else { Durability::BUFFERED };
         let log = options.durability(durability).open(dir)?;
         Ok(Self { log, retained_records: None, purges: Mutex::default(), subscriptions: Vec::new() })
     }
@@ -134,6 +134,28 @@ impl Engine for LogEngine {
 
     fn scan_stream(&mut self, id: usize, visit: Visitor<'_>) -> Result<()> {
         read_all(self.log.stream(stream(id as u64)).read(..)?, visit)
+    }
+
+    fn queue(&mut self, streams: usize) -> Result<Queue<'_>> {
+        let streams: Vec<_> = (0..streams as u64).map(|index| self.log.stream(stream(index))).collect();
+        let mut batch = Batch::new();
+        Ok(Box::new(move |index, records, purge| {
+            let stream = &streams[index];
+            batch.clear();
+            records.iter().for_each(|record| batch.push(record));
+            let (appended, mut read) = (stream.append(&batch)?, 0);
+            let first = appended.first_log_offset;
+            match appended.last_log_offset() {
+                Some(last) if last > first => {
+                    read_all(stream.read_offsets(first..=last)?, &mut |_| read += 1)?
+                }
+                _ => read += usize::from(stream.record(first)?.is_some()),
+            }
+            if let Some(last) = appended.last_seq_id().filter(|_| purge) {
+                stream.purge(last)?;
+            }
+            Ok(read)
+        }))
     }
 
     fn lookup(&self) -> Result<Lookup<'_>> {

@@ -189,6 +189,25 @@ impl TimedLoop<'_> {
         })
     }
 
+    /// Measures [`Workload::Queue`](crate::Workload::Queue).
+    pub(crate) fn queue(
+        &self,
+        engine: &mut dyn Engine,
+        records: usize,
+        purge_interval: usize,
+    ) -> Result<Measurement> {
+        const STREAMS: usize = 32;
+        let (mut queue, mut batch, mut turn) = (engine.queue(STREAMS)?, Vec::new(), 0);
+        self.run(records, || {
+            batch.clear();
+            batch.extend((turn * records..).take(records).map(|index| self.data.record(index)));
+            let read = queue(turn % STREAMS, &batch, (turn / STREAMS + 1).is_multiple_of(purge_interval))?;
+            turn += 1;
+            ensure!(read == records, "read back {read} of {records} records");
+            Ok(())
+        })
+    }
+
     /// Measures non-blocking appends. Latency runs from submission until the result is collected.
     pub(crate) fn append_pipelined(
         &self,

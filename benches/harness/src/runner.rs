@@ -139,6 +139,12 @@ impl Runner<'_> {
                     engine.close().map(|()| measurement)
                 })
             }
+            Workload::Queue { batch_records, purge_interval } => Box::new(move |_| {
+                let dir = self.create_dir(info)?;
+                let mut engine = open(&dir)?;
+                let measurement = timed_loop.queue(&mut *engine, batch_records, purge_interval)?;
+                engine.close().map(|()| measurement)
+            }),
             Workload::Open => {
                 let dir = self.populate(workload, info)?.close()?;
                 Box::new(move |_| timed_loop.open(&|| open(&dir)))

@@ -39,6 +39,13 @@ pub enum Workload {
     Buffered,
     /// One producer appends batches of 100 records without syncing.
     BufferedBatches,
+    /// One producer appends to 32 streams in turn without syncing, reads each batch back, and purges behind it.
+    Queue {
+        /// Number of records per batch.
+        batch_records: usize,
+        /// Number of batches that a stream receives between purges.
+        purge_interval: usize,
+    },
     /// Reads all records in order from the page cache.
     SequentialRead,
     /// Reads uniformly random records from the page cache.
@@ -71,7 +78,7 @@ impl Workload {
 
     /// Returns whether this workload measures unsynced appends.
     pub fn is_buffered(self) -> bool {
-        matches!(self, Self::Buffered | Self::BufferedBatches)
+        matches!(self, Self::Buffered | Self::BufferedBatches | Self::Queue { .. })
     }
 
     pub(crate) fn is_append(self) -> bool {
@@ -87,6 +94,7 @@ impl Workload {
             Self::DurableBatches | Self::OpenLoop { .. } | Self::BulkLoad | Self::BufferedBatches => {
                 BATCH_RECORDS
             }
+            Self::Queue { batch_records, .. } => batch_records,
             _ => 1,
         }
     }
@@ -102,7 +110,11 @@ impl Workload {
     /// Returns the number of operations per latency sample. Reading the clock around every operation
     /// would distort those that take less than a microsecond.
     pub(crate) fn sampling_interval(self) -> usize {
-        if matches!(self, Self::Buffered | Self::RandomRead) { 64 } else { 1 }
+        if matches!(self, Self::Buffered | Self::RandomRead | Self::Queue { batch_records: 1, .. }) {
+            64
+        } else {
+            1
+        }
     }
 }
 
@@ -117,6 +129,9 @@ impl fmt::Display for Workload {
             Self::BulkLoad => "bulk-load",
             Self::Buffered => "buffered",
             Self::BufferedBatches => "buffered-batches",
+            Self::Queue { batch_records, purge_interval } => {
+                return write!(f, "queue-{batch_records}-purge-{purge_interval}");
+            }
             Self::SequentialRead => "sequential-read",
             Self::RandomRead => "random-read",
             Self::ColdReplay => "cold-replay",

@@ -92,7 +92,6 @@ pub(crate) fn for_local(kwargs: &Bound<'_, PyDict>, read_only: bool) -> PyResult
             .set("queue_bytes", plain, Options::queue_bytes)?
             .set("max_producers", plain, Options::max_producers)?
             .set("recycle", plain, Options::recycle)?
-            .set("idle_sync_delay", seconds, Options::idle_sync_delay)?
             .set("retention_up_to_cursors", for_retention, Options::retention_up_to_cursors)?
             .set("retention_past_cursors", for_retention, Options::retention_past_cursors)?
             .set(
@@ -215,9 +214,10 @@ fn seconds(value: &Bound<'_, PyAny>) -> PyResult<Duration> {
 fn durability(value: &Bound<'_, PyAny>) -> PyResult<Durability> {
     match value.extract() {
         Ok("sync") => Ok(Durability::Sync),
-        Ok("buffered") => Ok(Durability::Buffered),
+        Ok("buffered") => Ok(Durability::BUFFERED),
+        _ if value.extract().ok() == Some(f64::INFINITY) => Ok(Durability::Buffered(None)),
         _ => seconds(value)
-            .map(Durability::SyncEvery)
+            .map(|interval| Durability::Buffered(Some(interval)))
             .map_err(|_| expected("\"sync\", \"buffered\", or a sync interval in seconds", value)),
     }
 }

@@ -251,7 +251,7 @@ fn open(config: &Config) -> Result<(Ingest, String)> {
         Some(_) => Err("backend is set, but stratalogd was built without the `postgres` feature".into()),
         None => {
             let durability = match config.durability {
-                config::Durability::Buffered => Durability::Buffered,
+                config::Durability::Buffered => Durability::BUFFERED,
                 _ => Durability::Sync,
             };
             let read_mode = match config.read_mode {

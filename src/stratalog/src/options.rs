@@ -7,10 +7,9 @@ use crate::format::{MAX_BATCH_RECORDS, MAX_BODY_BYTES, MAX_SEGMENT_BYTES, MIN_SE
 
 /// The guarantee that a batch has when its append returns.
 ///
-/// In the buffered modes, [`SyncEvery`](Self::SyncEvery) and [`Buffered`](Self::Buffered), a power loss can
-/// take back the latest batches, and their SeqIds and log offsets are then assigned again. One rule applies:
-/// **a position from an append, a read or a lookup is provisional until [`durable`](crate::Log::durable) has
-/// reached it**. Call [`sync`](crate::Log::sync) before you store one outside the log.
+/// In the [buffered](Self::Buffered) mode, a power loss can take back the latest batches, and their positions
+/// then fail with [`Error::Diverged`]. Call [`sync`](crate::Log::sync) before you store a position from an
+/// append or a read outside the log.
 ///
 /// Subscriptions and pull consumers receive only durable records in every mode, so their positions can be
 /// stored anywhere. See [`allow_unsynced`](crate::SubscribeOptions::allow_unsynced) for the cost and the
@@ -22,20 +21,24 @@ pub enum Durability {
     /// one sync.
     #[default]
     Sync,
-    /// Batches are committed once the operating system has them, so they survive a process crash. They are
-    /// synced in the background at roughly the given interval.
-    SyncEvery(Duration),
-    /// Batches are committed once the operating system has them, so they survive a process crash. They are
-    /// synced at each checkpoint, on close, and as described for [`Options::idle_sync_delay`].
-    /// [`Options::checkpoint_bytes`] limits how far appends can get ahead of the disk.
-    Buffered,
+    /// Batches are committed once the operating system has them, so they survive a process crash. A background
+    /// sync starts this long after the first unsynced write, or never if the interval is `None`.
+    ///
+    /// The log also syncs on request, on close, for a subscriber, before it frees a segment, and after every
+    /// [`checkpoint_bytes`](Options::checkpoint_bytes).
+    Buffered(Option<Duration>),
+}
+
+impl Durability {
+    /// The buffered mode with an interval of half a second.
+    pub const BUFFERED: Durability = Durability::Buffered(Some(Duration::from_millis(500)));
 }
 
 /// Whether the log accesses its files through memory maps.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub enum ReadMode {
-    /// Reads through a memory map, without copying. In the buffered durability modes, small appends also use
+    /// Reads through a memory map, without copying. In the buffered mode, small appends also use
     /// one, on file systems where they cannot run out of space.
     ///
     /// If the disk fails or another program truncates a file, an access to a mapped page terminates the
@@ -83,7 +86,7 @@ pub enum Maintenance {
 /// use stratalog::{Durability, Options};
 /// # let dir = tempfile::tempdir()?;
 /// let log = Options::new()
-///     .durability(Durability::Buffered)
+///     .durability(Durability::BUFFERED)
 ///     .segment_bytes(16 << 20)
 ///     .open(dir.path())?;
 /// # log.close()?;
@@ -99,7 +102,7 @@ pub struct Options {
     pub(crate) max_batch_bytes: u64,
     pub(crate) max_batch_records: u64,
     pub(crate) queue_bytes: u64,
-    pub(crate) idle_sync_delay: Duration,
+    pub(crate) witness_delay: Duration,
     pub(crate) maintenance: Maintenance,
     pub(crate) recycle: bool,
     pub(crate) retention_up_to_cursors: Retention,
@@ -120,7 +123,7 @@ impl Default for Options {
             max_batch_bytes: 64 << 20,
             max_batch_records: MAX_BATCH_RECORDS as u64,
             queue_bytes: 64 << 20,
-            idle_sync_delay: Duration::from_millis(50),
+            witness_delay: Duration::from_millis(50),
             maintenance: Maintenance::Threads,
             recycle: false,
             retention_up_to_cursors: Retention::default(),
@@ -168,7 +171,7 @@ impl Options {
     /// This bounds the data that recovery has to scan. If many streams or producers make checkpoints large,
     /// the interval grows to eight times the checkpoint size.
     ///
-    /// In the buffered modes, recovery also has to rewrite the data that was not synced, so appends wait for
+    /// In the buffered mode, recovery also has to rewrite the data that was not synced, so appends wait for
     /// the disk once twice this amount is unsynced. Raise it to absorb longer bursts.
     #[must_use]
     pub fn checkpoint_bytes(mut self, bytes: u64) -> Self {
@@ -208,14 +211,12 @@ impl Options {
         self
     }
 
-    /// Sets the idle time after which the log syncs and marks all records as durable. Defaults to 50 ms.
-    ///
-    /// Once the last records are marked, recovery reports corruption in them instead of discarding them as a
-    /// torn tail, and consumers in other processes receive them. Under [`Durability::Buffered`], a log that does not become
-    /// idle is synced after about ten times this delay. The delay must be at least 1 ms.
+    /// Sets the idle time after which the log writes a witness frame, so that tests can control its writes.
+    #[cfg(any(test, feature = "test-util", feature = "fuzzing"))]
+    #[doc(hidden)]
     #[must_use]
-    pub fn idle_sync_delay(mut self, delay: Duration) -> Self {
-        self.idle_sync_delay = delay;
+    pub fn witness_delay(mut self, delay: Duration) -> Self {
+        self.witness_delay = delay;
         self
     }
 
@@ -230,7 +231,7 @@ impl Options {
     ///
     /// Under [`Durability::Sync`], the log zero-fills new files ahead of small commits and during pauses
     /// between commits. Recycled files need no zero-filling, so each byte is written only once. The option
-    /// has no effect in the other durability modes.
+    /// has no effect in the buffered mode.
     ///
     /// The log keeps up to four free files, but fewer than its segment count. Purged and deleted records
     /// remain in a recycled file until they are overwritten, so leave this disabled if they must be erased
@@ -336,12 +337,8 @@ impl Options {
         self.retention_up_to_cursors.validate()?;
         self.retention_past_cursors.validate()?;
         self.compaction.iter().try_for_each(CompactOptions::validate_in_background)?;
-        if self.idle_sync_delay < Duration::from_millis(1) {
-            let delay = format!("{:?}", self.idle_sync_delay);
-            return Err(Error::out_of_range("idle_sync_delay", "at least 1 ms", delay));
-        }
-        if self.durability == Durability::SyncEvery(Duration::ZERO) {
-            return Err(Error::out_of_range("SyncEvery", "a non-zero interval (or Durability::Sync)", 0));
+        if self.durability == Durability::Buffered(Some(Duration::ZERO)) {
+            return Err(Error::out_of_range("durability", "a non-zero sync interval", 0));
         }
         Ok(())
     }

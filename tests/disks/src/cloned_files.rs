@@ -30,8 +30,10 @@ pub(crate) fn run(work_dir: &Path) -> Result<bool> {
 /// Checks that an append fails with an error and that no acknowledged record is lost. Returns the error.
 fn append_to_cloned_log(volume: &Path, mode: ReadMode) -> Result<stratalog::Error> {
     let [directory, copy, ballast] = ["log", "copy", "ballast"].map(|name| volume.join(name));
-    let options =
-        Options::new().durability(Durability::Buffered).maintenance(Maintenance::Caller).read_mode(mode);
+    let options = Options::new()
+        .durability(Durability::Buffered(None))
+        .maintenance(Maintenance::Caller)
+        .read_mode(mode);
     let log = options.open(&directory)?;
     let append = || log.stream(StreamId::from_u128(1)).append(Batch::one(&[7; 4_000]));
     // A clone shares only the blocks that have been written, and the last of these is not full yet.

@@ -21,7 +21,7 @@ pub(crate) type Result<T = ()> = std::result::Result<T, Box<dyn std::error::Erro
 pub(crate) type Workload = fn(&mut Session<'_>) -> Result;
 
 const MODES: [Durability; 3] =
-    [Durability::Sync, Durability::SyncEvery(Duration::from_millis(2)), Durability::Buffered];
+    [Durability::Sync, Durability::Buffered(Some(Duration::from_millis(2))), Durability::Buffered(None)];
 
 /// The life of a database between two crashes.
 pub(crate) struct Session<'a> {

@@ -275,7 +275,7 @@ fn add_golden_logs() {
 fn write_streams() -> Files {
     let storage = MemoryStorage::new();
     let retention = Retention::new().max_age(Duration::from_secs(3600));
-    let options = manual_options().durability(Durability::Buffered).retention_up_to_cursors(retention);
+    let options = manual_options().durability(Durability::Buffered(None)).retention_up_to_cursors(retention);
     let log = open(&options, &storage);
     log.stream(stream(2)).append(["deleted"]).unwrap();
     log.stream(stream(2)).delete().unwrap();

@@ -287,8 +287,8 @@ fn write_golden_log() -> (Files, Files) {
 }
 
 fn options() -> Options {
-    // Disable idle syncs, so that only closing the log writes a witness frame.
-    Options::new().segment_bytes(64 << 10).idle_sync_delay(Duration::from_secs(3600))
+    // Disable idle witnesses, so that only closing the log writes a witness frame.
+    Options::new().segment_bytes(64 << 10).witness_delay(Duration::from_secs(3600))
 }
 
 fn open(storage: &MemoryStorage) -> Log {

@@ -103,13 +103,13 @@ pub(crate) fn options(session: &Session) -> Options {
         .retention_past_cursors(session.past_cursors.to_retention())
         .durability(match session.durability {
             SyncMode::Always => Durability::Sync,
-            SyncMode::Buffered => Durability::Buffered,
-            SyncMode::Periodic => Durability::SyncEvery(Duration::from_millis(2)),
+            SyncMode::Buffered => Durability::Buffered(None),
+            SyncMode::Periodic => Durability::Buffered(Some(Duration::from_millis(2))),
         })
         .read_mode(if session.positioned_reads { ReadMode::Positioned } else { ReadMode::Mapped })
         .segment_bytes(scale * (64 << 10))
         .checkpoint_bytes(scale * (64 << 10))
-        .idle_sync_delay(Duration::from_millis(1))
+        .witness_delay(Duration::from_millis(1))
         // Only `Op::Maintain` triggers this: sessions end before a background thread would start compacting.
         .compact_in_background(
             (!session.positioned_reads).then(|| CompactOptions::new().min_garbage_ratio(0.2)),

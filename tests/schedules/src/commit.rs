@@ -69,7 +69,7 @@ fn submit_commits_without_a_waiter() {
 fn idle_sync_during_appends_loses_nothing() {
     explore(|| {
         let disk = Disk::default();
-        let log = open(&options().idle_sync_delay(Duration::from_millis(50)), &disk);
+        let log = open(&options().witness_delay(Duration::from_millis(50)), &disk);
         let producers: Vec<_> =
             (0..2).map(|producer| spawn_checked_producer(&disk, &log, producer, 3)).collect();
         join_all(producers);
@@ -142,7 +142,7 @@ fn only_one_conflicting_conditional_append_succeeds() {
 fn periodic_sync_during_appends_and_close_loses_nothing() {
     explore(|| {
         let disk = Disk::default();
-        let log = open(&options().durability(Durability::SyncEvery(Duration::from_millis(5))), &disk);
+        let log = open(&options().durability(Durability::Buffered(Some(Duration::from_millis(5)))), &disk);
         let producers = (0..2).map(|producer| {
             spawn_with(&log, move |log| {
                 log.stream(stream(1)).append(&batch(producer, 0)).unwrap().first_seq_id

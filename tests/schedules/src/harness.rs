@@ -36,12 +36,12 @@ fn run(scheduler: impl Scheduler + 'static, scenario: impl Fn() + Send + Sync + 
     Runner::new(scheduler, config).run(scenario);
 }
 
-/// Returns options with small segments and no idle sync, whose timer could mask a lost wakeup.
+/// Returns options with small segments and no idle witness, whose timer could mask a lost wakeup.
 pub(crate) fn options() -> Options {
     Options::new()
         .segment_bytes(64 << 10)
         .checkpoint_bytes(1 << 30)
-        .idle_sync_delay(Duration::from_secs(1 << 20))
+        .witness_delay(Duration::from_secs(1 << 20))
 }
 
 pub(crate) fn open(options: &Options, disk: &Disk) -> Log {

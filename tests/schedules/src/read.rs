@@ -11,7 +11,7 @@ use crate::harness::{
     spawn_checked_producer, spawn_producer, spawn_with, stream,
 };
 
-const DURABILITIES: [Durability; 2] = [Durability::Sync, Durability::Buffered];
+const DURABILITIES: [Durability; 2] = [Durability::Sync, Durability::Buffered(None)];
 
 #[test]
 fn reads_are_durable_and_monotonic() {
@@ -107,7 +107,7 @@ fn subscription_advances_cursor_during_appends() {
 fn buffered_durable_watermark_never_exceeds_committed() {
     explore(|| {
         let disk = Disk::default();
-        let log = open(&options().durability(Durability::Buffered), &disk);
+        let log = open(&options().durability(Durability::Buffered(None)), &disk);
         let producer = spawn_producer(&log, 0, 2);
         let syncer = spawn_with(&log, |log| log.sync().unwrap());
         for _ in 0..3 {
@@ -148,7 +148,7 @@ fn tailing_readers_wake_on_every_commit() {
 fn durable_watermark_covers_only_synced_records() {
     explore(|| {
         let disk = Disk::default();
-        let log = open(&options().durability(Durability::Buffered), &disk);
+        let log = open(&options().durability(Durability::Buffered(None)), &disk);
         let producer = spawn_producer(&log, 0, 3);
         let syncer = spawn_with(&log, |log| (0..2).for_each(|_| log.sync().unwrap()));
         for _ in 0..3 {

@@ -65,7 +65,7 @@ fn failed_sync_fails_all_waiters() {
 fn failed_background_sync_poisons_concurrent_appends() {
     explore(|| {
         let disk = Disk::default();
-        let log = open(&options().durability(Durability::Buffered), &disk);
+        let log = open(&options().durability(Durability::Buffered(None)), &disk);
         log.stream(stream(1)).append(&batch(9, 0)).unwrap();
         disk.fail_after(thread_rng().gen_range(0..2));
         let syncer = spawn_with(&log, |log| log.sync().err());

@@ -180,12 +180,12 @@ pub fn small_options() -> Options {
 
 /// Returns [`small_options`] with buffered durability.
 pub fn buffered_options() -> Options {
-    small_options().durability(Durability::Buffered)
+    small_options().durability(Durability::Buffered(None))
 }
 
-/// Returns [`small_options`] without idle syncs.
+/// Returns [`small_options`] without idle witnesses.
 pub fn quiet_options() -> Options {
-    small_options().idle_sync_delay(Duration::from_secs(3600))
+    small_options().witness_delay(Duration::from_secs(3600))
 }
 
 /// Returns [`small_options`] without background threads.

@@ -15,7 +15,7 @@ pub fn directory() -> tempfile::TempDir {
 pub fn fill(directory: &Path, segments: u64, record: impl Fn(u64) -> (StreamId, Vec<u8>)) {
     let memory = MemoryStorage::new();
     let options = Options::new().segment_bytes(64 << 10).checkpoint_bytes(1 << 40);
-    let options = options.durability(Durability::Buffered).maintenance(Maintenance::Caller);
+    let options = options.durability(Durability::Buffered(None)).maintenance(Maintenance::Caller);
     let log = options.open_storage(Arc::new(memory.clone())).unwrap();
     for n in 1..=segments {
         let (stream, payload) = record(n);

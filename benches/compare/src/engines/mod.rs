@@ -3,6 +3,7 @@
 //! Compression is disabled everywhere because the records are random.
 
 mod fjall;
+mod mrecordlog;
 mod okaywal;
 mod open_wal;
 mod raft_engine;
@@ -21,6 +22,7 @@ pub(crate) const ALL: &[EngineInfo] = &[
     okaywal::INFO,
     raft_engine::INFO,
     open_wal::INFO,
+    mrecordlog::INFO,
     fjall::INFO,
     redb::INFO,
     sqlite::INFO,

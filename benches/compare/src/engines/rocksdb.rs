@@ -10,7 +10,7 @@ use stratalog_bench::Workload;
 use stratalog_bench::engine::{Config, Engine, EngineInfo, Lookup, Producer, Visitor};
 
 pub(super) const INFO: EngineInfo = EngineInfo {
-    supports: |workload| !matches!(workload, Workload::Pipelined),
+    supports: |workload| !matches!(workload, Workload::Pipelined | Workload::Queue { .. }),
     ..EngineInfo::new("rocksdb", open)
 };
 

@@ -7,7 +7,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use criterion::{Criterion, Throughput};
-use stratalog::{Batch, Durability, Log, Options, Stream};
+use stratalog::{Batch, Log, Options, Stream};
 
 use crate::fixture::{DURABILITIES, TempLog, batch, scaled, stream, time};
 
@@ -25,8 +25,7 @@ const CASES: [(u64, u64, usize); 8] = [
 
 pub(crate) fn benches(c: &mut Criterion) {
     let mut group = c.benchmark_group("append");
-    let periodic = ("sync_every", Durability::SyncEvery(Duration::from_millis(200)));
-    for (name, durability) in DURABILITIES.into_iter().chain([periodic]) {
+    for (name, durability) in DURABILITIES {
         let options = Options::new().durability(durability);
         for (producers, records, bytes) in CASES {
             let log = LazyCell::new(|| TempLog::warm(&options));

@@ -15,7 +15,7 @@ use tempfile::TempDir;
 /// A small record, and roughly the sizes of records with 384 and 1,536 dimensions.
 pub(crate) const RECORD_SIZES: [usize; 3] = [256, 2048, 6656];
 pub(crate) const DURABILITIES: [(&str, Durability); 2] =
-    [("sync", Durability::Sync), ("buffered", Durability::Buffered)];
+    [("sync", Durability::Sync), ("buffered", Durability::Buffered(None))];
 
 fn is_smoke_test() -> bool {
     let has_flag = |flag| env::args().any(|arg| arg == flag);
@@ -51,7 +51,7 @@ pub(crate) fn temp_dir() -> TempDir {
 }
 
 pub(crate) fn buffered() -> Options {
-    Options::new().durability(Durability::Buffered)
+    Options::new().durability(Durability::Buffered(None))
 }
 
 pub(crate) fn batch(records: u64, record_bytes: usize) -> Batch {

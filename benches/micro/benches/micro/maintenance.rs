@@ -39,7 +39,7 @@ fn open(c: &mut Criterion) {
         for bytes in [256, 2048] {
             let log = LazyCell::new(|| {
                 // A process that crashes under load has had no idle period in which to sync.
-                let options = buffered().idle_sync_delay(Duration::from_secs(3_600));
+                let options = buffered();
                 let batch = batch(1, bytes);
                 let log = TempLog::with_size(mib, &batch, 100).reopen(&options);
                 // Leave 30 MiB after the checkpoint for recovery to scan.

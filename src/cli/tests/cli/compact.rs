@@ -43,7 +43,7 @@ fn compaction_erases_deleted_collections() {
     let dir = tmp.arg("log");
     run_with(&format!("ingest --dir {dir} --durability buffered"), &documents(0..100, 30)).success();
     let expected = cat(&dir, 7);
-    let log = stratalog::Options::new().durability(stratalog::Durability::Buffered).open(&dir).unwrap();
+    let log = stratalog::Options::new().durability(stratalog::Durability::Buffered(None)).open(&dir).unwrap();
     for collection in (0..100).filter(|collection| ![7, 8].contains(collection)) {
         log.stream(stratalog::StreamId::named(&format!("c{collection}"))).delete().unwrap();
     }

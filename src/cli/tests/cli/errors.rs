@@ -111,7 +111,7 @@ fn usage_errors_exit_with_code_2() {
         "ingest --dir x --batch 0",
         "ingest --dir x --producers 0",
         "ingest --dir x --durability maybe",
-        "ingest --dir x --durability every:0ms",
+        "ingest --dir x --durability buffered:0ms",
         "ingest --dir x --load-id=",
         "tail --dir x -n many",
     ] {

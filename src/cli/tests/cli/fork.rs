@@ -95,7 +95,7 @@ fn killed_fork_is_atomic_and_killed_compaction_loses_no_records() {
     let append = |name: &str, n: u64| {
         let log = Options::new()
             .segment_bytes(64 << 10)
-            .durability(stratalog::Durability::Buffered)
+            .durability(stratalog::Durability::Buffered(None))
             .open(&path)
             .unwrap();
         let stream = log.admin().name_stream(name).unwrap();

@@ -64,8 +64,11 @@ fn commands_handle_2000_segments_with_64_descriptors() {
 fn tail_does_not_leak_descriptors() {
     let tmp = many_segments::directory();
     let dir = tmp.path().display();
-    let log =
-        Options::new().segment_bytes(64 << 10).durability(Durability::Buffered).open(tmp.path()).unwrap();
+    let log = Options::new()
+        .segment_bytes(64 << 10)
+        .durability(Durability::Buffered(None))
+        .open(tmp.path())
+        .unwrap();
     log.stream(DENSE).append(Batch::one(&record(0))).unwrap();
     let line = format!("tail --dir {dir} --follow --fields id");
     let mut command = limited("ulimit -n 64; ulimit -v 262144", &line);

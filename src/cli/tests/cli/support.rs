@@ -207,7 +207,7 @@ pub(crate) fn eventually(description: &str, mut condition: impl FnMut() -> bool)
 
 /// Creates a log whose SeqIds start at 1, so that a test can spell them out.
 pub(crate) fn log_from_one(dir: &str) -> Ingest {
-    let options = stratalog::Options::new().durability(stratalog::Durability::Buffered);
+    let options = stratalog::Options::new().durability(stratalog::Durability::Buffered(None));
     IngestOptions::new().log(options).open_storage(testkit::clock::numbered_from_one(dir)).unwrap()
 }
 

@@ -67,7 +67,8 @@ class Options(CommonOptions, total=False):
 
     durability: Literal["sync", "buffered"] | float
     """With ``"sync"`` (the default), acknowledged records survive power loss. With ``"buffered"``, they
-    survive a process crash. A number selects buffered writes with a sync at that interval, in seconds.
+    survive a process crash, and are synced after 0.5 seconds. A number sets that interval, and ``math.inf``
+    means never.
 
     A power loss can take back buffered records, whose SeqIds then raise ``DivergedError``. ``subscribe`` and
     ``follow`` deliver only durable records."""
@@ -88,8 +89,6 @@ class Options(CommonOptions, total=False):
     """The maximum number of idempotent producers. Defaults to 1,048,576."""
     recycle: bool
     """Whether to reuse the files of freed segments, which keep purged data until it is overwritten."""
-    idle_sync_delay: float
-    """The idle time in seconds after which all records are synced and marked durable. Defaults to 0.05."""
     retention_up_to_cursors: Retention
     """Limits for the records that every cursor has consumed."""
     retention_past_cursors: Retention

@@ -12,6 +12,7 @@ use crate::log::read::start;
 use crate::log::write::flush;
 use crate::log::{CommitObserver, CursorUpdate, Reader, Record};
 use crate::options::Maintenance;
+use crate::pool::WeakPool;
 
 /// A source of committed records and cursors.
 ///
@@ -79,6 +80,11 @@ pub(crate) trait Feed: CursorStore + fmt::Debug {
     /// Polls for new commits.
     fn refresh(&self) -> Result<()> {
         Ok(())
+    }
+
+    /// Returns the pool that runs the log's own work, which should also run its callbacks.
+    fn pool(&self) -> WeakPool {
+        WeakPool::default()
     }
 
     /// Fails in a forked child process. Must be called before taking any lock.
@@ -182,6 +188,10 @@ impl Feed for Engine {
     fn refresh(&self) -> Result<()> {
         self.source.check_open()?;
         self.source.refresh().map(drop)
+    }
+
+    fn pool(&self) -> WeakPool {
+        self.appender.signals.maintenance.pool()
     }
 
     fn check_process(&self) -> Result<()> {

@@ -120,11 +120,16 @@ pub(super) struct Scheduler {
     /// Lets commits skip the lock when no consumer is waiting for the end of its range.
     has_end_waiters: AtomicBool,
     this: Weak<Scheduler>,
+    log_pool: pool::WeakPool,
     thread_main: Box<dyn Fn(Role) + Send + Sync>,
 }
 
 impl Scheduler {
-    pub(super) fn new(options: &HubOptions, thread_main: Box<dyn Fn(Role) + Send + Sync>) -> Arc<Self> {
+    pub(super) fn new(
+        options: &HubOptions,
+        log_pool: pool::WeakPool,
+        thread_main: Box<dyn Fn(Role) + Send + Sync>,
+    ) -> Arc<Self> {
         Arc::new_cyclic(|this| Scheduler {
             state: OrderedMutex::new(lock_order::SCHEDULER, State::new(options)),
             changed: Condvar::new(),
@@ -133,6 +138,7 @@ impl Scheduler {
             position_waiters: AtomicUsize::new(0),
             has_end_waiters: AtomicBool::new(false),
             this: Weak::clone(this),
+            log_pool,
             thread_main,
         })
     }
@@ -601,7 +607,7 @@ impl Scheduler {
             return Ok(());
         }
         let scheduler = self.this.upgrade().ok_or(Error::Closed)?;
-        self.timer.start(state.pool.insert(Pool::shared()?), move || {
+        self.timer.start(state.pool.insert(self.log_pool.or_shared()?), move || {
             let was_closed = scheduler.is_closed();
             (scheduler.thread_main)(Role::Timer);
             if was_closed {
@@ -912,7 +918,7 @@ mod tests {
 
     #[test]
     fn later_commit_does_not_postpone_end_check() {
-        let scheduler = Scheduler::new(&HubOptions::new(), Box::new(drop));
+        let scheduler = Scheduler::new(&HubOptions::new(), pool::WeakPool::default(), Box::new(drop));
         let deadline_after_commit = || {
             scheduler.has_end_waiters.store(true, Ordering::SeqCst);
             scheduler.log_advanced();

@@ -84,7 +84,7 @@ impl HubState {
                     threads::run(&state, role);
                 }
             };
-            let dispatcher = Arc::new(Dispatcher::new(Scheduler::new(options, Box::new(run))));
+            let dispatcher = Arc::new(Dispatcher::new(Scheduler::new(options, feed.pool(), Box::new(run))));
             let poller = feed.is_read_only().then(|| Mutex::new(Poller::new()));
             HubState {
                 id,

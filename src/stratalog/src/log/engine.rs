@@ -107,6 +107,7 @@ impl Engine {
                 appender: Arc::clone(&appender),
                 source: Arc::clone(&source),
                 compactor: Arc::clone(&compactor),
+                reclaimer: Arc::clone(&reclaimer),
             },
             options,
             store,
@@ -162,8 +163,8 @@ impl Engine {
                 bytes: counters.bytes.load(Ordering::Relaxed),
                 syncs: counters.syncs.load(Ordering::Relaxed),
             },
-            segments: segments.iter().filter(|segment| !segment.is_empty()).count(),
-            open_segments: segments.iter().filter(|segment| segment.is_open()).count(),
+            segments: segments.iter().rposition(|segment| !segment.is_empty()).map_or(0, |last| last + 1),
+            open_segments: self.store.context.open_segments(),
             checkpoint_generation: self.checkpointer.generation(),
             bytes_since_checkpoint: self.appender.signals.checkpoint.bytes(),
             retention: self.retention.stats(),
@@ -180,6 +181,12 @@ impl Engine {
         self.appender.check_process()?;
         deferred::check_not_in_waker()?;
         let _closing = self.closing.lock();
+        if self.reclaimer.has_deferred() {
+            // This may be the committer's thread, so nothing may be left to the committer.
+            committer::stop(&self.appender);
+            // Short sessions would otherwise never free a segment. The next one retries after an error.
+            let _ = self.reclaimer.free_dead_segments();
+        }
         let flushed = (!self.source.is_read_only()).then(|| self.appender.begin_close()).flatten();
         self.appender.signals.maintenance.stop();
         committer::stop(&self.appender);

@@ -157,8 +157,8 @@ impl Log {
     /// later commits.
     ///
     /// Only records that are known to be committed are visible. If the writer uses `Durability::Sync`, its
-    /// last commit becomes visible once another commit follows, or after [`Options::idle_sync_delay`]. In the
-    /// buffered modes, reads see a commit at once, and consumers see it that long after it has been synced.
+    /// last commit becomes visible once another commit follows, or after 50 ms. In the
+    /// buffered mode, reads see a commit at once, and consumers see it that long after it has been synced.
     ///
     /// # Errors
     ///
@@ -492,7 +492,8 @@ impl Log {
     ///
     /// Call this periodically if the log uses [`Maintenance::Caller`](crate::Maintenance::Caller). It commits
     /// submitted batches, preallocates the next segment, writes checkpoints and indexes, applies retention,
-    /// reclaims space, compacts and syncs. It is also safe to call while background threads are running.
+    /// reclaims space and compacts. It syncs a buffered log that has an interval, which the calls then replace.
+    /// It is also safe to call while background threads are running.
     ///
     /// # Errors
     ///
@@ -500,6 +501,18 @@ impl Log {
     /// work.
     pub fn run_maintenance(&self) -> Result<()> {
         self.engine.scheduler.run_once()
+    }
+
+    /// Returns the size of the log's segments in bytes, including purged records whose space is not reclaimed yet.
+    ///
+    /// This takes constant time unless a segment has been added or removed since the last call, so it suits a
+    /// check before every append. [`disk_usage`](crate::Admin::disk_usage) also counts indexes and preallocated space.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Io`] if the size of an earlier session's segment cannot be read.
+    pub fn size_bytes(&self) -> Result<u64> {
+        self.engine.store.segments.used_bytes()
     }
 
     /// Returns the current statistics of the log without performing any I/O.

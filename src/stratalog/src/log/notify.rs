@@ -14,7 +14,7 @@ const INTERVAL_SIZE_FACTOR: u64 = 8;
 /// The last committed and last durable SeqIds.
 ///
 /// Neither ever decreases. Under `Durability::Sync`, `durable` advances first, so `committed <= durable`. In
-/// the other modes, `committed` advances first.
+/// the buffered mode, `committed` advances first.
 #[derive(Debug)]
 pub(crate) struct AtomicWatermarks {
     committed: AtomicU64,

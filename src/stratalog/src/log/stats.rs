@@ -98,7 +98,7 @@ pub struct DiskUsage {
     /// Removed files that are still held by a reader, a [`Record`](crate::Record) or a snapshot in progress.
     /// The space is freed when they are dropped.
     ///
-    /// This is 0 except on Linux, where it covers the processes that the caller may inspect. A mapped file
+    /// This is 0 except on Linux, and covers only this process. A mapped file
     /// counts with the size that it had when it was mapped.
     pub pinned_bytes: u64,
     /// Indexes, checkpoints, and temporary, quarantined and foreign files.

@@ -5,6 +5,9 @@
 //! most one job per millisecond, and a thread that finishes a job takes the next one that is due. Many short
 //! jobs with the same deadline therefore share a few threads.
 //!
+//! A new thread inherits the priority and CPU affinity of its creator. Only the timekeeper therefore starts
+//! threads, and callers share a pool only if they have the same settings.
+//!
 //! If the process cannot start a thread, a job that was to run at once fails. A [`Task`] that is due stays
 //! queued, and [reports](Task::check) an error until it has run. The timekeeper itself never runs a job.
 
@@ -50,15 +53,20 @@ struct Owner {
 }
 
 impl Pool {
-    /// Returns the pool of this process. Fails if there is none and its first thread cannot be started.
+    /// Returns the pool whose threads are scheduled like the calling one. Fails if there is none and its first
+    /// thread cannot be started.
     #[cfg(not(shuttle))]
     pub(crate) fn shared() -> Result<Pool> {
-        static SHARED: Mutex<Weak<Owner>> = Mutex::new(Weak::new());
+        static SHARED: Mutex<BTreeMap<u64, Weak<Owner>>> = Mutex::new(BTreeMap::new());
         // A lock that was held during a fork is never released in the child.
-        match SHARED.try_lock_for(Duration::from_millis(100)) {
-            Some(mut shared) => Pool::upgrade_or_start(&mut shared),
-            None => Pool::upgrade_or_start(&mut Weak::new()),
+        for _ in 0..1_000 {
+            if let Some(mut pools) = SHARED.try_lock() {
+                pools.retain(|_, pool| pool.strong_count() > 0);
+                return Pool::upgrade_or_start(pools.entry(storage::thread_settings()).or_default());
+            }
+            thread::sleep(Duration::from_micros(50));
         }
+        Pool::upgrade_or_start(&mut Weak::new())
     }
 
     /// Returns the pool of this execution, all of whose threads share one thread of the operating system.
@@ -97,6 +105,16 @@ impl Pool {
         };
         state.assigned.insert(thread, Job::Once(Box::new(run)));
         Ok(())
+    }
+}
+
+/// A pool that is preferred, but not kept alive.
+#[derive(Default)]
+pub(crate) struct WeakPool(Weak<Owner>);
+
+impl WeakPool {
+    pub(crate) fn or_shared(&self) -> Result<Pool> {
+        self.0.upgrade().map_or_else(Pool::shared, |owner| Ok(Pool(owner)))
     }
 }
 
@@ -156,6 +174,13 @@ impl Task {
     /// Sets the task's work, which first runs after a notification. Earlier notifications are ignored.
     pub(crate) fn start(&self, pool: &Pool, work: impl Fn() -> Option<Duration> + Send + Sync + 'static) {
         self.0.state.lock().work = Some((pool.clone(), Arc::new(work)));
+    }
+
+    /// Returns the pool on which the task was started.
+    pub(crate) fn pool(&self) -> WeakPool {
+        WeakPool(
+            self.0.state.lock().work.as_ref().map_or_else(Weak::new, |(pool, _)| Arc::downgrade(&pool.0)),
+        )
     }
 
     /// Runs the task soon. The caller does not pay for starting a thread.
@@ -284,6 +309,8 @@ struct Threads {
     state: Mutex<State>,
     /// Wakes the timekeeper.
     deadline_changed: Condvar,
+    /// Notified when `State::started` changes.
+    thread_started: Condvar,
 }
 
 #[derive(Default)]
@@ -294,7 +321,11 @@ struct State {
     idle: Vec<(ThreadId, Arc<Condvar>)>,
     /// The jobs that their threads have yet to pick up.
     assigned: HashMap<ThreadId, Job>,
+    /// The first one is the timekeeper's.
     handles: Vec<JoinHandle<()>>,
+    /// The number of threads that callers have asked the timekeeper for, and its answers.
+    requested: usize,
+    started: Vec<Result<ThreadId>>,
     /// When the timekeeper next wakes up, or `None` if it sleeps until it is notified.
     wakeup: Option<Instant>,
     closed: bool,
@@ -326,19 +357,31 @@ impl Threads {
         }
     }
 
-    fn assign(self: &Arc<Self>, state: &mut State, task: &Arc<TaskInner>) -> Result<()> {
+    fn assign(self: &Arc<Self>, state: &mut MutexGuard<'_, State>, task: &Arc<TaskInner>) -> Result<()> {
         let thread = self.claim_thread(state)?;
         state.assigned.insert(thread, Job::Task(Arc::clone(task)));
         Ok(())
     }
 
     /// Wakes or starts a thread. The caller must assign it a job before releasing the lock.
-    fn claim_thread(self: &Arc<Self>, state: &mut State) -> Result<ThreadId> {
-        let Some((thread, woken)) = state.idle.pop() else {
+    fn claim_thread(self: &Arc<Self>, state: &mut MutexGuard<'_, State>) -> Result<ThreadId> {
+        if let Some((thread, woken)) = state.idle.pop() {
+            woken.notify_one();
+            return Ok(thread);
+        }
+        if state.handles.first().is_some_and(|timekeeper| timekeeper.thread().id() == thread::current().id())
+        {
             return self.start_thread(state, Threads::run_jobs);
-        };
-        woken.notify_one();
-        Ok(thread)
+        }
+        state.requested += 1;
+        self.deadline_changed.notify_one();
+        loop {
+            if let Some(started) = state.started.pop() {
+                self.thread_started.notify_all();
+                return started;
+            }
+            self.thread_started.wait(state);
+        }
     }
 
     fn start_thread(self: &Arc<Self>, state: &mut State, main: fn(&Arc<Self>)) -> Result<ThreadId> {
@@ -354,6 +397,9 @@ impl Threads {
     fn run_jobs(self: &Arc<Self>) {
         let (thread, woken) = (thread::current().id(), Arc::new(Condvar::new()));
         let mut state = self.state.lock();
+        while !state.assigned.contains_key(&thread) {
+            self.thread_started.wait(&mut state);
+        }
         while let Some(job) = Threads::next_job(&mut state, thread, &woken) {
             MutexGuard::unlocked(&mut state, move || match job {
                 Job::Task(task) => while task.run() {},
@@ -391,6 +437,11 @@ impl Threads {
     fn keep_time(self: &Arc<Self>) {
         let (mut state, mut next_handoff) = (self.state.lock(), Instant::now());
         while !state.closed {
+            for _ in 0..std::mem::take(&mut state.requested) {
+                let started = self.start_thread(&mut state, Threads::run_jobs);
+                state.started.push(started);
+                self.thread_started.notify_all();
+            }
             if next_handoff <= Instant::now()
                 && let Some((key, task)) = state.first_due()
             {

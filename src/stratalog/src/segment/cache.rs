@@ -34,6 +34,8 @@ struct SlotState {
     end: Option<FileEnd>,
     /// Whether the slot is in the eviction queue.
     queued: bool,
+    /// A clone of [`SegmentCache::counter`] while the slot has a file.
+    counted: Option<Arc<()>>,
 }
 
 /// The result of trying to evict a slot.
@@ -83,6 +85,7 @@ impl Slot {
     pub(super) fn evict(&self) {
         let mut state = self.state.lock();
         let open = self.open.write().take();
+        state.counted = None;
         state.end = open.and_then(|open| open.end()).or(state.end);
     }
 
@@ -100,7 +103,7 @@ impl Slot {
                 Eviction::InUse
             }
             Some(open) => {
-                *state = SlotState { end: open.end().or(state.end), queued: false };
+                *state = SlotState { end: open.end().or(state.end), ..SlotState::default() };
                 Eviction::Evicted(open)
             }
             None => {
@@ -115,9 +118,14 @@ impl Slot {
 #[derive(Debug, Default)]
 pub(super) struct SegmentCache {
     queue: Mutex<VecDeque<Weak<Slot>>>,
+    counter: Arc<()>,
 }
 
 impl SegmentCache {
+    pub(super) fn len(&self) -> usize {
+        Arc::strong_count(&self.counter) - 1
+    }
+
     /// Returns the file cached in `slot`. On a miss, calls `open` with the last known end position and caches
     /// the result.
     pub(super) fn open(
@@ -131,6 +139,7 @@ impl SegmentCache {
         }
         let open = Arc::new(open(state.end)?);
         *slot.open.write() = Some(Arc::clone(&open));
+        state.counted = Some(Arc::clone(&self.counter));
         if !std::mem::replace(&mut state.queued, true) {
             self.queue.lock().push_back(Arc::downgrade(slot));
         }

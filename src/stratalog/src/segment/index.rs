@@ -85,7 +85,7 @@ pub(crate) struct MemoryIndex {
     /// Whether corrupt frames were skipped, in which case the index is incomplete.
     pub(crate) corrupt: bool,
     entries: Vec<IndexEntry>,
-    runs: HashMap<StreamId, Run>,
+    runs: HashMap<StreamId, Run, foldhash::fast::RandomState>,
 }
 
 impl MemoryIndex {
@@ -96,7 +96,7 @@ impl MemoryIndex {
             next_seq: base,
             corrupt: false,
             entries: Vec::new(),
-            runs: HashMap::new(),
+            runs: HashMap::default(),
         }
     }
 

@@ -66,6 +66,11 @@ impl LogContext {
         self.log_id.get().copied()
     }
 
+    /// Returns the number of segments whose file is open or mapped.
+    pub(crate) fn open_segments(&self) -> usize {
+        self.cache.len()
+    }
+
     /// Returns the log ID to store in new files. A writer always knows it.
     pub(crate) fn writer_log_id(&self) -> LogId {
         self.log_id.get().copied().unwrap_or_default()
@@ -135,6 +140,7 @@ pub(crate) struct Segment {
     liveness: Mutex<usage::LivenessCheck>,
     /// The cached timestamp of the first frame. It remains a lower bound if the segment is rewritten.
     first_timestamp: OnceLock<i64>,
+    file_bytes: OnceLock<u64>,
 }
 
 impl Segment {
@@ -150,6 +156,7 @@ impl Segment {
             replaced: Mutex::default(),
             liveness: Mutex::default(),
             first_timestamp: OnceLock::new(),
+            file_bytes: OnceLock::new(),
         }
     }
 
@@ -231,10 +238,6 @@ impl Segment {
         self.slot.evict();
     }
 
-    pub(crate) fn is_open(&self) -> bool {
-        self.slot.peek().is_some()
-    }
-
     /// Returns the timestamp of the first frame, or `None` if that frame is corrupt or has no records.
     pub(crate) fn first_timestamp(&self) -> Result<Option<i64>> {
         if let Some(cached) = self.first_timestamp.get() {
@@ -307,18 +310,16 @@ impl Segment {
         self.liveness.lock().is_dead(self, live_ranges)
     }
 
-    /// Returns the SeqId of the record at `log_offset`, if it is in this segment and readable.
-    pub(crate) fn seq_at(&self, stream: &StreamId, log_offset: u64) -> Result<Option<u64>> {
-        let open = self.open_uncached()?;
-        let Some(position) = open.stream_frames(stream, log_offset..log_offset, 0)?.front().copied() else {
-            return Ok(None);
-        };
-        open.request_frames(&[position]);
-        let frame = open.frame_at(&mut View::random_access(), position)?;
-        Ok(frame.ok().filter(|frame| frame.header.is_batch_of(stream)).and_then(|frame| {
-            let i = log_offset.checked_sub(frame.header.first_log_offset)?;
-            (i < u64::from(frame.header.count)).then(|| frame.header.first_seq + i)
-        }))
+    /// Returns the size of the file without its preallocated space, if the end of its frames is known.
+    pub(crate) fn used_bytes(&self) -> Result<u64> {
+        if let Some(bytes) = self.end().map(|end| end.position).or(self.file_bytes.get().copied()) {
+            return Ok(bytes);
+        }
+        match file_ops::size_by_name(self.context.storage.as_ref(), &self.name) {
+            // The segment has just been freed or merged.
+            Err(error) if error.is_not_found() => Ok(0),
+            bytes => bytes.map(|bytes| *self.file_bytes.get_or_init(|| bytes)),
+        }
     }
 }
 

@@ -88,6 +88,7 @@ impl OpenSegment {
             ReadMode::Mapped => context.map(file.as_ref(), size).map_err(|e| Error::io("map", &name, e))?,
             ReadMode::Positioned => None,
         };
+        let size = mapping.as_ref().map_or(size, |mapping| mapping.len() as u64);
         // Nothing is known about this file's pages yet.
         paging::assume_cold();
         let end = end.filter(|end| end.salt == header.salt).map_or(UNKNOWN_POSITION, |end| end.position);
@@ -245,7 +246,7 @@ impl OpenSegment {
     }
 
     /// Ensures that `view` contains the frame header at `position`.
-    pub(super) fn fill_header(&self, view: &mut View, position: u64) -> Result<()> {
+    pub(crate) fn fill_header(&self, view: &mut View, position: u64) -> Result<()> {
         self.read_into(view, position, FRAME_HEADER_BYTES).map(drop)
     }
 
@@ -353,6 +354,7 @@ impl OpenSegment {
     fn extend_index(&self, index: &mut MemoryIndex, end: u64) -> Result<()> {
         let mut view = View::sequential();
         while index.next_seq < end {
+            self.fill_header(&mut view, index.next_position)?;
             let frame = match self.frame_at(&mut view, index.next_position)? {
                 Ok(frame) if frame.header.first_seq >= index.next_seq => Some(frame),
                 _ => {
@@ -539,6 +541,26 @@ impl OpenSegment {
             "a different frame at position {position}; remove the file or run a repair to rebuild the index"
         );
         Error::corrupt(names::index(self.base()), 0, expected, found)
+    }
+
+    /// Returns the position of the stream's last batch that starts at or before `log_offset`, if there is one.
+    /// The outer `None` means that the segment has no batch of the stream.
+    #[inline]
+    pub(crate) fn batch_position(&self, stream: &StreamId, log_offset: u64) -> Result<Option<Option<u64>>> {
+        let found = self.with_index(|index| match index {
+            SegmentIndex::Unloaded => None,
+            SegmentIndex::Stored(index) => index.run(stream).map(|run| {
+                index::search_entries(run.len(), log_offset.checked_sub(run.first_log_offset)?, |i| {
+                    run.frame(i)
+                })
+            }),
+            SegmentIndex::Built(index) => index.run(stream).map(|(first, frames)| {
+                index::search_entries(frames.len(), log_offset.checked_sub(first)?, |i| {
+                    frames.get(i).copied()
+                })
+            }),
+        })?;
+        Ok(found.map(|entries| entries.map(|(entry, _)| entry.position())))
     }
 
     /// Returns the next page of frames of `stream` that start after file position `after` and may contain

@@ -275,9 +275,7 @@ impl StorageFile for MemoryFile {
 
     fn map(&self, len: u64) -> io::Result<Option<Mapping>> {
         let content = self.content.read();
-        if len > content.len as u64 {
-            return Err(io::ErrorKind::UnexpectedEof.into());
-        }
+        let len = len.min(content.len as u64);
         let owner: Arc<dyn Any + Send + Sync> = Arc::clone(&content.buffer) as _;
         // SAFETY: `owner` keeps the buffer alive at a fixed address.
         Ok(Some(unsafe { Mapping::new(content.buffer.base, len as usize, owner) }))

@@ -34,6 +34,8 @@ pub(crate) use disk::{LockedDirectory, Permissions};
 pub use mapping::Mapping;
 pub(crate) use mapping::{MappedFile, prefetch};
 pub use memory::MemoryStorage;
+#[cfg_attr(shuttle, allow(unused_imports))]
+pub(crate) use os::thread_settings;
 pub(crate) use os::{
     ForkGuard, check_thread_memory, is_out_of_descriptors, max_descriptors, max_file_bytes,
     minimize_timer_slack, no_space, pinned_bytes,
@@ -271,12 +273,12 @@ pub trait StorageFile: Send + Sync + fmt::Debug {
         None
     }
 
-    /// Maps the first `len` bytes. The mapping remains valid after the file is dropped.
+    /// Maps the first `len` bytes, or all of a shorter file. The mapping remains valid after the file is dropped.
     ///
     /// Returns `None` if mapping is not supported, in which case the log uses [`read_at`](Self::read_at).
     ///
     /// # Errors
-    /// Fails if the file is shorter than `len`. On [`OutOfMemory`](io::ErrorKind::OutOfMemory), the log
+    /// On [`OutOfMemory`](io::ErrorKind::OutOfMemory), the log
     /// releases other mappings and retries before falling back to positioned reads.
     fn map(&self, len: u64) -> io::Result<Option<Mapping>>;
 }

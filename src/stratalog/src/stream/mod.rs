@@ -332,9 +332,13 @@ impl Stream {
     ///
     /// Returns the same errors as [`Log::record`].
     pub fn record(&self, log_offset: LogOffset) -> Result<Option<Record>> {
-        self.engine().source.check_open()?;
-        Reader::for_stream(Arc::clone(&self.engine().source), self.id, &(log_offset..=log_offset))
-            .next_record()
+        lookup::read_stream_record(&self.engine().source, self.id, log_offset)
+    }
+
+    /// Returns the log offset after the last committed record, even if that was purged. This performs no I/O.
+    #[must_use]
+    pub fn next_log_offset(&self) -> LogOffset {
+        LogOffset(self.engine().source.committed_stream(self.id).map_or(1, |state| state.next_log_offset))
     }
 
     /// Returns the SeqId at `log_offset`, the purge point if it was purged, or `None` if it is not committed.
@@ -521,6 +525,9 @@ impl Stream {
     /// Purged records can no longer be read. Segments without live records are freed immediately, and
     /// [compaction](Log::compact) reclaims the remaining space. The purge point never moves back, so it may
     /// be beyond `upto` after an earlier purge.
+    ///
+    /// A purge is as durable as an append. In a [buffered](crate::Durability::Buffered) log it does not wait
+    /// for the disk unless the volume is nearly full: background work syncs it and then frees the segments.
     ///
     /// # Errors
     ///

@@ -1,7 +1,7 @@
-//! A mutex and condition variable that wake all waiters simultaneously.
+//! A mutex and condition variable for waking many threads at once.
 //!
-//! parking_lot's `notify_all` wakes one waiter and requeues the rest on the mutex. Threads waiting for a
-//! group commit would then resume one at a time, and fewer of them would share the next sync.
+//! A thread that [`Condvar`](super::Condvar) wakes takes two locks. The sooner the waiters of a group commit
+//! resume, the more of them share the next sync.
 
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 

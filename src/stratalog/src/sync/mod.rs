@@ -5,6 +5,8 @@
 //! library's atomics directly, because it outlives a shuttle execution.
 
 #[cfg(not(shuttle))]
+mod fork_safe;
+#[cfg(not(shuttle))]
 mod gate;
 mod ordered;
 #[cfg(shuttle)]
@@ -13,9 +15,9 @@ mod scheduled;
 pub(crate) use ordered::{Layer, OrderedMutex, OrderedMutexGuard, OrderedRwLock, Rank};
 
 #[cfg(not(shuttle))]
-pub(crate) use gate::Gate;
+pub(crate) use fork_safe::{Condvar, Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 #[cfg(not(shuttle))]
-pub(crate) use parking_lot::{Condvar, Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
+pub(crate) use gate::Gate;
 #[cfg(not(shuttle))]
 pub(crate) use std::{sync::atomic, thread, thread_local, time::Instant};
 

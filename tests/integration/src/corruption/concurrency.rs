@@ -185,7 +185,7 @@ fn verify_during_appends(sweep: &Sweep, options: &Options, storage: &Arc<dyn Sto
 }
 
 fn verify_is_clean_during_appends_in_memory(sweep: &Sweep) {
-    for durability in [Durability::Sync, Durability::Buffered] {
+    for durability in [Durability::Sync, Durability::Buffered(None)] {
         let storage: Arc<dyn Storage> = Arc::new(MemoryStorage::new());
         verify_during_appends(sweep, &options().durability(durability), &storage);
     }
@@ -194,7 +194,7 @@ sweep_tests!(verify_is_clean_during_appends_in_memory, 10);
 
 fn verify_is_clean_during_appends_on_disk(sweep: &Sweep) {
     for durability in
-        [Durability::Sync, Durability::Buffered, Durability::SyncEvery(Duration::from_millis(20))]
+        [Durability::Sync, Durability::Buffered(None), Durability::Buffered(Some(Duration::from_millis(20)))]
     {
         let dir = tempfile::tempdir().unwrap();
         let storage: Arc<dyn Storage> = Arc::new(DiskStorage::existing(dir.path()).unwrap());

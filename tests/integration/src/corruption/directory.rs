@@ -16,7 +16,7 @@ use testkit::{CAN_RECYCLE, files, remove_directory};
 use super::support::{CURRENT_DIRECTORY, append, assert_clean, fill, options, read_all, stream};
 
 const DURABILITIES: [Durability; 3] =
-    [Durability::Sync, Durability::Buffered, Durability::SyncEvery(Duration::from_millis(5))];
+    [Durability::Sync, Durability::Buffered(None), Durability::Buffered(Some(Duration::from_millis(5)))];
 
 /// Verifies the log in `directory` and returns its records.
 fn verified_records(directory: &Path) -> Vec<Record> {
@@ -133,14 +133,14 @@ fn sync_append_to_removed_directory_fails_immediately() {
 #[test]
 #[cfg_attr(windows, ignore = "Windows cannot remove the directory of an open log")]
 fn unsynced_append_to_removed_directory_fails_eventually() {
-    let hour = Durability::SyncEvery(Duration::from_secs(3600));
+    let hour = Durability::Buffered(Some(Duration::from_secs(3600)));
     for (durability, bytes) in
-        [(Durability::Buffered, 4), (Durability::Buffered, 9 << 10), (hour, 4), (hour, 9 << 10)]
+        [(Durability::Buffered(None), 4), (Durability::Buffered(None), 9 << 10), (hour, 4), (hour, 9 << 10)]
     {
         let root = tempfile::tempdir().unwrap();
         let path = root.path().join("log");
         let idle = Duration::from_secs(3600);
-        let log = Options::new().durability(durability).idle_sync_delay(idle).open(&path).unwrap();
+        let log = Options::new().durability(durability).witness_delay(idle).open(&path).unwrap();
         append(&log, 0);
         remove_directory(&path);
         let append = |_| log.stream(stream(1)).append(Batch::one(&vec![7; bytes]));
@@ -247,7 +247,7 @@ fn assert_matches_load(directory: &Path, load: &LoadResult) {
 /// Calls `round` for each durability mode with a parent directory, a log and a random append count.
 fn run_rounds(round: impl Fn(&Path, &Log, u64)) {
     for n in 0..rounds() {
-        for durability in [Durability::Sync, Durability::Buffered] {
+        for durability in [Durability::Sync, Durability::Buffered(None)] {
             let root = tempfile::tempdir().unwrap();
             let options = options().durability(durability).recycle(CAN_RECYCLE && n % 2 == 1);
             let log = options.open(root.path().join("log")).unwrap();
@@ -311,7 +311,7 @@ fn chdir_under_load() {
     let _guard = CURRENT_DIRECTORY.lock();
     let before = std::env::current_dir().unwrap();
     for _ in 0..rounds() {
-        for durability in [Durability::Sync, Durability::Buffered] {
+        for durability in [Durability::Sync, Durability::Buffered(None)] {
             let root = tempfile::tempdir().unwrap();
             let elsewhere = root.path().join("elsewhere");
             fs::create_dir_all(elsewhere.join("log")).unwrap();

@@ -12,8 +12,8 @@ use super::support::{
 
 /// Opens a log that never syncs, so that no frame is known to be durable.
 fn open_unsynced(storage: &MemoryStorage) -> Log {
-    let options = options().durability(Durability::Buffered).checkpoint_bytes(1 << 30);
-    let options = options.idle_sync_delay(std::time::Duration::from_secs(3600));
+    let options = options().durability(Durability::Buffered(None)).checkpoint_bytes(1 << 30);
+    let options = options.witness_delay(std::time::Duration::from_secs(3600));
     options.open_storage(Arc::new(storage.clone())).unwrap()
 }
 

@@ -26,7 +26,7 @@ fn fake_frame_headers(bytes: usize) -> Vec<u8> {
 #[test]
 fn torn_record_of_fake_headers_is_recovered_quickly() {
     let storage = MemoryStorage::new();
-    let options = Options::new().idle_sync_delay(Duration::from_secs(3600));
+    let options = Options::new().witness_delay(Duration::from_secs(3600));
     let log = options.open_storage(Arc::new(storage.clone())).unwrap();
     log.stream(stream(1)).append(batch(0, 3, 100)).unwrap();
     log.stream(stream(1)).append(Batch::one(&fake_frame_headers(12 << 20))).unwrap();
@@ -53,7 +53,7 @@ fn torn_record_of_fake_headers_is_recovered_quickly() {
 #[test]
 fn frame_with_large_table_proves_earlier_frames_durable() {
     let storage = MemoryStorage::new();
-    let options = Options::new().idle_sync_delay(Duration::from_secs(3600));
+    let options = Options::new().witness_delay(Duration::from_secs(3600));
     let log = options.open_storage(Arc::new(storage.clone())).unwrap();
     log.stream(stream(1)).append(batch(0, 1, 100)).unwrap();
     log.stream(stream(1)).append(batch(1, 3, 100)).unwrap();

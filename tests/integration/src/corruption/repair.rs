@@ -304,7 +304,7 @@ fn tear_repeatedly(recover: impl Fn(&MemoryStorage)) {
     log.close().unwrap();
     let mut before = BTreeMap::new();
     for round in 1..4u8 {
-        let options = options().durability(Durability::Buffered).checkpoint_bytes(1 << 30);
+        let options = options().durability(Durability::Buffered(None)).checkpoint_bytes(1 << 30);
         let log = options.open_storage(Arc::new(storage.clone())).unwrap();
         let append = |_| log.stream(stream(1)).append(Batch::one(&[round; 9_000])).unwrap().first_seq_id.0;
         let first_seq_id = (0..20).map(append).min().unwrap();

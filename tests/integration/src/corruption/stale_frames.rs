@@ -67,7 +67,7 @@ fn torn_tail_truncation_survives_power_cut() {
 #[test]
 fn torn_tail_is_truncated_after_interrupted_recovery() {
     let disk = SimulatedStorage::new(1);
-    let options = Options::new().maintenance(Maintenance::Caller).durability(Durability::Buffered);
+    let options = Options::new().maintenance(Maintenance::Caller).durability(Durability::Buffered(None));
     let log = options.open_storage(Arc::new(disk.clone())).unwrap();
     for n in 0..7 {
         log.stream(stream(1)).append(batch(n, 1, 300)).unwrap();
@@ -98,7 +98,7 @@ fn torn_tail_is_truncated_after_interrupted_recovery() {
 /// A failed write may leave complete frames that were never acknowledged.
 #[test]
 fn failed_write_in_freed_segment_is_ignored() {
-    let durabilities = [Durability::Sync, Durability::Buffered];
+    let durabilities = [Durability::Sync, Durability::Buffered(None)];
     for (retried, durability) in
         [false, true].into_iter().flat_map(|retried| durabilities.map(|mode| (retried, mode)))
     {
@@ -140,7 +140,7 @@ fn failed_write_in_freed_segment_is_ignored() {
 #[test]
 fn failed_rollback_poisons_log() {
     for (operation, durability) in
-        [("set_len", Durability::Sync), ("sync", Durability::Sync), ("set_len", Durability::Buffered)]
+        [("set_len", Durability::Sync), ("sync", Durability::Sync), ("set_len", Durability::Buffered(None))]
     {
         let fault = Arc::new(AtomicBool::new(false));
         let failing = Arc::clone(&fault);

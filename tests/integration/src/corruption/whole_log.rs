@@ -26,7 +26,7 @@ const PRODUCER: ProducerId = ProducerId::from_u128(5);
 const STREAMS: u64 = 5;
 
 fn open(storage: &MemoryStorage) -> stratalog::Result<Log> {
-    let options = Options::new().segment_bytes(64 << 10).idle_sync_delay(Duration::from_secs(3600));
+    let options = Options::new().segment_bytes(64 << 10).witness_delay(Duration::from_secs(3600));
     options.durability(Durability::Sync).open_storage(std::sync::Arc::new(storage.clone()))
 }
 

@@ -24,8 +24,9 @@ impl Hooks for ReadCounter {
 }
 
 fn buffered_options() -> Options {
-    let options = Options::new().durability(Durability::Buffered).checkpoint_bytes(CHECKPOINT_BYTES as u64);
-    options.idle_sync_delay(Duration::from_secs(3_600))
+    let options =
+        Options::new().durability(Durability::Buffered(None)).checkpoint_bytes(CHECKPOINT_BYTES as u64);
+    options.witness_delay(Duration::from_secs(3_600))
 }
 
 /// Without maintenance, as when it cannot keep up, only the appends themselves can enforce the limit.

@@ -29,7 +29,7 @@ enum Step {
     Compact,
     /// Appends one record of the given size to each stream, in a single group commit.
     AppendPair(usize, usize),
-    /// Runs the background tasks, including the idle sync.
+    /// Runs the background tasks, including the idle witness.
     Maintain,
     /// Closes and reopens the log.
     Close,

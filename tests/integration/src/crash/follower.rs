@@ -26,7 +26,7 @@ fn continues_after_writer_recovers() {
         Arc::new(HookedStorage::without_lock(disk))
     };
     // A killed writer must not leave background threads running.
-    let options = quiet_options().durability(Durability::Buffered).maintenance(Maintenance::Caller);
+    let options = quiet_options().durability(Durability::Buffered(None)).maintenance(Maintenance::Caller);
     let writer = options.open_storage(storage()).unwrap();
     for n in 0..100 {
         writer.stream(stream(1)).append(batch(n, 1, 400)).unwrap();
@@ -78,7 +78,7 @@ fn opens_during_segment_roll_and_checkpoint() {
 #[test]
 fn does_not_report_unsynced_records_as_durable() {
     let memory = MemoryStorage::new();
-    let options = quiet_options().durability(Durability::Buffered);
+    let options = quiet_options().durability(Durability::Buffered(None));
     let writer = open(&options, &memory);
     writer.stream(stream(1)).append(batch(0, 10, 100)).unwrap();
     let follower = options.open_storage_read_only(Arc::new(memory)).unwrap();
@@ -118,7 +118,7 @@ fn detects_corrupt_last_segment_header() {
 #[test]
 fn follows_initially_empty_log() {
     let storage = MemoryStorage::new();
-    let writer = open(&small_options().durability(Durability::Buffered), &storage);
+    let writer = open(&small_options().durability(Durability::Buffered(None)), &storage);
     let follower = small_options().open_storage_read_only(Arc::new(storage)).unwrap();
     assert_eq!(read_all(&follower), []);
     writer.stream(stream(1)).append(batch(0, 3, 20)).unwrap();
@@ -143,8 +143,8 @@ fn diverges_after_seeing_a_failed_write() {
         Ok(())
     });
     let storage = Arc::new(HookedStorage::around(Arc::new(memory.clone()), no_hook(), after));
-    // An idle sync writes a frame, which would trigger the injected failure too early.
-    let log = buffered_options().idle_sync_delay(Duration::from_secs(3600)).open_storage(storage).unwrap();
+    // An idle witness writes a frame, which would trigger the injected failure too early.
+    let log = buffered_options().witness_delay(Duration::from_secs(3600)).open_storage(storage).unwrap();
     log.stream(stream(1)).append(batch(0, 3, 100)).unwrap();
     let follower = open_follower(&buffered_options(), &memory);
     assert_eq!(follower.committed(), SeqId(3));
@@ -246,7 +246,7 @@ fn follow_two_recoveries(mode: ReadMode, read_before: bool) {
     };
     // A killed writer must not leave background threads running.
     let options = Options::new().segment_bytes(64 << 10).maintenance(Maintenance::Caller).read_mode(mode);
-    let options = options.durability(Durability::Buffered).idle_sync_delay(Duration::from_secs(3600));
+    let options = options.durability(Durability::Buffered(None)).witness_delay(Duration::from_secs(3600));
     let writer = options.open_storage(storage()).unwrap();
     for n in 0..400 {
         writer.stream(stream(1)).append(batch(n, 1, 400)).unwrap();

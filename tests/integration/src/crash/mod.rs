@@ -12,5 +12,8 @@ use stratalog::{Durability, Maintenance, Options};
 
 /// Returns options under which appends are not synced and no background threads run.
 fn unsynced_options() -> Options {
-    Options::new().segment_bytes(64 << 10).durability(Durability::Buffered).maintenance(Maintenance::Caller)
+    Options::new()
+        .segment_bytes(64 << 10)
+        .durability(Durability::Buffered(None))
+        .maintenance(Maintenance::Caller)
 }

@@ -130,7 +130,7 @@ fn retry_succeeds_after_disk_full() {
 
 #[test]
 fn source_survives_crash_during_snapshot() {
-    for durability in [Durability::Sync, Durability::Buffered] {
+    for durability in [Durability::Sync, Durability::Buffered(None)] {
         for call in 1.. {
             let storage = SimulatedStorage::new(call);
             let log = populated_log(&storage, durability);

@@ -59,7 +59,7 @@ fn cursor_options_require_valid_cursor() {
 #[test]
 fn purge_follows_slowest_cursor() {
     let storage = MemoryStorage::new();
-    let log = open(&small_options().durability(Durability::Buffered), &storage);
+    let log = open(&small_options().durability(Durability::Buffered(None)), &storage);
     log.stream(stream(1)).cursor("other").advance(SeqId(0)).unwrap();
     let (subscription, rx) = subscribe_channel(&log, stream(1), at_cursor().advance_cursor(true).purge(true));
     let append = |n: u64| log.stream(stream(1)).append(batch(n, 1, 4_000)).unwrap().last_seq_id().unwrap();

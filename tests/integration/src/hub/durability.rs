@@ -16,11 +16,11 @@ use testkit::{
 use super::{DELIVERY_MODES, from_start, recv_seq_ids, seq_ids, subscribe_channel, wait_for_state};
 
 const DURABILITIES: [Durability; 3] =
-    [Durability::Sync, Durability::SyncEvery(Duration::from_secs(3600)), Durability::Buffered];
+    [Durability::Sync, Durability::Buffered(Some(Duration::from_secs(3600))), Durability::Buffered(None)];
 
 /// Returns options with which nothing is synced in the background.
 fn unsynced() -> Options {
-    manual_options().durability(Durability::Buffered)
+    manual_options().durability(Durability::BUFFERED)
 }
 
 fn append(log: &Log, count: u64) {
@@ -145,7 +145,7 @@ fn fork_survives_once_its_records_are_delivered() {
 /// With this many consumers, async ones read from a shared window without leaving the executor.
 #[tokio::test]
 async fn shared_batches_are_synced() {
-    let log = open(&quiet_options().durability(Durability::Buffered), &MemoryStorage::new());
+    let log = open(&quiet_options().durability(Durability::Buffered(None)), &MemoryStorage::new());
     let pull = |options: PullOptions| log.stream(stream(1)).pull(options).unwrap();
     let mut unsynced: Vec<_> = (0..10).map(|_| pull(PullOptions::new().allow_unsynced(true))).collect();
     let mut batches = pull(PullOptions::new()).into_stream();
@@ -215,11 +215,22 @@ fn failed_sync_delivers_only_the_durable_records() {
 fn follower_keeps_up_with_a_trickle_of_buffered_appends() {
     let storage = MemoryStorage::new();
     let log =
-        Options::new().durability(Durability::Buffered).open_storage(Arc::new(storage.clone())).unwrap();
+        Options::new().durability(Durability::BUFFERED).open_storage(Arc::new(storage.clone())).unwrap();
     let mut pull = open_follower(&Options::new(), &storage).stream(stream(1)).pull(Start::Oldest).unwrap();
     wait_until("the follower delivers a record", || {
         append(&log, 1);
         !pull.next_batch(Some(Duration::ZERO)).unwrap().is_empty()
     });
     assert_eq!(log.stats().checkpoint_generation, 0);
+}
+
+#[test]
+fn follower_receives_what_a_writer_without_an_interval_has_synced() {
+    let storage = MemoryStorage::new();
+    let log = open(&Options::new().durability(Durability::Buffered(None)), &storage);
+    let mut pull = open_follower(&Options::new(), &storage).stream(stream(1)).pull(Start::Oldest).unwrap();
+    append(&log, 1);
+    assert!(pull.next_batch(Some(Duration::from_millis(150))).unwrap().is_empty());
+    log.sync().unwrap();
+    assert_eq!(pull.next_batch(None).unwrap().len(), 1);
 }

@@ -102,7 +102,7 @@ fn failed_append_does_not_lose_suppressed_wakeup() {
         Ok(())
     });
     let storage = HookedStorage::around(Arc::new(MemoryStorage::new()), before, no_hook());
-    let options = small_options().idle_sync_delay(Duration::from_secs(3_600));
+    let options = small_options().witness_delay(Duration::from_secs(3_600));
     let log = options.open_storage(Arc::new(storage)).unwrap();
     log.stream(stream(2)).append(batch(0, 1, 20)).unwrap();
     let calls = record_calls(&log, inline());

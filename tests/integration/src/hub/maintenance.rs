@@ -149,7 +149,7 @@ fn read_only_subscription_survives_segment_reclaim() {
 #[test]
 fn read_only_log_is_polled() {
     let dir = tempfile::tempdir().unwrap();
-    let options = buffered_options().durability(Durability::Sync).idle_sync_delay(Duration::from_millis(5));
+    let options = buffered_options().durability(Durability::Sync).witness_delay(Duration::from_millis(5));
     let writer = options.open(dir.path()).unwrap();
     let n = writer.stream(stream(1)).append(batch(0, 2, 20)).unwrap().first_seq_id.0;
     let follower = Log::open_read_only(dir.path()).unwrap();
@@ -178,7 +178,7 @@ fn read_only_log_is_polled() {
 #[test]
 fn external_refresh_does_not_hide_commits() {
     let dir = tempfile::tempdir().unwrap();
-    let options = buffered_options().durability(Durability::Sync).idle_sync_delay(Duration::from_millis(1));
+    let options = buffered_options().durability(Durability::Sync).witness_delay(Duration::from_millis(1));
     let writer = options.open(dir.path()).unwrap();
     let first = writer.stream(stream(1)).append(batch(0, 1, 20)).unwrap().first_seq_id.0;
     let follower = Log::open_read_only(dir.path()).unwrap();

@@ -34,7 +34,7 @@ use testkit::{TIMEOUT, buffered_options, open, quiet_options, wait_until};
 const DELIVERY_MODES: [Delivery; 2] = [Delivery::Threaded, Delivery::Inline];
 
 fn memory_log() -> Log {
-    open(&quiet_options().durability(Durability::Buffered), &MemoryStorage::new())
+    open(&quiet_options().durability(Durability::Buffered(None)), &MemoryStorage::new())
 }
 
 fn log_with_hub(options: HubOptions) -> stratalog::Result<Log> {

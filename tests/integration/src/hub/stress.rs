@@ -148,7 +148,7 @@ fn run_session(log: &Log, rng: &mut Rng) -> Session {
 #[test]
 fn concurrent_subscribers_receive_exact_ranges() {
     let seed = std::env::var("SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or(1);
-    for (k, durability) in [Durability::Buffered, Durability::Sync].into_iter().enumerate() {
+    for (k, durability) in [Durability::Buffered(None), Durability::Sync].into_iter().enumerate() {
         let log = open(&Options::new().segment_bytes(1 << 20).durability(durability), &MemoryStorage::new());
         run_with_deadline(seconds() + TIMEOUT.as_secs(), move || run_stress(&log, seed + k as u64));
     }

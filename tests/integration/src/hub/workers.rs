@@ -66,7 +66,7 @@ fn long_backfill_yields_worker() {
 #[cfg_attr(not(target_os = "linux"), ignore = "needs /proc")]
 fn idle_consumers_unmap_purged_segments() {
     let dir = tempfile::tempdir().unwrap();
-    let log = small_options().durability(Durability::Buffered).open(dir.path()).unwrap();
+    let log = small_options().durability(Durability::Buffered(None)).open(dir.path()).unwrap();
     let (subscription, rx) = subscribe_channel(&log, stream(1), from_start());
     let mut pull = log.stream(stream(1)).pull(PullOptions::new().start(SeqId(0))).unwrap();
     let first = log.stream(stream(1)).append(batch(0, 1, 1_000)).unwrap().first_seq_id;
@@ -78,10 +78,9 @@ fn idle_consumers_unmap_purged_segments() {
     }
     log.stream(stream(1)).purge(first).unwrap();
     log.stream(stream(2)).purge(log.committed()).unwrap();
-    assert!(
-        log.admin().directory_stats().unwrap().segments[0].first_seq_id > first,
-        "no segment was reclaimed"
-    );
+    wait_until("a segment is reclaimed", || {
+        log.admin().directory_stats().unwrap().segments[0].first_seq_id > first
+    });
     wait_until("deleted segments are unmapped", || {
         !testkit::mapped_files(dir.path()).iter().any(|line| line.ends_with("(deleted)"))
     });

@@ -22,7 +22,7 @@ use testkit::wrapped::{Gate, Hooks, WrappedStorage};
 use testkit::{open, quiet_options, read_stream, spawn_with, stream, with_timeout};
 
 const MODES: [Durability; 3] =
-    [Durability::Sync, Durability::SyncEvery(Duration::from_millis(10)), Durability::Buffered];
+    [Durability::Sync, Durability::Buffered(Some(Duration::from_millis(10))), Durability::Buffered(None)];
 
 thread_local!(static IS_EXECUTOR: Cell<bool> = const { Cell::new(false) });
 

@@ -13,8 +13,8 @@ fn vote(log: &Log) -> Option<Vec<u8>> {
 
 #[test]
 fn changes_and_earlier_records_survive_a_power_cut_in_every_mode() {
-    let periodic = Durability::SyncEvery(Duration::from_hours(1));
-    for durability in [Durability::Sync, Durability::Buffered, periodic] {
+    let periodic = Durability::Buffered(Some(Duration::from_hours(1)));
+    for durability in [Durability::Sync, Durability::Buffered(None), periodic] {
         let (storage, options) = (SimulatedStorage::new(1), manual_options().durability(durability));
         let recover = || open(&options, &storage.after_power_cut(Survives::Nothing, 0));
         let log = open(&options, &storage);
@@ -34,7 +34,7 @@ fn changes_and_earlier_records_survive_a_power_cut_in_every_mode() {
 
 #[test]
 fn value_is_durable_after_a_retry_whichever_call_failed() {
-    let options = manual_options().durability(Durability::Buffered);
+    let options = manual_options().durability(Durability::Buffered(None));
     for call in 1.. {
         let storage = SimulatedStorage::new(1);
         let log = open(&options, &storage);
@@ -98,7 +98,7 @@ fn repair_keeps_intact_attributes_and_reports_a_lost_change() {
 #[test]
 fn followers_see_changes_and_cannot_make_them() {
     let storage = MemoryStorage::new();
-    let log = open(&manual_options().durability(Durability::Buffered), &storage);
+    let log = open(&manual_options().durability(Durability::Buffered(None)), &storage);
     let follower = open_follower(&manual_options(), &storage);
     log.stream(stream(1)).set_attribute("vote", "first").unwrap();
     follower.refresh().unwrap();

@@ -92,7 +92,7 @@ fn copies_large_segment_in_chunks() {
 /// Purged records must stay on disk until the purge itself is durable.
 #[test]
 fn power_cut_loses_nothing() {
-    let options = without_threads(eager_options()).durability(Durability::Buffered);
+    let options = without_threads(eager_options()).durability(Durability::Buffered(None));
     let mut cuts = 0;
     for call in (1..).step_by(3) {
         let storage = SimulatedStorage::new(call);

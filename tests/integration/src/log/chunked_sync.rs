@@ -17,8 +17,8 @@ const MIB: u64 = 1 << 20;
 
 /// Returns options under which the log syncs only on request.
 fn explicit_sync_options() -> Options {
-    let options = Options::new().durability(Durability::Buffered).checkpoint_bytes(1 << 40);
-    options.idle_sync_delay(Duration::from_secs(3_600))
+    let options = Options::new().durability(Durability::Buffered(None)).checkpoint_bytes(1 << 40);
+    options.witness_delay(Duration::from_secs(3_600))
 }
 
 fn append_mib(log: &Log, mib: u64) {

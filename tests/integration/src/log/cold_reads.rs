@@ -42,7 +42,7 @@ fn bytes_fetched(directory: &Path, mode: ReadMode, opens_segments: bool, read: R
 #[test]
 fn scattered_reads_do_not_fetch_their_surroundings() {
     let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-    let log = Options::new().durability(Durability::Buffered).open(directory.path()).unwrap();
+    let log = Options::new().durability(Durability::Buffered(None)).open(directory.path()).unwrap();
     for n in 0..STREAMS * RECORDS_PER_STREAM {
         log.stream(stream((1 + n % STREAMS).into())).append(batch(n, 1, 2_048)).unwrap();
     }

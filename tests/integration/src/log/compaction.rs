@@ -260,7 +260,7 @@ fn quarantined_files_are_reported_and_removed_on_request() {
 
 #[test]
 fn concurrent_with_writers_and_readers() {
-    for durability in [Durability::Sync, Durability::Buffered] {
+    for durability in [Durability::Sync, Durability::Buffered(None)] {
         let dir = tempfile::tempdir().unwrap();
         let options = small_options().durability(durability);
         let log = options.open(dir.path()).unwrap();

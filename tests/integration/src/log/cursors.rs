@@ -104,7 +104,7 @@ fn checkpoint_excludes_cursor_advanced_after_its_sync() {
         Ok(())
     });
     let hooked = HookedStorage::around(Arc::new(storage.clone()), no_hook(), after);
-    let options = buffered_options().idle_sync_delay(Duration::from_secs(3600));
+    let options = buffered_options().witness_delay(Duration::from_secs(3600));
     log.set(options.open_storage(Arc::new(hooked)).unwrap()).unwrap();
     let log = log.get().unwrap();
     log.stream(stream(1)).append(batch(0, 5, 100)).unwrap();

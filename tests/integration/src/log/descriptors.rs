@@ -148,7 +148,7 @@ fn idle_stream_reader_releases_freed_segments() {
 #[test]
 fn purge_does_not_keep_segments_open() {
     let dir = tempfile::tempdir().unwrap();
-    let options = small_options().durability(Durability::Buffered);
+    let options = small_options().durability(Durability::Buffered(None));
     let log = options.open(dir.path()).unwrap();
     for n in 0..200 {
         log.stream(stream(n + 10)).append(batch(n as u64, 1, 50_000)).unwrap();

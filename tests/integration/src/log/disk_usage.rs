@@ -48,7 +48,7 @@ fn become_idle(log: &Log, disk: &SimulatedStorage) {
 
 #[test]
 fn preallocation_follows_the_write_rate_and_loses_no_record() {
-    for durability in [Durability::Sync, Durability::Buffered] {
+    for durability in [Durability::Sync, Durability::Buffered(None)] {
         let (disk, options) =
             (volume(), Options::new().durability(durability).maintenance(Maintenance::Caller));
         let log = open(&options, &disk);
@@ -129,7 +129,7 @@ fn setting_the_clock_does_not_make_a_busy_log_look_idle() {
 
 #[test]
 fn crash_while_releasing_space_loses_nothing() {
-    let options = Options::new().durability(Durability::Buffered).maintenance(Maintenance::Caller);
+    let options = Options::new().durability(Durability::BUFFERED).maintenance(Maintenance::Caller);
     for call in (1..).step_by(3) {
         let disk = volume();
         let log = open(&options, &disk);
@@ -151,7 +151,7 @@ fn crash_while_releasing_space_loses_nothing() {
 
 #[test]
 fn appends_and_followers_continue_while_space_is_released() {
-    for durability in [Durability::Sync, Durability::Buffered] {
+    for durability in [Durability::Sync, Durability::Buffered(None)] {
         let directory = tempfile::tempdir().unwrap();
         let log = Options::new().durability(durability).open(directory.path()).unwrap();
         let follower = Log::open_read_only(directory.path()).unwrap();

@@ -157,7 +157,7 @@ fn run_session(storage: &MemoryStorage, follower: &Arc<Mutex<Follower>>, rng: &m
         changes_until_kill,
     };
     let storage = WrappedStorage::new(Arc::new(storage.clone()) as Arc<dyn Storage>, hooks);
-    let durability = [Durability::Sync, Durability::Buffered][rng.usize(..2)];
+    let durability = [Durability::Sync, Durability::Buffered(None)][rng.usize(..2)];
     let Ok(log) = manual_options().durability(durability).open_storage(Arc::new(storage)) else {
         assert!(is_killed);
         return;
@@ -214,7 +214,7 @@ fn catches_up_after_many_short_sessions() {
 #[test]
 fn answers_from_the_same_state_as_the_writer() {
     let storage = MemoryStorage::new();
-    let log = open(&manual_options().durability(Durability::Buffered), &storage);
+    let log = open(&manual_options().durability(Durability::Buffered(None)), &storage);
     let follower = open_follower(&manual_options(), &storage);
     let append = |id, producer, sequence| {
         let options = AppendOptions::new().producer(ProducerId::from_u128(producer), sequence);

@@ -78,7 +78,7 @@ fn purge_delete_and_retention_free_a_full_volume_repeatedly() {
 #[test]
 fn deleting_one_of_two_interleaved_streams_frees_its_space_after_a_restart() {
     for (durability, killed) in
-        [(Durability::Sync, false), (Durability::Sync, true), (Durability::Buffered, true)]
+        [(Durability::Sync, false), (Durability::Sync, true), (Durability::Buffered(None), true)]
     {
         let disk = volume();
         let log = open(&options().durability(durability), &disk);

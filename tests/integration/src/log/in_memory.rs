@@ -9,14 +9,14 @@ use stratalog::storage::{MemoryStorage, Storage};
 use stratalog::{Batch, Delivery, Durability, HubOptions, Log, Options, SeqId, Start, SubscribeOptions};
 use testkit::{assert_well_formed, batch, open, open_follower, read_all, read_stream, run_threads, stream};
 
-/// Disables the idle sync, whose timing is unpredictable under Miri.
+/// Disables the idle witness, whose timing is unpredictable under Miri.
 fn miri_options() -> Options {
-    Options::new().segment_bytes(64 << 10).idle_sync_delay(Duration::from_secs(3600))
+    Options::new().segment_bytes(64 << 10).witness_delay(Duration::from_secs(3600))
 }
 
 #[test]
 fn concurrent_appends_get_unique_seq_ids() {
-    for durability in [Durability::Sync, Durability::Buffered] {
+    for durability in [Durability::Sync, Durability::Buffered(None)] {
         let storage = MemoryStorage::new();
         let log = open(&miri_options().durability(durability), &storage);
         run_threads(3, |k| {
@@ -90,7 +90,7 @@ fn records_outlive_purge_log_and_storage() {
 
 #[test]
 fn recovers_after_each_append() {
-    let options = miri_options().durability(Durability::Buffered);
+    let options = miri_options().durability(Durability::Buffered(None));
     let mut storage = MemoryStorage::new();
     for n in 0..2 {
         let log = open(&options, &storage);

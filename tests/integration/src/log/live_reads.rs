@@ -80,7 +80,7 @@ fn beside_writer(read: impl Fn(&Log, &dyn Storage) -> Result<Option<Vec<SeqId>>>
     let seeds = std::env::var("ROUNDS").map_or(2, |rounds| rounds.parse().unwrap());
     for seed in 0..seeds {
         let files = MemoryStorage::new();
-        let durability = [Durability::Sync, Durability::Buffered][seed as usize % 2];
+        let durability = [Durability::Sync, Durability::Buffered(None)][seed as usize % 2];
         let log = open(&manual_options().durability(durability), &files);
         let kept = log.stream(KEPT).append(batch(0, 3, 100)).unwrap().seq_ids().collect();
         let state = Mutex::new(WriterState { rng: Rng::with_seed(seed), interruptions: 0, kept });

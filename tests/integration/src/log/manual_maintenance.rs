@@ -51,7 +51,8 @@ fn maintenance_commits_staged_batches_and_preallocates() {
 #[test]
 fn maintenance_runs_periodic_syncs() {
     let storage = SimulatedStorage::new(7);
-    let log = open(&manual_options().durability(Durability::SyncEvery(Duration::from_millis(1))), &storage);
+    let log =
+        open(&manual_options().durability(Durability::Buffered(Some(Duration::from_millis(1)))), &storage);
     log.stream(stream(1)).append(batch(1, 1, 100)).unwrap();
     assert_eq!(log.durable().0, 0);
     log.run_maintenance().unwrap();

@@ -22,6 +22,7 @@ mod follower;
 mod fork;
 mod full_volume;
 mod group_commit;
+mod growth;
 mod handles;
 mod idle_fill;
 mod in_memory;

@@ -32,10 +32,9 @@ fn extreme_durations() {
     for maintenance in [Maintenance::Threads, Maintenance::Caller] {
         for duration in durations {
             let base = Options::new().maintenance(maintenance);
-            for (options, is_valid) in [
-                (base.clone().durability(Durability::SyncEvery(duration)), duration > Duration::ZERO),
-                (base.clone().idle_sync_delay(duration), duration >= Duration::from_millis(1)),
-            ] {
+            for (options, is_valid) in
+                [(base.clone().durability(Durability::Buffered(Some(duration))), duration > Duration::ZERO)]
+            {
                 if is_valid {
                     with_timeout(move || smoke_test(&options));
                 } else {

@@ -94,7 +94,7 @@ fn position_fails_after_power_cut_whatever_the_clock() {
     for (step, reopen) in [0, -YEAR, YEAR, 500 * YEAR, -NOW].into_iter().flat_map(|s| [(s, false), (s, true)])
     {
         let (storage, options) =
-            (SimulatedStorage::new(1), manual_options().durability(Durability::Buffered));
+            (SimulatedStorage::new(1), manual_options().durability(Durability::Buffered(None)));
         storage.set_clock(NOW);
         let mut log = open(&options, &storage);
         let mut shared = append(&log, 50);

@@ -104,7 +104,7 @@ fn append(log: &Log, records: u64, len: usize) {
 
 #[test]
 fn spare_is_no_larger_than_segments_after_close() {
-    for durability in [Durability::Sync, Durability::Buffered] {
+    for durability in [Durability::Sync, Durability::Buffered(None)] {
         let storage = MemoryStorage::new();
         let mut total_spare = 0;
         for records in [1, 0, 3, 30, 1, 200, 0, 1, 1, 1] {

@@ -87,7 +87,7 @@ fn stress(durability: Durability, mode: ReadMode, on_disk: bool, seconds: f64) {
     let storage = MemoryStorage::new();
     let dir = tempfile::tempdir().unwrap();
     let options =
-        small_options().durability(durability).read_mode(mode).idle_sync_delay(Duration::from_millis(1));
+        small_options().durability(durability).read_mode(mode).witness_delay(Duration::from_millis(1));
     let log = if on_disk { options.open(dir.path()).unwrap() } else { open(&options, &storage) };
     log.stream(stream(1)).append(batch(1, 1, 100)).unwrap();
     let seconds = std::env::var("STRESS_SECONDS").map_or(seconds, |value| value.parse().unwrap());
@@ -117,11 +117,11 @@ fn synced_with_mapped_reads(seconds: f64) {
 sampled_tests!(synced_with_mapped_reads, sample = 0.3, exhaustive = 2.0);
 
 fn buffered_with_positioned_reads(seconds: f64) {
-    stress(Durability::Buffered, ReadMode::Positioned, false, seconds);
+    stress(Durability::Buffered(None), ReadMode::Positioned, false, seconds);
 }
 sampled_tests!(buffered_with_positioned_reads, sample = 0.3, exhaustive = 2.0);
 
 fn buffered_on_disk(seconds: f64) {
-    stress(Durability::Buffered, ReadMode::Mapped, true, seconds);
+    stress(Durability::Buffered(None), ReadMode::Mapped, true, seconds);
 }
 sampled_tests!(buffered_on_disk, sample = 0.3, exhaustive = 2.0);

@@ -51,7 +51,7 @@ fn checkpoint_during_close_does_not_deadlock() {
 #[test]
 fn buffered_append_is_invisible_until_it_is_written() {
     let gate = Gate::default();
-    let options = quiet_options().durability(Durability::Buffered).maintenance(Maintenance::Caller);
+    let options = quiet_options().durability(Durability::Buffered(None)).maintenance(Maintenance::Caller);
     let log = options.open_storage(gate.before("write", &MemoryStorage::new())).unwrap();
     let before = log.stream(stream(1)).append(batch(0, 1, 100)).unwrap().last_seq_id();
     gate.close();
@@ -79,7 +79,7 @@ fn sync_concurrent_with_failed_sync_fails() {
         Ok(())
     });
     // A background sync of the spare file would consume the injected failure.
-    let options = quiet_options().durability(Durability::Buffered).maintenance(Maintenance::Caller);
+    let options = quiet_options().durability(Durability::Buffered(None)).maintenance(Maintenance::Caller);
     let log = open_with_hook(&options, before);
     log.stream(stream(1)).append(batch(0, 1, 3_000)).unwrap();
     gate.close();
@@ -186,7 +186,7 @@ fn close_poisoned_log_during(change: &'static str, record_bytes: usize) {
         Ok(())
     };
     let storage = HookedStorage::around(Arc::new(MemoryStorage::new()), Arc::new(before), Arc::new(after));
-    let options = small_options().durability(Durability::Buffered).maintenance(Maintenance::Caller);
+    let options = small_options().durability(Durability::Buffered(None)).maintenance(Maintenance::Caller);
     let log = options.open_storage(Arc::new(storage)).unwrap();
     log.stream(stream(1)).append(batch(0, 1, 40_000)).unwrap();
     thread::scope(|scope| {

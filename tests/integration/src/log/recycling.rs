@@ -218,7 +218,7 @@ fn freed_segments_are_removed_when_recycling_is_off() {
     log.run_maintenance().unwrap();
     append_range(&log, 200..240).unwrap();
     let image = original.after_kill();
-    for options in [small_options(), options().durability(Durability::Buffered)] {
+    for options in [small_options(), options().durability(Durability::Buffered(None))] {
         let storage = image.after_kill();
         let log = open(&options.maintenance(Maintenance::Caller), &storage);
         let before = reused_segments(&storage);

@@ -27,7 +27,8 @@ fn append_to(log: &Log, streams: &[u128]) {
 
 #[test]
 fn read_from_a_position_lost_in_a_power_cut_fails() {
-    let (storage, options) = (SimulatedStorage::new(1), manual_options().durability(Durability::Buffered));
+    let (storage, options) =
+        (SimulatedStorage::new(1), manual_options().durability(Durability::Buffered(None)));
     let log = open(&options, &storage);
     append_to(&log, &[1; 50]);
     log.sync().unwrap();
@@ -68,7 +69,7 @@ fn read_from_a_position_lost_in_a_power_cut_fails() {
 
 #[test]
 fn follower_catches_up_before_it_rejects_a_position() {
-    let (storage, options) = (MemoryStorage::new(), quiet_options().durability(Durability::Buffered));
+    let (storage, options) = (MemoryStorage::new(), quiet_options().durability(Durability::Buffered(None)));
     let log = open(&options, &storage);
     let follower = open_follower(&options, &storage);
     append_to(&log, &[1; 3]);

@@ -34,7 +34,7 @@ impl Fixture {
         [tempfile::tempdir().unwrap()].into_iter().chain(tempfile::tempdir_in("/dev/shm")).map(|backups| {
             let logs = tempfile::tempdir().unwrap();
             let (source, backup) = (logs.path().join("log"), backups.path().join("backup"));
-            let log = options().durability(Durability::Buffered).open(&source).unwrap();
+            let log = options().durability(Durability::Buffered(None)).open(&source).unwrap();
             for n in 0..RECORDS {
                 log.stream(stream(1)).append(batch(n, 1, 4_000)).unwrap();
             }
@@ -183,7 +183,8 @@ fn incomplete_backup_is_not_restored() {
 
 #[test]
 fn includes_last_batch_of_live_or_killed_writer() {
-    for durability in [Durability::Sync, Durability::SyncEvery(Duration::from_secs(60)), Durability::Buffered]
+    for durability in
+        [Durability::Sync, Durability::Buffered(Some(Duration::from_secs(60))), Durability::Buffered(None)]
     {
         // With the larger records, the second batch starts a new segment.
         for record_bytes in [10, 100] {

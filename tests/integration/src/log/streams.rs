@@ -136,7 +136,7 @@ fn last_offset(log: &Log, n: u128) -> Option<u64> {
 #[test]
 fn stats_exclude_batches_awaiting_sync() {
     let gate = Gate::default();
-    let options = Options::new().idle_sync_delay(Duration::from_secs(3_600));
+    let options = Options::new().witness_delay(Duration::from_secs(3_600));
     let log = options.open_storage(gate.before("sync", &MemoryStorage::new())).unwrap();
     log.stream(stream(1)).append(batch(0, 3, 20)).unwrap();
     log.stream(stream(1)).cursor("c").advance(SeqId(1)).unwrap();

@@ -10,7 +10,7 @@ use testkit::wrapped::Gate;
 use testkit::{batch, manual_options, open, quiet_options, read_all, spawn_with, stream, wait_until};
 
 const DURABILITIES: [Durability; 3] =
-    [Durability::Sync, Durability::Buffered, Durability::SyncEvery(Duration::from_secs(3600))];
+    [Durability::Sync, Durability::Buffered(None), Durability::Buffered(Some(Duration::from_secs(3600)))];
 
 fn all_options() -> impl Iterator<Item = Options> {
     let with_maintenance = |durability| {
@@ -131,7 +131,8 @@ fn every_barrier_reports_a_failed_batch_that_nobody_waits_for() {
 
 #[test]
 fn close_syncs_committed_records_even_if_a_batch_in_flight_fails() {
-    let (storage, options) = (FaultyStorage::default(), manual_options().durability(Durability::Buffered));
+    let (storage, options) =
+        (FaultyStorage::default(), manual_options().durability(Durability::Buffered(None)));
     let log = open(&options, &storage);
     log.stream(stream(1)).append(batch(0, 1, 100)).unwrap();
     drop(log.stream(stream(1)).submit(batch(1, 1, 200_000)).unwrap());
@@ -154,15 +155,25 @@ fn failed_blocking_append_does_not_affect_sync() {
 
 #[test]
 fn buffered_records_are_synced_in_background() {
-    let (soon, never) = (Duration::from_millis(5), Duration::from_secs(3_600));
-    for (durability, idle) in [(Durability::Buffered, soon), (Durability::SyncEvery(soon), never)] {
-        let storage = SimulatedStorage::new(1);
-        let options = Options::new().durability(durability).idle_sync_delay(idle);
-        let log = open(&options, &storage);
+    let storage = SimulatedStorage::new(1);
+    let options = Options::new().durability(Durability::Buffered(Some(Duration::from_millis(5))));
+    let log = open(&options, &storage);
+    for records in 1..4 {
         log.stream(stream(1)).append(["kept"]).unwrap();
         wait_until("the record is durable", || log.durable() == log.committed());
-        let image = storage.after_power_cut(Survives::Nothing, 1);
-        let reopened = open(&options, &image);
-        assert_eq!(read_all(&reopened).len(), 1, "{durability:?}");
+        assert_eq!(read_all(&open(&options, &storage.after_power_cut(Survives::Nothing, 1))).len(), records);
+    }
+}
+
+#[test]
+fn pauses_and_purges_do_not_sync_before_the_interval_ends() {
+    for interval in [None, Some(Duration::from_hours(1))] {
+        let log = open(&Options::new().durability(Durability::Buffered(interval)), &SimulatedStorage::new(1));
+        for _ in 0..3 {
+            let appended = log.stream("a").append(["record"]).unwrap();
+            log.stream("a").purge(appended.first_seq_id).unwrap();
+            std::thread::sleep(Duration::from_millis(120));
+        }
+        assert_eq!(log.durable(), SeqId(0));
     }
 }

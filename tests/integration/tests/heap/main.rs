@@ -36,7 +36,7 @@ const RECORD_BYTES: usize = 512;
 fn many_streams_use_little_heap_and_io(rounds: u64) {
     let _guard = serialize();
     let dir = tempfile::tempdir().unwrap();
-    let options = Options::new().durability(Durability::Buffered);
+    let options = Options::new().durability(Durability::Buffered(None));
     let before = heap_bytes();
     let log = options.open(dir.path()).unwrap();
     let mut batch = Batch::new();
@@ -82,7 +82,8 @@ sampled_tests!(many_streams_use_little_heap_and_io, sample = 20, exhaustive = 10
 #[test]
 fn steady_appends_do_not_allocate() {
     let _guard = serialize();
-    for durability in [Durability::Sync, Durability::SyncEvery(Duration::from_secs(1)), Durability::Buffered]
+    for durability in
+        [Durability::Sync, Durability::Buffered(Some(Duration::from_secs(1))), Durability::Buffered(None)]
     {
         let directory = tempfile::tempdir().unwrap();
         // Without background threads, this thread does all the work.
@@ -129,7 +130,7 @@ fn repeated_fill_and_purge_uses_constant_space() {
     let options = Options::new()
         .segment_bytes(SEGMENT_BYTES)
         .checkpoint_bytes(SEGMENT_BYTES)
-        .durability(Durability::Buffered);
+        .durability(Durability::Buffered(None));
     let log = options.open(directory.path()).unwrap();
     // Keep one record live throughout.
     log.stream(stream(9)).append(Batch::one(&payload(0, 100_000))).unwrap();
@@ -164,7 +165,7 @@ fn repeated_fill_and_purge_uses_constant_space() {
 fn slow_subscriber_does_not_grow_heap() {
     let _guard = serialize();
     let directory = tempfile::tempdir().unwrap();
-    let options = Options::new().durability(Durability::Buffered).segment_bytes(8 << 20);
+    let options = Options::new().durability(Durability::Buffered(None)).segment_bytes(8 << 20);
     let log = options.open(directory.path()).unwrap();
     let (resume_tx, resume_rx) = mpsc::channel::<()>();
     let (batch_tx, batch_rx) = mpsc::channel();

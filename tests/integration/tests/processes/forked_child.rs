@@ -2,11 +2,13 @@
 //! lock at the time of the fork.
 #![allow(unsafe_code)]
 
+use std::sync::Barrier;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
+use stratalog::storage::MemoryStorage;
 use stratalog::{
     AppendOptions, Batch, Durability, Error, Log, Options, PendingAppend, ProducerId, PullOptions, Reader,
     SeqId, StreamId, SubscribeOptions,
@@ -60,7 +62,7 @@ fn run_in_child(run: impl FnOnce() -> usize) -> Option<i32> {
 #[test]
 fn log_calls_fail_in_child() {
     let dir = tempfile::tempdir().unwrap();
-    let log = Options::new().durability(Durability::Buffered).open(dir.path()).unwrap();
+    let log = Options::new().durability(Durability::Buffered(None)).open(dir.path()).unwrap();
     let done = AtomicBool::new(false);
     let results: Vec<_> = thread::scope(|scope| {
         for n in 1..=3 {
@@ -94,21 +96,42 @@ fn log_calls_fail_in_child() {
 #[test]
 fn child_runs_its_own_logs_on_its_own_threads() {
     // Threads of other tests could hold a lock of the standard library during the fork.
-    crate::in_own_process(|| {
-        let dir = tempfile::tempdir().unwrap();
-        let submit =
-            |log: &Log| pollster::block_on(log.stream("stream").submit(["record"]).unwrap()).unwrap();
-        let parent = Log::open(dir.path().join("parent")).unwrap();
-        submit(&parent);
-        parent.run_maintenance().unwrap();
-        let count = run_in_child(|| {
-            let log = Log::open(dir.path().join("child")).unwrap();
-            let count = submit(&log).count;
-            log.close().map_or(0, |()| count as usize)
-        });
-        assert_eq!(count, Some(1));
-        submit(&parent);
+    crate::in_own_process(|| fork_children(40));
+}
+
+#[test]
+#[ignore = "exhaustive"]
+fn thousands_of_children_run_their_own_logs() {
+    crate::in_own_process(|| fork_children(5_000));
+}
+
+/// Forks while the parent's threads wait for work and for each other's locks.
+fn fork_children(children: usize) {
+    let open = |options: Options| testkit::open(&options, &MemoryStorage::new());
+    let submit = |log: &Log| pollster::block_on(log.stream("stream").submit(["record"]).unwrap()).unwrap();
+    let parent = open(Options::new());
+    submit(&parent);
+    parent.run_maintenance().unwrap();
+    let (started, done) = (Barrier::new(4), AtomicBool::new(false));
+    testkit::run_threads(4, |role| {
+        started.wait();
+        if role > 0 {
+            while !done.load(Ordering::Relaxed) {
+                let _ = parent.stats();
+            }
+            return;
+        }
+        let child = || {
+            let log = open(Options::new());
+            testkit::run_threads(3, |_| (0..5).for_each(|_| _ = submit(&log)));
+            let records = testkit::read_all(&log).len();
+            log.close().map_or(0, |()| records)
+        };
+        let failed = (0..children).find(|_| run_in_child(child) != Some(15));
+        done.store(true, Ordering::Relaxed);
+        assert_eq!(failed, None);
     });
+    submit(&parent);
 }
 
 #[test]

@@ -14,7 +14,11 @@ const DIRECTORY: &str = "STRATALOG_TEST_DIRECTORY";
 const ROUND: &str = "STRATALOG_TEST_ROUND";
 
 fn options(round: u64) -> Options {
-    small_options().durability(if round.is_multiple_of(2) { Durability::Sync } else { Durability::Buffered })
+    small_options().durability(if round.is_multiple_of(2) {
+        Durability::Sync
+    } else {
+        Durability::Buffered(None)
+    })
 }
 
 /// Returns the number of records in stream 1, after checking their contents.

@@ -29,7 +29,9 @@ fn in_own_process(test: impl FnOnce()) {
         return test();
     }
     let mut command = Command::new(std::env::current_exe().unwrap());
-    command.args(["--exact", thread::current().name().unwrap(), "--nocapture"]).env(IS_CHILD, "1");
+    command
+        .args(["--exact", thread::current().name().unwrap(), "--nocapture", "--include-ignored"])
+        .env(IS_CHILD, "1");
     let output = command.output().unwrap();
     let passed = String::from_utf8_lossy(&output.stdout).contains("1 passed");
     assert!(passed, "{}\n{}", output.status, String::from_utf8_lossy(&output.stderr));

@@ -10,7 +10,8 @@ use testkit::{batch, mapped_files, read_all, stream};
 
 use crate::in_own_process;
 
-const BUFFERED_MODES: [Durability; 2] = [Durability::Buffered, Durability::SyncEvery(Duration::from_secs(1))];
+const BUFFERED_MODES: [Durability; 2] =
+    [Durability::Buffered(None), Durability::Buffered(Some(Duration::from_secs(1)))];
 
 /// Appends `count` small records, syncs, and reads them back before and after reopening the log.
 fn write_and_read(options: &Options, count: u64) {
@@ -48,7 +49,7 @@ fn segments_may_exceed_the_limit_on_locked_memory() {
         }
         mlockall(MlockAllFlags::FUTURE).unwrap();
         let directory = tempfile::tempdir().unwrap();
-        let options = Options::new().durability(Durability::Buffered).maintenance(Maintenance::Caller);
+        let options = Options::new().durability(Durability::Buffered(None)).maintenance(Maintenance::Caller);
         let log = options.open(directory.path()).unwrap();
         (0..4_000).for_each(|n| _ = log.stream(stream(1)).append(batch(n, 1, 4_000)).unwrap());
         log.sync().unwrap();

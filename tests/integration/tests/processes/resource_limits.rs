@@ -163,7 +163,7 @@ fn purge_and_verify(directory: &Path, segments: u64) {
 /// Mapping a single default-sized segment uses up the address space budget for files.
 fn large_segments(directory: &Path, _segments: u64) {
     let directory = directory.join("large");
-    let log = Options::new().durability(Durability::Buffered).open(&directory).unwrap();
+    let log = Options::new().durability(Durability::Buffered(None)).open(&directory).unwrap();
     for n in 0..180 {
         log.stream(stream(1)).append(batch(n, 1, 1 << 20)).unwrap();
     }

@@ -67,7 +67,7 @@ fn count_records(log: &Log, id: u128) -> (Subscription, Arc<AtomicU64>) {
 
 /// Checks everything that needs a thread: commits, delivery, periodic syncs, checkpoints and retention.
 fn assert_background_work_runs() {
-    for durability in [Durability::Sync, Durability::SyncEvery(TICK)] {
+    for durability in [Durability::Sync, Durability::Buffered(Some(TICK))] {
         let storage = MemoryStorage::new();
         let options = quiet_options().durability(durability).queue_bytes(64 << 10);
         let log = open(&options, &storage);
@@ -153,8 +153,9 @@ fn buffered_log_rejects_appends_while_it_cannot_sync() {
         // The pool exists already, so only the periodic sync needs another thread.
         let _other = open_idle(&quiet_options(), &MemoryStorage::new());
         let allow_threads = forbid_threads();
-        let log = open(&quiet_options().durability(Durability::SyncEvery(TICK)), &storage);
+        let log = open(&quiet_options().durability(Durability::Buffered(Some(TICK))), &storage);
         let orders = log.stream(stream(1));
+        orders.append(["starts the interval"]).unwrap();
         wait_until("the sync is overdue", || log.stats().background_error.is_some());
         assert_lacks_thread(orders.append(["rejected"]));
 
@@ -265,5 +266,40 @@ fn frozen_disks_and_blocked_callbacks_do_not_stall_other_logs() {
         drop(gate);
         logs.into_iter().for_each(|(pending, _subscription, _log)| _ = pending.wait().unwrap());
         wait_until("the threads exit with the last log", || thread_count() == threads);
+    });
+}
+
+#[test]
+#[cfg(not(portable))]
+fn callbacks_are_scheduled_like_the_thread_that_opened_their_log() {
+    use rustix::process::{getpriority_process, setpriority_process};
+    use rustix::thread::{CpuSet, sched_getaffinity, sched_getcpu, sched_setaffinity};
+
+    crate::in_own_process(|| {
+        let settings = || (getpriority_process(None).unwrap(), sched_getaffinity(None).unwrap());
+        let new_log = || open(&quiet_options(), &stratalog::storage::MemoryStorage::new());
+        let callback_settings = move |log: &Log| {
+            let (sender, receiver) = std::sync::mpsc::channel();
+            let _subscription = log
+                .stream("a")
+                .subscribe(stratalog::Start::Now, move |_| Ok(sender.send(settings())?))
+                .unwrap();
+            pollster::block_on(log.stream("a").append_async(["record"])).unwrap();
+            receiver.recv().unwrap()
+        };
+        let use_while_restricted = |log: Option<Log>| {
+            let run = move || {
+                let mut one = CpuSet::new();
+                one.set(sched_getcpu());
+                sched_setaffinity(None, &one).and(setpriority_process(None, 19)).unwrap();
+                let log = log.unwrap_or_else(new_log);
+                (callback_settings(&log), log)
+            };
+            std::thread::spawn(run).join().unwrap()
+        };
+        let ((nice, cpus), _first) = use_while_restricted(None);
+        assert_eq!((nice, cpus.count()), (19, 1));
+        let (seen, second) = use_while_restricted(Some(new_log()));
+        assert_eq!([seen, callback_settings(&second)], [settings(); 2]);
     });
 }

@@ -81,9 +81,9 @@ pub(crate) struct Args {
     #[arg(long, value_name = "N", default_value_t = 4)]
     #[arg(value_parser = parse::number_in(1..=256), allow_negative_numbers = true)]
     producers: u32,
-    /// Whether an acknowledged batch survives power loss (sync), only a process crash (buffered), or power
-    /// loss after a delay (every:200ms); only for a directory, where the default is sync
-    #[arg(long, value_name = "sync|buffered|every:TIME", value_parser = durability)]
+    /// Whether an acknowledged batch survives power loss at once (sync), or after a sync interval, which is 500ms
+    /// unless given (buffered:2s, buffered:never); only for a directory, where the default is sync
+    #[arg(long, value_name = "sync|buffered[:TIME]", value_parser = durability)]
     durability: Option<Durability>,
     /// Make the load repeatable under this ID, which is a name of your choice or one that an earlier run
     /// printed. Skips the records that the ID has stored, even if they have since been deleted, and fails if
@@ -225,14 +225,16 @@ fn open(args: &Args, dir: &Path) -> Result<Ingest, CliError> {
 }
 
 fn durability(text: &str) -> Result<Durability, String> {
-    let expected = || "expected sync, buffered or every:TIME, such as every:200ms or every:2s".to_owned();
+    let expected =
+        || "expected sync, buffered or buffered:TIME, such as buffered:2s or buffered:never".to_owned();
     match text {
         "sync" => return Ok(Durability::Sync),
-        "buffered" => return Ok(Durability::Buffered),
+        "buffered" => return Ok(Durability::BUFFERED),
+        "buffered:never" => return Ok(Durability::Buffered(None)),
         _ => {}
     }
-    let time = text.strip_prefix("every:").ok_or_else(expected)?;
-    parse::duration(time).map(Durability::SyncEvery).map_err(|_| expected())
+    let time = text.strip_prefix("buffered:").ok_or_else(expected)?;
+    parse::duration(time).map(|interval| Durability::Buffered(Some(interval))).map_err(|_| expected())
 }
 
 #[cfg(test)]
@@ -242,18 +244,18 @@ mod tests {
     #[test]
     fn durability_parsing() {
         assert_eq!(durability("sync"), Ok(Durability::Sync));
-        assert_eq!(durability("every:200ms"), Ok(Durability::SyncEvery(Duration::from_millis(200))));
-        assert_eq!(durability("every:2s"), Ok(Durability::SyncEvery(Duration::from_secs(2))));
+        assert_eq!(durability("buffered:200ms"), Ok(Durability::Buffered(Some(Duration::from_millis(200)))));
+        assert_eq!(durability("buffered:never"), Ok(Durability::Buffered(None)));
         for invalid in [
             "",
             "Sync",
             "every",
-            "every:",
-            "every:5",
-            "every:0s",
-            "every:ms",
-            "every:-1s",
-            "every:99999999999999999999s",
+            "buffered:",
+            "buffered:5",
+            "buffered:0s",
+            "buffered:ms",
+            "buffered:-1s",
+            "buffered:99999999999999999999s",
         ] {
             assert!(durability(invalid).is_err(), "{invalid}");
         }

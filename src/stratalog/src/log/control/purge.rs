@@ -1,5 +1,6 @@
 //! Purging and deleting streams. This hides records, and then frees the segments without live records.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use crate::error::{Error, Result};
@@ -7,6 +8,7 @@ use crate::format::control::{Control, Point};
 use crate::ids::{SeqId, StreamId};
 use crate::log::files::SegmentStore;
 use crate::log::maintenance::compaction::Compactor;
+use crate::log::maintenance::reclaim::Reclaimer;
 use crate::log::metadata::{Metadata, PurgePoint};
 use crate::log::read::lookup::{log_offset_at, purge_record};
 use crate::log::read::source::RecordSource;
@@ -21,6 +23,7 @@ pub(crate) struct Purger {
     pub(crate) appender: Arc<Appender>,
     pub(crate) source: Arc<RecordSource>,
     pub(crate) compactor: Arc<Compactor>,
+    pub(crate) reclaimer: Arc<Reclaimer>,
 }
 
 impl Purger {
@@ -29,6 +32,7 @@ impl Purger {
         self.appender.check_running()?;
         self.source.check_position(upto)?;
         let guard = self.metadata.lock_purges();
+        let before = self.metadata.purge_point(stream).seq;
         let slowest =
             self.metadata.read().slowest_cursor(&stream).map(|(name, point)| (name.to_owned(), point));
         if let Some((cursor, point)) = slowest.filter(|(_, point)| point.seq < upto.0) {
@@ -39,12 +43,12 @@ impl Purger {
                 requested: upto,
             });
         }
-        if self.metadata.purge_point(stream).seq < upto.0 {
+        if before < upto.0 {
             let log_offset = log_offset_at(&self.source, stream, upto)?;
             self.write_purge(stream, Point { seq: upto.0, log_offset })?;
         }
         drop(guard);
-        self.compactor.reclaim_space()?;
+        self.reclaim(before..self.metadata.purge_point(stream).seq)?;
         Ok(PurgePoint::from_point(self.metadata.purge_point(stream)))
     }
 
@@ -52,11 +56,12 @@ impl Purger {
     pub(crate) fn purge_consumed(&self, stream: StreamId) -> Result<Option<PurgePoint>> {
         self.appender.check_running()?;
         let guard = self.metadata.lock_purges();
+        let before = self.metadata.purge_point(stream).seq;
         let slowest = self.metadata.read().slowest_cursor(&stream).map(|(_, point)| point);
         let Some(slowest) = slowest else { return Ok(None) };
         self.write_purge(stream, slowest)?;
         drop(guard);
-        self.compactor.reclaim_space()?;
+        self.reclaim(before..self.metadata.purge_point(stream).seq)?;
         Ok(Some(PurgePoint::from_point(self.metadata.purge_point(stream))))
     }
 
@@ -90,6 +95,21 @@ impl Purger {
         drop(guard);
         self.metadata.claims.release(stream);
         self.compactor.reclaim_space().map(|()| true)
+    }
+
+    /// Reclaims the space of a purge that has moved a purge point across `seq_ids`.
+    fn reclaim(&self, seq_ids: Range<u64>) -> Result<()> {
+        self.compactor.request_pass();
+        if self.reclaimer.is_urgent() {
+            self.compactor.reclaim_space()
+        } else if !self.appender.syncs_each_group() {
+            self.reclaimer.defer();
+            Ok(())
+        } else if self.reclaimer.may_free(seq_ids) {
+            self.compactor.reclaim_space()
+        } else {
+            Ok(())
+        }
     }
 
     fn write_purge(&self, stream: StreamId, upto: Point) -> Result<()> {

@@ -5,7 +5,7 @@ pub(crate) mod reserve;
 pub(crate) mod segment_writer;
 pub(crate) mod unsynced;
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use crate::error::Result;
 use crate::format::DATA_START;
@@ -16,7 +16,7 @@ use crate::log::lock_order;
 use crate::log::notify::AtomicWatermarks;
 use crate::segment::{LogContext, Segment};
 use crate::storage::Storage;
-use crate::sync::{OrderedMutex, OrderedRwLock};
+use crate::sync::{Mutex, OrderedMutex, OrderedRwLock};
 
 /// Large writes start their writeback in aligned chunks of this size, so that the disk works while the rest
 /// is copied.
@@ -84,6 +84,8 @@ pub(crate) struct SegmentList {
     list: OrderedRwLock<Arc<Vec<Arc<Segment>>>>,
     /// Segments that were sealed in this session and have no index file yet.
     unindexed: OrderedMutex<Vec<Arc<Segment>>>,
+    /// A version of the list, and the size of all its segments but the last.
+    sealed_bytes: Mutex<(Weak<Vec<Arc<Segment>>>, u64)>,
 }
 
 impl SegmentList {
@@ -91,11 +93,24 @@ impl SegmentList {
         SegmentList {
             list: OrderedRwLock::new(lock_order::SEGMENTS, Arc::new(segments)),
             unindexed: OrderedMutex::new(lock_order::UNINDEXED, Vec::new()),
+            sealed_bytes: Mutex::default(),
         }
     }
 
     pub(crate) fn snapshot(&self) -> Arc<Vec<Arc<Segment>>> {
         Arc::clone(&self.list.read())
+    }
+
+    /// Implements [`Log::size_bytes`](crate::Log::size_bytes).
+    pub(crate) fn used_bytes(&self) -> Result<u64> {
+        let list = self.snapshot();
+        let Some((last, sealed)) = list.split_last() else { return Ok(0) };
+        let (version, bytes) = &mut *self.sealed_bytes.lock();
+        if version.as_ptr() != Arc::as_ptr(&list) {
+            *bytes = sealed.iter().map(|segment| segment.used_bytes()).sum::<Result<u64>>()?;
+            *version = Arc::downgrade(&list);
+        }
+        Ok(*bytes + last.used_bytes()?)
     }
 
     /// Returns the SeqId after the last visible record, or 0 if there is none.

@@ -49,8 +49,6 @@ struct State {
     queue: VecDeque<UnsyncedFile>,
     /// The first sync error. It is permanent, because a retry could succeed even though data was lost.
     error: Option<Error>,
-    /// Whether a background sync is wanted however small the backlog is.
-    is_overdue: bool,
 }
 
 #[derive(Debug, Clone)]
@@ -99,13 +97,7 @@ impl UnsyncedFiles {
 
     /// Returns whether a background sync should start, so that appends do not have to wait for one.
     pub(crate) fn should_sync(&self) -> bool {
-        let state = self.state.lock();
-        state.is_overdue || state.units(self.unit_bytes) > MAX_UNITS / 2
-    }
-
-    /// Makes [`should_sync`](Self::should_sync) hold until the next [`sync_all`](Self::sync_all).
-    pub(crate) fn mark_overdue(&self) {
-        self.state.lock().is_overdue = true;
+        self.state.lock().units(self.unit_bytes) > MAX_UNITS / 2
     }
 
     /// Syncs the oldest files until there is room for another unit. Returns the number of syncs.
@@ -119,7 +111,6 @@ impl UnsyncedFiles {
     /// Makes all committed records durable, and returns the number of syncs. After an error, every call
     /// fails.
     pub(crate) fn sync_all(&self, watermarks: &AtomicWatermarks) -> Result<u64> {
-        self.state.lock().is_overdue = false;
         self.sync_through(watermarks, u64::MAX)
     }
 

@@ -92,6 +92,9 @@ impl Scheduler {
         // Run these even if `maintain` failed, because they can free space on a full disk.
         let retention_result = self.retention.run(false);
         let compaction_result = self.compactor.run_background_pass(&|_| {});
+        if let Durability::Buffered(Some(_)) = self.options.durability {
+            flush::sync_all(&self.appender)?;
+        }
         maintenance_result.and(retention_result).and(compaction_result)?;
         idle::write_witness(&self.appender);
         self.appender.check_running()
@@ -105,11 +108,14 @@ impl Scheduler {
         }
     }
 
-    fn sync_interval(&self) -> Option<Duration> {
-        match self.options.durability {
-            Durability::SyncEvery(interval) => Some(interval),
-            _ => None,
+    /// Syncs a buffered log if its interval has ended.
+    fn sync_if_due(&self) -> Result<()> {
+        if self.appender.lock().sync_deadline.take_if(|deadline| *deadline <= Instant::now()).is_none() {
+            return Ok(());
         }
+        // Batches that are staged already will not start another interval.
+        flush::settle(&self.appender)?;
+        flush::sync_all(&self.appender)
     }
 
     /// Returns the time until periodic work or a retry is due.
@@ -117,7 +123,8 @@ impl Scheduler {
         let retry = self.error.lock().is_some().then_some(RETRY_INTERVAL);
         let rate = *self.write_rate.lock();
         let period = rate.remaining(self.store.storage());
-        [self.retention.next_run_in(), self.sync_interval(), retry, period].into_iter().flatten().min()
+        let sync = self.appender.lock().sync_deadline.map(|at| at.saturating_duration_since(Instant::now()));
+        [self.retention.next_run_in(), sync, retry, period].into_iter().flatten().min()
     }
 
     /// Runs the maintenance task once, and returns the time until its next run.
@@ -126,7 +133,7 @@ impl Scheduler {
         self.appender.check_running().ok()?;
         // This runs first because it can free space on a full disk, and `maintain` may block in a long sync.
         let retention_result = self.retention.run(true);
-        let result = self.maintain().and(retention_result);
+        let result = self.sync_if_due().and_then(|()| self.maintain()).and(retention_result);
         if let Err(error) = &result {
             report_error("maintenance", error);
         }
@@ -138,13 +145,16 @@ impl Scheduler {
     fn maintain(&self) -> Result<()> {
         let checkpoint_is_due = self.appender.signals.checkpoint.is_due();
         // A checkpoint syncs everything, too.
-        if self.sync_interval().is_some() || self.store.unsynced.should_sync() && !checkpoint_is_due {
+        if self.store.unsynced.should_sync() && !checkpoint_is_due {
             flush::sync_all(&self.appender)?;
         }
         let spare_result =
             preallocation::prepare_spare(&self.store, &self.appender).and(self.release_space());
         if checkpoint_is_due {
             self.checkpointer.write(false)?;
+        }
+        if self.reclaimer.has_deferred() {
+            self.compactor.reclaim_space()?;
         }
         spare_result?;
         let needs_reclaim = self.store.segments.has_unindexed() || self.reclaimer.has_pending_removals();

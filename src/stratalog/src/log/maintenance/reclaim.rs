@@ -12,7 +12,9 @@
 //! After a crash before step 3, the segment remains in the log until the next purge or segment roll. After a
 //! later crash, recovery sees the `Freed` record and deletes the file.
 
+use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 use crate::error::{Error, Result};
 use crate::format::control::Control;
@@ -26,7 +28,11 @@ use crate::log::write::flush;
 use crate::log::write::group_commit::Appender;
 use crate::options::Options;
 use crate::segment::Segment;
-use crate::sync::OrderedMutex;
+use crate::sync::atomic::{AtomicU64, Ordering};
+use crate::sync::{Instant, OrderedMutex};
+
+/// Deferred purges within this time share one search for dead segments.
+const DEFERRAL: Duration = Duration::from_millis(20);
 
 /// Frees segments that have no live records and removes their files.
 #[derive(Debug)]
@@ -38,6 +44,10 @@ pub(crate) struct Reclaimer {
     checkpointer: Arc<Checkpointer>,
     /// Freed segments whose files have yet to be removed. The lock also serializes reclamation.
     pending_removals: OrderedMutex<Vec<Arc<Segment>>>,
+    /// The number of purges that have left their segments to maintenance.
+    deferred_purges: AtomicU64,
+    /// The base of the last segment when all dead ones had been freed, or 0 if some remain.
+    complete_at: AtomicU64,
 }
 
 impl Reclaimer {
@@ -55,6 +65,8 @@ impl Reclaimer {
             appender: Arc::clone(appender),
             checkpointer: Arc::clone(checkpointer),
             pending_removals: OrderedMutex::new(lock_order::RECLAIM, Vec::new()),
+            deferred_purges: AtomicU64::new(0),
+            complete_at: AtomicU64::new(0),
         }
     }
 
@@ -95,6 +107,27 @@ impl Reclaimer {
         self.remove_files(&mut pending)
     }
 
+    /// Leaves the segments of a purge to maintenance, because freeing them takes several syncs.
+    pub(crate) fn defer(&self) {
+        self.deferred_purges.fetch_add(1, Ordering::SeqCst);
+        self.appender.signals.maintenance.notify_at(Instant::now() + DEFERRAL);
+    }
+
+    pub(crate) fn has_deferred(&self) -> bool {
+        self.deferred_purges.load(Ordering::SeqCst) > 0
+    }
+
+    /// Returns whether a segment may be dead after a purge across `seq_ids`, without examining all of them.
+    pub(crate) fn may_free(&self, seq_ids: Range<u64>) -> bool {
+        let segments = self.store.segments();
+        let Some((last, sealed)) = segments.split_last() else { return false };
+        let affected =
+            sealed.iter().skip(sealed.partition_point(|segment| segment.end_seq() <= seq_ids.start));
+        let mut affected = affected.take_while(|segment| segment.base() <= seq_ids.end);
+        self.complete_at.load(Ordering::SeqCst) != last.base()
+            || affected.any(|segment| self.is_dead(segment).unwrap_or(true))
+    }
+
     /// Frees every sealed segment that has no live records.
     pub(crate) fn free_dead_segments(&self) -> Result<()> {
         // Cursor updates leave dead segments even if nothing was ever purged.
@@ -103,6 +136,9 @@ impl Reclaimer {
             return Ok(());
         }
         let mut pending = deferred::lock(&self.pending_removals);
+        let (purges, (last_base, _)) =
+            (self.deferred_purges.load(Ordering::SeqCst), self.store.segments.end());
+        self.complete_at.store(0, Ordering::SeqCst);
         let mut dead = self.dead_segments()?;
         // Large checkpoints are only written early if that frees enough space.
         let bytes =
@@ -113,6 +149,7 @@ impl Reclaimer {
             self.checkpointer.advance_past(last.base())?;
         }
         let scan_base = self.checkpointer.min_scan_base();
+        let is_complete = dead.last().is_none_or(|last| last.base() < scan_base);
         dead.retain(|segment| segment.base() < scan_base);
         for run in dead.chunk_by(|a, b| a.end_seq() == b.base()) {
             if let (Some(first), Some(last)) = (run.first(), run.last()) {
@@ -132,7 +169,10 @@ impl Reclaimer {
             self.metadata.bump_purge_epoch();
             pending.append(&mut dead);
         }
-        self.remove_files(&mut pending)
+        self.remove_files(&mut pending)?;
+        self.deferred_purges.fetch_sub(purges, Ordering::SeqCst);
+        self.complete_at.store(if is_complete { last_base } else { 0 }, Ordering::SeqCst);
+        Ok(())
     }
 
     /// Returns the sealed segments that have no live records.

@@ -13,7 +13,7 @@ use crate::ids::StreamId;
 #[derive(Debug, Default)]
 pub(crate) struct PurgePoints {
     /// Takes precedence over `tombstones`. A log offset of 0 means that the stream has no purge point.
-    entries: HashMap<StreamId, Entry>,
+    entries: HashMap<StreamId, Entry, foldhash::fast::RandomState>,
     /// The tombstones in the last checkpoint.
     tombstones: StreamEntries,
     /// An upper bound on the SeqIds of all purge points.

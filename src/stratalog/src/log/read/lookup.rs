@@ -1,5 +1,6 @@
 //! Finds records by SeqId or timestamp, and converts between SeqIds and log offsets.
 
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use crate::error::{Error, Result};
@@ -7,6 +8,7 @@ use crate::format::control::{Control, Point};
 use crate::format::frame::Kind;
 use crate::ids::{LogOffset, SeqId, StreamId};
 use crate::log::read::Record;
+use crate::log::read::locate::{Located, locate};
 use crate::log::read::reader::Reader;
 use crate::log::read::source::RecordSource;
 use crate::segment::{OpenSegment, Segment, View, search_first};
@@ -63,6 +65,28 @@ pub(crate) fn read_record(source: &RecordSource, seq_id: SeqId) -> Result<Option
     }))
 }
 
+/// Implements [`Stream::record`](crate::Stream::record).
+pub(crate) fn read_stream_record(
+    source: &Arc<RecordSource>,
+    stream: StreamId,
+    log_offset: LogOffset,
+) -> Result<Option<Record>> {
+    source.check_open()?;
+    if let Some(Located { view, frame, index }) = locate(source, stream, log_offset.0)?
+        && let Ok((start, len)) = view.nth_record(&frame, index as usize)
+    {
+        let (seq_id, unix_micros) = (SeqId(frame.header.first_seq + index), frame.header.unix_micros);
+        return Ok(Some(Record {
+            seq_id,
+            stream,
+            log_offset,
+            unix_micros,
+            payload: view.into_slice(&frame, start, len),
+        }));
+    }
+    Reader::for_stream(Arc::clone(source), stream, &(log_offset..=log_offset)).next_record()
+}
+
 /// Returns the SeqId of a committed record, or the SeqId of the purge point if the record was purged.
 /// A record that was lost to corruption maps to the last readable record before it.
 pub(crate) fn seq_id_at(
@@ -88,7 +112,7 @@ pub(crate) fn first_seq_id_since(source: &Arc<RecordSource>, unix_micros: i64) -
     source.check_open()?;
     // Read the watermark first, so that the fallback cannot skip records committed during the search.
     let next_seq = source.committed().next();
-    let result = search(source, unix_micros, u64::MAX, |segment| {
+    let result = search(source, unix_micros, 0..=u64::MAX, |segment| {
         let mut first_live = None;
         segment.batch_since(unix_micros, |header| {
             first_live = source.metadata.read().live_ranges(&header.stream).first_live_in(header);
@@ -107,12 +131,14 @@ pub(crate) fn first_log_offset_since(
 ) -> Result<LogOffset> {
     source.check_open()?;
     let stats = source.stream_stats(stream);
-    let last_seq = stats.map_or(0, |stats| stats.last_seq_id.0);
-    let mut after = source.metadata.purge_point(stream).log_offset;
+    let purged = source.metadata.purge_point(stream);
+    let (first_seq, last_seq) =
+        stats.map_or((0, 0), |stats| (stats.first_seq_id.0.max(purged.seq), stats.last_seq_id.0));
+    let mut after = purged.log_offset;
     let result = loop {
         // A fork's inherited records are stored in its ancestors' frames. They are older, so they come first.
         let part = source.metadata.part(stream, after + 1);
-        let result = search(source, unix_micros, part.upto.seq.min(last_seq), |segment| {
+        let result = search(source, unix_micros, first_seq..=part.upto.seq.min(last_seq), |segment| {
             segment.log_offset_since(&part.stream, unix_micros, after)
         })?;
         let result = result.filter(|offset| *offset <= part.upto.log_offset);
@@ -127,20 +153,20 @@ pub(crate) fn first_log_offset_since(
 /// Returns the SeqId of the first batch appended at or after `unix_micros`, including purged batches.
 pub(crate) fn first_batch_since(source: &RecordSource, unix_micros: i64) -> Result<Option<u64>> {
     let first = |segment: &OpenSegment| segment.batch_since(unix_micros, |_| true);
-    Ok(search(source, unix_micros, u64::MAX, first)?.map(|batch| batch.header.first_seq))
+    Ok(search(source, unix_micros, 0..=u64::MAX, first)?.map(|batch| batch.header.first_seq))
 }
 
 /// Returns the first match of `find` in the segments that may have records appended at or after
-/// `unix_micros`, up to SeqId `last_seq`. The search does not leave any segments open.
+/// `unix_micros`, among `seq_ids`. The search does not leave any segments open.
 fn search<T>(
     source: &RecordSource,
     unix_micros: i64,
-    last_seq: u64,
+    seq_ids: RangeInclusive<u64>,
     find: impl Fn(&OpenSegment) -> Result<Option<T>>,
 ) -> Result<Option<T>> {
     loop {
         let segments = source.store.segments();
-        match search_in(source, &segments, unix_micros, last_seq, &find) {
+        match search_in(source, &segments, unix_micros, seq_ids.clone(), &find) {
             // Compaction merged one of the segments, so retry with the current list.
             Err(error) if error.is_not_found() && source.any_replaced(&segments)? => {}
             result => return result,
@@ -152,7 +178,7 @@ fn search_in<T>(
     source: &RecordSource,
     segments: &[Arc<Segment>],
     unix_micros: i64,
-    last_seq: u64,
+    seq_ids: RangeInclusive<u64>,
     find: impl Fn(&OpenSegment) -> Result<Option<T>>,
 ) -> Result<Option<T>> {
     let starts_at_or_after = |index: usize| {
@@ -162,7 +188,9 @@ fn search_in<T>(
     };
     // The last segment that starts before the timestamp may also contain a match.
     let first = search_first(segments.len(), starts_at_or_after)?.saturating_sub(1);
-    for segment in segments.iter().skip(first).take_while(|segment| segment.base() <= last_seq) {
+    let first =
+        first.max(segments.partition_point(|segment| segment.base() <= *seq_ids.start()).saturating_sub(1));
+    for segment in segments.iter().skip(first).take_while(|segment| segment.base() <= *seq_ids.end()) {
         let result = source.skip_unreadable(segment, segment.open_uncached().and_then(|open| find(&open)))?;
         if result.is_some() {
             return Ok(result);
@@ -225,29 +253,7 @@ pub(crate) fn purge_record(source: &RecordSource, stream: StreamId, upto: Point)
     }
     // Use the exact SeqId of the last purged record. With a later one, a cursor at that record would look
     // overrun.
-    let upto = Point { seq: resolve_seq(source, stream, upto)?.unwrap_or(upto.seq), ..upto };
+    let upto =
+        Point { seq: locate(source, stream, upto.log_offset)?.map_or(upto.seq, |found| found.seq()), ..upto };
     Ok(Some(Control::Purge { stream, upto }))
-}
-
-/// Searches backwards from `point.seq` for the SeqId of the record at `point.log_offset`. Returns `None` if it
-/// is unreadable.
-pub(super) fn resolve_seq(source: &RecordSource, stream: StreamId, point: Point) -> Result<Option<u64>> {
-    let purged_seq = source.metadata.purge_point(stream).seq;
-    let part = source.metadata.part(stream, point.log_offset);
-    let segments = source.store.segments();
-    let candidates =
-        segments.iter().rev().skip_while(|segment| segment.base() > point.seq.min(part.upto.seq));
-    for segment in candidates.take_while(|segment| segment.end_seq() > purged_seq) {
-        match segment.seq_at(&part.stream, point.log_offset) {
-            Ok(Some(seq)) => return Ok(Some(seq)),
-            Ok(None) | Err(Error::Corrupt(_)) => {}
-            Err(error) if error.is_not_found() && source.is_freed(segment)? => {}
-            // Start over if compaction has merged the segment into another one.
-            Err(error) if error.is_not_found() && source.is_replaced(segment)? => {
-                return resolve_seq(source, stream, point);
-            }
-            Err(error) => return Err(error),
-        }
-    }
-    Ok(None)
 }

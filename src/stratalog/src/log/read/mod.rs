@@ -2,6 +2,7 @@
 
 pub(crate) mod backlog;
 mod follower;
+mod locate;
 pub(crate) mod lookup;
 pub(crate) mod reader;
 pub(crate) mod reverse;

@@ -8,9 +8,8 @@ use std::ops::{Bound, Range, RangeBounds};
 use std::sync::Arc;
 
 use crate::error::{Error, Result};
-use crate::format::control::Point;
 use crate::ids::{LogOffset, SeqId, StreamId};
-use crate::log::read::lookup::{log_offset_at, resolve_seq};
+use crate::log::read::lookup::log_offset_at;
 use crate::log::read::reader::{Reader, bounds};
 use crate::log::read::source::RecordSource;
 use crate::log::read::{Record, start};
@@ -77,13 +76,10 @@ impl ReverseReader {
     fn load_chunk(&mut self, purged: u64) -> Result<()> {
         let end = self.offsets.end;
         let mut first = end.saturating_sub(self.chunk_records).max(self.offsets.start).max(purged + 1);
-        // Without this hint, the reader would search every segment since the start of the stream.
-        let upper = self.seq_ids.end.saturating_sub(1);
-        let hint = resolve_seq(&self.source, self.stream, Point { seq: upper, log_offset: first })?;
         let range = LogOffset(first)..LogOffset(end);
         let reader = Reader::for_stream(Arc::clone(&self.source), self.stream, &range);
         let (mut chunk, mut bytes, mut end_seq) = (Vec::new(), 0, self.seq_ids.end);
-        for result in reader.skip_to(hint.unwrap_or(0)).skip_purged() {
+        for result in reader.skip_purged() {
             match &result {
                 Ok(record) if !self.seq_ids.contains(&record.seq_id.0) => continue,
                 Ok(record) => {

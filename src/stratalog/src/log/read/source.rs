@@ -10,10 +10,11 @@ use crate::log::files::SegmentStore;
 use crate::log::metadata::Metadata;
 use crate::log::metadata::streams::inherit;
 use crate::log::read::follower::{Follower, Refreshed};
+use crate::log::read::locate::Remembered;
 use crate::log::recovery::scan::ScanStart;
 use crate::log::write::group_commit::Appender;
 use crate::segment::{OpenSegment, Segment};
-use crate::sync::{Instant, thread};
+use crate::sync::{Instant, Mutex, thread};
 
 /// The interval at which a waiting follower checks the files for new commits.
 const FOLLOWER_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -27,6 +28,7 @@ pub(crate) struct RecordSource {
     pub(super) appender: Arc<Appender>,
     /// `None` unless the log is read-only.
     follower: Option<Follower>,
+    pub(super) remembered: Mutex<Remembered>,
 }
 
 impl RecordSource {
@@ -43,6 +45,7 @@ impl RecordSource {
             metadata: Arc::clone(metadata),
             appender: Arc::clone(appender),
             follower,
+            remembered: Mutex::default(),
         }
     }
 
@@ -182,6 +185,7 @@ impl RecordSource {
     }
 
     /// Converts `result` to `Ok(None)` if it failed because `segment` is freed, corrupt or unsupported.
+    #[inline]
     pub(crate) fn skip_unreadable<T>(
         &self,
         segment: &Segment,

@@ -6,13 +6,8 @@ use std::time::Duration;
 use crate::log::write::group_commit::{Appender, Caller, WriteGuard};
 use crate::log::write::staging::WriteState;
 use crate::log::write::{full_volume, idle};
-use crate::options::Durability;
 use crate::pool::Pool;
 use crate::sync::{Instant, Mutex, thread};
-
-/// A buffered log that does not become idle is synced after this many times
-/// [`idle_sync_delay`](crate::Options::idle_sync_delay).
-const OVERDUE_IDLE_DELAYS: u32 = 10;
 
 pub(crate) fn start(appender: &Arc<Appender>, pool: &Pool) {
     // The task never runs twice at once, so this lock is never contended.
@@ -43,7 +38,7 @@ fn run(appender: &Appender, timer: &mut IdleTimer) -> Option<Duration> {
         } else if state.needs_idle_fill() {
             idle::fill(appender, state);
             state = appender.lock();
-        } else if state.needs_witness && state.stopped.is_none() {
+        } else if state.needs_witness && state.stopped.is_none() && !appender.awaits_sync(&state) {
             if let Some(remaining) = timer.time_until_witness(appender, &state) {
                 return Some(remaining);
             }
@@ -71,22 +66,19 @@ fn delay_group<'a>(appender: &'a Appender, state: WriteGuard<'a>) -> WriteGuard<
     state
 }
 
-/// Measures how long a log has gone without appends, and without a sync.
+/// Measures how long a log has gone without appends.
 #[derive(Default)]
 struct IdleTimer {
     /// The next SeqId when the log was last found idle, and since when it has been unchanged.
     quiet_since: Option<(u64, Instant)>,
-    /// The durable SeqId when the log was last found busy, and since when it has been unchanged.
-    durable_since: Option<(u64, Instant)>,
 }
 
 impl IdleTimer {
     /// Returns `None` once the log has been idle for long enough.
     fn time_until_witness(&mut self, appender: &Appender, state: &WriteState) -> Option<Duration> {
-        let (next_seq, delay) = (state.sequencer.next_seq, appender.options.idle_sync_delay);
+        let (next_seq, delay) = (state.sequencer.next_seq, appender.options.witness_delay);
         let Some((_, since)) = self.quiet_since.filter(|(seq, _)| *seq == next_seq && state.is_idle()) else {
             self.quiet_since = Some((next_seq, Instant::now()));
-            self.request_overdue_sync(appender);
             return Some(delay);
         };
         let remaining = delay.saturating_sub(since.elapsed());
@@ -95,22 +87,5 @@ impl IdleTimer {
             return None;
         }
         Some(remaining)
-    }
-
-    /// Asks for a sync if a trickle of appends keeps a buffered log from becoming idle. The consumers of
-    /// a follower would otherwise wait for the next checkpoint.
-    fn request_overdue_sync(&mut self, appender: &Appender) {
-        if appender.options.durability != Durability::Buffered {
-            return;
-        }
-        let durable = appender.store.watermarks.durable();
-        match self.durable_since.filter(|(seq, _)| *seq == durable) {
-            None => self.durable_since = Some((durable, Instant::now())),
-            Some((_, since)) if since.elapsed() / OVERDUE_IDLE_DELAYS >= appender.options.idle_sync_delay => {
-                appender.store.unsynced.mark_overdue();
-                appender.signals.maintenance.notify();
-            }
-            Some(_) => {}
-        }
     }
 }

@@ -34,7 +34,7 @@ pub(crate) fn sync_all(appender: &Appender) -> Result<()> {
     }
     let syncs =
         appender.store.unsynced.sync_all(&appender.store.watermarks).map_err(|e| appender.poison(e))?;
-    appender.writer.counters.record_syncs(syncs);
+    appender.note_syncs(syncs);
     Ok(())
 }
 
@@ -49,7 +49,7 @@ pub(crate) fn sync_through(appender: &Appender, seq: u64) -> Result<()> {
     let stopped = appender.lock().stopped.clone();
     if !matches!(stopped, Some(Error::Poisoned(_))) && appender.check_open().is_ok() {
         let syncs = appender.store.unsynced.sync_through(watermarks, seq).map_err(|e| appender.poison(e))?;
-        appender.writer.counters.record_syncs(syncs);
+        appender.note_syncs(syncs);
     }
     if watermarks.durable() >= seq { Ok(()) } else { Err(stopped.unwrap_or(Error::Closed)) }
 }

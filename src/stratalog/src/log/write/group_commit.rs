@@ -47,6 +47,7 @@
 
 use std::mem;
 use std::sync::Arc;
+use std::time::Duration;
 
 use crate::error::{Error, Result};
 use crate::format::checkpoint::StreamState;
@@ -67,10 +68,10 @@ use crate::log::write::staging::{
 use crate::log::write::waiting::Place;
 use crate::log::write::writer::{Counters, GroupWriter, WriteFailure, WriteProgress};
 use crate::log::write::{Append, Appended, Progress, full_volume, idle};
-use crate::options::{Maintenance, Options};
+use crate::options::{Durability, Maintenance, Options};
 use crate::pool::Task;
 use crate::storage::ForkGuard;
-use crate::sync::{Condvar, OrderedMutex, OrderedMutexGuard};
+use crate::sync::{Condvar, Instant, OrderedMutex, OrderedMutexGuard};
 use crate::telemetry::event;
 
 /// The maximum number of attempts to commit control records on a full volume. Two suffice unless appends
@@ -546,11 +547,29 @@ impl Appender {
         self.committer.run_now().inspect_err(|_| state.leader.clear_wakeup())
     }
 
-    /// Asks the committer to write a [witness](idle::write_witness) when the log next becomes idle.
+    /// Asks the committer to write a [witness](idle::write_witness) when the log is next idle and synced,
+    /// and starts the sync interval of a buffered log.
     pub(crate) fn request_witness(&self, state: &mut WriteState) {
         if !state.needs_witness {
             state.needs_witness = true;
             self.committer.notify();
+        }
+        if let (Durability::Buffered(Some(interval)), None) = (self.options.durability, state.sync_deadline) {
+            state.sync_deadline = Instant::now().checked_add(interval);
+            state.sync_deadline.inspect(|deadline| self.signals.maintenance.notify_at(*deadline));
+        }
+    }
+
+    /// Returns whether a witness has to wait for a sync of buffered records.
+    pub(super) fn awaits_sync(&self, state: &WriteState) -> bool {
+        !self.syncs_each_group() && self.store.watermarks.durable() + 1 < state.sequencer.next_seq
+    }
+
+    /// Counts syncs of buffered records, which a witness may have been waiting for.
+    pub(super) fn note_syncs(&self, syncs: u64) {
+        if syncs > 0 {
+            self.writer.counters.record_syncs(syncs);
+            self.committer.notify_at(Instant::now() + Duration::from_millis(10));
         }
     }
 

@@ -3,23 +3,20 @@
 use std::mem;
 
 use crate::error::{Error, Result};
-use crate::log::write::flush;
 use crate::log::write::group_commit::{Appender, Caller, PanicGuard, WriteGuard};
 use crate::log::write::staging::{WritePosition, WriteState};
 use crate::log::write::writer::ActiveSegment;
 
-/// Syncs the log and appends a *witness*: an empty frame which records that all earlier frames are
+/// If the log is synced, appends a *witness*: an empty frame which records that all earlier frames are
 /// durable.
 ///
 /// The witness lets recovery distinguish corruption of the last records from a torn tail. Errors are not
 /// returned, because they either poison the log or are harmless.
 pub(crate) fn write_witness(appender: &Appender) {
-    if flush::sync_all(appender).is_err() {
-        return;
-    }
     let mut state = appender.lock();
     let is_durable = appender.store.watermarks.durable() + 1 == state.sequencer.next_seq;
-    if !state.needs_witness || !state.is_idle() || !is_durable {
+    let is_poisoned = matches!(state.stopped, Some(Error::Poisoned(_)));
+    if !state.needs_witness || !state.is_idle() || !is_durable || is_poisoned {
         return;
     }
     state.needs_witness = false;

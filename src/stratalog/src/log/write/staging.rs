@@ -84,6 +84,8 @@ pub(crate) struct WriteState {
     /// Whether frames have been staged since the last
     /// [witness](super::idle::write_witness).
     pub(crate) needs_witness: bool,
+    /// When the sync interval of a buffered log ends.
+    pub(crate) sync_deadline: Option<crate::sync::Instant>,
     pub(super) unreported: UnreportedFailures,
     /// The error to return for writes if the log is closed, read-only or poisoned.
     pub(crate) stopped: Option<Error>,
@@ -109,6 +111,7 @@ impl WriteState {
             sync_time: Duration::ZERO,
             pauses: PausePredictor::default(),
             needs_witness: false,
+            sync_deadline: None,
             unreported: UnreportedFailures::default(),
             stopped: None,
         }

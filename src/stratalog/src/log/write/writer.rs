@@ -262,7 +262,7 @@ impl GroupWriter {
     /// Truncates the data left by a failed write, and poisons the log if that fails too.
     ///
     /// The data is never overwritten, because the next frame starts a new segment. It must still be removed
-    /// durably: in the buffered modes, a follower would treat a complete frame as committed, and once the
+    /// durably: in the buffered mode, a follower would treat a complete frame as committed, and once the
     /// segment is freed, leftover frames would look like records that were never purged.
     fn roll_back_write(&self, active: &ActiveSegment, e: io::Error) -> WriteFailure {
         let mut result = active.file.set_len(active.position);
@@ -586,7 +586,7 @@ mod tests {
 
     #[test]
     fn publish_rejects_stale_or_unsynced_seq_ids() {
-        for durability in [Durability::Sync, Durability::Buffered] {
+        for durability in [Durability::Sync, Durability::Buffered(None)] {
             let log = open_log(durability);
             let inner = &log.engine;
             let writer = &inner.appender.writer;

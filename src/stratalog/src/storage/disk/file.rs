@@ -213,13 +213,8 @@ impl StorageFile for DiskFile {
     }
 
     fn map(&self, len: u64) -> io::Result<Option<Mapping>> {
-        let size = self.size()?;
-        if len > size {
-            return Err(io::Error::new(
-                io::ErrorKind::UnexpectedEof,
-                format!("expected at least {len} bytes to map, found {size}"),
-            ));
-        }
+        // A writer may have released its preallocated space since the caller read the size.
+        let len = len.min(self.size()?);
         if len == 0 {
             return Ok(None);
         }

@@ -8,7 +8,7 @@ use rustix::io::Errno;
 use rustix::process::{Resource, getrlimit};
 
 use crate::storage::platform;
-pub(crate) use crate::storage::platform::{minimize_timer_slack, pid, pinned_bytes};
+pub(crate) use crate::storage::platform::{minimize_timer_slack, pid, pinned_bytes, thread_settings};
 
 /// Mappings may use up to `RLIMIT_AS` divided by this value, leaving the rest for the heap and stacks.
 const ADDRESS_SPACE_DIVISOR: u64 = 4;

@@ -53,3 +53,8 @@ pub(crate) fn pinned_bytes(_directory: &File) -> u64 {
 }
 
 pub(crate) fn minimize_timer_slack() {}
+
+/// Threads inherit their settings from the process.
+pub(crate) fn thread_settings() -> u64 {
+    0
+}

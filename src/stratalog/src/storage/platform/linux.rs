@@ -2,8 +2,9 @@
 
 #![allow(unsafe_code)]
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fs::{self, File};
+use std::hash::BuildHasher;
 use std::io;
 use std::num::NonZeroU64;
 use std::os::fd::AsRawFd;
@@ -162,34 +163,22 @@ pub(crate) fn pid_namespace() -> String {
     fs::read_link("/proc/self/ns/pid").map_or(String::new(), |link| link.display().to_string())
 }
 
-/// Searches this process, and those that hold a shared lock as readers do. See `proc_locks(5)`,
-/// `proc_pid_fd(5)` and `proc_pid_maps(5)`.
+/// See `proc_pid_fd(5)` and `proc_pid_maps(5)`.
 pub(crate) fn pinned_bytes(directory: &File) -> u64 {
     let Ok(directory) = fs::read_link(format!("/proc/self/fd/{}", directory.as_raw_fd())) else { return 0 };
     let is_removed = |path: &Path| {
         path.parent() == Some(&directory) && path.as_os_str().as_encoded_bytes().ends_with(b" (deleted)")
     };
-    let read = |path: &str| String::from_utf8_lossy(&fs::read(path).unwrap_or_default()).into_owned();
-    let locks = read("/proc/locks");
-    let readers =
-        locks.lines().filter_map(|line| line.split_once(" READ ").filter(|_| line.contains("FLOCK")));
-    let processes: BTreeSet<_> =
-        readers.filter_map(|(_, rest)| rest.split_whitespace().next()).chain(["self"]).collect();
-    // The size of an open file is exact, whereas a mapping may be longer or shorter than its file.
-    let (mut mapped, mut open) = (BTreeMap::new(), BTreeMap::new());
-    for process in processes {
-        let maps = read(&format!("/proc/{process}/maps"));
-        for (inode, len, _) in maps.lines().filter_map(parse_mapping).filter(|(.., path)| is_removed(path)) {
-            mapped.entry(inode).and_modify(|longest| *longest = len.max(*longest)).or_insert(len);
-        }
-        let links = fs::read_dir(format!("/proc/{process}/fd")).into_iter().flatten().flatten();
-        let removed = links
-            .map(|link| link.path())
-            .filter(|link| fs::read_link(link).is_ok_and(|path| is_removed(&path)));
-        open.extend(removed.flat_map(fs::metadata).map(|metadata| (metadata.ino(), metadata.len())));
+    let maps = fs::read("/proc/self/maps").unwrap_or_default();
+    let (maps, mut sizes) = (String::from_utf8_lossy(&maps), BTreeMap::new());
+    for (inode, len, _) in maps.lines().filter_map(parse_mapping).filter(|(.., path)| is_removed(path)) {
+        sizes.entry(inode).and_modify(|longest| *longest = len.max(*longest)).or_insert(len);
     }
-    mapped.extend(open);
-    mapped.into_values().sum()
+    // The size of an open file is exact, whereas a mapping may be longer or shorter than its file.
+    let links = fs::read_dir("/proc/self/fd").into_iter().flatten().flatten().map(|link| link.path());
+    let removed = links.filter(|link| fs::read_link(link).is_ok_and(|path| is_removed(&path)));
+    sizes.extend(removed.flat_map(fs::metadata).map(|metadata| (metadata.ino(), metadata.len())));
+    sizes.into_values().sum()
 }
 
 /// Returns the inode, length and path of a line such as `7f00-7f80 r--s 0000 08:01 42   /log/file`.
@@ -203,4 +192,14 @@ fn parse_mapping(line: &str) -> Option<(u64, u64, &Path)> {
 /// By default, Linux delays timeouts by up to 50 µs to coalesce wakeups.
 pub(crate) fn minimize_timer_slack() {
     let _ = rustix::thread::set_current_timer_slack(NonZeroU64::new(1));
+}
+
+/// The CPU affinity, the nice value and the policy belong to a thread, not to its process (see `sched(7)`).
+#[cfg_attr(shuttle, allow(dead_code))]
+pub(crate) fn thread_settings() -> u64 {
+    // SAFETY: The call takes no pointers.
+    let policy = unsafe { libc::sched_getscheduler(0) };
+    let cpus = rustix::thread::sched_getaffinity(None).ok();
+    let nice = rustix::process::getpriority_process(None).ok();
+    foldhash::quality::FixedState::default().hash_one((policy, cpus, nice))
 }

@@ -87,7 +87,7 @@ pub(crate) fn pid_namespace() -> String {
     String::new()
 }
 
-/// Returns the size of the files that were removed from `directory`, but that a process still has open or
+/// Returns the size of the files that were removed from `directory`, but that this process still has open or
 /// mapped. Returns 0 if that is unknown.
 pub(crate) fn pinned_bytes(_directory: &File) -> u64 {
     0
@@ -95,3 +95,8 @@ pub(crate) fn pinned_bytes(_directory: &File) -> u64 {
 
 /// Makes the current thread's timeouts as precise as possible.
 pub(crate) fn minimize_timer_slack() {}
+
+/// Returns a digest of the scheduling settings that a new thread would inherit from the current one.
+pub(crate) fn thread_settings() -> u64 {
+    0
+}

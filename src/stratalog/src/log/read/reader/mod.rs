@@ -26,6 +26,7 @@ use crate::format::frame::Kind;
 use crate::format::{ALIGNMENT, DATA_START, FormatError};
 use crate::ids::{LogOffset, SeqId, StreamId};
 use crate::log::metadata::control_state::StreamPart;
+use crate::log::read::locate::locate;
 use crate::log::read::lookup::read_record;
 use crate::log::read::source::RecordSource;
 use crate::log::read::{Record, RecordRef};
@@ -99,6 +100,8 @@ struct StreamScope {
     end_log_offset: u64,
     /// Whether `next_log_offset` is exact. A reader that starts at a SeqId learns it from its first record.
     offset_known: bool,
+    /// The value of `next_log_offset` when the reader last [searched](Reader::search_segments) for a record.
+    searched: u64,
     evidence: Evidence,
 }
 
@@ -141,6 +144,7 @@ impl Reader {
             next_log_offset: next,
             end_log_offset: end,
             offset_known: true,
+            searched: 0,
             evidence: Evidence::default(),
         });
         let first = source.metadata.first_seq_hint(&part.stream);
@@ -160,6 +164,7 @@ impl Reader {
             next_log_offset: 1,
             end_log_offset: u64::MAX,
             offset_known: false,
+            searched: 0,
             evidence: Evidence::default(),
         });
         let first = source.metadata.first_seq_hint(&part.stream);
@@ -375,7 +380,10 @@ impl Reader {
                 return Ok(has_frame);
             }
             if has_next {
-                let next = self.segments.get(index + 1).cloned();
+                // A stream that had records in this segment probably has some in the next one.
+                let had_records = self.location.as_ref().is_some_and(|location| location.started);
+                let next = if had_records { index + 1 } else { self.search_segments(index + 1)? };
+                let next = self.segments.get(next).cloned();
                 let view = self.new_view();
                 self.location = next.map(|segment| SegmentPosition::new(segment, view));
                 continue;
@@ -394,6 +402,37 @@ impl Reader {
                 return Ok(false);
             }
         }
+    }
+
+    /// Returns the index of the first segment, from `first` on, that may have the next record.
+    ///
+    /// If a stream's next record is unreadable, the reader has to visit every segment to find out why.
+    fn search_segments(&mut self, first: usize) -> Result<usize> {
+        let Scope::Stream(stream) = &mut self.scope else { return Ok(first) };
+        if first + 1 >= self.segments.len()
+            || stream.searched == stream.next_log_offset
+            || stream.evidence.suspects_corruption()
+        {
+            return Ok(first);
+        }
+        // The state is newer than the list, so any later record is in the last segment or after it.
+        let state = self.source.committed_stream(stream.id).unwrap_or(StreamState::EMPTY);
+        let seq = if stream.next_log_offset >= state.next_log_offset
+            || !stream.offset_known && self.next_seq > state.last_seq
+        {
+            u64::MAX
+        } else {
+            // A reader that starts at a SeqId usually resumes after a record of its stream.
+            let previous =
+                (!stream.offset_known).then(|| read_record(&self.source, SeqId(self.next_seq - 1)));
+            let log_offset = match previous {
+                Some(Ok(Some(record))) if record.stream == stream.id => record.log_offset.0 + 1,
+                _ => stream.next_log_offset,
+            };
+            locate(&self.source, stream.id, log_offset)?.map_or(0, |found| found.seq())
+        };
+        stream.searched = stream.next_log_offset;
+        Ok(self.segments.partition_point(|segment| segment.base() <= seq).max(first + 1) - 1)
     }
 
     /// Loads the next frame of the current segment. Returns `false` if there is none.
@@ -711,7 +750,10 @@ impl Reader {
         if self.location.is_none() {
             self.segments = self.source.store.segments();
             let next_seq = self.next_seq;
-            let index = self.segments.partition_point(|segment| segment.base() <= next_seq);
+            let mut index = self.segments.partition_point(|segment| segment.base() <= next_seq);
+            if let Scope::Stream(StreamScope { offset_known: true, .. }) = self.scope {
+                index = self.search_segments(index.saturating_sub(1))? + 1;
+            }
             // SeqIds before the first segment have been purged, so start at that segment.
             let Some(mut segment) = self.segments.get(index.saturating_sub(1)) else { return Ok(None) };
             if index > 0
@@ -750,7 +792,7 @@ impl Reader {
     }
 
     /// Skips to a SeqId that is known not to come after the first record.
-    pub(super) fn skip_to(self, seq: u64) -> Self {
+    fn skip_to(self, seq: u64) -> Self {
         Reader { next_seq: self.next_seq.max(seq), finished: self.finished || seq >= self.end_seq, ..self }
     }
 

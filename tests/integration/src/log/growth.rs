@@ -1,0 +1,116 @@
+//! Tests that common calls touch few segments, however many the log has.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use stratalog::storage::{Access, DiskStorage, MemoryStorage, Storage};
+use stratalog::{Durability, Log, LogOffset};
+use testkit::wrapped::{HookedStorage, no_hook};
+use testkit::{manual_options, open, segment_names};
+
+const SEGMENTS: u64 = 128;
+
+/// Returns a log with one record of "busy" in each segment, and records of other streams in a few.
+fn long_log() -> MemoryStorage {
+    let storage = MemoryStorage::new();
+    let log = open(&manual_options(), &storage);
+    log.stream("idle").append(["only"]).unwrap();
+    for n in 1..=SEGMENTS {
+        log.stream("busy").append([[n as u8; 40_000]]).unwrap();
+        if n % 40 == 0 {
+            log.stream("rare").append([[n as u8]]).unwrap();
+        }
+    }
+    log.stream("busy").fork("fork", LogOffset(1)).unwrap();
+    log.close().unwrap();
+    storage
+}
+
+#[test]
+fn reads_open_a_logarithmic_number_of_segments() {
+    let storage = long_log();
+    let check = |read: &dyn Fn(&Log)| {
+        let log = open(&manual_options(), &storage);
+        read(&log);
+        assert!(log.stats().open_segments <= 12, "{:?}", log.stats());
+    };
+    for (name, n) in ["busy", "fork"].into_iter().flat_map(|name| [1, 77, SEGMENTS].map(|n| (name, n))) {
+        check(&|log| {
+            let stream = log.stream(name);
+            let record = stream.record(LogOffset(n)).unwrap().unwrap();
+            assert_eq!((record.stream, record.payload[0]), (stream.id(), n as u8));
+            assert_eq!(stream.read_offsets(LogOffset(n)..).unwrap().next().unwrap().unwrap(), record);
+            assert_eq!(stream.read_rev(..=record.seq_id).unwrap().next().unwrap().unwrap(), record);
+            assert_eq!(stream.seq_id_at(LogOffset(n)).unwrap(), Some(record.seq_id));
+        });
+    }
+    check(&|log| assert_eq!(log.stream("busy").record(LogOffset(SEGMENTS + 1)).unwrap(), None));
+    check(&|log| {
+        let position = log.stream("rare").stats().unwrap().first_seq_id;
+        assert_eq!(log.stream("idle").read(position..).unwrap().count(), 0);
+        let mut reader = log.stream("idle").read(..).unwrap();
+        assert_eq!(reader.by_ref().count(), 1);
+        log.stream("idle").append(["later"]).unwrap();
+        assert_eq!(reader.next().unwrap().unwrap().payload, "later");
+    });
+}
+
+#[test]
+fn records_of_a_rarely_written_stream_are_found_repeatedly() {
+    let rare = open(&manual_options(), &long_log()).stream("rare");
+    for _ in 0..2 {
+        assert!(rare.read(..).unwrap().map(|record| record.unwrap().payload[0]).eq([40, 80, 120]));
+        assert!((1..=3).map(|n| rare.record(LogOffset(n)).unwrap().unwrap().payload[0]).eq([40, 80, 120]));
+    }
+}
+
+#[test]
+fn size_and_next_offset_follow_appends_and_purges_without_io() {
+    static CALLS: AtomicUsize = AtomicUsize::new(0);
+    let count = |_: &str, _: &str| Ok(_ = CALLS.fetch_add(1, Ordering::Relaxed));
+    let storage = HookedStorage::around(Arc::new(long_log()), Arc::new(count), no_hook());
+    let log = manual_options().open_storage(Arc::new(storage)).unwrap();
+    let busy = log.stream("busy");
+    assert_eq!(log.stream("new").next_log_offset(), LogOffset(1));
+    for n in 1..4 {
+        let expected = log.admin().disk_usage().unwrap().segment_bytes;
+        assert_eq!(log.size_bytes().unwrap(), expected);
+        let calls = CALLS.load(Ordering::Relaxed);
+        assert_eq!((log.size_bytes().unwrap(), busy.next_log_offset()), (expected, LogOffset(SEGMENTS + n)));
+        assert_eq!(CALLS.load(Ordering::Relaxed), calls);
+        log.stream("fork").delete().unwrap();
+        busy.purge(busy.append(["record"]).unwrap().first_seq_id).unwrap();
+    }
+    assert!(log.size_bytes().unwrap() < 1 << 20);
+}
+
+#[test]
+fn buffered_purge_leaves_its_segments_to_maintenance_or_close() {
+    for finish in [Log::run_maintenance, Log::close] {
+        let storage = long_log();
+        let log = open(&manual_options().durability(Durability::Buffered(None)), &storage);
+        let end = log.committed();
+        ["busy", "fork"].into_iter().for_each(|name| _ = log.stream(name).purge(end).unwrap());
+        assert!(log.durable() == end && segment_names(&storage).len() as u64 >= SEGMENTS);
+        finish(&log).unwrap();
+        assert_eq!((log.durable(), segment_names(&storage).len()), (log.committed(), 5));
+    }
+}
+
+#[test]
+fn file_that_shrinks_before_it_is_mapped_can_be_read() {
+    let dir = tempfile::tempdir().unwrap();
+    let writer = manual_options().open(dir.path()).unwrap();
+    writer.stream("a").append(["record"]).unwrap();
+    writer.run_maintenance().unwrap();
+    let disk = Arc::new(DiskStorage::existing(dir.path()).unwrap());
+    let file = disk.open(&segment_names(&*disk)[0], Access::Read).unwrap();
+    let size = file.size().unwrap();
+    // Closing releases the preallocated space, as an idle writer does.
+    let shrink =
+        move |operation: &str, _: &str| if operation == "map" { Ok(writer.close()?) } else { Ok(()) };
+    let storage = HookedStorage::around(disk, Arc::new(shrink), no_hook());
+    let reader = manual_options().open_storage_read_only(Arc::new(storage)).unwrap();
+    assert_eq!(testkit::read_all(&reader).len(), 1);
+    assert!(file.size().unwrap() < size);
+}
