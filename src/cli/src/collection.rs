@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use stratalog::ingest::{CollectionInfo, CollectionStatus, Ingest};
-use stratalog::{LogOffset, StreamId};
+use stratalog::{LogOffset, StreamId, StreamName};
 
 use crate::error::{CliError, log_argument};
 use crate::output;
@@ -12,33 +12,48 @@ use crate::output;
 /// The collection for records that do not specify one.
 pub(crate) const DEFAULT: &str = "default";
 
+/// Formats a collection for arguments and records: as its name, or as `id:UUID`.
+pub(crate) fn spell(collection: &StreamName) -> String {
+    collection.name().map_or_else(|| format!("id:{}", collection.id()), escape)
+}
+
+fn escape(name: &str) -> String {
+    if resembles_id(name) { format!("name:{name}") } else { name.to_owned() }
+}
+
+/// Returns whether a name needs the prefix `name:`, so as not to be taken for an ID or for another such name.
+pub(crate) fn resembles_id(name: &str) -> bool {
+    name.trim_start_matches("name:").starts_with("id:")
+}
+
 /// Display names for the collections in a log.
 #[derive(Debug)]
-pub(crate) struct Names(BTreeMap<StreamId, String>);
+pub(crate) struct Names(BTreeMap<StreamId, Option<String>>);
 
 impl Names {
     /// Loads the names of all collections, unless the command is restricted to the `requested` one.
-    pub(crate) fn load(log: &Ingest, requested: Option<&str>) -> Result<Names, CliError> {
+    pub(crate) fn load(log: &Ingest, requested: Option<&StreamName>) -> Result<Names, CliError> {
         Ok(match (requested, log.log()) {
-            (Some(name), _) => Names([(StreamId::named(name), name.to_owned())].into()),
+            (Some(name), _) => Names([(name.id(), name.name().map(str::to_owned))].into()),
             // Listing the collections of a read-only log reads records, which may be corrupt.
-            (None, Some(local)) => Names(local.stream_names()),
+            (None, Some(local)) => {
+                Names(local.stream_names().into_iter().map(|(id, name)| (id, Some(name))).collect())
+            }
             (None, None) => Names::of(&log.collections()?),
         })
     }
 
     pub(crate) fn of(collections: &[CollectionInfo]) -> Names {
-        let name = |entry: &CollectionInfo| entry.name.clone().unwrap_or_else(|| entry.id.to_string());
-        Names(collections.iter().map(|entry| (entry.id, name(entry))).collect())
+        Names(collections.iter().map(|entry| (entry.id, entry.name.clone())).collect())
     }
 
     pub(crate) fn contains(&self, stream: StreamId) -> bool {
         self.0.contains_key(&stream)
     }
 
-    /// Returns the name of a stream, or its UUID if it has no name.
+    /// Returns the [spelling](spell) of a stream.
     pub(crate) fn get(&self, stream: StreamId) -> String {
-        self.0.get(&stream).cloned().unwrap_or_else(|| stream.to_string())
+        self.0.get(&stream).and_then(Option::as_deref).map_or_else(|| spell(&stream.into()), escape)
     }
 }
 
@@ -52,10 +67,23 @@ pub(crate) fn exists(status: &CollectionStatus) -> bool {
     status.log_offsets.end > LogOffset(1)
 }
 
+/// Fails if no collection has this name, but one has it as its ID.
+pub(crate) fn check_spelling(log: &Ingest, name: &StreamName) -> Result<(), CliError> {
+    if let Some(Ok(id)) = name.name().map(str::parse::<StreamId>)
+        && !exists(&log.collection(name).stats()?)
+        && exists(&log.collection(id).stats()?)
+    {
+        let message = format!("no collection is named {name}; write id:{id} for the one with that ID");
+        return Err(CliError::failed(message).suggest("stat --streams", "lists the collections"));
+    }
+    Ok(())
+}
+
 /// Returns the status of a collection, or fails if it does not exist.
-pub(crate) fn check_exists(log: &Ingest, name: &str) -> Result<CollectionStatus, CliError> {
-    Some(log.collection(StreamId::named(name)).stats()?).filter(exists).ok_or_else(|| {
-        let message = format!("there is no collection {name:?} in this log");
+pub(crate) fn check_exists(log: &Ingest, name: &StreamName) -> Result<CollectionStatus, CliError> {
+    check_spelling(log, name)?;
+    Some(log.collection(name).stats()?).filter(exists).ok_or_else(|| {
+        let message = format!("there is no collection {name} in this log");
         CliError::failed(message).suggest("stat --streams", "lists the collections")
     })
 }
@@ -63,13 +91,13 @@ pub(crate) fn check_exists(log: &Ingest, name: &str) -> Result<CollectionStatus,
 /// Returns the status of a collection, and prints a note if it does not exist.
 pub(crate) fn note_if_unknown(
     log: &Ingest,
-    name: &str,
+    name: &StreamName,
     location: &Path,
 ) -> Result<CollectionStatus, CliError> {
-    let status = log.collection(StreamId::named(name)).stats()?;
+    let status = log.collection(name).stats()?;
     if !exists(&status) {
         output::note(format_args!(
-            "there is no collection {name:?} in this log; `stratalog stat --streams {}` lists the \
+            "there is no collection {name} in this log; `stratalog stat --streams {}` lists the \
              collections",
             log_argument(location)
         ));

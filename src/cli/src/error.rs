@@ -4,7 +4,7 @@ use std::io;
 use std::path::Path;
 use std::process::ExitCode;
 
-use stratalog::{Error, ErrorKind, Location, StreamId, ingest};
+use stratalog::{Error, ErrorKind, Location, ingest};
 
 /// The process exit codes listed by `--help`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -104,14 +104,6 @@ impl CliError {
                     *help = Help::Text(format!("`stratalog {command} {}` {description}", log_argument(dir)));
                 }
             }
-        })
-    }
-
-    /// Replaces the collection's stream ID in the message with its name.
-    pub(crate) fn in_collection(self, collection: &str) -> Self {
-        let stream = format!("stream {}", StreamId::named(collection));
-        self.map_failure(|failure| {
-            failure.message = failure.message.replace(&stream, &format!("collection {collection}"));
         })
     }
 

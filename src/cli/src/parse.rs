@@ -7,7 +7,9 @@ use bytesize::ByteSize;
 use jiff::civil::date;
 use jiff::fmt::temporal::Pieces;
 use jiff::{SignedDuration, Span, SpanRelativeTo, Timestamp};
+use stratalog::{StreamId, StreamName};
 
+use crate::collection::resembles_id;
 use crate::formatting::count;
 
 /// The longest collection or cursor name that a log can store.
@@ -18,6 +20,8 @@ const MAX_NAME_BYTES: usize = 255;
 pub(crate) enum ParseError {
     #[error("expected a name of 1 to {MAX_NAME_BYTES} bytes, found {0}")]
     Name(usize),
+    #[error("expected a UUID after `id:`; put `name:` before a name that starts with `id:`")]
+    Id,
     #[error("expected a non-negative 64-bit integer, such as 1234567 or 1,234,567")]
     Number,
     #[error("must be between {0} and {1}")]
@@ -28,6 +32,14 @@ pub(crate) enum ParseError {
     Timestamp,
     #[error("expected a positive size with a unit, such as 500MB or 10GiB")]
     Size,
+}
+
+/// Parses a collection. This reverses [`spell`](crate::collection::spell).
+pub(crate) fn collection(text: &str) -> Result<StreamName, ParseError> {
+    if let Some(id) = text.strip_prefix("id:") {
+        return id.parse::<StreamId>().map(Into::into).map_err(|_| ParseError::Id);
+    }
+    name(text.strip_prefix("name:").filter(|rest| resembles_id(rest)).unwrap_or(text)).map(Into::into)
 }
 
 /// Parses a collection or cursor name.

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use serde_json::value::{RawValue, to_raw_value};
 use stratalog::ingest::{Envelope, Ingest, RecordView, write_line};
-use stratalog::{Error, Record, SeqId, StreamId};
+use stratalog::{Error, Record, SeqId, StreamId, StreamName};
 
 use crate::collection::{self, Names};
 use crate::error::CliError;
@@ -108,9 +108,9 @@ const FIELDS: [&str; 12] = [
 pub(crate) struct ReadArgs {
     #[command(flatten)]
     pub(crate) log: LogOperand,
-    /// Only this collection, by name or UUID
-    #[arg(long, value_name = "NAME|UUID", value_parser = parse::name)]
-    pub(crate) collection: Option<String>,
+    /// Only this collection, by name or as id:UUID
+    #[arg(long, value_name = "NAME", value_parser = parse::collection)]
+    pub(crate) collection: Option<StreamName>,
     /// Start at this time: an age such as 2h, or a timestamp such as 2026-11-30T12:00:00Z
     #[arg(long, value_name = "TIME", value_parser = parse::timestamp, allow_hyphen_values = true)]
     pub(crate) since: Option<i64>,
@@ -171,11 +171,11 @@ impl<'a> RecordPrinter<'a> {
         start: Start,
         end: Option<SeqId>,
     ) -> Result<Self, CliError> {
-        let name = args.collection.as_deref();
+        let name = args.collection.as_ref();
         Ok(RecordPrinter {
             args,
             log,
-            reader: RecordReader::open(log, name.map(StreamId::named), start, end)?,
+            reader: RecordReader::open(log, name, start, end)?,
             formatter: args.formatter(Names::load(log, name)?),
             printed: 0,
             reached_until: false,
@@ -270,6 +270,7 @@ impl<'a> RecordPrinter<'a> {
         };
         let has_range = self.explicit_start || self.args.since.or(self.args.until).is_some();
         if let Some(point) = status.purged.filter(|_| !has_range) {
+            let name = collection::spell(name);
             output::note(format_args!("collection {name} was purged up to SeqId {}", point.seq_id));
         }
         Ok(())

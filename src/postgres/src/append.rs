@@ -304,7 +304,7 @@ fn batch_result(id: StreamId, batch: &QueuedBatch, outcome: Option<(Outcome, Seq
         (Outcome::OffsetMismatch(next), _) => {
             batch.cancellation.check()?;
             let expected = batch.required_offset.unwrap_or_default();
-            Err(LogError::Conflict { stream: id, expected, next: LogOffset(next) }.into())
+            Err(LogError::Conflict { stream: id.into(), expected, next: LogOffset(next) }.into())
         }
         _ => Err(decode_error("an append result")),
     }

@@ -345,9 +345,11 @@ impl Backend for PostgresBackend {
             Outcome::Purged(upto) => {
                 purged_error(stream, PurgePoint::new(seq_id, LogOffset(upto)), &self.cursors(stream)?)
             }
-            Outcome::CursorAt(_) => LogError::CursorDirection { stream, cursor, current: seq_id, requested },
-            Outcome::CursorReset => LogError::CursorReset { stream, cursor },
-            _ => LogError::CursorNotFound { stream, name: cursor },
+            Outcome::CursorAt(_) => {
+                LogError::CursorDirection { stream: stream.into(), cursor, current: seq_id, requested }
+            }
+            Outcome::CursorReset => LogError::CursorReset { stream: stream.into(), cursor },
+            _ => LogError::CursorNotFound { stream: stream.into(), name: cursor },
         };
         Err(error.into())
     }
@@ -423,7 +425,8 @@ impl Backend for PostgresBackend {
             }
             (Outcome::CursorAt(_), Some(row)) => {
                 let cursor = get_name(row, 1)?;
-                Err(LogError::BlockedByCursor { stream: id, cursor, current: seq_id, requested }.into())
+                Err(LogError::BlockedByCursor { stream: id.into(), cursor, current: seq_id, requested }
+                    .into())
             }
             _ => Err(decode_error("a purge point")),
         }
@@ -439,7 +442,7 @@ impl Backend for PostgresBackend {
 
     fn fork(&self, source: StreamId, target: StreamId, from: LogOffset) -> Result<LogOffset> {
         if source == target {
-            return Err(LogError::StreamExists { stream: target }.into());
+            return Err(LogError::StreamExists { stream: target.into() }.into());
         }
         for id in [source, target] {
             self.wait_for_batches(id)?;
@@ -462,7 +465,7 @@ impl Backend for PostgresBackend {
             Outcome::OffsetMismatch(next) => {
                 Err(LogError::out_of_range("from", format_args!("a log offset up to {next}"), from).into())
             }
-            _ => Err(LogError::StreamExists { stream: target }.into()),
+            _ => Err(LogError::StreamExists { stream: target.into() }.into()),
         }
     }
 

@@ -348,7 +348,7 @@ impl Store {
 
 pub(crate) fn purged_error(stream: StreamId, upto: PurgePoint, cursors: &[Cursor]) -> LogError {
     let past_cursor = cursors.iter().any(|cursor| cursor.log_offset < upto.log_offset);
-    LogError::Purged { stream, seq_id: upto.seq_id, log_offset: upto.log_offset, past_cursor }
+    LogError::Purged { stream: stream.into(), seq_id: upto.seq_id, log_offset: upto.log_offset, past_cursor }
 }
 
 /// Decodes a row that starts with a cursor's collection, name, log offset and SeqId.

@@ -8,7 +8,7 @@ use std::collections::HashMap;
 
 use bytes::Bytes;
 use stratalog::ingest::Error;
-use stratalog::{Error as LogError, ErrorKind, LogOffset, ProducerId, Resource, SeqId, StreamId};
+use stratalog::{Error as LogError, ErrorKind, LogOffset, ProducerId, Resource, SeqId, StreamId, StreamName};
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, ErrorInfo, StatusExt as _};
@@ -190,6 +190,17 @@ macro_rules! text_fields {
 text_fields!(bool, u64, String, StreamId, ProducerId, SeqId => SeqId, LogOffset => LogOffset);
 text_fields!(Box<str> => String::into_boxed_str);
 
+/// Only the ID is sent. The client's handle supplies the name.
+impl Field for StreamName {
+    fn encode(&self) -> String {
+        self.id().encode()
+    }
+
+    fn decode(text: &str) -> Option<Self> {
+        StreamId::decode(text).map(Self::from)
+    }
+}
+
 /// Implements [`Field`] for an enum, using a fixed code for each variant.
 macro_rules! enum_field {
     ($type:ident { $($variant:ident => $code:literal,)* }) => {
@@ -264,20 +275,20 @@ mod tests {
             LogError::out_of_range("end", "1 to 5", 9),
             LogError::NotCommitted { seq_id: requested, committed: current },
             LogError::Diverged { seq_id: requested, shared: current },
-            LogError::CursorDirection { stream, cursor: cursor.clone(), current, requested },
+            LogError::CursorDirection { stream: stream.into(), cursor: cursor.clone(), current, requested },
             LogError::QueueFull { queued_bytes: 9, limit: 5 },
-            LogError::Conflict { stream, expected: LogOffset(u64::MAX), next: log_offset },
-            LogError::StreamExists { stream },
+            LogError::Conflict { stream: stream.into(), expected: LogOffset(u64::MAX), next: log_offset },
+            LogError::StreamExists { stream: stream.into() },
             LogError::StaleSequence { producer: ProducerId::from_u128(7), last: 9, found: 5 },
-            LogError::BlockedByCursor { stream, cursor: cursor.clone(), current, requested },
-            LogError::CursorReset { stream, cursor: cursor.clone() },
-            LogError::CursorNotFound { stream, name: cursor },
-            LogError::Purged { stream, seq_id: current, log_offset, past_cursor: false },
-            LogError::Purged { stream, seq_id: current, log_offset, past_cursor: true },
+            LogError::BlockedByCursor { stream: stream.into(), cursor: cursor.clone(), current, requested },
+            LogError::CursorReset { stream: stream.into(), cursor: cursor.clone() },
+            LogError::CursorNotFound { stream: stream.into(), name: cursor },
+            LogError::Purged { stream: stream.into(), seq_id: current, log_offset, past_cursor: false },
+            LogError::Purged { stream: stream.into(), seq_id: current, log_offset, past_cursor: true },
         ];
         let ingest_errors = [
             Error::BatchSize { size: 9, limit: 5 },
-            Error::IdConflict { stream, id: "a".into(), log_offset, seq_id: current },
+            Error::IdConflict { stream: stream.into(), id: "a".into(), log_offset, seq_id: current },
             Error::Unreachable { address: "db:5432".into(), reason: "timed out".into() },
             Error::OutcomeUnknown { address: "db:5432".into(), reason: "timed out".into() },
         ];

@@ -9,6 +9,7 @@ use stratalog::ingest::{DecodeError, Error};
 use stratalog::{Error as LogError, ErrorKind, SeqId};
 
 use crate::interpreter;
+use crate::record::Uuid;
 
 /// Converts an error into the matching exception, with the variant's fields as attributes.
 pub(crate) fn exception(error: impl Into<Error>) -> PyErr {
@@ -72,7 +73,7 @@ fn ingest_class(error: &Error, fields: &Bound<'_, PyDict>) -> PyResult<&'static 
         Error::IdConflict { stream, id, log_offset, seq_id } => class!(
             fields,
             "IdConflictError",
-            "stream" = stream.to_string(),
+            "stream" = Uuid(stream.id()),
             "id" = id,
             "log_offset" = log_offset.0,
             "seq_id" = seq_id.0
@@ -109,7 +110,7 @@ fn log_class(error: &LogError, fields: &Bound<'_, PyDict>) -> PyResult<&'static 
         CursorDirection { stream, cursor, current, requested } => class!(
             fields,
             "CursorDirectionError",
-            "stream" = stream.to_string(),
+            "stream" = Uuid(stream.id()),
             "cursor" = cursor,
             "current" = current.0,
             "requested" = requested.0
@@ -120,11 +121,11 @@ fn log_class(error: &LogError, fields: &Bound<'_, PyDict>) -> PyResult<&'static 
         Conflict { stream, expected, next } => class!(
             fields,
             "OffsetConflictError",
-            "stream" = stream.to_string(),
+            "stream" = Uuid(stream.id()),
             "expected" = expected.0,
             "next" = next.0
         ),
-        StreamExists { stream } => class!(fields, "StreamExistsError", "stream" = stream.to_string()),
+        StreamExists { stream } => class!(fields, "StreamExistsError", "stream" = Uuid(stream.id())),
         StaleSequence { producer, last, found } => class!(
             fields,
             "StaleSequenceError",
@@ -148,16 +149,16 @@ fn log_class(error: &LogError, fields: &Bound<'_, PyDict>) -> PyResult<&'static 
         BlockedByCursor { stream, cursor, current, requested } => class!(
             fields,
             "BlockedByCursorError",
-            "stream" = stream.to_string(),
+            "stream" = Uuid(stream.id()),
             "cursor" = cursor,
             "current" = current.0,
             "requested" = requested.0
         ),
         CursorReset { stream, cursor } => {
-            class!(fields, "CursorResetError", "stream" = stream.to_string(), "cursor" = cursor)
+            class!(fields, "CursorResetError", "stream" = Uuid(stream.id()), "cursor" = cursor)
         }
         CursorNotFound { stream, name } => {
-            class!(fields, "CursorNotFoundError", "stream" = stream.to_string(), "name" = name)
+            class!(fields, "CursorNotFoundError", "stream" = Uuid(stream.id()), "name" = name)
         }
         Exhausted => "ExhaustedError",
         Closed => "ClosedError",
@@ -192,7 +193,7 @@ fn log_class(error: &LogError, fields: &Bound<'_, PyDict>) -> PyResult<&'static 
         Purged { stream, seq_id, log_offset, past_cursor } => class!(
             fields,
             "PurgedError",
-            "stream" = stream.to_string(),
+            "stream" = Uuid(stream.id()),
             "seq_id" = seq_id.0,
             "log_offset" = log_offset.0,
             "past_cursor" = past_cursor

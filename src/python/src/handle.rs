@@ -103,8 +103,8 @@ impl Handle {
         batch: &Batch,
         options: SubmitOptions,
     ) -> Pending {
-        let (id, this, batch) = (stream.id, Arc::clone(self), Arc::clone(&batch.0));
-        let submit = move |options| this.ingest.collection(&stream).submit_encoded(&batch, &options);
+        let (id, this, batch) = (stream.0.id(), Arc::clone(self), Arc::clone(&batch.0));
+        let submit = move |options| this.ingest.collection(&stream.0).submit_encoded(&batch, &options);
         let is_first = self.ingest.admin().is_nonblocking() && Arc::strong_count(&self.queued) == 1;
         match is_first.then(|| py.detach(|| submit(options.clone().fail_if_full()))) {
             None | Some(Err(Error::Log(LogError::QueueFull { .. }))) => {

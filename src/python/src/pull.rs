@@ -6,7 +6,7 @@ use std::vec;
 
 use pyo3::exceptions::PyRuntimeError;
 use pyo3::prelude::*;
-use stratalog::{PullOptions, Record, SeqId, Start, StreamId, ingest};
+use stratalog::{PullOptions, Record, SeqId, Start, StreamName, ingest};
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
 use crate::errors::{decode_error, exception};
@@ -54,7 +54,7 @@ impl ReaderState {
 
 /// The records that a [`Pull`] reads.
 pub(crate) struct Range {
-    pub(crate) stream: StreamId,
+    pub(crate) stream: StreamName,
     pub(crate) start: Start,
     pub(crate) end: Option<u64>,
     pub(crate) max_records: usize,

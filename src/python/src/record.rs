@@ -12,6 +12,20 @@ use crate::errors::{decode_error, invalid_argument, unexpected_value};
 use crate::memory::Memory;
 use crate::{interpreter, metadata};
 
+/// Converts a stream ID to a `uuid.UUID`. A string would be taken for a name if it were passed back.
+pub(crate) struct Uuid(pub(crate) StreamId);
+
+impl<'py> IntoPyObject<'py> for Uuid {
+    type Target = PyAny;
+    type Output = Bound<'py, PyAny>;
+    type Error = PyErr;
+
+    fn into_pyobject(self, py: Python<'py>) -> PyResult<Self::Output> {
+        static CLASS: PyOnceLock<Py<PyType>> = PyOnceLock::new();
+        interpreter::call(CLASS.import(py, "uuid", "UUID")?, (self.0.to_string(),))
+    }
+}
+
 /// A raw payload and its position in the log.
 #[pyclass(frozen, module = "stratalog")]
 pub(crate) struct Record(pub(crate) stratalog::Record);
@@ -47,10 +61,10 @@ impl Record {
         self.0.log_offset.0
     }
 
-    /// The stream ID, as a UUID string.
+    /// The stream ID.
     #[getter]
-    fn stream(&self) -> String {
-        self.0.stream.to_string()
+    fn stream(&self) -> Uuid {
+        Uuid(self.0.stream)
     }
 
     /// The append time, in microseconds since the Unix epoch.
@@ -74,7 +88,7 @@ impl Record {
     fn __repr__(&self) -> String {
         let Record(record) = self;
         format!(
-            "Record(seq_id={}, stream='{}', log_offset={}, payload=<{} bytes>)",
+            "Record(seq_id={}, stream=UUID('{}'), log_offset={}, payload=<{} bytes>)",
             record.seq_id,
             record.stream,
             record.log_offset,

@@ -40,7 +40,7 @@ pub(crate) fn apply_retention(
     stream: Option<Stream>,
     kwargs: &Bound<'_, PyDict>,
 ) -> PyResult<u64> {
-    let (retention, stream) = (options::for_retention(kwargs)?, stream.map(|stream| stream.id));
+    let (retention, stream) = (options::for_retention(kwargs)?, stream.map(|stream| stream.0.id()));
     store.run_slow(kwargs.py(), move |ingest| ingest.apply_retention(&retention, stream))
 }
 

@@ -22,6 +22,7 @@ use crate::pool::{interruptible, with_timeout};
 use crate::process::ProcessLocal;
 use crate::pull::{Pull, Range};
 use crate::read::Reader;
+use crate::record::Uuid;
 use crate::records::Records;
 use crate::{interpreter, options};
 
@@ -33,7 +34,7 @@ pub(crate) struct Store(ProcessLocal<Arc<Handle>>);
 type CursorTuple = (String, u64, u64);
 
 /// A stream's ID, name, newest SeqId, and first and next log offsets.
-type StreamTuple = (String, Option<String>, u64, u64, u64);
+type StreamTuple = (Uuid, Option<String>, u64, u64, u64);
 
 #[pymethods]
 impl Store {
@@ -77,8 +78,8 @@ impl Store {
         next_offset: Option<u64>,
     ) -> PyResult<AppendedTuple> {
         let (batch, options) = (Arc::clone(&batch.get().0), options::for_submit(producer, next_offset));
-        self.handle()?.run_delivering(py, stream.id, move |handle| {
-            handle.ingest.collection(&stream).append_encoded(&batch, &options).map(appended_tuple)
+        self.handle()?.run_delivering(py, stream.0.id(), move |handle| {
+            handle.ingest.collection(stream.0).append_encoded(&batch, &options).map(appended_tuple)
         })
     }
 
@@ -107,7 +108,7 @@ impl Store {
         let range =
             (start.map(SeqId).map_or(Unbounded, Excluded), end.map(SeqId).map_or(Unbounded, Included));
         Reader::open(py, log, || match stream {
-            Some(stream) => log.stream(stream.id).read(range),
+            Some(stream) => log.stream(stream.0).read(range),
             None => log.reader(range),
         })
     }
@@ -121,17 +122,15 @@ impl Store {
     ) -> PyResult<Reader> {
         let log = self.log()?;
         let range = (Included(LogOffset(start)), stop.map(LogOffset).map_or(Unbounded, Excluded));
-        Reader::open(py, log, || log.stream(stream.id).read_offsets(range))
+        Reader::open(py, log, || log.stream(stream.0).read_offsets(range))
     }
 
     /// Returns the first page of the decoded records with the log offsets `start..stop`.
     fn read_page(&self, py: Python<'_>, stream: Stream, start: u64, stop: Option<u64>) -> PyResult<Records> {
         let start = start.max(1);
         let count = stop.unwrap_or(u64::MAX).saturating_sub(start).min(PAGE_RECORDS as u64) as usize;
-        self.run(py, move |ingest| {
-            ingest.collection(stream.id).read_page(LogOffset(start), count, PAGE_BYTES)
-        })
-        .map(Records)
+        self.run(py, move |ingest| ingest.collection(stream.0).read_page(LogOffset(start), count, PAGE_BYTES))
+            .map(Records)
     }
 
     /// Opens a reader for the decoded records of a collection.
@@ -146,7 +145,7 @@ impl Store {
         let (start, handle) = (options::start(start)?, self.handle()?);
         // A read-only log cannot sync, and a read must not omit the records that its writer has acknowledged.
         let allow_unsynced = !handle.ingest.admin().is_nonblocking();
-        let range = Range { stream: stream.id, start, end, max_records, allow_unsynced };
+        let range = Range { stream: stream.0, start, end, max_records, allow_unsynced };
         Ok(Pull::new(handle.run(py, |handle| range.open(handle))?, Arc::clone(handle)))
     }
 
@@ -160,7 +159,7 @@ impl Store {
         max_records: usize,
     ) -> PyResult<Pending> {
         let range = Range {
-            stream: stream.id,
+            stream: stream.0,
             start: options::start(start)?,
             end,
             max_records,
@@ -179,13 +178,13 @@ impl Store {
     ) -> PyResult<String> {
         let handle = self.handle()?;
         let is_inline = kwargs.get_item("inline")?.map_or(Ok(false), |inline| inline.extract())?;
-        let interrupt = is_inline.then(|| handle.add_inline(stream.id));
+        let interrupt = is_inline.then(|| handle.add_inline(stream.0.id()));
         let callback = |function| Callback { function, interrupt: interrupt.clone() };
         let (options, consume) = (options::for_subscription(kwargs, &callback)?, callback(function));
         let consume = move |records: &[LogRecord]| consume.call((Records(records.to_vec()),));
-        let (id, interrupt) = (stream.id, interrupt.clone());
-        handle.run_delivering(py, id, move |handle| {
-            let id = handle.ingest.subscribe(id, options, Box::new(consume))?;
+        let interrupt = interrupt.clone();
+        handle.run_delivering(py, stream.0.id(), move |handle| {
+            let id = handle.ingest.collection(stream.0).subscribe(options, consume)?.detach();
             let result = interrupt.map_or(Ok(()), |interrupt| interrupt.check());
             // An interrupted caller never receives the ID, so it could not end the subscription.
             if result.is_err() || Cancellation::current().is_cancelled() {
@@ -197,7 +196,8 @@ impl Store {
 
     /// Blocks until the stream's inline subscriptions have been called with every committed record.
     fn deliver(&self, py: Python<'_>, stream: Stream) -> PyResult<()> {
-        self.handle()?.run_delivering(py, stream.id, move |handle| handle.ingest.admin().deliver(stream.id))
+        self.handle()?
+            .run_delivering(py, stream.0.id(), move |handle| handle.ingest.admin().deliver(stream.0.id()))
     }
 
     /// Returns whether the subscription consumed its records through `seq_id` within `seconds`.
@@ -208,7 +208,7 @@ impl Store {
 
     /// Returns the SeqIds of the stream's purge point and newest record, and its next log offset.
     fn positions(&self, py: Python<'_>, stream: Stream) -> PyResult<(u64, u64, u64)> {
-        let status = self.run(py, move |ingest| ingest.collection(stream.id).stats())?;
+        let status = self.run(py, move |ingest| ingest.collection(stream.0).stats())?;
         let purged = status.purged.map_or(0, |point| point.seq_id.0);
         Ok((purged, status.newest_seq_id.0, status.log_offsets.end.0))
     }
@@ -241,11 +241,11 @@ impl Store {
     }
 
     fn open_cursor(&self, py: Python<'_>, stream: Stream, name: String) -> PyResult<CursorTuple> {
-        self.run(py, move |ingest| ingest.collection(stream.id).cursor(&name).open()).map(cursor_tuple)
+        self.run(py, move |ingest| ingest.collection(stream.0).cursor(&name).open()).map(cursor_tuple)
     }
 
     fn advance_cursor(&self, py: Python<'_>, stream: Stream, name: String, to: u64) -> PyResult<CursorTuple> {
-        self.run(py, move |ingest| ingest.collection(stream.id).cursor(&name).advance(SeqId(to)))
+        self.run(py, move |ingest| ingest.collection(stream.0).cursor(&name).advance(SeqId(to)))
             .map(cursor_tuple)
     }
 
@@ -256,24 +256,23 @@ impl Store {
         name: String,
         to: u64,
     ) -> PyResult<CursorTuple> {
-        self.run(py, move |ingest| ingest.collection(stream.id).cursor(&name).rollback(SeqId(to)))
+        self.run(py, move |ingest| ingest.collection(stream.0).cursor(&name).rollback(SeqId(to)))
             .map(cursor_tuple)
     }
 
     fn drop_cursor(&self, py: Python<'_>, stream: Stream, name: String) -> PyResult<bool> {
-        self.run(py, move |ingest| ingest.collection(stream.id).cursor(&name).remove())
+        self.run(py, move |ingest| ingest.collection(stream.0).cursor(&name).remove())
     }
 
     /// Returns the named cursor, or raises `CursorNotFoundError`.
     fn cursor(&self, py: Python<'_>, stream: Stream, name: String) -> PyResult<CursorTuple> {
-        let id = stream.id;
-        let cursor = self.cursors(py, stream)?.into_iter().find(|cursor| cursor.0 == name);
-        cursor.ok_or_else(|| exception(LogError::CursorNotFound { stream: id, name }))
+        let cursor = self.cursors(py, Stream(stream.0.clone()))?.into_iter().find(|cursor| cursor.0 == name);
+        cursor.ok_or_else(|| exception(LogError::CursorNotFound { stream: stream.0, name }))
     }
 
     fn cursors(&self, py: Python<'_>, stream: Stream) -> PyResult<Vec<CursorTuple>> {
         Ok(self
-            .run(py, move |ingest| ingest.collection(stream.id).cursors())?
+            .run(py, move |ingest| ingest.collection(stream.0).cursors())?
             .into_iter()
             .map(cursor_tuple)
             .collect())
@@ -281,26 +280,26 @@ impl Store {
 
     fn set_attribute(&self, py: Python<'_>, stream: Stream, key: String, value: &[u8]) -> PyResult<()> {
         let value = value.to_vec();
-        self.run(py, move |ingest| ingest.collection(&stream).set_attribute(&key, value))
+        self.run(py, move |ingest| ingest.collection(stream.0).set_attribute(&key, value))
     }
 
     fn remove_attribute(&self, py: Python<'_>, stream: Stream, key: String) -> PyResult<()> {
-        self.run(py, move |ingest| ingest.collection(stream.id).remove_attribute(&key))
+        self.run(py, move |ingest| ingest.collection(stream.0).remove_attribute(&key))
     }
 
     fn attributes(&self, py: Python<'_>, stream: Stream) -> PyResult<BTreeMap<String, Vec<u8>>> {
-        self.run(py, move |ingest| ingest.collection(stream.id).attributes())
+        self.run(py, move |ingest| ingest.collection(stream.0).attributes())
     }
 
     fn backlog(&self, py: Python<'_>, stream: Stream, name: String) -> PyResult<u64> {
-        self.run(py, move |ingest| ingest.collection(stream.id).cursor(&name).backlog())
+        self.run(py, move |ingest| ingest.collection(stream.0).cursor(&name).backlog())
     }
 
     /// Purges through `upto`, or through the slowest cursor, and returns the SeqId of the purge point.
     fn purge(&self, py: Python<'_>, stream: Stream, upto: Option<u64>) -> PyResult<Option<u64>> {
         let point = self.run(py, move |ingest| match upto {
-            Some(upto) => ingest.collection(stream.id).purge(SeqId(upto)).map(Some),
-            None => ingest.purge_log(stream.id),
+            Some(upto) => ingest.collection(stream.0).purge(SeqId(upto)).map(Some),
+            None => ingest.purge_log(stream.0.id()),
         })?;
         Ok(point.map(|point| point.seq_id.0))
     }
@@ -309,13 +308,13 @@ impl Store {
         let wait_for_appends = self.handle()?.queue_barrier();
         self.run(py, move |ingest| {
             wait_for_appends();
-            ingest.delete_log(stream.id)
+            ingest.collection(stream.0).delete()
         })
     }
 
     /// Returns the stream's newest SeqId, and its first and next log offsets.
     fn stats(&self, py: Python<'_>, stream: Stream) -> PyResult<(u64, u64, u64)> {
-        let status = self.run(py, move |ingest| ingest.collection(stream.id).stats())?;
+        let status = self.run(py, move |ingest| ingest.collection(stream.0).stats())?;
         let offsets = status.log_offsets;
         Ok((status.newest_seq_id.0, offsets.start.0, offsets.end.0))
     }
@@ -324,7 +323,7 @@ impl Store {
     fn streams(&self, py: Python<'_>) -> PyResult<Vec<StreamTuple>> {
         let streams = self.run(py, Ingest::collections)?.into_iter().map(|info| {
             let offsets = info.status.log_offsets;
-            (info.id.to_string(), info.name, info.status.newest_seq_id.0, offsets.start.0, offsets.end.0)
+            (Uuid(info.id), info.name, info.status.newest_seq_id.0, offsets.start.0, offsets.end.0)
         });
         Ok(streams.collect())
     }
@@ -340,7 +339,7 @@ impl Store {
         let wait_for_appends = self.handle()?.queue_barrier();
         self.handle()?.run(py, move |handle| {
             wait_for_appends();
-            handle.ingest.collection(source.id).fork(&target, LogOffset(1)).map(drop)
+            handle.ingest.collection(source.0).fork(target.0, LogOffset(1)).map(drop)
         })
     }
 
@@ -425,28 +424,19 @@ fn callback_timeout(seconds: Option<f64>) -> PyResult<Option<Duration>> {
     seconds.map(|seconds| options::duration("timeout", seconds)).transpose()
 }
 
-/// A stream, given as a name, a UUID string or a `uuid.UUID`.
-pub(crate) struct Stream {
-    pub(crate) id: StreamId,
-    pub(crate) name: Option<String>,
-}
-
-impl From<&Stream> for StreamName {
-    fn from(stream: &Stream) -> Self {
-        stream.name.as_deref().map_or(stream.id.into(), Into::into)
-    }
-}
+/// A stream, given by name as a `str` or by ID as a `uuid.UUID`.
+pub(crate) struct Stream(pub(crate) StreamName);
 
 impl FromPyObject<'_, '_> for Stream {
     type Error = PyErr;
 
     fn extract(stream: Borrowed<'_, '_, PyAny>) -> PyResult<Self> {
         if let Ok(name) = stream.extract::<String>() {
-            return Ok(Stream { id: StreamId::named(&name), name: Some(name) });
+            return Ok(Stream(name.into()));
         }
         let number = stream.getattr("int").and_then(|number| number.extract());
         let number = number.map_err(|_| unexpected_value("stream", "a name or a UUID", &*stream))?;
-        Ok(Stream { id: StreamId::from_u128(number), name: None })
+        Ok(Stream(StreamId::from_u128(number).into()))
     }
 }
 

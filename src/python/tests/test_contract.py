@@ -3,7 +3,7 @@
 import asyncio
 import time
 from collections.abc import Callable
-from uuid import UUID, uuid4
+from uuid import UUID
 
 import pytest
 import stratalog
@@ -44,9 +44,48 @@ def test_oversized_batch_fails_with_chroma_message() -> None:
         assert ingest.newest_seq_id == last
 
 
-def test_collection_can_be_a_uuid(ingest: Ingest) -> None:
-    ingest.collection(id := uuid4()).append(ids("a"))
-    assert [record.id for record in ingest.collection(str(id)).read()] == ["a"]
+def test_string_is_a_name_and_uuid_is_an_id(ingest: Ingest) -> None:
+    id = UUID("d41d8cd98f00b204e9800998ecf8427e")
+    names = [id.hex, id.hex.upper(), str(id)]
+    ingest.collection(id).append(ids("unnamed"))
+    for name in names:
+        ingest.collection(name).append(ids(name))
+    found = {info.name: [r.id for r in ingest.collection(info.id).read()] for info in ingest.streams()}
+    assert found == {None: ["unnamed"], **{name: [name] for name in names}}
+
+
+def test_errors_show_the_name_and_carry_the_id(ingest: Ingest) -> None:
+    notes = ingest.collection("notes")
+    at, cursor = notes.append(ids("a", "b", "c")), notes.cursor("c")
+    (id,) = ingest.stream_names()
+
+    def check(error: type[errors.Error], call: Callable[[], object]) -> None:
+        with pytest.raises(error, match='stream "notes"') as excinfo:
+            call()
+        assert vars(excinfo.value)["stream"] == id
+
+    check(errors.OffsetConflictError, lambda: notes.append(ids("d"), next_offset=1))
+    check(errors.OffsetConflictError, lambda: asyncio.run(notes.append_async(ids("d"), next_offset=1)))
+    ingest.collection("other").append(ids("a"))
+    check(errors.StreamExistsError, lambda: ingest.collection("other").fork("notes"))
+    check(errors.CursorNotFoundError, lambda: list(notes.read("c")))
+    cursor.advance(at[1])
+    check(errors.CursorDirectionError, lambda: cursor.advance(at[0]))
+    check(errors.BlockedByCursorError, lambda: notes.purge(at[2]))
+    cursor.rollback(at[0])
+    check(errors.CursorResetError, lambda: cursor.advance(at[2]))
+    notes.delete()
+    check(errors.PurgedError, lambda: list(notes.read(at[0])))
+    check(errors.PurgedError, lambda: list(notes.read_offsets(1)))
+    check(errors.PurgedError, lambda: notes.subscribe(print, start=at[0]))
+
+
+def test_stream_of_a_record_can_be_passed_back() -> None:
+    with stratalog.Log.ephemeral() as log:
+        log.stream("events").append([b"first"])
+        (record,) = log.read()
+        assert log.stream_names() == {record.stream: "events"}
+        assert [found.payload for found in log.stream(record.stream).read()] == [b"first"]
 
 
 def test_start_and_end_can_be_seq_ids_or_a_cursor(ingest: Ingest) -> None:

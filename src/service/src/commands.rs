@@ -114,7 +114,7 @@ fn advance_collection(log: &Ingest, id: StreamId, position: LogOffset, replay: O
     let report = advance::run(log, id, position, replay)?;
     info!("advanced collection {id} to position {position} and replayed {} records", report.replayed);
     if let Some(saved) = report.saved {
-        info!("saved the uncompacted records in collection {saved}");
+        info!("saved the uncompacted records in collection id:{saved}");
     }
     Ok(())
 }

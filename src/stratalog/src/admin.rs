@@ -189,7 +189,7 @@ impl Admin<'_> {
     /// Registers a stream name and returns its ID, which equals [`StreamId::named(name)`](StreamId::named).
     ///
     /// A [handle](Log::stream) does this itself when it first writes. A new name is committed like an
-    /// append. Names that parse as UUIDs are not stored.
+    /// append.
     ///
     /// # Errors
     ///

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::{fmt, io, iter};
 
-use crate::ids::{LogOffset, ProducerId, SeqId, StreamId};
+use crate::ids::{LogOffset, ProducerId, SeqId, StreamId, StreamName};
 
 /// The operation of the only [`Error::Io`] that is not about a file.
 pub(crate) const START_THREAD: &str = "start thread";
@@ -105,7 +105,8 @@ impl fmt::Display for Resource {
 ///
 /// Use [`kind`](Error::kind) to decide how to recover. Errors can be cloned because a failed sync is reported
 /// to every append in the group. Each message already includes its causes, so
-/// [`source`](std::error::Error::source) returns `None`.
+/// [`source`](std::error::Error::source) returns `None`. A stream is identified as it was when its handle was
+/// created: by name or by ID.
 #[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
@@ -180,7 +181,7 @@ pub enum Error {
     })]
     CursorDirection {
         /// The cursor's stream.
-        stream: StreamId,
+        stream: StreamName,
         /// The cursor's name.
         cursor: String,
         /// The cursor's position.
@@ -203,7 +204,7 @@ pub enum Error {
     )]
     Conflict {
         /// The target stream.
-        stream: StreamId,
+        stream: StreamName,
         /// The offset required by the condition.
         expected: LogOffset,
         /// The stream's next offset.
@@ -213,7 +214,7 @@ pub enum Error {
     #[error("stream {stream} already exists; fork to a stream that has never been used")]
     StreamExists {
         /// The existing stream.
-        stream: StreamId,
+        stream: StreamName,
     },
     /// The producer has already stored a batch with this sequence number, and later ones. Nothing was written.
     ///
@@ -262,7 +263,7 @@ pub enum Error {
     )]
     BlockedByCursor {
         /// The cursor's stream.
-        stream: StreamId,
+        stream: StreamName,
         /// The name of the cursor that is furthest behind.
         cursor: String,
         /// The cursor's position.
@@ -278,7 +279,7 @@ pub enum Error {
     )]
     CursorReset {
         /// The cursor's stream.
-        stream: StreamId,
+        stream: StreamName,
         /// The cursor's name.
         cursor: String,
     },
@@ -286,7 +287,7 @@ pub enum Error {
     #[error("stream {stream} has no cursor {name:?}; a cursor is created when it is first advanced")]
     CursorNotFound {
         /// The requested stream.
-        stream: StreamId,
+        stream: StreamName,
         /// The requested cursor name.
         name: String,
     },
@@ -380,7 +381,7 @@ pub enum Error {
     })]
     Purged {
         /// The purged stream.
-        stream: StreamId,
+        stream: StreamName,
         /// The SeqId up to which the stream is purged.
         seq_id: SeqId,
         /// The offset of the last purged record.
@@ -544,8 +545,8 @@ impl Error {
     /// Creates the [`Error::OutOfRange`] for a read from `offset` in a stream whose next log offset is
     /// `next`.
     #[must_use]
-    pub fn read_past_end(stream: StreamId, offset: LogOffset, next: LogOffset) -> Self {
-        let expected = format_args!("at most {next}, the next log offset of stream {stream}");
+    pub fn read_past_end(stream: impl Into<StreamName>, offset: LogOffset, next: LogOffset) -> Self {
+        let expected = format!("at most {next}, the next log offset of stream {}", stream.into());
         Error::out_of_range("log_offset", expected, offset)
     }
 
@@ -577,11 +578,11 @@ impl Error {
     }
 
     pub(crate) fn cursor_reset(stream: StreamId, cursor: &str) -> Self {
-        Error::CursorReset { stream, cursor: cursor.to_owned() }
+        Error::CursorReset { stream: stream.into(), cursor: cursor.to_owned() }
     }
 
     pub(crate) fn cursor_direction(stream: StreamId, cursor: &str, current: SeqId, requested: SeqId) -> Self {
-        Error::CursorDirection { stream, cursor: cursor.to_owned(), current, requested }
+        Error::CursorDirection { stream: stream.into(), cursor: cursor.to_owned(), current, requested }
     }
 
     /// Wraps the error in [`Error::Poisoned`], unless it is already wrapped.
@@ -590,6 +591,29 @@ impl Error {
             Error::Poisoned(_) => self.clone(),
             other => Error::Poisoned(Arc::new(other.clone())),
         }
+    }
+
+    /// Makes an error about the stream `name` identify it as the caller did.
+    #[cold]
+    pub(crate) fn named(mut self, name: &StreamName) -> Error {
+        match &mut self {
+            Error::BlockedByCursor { stream, .. }
+            | Error::Conflict { stream, .. }
+            | Error::CursorDirection { stream, .. }
+            | Error::CursorNotFound { stream, .. }
+            | Error::CursorReset { stream, .. }
+            | Error::Purged { stream, .. }
+            | Error::StreamExists { stream }
+                if stream.id() == name.id() =>
+            {
+                stream.clone_from(name)
+            }
+            Error::Invalid(message) | Error::OutOfRange { expected: message, .. } => {
+                name.replace_id_in(message)
+            }
+            _ => {}
+        }
+        self
     }
 
     /// Prefixes a bare file name in an I/O error with its directory.

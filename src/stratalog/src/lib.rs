@@ -163,7 +163,6 @@ pub mod ingest;
 mod log;
 mod options;
 mod pool;
-mod position;
 mod segment;
 mod snapshot;
 pub mod storage;
@@ -181,12 +180,11 @@ pub use hub::{
     ConsumeError, Delivery, PermanentError, Pull, PullOptions, Start, SubscribeOptions, Subscription,
     SubscriptionId, SubscriptionState, SubscriptionStatus,
 };
-pub use ids::{LogId, LogOffset, ParseIdError, ProducerId, SeqId, StreamId};
+pub use ids::{LogId, LogOffset, ParseIdError, ProducerId, SeqId, StreamId, StreamName};
 pub use log::{
     AppendOptions, Appended, AsyncAppend, Backlog, CommitObserver, Cursor, Log, PendingAppend, PurgePoint,
     Reader, Record, RecordRef, ReverseReader, WithForks, stats,
 };
 pub use options::{CompactOptions, Durability, HubOptions, Maintenance, Options, ReadMode, Retention};
-pub use position::StreamName;
 pub use storage::location::Location;
 pub use stream::{Stream, StreamCursor};

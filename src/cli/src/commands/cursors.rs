@@ -6,7 +6,7 @@ use serde::Serialize;
 use serde_json::json;
 use stratalog::backend::CHROMA_OWNER;
 use stratalog::ingest::{self, Ingest};
-use stratalog::{Cursor, Error, SeqId, StreamId};
+use stratalog::{Cursor, Error, SeqId, StreamName};
 
 use crate::collection::Names;
 use crate::error::{CliError, Exit};
@@ -26,9 +26,9 @@ use crate::{collection, parse};
 pub(crate) struct Args {
     #[command(flatten)]
     pub(crate) log: ReportArgs,
-    /// Only this collection, by name or UUID
-    #[arg(long, value_name = "NAME|UUID", value_parser = parse::name)]
-    pub(crate) collection: Option<String>,
+    /// Only this collection, by name or as id:UUID
+    #[arg(long, value_name = "NAME", value_parser = parse::collection)]
+    collection: Option<StreamName>,
     /// Move a cursor forward, or create it
     #[arg(long, value_name = "NAME", group = "move", value_parser = parse::name)]
     #[arg(requires_all = ["to", "collection"])]
@@ -63,11 +63,11 @@ struct CursorInfo {
 }
 
 pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
-    let stream = args.collection.as_deref().map(StreamId::named);
+    let stream = args.collection.as_ref();
     let to = SeqId(args.to.unwrap_or_default());
     match (stream, &args.advance, &args.rollback, &args.drop) {
         (Some(stream), Some(name), _, _) => {
-            move_cursor(args, out, |log| {
+            move_cursor(args, out, stream, |log| {
                 check_not_chromas(log, stream, name)?;
                 let cursor = log.collection(stream).cursor(name);
                 // The operator's position takes precedence over an earlier rollback.
@@ -78,7 +78,7 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
             })
         }
         (Some(stream), _, Some(name), _) => {
-            move_cursor(args, out, |log| log.collection(stream).cursor(name).rollback(to))
+            move_cursor(args, out, stream, |log| log.collection(stream).cursor(name).rollback(to))
         }
         (Some(stream), _, _, Some(name)) => drop_cursor(args, out, stream, name),
         (stream, ..) => list(args, out, stream),
@@ -87,7 +87,7 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
 }
 
 /// Refuses to give up the protection of the records that a Chroma cluster has yet to compact.
-fn check_not_chromas(log: &Ingest, stream: StreamId, name: &str) -> ingest::Result<()> {
+fn check_not_chromas(log: &Ingest, stream: &StreamName, name: &str) -> ingest::Result<()> {
     if name != "compaction" || log.collection(stream).attribute(CHROMA_OWNER)?.is_none() {
         return Ok(());
     }
@@ -96,14 +96,14 @@ fn check_not_chromas(log: &Ingest, stream: StreamId, name: &str) -> ingest::Resu
     Err(Error::Invalid(message.to_owned()).into())
 }
 
-fn list(args: &Args, out: &mut Output, stream: Option<StreamId>) -> Result<(), CliError> {
+fn list(args: &Args, out: &mut Output, stream: Option<&StreamName>) -> Result<(), CliError> {
     let log = args.log.target().open_read_only()?;
     let mut selected = match stream {
         Some(stream) => log.collection(stream).cursors()?,
         None => log.status()?.cursors,
     };
     selected.sort_by(|a, b| (a.stream, &a.name).cmp(&(b.stream, &b.name)));
-    let names = Names::load(&log, args.collection.as_deref())?;
+    let names = Names::load(&log, args.collection.as_ref())?;
     let mut cursors = Vec::new();
     for group in selected.chunk_by(|a, b| a.stream == b.stream) {
         let stream_end = log.collection(group[0].stream).log_offsets()?.end.previous().0;
@@ -120,9 +120,11 @@ fn list(args: &Args, out: &mut Output, stream: Option<StreamId>) -> Result<(), C
 fn move_cursor(
     args: &Args,
     out: &mut Output,
+    stream: &StreamName,
     change: impl FnOnce(&Ingest) -> ingest::Result<Cursor>,
 ) -> Result<(), CliError> {
     let log = args.log.target().open_writable()?;
+    collection::check_spelling(&log, stream)?;
     let cursor = change(&log).map_err(|error| match &error {
         // A cursor points at the last applied record, so the purge point itself is a valid target.
         ingest::Error::Log(Error::Purged { seq_id, .. }) => {
@@ -131,13 +133,14 @@ fn move_cursor(
         _ => error.into(),
     })?;
     let stream_end = log.collection(cursor.stream).log_offsets()?.end.previous().0;
-    let names = Names::load(&log, args.collection.as_deref())?;
+    let names = Names::load(&log, args.collection.as_ref())?;
     log.close()?;
     out.result(args.log.json, &CursorInfo::new(cursor, stream_end, &names))
 }
 
-fn drop_cursor(args: &Args, out: &mut Output, stream: StreamId, name: &str) -> Result<(), CliError> {
+fn drop_cursor(args: &Args, out: &mut Output, stream: &StreamName, name: &str) -> Result<(), CliError> {
     let log = args.log.target().open_writable()?;
+    collection::check_spelling(&log, stream)?;
     check_not_chromas(&log, stream, name)?;
     let existed = log.collection(stream).cursor(name).remove()?;
     log.close()?;
@@ -146,7 +149,9 @@ fn drop_cursor(args: &Args, out: &mut Output, stream: StreamId, name: &str) -> R
         return Err(CliError::failed(message).suggest("cursors", "lists the cursors of the log"));
     }
     match args.log.json {
-        true => out.json(&json!({ "collection": args.collection, "cursor": name, "dropped": true })),
+        true => {
+            out.json(&json!({ "collection": collection::spell(stream), "cursor": name, "dropped": true }))
+        }
         false => writeln!(out, "dropped cursor {}", escape_control(name)),
     }
 }

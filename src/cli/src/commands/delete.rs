@@ -3,7 +3,7 @@
 use std::fmt;
 
 use serde::Serialize;
-use stratalog::StreamId;
+use stratalog::StreamName;
 use stratalog::backend::{CHROMA_OWNER, check_deletable};
 use stratalog::ingest::{Ingest, Producer as _};
 
@@ -23,9 +23,9 @@ use crate::{collection, parse};
 pub(crate) struct Args {
     #[command(flatten)]
     pub(crate) log: ReportArgs,
-    /// The collection, by name or UUID
-    #[arg(long, value_name = "NAME|UUID", value_parser = parse::name)]
-    pub(crate) collection: String,
+    /// The collection, by name or as id:UUID
+    #[arg(long, value_name = "NAME", value_parser = parse::collection)]
+    collection: StreamName,
     /// Delete the collection instead of doing a dry run
     #[arg(long)]
     yes: bool,
@@ -47,10 +47,10 @@ struct Summary<'a> {
 }
 
 pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
-    let name = args.collection.as_str();
-    let stream = StreamId::named(name);
+    let name = &collection::spell(&args.collection);
+    let stream = args.collection.id();
     let summarize = |log: &Ingest| {
-        let status = collection::check_exists(log, name)?;
+        let status = collection::check_exists(log, &args.collection)?;
         if !args.force {
             check_deletable(stream, &log.collection(stream).attributes()?).map_err(|_| {
                 CliError::failed(format!(

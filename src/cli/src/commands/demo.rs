@@ -306,7 +306,7 @@ impl Demo {
     /// Checks that the log is a prefix of the input, and returns its number of records.
     fn compare(&self, log: &Log) -> Result<u64, CliError> {
         let mut lines = Lines::new(&[self.input_path.clone().into()], Default::default());
-        let mut encoder = Encoder::new(Some(COLLECTION));
+        let mut encoder = Encoder::new(Some(&COLLECTION.into()));
         let mut records = 0;
         for record in log.reader(..)? {
             let (record, mut text, mut payload) = (record?, Vec::new(), Vec::new());

@@ -2,6 +2,8 @@
 
 use std::path::PathBuf;
 
+use stratalog::StreamName;
+
 use crate::parse;
 use crate::target::ReportArgs;
 
@@ -18,9 +20,9 @@ pub(crate) struct Args {
     /// Parquet file to create
     #[arg(long, short, value_name = "FILE")]
     output: PathBuf,
-    /// Only this collection, by name or UUID
-    #[arg(long, value_name = "NAME|UUID", value_parser = parse::name)]
-    pub(crate) collection: Option<String>,
+    /// Only this collection, by name or as id:UUID
+    #[arg(long, value_name = "NAME", value_parser = parse::collection)]
+    collection: Option<StreamName>,
     /// Replace the file if it exists
     #[arg(long)]
     force: bool,
@@ -40,8 +42,8 @@ mod enabled {
     use std::fs::File;
 
     use serde::Serialize;
+    use stratalog::Error;
     use stratalog::ingest::{Ingest, RecordView};
-    use stratalog::{Error, StreamId};
 
     use super::Args;
     use crate::collection::{self, Names};
@@ -112,14 +114,14 @@ mod enabled {
             CliError::failed(format!("failed to write {}: {error}", args.output.display()))
                 .help("nothing was exported; fix the cause and run the command again")
         };
-        let name = args.collection.as_deref();
+        let name = args.collection.as_ref();
         let total = match name {
             Some(name) => collection::live_records(&collection::check_exists(log, name)?),
             None => log.collections()?.iter().map(|entry| collection::live_records(&entry.status)).sum(),
         };
         let progress = progress::start("{bar:10} {human_pos}/{human_len} records, {eta} left", Some(total));
         let mut names = Names::load(log, name)?;
-        let mut reader = RecordReader::open(log, name.map(StreamId::named), Start::Oldest, None)?;
+        let mut reader = RecordReader::open(log, name, Start::Oldest, None)?;
         let mut writer = RowWriter::new(file).map_err(write_error)?;
         let (mut records, mut waited, mut last_gap) = (0, false, String::new());
         loop {

@@ -3,7 +3,7 @@
 use std::fmt;
 
 use serde::Serialize;
-use stratalog::{Error, LogOffset, StreamId};
+use stratalog::{Error, LogOffset, StreamName};
 
 use crate::error::{CliError, Exit};
 use crate::formatting::{count, escape_control, list, quantity};
@@ -21,12 +21,12 @@ use crate::{collection, parse};
 pub(crate) struct Args {
     #[command(flatten)]
     pub(crate) log: ReportArgs,
-    /// Source collection, by name or UUID
-    #[arg(long, value_name = "NAME|UUID", value_parser = parse::name)]
-    pub(crate) collection: String,
+    /// Source collection, by name or as id:UUID
+    #[arg(long, value_name = "NAME", value_parser = parse::collection)]
+    collection: StreamName,
     /// New collection, which must never have had a record
-    #[arg(long, value_name = "NAME|UUID", value_parser = parse::name)]
-    to: String,
+    #[arg(long, value_name = "NAME", value_parser = parse::collection)]
+    to: StreamName,
     /// First log offset to inherit
     #[arg(long, value_name = "N", default_value_t = 1)]
     offset: u64,
@@ -43,23 +43,23 @@ struct Summary<'a> {
 }
 
 pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
-    let (name, to) = (args.collection.as_str(), args.to.as_str());
+    let (name, to) = (&args.collection, &args.to);
     let log = args.log.target().open_writable()?;
     collection::check_exists(&log, name)?;
-    let stream = StreamId::named(to);
-    let last =
-        match log.collection(StreamId::named(name)).fork(stream, LogOffset(args.offset)).map_err(Error::from)
-        {
-            Err(Error::StreamExists { .. }) => {
-                let message = format!("collection {to:?} already exists, or was deleted");
-                return Err(CliError::failed(message).help("a fork needs a name that has never had a record"));
-            }
-            last => last?,
-        };
-    log.admin().name_collection(to)?;
+    let stream = to.id();
+    let last = match log.collection(name).fork(stream, LogOffset(args.offset)).map_err(Error::from) {
+        Err(Error::StreamExists { .. }) => {
+            let message = format!("collection {to} already exists, or was deleted");
+            return Err(CliError::failed(message).help("a fork needs a name that has never had a record"));
+        }
+        last => last?,
+    };
+    if let Some(to) = to.name() {
+        log.admin().name_collection(to)?;
+    }
     let summary = Summary {
-        collection: name,
-        to,
+        collection: &collection::spell(name),
+        to: &collection::spell(to),
         records: last.0.saturating_sub(log.collection(stream).log_offsets()?.start.previous().0),
         last_log_offset: last.0,
         cursors: log.collection(stream).cursors()?.into_iter().map(|cursor| cursor.name).collect(),

@@ -51,49 +51,30 @@ pub(crate) enum Command {
 }
 
 impl Command {
-    /// Runs the command, adding the location and collection name to any error.
+    /// Runs the command, adding the location to any error.
     pub(crate) fn run(&self, out: &mut Output) -> Result<Exit, CliError> {
-        let (result, location, collection): (_, &Path, _) = match self {
-            Self::Ingest(args) => {
-                (ingest::run(args, out), args.log.target().location, args.collection.as_ref())
-            }
-            Self::Cat(args) => {
-                (cat::run(args, out), args.read.log.target().location, args.read.collection.as_ref())
-            }
-            Self::Tail(args) => {
-                (tail::run(args, out), args.read.log.target().location, args.read.collection.as_ref())
-            }
-            Self::Export(args) => {
-                (export::run(args, out), args.log.target().location, args.collection.as_ref())
-            }
-            Self::Subscribe(args) => {
-                (subscribe::run(args, out), args.log.target().location, Some(&args.collection))
-            }
-            Self::Cursors(args) => {
-                (cursors::run(args, out), args.log.target().location, args.collection.as_ref())
-            }
-            Self::Purge(args) => {
-                (purge::run(args, out), args.log.target().location, args.collection.as_ref())
-            }
-            Self::Delete(args) => {
-                (delete::run(args, out), args.log.target().location, Some(&args.collection))
-            }
-            Self::Fork(args) => (fork::run(args, out), args.log.target().location, Some(&args.collection)),
-            Self::Compact(args) => (compact::run(args, out), args.log.target().location, None),
-            Self::Stat(args) => (stat::run(args, out), args.log.target().location, None),
-            Self::Inspect(args) => (inspect::run(args, out), args.dir(), None),
-            Self::Verify(args) => (verify::run(args, out), &args.log.dir, None),
-            Self::Recover(args) => (recover::run(args, out), &args.log.dir, None),
-            Self::Repair(args) => (repair::run(args, out), &args.log.dir, None),
-            Self::Snapshot(args) => (snapshot::run(args, out), args.log.target().location, None),
-            Self::Restore(args) => (restore::run(args, out), &args.dir, None),
+        let (result, location): (_, &Path) = match self {
+            Self::Ingest(args) => (ingest::run(args, out), args.log.target().location),
+            Self::Cat(args) => (cat::run(args, out), args.read.log.target().location),
+            Self::Tail(args) => (tail::run(args, out), args.read.log.target().location),
+            Self::Export(args) => (export::run(args, out), args.log.target().location),
+            Self::Subscribe(args) => (subscribe::run(args, out), args.log.target().location),
+            Self::Cursors(args) => (cursors::run(args, out), args.log.target().location),
+            Self::Purge(args) => (purge::run(args, out), args.log.target().location),
+            Self::Delete(args) => (delete::run(args, out), args.log.target().location),
+            Self::Fork(args) => (fork::run(args, out), args.log.target().location),
+            Self::Compact(args) => (compact::run(args, out), args.log.target().location),
+            Self::Stat(args) => (stat::run(args, out), args.log.target().location),
+            Self::Inspect(args) => (inspect::run(args, out), args.dir()),
+            Self::Verify(args) => (verify::run(args, out), &args.log.dir),
+            Self::Recover(args) => (recover::run(args, out), &args.log.dir),
+            Self::Repair(args) => (repair::run(args, out), &args.log.dir),
+            Self::Snapshot(args) => (snapshot::run(args, out), args.log.target().location),
+            Self::Restore(args) => (restore::run(args, out), &args.dir),
             Self::Demo(args) => return demo::run(args, out),
             Self::Completions(args) => return completions::run(args, out),
             Self::Man(args) => return man::run(args),
         };
-        result.map_err(|error| match collection {
-            Some(name) => error.in_collection(name).in_log(location),
-            None => error.in_log(location),
-        })
+        result.map_err(|error| error.in_log(location))
     }
 }

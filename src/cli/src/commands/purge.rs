@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 use stratalog::ingest::{Ingest, Producer as _};
-use stratalog::{Retention, SeqId, StreamId};
+use stratalog::{Retention, SeqId, StreamId, StreamName};
 
 use crate::error::{CliError, Exit};
 use crate::formatting::{count, escape_control, quantity};
@@ -29,9 +29,9 @@ use crate::{collection, parse};
 pub(crate) struct Args {
     #[command(flatten)]
     pub(crate) log: ReportArgs,
-    /// The collection, by name or UUID
-    #[arg(long, value_name = "NAME|UUID", value_parser = parse::name)]
-    pub(crate) collection: Option<String>,
+    /// The collection, by name or as id:UUID
+    #[arg(long, value_name = "NAME", value_parser = parse::collection)]
+    collection: Option<StreamName>,
     /// Purge records up to and including this SeqId
     #[arg(long, value_name = "SEQ", group = "upto", requires = "collection")]
     #[arg(value_parser = parse::number, allow_negative_numbers = true)]
@@ -71,7 +71,7 @@ struct CollectionSummary<'a> {
 
 pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
     let retention = Retention::new().max_age(args.older_than);
-    let Some(name) = args.collection.as_deref() else {
+    let Some(name) = args.collection.as_ref() else {
         let retention = retention.max_log_bytes(args.keep_bytes);
         let purge = |log: &Ingest| match args.consumed {
             true => purge_all_consumed(log),
@@ -81,14 +81,14 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
         out.result(args.log.json, &LogSummary { purged_records, freed })?;
         return Ok(Exit::Success);
     };
-    let stream = StreamId::named(name);
+    let stream = name.id();
     let ((before, point), freed) = args.log.target().remove_records(|log| {
         let before = collection::check_exists(log, name)?.log_offsets.start.previous().0;
         if args.consumed && log.collection(stream).cursors()?.is_empty() {
             output::note(format_args!("collection {name} has no cursor, so --consumed purges nothing"));
         }
         match args.to {
-            Some(to) => log.collection(stream).purge(SeqId(to)).map(|_| ())?,
+            Some(to) => log.collection(name).purge(SeqId(to)).map(|_| ())?,
             None if args.consumed => log.purge_log(stream).map(|_| ())?,
             None => apply_retention(log, &retention.max_stream_bytes(args.keep_bytes), Some(stream))
                 .map(|_| ())?,
@@ -96,7 +96,7 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
         Ok((before, log.collection(stream).stats()?.purged))
     })?;
     let summary = CollectionSummary {
-        collection: name,
+        collection: &collection::spell(name),
         purged_to_seq_id: point.map(|point| point.seq_id.0),
         purged_to_log_offset: point.map(|point| point.log_offset.0),
         purged_records: point.map_or(0, |point| point.log_offset.0).saturating_sub(before),

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use stratalog::backend::{PAGE_BYTES, PAGE_RECORDS};
 use stratalog::ingest::{CollectionStatus, Ingest, LogRecord};
-use stratalog::{Error, ErrorKind, LogOffset, Record, Result, SeqId, StreamId};
+use stratalog::{Error, ErrorKind, LogOffset, Record, Result, SeqId, StreamId, StreamName};
 
 use super::{Start, is_lost};
 
@@ -23,7 +23,7 @@ const MAX_PAUSE: Duration = Duration::from_secs(2);
 /// Reads the records that were committed at the time of the last poll.
 pub(super) struct Merge {
     log: Ingest,
-    only: Option<StreamId>,
+    only: Option<StreamName>,
     start: Start,
     end: SeqId,
     collections: BTreeMap<StreamId, Pages>,
@@ -36,7 +36,12 @@ pub(super) struct Merge {
 }
 
 impl Merge {
-    pub(super) fn new(log: Ingest, only: Option<StreamId>, start: Start, end: Option<SeqId>) -> Result<Self> {
+    pub(super) fn new(
+        log: Ingest,
+        only: Option<StreamName>,
+        start: Start,
+        end: Option<SeqId>,
+    ) -> Result<Self> {
         let mut merge = Merge {
             log,
             only,
@@ -72,7 +77,7 @@ impl Merge {
         let page_bytes = (BUFFER_BYTES / self.collections.len().max(1) as u64).min(PAGE_BYTES);
         while let Some(&id) = self.pending.last() {
             if let Some(pages) = self.collections.get_mut(&id)
-                && let Some(entry) = pages.next(&self.log, id, page_bytes)?
+                && let Some(entry) = pages.next(&self.log, page_bytes)?
                 && entry.seq_id <= self.end
             {
                 let LogRecord { seq_id, log_offset, unix_micros, record, .. } = entry;
@@ -99,9 +104,14 @@ impl Merge {
     /// Fetches the end of each collection.
     fn poll(&mut self) -> Result<()> {
         let started = Instant::now();
-        let statuses = match self.only {
-            Some(id) => vec![(id, self.log.collection(id).stats()?)],
-            None => self.log.collections()?.into_iter().map(|entry| (entry.id, entry.status)).collect(),
+        let statuses = match &self.only {
+            Some(name) => vec![(name.clone(), self.log.collection(name).stats()?)],
+            None => self
+                .log
+                .collections()?
+                .into_iter()
+                .map(|entry| (entry.name.map_or(entry.id.into(), StreamName::from), entry.status))
+                .collect(),
         };
         self.pause = (started.elapsed() * PAUSE_FACTOR).clamp(MIN_PAUSE, MAX_PAUSE);
         if let Start::SeqId(first) = self.start {
@@ -110,12 +120,12 @@ impl Merge {
             if first > committed.next() {
                 statuses
                     .first()
-                    .map_or(Ok(()), |(id, _)| check_position(&self.log, *id, first.previous()))?;
+                    .map_or(Ok(()), |(name, _)| check_position(&self.log, name.id(), first.previous()))?;
                 return Err(Error::NotCommitted { seq_id: first.previous(), committed });
             }
         }
-        for (id, status) in statuses {
-            let offsets = &status.log_offsets;
+        for (name, status) in statuses {
+            let (id, offsets) = (name.id(), &status.log_offsets);
             match self.collections.entry(id) {
                 Entry::Occupied(pages) => {
                     let pages = pages.into_mut();
@@ -126,8 +136,8 @@ impl Merge {
                     }
                 }
                 Entry::Vacant(slot) => {
-                    let first = first_offset(&self.log, id, &status, self.start)?.max(LogOffset(1));
-                    slot.insert(Pages::new(first..offsets.end, status.newest_seq_id));
+                    let first = first_offset(&self.log, &name, &status, self.start)?.max(LogOffset(1));
+                    slot.insert(Pages::new(name, first..offsets.end, status.newest_seq_id));
                 }
             }
             self.committed = status.committed;
@@ -137,21 +147,26 @@ impl Merge {
     }
 }
 
-fn first_offset(log: &Ingest, id: StreamId, status: &CollectionStatus, start: Start) -> Result<LogOffset> {
+fn first_offset(
+    log: &Ingest,
+    name: &StreamName,
+    status: &CollectionStatus,
+    start: Start,
+) -> Result<LogOffset> {
     let offsets = &status.log_offsets;
     Ok(match start {
         Start::Oldest => offsets.start,
         Start::Offset(offset) if offset > offsets.end => {
-            return Err(Error::read_past_end(id, offset, offsets.end));
+            return Err(Error::read_past_end(name, offset, offsets.end));
         }
         Start::Offset(offset) => offset,
-        Start::Time(time) => log.collection(id).first_log_offset_since(time)?,
+        Start::Time(time) => log.collection(name).first_log_offset_since(time)?,
         Start::Last(count) => LogOffset(offsets.end.0.saturating_sub(count)).max(offsets.start),
         Start::SeqId(first) if first > status.committed.next() => offsets.end,
         Start::SeqId(first) => {
             // The lookup clamps to the purge point, so check for a purge and let the read report it.
-            let before = log.collection(id).log_offset_at(SeqId(first.0.saturating_sub(1)))?;
-            let purged = log.collection(id).stats()?.purged.filter(|point| first <= point.seq_id);
+            let before = log.collection(name).log_offset_at(SeqId(first.0.saturating_sub(1)))?;
+            let purged = log.collection(name).stats()?.purged.filter(|point| first <= point.seq_id);
             purged.map_or(before.next(), |point| point.log_offset)
         }
     })
@@ -168,6 +183,7 @@ fn check_position(log: &Ingest, id: StreamId, seq_id: SeqId) -> Result<()> {
 
 /// Reads one collection a page at a time.
 struct Pages {
+    name: StreamName,
     /// The offsets that have yet to be fetched.
     offsets: Range<LogOffset>,
     /// The last fetched record, or at first the newest one. If the log loses it, `offsets` are meaningless.
@@ -179,21 +195,21 @@ struct Pages {
 }
 
 impl Pages {
-    fn new(offsets: Range<LogOffset>, seen: SeqId) -> Self {
-        Pages { offsets, seen, page: VecDeque::new(), page_records: FIRST_PAGE_RECORDS, in_gap: false }
+    fn new(name: StreamName, offsets: Range<LogOffset>, seen: SeqId) -> Self {
+        Pages { name, offsets, seen, page: VecDeque::new(), page_records: FIRST_PAGE_RECORDS, in_gap: false }
     }
 
     fn unfetched(&self) -> u64 {
         self.offsets.end.0.saturating_sub(self.offsets.start.0)
     }
 
-    fn next(&mut self, log: &Ingest, id: StreamId, page_bytes: u64) -> Result<Option<LogRecord>> {
+    fn next(&mut self, log: &Ingest, page_bytes: u64) -> Result<Option<LogRecord>> {
         while self.page.is_empty() && !self.offsets.is_empty() {
             let count = self.page_records.min(self.unfetched());
-            let page = log.collection(id).read_page(self.offsets.start, count as usize, page_bytes);
+            let page = log.collection(&self.name).read_page(self.offsets.start, count as usize, page_bytes);
             // This follows the read, during which the log may have been restored.
             if page.as_ref().err().is_none_or(|error| error.kind() == ErrorKind::InvalidArgument) {
-                check_position(log, id, self.seen)?;
+                check_position(log, self.name.id(), self.seen)?;
             }
             match page.map_err(Error::from) {
                 Ok(page) => {

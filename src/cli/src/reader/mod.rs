@@ -5,8 +5,9 @@ mod merge;
 use std::ops::Bound;
 
 use stratalog::ingest::Ingest;
-use stratalog::{Error, ErrorKind, Log, LogOffset, Reader, Record, SeqId, StreamId, WithForks};
+use stratalog::{Error, ErrorKind, Log, LogOffset, Reader, Record, SeqId, StreamName, WithForks};
 
+use crate::collection::check_spelling;
 use crate::error::CliError;
 use crate::stop_signal::POLL_INTERVAL;
 use merge::Merge;
@@ -42,21 +43,22 @@ impl RecordReader {
     /// Opens a reader of `stream`, or of all collections, that stops after the SeqId `end`.
     pub(crate) fn open(
         log: &Ingest,
-        stream: Option<StreamId>,
+        stream: Option<&StreamName>,
         start: Start,
         end: Option<SeqId>,
     ) -> Result<Self, CliError> {
+        stream.map_or(Ok(()), |stream| check_spelling(log, stream))?;
         if let Some(local) = log.log() {
             return Self::local(local, stream, start, end);
         }
-        let merge = Box::new(Merge::new(log.clone(), stream, start, end)?);
+        let merge = Box::new(Merge::new(log.clone(), stream.cloned(), start, end)?);
         let omit = if let Start::Last(count) = start { merge.unfetched().saturating_sub(count) } else { 0 };
         Ok(RecordReader { source: Source::Remote(merge), omit })
     }
 
     fn local(
         log: &Log,
-        stream: Option<StreamId>,
+        stream: Option<&StreamName>,
         start: Start,
         end: Option<SeqId>,
     ) -> Result<Self, CliError> {

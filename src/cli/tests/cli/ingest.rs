@@ -307,7 +307,7 @@ fn collection_stream_ids_are_stable() {
     let tmp = TestDir::new();
     let dir = tmp.arg("log");
     let uuid = "7f000001-0000-4000-8000-00000000002a";
-    let lines = [None, Some("papers"), Some("Papers"), Some(uuid)].map(|name| line(0, name));
+    let lines = [None, Some("papers"), Some("Papers"), Some(&format!("id:{uuid}"))].map(|name| line(0, name));
     run_with(&format!("ingest --dir {dir}"), lines.concat().as_bytes()).success();
     let log = stratalog::Log::open_read_only(tmp.path("log")).unwrap();
     let streams: Vec<_> = log.streams().iter().map(|stream| stream.stream.to_string()).collect();

@@ -14,6 +14,7 @@ mod ingest;
 mod limits;
 mod load;
 mod model;
+mod names;
 mod purge;
 mod read;
 mod remote;

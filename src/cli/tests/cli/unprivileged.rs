@@ -34,7 +34,8 @@ fn commands_need_neither_write_nor_read_access_to_the_parent() {
             "snapshot --dir log work/nightly",
             "restore backup --dir restored",
             "fork --dir restored --collection default --to copy",
-            "purge --dir restored --collection default --keep-bytes 1B",
+            "subscribe --dir restored --collection default --cursor c",
+            "purge --dir restored --collection default --consumed",
             "compact --dir restored",
             "verify --dir restored",
         ] {

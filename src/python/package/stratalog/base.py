@@ -24,7 +24,7 @@ from .errors import ForkedError, RetryError
 logger = logging.getLogger("stratalog")
 
 StreamName = str | UUID
-"""A stream's name or UUID. A name maps to the same UUID in every log."""
+"""A stream's name or ID. A ``str`` is always a name, and maps to the same ID in every log."""
 
 Producer = tuple[int | UUID, int]
 """A producer ID and the batch's sequence number, which together make a write idempotent."""
@@ -338,7 +338,7 @@ class BaseLog:
     def streams(self) -> list[StreamInfo]:
         """List the streams or collections that have held a record and are not deleted, in order of ID."""
         return [
-            StreamInfo(UUID(id), name, newest, range(first, end))
+            StreamInfo(id, name, newest, range(first, end))
             for id, name, newest, first, end in self._store.streams()
         ]
 

@@ -7,6 +7,7 @@ expose its details as attributes.
 from __future__ import annotations
 
 from typing import Any
+from uuid import UUID
 
 
 class Error(Exception):
@@ -96,7 +97,7 @@ class NotCommittedError(InvalidArgumentError):
 class CursorDirectionError(InvalidArgumentError):
     """An advance would move the cursor backward, or a rollback would move it forward."""
 
-    stream: str
+    stream: UUID
     cursor: str
     current: int
     requested: int
@@ -105,7 +106,7 @@ class CursorDirectionError(InvalidArgumentError):
 class CursorNotFoundError(InvalidArgumentError):
     """The stream has no such cursor."""
 
-    stream: str
+    stream: UUID
     name: str
 
 
@@ -145,7 +146,7 @@ class UnsupportedVersionError(InvalidArgumentError):
 class OffsetConflictError(ConflictError):
     """A conditional append expected a different next log offset. Nothing was written."""
 
-    stream: str
+    stream: UUID
     expected: int
     next: int
 
@@ -153,7 +154,7 @@ class OffsetConflictError(ConflictError):
 class IdConflictError(ConflictError):
     """A conditional write failed because one of its IDs was modified concurrently. Nothing was written."""
 
-    stream: str
+    stream: UUID
     id: str
     log_offset: int
     seq_id: int
@@ -162,7 +163,7 @@ class IdConflictError(ConflictError):
 class StreamExistsError(ConflictError):
     """The target of a fork has, or once had, records or cursors. Nothing was written."""
 
-    stream: str
+    stream: UUID
 
 
 class StaleSequenceError(ConflictError):
@@ -201,14 +202,14 @@ class DivergedError(ConflictError):
 class CursorResetError(ConflictError):
     """The cursor was rolled back or removed since its consumer started. Nothing was written."""
 
-    stream: str
+    stream: UUID
     cursor: str
 
 
 class BlockedByCursorError(ConflictError):
     """A purge would remove records that a cursor has not consumed. Nothing was purged."""
 
-    stream: str
+    stream: UUID
     cursor: str
     current: int
     requested: int
@@ -287,7 +288,7 @@ class DecodeError(RepairError):
 class PurgedError(SkipError):
     """The requested position is at or before the stream's purge point."""
 
-    stream: str
+    stream: UUID
     seq_id: int
     log_offset: int
     past_cursor: bool

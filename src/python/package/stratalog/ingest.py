@@ -293,7 +293,7 @@ class Ingest(BaseLog):
         return ingest
 
     def collection(self, name: StreamName) -> Collection:
-        """Return a handle to the collection with this name or UUID."""
+        """Return a handle to the collection with this name (a ``str``) or ID (a ``UUID``)."""
         return Collection(self._store, name)
 
     def reset(self) -> None:

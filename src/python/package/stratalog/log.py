@@ -66,7 +66,7 @@ class Log(BaseLog):
     """
 
     def stream(self, name: StreamName) -> Stream:
-        """Return a handle to the stream with this name or UUID."""
+        """Return a handle to the stream with this name (a ``str``) or ID (a ``UUID``)."""
         return Stream(self._store, name)
 
     def read(

@@ -63,7 +63,7 @@ async fn pushes_are_rejected_until_unread_records_are_replayed() {
     let mut service = TestServer::with_log(&log, |_| ()).await;
     assert_eq!(service.dirty(1).await, [(id.clone(), 101)]);
     assert_records(&mut service, &id, 101, 10..15).await;
-    assert_records(&mut service, stdout.split_whitespace().last().unwrap(), 5, 4..15).await;
+    assert_records(&mut service, stdout.trim_end().rsplit_once(" id:").unwrap().1, 5, 4..15).await;
     assert_eq!(service.push(&id, 1).await.unwrap().first_inserted_record_offset, Some(106));
     service.shutdown().await;
 }
@@ -130,13 +130,10 @@ async fn reading_past_end_does_not_fence() {
 #[tokio::test(flavor = "multi_thread")]
 async fn advance_respects_other_cursors() {
     let (log, service, id) = start_fenced().await;
-    service.ingest.collection(StreamId::named(&id)).cursor("indexer").advance(SeqId(0)).unwrap();
+    service.ingest.collection(parse_id(&id)).cursor("indexer").advance(SeqId(0)).unwrap();
     service.shutdown().await;
     assert!(advance(&log, &id, "--position 100 --no-replay").unwrap_err().contains("indexer"));
-    assert_eq!(
-        log.open().collection(StreamId::named(&id)).log_offsets().unwrap(),
-        LogOffset(1)..LogOffset(16)
-    );
+    assert_eq!(log.open().collection(parse_id(&id)).log_offsets().unwrap(), LogOffset(1)..LogOffset(16));
 }
 
 #[tokio::test]

@@ -19,7 +19,7 @@ async fn next_offset_after(read: impl AsyncFnOnce(&mut TestServer, &str)) -> u64
     read(&mut service, &id).await;
     let restarted = options.open_storage(Arc::new(storage.after_power_cut(Survives::Nothing, 1))).unwrap();
     service.shutdown().await;
-    let LogOffset(next) = restarted.collection(&id).log_offsets().unwrap().end;
+    let LogOffset(next) = restarted.collection(parse_id(&id)).log_offsets().unwrap().end;
     next
 }
 

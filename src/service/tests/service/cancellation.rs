@@ -127,7 +127,7 @@ fn writes_cancelled_during_disk_stall_are_dropped() {
             gate.close();
             for name in ["in flight", "queued"] {
                 let records = [ingest::OperationRecord::delete(name)];
-                drop(log.collection(&id).submit(&records).unwrap());
+                drop(log.collection(parse_id(&id)).submit(&records).unwrap());
                 gate.wait_until_blocked();
             }
         };

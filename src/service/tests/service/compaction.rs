@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use stratalog::LogOffset;
 use stratalog::ingest::{self, Ingest, IngestOptions, Producer as _};
 use stratalog::storage::MemoryStorage;
-use stratalog::{LogOffset, StreamId};
 use stratalog_service::chroma::*;
 use stratalog_service::v1;
 use stratalog_service::{COMPACTION_CURSOR, Config, migrate, positions};
@@ -234,7 +234,7 @@ fn purge_promptly(config: &mut Config) {
 
 /// Writes five records through the library, and optionally a `compaction` cursor.
 fn write(log: &Ingest, id: &str, compacted: Option<usize>) {
-    let id = StreamId::named(id);
+    let id = parse_id(id);
     let seq_ids = log.submit_embeddings(id, &vec![ingest::OperationRecord::delete("a"); 5]).unwrap();
     if let Some(offset) = compacted {
         log.collection(id).cursor(COMPACTION_CURSOR).advance(seq_ids[offset - 1]).unwrap();
@@ -242,7 +242,7 @@ fn write(log: &Ingest, id: &str, compacted: Option<usize>) {
 }
 
 fn record_count(service: &TestServer, id: &str) -> u64 {
-    let range = service.ingest.collection(StreamId::named(id)).log_offsets().unwrap();
+    let range = service.ingest.collection(parse_id(id)).log_offsets().unwrap();
     range.end.0 - range.start.0
 }
 
@@ -292,11 +292,7 @@ async fn ownership_survives_migration() {
         .await
         .unwrap();
     write(&service.ingest, library, None);
-    service
-        .ingest
-        .collection(StreamId::named(pushed))
-        .fork(StreamId::named(library_fork), LogOffset(1))
-        .unwrap();
+    service.ingest.collection(parse_id(pushed)).fork(parse_id(library_fork), LogOffset(1)).unwrap();
     assert_eq!(dirty_ids(&mut service).await, ids[..2]);
     service.shutdown().await;
 
@@ -335,7 +331,7 @@ async fn unmarked_collections_are_still_compacted() {
     let [compacted, imported, queried, pushed] = &ids;
     let handle = log.open();
     ids.iter().for_each(|id| write(&handle, id, None));
-    let table = [(StreamId::named(imported), LogOffset(0)), (StreamId::named(pushed), LogOffset(100))];
+    let table = [(parse_id(imported), LogOffset(0)), (parse_id(pushed), LogOffset(100))];
     assert_eq!(positions::import(&handle, &table.into()).unwrap(), [table[1]].into());
     handle.close().unwrap();
 
@@ -370,10 +366,10 @@ async fn timers_and_deletion_marks_survive_restarts() {
     let mut service = TestServer::with_log(&log, |_| ()).await;
     assert_eq!(dirty_ids(&mut service).await, ids[..1]);
     service.scout(scouted).await;
-    connect(service.address).collection(StreamId::named(read)).read_page(LogOffset(1), 1, 1).unwrap();
+    connect(service.address).collection(parse_id(read)).read_page(LogOffset(1), 1, 1).unwrap();
     write(&service.ingest, written, None);
     // Inspecting a collection does not count as using it.
-    let inspected = connect(service.address).collection(StreamId::named(deleted));
+    let inspected = connect(service.address).collection(parse_id(deleted));
     inspected.stats().unwrap();
     inspected.cursors().unwrap();
     inspected.cursor(COMPACTION_CURSOR).backlog().unwrap();
@@ -397,7 +393,7 @@ async fn compaction_without_a_timer_is_purged() {
     let (log, id) = (TestLog::new(), new_id());
     let ingest = log.open();
     write(&ingest, &id, Some(2));
-    ingest.collection(StreamId::named(&id)).set_attribute("stratalog.chroma.owner", "").unwrap();
+    ingest.collection(parse_id(&id)).set_attribute("stratalog.chroma.owner", "").unwrap();
     let service = TestServer::with_ingest(ingest, purge_promptly).await;
     testkit::wait_until("the records are purged", || record_count(&service, &id) == 3);
     service.shutdown().await;
@@ -445,7 +441,7 @@ async fn size_limits_slow_chroma_down_instead_of_dropping_its_records() {
             client.collection(other).log_offsets().unwrap().start > LogOffset(1)
         });
         assert_eq!(
-            client.collection(StreamId::named(&id)).log_offsets().unwrap(),
+            client.collection(parse_id(&id)).log_offsets().unwrap(),
             LogOffset(1)..LogOffset(pushed + 1)
         );
 
@@ -475,7 +471,7 @@ async fn collection_that_lost_uncompacted_records_rejects_pushes_until_advanced(
         }
         _ => log.open_with(stratalog::Options::new().retention_past_cursors(retention)),
     };
-    let stream = StreamId::named(&id);
+    let stream = parse_id(&id);
     testkit::wait_until("the records are purged", || {
         other_program.collection(stream).log_offsets().unwrap().is_empty()
     });
@@ -498,7 +494,7 @@ async fn collection_that_lost_uncompacted_records_rejects_pushes_until_advanced(
 #[tokio::test(flavor = "multi_thread")]
 async fn collection_that_was_deleted_from_the_log_rejects_pushes_until_advanced() {
     let (mut service, id) = (TestServer::start().await, new_id());
-    let stream = StreamId::named(&id);
+    let stream = parse_id(&id);
     service.push(&id, 5).await.unwrap();
     service.update(&id, 2).await.unwrap();
     for _ in 0..2 {

@@ -153,7 +153,9 @@ async fn skipped_records_do_not_count_towards_byte_limit() {
     for _ in 0..3 {
         service.push(&id, 9).await.unwrap();
     }
-    let read = |bytes| service.ingest.collection(&id).read_page(stratalog::LogOffset(9), 100, bytes).unwrap();
+    let read = |bytes| {
+        service.ingest.collection(parse_id(&id)).read_page(stratalog::LogOffset(9), 100, bytes).unwrap()
+    };
     let size = read(0)[0].record.payload().len() as u64;
     assert_eq!([0, 3 * size - 1, 3 * size, 100 * size].map(|bytes| read(bytes).len()), [1, 2, 3, 19]);
     service.shutdown().await;
@@ -262,8 +264,8 @@ async fn invalid_condition_is_rejected() {
     assert_rejected(push_if(&mut service, &id, 6, &[""], 9).await, Code::InvalidArgument, "empty");
     assert_rejected(push_if(&mut service, &id, 0, &[], 9).await, Code::FailedPrecondition, "found 0");
     service.update(&id, 3).await.unwrap();
-    let third = service.ingest.collection(&id).seq_id_at(LogOffset(3)).unwrap().unwrap();
-    service.ingest.collection(&id).purge(third).unwrap();
+    let third = service.ingest.collection(parse_id(&id)).seq_id_at(LogOffset(3)).unwrap().unwrap();
+    service.ingest.collection(parse_id(&id)).purge(third).unwrap();
     assert_rejected(push_if(&mut service, &id, 2, &[], 9).await, Code::FailedPrecondition, "purged");
     assert_eq!(service.scout(&id).await.0, 6);
     service.shutdown().await;

@@ -118,7 +118,7 @@ fn imported_positions_survive_shutdown() {
     let (log, id) = (TestLog::new(), new_id());
     let positions = temp_file(&format!("{id} 5000\n"));
     Daemon::spawn(Daemon::command(&log).arg("--positions").arg(positions.path())).0.terminate();
-    let (ingest, id) = (log.open(), stratalog::StreamId::named(&id));
+    let (ingest, id) = (log.open(), parse_id(&id));
     assert_eq!(ingest.collection(id).log_offsets().unwrap(), LogOffset(5_001)..LogOffset(5_001));
     assert_eq!(ingest.collection(id).cursors().unwrap()[0].log_offset, LogOffset(5_000));
 }

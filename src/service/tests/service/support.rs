@@ -450,3 +450,7 @@ pub(crate) fn assert_rejected<T: std::fmt::Debug>(result: Result<T, Status>, cod
         "expected {code:?} and {text:?}, found {status:?}"
     );
 }
+
+pub(crate) fn parse_id(id: &str) -> stratalog::StreamId {
+    id.parse().unwrap()
+}

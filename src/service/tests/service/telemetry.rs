@@ -18,9 +18,9 @@ async fn metrics_and_status_page_report_activity() {
     service.push(&id, 3).await.unwrap();
     service.push(&other, 1).await.unwrap();
     service.push("no id", 1).await.unwrap_err();
-    let first = service.ingest.collection(&id).seq_id_at(LogOffset(1)).unwrap().unwrap();
-    service.ingest.collection(&id).cursor("indexer").advance(first).unwrap();
-    service.ingest.collection(&id).cursor("a\"} 1\nb").advance(first).unwrap();
+    let first = service.ingest.collection(parse_id(&id)).seq_id_at(LogOffset(1)).unwrap().unwrap();
+    service.ingest.collection(parse_id(&id)).cursor("indexer").advance(first).unwrap();
+    service.ingest.collection(parse_id(&id)).cursor("a\"} 1\nb").advance(first).unwrap();
     // Each batch in a stream counts as a request.
     let mut client = service.ingest_client().await;
     let batch = |collection: &str| SubmitRequest { collection: collection.to_owned(), ..Default::default() };

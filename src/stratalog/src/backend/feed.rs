@@ -93,7 +93,7 @@ impl Feed for CachedFeed {
         match self.purge_point(stream)? {
             Some(PurgePoint { seq_id, log_offset }) if position < seq_id => {
                 let past_cursor = self.backend.cursors(stream)?.iter().any(|cursor| cursor.seq_id < seq_id);
-                Err(crate::Error::Purged { stream, seq_id, log_offset, past_cursor })
+                Err(crate::Error::Purged { stream: stream.into(), seq_id, log_offset, past_cursor })
             }
             _ => Ok(()),
         }

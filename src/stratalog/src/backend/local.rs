@@ -86,14 +86,14 @@ impl Backend for LocalBackend {
     }
 
     fn submit(&self, id: StreamId, batch: &Batch, options: &SubmitOptions) -> Result<PendingSubmit> {
-        let append = Append { stream: id, name: None, batch, options: &append_options(options) };
+        let append = Append { stream: &id.into(), name: None, batch, options: &append_options(options) };
         let pending = PendingAppend::submit(&self.engine().appender, &append)?;
         Ok(PendingSubmit::new(async move { Ok(pending.await?) }))
     }
 
     fn append(&self, id: StreamId, batch: &Batch, options: &SubmitOptions) -> Result<Appended> {
         // `Stream::append` would also run inline subscriptions, which the collection does.
-        let append = Append { stream: id, name: None, batch, options: &append_options(options) };
+        let append = Append { stream: &id.into(), name: None, batch, options: &append_options(options) };
         Ok(self.engine().appender.append(&append)?)
     }
 

@@ -168,8 +168,7 @@ pub trait Backend: Send + Sync {
         Err(self.info().unsupported("collection sizes"))
     }
 
-    /// Stores the name of the collection [`StreamId::named(name)`](StreamId::named). The name is valid and is
-    /// not a UUID.
+    /// Stores the name of the collection [`StreamId::named(name)`](StreamId::named). The name is valid.
     fn name_collection(&self, _name: &str) -> Result<()> {
         Err(self.info().unsupported("collection names"))
     }

@@ -205,7 +205,7 @@ fn describe_panic(origin: &str, payload: Box<dyn Any + Send>) -> String {
 
 fn handle_read_error(subscription: &Subscription, task: &mut Task, error: Error) -> Outcome {
     task.reader.rewind();
-    match error {
+    match error.named(&subscription.name) {
         Error::Closed => Outcome::Terminated(Termination::Closed),
         error if error.is_unavailable() => Outcome::Unreachable(error.to_string()),
         error if error.kind() == ErrorKind::Retry => Outcome::Failed(error.to_string()),
@@ -221,7 +221,8 @@ fn handle_read_error(subscription: &Subscription, task: &mut Task, error: Error)
 fn advance_cursor(state: &HubState, subscription: &Subscription, task: &mut Task) -> Result<(), Outcome> {
     let (Some(seq_id), Some(name)) = (task.pending_cursor, subscription.cursor()) else { return Ok(()) };
     let (feed, stream) = (&state.feed, subscription.stream);
-    let describe = |error| format!("failed to advance cursor {name:?}: {error}");
+    let describe =
+        |error: Error| format!("failed to advance cursor {name:?}: {}", error.named(&subscription.name));
     match feed.store_position(stream, name, seq_id, task.generation) {
         // Someone else may have advanced the cursor further.
         Ok(()) | Err(Error::CursorDirection { .. }) => {}

@@ -8,7 +8,7 @@ use super::options::SubscribeOptions;
 use super::state::SharedHub;
 use super::subscription::{self, Consume, SubscriptionId, SubscriptionStatus};
 use crate::error::Result;
-use crate::ids::{SeqId, StreamId};
+use crate::ids::{SeqId, StreamName};
 
 /// A running subscription, created by [`Stream::subscribe`](crate::Stream::subscribe).
 ///
@@ -27,11 +27,11 @@ pub struct Subscription {
 impl Subscription {
     pub(crate) fn new(
         hub: SharedHub,
-        stream: StreamId,
+        stream: &StreamName,
         options: &SubscribeOptions,
         consume: Consume,
     ) -> Result<Self> {
-        let shared = hub.subscribe(stream, options, consume)?;
+        let shared = hub.subscribe(stream, options, consume).map_err(|error| error.named(stream))?;
         Ok(Subscription { hub, shared, is_detached: false })
     }
 

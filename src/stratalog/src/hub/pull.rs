@@ -11,7 +11,7 @@ use super::options::{BatchLimits, PullOptions};
 use super::reader::{BatchReader, ReaderCache, Records};
 use super::state::SharedHub;
 use crate::error::{Error, Result};
-use crate::ids::{SeqId, StreamId};
+use crate::ids::{SeqId, StreamName};
 use crate::log::Record;
 use crate::log::deferred::wake;
 use crate::log::metadata::claims::Lease;
@@ -33,7 +33,7 @@ use crate::sync::{Condvar, Instant, OrderedMutex};
 /// ```
 pub struct Pull {
     state: SharedHub,
-    stream: StreamId,
+    stream: StreamName,
     end: Option<SeqId>,
     limits: BatchLimits,
     position: SeqId,
@@ -49,12 +49,15 @@ pub struct Pull {
 }
 
 impl Pull {
-    pub(crate) fn new(state: SharedHub, stream: StreamId, options: &PullOptions) -> Result<Self> {
+    pub(crate) fn new(state: SharedHub, name: &StreamName, options: &PullOptions) -> Result<Self> {
         options.limits.validate()?;
         let PullOptions { end, allow_unsynced, .. } = *options;
-        let (start, lease) = state.prepare_start(stream, &options.start, end, allow_unsynced)?;
+        let stream = name.id();
+        let (start, lease) = state
+            .prepare_start(stream, &options.start, end, allow_unsynced)
+            .map_err(|error| error.named(name))?;
         let mut pull = Pull {
-            stream,
+            stream: name.clone(),
             end,
             limits: options.limits,
             position: start,
@@ -86,7 +89,7 @@ impl Pull {
         let deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
         loop {
             self.waker.reset();
-            let result = self.try_next_batch();
+            let result = self.try_next_batch().map_err(|error| error.named(&self.stream));
             self.is_caught_up = matches!(result, Ok(None));
             if let Some(batch) = result? {
                 return Ok(batch);
@@ -198,7 +201,7 @@ impl Drop for Pull {
         if self.state.feed.check_process().is_err() {
             return;
         }
-        self.state.dispatcher.remove_pull(self.stream, &self.waker);
+        self.state.dispatcher.remove_pull(self.stream.id(), &self.waker);
         if let Some(end) = self.end {
             self.state.scheduler().remove_end_waiter(end, self.waker.key);
         }

@@ -14,7 +14,7 @@ use super::subscription::{Consume, Subscription, SubscriptionId, SubscriptionSta
 use super::threads::Poller;
 use super::{Feed, lock_order, threads};
 use crate::error::{Error, Result};
-use crate::ids::{SeqId, StreamId};
+use crate::ids::{SeqId, StreamId, StreamName};
 use crate::log::deferred::{drop_catching_panic, in_waker};
 use crate::log::metadata::claims::{ClaimedCursor, Lease};
 use crate::log::{Appended, CommitObserver};
@@ -165,7 +165,7 @@ impl HubState {
 
     pub(super) fn subscribe(
         &self,
-        stream: StreamId,
+        name: &StreamName,
         options: &SubscribeOptions,
         consume: Consume,
     ) -> Result<Arc<Subscription>> {
@@ -173,10 +173,11 @@ impl HubState {
         if options.advance_cursor && self.feed.is_read_only() {
             return Err(Error::ReadOnly);
         }
+        let stream = name.id();
         let start = self.resolve_start(stream, &options.start, options.end)?;
         let key = self.next_key();
         let id = options.id.clone().unwrap_or_else(|| self.generate_id());
-        let subscription = Arc::new(Subscription::new(key, id, stream, start, options, consume));
+        let subscription = Arc::new(Subscription::new(key, id, name, start, options, consume));
         if subscription.is_inline() {
             self.has_inline.store(true, Ordering::Release);
         }
@@ -417,7 +418,9 @@ fn check_start(feed: &dyn Feed, stream: StreamId, start: SeqId) -> Result<SeqId>
 fn cursor_start(feed: &dyn Feed, stream: StreamId, name: &str) -> Result<SeqId> {
     match feed.cursor_state(stream, name)?.cursor {
         Some(cursor) => feed.check_not_purged(stream, cursor.seq_id).map(|()| cursor.seq_id),
-        None if feed.is_read_only() => Err(Error::CursorNotFound { stream, name: name.to_owned() }),
+        None if feed.is_read_only() => {
+            Err(Error::CursorNotFound { stream: stream.into(), name: name.to_owned() })
+        }
         None => Ok(feed.purge_point(stream)?.map_or(SeqId(0), |point| point.seq_id)),
     }
 }

@@ -9,7 +9,7 @@ use super::scheduler::{Phase, Termination};
 use super::shared::SharedReader;
 use super::{Feed, lock_order};
 use crate::error::Result;
-use crate::ids::{LogOffset, SeqId, StreamId};
+use crate::ids::{LogOffset, SeqId, StreamId, StreamName};
 use crate::log::Record;
 use crate::log::metadata::claims::Lease;
 use crate::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -124,6 +124,8 @@ pub(super) struct Subscription {
     pub(super) key: u64,
     pub(super) id: SubscriptionId,
     pub(super) stream: StreamId,
+    /// The stream, as errors identify it.
+    pub(super) name: StreamName,
     pub(super) options: SubscribeOptions,
     /// Set by each commit to the stream and cleared before each read.
     pub(super) notified: AtomicBool,
@@ -198,12 +200,12 @@ impl Subscription {
     pub(super) fn new(
         key: u64,
         id: SubscriptionId,
-        stream: StreamId,
+        name: &StreamName,
         start: SeqId,
         options: &SubscribeOptions,
         consume: Consume,
     ) -> Self {
-        let reader = BatchReader::new(stream, start, options.end, options.allow_unsynced);
+        let reader = BatchReader::new(name.id(), start, options.end, options.allow_unsynced);
         let mut options = options.clone();
         // The hook is user code, so it must be dropped with the task.
         let dead_letter = options.dead_letter.take();
@@ -221,7 +223,8 @@ impl Subscription {
         Subscription {
             key,
             id,
-            stream,
+            stream: name.id(),
+            name: name.clone(),
             options,
             notified: AtomicBool::new(false),
             cancelled: AtomicBool::new(false),

@@ -91,8 +91,7 @@ impl Admin<'_> {
 
     /// Registers a name for listings and returns its ID, [`StreamId::named(name)`](StreamId::named).
     ///
-    /// This does not create the collection, and deleting the collection removes its name. A name that is a
-    /// UUID is not stored.
+    /// This does not create the collection, and deleting the collection removes its name.
     /// A [`Collection`](super::Collection) does this itself when it first writes.
     ///
     /// # Errors

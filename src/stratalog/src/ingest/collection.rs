@@ -45,25 +45,16 @@ use crate::{
 pub struct Collection {
     pub(super) ingest: Ingest,
     id: StreamId,
-    name: Option<Name>,
-}
-
-/// A collection's name, in the form that can tell most cheaply whether it is already stored.
-#[derive(Debug, Clone)]
-enum Name {
-    Local(Stream),
-    Remote(Box<str>),
+    pub(super) name: StreamName,
+    /// The stream of a named collection in a local log, which can tell cheaply whether the name is stored.
+    local: Option<Stream>,
 }
 
 #[allow(clippy::missing_errors_doc, reason = "common errors are documented on `Ingest`")]
 impl Collection {
     pub(super) fn new(ingest: Ingest, name: StreamName) -> Self {
-        let id = name.id;
-        let name = match ingest.log() {
-            Some(log) if name.name.is_some() => Some(Name::Local(log.stream(name))),
-            _ => name.name.map(Name::Remote),
-        };
-        Collection { ingest, id, name }
+        let local = name.name().and(ingest.log()).map(|log| log.stream(&name));
+        Collection { ingest, id: name.id(), name, local }
     }
 
     /// Returns the ID of the collection.
@@ -103,6 +94,7 @@ impl Collection {
             hub.check_open()?;
             hub.append(id, || backend.append(id, batch, options))
         })
+        .map_err(|error| error.named(&self.name))
     }
 
     /// Appends a batch from async code, on any backend and executor. Requires the `async` feature.
@@ -156,8 +148,7 @@ impl Collection {
         let queue = &self.ingest.0.async_appends;
         let reads_log = matches!(options.condition, Some(Condition::NoneWritten { .. }));
         if let Some(log) = self.ingest.log().filter(|_| !reads_log && queue.is_idle()) {
-            let stream =
-                if let Some(Name::Local(stream)) = &self.name { stream } else { &log.stream(self.id) };
+            let stream = if let Some(stream) = &self.local { stream } else { &log.stream(self.id) };
             let pending = stream.append_async_with(batch, &append_options(options));
             return Ok(PendingSubmit::new(async move { Ok(pending.await?) }));
         }
@@ -208,24 +199,27 @@ impl Collection {
             return Ok(PendingSubmit::new(future::ready(Ok(Appended::default()))));
         }
         self.ingest.check_limits(batch)?;
-        let local = match &self.name {
-            // A local log commits the name with the batch.
-            Some(Name::Local(stream)) => Some(stream),
-            _ => self.store_name().map(|()| None)?,
-        };
+        // A local log commits the name with the batch.
+        if self.local.is_none() {
+            self.store_name()?;
+        }
         // A conflict must be detected and retried before returning, or later batches could overtake this one.
         let must_wait = backend.info().conditions == ConditionSupport::OffsetOnCommit
             && matches!(options.condition, Some(Condition::NoneWritten { .. }));
         condition::enforce(backend, id, options, |options| {
             if must_wait {
                 Ok(PendingSubmit::new(future::ready(Ok(backend.append(id, batch, options)?))))
-            } else if let Some(stream) = local {
+            } else if let Some(stream) = &self.local {
                 let pending = stream.submit_with(batch, &append_options(options))?;
                 Ok(PendingSubmit::new(async move { Ok(pending.await?) }))
+            } else if options.condition.is_some() {
+                let (pending, name) = (backend.submit(id, batch, options)?, self.name.clone());
+                Ok(PendingSubmit::new(async move { pending.await.map_err(|error| error.named(&name)) }))
             } else {
                 backend.submit(id, batch, options)
             }
         })
+        .map_err(|error| error.named(&self.name))
     }
 
     /// Returns an iterator over the records in a range of [`SeqId`]s, in order.
@@ -275,9 +269,13 @@ impl Collection {
         max_records: usize,
         max_bytes: u64,
     ) -> Result<Vec<LogRecord>> {
-        let records = self.ingest.backend()?.read(self.id, from.into(), max_records, max_bytes)?;
+        let records = self
+            .ingest
+            .backend()?
+            .read(self.id, from.into(), max_records, max_bytes)
+            .map_err(|error| error.named(&self.name))?;
         let mut decoded = Vec::with_capacity(records.len());
-        decode_prefix(records, &mut decoded).map_err(Error::NotARecord)?;
+        decode_prefix(&self.name, records, &mut decoded).map_err(Error::NotARecord)?;
         Ok(decoded)
     }
 
@@ -296,16 +294,16 @@ impl Collection {
         if options.get_delivery().is_none() {
             options = options.delivery(self.ingest.0.delivery);
         }
-        let mut buffer = Vec::new();
+        let (name, mut buffer) = (self.name.clone(), Vec::new());
         let callback = move |records: &[Record]| {
-            decode_prefix(records.iter().cloned(), &mut buffer).map_err(PermanentError::new)?;
+            decode_prefix(&name, records.iter().cloned(), &mut buffer).map_err(PermanentError::new)?;
             let result = consume(&buffer).map(|()| buffer.len());
             // An idle subscription must not keep segments mapped.
             buffer.clear();
             result
         };
-        let _guard = self.ingest.watch(self.id)?;
-        Ok(Subscription::new(self.ingest.0.hub.clone(), self.id, &options, Box::new(callback))?)
+        let _guard = self.ingest.watch(self.id).map_err(|error| error.named(&self.name))?;
+        Ok(Subscription::new(self.ingest.0.hub.clone(), &self.name, &options, Box::new(callback))?)
     }
 
     /// Creates a consumer that fetches batches on demand. Decode its records with [`LogRecord::decode`].
@@ -313,8 +311,8 @@ impl Collection {
     /// # Errors
     /// Rejects the same ranges as [`subscribe`](Self::subscribe).
     pub fn pull(&self, options: impl Into<PullOptions>) -> Result<Pull> {
-        let _guard = self.ingest.watch(self.id)?;
-        Ok(Pull::new(self.ingest.0.hub.clone(), self.id, &options.into())?)
+        let _guard = self.ingest.watch(self.id).map_err(|error| error.named(&self.name))?;
+        Ok(Pull::new(self.ingest.0.hub.clone(), &self.name, &options.into())?)
     }
 
     /// Returns a handle to the cursor `name`, which stores a consumer's position. This does no I/O.
@@ -365,7 +363,10 @@ impl Collection {
     /// Returns the log offset of the first unpurged record submitted at or after a time, or the next offset
     /// if there is none. The time is in microseconds since the Unix epoch.
     pub fn first_log_offset_since(&self, unix_micros: i64) -> Result<LogOffset> {
-        self.ingest.backend()?.first_log_offset_since(self.id, unix_micros)
+        self.ingest
+            .backend()?
+            .first_log_offset_since(self.id, unix_micros)
+            .map_err(|error| error.named(&self.name))
     }
 
     /// Returns the log offset of the last record at or before `seq_id`, or 0 if there is none.
@@ -375,14 +376,14 @@ impl Collection {
     /// # Errors
     /// Returns [`NotCommitted`](crate::Error::NotCommitted) if `seq_id` is after the newest SeqId.
     pub fn log_offset_at(&self, seq_id: SeqId) -> Result<LogOffset> {
-        self.ingest.backend()?.log_offset_at(self.id, seq_id)
+        self.ingest.backend()?.log_offset_at(self.id, seq_id).map_err(|error| error.named(&self.name))
     }
 
     /// Returns the SeqId at `log_offset`, the purge point if it was purged, or `None` if it is not committed.
     ///
     /// A record that was lost to corruption maps to the last readable record before it.
     pub fn seq_id_at(&self, log_offset: LogOffset) -> Result<Option<SeqId>> {
-        self.ingest.backend()?.seq_id_at(self.id, log_offset)
+        self.ingest.backend()?.seq_id_at(self.id, log_offset).map_err(|error| error.named(&self.name))
     }
 
     /// Purges the records up to and including a SeqId, and returns the purge point.
@@ -391,7 +392,12 @@ impl Collection {
     /// Returns [`BlockedByCursor`](crate::Error::BlockedByCursor) and purges nothing if a cursor is before
     /// `upto`.
     pub fn purge(&self, upto: SeqId) -> Result<PurgePoint> {
-        Ok(self.ingest.backend()?.purge(self.id, Some(upto))?.unwrap_or(PurgePoint::new(upto, LogOffset(0))))
+        Ok(self
+            .ingest
+            .backend()?
+            .purge(self.id, Some(upto))
+            .map_err(|error| error.named(&self.name))?
+            .unwrap_or(PurgePoint::new(upto, LogOffset(0))))
     }
 
     /// Like [`purge`](Self::purge), but waits on a thread pool. Requires the `async` feature.
@@ -420,7 +426,10 @@ impl Collection {
         let target = self.ingest.collection(target);
         self.ingest.await_async_appends()?;
         target.store_name()?;
-        self.ingest.backend()?.fork(self.id, target.id, from)
+        self.ingest
+            .backend()?
+            .fork(self.id, target.id, from)
+            .map_err(|error| error.named(&self.name).named(&target.name))
     }
 
     /// Sets the next log offset of an empty collection that is being migrated from another system.
@@ -433,7 +442,7 @@ impl Collection {
     /// the collection holds records.
     pub fn continue_at(&self, next: LogOffset) -> Result<()> {
         self.store_name()?;
-        self.ingest.backend()?.continue_at(self.id, next)
+        self.ingest.backend()?.continue_at(self.id, next).map_err(|error| error.named(&self.name))
     }
 
     /// Deletes the collection's records, cursors, attributes and name. Its SeqIds and log offsets are never
@@ -443,15 +452,14 @@ impl Collection {
     /// Returns [`Invalid`](crate::Error::Invalid) if a Chroma cluster writes to the collection through the
     /// log service, which deletes it once Chroma has.
     pub fn delete(&self) -> Result<()> {
-        self.ingest.delete_log(self.id)
+        self.ingest.delete_log(self.id).map_err(|error| error.named(&self.name))
     }
 
     /// Stores the handle's name, if it has one. Must precede each write that can create the collection.
     pub(super) fn store_name(&self) -> Result<()> {
-        match &self.name {
-            Some(Name::Local(stream)) => Ok(stream.store_name()?),
-            Some(Name::Remote(name)) => self.ingest.store_name(self.id, name),
-            None => Ok(()),
+        match &self.local {
+            Some(stream) => Ok(stream.store_name()?),
+            None => self.name.name().map_or(Ok(()), |name| self.ingest.store_name(self.id, name)),
         }
     }
 }
@@ -482,7 +490,8 @@ impl LogRecords {
 
     fn fetch(&mut self) -> Result<()> {
         let Some(from) = self.next.take() else { return Ok(()) };
-        self.page = self.collection.ingest.backend()?.read_page(self.collection.id, from)?.into();
+        let Collection { ingest, id, name, .. } = &self.collection;
+        self.page = ingest.backend()?.read_page(*id, from).map_err(|error| error.named(name))?.into();
         let is_before_end = |seq_id, log_offset| seq_id < self.end.0 && log_offset < self.end.1;
         let last = self.page.back().filter(|last| is_before_end(last.seq_id.next(), last.log_offset.next()));
         self.next = last.map(|last| ReadFrom::After(last.seq_id));
@@ -500,6 +509,6 @@ impl Iterator for LogRecords {
         {
             return Some(Err(error));
         }
-        Some(decode_located(self.page.pop_front()?).map_err(Error::NotARecord))
+        Some(decode_located(&self.collection.name, self.page.pop_front()?).map_err(Error::NotARecord))
     }
 }

@@ -109,12 +109,18 @@ fn scan(
                 ))
             })?;
             if ids.contains(view.id()) {
-                conflict = Some(Error::IdConflict { stream, id: view.id().to_owned(), log_offset, seq_id });
+                conflict = Some(Error::IdConflict {
+                    stream: stream.into(),
+                    id: view.id().to_owned(),
+                    log_offset,
+                    seq_id,
+                });
             }
             next = log_offset.next();
         }
         if Instant::now() >= deadline {
-            return Err(conflict.unwrap_or(LogError::Conflict { stream, expected: start, next }.into()));
+            return Err(conflict
+                .unwrap_or(LogError::Conflict { stream: stream.into(), expected: start, next }.into()));
         }
     }
 }

@@ -32,7 +32,7 @@ impl CollectionCursor {
     /// From then on, [`advance`](Self::advance) detects any rollback. [`read`](Self::read), subscriptions and
     /// pull consumers open their cursor themselves.
     pub fn open(&self) -> Result<Cursor> {
-        let (cursor, lease) = self.claim()?.open()?;
+        let (cursor, lease) = self.claim()?.open().map_err(|error| error.named(&self.collection.name))?;
         *self.lease.lock() = Some(lease);
         Ok(cursor)
     }
@@ -54,7 +54,7 @@ impl CollectionCursor {
     /// rolled back and was not opened. To continue, drop the subscriptions, pull consumers and other cursor
     /// handles that opened it earlier, and open it again.
     pub fn advance(&self, to: SeqId) -> Result<Cursor> {
-        Ok(self.claim()?.advance(to)?)
+        Ok(self.claim()?.advance(to).map_err(|error| error.named(&self.collection.name))?)
     }
 
     /// Like [`advance`](Self::advance), but does not block the executor. Requires the `async` feature.
@@ -64,7 +64,9 @@ impl CollectionCursor {
     pub async fn advance_async(&self, to: SeqId) -> Result<Cursor> {
         let (ingest, id) = (&self.collection.ingest, self.collection.id());
         ingest.0.backend.check_open()?;
-        Ok(crate::log::metadata::claims::advance_async(ingest.0.hub.feed.clone(), id, &self.name, to).await?)
+        Ok(crate::log::metadata::claims::advance_async(ingest.0.hub.feed.clone(), id, &self.name, to)
+            .await
+            .map_err(|error| error.named(&self.collection.name))?)
     }
 
     /// Durably moves the cursor back to a SeqId.
@@ -77,7 +79,7 @@ impl CollectionCursor {
     /// [`Purged`](crate::Error::Purged) if `to` is before the purge point, and
     /// [`CursorDirection`](crate::Error::CursorDirection) if it is after the cursor.
     pub fn rollback(&self, to: SeqId) -> Result<Cursor> {
-        Ok(self.claim()?.rollback(to)?)
+        Ok(self.claim()?.rollback(to).map_err(|error| error.named(&self.collection.name))?)
     }
 
     /// Removes the cursor and returns whether it existed.

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::{EncodeError, NotARecord};
 use crate::error::{Error as LogError, ErrorKind};
-use crate::ids::{LogOffset, SeqId, StreamId};
+use crate::ids::{LogOffset, SeqId, StreamName};
 
 /// A `Result` whose error type defaults to the ingest [`Error`].
 pub type Result<T, E = Error> = std::result::Result<T, E>;
@@ -33,7 +33,7 @@ pub enum Error {
     )]
     IdConflict {
         /// The target collection.
-        stream: StreamId,
+        stream: StreamName,
         /// The conflicting record ID.
         id: String,
         /// The offset of the newest record with that ID.
@@ -101,6 +101,18 @@ impl Error {
             Error::Remote { kind, .. } => *kind,
             Error::Log(error) => error.kind(),
         }
+    }
+
+    /// Makes an error about the collection `name` identify it as the caller did.
+    #[cold]
+    pub(super) fn named(mut self, name: &StreamName) -> Error {
+        match self {
+            Error::Log(error) => return Error::Log(error.named(name)),
+            Error::IdConflict { ref mut stream, .. } if stream.id() == name.id() => stream.clone_from(name),
+            Error::Remote { ref mut message, .. } => name.replace_id_in(message),
+            _ => {}
+        }
+        self
     }
 }
 

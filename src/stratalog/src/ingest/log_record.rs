@@ -1,6 +1,6 @@
 //! Decoded records, as delivered to consumers.
 
-use crate::ids::{LogOffset, SeqId, StreamId};
+use crate::ids::{LogOffset, SeqId, StreamName};
 use crate::log::Record;
 
 use super::codec::{DecodeError, RecordView};
@@ -51,7 +51,7 @@ impl LogRecord {
 #[non_exhaustive]
 pub struct NotARecord {
     /// The collection.
-    pub stream: StreamId,
+    pub stream: StreamName,
     /// The position in the log.
     pub seq_id: SeqId,
     /// The position in the collection.
@@ -61,21 +61,27 @@ pub struct NotARecord {
 }
 
 /// Decodes a record, and reports its position if it is invalid.
-pub(super) fn decode_located(record: Record) -> Result<LogRecord, NotARecord> {
-    let Record { stream, seq_id, log_offset, .. } = record;
-    LogRecord::decode(record).map_err(|source| NotARecord { stream, seq_id, log_offset, source })
+pub(super) fn decode_located(stream: &StreamName, record: Record) -> Result<LogRecord, NotARecord> {
+    let Record { seq_id, log_offset, .. } = record;
+    LogRecord::decode(record).map_err(|source| NotARecord {
+        stream: stream.clone(),
+        seq_id,
+        log_offset,
+        source,
+    })
 }
 
 /// Replaces the contents of `buffer` with the longest decodable prefix of `records`.
 ///
 /// Fails only if the first record is invalid, so that a consumer receives all records before an invalid one.
 pub(super) fn decode_prefix(
+    stream: &StreamName,
     records: impl IntoIterator<Item = Record>,
     buffer: &mut Vec<LogRecord>,
 ) -> Result<(), NotARecord> {
     buffer.clear();
     for record in records {
-        match decode_located(record) {
+        match decode_located(stream, record) {
             Ok(record) => buffer.push(record),
             Err(error) if buffer.is_empty() => return Err(error),
             Err(_) => break,

@@ -57,7 +57,7 @@ impl StreamCursor {
     ///
     /// Fails if the name is invalid, and returns any error of [`Stream::append`].
     pub fn open(&self) -> Result<Cursor> {
-        let (cursor, lease) = self.claim()?.open()?;
+        let (cursor, lease) = self.claim()?.open().map_err(|error| error.named(&self.stream.name))?;
         *self.lease.lock() = Some(lease);
         Ok(cursor)
     }
@@ -70,7 +70,7 @@ impl StreamCursor {
     /// Returns the errors of [`open`](Self::open). A read-only log cannot create the cursor, and returns
     /// [`Error::CursorNotFound`] if it is missing.
     pub fn read(&self) -> Result<Reader> {
-        let missing = || Error::CursorNotFound { stream: self.stream.id, name: self.name.clone() };
+        let missing = || Error::CursorNotFound { stream: self.stream.name.clone(), name: self.name.clone() };
         let cursor =
             if self.stream.engine().is_read_only() { self.get().ok_or_else(missing) } else { self.open() };
         self.stream.read_offsets(cursor?.log_offset.next()..)
@@ -92,7 +92,7 @@ impl StreamCursor {
     /// * [`Error::OutOfRange`] if the name is empty, or [`Error::Limit`] if it exceeds 255 bytes.
     /// * Any error of [`Stream::append`].
     pub fn advance(&self, to: SeqId) -> Result<Cursor> {
-        self.claim()?.advance(to)
+        self.claim()?.advance(to).map_err(|error| error.named(&self.stream.name))
     }
 
     /// Like [`advance`](Self::advance), but waits for the commit on a thread pool instead of blocking the
@@ -110,7 +110,9 @@ impl StreamCursor {
     pub async fn advance_async(&self, to: SeqId) -> Result<Cursor> {
         self.stream.engine().check_process()?;
         let engine = self.stream.log.engine.clone();
-        crate::log::metadata::claims::advance_async(engine, self.stream.id, &self.name, to).await
+        crate::log::metadata::claims::advance_async(engine, self.stream.id, &self.name, to)
+            .await
+            .map_err(|error| error.named(&self.stream.name))
     }
 
     /// Moves the cursor back, so that its consumer receives the records after a SeqId again.
@@ -124,7 +126,7 @@ impl StreamCursor {
     /// * [`Error::Purged`] if `to` is before the purge point.
     /// * Any error of [`Stream::append`].
     pub fn rollback(&self, to: SeqId) -> Result<Cursor> {
-        self.claim()?.rollback(to)
+        self.claim()?.rollback(to).map_err(|error| error.named(&self.stream.name))
     }
 
     /// Removes the cursor, so that it no longer blocks purges. Returns whether it existed.

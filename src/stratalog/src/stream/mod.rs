@@ -14,7 +14,7 @@ use crate::batch::{Batch, IntoBatch};
 use crate::error::Error;
 use crate::error::Result;
 use crate::hub::{ConsumeError, Pull, PullOptions, SubscribeOptions, Subscription};
-use crate::ids::{LogOffset, SeqId, StreamId};
+use crate::ids::{LogOffset, SeqId, StreamId, StreamName};
 #[cfg(feature = "async")]
 use crate::log::cancellation::CancelOnDrop;
 use crate::log::control::fork;
@@ -26,7 +26,6 @@ use crate::log::{
     Append, AppendOptions, Appended, AsyncAppend, Cursor, Log, PendingAppend, PurgePoint, Reader, Record,
     ReverseReader,
 };
-use crate::position::StreamName;
 use crate::sync::atomic::{AtomicU64, Ordering};
 
 impl Log {
@@ -36,9 +35,8 @@ impl Log {
     /// written is empty. See [`Stream`] for an example.
     #[must_use]
     pub fn stream(&self, stream: impl Into<StreamName>) -> Stream {
-        let StreamName { id, name } = stream.into();
-        let name = name.map(|text| Arc::new(Name { text, stored_in_epoch: AtomicU64::new(u64::MAX) }));
-        Stream { log: self.clone(), id, name }
+        let name = stream.into();
+        Stream { log: self.clone(), id: name.id(), name, stored_in_epoch: AtomicU64::new(u64::MAX) }
     }
 }
 
@@ -68,15 +66,10 @@ impl Log {
 /// assert_eq!(orders.read(..)?.count(), 2);
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
-#[derive(Clone)]
 pub struct Stream {
     log: Log,
     id: StreamId,
-    name: Option<Arc<Name>>,
-}
-
-struct Name {
-    text: Box<str>,
+    name: StreamName,
     /// The log's purge epoch when the name was last known to be stored. Deleting the stream changes it.
     stored_in_epoch: AtomicU64,
 }
@@ -267,7 +260,7 @@ impl Stream {
             return self.read_offsets(..);
         }
         start::check_seq_ids(&self.engine().source, &range)?;
-        Ok(Reader::for_stream_by_seq(Arc::clone(&self.engine().source), self.id, &range))
+        Ok(Reader::for_stream_by_seq(Arc::clone(&self.engine().source), self.id, &range).named(&self.name))
     }
 
     /// Like [`read`](Self::read), for whichever records now have these log offsets.
@@ -279,8 +272,9 @@ impl Stream {
     /// Returns [`Error::OutOfRange`] if the range starts after the stream's next log offset, and
     /// [`Error::Closed`] if the log is closed.
     pub fn read_offsets(&self, range: impl RangeBounds<LogOffset>) -> Result<Reader> {
-        start::check_offsets(&self.engine().source, self.id, &range)?;
-        Ok(Reader::for_stream(Arc::clone(&self.engine().source), self.id, &range))
+        start::check_offsets(&self.engine().source, self.id, &range)
+            .map_err(|error| error.named(&self.name))?;
+        Ok(Reader::for_stream(Arc::clone(&self.engine().source), self.id, &range).named(&self.name))
     }
 
     /// Returns an iterator over the records in a range, from newest to oldest.
@@ -304,7 +298,7 @@ impl Stream {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn read_rev(&self, range: impl RangeBounds<SeqId>) -> Result<ReverseReader> {
-        ReverseReader::new(&self.engine().source, self.id, &range)
+        ReverseReader::new(&self.engine().source, &self.name, &range)
     }
 
     /// Returns the last committed record, or `None` if the stream is empty or fully purged.
@@ -333,6 +327,7 @@ impl Stream {
     /// Returns the same errors as [`Log::record`].
     pub fn record(&self, log_offset: LogOffset) -> Result<Option<Record>> {
         lookup::read_stream_record(&self.engine().source, self.id, log_offset)
+            .map_err(|error| error.named(&self.name))
     }
 
     /// Returns the log offset after the last committed record, even if that was purged. This performs no I/O.
@@ -425,7 +420,7 @@ impl Stream {
         F: FnMut(&[Record]) -> Result<(), ConsumeError> + Send + 'static,
     {
         let consume_all = move |records: &[Record]| consume(records).map(|()| records.len());
-        Subscription::new(self.log.hub()?, self.id, &options.into(), Box::new(consume_all))
+        Subscription::new(self.log.hub()?, &self.name, &options.into(), Box::new(consume_all))
     }
 
     /// Creates a consumer that fetches batches on demand, blocking or in async code.
@@ -437,7 +432,7 @@ impl Stream {
     /// Fails if the log is closed, or if the options or range are invalid. See
     /// [`subscribe`](Self::subscribe).
     pub fn pull(&self, options: impl Into<PullOptions>) -> Result<Pull> {
-        Pull::new(self.log.hub()?, self.id, &options.into())
+        Pull::new(self.log.hub()?, &self.name, &options.into())
     }
 
     /// Returns a handle to the cursor `name`, which stores a consumer's position. This writes nothing.
@@ -536,7 +531,7 @@ impl Stream {
     /// * [`Error::Io`] if freeing segments fails. The records stay purged, and the next purge tries again.
     /// * Any error of [`append`](Self::append).
     pub fn purge(&self, upto: SeqId) -> Result<PurgePoint> {
-        self.engine().purger.purge(self.id, upto)
+        self.engine().purger.purge(self.id, upto).map_err(|error| error.named(&self.name))
     }
 
     /// Like [`purge`](Self::purge), but waits on a thread pool. Requires the `async` feature.
@@ -549,7 +544,7 @@ impl Stream {
     #[cfg(feature = "async")]
     pub async fn purge_async(&self, upto: SeqId) -> Result<PurgePoint> {
         let id = self.id;
-        self.log.unblock(move |log| log.stream(id).purge(upto)).await
+        self.log.unblock(move |log| log.stream(id).purge(upto)).await.map_err(|error| error.named(&self.name))
     }
 
     /// Purges the stream up to its slowest cursor, and returns the purge point.
@@ -613,6 +608,7 @@ impl Stream {
         target.store_name()?;
         let Engine { metadata, appender, source, .. } = self.engine();
         fork::fork(metadata, appender, source, self.id, target.id, from)
+            .map_err(|error| error.named(&self.name).named(&target.name))
     }
 
     /// Skips ahead to the log offset `next`, typically to migrate a stream from another system.
@@ -631,7 +627,7 @@ impl Stream {
     /// * Any error of [`append`](Self::append).
     pub fn continue_at(&self, next: LogOffset) -> Result<()> {
         self.store_name()?;
-        self.engine().gap_writer().continue_stream_at(self.id, next)
+        self.engine().gap_writer().continue_stream_at(self.id, next).map_err(|error| error.named(&self.name))
     }
 
     /// Deletes the stream, with its records, cursors, attributes and name.
@@ -661,17 +657,17 @@ impl Stream {
 
     #[inline]
     fn unstored_name(&self) -> Option<&str> {
-        let name = self.name.as_ref()?;
+        let name = self.name.name()?;
         let Engine { metadata, appender, .. } = self.engine();
         let epoch = metadata.purge_epoch();
-        if name.stored_in_epoch.load(Ordering::Acquire) != epoch {
+        if self.stored_in_epoch.load(Ordering::Acquire) != epoch {
             // A forked child must not take a lock. Its write fails later.
             if appender.check_process().is_err()
                 || metadata.read().attributes().get(self.id, NAME_KEY).is_none()
             {
-                return Some(&name.text);
+                return Some(name);
             }
-            name.stored_in_epoch.store(epoch, Ordering::Release);
+            self.stored_in_epoch.store(epoch, Ordering::Release);
         }
         None
     }
@@ -679,13 +675,20 @@ impl Stream {
     #[inline]
     fn arguments<'a>(&'a self, batch: &'a Batch, options: &'a AppendOptions) -> Append<'a> {
         let name = if batch.is_empty() { None } else { self.unstored_name() };
-        Append { stream: self.id, name, batch, options }
+        Append { stream: &self.name, name, batch, options }
+    }
+}
+
+impl Clone for Stream {
+    fn clone(&self) -> Self {
+        let stored_in_epoch = AtomicU64::new(self.stored_in_epoch.load(Ordering::Acquire));
+        Stream { stored_in_epoch, ..self.log.stream(&self.name) }
     }
 }
 
 impl fmt::Debug for Stream {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let name = self.name.as_ref().map(|name| &name.text);
+        let name = self.name.name();
         f.debug_struct("Stream").field("id", &self.id).field("name", &name).finish_non_exhaustive()
     }
 }

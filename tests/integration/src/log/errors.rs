@@ -5,7 +5,7 @@ use std::fs;
 use std::io;
 use std::sync::Arc;
 
-use stratalog::{Error, Log, SeqId, StreamId};
+use stratalog::{AppendOptions, Error, Log, LogOffset, SeqId, StreamId, StreamName};
 use testkit::remove_directory;
 
 fn io_error(source: io::Error) -> Error {
@@ -87,9 +87,58 @@ fn gone_error_prints_inclusive_range() {
 fn cursor_direction_error_suggests_other_method() {
     let message = |current, requested| {
         let (current, requested) = (SeqId(current), SeqId(requested));
-        let (stream, cursor) = (StreamId::default(), "c".into());
+        let (stream, cursor) = ("a".into(), "c".into());
         Error::CursorDirection { stream, cursor, current, requested }.to_string()
     };
     assert!(message(9, 5).contains("at least SeqId 9") && message(9, 5).ends_with("use rollback"));
     assert!(message(5, 9).contains("at most SeqId 5") && message(5, 9).ends_with("use advance"));
+}
+
+#[tokio::test]
+async fn errors_identify_stream_as_caller_did() {
+    let log = testkit::open(&testkit::buffered_options(), &stratalog::storage::MemoryStorage::new());
+    let id = log.admin().name_stream("opened by ID").unwrap();
+    for (name, shown) in [(StreamName::from("orders"), "\"orders\"".to_owned()), (id.into(), id.to_string())]
+    {
+        let check = |error: Option<Error>, expected: &str| {
+            let (message, expected) = (error.expect(expected).to_string(), expected.replace('@', &shown));
+            assert!(message.contains(&expected), "expected {expected}, found {message}");
+        };
+        let (stream, batch) = (log.stream(&name), testkit::batch(0, 3, 20));
+        let at: Vec<_> = stream.append(&batch).unwrap().seq_ids().collect();
+        let stale = AppendOptions::new().first_log_offset(LogOffset(1));
+        check(stream.append_with(&batch, &stale).err(), "append to stream @ failed");
+        check(stream.submit_with(&batch, &stale).err(), "append to stream @ failed");
+        check(stream.append_async_with(&batch, &stale).await.err(), "append to stream @ failed");
+        check(stream.read_offsets(LogOffset(9)..).err(), "at most 4, the next log offset of stream @");
+        check(stream.continue_at(LogOffset(9)).err(), "continue stream @ at log offset 9");
+        log.stream("other").append(&batch).unwrap();
+        check(log.stream("other").fork(&name, LogOffset(1)).err(), "stream @ already exists");
+
+        let cursor = stream.cursor("c");
+        check(cursor.rollback(at[0]).err(), "stream @ has no cursor");
+        cursor.advance(at[1]).unwrap();
+        check(cursor.advance(at[0]).err(), "of stream @: expected at least");
+        check(stream.purge(at[2]).err(), "cannot purge stream @");
+        check(stream.purge_async(at[2]).await.err(), "cannot purge stream @");
+        cursor.rollback(at[0]).unwrap();
+        check(cursor.advance_async(at[2]).await.err(), "of stream @ was rolled back");
+
+        // Deleting a stream also deletes its stored name.
+        let mut overtaken = stream.read(..).unwrap();
+        stream.delete().unwrap();
+        let purged = format!(
+            "stream @ was purged up to SeqId {} (log offset 3)",
+            stream.purge_point().unwrap().seq_id
+        );
+        check(overtaken.next_record().err(), &purged);
+        check(stream.read(at[1]..).unwrap().next_record().err(), &purged);
+        check(stream.read_rev(at[1]..).unwrap().find_map(Result::err), &purged);
+        check(stream.record(LogOffset(1)).err(), &purged);
+    }
+
+    // Without a handle, the stored name is used.
+    let last = log.stream("other").last_record().unwrap().unwrap().seq_id;
+    log.stream("other").purge(last).unwrap();
+    assert!(matches!(log.record(last), Err(Error::Purged { stream, .. }) if stream.name() == Some("other")));
 }

@@ -123,7 +123,7 @@ fn existing_target_is_rejected_and_empty_source_is_allowed() {
     for target in [1, 3, 4, 5, 7] {
         let result = log.stream(stream(1)).fork(stream(target), FIRST);
         assert!(
-            matches!(result, Err(Error::StreamExists { stream: id }) if id == stream(target)),
+            matches!(&result, Err(Error::StreamExists { stream: name }) if name.id() == stream(target)),
             "{result:?}"
         );
     }

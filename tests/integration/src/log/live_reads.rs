@@ -67,7 +67,7 @@ fn drain(reader: &mut Reader) -> Result<Vec<SeqId>> {
     for record in reader {
         match record {
             Ok(record) => kept.extend((record.stream == KEPT).then_some(record.seq_id)),
-            Err(Error::Purged { stream: PURGED, .. }) => {}
+            Err(Error::Purged { stream, .. }) if stream.id() == PURGED => {}
             Err(error) => return Err(error),
         }
     }

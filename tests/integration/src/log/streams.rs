@@ -36,11 +36,11 @@ fn names(log: &Log) -> Vec<(StreamId, String)> {
 }
 
 #[test]
-fn names_map_to_uuid_v5_and_uuids_to_themselves() {
+fn names_map_to_uuid_v5() {
     for (name, id) in [
         ("debian", "b7b02e18-91b9-5a1a-b756-3498f003aa7a"),
         ("default", "9eafecb8-3f29-56e4-b3de-24302068de41"),
-        ("7f000001-0000-4000-8000-00000000002a", "7f000001-0000-4000-8000-00000000002a"),
+        ("7f000001-0000-4000-8000-00000000002a", "a1557347-d9f9-5737-80b9-609c64729839"),
     ] {
         assert_eq!(StreamId::named(name).to_string(), id);
     }
@@ -83,12 +83,11 @@ fn name_persists_in_empty_log() {
 }
 
 #[test]
-fn invalid_names_are_rejected_and_uuids_are_not_stored() {
+fn invalid_names_are_rejected() {
     let storage = MemoryStorage::new();
     let log = open(&buffered_options(), &storage);
     assert!(matches!(log.admin().name_stream(""), Err(Error::OutOfRange { .. })));
     assert!(matches!(log.admin().name_stream(&"x".repeat(256)), Err(Error::Limit { .. })));
-    assert_eq!(log.admin().name_stream(&stream(7).to_string()).unwrap(), stream(7));
     assert_eq!(names(&log), []);
     let reader = buffered_options().open_storage_read_only(Arc::new(storage)).unwrap();
     assert!(matches!(reader.admin().name_stream("a"), Err(Error::ReadOnly)));

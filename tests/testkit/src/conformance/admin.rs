@@ -2,8 +2,10 @@
 
 use std::time::Duration;
 
-use stratalog::ingest::{Error, OperationRecord, SubmitOptions};
-use stratalog::{CompactOptions, Error as LogError, LogOffset, ProducerId, Retention, SeqId, StreamId};
+use stratalog::ingest::{Condition, Error, OperationRecord, PendingSubmit, SubmitOptions};
+use stratalog::{
+    CompactOptions, Error as LogError, LogOffset, ProducerId, Retention, SeqId, Start, StreamId, StreamName,
+};
 
 use super::support::*;
 use super::{Backend, TestResult};
@@ -63,6 +65,72 @@ pub(super) fn invalid_names_are_rejected(ingest: &Client) -> TestResult {
     assert_err!(ingest.admin().name_collection(""), Error::Log(LogError::OutOfRange { .. }));
     assert_err!(ingest.admin().name_collection(&"n".repeat(256)), Error::Log(LogError::Limit { .. }));
     ingest.admin().name_collection(&"n".repeat(255))?;
+    Ok(())
+}
+
+pub(super) fn names_that_resemble_ids_are_names(ingest: &Client) -> TestResult {
+    let digits = "d41d8cd98f00b204e9800998ecf8427e";
+    let id: StreamId = digits.parse()?;
+    let mut names: [StreamName; 4] =
+        [digits.into(), digits.to_uppercase().into(), id.to_string().into(), id.into()];
+    for name in &names {
+        assert_eq!(ingest.collection(name).append(&records(0..1))?.first_log_offset, LogOffset(1));
+    }
+    names.sort_by_key(StreamName::id);
+    let (listed, expected) = (ingest.collections()?, names.iter().map(|name| (name.id(), name.name())));
+    assert!(listed.iter().map(|entry| (entry.id, entry.name.as_deref())).eq(expected), "{listed:?}");
+    Ok(())
+}
+
+pub(super) fn errors_identify_collection_as_caller_did(ingest: &Client) -> TestResult {
+    let id = ingest.admin().name_collection("opened by ID")?;
+    for (name, shown) in [(StreamName::from("orders"), "\"orders\"".to_owned()), (id.into(), id.to_string())]
+    {
+        let check = |error: Option<Error>, expected: &str| {
+            let (message, expected) = (error.expect(expected).to_string(), expected.replace('@', &shown));
+            assert!(message.contains(&expected), "expected {expected}, found {message}");
+        };
+        let (orders, batch) = (ingest.collection(&name), records(0..3));
+        let at = assigned_seq_ids(orders.append(&batch)?);
+        let unwritten = |since| Condition::NoneWritten { ids: vec!["id 0".into()], since: LogOffset(since) };
+        for (condition, expected) in [
+            (Condition::NextOffset(LogOffset(1)), "append to stream @ failed"),
+            (unwritten(0), "write to collection @ failed"),
+            (unwritten(9), "the newest in collection @"),
+        ] {
+            let options = SubmitOptions::new().condition(condition);
+            check(orders.append_with(&batch, &options).err(), expected);
+            check(orders.submit_with(&batch, &options).and_then(PendingSubmit::wait).err(), expected);
+        }
+        check(orders.read_offsets(LogOffset(9)..).err(), "at most 4, the next log offset of stream @");
+        check(orders.continue_at(LogOffset(9)).err(), " @");
+        ingest.submit(1, 0..1)?;
+        check(ingest.collection(collection(1)).fork(&name, LogOffset(1)).err(), "stream @ already exists");
+
+        let cursor = orders.cursor("c");
+        check(cursor.rollback(at[0]).err(), "stream @ has no cursor");
+        cursor.advance(at[1])?;
+        check(cursor.advance(at[0]).err(), "of stream @: expected at least");
+        check(orders.purge(at[2]).err(), "cannot purge stream @");
+        cursor.open()?;
+        orders.cursor("c").rollback(at[0])?;
+        check(cursor.advance(at[2]).err(), "of stream @ was rolled back");
+
+        // Deleting a collection also deletes its stored name.
+        let (start, purged) = (|| Start::After(at[0]), "stream @ was purged");
+        let mut pull = orders.pull(start())?;
+        let deleter = orders.clone();
+        let options = fast_retries().start(start()).max_batch_records(1);
+        let subscription =
+            orders.subscribe(options, move |_| deleter.delete().map_err(Into::into).and(fail()))?;
+        ingest.wait_until_stopped(subscription.id())?;
+        check(subscription.status().last_error.map(|message| LogError::Invalid(message).into()), purged);
+        check(pull.next_batch(Some(crate::TIMEOUT)).err().map(Error::from), purged);
+        check(orders.pull(start()).err(), purged);
+        check(orders.subscribe(start(), |_| Ok(())).err(), purged);
+        check(orders.read(at[1]..).err(), purged);
+        check(orders.read_page(LogOffset(1), 1, 1).err(), purged);
+    }
     Ok(())
 }
 

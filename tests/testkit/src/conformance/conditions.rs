@@ -33,7 +33,7 @@ pub(super) fn offset_conflict_reports_both_offsets(ingest: &Client) -> TestResul
         assert_err!(
             ingest.submit_with(collection(1), &records(0..1), &at_offset(offset)),
             Error::Log(LogError::Conflict { stream, expected, next })
-                if (stream, expected, next) == (collection(1), LogOffset(offset), LogOffset(4))
+                if (stream.id(), expected, next) == (collection(1), LogOffset(offset), LogOffset(4))
         );
     }
     assert_eq!(ingest.status()?.newest_seq_id, at[3]);
@@ -61,7 +61,7 @@ pub(super) fn id_conflict_reports_latest_write(ingest: &Client) -> TestResult {
         assert_err!(
             upsert(ingest, "d", &none_written(&ids, since)),
             Error::IdConflict { stream, id, log_offset, seq_id }
-                if (stream, id.as_str(), log_offset, seq_id)
+                if (stream.id(), id.as_str(), log_offset, seq_id)
                     == (collection(1), "a", LogOffset(3), third)
         );
     }

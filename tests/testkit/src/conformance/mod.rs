@@ -320,6 +320,8 @@ cases! { $
         sizes_cover_unpurged_records
         names_survive_restart_but_not_deletion [restarts]
         invalid_names_are_rejected
+        names_that_resemble_ids_are_names
+        errors_identify_collection_as_caller_did
         last_sequence_tracks_producer
         seek_by_time_skips_purged_records
         retention_stops_at_cursors

@@ -270,7 +270,7 @@ pub(super) fn fork_shares_records_then_diverges(ingest: &Client) -> TestResult {
     assert_eq!(read_ids(ingest, 2, 3, 9)?.len(), 4);
     assert_err!(
         ingest.collection(collection(1)).fork(collection(2), LogOffset(1)),
-        Error::Log(LogError::StreamExists { stream }) if stream == collection(2)
+        Error::Log(LogError::StreamExists { stream }) if stream.id() == collection(2)
     );
     Ok(())
 }

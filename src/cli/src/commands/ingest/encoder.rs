@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use stratalog::ingest::parse_line;
-use stratalog::{Batch, StreamId};
+use stratalog::{Batch, StreamId, StreamName};
 
 use super::chunks::Chunk;
 use super::input::Location;
@@ -20,8 +20,8 @@ pub(crate) const MAX_RECORD_BYTES: usize = 64 << 20;
 #[derive(Debug)]
 pub(super) struct StreamBatch {
     pub(super) stream: StreamId,
-    /// The name of the collection, or its UUID.
-    pub(super) collection: String,
+    /// The name of the collection, unless it was given by ID.
+    pub(super) name: Option<String>,
     pub(super) batch: Batch,
     pub(super) checksum: RecordsChecksum,
     pub(super) first: Location,
@@ -33,16 +33,16 @@ pub(super) struct StreamBatch {
 pub(crate) struct Encoder {
     /// Whether `--collection` overrides the collection named by each line.
     fixed_collection: bool,
-    /// The most recent collection name and its stream ID.
-    last: (String, StreamId),
+    /// The most recent collection, as spelled and as parsed.
+    last: (String, StreamName),
     /// Whether any line had a field that the log assigns. Shared by all clones.
     saw_assigned_fields: Arc<AtomicBool>,
 }
 
 impl Encoder {
-    pub(crate) fn new(collection: Option<&str>) -> Self {
-        let first = collection.unwrap_or(collection::DEFAULT);
-        let last = (first.to_owned(), StreamId::named(first));
+    pub(crate) fn new(collection: Option<&StreamName>) -> Self {
+        let first = collection.cloned().unwrap_or_else(|| collection::DEFAULT.into());
+        let last = (collection::spell(&first), first);
         Encoder { fixed_collection: collection.is_some(), last, saw_assigned_fields: Arc::default() }
     }
 
@@ -81,10 +81,10 @@ impl Encoder {
         }
         if !self.fixed_collection && self.last.0 != collection {
             let validated =
-                parse::name(collection).map_err(|reason| invalid(format!("collection: {reason}")))?;
-            self.last = (validated, StreamId::named(collection));
+                parse::collection(collection).map_err(|reason| invalid(format!("collection: {reason}")))?;
+            self.last = (collection.to_owned(), validated);
         }
-        Ok(self.last.1)
+        Ok(self.last.1.id())
     }
 
     /// Encodes a chunk, starting a new batch whenever the collection changes.
@@ -107,8 +107,8 @@ impl Encoder {
                     let mut checksum = RecordsChecksum::default();
                     checksum.add(stream, &payload);
                     let (batch, first, last) = (Batch::one(&payload), location.clone(), location.clone());
-                    let collection = self.last.0.clone();
-                    batches.push(StreamBatch { stream, collection, batch, checksum, first, last });
+                    let name = self.last.1.name().map(str::to_owned);
+                    batches.push(StreamBatch { stream, name, batch, checksum, first, last });
                 }
             }
         }

@@ -160,7 +160,7 @@ fn collection_ends(args: &Args, log: &Ingest) -> Result<BTreeMap<StreamId, LogOf
             .map(|entry| (entry.id, entry.status.log_offsets.end))
             .collect());
     };
-    let stream = StreamId::named(name);
+    let stream = name.id();
     let end = log.collection(stream).stats()?.log_offsets.end;
     // A run can end between setting the first offset and writing its first batch.
     Ok([(stream, end.max(LogOffset(args.first_log_offset.unwrap_or(0))))].into())

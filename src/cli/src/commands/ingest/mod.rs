@@ -20,9 +20,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use stratalog::ingest::{Ingest, IngestOptions};
-use stratalog::{Durability, Log, LogOffset, Options, StreamId};
+use stratalog::{Durability, Log, LogOffset, Options, StreamName};
 
 use super::recover::RecoverySummary;
+use crate::collection::check_spelling;
 use crate::error::{CliError, Exit};
 use crate::formatting::quantity;
 use crate::output::{self, Output};
@@ -62,10 +63,10 @@ pub(crate) struct Args {
     files: Vec<OsString>,
     #[command(flatten)]
     pub(crate) log: LogFlag,
-    /// Collection for all records, by name or UUID; defaults to each line's "collection" field, or
+    /// Collection for all records, by name or as id:UUID; defaults to each line's "collection" field, or
     /// "default"
-    #[arg(long, value_name = "NAME|UUID", value_parser = parse::name)]
-    pub(crate) collection: Option<String>,
+    #[arg(long, value_name = "NAME", value_parser = parse::collection)]
+    collection: Option<StreamName>,
     /// Log offset of the first record, when migrating a collection that has no records in this log
     #[arg(long, value_name = "N", requires = "collection")]
     #[arg(value_parser = parse::positive, allow_negative_numbers = true)]
@@ -103,7 +104,7 @@ pub(crate) struct Args {
 pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
     let directory = args.log.target().directory()?;
     let names = args.names()?;
-    let encoder = Encoder::new(args.collection.as_deref());
+    let encoder = Encoder::new(args.collection.as_ref());
     let total_bytes = check_inputs(args, &names)?;
     let open_acks = |path: &PathBuf| {
         File::options().create(true).append(true).open(path).map_err(CliError::io("open", path))
@@ -114,6 +115,10 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
         Some(dir) => open(args, dir)?,
         None => connect(args)?,
     };
+    // Any name can be created, so this is only a warning.
+    if let Some(Err(warning)) = args.collection.as_ref().map(|name| check_spelling(&log, name)) {
+        output::note(warning);
+    }
     let load = Load::find(args, &log)?;
     output::note(format_args!("load ID {}", load.id));
     let template = match total_bytes {
@@ -127,7 +132,7 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
     let start = load.skip(&mut chunks, encoder.clone(), &progress)?;
     let skipped = start.records();
     if let (Some(first), Some(name), 0) = (args.first_log_offset, &args.collection, skipped) {
-        log.collection(StreamId::named(name)).continue_at(LogOffset(first))?;
+        log.collection(name).continue_at(LogOffset(first))?;
     }
 
     let (baseline, started) = (log.log().map(|local| local.stats().commits), Instant::now());

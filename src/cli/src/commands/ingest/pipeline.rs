@@ -157,7 +157,9 @@ impl<'a> Pipeline<'a> {
             self.load.begin(first.stream)?;
         }
         for batch in batches {
-            self.log.admin().name_collection(&batch.collection).map_err(|error| batch_error(batch, error))?;
+            if let Some(name) = &batch.name {
+                self.log.admin().name_collection(name).map_err(|error| batch_error(batch, error))?;
+            }
         }
         let mut pending = Vec::with_capacity(batches.len());
         for batch in batches {

@@ -6,12 +6,12 @@ use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
 use stratalog::ingest::MAX_PAYLOAD_BYTES;
-use stratalog::{LogOffset, SeqId, StreamId};
+use stratalog::{LogOffset, SeqId, StreamId, StreamName};
 
 use crate::error::{CliError, Exit};
 use crate::formatting::bytes;
 use crate::log_directory::sync_parent_dir;
-use crate::output;
+use crate::{output, parse};
 
 /// The initial size of the tail that is scanned when the file is opened.
 const WINDOW_BYTES: u64 = 1 << 20;
@@ -64,7 +64,7 @@ impl ConsumerFile {
     /// Fails on an I/O error, if the file is locked, or if it contains anything but records of `stream`.
     pub(super) fn open(
         path: &Path,
-        stream: StreamId,
+        stream: &StreamName,
         synced: Option<SeqId>,
     ) -> Result<(Self, Option<LastRecord>), CliError> {
         let io_error = |operation| CliError::io(operation, path);
@@ -78,7 +78,8 @@ impl ConsumerFile {
                 .help("omit --output to write to a pipe or terminal"));
         }
         let size = file.metadata().map_err(io_error("stat"))?.len();
-        let end = read_end(&mut file, size, stream, synced.unwrap_or_default()).map_err(io_error("read"))?;
+        let end =
+            read_end(&mut file, size, stream.id(), synced.unwrap_or_default()).map_err(io_error("read"))?;
         let end = end.map_err(|content| {
             let message = format!("not a `subscribe` output file for stream {stream}: found {content}");
             file_error(Exit::Failed, &message).help("nothing was changed; choose a different --output file")
@@ -156,7 +157,7 @@ fn read_lines(
     while lines.by_ref().take(MAX_LINE_BYTES).read_until(b'\n', &mut text)? > 0 {
         let line: Option<Line> = text.strip_suffix(b"\n").and_then(|text| serde_json::from_slice(text).ok());
         match (line, end.last.as_ref()) {
-            (Some(line), _) if StreamId::named(&line.collection) != stream => {
+            (Some(line), _) if parse::collection(&line.collection).map(|name| name.id()) != Ok(stream) => {
                 return Ok(Some(Err(format!("a record of collection {}", line.collection))));
             }
             (Some(line), None) if !covers_unsynced(&line) => return Ok(None),
@@ -231,7 +232,7 @@ mod tests {
     fn open_detects_hole_in_large_batch() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("out");
-        let open = || ConsumerFile::open(&path, StreamId::named("a"), None).unwrap();
+        let open = || ConsumerFile::open(&path, &"a".into(), None).unwrap();
         let mut output = open().0;
         let text = "x".repeat(10_000);
         for n in 1..=500 {

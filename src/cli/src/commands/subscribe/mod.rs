@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use stratalog::ingest::Ingest;
-use stratalog::{Error, Log, Record, SeqId, StreamId};
+use stratalog::{Error, Log, Record, SeqId, StreamName};
 
 use crate::collection::Names;
 use crate::error::{CliError, Exit};
@@ -33,9 +33,9 @@ use consumer_file::ConsumerFile;
 pub(crate) struct Args {
     #[command(flatten)]
     pub(crate) log: LogOperand,
-    /// The collection, by name or UUID
-    #[arg(long, value_name = "NAME|UUID", value_parser = parse::name)]
-    pub(crate) collection: String,
+    /// The collection, by name or as id:UUID
+    #[arg(long, value_name = "NAME", value_parser = parse::collection)]
+    collection: StreamName,
     /// Start after this durable cursor, and advance it
     #[arg(long, value_name = "NAME", conflicts_with = "from", value_parser = parse::name)]
     cursor: Option<String>,
@@ -93,7 +93,7 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
 }
 
 fn subscribe(args: &Args, log: &Ingest, stop: &StopSignal, out: &mut Output) -> Result<(), CliError> {
-    let stream = StreamId::named(&args.collection);
+    let stream = &args.collection;
     // While this process holds the write lock, no records or collections can appear.
     let holds_lock = args.cursor.is_some() && log.log().is_some();
     let status = match holds_lock {
@@ -101,7 +101,7 @@ fn subscribe(args: &Args, log: &Ingest, stop: &StopSignal, out: &mut Output) -> 
         false => collection::note_if_unknown(log, &args.collection, args.log.target().location)?,
     };
     let cursor =
-        args.cursor.as_deref().map(|name| start::load_cursor(log, stream, &status, name)).transpose()?;
+        args.cursor.as_deref().map(|name| start::load_cursor(log, stream.id(), &status, name)).transpose()?;
     let (sink, last) = match &args.output {
         None => (Sink::Stdout(out), None),
         Some(path) => {
@@ -114,7 +114,7 @@ fn subscribe(args: &Args, log: &Ingest, stop: &StopSignal, out: &mut Output) -> 
     let reader = RecordReader::open(log, Some(stream), start, args.to.map(SeqId))?;
     // Create the cursor only after validation, or a rejected consumer would block purges.
     if let Some(cursor) = &cursor {
-        start::persist_cursor(log, cursor, last.as_ref())?;
+        start::persist_cursor(log, stream, cursor, last.as_ref())?;
     }
     let formatter = RecordFormatter::new(args.raw, Names::load(log, Some(&args.collection))?);
     Subscriber {
@@ -141,7 +141,7 @@ enum Sink<'a> {
 struct Subscriber<'a> {
     args: &'a Args,
     log: &'a Ingest,
-    stream: StreamId,
+    stream: &'a StreamName,
     stop: &'a StopSignal,
     holds_lock: bool,
     reader: RecordReader,

@@ -3,13 +3,13 @@
 use std::path::Path;
 
 use stratalog::ingest::{CollectionStatus, Ingest};
-use stratalog::{Cursor, Error, LogOffset, SeqId, StreamId};
+use stratalog::{Cursor, Error, LogOffset, SeqId, StreamId, StreamName};
 
 use super::Args;
 use super::consumer_file::LastRecord;
 use crate::error::{CliError, Exit};
 use crate::reader::Start;
-use crate::{log_directory, output};
+use crate::{collection, log_directory, output};
 
 /// Returns the named cursor, or an unsaved one at the purge point if it does not exist.
 pub(super) fn load_cursor(
@@ -31,16 +31,17 @@ fn purge_point(status: &CollectionStatus) -> (SeqId, LogOffset) {
 /// because a crash can leave it behind the output file.
 pub(super) fn persist_cursor(
     log: &Ingest,
+    stream: &StreamName,
     cursor: &Cursor,
     last: Option<&LastRecord>,
 ) -> stratalog::Result<()> {
-    let Cursor { stream, name, .. } = cursor;
-    let opened = log.collection(*stream).cursor(name).open()?;
+    let name = &cursor.name;
+    let opened = log.collection(stream).cursor(name).open()?;
     if opened.seq_id < cursor.seq_id {
-        return Err(Error::CursorReset { stream: *stream, cursor: name.clone() });
+        return Err(Error::CursorReset { stream: stream.clone(), cursor: name.clone() });
     }
     let Some(last) = last.filter(|last| last.seq_id > opened.seq_id) else { return Ok(()) };
-    match log.collection(*stream).cursor(name).advance(last.seq_id).map_err(Error::from) {
+    match log.collection(stream).cursor(name).advance(last.seq_id).map_err(Error::from) {
         Ok(_) => output::note(format_args!(
             "moved cursor {name:?} from SeqId {} to {}, where the output ends; to deliver those records \
              again, roll it back and use a new --output file",
@@ -61,7 +62,7 @@ pub(super) fn resolve(
     cursor: Option<&Cursor>,
     last: Option<&LastRecord>,
 ) -> Result<Start, CliError> {
-    let (stream, newest) = (StreamId::named(&args.collection), status.committed);
+    let (stream, newest) = (&args.collection, status.committed);
     if let Some(last) = last {
         log.collection(stream).log_offset_at(last.seq_id).map_err(|error| match error.into() {
             error @ (Error::Diverged { .. } | Error::NotCommitted { .. }) => CliError::failed(format!(
@@ -122,7 +123,10 @@ fn check_gap(
     let mut error = CliError::failed(message);
     if purged_offset < cursor.log_offset {
         let to = end.max(purged_seq_id);
-        let rollback = format!("cursors --collection {} --rollback {name} --to {to}", args.collection);
+        let rollback = format!(
+            "cursors --collection {} --rollback {name} --to {to}",
+            collection::spell(&args.collection)
+        );
         error = error.suggest(rollback, "delivers them again");
     }
     if purged_offset > last.log_offset {

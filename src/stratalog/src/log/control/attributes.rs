@@ -36,13 +36,13 @@ impl AttributeWriter {
         flush::sync_all(&self.appender)
     }
 
-    /// Stores the name of the stream [`StreamId::named(name)`](StreamId::named), unless it is a UUID.
+    /// Stores the name of the stream [`StreamId::named(name)`](StreamId::named).
     pub(crate) fn name_stream(&self, name: &str) -> Result<StreamId> {
         check_stream_name(name)?;
         self.appender.check_running()?;
         let stream = StreamId::named(name);
         let is_stored = self.metadata.read().attributes().get(stream, NAME_KEY) == Some(name.as_bytes());
-        if !is_stored && name.parse::<StreamId>().is_err() {
+        if !is_stored {
             if self.appender.is_volume_full() {
                 // Every rejected append can bring a new name, so names may not use the reserved disk space.
                 drop(full_volume::resume_appends(&self.appender, 0)?);

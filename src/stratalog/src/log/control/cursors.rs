@@ -72,7 +72,8 @@ impl Cursors {
         self.check_update(name, to)?;
         let _guards = (metadata.lock_cursors_exclusive(), metadata.lock_purges());
         let (current, _) = check_generation(metadata, stream, name, expected)?;
-        let current = current.ok_or_else(|| Error::CursorNotFound { stream, name: name.to_owned() })?;
+        let current =
+            current.ok_or_else(|| Error::CursorNotFound { stream: stream.into(), name: name.to_owned() })?;
         let to = if to.0 > current.seq {
             return Err(Error::cursor_direction(stream, name, SeqId(current.seq), to));
         } else if to.0 == current.seq {

@@ -34,7 +34,7 @@ pub(crate) fn fork(
     let _guards = (metadata.lock_cursors_shared(), metadata.lock_purges());
     let has_cursors = metadata.read().slowest_cursor(&target).is_some();
     if source == target || has_cursors || appender.last_assigned_offset(target) > 0 {
-        return Err(Error::StreamExists { stream: target });
+        return Err(Error::StreamExists { stream: target.into() });
     }
     let start = fork_start(metadata, records, source, from)?;
     let controls = fork_records(metadata, source, target, start)?;

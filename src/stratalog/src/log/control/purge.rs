@@ -37,7 +37,7 @@ impl Purger {
             self.metadata.read().slowest_cursor(&stream).map(|(name, point)| (name.to_owned(), point));
         if let Some((cursor, point)) = slowest.filter(|(_, point)| point.seq < upto.0) {
             return Err(Error::BlockedByCursor {
-                stream,
+                stream: stream.into(),
                 cursor,
                 current: SeqId(point.seq),
                 requested: upto,

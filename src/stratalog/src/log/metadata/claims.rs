@@ -238,7 +238,9 @@ impl<'a> ClaimedCursor<'a> {
     }
 
     fn existing(&self, state: CursorState) -> Result<Cursor> {
-        state.cursor.ok_or_else(|| Error::CursorNotFound { stream: self.stream, name: self.name.to_owned() })
+        state
+            .cursor
+            .ok_or_else(|| Error::CursorNotFound { stream: self.stream.into(), name: self.name.to_owned() })
     }
 
     fn reset_error(&self) -> Error {

@@ -160,6 +160,12 @@ impl Metadata {
         let slowest = self.control.read().slowest_cursor(&stream).map(|(_, point)| point);
         let past_cursor = slowest.is_some_and(|slowest| slowest.seq < upto.seq);
         let (seq_id, log_offset) = (SeqId(upto.seq), LogOffset(upto.log_offset));
+        // A reader of the whole log has no handle that could supply the name.
+        let stream =
+            match self.control.read().attributes().get(stream, attributes::NAME_KEY).map(str::from_utf8) {
+                Some(Ok(name)) if StreamId::named(name) == stream => name.into(),
+                _ => stream.into(),
+            };
         Error::Purged { stream, seq_id, log_offset, past_cursor }
     }
 

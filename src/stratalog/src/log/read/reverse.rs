@@ -8,7 +8,7 @@ use std::ops::{Bound, Range, RangeBounds};
 use std::sync::Arc;
 
 use crate::error::{Error, Result};
-use crate::ids::{LogOffset, SeqId, StreamId};
+use crate::ids::{LogOffset, SeqId, StreamId, StreamName};
 use crate::log::read::lookup::log_offset_at;
 use crate::log::read::reader::{Reader, bounds};
 use crate::log::read::source::RecordSource;
@@ -26,6 +26,7 @@ const MAX_CHUNK_BYTES: usize = 1 << 20;
 pub struct ReverseReader {
     source: Arc<RecordSource>,
     stream: StreamId,
+    name: StreamName,
     /// The log offsets that have yet to be loaded.
     offsets: Range<u64>,
     /// The SeqIds that those records can have.
@@ -42,10 +43,11 @@ pub struct ReverseReader {
 impl ReverseReader {
     pub(crate) fn new(
         source: &Arc<RecordSource>,
-        stream: StreamId,
+        name: &StreamName,
         range: &impl RangeBounds<SeqId>,
     ) -> Result<Self> {
         start::check_seq_ids(source, range)?;
+        let stream = name.id();
         let last = source.committed_stream(stream).map(|state| state.end()).unwrap_or_default();
         let (first_seq, end_seq) = bounds(range, |seq_id| seq_id.0);
         let purged = source.metadata.purge_point(stream);
@@ -63,6 +65,7 @@ impl ReverseReader {
         Ok(ReverseReader {
             source: Arc::clone(source),
             stream,
+            name: name.clone(),
             offsets: first..end.min(last.log_offset + 1),
             seq_ids: first_seq..end_seq.min(last.seq + 1),
             has_start: range.start_bound() != Bound::Unbounded,
@@ -149,7 +152,7 @@ impl Iterator for ReverseReader {
             }
             self.is_finished = true;
             if self.has_start && self.offsets.start <= purged.log_offset {
-                return Some(Err(self.source.metadata.purged_error(self.stream, purged)));
+                return Some(Err(self.source.metadata.purged_error(self.stream, purged).named(&self.name)));
             }
         }
         None

@@ -405,6 +405,7 @@ impl Appender {
             return Ok(original);
         }
         state.check_conditions(stream, options, self.options.max_producers)?;
+        let stream = stream.id();
         self.request_witness(state);
         let (stamp, new_salt) = (self.stamp(), || self.new_salt());
         if let Some(name) = name.filter(|_| !state.names_in_flight.contains_key(&stream)) {
@@ -669,7 +670,7 @@ impl Appender {
         Cancellation::check_current()?;
         state.check_conditions(append.stream, append.options, self.options.max_producers)?;
         self.request_witness(state);
-        state.stage_direct(append.stream, append.batch, self.stamp())
+        state.stage_direct(append.stream.id(), append.batch, self.stamp())
     }
 
     /// Leads the commit of a single frame that needs no sync.

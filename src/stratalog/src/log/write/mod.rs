@@ -22,7 +22,7 @@ use crate::batch::Batch;
 use crate::error::{Error, Result};
 use crate::format::RECORD_ENTRY_BYTES;
 use crate::format::control::PRODUCER_SEQUENCE_BYTES;
-use crate::ids::{LogOffset, ProducerId, SeqId, StreamId};
+use crate::ids::{LogOffset, ProducerId, SeqId, StreamName};
 use crate::log::deferred::in_waker;
 use crate::log::write::completion::Ticket;
 use crate::log::write::group_commit::Appender;
@@ -32,7 +32,7 @@ use crate::sync::atomic::{AtomicBool, Ordering};
 /// The arguments of an append.
 #[derive(Debug)]
 pub(crate) struct Append<'a> {
-    pub(crate) stream: StreamId,
+    pub(crate) stream: &'a StreamName,
     /// The name of the stream, unless it is known to be stored.
     pub(crate) name: Option<&'a str>,
     pub(crate) batch: &'a Batch,

@@ -16,7 +16,7 @@ use crate::format::control::{
 };
 use crate::format::frame::{self, FrameHeader, Kind, RecordEntry};
 use crate::format::{DATA_START, FRAME_HEADER_BYTES, MIN_SEGMENT_BYTES};
-use crate::ids::{LogOffset, ProducerId, SeqId, StreamId};
+use crate::ids::{LogOffset, ProducerId, SeqId, StreamId, StreamName};
 use crate::log::files::allocator::{self, CapacityPlan};
 use crate::log::metadata::Metadata;
 use crate::log::metadata::producers::Producers;
@@ -379,7 +379,7 @@ impl WriteState {
             .ok_or(Error::StaleSequence { producer, last: last.id.sequence, found: sequence })?;
         // The count alone differs if a repair has removed some of the original's records.
         if (entry.stream, entry.count as usize, entry.id.checksum)
-            != (append.stream, append.batch.len(), append.batch.checksum())
+            != (append.stream.id(), append.batch.len(), append.batch.checksum())
             || entry.first_log_offset <= metadata.read().purged.last_deleted(&entry.stream)
         {
             return Err(Error::SequenceReused { producer, sequence });
@@ -391,7 +391,7 @@ impl WriteState {
     /// Checks the conditions in `options`, and that the batch is its producer's next.
     pub(crate) fn check_conditions(
         &self,
-        stream: StreamId,
+        stream: &StreamName,
         options: &AppendOptions,
         max_producers: u64,
     ) -> Result<()> {
@@ -399,9 +399,9 @@ impl WriteState {
             self.sequencer.producers.check_next(producer, sequence, max_producers)?;
         }
         if let Some(expected) = options.first_log_offset {
-            let next = LogOffset(self.sequencer.streams.next_log_offset(&stream));
+            let next = LogOffset(self.sequencer.streams.next_log_offset(&stream.id()));
             if next != expected {
-                return Err(Error::Conflict { stream, expected, next });
+                return Err(Error::Conflict { stream: stream.into(), expected, next });
             }
         }
         Ok(())
@@ -447,7 +447,7 @@ impl WriteState {
     ) -> Result<Option<(LogOffset, Ticket)>> {
         let previous = self.sequencer.streams.find(&target);
         if previous.is_some_and(|state| state.next_log_offset > 1) {
-            return Err(Error::StreamExists { stream: target });
+            return Err(Error::StreamExists { stream: target.into() });
         }
         let parts = controls.iter().take_while(|control| matches!(control, Control::Fork(_)));
         let count = parts.clone().count();

@@ -9,7 +9,7 @@ use std::task::Waker;
 
 use crate::batch::Batch;
 use crate::error::Result;
-use crate::ids::StreamId;
+use crate::ids::StreamName;
 use crate::log::cancellation::Cancellation;
 use crate::log::write::completion::Ticket;
 use crate::log::write::staging::WriteState;
@@ -29,7 +29,7 @@ impl WaitingBatches {
     pub(super) fn push(&mut self, append: &Append<'_>, is_submitted: bool) -> Arc<Place> {
         let place = Arc::new(Place { key: self.next_key, outcome: OnceLock::new(), waker: Mutex::default() });
         let waiting = WaitingBatch {
-            stream: append.stream,
+            stream: append.stream.clone(),
             name: append.name.map(Box::from),
             batch: append.batch.clone(),
             options: *append.options,
@@ -69,7 +69,7 @@ impl WaitingBatches {
 /// An append that owns its arguments.
 #[derive(Debug)]
 pub(super) struct WaitingBatch {
-    stream: StreamId,
+    stream: StreamName,
     name: Option<Box<str>>,
     batch: Batch,
     options: AppendOptions,
@@ -80,7 +80,12 @@ pub(super) struct WaitingBatch {
 
 impl WaitingBatch {
     pub(super) fn append(&self) -> Append<'_> {
-        Append { stream: self.stream, name: self.name.as_deref(), batch: &self.batch, options: &self.options }
+        Append {
+            stream: &self.stream,
+            name: self.name.as_deref(),
+            batch: &self.batch,
+            options: &self.options,
+        }
     }
 
     /// Tells the owner that the batch was staged or rejected. The caller must see to it that the staged group

@@ -15,6 +15,7 @@ import time
 from contextlib import closing
 from pathlib import Path
 from typing import Any
+from uuid import UUID
 
 from chromadb.config import Settings
 from chromadb.db.impl.sqlite import SqliteDB
@@ -108,7 +109,7 @@ def open_store(settings: Settings, db: SqliteDB, max_batch_records: int) -> _nat
             cursor.execute("UPDATE max_seq_id SET seq_id = 0")  # These positions belong to another log.
             write_guard(cursor)
         (applied,) = cursor.execute("SELECT COALESCE(MAX(seq_id), 0) FROM max_seq_id").fetchone()
-        collections = {row[0] for row in cursor.execute("SELECT id FROM collections").fetchall()}
+        collections = {UUID(row[0]) for row in cursor.execute("SELECT id FROM collections").fetchall()}
     store = _native.Store.open(log_dir, False, options)
     try:
         _check_not_behind(directory, store, applied)
@@ -121,7 +122,7 @@ def open_store(settings: Settings, db: SqliteDB, max_batch_records: int) -> _nat
     return store
 
 
-def record_counts(store: _native.Store) -> dict[str, int]:
+def record_counts(store: _native.Store) -> dict[UUID, int]:
     """Return the number of unpurged records in each non-empty stream."""
     return {stream: end - first for stream, _, _, first, end in store.streams() if end > first}
 

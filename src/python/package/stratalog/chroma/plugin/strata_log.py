@@ -112,7 +112,7 @@ class StrataLog(Producer, Consumer):
         batch = CODEC.batch(embeddings)
         self._check_no_lists(collection_id, embeddings)
         try:
-            first, _, count = store.append(collection_id, batch)
+            first, _, count = store.append(_stream(collection_id), batch)
         except BatchSizeError as error:
             raise BatchSizeExceededError(str(error)) from error
         self._check_segments(collection_id, "this write was stored but may not be visible")
@@ -133,11 +133,11 @@ class StrataLog(Producer, Consumer):
         store = self._store()
         upto = self._watermarks.poll(collection_id)
         if upto is not None:
-            store.purge(collection_id, upto - 1)
+            store.purge(_stream(collection_id), upto - 1)
 
     @override
-    def delete_log(self, collection_id: UUID | str) -> None:  # Chroma's database passes a string.
-        self._store().delete(collection_id)
+    def delete_log(self, collection_id: UUID | str) -> None:
+        self._store().delete(_stream(collection_id))
         if self._log is not None:
             self._log.erase_purged()
 
@@ -165,7 +165,7 @@ class StrataLog(Producer, Consumer):
         options = {"end": end, "id": str(id), "inline": True} | ({"max_attempts": 1} if is_segment else {})
         while True:
             try:
-                store.subscribe(collection_id, deliver, options | {"start": position})
+                store.subscribe(_stream(collection_id), deliver, options | {"start": position})
                 break
             except PurgedError as error:
                 # min_seqid() means the oldest remaining record, but a segment also needs the purged ones.
@@ -176,7 +176,7 @@ class StrataLog(Producer, Consumer):
                 position = error.seq_id
         self._subscriptions[id] = collection_id
         try:
-            store.deliver(collection_id)  # Backfill now, because Chroma queries the segment next.
+            store.deliver(_stream(collection_id))  # Backfill now, because Chroma queries the segment next.
             if is_segment:
                 self._segments.setdefault(collection_id, set()).add(id)
                 self._check_segments(collection_id, "it cannot be used")
@@ -202,7 +202,7 @@ class StrataLog(Producer, Consumer):
 
     def counts(self) -> dict[UUID, int]:
         """Return the number of unpurged records in each non-empty collection."""
-        return {UUID(stream): count for stream, count in record_counts(self._store()).items()}
+        return record_counts(self._store())
 
     def _unsubscribe_all(self) -> None:
         for subscription in list(self._subscriptions):
@@ -284,3 +284,8 @@ def _save_without_seq_ids(segment: Any) -> None:
         persist(index)
 
     segment._persist = save
+
+
+def _stream(collection_id: UUID | str) -> UUID:
+    """Chroma sometimes passes an ID as a string, which the log would take for a name."""
+    return UUID(collection_id) if isinstance(collection_id, str) else collection_id

@@ -24,7 +24,7 @@ use crate::format::checkpoint::StreamState;
 use crate::format::control::Point;
 use crate::format::frame::Kind;
 use crate::format::{ALIGNMENT, DATA_START, FormatError};
-use crate::ids::{LogOffset, SeqId, StreamId};
+use crate::ids::{LogOffset, SeqId, StreamId, StreamName};
 use crate::log::metadata::control_state::StreamPart;
 use crate::log::read::locate::locate;
 use crate::log::read::lookup::read_record;
@@ -67,6 +67,8 @@ use crate::sync::Instant;
 pub struct Reader {
     source: Arc<RecordSource>,
     scope: Scope,
+    /// The stream, as errors identify it.
+    name: Option<StreamName>,
     /// The next SeqId to return. For a stream reader, this is a lower bound.
     next_seq: u64,
     /// The exclusive end of the range.
@@ -174,11 +176,16 @@ impl Reader {
         reader.skip_to(first)
     }
 
+    pub(crate) fn named(self, name: &StreamName) -> Self {
+        Reader { name: Some(name.clone()), ..self }
+    }
+
     fn new(source: Arc<RecordSource>, scope: Scope, next_seq: u64, end_seq: u64) -> Self {
         let segments = source.store.segments();
         Reader {
             source,
             scope,
+            name: None,
             next_seq,
             end_seq,
             segments,
@@ -279,7 +286,8 @@ impl Reader {
     /// See [`next_record`](Self::next_record).
     #[inline]
     pub fn next_ref(&mut self) -> Result<Option<RecordRef<'_>>> {
-        let has_record = self.is_up_to_date() && self.try_consume() || self.advance()?;
+        let has_record = self.is_up_to_date() && self.try_consume()
+            || self.advance().map_err(|error| self.name.iter().fold(error, Error::named))?;
         Ok(if has_record { self.current_record() } else { None })
     }
 
