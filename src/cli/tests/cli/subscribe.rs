@@ -37,7 +37,7 @@ fn holds_back_records_until_a_buffered_writer_syncs() {
 
     let tmp = TestDir::new();
     let dir = tmp.arg("log");
-    let options = Options::new().durability(Durability::Buffered(None)).maintenance(Maintenance::Caller);
+    let options = Options::new().durability(Durability::BUFFERED).maintenance(Maintenance::Caller);
     let log = options.open(tmp.path("log")).unwrap();
     log.stream("a").append(["synced"]).unwrap();
     log.sync().unwrap();

@@ -276,7 +276,7 @@ class StrataLog(Producer, Consumer):
 
 def _save_without_seq_ids(segment: Any) -> None:
     """A vector index saves each record's SeqId. Nothing uses it, but the default client parses it as 32 bits."""
-    index = weakref.proxy(segment)
+    index: Any = weakref.proxy(segment)
     persist = type(segment)._persist
 
     def save() -> None:
