@@ -106,7 +106,9 @@ fn purge(c: &mut Criterion) {
         group.bench_function(format!("segments={segments}"), |b| {
             iter_timed(b, || {
                 log.fill(&batch, scaled(segments * SEGMENT_BYTES, 0) / batch.frame_bytes() as u64 + 1, 1);
-                time(|| log.stream(stream(0)).purge(log.committed()).unwrap())
+                time(|| {
+                    log.stream(stream(0)).purge(log.committed()).and_then(|_| log.run_maintenance()).unwrap()
+                })
             });
         });
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use prost::Message as _;
 use prost_types::FileDescriptorSet;
-use stratalog::{ErrorKind, LogOffset};
+use stratalog::{ErrorKind, LogOffset, StreamId};
 use stratalog_proto::DESCRIPTORS;
 use stratalog_service::v1::locate_request::At;
 use stratalog_service::v1::read_request::Start;
@@ -118,7 +118,6 @@ async fn malformed_messages_are_harmless(count: usize) {
         let path = &methods[n % methods.len()];
         let message = random_message(&mut rng);
         if let Err(status) = call(&channel, path, Request::new(message.clone())).await {
-            // A random log ID is correctly reported as a different log.
             let is_expected = !matches!(status.code(), Code::Unknown | Code::Unavailable | Code::DataLoss);
             assert!(
                 is_expected && !status.message().contains("internal error"),
@@ -161,7 +160,8 @@ async fn continue_cannot_exhaust_seq_ids() {
         );
     }
     for next in EXTREMES {
-        let error = service.ingest.collection(new_id()).continue_at(LogOffset(next)).unwrap_err();
+        let error =
+            service.ingest.collection(StreamId::from_u128(1)).continue_at(LogOffset(next)).unwrap_err();
         assert_eq!(error.kind(), ErrorKind::InvalidArgument, "{error}");
     }
     assert_eq!(service.ingest.status().unwrap().newest_seq_id.0, 0);

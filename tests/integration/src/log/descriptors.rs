@@ -159,6 +159,7 @@ fn purge_does_not_keep_segments_open() {
     let log = options.open(dir.path()).unwrap();
     let before = open_files(dir.path()).len();
     log.stream(stream(1)).purge(log.committed()).unwrap();
+    log.run_maintenance().unwrap();
     let after = open_files(dir.path()).len();
     assert!(after < before + 50, "{before} open files before the purge, {after} after it");
 }

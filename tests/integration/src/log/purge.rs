@@ -181,6 +181,7 @@ fn follower_sees_purges() {
     let mut slow_reader = reader.reader(..).unwrap();
     assert_eq!(slow_reader.next_record().unwrap().unwrap().seq_id, SeqId(1));
     log.stream(stream(1)).purge(SeqId(60)).unwrap();
+    log.run_maintenance().unwrap();
     // The reader skips the segments that were removed and still returns the live records.
     let rest: Vec<u64> = slow_reader.map(|record| record.unwrap().seq_id.0).collect();
     assert!(rest.ends_with(&[61, 62, 63]), "{rest:?}");

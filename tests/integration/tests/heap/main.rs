@@ -147,6 +147,7 @@ fn repeated_fill_and_purge_uses_constant_space() {
         after_fill.push(disk_usage(directory.path()));
         log.stream(stream(u128::from(round % 3))).cursor("consumer").advance(last.unwrap()).unwrap();
         log.stream(stream(u128::from(round % 3))).purge_consumed().unwrap();
+        log.run_maintenance().unwrap();
         after_purge.push(disk_usage(directory.path()));
         heap_sizes.push(heap_bytes());
     }
