@@ -74,6 +74,8 @@ impl Engine {
         scanned_bytes: u64,
         tail: Option<ScanStart>,
     ) -> Self {
+        #[cfg(not(shuttle))]
+        crate::sync::claim_parking_table();
         let (store, metadata) = (Arc::new(store), Arc::new(metadata));
         let checkpoint = CheckpointTrigger::new(options.checkpoint_bytes, scanned_bytes);
         let signals = Arc::new(Signals { maintenance: Task::default(), checkpoint });
@@ -181,9 +183,12 @@ impl Engine {
         self.appender.check_process()?;
         deferred::check_not_in_waker()?;
         let _closing = self.closing.lock();
-        if self.reclaimer.has_deferred() {
-            // This may be the committer's thread, so nothing may be left to the committer.
-            committer::stop(&self.appender);
+        if self.reclaimer.has_deferred() && self.appender.check_running().is_ok() {
+            // The committer cannot wait for itself. Other threads need it while the log accepts appends, because
+            // without it a leader commits groups for as long as they keep coming.
+            if self.appender.committer.is_running_here() {
+                committer::stop(&self.appender);
+            }
             // Short sessions would otherwise never free a segment. The next one retries after an error.
             let _ = self.reclaimer.free_dead_segments();
         }

@@ -507,6 +507,7 @@ impl Log {
     ///
     /// This takes constant time unless a segment has been added or removed since the last call, so it suits a
     /// check before every append. [`disk_usage`](crate::Admin::disk_usage) also counts indexes and preallocated space.
+    /// A segment of an earlier session may count with the whole size of its file.
     ///
     /// # Errors
     ///

@@ -229,6 +229,11 @@ impl Task {
         self.0.stopped.load(Ordering::SeqCst)
     }
 
+    /// Returns whether the calling thread is running the task.
+    pub(crate) fn is_running_here(&self) -> bool {
+        matches!(self.0.state.lock().phase, Phase::Running { thread, .. } if thread == thread::current().id())
+    }
+
     /// Stops the task, waits for a run on another thread to finish, and drops the work.
     pub(crate) fn join(&self) {
         self.stop();

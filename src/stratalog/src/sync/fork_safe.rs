@@ -11,17 +11,20 @@ use std::{process, thread};
 
 pub(crate) use parking_lot::{RwLockReadGuard, RwLockWriteGuard};
 
-/// Parks until the lock is free, or polls it if an ancestor process has used the table. Unlocking uses the
+/// Keeps this process's descendants from using the table. Returns `false` if an ancestor has done so first.
+///
+/// Opening a log calls this, because the application's own threads may be parked even if the log's never are.
+pub(crate) fn claim_parking_table() -> bool {
+    static OWNER: AtomicU32 = AtomicU32::new(0);
+    let pid = process::id();
+    OWNER.compare_exchange(0, pid, Ordering::SeqCst, Ordering::SeqCst).err().is_none_or(|owner| owner == pid)
+}
+
+/// Parks until the lock is free, or polls it if an ancestor process has claimed the table. Unlocking uses the
 /// table only if a thread is parked.
 #[cold]
 fn lock_contended<G>(lock: impl FnOnce() -> G, try_lock: impl Fn() -> Option<G>) -> G {
-    static TABLE_OWNER: AtomicU32 = AtomicU32::new(0);
-    let pid = process::id();
-    if TABLE_OWNER
-        .compare_exchange(0, pid, Ordering::SeqCst, Ordering::SeqCst)
-        .err()
-        .is_none_or(|owner| owner == pid)
-    {
+    if claim_parking_table() {
         return lock();
     }
     let start = Instant::now();

@@ -15,7 +15,9 @@ mod scheduled;
 pub(crate) use ordered::{Layer, OrderedMutex, OrderedMutexGuard, OrderedRwLock, Rank};
 
 #[cfg(not(shuttle))]
-pub(crate) use fork_safe::{Condvar, Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
+pub(crate) use fork_safe::{
+    Condvar, Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard, claim_parking_table,
+};
 #[cfg(not(shuttle))]
 pub(crate) use gate::Gate;
 #[cfg(not(shuttle))]

@@ -1,10 +1,10 @@
 //! Tests that common calls touch few segments, however many the log has.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
 
 use stratalog::storage::{Access, DiskStorage, MemoryStorage, Storage};
-use stratalog::{Durability, Log, LogOffset};
+use stratalog::{Durability, Error, Log, LogOffset, Options, ReadMode, Stream};
 use testkit::wrapped::{HookedStorage, no_hook};
 use testkit::{manual_options, open, segment_names};
 
@@ -65,6 +65,18 @@ fn records_of_a_rarely_written_stream_are_found_repeatedly() {
 }
 
 #[test]
+fn records_before_a_missing_file_can_be_read() {
+    let storage = long_log();
+    let busy = open(&manual_options(), &storage).stream("busy");
+    segment_names(&storage)[4..100].iter().for_each(|name| storage.remove(name).unwrap());
+    assert_eq!(busy.record(LogOffset(2)).unwrap().unwrap().payload[0], 2);
+    let mut reader = busy.read(..).unwrap();
+    assert!(reader.by_ref().take(4).map(|record| record.unwrap().payload[0]).eq(1..=4));
+    assert!(matches!(reader.next_record(), Err(Error::Io { .. })));
+    assert!(matches!(busy.record(LogOffset(5)), Err(Error::Io { .. })));
+}
+
+#[test]
 fn size_and_next_offset_follow_appends_and_purges_without_io() {
     static CALLS: AtomicUsize = AtomicUsize::new(0);
     let count = |_: &str, _: &str| Ok(_ = CALLS.fetch_add(1, Ordering::Relaxed));
@@ -95,6 +107,27 @@ fn buffered_purge_leaves_its_segments_to_maintenance_or_close() {
         finish(&log).unwrap();
         assert_eq!((log.durable(), segment_names(&storage).len()), (log.committed(), 5));
     }
+}
+
+#[test]
+fn close_after_a_buffered_purge_does_not_wait_for_appends_to_end() {
+    static BUSY: Mutex<Option<Stream>> = Mutex::new(None);
+    // Every write submits another batch, so the log is never idle until it refuses one.
+    let submit = |operation: &str, file: &str| {
+        if operation == "write" && !file.contains("checkpoint") {
+            let busy = BUSY.lock().unwrap().clone();
+            busy.inspect(|busy| drop(busy.submit(["record"])));
+        }
+        Ok(())
+    };
+    let storage = HookedStorage::around(Arc::new(MemoryStorage::new()), Arc::new(submit), no_hook());
+    let options = Options::new().durability(Durability::Buffered(None)).read_mode(ReadMode::Positioned);
+    let log = options.open_storage(Arc::new(storage)).unwrap();
+    let first = log.stream("purged").append(["record"]).unwrap().first_seq_id;
+    *BUSY.lock().unwrap() = Some(log.stream("busy"));
+    log.stream("purged").purge(first).unwrap();
+    log.close().unwrap();
+    assert!(BUSY.lock().unwrap().take().unwrap().next_log_offset() > LogOffset(1));
 }
 
 #[test]

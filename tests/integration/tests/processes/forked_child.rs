@@ -2,8 +2,8 @@
 //! lock at the time of the fork.
 #![allow(unsafe_code)]
 
-use std::sync::Barrier;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Barrier};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -103,6 +103,32 @@ fn child_runs_its_own_logs_on_its_own_threads() {
 #[ignore = "exhaustive"]
 fn thousands_of_children_run_their_own_logs() {
     crate::in_own_process(|| fork_children(5_000));
+}
+
+#[test]
+fn child_is_unaffected_by_the_applications_parked_threads() {
+    crate::in_own_process(|| {
+        let _uncontended = testkit::open(&testkit::manual_options(), &MemoryStorage::new());
+        for _ in 0..20 {
+            let (parked, mutex) = (Arc::new(Barrier::new(2)), Arc::new(parking_lot::Mutex::new(())));
+            let shared = (Arc::clone(&parked), Arc::clone(&mutex));
+            thread::spawn(move || {
+                let mut guard = mutex.lock();
+                parked.wait();
+                parking_lot::Condvar::new().wait(&mut guard);
+            });
+            shared.0.wait();
+            drop(shared.1.lock());
+            let child = || {
+                let log = testkit::open(&Options::new(), &MemoryStorage::new());
+                let append = || log.stream("stream").submit(["record"]).unwrap().wait().unwrap();
+                testkit::run_threads(4, |_| (0..50).for_each(|_| _ = append()));
+                let records = testkit::read_all(&log).len();
+                log.close().map_or(0, |()| records)
+            };
+            (0..3).for_each(|_| assert_eq!(run_in_child(child), Some(200)));
+        }
+    });
 }
 
 /// Forks while the parent's threads wait for work and for each other's locks.

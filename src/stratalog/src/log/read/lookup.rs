@@ -72,7 +72,7 @@ pub(crate) fn read_stream_record(
     log_offset: LogOffset,
 ) -> Result<Option<Record>> {
     source.check_open()?;
-    if let Some(Located { view, frame, index }) = locate(source, stream, log_offset.0)?
+    if let Ok(Some(Located { view, frame, index })) = locate(source, stream, log_offset.0)
         && let Ok((start, len)) = view.nth_record(&frame, index as usize)
     {
         let (seq_id, unix_micros) = (SeqId(frame.header.first_seq + index), frame.header.unix_micros);

@@ -139,7 +139,7 @@ pub(crate) struct Appender {
     state: OrderedMutex<WriteState>,
     /// Notified when a leader finishes, which frees queue capacity, and when the log is closed or poisoned.
     pub(super) group_finished: Condvar,
-    pub(super) committer: Task,
+    pub(crate) committer: Task,
     /// Ends the committer's group delay.
     pub(super) work_available: Condvar,
 }

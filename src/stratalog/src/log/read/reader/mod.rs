@@ -390,7 +390,7 @@ impl Reader {
             if has_next {
                 // A stream that had records in this segment probably has some in the next one.
                 let had_records = self.location.as_ref().is_some_and(|location| location.started);
-                let next = if had_records { index + 1 } else { self.search_segments(index + 1)? };
+                let next = if had_records { index + 1 } else { self.search_segments(index + 1) };
                 let next = self.segments.get(next).cloned();
                 let view = self.new_view();
                 self.location = next.map(|segment| SegmentPosition::new(segment, view));
@@ -415,13 +415,13 @@ impl Reader {
     /// Returns the index of the first segment, from `first` on, that may have the next record.
     ///
     /// If a stream's next record is unreadable, the reader has to visit every segment to find out why.
-    fn search_segments(&mut self, first: usize) -> Result<usize> {
-        let Scope::Stream(stream) = &mut self.scope else { return Ok(first) };
+    fn search_segments(&mut self, first: usize) -> usize {
+        let Scope::Stream(stream) = &mut self.scope else { return first };
         if first + 1 >= self.segments.len()
             || stream.searched == stream.next_log_offset
             || stream.evidence.suspects_corruption()
         {
-            return Ok(first);
+            return first;
         }
         // The state is newer than the list, so any later record is in the last segment or after it.
         let state = self.source.committed_stream(stream.id).unwrap_or(StreamState::EMPTY);
@@ -437,10 +437,11 @@ impl Reader {
                 Some(Ok(Some(record))) if record.stream == stream.id => record.log_offset.0 + 1,
                 _ => stream.next_log_offset,
             };
-            locate(&self.source, stream.id, log_offset)?.map_or(0, |found| found.seq())
+            // The search may fail on a segment that the reader does not need.
+            locate(&self.source, stream.id, log_offset).ok().flatten().map_or(0, |found| found.seq())
         };
         stream.searched = stream.next_log_offset;
-        Ok(self.segments.partition_point(|segment| segment.base() <= seq).max(first + 1) - 1)
+        self.segments.partition_point(|segment| segment.base() <= seq).max(first + 1) - 1
     }
 
     /// Loads the next frame of the current segment. Returns `false` if there is none.
@@ -760,7 +761,7 @@ impl Reader {
             let next_seq = self.next_seq;
             let mut index = self.segments.partition_point(|segment| segment.base() <= next_seq);
             if let Scope::Stream(StreamScope { offset_known: true, .. }) = self.scope {
-                index = self.search_segments(index.saturating_sub(1))? + 1;
+                index = self.search_segments(index.saturating_sub(1)) + 1;
             }
             // SeqIds before the first segment have been purged, so start at that segment.
             let Some(mut segment) = self.segments.get(index.saturating_sub(1)) else { return Ok(None) };
