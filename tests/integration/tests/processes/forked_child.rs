@@ -101,7 +101,7 @@ fn child_runs_its_own_logs_on_its_own_threads() {
 
 #[test]
 #[ignore = "exhaustive"]
-fn thousands_of_children_run_their_own_logs() {
+fn child_runs_its_own_logs_exhaustive() {
     crate::in_own_process(|| fork_children(5_000));
 }
 
