@@ -65,6 +65,18 @@ impl Positions {
             Positions { surviving: self.surviving.range(..end).copied().collect(), ..Positions::default() };
         positions.recover(&log);
         log.stream(stream_id(0)).append([""; 80]).map_err(unusable)?;
+        if let Some(lost) = positions.lost.keys().next().copied().map(SeqId) {
+            let stream = log.stream(stream_id(0));
+            for result in [stream.purge(lost).map(drop), stream.cursor("restored").advance(lost).map(drop)] {
+                if !matches!(result, Err(Error::Diverged { .. })) {
+                    return Err(Violation::new(
+                        "P18",
+                        format!("SeqId {lost} to be rejected"),
+                        format!("{result:?}"),
+                    ));
+                }
+            }
+        }
         positions.check(&log)
     }
 }
