@@ -87,7 +87,7 @@ pub(super) fn errors_identify_collection_as_caller_did(ingest: &Client) -> TestR
     for (name, shown) in [(StreamName::from("orders"), "\"orders\"".to_owned()), (id.into(), id.to_string())]
     {
         let check = |error: Option<Error>, expected: &str| {
-            let (message, expected) = (error.expect(expected).to_string(), expected.replace('@', &shown));
+            let (message, expected) = (error.unwrap().to_string(), expected.replace('@', &shown));
             assert!(message.contains(&expected), "expected {expected}, found {message}");
         };
         let (orders, batch) = (ingest.collection(&name), records(0..3));
