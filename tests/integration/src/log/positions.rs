@@ -185,15 +185,17 @@ fn repair_keeps_the_range_of_a_corrupt_skip_frame() {
 
 fn short_runs_stay_bounded(runs: i64) {
     let (storage, mut last) = (ClockedStorage::at(NOW), SeqId(0));
+    // The records alone would fill dozens of small segments.
+    let options = manual_options().segment_bytes(64 << 20);
     for run in 0..runs {
         storage.set(NOW + run * 3_600_000_000 + [0, -YEAR, YEAR, 500 * YEAR, 0][(5 * run / runs) as usize]);
-        let seq_id = append(&open(&manual_options(), &storage), 1);
+        let seq_id = append(&open(&options, &storage), 1);
         assert!(last < seq_id && seq_id.0 < 1 << 53, "run {run}: {seq_id} after {last}");
         assert!(segment_names(&storage).len() < 20, "run {run}");
         last = seq_id;
     }
     assert!(file_size(&storage, "checkpoint-0") < 170_000);
-    let log = open(&manual_options(), &storage);
+    let log = open(&options, &storage);
     assert_eq!(read_all(&log).len() as i64, runs);
     for record in read_all(&log) {
         assert_eq!(log.reader(record.seq_id..).unwrap().next_record().unwrap(), Some(record));
