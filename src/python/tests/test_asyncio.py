@@ -300,21 +300,30 @@ def test_barrier_covers_queued_appends(barrier: str, durability: str, tmp_path: 
 
 @pytest.mark.parametrize("barrier", ["sync", "close", "async with"])
 def test_barrier_fails_if_an_append_in_progress_fails(barrier: str, tmp_path: Path) -> None:
-    async def run(log: stratalog.Log) -> None:
+    async def run(log: stratalog.Log) -> bool:
         tasks = [asyncio.create_task(log.stream("events").append_async(bytes(1 << 14))) for _ in range(50)]
         tasks.append(asyncio.create_task(log.stream("events").append_async(b"late", next_offset=1)))
-        with pytest.raises(OffsetConflictError):
+        failed_at_once, raised = [], True
+        asyncio.get_running_loop().call_soon(lambda: failed_at_once.append(tasks[-1].done()))
+        with suppress(OffsetConflictError):
             if barrier == "async with":
                 await log.__aexit__(None, None, None)
             else:
                 await asyncio.sleep(0)
                 getattr(log, barrier)()
+            raised = False
+        assert failed_at_once == [not raised]
         *written, failed = await asyncio.gather(*tasks, return_exceptions=True)
         assert all(isinstance(seq_ids, range) for seq_ids in written)
         assert isinstance(failed, OffsetConflictError)
+        return raised
 
-    with stratalog.Log.open(tmp_path, queue_bytes=1 << 16) as log:
-        asyncio.run(run(log))
+    # If the queue happens to have room, the append fails before the barrier and is not in progress.
+    for attempt in range(100):
+        with stratalog.Log.open(tmp_path / str(attempt), queue_bytes=1 << 16) as log:
+            if asyncio.run(run(log)):
+                return
+    pytest.fail("the append never had to wait")
 
 
 @pytest.mark.parametrize("asynchronous", [False, True])
