@@ -33,6 +33,8 @@ class Front:
     def __init__(self, spawn: Callable[..., Any], port: int, options: dict[str, Any]) -> None:
         self.port = port
         self.http = httpx.Client(base_url=f"http://127.0.0.1:{port}", timeout=TIMEOUT)
+        if "token_file" in options:
+            self.http.headers["x-chroma-token"] = options["token_file"].read_text().strip()
         self._spawn = spawn
         self._options = {"port": port, "linger": 3600, "max_lag": "inf", "timeout": TIMEOUT} | options
 

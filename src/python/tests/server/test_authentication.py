@@ -1,10 +1,15 @@
-"""A gateway between the server and Chroma authenticates each request."""
+"""Requests are authenticated by the server, or by a gateway between it and Chroma."""
 
+import os
 import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from unittest.mock import patch
 
 import httpx
 import pytest
+from chromadb import Settings
+from chromadb.errors import AuthorizationError
+from stratalog.chroma.cli import main
 
 from ..wrapper.conftest import TIMEOUT, kill
 from .conftest import COLLECTIONS
@@ -15,6 +20,7 @@ class Handler(BaseHTTPRequestHandler):
 
     def handle_any(self):
         body = self.rfile.read(int(self.headers.get("content-length", 0)))
+        self.server.seen.update(self.headers.values())
         token = self.headers.get("x-key") or self.headers.get("cookie", "").removeprefix("key=")
         status, content = 401, b"{}"
         if token == "reader" and self.command != "GET":
@@ -40,6 +46,7 @@ class Handler(BaseHTTPRequestHandler):
 @pytest.fixture
 def gateway(server):
     with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as gateway:
+        gateway.seen = set()
         gateway.tokens = {"applier", "writer", "revoked", "idle", "reader"}
         gateway.chroma = httpx.Client(base_url=f"http://127.0.0.1:{server.port}", timeout=None)
         gateway.url = f"http://localhost:{gateway.server_port}"
@@ -89,3 +96,43 @@ def test_each_request_is_authenticated(serve, server, gateway, tmp_path):
     gateway.server_close()
     assert add("writer") == 503
     assert front.status()["backlog"] == 0
+
+
+def test_token(serve, gateway, tmp_path):
+    (credentials := tmp_path / "credentials").write_text("X-Key: applier\n")
+    (token := tmp_path / "token").write_text("hunter2\n")
+    front = serve(upstream=gateway.url, credentials=credentials, token_file=token)
+    for header in ("Authorization", "X-Chroma-Token"):
+        settings = Settings(
+            chroma_client_auth_provider="chromadb.auth.token_authn.TokenAuthClientProvider",
+            chroma_client_auth_credentials="hunter2",
+            chroma_auth_token_transport_header=header,
+        )
+        notes = front.client(settings=settings).get_or_create_collection("notes")
+        notes.add(header, [1])
+    with pytest.raises(AuthorizationError):
+        front.client()
+    del front.http.headers["x-chroma-token"]
+    for value in ("", "Bearer", "hunter", "Bearer hunter22", "Basic hunter2", b"\xff"):
+        headers = {"authorization": value, "x-chroma-token": value, "access-control-request-method": "GET"}
+        for method in ("GET", "HEAD", "POST", "DELETE"):
+            for path in (f"{COLLECTIONS}/notes", f"{COLLECTIONS}/{notes.id}/add", "/metrics", "/unknown"):
+                body = {"ids": ["refused"], "embeddings": [[1]]}
+                assert front.http.request(method, path, headers=headers, json=body).status_code == 401
+    assert notes.count() == 2
+    assert not any("hunter2" in value for value in gateway.seen)
+
+
+def test_missing_token_is_reported(tmp_path, caplog, capsys):
+    def start(*options):
+        caplog.clear()
+        # The log cannot be opened, so the server ends before it listens.
+        with patch("signal.signal"), patch.dict(os.environ):
+            assert main(["serve", f"--path={tmp_path}", f"--log={token}", "--port=0", *options]) == 1
+        return caplog.text + capsys.readouterr().err
+
+    (token := tmp_path / "token").write_text("hunter2")
+    assert "--token-file" in start("--host=0.0.0.0")
+    assert "--token-file" not in start("--host=localhost") + start("--host=0.0.0.0", f"--token-file={token}")
+    token.write_text("\n")
+    assert "must have one token" in start(f"--token-file={token}")

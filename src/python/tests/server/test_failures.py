@@ -3,12 +3,14 @@
 import os
 import socket
 import time
+from concurrent.futures import ThreadPoolExecutor
 from itertools import islice
 from random import Random
 from unittest.mock import patch
 
 import chromadb
 import httpx
+import psutil
 import pytest
 from chromadb.errors import ChromaError, NotFoundError
 from stratalog.chroma.cli import main
@@ -20,10 +22,44 @@ from .conftest import COLLECTIONS
 CLIENTS = 8
 
 
+def statuses(front, *requests):
+    """Send requests together, so that they wait for the server's timeout only once."""
+
+    def send(request):
+        method, path, body = request
+        return front.http.request(method, path, json=body).status_code
+
+    with ThreadPoolExecutor(len(requests)) as pool:
+        return set(pool.map(send, requests))
+
+
+def test_requests_time_out_and_have_no_later_effect(serve, server):
+    (notes := server.client.create_collection("notes")).add("a", [1], {"k": 1})
+    front = serve(upstream=f"http://127.0.0.1:{server.port}", timeout=1)
+    path = f"{COLLECTIONS}/{notes.id}"
+    (chroma := psutil.Process(server.process.pid)).suspend()
+    with socket.create_connection(("127.0.0.1", front.port), TIMEOUT) as upload:
+        upload.sendall(f"POST {path}/add HTTP/1.1\r\nhost: h\r\ncontent-length: 2\r\n\r\n{{".encode())
+        assert {503} == statuses(
+            front,
+            ("GET", COLLECTIONS, None),
+            ("GET", f"{path}/count", None),
+            ("POST", f"{path}/delete", {"where": {"k": 1}}),
+            ("DELETE", f"{COLLECTIONS}/notes", None),
+        )
+        assert upload.recv(100).startswith(b"HTTP/1.1 503")
+    chroma.resume()
+    # This waits for the earlier change to a collection.
+    wait_until(lambda: front.http.put(path, json={"new_name": "renamed"}).status_code != 503)
+    wait_until(lambda: front.http.get(f"{path}/count").status_code != 503)
+    assert notes.count() == 1
+
+
 def test_outage(serve, server):
     known = server.client.create_collection("existing")
-    front = serve(upstream=f"http://127.0.0.1:{server.port}", max_backlog=10, timeout=1)
-    assert front.client().create_collection("notes").count() == 0
+    server.client.create_collection("notes")
+    front = serve(upstream=f"http://127.0.0.1:{server.port}", max_backlog=10, timeout=4)
+    assert front.client().get_collection("notes").count() == 0
     kill(server.process)
 
     client = front.client()
@@ -38,14 +74,14 @@ def test_outage(serve, server):
     assert front.http.post(f"{path}/delete", json={"where": {"k": {"$bad": 1}}}).status_code == 503
     room = 10 - front.status()["backlog"]
     notes.delete([f"missing-{number}" for number in range(room)])
-    for reply in (
-        front.http.post(f"{path}/add", json={"ids": ["refused"], "embeddings": [[1, 2]]}),
-        front.http.get(f"{path}/count"),
-        front.http.delete(f"{COLLECTIONS}/notes"),
-        front.http.post(COLLECTIONS, json={"name": "notes"}),
-        front.http.get("/api/v2/healthcheck"),
-    ):
-        assert reply.status_code == 503
+    assert {503} == statuses(
+        front,
+        ("POST", f"{path}/add", {"ids": ["refused"], "embeddings": [[1, 2]]}),
+        ("GET", f"{path}/count", None),
+        ("DELETE", f"{COLLECTIONS}/notes", None),
+        ("POST", COLLECTIONS, {"name": "notes"}),
+        ("GET", "/api/v2/healthcheck", None),
+    )
     metrics = front.http.get("/metrics").text.splitlines()
     assert {"stratalog_chroma_up 0", "stratalog_chroma_backlog_records 10"} <= set(metrics)
 

@@ -1,6 +1,5 @@
 """Compares the server's replies to raw requests with those of a stock Chroma server."""
 
-import asyncio
 import base64
 import json
 import re
@@ -12,10 +11,7 @@ from uuid import uuid4
 import chromadb
 import httpx
 import pytest
-from starlette.requests import Request
 from stratalog.chroma.cli import main
-from stratalog.chroma.server import app
-from stratalog.chroma.server.upstream import ReplyError
 
 from ..wrapper.conftest import kill, persistent, rebuild, wait_until
 from ..wrapper.workload import contents
@@ -169,18 +165,6 @@ def test_routes_limits_and_cors(serve, tmp_path):
     assert front.http.get("/api/v1/heartbeat").status_code == 410
     assert front.http.get("/api/v2/healthcheck").status_code == 200
     assert front.http.get(f"{path}/count").json() == 1
-
-
-def test_stalled_upload(monkeypatch):
-    monkeypatch.setattr(app, "UPLOAD_STALL_SECONDS", 0.01)
-    request = Request({"type": "http"}, asyncio.Event().wait)
-
-    async def read():
-        return [chunk async for chunk in app._chunks(request)]
-
-    with pytest.raises(ReplyError) as raised:
-        asyncio.run(read())
-    assert raised.value.reply.status == 408
 
 
 def test_tenants_and_databases(serve, tmp_path):

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import hmac
 import logging
+import re
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from concurrent.futures import Executor, ThreadPoolExecutor
@@ -16,45 +18,52 @@ import httpx
 import orjson
 from chromadb.errors import ChromaError
 from chromadb.types import Collection as Model
-from starlette.applications import Starlette
-from starlette.requests import ClientDisconnect, Request
-from starlette.responses import Response
-from starlette.routing import Route
 
 from ...errors import Error, InvalidArgumentError, ReopenError, RetryError
 from ...records import Operation
 from .backend import Backend, Scope
 from .payloads import Delete, PayloadError, Write, parse
-from .upstream import PROBE_SECONDS, Call, Reply, ReplyError, Upstream, end_to_end
+from .upstream import Call, Headers, Reply, ReplyError, Upstream, end_to_end
 
 logger = logging.getLogger("stratalog")
 
 T = TypeVar("T")
 Handler = Callable[..., Awaitable[Reply]]
+Message = dict[str, Any]
+Receive = Callable[[], Awaitable[Message]]
+Send = Callable[[Message], Awaitable[None]]
 
 THREADS = 64
 """The size of each thread pool. Concurrent writers share a sync of the log."""
 MAX_BODIES = 8
 """The bodies of all requests in progress are limited to this many times the limit for one."""
-UPLOAD_STALL_SECONDS = 60.0
-"""Without this limit, abandoned uploads would keep their share of ``MAX_BODIES`` forever."""
-READ_METHODS = ["GET", "HEAD", "OPTIONS"]
+WORK_SHARE = 0.9
+"""Threads cannot be cancelled, so they give up after this share of the timeout, in time to report why."""
+TOKEN_HEADERS = ("authorization", "x-chroma-token")
 TENANT = "/api/v2/tenants/{tenant}"
 DATABASE = TENANT + "/databases/{database}"
 COLLECTION = DATABASE + "/collections/{collection}"
 
 
 class Api:
-    """Logs writes to records, records changes to collections, and forwards everything else.
+    """An ASGI application that logs writes, records changes to collections, and forwards everything else.
 
     ``on_failure`` is called if the log can no longer be written.
     """
 
     def __init__(
-        self, backend: Backend, url: str, max_body_bytes: int, on_failure: Callable[[ReopenError], None]
+        self,
+        backend: Backend,
+        url: str,
+        token: str | None,
+        timeout: float,
+        max_body_bytes: int,
+        on_failure: Callable[[ReopenError], None],
     ) -> None:
         self._backend = backend
-        self._connect = partial(Upstream, url, public=not backend.credentials)
+        self._connect = partial(Upstream, url, timeout, public=not backend.credentials)
+        self._token = token
+        self._timeout = timeout
         self._max_body_bytes = max_body_bytes
         self._on_failure = on_failure
         self._buffered = 0
@@ -62,9 +71,13 @@ class Api:
         # Calls that wait for Chroma must not occupy the threads that accept writes during an outage.
         self._writers = ThreadPoolExecutor(THREADS, "stratalog-write")
         self._waiters = ThreadPoolExecutor(THREADS, "stratalog-wait")
+        self._patterns = [
+            (methods, re.compile(re.sub(r"{(\w+)}", r"(?P<\1>[^/]+)", path)), handler)
+            for methods, path, handler in self._routes()
+        ]
 
-    def application(self) -> Starlette:
-        routes: list[tuple[list[str], str, Handler]] = [
+    def _routes(self) -> list[tuple[list[str], str, Handler]]:
+        return [
             (["POST"], COLLECTION + "/add", partial(self._write, "add")),
             (["POST"], COLLECTION + "/update", partial(self._write, "update")),
             (["POST"], COLLECTION + "/upsert", partial(self._write, "upsert")),
@@ -88,59 +101,86 @@ class Api:
             (["GET"], "/api/v2/version", self._recall),
             (["GET"], "/api/v2/pre-flight-checks", self._pre_flight_checks),
             (["GET"], "/api/v2/heartbeat", self._heartbeat),
-            (["OPTIONS"], "/{path:path}", self._recall),
             (["GET"], "/healthz", self._health),
             (["GET"], "/metrics", self._metrics),
-            (READ_METHODS, "/{path:path}", self._forward),
-            (["POST", "PUT", "PATCH", "DELETE"], "/{path:path}", self._refuse),
+            (["GET", "OPTIONS"], "/.*", self._forward),
         ]
-        endpoints = [Route(path, self._endpoint(handler), methods=verbs) for verbs, path, handler in routes]
-        return Starlette(routes=endpoints, lifespan=self._lifespan)
 
-    @asynccontextmanager
-    async def _lifespan(self, _: Starlette) -> AsyncIterator[None]:
+    async def __call__(self, request: Message, receive: Receive, send: Send) -> None:
+        if request["type"] == "lifespan":
+            return await self._lifespan(receive, send)
+        path, query = request["raw_path"], request["query_string"]
+        target = (path + b"?" + query if query else path).decode("latin-1")
+        deadline = time.monotonic() + WORK_SHARE * self._timeout
+        call = Call(request["method"], target, end_to_end(request["headers"]), b"", deadline)
+        status, body, headers = await self._respond(call, request["path"], receive)
+        encoded = [(name.encode(), value.encode("latin-1")) for name, value in headers]
+        if status not in (204, 304):
+            encoded.append((b"content-length", b"%d" % len(body)))
+        await send({"type": "http.response.start", "status": status, "headers": encoded})
+        await send({"type": "http.response.body", "body": body})
+
+    async def _lifespan(self, receive: Receive, send: Send) -> None:
+        await receive()
         self._upstream = self._connect()
-        yield
+        await send({"type": "lifespan.startup.complete"})
+        await receive()
         await self._upstream.close()
+        await send({"type": "lifespan.shutdown.complete"})
 
-    def _endpoint(self, handler: Handler) -> Callable[[Request], Awaitable[Response]]:
-        async def endpoint(request: Request) -> Response:
-            path, query = request.scope["raw_path"], request.scope["query_string"]
-            target = (path + b"?" + query if query else path).decode("latin-1")
-            call = Call(request.method, target, end_to_end(request.scope["headers"]), b"")
-            try:
-                async with self._body(request) as body:
-                    reply = await handler(call._replace(body=body), **request.path_params)
-            except Exception as error:
-                reply = self._explain(error)
-            headers = reply.headers
-            if call.header("origin") and "access-control-allow-origin" not in dict(headers):
-                headers += await self._upstream.cors_headers(call)
-            response = Response(reply.body, reply.status)
-            response.raw_headers += [(name.encode(), value.encode("latin-1")) for name, value in headers]
-            return response
-
-        return endpoint
-
-    @asynccontextmanager
-    async def _body(self, request: Request) -> AsyncIterator[bytes]:
-        """Read a body, and count it against the limit for all requests until the block ends."""
-        chunks, size = [], 0
+    async def _respond(self, call: Call, path: str, receive: Receive) -> Reply:
+        chunks: list[bytes] = []
+        cors: Headers = ()
         try:
-            async for chunk in _chunks(request):
-                chunks.append(chunk)
-                size += len(chunk)
-                self._buffered += len(chunk)
-                if size > self._max_body_bytes:
-                    message = "Failed to buffer the request body: length limit exceeded"
-                    raise ReplyError(Reply.error(413, message))
-                if self._buffered > MAX_BODIES * self._max_body_bytes:
-                    raise ReplyError(Reply.error(503, "Too many large requests are in progress; retry later"))
-            body = b"".join(chunks)
-            chunks.clear()
-            yield body
+            async with asyncio.timeout(self._timeout):
+                if call.method == "OPTIONS" and call.header("access-control-request-method"):
+                    return await self._recall(call)  # Browsers never send a token with a preflight request.
+                call = self._authenticate(call)
+                if call.header("origin"):
+                    cors = await self._upstream.cors_headers(call)
+                reply = await self._route(call._replace(body=await self._receive(receive, chunks)), path)
+        except Exception as error:
+            reply = self._explain(error)
         finally:
-            self._buffered -= size
+            self._buffered -= sum(map(len, chunks))
+        if cors and "access-control-allow-origin" not in dict(reply.headers):
+            return reply._replace(headers=reply.headers + cors)
+        return reply
+
+    def _authenticate(self, call: Call) -> Call:
+        """Raise unless a request has the token. It then continues with the server's own credentials."""
+        if self._token is None:
+            return call
+        offered = (re.sub("(?i)^bearer +", "", call.header(name) or "") for name in TOKEN_HEADERS)
+        if not any(hmac.compare_digest(token.encode(), self._token.encode()) for token in offered):
+            reply = Reply.error(401, "Expected the server's token in Authorization or X-Chroma-Token")
+            raise ReplyError(reply._replace(headers=(*reply.headers, ("www-authenticate", "Bearer"))))
+        own = self._backend.credentials
+        replaced = {*TOKEN_HEADERS, *(name.lower() for name, _ in own)}
+        return call._replace(headers=(*(h for h in call.headers if h[0] not in replaced), *own))
+
+    async def _receive(self, receive: Receive, chunks: list[bytes]) -> bytes:
+        """Read a body into ``chunks``, whose size counts against the limit for all requests."""
+        size = 0
+        while (message := await receive())["type"] == "http.request":
+            chunks.append(chunk := message["body"])
+            size += len(chunk)
+            self._buffered += len(chunk)
+            if size > self._max_body_bytes:
+                raise ReplyError(Reply.error(413, "Failed to buffer the request body: length limit exceeded"))
+            if size and self._buffered > MAX_BODIES * self._max_body_bytes:
+                raise ReplyError(Reply.error(503, "Too many large requests are in progress; retry later"))
+            if not message["more_body"]:
+                chunks[:] = [b"".join(chunks)]
+                return chunks[0]
+        raise PayloadError("The client disconnected")
+
+    async def _route(self, call: Call, path: str) -> Reply:
+        method = "GET" if call.method == "HEAD" else call.method
+        for methods, pattern, handler in self._patterns:
+            if method in methods and (match := pattern.fullmatch(path)):
+                return await handler(call, **match.groupdict())
+        return Reply.error(501, f"stratalog-chroma refuses {method} {path}, which could bypass the log")
 
     def _explain(self, error: Exception) -> Reply:
         match error:
@@ -148,10 +188,12 @@ class Api:
                 return error.reply
             case ChromaError():
                 return Reply.error(error.code(), error.message())
-            case PayloadError() | InvalidArgumentError() | ClientDisconnect():
+            case PayloadError() | InvalidArgumentError():
                 return Reply.error(400, error)
             case RetryError():
                 return Reply.error(503, error)
+            case TimeoutError():
+                return Reply.error(503, f"The request did not finish within {self._timeout:g} seconds")
             case httpx.TransportError():
                 return Reply.error(503, f"Chroma did not respond ({type(error).__name__})")
             case ReopenError():
@@ -164,7 +206,7 @@ class Api:
             payload, id = parse(Write, call), _uuid(collection)
             session = self._backend.session(Scope(**scope), id)
             if records := payload.records(session.database, operation):
-                session.write(id, records)
+                session.write(id, records, deadline=call.deadline)
 
         async with self._admit(call):
             await _run(self._writers, write)
@@ -174,7 +216,7 @@ class Api:
         def delete() -> int | None:
             session = self._backend.session(Scope(**scope), id)
             payload.check(session.database, id)
-            return session.delete(id, **dict(payload))
+            return session.delete(id, deadline=call.deadline, **dict(payload))
 
         async with self._admit(call):
             payload, id = parse(Delete, call), _uuid(collection)
@@ -200,18 +242,18 @@ class Api:
             raise
 
     async def _read(self, call: Call, collection: str, **scope: str) -> Reply:
-        await self._catch_up(Scope(**scope), collection)
+        await self._catch_up(Scope(**scope), collection, call.deadline)
         return await self._upstream.send(call)
 
-    async def _catch_up(self, scope: Scope, collection: str) -> None:
+    async def _catch_up(self, scope: Scope, collection: str, deadline: float) -> None:
         """Wait until Chroma has the acknowledged writes to a collection."""
         with suppress(PayloadError):
             id = _uuid(collection)
             if (session := self._backend.find(scope, id)) and not session.is_applied(id):
-                await _run(self._waiters, session.before_read, id, True)
+                await _run(self._waiters, session.before_read, id, True, deadline)
 
     async def _fork(self, call: Call, collection: str, **scope: str) -> Reply:
-        await self._catch_up(Scope(**scope), collection)
+        await self._catch_up(Scope(**scope), collection, call.deadline)
         async with self._catalog_lock:
             return await self._describe(call)
 
@@ -258,14 +300,19 @@ class Api:
 
         def change() -> Reply:
             with recording(**names):
+                if time.monotonic() > call.deadline:
+                    raise TimeoutError
                 reply = asyncio.run_coroutine_threadsafe(self._upstream.send(call), loop).result()
                 if not reply.ok:
                     raise ReplyError(reply)
             return reply
 
         # The lock keeps the names in a request from changing their meaning before Chroma has it.
-        async with self._catalog_lock:
-            return await _run(None, change)
+        await self._catalog_lock.acquire()
+        # Once a change has been sent, its outcome must be recorded even if the request times out.
+        outcome = loop.run_in_executor(None, change)
+        outcome.add_done_callback(lambda _: self._catalog_lock.release())
+        return await asyncio.shield(outcome)
 
     async def _create_database(self, call: Call, tenant: str) -> Reply:
         database = _field(call, "name")
@@ -290,9 +337,6 @@ class Api:
 
         return await self._upstream.recall(call, now, self._upstream.probe_timeout)
 
-    async def _refuse(self, call: Call, path: str) -> Reply:
-        return Reply.error(501, f"stratalog-chroma refuses {call.method} /{path}, which could bypass the log")
-
     async def _health(self, _: Call) -> Reply:
         return Reply.json(await self._status())
 
@@ -314,26 +358,17 @@ class Api:
         up = False
         with suppress(ReplyError):
             heartbeat = Call("GET", "/api/v2/heartbeat", self._backend.credentials, b"")
-            up = (await self._upstream.send(heartbeat, PROBE_SECONDS)).ok
+            up = (await self._upstream.send(heartbeat, self._upstream.probe_seconds)).ok
         # The default pool stays free when the others are occupied.
         return {"chroma_up": up, **await _run(None, self._backend.totals)}
 
 
-async def _chunks(request: Request) -> AsyncIterator[bytes]:
-    stream = request.stream()
-    while True:
-        try:
-            async with asyncio.timeout(UPLOAD_STALL_SECONDS):
-                chunk = await anext(stream)
-        except TimeoutError:
-            raise ReplyError(Reply.error(408, "Timed out waiting for the request body")) from None
-        if not chunk:
-            return
-        yield chunk
-
-
 async def _run(pool: Executor | None, function: Callable[..., T], *arguments: Any) -> T:
-    return await asyncio.get_running_loop().run_in_executor(pool, function, *arguments)
+    work = [partial(function, *arguments)]
+    try:
+        return await asyncio.get_running_loop().run_in_executor(pool, lambda: work.pop()())
+    finally:
+        work.clear()  # A cancelled call stays in the pool's queue, where it must not keep a request's body.
 
 
 def _field(call: Call, name: str) -> Any:

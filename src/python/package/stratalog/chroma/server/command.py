@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import logging
 import os
+import re
 import signal
 import socket
 import sys
@@ -12,6 +13,7 @@ import time
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from datetime import timedelta
+from ipaddress import ip_address
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
@@ -43,6 +45,7 @@ def add_command(commands: Any) -> None:
     option("--log", required=True, metavar="DIR", help="the log's directory")
     option("--host", default="127.0.0.1", help="the address to listen on (default: %(default)s)")
     option("--port", type=_port, default=8000, help="0 picks a free port (default: %(default)s)")
+    option("--token-file", type=Path, metavar="FILE", help="require the token in this file from clients")
     option("--chroma-config", type=Path, metavar="FILE", help="Chroma's YAML configuration, with --path")
     option("--credentials", type=Path, metavar="FILE", help="'Name: value' headers for writing to --upstream")
     history = parser.add_mutually_exclusive_group().add_argument
@@ -64,7 +67,7 @@ def add_command(commands: Any) -> None:
         ("--max-backlog", int, 100_000, "unapplied records per database at which writes wait"),
         ("--max-lag", float, 0.3, "seconds of work for Chroma at which writes slow down"),
         ("--max-body-bytes", int, 40 << 20, "the largest request, which must not exceed Chroma's limit"),
-        ("--timeout", float, 30, "seconds without progress after which a waiting request fails"),
+        ("--timeout", float, 30, "seconds after which a request fails"),
     ]:
         option(name, type=kind, default=default, metavar="N", help=f"{text} (default: %(default)s)")
 
@@ -78,6 +81,7 @@ def serve(options: argparse.Namespace) -> None:
 
     _check(options)
     credentials = read_headers(options.credentials) if options.credentials else {}
+    token = read_token(options.token_file) if options.token_file else None
     # Forwarded requests do not use a proxy from the environment, so the applier's must not either.
     os.environ["no_proxy"] = "*"
     _on_signal(_exit)  # uvicorn calls this after finishing its requests.
@@ -90,6 +94,8 @@ def serve(options: argparse.Namespace) -> None:
             listener.bind((options.host, options.port))
         except OSError as error:
             raise OSError(f"cannot listen on {options.host}, port {options.port}: {error}") from None
+        if not (token or ip_address(listener.getsockname()[0]).is_loopback):
+            logger.warning("listening beyond loopback without authentication; pass --token-file")
         log = stack.enter_context(open_log(options.log))
         directory = options.path and options.path.absolute()
         url = options.upstream or stack.enter_context(
@@ -107,7 +113,8 @@ def serve(options: argparse.Namespace) -> None:
             server.should_exit = True
 
         config = uvicorn.Config(
-            Api(backend, url, options.max_body_bytes, fail).application(),
+            Api(backend, url, token, options.timeout, options.max_body_bytes, fail),
+            lifespan="on",
             log_config=None,
             access_log=False,
             proxy_headers=False,
@@ -180,6 +187,15 @@ def _check(options: argparse.Namespace) -> None:
         raise InvalidArgumentError("--log and --path must be different directories")
     if options.max_body_bytes < 1:
         raise InvalidArgumentError("--max-body-bytes must be positive")
+    if options.timeout <= 0:
+        raise InvalidArgumentError("--timeout must be positive")
+
+
+def read_token(path: Path) -> str:
+    """Read a ``--token-file``. A client sends the token as ``Authorization: Bearer TOKEN``."""
+    if not re.fullmatch(b"[!-~]+", token := path.read_bytes().strip()):
+        raise InvalidArgumentError(f"{path} must have one token of printable ASCII, without spaces")
+    return token.decode()
 
 
 def read_headers(path: Path) -> dict[str, str]:

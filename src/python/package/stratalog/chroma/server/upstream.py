@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import math
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -21,6 +22,7 @@ CONNECTION_HEADERS = {
 """Headers that describe one hop (RFC 9110, section 7.6.1), or that are set again for the next one."""
 TRACING_HEADERS = {"baggage", "sentry-trace", "traceparent", "tracestate", "x-amzn-trace-id", "x-request-id"}
 """These differ between the requests of one client. Any other header might be a credential."""
+ERRORS = {400: "InvalidArgumentError", 401: "AuthorizationError", 404: "NotFoundError", 500: "InternalError"}
 GATEWAY_ERRORS = (502, 503, 504)
 MAX_REMEMBERED = 4096
 CONNECT_SECONDS = 5.0
@@ -35,6 +37,8 @@ class Call(NamedTuple):
     target: str
     headers: Headers
     body: bytes
+    deadline: float = math.inf
+    """The monotonic time after which the request must not start to change anything."""
 
     def header(self, name: str) -> str | None:
         return next((value for key, value in self.headers if key == name), None)
@@ -56,8 +60,7 @@ class Reply(NamedTuple):
     @classmethod
     def error(cls, status: int, message: object) -> Reply:
         """Return an error with the body that Chroma uses for ``status``."""
-        names = {400: "InvalidArgumentError", 404: "NotFoundError", 500: "InternalError"}
-        return cls.json({"error": names.get(status, "ChromaError"), "message": str(message)}, status)
+        return cls.json({"error": ERRORS.get(status, "ChromaError"), "message": str(message)}, status)
 
     @property
     def ok(self) -> bool:
@@ -74,7 +77,8 @@ class ReplyError(Exception):
 class Upstream:
     """A Chroma server, or a gateway that authenticates requests for one. Create it in the event loop."""
 
-    def __init__(self, url: str, public: bool) -> None:
+    def __init__(self, url: str, timeout: float, public: bool) -> None:
+        self.probe_seconds = min(PROBE_SECONDS, timeout / 4)
         self.public = public
         """Whether the log is applied without credentials, and no client has been refused."""
         self._url = url
@@ -90,7 +94,7 @@ class Upstream:
     @property
     def probe_timeout(self) -> float | None:
         """The timeout of a request that has a substitute. A gateway's verdict has to be awaited."""
-        return PROBE_SECONDS if self.public else None
+        return self.probe_seconds if self.public else None
 
     async def close(self) -> None:
         await self._session.close()
@@ -164,7 +168,7 @@ class Upstream:
     async def cors_headers(self, call: Call) -> Headers:
         """Return the CORS headers that Chroma would add to its reply."""
         with suppress(ReplyError):
-            reply = await self.recall(call.get("/api/v2/version"), timeout=PROBE_SECONDS)
+            reply = await self.recall(call.get("/api/v2/version"), timeout=self.probe_seconds)
             return tuple(h for h in reply.headers if h[0] == "vary" or h[0].startswith("access-control-"))
         return ()
 
@@ -172,7 +176,7 @@ class Upstream:
         headers = _credentials(call)
         if self.public:
             headers = tuple(h for h in headers if h[0] == "origin" or h[0].startswith("access-control-"))
-        return hashlib.sha256(repr((self.public, call._replace(headers=headers))).encode()).digest()
+        return hashlib.sha256(repr((self.public, call.method, call.target, headers, call.body)).encode()).digest()
 
 
 def _credentials(call: Call) -> Headers:

@@ -93,14 +93,23 @@ class Session:
         applied = self._progress.state.offset
         return self._streams.writes.positions().next_offset - 1 - applied
 
-    def write(self, id: UUID, records: list[OperationRecord], next_offset: int | None = None) -> None:
-        """Append validated records atomically. A record without an ID is a delete by filter."""
+    def write(
+        self,
+        id: UUID,
+        records: list[OperationRecord],
+        next_offset: int | None = None,
+        deadline: float = math.inf,
+    ) -> None:
+        """Append validated records atomically. A record without an ID is a delete by filter.
+
+        Nothing is appended after the monotonic time ``deadline``, when the caller may have moved on.
+        """
         key = self._binding.key(id)
         entry = self._catalog.entries.get(key)
         if entry is None or entry.state == "deleted":
             raise chroma.NotFoundError(f"Collection [{id}] does not exist.")
         self._applier.check_collection(key)
-        self._wait_for_room(len(records))
+        self._wait_for_room(len(records), deadline)
         embeddings = (record.get("embedding") for record in records)
         if (embedding := next((vector for vector in embeddings if vector is not None), None)) is not None:
             self._check_dimension(key, len(embedding))
@@ -108,6 +117,8 @@ class Session:
             record["id"] = "/".join((key, record["id"])) if "id" in record else key
         if self._draining:
             raise ClosedError("the client was closed, so this write was not stored")
+        if time.monotonic() > deadline:
+            raise RetryError("the request timed out, so this write was not stored")
         seq_id = self._streams.writes.append(records, next_offset)
         if self._draining:
             # `drain` may have missed this write. Do not acknowledge it, because every acknowledged write
@@ -118,20 +129,23 @@ class Session:
         try:
             # If the wait fails, the write is durable all the same.
             with suppress(Error):
-                self._keep_pace(seq_id, len(records))
+                self._keep_pace(seq_id, len(records), deadline)
         finally:
             with self._lock:
                 self._last_write[key] = max(self._last_write.get(key, 0), seq_id)
 
-    def delete(self, id: UUID, ids: list[str] | None, limit: int | None, **filters: Any) -> int | None:
+    def delete(
+        self, id: UUID, ids: list[str] | None, limit: int | None, deadline: float = math.inf, **filters: Any
+    ) -> int | None:
         """Delete records and return their number, or ``None`` if the filter will be evaluated later."""
         if not any(filters.values()):
             if records := to_records(self.database, "delete", ids or []):
-                self.write(id, records)
+                self.write(id, records, deadline=deadline)
             return len(records)
         _, newest, next_offset = self._streams.writes.positions()
         try:
-            self.wait_for(newest, retry=limit is not None)
+            # Half of the time is kept for storing the matches or the filter.
+            self.wait_for(newest, _remaining((time.monotonic() + deadline) / 2), retry=limit is not None)
             matches = self.database.select(str(id), ids=ids, limit=limit, **filters)
         except Exception as error:
             # A filter with a limit cannot be deferred, because a replay would delete more records.
@@ -142,13 +156,13 @@ class Session:
                     f"A filter with over {MAX_DEFERRED_CLAUSES} clauses cannot be evaluated later."
                 )
                 raise
-            self._delete_later(id, ids, filters)
+            self._delete_later(id, ids, filters, deadline)
             return None
         try:
-            return self._delete_matches(id, matches, next_offset)
+            return self._delete_matches(id, matches, next_offset, deadline)
         except OffsetConflictError:
             # A concurrent write may have changed a match so that the filter no longer selects it.
-            self._delete_later(id, ids if limit is None else matches, filters)
+            self._delete_later(id, ids if limit is None else matches, filters, deadline)
             return len(matches)
 
     def has(self, id: UUID) -> bool:
@@ -163,10 +177,10 @@ class Session:
         last = self._last_write.get(self._binding.key(id), self._opened_at)
         return self._progress.state.position >= last
 
-    def before_read(self, id: UUID, wait: bool) -> None:
+    def before_read(self, id: UUID, wait: bool, deadline: float = math.inf) -> None:
         """If ``wait`` is set, wait for the collection's acknowledged writes."""
         if wait:
-            self.wait_for(self._last_write.get(self._binding.key(id), self._opened_at))
+            self.wait_for(self._last_write.get(self._binding.key(id), self._opened_at), _remaining(deadline))
 
     def wait_for(self, seq_id: int, timeout: float | None = None, retry: bool = True) -> None:
         """Wait until Chroma has the writes through ``seq_id``. Without ``retry``, an outage ends the wait."""
@@ -340,14 +354,17 @@ class Session:
     def _is_outage(self, error: Exception) -> bool:
         return isinstance(error, httpx.ConnectError) or not self.database.is_reachable()
 
-    def _delete_matches(self, id: UUID, ids: list[str], next_offset: int) -> int:
+    def _delete_matches(self, id: UUID, ids: list[str], next_offset: int, deadline: float) -> int:
         records = to_records(self.database, "delete", ids)
         for start in range(0, len(records), MAX_DELETE_BATCH):
-            self.write(id, records[start : start + MAX_DELETE_BATCH], next_offset + start)
+            self.write(id, records[start : start + MAX_DELETE_BATCH], next_offset + start, deadline)
         return len(records)
 
-    def _delete_later(self, id: UUID, ids: list[str] | None, filters: dict[str, Any]) -> None:
-        self.write(id, [{"operation": "delete", "document": json.dumps({"ids": ids, **filters})}])
+    def _delete_later(
+        self, id: UUID, ids: list[str] | None, filters: dict[str, Any], deadline: float
+    ) -> None:
+        selection = json.dumps({"ids": ids, **filters})
+        self.write(id, [{"operation": "delete", "document": selection}], deadline=deadline)
 
     def _check_dimension(self, key: str, found: int) -> None:
         if self._catalog.entries[key].dimension is None:
@@ -357,16 +374,16 @@ class Session:
                 f"Collection expecting embedding with dimension of {expected}, got {found}"
             )
 
-    def _wait_for_room(self, count: int) -> None:
+    def _wait_for_room(self, count: int, deadline: float) -> None:
         limit = max(self._options.max_backlog - count, 0)
         # A difference of SeqIds is an upper bound that needs no call to the log.
         if self._newest - self._progress.state.position > limit and self.backlog() > limit:
             try:
-                self._wait(None, lambda: self.backlog() <= limit, None)
+                self._wait(None, lambda: self.backlog() <= limit, _remaining(deadline))
             except RetryError as error:
                 raise RetryError(f"the backlog is full, so this write was not stored: {error}") from error
 
-    def _keep_pace(self, seq_id: int, count: int) -> None:
+    def _keep_pace(self, seq_id: int, count: int, deadline: float) -> None:
         """Delay the acknowledgement of ``count`` records until a read would not have to wait long for them."""
         applier, state = self._applier, self._progress.state
         limit = applier.pace.limit
@@ -381,13 +398,13 @@ class Session:
             # After an outage, the backlog only has to shrink.
             target = min(end - limit, state.offset + 2 * self._waiting)
         try:
-            offset, deadline, patience = -1, math.inf, min(STALL_SECONDS, self._options.timeout)
+            offset, stall, patience = -1, math.inf, min(STALL_SECONDS, self._options.timeout / 2)
             while (applied := self._progress.state.offset) < target and applied != self._stalled_at:
-                if applier.error or applier.closing.is_set():
+                if applier.error or applier.closing.is_set() or time.monotonic() > deadline:
                     return
                 if applied != offset:
-                    offset, deadline = applied, time.monotonic() + patience
-                elif time.monotonic() > deadline:
+                    offset, stall = applied, time.monotonic() + patience
+                elif time.monotonic() > stall:
                     self._stalled_at = applied
                 self._progress.wait_past(applied, 0.05)
         finally:
@@ -414,3 +431,7 @@ class Session:
             if self._applier.closing.is_set():
                 raise ClosedError("the client was closed")
             self._applier.wait_for(seq_id or self.newest(), 0.05)
+
+
+def _remaining(deadline: float) -> float | None:
+    return deadline - time.monotonic() if math.isfinite(deadline) else None
