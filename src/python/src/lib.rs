@@ -26,6 +26,9 @@ mod store;
 /// The `stratalog._native` module.
 #[pyo3::pymodule(name = "_native")]
 mod native {
+    use pyo3::prelude::*;
+    use pyo3::types::PySequence;
+
     #[pymodule_export]
     use super::batch::Batch;
     #[pymodule_export]
@@ -55,4 +58,9 @@ mod native {
 
     #[pymodule_export]
     const VERSION: &str = env!("CARGO_PKG_VERSION");
+
+    #[pymodule_init]
+    fn init(module: &Bound<'_, PyModule>) -> PyResult<()> {
+        PySequence::register::<Records>(module.py())
+    }
 }

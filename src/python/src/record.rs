@@ -98,7 +98,8 @@ impl Record {
 }
 
 /// A committed operation and its position in the log. Fields are decoded on access.
-#[pyclass(frozen, module = "stratalog")]
+#[pyclass(frozen, eq, module = "stratalog")]
+#[derive(PartialEq, Eq)]
 pub(crate) struct LogRecord(pub(crate) ingest::LogRecord);
 
 #[pymethods]
@@ -112,6 +113,10 @@ impl LogRecord {
 
     fn __getnewargs__(&self) -> (u64, u64, i64, &[u8]) {
         (self.seq_id(), self.log_offset(), self.unix_micros(), self.0.record.payload())
+    }
+
+    fn __hash__(&self) -> u64 {
+        self.seq_id()
     }
 
     /// The record's position in the whole log.

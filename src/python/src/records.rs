@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use pyo3::exceptions::PyIndexError;
 use pyo3::prelude::*;
-use pyo3::types::{PyIterator, PyList, PySlice, PyString};
+use pyo3::types::{PyIterator, PyList, PySlice, PyString, PyTuple};
 use stratalog::ingest::{self, Encoding};
 
 use crate::errors::invalid_argument;
@@ -61,6 +61,18 @@ impl Records {
         let record = position.and_then(|position| self.0.get(usize::try_from(position).ok()?));
         let record = record.ok_or_else(|| PyIndexError::new_err("record index out of range"))?;
         Ok(Bound::new(py, LogRecord(record.clone()))?.into_any())
+    }
+
+    /// Returns the first index of a record, with the arguments of `list.index`.
+    #[pyo3(signature = (*arguments))]
+    fn index<'py>(&self, arguments: &Bound<'py, PyTuple>) -> PyResult<Bound<'py, PyAny>> {
+        PyList::new(arguments.py(), self.0.iter().cloned().map(LogRecord))?.call_method1("index", arguments)
+    }
+
+    /// Returns the number of records that equal `value`.
+    fn count(&self, value: &Bound<'_, PyAny>) -> usize {
+        let Ok(value) = value.cast::<LogRecord>() else { return 0 };
+        self.0.iter().filter(|record| **record == value.get().0).count()
     }
 
     /// The SeqIds, as an int64 array.

@@ -2,7 +2,7 @@
 
 import json
 import pickle
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 import numpy as np
@@ -140,3 +140,15 @@ def test_raw_record_can_be_pickled() -> None:
         (record,) = log.read()
     copy = pickle.loads(pickle.dumps(record))
     assert (repr(copy), copy.payload, copy.unix_micros) == (repr(record), b"a", record.unix_micros)
+
+
+def test_records_are_a_sequence(ingest: Ingest) -> None:
+    ingest.collection("notes").append([{"id": "a"}] * 3)
+    (records,) = ingest.collection("notes").read_batches()
+    assert isinstance(records, Sequence)
+    first, second, third = records
+    assert list(reversed(records)) == [third, second, first] and len({*records, *records}) == 3
+    assert second in records and first not in records[1:]
+    assert (records.index(third), records.count(second), records.count("a")) == (2, 1, 0)
+    with pytest.raises(ValueError):
+        records.index(first, 1)
