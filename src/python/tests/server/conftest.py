@@ -27,6 +27,19 @@ def command(arguments: list[str]) -> None:
     sys.exit(main(arguments))
 
 
+@pytest.fixture
+def run(capsys, tmp_path):
+    """Return a function that runs a subcommand and returns its output, or its error if ``status`` is set."""
+
+    def run(command, *arguments, log=tmp_path / "log", status=0):
+        found = main([command, "--log", str(log), *map(str, arguments)])
+        output = capsys.readouterr()
+        assert found == status, output.err
+        return output.err if status else output.out
+
+    return run
+
+
 class Front:
     """A server that can be restarted on the same port. By default, writes wait until a read needs them."""
 

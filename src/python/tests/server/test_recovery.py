@@ -11,7 +11,6 @@ import chromadb
 import pytest
 import stratalog.chroma
 from stratalog.chroma import RejectedError
-from stratalog.chroma.cli import main
 from stratalog.chroma.wrapper.replica import Replica
 
 from ..test_secrets import POSTGRES
@@ -19,19 +18,6 @@ from ..wrapper.conftest import kill, persistent, unapplied, wait_until, wrap
 from ..wrapper.workload import contents
 
 DATABASES = "/api/v2/tenants/acme/databases"
-
-
-@pytest.fixture
-def run(capsys, tmp_path):
-    """Return a function that runs a subcommand and returns its output, or its error if ``status`` is set."""
-
-    def run(command, *arguments, log=tmp_path / "log", status=0):
-        found = main([command, "--log", str(log), *map(str, arguments)])
-        output = capsys.readouterr()
-        assert found == status, output.err
-        return output.err if status else output.out
-
-    return run
 
 
 def test_recovery_beside_a_server_and_after_its_crash(serve, run, tmp_path):

@@ -1,4 +1,4 @@
-"""The ``rebuild``, ``status`` and ``dead-letters`` subcommands. They work beside the log's owner."""
+"""The subcommands that read a log. They work beside the log's owner."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import argparse
 import fcntl
 import json
 import logging
+import os
 import shutil
 import sys
 from collections.abc import Callable, Iterator
@@ -27,9 +28,19 @@ from .server.command import read_headers, server_client, server_url
 from .wrapper.catalog import Catalog
 from .wrapper.database import Database, check_client
 from .wrapper.dead_letters import DeadLetters
+from .wrapper.inventory import Inventory, tenants_in
 from .wrapper.progress import Progress
-from .wrapper.rebuild import IncompleteHistoryError, find_end, format_time, open_existing, rebuild_all
+from .wrapper.rebuild import (
+    IncompleteHistoryError,
+    check_exists,
+    find_end,
+    format_time,
+    open_existing,
+    rebuild_all,
+)
+from .wrapper.replay import find_sources
 from .wrapper.streams import Streams, databases
+from .wrapper.survey import Evidence
 
 logger = logging.getLogger("stratalog")
 
@@ -39,11 +50,17 @@ def add_commands(commands: Any) -> None:
         parser = commands.add_parser(name, help=summary, description=summary)
         parser.set_defaults(run=run)
         parser.add_argument("--log", required=True, metavar="DIR", help="the log's directory")
+        return parser
+
+    def add_selective(name: str, run: Callable[[argparse.Namespace], None], summary: str) -> Any:
+        parser = add(name, run, summary)
         parser.add_argument("--tenant", metavar="NAME", help="only this tenant (default: all)")
         parser.add_argument("--database", metavar="NAME", help="only databases with this name (default: all)")
         return parser
 
-    parser = add("rebuild", rebuild, "Recreate Chroma's databases from a log that keeps history.")
+    parser = add("backup", backup, "Copy the log of a running or stopped server, for a later rebuild.")
+    parser.add_argument("target", metavar="DIR", help="a new or empty directory, preferably on another disk")
+    parser = add_selective("rebuild", rebuild, "Recreate Chroma's databases from a log that keeps history.")
     option, target = parser.add_argument, parser.add_mutually_exclusive_group(required=True).add_argument
     target("--path", type=Path, metavar="DIR", help="write to this new or empty directory")
     target(
@@ -52,9 +69,22 @@ def add_commands(commands: Any) -> None:
     option("--credentials", type=Path, metavar="FILE", help="'Name: value' headers for --upstream")
     option("--until", type=_point, metavar="POINT", help="the last SeqId, or time in ISO 8601, to include")
     option("--allow-incomplete", action="store_true", help="accept a history that differs from the original")
-    parser = add("status", status, "Show the backlog, dead letters and history of each database.")
+    parser = add_selective("status", status, "Show the backlog, dead letters and history of each database.")
     parser.add_argument("--json", action="store_true", help="print a JSON object")
-    add("dead-letters", dead_letters, "Print the writes that Chroma rejected, as one JSON object per line.")
+    add_selective("dead-letters", dead_letters, "Print the writes that Chroma rejected, as lines of JSON.")
+
+
+def backup(options: argparse.Namespace) -> None:
+    check_exists(options.log)
+    with Ingest.open(options.log, read_only=True, read_mode="positioned") as log:
+        log.snapshot(options.target)
+    with Ingest.open(options.target, read_only=True, read_mode="positioned") as copy:
+        if gaps := list(_gaps(copy)):
+            raise IncompleteHistoryError(
+                f"the log was copied to {options.target}, but it has no history of {', '.join(gaps)}; "
+                "history starts when serve is run with --history"
+            )
+        print(f"Backed up through SeqId {copy.newest_seq_id} to {options.target}.")
 
 
 def rebuild(options: argparse.Namespace) -> None:
@@ -66,6 +96,10 @@ def rebuild(options: argparse.Namespace) -> None:
         with open_existing(options.log) as log:
             scopes = _rebuildable(log, options)
             with _new_directory(options.path) if options.path else _connect(options) as client:
+                if options.until is None and options.database is None:
+                    for tenant in Inventory(log).read():
+                        if options.tenant in (None, tenant):
+                            _create_tenant(client, tenant)
                 targets = {scope: _create_database(client, *scope) for scope in scopes}
                 filled = [target for scope, target in targets.items() if scopes[scope]]
                 reports = rebuild_all(
@@ -120,29 +154,54 @@ def dead_letters(options: argparse.Namespace) -> None:
 
 def _selected(log: Ingest, options: argparse.Namespace) -> list[tuple[str, str]]:
     known = sorted(databases(log))
-    found = [
-        (t, name) for t, name in known if options.tenant in (None, t) and options.database in (None, name)
-    ]
+    found = [scope for scope in known if _is_selected(options, *scope)]
     if not found and (options.tenant or options.database):
         raise InvalidArgumentError(f"the log has no such database; it has {list(map('/'.join, known))}")
     return found
 
 
+def _is_selected(options: argparse.Namespace, tenant: str, name: str) -> bool:
+    return options.tenant in (None, tenant) and options.database in (None, name)
+
+
+def _unlogged(log: Ingest) -> list[tuple[str, str]]:
+    """Return the databases that have collections in the original, but never were in the log."""
+    inventories = [Inventory(log).read()]
+    originals = {Evidence(Streams.of(log, *scope)).locate_original() for scope in databases(log)}
+    if None not in originals:
+        inventories += [tenants_in(Path(path)) for path in originals if path and os.path.isabs(path)]
+    used = {(t, name) for tenants in inventories for t in tenants for name in tenants[t] if tenants[t][name]}
+    return sorted(used - {scope for scope in databases(log) if Catalog(Streams.of(log, *scope)).revision})
+
+
+def _gaps(log: Ingest) -> Iterator[str]:
+    """Name the databases and collections that cannot be rebuilt."""
+    yield from map("/".join, _unlogged(log))
+    for scope in sorted(databases(log)):
+        catalog = Catalog(streams := Streams.of(log, *scope))
+        sources = find_sources(streams, catalog) if catalog.history else {}
+        for key, entry in catalog.existing().items():
+            if not sources.get(key):
+                yield "/".join((*scope, entry.name))
+
+
 def _rebuildable(log: Ingest, options: argparse.Namespace) -> dict[tuple[str, str], bool]:
     """Return the databases that existed at the requested point, and whether each has a history."""
-    found = {}
+    found, omitted = {}, []
     for scope in _selected(log, options):
         streams = Streams.of(log, *scope)
         if streams.catalog.positions().purged:
             raise IncompleteHistoryError(f"{streams.catalog.name} was purged; use a backup of the log")
         catalog = Catalog(streams, find_end(streams.writes, Catalog(streams), options.until)[0])
         if catalog.existing() and not catalog.history:
-            message = f"database {'/'.join(scope)} has no history for the requested point"
-            if not options.allow_incomplete:
-                raise IncompleteHistoryError(f"{message}; --allow-incomplete rebuilds any others")
-            logger.warning("%s, so it is omitted", message)
+            omitted.append(scope)
         elif catalog.existing() or (catalog.revision and not catalog.dropped):
             found[scope] = catalog.history
+    for scope in omitted + [scope for scope in _unlogged(log) if _is_selected(options, *scope)]:
+        message = f"database {'/'.join(scope)} has no history for the requested point"
+        if not options.allow_incomplete:
+            raise IncompleteHistoryError(f"{message}; --allow-incomplete rebuilds any others")
+        logger.warning("%s, so it is omitted", message)
     if not any(found.values()):
         raise IncompleteHistoryError(
             "the log has no history for the requested point; history starts when serve is run with --history"
@@ -177,12 +236,16 @@ def _connect(options: argparse.Namespace) -> Client:
         raise ConnectionError(f"cannot reach Chroma at {options.upstream}: {error}") from None
 
 
-def _create_database(client: Client, tenant: str, name: str) -> Database:
-    server = client._server
+def _create_tenant(client: Client, tenant: str) -> None:
     try:
-        server.get_tenant(tenant)
+        client._server.get_tenant(tenant)
     except NotFoundError:
-        server.create_tenant(tenant)
+        client._server.create_tenant(tenant)
+
+
+def _create_database(client: Client, tenant: str, name: str) -> Database:
+    _create_tenant(client, tenant)
+    server = client._server
     try:
         server.get_database(name, tenant)
     except NotFoundError:

@@ -94,7 +94,7 @@ class Api:
             (["DELETE"], DATABASE, partial(self._change, self._backend.deleting_database)),
             (["POST"], "/api/v2/reset", partial(self._change, self._backend.resetting)),
             (["POST"], TENANT + "/databases", self._create_database),
-            (["POST"], "/api/v2/tenants", self._forward),
+            (["POST"], "/api/v2/tenants", self._create_tenant),
             (["PATCH"], TENANT, self._forward),
             # Clients make these requests before their first write.
             *((["GET"], path, self._recall) for path in (DATABASE, TENANT, "/api/v2/auth/identity")),
@@ -313,6 +313,9 @@ class Api:
         outcome = loop.run_in_executor(None, change)
         outcome.add_done_callback(lambda _: self._catalog_lock.release())
         return await asyncio.shield(outcome)
+
+    async def _create_tenant(self, call: Call) -> Reply:
+        return await self._change(self._backend.creating_tenant, call, tenant=_field(call, "name"))
 
     async def _create_database(self, call: Call, tenant: str) -> Reply:
         database = _field(call, "name")

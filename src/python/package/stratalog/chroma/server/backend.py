@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from pathlib import Path
@@ -15,6 +16,8 @@ from ..wrapper.server import LoggedServer
 from ..wrapper.session import Session
 from ..wrapper.streams import check_scope
 from .upstream import Headers
+
+logger = logging.getLogger("stratalog")
 
 
 class Scope(NamedTuple):
@@ -36,6 +39,11 @@ class Backend:
         self._logged = logged
         self._chroma = logged._server
         logged.open_all()
+        for scope in logged.take_inventory():
+            try:
+                logged.session(*scope)
+            except Exception as error:  # A backup or rebuild reports it too.
+                logger.error("database %s/%s has no history: %r", *scope, error)
 
     def find(self, scope: Scope, id: UUID) -> Session | None:
         """Return the session that has a collection in its catalog. This does not block.
@@ -107,6 +115,11 @@ class Backend:
         return self._logged.session(tenant, database).deleting(found)
 
     @contextmanager
+    def creating_tenant(self, tenant: str) -> Iterator[None]:
+        yield
+        self._logged.inventory.save({tenant: {}, **self._logged.inventory.read()})
+
+    @contextmanager
     def creating_database(self, tenant: str, database: str) -> Iterator[None]:
         check_scope(tenant, database)
         yield
@@ -116,8 +129,11 @@ class Backend:
         session = self._logged.opened(tenant, database)
         return self._dropping([session] if session else [])
 
-    def resetting(self) -> AbstractContextManager[None]:
-        return self._dropping(self._logged.sessions())
+    @contextmanager
+    def resetting(self) -> Iterator[None]:
+        with self._dropping(self._logged.sessions()):
+            yield
+        self._logged.inventory.save({})
 
     @contextmanager
     def _dropping(self, sessions: list[Session]) -> Iterator[None]:

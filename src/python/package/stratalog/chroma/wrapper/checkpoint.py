@@ -70,6 +70,10 @@ class Checkpoint:
         id, seq_id, _ = self._read()
         return id.hex() == self.id and seq_id >= position
 
+    def is_ahead(self) -> bool:
+        """Return whether the database has writes that this log has lost. This needs no lock."""
+        return self._read()[1] > self._writes.positions().newest
+
     def recover(self, progress: OwnedProgress, catalog: Catalog, history: bool, resync: bool) -> None:
         """Skip the writes that Chroma already has. Unless ``resync`` is set, raise if any would be lost."""
         state = progress.state

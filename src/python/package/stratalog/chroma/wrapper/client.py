@@ -19,7 +19,7 @@ from overrides import override
 
 from ...errors import InvalidArgumentError, LockedError
 from ...ingest import Ingest
-from .database import check_client, directory_of, identify, lock_directory
+from .database import ServerClient, check_client, directory_of, identify, lock_directory
 from .dead_letters import DeadLetter
 from .options import Options, check_number
 from .server import LoggedServer
@@ -135,7 +135,9 @@ class _SharedLog:
         ingest = resources.enter_context(open_log(log))
         self.logged = LoggedServer(client, ingest, options)
         self.logged.recover_others(client.tenant, client.database)
-        self.logged.session(client.tenant, client.database)
+        resources.callback(self.logged.session(client.tenant, client.database).stop)
+        if not isinstance(client, ServerClient):  # The server first compares all databases with the log.
+            self.logged.take_inventory()
         self._key = _key(ingest)
         self._chroma = identify(client)
         self._options = options

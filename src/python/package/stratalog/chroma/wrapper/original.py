@@ -81,6 +81,15 @@ def last_writes(directory: Path, after: int) -> dict[str, QueuedWrite]:
     }
 
 
+def all_databases(directory: Path) -> list[tuple[str, str | None, int]]:
+    """Return each database's tenant, name and whether it has collections. An empty tenant has no name."""
+    query = """
+        select tenants.id, name, databases.id in (select database_id from collections)
+        from tenants left join databases on tenant_id = tenants.id
+    """
+    return _select(directory, query)
+
+
 def uses_plugin(directory: Path) -> bool:
     """Return whether the plug-in's trigger makes the database refuse writes."""
     return bool(_select(directory, "select 1 from sqlite_master where name = 'stratalog_has_the_log'"))

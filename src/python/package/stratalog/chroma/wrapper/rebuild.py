@@ -65,8 +65,8 @@ def rebuild(
     Only the surviving records are written. They are collected in a temporary file, not in memory.
 
     The result is compared with checksums of the original database. They are computed now, in a child process,
-    if the original is still at its directory or URL, and otherwise date from the last ``close``. An embedded
-    original is read from a copy in the temporary directory.
+    if the original is still at its directory or URL and the log is not a backup, and otherwise date from the
+    last ``close``. An embedded original is read from a copy in the temporary directory.
 
     If the rebuild fails, the collections that it created are deleted. After a rebuild without ``until``,
     ``wrap(client, log)`` attaches the log to the new database.
@@ -93,13 +93,17 @@ def rebuild(
         return rebuild_all([database], opened, until, allow_incomplete, progress)[0]
 
 
+def check_exists(log: LogSource) -> None:
+    check_log(log)
+    if not (isinstance(log, Ingest) or (os.path.isdir(log) and os.listdir(log))):
+        raise InvalidArgumentError(f"log: there is no log in {os.fspath(log)}")
+
+
 def open_existing(log: LogSource, read_only: bool = False) -> AbstractContextManager[Ingest]:
     """Open a log without creating it. A locked or unwritable directory is opened read-only."""
-    check_log(log)
+    check_exists(log)
     if isinstance(log, Ingest):
         return open_log(log)
-    if not os.path.isdir(log) or not os.listdir(log):
-        raise InvalidArgumentError(f"log: there is no log in {os.fspath(log)}")
     try:
         # Mapped reads would count the whole history as resident memory.
         writable = open_log(log, read_mode="positioned")

@@ -26,6 +26,7 @@ from ...records import Operation
 from .catalog import Catalog
 from .checkpoint import check_directory
 from .database import Database, files_of
+from .inventory import Inventory
 from .options import Options
 from .progress import Progress
 from .session import Session
@@ -40,6 +41,7 @@ class LoggedServer:
 
     def __init__(self, client: Client, log: Ingest, options: Options) -> None:
         self.closed = False
+        self.inventory = Inventory(log)
         self._client = client
         self._server = client._server
         self._log = log
@@ -92,6 +94,14 @@ class LoggedServer:
         """Open a session for every database in the log."""
         for scope in databases(self._log):
             self.session(*scope)
+
+    def take_inventory(self) -> set[tuple[str, str]]:
+        """With history, record which databases Chroma has, and return those that are new to the log."""
+        client = self._client
+        if not Catalog(Streams.of(self._log, client.tenant, client.database)).history:
+            return set()
+        found = {(tenant, name) for tenant, names in self.inventory.take(client).items() for name in names}
+        return found - databases(self._log)
 
     def opened(self, tenant: str, database: str) -> Session | None:
         return self._sessions.get((tenant, database))

@@ -12,6 +12,7 @@ import os
 import time
 from collections import deque
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -25,7 +26,7 @@ from .database import Database
 from .fingerprint import Fingerprint
 from .original import inspect, is_serving, stamp, versions
 from .progress import Progress, State
-from .streams import Stream, Streams, split_id
+from .streams import Stream, Streams, identify_files, split_id
 
 logger = logging.getLogger("stratalog")
 
@@ -99,9 +100,19 @@ class Evidence:
         self._current: list[Expectation] = []
         self._unknown: list[str] = []
 
+    def locate_original(self) -> str | None:
+        """Return the database's location, unless the log is a backup, which the database may have passed."""
+        location, writes = self._state.location, self._streams.writes
+        if not location or self._state.files != identify_files(writes.log):
+            return None
+        with suppress(OSError):
+            if os.path.isabs(location) and Checkpoint(Path(location), writes, self._progress).is_ahead():
+                return None
+        return location
+
     def survey_original(self, target: Database, until: float) -> None:
         """Survey the database, unless it is unavailable, is ``target`` or has passed SeqId ``until``."""
-        location = self._state.location
+        location = self.locate_original()
         if (
             location
             and location != target.location
