@@ -216,6 +216,15 @@ def test_changes_to_collections_with_queued_writes(serve):
     notes = client.create_collection("notes")
     notes.add("a", [[1, 2]])
     assert client.get_collection("notes").get_model().dimension == 2
+    for key, look_up in {
+        "get": client.get_collection,
+        "create": client.get_or_create_collection,
+        "list": lambda _: client.list_collections()[0],
+        "id": lambda _: client.get_collection_by_id(notes.id),
+    }.items():
+        notes.update("a", metadatas={key: 1})
+        assert key in look_up("notes").schema.keys
+    notes.update("a", [[3, 4]])
     notes.modify(name="renamed")
     client.create_collection("notes").add("b", [[1, 2, 3]])
     client.delete_collection("notes")

@@ -5,6 +5,7 @@ import socket
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from itertools import islice
 from pathlib import Path
 from shutil import copytree
@@ -324,3 +325,28 @@ def test_memory_does_not_grow_with_backlog(server, log, caplog):
         client.close(0)
     print("MiB:", samples[batches // 10 - 1 :: batches // 10])
     assert min(samples[-5:]) - max(samples[: batches // 4]) < (15 if FULL_SIZE else 60)
+
+
+def test_threads_create_and_delete_the_same_collection(stock, log):
+    def churn(_):
+        for _ in range(8):
+            with suppress(chromadb.errors.ChromaError):  # Stock Chroma also fails these races.
+                client.get_or_create_collection("main")
+                client.delete_collection("main")
+
+    with wrap(stock, log) as client, ThreadPoolExecutor(4) as pool:
+        list(pool.map(churn, range(4)))
+        assert set(client._session()._catalog.existing()) == {str(c.id) for c in stock.list_collections()}
+    wrap(stock, log).close()
+
+
+def test_schema_has_the_keys_of_acknowledged_writes(stock, log):
+    with unapplied(stock, log) as client:
+        client.create_collection("main").add("a", [1], {"old": 1})
+    with wrap(stock, log) as client:
+        assert "old" in (main := client.get_collection("main")).schema.keys
+        main.add("b", [1], {"old": "text"})
+        assert client.list_collections()[0].schema.keys["old"].string
+        main.add("c", [1], {"old": "more"})
+        client.get_collection("main")
+        assert client.backlog == 1

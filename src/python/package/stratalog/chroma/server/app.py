@@ -255,17 +255,25 @@ class Api:
     async def _fork(self, call: Call, collection: str, **scope: str) -> Reply:
         await self._catch_up(Scope(**scope), collection, call.deadline)
         async with self._catalog_lock:
-            return await self._describe(call)
+            return await self._describe(call, **scope)
 
-    async def _describe(self, call: Call, **_: str) -> Reply:
+    async def _before_lookup(self, scope: Scope) -> None:
+        if (session := self._backend.opened(scope)) and session.delays_lookups():
+            await _run(self._waiters, session.before_lookup)
+
+    async def _describe(self, call: Call, tenant: str, database: str, **_: str) -> Reply:
         """Forward a request that returns collections, and add them to the catalog."""
+        await self._before_lookup(Scope(tenant, database))
         return await self._track(await self._upstream.send(call))
 
     async def _get_collection(self, call: Call, collection: str, **scope: str) -> Reply:
+        await self._before_lookup(Scope(**scope))
         return await self._open(call, Scope(**scope), collection)
 
     async def _create_collection(self, call: Call, **scope: str) -> Reply:
         name = _field(call, "name") if _field(call, "get_or_create") else None
+        if name:
+            await self._before_lookup(Scope(**scope))
         async with self._catalog_lock:
             return await self._open(call, Scope(**scope), name)
 

@@ -45,6 +45,10 @@ class Backend:
             except Exception as error:  # A backup or rebuild reports it too.
                 logger.error("database %s/%s has no history: %r", *scope, error)
 
+    def opened(self, scope: Scope) -> Session | None:
+        """Return a database's session, if it has one. This does not block."""
+        return self._logged.opened(*scope)
+
     def find(self, scope: Scope, id: UUID) -> Session | None:
         """Return the session that has a collection in its catalog. This does not block.
 

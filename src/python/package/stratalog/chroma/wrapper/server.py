@@ -136,6 +136,8 @@ class LoggedServer:
 
     def _open(self, method: str, **arguments: Any) -> Model:
         session = self.session(arguments["tenant"], arguments["database"])
+        if arguments.get("get_or_create", True):
+            session.before_lookup()
         try:
             session.check()
             model = getattr(self._server, method)(**arguments)
@@ -158,6 +160,7 @@ class LoggedServer:
         self, limit: int | None, offset: int | None, *, tenant: str, database: str
     ) -> list[Model]:
         session = self.session(tenant, database)
+        session.before_lookup()
         return list(map(session.track, self._server.list_collections(limit, offset, tenant, database)))
 
     def _fork(self, **arguments: Any) -> Model:
@@ -169,11 +172,12 @@ class LoggedServer:
         session = self.session(arguments["tenant"], arguments["database"])
         with session.paused():
             self._server._modify(**arguments)
-        session.describe(arguments["id"])
+            session.describe(arguments["id"])
 
     def delete_collection(self, *, name: str, tenant: str, database: str) -> None:
         session = self.session(tenant, database)
-        with session.deleting([self._server.get_collection(name, tenant, database)]):
+        # Without the pause, the name could pass to another collection between the lookup and the deletion.
+        with session.paused(), session.deleting([self._server.get_collection(name, tenant, database)]):
             self._server.delete_collection(name, tenant, database)
 
     def reset(self) -> bool:

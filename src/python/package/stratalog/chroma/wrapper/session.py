@@ -38,6 +38,7 @@ ABANDON_SECONDS = 1.0
 """How long a server gets to finish or abandon the last request of a process that died."""
 STALL_SECONDS = 10.0
 """If Chroma neither responds nor fails for this long, writers stop waiting for it, as in an outage."""
+MAX_SEEN_FIELDS = 10_000
 MAX_DELETE_BATCH = 100_000
 MAX_DEFERRED_CLAUSES = 100
 """Chroma fails on very large filters, or overflows its stack, which a logged one would do on every start."""
@@ -67,6 +68,9 @@ class Session:
         self._lock = threading.Lock()
         self._opened_at = self._newest = self.newest()
         self._last_write: dict[str, int] = {}
+        self._seen_fields: set[int] = set()
+        self._schema_changed_at = self._opened_at
+        """The SeqId of the last write that may have added a metadata key or type to a schema."""
         self._waiting = 0
         """The number of records whose writers are in ``_keep_pace``."""
         self._stalled_at: int | None = None
@@ -126,6 +130,7 @@ class Session:
             raise ClosedError("the client was closed during this write, which the next wrap applies")
         with self._lock:
             self._newest = max(self._newest, seq_id)
+            self._note_fields(key, records, seq_id)
         try:
             # If the wait fails, the write is durable all the same.
             with suppress(Error):
@@ -176,6 +181,18 @@ class Session:
         """Return whether ``before_read`` is known to be unnecessary. This does not block."""
         last = self._last_write.get(self._binding.key(id), self._opened_at)
         return self._progress.state.position >= last
+
+    def delays_lookups(self) -> bool:
+        """Return whether ``before_lookup`` would wait. This does not block."""
+        is_behind = self._progress.state.position < self._schema_changed_at
+        return is_behind and self._options.read_your_writes and not self._applier.error
+
+    def before_lookup(self) -> None:
+        """Wait only for the writes that extend a schema, because a lookup often precedes each write."""
+        if self.delays_lookups():
+            patience = min(STALL_SECONDS, self._options.timeout / 2)
+            with suppress(Exception):  # The lookup reports an outage, or succeeds without Chroma.
+                self.wait_for(self._schema_changed_at, patience, retry=False)
 
     def before_read(self, id: UUID, wait: bool, deadline: float = math.inf) -> None:
         """If ``wait`` is set, wait for the collection's acknowledged writes."""
@@ -365,6 +382,19 @@ class Session:
     ) -> None:
         selection = json.dumps({"ids": ids, **filters})
         self.write(id, [{"operation": "delete", "document": selection}], deadline=deadline)
+
+    def _note_fields(self, key: str, records: list[OperationRecord], seq_id: int) -> None:
+        fields = {
+            hash((key, record["operation"], name, type(item)))
+            for record in records
+            for name, value in (record.get("metadata") or {}).items()
+            for item in (value[:1] if isinstance(value, list) else [value])
+        }
+        if not fields <= self._seen_fields:
+            self._schema_changed_at = max(self._schema_changed_at, seq_id)
+            self._seen_fields |= fields
+            if len(self._seen_fields) > MAX_SEEN_FIELDS:
+                self._seen_fields.clear()
 
     def _check_dimension(self, key: str, found: int) -> None:
         if self._catalog.entries[key].dimension is None:
