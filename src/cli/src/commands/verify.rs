@@ -6,6 +6,7 @@ use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
 use stratalog::check::{self, Finding, Severity, VerifyReport};
 use stratalog::storage::DiskStorage;
+use stratalog::{Error, Log};
 
 use crate::error::{CliError, Exit};
 use crate::formatting::{bytes, escape_control, quantity};
@@ -34,6 +35,12 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
     });
     drop(bar);
     let report = result?;
+    // The target of an unfinished migration has intact files, but refuses to open.
+    if report.is_clean()
+        && let Err(Error::Invalid(reason)) = Log::open_read_only(&*args.log.dir)
+    {
+        return Err(CliError::failed(reason).help("no file is corrupt, but the log cannot be opened"));
+    }
     out.result(args.log.json, &Summary(&report))?;
     if report.is_clean() {
         return Ok(Exit::Success);

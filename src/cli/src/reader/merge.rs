@@ -54,13 +54,10 @@ impl Merge {
             pause: MIN_PAUSE,
         };
         merge.poll()?;
-        // A SeqId may be valid in only one collection.
         if let Some(end) = end {
-            let mut checks = merge.collections.keys().map(|id| check_position(&merge.log, *id, end));
-            if let Some(Err(error @ Error::Diverged { .. })) = checks.next()
-                && !checks.any(|check| check.is_ok())
-            {
-                return Err(error);
+            match check_in_all(&merge.log, merge.collections.keys().copied(), end) {
+                Ok(()) | Err(Error::NotCommitted { .. }) => {}
+                Err(error) => return Err(error),
             }
         }
         // Collections that appear later are read in full.
@@ -115,13 +112,11 @@ impl Merge {
         };
         self.pause = (started.elapsed() * PAUSE_FACTOR).clamp(MIN_PAUSE, MAX_PAUSE);
         if let Start::SeqId(first) = self.start {
-            // Collections may be numbered independently, in which case the longest one ends the log.
+            let seq_id = SeqId(first.0.saturating_sub(1));
+            check_in_all(&self.log, statuses.iter().map(|(name, _)| name.id()), seq_id)?;
             let committed = statuses.iter().map(|(_, status)| status.committed).max().unwrap_or_default();
-            if first > committed.next() {
-                statuses
-                    .first()
-                    .map_or(Ok(()), |(name, _)| check_position(&self.log, name.id(), first.previous()))?;
-                return Err(Error::NotCommitted { seq_id: first.previous(), committed });
+            if seq_id > committed {
+                return Err(Error::NotCommitted { seq_id, committed });
             }
         }
         for (name, status) in statuses {
@@ -162,7 +157,6 @@ fn first_offset(
         Start::Offset(offset) => offset,
         Start::Time(time) => log.collection(name).first_log_offset_since(time)?,
         Start::Last(count) => LogOffset(offsets.end.0.saturating_sub(count)).max(offsets.start),
-        Start::SeqId(first) if first > status.committed.next() => offsets.end,
         Start::SeqId(first) => {
             // The lookup clamps to the purge point, so check for a purge and let the read report it.
             let before = log.collection(name).log_offset_at(SeqId(first.0.saturating_sub(1)))?;
@@ -170,6 +164,26 @@ fn first_offset(
             purged.map_or(before.next(), |point| point.log_offset)
         }
     })
+}
+
+/// Fails unless `seq_id` is in the history of all collections, which a backend may number independently.
+fn check_in_all(log: &Ingest, ids: impl Iterator<Item = StreamId>, seq_id: SeqId) -> Result<()> {
+    let (mut is_known, mut rejected) = (false, None);
+    for id in ids {
+        match check_position(log, id, seq_id) {
+            Ok(()) => is_known = true,
+            Err(Error::Diverged { .. } | Error::NotCommitted { .. }) => rejected = Some(id),
+            Err(error) => return Err(error),
+        }
+    }
+    // The SeqId may have been committed in the meantime.
+    match rejected.map_or(Ok(()), |id| check_position(log, id, seq_id)) {
+        Err(_) if is_known => Err(Error::Invalid(
+            "this log numbers each collection separately; add --collection, or use --since and --until"
+                .to_owned(),
+        )),
+        result => result,
+    }
 }
 
 /// Fails unless `seq_id` is in the history of a collection.

@@ -141,3 +141,13 @@ fn non_log_paths_are_rejected() {
     run(&format!("inspect {}", tmp.arg("nothing"))).failure(1);
     run(&format!("inspect {dir}")).failure(2);
 }
+
+#[test]
+fn target_of_an_unfinished_migration_fails_verification() {
+    let tmp = TestDir::new();
+    let (dir, (stream, key)) = (tmp.arg("log"), stratalog::backend::INCOMPLETE);
+    let log = log_from_one(&dir);
+    log.collection(stream).set_attribute(key, "unfinished migration").unwrap();
+    log.close().unwrap();
+    run(&format!("verify {dir}")).fails_with(1, "unfinished migration");
+}

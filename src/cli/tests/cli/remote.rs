@@ -409,3 +409,23 @@ fn unknown_address_never_becomes_directory() {
     }
     assert!(!run("stat log postgres://log:hunter2@db/log").stderr.contains("hunter2"));
 }
+
+#[test]
+#[ignore = "needs `src/postgres/cluster --one`"]
+fn seq_id_on_postgres_needs_its_collection() {
+    let address = format!("{}?schema=cli_{}", std::env::var("TEST_POSTGRES").unwrap(), std::process::id());
+    let log = stratalog_service::migrate::open(&address, true).unwrap();
+    ["a", "b", "a"].into_iter().for_each(|name| append_lines(&log, name, &numbered(0..2)));
+    let mut config = Config::default();
+    config.backend = Some(address.into());
+    let service = Service::with(log, config);
+    let cat = |arguments: &str| run(&format!("cat {} {arguments}", service.url));
+    let all = seq_ids(&cat("--from 1").success());
+    assert_eq!(all.len(), 6);
+    for flag in ["--from", "--to"] {
+        for seq_id in [all[2], all[1]] {
+            cat(&format!("{flag} {seq_id}")).fails_with(2, "--collection");
+        }
+    }
+    assert_eq!(seq_ids(&cat(&format!("--from {} --collection b", all[2])).success()), all[2..4]);
+}
