@@ -452,11 +452,11 @@ impl Backend for PostgresBackend {
         let query = move |caller, number| {
             let params = params![uuid(source), uuid(target), caller, number, to_bigint(from.0.max(1))];
             let sql = versioned!("fork_collection($1, $2, $3, $4, $5)");
-            Query { extra_timeout: FORK_TIMEOUT, ..Query::write(sql, params) }
+            Query { overtime: FORK_TIMEOUT, ..Query::write(sql, params) }
         };
-        let response = self.store.run(|store| async move {
-            store.database.call_idempotent(query, store.deadline() + FORK_TIMEOUT).await
-        })?;
+        let response = self
+            .store
+            .run(|store| async move { store.database.call_idempotent(query, store.deadline()).await })?;
         match response.outcome()? {
             Outcome::Done(last, _) => {
                 self.refresh(target);

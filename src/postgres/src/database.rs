@@ -5,7 +5,7 @@
 //! commit on the same primary, whose acknowledgement proves that all earlier commits are replicated.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use backon::{BackoffBuilder as _, ExponentialBuilder};
@@ -13,14 +13,17 @@ use parking_lot::Mutex;
 use stratalog::Error as LogError;
 use stratalog::backend::Epoch;
 use stratalog::ingest::{Cancellation, Error, Result};
+use stratalog::storage::{MemoryStorage, Storage as _};
 use stratalog_runtime::{Attempt, Writer};
 use tokio::time::{self, Instant};
 use uuid::Uuid;
 
 use crate::commit::CommitCheck;
-use crate::failure::{Failure, READ_ONLY};
+use crate::failure::Failure;
 use crate::pool::{Pool, PooledSession};
 use crate::query::{Query, Response, params};
+use crate::schema::versioned;
+use crate::timeline::Timeline;
 
 /// Writes a WAL record, so that the commit waits for a standby, without modifying any table.
 const BARRIER: &str = "select pg_logical_emit_message(true, 'stratalog', '')::text";
@@ -28,6 +31,8 @@ const BARRIER: &str = "select pg_logical_emit_message(true, 'stratalog', '')::te
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(4);
 /// The period after a barrier during which reads that return nothing new need no further barrier.
 const CONFIRMATION_TTL: Duration = Duration::from_secs(1);
+/// The size of a readiness check after the disk was full. A small row may fit into a page that already exists.
+const FULL_DISK_CHECK_BYTES: i32 = 1 << 20;
 const BACKOFF: ExponentialBuilder = ExponentialBuilder::new()
     .with_min_delay(Duration::from_millis(5))
     .with_max_delay(Duration::from_millis(200))
@@ -43,11 +48,13 @@ pub(crate) struct Database {
     pub(crate) pool: Arc<Pool>,
     barriers_started: AtomicU64,
     /// The number and timeline of the last completed barrier. Locked while a barrier is in flight.
-    last_barrier: tokio::sync::Mutex<(u64, u32)>,
+    last_barrier: tokio::sync::Mutex<(u64, Timeline)>,
     /// Idle caller IDs, each with its next request number. The server deduplicates requests by this pair.
     callers: Mutex<Vec<(Uuid, i64)>>,
     /// The time at which a barrier last confirmed the primary, and that primary's timeline.
-    last_confirmation: Mutex<Option<(Instant, u32)>>,
+    last_confirmation: Mutex<Option<(Instant, Timeline)>>,
+    /// Whether a write has found the disk full since the last successful readiness check.
+    was_disk_full: AtomicBool,
 }
 
 impl Database {
@@ -58,6 +65,7 @@ impl Database {
             last_barrier: tokio::sync::Mutex::default(),
             callers: Mutex::default(),
             last_confirmation: Mutex::default(),
+            was_disk_full: AtomicBool::new(false),
         }
     }
 
@@ -91,10 +99,12 @@ impl Database {
                     break;
                 }
                 Err(Failure::Fatal(error)) => return Err(error),
-                Err(Failure::Transient(message)) => reason = message,
-                Err(Failure::Indeterminate(message)) => {
-                    may_have_committed |= query.writes;
-                    reason = message;
+                Err(failure) => {
+                    may_have_committed |= query.writes && matches!(failure, Failure::Indeterminate(_));
+                    // An attempt that the deadline has cut short says less about the cause than the previous one.
+                    if attempts == 1 || Instant::now() < deadline {
+                        reason = failure.to_string();
+                    }
                 }
             }
             let Some(delay) = delays.next().filter(|delay| Instant::now() + *delay < deadline) else { break };
@@ -156,9 +166,9 @@ impl Database {
             return None;
         }
         let timeout = ATTEMPT_TIMEOUT * (retries + 1) + query.extra_timeout;
-        let check = CommitCheck::for_callers(&query.tokens, deadline, epoch);
-        let Ok(response) = time::timeout(timeout.min(remaining), pooled.session.execute(query, &check)).await
-        else {
+        let check = CommitCheck::for_callers(&query.tokens, deadline + query.overtime, epoch);
+        let limit = timeout.min(remaining) + query.overtime;
+        let Ok(response) = time::timeout(limit, pooled.session.execute(query, &check)).await else {
             let failure = match pooled.session.busy_process.get() {
                 Some(_) => Failure::Indeterminate(
                     "the primary timed out; it may be waiting for a standby".to_owned(),
@@ -171,6 +181,9 @@ impl Database {
             }
             return Some(Err(failure));
         };
+        if response.as_ref().is_err_and(Failure::is_disk_full) {
+            self.was_disk_full.store(true, Ordering::Relaxed);
+        }
         let timeline = pooled.session.timeline;
         match &response {
             Ok(_) | Err(Failure::Fatal(_)) => self.pool.release(pooled),
@@ -181,7 +194,7 @@ impl Database {
     }
 
     /// Waits until every earlier commit on the primary is replicated, and returns the primary's timeline.
-    pub(crate) async fn barrier(&self, deadline: Instant) -> Result<u32> {
+    pub(crate) async fn barrier(&self, deadline: Instant) -> Result<Timeline> {
         let commit = async {
             // Concurrent callers share a commit, provided that it started after they arrived.
             let min_number = self.barriers_started.load(Ordering::SeqCst) + 1;
@@ -215,10 +228,21 @@ impl Database {
     /// Waits until the database can commit writes.
     pub(crate) async fn check_ready(&self, deadline: Instant) -> Result<()> {
         self.barrier(deadline).await?;
-        // A barrier succeeds in a read-only database. The invalid cast raises an error, so that the query is
-        // retried on a new connection as a write would be.
-        let sql = "select (case current_setting('transaction_read_only') when 'on' then $1 else 'true' end)::boolean";
-        self.call(&Query::read(sql, params![READ_ONLY.to_owned()]), deadline).await.map(drop)
+        let was_disk_full = self.was_disk_full.load(Ordering::Relaxed);
+        let size = if was_disk_full { FULL_DISK_CHECK_BYTES } else { 1 };
+        self.call(&Query::maintenance(versioned!("check_writable($1)"), params![size]), deadline).await?;
+        if was_disk_full {
+            self.was_disk_full.store(false, Ordering::Relaxed);
+        }
+        Ok(())
+    }
+
+    /// Tries once to advance the log's clock. A handle that cannot write leaves that to those that can.
+    pub(crate) async fn tick_clock(&self, deadline: Instant) {
+        let host = whoami::hostname().ok().map(String::into_bytes);
+        let uptime = MemoryStorage::with_system_clock().uptime_micros();
+        let query = Query::maintenance(versioned!("tick_clock($1, $2)"), params![host, uptime]);
+        self.attempt(&query, 0, deadline).await;
     }
 
     /// Returns whether a recent barrier confirmed that `response` came from the current primary.

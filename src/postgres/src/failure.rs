@@ -8,8 +8,7 @@ use tokio_postgres::error::{DbError, Severity};
 
 /// The text in the error with which the server rolls back a late write.
 pub(crate) const DEADLINE_EXPIRED: &str = "the deadline expired before the commit";
-/// The text in the error with which a readiness check fails on a read-only database.
-pub(crate) const READ_ONLY: &str = "the database is read-only";
+const DISK_FULL: &str = "the database's disk is full";
 const PRIVILEGE_HINT: &str = "grant the missing privilege to the role";
 
 /// The failure of a single attempt to run a query.
@@ -44,7 +43,10 @@ impl Failure {
             "22P02" if describe(error).contains(DEADLINE_EXPIRED) => {
                 Failure::Transient(DEADLINE_EXPIRED.to_owned())
             }
-            "22P02" if describe(error).contains(READ_ONLY) => Failure::Transient(READ_ONLY.to_owned()),
+            // A demoted primary, or a provider's reaction to a disk that is nearly full.
+            "25006" => {
+                Failure::Transient(format!("{}; turn default_transaction_read_only off", describe(error)))
+            }
             "42501" => Failure::Fatal(Error::Remote {
                 kind: ErrorKind::InvalidArgument,
                 message: format!("{}; {PRIVILEGE_HINT}", describe(error)),
@@ -59,11 +61,9 @@ impl Failure {
                  are replicated; set pool_mode to transaction or session"
                     .to_owned(),
             )),
-            // Serialization failure, deadlock, lock timeout, demoted primary, server starting up, too many
-            // connections, and cancelled query.
-            "40001" | "40P01" | "55P03" | "25006" | "57P03" | "53300" | "57014" => {
-                Failure::Transient(describe(error))
-            }
+            // Serialization failure, deadlock, lock timeout, server starting up, too many connections, and
+            // cancelled query.
+            "40001" | "40P01" | "55P03" | "57P03" | "53300" | "57014" => Failure::Transient(describe(error)),
             // A connection failure or server shutdown can happen after the commit.
             code if code.starts_with("08") || code.starts_with("57") || code == "40003" => {
                 Failure::Indeterminate(describe(error))
@@ -75,10 +75,11 @@ impl Failure {
             // The server's own message may be in any language.
             "53100" => Failure::Fatal(Error::Remote {
                 kind: ErrorKind::Retry,
-                message: format!("the database's disk is full: {}", describe(error)),
+                message: format!("{DISK_FULL}: {}", describe(error)),
             }),
-            // Insufficient resources, I/O errors and internal errors.
-            code if ["53", "58", "XX"].iter().any(|class| code.starts_with(class)) => {
+            // Insufficient resources, limits such as wraparound, objects in use, I/O errors, old snapshots and
+            // internal errors.
+            code if ["53", "54", "55", "58", "72", "XX"].iter().any(|class| code.starts_with(class)) => {
                 remote(ErrorKind::Retry)
             }
             _ => remote(ErrorKind::InvalidArgument),
@@ -93,8 +94,14 @@ impl Failure {
         }
     }
 
-    pub(crate) fn is_permission_denied(&self) -> bool {
-        matches!(self, Failure::Fatal(Error::Remote { message, .. }) if message.ends_with(PRIVILEGE_HINT))
+    /// Returns whether the cause is replicated, as privileges and the log's identity are.
+    pub(crate) fn outlasts_failover(&self) -> bool {
+        let Failure::Fatal(Error::Remote { kind, message }) = self else { return false };
+        *kind == ErrorKind::Reopen || message.ends_with(PRIVILEGE_HINT)
+    }
+
+    pub(crate) fn is_disk_full(&self) -> bool {
+        matches!(self, Failure::Fatal(Error::Remote { message, .. }) if message.starts_with(DISK_FULL))
     }
 }
 

@@ -36,6 +36,7 @@ mod schema;
 mod session;
 mod status;
 mod store;
+mod timeline;
 mod tls;
 mod watch;
 

@@ -45,6 +45,7 @@ pub(crate) async fn open(database: &Database, create: bool, timeout: Duration) -
     // The barrier verifies the ID, and ensures that the log's creation has been replicated.
     config.log_id.get_or_init(|| log_id);
     database.barrier(Instant::now() + timeout).await?;
+    database.tick_clock(Instant::now() + timeout).await;
     Ok(log_id)
 }
 

@@ -120,7 +120,9 @@ impl PostgresOptions {
     /// Sets a retention policy that spares unconsumed records. By default, all records are kept.
     ///
     /// The handle enforces it on the whole log while it is open. A record's size is its payload plus 8 bytes,
-    /// and each fork's copy counts separately. See [`stratalog::Options::retention_up_to_cursors`].
+    /// and each fork's copy counts separately. Batches that were committed together are purged together, so the
+    /// log can exceed a size limit by 1/32, or by 1 MiB if the writer had no such limit. See
+    /// [`stratalog::Options::retention_up_to_cursors`].
     #[must_use]
     pub fn retention_up_to_cursors(mut self, retention: Retention) -> Self {
         self.retention_up_to_cursors = retention;
@@ -144,6 +146,20 @@ impl PostgresOptions {
 
     /// Connects to `postgres://USER@HOST,HOST,HOST/DATABASE`, which lists every host that can become the
     /// primary. libpq's `keyword=value` form, `PG*` variables and password file are supported too.
+    ///
+    /// | Parameters | Notes |
+    /// |---|---|
+    /// | `host`, `hostaddr`, `port`, `dbname`, `user`, `password`, `passfile`, `options` | As in libpq |
+    /// | `keepalives`, `keepalives_idle`, `keepalives_interval`, `keepalives_count`, `tcp_user_timeout` | As in libpq |
+    /// | `sslmode`, `sslrootcert`, `sslcert`, `sslkey`, `sslsni`, `sslnegotiation`, `channel_binding` | See below |
+    /// | `connect_timeout` | Seconds per attempt, 15 by default |
+    /// | `application_name` | Defaults to `stratalog` |
+    /// | `target_session_attrs` | `any`, `primary` or `read-write`; the primary is always selected |
+    /// | `schema` | See [`schema`](Self::schema) |
+    ///
+    /// TLS is stricter than in libpq. A failed handshake never falls back to plaintext, a named certificate file
+    /// must exist, and `sslrootcert` makes `verify-full` the default. X.509 v1 server certificates work only with
+    /// unverified TLS 1.3, and P-521 keys are not supported. Without the `tls` feature, TCP needs `sslmode=disable`.
     ///
     /// # Errors
     /// Returns [`Unreachable`](stratalog::ingest::Error::Unreachable) if no primary responds before the

@@ -1,7 +1,7 @@
 //! A connection pool that follows the primary across failovers.
 //!
 //! PostgreSQL increments its timeline on each promotion. If several hosts claim to be the primary, the pool
-//! picks the highest timeline, and it never returns to a lower one.
+//! picks the highest timeline, and it never returns to a lower one of the same cluster.
 //!
 //! The pool limits server processes, not sockets. A process that is waiting for a standby outlives its
 //! connection, so an abandoned request keeps its permit until the primary shows that it has finished. One
@@ -19,12 +19,14 @@ use tokio::time::{self, Instant};
 use crate::PostgresOptions;
 use crate::address::Address;
 use crate::commit::CommitCheck;
-use crate::failure::Failure;
+use crate::failure::{Failure, invalid};
 use crate::query::{Query, params};
 use crate::session::{BusyProcess, ConnectConfig, Session};
 
 /// The time that other hosts have to report a newer timeline after the first primary responds.
 const DISCOVERY_GRACE: Duration = Duration::from_millis(200);
+/// The same, if that primary belongs to another cluster than the last one did.
+const NEW_CLUSTER_GRACE: Duration = Duration::from_secs(10);
 /// The interval at which the other hosts are tried while one is slow to respond.
 const DISCOVERY_INTERVAL: Duration = Duration::from_secs(1);
 const MAINTENANCE_INTERVAL: Duration = Duration::from_millis(500);
@@ -54,6 +56,8 @@ struct State {
     abandoned: Vec<(i32, OwnedSemaphorePermit)>,
     /// The host index of the last known primary.
     primary: Option<usize>,
+    /// The cluster of the last session that was opened.
+    cluster: Option<i64>,
     /// The outcome of the latest search for a primary, if it failed.
     last_failure: Option<Failure>,
     opened: u64,
@@ -175,7 +179,7 @@ impl Pool {
     pub(crate) fn stats(&self) -> PoolStats {
         let State { primary, opened, lost, .. } = *self.state.lock();
         let in_use = self.capacity - self.semaphore.available_permits();
-        PoolStats { timeline: self.config.newest_timeline(), in_use, opened, lost, primary }
+        PoolStats { timeline: self.config.newest_timeline().number, in_use, opened, lost, primary }
     }
 
     /// Closes idle sessions and recovers the permits of abandoned requests, until the pool is closed.
@@ -220,33 +224,49 @@ impl Pool {
                 pending.remove(&host);
                 match result {
                     Ok(session) => {
+                        let is_new =
+                            self.state.lock().cluster.is_some_and(|last| last != session.timeline.cluster);
                         // This may be a deposed primary that has not noticed the failover yet.
-                        deadline = Instant::now() + DISCOVERY_GRACE;
+                        deadline = Instant::now() + if is_new { NEW_CLUSTER_GRACE } else { DISCOVERY_GRACE };
                         primaries.push((session, host));
                     }
                     Err(failure) => drop(failures.insert(host, failure)),
                 }
             }
+            // A logical replica accepts writes too, and nothing says which copy is meant.
+            if primaries.windows(2).any(|pair| pair[0].0.timeline.cluster != pair[1].0.timeline.cluster) {
+                let reason =
+                    "the hosts are primaries of different clusters; stop one, or correct the address";
+                let failure = match self.state.lock().opened {
+                    0 => Failure::Fatal(invalid(reason.to_owned())),
+                    _ => Failure::Transient(reason.to_owned()),
+                };
+                return Err(self.lose_primary(failure));
+            }
             if let Some((session, host)) = primaries.into_iter().find(|(session, _)| session.is_reusable()) {
                 let mut state = self.state.lock();
                 (state.primary, state.last_failure) = (Some(host), None);
+                state.cluster = Some(session.timeline.cluster);
                 state.opened += 1;
                 return Ok(session);
             }
         }
-        let failure = self.summarize(&failures);
+        Err(self.lose_primary(self.summarize(&failures)))
+    }
+
+    fn lose_primary(&self, failure: Failure) -> Failure {
         let mut state = self.state.lock();
         (state.primary, state.last_failure) = (None, Some(failure.clone()));
-        Err(failure)
+        failure
     }
 
     /// Combines the failures of all hosts.
     fn summarize(&self, failures: &BTreeMap<usize, Failure>) -> Failure {
         // A misconfigured host is fatal only on the first connection, and only if no other host could become
-        // the primary. Privileges are replicated, so a failover cannot restore them.
+        // the primary.
         let is_fatal = self.state.lock().opened == 0
             && failures.values().all(|failure| matches!(failure, Failure::Fatal(_)));
-        if let Some(failure) = failures.values().find(|failure| is_fatal || failure.is_permission_denied()) {
+        if let Some(failure) = failures.values().find(|failure| is_fatal || failure.outlasts_failover()) {
             return failure.clone();
         }
         let hosts = &self.config.address.hosts;

@@ -9,6 +9,7 @@ use tokio_postgres::types::{ToSql, Type};
 use uuid::Uuid;
 
 use crate::failure::decode_error;
+use crate::timeline::Timeline;
 
 /// Boxes the parameters of a [`Query`].
 macro_rules! params {
@@ -50,6 +51,8 @@ pub(crate) struct Query {
     pub(crate) is_fenced: bool,
     /// Time added to the timeout of each attempt.
     pub(crate) extra_timeout: Duration,
+    /// The time for which an attempt may run past the deadline. No attempt starts after the deadline.
+    pub(crate) overtime: Duration,
     /// The cancellation token of each batch in a group commit. Cancelled batches are skipped.
     pub(crate) tokens: Vec<Cancellation>,
 }
@@ -62,6 +65,7 @@ impl Query {
             writes: false,
             is_fenced: false,
             extra_timeout: Duration::ZERO,
+            overtime: Duration::ZERO,
             tokens: Vec::new(),
         }
     }
@@ -83,7 +87,7 @@ impl Query {
 pub(crate) struct Response {
     pub(crate) rows: Vec<Row>,
     /// The timeline of the server that responded.
-    pub(crate) timeline: u32,
+    pub(crate) timeline: Timeline,
 }
 
 impl Response {

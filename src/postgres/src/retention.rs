@@ -46,8 +46,8 @@ macro_rules! purgeable {
 /// Finds the records of collection $2 (or all) from before the time $3, or else older than $4 microseconds.
 const EXPIRED_BY_TIME: &str = purgeable!(
     "select collection, max(first_offset + record_count - 1) from batches
-    where ($2::uuid is null or collection = $2) and unix_micros >= 0
-        and unix_micros < (select coalesce($3::bigint, current_unix_micros() - $4::bigint))
+    where ($2::uuid is null or collection = $2) and log_micros >= 0
+        and log_micros < (select coalesce($3::bigint, read_clock() - $4::bigint))
     group by collection"
 );
 
@@ -57,7 +57,7 @@ const EXPIRED_BY_SIZE: &str = purgeable!(
     "select id, (
         select first_offset - 1 from batches
         where collection = id
-            and unix_micros >= least(boundary.unix_micros + (not boundary.is_group)::int, newest_unix_micros)
+            and log_micros >= least(boundary.log_micros + (not boundary.is_group)::int, newest_log_micros)
         order by first_offset limit 1)
     from collections, lateral (
         select * from (
@@ -75,7 +75,7 @@ const EXPIRED_BY_SIZE: &str = purgeable!(
 );
 
 const TOTALS: &str = "
-    select coalesce(sum(stored_bytes), 0)::bigint, coalesce(max(newest_unix_micros), 0)
+    select coalesce(sum(stored_bytes), 0)::bigint, coalesce(max(newest_log_micros), 0)
     from collections where has_records";
 const SIZE_CUTOFF: &str = "select size_cutoff($1)";
 
@@ -134,7 +134,7 @@ impl Policy {
 
     /// Purges the records that `query` finds and deletes their rows. Returns the number of records.
     async fn purge(&self, store: &Store, query: Query) -> Result<u64> {
-        let query = Query { extra_timeout: SCAN_TIMEOUT, ..query };
+        let query = Query { overtime: SCAN_TIMEOUT, ..query };
         let rows = loop {
             let response = store.database.call(&query, store.deadline()).await?;
             // After a failover, unreplicated offsets are assigned to new records.
@@ -172,7 +172,7 @@ async fn size_cutoff(store: &Store, max_log_bytes: u64) -> Result<Option<i64>> {
     }
     let newest: i64 = get(totals.row()?, 1)?;
     let query =
-        Query { extra_timeout: SCAN_TIMEOUT, ..Query::read(SIZE_CUTOFF, params![to_bigint(max_log_bytes)]) };
-    let response = store.database.call(&query, store.deadline() + SCAN_TIMEOUT).await?;
+        Query { overtime: SCAN_TIMEOUT, ..Query::read(SIZE_CUTOFF, params![to_bigint(max_log_bytes)]) };
+    let response = store.database.call(&query, store.deadline()).await?;
     Ok(get::<Option<i64>>(response.row()?, 0)?.map(|cutoff| cutoff.min(newest)))
 }

@@ -7,13 +7,25 @@
 -- A single row that identifies the log.
 create table metadata (
     version int not null,
-    log_id uuid not null,
+    log_id uuid primary key,
     -- The `row_origin` of this row, unless the log has been restored since an operator last confirmed it.
     origin text not null,
     -- The start time of the server on which that happened.
     confirmed_on timestamptz
 );
-alter table metadata replica identity full;
+
+-- A single row that holds the log's clock, which measures ages. Unlike the server's clock, it does not jump.
+create table clock (
+    singleton boolean primary key default true,
+    -- Readings of the log's clock and the server's clock at the last tick.
+    log_micros bigint not null,
+    unix_micros bigint not null,
+    -- The machine of the client that made the tick, and its uptime.
+    host bytea,
+    uptime_micros bigint,
+    -- Increases while a service is running.
+    readiness_checks bigint not null default 0
+);
 
 create table collections (
     id uuid primary key,
@@ -26,6 +38,7 @@ create table collections (
     deleted_offset bigint not null default 0,
     -- The newest batch's timestamp, which never decreases.
     newest_unix_micros bigint not null default 0,
+    newest_log_micros bigint not null default 0,
     -- Whether any record is unpurged. Indexing the offsets instead would update the index on every append.
     has_records boolean not null default false,
     -- The last log offset that a fork has inherited. Null unless the collection is a fork.
@@ -58,6 +71,8 @@ create table batches (
     first_offset bigint,
     record_count int not null,
     unix_micros bigint not null,
+    -- The time on the log's clock. It is later than that of all rows that were committed before, in any collection.
+    log_micros bigint not null,
     -- payload.rs describes the encoding.
     records bytea not null,
     -- Whether the rows with this timestamp may hold more than one batch.
@@ -65,7 +80,7 @@ create table batches (
     primary key (collection, first_offset)
 ) with (autovacuum_vacuum_scale_factor = 0.05, toast.autovacuum_vacuum_scale_factor = 0.05);
 alter table batches alter records set storage external;
-create index batches_by_time on batches (unix_micros);
+create index batches_by_time on batches (log_micros);
 
 create table cursors (
     collection uuid,
@@ -92,7 +107,7 @@ create table requests (
     number bigint not null,
     results bigint[] not null,
     -- The time of the request, used to expire the row.
-    unix_micros bigint not null,
+    log_micros bigint not null,
     -- These describe a producer's batch, and are null for other callers.
     collection uuid,
     checksum bigint,
@@ -104,7 +119,7 @@ create table epochs (
     writer uuid primary key,
     number bigint not null,
     -- The time at which the epoch was first seen, used to expire the row.
-    unix_micros bigint not null
+    log_micros bigint not null
 );
 
 -- Functions
@@ -143,6 +158,48 @@ end $$;
 
 create function current_unix_micros() returns bigint language sql as $$
     select (extract(epoch from clock_timestamp()) * 1000000)::bigint
+$$;
+
+insert into clock (log_micros, unix_micros) values (current_unix_micros(), current_unix_micros());
+
+-- Returns the time on the log's clock. Clients tick it several times a minute, so if the last tick seems to be
+-- older, the server's clock may have jumped. The result is then null.
+create function read_clock() returns bigint language plpgsql as $$
+declare
+    tick clock;
+    elapsed bigint;
+begin
+    select * into tick from clock;
+    elapsed := current_unix_micros() - tick.unix_micros;
+    return case when elapsed between 0 and 60000000 then tick.log_micros + elapsed end;
+end $$;
+
+-- Returns the first time from `micros` on that is later than every batch. A plan that was made for an empty table
+-- must remain fast.
+create function after_batches(micros bigint) returns bigint language plpgsql set enable_seqscan = off as $$
+begin
+    return (select coalesce(max(log_micros) + 1, micros) from batches where log_micros >= micros);
+end $$;
+
+-- Advances the log's clock and returns its time. A possible jump counts only as far as an uptime confirms it.
+create function tick_clock(client_host bytea, client_uptime bigint) returns bigint language plpgsql as $$
+declare
+    tick clock;
+    micros bigint;
+begin
+    select * into tick from clock for no key update;
+    micros := after_batches(coalesce(read_clock(), tick.log_micros + greatest(0, case when tick.host = client_host
+        then least(current_unix_micros() - tick.unix_micros, client_uptime - tick.uptime_micros) end)));
+    update clock
+    set log_micros = micros, unix_micros = current_unix_micros(), host = client_host, uptime_micros = client_uptime
+    where singleton;
+    return micros;
+end $$;
+
+-- Returns the time with which to date a row. After a possible jump it ticks first, because a later tick could
+-- otherwise add the whole gap to the row's age.
+create function current_log_micros() returns bigint language sql as $$
+    select coalesce(read_clock(), tick_clock(null, null))
 $$;
 
 -- Identifies the database and transaction that wrote a row. A dump or a template changes one of them.
@@ -243,9 +300,9 @@ begin
         if numbers[i] > 0 then
             if not exists (select from epochs where writer = writers[i] and number >= numbers[i]) then
                 perform pg_advisory_xact_lock(uuid_hash_extended(writers[i], 0));
-                insert into epochs values (writers[i], numbers[i], current_unix_micros())
+                insert into epochs values (writers[i], numbers[i], current_log_micros())
                 on conflict (writer) do update
-                set number = excluded.number, unix_micros = excluded.unix_micros
+                set number = excluded.number, log_micros = excluded.log_micros
                 where epochs.number < excluded.number;
             end if;
         end if;
@@ -316,9 +373,9 @@ create function store_results(
 ) returns bigint[] language plpgsql as $$
 begin
     insert into requests
-    values (caller_id, request, new_results, current_unix_micros(), target, new_checksum, new_position)
+    values (caller_id, request, new_results, current_log_micros(), target, new_checksum, new_position)
     on conflict (caller) do update
-    set number = excluded.number, results = excluded.results, unix_micros = excluded.unix_micros,
+    set number = excluded.number, results = excluded.results, log_micros = excluded.log_micros,
         collection = excluded.collection, checksum = excluded.checksum, input_position = excluded.input_position
     where requests.number < excluded.number;
     if not found then
@@ -330,8 +387,8 @@ end $$;
 -- Deletes stored results: after one day for requests, and after 30 days for producers whose ID does not
 -- encode another time to live (see `ProducerId::temporary`). Epochs are kept for 30 days too.
 create function expire_requests() returns void language sql as $$
-    delete from epochs where (current_unix_micros() - unix_micros) / 60000000 > 30 * 24 * 60;
-    delete from requests where (current_unix_micros() - unix_micros) / 60000000 > case
+    delete from epochs where ((select read_clock()) - log_micros) / 60000000 > 30 * 24 * 60;
+    delete from requests where ((select read_clock()) - log_micros) / 60000000 > case
         when collection is null then 24 * 60
         when caller::text like '9d5c7e31-____-80%'
             then get_byte(uuid_send(caller), 4) * 256 + get_byte(uuid_send(caller), 5)
@@ -389,6 +446,7 @@ declare
     state collections := lock_collection(target);
     span record;
     batch_micros bigint := greatest(state.newest_unix_micros + 1, current_unix_micros());
+    batch_log_micros bigint := after_batches(current_log_micros());
     end_offset bigint := state.next_offset;
     accepted int[] := '{}';
     previous requests;
@@ -474,7 +532,7 @@ begin
             row_counts := array[end_offset - state.next_offset];
         end if;
         for i in 1 .. cardinality(row_sizes) loop
-            insert into batches values (target, row_offset, row_counts[i], batch_micros,
+            insert into batches values (target, row_offset, row_counts[i], batch_micros, batch_log_micros,
                 substr(payload, row_start, row_sizes[i]), cardinality(accepted) > 1);
             row_offset := row_offset + row_counts[i];
             row_start := row_start + row_sizes[i];
@@ -483,8 +541,9 @@ begin
             state.newest_seq := start_span(state, state.next_offset - 1);
         end if;
         update collections
-        set next_offset = end_offset, newest_unix_micros = batch_micros, has_records = true,
-            newest_seq = state.newest_seq + (end_offset - next_offset), stored_bytes = stored_bytes + length(payload)
+        set next_offset = end_offset, newest_unix_micros = batch_micros, newest_log_micros = batch_log_micros,
+            has_records = true, newest_seq = state.newest_seq + (end_offset - next_offset),
+            stored_bytes = stored_bytes + length(payload)
         where id = target;
     end if;
     results := store_results(caller_id, request, results);
@@ -678,16 +737,16 @@ declare
         from collections where has_records);
     -- An explicit cursor is planned to return its first rows quickly, which avoids sorting the table.
     oldest cursor for
-        select unix_micros, is_group,
+        select log_micros, is_group,
             octet_length(records) - prefix_bytes(records, record_count, 1 - first_offset
                 + (select purged_offset from collections where id = collection)) as size
-        from batches order by unix_micros;
+        from batches order by log_micros;
     cutoff bigint;
 begin
     for batch in oldest loop
         exit when coalesce(remaining, 0) <= max_bytes;
         continue when batch.size = 0;
-        cutoff := batch.unix_micros + (not batch.is_group)::int;
+        cutoff := batch.log_micros + (not batch.is_group)::int;
         remaining := remaining - batch.size;
     end loop;
     return cutoff;
@@ -781,11 +840,11 @@ begin
     else
         with origin as (
             select next_offset, greatest(purged_offset, start - 1) as purged_offset, newest_unix_micros,
-                newest_seq, purged_offset as source_purged
+                newest_log_micros, newest_seq, purged_offset as source_purged
             from collections where id = source
         ), copied_batches as (
             insert into batches
-            select target, first_offset, record_count, unix_micros, records, is_group from batches, origin
+            select target, first_offset, record_count, unix_micros, log_micros, records, is_group from batches, origin
             where collection = source and first_offset + record_count - 1 > purged_offset
                 and first_offset >= (
                     select coalesce(max(first_offset), 1) from batches
@@ -805,7 +864,7 @@ begin
         update collections
         set next_offset = origin.next_offset, purged_offset = origin.purged_offset,
             fork_offset = origin.next_offset - 1, newest_seq = origin.newest_seq,
-            newest_unix_micros = origin.newest_unix_micros,
+            newest_unix_micros = origin.newest_unix_micros, newest_log_micros = origin.newest_log_micros,
             has_records = origin.purged_offset < origin.next_offset - 1,
             stored_bytes = (select coalesce(sum(size), 0) from copied_batches)
         from origin where id = target
@@ -856,4 +915,23 @@ begin
     where cursor_name is not null and not has_records
     on conflict do nothing;
     return array(select id from collections where id = any(targets) and has_records);
+end $$;
+
+-- Appends `size` bytes to a new collection, makes the writes that accompany appends, and rolls them all back.
+create function check_writable(size int) returns void language plpgsql as $$
+declare
+    id uuid := gen_random_uuid();
+begin
+    begin
+        perform append_batches(id, id, 1, repeat('x', size)::bytea, array[size], '{1}', '{}', '{}', '{}', '{}',
+            array[size], '{1}', null, 0);
+        perform advance_cursor(id, id, 2, 'check', 0, 0);
+        perform set_attribute(array[id], id, 3, 'check', '', 1);
+        perform check_epochs(array[id], '{1}');
+        raise sqlstate 'SL005';
+    exception when sqlstate 'SL005' then
+    end;
+    -- A stalled check must not fail those of other services.
+    update clock set readiness_checks = readiness_checks + 1
+    where singleton = (select singleton from clock for no key update skip locked);
 end $$;

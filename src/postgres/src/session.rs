@@ -5,10 +5,13 @@
 //! configures and verifies its own process, and leaves no state behind.
 
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicI32, AtomicU32, Ordering};
+use std::sync::atomic::{AtomicI32, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::SystemTime;
 
+use parking_lot::Mutex;
+use stratalog::ErrorKind;
+use stratalog::ingest::Error;
 use stratalog_runtime::Writer;
 use tokio::time::Instant;
 use tokio_postgres::error::SqlState;
@@ -21,14 +24,20 @@ use crate::commit::CommitCheck;
 use crate::connection::Connection;
 use crate::failure::{Failure, invalid};
 use crate::query::{Param, Query};
+use crate::timeline::{Timeline, Timelines};
 
-const SETTINGS: [&str; 5] = [
+const SETTINGS: [&str; 8] = [
     // Waits for a synchronous standby whenever one is configured, and otherwise only for the local flush.
     "synchronous_commit = on",
     // A warning is the only sign that the wait for a standby was cancelled.
     "client_min_messages = warning",
     // The planner overestimates retention queries, and compiling them takes longer than running them.
     "jit = off",
+    // A policy then causes an error, instead of hiding records or cursors.
+    "row_security = off",
+    "exit_on_error = off",
+    // Requests have their own deadlines, and a statement that timed out would do so again on each retry.
+    "statement_timeout = 0",
     "lock_timeout = '3s'",
     "idle_in_transaction_session_timeout = '60s'",
 ];
@@ -36,6 +45,7 @@ const SETTINGS: [&str; 5] = [
 /// The first eight hex digits of a WAL file's name are its timeline. The column is null on a standby.
 const SERVER_STATE: &str = "select pg_backend_pid() as pid, clock_timestamp() as clock,
     case when not pg_is_in_recovery() then left(pg_walfile_name(pg_current_wal_lsn()), 8) end as timeline,
+    (pg_control_system()).system_identifier # (current_setting('server_version_num')::int / 10000) as cluster,
     current_setting('fsync') = 'on' as fsync, current_setting('full_page_writes') = 'on' as full_page_writes,
     current_setting('data_checksums') = 'on' as data_checksums,
     current_setting('synchronous_standby_names') <> '' as has_standby";
@@ -49,7 +59,7 @@ pub(crate) struct ConnectConfig {
     pub(crate) allow_single_node: bool,
     /// Set when the log is opened. From then on, sessions verify that the database still holds this log.
     pub(crate) log_id: OnceLock<Uuid>,
-    newest_timeline: AtomicU32,
+    timelines: Mutex<Timelines>,
     writer: OnceLock<Arc<Writer>>,
 }
 
@@ -59,7 +69,7 @@ impl ConnectConfig {
             schema: address.schema.as_ref().unwrap_or(&options.schema).clone(),
             allow_single_node: options.allow_single_node,
             log_id: OnceLock::new(),
-            newest_timeline: AtomicU32::new(0),
+            timelines: Mutex::default(),
             writer: OnceLock::new(),
             address,
         }
@@ -75,22 +85,29 @@ impl ConnectConfig {
         format!("\"{}\"", self.schema.replace('"', "\"\""))
     }
 
-    /// Returns the highest timeline that any session has seen.
-    pub(crate) fn newest_timeline(&self) -> u32 {
-        self.newest_timeline.load(Ordering::SeqCst)
+    /// Returns the timeline of the last known primary.
+    pub(crate) fn newest_timeline(&self) -> Timeline {
+        self.timelines.lock().current
     }
 
     /// Returns the statements that apply the settings with the given scope, `local` or `session`.
     fn settings(&self, scope: &str) -> String {
         // Unless pg_temp is listed, temporary tables left by a pooler's other clients take precedence.
         let search_path = format!("set {scope} search_path = {}, pg_temp", self.quoted_schema());
-        SETTINGS.iter().fold(search_path, |sql, setting| format!("{sql}; set {scope} {setting}"))
+        let sql = SETTINGS.iter().fold(search_path, |sql, setting| format!("{sql}; set {scope} {setting}"));
+        // This setting exists only from PostgreSQL 17 on.
+        format!(
+            "{sql}; select set_config('transaction_timeout', '0', {})
+            where current_setting('transaction_timeout', true) is not null",
+            scope == "local"
+        )
     }
 
     /// Returns the query that identifies the log. It does not depend on any of the settings.
     fn identity_query(&self) -> String {
         format!(
             "select log_id, version, clock_timestamp() as clock,
+                current_setting('fsync') = 'on' and current_setting('full_page_writes') = 'on' as is_durable,
                 current_setting('synchronous_standby_names') <> '' as has_standby
             from {}.metadata",
             self.quoted_schema()
@@ -98,7 +115,7 @@ impl ConnectConfig {
     }
 
     /// Verifies the schema version and log ID in the result of the identity query.
-    fn check_identity(&self, result: QueryResult) -> Result<Row, Failure> {
+    fn check_identity(&self, result: QueryResult, timeline: Timeline) -> Result<Row, Failure> {
         let rows = match result {
             Err(error) if error.code() == Some(&SqlState::UNDEFINED_TABLE) => Vec::new(),
             result => result?,
@@ -106,16 +123,26 @@ impl ConnectConfig {
         if let Some(row) = rows.first() {
             crate::schema::check_version(row.try_get("version")?)?;
         }
-        let matches = |row: &Row| row.try_get(0).ok() == self.log_id.get().copied();
-        let reason =
-            "the database no longer holds the log that was opened; restore it or correct the address";
-        rows.into_iter().find(matches).ok_or_else(|| Failure::Transient(reason.to_owned()))
+        let problem = "the database no longer holds the log that was opened";
+        match rows.into_iter().next() {
+            Some(row) if row.try_get(0).ok() == self.log_id.get().copied() => Ok(row),
+            Some(_) if timeline.cluster == self.newest_timeline().cluster => {
+                Err(Failure::Fatal(Error::Remote {
+                    kind: ErrorKind::Reopen,
+                    message: format!(
+                        "{problem}, but a new one; to use that, connect again or restart the service"
+                    ),
+                }))
+            }
+            // A restore may be in progress, or one of the hosts may be wrong.
+            _ => Err(Failure::Transient(format!("{problem}; restore it or correct the address"))),
+        }
     }
 
     /// Verifies that [`SERVER_STATE`] describes a primary that commits durably, and returns its timeline.
-    fn check_server(&self, state: &Row) -> Result<u32, Failure> {
+    fn check_server(&self, state: &Row) -> Result<Timeline, Failure> {
         let timeline: Option<&str> = state.try_get("timeline")?;
-        let Some(timeline) = timeline.and_then(|hex| u32::from_str_radix(hex, 16).ok()) else {
+        let Some(number) = timeline.and_then(|hex| u32::from_str_radix(hex, 16).ok()) else {
             return Err(Failure::Transient("the host is a standby".to_owned()));
         };
         let is_off = |column| !state.try_get(column).unwrap_or(false);
@@ -135,12 +162,12 @@ impl ConnectConfig {
             );
         }
         if problems.is_empty() {
-            return Ok(timeline);
+            return Ok(Timeline { cluster: state.try_get("cluster")?, number });
         }
         let reason =
             format!("{} could lose acknowledged writes: {}", self.address.redacted, problems.join("; "));
         // A failover manager may not have finished configuring a new primary.
-        let has_connected = self.newest_timeline() > 0;
+        let has_connected = self.newest_timeline().number > 0;
         Err(if has_connected { Failure::Transient(reason) } else { Failure::Fatal(invalid(reason)) })
     }
 }
@@ -164,7 +191,7 @@ pub(crate) struct Session {
     connection: Connection,
     config: Arc<ConnectConfig>,
     /// The timeline of the server that ran the latest transaction.
-    pub(crate) timeline: u32,
+    pub(crate) timeline: Timeline,
     pub(crate) busy_process: BusyProcess,
     /// The ID of the server process, unless a pooler shares it with other clients.
     own_process: Option<i32>,
@@ -180,7 +207,7 @@ impl Session {
         let mut session = Session {
             connection: Connection::open(&config.address, &config.address.hosts[host]).await?,
             config: Arc::clone(config),
-            timeline: 0,
+            timeline: Timeline::default(),
             busy_process: BusyProcess::default(),
             own_process: None,
             clock: (SystemTime::now(), Instant::now()),
@@ -212,7 +239,14 @@ impl Session {
     pub(crate) async fn execute(&mut self, query: &Query, check: &CommitCheck) -> Result<Vec<Row>, Failure> {
         let is_select = query.sql.trim_start().starts_with("select");
         if self.own_process.is_some() && self.config.log_id.get().is_some() && (is_select || !query.writes) {
-            return self.execute_prepared(query, check).await;
+            let result = self.execute_prepared(query, check).await;
+            // The request is not at fault if the log has been dropped or replaced.
+            if let Err(Failure::Fatal(Error::Remote { kind: ErrorKind::InvalidArgument, .. })) = result
+                && let Some(identity) = self.query_identity().await
+            {
+                self.config.check_identity(identity, self.timeline).map_err(Failure::before_write)?;
+            }
+            return result;
         }
         self.begin().await?;
         if query.writes {
@@ -240,7 +274,7 @@ impl Session {
         if query.writes {
             self.check_commit(Some(identity))?;
         } else {
-            self.read_clock(&self.config.check_identity(identity)?);
+            self.read_clock(&self.config.check_identity(identity, self.timeline)?);
         }
         Ok(rows)
     }
@@ -263,9 +297,15 @@ impl Session {
         }
         let types: Vec<_> = query.params.iter().map(|param| param.typed().1).collect();
         let mut sql = query.sql.to_owned();
-        if query.writes {
+        if let Some(log_id) = self.config.log_id.get().filter(|_| query.writes) {
+            // The identity query comes after the commit, so an invalid cast keeps the write out of another log.
+            let is_same_log = format!(
+                "(select case log_id when '{log_id}' then 'true' else 'another log' end from metadata)::boolean"
+            );
             let check = commit_check.sql(types.len() + 1);
-            sql = format!("with result as materialized ({sql}) select * from result where {check}");
+            sql = format!(
+                "with result as materialized ({sql}) select * from result where {is_same_log} and {check}"
+            );
         }
         let statement = client.prepare_typed(&sql, &types).await?;
         self.statements.insert(query.sql, statement.clone());
@@ -290,14 +330,13 @@ impl Session {
         let state = state?;
         self.timeline = self.config.check_server(&state)?;
         if let Some(identity) = identity {
-            self.config.check_identity(identity)?;
+            self.config.check_identity(identity, self.timeline)?;
         }
-        if self.config.newest_timeline.fetch_max(self.timeline, Ordering::SeqCst) > self.timeline {
-            return Err(Failure::Transient("the host is a deposed primary".to_owned()));
+        if !self.config.timelines.lock().follow(self.timeline) {
+            let reason = "the host is a deposed primary; if it was restored on purpose, restart this process";
+            return Err(Failure::Transient(reason.to_owned()));
         }
         self.read_clock(&state);
-        // Earlier warnings, such as those sent during login, are unrelated to this transaction.
-        self.connection.take_warning();
         self.busy_process.set(Some(state.try_get("pid")?));
         Ok(())
     }
@@ -356,15 +395,18 @@ impl Session {
     /// Verifies that a commit was replicated, given the result of an identity query that followed it.
     fn check_commit(&mut self, identity: Option<QueryResult>) -> Result<(), Failure> {
         // A commit whose wait for a standby is cancelled reports success, with only a warning.
-        if self.connection.take_warning() {
+        if self.connection.take_cancelled_wait() {
             return Err(Failure::Indeterminate("the server did not wait for its standbys".to_owned()));
         }
         let Some(identity) = identity else { return Ok(()) };
         let identity = self
             .config
-            .check_identity(identity)
+            .check_identity(identity, self.timeline)
             .map_err(|failure| Failure::Indeterminate(failure.to_string()))?;
         self.read_clock(&identity);
+        if !identity.try_get("is_durable").unwrap_or(false) {
+            return Err(Failure::Indeterminate("fsync or full_page_writes was turned off".to_owned()));
+        }
         // Clearing synchronous_standby_names releases waiting commits without a warning.
         let has_standby = identity.try_get("has_standby").unwrap_or(false);
         if !has_standby && !self.config.allow_single_node {

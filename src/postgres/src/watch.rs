@@ -1,4 +1,4 @@
-//! Background tasks that poll for appends by other processes and reclaim purged rows.
+//! Background tasks that poll for appends by other processes, tick the log's clock and reclaim purged rows.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -16,6 +16,8 @@ const MIN_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval as a multiple of the previous poll's duration, which limits the load on the server.
 const POLL_INTERVAL_FACTOR: u32 = 10;
+/// Must be well below the minute for which `read_clock` trusts a tick.
+const TICK_INTERVAL: Duration = Duration::from_secs(10);
 const RECLAIM_INTERVAL: Duration = Duration::from_secs(600);
 /// The number of cached collections above which unused ones are evicted.
 const CACHE_CAPACITY: usize = 100_000;
@@ -29,6 +31,7 @@ const CHANGED: &str = select_status!(
 /// Starts the tasks, which run until the store is closed or dropped.
 pub(crate) fn spawn(store: &Arc<Store>) {
     store.runtime.spawn(poll_periodically(Arc::downgrade(store)));
+    store.runtime.spawn(tick_periodically(Arc::downgrade(store)));
     store.runtime.spawn(reclaim_periodically(Arc::downgrade(store)));
 }
 
@@ -39,7 +42,8 @@ async fn poll_periodically(store: Weak<Store>) {
         let Some(store) = store.upgrade() else { return };
         let start = Instant::now();
         // After any other kind of failure, the next poll picks up what this one missed.
-        if poll(&store).await.is_err_and(|error| error.kind() == ErrorKind::InvalidArgument) {
+        let result = poll(&store).await.map_err(|error| error.kind());
+        if let Err(ErrorKind::InvalidArgument | ErrorKind::Reopen) = result {
             // The consumers get the same refusal when they check their positions.
             store.cache.invalidate();
             store.cache.in_use().into_iter().for_each(|id| store.cache.notify(id));
@@ -70,6 +74,14 @@ async fn poll(store: &Store) -> Result<()> {
         }
     }
     Ok(())
+}
+
+async fn tick_periodically(store: Weak<Store>) {
+    loop {
+        time::sleep(TICK_INTERVAL).await;
+        let Some(store) = store.upgrade() else { return };
+        store.database.tick_clock(store.deadline()).await;
+    }
 }
 
 async fn reclaim_periodically(store: Weak<Store>) {

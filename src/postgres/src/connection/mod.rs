@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use tokio::task::AbortHandle;
 use tokio_postgres::config::SslMode;
-use tokio_postgres::error::SqlState;
+use tokio_postgres::error::{DbError, SqlState};
 use tokio_postgres::tls::MakeTlsConnect;
 use tokio_postgres::{AsyncMessage, Client, Config, Error, NoTls, Socket};
 
@@ -34,7 +34,7 @@ const POOLER_REJECTIONS: [&str; 7] = [
 /// standby would make it visible before it is replicated.
 pub(crate) struct Connection {
     pub(crate) client: Client,
-    has_warning: Arc<AtomicBool>,
+    has_cancelled_wait: Arc<AtomicBool>,
     task: AbortHandle,
 }
 
@@ -87,17 +87,17 @@ impl Connection {
         tls: impl MakeTlsConnect<Socket, Stream: Send + 'static>,
     ) -> Result<Connection, Error> {
         let (client, mut connection) = config.connect(tls).await?;
-        let has_warning = Arc::new(AtomicBool::new(false));
-        let flag = Arc::clone(&has_warning);
+        let has_cancelled_wait = Arc::new(AtomicBool::new(false));
+        let flag = Arc::clone(&has_cancelled_wait);
         // Each warning is recorded before the next response is delivered.
         let task = tokio::spawn(async move {
             while let Some(Ok(message)) = poll_fn(|context| connection.poll_message(context)).await {
-                if matches!(message, AsyncMessage::Notice(notice) if *notice.code() == SqlState::WARNING) {
+                if matches!(message, AsyncMessage::Notice(notice) if reports_cancelled_wait(&notice)) {
                     flag.store(true, Ordering::SeqCst);
                 }
             }
         });
-        Ok(Connection { client, has_warning, task: task.abort_handle() })
+        Ok(Connection { client, has_cancelled_wait, task: task.abort_handle() })
     }
 
     /// Returns whether the server process `pid` serves only this connection.
@@ -108,9 +108,9 @@ impl Connection {
         process_id::announced(&self.client).await == Some(pid)
     }
 
-    /// Returns whether the server has sent a warning since the previous call.
-    pub(crate) fn take_warning(&self) -> bool {
-        self.has_warning.swap(false, Ordering::SeqCst)
+    /// Returns whether a commit has stopped waiting for its standbys since the previous call.
+    pub(crate) fn take_cancelled_wait(&self) -> bool {
+        self.has_cancelled_wait.swap(false, Ordering::SeqCst)
     }
 }
 
@@ -118,6 +118,12 @@ impl Drop for Connection {
     fn drop(&mut self) {
         self.task.abort();
     }
+}
+
+/// Other warnings, such as that of an approaching wraparound, have the same SQLSTATE, and the text may be in any
+/// language. The source file tells them apart.
+fn reports_cancelled_wait(notice: &DbError) -> bool {
+    *notice.code() == SqlState::WARNING && notice.file().is_none_or(|file| file.ends_with("syncrep.c"))
 }
 
 fn login_failure(error: &Error, host: &Host, password_hint: &str) -> Failure {
@@ -128,6 +134,8 @@ fn login_failure(error: &Error, host: &Host, password_hint: &str) -> Failure {
         "enable TLS on the server, or change sslmode"
     } else if reason.contains("password missing") {
         password_hint
+    } else if error.code() == Some(&SqlState::INVALID_PASSWORD) {
+        "update the passfile, or restart this process with the new password"
     } else if error.code() == Some(&SqlState::PROTOCOL_VIOLATION)
         && POOLER_REJECTIONS.iter().any(|text| reason.contains(text))
     {

@@ -6,7 +6,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use stratalog::ingest::{Consumer, Error, LogRecord, Producer};
-use stratalog::{LogOffset, Start, SubscribeOptions};
+use stratalog::{ErrorKind, LogOffset, Start, SubscribeOptions};
 use stratalog_postgres::PostgresOptions;
 use testkit::{TIMEOUT, wait_until};
 
@@ -97,6 +97,8 @@ fn detects_log_replaced_while_open() {
         connect_with_deadline(schema, &format!("{server}?application_name={name}"), Duration::from_secs(5))
     };
     let (reader, writer) = (open_as(replaced, "reader"), open_as(replaced, "writer"));
+    let subscriber = open(replaced);
+    let delivered = subscribe(&subscriber, collection(1));
     let (reconnected, emptied) = (open_as(replaced, dropped), open_as(dropped, dropped));
     sql(&address(), &format!("drop schema {replaced}, {dropped} cascade"));
     let terminate = "select pg_terminate_backend(pid, 20000) from pg_stat_activity";
@@ -107,14 +109,16 @@ fn detects_log_replaced_while_open() {
             scope.spawn(|| reader.collection(collection(1)).log_offsets().map(drop)),
             scope.spawn(|| writer.submit_embedding(collection(2), &record("a")).map(drop)),
             scope.spawn(|| reconnected.submit_embedding(collection(3), &record("a")).map(drop)),
-            scope.spawn(|| emptied.admin().check_ready()),
         ];
         for call in calls {
-            let error = call.join().unwrap().unwrap_err().to_string();
-            assert!(error.contains("no longer holds"), "{error}");
+            let error = call.join().unwrap().unwrap_err();
+            assert!(error.kind() == ErrorKind::Reopen && error.to_string().contains("restart"), "{error}");
         }
     });
-    assert!(replacement.collection(collection(3)).log_offsets().unwrap().is_empty());
+    assert_eq!(replacement.collections().unwrap(), []);
+    wait_until("the subscription stops", || delivered.try_recv() == Err(TryRecvError::Disconnected));
+    let error = emptied.admin().check_ready().unwrap_err().to_string();
+    assert!(error.contains("no longer holds"), "{error}");
     assert_eq!(sql(&address(), &format!("select to_regnamespace('{dropped}')")), "");
 }
 
@@ -131,6 +135,14 @@ fn read_only_database_is_not_ready() {
     assert_eq!(reader.collection(collection(1)).log_offsets().unwrap().end, LogOffset(1));
     server.set("default_transaction_read_only", "off");
     wait_until("readiness recovers", || ingest.admin().check_ready().is_ok());
+}
+
+#[test]
+fn open_connection_notices_that_fsync_is_off() {
+    let server = PrivateServer::start();
+    let ingest = connect_with_deadline("log", &server.address, Duration::from_secs(2));
+    server.set("fsync", "off");
+    ingest.submit_embedding(collection(1), &record("a")).unwrap_err();
 }
 
 #[test]

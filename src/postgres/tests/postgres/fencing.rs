@@ -183,7 +183,7 @@ fn only_abandoned_writes_leave_an_epoch_and_it_expires() {
     for (days, expected) in [(29_i64, "1"), (2, "0")] {
         sql(
             &address(),
-            &format!("update {schema}.epochs set unix_micros = unix_micros - {}", days * 86_400_000_000),
+            &format!("update {schema}.epochs set log_micros = log_micros - {}", days * 86_400_000_000),
         );
         log.compact(&CompactOptions::new()).unwrap();
         assert_eq!(sql(&address(), &format!("select count(*) from {schema}.epochs")), expected);

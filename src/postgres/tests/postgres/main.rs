@@ -4,7 +4,9 @@
 //! commits or stops a node must start a [`servers::PrivateServer`] instead.
 #![allow(clippy::unwrap_used, clippy::expect_used, missing_docs)]
 
+mod administration;
 mod append;
+mod clocks;
 mod connect;
 mod corruption;
 mod costs;
@@ -21,3 +23,4 @@ mod schema;
 mod servers;
 mod service;
 mod support;
+mod upgrades;

@@ -1,7 +1,6 @@
 //! However a database goes back in time, lost positions fail and shared ones stay valid.
 
 use std::fmt::Debug;
-use std::process::Command;
 use std::sync::mpsc::RecvTimeoutError;
 
 use stratalog::backend::RESTORED;
@@ -10,9 +9,10 @@ use stratalog::{Error as LogError, LogOffset, SeqId, Start};
 use testkit::{TIMEOUT, wait_until};
 
 use crate::servers::{PrivateServer, Process, ServerDirectory};
-use crate::support::{A, B, address, direct_address, open, options, psql, record, schema, sql, subscribe};
-
-const YEAR_MICROS: i64 = 365 * 86_400_000_000;
+use crate::support::{
+    A, B, YEAR_MICROS, address, create_database, direct_address, open, options, psql, record, run, schema,
+    shifted_clock, sql, subscribe,
+};
 
 /// Appends to `A`, and returns the last SeqId.
 fn write(log: &Ingest, count: usize) -> SeqId {
@@ -83,19 +83,6 @@ fn check_restore(url: &str, is_copy: bool, back_up: impl FnOnce(), restore: impl
     assert!(!is_restored(&writer));
 }
 
-fn run(command: &mut Command) {
-    let output = command.stderr(std::process::Stdio::piped()).output().unwrap();
-    assert!(output.status.success(), "{command:?}: {output:?}");
-}
-
-/// Creates a database on the shared server, and returns its name and address.
-fn create_database() -> (String, String) {
-    let name = schema();
-    sql(&direct_address(), &format!("create database {name}"));
-    let url = format!("{}/{name}", direct_address().rsplit_once('/').unwrap().0);
-    (name, url)
-}
-
 fn recreate_database(name: &str, template: &str) {
     sql(&direct_address(), &format!("drop database {name} with (force)"));
     sql(&direct_address(), &format!("create database {name} template {template}"));
@@ -121,13 +108,9 @@ fn dump_into_a_new_database() {
 
 #[test]
 fn data_only_dump_under_any_clock() {
-    let tables = ["metadata", "collections", "spans", "batches", "requests", "epochs"];
+    let tables = ["metadata", "clock", "collections", "spans", "batches", "requests", "epochs"];
     for years in [0, -1, 1, 500] {
-        let clock = format!(
-            "create or replace function log.current_unix_micros() returns bigint language sql
-            as 'select (extract(epoch from clock_timestamp()) * 1000000)::bigint + {}'",
-            years * YEAR_MICROS
-        );
+        let clock = shifted_clock("log", years * YEAR_MICROS);
         check_dump("--data-only", |_| {
             tables.map(|table| format!("delete from log.{table};")).concat() + &clock
         });

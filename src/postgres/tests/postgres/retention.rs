@@ -1,7 +1,5 @@
 //! Cursors, retention limits, and the deletion of purged rows.
 
-use std::io::{BufRead, BufReader, Write};
-use std::process::{Child, Stdio};
 use std::thread;
 use std::time::Duration;
 
@@ -9,34 +7,7 @@ use stratalog::ingest::{Error, Ingest, OperationRecord, Producer};
 use stratalog::{Error as LogError, LogOffset, PullOptions, Retention};
 use testkit::wait_until;
 
-use crate::support::{A, B, address, collection, open, options, psql, record, schema, seq_id, sql};
-
-/// A transaction that holds its locks until it is committed.
-struct Transaction {
-    psql: Child,
-    pid: String,
-}
-
-impl Transaction {
-    fn begin(statement: &str) -> Transaction {
-        let mut psql = psql(&address()).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-        writeln!(psql.stdin.as_mut().unwrap(), "begin; {statement}; select pg_backend_pid();").unwrap();
-        let mut pid = String::new();
-        BufReader::new(psql.stdout.as_mut().unwrap()).read_line(&mut pid).unwrap();
-        Transaction { psql, pid: pid.trim().to_owned() }
-    }
-
-    fn wait_until_blocking(&self) {
-        let waiters =
-            format!("select count(*) from pg_stat_activity where {} = any(pg_blocking_pids(pid))", self.pid);
-        wait_until("a request blocks", || sql(&address(), &waiters) == "1");
-    }
-
-    fn commit(mut self) {
-        writeln!(self.psql.stdin.take().unwrap(), "commit;").unwrap();
-        assert!(self.psql.wait().unwrap().success());
-    }
-}
+use crate::support::{A, B, Transaction, address, collection, open, options, record, schema, seq_id, sql};
 
 #[test]
 fn concurrent_advance_never_moves_cursor_back() {
@@ -156,7 +127,7 @@ fn age_limits_stop_at_cursors_or_overrun_them() {
     ingest.collection(id).cursor("slow").advance(at[2]).unwrap();
     sql(
         &address(),
-        &format!("update {schema}.batches set unix_micros = unix_micros - 7.2e9 where first_offset < 5"),
+        &format!("update {schema}.batches set log_micros = log_micros - 7.2e9 where first_offset < 5"),
     );
     let limits = Retention::new().max_age(Duration::from_secs(3_600));
     let rows = || sql(&address(), &format!("select count(*) from {schema}.batches"));

@@ -12,6 +12,8 @@ use testkit::wait_until;
 
 use crate::support::sql;
 
+const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/cluster");
+
 /// A child process that is shut down on drop.
 pub(crate) struct Process(Child);
 
@@ -43,15 +45,23 @@ impl PrivateServer {
         PrivateServer::with_flags(&["--one"])
     }
 
+    /// Starts a single node that is not a copy of the shared server's template, and so has its own identifier.
+    pub(crate) fn start_unrelated() -> PrivateServer {
+        PrivateServer::spawn(Command::new(SCRIPT).arg("--one").env_remove("TEST_CLUSTER"))
+    }
+
     /// Runs the `cluster` script with `flags`. The server never has a pooler in front of it.
     pub(crate) fn with_flags(flags: &[&str]) -> PrivateServer {
+        PrivateServer::spawn(Command::new(SCRIPT).args(flags))
+    }
+
+    fn spawn(command: &mut Command) -> PrivateServer {
         // `cat` exits when its input closes, so the servers stop even if this process is killed.
         let script = "printenv TEST_POSTGRES TEST_POSTGRES_BIN TEST_CLUSTER; exec cat";
-        let mut command = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/cluster"));
         if std::env::var("TEST_SERVER").is_ok_and(|server| server == "pgbouncer") {
             command.env_remove("TEST_SERVER");
         }
-        command.args(flags).args(["sh", "-c", script]);
+        command.args(["sh", "-c", script]);
         let mut process = Process::spawn(command.stdin(Stdio::piped()).stdout(Stdio::piped()));
         let mut lines = BufReader::new(process.0.stdout.take().unwrap()).lines();
         let [address, bin, directory] =

@@ -1,6 +1,7 @@
 //! Helpers for connecting to the shared server and for building and reading records.
 
-use std::process::{self, Command};
+use std::io::{BufRead, BufReader, Write};
+use std::process::{self, Child, Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
@@ -8,9 +9,11 @@ use std::time::{Duration, Instant};
 use stratalog::ingest::{Consumer, Error, Ingest, LogRecord, OperationRecord};
 use stratalog::{LogOffset, SeqId, StreamId, SubscribeOptions};
 use stratalog_postgres::PostgresOptions;
+use testkit::wait_until;
 
 pub(crate) const A: StreamId = StreamId::from_u128(1);
 pub(crate) const B: StreamId = StreamId::from_u128(2);
+pub(crate) const YEAR_MICROS: i64 = 365 * 86_400_000_000;
 
 /// Returns the address of the shared server.
 pub(crate) fn address() -> String {
@@ -104,4 +107,52 @@ pub(crate) fn retry_timeouts<T>(deadline: Duration, call: impl Fn() -> stratalog
 
 pub(crate) fn connect_with_deadline(schema: &str, address: &str, deadline: Duration) -> Ingest {
     retry_timeouts(deadline, || options(schema).deadline(deadline).connect(address))
+}
+
+/// A transaction that holds its locks until it is committed.
+pub(crate) struct Transaction {
+    psql: Child,
+    pid: String,
+}
+
+impl Transaction {
+    pub(crate) fn begin(statement: &str) -> Transaction {
+        let mut psql = psql(&address()).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        writeln!(psql.stdin.as_mut().unwrap(), "begin; {statement}; select pg_backend_pid();").unwrap();
+        let mut pid = String::new();
+        BufReader::new(psql.stdout.as_mut().unwrap()).read_line(&mut pid).unwrap();
+        Transaction { psql, pid: pid.trim().to_owned() }
+    }
+
+    pub(crate) fn wait_until_blocking(&self) {
+        let waiters =
+            format!("select count(*) from pg_stat_activity where {} = any(pg_blocking_pids(pid))", self.pid);
+        wait_until("a request blocks", || sql(&address(), &waiters) == "1");
+    }
+
+    pub(crate) fn commit(mut self) {
+        writeln!(self.psql.stdin.take().unwrap(), "commit;").unwrap();
+        assert!(self.psql.wait().unwrap().success());
+    }
+}
+
+pub(crate) fn run(command: &mut Command) {
+    let output = command.stderr(Stdio::piped()).output().unwrap();
+    assert!(output.status.success(), "{command:?}: {output:?}");
+}
+
+/// Creates a database on the shared server, and returns its name and address.
+pub(crate) fn create_database() -> (String, String) {
+    let name = schema();
+    sql(&direct_address(), &format!("create database {name}"));
+    let url = format!("{}/{name}", direct_address().rsplit_once('/').unwrap().0);
+    (name, url)
+}
+
+/// Returns a statement that makes the server's clock wrong for one log.
+pub(crate) fn shifted_clock(schema: &str, micros: i64) -> String {
+    format!(
+        "create or replace function {schema}.current_unix_micros() returns bigint language sql
+        as 'select (extract(epoch from clock_timestamp()) * 1000000)::bigint + {micros}'"
+    )
 }

@@ -206,3 +206,15 @@ fn relaxed_policy_keeps_records_that_had_expired() {
     let follower = open_follower(&manual_options(), &clock);
     assert!(matches!(follower.set_retention_past_cursors(max_age_hours(1)), Err(Error::ReadOnly)));
 }
+
+#[test]
+fn size_limit_purges_in_order_of_appending() {
+    let clock = ClockedStorage::at(START);
+    let log = open(&manual_options(), &clock);
+    for (id, error) in [(1, DECADE), (1, 0), (2, -DECADE), (2, 0)] {
+        clock.set(START + error);
+        log.stream(stream(id)).append([[0; 10_000]]).unwrap();
+    }
+    log.apply_retention(&Retention::new().max_log_bytes(25_000), None).unwrap();
+    assert_eq!([1, 2].map(|id| log_offsets(&log, stream(id)).len()), [0, 2]);
+}

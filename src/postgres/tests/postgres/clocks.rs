@@ -1,0 +1,79 @@
+//! A wrong clock on the server neither purges young records nor keeps old ones.
+
+use std::time::Duration;
+
+use stratalog::ingest::{Ingest, OperationRecord, Producer, SubmitOptions};
+use stratalog::{CompactOptions, ProducerId, Retention};
+use testkit::wait_until;
+
+use crate::support::{A, B, YEAR_MICROS, address, open, record, schema, shifted_clock, sql};
+
+fn set_clock(schema: &str, years: i64) {
+    sql(&address(), &shifted_clock(schema, years * YEAR_MICROS));
+}
+
+fn expire(log: &Ingest, max_age: Duration) -> u64 {
+    log.apply_retention(&Retention::new().max_age(max_age), None).unwrap()
+}
+
+#[test]
+fn age_limit_ignores_jumps() {
+    let (schema, limit) = (schema(), Duration::from_secs(600));
+    let log = open(&schema);
+    for years in [0, 1, 0, -1, 0] {
+        set_clock(&schema, years);
+        assert_eq!(expire(&log, limit), 0);
+        log.submit_embedding(A, &record("a")).unwrap();
+        assert_eq!(expire(&log, limit), 0);
+    }
+    for years in [1, -1, 0] {
+        set_clock(&schema, years);
+        assert_eq!(expire(&open(&schema), limit), 0);
+    }
+    wait_until("the records expire", || {
+        expire(&log, Duration::from_millis(1));
+        log.collection(A).log_offsets().unwrap().is_empty()
+    });
+}
+
+#[test]
+fn size_limit_purges_in_order_of_appending() {
+    let schema = schema();
+    let log = open(&schema);
+    let appends = [(A, YEAR_MICROS), (A, 0), (B, 30_000_000), (A, 0), (B, -YEAR_MICROS), (A, 0)];
+    for (id, shift) in appends {
+        sql(&address(), &shifted_clock(&schema, shift));
+        log.submit_embedding(id, &OperationRecord::upsert("a").embedding(vec![0.5; 2_500])).unwrap();
+    }
+    for (kept, starts) in [(5, [2, 1]), (4, [3, 1]), (3, [3, 2]), (2, [4, 2]), (1, [4, 3])] {
+        log.apply_retention(&Retention::new().max_log_bytes(kept * 10_000 + 5_000), None).unwrap();
+        assert_eq!([A, B].map(|id| log.collection(id).log_offsets().unwrap().start.0), starts);
+    }
+}
+
+#[test]
+fn producers_and_epochs_outlive_a_jump() {
+    let schema = schema();
+    let log = open(&schema);
+    let once = SubmitOptions::new().producer(ProducerId::from_u128(1), 1);
+    log.admin().fence();
+    let original = log.collection(A).append_with(&[record("a")], &once).unwrap();
+    set_clock(&schema, 1);
+    open(&schema).compact(&CompactOptions::new()).unwrap();
+    assert_eq!(sql(&address(), &format!("select count(*) from {schema}.epochs")), "1");
+    assert_eq!(log.collection(A).append_with(&[record("a")], &once).unwrap(), original);
+}
+
+#[test]
+fn time_without_clients_counts_if_the_uptime_confirms_it() {
+    for (host, expired) in [("host", 1), ("'another'", 0)] {
+        let schema = schema();
+        let log = open(&schema);
+        log.submit_embedding(A, &record("a")).unwrap();
+        log.close().unwrap();
+        let an_hour_ago = "unix_micros = unix_micros - 3.6e9, uptime_micros = uptime_micros - 3.6e9";
+        sql(&address(), &format!("update {schema}.clock set host = {host}, {an_hour_ago}"));
+        let log = open(&schema);
+        assert_eq!([7_200, 1_800].map(|seconds| expire(&log, Duration::from_secs(seconds))), [0, expired]);
+    }
+}
