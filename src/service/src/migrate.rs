@@ -8,6 +8,8 @@ use std::fmt::Display;
 use std::fs::{File, TryLockError};
 use std::ops::Range;
 use std::path::Path;
+use std::thread;
+use std::time::Duration;
 
 use stratalog::backend::{Attributes, CollectionStart, INCOMPLETE};
 use stratalog::ingest::{
@@ -21,6 +23,9 @@ use crate::markers::{self, Markers};
 /// Limits on each batch of copied records.
 const BATCH_RECORDS: usize = 10_000;
 const BATCH_BYTES: u64 = 4 << 20;
+
+/// The time for which to watch a database for a service, which checks its readiness every five seconds.
+const WATCH_SECONDS: u32 = 15;
 
 /// The prefix of the attributes that describe one particular log, and are therefore not copied.
 const LOCAL_PREFIX: &str = "stratalog.local.";
@@ -87,7 +92,7 @@ fn open_read_only(directory: &Path) -> Result<Log> {
 /// `on_progress` is called after each batch with the number of records verified so far and the total.
 ///
 /// # Errors
-/// Fails without copying anything if the source is missing, empty or a directory that is in use, if retention
+/// Fails without copying anything if the source is missing, empty or in use, if retention
 /// has overrun one of its cursors, or if `to` already has a log or is inside the source. After any later error,
 /// which includes a change to either log, the target cannot be opened and must be removed.
 pub fn run(
@@ -186,12 +191,14 @@ fn copy(
             )));
         }
     }
-    Ok(())
+    source.check_not_served()
 }
 
 /// The log that is being copied.
 struct Source {
     ingest: Ingest,
+    /// The number of readiness checks that a database had counted when it was opened.
+    readiness_checks: Option<f64>,
     _locks: Vec<SharedLock>,
     _snapshot: Option<TempDir>,
 }
@@ -201,7 +208,15 @@ impl Source {
         let Location::Directory(directory) = Location::parse(location)? else {
             let ingest = open_existing(location, allow_single_node)?;
             check_reconciled(&ingest)?;
-            return Ok(Source { ingest, _locks: Vec::new(), _snapshot: None });
+            let readiness_checks = readiness_checks(&ingest)?;
+            let source = Source { ingest, readiness_checks, _locks: Vec::new(), _snapshot: None };
+            if readiness_checks > Some(0.0) {
+                for _ in 0..WATCH_SECONDS {
+                    thread::sleep(Duration::from_secs(1));
+                    source.check_not_served()?;
+                }
+            }
+            return Ok(source);
         };
         // A writer locks both of these. Shared locks exclude it without the changes that opening the log for
         // writing would make. Where locking is not possible, the final comparison still detects a writer.
@@ -224,7 +239,20 @@ impl Source {
             log.snapshot(&path).map_err(|error| failed(&error))?;
             log = open_read_only(&path)?;
         }
-        Ok(Source { ingest: IngestOptions::new().wrap(log)?, _locks: locks, _snapshot: snapshot })
+        Ok(Source {
+            ingest: IngestOptions::new().wrap(log)?,
+            readiness_checks: None,
+            _locks: locks,
+            _snapshot: snapshot,
+        })
+    }
+
+    /// Fails if a service has been running, because it would accept writes that the copy lacks.
+    fn check_not_served(&self) -> Result<()> {
+        if readiness_checks(&self.ingest)? != self.readiness_checks {
+            return Err(invalid(format!("{} is in use; stop its service", self.ingest.address())));
+        }
+        Ok(())
     }
 
     /// Lists the collections, and fails if a copy would hide a loss of records.
@@ -248,6 +276,11 @@ impl Source {
         }
         Ok(collections)
     }
+}
+
+fn readiness_checks(ingest: &Ingest) -> Result<Option<f64>> {
+    let metrics = ingest.status()?.metrics;
+    Ok(metrics.into_iter().find_map(|(name, value)| (name == "readiness_checks").then_some(value)))
 }
 
 /// Fails if the log rejects Chroma's pushes because it was restored, which its copy would not know.

@@ -59,7 +59,7 @@ impl State {
             epochs: Epochs::default(),
             metrics: Arc::new(Metrics::new()),
             scouted: Mutex::default(),
-            readiness: Mutex::new(Readiness::Ready),
+            readiness: Mutex::new(Readiness::Starting),
             log_failed: Notify::new(),
             shutdown,
             ingest,
@@ -70,7 +70,8 @@ impl State {
     /// Starts a shutdown if `error` means that the log must be reopened, and notes a full database.
     pub(crate) fn shut_down_if_fatal(&self, error: &ingest::Error) {
         self.space.note_error(error);
-        if error.kind() == ErrorKind::Reopen {
+        // Whether to serve a database's new log, or to restore the old one, is the operator's decision.
+        if error.kind() == ErrorKind::Reopen && self.ingest.log().is_some() {
             self.log_failed.notify_one();
         }
     }
@@ -144,6 +145,7 @@ impl State {
 /// Whether the service accepts writes, according to its latest check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Readiness {
+    Starting,
     Ready,
     VolumeFull,
     BackendUnavailable,
@@ -151,9 +153,15 @@ pub(crate) enum Readiness {
 }
 
 impl Readiness {
+    /// Returns whether to route requests here. On a full disk, consumers must get through in order to free space.
+    pub(crate) fn is_serving(self) -> bool {
+        matches!(self, Readiness::Ready | Readiness::VolumeFull)
+    }
+
     /// Returns a description that is safe to show without authentication.
     pub(crate) fn describe(self) -> &'static str {
         match self {
+            Readiness::Starting => "the backend has not accepted a write yet",
             Readiness::Ready => "ready",
             Readiness::VolumeFull => "the disk is full",
             Readiness::BackendUnavailable => "the backend is not accepting writes",

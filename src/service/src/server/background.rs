@@ -1,63 +1,21 @@
-//! The server's periodic tasks: readiness checks, purges and producer expiry.
+//! The server's periodic tasks: purges, size limits and producer expiry.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use stratalog::Error as LogError;
-use stratalog::ingest::Error;
 use stratalog::telemetry::report_background_error;
 use tokio::{task, time};
-use tonic_health::server::HealthReporter;
-use tracing::{error, info};
 
 use super::producers::IdleProducers;
-use super::set_health;
 use crate::auth::Credentials;
-use crate::error::RpcError;
-use crate::state::{Readiness, State};
+use crate::state::State;
 use crate::{purger, space};
 
 const PURGE_INTERVAL: Duration = Duration::from_secs(10);
-const LOCAL_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Checking a remote backend costs a commit.
-const REMOTE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+const SPACE_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause between measurements of the log's size, as a multiple of their duration.
 const MEASURE_PAUSE_FACTOR: u32 = 10;
 const MIN_MEASURE_PAUSE: Duration = Duration::from_millis(250);
-
-/// Keeps the readiness and the gRPC health status in sync with the backend, and logs each change.
-pub(super) async fn monitor_backend(state: &Arc<State>, health: &HealthReporter) -> Infallible {
-    let is_local = state.ingest.admin().is_nonblocking();
-    loop {
-        // A remote backend was checked on connecting, but a local log opens even on a full disk.
-        if !is_local {
-            time::sleep(REMOTE_CHECK_INTERVAL).await;
-        }
-        // The check's timeout outlasts a failover, during which requests wait instead of failing.
-        let result = state.blocking(|state| Ok(state.ingest.admin().check_ready()?)).await;
-        let readiness = match &result {
-            Ok(()) => Readiness::Ready,
-            Err(RpcError::Backend(Error::Log(error))) if error.is_volume_full() => Readiness::VolumeFull,
-            Err(RpcError::Backend(Error::Log(LogError::Poisoned(_)))) => {
-                state.log_failed.notify_one();
-                Readiness::BackendUnavailable
-            }
-            Err(_) => Readiness::BackendUnavailable,
-        };
-        if std::mem::replace(&mut *state.readiness.lock(), readiness) != readiness {
-            // On a full disk, consumers must still reach the service in order to free space.
-            set_health(health, readiness != Readiness::BackendUnavailable).await;
-            match result {
-                Ok(()) => info!("the backend is accepting writes again"),
-                Err(error) => error!("{}: {error}", readiness.describe()),
-            }
-        }
-        if is_local {
-            time::sleep(LOCAL_CHECK_INTERVAL).await;
-        }
-    }
-}
 
 /// Runs the maintenance tasks until the future is dropped.
 pub(super) async fn maintain(state: Arc<State>, credentials: Credentials) {
@@ -90,7 +48,7 @@ async fn purge(state: &Arc<State>) {
 async fn make_room(state: &Arc<State>) {
     loop {
         space::make_room(state).await;
-        time::sleep(LOCAL_CHECK_INTERVAL).await;
+        time::sleep(SPACE_INTERVAL).await;
     }
 }
 

@@ -7,6 +7,7 @@ mod listener;
 mod methods;
 mod peers;
 pub(crate) mod producers;
+mod readiness;
 mod request_body;
 mod response_body;
 #[cfg_attr(not(feature = "tls"), path = "no_tls.rs")]
@@ -27,6 +28,7 @@ use tonic_health::server::HealthReporter;
 
 use self::listener::Listener;
 use self::methods::Methods;
+use self::readiness::Monitor;
 use crate::auth::Credentials;
 use crate::chroma::log_service_server::{self, LogServiceServer};
 use crate::config::Config;
@@ -135,7 +137,7 @@ impl Server {
             .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
             .build_v1()?;
         let (health, health_service) = tonic_health::server::health_reporter();
-        set_health(&health, true).await;
+        let monitor = Monitor::start(&state, &health).await;
         let methods = Arc::new(Methods::new(&state.config.limits)?);
         let routes = Routes::new(health_service).add_service(chroma);
         let mut grpc_tasks = JoinSet::new();
@@ -161,7 +163,7 @@ impl Server {
             () = state.log_failed.notified() => Some("the log failed".to_owned()),
             Some(result) = background_tasks.join_next() => Some(format!("a background task ended: {result:?}")),
             Some(result) = grpc_tasks.join_next() => Some(format!("a listener ended: {result:?}")),
-            never = background::monitor_backend(&state, &health) => match never {},
+            never = monitor.run() => match never {},
         };
 
         *state.readiness.lock() = Readiness::ShuttingDown;

@@ -23,8 +23,8 @@ pub(crate) fn router(state: Arc<State>, credentials: Credentials) -> Router {
         .route("/", get(|| async { Html(include_str!("page.html")) }))
         .route("/status.json", get(status_json))
         .route("/metrics", get(prometheus))
-        .route("/healthz", get(|| async { "alive\n" }))
-        .route("/readyz", get(readiness))
+        .route("/healthz", get(|collector| probe(collector, Readiness::is_serving)))
+        .route("/readyz", get(|collector| probe(collector, |readiness| readiness == Readiness::Ready)))
         .with_state(StatsCollector::new(state, credentials))
 }
 
@@ -38,8 +38,11 @@ async fn prometheus(collector: extract::State<StatsCollector>) -> impl IntoRespo
     ([(CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], body)
 }
 
-async fn readiness(collector: extract::State<StatsCollector>) -> impl IntoResponse {
+async fn probe(
+    collector: extract::State<StatsCollector>,
+    passes: fn(Readiness) -> bool,
+) -> impl IntoResponse {
     let readiness = *collector.state.readiness.lock();
-    let code = if readiness == Readiness::Ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+    let code = if passes(readiness) { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     (code, format!("{}\n", readiness.describe()))
 }

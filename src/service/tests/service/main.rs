@@ -25,6 +25,7 @@ mod log_service;
 mod migrate;
 mod positions;
 mod proxy;
+mod readiness;
 mod restores;
 mod retries;
 mod secrets;

@@ -261,6 +261,16 @@ fn change_to_a_source_database_is_detected() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn source_with_an_idle_service_is_rejected() {
+    let (from, to) = (filled(TestLog::new()), TestLog::directory_only());
+    let mut service = TestServer::with_log(&from, |_| ()).await;
+    service.dirty(1).await;
+    assert_fails(run(&from, &to, |_, _| ()), "is in use");
+    assert!(!to.directory().exists());
+    service.shutdown().await;
+}
+
 /// The target does not know the source's producers, so it must not take a retry for a new batch.
 #[test]
 fn retry_is_refused_by_the_target() {
