@@ -10,7 +10,7 @@ from stratalog.chroma.wrapper import session
 from stratalog.chroma.wrapper.batching import Request
 from stratalog.chroma.wrapper.pace import MIN_RECORDS, Pace
 
-from .conftest import TIMEOUT, wrap
+from .conftest import TIMEOUT, wait_until, wrap
 
 
 @pytest.fixture(autouse=True)
@@ -59,6 +59,15 @@ def test_acknowledged_backlog_is_bounded_for_concurrent_writers(stock, ingest):
     with wrap(stock, ingest, max_lag=0) as client, ThreadPoolExecutor(4) as pool:
         collection, acknowledged = client.create_collection("main"), []
         list(pool.map(write, range(4)))
+
+
+def test_full_batch_does_not_linger(stock, log):
+    with wrap(stock, log, max_lag=TIMEOUT) as client:
+        client._session()._applier.pace.limit = 1000
+        collection = client.create_collection("main")
+        for batch in range(2):
+            add(collection, batch, 20)
+        wait_until(lambda: stock.get_collection("main").count() == 40)
 
 
 def test_read_does_not_wait_for_an_unacknowledged_write(stock, log, monkeypatch):

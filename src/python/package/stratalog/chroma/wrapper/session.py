@@ -38,6 +38,8 @@ ABANDON_SECONDS = 1.0
 """How long a server gets to finish or abandon the last request of a process that died."""
 STALL_SECONDS = 10.0
 """If Chroma neither responds nor fails for this long, writers stop waiting for it, as in an outage."""
+BATCH_RECORDS = 32
+"""This many records outweigh the fixed cost of a request, so waiting for more would only leave Chroma idle."""
 MAX_SEEN_FIELDS = 10_000
 MAX_DELETE_BATCH = 100_000
 MAX_DEFERRED_CLAUSES = 100
@@ -71,6 +73,7 @@ class Session:
         self._seen_fields: set[int] = set()
         self._schema_changed_at = self._opened_at
         """The SeqId of the last write that may have added a metadata key or type to a schema."""
+        self._lingering = 0
         self._waiting = 0
         """The number of records whose writers are in ``_keep_pace``."""
         self._stalled_at: int | None = None
@@ -417,6 +420,10 @@ class Session:
         """Delay the acknowledgement of ``count`` records until a read would not have to wait long for them."""
         applier, state = self._applier, self._progress.state
         limit = applier.pace.limit
+        self._lingering += count  # A lost update only delays a batch.
+        if self._lingering >= BATCH_RECORDS and math.isfinite(limit):
+            self._lingering = 0
+            applier.wait_for(seq_id, 0)
         if seq_id - state.position <= limit / 2:
             return
         end = self._streams.writes.positions().next_offset - 1
