@@ -68,7 +68,14 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: Chroma has not compacted a collection for an hour.
+          summary: Records have been awaiting Chroma's compactor for an hour.
+
+      - alert: StratalogCollectionNotCompacted
+        expr: stratalog_compaction_wait_seconds > 1800
+        labels:
+          severity: warning
+        annotations:
+          summary: Chroma ignores a collection that is offered for compaction. Reset its compaction_failure_count.
 
       - alert: StratalogCollectionFenced
         expr: stratalog_cursors{name="chroma-ahead"} > 0

@@ -30,6 +30,7 @@ mod log_service;
 mod markers;
 mod messages;
 pub mod migrate;
+mod offers;
 pub mod positions;
 mod purger;
 pub mod secret;

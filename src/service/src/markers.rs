@@ -13,7 +13,7 @@ use stratalog::{Cursor, Error as LogError, LogOffset, SeqId, StreamId};
 /// The name of the cursor that tracks how far Chroma has compacted a collection.
 pub const COMPACTION_CURSOR: &str = "compaction";
 /// The cursor that protects the records that Chroma had not read when their collection was fenced.
-const FENCE_CURSOR: &str = "chroma-ahead";
+pub(crate) const FENCE_CURSOR: &str = "chroma-ahead";
 /// The name of a cursor that [protects rolled back records](hold_rollback) continues with their offsets.
 const ROLLBACK_CURSOR_PREFIX: &str = "chroma-rollback-";
 
@@ -215,7 +215,8 @@ pub(crate) fn is_chroma_cursor(name: &str) -> bool {
 ///
 /// A report cannot be ignored after a rollback, because Chroma's compactor repeats its last one to correct a
 /// rollback that its system database does not reflect. But it looks the same as one that was delayed, and
-/// therefore does not justify a purge. Only a report past the current end of the log must have been sent later.
+/// therefore purges, forks and compaction jobs still start from `position`. Only a report past the current end of
+/// the log must have been sent later.
 pub(crate) fn hold_rollback(ingest: &Ingest, id: StreamId, position: LogOffset) -> Result<()> {
     let last = ingest.collection(id).log_offsets()?.end.previous();
     advance_to(ingest, id, &format!("{ROLLBACK_CURSOR_PREFIX}{position}-{last}"), position)
@@ -253,11 +254,11 @@ pub(crate) fn compacted_in(cursors: &[Cursor], offsets: &std::ops::Range<LogOffs
     cursor.map_or(purged, |cursor| cursor.log_offset.max(purged))
 }
 
-/// Like [`compacted`], but ignores progress that Chroma reported after the collection was fenced.
+/// Like [`compacted`], but ignores progress that Chroma reported after a fence or a [rollback](hold_rollback).
 pub(crate) fn last_read(ingest: &Ingest, id: StreamId) -> Result<LogOffset> {
     let cursors = ingest.collection(id).cursors()?.into_iter();
-    let fences = cursors.filter(|cursor| cursor.name == FENCE_CURSOR);
-    let last = fences.map(|cursor| cursor.log_offset).fold(compacted(ingest, id)?, LogOffset::min);
+    let holds = cursors.filter(|cursor| is_chroma_cursor(&cursor.name));
+    let last = holds.map(|cursor| cursor.log_offset).fold(compacted(ingest, id)?, LogOffset::min);
     Ok(last.max(ingest.collection(id).log_offsets()?.start.previous()))
 }
 

@@ -1,8 +1,9 @@
 //! State shared by all request handlers, and helpers that run backend calls on the blocking thread pool.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use parking_lot::Mutex;
@@ -19,6 +20,7 @@ use crate::epochs::Epochs;
 use crate::error::{RpcResult, internal};
 use crate::limits::{Budget, CallResources};
 use crate::locks::PushLocks;
+use crate::offers::Offers;
 use crate::space::Space;
 use crate::telemetry::metrics::Metrics;
 
@@ -36,10 +38,10 @@ pub(crate) struct State {
     pub(crate) space: Space,
     epochs: Epochs,
     pub(crate) metrics: Arc<Metrics>,
-    /// Unmarked collections for which Chroma has called `ScoutLogs`. They are also reported to the compactor.
-    /// Another program has written their records. Losing an entry only delays compaction until the next
-    /// query.
-    pub(crate) scouted: Mutex<HashSet<StreamId>>,
+    pub(crate) offers: Mutex<Offers>,
+    /// Whether a collection may be fenced or rolled back. While none is, listing the work of the compactor in a
+    /// directory need not visit every cursor.
+    pub(crate) may_have_holds: AtomicBool,
     pub(crate) readiness: Mutex<Readiness>,
     /// Notified when the log can no longer accept writes.
     pub(crate) log_failed: Notify,
@@ -58,7 +60,8 @@ impl State {
             space: Space::default(),
             epochs: Epochs::default(),
             metrics: Arc::new(Metrics::new()),
-            scouted: Mutex::default(),
+            offers: Mutex::default(),
+            may_have_holds: AtomicBool::new(true),
             readiness: Mutex::new(Readiness::Starting),
             log_failed: Notify::new(),
             shutdown,

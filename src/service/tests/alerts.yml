@@ -15,6 +15,7 @@ tests:
       - {series: 'stratalog_retention_unconsumed_records_total', values: 3+0x20}
       - {series: 'stratalog_cursor_lag_records{name="a"}', values: 10+0x20}
       - {series: 'stratalog_uncompacted_age_seconds', values: 100+0x20}
+      - {series: 'stratalog_compaction_wait_seconds', values: 100+0x20}
       - {series: 'stratalog_cursors{name="chroma-ahead"}', values: 0+0x20}
       - {series: 'stratalog_producers', values: 100+0x20}
       - {series: 'stratalog_segments', values: 1+0x20}
@@ -47,6 +48,7 @@ tests:
       - {series: 'stratalog_retention_unconsumed_records_total', values: 0+1x20}
       - {series: 'stratalog_cursor_lag_records{name="a"}', values: 200000+0x20}
       - {series: 'stratalog_uncompacted_age_seconds', values: 4000+0x20}
+      - {series: 'stratalog_compaction_wait_seconds', values: 4000+0x20}
       - {series: 'stratalog_cursors{name="chroma-ahead"}', values: 1+0x20}
       - {series: 'stratalog_producers', values: 900000+0x20}
       - {series: 'stratalog_segments', values: 1+0x20}
@@ -65,6 +67,7 @@ tests:
           - {labels: '{alertname="StratalogRecordsDropped"}', value: 1}
           - {labels: '{alertname="StratalogConsumerBehind"}', value: 1}
           - {labels: '{alertname="StratalogCompactionStalled"}', value: 1}
+          - {labels: '{alertname="StratalogCollectionNotCompacted"}', value: 1}
           - {labels: '{alertname="StratalogCollectionFenced"}', value: 1}
           - {labels: '{alertname="StratalogManyProducers"}', value: 1}
           - {labels: '{alertname="StratalogLastStandby"}', value: 1}

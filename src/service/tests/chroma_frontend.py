@@ -17,11 +17,12 @@ import sys
 import threading
 import time
 import uuid
+from collections import Counter
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import ExitStack, suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from itertools import cycle, islice
+from itertools import cycle, islice, product
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -33,6 +34,7 @@ import httpx
 import numpy as np
 import pytest
 import yaml
+from chromadb.utils.rendezvous_hash import assign, murmur3hasher
 from google.protobuf.descriptor_pb2 import FileDescriptorSet
 from google.protobuf.descriptor_pool import DescriptorPool
 from google.protobuf.message_factory import GetMessageClass
@@ -42,6 +44,7 @@ ROOT = Path(__file__).resolve().parents[3]
 FULL_SIZE = "FULL_SIZE" in os.environ
 TIMEOUT = 600 if FULL_SIZE else 120
 MAX_BACKLOG = 200
+MAX_JOBS, MAX_FAILURES = 50, 5
 ADD, UPDATE, UPSERT, DELETE = range(4)
 TENANT, DATABASE, DATABASE_ID = "default_tenant", "default_database", str(uuid.uuid4())
 
@@ -87,16 +90,18 @@ class MemberListHandler(BaseHTTPRequestHandler):
 class Workers:
     """Simulates the system database, a query node and the compactor. All records come from the log."""
 
-    def __init__(self, directory: Path, log: grpc.Channel) -> None:
+    def __init__(self, directory: Path, members: dict[str, grpc.Channel]) -> None:
         descriptors = directory / "descriptors"
         includes = [f"-I{ROOT}/src/proto/proto", f"-I{ROOT}/src/service/tests/data", "--include_imports"]
         files = ["chromadb/proto/logservice.proto", "chroma_cluster.proto"]
         assert protoc.main(["protoc", *includes, f"--descriptor_set_out={descriptors}", *files]) == 0
-        self.pool, self.log = DescriptorPool(), log
+        self.pool, self.members = DescriptorPool(), members
         for file in FileDescriptorSet.FromString(descriptors.read_bytes()).file:
             self.pool.Add(file)
         self.collections: dict[str, dict[str, Any]] = {}
         self.compacted: dict[str, dict[str, Any]] = {}
+        self.failures: Counter[str] = Counter()
+        self.dead: set[str] = set()
         # By default, gRPC cancels a call that a busy interpreter does not accept within 30 seconds.
         options = [("grpc.server_max_unrequested_time_in_server", TIMEOUT)]
         self.server = grpc.server(ThreadPoolExecutor(4), options=options)
@@ -115,17 +120,23 @@ class Workers:
             lambda fields: GetMessageClass(method.output_type)(**fields).SerializeToString(),
         )
 
-    def call_log(self, name: str, channel: grpc.Channel | None = None, **fields: Any) -> Any:
+    def call_log(self, name: str, host: str | None = None, **fields: Any) -> Any:
+        """Call ``host``, or else the member that Chroma assigns to the collection."""
+        host = host or assign(fields["collection_id"], list(self.members), murmur3hasher, 1)[0]
         method = self.pool.FindMethodByName(f"chroma.LogService.{name}")
         request = GetMessageClass(method.input_type)(**fields).SerializeToString()
-        call = (channel or self.log).unary_unary(f"/chroma.LogService/{name}")
-        return GetMessageClass(method.output_type).FromString(call(request, TIMEOUT, wait_for_ready=True))
+        call = self.members[host].unary_unary(f"/chroma.LogService/{name}")
+        response = call(request, TIMEOUT, wait_for_ready=host not in self.dead)
+        return GetMessageClass(method.output_type).FromString(response)
+
+    def position(self, id: str) -> int:
+        return int(self.collections[id]["collection"]["log_position"])
 
     def replay(self, id: str) -> tuple[dict[str, Any], int]:
         """Apply the log to the compacted records. Return the result and the last offset."""
         key = {"collection_id": id, "database_name": DATABASE}
-        start = self.collections[id]["collection"]["log_position"] + 1
-        end = self.call_log("ScoutLogs", **key).first_uninserted_record_offset
+        start = self.position(id) + 1
+        end = max(start, self.call_log("ScoutLogs", **key).first_uninserted_record_offset)
         entries = self.call_log("PullLogs", start_from_offset=start, batch_size=end - start, **key).records
         assert [entry.log_offset for entry in entries] == list(range(start, end))
         records = copy.deepcopy(self.compacted[id])
@@ -140,12 +151,40 @@ class Workers:
                 records[record.id] = record
         return records, end - 1
 
-    def compact(self) -> None:
-        for info in self.call_log("GetAllCollectionInfoToCompact", min_compaction_size=1).all_collection_info:
-            id = info.collection_id
-            self.compacted[id], position = self.replay(id)
-            self.collections[id]["collection"]["log_position"] = position
-            self.call_log("UpdateCollectionLogOffset", collection_id=id, log_offset=position)
+    def schedule(self) -> list[str]:
+        """Choose jobs by the rules of Chroma 1.5.9's ``rust/worker/src/compactor/scheduler.rs``."""
+        offsets: dict[str, int] = {}
+        for host in self.members:
+            with suppress(grpc.RpcError):
+                response = self.call_log("GetAllCollectionInfoToCompact", host, min_compaction_size=1)
+                for info in response.all_collection_info:
+                    id, offset = info.collection_id, info.first_log_offset
+                    offsets[id] = min(offset, offsets.get(id, offset))
+        # The system database returns the oldest collections first.
+        listed = (id for id in self.collections if id in offsets and self.failures[id] < MAX_FAILURES)
+        return [id for id in listed if offsets[id] <= self.position(id) + 1][:MAX_JOBS]
+
+    def compact(self, rounds: int = 1) -> None:
+        """Run the compactor, which in a real cluster starts a round every ten seconds."""
+        for _ in range(rounds):
+            repairs = []
+            for id in self.schedule():
+                try:
+                    self.compacted[id], position = self.replay(id)
+                    if position == self.position(id):
+                        repairs.append(id)
+                        continue
+                    self.collections[id]["collection"]["log_position"], self.failures[id] = position, 0
+                    self.report(id)
+                except grpc.RpcError:
+                    self.failures[id] += 1
+            # The first error abandons the remaining repairs.
+            with suppress(grpc.RpcError):
+                for id, host in product(repairs, self.members):
+                    self.report(id, host)
+
+    def report(self, id: str, host: str | None = None) -> None:
+        self.call_log("UpdateCollectionLogOffset", host, collection_id=id, log_offset=self.position(id))
 
     def GetTenant(self, request: Any) -> dict[str, Any]:
         return {"tenant": request}
@@ -193,17 +232,17 @@ class Workers:
 
 
 class Cluster:
-    """The frontend, and one daemon on a directory or two on PostgreSQL."""
+    """The frontend, and one daemon on a directory or three on PostgreSQL."""
 
     def __init__(self, backend: str, directory: Path, stack: ExitStack, settings: dict[str, str]) -> None:
         self.backend, self.directory, self.stack, self.settings = backend, directory, stack, settings
-        self.hosts = ["127.0.0.1", "127.0.0.2"] if backend == "postgres" else ["127.0.0.1"]
+        self.hosts = ["127.0.0.1", "127.0.0.2", "127.0.0.3"] if backend == "postgres" else ["127.0.0.1"]
         self.log_port = self.reserve_port()
         self.use_new_log()
-        self.start_daemons()
-        self.channels = [self.connect(host) for host in self.hosts]
-        self.workers = Workers(directory, self.channels[-1])
+        self.daemons: dict[str, subprocess.Popen[str]] = {}
+        self.workers = Workers(directory, {host: self.connect(host) for host in self.hosts})
         stack.callback(self.workers.server.stop, None)
+        self.start_daemons()
         port = self.reserve_port()
         self.api = f"http://127.0.0.1:{port}/api/v2"
         self.http = stack.enter_context(httpx.Client(timeout=TIMEOUT, trust_env=False))
@@ -242,11 +281,10 @@ class Cluster:
         arguments = ["create", "--allow-single-node", "--log", self.location]
         subprocess.run([os.environ["STRATALOGD"], *arguments], check=True)
 
-    def start_daemons(self) -> None:
+    def start_daemons(self, *hosts: str) -> None:
         values = yaml.safe_load((ROOT / f"docs/deploy/chroma/values-{self.backend}.yaml").read_text())
         variables = yaml.safe_load(values["rustLogService"]["otherEnvConfig"])
-        self.daemons = []
-        for host in self.hosts:
+        for host in hosts or self.hosts:
             local = {
                 "STRATALOG_BACKEND": self.location,
                 "STRATALOG_DIRECTORY": self.location,
@@ -260,16 +298,32 @@ class Cluster:
             flags = ["--allow-single-node"] if self.backend == "postgres" else []
             daemon = self.spawn([os.environ["STRATALOGD"], *flags], env, stdout=subprocess.PIPE)
             assert any("listening on" in line for line in daemon.stdout or [])
-            self.daemons.append(daemon)
+            self.daemons[host] = daemon
+            self.workers.dead.discard(host)
 
-    def kill_daemons(self) -> None:
-        for daemon in self.daemons:
-            daemon.kill()
-            daemon.wait()
+    def kill_daemons(self, *hosts: str) -> None:
+        for host in hosts or self.hosts:
+            self.daemons[host].kill()
+            self.daemons[host].wait()
+            self.workers.dead.add(host)
+
+    def register(self, count: int) -> list[str]:
+        """Create collections that bypass the frontend. Their IDs, and so their replicas, are reproducible."""
+        first = len(self.workers.collections)
+        ids = [str(uuid.uuid5(uuid.NAMESPACE_OID, str(first + n))) for n in range(count)]
+        for id in ids:
+            self.workers.collections[id] = {"collection": {"id": id, "log_position": 0}}
+            self.workers.compacted[id] = {}
+        return ids
+
+    def push(self, ids: list[str], count: int) -> None:
+        records = [{"id": "a", "operation": UPSERT}] * count
+        for id in ids:
+            self.workers.call_log("PushLogs", collection_id=id, database_name=DATABASE, records=records)
 
     def anonymous_memory(self) -> int:
         """Return the bytes of anonymous memory in the daemon that has the most."""
-        statuses = (Path(f"/proc/{daemon.pid}/status").read_text() for daemon in self.daemons)
+        statuses = (Path(f"/proc/{daemon.pid}/status").read_text() for daemon in self.daemons.values())
         return max(int(status.split("RssAnon:")[1].split()[0]) for status in statuses) << 10
 
     def start_frontend(self, port: int) -> subprocess.Popen[str]:
@@ -447,6 +501,62 @@ def test_new_log_continues_at_imported_positions(cluster: Cluster, sample: list[
     packages.check()
 
 
+@pytest.mark.parametrize("adds_records", [True, False])
+def test_late_report_does_not_stall_a_rollback(cluster: Cluster, sample: list[Any], adds_records: bool) -> None:
+    packages, workers = CheckedCollection(cluster), cluster.workers
+    id = str(packages.collection.id)
+    packages.write("add", sample[:100])
+    workers.compact()
+    packages.write("add", sample[100:190])
+    # A job compacted these records, but the system database was rolled back while its report was delayed.
+    workers.call_log("RollbackCollectionLogOffset", collection_id=id, log_offset=100)
+    workers.call_log("UpdateCollectionLogOffset", collection_id=id, log_offset=190)
+    if adds_records:
+        packages.write("upsert", sample[:50])
+    fork = packages.fork()
+    workers.compact()
+    for collection in (packages, fork):
+        assert workers.position(str(collection.collection.id)) == (240 if adds_records else 190)
+        collection.check()
+
+
+@pytest.mark.parametrize("backend", ["postgres"], indirect=True)
+@pytest.mark.parametrize("returns", [True, False])
+def test_compaction_survives_a_dead_member(unmodified_cluster: Cluster, returns: bool) -> None:
+    cluster, workers = unmodified_cluster, unmodified_cluster.workers
+    ids, victim = cluster.register(18), cluster.hosts[0]
+    cluster.push(ids, 10)
+    cluster.kill_daemons(victim)
+    workers.compact(rounds=100 if returns else 7)
+    assert {workers.position(id) for id in ids} == {0, 10}
+    if returns:
+        cluster.start_daemons(victim)
+    else:
+        del workers.members[victim]
+    workers.compact(rounds=1 if returns else 24)
+    assert [workers.position(id) for id in ids] == [10] * len(ids)
+
+
+def test_every_collection_is_fenced_after_a_volume_rollback(unmodified_cluster: Cluster) -> None:
+    cluster, workers = unmodified_cluster, unmodified_cluster.workers
+    ids = cluster.register(60)
+    cluster.push(ids, 100)
+    workers.compact(rounds=2)
+    assert {workers.position(id) for id in ids} == {100}
+    # Like a rolled back volume, this log has fewer records and no sign of a restore.
+    cluster.kill_daemons()
+    cluster.use_new_log()
+    cluster.start_daemons()
+    [healthy] = cluster.register(1)
+    cluster.push([*ids, healthy], 60)
+    workers.compact(rounds=2)
+    for id in ids:
+        with pytest.raises(grpc.RpcError, match=f"stratalogd advance .* {id} --position 100"):
+            cluster.push([id], 1)
+    assert workers.position(healthy) == 60
+    assert not workers.schedule()
+
+
 def test_compactor_and_writers_share_the_memory(unmodified_cluster: Cluster) -> None:
     """Chroma's compactor runs up to 50 jobs, each with ten concurrent pulls, and retries none of them."""
     cluster, call_log = unmodified_cluster, unmodified_cluster.workers.call_log
@@ -457,8 +567,8 @@ def test_compactor_and_writers_share_the_memory(unmodified_cluster: Cluster) -> 
     records = [{"id": id, "vector": {"dimension": 1536, "vector": vectors[int(id)].tobytes()}} for id in ids]
     # Like Chroma, use one connection per replica, and one replica per collection.
     keys = [
-        {"collection_id": str(uuid.uuid4()), "database_name": DATABASE, "channel": channel}
-        for channel in islice(cycle(cluster.channels), jobs)
+        {"collection_id": str(uuid.uuid4()), "database_name": DATABASE, "host": host}
+        for host in islice(cycle(cluster.hosts), jobs)
     ]
     with ThreadPoolExecutor(4) as pool:
         list(pool.map(lambda key: call_log("PushLogs", records=records, **key), keys * windows))

@@ -1,6 +1,7 @@
 //! Handlers for Chroma's compactor, which lists backlogs and reports its progress.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::sync::atomic::Ordering;
 
 use stratalog::ingest::Cancellation;
 use stratalog::{Backlog, LogOffset, StreamId};
@@ -11,12 +12,16 @@ use crate::chroma::{
     CollectionInfo, GetAllCollectionInfoToCompactRequest, GetAllCollectionInfoToCompactResponse,
     PurgeDirtyForCollectionRequest, UpdateCollectionLogOffsetRequest,
 };
-use crate::error::{RpcError, RpcResult, invalid_argument};
-use crate::markers::{self, COMPACTION_CURSOR, MAX_POSITION, Markers};
+use crate::error::{RpcResult, invalid_argument};
+use crate::markers::{self, COMPACTION_CURSOR, FENCE_CURSOR, MAX_POSITION, Markers};
+use crate::offers::Job;
 use crate::purger;
 use crate::state::{State, now_micros};
 
 /// Records that a collection is compacted up to an offset. The position never moves backward.
+///
+/// A position past the end fences the collection. That is not an error, because the compactor reports such
+/// positions in batches, and abandons a batch at the first error.
 pub(super) fn update_offset(state: &State, request: &UpdateCollectionLogOffsetRequest) -> RpcResult<()> {
     let (id, position) = parse_position(request)?;
     let ingest = &state.ingest;
@@ -29,14 +34,14 @@ pub(super) fn update_offset(state: &State, request: &UpdateCollectionLogOffsetRe
         // An empty collection can skip to Chroma's position, unless `advance` has yet to replay into it.
         let can_skip = range.is_empty() && (markers.fence().is_none() || range.end == LogOffset(1));
         if !can_skip || position > MAX_POSITION {
-            return Err(fence(state, id, position));
+            return fence(state, id, position);
         }
         // The compactor reports to every replica, so this can fail harmlessly if another replica has already
         // skipped ahead. If a push arrived first instead, the collection must be fenced.
         if ingest.collection(id).continue_at(position.next()).is_err()
             && ingest.collection(id).log_offsets()?.start <= position
         {
-            return Err(fence(state, id, position));
+            return fence(state, id, position);
         }
         markers.remove_fence(ingest)?;
         let last = range.end.previous();
@@ -50,25 +55,31 @@ pub(super) fn update_offset(state: &State, request: &UpdateCollectionLogOffsetRe
     {
         return Ok(());
     }
-    let seq_id = ingest.collection(id).seq_id_at(position)?.ok_or_else(|| fence(state, id, position))?;
+    let Some(seq_id) = ingest.collection(id).seq_id_at(position)? else { return fence(state, id, position) };
     markers::advance_cursor_from(ingest, id, COMPACTION_CURSOR, seq_id, cursor)?;
     markers.note_progress(ingest)?;
-    state.scouted.lock().remove(&id);
     Ok(purger::schedule(state, id)?)
 }
 
 pub(super) fn roll_back_offset(state: &State, request: &UpdateCollectionLogOffsetRequest) -> RpcResult<()> {
     let (id, position) = parse_position(request)?;
     let (ingest, collection) = (&state.ingest, state.ingest.collection(id));
-    let seq_id = collection.seq_id_at(position)?.ok_or_else(|| fence(state, id, position))?;
+    let Some(seq_id) = collection.seq_id_at(position)? else {
+        fence(state, id, position)?;
+        return Err(status::fenced(id, position).into());
+    };
+    let hold = || {
+        markers::hold_rollback(ingest, id, position)
+            .map(|()| state.may_have_holds.store(true, Ordering::SeqCst))
+    };
     // The records are protected first, in case the service stops right after a valid rollback.
     if ingest.admin().cursor_state(id, COMPACTION_CURSOR)?.cursor.is_some_and(|at| seq_id <= at.seq_id) {
-        markers::hold_rollback(ingest, id, position)?;
+        hold()?;
     }
     purger::cancel(ingest, id)?;
     collection.cursor(COMPACTION_CURSOR).rollback(seq_id)?;
     // A report may have arrived in between, and ended that protection.
-    markers::hold_rollback(ingest, id, position)?;
+    hold()?;
     Ok(purger::schedule(state, id)?)
 }
 
@@ -80,20 +91,20 @@ fn parse_position(request: &UpdateCollectionLogOffsetRequest) -> RpcResult<(Stre
     Ok((id, LogOffset(u64::try_from(request.log_offset).map_err(invalid)?)))
 }
 
-/// Blocks pushes to a collection that ends before Chroma's `position`, and returns the error to respond with.
-fn fence(state: &State, id: StreamId, position: LogOffset) -> RpcError {
+/// Blocks pushes to a collection that ends before Chroma's `position`.
+fn fence(state: &State, id: StreamId, position: LogOffset) -> RpcResult<()> {
     if position > MAX_POSITION {
-        return invalid_argument(format!("log_offset: expected at most {MAX_POSITION}, found {position}"));
+        return Err(invalid_argument(format!(
+            "log_offset: expected at most {MAX_POSITION}, found {position}"
+        )));
     }
     let ingest = &state.ingest;
-    let status = status::fenced(id, position);
     // The fence is needed even if the request that revealed the position is cancelled.
-    match Cancellation::default().scope(|| Markers::read(ingest, id)?.set_fence(ingest, position)) {
-        Ok(true) => error!("{}", status.message()),
-        Ok(false) => {}
-        Err(error) => return error.into(),
+    if Cancellation::default().scope(|| Markers::read(ingest, id)?.set_fence(ingest, position))? {
+        error!("{}", status::fenced(id, position).message());
     }
-    status.into()
+    state.may_have_holds.store(true, Ordering::SeqCst);
+    Ok(())
 }
 
 /// Fails if uncompacted records have been purged, because Chroma cannot skip them.
@@ -116,25 +127,82 @@ pub(super) fn check_readable(state: &State, id: StreamId, markers: &Markers) -> 
     }
 }
 
-/// Lists the collections whose backlog is large enough or old enough to compact.
+/// Lists the collections whose backlog is large enough or old enough to compact. See [`crate::offers`].
 pub(super) fn list_candidates(
     state: &State,
     request: &GetAllCollectionInfoToCompactRequest,
 ) -> RpcResult<GetAllCollectionInfoToCompactResponse> {
     let max_age_micros = state.config.limits.compact_after_seconds.saturating_mul(1_000_000);
     let cutoff = now_micros().saturating_sub_unsigned(max_age_micros);
-    let candidates = backlogs(state)?
-        .into_iter()
-        .filter(|backlog| {
-            backlog.records >= request.min_compaction_size || backlog.first_unix_micros <= cutoff
-        })
-        .map(|backlog| CollectionInfo {
-            collection_id: backlog.stream.to_string(),
-            first_log_offset: backlog.first_log_offset.0 as i64,
-            first_log_ts: backlog.first_unix_micros.saturating_mul(1_000),
-            topology_name: None,
-        });
+    let mut due = backlogs(state)?;
+    let Holds { fenced, mut rolled_back } = Holds::read(state)?;
+    due.retain(|backlog| {
+        !fenced.contains(&backlog.stream)
+            && (backlog.records >= request.min_compaction_size || backlog.first_unix_micros <= cutoff)
+    });
+
+    let mut offers = state.offers.lock();
+    let (mut certain, mut doubtful) = (Vec::new(), Vec::new());
+    for backlog in due {
+        let job = Job {
+            id: backlog.stream,
+            // The compactor skips a collection whose first offset is past its own position.
+            first_offset: rolled_back.remove(&backlog.stream).unwrap_or(backlog.first_log_offset),
+            first_unix_micros: Some(backlog.first_unix_micros),
+        };
+        let is_only_replica = state.config.backend.is_none();
+        if is_only_replica || offers.is_serving(&backlog) { certain.push(job) } else { doubtful.push(job) }
+    }
+    doubtful.extend(rolled_back.into_iter().map(|(id, first_offset)| Job {
+        id,
+        first_offset,
+        first_unix_micros: None,
+    }));
+    let mut jobs = offers.next_round(certain, doubtful);
+    drop(offers);
+
+    jobs.sort_unstable_by_key(|job| job.id);
+    let candidates = jobs.into_iter().map(|job| CollectionInfo {
+        collection_id: job.id.to_string(),
+        first_log_offset: job.first_offset.0 as i64,
+        first_log_ts: job.first_unix_micros.unwrap_or(0).saturating_mul(1_000),
+        topology_name: None,
+    });
     Ok(GetAllCollectionInfoToCompactResponse { all_collection_info: candidates.collect() })
+}
+
+/// The collections whose compaction cursor may differ from Chroma's position.
+#[derive(Default)]
+struct Holds {
+    /// Their jobs would find nothing to compact, and take the slots of other collections.
+    fenced: HashSet<StreamId>,
+    /// The first offset after each rollback that a possibly delayed report has undone.
+    rolled_back: BTreeMap<StreamId, LogOffset>,
+}
+
+impl Holds {
+    fn read(state: &State) -> RpcResult<Holds> {
+        let (ingest, mut holds) = (&state.ingest, Holds::default());
+        if state.config.backend.is_none() && !state.may_have_holds.swap(false, Ordering::SeqCst) {
+            return Ok(holds);
+        }
+        let mut cursors = ingest.status()?.cursors;
+        cursors.retain(|cursor| cursor.name != COMPACTION_CURSOR && markers::is_chroma_cursor(&cursor.name));
+        state.may_have_holds.fetch_or(!cursors.is_empty(), Ordering::SeqCst);
+        for cursor in cursors {
+            let id = cursor.stream;
+            if cursor.name == FENCE_CURSOR {
+                holds.fenced.insert(id);
+            } else {
+                let last_read = markers::last_read(ingest, id)?;
+                if last_read < markers::compacted(ingest, id)? {
+                    holds.rolled_back.insert(id, last_read.next());
+                }
+            }
+        }
+        holds.rolled_back.retain(|id, _| !holds.fenced.contains(id));
+        Ok(holds)
+    }
 }
 
 /// Handles the compactor's report that collections no longer exist in Chroma.
@@ -143,8 +211,9 @@ pub(super) fn report_deleted(state: &State, request: &PurgeDirtyForCollectionReq
         return Err(invalid_argument("topology_name is not supported"));
     }
     let ids = request.collection_ids.iter().map(|id| parse_collection(id));
-    for id in ids.collect::<Result<Vec<_>, _>>()? {
-        state.scouted.lock().remove(&id);
+    let ids = ids.collect::<Result<HashSet<_>, _>>()?;
+    state.offers.lock().retain_served(|id| !ids.contains(id));
+    for id in ids {
         purger::report_deleted(state, id)?;
     }
     Ok(())
@@ -153,9 +222,8 @@ pub(super) fn report_deleted(state: &State, request: &PurgeDirtyForCollectionReq
 /// Returns the compaction backlogs of Chroma's collections, excluding deleted collections.
 pub(crate) fn backlogs(state: &State) -> RpcResult<Vec<Backlog>> {
     let mut backlogs = state.ingest.backlogs(COMPACTION_CURSOR, 1)?;
-    // Forget the scouted collections that were purged or deleted instead of compacted.
     let ids: HashSet<_> = backlogs.iter().map(|backlog| backlog.stream).collect();
-    state.scouted.lock().retain(|id| ids.contains(id));
+    state.offers.lock().retain_served(|id| ids.contains(id));
     let mut all_markers = HashMap::new();
     if state.ingest.admin().is_nonblocking() {
         for backlog in &backlogs {
@@ -167,7 +235,8 @@ pub(crate) fn backlogs(state: &State) -> RpcResult<Vec<Backlog>> {
     backlogs.retain(|&Backlog { stream: id, first_log_offset, records, .. }| {
         match all_markers.get(&id).filter(|markers| markers.is_known()) {
             Some(markers) => !purger::is_recently_deleted(markers, LogOffset(first_log_offset.0 + records)),
-            None => state.scouted.lock().contains(&id),
+            // Another program has written the records, and Chroma has read them.
+            None => state.offers.lock().has_served(id),
         }
     });
     Ok(backlogs)

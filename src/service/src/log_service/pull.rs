@@ -34,8 +34,8 @@ fn find_uncompacted(state: &State, id: StreamId) -> RpcResult<(ScoutLogsResponse
     let CollectionStatus { log_offsets: offsets, newest_seq_id, .. } = state.ingest.collection(id).stats()?;
     let (start, end) = (markers::compacted_in(&cursors, &offsets).next(), offsets.end);
     markers.cancel_deletion(&state.ingest)?;
-    if start < end && !markers.is_known() {
-        state.scouted.lock().insert(id);
+    if start < end {
+        state.offers.lock().note_served(id, end);
     }
     let response = ScoutLogsResponse {
         first_uninserted_record_offset: end.0 as i64,

@@ -37,6 +37,7 @@ pub(super) async fn push(state: &Arc<State>, request: PushLogsRequest) -> RpcRes
     };
     drop(lock);
     let first = pending.await.map_err(|error| push_error(state, &error))?.first_log_offset;
+    state.offers.lock().note_served(id, LogOffset(first.0 + count as u64));
     Ok(PushLogsResponse {
         record_count: i32::try_from(count).unwrap_or(i32::MAX),
         log_is_sealed: false,
@@ -81,7 +82,7 @@ pub(super) fn fork(state: &State, request: &ForkLogsRequest) -> RpcResult<ForkLo
     check_no_cmek(request.cmek.as_ref())?;
     admit(state, source)?;
     let ingest = &state.ingest;
-    let compacted = markers::compacted(ingest, source)?;
+    let compacted = markers::last_read(ingest, source)?;
     let last = ingest.collection(source).fork(target, compacted.next())?;
     // A fork of an empty source stays unmarked so that it can be retried.
     if last > LogOffset(0) {
@@ -107,7 +108,8 @@ fn admit(state: &State, id: StreamId) -> RpcResult<Markers> {
     let limit = state.config.limits.max_uncompacted_records;
     if backlog >= limit {
         // The compactor must learn about the collection even if no push has marked it yet.
-        state.scouted.lock().insert(id);
+        let end = state.ingest.collection(id).log_offsets()?.end;
+        state.offers.lock().note_served(id, end);
         return Err(status::needs_compaction(backlog, limit).into());
     }
     markers.cancel_deletion(&state.ingest).map_err(|error| push_error(state, &error))?;

@@ -56,6 +56,7 @@ pub(super) struct Stats {
     uncompacted_records: u64,
     /// The age of the oldest uncompacted record.
     uncompacted_seconds: f64,
+    compaction_wait_seconds: u64,
     /// The largest compaction backlogs.
     backlogs: Vec<BacklogStats>,
     connections: u64,
@@ -149,6 +150,7 @@ impl Stats {
                 .iter()
                 .map(|backlog| age(backlog.first_unix_micros))
                 .fold(0.0, f64::max),
+            compaction_wait_seconds: state.offers.lock().longest_wait().as_secs(),
             backlogs: largest.collect(),
             log_bytes: backend.remove("log_bytes").map(|bytes| bytes as u64),
             producers: backend.remove("producers").map(|count| count as u64),
@@ -196,6 +198,11 @@ impl Stats {
             "uncompacted_age_seconds",
             "Age of the oldest uncompacted record",
             self.uncompacted_seconds as u64,
+        );
+        set(
+            "compaction_wait_seconds",
+            "Longest time that a collection has been offered to the compactor without progress",
+            self.compaction_wait_seconds,
         );
         set("memory_bytes", "Resident memory, including mapped files", self.memory_bytes);
         set("anonymous_memory_bytes", "Resident memory, excluding mapped files", self.anonymous_memory_bytes);

@@ -29,7 +29,7 @@ async fn start_fenced() -> (TestLog, TestServer, String) {
     let mut service = TestServer::with_log(&log, |_| ()).await;
     service.push(&id, 15).await.unwrap();
     service.update(&id, 4).await.unwrap();
-    service.update(&id, 100).await.unwrap_err();
+    service.update(&id, 100).await.unwrap();
     assert_rejected(service.push(&id, 1).await, Code::FailedPrecondition, COMMAND);
     (log, service, id)
 }
@@ -77,11 +77,11 @@ async fn position_past_end_fences_all_replicas() {
     for id in &ids[..4] {
         replica.as_mut().unwrap_or(&mut service).push(id, 10).await.unwrap();
     }
-    service.update(updated, 11).await.unwrap_err();
+    service.update(updated, 11).await.unwrap();
     service.update(compacted, 10).await.unwrap();
-    service.update(compacted, 100).await.unwrap_err();
+    service.update(compacted, 100).await.unwrap();
     service.rollback(rolled_back, 100).await.unwrap_err();
-    service.update(mistaken, 11).await.unwrap_err();
+    service.update(mistaken, 11).await.unwrap();
     service.rollback(absent, 100).await.unwrap_err();
     for id in &ids {
         assert_rejected(
@@ -143,7 +143,7 @@ async fn daemon_logs_instructions_once() {
     let mut client = LogServiceClient::new(channel(address));
     client.push_logs(PushLogsRequest { records: vec![record(1)], ..push_request(&id) }).await.unwrap();
     for _ in 0..2 {
-        client.update_collection_log_offset(offset_request(&id, 100)).await.unwrap_err();
+        client.update_collection_log_offset(offset_request(&id, 100)).await.unwrap();
     }
     daemon.0.kill().unwrap();
     let stderr = std::io::read_to_string(daemon.0.stderr.take().unwrap()).unwrap();

@@ -59,6 +59,44 @@ async fn rolled_back_records_are_kept_until_newer_ones_are_compacted() {
     assert_rejected(first.pull(&id, 11, 1).await, Code::NotFound, "purged");
 }
 
+/// Returns the number of rounds, out of 144, in which the compactor is offered a job.
+async fn count_offers(service: &mut TestServer) -> usize {
+    let mut offers = 0;
+    for _ in 0..144 {
+        offers += service.dirty(1).await.len();
+    }
+    offers
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn doubtful_job_is_offered_less_and_less_often() {
+    let (log, id) = (TestLog::new(), new_id());
+    let ingest = log.open();
+    let replica = || TestServer::with_ingest(ingest.clone(), |config| config.backend = Some("shared".into()));
+    let (mut former, mut current) = (replica().await, replica().await);
+    former.push(&id, 5).await.unwrap();
+    current.push(&id, 5).await.unwrap();
+    assert_eq!((count_offers(&mut former).await, count_offers(&mut current).await), (4, 144));
+
+    // If the system database was not rolled back, every job only repeats this report.
+    current.rollback(&id, 0).await.unwrap();
+    current.update(&id, 10).await.unwrap();
+    assert_eq!(count_offers(&mut current).await, 4);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn metric_shows_an_offer_without_progress() {
+    let (mut service, id) = (TestServer::with_config(enable_status).await, new_id());
+    let status = service.status_address.unwrap();
+    service.push(&id, 5).await.unwrap();
+    service.dirty(1).await;
+    testkit::wait_until("the wait is reported", || metric(status, "compaction_wait_seconds") > Some(0));
+    service.update(&id, 5).await.unwrap();
+    service.dirty(1).await;
+    wait_for_metric(status, "compaction_wait_seconds", 0);
+    service.shutdown().await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn interrupted_rollback_has_no_effect_or_keeps_its_records() {
     let options = IngestOptions::new().log(testkit::quiet_options());
@@ -108,7 +146,8 @@ async fn compaction_offset_is_monotonic_and_bounded() {
         service.update(&id, position).await.unwrap();
         assert_eq!(service.scout(&id).await, (11, compacted));
     }
-    assert_rejected(service.update(&id, 11).await, Code::FailedPrecondition, "position 11");
+    service.update(&id, 11).await.unwrap();
+    assert_rejected(service.push(&id, 1).await, Code::FailedPrecondition, "position 11");
     assert_rejected(service.update(&id, -1).await, Code::InvalidArgument, "found -1");
     assert_rejected(service.rollback(&id, 11).await, Code::FailedPrecondition, "position 11");
     assert_rejected(service.rollback(&new_id(), 0).await, Code::NotFound, "compaction");
@@ -338,7 +377,10 @@ async fn unmarked_collections_are_still_compacted() {
     let mut service = TestServer::with_log(&log, purge_promptly).await;
     service.update(compacted, 2).await.unwrap();
     assert_eq!(dirty_ids(&mut service).await, ids[..2]);
-    service.scout(queried).await;
+    // A replica repeats an offer at once only if Chroma has come to it for the collection.
+    for id in [compacted, imported, queried] {
+        service.scout(id).await;
+    }
     service.push(pushed, 1).await.unwrap();
     assert_eq!(dirty_ids(&mut service).await, ids);
     for id in &ids {
