@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use libfuzzer_sys::fuzz_target;
 use stratalog::{StreamId, check};
-use stratalog_fuzz::{files, history, open, options, read_all};
+use stratalog_fuzz::{files, history, open, options, read_all, total_bytes};
 
 fuzz_target!(|data: &[u8]| {
     let Some((flags, operations, mutations)) = history::split_input(data) else { return };
@@ -31,7 +31,7 @@ fuzz_target!(|data: &[u8]| {
     let Ok(report) = check::verify(&storage, &mut |_| {}) else { return };
     assert!(report.is_clean(), "{repair:#?} left {:#?}", report.findings);
     let log = open(&options, &storage).unwrap();
-    let bytes = files(&storage).iter().map(|(_, content)| content.len()).sum();
+    let bytes = total_bytes(&storage);
     let (records, _) = read_all(&log, bytes);
     records.iter().for_each(|record| model.assert_contains(record));
     model.assert_valid_metadata(&log, Some(&repair));

@@ -11,13 +11,13 @@ use libfuzzer_sys::fuzz_target;
 use stratalog::storage::{MemoryStorage, Storage};
 use stratalog::{Error, Log, Options, Record, StreamId, check};
 use stratalog_fuzz::history::Model;
-use stratalog_fuzz::{files, forged, history, open, open_read_only, options, read_all};
+use stratalog_fuzz::{files, forged, history, open, open_read_only, options, read_all, total_bytes};
 
 const MAX_FORGERIES: usize = 6;
 
 /// Exercises every read path. `model` is `None` if a forgery may have changed the records.
 fn check_reads(log: &Log, storage: &MemoryStorage, model: Option<&Model>) {
-    let bytes = files(storage).iter().map(|(_, content)| content.len()).sum();
+    let bytes = total_bytes(storage);
     let (records, _) = read_all(log, bytes);
     let check_record = |record: &Record| model.iter().for_each(|model| model.assert_contains(record));
     records.iter().for_each(check_record);

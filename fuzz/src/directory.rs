@@ -83,7 +83,7 @@ pub fn encode(storage: &MemoryStorage, mode: u8) -> Option<Vec<u8>> {
     for (file, bytes) in crate::files(storage) {
         let base = file.get(..20).and_then(|digits| digits.parse::<u8>().ok()).unwrap_or(0);
         let kind = (0..12).find(|kind| file_name(*kind, base) == file)?;
-        let used = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1).next_multiple_of(8);
+        let used = crate::used_len(&bytes).next_multiple_of(8);
         let used = bytes.get(..used).unwrap_or(&bytes);
         let content = match kind {
             0 | 4 | 7 if used.len() > HEADER_BYTES => {

@@ -47,7 +47,7 @@ fn stream(value: u16) -> [u8; 16] {
 pub fn apply(storage: &MemoryStorage, forgery: [u8; 8]) -> bool {
     let [action, file, low, high, field, kind, value_low, value_high] = forgery;
     let (item, value) = (u16::from_le_bytes([low, high]), u16::from_le_bytes([value_low, value_high]));
-    let mut names: Vec<String> = crate::files(storage).into_iter().map(|(name, _)| name).collect();
+    let mut names = crate::file_names(storage);
     names.retain(|name| {
         name.ends_with(".segment") || name.ends_with(".index") || name.starts_with("checkpoint-")
     });

@@ -19,6 +19,13 @@ fn stream_id(index: u8) -> StreamId {
     StreamId::from_u128(u128::from(index % STREAMS) + 1)
 }
 
+fn payload(record: usize, len: usize) -> Vec<u8> {
+    let pattern: [u8; 256] = std::array::from_fn(|i| (record * 31 + i * 7 + 1) as u8);
+    let mut payload = pattern.repeat(len.div_ceil(pattern.len()));
+    payload.truncate(len);
+    payload
+}
+
 #[derive(Debug)]
 struct Entry {
     /// The stream that the record was appended to, followed by the forks that inherited it.
@@ -145,8 +152,7 @@ impl Model {
         let stream = stream_id(stream);
         let mut batch = Batch::new();
         let n = self.records.len();
-        let payloads: Vec<Vec<u8>> =
-            (n..n + count).map(|n| (0..len).map(|i| (n * 31 + i * 7 + 1) as u8).collect()).collect();
+        let payloads: Vec<Vec<u8>> = (n..n + count).map(|n| payload(n, len)).collect();
         payloads.iter().for_each(|payload| batch.push(payload));
         let next_offset = self.next_offsets.entry(stream).or_insert(1);
         let appended = log.stream(stream).append_with(&batch, options).unwrap();
@@ -314,12 +320,12 @@ pub fn corrupt(storage: &MemoryStorage, data: &[u8]) -> bool {
 fn mutate(storage: &MemoryStorage, mutation: [u8; 6]) {
     let [action, file, low, high, len, pattern] = mutation;
     // Skip files whose existence depends on the timing of background threads.
-    let mut names: Vec<String> = crate::files(storage).into_iter().map(|(name, _)| name).collect();
+    let mut names = crate::file_names(storage);
     names.retain(|name| name.ends_with(".segment") || name.starts_with("checkpoint"));
     let pick = |i: u8| names.get(usize::from(i).checked_rem(names.len())?);
     let Some(name) = pick(file) else { return };
     let mut bytes = crate::read_file(storage, name);
-    let used = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
+    let used = crate::used_len(&bytes);
     // The high bit extends the range of positions to the zero padding after the data.
     let space = if action & 0x80 == 0 { used } else { bytes.len() };
     let wrap = |position: usize| position.checked_rem(space).unwrap_or(0);

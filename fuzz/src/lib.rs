@@ -38,11 +38,31 @@ pub fn open_read_only(options: &Options, storage: &MemoryStorage) -> Result<Log,
     options.open_storage_read_only(Arc::new(storage.clone()))
 }
 
-/// Returns the name and contents of every file, sorted by name.
-pub fn files(storage: &MemoryStorage) -> Vec<(String, Vec<u8>)> {
+/// Returns the sorted names of the files.
+fn file_names(storage: &MemoryStorage) -> Vec<String> {
     let mut names: Vec<String> = storage.list().unwrap().into_iter().map(|entry| entry.name).collect();
     names.sort_unstable();
-    names.into_iter().map(|name| (name.clone(), read_file(storage, &name))).collect()
+    names
+}
+
+/// Returns the name and contents of every file, sorted by name.
+pub fn files(storage: &MemoryStorage) -> Vec<(String, Vec<u8>)> {
+    file_names(storage).into_iter().map(|name| (name.clone(), read_file(storage, &name))).collect()
+}
+
+/// Returns the total size of the files.
+pub fn total_bytes(storage: &MemoryStorage) -> usize {
+    let size = |name: &String| storage.open(name, Access::Read).unwrap().size().unwrap() as usize;
+    file_names(storage).iter().map(size).sum()
+}
+
+/// Returns the length of `bytes` without its trailing zeros.
+fn used_len(mut bytes: &[u8]) -> usize {
+    // Coverage instrumentation makes a loop over every byte slow.
+    while let Some(rest) = bytes.strip_suffix(&[0; 512]) {
+        bytes = rest;
+    }
+    bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1)
 }
 
 pub fn read_file(storage: &MemoryStorage, name: &str) -> Vec<u8> {

@@ -7,7 +7,7 @@
 //!
 //! Records are appended to a [`Stream`], which is created on first use. Each record gets a [`LogOffset`],
 //! which counts the records of its stream from 1, and a [`SeqId`], which increases across the whole log.
-//! Either one can serve as a position.
+//! A SeqId is never reused, so it is the one to save as a position.
 //!
 //! ```
 //! use stratalog::{Log, Start};
@@ -113,7 +113,7 @@
 //!     let billing = orders.cursor("billing");
 //!     let mut batches = orders.pull(Start::cursor("billing"))?.into_stream();
 //!
-//!     orders.submit(["created"])?.await?;
+//!     orders.append_async(["created"]).await?;
 //!
 //!     while let Some(batch) = batches.try_next().await? {
 //!         for record in &batch {
@@ -122,12 +122,40 @@
 //!         billing.advance_async(batches.seq_id()).await?;
 //! #       break;
 //!     }
-//!     Ok(log.close()?)
+//!     Ok(log.close_async().await?)
 //! }
 //! ```
 //!
 //! Other methods block, including those that open and close a log or create a consumer. Call them during
 //! startup and shutdown, or through a function such as tokio's `spawn_blocking`.
+//!
+//! # Limits
+//!
+//! | Item | Default | Maximum | Option |
+//! |---|---|---|---|
+//! | Record size | 16 MiB | 256 MiB | `max_record_bytes` |
+//! | Batch size | 64 MiB | 256 MiB | `max_batch_bytes` |
+//! | Records per batch | 1,048,576 | 1,048,576 | `max_batch_records` |
+//! | Write queue size | 64 MiB | 16 GiB | `queue_bytes` |
+//! | Segment size | 64 MiB | 16 GiB or 1/32 of the volume | `segment_bytes` |
+//! | Idempotent producers | 1,048,576 | 16,777,216 | `max_producers` |
+//! | Callback threads | 4,096 | 65,536 | `HubOptions::max_threads` |
+//! | Cursors | | 4,194,304, with names of up to 255 bytes | |
+//! | Attributes | | 256 per stream, with keys of up to 255 bytes and values of up to 4 KiB | |
+//! | All attributes and stream names | | 256 MiB | |
+//! | Depth of nested forks | | 1,000 | |
+//! | SeqId | | 2^63 - 1 | |
+//!
+//! A deleted stream keeps a 40-byte *tombstone* for good. A million of them take 200 MB of disk space: 40 MB in each of the
+//! two checkpoints, and 120 MB in the reserve file. Every checkpoint writes its 40 MB again, and an open log keeps the
+//! newest one mapped or in memory.
+//!
+//! The log keeps at most 1,024 segments open, plus one per reader. It adapts to lower process limits, down to 64
+//! file descriptors and 256 MiB of address space. A call that needs a thread fails if the process cannot start one. To run
+//! without threads, use `Maintenance::Caller`.
+//!
+//! The library installs no signal handlers. A disk error on a mapped page raises `SIGBUS` unless you choose
+//! [`ReadMode::Positioned`], and exceeding `ulimit -f` raises `SIGXFSZ` unless the process ignores it.
 //!
 //! # Cargo features
 //!

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use stratalog::Maintenance;
 use stratalog::storage::MemoryStorage;
+use stratalog::{CompactOptions, Maintenance};
 
 use super::support::{
     append, closed_log, frames, open, options, read_all, records_in, repair, scan_log, segments, size,
@@ -99,4 +99,22 @@ fn records_in_reused_empty_segment_survive_crash() {
     assert_eq!(expected.len() as u64, written);
     let second_crash = crashed.copy().unwrap();
     assert_eq!(read_all(&testkit::open(&testkit::small_options(), &second_crash)), expected);
+}
+
+#[test]
+fn lost_tail_cannot_undo_the_purge_of_compacted_records() {
+    let storage = MemoryStorage::new();
+    let log = options().maintenance(Maintenance::Caller).open_storage(Arc::new(storage.clone())).unwrap();
+    let orders = log.stream(stream(1));
+    let [first, second, _] = ["a", "b", "c"].map(|payload| orders.append([payload]).unwrap().first_seq_id);
+    orders.purge(first).unwrap();
+    log.compact(&CompactOptions::new()).unwrap();
+    let last = frames(&storage).pop().unwrap();
+    orders.purge(second).unwrap();
+    assert_eq!(log.compact(&CompactOptions::new()).unwrap().rewritten, 1);
+
+    let crashed = storage.copy().unwrap();
+    truncate(&crashed, &last.file, last.end);
+    assert!(!verify(&crashed).is_clean());
+    assert!(open(&crashed).unwrap_err().is_corruption());
 }

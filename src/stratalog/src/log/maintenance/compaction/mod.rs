@@ -8,9 +8,9 @@
 //!
 //! There is no manifest. Instead, the steps are ordered so that every intermediate state is a valid log:
 //!
-//! 1. **Move both checkpoints past the source segments, and sync the purge records.** Compaction drops
-//!    frames that recovery would otherwise replay, so recovery must never scan these segments again, even
-//!    from the older checkpoint. The sync ensures that a crash cannot undo a purge whose records are gone.
+//! 1. **Write both checkpoints.** Compaction drops frames that recovery would otherwise replay, so recovery
+//!    must never scan the source segments again, even from the older checkpoint. The checkpoints also cover the
+//!    purges, so that neither a crash nor a damaged tail can undo a purge whose records are gone.
 //! 2. **Copy the live records to a temporary file, and sync it.** After a crash, the sources are untouched
 //!    and recovery deletes the temporary file.
 //! 3. **Rename the file over the first source, and sync the directory.** This is the commit point. After a
@@ -47,7 +47,6 @@ use crate::log::maintenance::preallocation;
 use crate::log::maintenance::reclaim::Reclaimer;
 use crate::log::metadata::Metadata;
 use crate::log::recovery::listing;
-use crate::log::write::flush;
 use crate::log::write::group_commit::Appender;
 use crate::options::{CompactOptions, Options};
 use crate::segment::names::{self, FileKind};
@@ -273,11 +272,11 @@ impl Compactor {
 
     /// Makes all purges durable and visible to followers before the purged records disappear.
     fn publish_purges(&self) -> Result<()> {
+        names::CHECKPOINTS.iter().try_for_each(|_| self.checkpointer.write(false))?;
         if self.appender.syncs_each_group() {
             // Followers only apply a control record once a later frame proves that it is durable.
             self.appender.commit_control(Control::noop())?;
         }
-        flush::sync_all(&self.appender)?;
         self.appender.check_running()
     }
 
@@ -458,8 +457,7 @@ impl<'a, P: Policy> Pass<'a, P> {
         let live_ranges = compactor.live_ranges();
         let candidates = self.analyze(&mut state, &live_ranges)?;
         let groups = self.policy.pick(&candidates, &self.options);
-        if let Some(last) = groups.iter().flatten().map(|candidate| candidate.range.base).max() {
-            compactor.checkpointer.advance_past(last)?;
+        if !groups.is_empty() {
             compactor.publish_purges()?;
         }
         Ok(Plan { groups, live_ranges })
