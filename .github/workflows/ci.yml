@@ -48,8 +48,10 @@ jobs:
       # Mounting file systems requires root.
       - run: sudo --preserve-env env "PATH=$PATH" .ci/run disks
 
+  # These two platforms are not supported yet, so they block neither a merge nor a release.
   macos:
     if: github.event_name != 'schedule'
+    continue-on-error: true
     runs-on: macos-15
     timeout-minutes: 45
     steps:
@@ -62,6 +64,7 @@ jobs:
 
   windows:
     if: github.event_name != 'schedule'
+    continue-on-error: true
     runs-on: windows-2025
     timeout-minutes: 45
     steps:

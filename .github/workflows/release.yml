@@ -30,6 +30,7 @@ jobs:
       - uses: taiki-e/install-action@cargo-semver-checks
       - run: .ci/run semver
 
+  # Only Linux on x86-64 must pass. The files and images of other platforms are published if they pass too.
   linux:
     strategy:
       matrix:
@@ -37,11 +38,13 @@ jobs:
           - { arch: x86_64, runner: ubuntu-24.04 }
           - { arch: aarch64, runner: ubuntu-24.04-arm }
     runs-on: ${{ matrix.runner }}
+    continue-on-error: ${{ matrix.arch != 'x86_64' }}
     # Building here makes glibc 2.28 the minimum, as in RHEL 8, Debian 10 and Ubuntu 20.04.
     container: quay.io/pypa/manylinux_2_28_${{ matrix.arch }}
     steps:
       - uses: actions/checkout@v4
       - uses: dtolnay/rust-toolchain@1.95.0
+      - run: /opt/python/cp311-cp311/bin/python .ci/pages --write
       - run: /opt/python/cp311-cp311/bin/python .ci/release
       - uses: actions/upload-artifact@v4
         with:
@@ -50,12 +53,14 @@ jobs:
 
   macos:
     runs-on: macos-15
+    continue-on-error: true
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
           python-version: "3.11"
       - run: rustup default 1.95.0
+      - run: .ci/pages --write
       - run: .ci/release
       - uses: actions/upload-artifact@v4
         with:
@@ -69,6 +74,7 @@ jobs:
           - { arch: amd64, runner: ubuntu-24.04 }
           - { arch: arm64, runner: ubuntu-24.04-arm }
     runs-on: ${{ matrix.runner }}
+    continue-on-error: ${{ matrix.arch != 'amd64' }}
     env:
       IMAGE: stratalogd:${{ matrix.arch }}
     steps:
@@ -95,6 +101,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - run: rustup default 1.95.0
+      - run: .ci/pages --write
       # crates.io accepts five new crates at once, and then one every ten minutes. `cargo publish --workspace` neither
       # waits nor resumes, so this goes through the crates in dependency order. CI has built each from its archive.
       - timeout-minutes: 90
@@ -102,7 +109,7 @@ jobs:
           CARGO_REGISTRY_TOKEN: ${{ secrets.CARGO_REGISTRY_TOKEN }}
         run: |
           for crate in stratalog{,-proto,-runtime,-client,-postgres,-cli}; do
-            until output=$(cargo publish --locked --package "$crate" 2>&1); do
+            until output=$(cargo publish --locked --allow-dirty --package "$crate" 2>&1); do
               echo "$output"
               case $output in
                 *"already exists on"*) break ;;
@@ -146,12 +153,15 @@ jobs:
         run: |
           docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<<"$TOKEN"
           image=ghcr.io/${GITHUB_REPOSITORY,,}:${GITHUB_REF_NAME#v}
-          for arch in amd64 arm64; do
+          images=()
+          for directory in image-*; do
+            arch=${directory#image-}
+            images+=("$image-$arch")
             docker load -i "image-$arch/image.tar"
             docker tag "stratalogd:$arch" "$image-$arch"
             docker push "$image-$arch"
           done
-          docker buildx imagetools create --tag "$image" "$image-amd64" "$image-arm64"
+          docker buildx imagetools create --tag "$image" "${images[@]}"
 
   publish-files:
     needs: [publish-crates, publish-wheels, publish-image]
