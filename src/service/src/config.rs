@@ -108,6 +108,13 @@ pub enum ReadMode {
 pub struct Limits {
     /// The memory for requests and responses across all connections. It must be at least six times
     /// `max_message_bytes`. Defaults to 1 GiB.
+    ///
+    /// Responses get 7/32 of it, requests 13/32, and waiting calls and open streams the rest. A call fails with
+    /// `UNAVAILABLE`, without being executed, if too many are waiting or it has waited for 90% of its deadline.
+    /// A request whose decoding needs more than 3/8 fails with `RESOURCE_EXHAUSTED`.
+    ///
+    /// The write queue, the allocator and the connections' buffers are not counted. With glibc, a program that
+    /// embeds the server should set `MALLOC_ARENA_MAX` to 4, as the daemon does.
     pub max_memory_bytes: u64,
     /// The maximum gRPC message size. Defaults to 40 MiB; Chroma's clients use up to 32,000,000 bytes.
     pub max_message_bytes: u64,

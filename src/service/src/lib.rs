@@ -16,6 +16,20 @@
 //! # Ok(())
 //! # }
 //! ```
+//!
+//! # Differences from Chroma's log service
+//!
+//! * The compactor's progress is the cursor [`COMPACTION_CURSOR`]. Compacted records are purged according to
+//!   [`config::Retention`], but only in collections that Chroma has pushed to or forked, or whose position was
+//!   [imported](positions).
+//! * `ScoutLogFragments`, `SealLog` and `MigrateLog` are not supported, `PurgeFromCache` does nothing, and
+//!   `ScrubLog` computes no setsum.
+//! * Chroma's Python client sends no idempotency key. If it resends a collection's newest records within a
+//!   minute, and their IDs are distinct, it gets the original response.
+//! * After `RollbackCollectionLogOffset`, a cursor `chroma-rollback-*` keeps the later records, and they are
+//!   offered for compaction, until Chroma has compacted a record that was pushed since.
+//! * Chroma reports a deletion only if the collection has uncompacted records. Any other stays listed, without
+//!   records, until it is deleted from the log.
 
 pub mod advance;
 mod auth;

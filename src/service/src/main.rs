@@ -34,6 +34,7 @@ const SLOW_CONNECT_THRESHOLD: Duration = Duration::from_secs(2);
 /// which override the configuration file.
 #[derive(Debug, Parser)]
 #[command(name = "stratalogd", version, args_conflicts_with_subcommands = true)]
+#[command(after_long_help = include_str!("settings.txt"))]
 struct Cli {
     #[command(subcommand)]
     command: Option<Command>,

@@ -137,11 +137,9 @@ fn positions_file_is_validated_before_listening() {
 #[test]
 fn defaults_match_documentation() {
     let defaults: toml::Table = toml::from_str(&Config::default().to_toml()).unwrap();
-    let guide = include_str!("../../../../docs/guide/service.md");
+    let help = String::from_utf8(stratalogd(&["--help"], &[]).stdout).unwrap();
     let mut count = 0;
-    for row in guide.lines().filter(|line| line.starts_with("| `")) {
-        let cells: Vec<_> = row.split('|').map(|cell| cell.trim().trim_matches('`')).collect();
-        let (key, documented) = (cells[1], cells[2]);
+    for (key, documented) in help.lines().filter_map(|line| line.trim().split_once(" = ")) {
         let mut value = None;
         let mut table = Some(&defaults);
         for part in key.split('.') {
@@ -149,7 +147,7 @@ fn defaults_match_documentation() {
             table = value.and_then(toml::Value::as_table);
         }
         if let Some(value) = value {
-            assert_eq!(value.to_string().trim_matches('"'), documented, "{key}");
+            assert_eq!(value.to_string(), documented, "{key}");
             count += 1;
         }
     }

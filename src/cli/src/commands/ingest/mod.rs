@@ -48,6 +48,11 @@ const PIPE_LINGER: Duration = Duration::from_millis(200);
 ///
 /// With the `parquet` feature, each row of a Parquet file is one record. A column with the name of a JSON
 /// field supplies that field, and other columns become metadata. The default operation is ADD.
+/// Metadata can be strings, numbers, booleans and lists of these. Dates, timestamps and UUIDs become strings,
+/// and a struct becomes keys such as author.name. A file with any other type is rejected, unless
+/// --exclude-columns leaves that column out. Embeddings of 64-bit floats are rounded to 32 bits.
+///
+/// A collection is a name, or id:UUID. Put name: before a name that itself starts with id: or name:id:.
 ///
 /// The log always holds a prefix of the input, in order, even with several producers. Batches are atomic,
 /// and end early at the end of each file, on a change of collection or after 16 MiB. If
