@@ -6,6 +6,7 @@
 
 use libfuzzer_sys::fuzz_target;
 use stratalog::fuzzing;
+use stratalog_fuzz as _; // Limits allocations.
 
 const SALT: u32 = 0x5eed_cafe;
 const POSITION: u64 = 4096;

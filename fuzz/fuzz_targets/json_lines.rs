@@ -5,6 +5,7 @@
 use bytes::Bytes;
 use libfuzzer_sys::fuzz_target;
 use stratalog::ingest::{RecordView, parse_line, write_line};
+use stratalog_fuzz as _; // Limits allocations.
 
 fuzz_target!(|data: &[u8]| {
     let Ok(line) = parse_line(data) else { return };

@@ -5,6 +5,7 @@
 use bytes::Bytes;
 use libfuzzer_sys::fuzz_target;
 use stratalog::ingest::RecordView;
+use stratalog_fuzz as _; // Limits allocations.
 
 fuzz_target!(|data: &[u8]| {
     let payload = Bytes::copy_from_slice(data);

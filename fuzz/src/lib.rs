@@ -1,4 +1,4 @@
-//! Shared code for the fuzz targets that open a log.
+//! Shared code for the fuzz targets.
 
 pub mod damage;
 pub mod directory;
@@ -6,12 +6,18 @@ pub mod failing;
 pub mod forged;
 pub mod history;
 
+use std::alloc::System;
 use std::sync::Arc;
 
+use cap::Cap;
 use stratalog::check::{self, InspectItem};
 use stratalog::storage::{Access, MemoryStorage, Storage};
 use stratalog::{Durability, Error, Log, Maintenance, Options, ReadMode, Record, SeqId};
 use testkit::{faults, forge};
+
+/// Aborts a run that allocates too much, which libFuzzer can detect only under a sanitizer.
+#[global_allocator]
+static ALLOCATOR: Cap<System> = Cap::new(System, 128 << 20);
 
 /// Decodes log options from a flags byte: bit 0 selects buffered durability, bit 1 positioned reads,
 /// bit 3 background threads and bit 4 recycling.

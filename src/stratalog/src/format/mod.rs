@@ -77,6 +77,11 @@ fn file_checksum(version: u32, bytes: &[u8]) -> u32 {
     frame::checksum(version.wrapping_sub(1), bytes.get(Checksum::END..).unwrap_or_default())
 }
 
+/// Returns whether a file or header has the checksum that the supported version requires.
+pub(crate) fn has_valid_checksum(bytes: &[u8]) -> bool {
+    Checksum::try_get(bytes) == Some(file_checksum(FORMAT_VERSION, bytes))
+}
+
 /// Computes and stores the checksum of a completed file or header.
 pub(crate) fn update_checksum(bytes: &mut [u8]) {
     let checksum = file_checksum(Version::try_get(bytes).unwrap_or(FORMAT_VERSION), bytes);

@@ -11,7 +11,7 @@ use crate::error::Result;
 use crate::format::frame::{self, FrameHeader};
 use crate::format::index::{Identity, Index};
 use crate::format::segment_header::{self, SegmentHeader};
-use crate::format::{DATA_START, FRAME_HEADER_BYTES, SEGMENT_HEADER_BYTES};
+use crate::format::{DATA_START, FRAME_HEADER_BYTES, SEGMENT_HEADER_BYTES, has_valid_checksum};
 use crate::ids::LogId;
 use crate::options::ReadMode;
 use crate::storage::{Storage, StorageFile, file_ops};
@@ -92,7 +92,8 @@ fn correct_bit_flip(bytes: &[u8; SEGMENT_HEADER_BYTES]) -> Option<SegmentHeader>
     (0..SEGMENT_HEADER_BYTES * 8).find_map(|bit| {
         let mut flipped = *bytes;
         *flipped.get_mut(bit / 8)? ^= 1 << (bit % 8);
-        SegmentHeader::decode(&flipped).ok()
+        // Decoding would format an error for each of a thousand candidates.
+        if has_valid_checksum(&flipped) { SegmentHeader::decode(&flipped).ok() } else { None }
     })
 }
 
