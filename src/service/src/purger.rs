@@ -145,6 +145,7 @@ fn now_millis() -> u64 {
     now_micros().unsigned_abs() / 1_000
 }
 
+/// A time in the future is from a clock that has since been corrected, and must not stop a timer until then.
 fn elapsed(unix_millis: u64) -> Duration {
-    Duration::from_millis(now_millis().saturating_sub(unix_millis))
+    Duration::from_millis(now_millis().abs_diff(unix_millis))
 }

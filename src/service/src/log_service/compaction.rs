@@ -133,12 +133,13 @@ pub(super) fn list_candidates(
     request: &GetAllCollectionInfoToCompactRequest,
 ) -> RpcResult<GetAllCollectionInfoToCompactResponse> {
     let max_age_micros = state.config.limits.compact_after_seconds.saturating_mul(1_000_000);
-    let cutoff = now_micros().saturating_sub_unsigned(max_age_micros);
+    // Timestamps stay in the future after a clock that ran ahead has been corrected.
+    let is_old = |backlog: &Backlog| now_micros().abs_diff(backlog.first_unix_micros) >= max_age_micros;
     let mut due = backlogs(state)?;
     let Holds { fenced, mut rolled_back } = Holds::read(state)?;
     due.retain(|backlog| {
         !fenced.contains(&backlog.stream)
-            && (backlog.records >= request.min_compaction_size || backlog.first_unix_micros <= cutoff)
+            && (backlog.records >= request.min_compaction_size || is_old(backlog))
     });
 
     let mut offers = state.offers.lock();

@@ -10,6 +10,7 @@ use stratalog_service::chroma::*;
 use stratalog_service::v1;
 use stratalog_service::{COMPACTION_CURSOR, Config, migrate, positions};
 use testkit::TIMEOUT;
+use testkit::clock::ClockedStorage;
 use testkit::faults::FaultyStorage;
 use tonic::Code;
 
@@ -135,6 +136,21 @@ async fn old_collection_is_dirty_regardless_of_size() {
     assert!(service.dirty(10).await.is_empty() || start.elapsed() >= Duration::from_secs(1));
     tokio::time::sleep(Duration::from_millis(1_100)).await;
     assert_eq!(service.dirty(10).await, [(id, 1)]);
+    service.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn times_in_the_future_delay_neither_compaction_nor_purges() {
+    let (year_2200_millis, id) = (7_258_118_400_000, new_id());
+    let storage = Arc::new(ClockedStorage::at(year_2200_millis * 1_000));
+    let mut service =
+        TestServer::with_ingest(IngestOptions::new().open_storage(storage).unwrap(), |_| ()).await;
+    service.push(&id, 5).await.unwrap();
+    assert_eq!(service.dirty(10).await, [(id.clone(), 1)]);
+    service.update(&id, 3).await.unwrap();
+    let timer = format!("stratalog.chroma.compacted.{year_2200_millis}");
+    service.ingest.collection(parse_id(&id)).set_attribute(&timer, "3").unwrap();
+    purge_compacted(&mut service, &[id], &[2]).await;
     service.shutdown().await;
 }
 
