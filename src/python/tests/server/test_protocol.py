@@ -101,7 +101,8 @@ def test_writes_match_stock(serve, server, operation):
             http.post(f"{COLLECTIONS}/{path}/{operation}", json=one(), headers=headers) for http in paths
         )
         assert (found.status_code, found.json()) == (expected.status_code, expected.json())
-    assert front.status() == {"chroma_up": True, "backlog": 0, "dead_letters": 0}
+    counts = ("backlog", "dead_letters", "quarantined", "repairs", "repair_failures")
+    assert front.status() == {"chroma_up": True, **dict.fromkeys(counts, 0)}
 
 
 def test_rebuild_of_unusual_writes(serve, tmp_path, caplog):

@@ -1,6 +1,5 @@
 """A failing write or collection must not block the others, and an outage must not discard writes."""
 
-import os
 from itertools import cycle
 from threading import Lock
 
@@ -9,11 +8,11 @@ import numpy as np
 import pytest
 from chromadb.errors import ChromaError, InternalError, NotFoundError, RateLimitError
 from stratalog.chroma import RejectedError
-from stratalog.chroma.wrapper import session, triage, validation
+from stratalog.chroma.wrapper import applier, session, validation
 from stratalog.errors import RetryError
 from stratalog.ingest import Collection
 
-from .conftest import kill, persistent, rebuild, unapplied, wait_until, wrap
+from .conftest import kill, rebuild, unapplied, wait_until, wrap
 from .workload import contents
 
 COMPLEX_FILTER = {"$or": [{"k": number} for number in range(1000)]}
@@ -40,7 +39,7 @@ def no_delays(monkeypatch):
     monkeypatch.setattr(
         Collection, "subscribe", lambda *call, **options: subscribe(*call, **options | backoff)
     )
-    monkeypatch.setattr(triage, "GRACE_SECONDS", 0)
+    monkeypatch.setattr(applier, "GRACE_SECONDS", 0)
 
 
 def fail(monkeypatch, client, method, error, condition):
@@ -132,7 +131,7 @@ def test_write_that_always_fails(error, stock, fresh, log, monkeypatch):
 
 
 def test_write_that_crashes_the_server(server, log, monkeypatch):
-    monkeypatch.setattr(triage, "MIN_FAILURES", 2)
+    monkeypatch.setattr(applier, "MIN_FAILURES", 2)
     add, restarting = server.client._server._add, Lock()
 
     def crash(**call):
@@ -196,26 +195,10 @@ def test_write_that_destroys_its_collection(remote, request, fresh, log, monkeyp
         bad.add("b", [1])
         good.add("c", [1])
         assert good.count() == 1
-        with pytest.raises(RejectedError, match="3 acknowledged"):
+        with pytest.raises(RejectedError, match="1 acknowledged.*'long'"):
             client.flush()
-    wrap(stock, log, resync=True).close()
-    report = rebuild(fresh, log)
-    assert report.collections == {"bad": 2, "good": 1}
-    rejected, unchecked = report.warnings
-    assert "'long'" in rejected and "['bad'] could not be compared" in unchecked
-
-
-def test_resync_with_only_a_damaged_collection(tmp_path, log, fresh):
-    with persistent(tmp_path / "chroma") as stock:
-        with wrap(stock, log, history=True) as client:
-            collection = client.create_collection("main", configuration={"hnsw": {"sync_threshold": 2}})
-            collection.add(list("abc"), np.eye(3))
-        with unapplied(stock, log) as client:
-            client.get_collection("main").add("d", [1, 2, 3])
-    os.truncate(*tmp_path.glob("chroma/*/index_metadata.pickle"), 10)
-    with persistent(tmp_path / "chroma") as stock, pytest.raises(RejectedError):
-        wrap(stock, log, resync=True).close()
-    assert rebuild(fresh, log).collections == {"main": 4}
+        assert bad.get()["ids"] == ["a", "b"]
+    assert rebuild(fresh, log)[1:] == ({"bad": 2, "good": 1}, [])
 
 
 def test_rebuild_does_not_silently_omit_a_stored_record(stock, fresh, log, monkeypatch):

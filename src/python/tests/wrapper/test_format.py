@@ -18,7 +18,7 @@ import stratalog
 from chromadb.errors import InvalidArgumentError
 from stratalog.chroma import RejectedError
 from stratalog.chroma.wrapper import catalog, window
-from stratalog.chroma.wrapper.catalog import Base, Catalog, Entry, Fold, Folded, Rebuild
+from stratalog.chroma.wrapper.catalog import Base, Catalog, Entry, Fold, Folded, Quarantine, Rebuild
 from stratalog.chroma.wrapper.fingerprint import Fingerprint
 from stratalog.chroma.wrapper.progress import State
 from stratalog.chroma.wrapper.streams import FORMAT_VERSION, Streams
@@ -64,6 +64,8 @@ def write_golden(directory: Path, patch: pytest.MonkeyPatch) -> None:
             session._catalog.set_space(key, "l2")
             session.set_dropped(True)
             session.set_dropped(False)
+            session._catalog.set_quarantine(key, Quarantine(reason="damaged", applied=session.newest()))
+            client.repair("legacy")
             fail(patch, stock, "_add", InvalidArgumentError("refused"), lambda call: "bad" in call["ids"])
             main.add("bad", [0])
             with pytest.raises(RejectedError):
@@ -110,8 +112,8 @@ def test_golden_log_has_every_kind_of_record(log):
             for record in stream.collection.read():
                 last = json.loads(record.document, object_hook=note)
         assert {len(fields) for fields in last["collections"].values()} == {len(Fingerprint._fields)}
-    assert set(filter(is_typeddict, vars(catalog).values())) == {Base, Fold, Folded, Rebuild}
-    for kind in (Base, Entry, Fold, Folded, Rebuild, State, Survey):
+    assert set(filter(is_typeddict, vars(catalog).values())) == {Base, Fold, Folded, Quarantine, Rebuild}
+    for kind in (Base, Entry, Fold, Folded, Quarantine, Rebuild, State, Survey):
         assert frozenset(kind.__annotations__) in shapes, kind
     events = re.findall(r'"(\w+)" in event', inspect.getsource(Catalog._apply))
     assert events and all(frozenset([event, "position"]) in {s - {"key"} for s in shapes} for event in events)

@@ -11,8 +11,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 import stratalog
-from chromadb.errors import ChromaError
-from stratalog.chroma import IncompleteHistoryError, RejectedError
+from stratalog.chroma import IncompleteHistoryError
 from stratalog.chroma.wrapper import survivors, window
 from stratalog.chroma.wrapper.catalog import Catalog
 from stratalog.chroma.wrapper.replay import Replay
@@ -355,25 +354,6 @@ def test_fold_keeps_the_writes_that_a_later_copy_needs(stock, log, fold, rebuilt
         client.get_collection("outside")  # It is copied at the applied position, which precedes "b".
         fold(client, moment)
     assert rebuilt(log) == ordered(stock)
-
-
-def test_fold_keeps_the_writes_to_a_damaged_collection(tmp_path, log, fold, rebuilt, monkeypatch):
-    monkeypatch.setattr("stratalog.chroma.wrapper.triage.GRACE_SECONDS", 0)
-    monkeypatch.setattr("stratalog.chroma.wrapper.triage.MIN_FAILURES", 1)
-    with persistent(tmp_path / "chroma") as stock, wrap(stock, log, history=WEEK) as client:
-        client.create_collection("good")
-        client.create_collection("bad", configuration={"hnsw": {"sync_threshold": 2}}).add(
-            list("abc"), np.eye(3)
-        )
-    next(tmp_path.glob("chroma/*/index_metadata.pickle")).write_bytes(b"damaged")
-    with persistent(tmp_path / "chroma") as stock, wrap(stock, log) as client:
-        client.get_collection("bad").add("d", [1, 2, 3])
-        with pytest.raises(RejectedError):
-            client.flush()
-        fold(client)
-        with pytest.raises(ChromaError):
-            contents(stock)
-    assert [id for id, _ in rebuilt(log)["bad"]] == list("abcd")
 
 
 def test_rebuild_beside_an_owner_that_folds(stock, fresh, log, fold, monkeypatch):

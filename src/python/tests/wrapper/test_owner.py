@@ -2,9 +2,12 @@
 
 import gc
 import os
+import subprocess
+import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
+from datetime import timedelta
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -150,3 +153,19 @@ def test_forked_child_does_not_release_what_it_inherited(tmp_path, spawn):
     process = spawn(fork_and_collect, tmp_path)
     process.join(TIMEOUT)
     assert process.exitcode == 0
+
+
+def test_idle_databases_need_no_threads_writes_or_processes(stock, ingest, monkeypatch):
+    def use(*names):
+        with wrap(stock, ingest, history=timedelta(days=7)) as client:
+            for name in names:
+                client.set_database(name)
+                client.get_or_create_collection("main")
+            return sum(thread.name.startswith("stratalog") for thread in threading.enumerate())
+
+    for name in (names := ["one", "two", "three"]):
+        stock._server.create_database(name)
+    use(*names)
+    monkeypatch.setattr(subprocess, "check_output", run := Mock(wraps=subprocess.check_output))
+    threads, processes, newest = use("one"), run.call_count, ingest.newest_seq_id
+    assert (use(*names), run.call_count, ingest.newest_seq_id) == (threads, 2 * processes, newest)

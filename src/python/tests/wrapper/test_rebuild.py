@@ -10,11 +10,11 @@ import pytest
 import stratalog
 from chromadb import Schema, StringInvertedIndexConfig
 from chromadb.errors import ChromaError
-from stratalog.chroma import IncompleteHistoryError, RejectedError
+from stratalog.chroma import IncompleteHistoryError
 from stratalog.chroma.wrapper.applier import Applier
 from stratalog.chroma.wrapper.database import Database
 from stratalog.chroma.wrapper.streams import Streams
-from stratalog.errors import ConflictError, InvalidArgumentError, RetryError
+from stratalog.errors import ConflictError, InvalidArgumentError
 
 from .conftest import persistent, rebuild, wrap
 from .test_client import WRITES
@@ -39,39 +39,27 @@ def test_rebuild_after_index_is_truncated(tmp_path, log, fresh, capsys):
     with persistent(tmp_path / "chroma") as stock:
         with pytest.raises(ChromaError):
             contents(stock)
-        client = wrap(stock, log)
-        client.get_collection("main").delete("7")
-        del expected["main"]["7"]
-        with pytest.raises(RetryError):
-            client.close(0.5)
-    assert rebuild(fresh, log, progress=True).collections == {"main": 1099}
+    assert rebuild(fresh, log, progress=True).collections == {"main": 1100}
     assert "100%" in capsys.readouterr().err
     assert contents(fresh) == expected
     assert fresh.get_collection("main").query(vectors[3], n_results=1)["ids"] == [["3"]]
 
 
-@pytest.mark.parametrize("had_history", [False, True])
-def test_damaged_collection_does_not_block_others(had_history, tmp_path, log, fresh, monkeypatch):
-    monkeypatch.setattr("stratalog.chroma.wrapper.triage.GRACE_SECONDS", 0)
-    with persistent(tmp_path / "chroma") as stock, wrap(stock, log, history=had_history) as client:
-        bad = client.create_collection("bad", configuration={"hnsw": {"sync_threshold": 2}})
+@pytest.mark.parametrize("loads", [False, True])
+def test_damaged_collection_is_left_out_of_the_history(loads, tmp_path, log, fresh):
+    with persistent(tmp_path / "chroma") as stock:
+        bad = stock.create_collection("bad", configuration={"hnsw": {"sync_threshold": 2}})
         bad.add(list("abc"), np.eye(3))
-    os.truncate(*tmp_path.glob("chroma/*/index_metadata.pickle"), 10)
+    (index,) = tmp_path.glob("chroma/*/index_metadata.pickle")
+    index.unlink() if loads else os.truncate(index, 10)
     with persistent(tmp_path / "chroma") as stock, wrap(stock, log, history=True) as client:
-        bad, good = client.get_collection("bad"), client.create_collection("good")
-        bad.add("d", [1, 2, 3])
-        good.add("a", [1])
-        assert good.count() == 1
-        with pytest.raises(RejectedError, match="hnsw"):
-            client.flush()
-        with pytest.raises(ChromaError, match="hnsw"):
-            bad.add("e", [1, 2, 3])
-    if had_history:
-        assert rebuild(fresh, log).collections == {"bad": 4, "good": 1}
-    else:
-        with pytest.raises(IncompleteHistoryError, match="'bad'"):
-            rebuild(fresh, log)
-        assert rebuild(fresh, log, allow_incomplete=True).collections == {"good": 1}
+        client.create_collection("good").add("a", [1])
+        with pytest.raises(ChromaError, match="'bad'.*is damaged.*Delete the collection"):
+            client.get_collection("bad").peek()
+        assert not loads or client.get_collection("bad").get()["ids"] == list("abc")
+    with pytest.raises(IncompleteHistoryError, match="'bad'"):
+        rebuild(fresh, log)
+    assert rebuild(fresh, log, allow_incomplete=True).collections == {"good": 1}
 
 
 @pytest.mark.parametrize("limit", [{"max_batch_bytes": 1 << 16}, {"max_batch_records": 2}])

@@ -13,6 +13,7 @@ from chromadb.errors import ChromaError
 from ..errors import Error
 from . import recovery
 from .server import command as server
+from .server import repair
 
 LOG_ADVICE = "the log is a local directory, which is released when its server ends and shared through `serve`"
 FLAGS = {
@@ -33,6 +34,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     )
     commands = parser.add_subparsers(required=True, metavar="COMMAND")
     server.add_command(commands)
+    repair.add_command(commands)
     recovery.add_commands(commands)
     options, unknown = parser.parse_known_args(arguments)
     if unknown:

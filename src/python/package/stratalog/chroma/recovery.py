@@ -137,6 +137,8 @@ def status(options: argparse.Namespace) -> None:
         print(f"\n{item['tenant']}/{item['database']}{' (deleted)' if item['deleted'] else ''}")
         print(f"  Chroma:       {item['location'] or 'unknown'}")
         print(f"  Collections:  {len(item['collections'])}")
+        for name, reason in item["quarantined"].items():
+            print(f"  Quarantined:  {name} ({reason})")
         print(f"  Applied:      SeqId {item['applied_seq_id']} of {item['newest_seq_id']}")
         print(f"  Backlog:      {item['backlog']} record(s){f' since {oldest}' if oldest else ''}")
         print(f"  Dead letters: {item['dead_letters']}")
@@ -267,7 +269,7 @@ def _owner(directory: Path) -> str | None:
 def _status(log: Ingest, tenant: str, name: str) -> dict[str, Any]:
     streams = Streams.of(log, tenant, name)
     catalog, state = Catalog(streams), Progress(streams.progress).state
-    writes = streams.writes.positions()
+    writes, ids = streams.writes.positions(), catalog.generations[state.generation]["ids"]
     oldest = next(streams.writes.records(max(state.position, writes.purged)), None)
     earliest = {"seq_id": catalog.fold["position"], "time": format_time(catalog.fold["unix_micros"])}
     return {
@@ -276,6 +278,11 @@ def _status(log: Ingest, tenant: str, name: str) -> dict[str, Any]:
         "deleted": catalog.dropped and not catalog.existing(),
         "location": state.location,
         "collections": sorted(entry.name for entry in catalog.existing().values()),
+        "quarantined": {
+            entry.name: quarantine["reason"]
+            for key, entry in catalog.existing().items()
+            if (quarantine := catalog.quarantines.get(ids.get(key, key)))
+        },
         "applied_seq_id": state.position,
         "newest_seq_id": writes.newest,
         "backlog": writes.next_offset - 1 - state.offset,

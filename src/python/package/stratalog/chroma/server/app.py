@@ -5,25 +5,30 @@ from __future__ import annotations
 import asyncio
 import hmac
 import logging
+import math
 import re
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
-from concurrent.futures import Executor, ThreadPoolExecutor
+from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from contextlib import AbstractContextManager, asynccontextmanager, suppress
 from functools import partial
 from typing import Any, TypeVar
+from urllib.parse import parse_qsl
 from uuid import UUID, uuid4
 
+import aiohttp
 import httpx
 import orjson
-from chromadb.errors import ChromaError
+from chromadb.errors import ChromaError, InternalError
 from chromadb.types import Collection as Model
 
 from ...errors import Error, InvalidArgumentError, ReopenError, RetryError
 from ...records import Operation
+from ..wrapper.background import POLL_SECONDS
+from ..wrapper.session import Session
 from .backend import Backend, Scope
 from .payloads import Delete, PayloadError, Write, parse
-from .upstream import Call, Headers, Reply, ReplyError, Upstream, end_to_end
+from .upstream import GATEWAY_ERRORS, Call, Headers, Reply, ReplyError, Upstream, end_to_end
 
 logger = logging.getLogger("stratalog")
 
@@ -67,6 +72,7 @@ class Api:
         self._max_body_bytes = max_body_bytes
         self._on_failure = on_failure
         self._buffered = 0
+        self._repairs: dict[UUID, Future[None]] = {}
         self._catalog_lock = asyncio.Lock()
         # Calls that wait for Chroma must not occupy the threads that accept writes during an outage.
         self._writers = ThreadPoolExecutor(THREADS, "stratalog-write")
@@ -85,12 +91,14 @@ class Api:
             *((["POST"], f"{COLLECTION}/{name}", self._read) for name in ("query", "get", "search")),
             *((["GET"], f"{COLLECTION}/{name}", self._read) for name in ("count", "indexing_status")),
             (["POST"], COLLECTION + "/fork", self._fork),
+            (["GET", "POST"], COLLECTION + "/repair", self._repair),
             (["GET"], COLLECTION, self._get_collection),
             (["PUT"], COLLECTION, partial(self._change, self._backend.modifying)),
             (["DELETE"], COLLECTION, partial(self._change, self._backend.deleting_collection)),
             (["POST"], DATABASE + "/collections", self._create_collection),
-            (["GET"], DATABASE + "/collections", self._describe),
-            (["GET"], DATABASE + "/collections/by-id/{collection}", self._describe),
+            (["GET"], DATABASE + "/collections", self._list),
+            (["GET"], DATABASE + "/collections_count", self._count),
+            (["GET"], DATABASE + "/collections/by-id/{collection}", self._get_by_id),
             (["DELETE"], DATABASE, partial(self._change, self._backend.deleting_database)),
             (["POST"], "/api/v2/reset", partial(self._change, self._backend.resetting)),
             (["POST"], TENANT + "/databases", self._create_database),
@@ -208,26 +216,26 @@ class Api:
             if records := payload.records(session.database, operation):
                 session.write(id, records, deadline=call.deadline)
 
-        async with self._admit(call):
+        async with self._admit(call, collection, **scope):
             await _run(self._writers, write)
         return Reply.json({}, 201 if operation == "add" else 200)
 
     async def _delete(self, call: Call, collection: str, **scope: str) -> Reply:
         def delete() -> int | None:
             session = self._backend.session(Scope(**scope), id)
-            payload.check(session.database, id)
+            payload.check(session, id, call.deadline)
             return session.delete(id, deadline=call.deadline, **dict(payload))
 
-        async with self._admit(call):
+        async with self._admit(call, collection, **scope):
             payload, id = parse(Delete, call), _uuid(collection)
             count = await _run(self._waiters if payload.has_filter else self._writers, delete)
         return Reply.json({} if count is None else {"deleted": count})
 
     @asynccontextmanager
-    async def _admit(self, write: Call) -> AsyncIterator[None]:
+    async def _admit(self, write: Call, collection: str, **scope: str) -> AsyncIterator[None]:
         """Authorize a write. If the block finds its body malformed, raise Chroma's description of that."""
         if not self._backend.directory:  # The child process has no authentication.
-            await self._upstream.authorize(write)
+            await self._authorize(write, collection, **scope)
         try:
             yield
         except PayloadError:
@@ -241,30 +249,115 @@ class Api:
                 raise ReplyError(reply) from None
             raise
 
-    async def _read(self, call: Call, collection: str, **scope: str) -> Reply:
-        await self._catch_up(Scope(**scope), collection, call.deadline)
-        return await self._upstream.send(call)
+    async def _authorize(self, write: Call, collection: str, **scope: str) -> None:
+        if not (session := self._find(collection, **scope)):
+            return await self._upstream.authorize(write)
+        try:
+            await self._upstream.authorize(_redirect(write, target := session.locate(UUID(collection)), -2))
+        except ReplyError:
+            if session.locate(target) == target:
+                raise
+            await self._authorize(write, collection, **scope)
 
-    async def _catch_up(self, scope: Scope, collection: str, deadline: float) -> None:
-        """Wait until Chroma has the acknowledged writes to a collection."""
+    async def _read(self, call: Call, collection: str, **scope: str) -> Reply:
+        """Like ``Session.read``, but wait for a repair without occupying a thread."""
+        if not (session := self._find(collection, **scope)):
+            return await self._upstream.send(call)
+        if not session.is_applied(id := UUID(collection)):
+            await _run(self._waiters, session.before_read, id, True, call.deadline)
+        while True:
+            await _until_readable(session, id, call.deadline)
+            target = session.locate(id)
+            try:
+                reply = await self._upstream.send(_redirect(call, target, -2))
+            except ReplyError as error:
+                if isinstance(error.__cause__, aiohttp.ClientConnectorError):
+                    raise
+                reply = error.reply
+            except asyncio.CancelledError:
+                session.report(id, TimeoutError())
+                raise
+            if reply.status == 500:
+                session.report(id, InternalError(_field(reply, "message")))
+            elif reply.status in GATEWAY_ERRORS:
+                session.report(id, ConnectionError())
+            if reply.status == 500 or (reply.status in GATEWAY_ERRORS and self._backend.directory):
+                await _until_readable(session, id, call.deadline, failed_at=time.monotonic())
+            if session.locate(id) == target:
+                return reply
+
+    def _find(self, collection: str, **scope: str) -> Session | None:
         with suppress(PayloadError):
-            id = _uuid(collection)
-            if (session := self._backend.find(scope, id)) and not session.is_applied(id):
-                await _run(self._waiters, session.before_read, id, True, deadline)
+            return self._backend.find(Scope(**scope), _uuid(collection))
+        return None
+
+    def _locate(self, call: Call, collection: str, **scope: str) -> Call:
+        """Replace the ID that ends a request's path with the one that the collection has in Chroma."""
+        session = self._find(collection, **scope)
+        return _redirect(call, session.locate(UUID(collection)), -1) if session else call
+
+    @asynccontextmanager
+    async def _using_names(self) -> AsyncIterator[None]:
+        while not self._backend.names.enter(0):
+            await asyncio.sleep(POLL_SECONDS)
+        try:
+            yield
+        finally:
+            self._backend.names.leave()
+
+    async def _repair(self, call: Call, collection: str, **scope: str) -> Reply:
+        """``POST`` starts a repair of the collection with this name, and ``GET`` tells whether it is done."""
+        path = call.target.partition("?")[0].removesuffix("/repair")
+        if not (found := await self._open(call.get(path), Scope(**scope), collection)).ok:
+            return found
+        id = UUID(_field(found, "id"))
+        session = await _run(self._waiters, self._backend.session, Scope(**scope), id)
+        if call.method == "POST":
+            # Whoever may delete the collection's records may also have them rewritten.
+            async with self._admit(call._replace(target=f"{path}/delete"), str(id), **scope):
+                self._repairs[id] = await _run(self._waiters, session.repair, collection)
+        if not (result := self._repairs.get(id)):
+            return Reply.error(404, "No repair has been requested since the server started")
+        if (done := result.done()) and (error := result.exception()):
+            return Reply.error(500, error)
+        return Reply.json({"done": done})
 
     async def _fork(self, call: Call, collection: str, **scope: str) -> Reply:
-        await self._catch_up(Scope(**scope), collection, call.deadline)
         async with self._catalog_lock:
-            return await self._describe(call, **scope)
+            return await self._track(await self._read(call, collection, **scope))
 
     async def _before_lookup(self, scope: Scope) -> None:
         if (session := self._backend.opened(scope)) and session.delays_lookups():
             await _run(self._waiters, session.before_lookup)
 
-    async def _describe(self, call: Call, tenant: str, database: str, **_: str) -> Reply:
-        """Forward a request that returns collections, and add them to the catalog."""
-        await self._before_lookup(Scope(tenant, database))
-        return await self._track(await self._upstream.send(call))
+    async def _get_by_id(self, call: Call, collection: str, **scope: str) -> Reply:
+        await self._before_lookup(Scope(**scope))
+        async with self._using_names():
+            reply = await self._upstream.send(self._locate(call, collection, **scope))
+        return await self._track(reply)
+
+    async def _list(self, call: Call, **scope: str) -> Reply:
+        def page(found: list[Any]) -> list[Any]:
+            query = dict(parse_qsl(call.target.partition("?")[2]))
+            return found[int(query.get("offset", 0)) :][: int(query.get("limit", len(found)))]
+
+        await self._before_lookup(Scope(**scope))
+        return await self._track(await self._without_temporaries(call, Scope(**scope), page))
+
+    async def _count(self, call: Call, **scope: str) -> Reply:
+        return await self._without_temporaries(call, Scope(**scope), len)
+
+    async def _without_temporaries(self, call: Call, scope: Scope, answer: Callable[[list[Any]], Any]) -> Reply:
+        """Forward a request. If temporary collections may have affected it, ``answer`` it from the others."""
+        async with self._using_names():
+            reply, session = await self._upstream.send(call), self._backend.opened(scope)
+            if reply.ok and session and session.database.had_temporaries:
+                path = call.target.partition("?")[0].removesuffix("_count")
+                reply = await self._upstream.send(call.get(path))
+                if reply.ok:
+                    found = [c for c in orjson.loads(reply.body) if not session.is_hidden(c["id"], c["name"])]
+                    return reply._replace(body=orjson.dumps(answer(found)))
+        return reply
 
     async def _get_collection(self, call: Call, collection: str, **scope: str) -> Reply:
         await self._before_lookup(Scope(**scope))
@@ -278,19 +371,21 @@ class Api:
             return await self._open(call, Scope(**scope), name)
 
     async def _open(self, call: Call, scope: Scope, name: str | None) -> Reply:
-        """Like ``_describe``, but use the catalog during an outage. Clients do this before each write."""
+        """Look up a collection, in the catalog during an outage. Clients do this before each write."""
 
         async def look_up() -> Reply | None:
             model = await _run(self._writers, self._backend.look_up, scope, name)
             return Reply.json(model) if model else None
 
-        return await self._track(await self._upstream.recall(call, look_up))
+        async with self._using_names():
+            reply = await self._upstream.recall(call, look_up)
+        return await self._track(reply)
 
     async def _track(self, reply: Reply) -> Reply:
         def track() -> bytes:
             found = orjson.loads(reply.body)
             for fields in found if isinstance(found, list) else [found]:
-                fields["dimension"] = self._backend.track(Model.from_json(fields))
+                fields |= self._backend.track(Model.from_json(fields))
             return orjson.dumps(found)
 
         return reply._replace(body=await _run(self._writers, track)) if reply.ok and reply.body else reply
@@ -307,10 +402,11 @@ class Api:
         loop = asyncio.get_running_loop()
 
         def change() -> Reply:
-            with recording(**names):
+            with self._backend.names.entered(self._timeout), recording(**names):
                 if time.monotonic() > call.deadline:
                     raise TimeoutError
-                reply = asyncio.run_coroutine_threadsafe(self._upstream.send(call), loop).result()
+                located = self._locate(call, **names) if call.method == "PUT" else call
+                reply = asyncio.run_coroutine_threadsafe(self._upstream.send(located), loop).result()
                 if not reply.ok:
                     raise ReplyError(reply)
             return reply
@@ -357,11 +453,14 @@ class Api:
             "up": ("Whether Chroma responds.", status["chroma_up"]),
             "backlog_records": ("Acknowledged records that Chroma has not applied.", status["backlog"]),
             "dead_letters": ("Acknowledged records that Chroma rejected.", status["dead_letters"]),
+            "quarantined_collections": ("Collections that are damaged.", status["quarantined"]),
+            "repairs_total": ("Collections that were rebuilt in place.", status["repairs"]),
+            "repair_failures_total": ("Attempts to do so that failed.", status["repair_failures"]),
         }
         text = "".join(
-            f"# HELP {name} {description}\n# TYPE {name} gauge\n{name} {value:d}\n"
+            f"# HELP {name} {description}\n# TYPE {name} {kind}\n{name} {value:d}\n"
             for suffix, (description, value) in metrics.items()
-            for name in [f"stratalog_chroma_{suffix}"]
+            for name, kind in [(f"stratalog_chroma_{suffix}", "counter" if "_total" in suffix else "gauge")]
         )
         return Reply(200, text.encode(), (("content-type", "text/plain; version=0.0.4"),))
 
@@ -382,10 +481,25 @@ async def _run(pool: Executor | None, function: Callable[..., T], *arguments: An
         work.clear()  # A cancelled call stays in the pool's queue, where it must not keep a request's body.
 
 
-def _field(call: Call, name: str) -> Any:
+async def _until_readable(session: Session, id: UUID, deadline: float, failed_at: float = -math.inf) -> None:
+    while obstacle := session.obstacle(id, failed_at):
+        if time.monotonic() >= deadline:
+            raise RetryError(obstacle)
+        await asyncio.sleep(POLL_SECONDS)
+
+
+def _redirect(call: Call, id: UUID, index: int) -> Call:
+    """Replace one segment of a request's path with ``id``."""
+    path, separator, query = call.target.partition("?")
+    segments = path.split("/")
+    segments[index] = str(id)
+    return call._replace(target="/".join(segments) + separator + query)
+
+
+def _field(message: Call | Reply, name: str) -> Any:
     """Return a field of a body that Chroma validates."""
     with suppress(ValueError, AttributeError):
-        return orjson.loads(call.body).get(name)
+        return orjson.loads(message.body).get(name)
     return None
 
 

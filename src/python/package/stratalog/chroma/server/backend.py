@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from pathlib import Path
@@ -36,6 +37,7 @@ class Backend:
         self.directory = directory
         """Chroma's directory, if it runs as a child process."""
         self.pre_flight_checks = logged.get_pre_flight_checks()
+        self.names = logged.background.names
         self._logged = logged
         self._chroma = logged._server
         logged.open_all()
@@ -68,12 +70,12 @@ class Backend:
             raise NotFoundError(f"Collection [{id}] does not exist.")
         return session
 
-    def track(self, model: Model) -> int | None:
-        """Add a collection to the catalog. Returns its dimension, which an unapplied write may have set."""
+    def track(self, model: Model) -> dict[str, Any]:
+        """Add a collection to the catalog, and return the fields of its description that the log decides."""
         session = self._logged.session(model.tenant, model.database)
         with suppress(NotFoundError):  # It was deleted before it could be copied.
             session.track(model)
-        return model.dimension or session.dimension(model.id)
+        return {"id": session.identify(model.id), "dimension": model.dimension or session.dimension(model.id)}
 
     def look_up(self, scope: Scope, name: str | None) -> dict[str, Any] | None:
         """Describe a collection without contacting Chroma."""
@@ -84,11 +86,10 @@ class Backend:
         return fields | {"schema": fields.pop("serialized_schema")}
 
     def totals(self) -> dict[str, int]:
-        sessions = self._logged.sessions()
-        return {
-            "backlog": sum(session.backlog() for session in sessions),
-            "dead_letters": sum(len(session.dead_letters) for session in sessions),
-        }
+        totals = Counter[str]()
+        for session in self._logged.sessions():
+            totals.update(session.totals())
+        return totals
 
     # Each of the following context managers surrounds a request to Chroma, and records its outcome.
 
@@ -143,7 +144,7 @@ class Backend:
     def _dropping(self, sessions: list[Session]) -> Iterator[None]:
         with ExitStack() as stack:
             for session in sessions:
-                stack.enter_context(session.deleting(session.database.models().values()))
+                stack.enter_context(session.deleting(session.models()))
             yield
         for session in sessions:
             session.set_dropped(True)

@@ -5,24 +5,42 @@ from __future__ import annotations
 import fcntl
 import glob
 import logging
+import math
 import os
+import re
 import socket
 import stat
 import subprocess
 import sys
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
+from http.client import HTTPException
 from pathlib import Path
+from typing import Any
+from urllib.request import urlopen
+
+import httpx
 
 from ...errors import InvalidArgumentError, LockedError
+from ..wrapper.database import ServerClient
+from ..wrapper.files import longest_queue
 
 logger = logging.getLogger("stratalog")
 
 POLL_SECONDS = 0.05
 MAX_RESTART_DELAY = 5.0
+HEARTBEAT_SECONDS = 1.0
+HANG_SECONDS = 10.0
+"""Chroma hangs if it leaves a request unanswered for this long, or for ``timeout``, without using the CPU."""
+IDLE_LOAD = 0.02
+READ_BYTES_PER_SECOND = 10_000_000
+INDEX_BYTES_PER_SECOND = 200_000
+"""A busy Chroma also gets the time that a slow machine needs to read its files and index its queue."""
+MAX_BUSY_SECONDS = 600.0
 
 # PR_SET_PDEATHSIG (1) stops Chroma when the thread that started it dies. It is SIGTERM, because Chroma
 # overwrites its indexes in place.
@@ -36,8 +54,8 @@ if os.getppid() == int(sys.argv[1]):
 
 
 @contextmanager
-def run_chroma(directory: Path, config: Path | None, timeout: float) -> Iterator[str]:
-    """Run Chroma on ``directory``, restart it whenever it exits, and yield its URL once it listens.
+def run_chroma(directory: Path, config: Path | None, timeout: float) -> Iterator[Child]:
+    """Run Chroma on ``directory``, restart it whenever it exits or hangs, and yield it once it listens.
 
     ``timeout`` bounds the waits for this process to stop, and for an earlier one to release the directory.
     """
@@ -52,17 +70,16 @@ def run_chroma(directory: Path, config: Path | None, timeout: float) -> Iterator
         reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         reservation.bind(("127.0.0.1", 0))
         host, port = reservation.getsockname()
-        settings = {"PERSIST_PATH": str(directory), "LISTEN_ADDRESS": host, "PORT": str(port)}
-        supervisor = _Supervisor(settings, config, lock, timeout)
-        running = stack.enter_context(ThreadPoolExecutor(1, "stratalog-chroma")).submit(supervisor.run)
-        stack.callback(supervisor.stopping.set)
-        while not supervisor.started:
+        child = Child(directory, host, port, config, lock, timeout)
+        running = stack.enter_context(ThreadPoolExecutor(1, "stratalog-chroma")).submit(child.run)
+        stack.callback(child.stopping.set)
+        while not child.started:
             if running.done():
                 running.result()
             with suppress(ConnectionError), socket.create_connection((host, port)):
-                supervisor.started = True
+                child.started = True
             time.sleep(POLL_SECONDS)
-        yield f"http://{host}:{port}"
+        yield child
 
 
 def _lock(descriptor: int, directory: Path, timeout: float) -> None:
@@ -105,14 +122,63 @@ def _check_unused(directory: Path) -> None:
     )
 
 
-class _Supervisor:
-    def __init__(self, settings: dict[str, str], config: Path | None, lock: int, timeout: float) -> None:
+def _number(path: str, label: str = "") -> float:
+    """Return the number after ``label`` in one of Linux's status files, or infinity."""
+    with suppress(OSError):
+        if match := re.search(rf"^{label}\s*(\d+)", Path(path).read_text(), re.MULTILINE):
+            return int(match[1])
+    return math.inf
+
+
+class Child:
+    """Supervises Chroma."""
+
+    def __init__(
+        self, directory: Path, host: str, port: int, config: Path | None, lock: int, timeout: float
+    ) -> None:
+        settings = {"PERSIST_PATH": str(directory), "LISTEN_ADDRESS": host, "PORT": str(port)}
+        self.directory = directory
+        self.url = f"http://{host}:{port}"
+        self.starts = 0
         self.started = False
         self.stopping = threading.Event()
         self._command = [sys.executable, "-P", "-c", PROGRAM, str(os.getpid()), str(config or os.devnull)]
         self._environment = os.environ | {f"CHROMA_{name}": value for name, value in settings.items()}
         self._lock = lock
         self._timeout = timeout
+        self._pid = 0
+        self._requests: dict[object, float] = {}
+        """The monotonic time at which each unanswered request was sent."""
+
+    def attach(self, client: ServerClient) -> None:
+        """Restart Chroma if it leaves one of this client's requests unanswered."""
+        server: Any = client._server
+        client.child, server._make_request = self, partial(self._send, server._make_request)
+
+    def _send(self, request: Callable[..., Any], method: str, path: str, **arguments: Any) -> Any:
+        """Make a request without a timeout, because only a restart ensures that it has ended."""
+        deadline = time.monotonic() + self._timeout
+        while True:
+            self._requests[token := object()] = time.monotonic()
+            try:
+                return request(method, path, **arguments)
+            except httpx.TransportError:
+                # A lookup loads no index, so it has not caused the restart.
+                is_lookup = method == "get" and not path.endswith(("/count", "/heartbeat"))
+                if not is_lookup or time.monotonic() > deadline or self.stopping.wait(POLL_SECONDS):
+                    raise
+            finally:
+                del self._requests[token]
+
+    def free_memory(self) -> float:
+        """Estimate how many more bytes Chroma can allocate."""
+        status, limits = f"/proc/{self._pid}/status", f"/proc/{self._pid}/limits"
+        budgets = [
+            (1024 * _number("/proc/meminfo", "MemAvailable:"), 0.0),
+            (_number("/sys/fs/cgroup/memory.max"), _number("/sys/fs/cgroup/memory.stat", "anon")),
+            (_number(limits, "Max address space"), 1024 * _number(status, "VmSize:")),
+        ]
+        return min(limit - used for limit, used in budgets if math.isfinite(used))
 
     def run(self) -> None:
         """Keep Chroma running until ``stopping`` is set. Raises if the first start fails."""
@@ -141,10 +207,58 @@ class _Supervisor:
             pass_fds=[self._lock],
             start_new_session=True,
         ) as process:
-            while process.poll() is None and not self.stopping.wait(POLL_SECONDS):
-                pass
-            process.terminate()
-            with suppress(subprocess.TimeoutExpired):
-                process.wait(self._timeout)
-            process.kill()
+            self._pid = process.pid
+            self.starts += 1
+            try:
+                self._watch(process)
+            finally:
+                process.terminate()
+                with suppress(subprocess.TimeoutExpired):
+                    process.wait(self._timeout if self.stopping.is_set() else HEARTBEAT_SECONDS)
+                process.kill()
         return process.returncode
+
+    def _watch(self, process: subprocess.Popen[bytes]) -> None:
+        """Return when Chroma exits or hangs, or ``stopping`` is set."""
+        checked = answered = worked = time.monotonic()
+        used, patience = 0.0, max(min(self._timeout, HANG_SECONDS), 2 * HEARTBEAT_SECONDS)
+        while process.poll() is None and not self.stopping.wait(POLL_SECONDS):
+            if (now := time.monotonic()) < checked + HEARTBEAT_SECONDS:
+                continue
+            before, used = used, self._cpu_seconds()
+            # After a long gap, this process was suspended itself and has yet to read its replies.
+            if used - before > IDLE_LOAD * (now - checked) or now - checked > patience + HEARTBEAT_SECONDS:
+                worked = now
+            checked = now
+            if not self.started or self._answers():
+                answered = now
+            silence = now - min([answered, *self._requests.copy().values()])
+            if silence > patience and (now - worked > patience or silence > self._busy_seconds()):
+                if not self._waits_for_disk():
+                    return logger.error("Chroma has not answered for %.0f s", silence)
+
+    def _answers(self) -> bool:
+        with suppress(OSError, HTTPException), urlopen(f"{self.url}/api/v2/heartbeat", None, HEARTBEAT_SECONDS):
+            return True
+        return False
+
+    def _waits_for_disk(self) -> bool:
+        """A restart would not help then, and could interrupt the saving of an index."""
+        with suppress(OSError):
+            return any(") D " in path.read_text() for path in Path(f"/proc/{self._pid}/task").glob("*/stat"))
+        return False
+
+    def _cpu_seconds(self) -> float:
+        try:
+            fields = Path(f"/proc/{self._pid}/stat").read_text().rpartition(")")[2].split()
+        except OSError:
+            return time.monotonic()  # Chroma counts as busy.
+        return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+
+    def _busy_seconds(self) -> float:
+        size = 0
+        for path in (self.directory / "chroma.sqlite3", *self.directory.glob("*/data_level0.bin")):
+            with suppress(OSError):
+                size += path.stat().st_size
+        work = size / READ_BYTES_PER_SECOND + longest_queue(self.directory) / INDEX_BYTES_PER_SECOND
+        return min(HANG_SECONDS + work, max(MAX_BUSY_SECONDS, self._timeout))

@@ -98,11 +98,11 @@ def serve(options: argparse.Namespace) -> None:
             logger.warning("listening beyond loopback without authentication; pass --token-file")
         log = stack.enter_context(open_log(options.log))
         directory = options.path and options.path.absolute()
-        url = options.upstream or stack.enter_context(
-            run_chroma(directory, options.chroma_config, options.timeout)
-        )
+        child = directory and stack.enter_context(run_chroma(directory, options.chroma_config, options.timeout))
+        url = options.upstream or child.url
         stack.enter_context(chroma := _connect(url, credentials))
-        chroma.directory = directory
+        if child:
+            child.attach(chroma)
         names = ("history", "linger", "max_backlog", "max_lag", "timeout", "resync")
         stack.enter_context(client := wrap(chroma, log, **{name: getattr(options, name) for name in names}))
         backend = Backend(client._logged, tuple(credentials.items()), directory)

@@ -14,6 +14,7 @@ from pydantic import BaseModel, Field, ValidationError
 
 from ...records import Operation, OperationRecord
 from ..wrapper.database import Database
+from ..wrapper.session import Session
 from ..wrapper.validation import is_valid_key, to_records
 from .upstream import Call
 
@@ -79,7 +80,7 @@ class Delete(BaseModel, strict=True):
     def has_filter(self) -> bool:
         return self.where is not None or self.where_document is not None
 
-    def check(self, database: Database, id: UUID) -> None:
+    def check(self, session: Session, id: UUID, deadline: float) -> None:
         if not self.has_filter and self.ids == []:
             raise PayloadError("Validation error: ids, where: Either ids or where must be specified")
         if not self.has_filter and self.limit is not None:
@@ -92,7 +93,7 @@ class Delete(BaseModel, strict=True):
                 validate_where_document(self.where_document)
         except (ValueError, TypeError, RecursionError):
             # Chroma accepts more filters than its Python client does, so it has to decide.
-            database.select(str(id), limit=1, where=self.where, where_document=self.where_document)
+            session.select(id, deadline, limit=1, where=self.where, where_document=self.where_document)
 
 
 def parse(kind: type[Payload], call: Call) -> Payload:

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import threading
 import time
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -12,7 +12,7 @@ from chromadb.errors import ChromaError, NotFoundError
 
 from ..._native import LogRecord, Records
 from ...errors import ClosedError, ConflictError, Error, PermanentError, RetryError
-from ...records import OperationRecord
+from ...records import Operation, OperationRecord
 from .batching import INSERTS, Request, steps
 from .binding import ADVICE, Binding
 from .catalog import Base, Catalog
@@ -22,12 +22,37 @@ from .dead_letters import DeadLetters
 from .options import Options
 from .pace import Pace
 from .progress import OwnedProgress
+from .replica import MIN_FAILURES
 from .streams import MARKER, Streams, identify_files
-from .triage import Triage
+from .triage import FAILURES, Triage
 
+GRACE_SECONDS = 10.0
+"""How long a failing write may hold up the others."""
 EMBEDDED_PURGE_DELAY = 1.0
 SERVER_PURGE_DELAY = 300.0
 """In seconds. A client cannot sync a server's files, but Linux normally starts writeback within 35 s."""
+
+
+class _Streak:
+    """The failures of a single write, each right after its collection had passed a probe."""
+
+    def __init__(self) -> None:
+        self._last_hopeless = ""
+        self.restart()
+
+    def restart(self, seq_id: int = 0) -> None:
+        self._seq_id, self._count, self._started = seq_id, 0, time.monotonic()
+
+    def is_hopeless(self, seq_id: int, error: Exception) -> bool:
+        """Count a failure, and return whether to give the write up."""
+        if seq_id != self._seq_id:
+            self.restart(seq_id)
+        self._count += 1
+        # A series of similar writes must not get a grace period each.
+        is_overdue = time.monotonic() - self._started >= GRACE_SECONDS or repr(error) == self._last_hopeless
+        if hopeless := is_overdue and self._count >= MIN_FAILURES:
+            self._last_hopeless = repr(error)
+        return hopeless
 
 
 class Applier:
@@ -41,11 +66,12 @@ class Applier:
         progress: OwnedProgress,
         binding: Binding,
         dead_letters: DeadLetters,
+        triage: Triage,
         options: Options,
     ) -> None:
         self.error: Exception | None = None
         """The reason why the current batch is being retried."""
-        self.closing = threading.Event()
+        self.closing = triage.closing
         self.pace = Pace(options.max_lag)
         self._streams = streams
         self._database = database
@@ -54,8 +80,9 @@ class Applier:
         self._binding = binding
         self._dead_letters = dead_letters
         self._options = options
-        self._triage = Triage(database, lambda: list(map(binding.id, catalog.existing())))
-        self._resync_through = streams.writes.positions().newest if options.resync else 0
+        self._triage = triage
+        self._streak = _Streak()
+        self._missing: set[str] = set()
         self._suspects: set[str] = set()
         """The collections whose last request failed for an unknown reason."""
         self._collection_failed = False
@@ -65,9 +92,11 @@ class Applier:
         if database.directory:
             self._checkpoint = Checkpoint(database.directory, streams.writes, progress)
             history = catalog.history and options.history is not False
+            is_synced = self._checkpoint.is_current()
             # A database without collections has no writes to lose.
             self._checkpoint.recover(progress, catalog, history, options.resync or not catalog.existing())
-            database.sync()
+            if not is_synced:
+                database.sync()
             progress.save(checkpoint_id=self._checkpoint.id)
 
     def start(self) -> None:
@@ -101,18 +130,24 @@ class Applier:
         self._subscription.unsubscribe()
 
     def check_collection(self, key: str) -> None:
-        """Raise Chroma's error if a write to the collection would only become a dead letter."""
-        if self._triage.is_abandoned(id := self._binding.id(key)):
-            self._triage.check(id, "delete")
+        """Raise Chroma's error if the collection was deleted without the log."""
+        if key in self._missing and not self._binding.quarantine(key):
+            self._database.count(self._binding.id(key))
+            self._missing.discard(key)
 
     def suspect_missing(self, key: str) -> None:
         """Make ``check_collection`` ask Chroma whether the collection still exists."""
-        self._triage.abandon(self._binding.id(key))
+        self._missing.add(key)
 
     def measure(self, key: str) -> None:
         """Record the collection's distance function, which Chroma can misreport."""
         with suppress(ChromaError):  # The next insert tries again.
-            if space := self._database.measure_space(self._binding.id(key)):
+            try:
+                id = self._binding.id(key)
+                space = None if self._binding.quarantine(key) else self._database.measure_space(id)
+            except FAILURES as error:
+                return self._triage.report(key, error)
+            if space:
                 self._catalog.set_space(key, space)
                 self._measured.add(key)
 
@@ -120,7 +155,7 @@ class Applier:
         """Start a collection's history with a copy of the records that Chroma has."""
         copies = self._streams.copies
         with self._progress.lock():
-            if self._catalog.entries[key].base is not None:
+            if self._catalog.entries[key].base is not None or self._binding.quarantine(key):
                 return
             after = last = copies.positions().newest
             for page in self._database.pages(self._binding.id(key)):
@@ -195,34 +230,45 @@ class Applier:
         suspect, checked = key in self._suspects, False
         try:
             if suspect:
-                self._triage.check(id, first.operation, resync=first.seq_id <= self._resync_through)
+                self._examine(key, first.operation)
                 checked = True
-            self._write(id, request)
+            if not (quarantine := self._binding.quarantine(key)):
+                self._write(id, request)
         except Error:
             raise
         except Exception as error:
-            if isinstance(error, NotFoundError) and id not in self._database.models():
+            self._collection_failed = isinstance(error, NotFoundError) and id not in self._database.models()
+            if self._collection_failed:
                 if entry is not None and self._catalog.entries[key].state != "live":
                     return
-                self._triage.abandon(id)
-                self._collection_failed = True
+                self._missing.add(key)
             elif suspect and not checked:
-                if not self._triage.is_abandoned(id):
-                    raise
-                self._collection_failed = True
+                raise
             elif is_rejection(error) and not isinstance(error, NotFoundError):
-                self._collection_failed = False
+                pass
             elif not suspect:
                 self._suspects.add(key)
+                self.error = error
                 return self._send(request, alone)
-            elif alone and not self._triage.is_hopeless(first.seq_id, error):
+            elif alone and (self._database.is_full(error) or not self._streak.is_hopeless(first.seq_id, error)):
                 raise
-            else:
-                self._collection_failed = False
             raise PermanentError(f"{type(error).__name__}: {error}") from None
         self._suspects.discard(key)
+        # With history, the repair finds the skipped writes there.
+        if quarantine and not self._catalog.has_history(key):
+            self._collection_failed = True
+            raise PermanentError(f"the collection is damaged: {quarantine['reason']}")
         if self._catalog.history and entry and first.operation in INSERTS and key not in self._measured:
             self.measure(key)
+
+    def _examine(self, key: str, operation: Operation) -> None:
+        """Raise unless the collection accepts writes or is quarantined."""
+        self._database.server.heartbeat()  # A write that crashes Chroma must keep its streak.
+        try:
+            self._triage.examine(key, partial(self._database.probe, operation=operation))
+        except Exception:
+            self._streak.restart()
+            raise
 
     def _write(self, id: str, request: Request) -> None:
         if self.closing.is_set():

@@ -5,8 +5,8 @@ from __future__ import annotations
 from chromadb.types import Collection as Model
 
 from ...errors import ConflictError
-from .catalog import Catalog, Rebuild
-from .database import Database
+from .catalog import Catalog, Quarantine, Rebuild
+from .database import Database, is_temporary
 from .options import Options
 from .progress import OwnedProgress
 
@@ -17,22 +17,28 @@ ADVICE = (
 
 
 class Binding:
-    """Maps catalog keys to Chroma's collection IDs, which differ from them after a rebuild."""
+    """Maps catalog keys to Chroma's collection IDs, which differ from them after a rebuild or repair."""
 
     def __init__(
-        self, database: Database, catalog: Catalog, progress: OwnedProgress, options: Options
+        self,
+        database: Database,
+        present: dict[str, Model],
+        catalog: Catalog,
+        progress: OwnedProgress,
+        options: Options,
     ) -> None:
-        """If ``database`` is an up-to-date rebuild, this attaches the log to it."""
+        """If ``database``, which has ``present``, is an up-to-date rebuild, this attaches the log to it."""
         self._database = database
         self._catalog = catalog
         self._previous = progress.state.location
         self.verified = options.resync
         catalog.adopt_generations()
-        present = database.models()
         current = catalog.generations[progress.state.generation]["ids"]
-        if options.resync and any(current.get(id, id) != id for id in present):
-            # This is a backup from before a rebuild, so its collections have their first IDs.
-            state, ids = progress.state, {id: id for id in present}
+        keys = catalog.keys | {id: key for key, id in current.items()}
+        ids = {keys.get(id, id): id for id, model in present.items() if not is_temporary(model.name)}
+        if options.resync and any(current.get(key, key) not in present for key in ids):
+            # This is a backup from before a rebuild or repair, so its collections have earlier IDs.
+            state = progress.state
             catalog.add_generation(
                 Rebuild(position=state.position, offset=state.offset, revision=catalog.revision, ids=ids)
             )
@@ -52,23 +58,48 @@ class Binding:
                 )
         self._ids = catalog.generations[progress.state.generation]["ids"]
         self._keys = {id: key for key, id in self._ids.items()}
+        self.verified |= not present.keys().isdisjoint(map(self.id, catalog.existing()))
+        self.check()
         for id, model in present.items():
-            entry = catalog.entries.get(self.key(id))
-            if entry and entry.state == "deleted" and not options.resync:
+            entry = catalog.entries.get(key := self.key(id))
+            if is_temporary(model.name):
+                database.had_temporaries = True
+            elif entry and (entry.state == "deleted" or self.id(key) not in present) and not options.resync:
                 raise ConflictError(
-                    f"the database is older than the log: it has the deleted collection {model.name!r}; "
-                    f"{ADVICE}"
+                    f"the database is older than the log: its collection {model.name!r} has since been "
+                    f"deleted or replaced; {ADVICE}"
                 )
 
     def id(self, key: str) -> str:
         return self._ids.get(key, key)
 
     def key(self, id: object) -> str:
-        return self._keys.get(str(id), str(id))
+        return self._keys.get(text := str(id)) or self._catalog.keys.get(text, text)
 
-    def models(self) -> dict[str, Model]:
-        """Return Chroma's collections by key."""
-        return {self.key(id): model for id, model in self._database.models().items()}
+    def label(self, key: str) -> str:
+        name = self._catalog.entries[key].name
+        return f"collection {name!r} in {self._database.tenant}/{self._database.name}"
+
+    def quarantine(self, key: str) -> Quarantine | None:
+        return self._catalog.quarantines.get(self.id(key))
+
+    def quarantined(self) -> list[str]:
+        return list(filter(self.quarantine, self._catalog.existing())) if self._catalog.quarantines else []
+
+    def is_hidden(self, id: object, name: str) -> bool:
+        """Return whether one of Chroma's collections has been replaced, or is temporary."""
+        key = self.key(id)
+        return self.id(key) != str(id) if key in self._catalog.entries else is_temporary(name)
+
+    def models(self, present: dict[str, Model] | None = None) -> dict[str, Model]:
+        """Return Chroma's collections by key, as they are once any repair has finished."""
+        models = {}
+        for id, model in (self._database.models() if present is None else present).items():
+            if not self.is_hidden(id, model.name):
+                models[key := self.key(id)] = model
+                if id != key and is_temporary(model.name):
+                    model.name = self._catalog.entries[key].name
+        return models
 
     def check(self) -> None:
         """Raise if the log belongs to another database, which would miss the writes applied to this one."""

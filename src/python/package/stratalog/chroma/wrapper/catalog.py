@@ -53,8 +53,6 @@ class Folded(TypedDict):
     origin: Base
     base: Base
     attempt: int
-    repaired: bool
-    """Whether it includes writes that the original could not apply."""
     difference: str | None
     """How the original differed from its history at the last survey before the copy's position."""
 
@@ -91,14 +89,14 @@ class Entry(NamedTuple):
         entry = cls(
             model.name, model.metadata, model.configuration_json, model.serialized_schema, model.dimension
         )
-        is_default = DEFAULT_INDEX.items() <= entry._index().items()
+        is_default = DEFAULT_INDEX.items() <= entry.index_settings().items()
         return entry._replace(legacy=_legacy_settings(model.metadata or {})) if is_default else entry
 
     def updated(self, model: Model) -> Entry:
         """Return this entry with the description that Chroma reports for the collection."""
         new = Entry.of(model)._replace(dimension=model.dimension or self.dimension, base=self.base)
         # Replacing the metadata does not affect the index, but changing the configuration does.
-        before, after = self._index(), new._index()
+        before, after = self.index_settings(), new.index_settings()
         new = new._replace(legacy={k: v for k, v in self.legacy.items() if before.get(k) == after.get(k)})
         # Every new metadata key extends the schema, which is not worth a catalog change.
         return self if before == after and new._replace(schema=self.schema) == self else new
@@ -115,7 +113,7 @@ class Entry(NamedTuple):
                     (config if name == "space" else config["hnsw"])[name] = value
         return entry
 
-    def _index(self) -> dict[str, Any]:
+    def index_settings(self) -> dict[str, Any]:
         """Return the reported index settings. The schema has some that the configuration omits."""
         settings: dict[str, Any] = {}
         for config in self._vector_configs():
@@ -150,6 +148,13 @@ class Rebuild(TypedDict):
     ids: dict[str, str]
 
 
+class Quarantine(TypedDict):
+    """A damaged collection, which has the writes through SeqId ``applied`` and receives no more."""
+
+    reason: str
+    applied: int
+
+
 class Catalog:
     """The state that results from the events in the catalog stream, through SeqId ``until`` of the writes."""
 
@@ -170,6 +175,10 @@ class Catalog:
         self.revision = 0
         self.generations = [Rebuild(position=0, offset=0, revision=0, ids={})]
         """The original database, followed by each rebuild of it."""
+        self.keys: dict[str, str] = {}
+        """The keys of the collections that repairs have created or replaced, by their IDs in Chroma."""
+        self.quarantines: dict[str, Quarantine] = {}
+        """By ID in Chroma, so that neither a replacement nor a rebuild inherits one."""
         self._streams = streams
         self._until = until
         self._copied: list[tuple[int, int]] = []
@@ -192,6 +201,9 @@ class Catalog:
         """Return the collections whose deletion has not been confirmed."""
         with self._lock:
             return {key: entry for key, entry in self.entries.items() if entry.state != "deleted"}
+
+    def has_history(self, key: str) -> bool:
+        return self.history and self.entries[key].base is not None
 
     def add(self, key: str, model: Model) -> None:
         """Add a collection, unless another client already has."""
@@ -228,6 +240,13 @@ class Catalog:
             return None if new == old else {"key": key, "entry": new._asdict()}
 
         self._commit(event)
+
+    def set_quarantine(self, id: str, quarantine: Quarantine | None) -> None:
+        self._commit(lambda: {"key": id, "quarantine": quarantine, "position": 0})
+
+    def replace(self, key: str, id: str, generation: int) -> None:
+        """Bind a key to the collection ``id``, in one of the ``generations``."""
+        self._commit(lambda: {"key": key, "replacement": [generation, id]})
 
     def set_history(self, history: bool) -> None:
         self._commit(lambda: None if history == self.history else {"history": history})
@@ -308,6 +327,16 @@ class Catalog:
             return
         if "rebuild" in event:
             self.generations.append(event["rebuild"])
+            return
+        if "replacement" in event:
+            key, (generation, id) = event["key"], event["replacement"]
+            ids = self.generations[generation]["ids"]
+            self.keys |= {ids.get(key, key): key, id: key}
+            ids[key] = id
+            return
+        if "quarantine" in event:
+            changed = self.quarantines | {event["key"]: event["quarantine"]}
+            self.quarantines = {id: quarantine for id, quarantine in changed.items() if quarantine}
             return
         if "space" in event:
             self.spaces[event["key"]] = event["space"]

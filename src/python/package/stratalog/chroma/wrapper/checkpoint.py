@@ -16,7 +16,7 @@ from ...ingest import Ingest
 from .binding import ADVICE
 from .catalog import Catalog
 from .database import UNUSED_PREFIX
-from .original import QueuedWrite, last_writes, uses_plugin
+from .files import QueuedWrite, last_writes, uses_plugin
 from .progress import OwnedProgress, Progress
 from .streams import FORMAT_VERSION, Stream, check_version, databases, split_id
 
@@ -57,12 +57,13 @@ class Checkpoint:
         self._progress = progress
         self.id = progress.state.checkpoint_id or uuid4().hex
 
-    def save(self, seq_id: int) -> None:
+    def save(self, seq_id: int, sync: bool = True) -> None:
         data = FORMAT.pack(FORMAT_VERSION, bytes.fromhex(self.id), seq_id, int(time.time()))
         with open(os.open(self._path, os.O_WRONLY | os.O_CREAT, 0o666), "wb") as file:
             file.write(data)
             file.flush()
-            getattr(os, "fdatasync", os.fsync)(file)  # macOS has only the latter.
+            if sync:
+                getattr(os, "fdatasync", os.fsync)(file)  # macOS has only the latter.
 
     def is_current(self) -> bool:
         """Return whether the database has every write that the log has applied. This needs no lock."""
@@ -102,7 +103,8 @@ class Checkpoint:
                 "or a new log to discard them"
             )
         progress.save(position=position, offset=offset)
-        self.save(position)
+        # If only the time changes, losing it can only make `_overtaken` stricter.
+        self.save(position, sync=position != seq_id or position != state.position)
 
     def _overtaken(self, catalog: Catalog, position: int, saved: int) -> list[str]:
         """Return the collections with writes after ``position`` that others have changed since ``saved``."""

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import atexit
 import logging
+import math
 import os
 import threading
+import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from datetime import timedelta
-from functools import cached_property, wraps
+from functools import cached_property, partial, wraps
 from typing import Any, Never, TypeVar, cast
 
 from chromadb import Collection
@@ -19,6 +21,7 @@ from overrides import override
 
 from ...errors import InvalidArgumentError, LockedError
 from ...ingest import Ingest
+from .background import POLL_SECONDS
 from .database import ServerClient, check_client, directory_of, identify, lock_directory
 from .dead_letters import DeadLetter
 from .options import Options, check_number
@@ -134,6 +137,7 @@ class _SharedLog:
             resources.enter_context(lock_directory(directory))
         ingest = resources.enter_context(open_log(log))
         self.logged = LoggedServer(client, ingest, options)
+        resources.callback(self.logged.background.stop)
         self.logged.recover_others(client.tenant, client.database)
         resources.callback(self.logged.session(client.tenant, client.database).stop)
         if not isinstance(client, ServerClient):  # The server first compares all databases with the log.
@@ -182,22 +186,31 @@ class _SharedLog:
 
     def flush(self, timeout: float | None) -> None:
         for session in self.logged.sessions():
-            session.wait_for(session.newest(), timeout)
+            session.flush(timeout)
         for session in self.logged.sessions():
             session.dead_letters.report()
 
     def _close(self, timeout: float | None) -> None:
         self.logged.closed = True
+        deadline = time.monotonic() + (math.inf if timeout is None else timeout)
         with ExitStack() as stack:
             stack.callback(self._stop)
+            stack.callback(self._conclude, deadline)
             for session in self.logged.sessions():
                 stack.callback(session.drain, timeout)
+
+    def _conclude(self, deadline: float) -> None:
+        is_idle = self.logged.background.stop(REQUEST_GRACE_SECONDS)
+        with ExitStack() as stack:
+            for session in self.logged.sessions():
+                stack.callback(partial(session.conclude, deadline) if is_idle else session.dead_letters.report)
 
     def _stop(self) -> None:
         sessions = self.logged.sessions()
         for session in sessions:
             self._resources.callback(session.stop)
-        if all([session.interrupt(REQUEST_GRACE_SECONDS) for session in sessions]):
+        ended = [session.interrupt(REQUEST_GRACE_SECONDS) for session in sessions]
+        if all(ended) and self.logged.background.stop(0):
             self._release()
         else:
             # Chroma's requests have no timeout. The locks must be held until the one in flight has ended.
@@ -239,12 +252,28 @@ class WrappedClient(Client):
         Raises:
             RetryError: ``timeout`` seconds passed or, by default, applying stalled. No writes are lost.
             RejectedError: Chroma has rejected writes since the last report.
+            chromadb.errors.InternalError: A damaged collection could not be repaired. No writes are lost.
         """
         if timeout is not None:
             check_number("timeout", timeout)
         seq_id = self._session().newest()
         self._shared.flush(timeout)
         return seq_id
+
+    def repair(self, name: str) -> None:
+        """Rebuild a collection from its history while it stays in use, as ``stratalog-chroma repair`` does.
+
+        This shrinks a bloated index and restores its recall. Without history, it only ends the quarantine of
+        a collection that works again.
+
+        Raises:
+            ConflictError: The history is incomplete. The collection was left as it is.
+            InvalidArgumentError: The collection has no history, and is not quarantined.
+        """
+        result = self._session().repair(name)
+        while not result.done():
+            self._logged.background.sleep(POLL_SECONDS)
+        result.result()
 
     def dead_letters(self) -> Iterator[DeadLetter]:
         """Yield the writes to the current database that Chroma has rejected, oldest first."""

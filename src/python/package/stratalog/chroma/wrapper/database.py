@@ -5,12 +5,14 @@ from __future__ import annotations
 import fcntl
 import json
 import os
+import re
 import shutil
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol
 from uuid import UUID, uuid4
+from weakref import WeakKeyDictionary
 
 import httpx
 import numpy as np
@@ -24,6 +26,7 @@ from overrides import override
 from ..._native import LogRecord
 from ...errors import InvalidArgumentError, LockedError
 from ...records import Operation
+from .files import indexes
 from .streams import SHARING_ADVICE, split_id
 from .survivors import Write
 
@@ -31,13 +34,25 @@ PAGE_RECORDS = 1000
 MIN_FREE_BYTES = 64 << 20
 """With less free space, a failure is attributed to the disk. Chroma does not always report the cause."""
 UNUSED_PREFIX = "stratalog-unused-"
+TEMPORARY_PREFIX = "stratalog-temporary-"
+PROBES = 3
+"""The number of consecutive probes that must succeed, so that an unreliable network counts as an outage."""
+TEST_QUERIES = 32
+
+
+class Supervised(Protocol):
+    """A Chroma server that this process runs, and restarts if it exits or hangs."""
+
+    directory: Path
+    starts: int
+
+    def free_memory(self) -> float: ...
 
 
 class ServerClient(Client):
     """The client of ``stratalog-chroma serve``, which does not require the default database to exist."""
 
-    directory: Path | None = None
-    """The files of a Chroma server that this process has started and locked."""
+    child: Supervised | None = None
 
     @override
     def _validate_tenant_database(self, tenant: str, database: str) -> None:
@@ -65,7 +80,9 @@ def directory_of(client: Client) -> Path | None:
 
 def files_of(client: Client) -> Path | None:
     """Like ``directory_of``, but also for a server that this process has started."""
-    return client.directory if isinstance(client, ServerClient) else directory_of(client)
+    if isinstance(client, ServerClient) and client.child:
+        return client.child.directory
+    return directory_of(client)
 
 
 def identify(client: Client) -> object:
@@ -78,6 +95,14 @@ def identify(client: Client) -> object:
 def unused_id() -> str:
     """Return an ID for a write that must change no record."""
     return f"{UNUSED_PREFIX}{uuid4().hex}"
+
+
+def temporary_name() -> str:
+    return f"{TEMPORARY_PREFIX}{uuid4().hex}"
+
+
+def is_temporary(name: str) -> bool:
+    return bool(re.fullmatch(TEMPORARY_PREFIX + "[0-9a-f]{32}", name))
 
 
 def is_rejection(error: Exception) -> bool:
@@ -101,9 +126,9 @@ def is_rejection(error: Exception) -> bool:
     )
 
 
-def is_corruption(error: Exception) -> bool:
-    """Return whether Chroma is running but cannot read a collection's vector index."""
-    symptoms = ("hnsw segment reader", "Error getting embedding")
+def lacks_vectors(error: Exception) -> bool:
+    """Return whether Chroma has loaded a collection's index, but did not find a record in it."""
+    symptoms = ("Error finding id", "Error getting embedding")
     return isinstance(error, errors.InternalError) and any(symptom in str(error) for symptom in symptoms)
 
 
@@ -118,6 +143,10 @@ def convert_panics() -> Iterator[None]:
         raise errors.InternalError(f"{type(error).__name__}: {error}") from error
 
 
+_SYNCED: WeakKeyDictionary[object, dict[str, tuple[int, int]]] = WeakKeyDictionary()
+"""For each Chroma, the version of each index that was last synced. Its databases share one directory."""
+
+
 class Database:
     """One database of a Chroma instance."""
 
@@ -126,13 +155,21 @@ class Database:
         self.tenant = tenant
         self.name = name
         self.remote = isinstance(server, FastAPI)
+        self.child = client.child if isinstance(client, ServerClient) else None
+        self.had_temporaries = False
+        """Whether a list of the collections may include temporary ones."""
         self.directory = files_of(client)
         self.location = str(self.directory) if self.directory else None
         """The directory or the server's URL, without credentials."""
         if isinstance(server, FastAPI) and not self.directory:
             self.location = str(httpx.URL(server._api_url).copy_with(username=None, password=None))
         self.max_batch_size = server.get_max_batch_size()
-        self._synced: dict[str, tuple[int, int]] = {}
+        self._synced = _SYNCED.setdefault(server, {})
+
+    @property
+    def starts(self) -> int:
+        """How often Chroma is known to have started."""
+        return self.child.starts if self.child else 0
 
     def models(self) -> dict[str, Model]:
         """Return every collection by ID."""
@@ -145,6 +182,33 @@ class Database:
         model = Model(UUID(id), "", {}, None, None, None, self.tenant, self.name)
         return Collection(self.server, model, embedding_function=None)
 
+    def reserve_name(self) -> str:
+        """Return a name for a new collection that clients do not see."""
+        self.had_temporaries = True
+        return temporary_name()
+
+    def modify(self, id: str, **changes: Any) -> None:
+        self.server._modify(UUID(id), tenant=self.tenant, database=self.name, **changes)
+
+    def discard(self, id: str, name: str, may_load: bool = True) -> None:
+        """Delete a collection, including what Chroma 1.5.9 would leave behind.
+
+        That is its index files, and its metadata lists, which Chroma attaches to the records that come next.
+        Removing those makes Chroma load the collection.
+        """
+        directories = indexes(self.directory, id) if self.directory else []
+        for directory in directories:  # Without these files, Chroma can load a damaged collection.
+            for path in directory.glob("*"):
+                path.unlink()
+        if may_load:
+            with suppress(errors.ChromaError), convert_panics():
+                for _ in range(0, self.count(id), PAGE_RECORDS):
+                    self.collection(id).delete(self.select(id, limit=PAGE_RECORDS))
+        for directory in directories:
+            shutil.rmtree(directory, ignore_errors=True)
+        with suppress(errors.NotFoundError):
+            self.server.delete_collection(name, self.tenant, self.name)
+
     def is_reachable(self) -> bool:
         try:
             self.server.heartbeat()
@@ -152,30 +216,53 @@ class Database:
             return False
         return True
 
-    def is_full(self, error: Exception) -> bool:
+    def is_full(self, error: Exception | None = None) -> bool:
         """Return whether ``error`` may be due to a full disk, on which small writes can still succeed."""
         if any(symptom in str(error).lower() for symptom in ("disk is full", "no space left", "disk quota")):
             return True
         return self.directory is not None and shutil.disk_usage(self.directory).free < MIN_FREE_BYTES
 
+    def lacks_resources(self, id: str, error: Exception) -> bool:
+        """Return whether ``error`` may be due to a shortage that a small collection would not notice."""
+        symptoms = ("too many open files", "out of memory", "database is locked", "pool timed out")
+        if self.is_full(error) or any(symptom in str(error).lower() for symptom in symptoms):
+            return True
+        if not self.child or lacks_vectors(error):
+            return False
+        files = (path for index in indexes(self.child.directory, id) for path in index.glob("data_level0.bin"))
+        return sum(path.stat().st_size for path in files) > self.child.free_memory()
+
     @convert_panics()
-    def check_index(self, id: str) -> None:
-        """Raise if Chroma cannot read the collection's vector index."""
-        self.collection(id).get(limit=1, include=["embeddings"])
+    def check_health(self) -> None:
+        """Raise unless a new collection works. It is temporary, and the caller must have it discarded."""
+        id = str(self.server.create_collection(self.reserve_name(), tenant=self.tenant, database=self.name).id)
+        for operation in ("add", "upsert", "update"):
+            getattr(self.collection(id), operation)("probe", np.ones(1, np.float32))
+        self.check_index(id, 0)
+        self.collection(id).delete(["probe"])
+
+    @convert_panics()
+    def check_index(self, id: str, offset: int, limit: int = PAGE_RECORDS) -> None:
+        """Raise unless Chroma can read the vectors of a range of records, and search near them."""
+        vectors: Any = self.collection(id).get(limit=limit, offset=offset, include=["embeddings"])["embeddings"]
+        if len(vectors):
+            queries = np.asarray(vectors[:: len(vectors) // TEST_QUERIES + 1], np.float32)
+            self.collection(id).query(np.nan_to_num(queries), include=[])
 
     @convert_panics()
     def probe(self, id: str, operation: Operation) -> None:
         """Raise unless the collection accepts writes. This changes no records."""
         # Chroma queues a write before it finds a collection damaged, so retries would fill its disk.
-        self.check_index(id)
-        try:
-            # Deleting an unused ID exercises the storage, and an empty request the route and permissions.
-            self.collection(id).delete([unused_id()])
-            if operation != "delete":
-                getattr(self.server, f"_{operation}")(ids=[], embeddings=[], **self._target(id))
-        except Exception as error:
-            if not is_rejection(error) or isinstance(error, errors.NotFoundError):
-                raise
+        self.count(id)
+        for _ in range(PROBES):
+            try:
+                # Deleting an unused ID exercises the storage, and an empty request the route and permissions.
+                self.collection(id).delete([unused_id()])
+                if operation != "delete":
+                    getattr(self.server, f"_{operation}")(ids=[], embeddings=[], **self._target(id))
+            except Exception as error:
+                if not is_rejection(error) or isinstance(error, errors.NotFoundError):
+                    raise
 
     def pages(self, id: str, embeddings: bool = True) -> Iterator[Any]:
         """Yield the collection's records, as results of ``Collection.get``."""
@@ -244,10 +331,10 @@ class Database:
         if self.directory is None:
             return
         for name in filter(_is_uuid, os.listdir(self.directory)):
-            index = self.directory / name
             with suppress(FileNotFoundError, NotADirectoryError):
-                status = (index / "index_metadata.pickle").stat()
+                status = os.stat(f"{self.directory}/{name}/index_metadata.pickle")
                 if self._synced.get(name) != (version := (status.st_mtime_ns, status.st_size)):
+                    index = self.directory / name
                     for path in (*index.iterdir(), index):
                         sync_path(path)
                     self._synced[name] = version

@@ -24,6 +24,7 @@ FLOAT_TOLERANCE = 8
 VECTOR_TOLERANCE = 1e-5
 """Relative to a vector's length. The errors of different records are independent."""
 PROJECTIONS = 4
+DIFFERENT_EMBEDDINGS = "different embeddings"
 DIFFERENT_LISTS = "different metadata lists"
 
 
@@ -53,7 +54,7 @@ class Fingerprint(NamedTuple):
             return "different IDs, documents or metadata"
         if self.vectors is not None and expected.vectors is not None:
             if math.dist(self.vectors, expected.vectors) > VECTOR_TOLERANCE * math.sqrt(self.records):
-                return "different embeddings"
+                return DIFFERENT_EMBEDDINGS
         return DIFFERENT_LISTS if _Checksum.differ(self.lists, expected.lists) else None
 
     @classmethod

@@ -12,7 +12,7 @@ from chromadb.config import DEFAULT_TENANT
 from ...errors import RetryError
 from ...ingest import Ingest
 from .database import files_of
-from .original import all_databases
+from .files import all_databases
 from .streams import Stream, databases
 
 logger = logging.getLogger("stratalog")

@@ -15,13 +15,13 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any, NamedTuple
 
 import chromadb
 import httpx
 from chromadb.errors import ChromaError
 
 from .database import Database, check_client
+from .files import stamp
 from .fingerprint import Fingerprint
 
 logger = logging.getLogger("stratalog")
@@ -30,86 +30,6 @@ SILENCE_SECONDS = 30.0
 """How long the child may go without progress."""
 COPY_ATTEMPTS = 3
 COPY_CHUNK_BYTES = 16 << 20
-
-
-def stamp(directory: Path) -> list[int]:
-    """Return a value that changes with every write to an embedded database."""
-    status = (directory / "chroma.sqlite3").stat()
-    return [status.st_ino, status.st_size, status.st_mtime_ns]
-
-
-def versions(directory: Path) -> dict[str, str]:
-    """Return, by collection ID, a value that changes with every write to it, or nothing on failure.
-
-    Any read through Chroma would load the collection's index.
-    """
-    query = """
-        select collection, quote(applied.seq_id) || ' ' || quote(queued.seq_id) from segments
-        left join max_seq_id applied on id = segment_id
-        left join (select topic, max(seq_id) seq_id from embeddings_queue group by topic) queued
-            on substr(topic, -36) = collection
-        where scope = 'METADATA'
-    """
-    return dict(_select(directory, query))
-
-
-class QueuedWrite(NamedTuple):
-    """A write as Chroma has received it."""
-
-    id: str
-    operation: str
-    embedding: bytes
-    document: str | None
-
-
-def last_writes(directory: Path, after: int) -> dict[str, QueuedWrite]:
-    """Return, by collection ID, the newest write if it is later than the Unix second ``after``.
-
-    Chroma purges its queue, but keeps the newest entry of each collection.
-    """
-    query = f"""
-        select substr(topic, -36), id, operation, hex(vector), metadata from embeddings_queue
-        where seq_id in (select max(seq_id) from embeddings_queue group by topic)
-            and created_at > datetime({after}, 'unixepoch')
-    """
-    operations = ["add", "update", "upsert", "delete"]
-    return {
-        collection: QueuedWrite(
-            id, operations[code], bytes.fromhex(vector), json.loads(metadata or "{}").get("chroma:document")
-        )
-        for collection, id, code, vector, metadata in _select(directory, query)
-    }
-
-
-def all_databases(directory: Path) -> list[tuple[str, str | None, int]]:
-    """Return each database's tenant, name and whether it has collections. An empty tenant has no name."""
-    query = """
-        select tenants.id, name, databases.id in (select database_id from collections)
-        from tenants left join databases on tenant_id = tenants.id
-    """
-    return _select(directory, query)
-
-
-def uses_plugin(directory: Path) -> bool:
-    """Return whether the plug-in's trigger makes the database refuse writes."""
-    return bool(_select(directory, "select 1 from sqlite_master where name = 'stratalog_has_the_log'"))
-
-
-def _select(directory: Path, query: str) -> list[Any]:
-    """Return rows from the tables of Chroma 1.5.9, or none on failure.
-
-    This uses a child process, because closing the file here would release SQLite's locks.
-    """
-    program = (
-        "import json, sqlite3, sys; "
-        "print(json.dumps(sqlite3.connect(sys.argv[1], uri=True).execute(sys.argv[2]).fetchall()))"
-    )
-    uri = f"{(directory / 'chroma.sqlite3').absolute().as_uri()}?mode=ro"
-    with suppress(OSError, ValueError, subprocess.SubprocessError):
-        command = [sys.executable, "-I", "-S", "-c", program, uri, query]
-        output = subprocess.check_output(command, stderr=subprocess.DEVNULL, timeout=SILENCE_SECONDS)
-        return list(json.loads(output))
-    return []
 
 
 def is_serving(url: str) -> bool:
@@ -121,8 +41,10 @@ def is_serving(url: str) -> bool:
     return True
 
 
-def inspect(location: str, tenant: str, database: str) -> dict[str, tuple[str, Fingerprint | None]] | None:
-    """Return the name of each collection by ID, with its fingerprint if it is readable.
+def inspect(
+    location: str, tenant: str, database: str, *damaged: str
+) -> dict[str, tuple[str, Fingerprint | None]] | None:
+    """Return the name of each collection by ID, with its fingerprint unless it is ``damaged`` or unreadable.
 
     Returns ``None`` if the database cannot be opened. Failures are logged.
     """
@@ -130,7 +52,7 @@ def inspect(location: str, tenant: str, database: str) -> dict[str, tuple[str, F
         output, errors = Path(scratch, "output"), Path(scratch, "errors")
         program = f"import sys; from {__name__} import _main; _main(*sys.argv[1:])"
         # Without -P, a file such as `random.py` in the working directory would be imported.
-        command = [sys.executable, "-P", "-c", program, location, tenant, database, scratch]
+        command = [sys.executable, "-P", "-c", program, location, tenant, database, scratch, *damaged]
         environment = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path), "ANONYMIZED_TELEMETRY": "False"}
         with output.open("wb") as out, errors.open("wb") as err, suppress(OSError):
             child = subprocess.Popen(
@@ -148,12 +70,12 @@ def inspect(location: str, tenant: str, database: str) -> dict[str, tuple[str, F
         reason = (errors.read_text(errors="replace").splitlines() or ["Chroma did not respond"])[-1]
     names, fingerprints = (lines[0], lines[1:]) if lines else (None, [])
     found = {id: Fingerprint(*fields) for line in fingerprints for id, fields in line.items()}
-    if names is None or len(found) < len(names):
+    if names is None or names.keys() - {*found, *damaged}:
         logger.warning("could not check all of %s for writes that bypassed the log: %s", location, reason)
     return None if names is None else {id: (name, found.get(id)) for id, name in names.items()}
 
 
-def _main(location: str, tenant: str, name: str, scratch: str) -> None:
+def _main(location: str, tenant: str, name: str, scratch: str, *damaged: str) -> None:
     """Print the names of the collections and then each fingerprint. Empty lines report progress."""
     if os.path.isabs(location):
         copy = Path(scratch, "chroma")
@@ -164,7 +86,7 @@ def _main(location: str, tenant: str, name: str, scratch: str) -> None:
     database = Database(check_client(client), tenant, name)
     models = database.models()
     print(json.dumps({id: model.name for id, model in models.items()}), flush=True)
-    for id in models:
+    for id in models.keys() - damaged:
         try:
             print(json.dumps({id: Fingerprint.of(database, id, _report_progress)}), flush=True)
         except ChromaError as error:

@@ -85,10 +85,12 @@ class OwnedProgress(Progress):
         return unlocked
 
     def save(self, **changes: Any) -> None:
-        """Append the state with ``changes``."""
+        """Append the state with ``changes``, unless the stream already ends with it."""
         with self._state_lock:
             state = self.state._replace(**changes)
             _, previous, offset = self._stream.positions()
+            if previous and state == self.state:
+                return
             self._stream.append_json(state._asdict())
             self.state = state
             self._state_lock.notify_all()

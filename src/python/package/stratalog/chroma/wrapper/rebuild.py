@@ -7,7 +7,7 @@ import logging
 import math
 import os
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, ExitStack
 from datetime import datetime
 from typing import NamedTuple
@@ -289,7 +289,8 @@ class _Rebuild:
                 for write, error in replica.rejected:
                     self._reject(replay, write, error)
         self._ids = {key: replica.id for key, replica in replicas.items()}
-        self._verify(replay, replicas)
+        for problem in verify(database, catalog, replay, replicas):
+            self._incomplete(problem)
         if unchecked:
             self._warnings.append(
                 f"{sorted(name for name, key in names.items() if key in unchecked)} could not be compared "
@@ -336,7 +337,7 @@ class _Rebuild:
         message = f"Chroma rejected the write to {id!r} in collection {name!r} ({reason})"
         if write.seq_id in replay.in_history:
             self._warnings.append(message)
-        elif write.seq_id > replay.applied:
+        elif not replay.is_proven(key, write.seq_id):
             self._warnings.append(message)
             self._rejections.append((write, reason))
         elif self._lenient:
@@ -348,7 +349,8 @@ class _Rebuild:
     def _report_difference(self, key: str, difference: str) -> None:
         entries = self._catalog.entries
         name = entries[key].name
-        if difference == DIFFERENT_LISTS and any(entry.state != "live" for entry in entries.values()):
+        has_deletions = self._catalog.keys or any(entry.state != "live" for entry in entries.values())
+        if difference == DIFFERENT_LISTS and has_deletions:
             self._warnings.append(
                 f"collection {name!r} has {difference} in the original, probably because Chroma gave it "
                 "those of a deleted collection"
@@ -358,24 +360,32 @@ class _Rebuild:
                 f"collection {name!r} was changed outside the log: it has {difference}; {ADVICE}"
             )
 
-    def _verify(self, replay: Replay, replicas: dict[str, Replica]) -> None:
-        database = self._database
-        models = database.models()
-        for key, replica in replicas.items():
-            entry, found = replica.entry, Entry.of(models[replica.id])
-            fields = ("metadata", "configuration", "schema", "dimension")
-            pairs = {field: (getattr(found, field), getattr(entry, field)) for field in fields}
-            pairs["distance function"] = (database.measure_space(replica.id), self._catalog.space(key))
-            for field, (new, old) in pairs.items():
-                is_known = old and (new or field != "distance function")
-                if is_known and not _contains(new, old):
-                    self._incomplete(
-                        f"the {field} of collection {entry.name!r} would be {new} instead of {old}; use the "
-                        "original's version of Chroma, or pass allow_incomplete=True"
-                    )
-            if not replica.rejected:
-                if difference := Fingerprint.of(database, replica.id).difference(replay.fingerprint(key)):
-                    self._incomplete(
-                        f"the new collection {entry.name!r} differs from what was written: it has "
-                        f"{difference}; rebuild into a new directory or server that nothing else writes to"
-                    )
+
+def verify(
+    database: Database,
+    catalog: Catalog,
+    replay: Replay,
+    replicas: dict[str, Replica],
+    on_page: Callable[[], object] = lambda: None,
+) -> Iterator[str]:
+    """Describe each way in which the replicas differ from their history."""
+    models = database.models()
+    for key, replica in replicas.items():
+        entry, found, name = replica.entry, Entry.of(models[replica.id]), catalog.entries[key].name
+        fields = ("metadata", "configuration", "schema", "dimension")
+        pairs = {field: (getattr(found, field), getattr(entry, field)) for field in fields}
+        pairs["distance function"] = (database.measure_space(replica.id), catalog.space(key))
+        for field, (new, old) in pairs.items():
+            is_known = old and (new or field != "distance function")
+            if is_known and not _contains(new, old):
+                yield (
+                    f"the {field} of collection {name!r} would be {new} instead of {old}; use the "
+                    "original's version of Chroma, or pass allow_incomplete=True"
+                )
+        if not replica.rejected:
+            fingerprint = Fingerprint.of_pages(database.pages(replica.id), on_page)
+            if difference := fingerprint.difference(replay.fingerprint(key)):
+                yield (
+                    f"the new collection {name!r} differs from what was written: it has "
+                    f"{difference}; rebuild into a new directory or server that nothing else writes to"
+                )

@@ -16,6 +16,7 @@ from .catalog import Base, Catalog, Folded
 from .database import Database, check_client
 from .dead_letters import DeadLetters
 from .fingerprint import Fingerprint
+from .progress import Progress
 from .replica import FilterIndex
 from .streams import Stream, Streams, split_id
 from .survey import Expectation
@@ -56,14 +57,15 @@ class Replay(ExitStack):
     def __init__(self, streams: Streams, catalog: Catalog, sources: dict[str, Source], applied: int) -> None:
         super().__init__()
         self.sources = sources
-        self.applied = applied
-        letters = DeadLetters(streams.dead_letters, Catalog(streams))
+        latest = Catalog(streams)
+        ids = latest.generations[Progress(streams.progress).state.generation]["ids"]
+        quarantines = {key: latest.quarantines.get(ids.get(key, key)) for key in sources}
+        self._applied = {key: found["applied"] if found else applied for key, found in quarantines.items()}
+        letters = DeadLetters(streams.dead_letters, latest)
         self.in_history = {letter.seq_id: letter.in_history for letter in letters}
         """For each dead letter's SeqId, whether the write still counts."""
         self.differences: dict[str, str] = {}
         """How the original differed from its history, by key."""
-        self.repaired = {key for key, s in sources.items() if s.folded and s.folded["repaired"]}
-        """The collections that have received writes which the original could not apply."""
         self.rejected: list[tuple[Write, Exception]] = []
         """The filters that Chroma could not evaluate."""
         self.survivors = Survivors()
@@ -93,6 +95,10 @@ class Replay(ExitStack):
                     self.differences[expectation.key] = difference
         self._apply(position, end, on_progress)
 
+    def is_proven(self, key: str, seq_id: int) -> bool:
+        """Return whether the original has accepted a write."""
+        return seq_id <= self._applied[key] and seq_id not in self.in_history
+
     def fingerprint(self, key: str) -> Fingerprint:
         return Fingerprint.of_pages(self.survivors.results(key))
 
@@ -106,12 +112,10 @@ class Replay(ExitStack):
                 source = self.sources.get(key)
                 if source is None or seq_id <= source.start or not self.in_history.get(seq_id, True):
                     continue
-                if is_letter := seq_id in self.in_history:
-                    self.repaired.add(key)
                 if id is None:
                     self._delete_matches(key, Write.of(record), on_progress)
                 else:
-                    self.survivors.apply(key, Write.of(record), seq_id <= self.applied and not is_letter)
+                    self.survivors.apply(key, Write.of(record), self.is_proven(key, seq_id))
             on_progress(len(batch))
 
     def _delete_matches(self, key: str, write: Write, on_progress: Callable[[int], object]) -> None:
@@ -141,4 +145,4 @@ class Replay(ExitStack):
             return "been deleted"
         if source.folded and position < source.base["position"]:
             return source.folded["difference"]
-        return None if key in self.repaired else original.difference(self.fingerprint(key), margin)
+        return original.difference(self.fingerprint(key), margin)

@@ -15,8 +15,10 @@ from chromadb.errors import InternalError, NotFoundError
 from .catalog import Entry
 from .database import PAGE_RECORDS, Database, convert_panics, is_rejection, unused_id
 from .survivors import Survivors, Write
-from .triage import MIN_FAILURES, PROBES
 from .validation import MAX_VALUES
+
+MIN_FAILURES = 5
+"""How often a single write must fail, while its collection accepts others, before it is given up."""
 
 
 class _StoredSchema(NamedTuple):
@@ -66,13 +68,9 @@ class Replica:
 
     def delete(self) -> None:
         database, name = self._database, self.entry.name
-        # Chroma 1.5.9 would attach the collection's metadata lists to the records that are added next.
-        with suppress(Exception), convert_panics():  # The collection may be missing or damaged.
-            collection = database.collection(self.id)
-            for _ in range(0, collection.count(), PAGE_RECORDS):
-                collection.delete(collection.get(limit=PAGE_RECORDS, include=[])["ids"])
+        # The reply to its creation may have been lost.
         with suppress(NotFoundError):
-            database.server.delete_collection(name, database.tenant, database.name)
+            database.discard(str(database.server.get_collection(name, database.tenant, database.name).id), name)
         self.id = ""
 
     def _create(self) -> str:
@@ -88,7 +86,7 @@ class Replica:
                 configuration["embedding_function"] = cast(Any, DefaultEmbeddingFunction())
             model = database.server.create_collection(entry.name, schema, configuration, **scope)
             if entry.metadata:
-                database.server._modify(model.id, new_metadata=entry.metadata, **scope)
+                database.modify(str(model.id), new_metadata=entry.metadata)
         if entry.dimension:
             # Updating a missing record sets the dimension, which a collection keeps even when it is empty.
             database.collection(str(model.id)).update(unused_id(), np.ones(entry.dimension, np.float32))
@@ -133,8 +131,7 @@ class Replica:
             if is_rejection(failure):
                 break
             try:
-                for _ in range(PROBES):
-                    self._database.probe(self.id, writes[0].operation)
+                self._database.probe(self.id, writes[0].operation)
             except InternalError:
                 raise _Damaged(failure) from failure
         return failure

@@ -11,7 +11,7 @@ import threading
 from contextlib import ExitStack
 from dataclasses import replace
 from datetime import timedelta
-from functools import partialmethod
+from functools import partial, partialmethod
 from typing import Any
 from uuid import UUID
 
@@ -23,6 +23,7 @@ from chromadb.types import Collection as Model
 from ...errors import ClosedError
 from ...ingest import Ingest
 from ...records import Operation
+from .background import Background
 from .catalog import Catalog
 from .checkpoint import check_directory
 from .database import Database, files_of
@@ -50,6 +51,8 @@ class LoggedServer:
         self._sessions: dict[tuple[str, str], Session] = {}
         if directory := files_of(client):
             check_directory(directory, log, options.resync)
+        self.background = Background()
+        self._using_names = partial(self.background.names.entered, options.timeout)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(object.__getattribute__(self, "_server"), name)
@@ -61,7 +64,8 @@ class LoggedServer:
             with self._lock:
                 if (tenant, database) not in self._sessions:
                     target = Database(self._client, tenant, database)
-                    self._sessions[tenant, database] = Session(self._log, target, self._options_for(target))
+                    options = self._options_for(target)
+                    self._sessions[tenant, database] = Session(self._log, target, options, self.background)
         return self._sessions[tenant, database]
 
     def _options_for(self, database: Database) -> Options:
@@ -82,11 +86,11 @@ class LoggedServer:
                 streams = Streams.of(self._log, *scope)
                 newest = streams.writes.positions().newest
                 if Progress(streams.progress).state.position < newest:
-                    session = Session(self._log, Database(self._client, *scope), options)
-                    try:
+                    with ExitStack() as stack:
+                        stack.callback((background := Background()).stop)
+                        session = Session(self._log, Database(self._client, *scope), options, background)
+                        stack.callback(session.stop)
                         session.wait_for(newest)
-                    finally:
-                        session.stop()
             except Exception as error:
                 logger.warning("the writes to database %s/%s remain in the log: %r", *scope, error)
 
@@ -123,10 +127,11 @@ class LoggedServer:
     def _delete(self, *, collection_id: UUID, tenant: str, database: str, **selection: Any) -> Any:
         return {"deleted": self.session(tenant, database).delete(collection_id, **selection)}
 
-    def _read(self, method: str, **arguments: Any) -> Any:
+    def _read(self, method: str, *, collection_id: UUID, **arguments: Any) -> Any:
         session = self.session(arguments["tenant"], arguments["database"])
-        session.before_read(arguments["collection_id"], self._options.read_your_writes)
-        return getattr(self._server, method)(**arguments)
+        session.before_read(collection_id, self._options.read_your_writes)
+        read = getattr(self._server, method)
+        return session.read(collection_id, lambda id: read(collection_id=id, **arguments))
 
     _count = partialmethod(_read, "_count")
     _get = partialmethod(_read, "_get")
@@ -140,7 +145,10 @@ class LoggedServer:
             session.before_lookup()
         try:
             session.check()
-            model = getattr(self._server, method)(**arguments)
+            with self._using_names():
+                if "collection_id" in arguments:
+                    arguments["collection_id"] = session.locate(arguments["collection_id"])
+                model = getattr(self._server, method)(**arguments)
         except NotFoundError:
             session.not_found(arguments.get("name", ""))
             raise
@@ -161,28 +169,38 @@ class LoggedServer:
     ) -> list[Model]:
         session = self.session(tenant, database)
         session.before_lookup()
-        return list(map(session.track, self._server.list_collections(limit, offset, tenant, database)))
+        with self._using_names():
+            models = self._server.list_collections(limit, offset, tenant, database)
+            if session.database.had_temporaries:
+                models = session.models()[offset:][:limit]
+        return list(map(session.track, models))
+
+    def count_collections(self, *, tenant: str, database: str) -> int:
+        session = self.session(tenant, database)
+        count = self._server.count_collections(tenant, database)
+        return len(session.models()) if session.database.had_temporaries else count
 
     def _fork(self, **arguments: Any) -> Model:
         session = self.session(arguments["tenant"], arguments["database"])
         session.before_read(arguments["collection_id"], wait=True)
-        return session.track(self._server._fork(**arguments))
+        return session.track(self._read("_fork", **arguments))
 
-    def _modify(self, **arguments: Any) -> None:
+    def _modify(self, *, id: UUID, **arguments: Any) -> None:
         session = self.session(arguments["tenant"], arguments["database"])
-        with session.paused():
-            self._server._modify(**arguments)
-            session.describe(arguments["id"])
+        with self._using_names(), session.paused():
+            self._server._modify(id=session.locate(id), **arguments)
+            session.describe(id)
 
     def delete_collection(self, *, name: str, tenant: str, database: str) -> None:
         session = self.session(tenant, database)
         # Without the pause, the name could pass to another collection between the lookup and the deletion.
-        with session.paused(), session.deleting([self._server.get_collection(name, tenant, database)]):
-            self._server.delete_collection(name, tenant, database)
+        with self._using_names(), session.paused():
+            with session.deleting([self._server.get_collection(name, tenant, database)]):
+                self._server.delete_collection(name, tenant, database)
 
     def reset(self) -> bool:
-        with ExitStack() as stack:
+        with self._using_names(), ExitStack() as stack:
             for scope in list(self._sessions):
                 session = self.session(*scope)
-                stack.enter_context(session.deleting(session.database.models().values()))
+                stack.enter_context(session.deleting(session.models()))
             return self._server.reset()

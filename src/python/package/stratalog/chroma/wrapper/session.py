@@ -8,31 +8,37 @@ import math
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from copy import deepcopy
-from typing import Any
+from typing import Any, TypeVar
 from uuid import UUID
 
 import httpx
 from chromadb import errors as chroma
 from chromadb.types import Collection as Model
 
-from ...errors import ClosedError, Error, InvalidArgumentError, OffsetConflictError, RetryError
+from ...errors import ClosedError, ConflictError, Error, InvalidArgumentError, OffsetConflictError, RetryError
 from ...ingest import Ingest
 from ...records import OperationRecord
 from .applier import Applier
+from .background import POLL_SECONDS, Background
 from .binding import Binding
 from .catalog import Catalog, Entry
-from .database import Database
+from .database import Database, lacks_vectors
 from .dead_letters import DeadLetters
 from .options import Options
 from .progress import OwnedProgress
+from .repair import Repairer
 from .streams import Streams
 from .survey import Surveyor
+from .triage import FAILURES, Triage
 from .validation import count_clauses, to_records
 from .window import Folder
 
 logger = logging.getLogger("stratalog")
+
+T = TypeVar("T")
 
 ABANDON_SECONDS = 1.0
 """How long a server gets to finish or abandon the last request of a process that died."""
@@ -44,14 +50,20 @@ MAX_SEEN_FIELDS = 10_000
 MAX_DELETE_BATCH = 100_000
 MAX_DEFERRED_CLAUSES = 100
 """Chroma fails on very large filters, or overflows its stack, which a logged one would do on every start."""
+NO_HISTORY = (
+    "The log has no history of it, which `--history` would have kept. Delete the collection and add its "
+    "records again, or restore its files from a backup and run `stratalog-chroma repair`"
+)
 
 
 class Session:
     """Appends writes, waits for them to be applied, and keeps the catalog up to date."""
 
-    def __init__(self, log: Ingest, database: Database, options: Options) -> None:
+    def __init__(self, log: Ingest, database: Database, options: Options, background: Background) -> None:
         self.database = database
-        self._draining = False
+        self._draining = self._drained = False
+        self._uncopied: set[str] = set()
+        """The collections whose copy has failed, which each attempt would leave a part of in the log."""
         self._options = options
         self._streams = streams = Streams.of(log, database.tenant, database.name)
         self._progress = OwnedProgress(streams.progress)
@@ -63,9 +75,12 @@ class Session:
             raise InvalidArgumentError("an in-memory Chroma stores nothing durably; pass history=True")
         for stream in streams:
             stream.protect()
-        self._binding = Binding(database, self._catalog, self._progress, options)
-        self._binding.check()
-        self._surveyor = Surveyor(streams, database, self._catalog, self._progress, self._binding)
+        present = database.models()
+        self._binding = Binding(database, present, self._catalog, self._progress, options)
+        parts = database, self._catalog, self._progress, self._binding
+        self._repairer = Repairer(streams, *parts, background)
+        self._triage = Triage(*parts, background, self._repairer.resume)
+        self._surveyor = Surveyor(streams, *parts, self._triage)
         self.dead_letters = DeadLetters(streams.dead_letters, self._catalog)
         self._lock = threading.Lock()
         self._opened_at = self._newest = self.newest()
@@ -77,18 +92,22 @@ class Session:
         self._waiting = 0
         """The number of records whose writers are in ``_keep_pace``."""
         self._stalled_at: int | None = None
-        self._applier = Applier(
-            streams, database, self._catalog, self._progress, self._binding, self.dead_letters, options
-        )
+        self._applier = Applier(streams, *parts, self.dead_letters, self._triage, options)
+        if database.had_temporaries:
+            self._repairer.rename()
         if history and self._catalog.history and not options.resync:
             self._surveyor.check()
-        self._folder = Folder(streams, self._catalog)
+        self._folder = Folder(streams, self._catalog, background)
         self._applier.start()
         try:
             if options.history is not None:
                 self._catalog.set_window(None if isinstance(history, bool) else history.total_seconds())
-            self._reconcile(options.resync, None if options.history is None else bool(history))
-            self._folder.start()
+            if options.resync:
+                self.wait_for(self.newest())
+            models = self._binding.models(None if options.resync else present)
+            self._reconcile(models, options.resync, None if options.history is None else bool(history))
+            self._repairer.start()
+            self._folder.schedule()
         except BaseException:
             self.stop()
             raise
@@ -116,6 +135,8 @@ class Session:
         if entry is None or entry.state == "deleted":
             raise chroma.NotFoundError(f"Collection [{id}] does not exist.")
         self._applier.check_collection(key)
+        self._check_repairable(key)
+        self._triage.note_use(key)
         self._wait_for_room(len(records), deadline)
         embeddings = (record.get("embedding") for record in records)
         if (embedding := next((vector for vector in embeddings if vector is not None), None)) is not None:
@@ -138,6 +159,9 @@ class Session:
             # If the wait fails, the write is durable all the same.
             with suppress(Error):
                 self._keep_pace(seq_id, len(records), deadline)
+            deadline = min(deadline, time.monotonic() + STALL_SECONDS)
+            while self._repairer.is_outrun(key) and time.monotonic() < deadline:
+                time.sleep(POLL_SECONDS)
         finally:
             with self._lock:
                 self._last_write[key] = max(self._last_write.get(key, 0), seq_id)
@@ -153,8 +177,11 @@ class Session:
         _, newest, next_offset = self._streams.writes.positions()
         try:
             # Half of the time is kept for storing the matches or the filter.
-            self.wait_for(newest, _remaining((time.monotonic() + deadline) / 2), retry=limit is not None)
-            matches = self.database.select(str(id), ids=ids, limit=limit, **filters)
+            halfway = (time.monotonic() + deadline) / 2
+            self.wait_for(newest, _remaining(halfway), retry=limit is not None)
+            if limit is None and (obstacle := self.obstacle(id)):
+                raise RetryError(obstacle)
+            matches = self.select(id, halfway, ids=ids, limit=limit, **filters)
         except Exception as error:
             # A filter with a limit cannot be deferred, because a replay would delete more records.
             if limit is not None or not (isinstance(error, Error) or self._is_outage(error)):
@@ -176,6 +203,81 @@ class Session:
     def has(self, id: UUID) -> bool:
         """Return whether the catalog has a collection, which may have been deleted. This does not block."""
         return self._binding.key(id) in self._catalog.entries
+
+    def identify(self, id: UUID) -> UUID:
+        """Return the ID by which clients know a collection. This does not block."""
+        return UUID(self._binding.key(id))
+
+    def locate(self, id: UUID) -> UUID:
+        """Return a collection's present ID in Chroma. This does not block."""
+        return UUID(self._binding.id(self._binding.key(id)))
+
+    def models(self) -> list[Model]:
+        """Return the collections that clients see, with their IDs in Chroma."""
+        return list(self._binding.models().values())
+
+    def is_hidden(self, id: object, name: str) -> bool:
+        """Return whether clients must not see one of Chroma's collections. This does not block."""
+        return self._binding.is_hidden(id, name)
+
+    def obstacle(self, id: UUID, failed_at: float = -math.inf) -> str | None:
+        """Return what a read has to wait for, or raise if that is in vain. This does not block."""
+        if (entry := self._catalog.entries.get(key := self._binding.key(id))) and entry.state != "deleted":
+            if self._triage.is_suspected(key, failed_at):
+                return f"{self._binding.label(key)} is being examined, because Chroma has failed to read it"
+            if self._binding.quarantine(key):
+                self._check_repairable(key)
+                return f"{self._binding.label(key)} is damaged and is being repaired"
+            self._triage.note_use(key)
+        return None
+
+    def report(self, id: UUID, error: Exception) -> None:
+        """Have a collection examined after a failed read, or raise a better error. This does not block."""
+        if (key := self._binding.key(id)) in self._catalog.entries:
+            if lacks_vectors(error) and not self._catalog.has_history(key):
+                label = self._binding.label(key)
+                raise chroma.InternalError(f"{error}. If this persists, {label} is damaged. {NO_HISTORY}")
+            self._triage.report(key, error)
+
+    def read(self, id: UUID, function: Callable[[UUID], T], deadline: float = math.inf) -> T:
+        """Call ``function`` with a collection's ID in Chroma, and again if a repair changes that meanwhile."""
+        deadline = min(deadline, time.monotonic() + self._options.timeout)
+        while True:
+            self._wait_until_readable(id, deadline)
+            try:
+                result = function(target := self.locate(id))
+                if self.locate(id) == target:
+                    return result
+            except (*FAILURES, chroma.NotFoundError) as error:
+                if isinstance(error, FAILURES):
+                    self.report(id, error)
+                    if isinstance(error, chroma.InternalError) or self.database.child:
+                        self._wait_until_readable(id, deadline, failed_at=time.monotonic())
+                if self.locate(id) == target:
+                    raise
+
+    def select(self, id: UUID, deadline: float, **selection: Any) -> list[str]:
+        return self.read(id, lambda target: self.database.select(str(target), **selection), deadline)
+
+    def repair(self, name: str) -> Future[None]:
+        """Start to rebuild a collection. Without history, end its quarantine if it works again."""
+        if not (model := self.lookup(name)):
+            raise chroma.NotFoundError(f"Collection [{name}] does not exist")
+        if self._catalog.has_history(key := str(model.id)):
+            return self._repairer.request(key)
+        if not self._binding.quarantine(key):
+            raise InvalidArgumentError(f"{self._binding.label(key)} has no history to repair it from")
+        with self.paused():
+            self._catalog.set_quarantine(self._binding.id(key), None)
+            self._triage.examine(key, self._triage.sample)
+        self._check_repairable(key)
+        self.track(model)
+        (result := Future[None]()).set_result(None)
+        return result
+
+    def totals(self) -> dict[str, int]:
+        counts = {"backlog": self.backlog(), "dead_letters": len(self.dead_letters)}
+        return {**counts, "quarantined": len(self._binding.quarantined()), **self._repairer.totals}
 
     def dimension(self, id: UUID) -> int | None:
         return self._catalog.entries[self._binding.key(id)].dimension
@@ -214,32 +316,41 @@ class Session:
             self._wait(seq_id, is_applied, timeout)
         self._binding.check()
 
+    def flush(self, timeout: float | None) -> None:
+        """Wait until Chroma has every write, including those that only a repair can apply."""
+        started = time.monotonic()
+        self.wait_for(self.newest(), timeout)
+        deadline = time.monotonic() + self._options.timeout if timeout is None else started + timeout
+        for key in filter(self._catalog.has_history, self._binding.quarantined()):
+            self._wait_until_readable(UUID(key), deadline)
+
     def check(self) -> None:
         """Raise if the log belongs to another database."""
         self._binding.check()
 
     def track(self, model: Model) -> Model:
-        """Add a collection that Chroma returned to the catalog, if it is new."""
+        """Add a collection that Chroma returned to the catalog if it is new, and return it for a client."""
         key = self._binding.key(model.id)
         if key not in self._catalog.entries:
             self._binding.check()
             self.database.sync()  # The collection must be as durable as the writes that follow.
             self._catalog.add(key, model)
             self._binding.verified = True
-        if self._catalog.history and self._catalog.entries[key].base is None:
+        if self._catalog.history and self._catalog.entries[key].base is None and key not in self._uncopied:
             try:
-                self._applier.copy(key)
+                self._triage.read(key, lambda _: self._applier.copy(key))
             except chroma.InternalError as error:
+                if lacks_vectors(error):
+                    self._uncopied.add(key)
                 logger.error("collection %r is unreadable, so it has no history: %s", model.name, error)
-        return model
+        return model.model_copy(update={"id": UUID(key)})
 
     def lookup(self, name: str) -> Model | None:
         """Find a collection without contacting Chroma."""
         for key, entry in reversed(self._catalog.existing().items()):
             if entry.name == name:
                 description = deepcopy((entry.configuration, entry.schema, entry.metadata, entry.dimension))
-                id = UUID(self._binding.id(key))
-                return Model(id, name, *description, self.database.tenant, self.database.name)
+                return Model(UUID(key), name, *description, self.database.tenant, self.database.name)
         return None
 
     def not_found(self, name: str) -> None:
@@ -293,8 +404,13 @@ class Session:
     def drain(self, timeout: float | None) -> None:
         """Apply the backlog before closing."""
         self._draining = True
-        deadline = time.monotonic() + (math.inf if timeout is None else timeout)
-        self.wait_for(self.newest(), timeout)
+        self.flush(timeout)
+        self._drained = True
+
+    def conclude(self, deadline: float) -> None:
+        """After a successful ``drain``, leave the log as the next owner needs it. No repair may be running."""
+        if not self._drained:
+            return
         position = self._progress.state.position
         if self._catalog.history:
             self._survey(deadline)
@@ -310,7 +426,6 @@ class Session:
         return not self.database.remote or self._progress.wait_unlocked(timeout)
 
     def stop(self) -> None:
-        self._folder.stop()
         self._applier.stop()
 
     def _was_interrupted(self) -> bool:
@@ -318,14 +433,12 @@ class Session:
         state, entries = self._progress.state, self._catalog.entries.values()
         return state.sent > state.position or any(entry.state == "deleting" for entry in entries)
 
-    def _reconcile(self, resync: bool = False, history: bool | None = None) -> None:
+    def _reconcile(self, models: dict[str, Model], resync: bool = False, history: bool | None = None) -> None:
         """Record the changes to collections that a crash interrupted, or that bypassed the log."""
         catalog = self._catalog
-        if resync:
-            self.wait_for(self.newest())
         if resync or history not in (None, catalog.history):
             self._surveyor.forget()
-        known, models = catalog.existing(), self._binding.models()
+        known = catalog.existing()
         for key, entry in known.items():
             if key not in models and resync:
                 catalog.update(key, lambda entry: entry._replace(state="deleted"))
@@ -334,42 +447,69 @@ class Session:
         # Every collection is listed before history starts, so an interrupted copy is known to be incomplete.
         for key, model in models.items():
             # The history of an unreadable collection is the only way to recover it.
-            replace = resync and (key not in known or self._is_readable(model))
+            replace = resync and (key not in known or self._can_be_copied(key))
             (catalog.reset if replace else catalog.add)(key, model)
         self._binding.check()
-        if history is not None:
-            copies = self._streams.copies.positions()
-            catalog.set_history(history)
-            if not history and copies.newest > copies.purged:
-                self._streams.copies.purge(copies.newest)
-            if not history and catalog.fold_seq_id:
-                for copy in self._streams.list_folded():
-                    self._streams.folded(*copy).delete()
+        if history:
+            catalog.set_history(True)
+        elif history is False:
+            self._end_history()
         for model in models.values():
             with suppress(chroma.NotFoundError):
                 self.track(model)
 
+    def _end_history(self) -> None:
+        with self._progress.lock():
+            for key in filter(self._catalog.has_history, self._binding.quarantined()):
+                raise ConflictError(
+                    f"{self._binding.label(key)} is damaged, and only the history has its records; keep the "
+                    "history until the collection is repaired or deleted"
+                )
+            self._catalog.set_history(False)
+        if (copies := self._streams.copies.positions()).newest > copies.purged:
+            self._streams.copies.purge(copies.newest)
+        for copy in self._streams.list_folded() if self._catalog.fold_seq_id else ():
+            self._streams.folded(*copy).delete()
+
     def _survey(self, deadline: float) -> None:
         """Record what Chroma contains, so that ``rebuild`` can tell whether the history is complete."""
         try:
-            self._reconcile()
-            for key, entry in self._catalog.existing().items():
-                # Chroma drops an old collection's settings after a change of its configuration.
-                if entry.legacy or key in self._catalog.spaces:
-                    self._applier.measure(key)
+            # Only the log can reach a child process.
+            if not self.database.child or self.newest() > self._opened_at:
+                self._reconcile(self._binding.models())
+                for key, entry in self._catalog.existing().items():
+                    # Chroma drops an old collection's settings after a change of its configuration.
+                    if entry.legacy or key in self._catalog.spaces:
+                        self._applier.measure(key)
             self._surveyor.record(deadline)
-        except Error:
-            raise
         except Exception as error:  # Chroma has every write, so an outage now is not a failure.
+            if isinstance(error, Error) and not isinstance(error, ClosedError):
+                raise
             logger.warning("could not check for writes that bypassed the log: %r", error)
 
-    def _is_readable(self, model: Model) -> bool:
-        try:
-            self.database.check_index(str(model.id))
-        except chroma.InternalError as error:
-            logger.error("collection %r is unreadable, so it keeps its history: %s", model.name, error)
-            return False
-        return True
+    def _can_be_copied(self, key: str) -> bool:
+        if not self._catalog.has_history(key):
+            return True
+        return self._triage.read(key, lambda id: sum(1 for _ in self.database.pages(id))) is not None
+
+    def _check_repairable(self, key: str) -> None:
+        """Raise if a collection is quarantined, and no repair is coming."""
+        if quarantine := self._binding.quarantine(key):
+            damage = f"The {self._binding.label(key)} is damaged ({quarantine['reason']})"
+            if not self._catalog.has_history(key):
+                raise chroma.InternalError(f"{damage}. {NO_HISTORY}")
+            if error := self._repairer.abandoned.get(key):
+                raise chroma.InternalError(
+                    f"{damage}, and its repair failed ({error}). The log has its records. Try again with "
+                    "`stratalog-chroma repair`, use `stratalog-chroma rebuild`, or delete the collection"
+                )
+
+    def _wait_until_readable(self, id: UUID, deadline: float, failed_at: float = -math.inf) -> None:
+        while obstacle := self.obstacle(id, failed_at):
+            if time.monotonic() >= deadline:
+                raise RetryError(obstacle)
+            if self._applier.closing.wait(POLL_SECONDS):
+                raise ClosedError("the client was closed")
 
     def _is_outage(self, error: Exception) -> bool:
         return isinstance(error, httpx.ConnectError) or not self.database.is_reachable()

@@ -22,18 +22,18 @@ from ...errors import ConflictError, PurgedError
 from .binding import Binding
 from .catalog import Catalog
 from .checkpoint import Checkpoint
-from .database import Database
+from .database import Database, is_temporary
+from .files import stamp, versions
 from .fingerprint import Fingerprint
-from .original import inspect, is_serving, stamp, versions
+from .original import inspect, is_serving
 from .progress import Progress, State
 from .streams import Stream, Streams, identify_files, split_id
+from .triage import Triage
 
 logger = logging.getLogger("stratalog")
 
 MAX_OPEN_SCAN = 20_000
 """Opening reads at most this many records, and only counts the rest. ``rebuild`` compares them all."""
-CLOCK_TICK_SECONDS = 0.02
-"""Exceeds the granularity of file times on Linux."""
 
 ADVICE = (
     "wrap the original database with resync=True to accept its contents, or rebuild with "
@@ -88,6 +88,16 @@ class Expectation(NamedTuple):
     fingerprint: Fingerprint | None
     margin: float = 0
     """By how many records the size may differ."""
+
+
+def observe(
+    database: Database, key: str, id: str, streams: Streams, on_page: Callable[[], object]
+) -> Expectation:
+    """Read a collection while the log is being applied to it."""
+    progress = Progress(streams.progress)
+    state, fingerprint = progress.state, Fingerprint.of(database, id, on_page)
+    margin = _uncertainty(state, streams.writes, progress).get(key, 0)
+    return Expectation(state.position, key, Fingerprint(fingerprint.records) if margin else fingerprint, margin)
 
 
 class Evidence:
@@ -163,7 +173,8 @@ class Evidence:
         catalog = Catalog(self._streams)
         ids = catalog.generations[self._state.generation]["ids"]
         keys = {ids.get(key, key): key for key, entry in catalog.existing().items() if entry.base is not None}
-        if not catalog.history or (found := inspect(location, target.tenant, target.name)) is None:
+        damaged = catalog.quarantines
+        if not catalog.history or (found := inspect(location, target.tenant, target.name, *damaged)) is None:
             return
         if keys and found.keys().isdisjoint(keys) and not os.path.isabs(location):
             return  # The address now belongs to another database.
@@ -174,13 +185,16 @@ class Evidence:
             return  # The survey took longer than the history's window.
         self._current = []
         for id, key in keys.items():
+            if id != ids.get(key, key) or id in catalog.quarantines:
+                continue  # It no longer follows the log.
             if key in live and id not in found:
                 self._current.append(Expectation(position, key, None))
             elif key in live and (fingerprint := found[id][1]):
                 if margin := margins.get(key, 0):
                     fingerprint = Fingerprint(fingerprint.records)
                 self._current.append(Expectation(position, key, fingerprint, margin))
-        known = {ids.get(key, key) for key in catalog.entries}
+        known = {ids.get(key, key) for key in catalog.entries} | catalog.keys.keys()
+        known |= {id for id, (name, _) in found.items() if is_temporary(name)}
         # An empty collection may be one whose creation through the log is unfinished.
         self._unknown = [
             name for id, (name, value) in found.items() if id not in known and (not value or value.records)
@@ -191,13 +205,20 @@ class Surveyor:
     """Surveys the database of a wrapped client."""
 
     def __init__(
-        self, streams: Streams, database: Database, catalog: Catalog, progress: Progress, binding: Binding
+        self,
+        streams: Streams,
+        database: Database,
+        catalog: Catalog,
+        progress: Progress,
+        binding: Binding,
+        triage: Triage,
     ) -> None:
         self._streams = streams
         self._database = database
         self._catalog = catalog
         self._progress = progress
         self._binding = binding
+        self._triage = triage
 
     def record(self, deadline: float) -> None:
         """Store a survey of the collections that can be read before the monotonic time ``deadline``."""
@@ -209,7 +230,6 @@ class Surveyor:
         state, version = self._progress.refresh(), None
         if self._database.directory:
             version = stamp(self._database.directory)
-            time.sleep(CLOCK_TICK_SECONDS)  # Any write that the survey misses then has a later time.
         keys = [key for key, entry in self._catalog.existing().items() if entry.base is not None]
         current = self._versions()
         found = self._take(keys, state, current, lambda id: Fingerprint.of(self._database, id, check_time))
@@ -252,26 +272,28 @@ class Surveyor:
     def _take(
         self, keys: list[str], state: State, current: dict[str, str], fingerprint: Callable[[str], Fingerprint]
     ) -> dict[str, Fingerprint | None]:
-        present = self._binding.models()
+        present = current or self._database.models()
         found: dict[str, Fingerprint | None] = {}
         last = self._latest() or Survey(0, 0, {})
         for key in keys:
             id, known = self._binding.id(key), last.collections.get(key)
             try:
-                if key not in present:
+                if id not in present:
                     found[key] = None
                 elif known and known.vectors and id in current and current[id] == last.versions.get(id):
                     found[key] = known
-                else:
-                    found[key] = fingerprint(id)
+                elif value := self._triage.read(key, fingerprint):
+                    found[key] = value
             except (ChromaError, TimeoutError) as error:
                 name = self._catalog.entries[key].name
                 logger.warning("could not check collection %r for writes outside the log: %s", name, error)
         settled = _live(self._catalog) - _uncertainty(state, self._streams.writes, self._progress).keys()
+        settled.difference_update(self._binding.quarantined())
         return {key: value for key, value in found.items() if key in settled}
 
     def _versions(self) -> dict[str, str]:
-        return versions(self._database.directory) if self._database.directory else {}
+        found = versions(self._database.directory) if self._database.directory else {}
+        return {id: found[id] for id in map(self._binding.id, self._catalog.existing()) if id in found}
 
     def _latest(self) -> Survey | None:
         stream = self._streams.surveys

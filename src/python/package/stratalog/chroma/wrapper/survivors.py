@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pickle
 import sqlite3
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any, NamedTuple
 
 from ..._native import LogRecord
@@ -43,21 +43,36 @@ class Write(NamedTuple):
         return cls(*(getattr(record, field) for field in cls._fields))
 
     def merged(self, later: Write) -> Write:
-        """Return an ``add`` of this record as ``later`` leaves it. ``None`` removes a metadata key."""
-        values = {DOCUMENT_KEY: self.document, URI_KEY: self.uri}
-        values |= (self.metadata or {}) | (later.metadata or {})
-        fields = {DOCUMENT_KEY: later.document, URI_KEY: later.uri}
-        values |= {key: value for key, value in fields.items() if value is not None}
-        document, uri = (values.pop(key) if isinstance(values[key], str) else None for key in fields)
-        return Write(
-            later.seq_id,
-            self.id,
-            "add",
-            self.embedding if later.embedding is None else later.embedding,
-            document,
-            uri,
-            {key: value for key, value in values.items() if value is not None} or None,
-        )
+        """Combine this ``add`` or ``update`` with a later change. ``None`` removes a metadata key."""
+        values = self._values() | later._values()
+        fields = (DOCUMENT_KEY, URI_KEY)
+        document, uri = (values.pop(key) if isinstance(values.get(key), str) else None for key in fields)
+        if self.operation == "add":
+            values = {key: value for key, value in values.items() if value is not None}
+        embedding = self.embedding if later.embedding is None else later.embedding
+        return Write(later.seq_id, self.id, self.operation, embedding, document, uri, values or None)
+
+    def _values(self) -> dict[str, Any]:
+        fields = {DOCUMENT_KEY: self.document, URI_KEY: self.uri}
+        return (self.metadata or {}) | {key: value for key, value in fields.items() if value is not None}
+
+
+def coalesce(writes: Iterable[Write], present: set[str]) -> list[list[Write]]:
+    """Return up to four requests with the effect of ``writes``, given the IDs that are ``present``."""
+    deletes: dict[str, Write] = {}
+    changes: dict[str, Write] = {}
+    for write in writes:
+        id = write.id
+        exists = id in changes or (id in present and id not in deletes)
+        if write.operation == "delete":
+            changes.pop(id, None)
+            deletes[id] = write
+        elif write.operation != ("add" if exists else "update"):
+            changes[id] = changes.get(id, Write(0, id, "update" if exists else "add")).merged(write)
+    requests: dict[tuple[str, bool], list[Write]] = {}
+    for write in (*deletes.values(), *changes.values()):
+        requests.setdefault((write.operation, write.embedding is None), []).append(write)
+    return list(requests.values())
 
 
 class Survivors:

@@ -8,13 +8,13 @@ from __future__ import annotations
 
 import logging
 import math
-import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack
 
 from ...errors import ClosedError, InvalidArgumentError
 from ...records import OperationRecord
+from .background import Background
 from .catalog import Base, Catalog, Fold, Folded
 from .progress import Progress
 from .replay import Replay, find_sources
@@ -28,37 +28,38 @@ FOLDS_PER_WINDOW = 8
 """A fold copies each collection that has changed, so the history may exceed its window by this fraction."""
 MAX_CHECK_SECONDS = 60.0
 REST_FACTOR = 10
-"""After a fold, the thread rests for this many times as long as the fold took."""
+"""After a fold, the database rests for this many times as long as the fold took."""
 
 
 class Folder:
-    """Folds one database's history, in a thread and when the client closes."""
+    """Folds one database's history, in the background and when the client closes."""
 
-    def __init__(self, streams: Streams, catalog: Catalog) -> None:
+    def __init__(self, streams: Streams, catalog: Catalog, background: Background) -> None:
         self._streams = streams
         self._catalog = catalog
-        self._lock = threading.Lock()
-        self._stopped = threading.Event()
-        self._thread = threading.Thread(target=self._run, name="stratalog-fold", daemon=True)
+        self._background = background
 
-    def start(self) -> None:
-        if self._catalog.window:
-            self._thread.start()
-
-    def stop(self) -> None:
-        self._stopped.set()
-        if self._thread.is_alive():
-            self._thread.join()
+    def schedule(self, rest: float = 0) -> None:
+        if window := self._catalog.window:
+            interval = min(window / FOLDS_PER_WINDOW, MAX_CHECK_SECONDS)
+            self._background.maintenance.submit(self._run, max(interval, rest))
 
     def run_once(self, deadline: float = math.inf) -> None:
-        """Fold if that is due, giving up at the monotonic time ``deadline``. Failures are logged."""
+        """Fold if that is due, until the monotonic time ``deadline``. The background must have stopped."""
 
         def check(_: int) -> None:
-            if self._stopped.is_set() or time.monotonic() > deadline:
+            if time.monotonic() > deadline:
                 raise ClosedError("the client was closed")
 
-        timeout = min(max(deadline - time.monotonic(), 0), threading.TIMEOUT_MAX)
-        if not (window := self._catalog.window) or not self._lock.acquire(timeout=timeout):
+        self._fold_if_due(check)
+
+    def _run(self) -> None:
+        started = time.monotonic()
+        self._fold_if_due(lambda _: self._background.sleep())
+        self.schedule(REST_FACTOR * (time.monotonic() - started))
+
+    def _fold_if_due(self, check: Callable[[int], None]) -> None:
+        if not (window := self._catalog.window):
             return
         try:
             self._reclaim()
@@ -71,15 +72,6 @@ class Folder:
             pass
         except Exception as error:
             logger.warning("could not shorten the history in %s yet: %r", self._streams.writes.name, error)
-        finally:
-            self._lock.release()
-
-    def _run(self) -> None:
-        delay = interval = min((self._catalog.window or 0) / FOLDS_PER_WINDOW, MAX_CHECK_SECONDS)
-        while not self._stopped.wait(delay):
-            started = time.monotonic()
-            self.run_once()
-            delay = max(interval, REST_FACTOR * (time.monotonic() - started))
 
     def _fold(self, cutoff: float, check: Callable[[int], None]) -> None:
         streams = self._streams
@@ -107,7 +99,6 @@ class Folder:
                     origin=source.folded["origin"] if source.folded else source.base,
                     base=Base(position=end, after=0, last=last),
                     attempt=attempt,
-                    repaired=key in replay.repaired,
                     difference=replay.differences.get(key),
                 )
             undo.pop_all()
