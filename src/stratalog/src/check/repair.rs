@@ -512,7 +512,7 @@ fn copy_intact_records(
             cursor.seek(|header| header.first_seq >= expected_seq && header.next_seq() <= state.end)?;
         // SeqIds removed by compaction are not lost, unless there is corruption between the two frames.
         let lost_from = match &header {
-            Some(header) if cursor.position == position => header.lost_from(),
+            Some(header) if cursor.position == position => header.lost_from().max(expected_seq),
             // A compacted segment may continue with frames that belong to later segments.
             None if cursor.scanner.header_at(position)?.is_ok() => state.end,
             _ => expected_seq,

@@ -337,7 +337,7 @@ fn find_freed_ranges(
     let mut expected_seq = scan_base;
     let first = segments.partition_point(|(_, header)| header.base < scan_base);
     for (k, (name, header)) in segments.iter().enumerate().skip(first) {
-        durable = durable.max(header.durable_upto);
+        durable = durable.max(header.witnessed());
         let bound = segments.get(k + 1).map_or(u64::MAX, |(_, next)| next.base);
         let mut contiguous = checkpoint.is_none() || expected_seq == header.base;
         expected_seq = header.base;

@@ -95,6 +95,11 @@ impl SegmentHeader {
         Ok(header)
     }
 
+    /// Returns the highest SeqId that the header proves durable. A rewritten segment was synced as a whole.
+    pub(crate) fn witnessed(&self) -> u64 {
+        self.durable_upto.max(self.end.saturating_sub(1))
+    }
+
     /// Returns the end SeqId if the segment was rewritten.
     pub(crate) fn rewritten_end(&self) -> Option<u64> {
         self.rewritten.then_some(self.end)

@@ -167,7 +167,7 @@ impl<'a> LogScan<'a> {
         let checkpoints = self.result.checkpoints.iter().map(|file| file.checkpoint.durable());
         let headers = slots.iter().filter_map(|slot| match &slot.content {
             SlotContent::Segment(header) | SlotContent::CorruptHeader(_, Some(header)) => {
-                Some(header.durable_upto)
+                Some(header.witnessed())
             }
             _ => None,
         });

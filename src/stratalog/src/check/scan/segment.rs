@@ -322,7 +322,11 @@ impl<'a> SegmentScan<'a> {
     fn accept_frame(&mut self, frame: &CheckedFrame) -> Result<()> {
         let header = &frame.header;
         if header.first_seq > self.expected_seq {
-            let lost_from = if self.header.compacted { header.lost_from() } else { self.expected_seq };
+            let lost_from = if self.header.compacted {
+                header.lost_from().max(self.expected_seq)
+            } else {
+                self.expected_seq
+            };
             self.result.mark_compacted(self.expected_seq, lost_from);
             if lost_from < header.first_seq {
                 self.result.mark_lost(lost_from, header.first_seq);

@@ -163,7 +163,7 @@ impl<'a> Scan<'a> {
             // A header is synced before its file is renamed into place, so it is never partly written.
             let header = read_header(file.as_ref(), &name)?;
             check_identity(&header, self.files.log_id(header.log_id), base, &name)?;
-            self.replay.end.durable = self.replay.end.durable.max(header.durable_upto);
+            self.replay.end.durable = self.replay.end.durable.max(header.witnessed());
             let scanner = Scanner::new(file.as_ref(), &name, header.salt)?;
             let position = if index == first { start.position } else { DATA_START };
             let is_closed = start.clean && index == first;
@@ -457,7 +457,7 @@ pub(crate) fn look_ahead(
             LaterSegment::File(name, file) => {
                 let header = read_header(file.as_ref(), &name)?;
                 let mut scanner = Scanner::new(file.as_ref(), &name, header.salt)?;
-                if header.durable_upto >= expected_seq {
+                if header.witnessed() >= expected_seq {
                     Some(Witness::LaterHeader { file: name.clone() })
                 } else {
                     let frame = scanner.next_frame(DATA_START, is_witness)?;
@@ -579,7 +579,8 @@ impl LogEnd {
         self.next_seq = header.next_seq();
         // Use the last timestamp rather than the maximum, because the log's clock can be reset.
         self.last_micros = header.unix_micros;
-        if header.committed_when_written {
+        // A skip frame is written ahead of its group, and is replaced if that group fails.
+        if header.committed_when_written && header.kind != Kind::Skip {
             self.committed = self.committed.max(self.next_seq - 1);
         }
         if header.kind != Kind::Witness {
