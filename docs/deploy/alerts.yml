@@ -84,6 +84,13 @@ groups:
         annotations:
           summary: Chroma is ahead of a collection, which rejects pushes. Run stratalogd advance.
 
+      - alert: StratalogAwaitingPositions
+        expr: stratalog_awaiting_positions == 1
+        labels:
+          severity: critical
+        annotations:
+          summary: The log was restored, and rejects Chroma's pushes. Run stratalogd import-positions.
+
       - alert: StratalogManyProducers
         expr: stratalog_producers > 800000 and stratalog_segments
         for: 15m

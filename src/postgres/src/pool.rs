@@ -209,6 +209,7 @@ impl Pool {
 
     /// Connects to the primary. All hosts are tried concurrently, after a head start for `preferred`.
     async fn connect(&self, mut preferred: Option<usize>) -> Result<Session, Failure> {
+        let new_cluster_grace = NEW_CLUSTER_GRACE.min(self.request_timeout / 2);
         let hosts = 0..self.config.address.hosts.len();
         let (mut probes, mut pending, mut failures) = (JoinSet::new(), HashSet::new(), BTreeMap::new());
         while failures.len() < hosts.len() {
@@ -227,7 +228,7 @@ impl Pool {
                         let is_new =
                             self.state.lock().cluster.is_some_and(|last| last != session.timeline.cluster);
                         // This may be a deposed primary that has not noticed the failover yet.
-                        deadline = Instant::now() + if is_new { NEW_CLUSTER_GRACE } else { DISCOVERY_GRACE };
+                        deadline = Instant::now() + if is_new { new_cluster_grace } else { DISCOVERY_GRACE };
                         primaries.push((session, host));
                     }
                     Err(failure) => drop(failures.insert(host, failure)),
@@ -246,7 +247,11 @@ impl Pool {
             if let Some((session, host)) = primaries.into_iter().find(|(session, _)| session.is_reusable()) {
                 let mut state = self.state.lock();
                 (state.primary, state.last_failure) = (Some(host), None);
-                state.cluster = Some(session.timeline.cluster);
+                let cluster = session.timeline.cluster;
+                if let Some(previous) = state.cluster.replace(cluster).filter(|previous| *previous != cluster)
+                {
+                    self.config.timelines.lock().leave(previous);
+                }
                 state.opened += 1;
                 return Ok(session);
             }

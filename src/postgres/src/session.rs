@@ -59,7 +59,7 @@ pub(crate) struct ConnectConfig {
     pub(crate) allow_single_node: bool,
     /// Set when the log is opened. From then on, sessions verify that the database still holds this log.
     pub(crate) log_id: OnceLock<Uuid>,
-    timelines: Mutex<Timelines>,
+    pub(crate) timelines: Mutex<Timelines>,
     writer: OnceLock<Arc<Writer>>,
 }
 

@@ -28,4 +28,9 @@ impl Timelines {
         (*highest, self.current) = (timeline.number, timeline);
         true
     }
+
+    /// Deposes every server of a cluster, which lacks the writes that its successor has acknowledged.
+    pub(crate) fn leave(&mut self, cluster: i64) {
+        self.highest.insert(cluster, u32::MAX);
+    }
 }

@@ -22,6 +22,8 @@ const PREFIX: &str = "stratalog.chroma.";
 const REPORTED: &str = "stratalog.chroma.reported";
 /// Holds Chroma's position if it was past the end of the log, in which case pushes are rejected.
 const FENCE: &str = "stratalog.chroma.fence";
+/// Holds the first offset and the last turn of a doubtful [offer](crate::offers).
+const OFFERED: &str = "stratalog.chroma.offered";
 /// Holds a [`Deletion`].
 const DELETED: &str = "stratalog.chroma.deleted";
 /// The key of a [`Timer`] continues with its time, so that replicas do not overwrite each other's timers.
@@ -143,6 +145,14 @@ impl Markers {
             ingest.collection(self.id).cursor(FENCE_CURSOR).remove()?;
         }
         self.remove(ingest, FENCE)
+    }
+
+    /// Records a turn of the job that starts at `offset`. Returns `false` if a replica has already taken it.
+    pub(crate) fn claim_turn(&self, ingest: &Ingest, offset: LogOffset, turn: u64) -> Result<bool> {
+        if self.numbers(OFFERED).is_some_and(|[first, taken]| first == offset.0 && taken >= turn) {
+            return Ok(false);
+        }
+        ingest.collection(self.id).set_attribute(OFFERED, format!("{offset} {turn}")).map(|()| true)
     }
 
     pub(crate) fn timers(&self) -> impl Iterator<Item = Timer> {

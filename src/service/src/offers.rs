@@ -3,24 +3,33 @@
 //! The compactor asks every replica for work in each round, but sends a collection's job to the one replica that
 //! its member list assigns, dead or alive. After five failed jobs it gives up on the collection (Chroma 1.5.9,
 //! `rust/worker/src/compactor/scheduler.rs`). Replicas cannot see that list. Each therefore offers in every round
-//! only the collections that Chroma sends to it, and the others less and less often while they make no progress.
+//! only the collections that Chroma keeps sending to it, and the others less and less often while they make no
+//! progress.
 
 use std::collections::HashMap;
+use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
 
+use stratalog::ingest::Ingest;
 use stratalog::{Backlog, LogOffset, StreamId};
 
-/// A doubtful job is offered once in each of these numbers of rounds, and then once per [`LAST_PERIOD`]. With
-/// Chroma's default of ten seconds per round, the fifth offer comes after 24 minutes at the earliest.
+use crate::markers::Markers;
+
+/// A doubtful job is offered once in each of these numbers of rounds, and then once per [`LAST_PERIOD`]. By
+/// default, a round takes ten seconds.
 const FIRST_PERIODS: [u64; 3] = [1, 7, 23];
 /// This is prime, so that the offers reach each of several compactors that ask in turn.
 const LAST_PERIOD: u64 = 113;
+/// Replicas may count different rounds, so only the first to reach one of these turns takes it. Turn 0 is not
+/// shared, because a replica that has just started may be the one that was missing.
+const SHARED_TURNS: RangeInclusive<u64> = 1..=3;
+/// A job is doubtful once this many offers have brought no request, because the member list may have changed.
+const MAX_UNANSWERED: u64 = 2;
 
 /// What this replica knows about the collections that await compaction. Losing it only delays some jobs.
 #[derive(Default)]
 pub(crate) struct Offers {
-    /// The next offset of each collection when Chroma last used it through this replica.
-    served: HashMap<StreamId, LogOffset>,
+    served: HashMap<StreamId, Served>,
     waits: HashMap<Job, Wait>,
 }
 
@@ -33,6 +42,23 @@ pub(crate) struct Job {
     pub(crate) first_unix_micros: Option<i64>,
 }
 
+impl Job {
+    /// Returns whether this replica should make the offer of `turn`.
+    pub(crate) fn take_turn(self, ingest: &Ingest, turn: u64) -> bool {
+        let claim = || Markers::read(ingest, self.id)?.claim_turn(ingest, self.first_offset, turn);
+        // If the disk is full, only a compaction can free it.
+        self.first_unix_micros.is_none() || !SHARED_TURNS.contains(&turn) || claim().unwrap_or(true)
+    }
+}
+
+/// Chroma's last use of a collection through this replica.
+#[derive(Default)]
+struct Served {
+    /// The collection's next offset at that time.
+    end: LogOffset,
+    offers_since: u64,
+}
+
 struct Wait {
     since: Instant,
     rounds: u64,
@@ -42,36 +68,38 @@ impl Offers {
     /// Records that Chroma has sent this replica a request for a collection that ends before `end`.
     pub(crate) fn note_served(&mut self, id: StreamId, end: LogOffset) {
         let known = self.served.entry(id).or_default();
-        *known = end.max(*known);
+        *known = Served { end: end.max(known.end), offers_since: 0 };
     }
 
     pub(crate) fn has_served(&self, id: StreamId) -> bool {
         self.served.contains_key(&id)
     }
 
-    /// Returns whether Chroma has used this replica since the backlog last grew.
+    /// Returns whether Chroma has used this replica recently, and since the backlog last grew.
     pub(crate) fn is_serving(&self, backlog: &Backlog) -> bool {
-        self.served
-            .get(&backlog.stream)
-            .is_some_and(|end| end.0 >= backlog.first_log_offset.0 + backlog.records)
+        self.served.get(&backlog.stream).is_some_and(|served| {
+            served.offers_since < MAX_UNANSWERED
+                && served.end.0 >= backlog.first_log_offset.0 + backlog.records
+        })
     }
 
     pub(crate) fn retain_served(&mut self, keep: impl Fn(&StreamId) -> bool) {
         self.served.retain(|id, _| keep(id));
     }
 
-    /// Counts a round, and returns its offers: all `certain` jobs, and the `doubtful` ones whose turn it is.
-    pub(crate) fn next_round(&mut self, certain: Vec<Job>, mut doubtful: Vec<Job>) -> Vec<Job> {
+    /// Counts a round in which the `certain` jobs are offered. Returns the `doubtful` ones whose turn it is, each
+    /// with the number of that turn.
+    pub(crate) fn next_round(&mut self, certain: &[Job], doubtful: &[Job]) -> Vec<(Job, u64)> {
         let mut previous = std::mem::take(&mut self.waits);
-        for job in certain.iter().chain(&doubtful) {
+        for job in certain.iter().chain(doubtful) {
             let wait = match previous.remove(job) {
                 Some(wait) => Wait { rounds: wait.rounds + 1, ..wait },
                 None => Wait { since: Instant::now(), rounds: 0 },
             };
             self.waits.insert(*job, wait);
+            self.served.entry(job.id).and_modify(|served| served.offers_since += 1);
         }
-        doubtful.retain(|job| self.waits.get(job).is_some_and(|wait| is_turn(job.id, wait.rounds)));
-        [certain, doubtful].concat()
+        doubtful.iter().filter_map(|job| Some((*job, turn(job.id, self.waits.get(job)?.rounds)?))).collect()
     }
 
     /// Returns the longest time for which uncompacted records have been on offer without any progress.
@@ -81,16 +109,17 @@ impl Offers {
     }
 }
 
-/// The ID selects the round within each period. All replicas thus choose the same one, which costs one failure,
-/// and many collections do not compete for the job slots of a single round.
-fn is_turn(id: StreamId, mut round: u64) -> bool {
-    let mut period = LAST_PERIOD;
+/// Returns the number of the period if `round` is the collection's turn in it. The ID selects that round, so that
+/// many collections do not compete for the job slots of a single one.
+fn turn(id: StreamId, mut round: u64) -> Option<u64> {
+    let (mut number, mut period) = (0, LAST_PERIOD);
     for length in FIRST_PERIODS {
         if round < length {
             period = length;
             break;
         }
-        round -= length;
+        (number, round) = (number + 1, round - length);
     }
-    u128::from(round % period) == u128::from_be_bytes(*id.as_bytes()) % u128::from(period)
+    let slot = u128::from_be_bytes(*id.as_bytes()) % u128::from(period);
+    (u128::from(round % period) == slot).then_some(number + round / period)
 }

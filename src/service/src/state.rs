@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::AtomicU64;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use parking_lot::Mutex;
@@ -39,9 +39,9 @@ pub(crate) struct State {
     epochs: Epochs,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) offers: Mutex<Offers>,
-    /// Whether a collection may be fenced or rolled back. While none is, listing the work of the compactor in a
+    /// Nonzero if a collection may be fenced or rolled back. While none is, listing the work of the compactor in a
     /// directory need not visit every cursor.
-    pub(crate) may_have_holds: AtomicBool,
+    pub(crate) possible_holds: AtomicU64,
     pub(crate) readiness: Mutex<Readiness>,
     /// Notified when the log can no longer accept writes.
     pub(crate) log_failed: Notify,
@@ -61,7 +61,7 @@ impl State {
             epochs: Epochs::default(),
             metrics: Arc::new(Metrics::new()),
             offers: Mutex::default(),
-            may_have_holds: AtomicBool::new(true),
+            possible_holds: AtomicU64::new(1),
             readiness: Mutex::new(Readiness::Starting),
             log_failed: Notify::new(),
             shutdown,

@@ -8,6 +8,7 @@ tests:
       - {series: 'up{job="stratalog"}', values: 1+0x20}
       - {series: 'stratalog_ready', values: 1+0x20}
       - {series: 'stratalog_volume_full', values: 0+0x20}
+      - {series: 'stratalog_awaiting_positions', values: 0+0x20}
       - {series: 'stratalog_volume_bytes', values: 100+0x20}
       - {series: 'stratalog_volume_available_bytes', values: 50+0x20}
       - {series: 'stratalog_background_errors_total', values: 3+0x20}
@@ -41,6 +42,7 @@ tests:
       - {series: 'up{job="stratalog"}', values: 0+0x20}
       - {series: 'stratalog_ready', values: 0+0x20}
       - {series: 'stratalog_volume_full', values: 1+0x20}
+      - {series: 'stratalog_awaiting_positions', values: 1+0x20}
       - {series: 'stratalog_volume_bytes', values: 100+0x20}
       - {series: 'stratalog_volume_available_bytes', values: 5+0x20}
       - {series: 'stratalog_background_errors_total', values: 0+1x20}
@@ -67,6 +69,7 @@ tests:
           - {labels: '{alertname="StratalogRecordsDropped"}', value: 1}
           - {labels: '{alertname="StratalogConsumerBehind"}', value: 1}
           - {labels: '{alertname="StratalogCompactionStalled"}', value: 1}
+          - {labels: '{alertname="StratalogAwaitingPositions"}', value: 1}
           - {labels: '{alertname="StratalogCollectionNotCompacted"}', value: 1}
           - {labels: '{alertname="StratalogCollectionFenced"}', value: 1}
           - {labels: '{alertname="StratalogManyProducers"}', value: 1}

@@ -527,7 +527,11 @@ def test_compaction_survives_a_dead_member(unmodified_cluster: Cluster, returns:
     ids, victim = cluster.register(18), cluster.hosts[0]
     cluster.push(ids, 10)
     cluster.kill_daemons(victim)
-    workers.compact(rounds=100 if returns else 7)
+    workers.compact(rounds=3)
+    # From here on, the survivors count different rounds.
+    cluster.kill_daemons(cluster.hosts[1])
+    cluster.start_daemons(cluster.hosts[1])
+    workers.compact(rounds=28 if returns else 4)
     assert {workers.position(id) for id in ids} == {0, 10}
     if returns:
         cluster.start_daemons(victim)

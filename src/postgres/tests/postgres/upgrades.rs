@@ -39,7 +39,7 @@ fn check_move(address: &str, move_log: impl FnOnce()) -> Ingest {
 fn logical_replication_after_a_failover() {
     let ((old, new, address), directory) = (start_servers(), ServerDirectory::new());
     new.control("stop", 1);
-    check_move(&address, || {
+    let log = check_move(&address, || {
         new.control("start", 1);
         run(directory.command("pg_dump").args(["--schema-only", "-f", "dump", &old.address]));
         run(directory.command("psql").args(["-X1", "-vON_ERROR_STOP=on", "-f", "dump", &new.address]));
@@ -58,6 +58,12 @@ fn logical_replication_after_a_failover() {
         });
         old.control("stop", 1);
     });
+
+    // The old cluster lacks the latest records, so the handle waits for the new one.
+    new.control("stop", 1);
+    old.control("start", 1);
+    let error = log.collection(A).log_offsets().unwrap_err().to_string();
+    assert!(error.contains("deposed primary"), "{error}");
 }
 
 #[test]

@@ -70,7 +70,7 @@ pub(super) fn roll_back_offset(state: &State, request: &UpdateCollectionLogOffse
     };
     let hold = || {
         markers::hold_rollback(ingest, id, position)
-            .map(|()| state.may_have_holds.store(true, Ordering::SeqCst))
+            .map(|()| state.possible_holds.fetch_add(1, Ordering::SeqCst))
     };
     // The records are protected first, in case the service stops right after a valid rollback.
     if ingest.admin().cursor_state(id, COMPACTION_CURSOR)?.cursor.is_some_and(|at| seq_id <= at.seq_id) {
@@ -103,7 +103,7 @@ fn fence(state: &State, id: StreamId, position: LogOffset) -> RpcResult<()> {
     if Cancellation::default().scope(|| Markers::read(ingest, id)?.set_fence(ingest, position))? {
         error!("{}", status::fenced(id, position).message());
     }
-    state.may_have_holds.store(true, Ordering::SeqCst);
+    state.possible_holds.fetch_add(1, Ordering::SeqCst);
     Ok(())
 }
 
@@ -159,9 +159,13 @@ pub(super) fn list_candidates(
         first_offset,
         first_unix_micros: None,
     }));
-    let mut jobs = offers.next_round(certain, doubtful);
+    let turns = offers.next_round(&certain, &doubtful);
     drop(offers);
 
+    let mut jobs = certain;
+    jobs.extend(
+        turns.into_iter().filter(|(job, turn)| job.take_turn(&state.ingest, *turn)).map(|(job, _)| job),
+    );
     jobs.sort_unstable_by_key(|job| job.id);
     let candidates = jobs.into_iter().map(|job| CollectionInfo {
         collection_id: job.id.to_string(),
@@ -184,12 +188,16 @@ struct Holds {
 impl Holds {
     fn read(state: &State) -> RpcResult<Holds> {
         let (ingest, mut holds) = (&state.ingest, Holds::default());
-        if state.config.backend.is_none() && !state.may_have_holds.swap(false, Ordering::SeqCst) {
+        let possible = state.possible_holds.load(Ordering::SeqCst);
+        if state.config.backend.is_none() && possible == 0 {
             return Ok(holds);
         }
         let mut cursors = ingest.status()?.cursors;
         cursors.retain(|cursor| cursor.name != COMPACTION_CURSOR && markers::is_chroma_cursor(&cursor.name));
-        state.may_have_holds.fetch_or(!cursors.is_empty(), Ordering::SeqCst);
+        if cursors.is_empty() {
+            // This fails if one was added during the scan.
+            let _ = state.possible_holds.compare_exchange(possible, 0, Ordering::SeqCst, Ordering::SeqCst);
+        }
         for cursor in cursors {
             let id = cursor.stream;
             if cursor.name == FENCE_CURSOR {

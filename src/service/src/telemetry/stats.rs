@@ -57,6 +57,7 @@ pub(super) struct Stats {
     /// The age of the oldest uncompacted record.
     uncompacted_seconds: f64,
     compaction_wait_seconds: u64,
+    awaiting_positions: bool,
     /// The largest compaction backlogs.
     backlogs: Vec<BacklogStats>,
     connections: u64,
@@ -122,6 +123,10 @@ impl Stats {
         let mut backlogs = compaction::backlogs(state)?;
         // Deleted collections are reported to the compactor periodically, but will never be compacted.
         let markers = Markers::read_all(&state.ingest)?;
+        let awaiting_positions = match markers.iter().find(|(_, markers)| markers.is_owned()) {
+            Some((id, _)) => Markers::read(&state.ingest, *id)?.is_restored(),
+            None => false,
+        };
         let deletion = |id| markers.get(&id)?.deletion(offsets.get(&id)?.end);
         backlogs.retain(|backlog| deletion(backlog.stream).is_none());
         backlogs.sort_by_key(|backlog| Reverse(backlog.records));
@@ -151,6 +156,7 @@ impl Stats {
                 .map(|backlog| age(backlog.first_unix_micros))
                 .fold(0.0, f64::max),
             compaction_wait_seconds: state.offers.lock().longest_wait().as_secs(),
+            awaiting_positions,
             backlogs: largest.collect(),
             log_bytes: backend.remove("log_bytes").map(|bytes| bytes as u64),
             producers: backend.remove("producers").map(|count| count as u64),
@@ -203,6 +209,11 @@ impl Stats {
             "compaction_wait_seconds",
             "Longest time that a collection has been offered to the compactor without progress",
             self.compaction_wait_seconds,
+        );
+        set(
+            "awaiting_positions",
+            "Whether a restore blocks Chroma's pushes",
+            u64::from(self.awaiting_positions),
         );
         set("memory_bytes", "Resident memory, including mapped files", self.memory_bytes);
         set("anonymous_memory_bytes", "Resident memory, excluding mapped files", self.anonymous_memory_bytes);

@@ -77,7 +77,13 @@ async fn doubtful_job_is_offered_less_and_less_often() {
     let (mut former, mut current) = (replica().await, replica().await);
     former.push(&id, 5).await.unwrap();
     current.push(&id, 5).await.unwrap();
-    assert_eq!((count_offers(&mut former).await, count_offers(&mut current).await), (4, 144));
+    assert_eq!(count_offers(&mut former).await, 4);
+    // Its later turns are taken, and no job has followed its first offers.
+    assert_eq!(count_offers(&mut current).await, 2);
+    for _ in 0..10 {
+        current.scout(&id).await;
+        assert_eq!(current.dirty(1).await.len(), 1);
+    }
 
     // If the system database was not rolled back, every job only repeats this report.
     current.rollback(&id, 0).await.unwrap();

@@ -176,7 +176,8 @@ async fn restored_log_rejects_pushes_until_positions_are_imported() {
             stratalog_service::migrate::run(&log.arguments()[1], &target.arguments()[1], true, |_, _| ());
         assert!(migration.unwrap_err().to_string().contains("import-positions"));
 
-        let mut service = TestServer::with_log(&log, |_| ()).await;
+        let mut service = TestServer::with_log(&log, enable_status).await;
+        wait_for_metric(service.status_address.unwrap(), "awaiting_positions", 1);
         for id in [&id, &new_id()] {
             assert_rejected(service.push(id, 80).await, Code::FailedPrecondition, "import-positions");
             assert_rejected(service.fork(id, &new_id()).await, Code::FailedPrecondition, "import-positions");
