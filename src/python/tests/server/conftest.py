@@ -3,8 +3,9 @@
 import os
 import socket
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -84,14 +85,14 @@ def serve(spawn: Callable[..., Any], tmp_path: Path) -> Iterator[Callable[..., F
     """Yield a function that starts a server. Without ``upstream``, it runs Chroma on ``tmp_path/chroma``."""
     with ExitStack() as stack:
 
-        def start(wait: bool = True, **options: Any) -> Front:
+        def start(wait: bool = True, through: Iterable[Any] = (), **options: Any) -> Front:
             reservation = stack.enter_context(socket.socket())
             reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             reservation.bind(("127.0.0.1", 0))
             defaults = {"log": tmp_path / "log"} | (
                 {} if "upstream" in options else {"path": tmp_path / "chroma"}
             )
-            front = Front(spawn, reservation.getsockname()[1], defaults | options)
+            front = Front(partial(spawn, *through), reservation.getsockname()[1], defaults | options)
             stack.enter_context(front.http)
             front.start() if wait else front.launch()
             return front

@@ -14,6 +14,7 @@ import psutil
 import pytest
 from chromadb.errors import ChromaError, NotFoundError
 from stratalog.chroma.cli import main
+from stratalog.chroma.server.app import Api
 
 from ..wrapper.conftest import PROCESSES, TIMEOUT, kill, persistent, rebuild, wait_until
 from ..wrapper.workload import FULL_SIZE, contents, execute, operations, predict
@@ -55,10 +56,27 @@ def test_requests_time_out_and_have_no_later_effect(serve, server):
     assert notes.count() == 1
 
 
+def with_patience(command, arguments):
+    """Run a server whose requests have ample time, except that those marked ``?brief`` soon stop waiting."""
+
+    class PatientApi(Api):
+        def __init__(self, backend, url, token, _timeout, *others):
+            super().__init__(backend, url, token, TIMEOUT, *others)
+
+        async def _route(self, call, path):
+            if call.target.endswith("?brief"):
+                call = call._replace(deadline=time.monotonic() + 1)
+            return await super()._route(call, path)
+
+    with patch("stratalog.chroma.server.app.Api", PatientApi):
+        command(arguments)
+
+
 def test_outage(serve, server):
     known = server.client.create_collection("existing")
     server.client.create_collection("notes")
-    front = serve(upstream=f"http://127.0.0.1:{server.port}", max_backlog=10, timeout=4)
+    upstream = f"http://127.0.0.1:{server.port}"
+    front = serve(through=[with_patience], upstream=upstream, max_backlog=10, timeout=4)
     assert front.client().get_collection("notes").count() == 0
     kill(server.process)
 
@@ -76,8 +94,8 @@ def test_outage(serve, server):
     notes.delete([f"missing-{number}" for number in range(room)])
     assert {503} == statuses(
         front,
-        ("POST", f"{path}/add", {"ids": ["refused"], "embeddings": [[1, 2]]}),
-        ("GET", f"{path}/count", None),
+        ("POST", f"{path}/add?brief", {"ids": ["refused"], "embeddings": [[1, 2]]}),
+        ("GET", f"{path}/count?brief", None),
         ("DELETE", f"{COLLECTIONS}/notes", None),
         ("POST", COLLECTIONS, {"name": "notes"}),
         ("GET", "/api/v2/healthcheck", None),
@@ -87,7 +105,7 @@ def test_outage(serve, server):
 
     # The backlog outlives a shutdown, and the next server waits for Chroma.
     assert front.stop() == 1
-    front = serve(wait=False, upstream=f"http://127.0.0.1:{server.port}")
+    front = serve(wait=False, upstream=upstream)
     server.start()
     assert wait_until(front.status)["dead_letters"] == 0
     assert front.client().get_collection("notes").get()["ids"] == ["b"]
