@@ -4,7 +4,7 @@ import re
 import socket
 import subprocess
 import sys
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import suppress
 from itertools import islice
 from pathlib import Path
@@ -18,6 +18,7 @@ import pytest
 import stratalog
 from stratalog.chroma import RejectedError
 from stratalog.chroma.wrapper import database
+from stratalog.chroma.wrapper.background import Gate
 from stratalog.chroma.wrapper.session import Session
 from stratalog.chroma.wrapper.streams import Stream
 from stratalog.errors import ClosedError, ConflictError, InvalidArgumentError, RetryError
@@ -337,6 +338,44 @@ def test_threads_create_and_delete_the_same_collection(stock, log):
     with wrap(stock, log) as client, ThreadPoolExecutor(4) as pool:
         list(pool.map(churn, range(4)))
         assert set(client._session()._catalog.existing()) == {str(c.id) for c in stock.list_collections()}
+    wrap(stock, log).close()
+
+
+def test_create_during_a_reset(stock, log, monkeypatch):
+    def delayed_reset():
+        creations.append(pool.submit(client.create_collection, "main"))
+        wait(creations, 0.5)  # This ends early only if the reset fails to exclude the creation.
+        return reset()
+
+    reset, creations = stock._server.reset, []
+    monkeypatch.setattr(stock._server, "reset", delayed_reset)
+    with wrap(stock, log) as client, ThreadPoolExecutor(1) as pool:
+        client.reset()
+        creations[0].result().add("a", [1])
+    with wrap(stock, log) as client:
+        assert client.get_collection("main").count() == 1
+
+
+def test_reset_and_repair_cannot_both_close_the_gate():
+    with (gate := Gate()).closed(0):
+        with pytest.raises(RetryError), gate.closed(0):
+            pass
+        assert not gate.enter(0)
+    assert gate.enter(0)
+
+
+def test_reset_covers_databases_that_are_not_open(stock, fresh, log):
+    stock._server.create_database("other")
+    with wrap(stock, log, history=True) as client:
+        client.set_database("other")
+        client.create_collection("main").add("a", [1])
+    for _ in range(2):  # The second time, Chroma lacks the database.
+        with wrap(stock, log) as client:
+            client.reset()
+    for target in (stock, fresh):
+        target._server.create_database("other")
+        target.set_database("other")
+    assert not rebuild(fresh, log).collections
     wrap(stock, log).close()
 
 

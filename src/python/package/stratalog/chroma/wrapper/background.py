@@ -68,7 +68,7 @@ class Gate:
     @contextmanager
     def entered(self, timeout: float) -> Iterator[None]:
         if not self.enter(timeout):
-            raise RetryError("Chroma has not finished renaming a repaired collection")
+            raise RetryError("Chroma has not finished a reset, or renaming a repaired collection")
         try:
             yield
         finally:
@@ -76,10 +76,11 @@ class Gate:
 
     @contextmanager
     def closed(self, timeout: float) -> Iterator[None]:
+        with self._changed, self.entered(timeout):  # Another thread may have closed it.
+            self._closed = True
         try:
             with self._changed:
-                self._closed = True
-                if not self._changed.wait_for(lambda: not self._inside, timeout):
+                if not self._changed.wait_for(lambda: not self._inside, min(timeout, threading.TIMEOUT_MAX)):
                     raise RetryError("Chroma has not responded to an earlier request")
             yield
         finally:
@@ -94,7 +95,7 @@ class Background:
     def __init__(self) -> None:
         self._stopping = threading.Event()
         self.names = Gate()
-        """Keeps requests that use the names of collections out while a repair exchanges two of them."""
+        """Keeps requests that use the names of collections out during a reset, or while a repair swaps two."""
         self.trials = threading.Lock()
         """Lets one collection be examined at a time, so that a crash is blamed on the right one."""
         self.checks = Worker("stratalog-check", self._stopping)

@@ -199,8 +199,14 @@ class LoggedServer:
                 self._server.delete_collection(name, tenant, database)
 
     def reset(self) -> bool:
-        with self._using_names(), ExitStack() as stack:
+        with self._lock, self.background.names.closed(self._options.timeout), ExitStack() as stack:
             for scope in list(self._sessions):
                 session = self.session(*scope)
                 stack.enter_context(session.deleting(session.models()))
-            return self._server.reset()
+            result = self._server.reset()
+            # Opening the other databases would apply this client's `history` and `resync` to them.
+            for scope in databases(self._log) - self._sessions.keys():
+                catalog = Catalog(Streams.of(self._log, *scope))
+                for key in catalog.existing():
+                    catalog.update(key, lambda entry: entry._replace(state="deleted"))
+            return result
