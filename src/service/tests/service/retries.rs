@@ -226,13 +226,15 @@ async fn batch_does_not_overtake_a_conditional_one_that_needs_a_retry() {
     let log = TestLog::new();
     let Some(schema) = &log.schema else { return };
     let service = TestServer::with_log(&log, |_| ()).await;
-    // Only the first insert fails, because a sequence is not rolled back.
+    // Only the first insert fails, because a sequence is not rolled back. Readiness checks use other collections.
+    let collection = StreamId::from_u128(1);
     let trigger = format!(
         "create sequence {schema}.inserts; \
          create function {schema}.reject() returns trigger language plpgsql as \
          $$ begin raise 'full' using errcode = 'disk_full'; end $$; \
          create trigger reject before insert on {schema}.batches for each row \
-         when (nextval('{schema}.inserts') = 1) execute function {schema}.reject()"
+         when (case when new.collection = '{collection}' then nextval('{schema}.inserts') = 1 end) \
+         execute function {schema}.reject()"
     );
     assert!(psql(&trigger).unwrap().success());
     let mut client = service.ingest_client().await;

@@ -95,9 +95,10 @@ impl SegmentHeader {
         Ok(header)
     }
 
-    /// Returns the highest SeqId that the header proves durable. A rewritten segment was synced as a whole.
+    /// Returns the highest SeqId that the header proves durable. A repaired segment was synced as a whole. The
+    /// `end` of a compacted one counts only together with its copy.
     pub(crate) fn witnessed(&self) -> u64 {
-        self.durable_upto.max(self.end.saturating_sub(1))
+        if self.compacted { self.durable_upto } else { self.durable_upto.max(self.end.saturating_sub(1)) }
     }
 
     /// Returns the end SeqId if the segment was rewritten.

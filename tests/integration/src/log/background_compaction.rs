@@ -157,7 +157,7 @@ fn disk_full_is_reported_and_retried() {
     storage.hooks.heal();
     assert!(matches!(result, Err(Error::Io { .. })), "{result:?}");
     let message = log.stats().background_error.unwrap();
-    assert!(message.contains(".segment.tmp"), "{message}");
+    assert!(message.contains("injected: create"), "{message}");
     assert!(storage.list().unwrap().iter().all(|file| !file.name.ends_with(".tmp")));
     let next = log.stream(stream(5)).append(batch(1, 1, 100)).unwrap();
     assert!(next.first_seq_id > expected.last().unwrap().seq_id);
