@@ -851,7 +851,7 @@ impl<'a> SessionRunner<'a> {
                 Ok(records) if records.is_empty() => break,
                 Ok(records) => records,
                 Err(Error::Purged { .. } | Error::Gone { .. }) if next <= contents.purged => return Ok(()),
-                Err(_) if self.may_fail(run) => return Ok(()),
+                Err(error) if self.is_expected_error(run, &error) => return Ok(()),
                 Err(error) => return Err(Violation::new("P5", "a successful pull", error.to_string())),
             };
             for record in records {

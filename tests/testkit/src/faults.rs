@@ -46,6 +46,7 @@ impl Faults {
     }
 
     /// Fails every call of `operation`, which is `read` or one of those listed under [`Hooks`].
+    /// `create:.tmp` limits it to the files whose names end in `.tmp`.
     pub fn fail(&self, operation: &'static str, error: io::ErrorKind) {
         *self.operation.lock() = Some((operation, error));
     }
@@ -75,7 +76,7 @@ impl Faults {
 }
 
 impl Hooks for Faults {
-    fn before(&self, operation: &str, _file: &str) -> io::Result<()> {
+    fn before(&self, operation: &str, file: &str) -> io::Result<()> {
         let n = self.calls.fetch_add(1, Ordering::SeqCst) + 1;
         if operation == "sync" {
             self.syncs.fetch_add(1, Ordering::SeqCst);
@@ -88,8 +89,12 @@ impl Hooks for Faults {
             return Err(io::Error::other(format!("injected: {operation}")));
         }
         let operation = if operation.starts_with("flush_range") { "flush_range" } else { operation };
+        let matches = |failing: &str| {
+            let (name, suffix) = failing.split_once(':').unwrap_or((failing, ""));
+            name == operation && file.ends_with(suffix)
+        };
         match *self.operation.lock() {
-            Some((failing, error)) if failing == operation => {
+            Some((failing, error)) if matches(failing) => {
                 Err(io::Error::new(error, format!("injected: {operation}")))
             }
             _ => Ok(()),

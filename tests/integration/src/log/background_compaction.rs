@@ -152,12 +152,12 @@ fn disk_full_is_reported_and_retried() {
     log.run_maintenance().unwrap();
     (0..2).for_each(|id| log.stream(stream(id)).delete().unwrap());
     (0..2).for_each(|_| log.checkpoint().unwrap());
-    storage.hooks.fail("create", ErrorKind::StorageFull);
+    storage.hooks.fail("create:.segment.tmp", ErrorKind::StorageFull);
     let result = log.run_maintenance();
     storage.hooks.heal();
     assert!(matches!(result, Err(Error::Io { .. })), "{result:?}");
     let message = log.stats().background_error.unwrap();
-    assert!(message.contains("injected: create"), "{message}");
+    assert!(message.contains(".segment.tmp"), "{message}");
     assert!(storage.list().unwrap().iter().all(|file| !file.name.ends_with(".tmp")));
     let next = log.stream(stream(5)).append(batch(1, 1, 100)).unwrap();
     assert!(next.first_seq_id > expected.last().unwrap().seq_id);
