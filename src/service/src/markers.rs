@@ -337,11 +337,13 @@ mod tests {
         markers().add_timer(&ingest, timer).unwrap();
         markers().set_deletion(&ingest, deletion).unwrap();
         markers().set_fence(&ingest, LogOffset(6)).unwrap();
+        markers().claim_turn(&ingest, LogOffset(7), 1).unwrap();
         hold_rollback(&ingest, id, LogOffset(0)).unwrap();
         let expected = [
             "stratalog.chroma.compacted.1000=2",
             "stratalog.chroma.deleted=3 4000 5000",
             "stratalog.chroma.fence=6",
+            "stratalog.chroma.offered=7 1",
             "stratalog.chroma.owner=",
             "chroma-ahead",
             "chroma-rollback-0-0",

@@ -521,17 +521,22 @@ def test_late_report_does_not_stall_a_rollback(cluster: Cluster, sample: list[An
 
 
 @pytest.mark.parametrize("backend", ["postgres"], indirect=True)
-@pytest.mark.parametrize("returns", [True, False])
-def test_compaction_survives_a_dead_member(unmodified_cluster: Cluster, returns: bool) -> None:
+@pytest.mark.parametrize(
+    ("rounds", "survivor_restarts", "returns"), [(100, False, True), (31, True, True), (7, True, False)]
+)
+def test_compaction_survives_a_dead_member(
+    unmodified_cluster: Cluster, rounds: int, survivor_restarts: bool, returns: bool
+) -> None:
     cluster, workers = unmodified_cluster, unmodified_cluster.workers
     ids, victim = cluster.register(18), cluster.hosts[0]
     cluster.push(ids, 10)
     cluster.kill_daemons(victim)
     workers.compact(rounds=3)
-    # From here on, the survivors count different rounds.
-    cluster.kill_daemons(cluster.hosts[1])
-    cluster.start_daemons(cluster.hosts[1])
-    workers.compact(rounds=28 if returns else 4)
+    if survivor_restarts:
+        # From here on, the survivors count different rounds.
+        cluster.kill_daemons(cluster.hosts[1])
+        cluster.start_daemons(cluster.hosts[1])
+    workers.compact(rounds=rounds - 3)
     assert {workers.position(id) for id in ids} == {0, 10}
     if returns:
         cluster.start_daemons(victim)
