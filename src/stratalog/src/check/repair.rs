@@ -108,11 +108,13 @@ pub fn force_repair(storage: Arc<dyn Storage>) -> Result<RepairReport> {
 
 fn repair_in_rounds(storage: &Arc<dyn Storage>, force: bool) -> Result<RepairReport> {
     // Check this first, to avoid creating a lock file in a directory that is not a log.
-    list_log_files(storage.as_ref())?;
+    let files = list_log_files(storage.as_ref())?;
     let _lock = storage.lock()?;
     let mut report = RepairReport::default();
-    // Rescan after each phase (renames, tail recovery, rewrites) until the log is clean.
-    for _ in 0..MAX_ROUNDS {
+    // Rescan after each phase (renames, tail recovery, rewrites) until the log is clean. Removing a torn tail
+    // can expose another in the segment before it, so each file may need a round of its own.
+    let rounds = BASE_ROUNDS + files.len();
+    for _ in 0..rounds {
         let scan = match scan_log(storage.as_ref(), &mut |_| {}) {
             // The previous round quarantined every file.
             Err(Error::NotALog { .. }) if !report.actions.is_empty() => return Ok(report),
@@ -123,11 +125,11 @@ fn repair_in_rounds(storage: &Arc<dyn Storage>, force: bool) -> Result<RepairRep
             return Ok(report);
         }
     }
-    let message = format!("files still changing after {MAX_ROUNDS} rounds; stop other writers and retry");
+    let message = format!("files still changing after {rounds} rounds; stop other writers and retry");
     Err(Error::io("repair", storage.name(), std::io::Error::new(std::io::ErrorKind::ResourceBusy, message)))
 }
 
-const MAX_ROUNDS: usize = 8;
+const BASE_ROUNDS: usize = 8;
 
 /// Returns the changes that [`force_repair`] would make, without writing anything or taking the lock.
 ///
