@@ -81,7 +81,7 @@ impl StreamTracker {
         }
     }
 
-    /// Records that a cursor, purge or fork refers to `point`, which may be the only trace of `stream`.
+    /// Records that a cursor, purge or fork refers to `point`, which may be the only trace of that record.
     pub(super) fn add_reference(&mut self, stream: StreamId, point: Point) {
         let last = self.references.get(&stream).map_or(0, |last| last.log_offset);
         if self.any_lost() && point.log_offset > last {
@@ -231,7 +231,8 @@ impl StreamTracker {
         let mut unattributed = self.count_unattributed(table, checkpoint_end);
         let controls_lost = self.apply_corrupt_headers(checkpoint_end, &mut unattributed);
         for (stream, point) in std::mem::take(&mut self.references) {
-            if !self.streams.contains_key(&stream) {
+            let is_newer = self.streams.get(&stream).is_none_or(|state| state.last_seq < point.seq);
+            if is_newer && self.may_have_lost_end(&stream) {
                 self.continue_at(&stream, point);
             }
         }

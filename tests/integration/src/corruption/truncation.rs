@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use stratalog::storage::MemoryStorage;
-use stratalog::{CompactOptions, Maintenance};
+use stratalog::{CompactOptions, Maintenance, check};
 
 use super::support::{
     append, closed_log, frames, open, options, read_all, records_in, repair, scan_log, segments, size,
@@ -117,4 +117,24 @@ fn lost_tail_cannot_undo_the_purge_of_compacted_records() {
     truncate(&crashed, &last.file, last.end);
     assert!(!verify(&crashed).is_clean());
     assert!(open(&crashed).unwrap_err().is_corruption());
+}
+
+#[test]
+fn checkpoint_in_a_truncated_segment_keeps_the_log_offsets() {
+    let storage = MemoryStorage::new();
+    let log = testkit::open(&testkit::manual_options().checkpoint_bytes(1 << 30), &storage);
+    log.stream(stream(1)).append(["kept"]).unwrap();
+    log.stream(stream(2)).append(["lost"]).unwrap();
+    log.checkpoint().unwrap();
+    while segments(&storage).len() < 2 {
+        log.stream(stream(1)).append(testkit::batch(0, 1, 900)).unwrap();
+    }
+    let first = frames(&storage).remove(0);
+    for length in [200, first.start, first.end] {
+        let crashed = storage.copy().unwrap();
+        truncate(&crashed, &first.file, length);
+        check::force_repair(Arc::new(crashed.clone())).unwrap();
+        let appended = open(&crashed).unwrap().stream(stream(2)).append(["new"]).unwrap();
+        assert!(appended.first_log_offset.0 > 1, "{length} bytes");
+    }
 }

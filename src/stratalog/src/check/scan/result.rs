@@ -270,14 +270,15 @@ impl ScanResult {
     pub(super) fn check_checkpoint_positions(&mut self) {
         // Checkpoints never point into a compacted segment, so one that does was replaced during the scan.
         let compacted = |state: &SegmentState| state.header.is_some_and(|header| header.compacted);
-        let is_intact = |base| {
-            let mut states = self.segments.iter().filter(|state| state.base == base);
-            states.any(|state| state.present && !state.corrupt && !compacted(state))
+        let is_reachable = |header: &CheckpointHeader| {
+            let is_intact = |state: &SegmentState| !state.corrupt && !compacted(state);
+            // The end of a truncated segment counts as a missing segment after it.
+            let covered = header.scan_base..header.next_seq;
+            self.segments.iter().any(|state| state.base == header.scan_base && is_intact(state))
+                && !self.segments.iter().any(|state| !state.present && covered.contains(&state.base))
         };
-        let missed = self
-            .checkpoints
-            .iter()
-            .filter(|file| !file.reached && is_intact(file.checkpoint.header.scan_base));
+        let missed =
+            self.checkpoints.iter().filter(|file| !file.reached && is_reachable(&file.checkpoint.header));
         let mismatches = missed.map(|file| {
             let found = file.checkpoint.header.scan_position.to_string();
             (file.name.clone(), "a scan position between two frames".to_owned(), found)
