@@ -15,6 +15,7 @@ import pytest
 from chromadb.errors import ChromaError, NotFoundError
 from stratalog.chroma.cli import main
 from stratalog.chroma.server.app import Api
+from stratalog.chroma.server.upstream import Upstream
 
 from ..wrapper.conftest import PROCESSES, TIMEOUT, kill, persistent, rebuild, wait_until
 from ..wrapper.workload import FULL_SIZE, contents, execute, operations, predict
@@ -120,6 +121,30 @@ def test_collections_of_other_clients(serve, server):
     server.client.delete_collection("notes")
     assert front.http.get(f"{path}/count").status_code == 404
     assert "stratalog_chroma_dead_letters 1" in front.http.get("/metrics").text.splitlines()
+
+
+def with_fatal_request(path, command, arguments):
+    """Run a server that dies when Chroma has executed a change to ``path``."""
+    send = Upstream.send
+
+    async def send_and_die(self, call, *others):
+        reply = await send(self, call, *others)
+        return os._exit(1) if call.method != "GET" and call.target.endswith(path) else reply
+
+    Upstream.send = send_and_die
+    command(arguments)
+
+
+@pytest.mark.parametrize("path", ["/other", "/reset"] if FULL_SIZE else ["/other"])
+def test_kill_while_deleting_a_database(path, serve, run, tmp_path):
+    front = serve(through=[with_fatal_request, path], history=True)
+    (client := front.client())._admin_client.create_database("other")
+    front.client(database="other").create_collection("notes").add("a", [1])
+    with pytest.raises(httpx.TransportError):
+        client.reset() if path == "/reset" else client._admin_client.delete_database("other")
+    front.process.join(TIMEOUT)
+    front.start()
+    assert "other" not in run("rebuild", "--path", tmp_path / "rebuilt").partition("To continue")[0]
 
 
 def test_child_process(serve, tmp_path):

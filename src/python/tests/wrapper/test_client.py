@@ -337,7 +337,7 @@ def test_threads_create_and_delete_the_same_collection(stock, log):
 
     with wrap(stock, log) as client, ThreadPoolExecutor(4) as pool:
         list(pool.map(churn, range(4)))
-        assert set(client._session()._catalog.existing()) == {str(c.id) for c in stock.list_collections()}
+        assert set(client._session().catalog.existing()) == {str(c.id) for c in stock.list_collections()}
     wrap(stock, log).close()
 
 
@@ -377,6 +377,14 @@ def test_reset_covers_databases_that_are_not_open(stock, fresh, log):
         target.set_database("other")
     assert not rebuild(fresh, log).collections
     wrap(stock, log).close()
+
+
+def test_reset_covers_collections_that_chroma_has_lost(stock, fresh, log):
+    with wrap(stock, log, history=True) as client:
+        client.create_collection("main")
+        stock.delete_collection("main")
+        client.reset()
+    assert not rebuild(fresh, log, allow_incomplete=True).collections
 
 
 def test_schema_has_the_keys_of_acknowledged_writes(stock, log):

@@ -6,6 +6,7 @@ import threading
 import time
 from itertools import count, islice
 from random import Random
+from shutil import rmtree
 
 import pytest
 import stratalog
@@ -90,6 +91,45 @@ def test_replay_ignores_update_that_preceded_insert(insert, tmp_path, log, spawn
         spawn(recover_until_killed, tmp_path, 2).join(TIMEOUT)
     with persistent(tmp_path / "chroma") as stock, wrap(stock, log) as client:
         assert client.get_collection("main").get()["metadatas"] == [{"k": 2}]
+
+
+def reset_until_killed(path, done):
+    reset = (stock := persistent(path / "chroma"))._server.reset
+    stock._server.reset = lambda: (done and reset(), die())
+    wrap(stock, path / "log").reset()
+
+
+@pytest.mark.parametrize("done", [False, True])
+def test_killed_reset_covers_databases_that_are_not_open(done, tmp_path, log, spawn, fresh):
+    with persistent(tmp_path / "chroma") as stock, wrap(stock, log, history=True) as client:
+        for target in (client, fresh):
+            target._server.create_database("other")
+            target.set_database("other")
+        client.create_collection("main").add("a", [1])
+    spawn(reset_until_killed, tmp_path, done).join(TIMEOUT)
+    early = rebuild(fresh, log, allow_incomplete=True)
+    fresh.delete_collection("main")
+    with persistent(tmp_path / "chroma") as stock:
+        wrap(stock, log).close()
+    rmtree(tmp_path / "chroma")
+    assert rebuild(fresh, log).collections == ({} if done else {"main": 1})
+    assert "'main' was being deleted" in early.warnings[0]
+
+
+def test_deletion_without_a_reply_is_recorded_after_the_outage(server, log, monkeypatch):
+    def crash(*arguments):
+        delete(*arguments)
+        kill(server.process)
+        raise ConnectionError
+
+    delete = server.client._server.delete_collection
+    monkeypatch.setattr(server.client._server, "delete_collection", crash)
+    with wrap(server.client, log) as client:
+        client.create_collection("main")
+        with pytest.raises(ConnectionError):
+            client.delete_collection("main")
+        server.start()
+        wait_until(lambda: not client._session().lookup("main"))
 
 
 def test_server_killed_under_load(server, log):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 from uuid import UUID
@@ -38,6 +38,7 @@ class Backend:
         """Chroma's directory, if it runs as a child process."""
         self.pre_flight_checks = logged.get_pre_flight_checks()
         self.names = logged.background.names
+        self.dropping = logged.dropping
         self._logged = logged
         self._chroma = logged._server
         logged.open_all()
@@ -128,23 +129,4 @@ class Backend:
     def creating_database(self, tenant: str, database: str) -> Iterator[None]:
         check_scope(tenant, database)
         yield
-        self._logged.session(tenant, database).set_dropped(False)
-
-    def deleting_database(self, tenant: str, database: str) -> AbstractContextManager[None]:
-        session = self._logged.opened(tenant, database)
-        return self._dropping([session] if session else [])
-
-    @contextmanager
-    def resetting(self) -> Iterator[None]:
-        with self._dropping(self._logged.sessions()):
-            yield
-        self._logged.inventory.save({})
-
-    @contextmanager
-    def _dropping(self, sessions: list[Session]) -> Iterator[None]:
-        with ExitStack() as stack:
-            for session in sessions:
-                stack.enter_context(session.deleting(session.models()))
-            yield
-        for session in sessions:
-            session.set_dropped(True)
+        self._logged.session(tenant, database).catalog.set_dropped(False)

@@ -202,6 +202,10 @@ class Catalog:
         with self._lock:
             return {key: entry for key, entry in self.entries.items() if entry.state != "deleted"}
 
+    def deleting(self) -> list[str]:
+        """Return the keys of the collections that Chroma may or may not have deleted."""
+        return [key for key, entry in self.existing().items() if entry.state == "deleting"]
+
     def has_history(self, key: str) -> bool:
         return self.history and self.entries[key].base is not None
 
@@ -253,6 +257,11 @@ class Catalog:
 
     def set_dropped(self, dropped: bool) -> None:
         self._commit(lambda: None if dropped == self.dropped else {"dropped": dropped})
+
+    def clear(self) -> None:
+        """Record the deletion of every collection."""
+        for key in self.existing():
+            self.update(key, lambda entry: entry._replace(state="deleted"))
 
     def set_window(self, seconds: float | None) -> None:
         self._commit(lambda: None if seconds == self.window else {"window": seconds, "position": 0})

@@ -216,6 +216,13 @@ class Database:
             return False
         return True
 
+    def is_deleted(self) -> bool:
+        try:
+            self.server.get_database(self.name, self.tenant)
+        except Exception as error:
+            return isinstance(error, errors.NotFoundError)
+        return False
+
     def is_full(self, error: Exception | None = None) -> bool:
         """Return whether ``error`` may be due to a full disk, on which small writes can still succeed."""
         if any(symptom in str(error).lower() for symptom in ("disk is full", "no space left", "disk quota")):

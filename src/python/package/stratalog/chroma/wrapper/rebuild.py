@@ -253,6 +253,11 @@ class _Rebuild:
         if self._catalog.fold["position"] > end:
             raise PurgedError(f"{streams.writes.name} is being folded faster than it can be read")
         sources = self._complete_sources()
+        for key in self._catalog.deleting():
+            self._warnings.append(
+                f"collection {self._catalog.entries[key].name!r} was being deleted, and is included because "
+                "that had not been acknowledged"
+            )
         expected, gaps = evidence.through(end)
         for gap in gaps:
             self._incomplete(f"{gap}; {ADVICE}")

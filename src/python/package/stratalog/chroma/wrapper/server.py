@@ -8,7 +8,8 @@ from __future__ import annotations
 import logging
 import math
 import threading
-from contextlib import ExitStack
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial, partialmethod
@@ -20,7 +21,7 @@ from chromadb.api.client import Client
 from chromadb.errors import NotFoundError
 from chromadb.types import Collection as Model
 
-from ...errors import ClosedError
+from ...errors import ClosedError, ConflictError
 from ...ingest import Ingest
 from ...records import Operation
 from .background import Background
@@ -79,20 +80,46 @@ class LoggedServer:
         return replace(self._options, history=math.inf in windows or timedelta(seconds=max(windows)))
 
     def recover_others(self, tenant: str, database: str) -> None:
-        """Apply the backlog of every other database."""
-        options = replace(self._options, history=None, resync=False)
+        """Apply the backlog of every other database, and finish its deletions."""
         for scope in databases(self._log) - {(tenant, database)}:
             try:
                 streams = Streams.of(self._log, *scope)
                 newest = streams.writes.positions().newest
-                if Progress(streams.progress).state.position < newest:
-                    with ExitStack() as stack:
-                        stack.callback((background := Background()).stop)
-                        session = Session(self._log, Database(self._client, *scope), options, background)
-                        stack.callback(session.stop)
+                if Progress(streams.progress).state.position < newest or Catalog(streams).deleting():
+                    with self._visit(scope) as session:
                         session.wait_for(newest)
             except Exception as error:
                 logger.warning("the writes to database %s/%s remain in the log: %r", *scope, error)
+
+    @contextmanager
+    def _visit(self, scope: tuple[str, str]) -> Iterator[Session]:
+        """Open a database briefly, without applying this client's ``history`` and ``resync`` to it."""
+        options = replace(self._options, history=None, resync=False)
+        with ExitStack() as stack:
+            stack.callback((background := Background()).stop)
+            session = Session(self._log, Database(self._client, *scope), options, background)
+            stack.callback(session.stop)
+            yield session
+
+    @contextmanager
+    def dropping(self, tenant: str | None = None, database: str | None = None) -> Iterator[None]:
+        """Surround the deletion of a database or, without arguments, a reset."""
+        with self._lock:
+            known = databases(self._log) | self._sessions.keys()
+            scopes = [scope for scope in known if tenant is None or scope == (tenant, database)]
+            with ExitStack() as stack:
+                for scope in scopes:
+                    with suppress(ConflictError):  # A database that no longer matches the log can go too.
+                        session = self.opened(*scope) or stack.enter_context(self._visit(scope))
+                        stack.enter_context(session.deleting(session.models()))
+                yield
+            for scope in scopes:
+                opened = self.opened(*scope)
+                catalog = opened.catalog if opened else Catalog(Streams.of(self._log, *scope))
+                catalog.clear()  # Chroma may have lost some collections earlier.
+                catalog.set_dropped(Database(self._client, *scope).is_deleted())
+            if tenant is None:
+                self.inventory.save({})
 
     def open_all(self) -> None:
         """Open a session for every database in the log."""
@@ -199,14 +226,7 @@ class LoggedServer:
                 self._server.delete_collection(name, tenant, database)
 
     def reset(self) -> bool:
-        with self._lock, self.background.names.closed(self._options.timeout), ExitStack() as stack:
-            for scope in list(self._sessions):
-                session = self.session(*scope)
-                stack.enter_context(session.deleting(session.models()))
-            result = self._server.reset()
-            # Opening the other databases would apply this client's `history` and `resync` to them.
-            for scope in databases(self._log) - self._sessions.keys():
-                catalog = Catalog(Streams.of(self._log, *scope))
-                for key in catalog.existing():
-                    catalog.update(key, lambda entry: entry._replace(state="deleted"))
-            return result
+        if self.closed:
+            raise ClosedError("the client was closed")
+        with self.background.names.closed(self._options.timeout), self.dropping():
+            return self._server.reset()

@@ -65,23 +65,24 @@ class Session:
         self._uncopied: set[str] = set()
         """The collections whose copy has failed, which each attempt would leave a part of in the log."""
         self._options = options
+        self._background = background
         self._streams = streams = Streams.of(log, database.tenant, database.name)
         self._progress = OwnedProgress(streams.progress)
-        self._catalog = Catalog(streams)
+        self.catalog = Catalog(streams)
         if database.remote and self._was_interrupted():
             time.sleep(ABANDON_SECONDS)
-        history = self._catalog.history if options.history is None else options.history
+        history = self.catalog.history if options.history is None else options.history
         if not (history or database.remote or database.directory):
             raise InvalidArgumentError("an in-memory Chroma stores nothing durably; pass history=True")
         for stream in streams:
             stream.protect()
         present = database.models()
-        self._binding = Binding(database, present, self._catalog, self._progress, options)
-        parts = database, self._catalog, self._progress, self._binding
+        self._binding = Binding(database, present, self.catalog, self._progress, options)
+        parts = database, self.catalog, self._progress, self._binding
         self._repairer = Repairer(streams, *parts, background)
         self._triage = Triage(*parts, background, self._repairer.resume)
         self._surveyor = Surveyor(streams, *parts, self._triage)
-        self.dead_letters = DeadLetters(streams.dead_letters, self._catalog)
+        self.dead_letters = DeadLetters(streams.dead_letters, self.catalog)
         self._lock = threading.Lock()
         self._opened_at = self._newest = self.newest()
         self._last_write: dict[str, int] = {}
@@ -95,13 +96,13 @@ class Session:
         self._applier = Applier(streams, *parts, self.dead_letters, self._triage, options)
         if database.had_temporaries:
             self._repairer.rename()
-        if history and self._catalog.history and not options.resync:
+        if history and self.catalog.history and not options.resync:
             self._surveyor.check()
-        self._folder = Folder(streams, self._catalog, background)
+        self._folder = Folder(streams, self.catalog, background)
         self._applier.start()
         try:
             if options.history is not None:
-                self._catalog.set_window(None if isinstance(history, bool) else history.total_seconds())
+                self.catalog.set_window(None if isinstance(history, bool) else history.total_seconds())
             if options.resync:
                 self.wait_for(self.newest())
             models = self._binding.models(None if options.resync else present)
@@ -131,7 +132,7 @@ class Session:
         Nothing is appended after the monotonic time ``deadline``, when the caller may have moved on.
         """
         key = self._binding.key(id)
-        entry = self._catalog.entries.get(key)
+        entry = self.catalog.entries.get(key)
         if entry is None or entry.state == "deleted":
             raise chroma.NotFoundError(f"Collection [{id}] does not exist.")
         self._applier.check_collection(key)
@@ -202,7 +203,7 @@ class Session:
 
     def has(self, id: UUID) -> bool:
         """Return whether the catalog has a collection, which may have been deleted. This does not block."""
-        return self._binding.key(id) in self._catalog.entries
+        return self._binding.key(id) in self.catalog.entries
 
     def identify(self, id: UUID) -> UUID:
         """Return the ID by which clients know a collection. This does not block."""
@@ -222,7 +223,7 @@ class Session:
 
     def obstacle(self, id: UUID, failed_at: float = -math.inf) -> str | None:
         """Return what a read has to wait for, or raise if that is in vain. This does not block."""
-        if (entry := self._catalog.entries.get(key := self._binding.key(id))) and entry.state != "deleted":
+        if (entry := self.catalog.entries.get(key := self._binding.key(id))) and entry.state != "deleted":
             if self._triage.is_suspected(key, failed_at):
                 return f"{self._binding.label(key)} is being examined, because Chroma has failed to read it"
             if self._binding.quarantine(key):
@@ -233,8 +234,8 @@ class Session:
 
     def report(self, id: UUID, error: Exception) -> None:
         """Have a collection examined after a failed read, or raise a better error. This does not block."""
-        if (key := self._binding.key(id)) in self._catalog.entries:
-            if lacks_vectors(error) and not self._catalog.has_history(key):
+        if (key := self._binding.key(id)) in self.catalog.entries:
+            if lacks_vectors(error) and not self.catalog.has_history(key):
                 label = self._binding.label(key)
                 raise chroma.InternalError(f"{error}. If this persists, {label} is damaged. {NO_HISTORY}")
             self._triage.report(key, error)
@@ -263,12 +264,12 @@ class Session:
         """Start to rebuild a collection. Without history, end its quarantine if it works again."""
         if not (model := self.lookup(name)):
             raise chroma.NotFoundError(f"Collection [{name}] does not exist")
-        if self._catalog.has_history(key := str(model.id)):
+        if self.catalog.has_history(key := str(model.id)):
             return self._repairer.request(key)
         if not self._binding.quarantine(key):
             raise InvalidArgumentError(f"{self._binding.label(key)} has no history to repair it from")
         with self.paused():
-            self._catalog.set_quarantine(self._binding.id(key), None)
+            self.catalog.set_quarantine(self._binding.id(key), None)
             self._triage.examine(key, self._triage.sample)
         self._check_repairable(key)
         self.track(model)
@@ -280,7 +281,7 @@ class Session:
         return {**counts, "quarantined": len(self._binding.quarantined()), **self._repairer.totals}
 
     def dimension(self, id: UUID) -> int | None:
-        return self._catalog.entries[self._binding.key(id)].dimension
+        return self.catalog.entries[self._binding.key(id)].dimension
 
     def is_applied(self, id: UUID) -> bool:
         """Return whether ``before_read`` is known to be unnecessary. This does not block."""
@@ -321,7 +322,7 @@ class Session:
         started = time.monotonic()
         self.wait_for(self.newest(), timeout)
         deadline = time.monotonic() + self._options.timeout if timeout is None else started + timeout
-        for key in filter(self._catalog.has_history, self._binding.quarantined()):
+        for key in filter(self.catalog.has_history, self._binding.quarantined()):
             self._wait_until_readable(UUID(key), deadline)
 
     def check(self) -> None:
@@ -331,12 +332,12 @@ class Session:
     def track(self, model: Model) -> Model:
         """Add a collection that Chroma returned to the catalog if it is new, and return it for a client."""
         key = self._binding.key(model.id)
-        if key not in self._catalog.entries:
+        if key not in self.catalog.entries:
             self._binding.check()
             self.database.sync()  # The collection must be as durable as the writes that follow.
-            self._catalog.add(key, model)
+            self.catalog.add(key, model)
             self._binding.verified = True
-        if self._catalog.history and self._catalog.entries[key].base is None and key not in self._uncopied:
+        if self.catalog.history and self.catalog.entries[key].base is None and key not in self._uncopied:
             try:
                 self._triage.read(key, lambda _: self._applier.copy(key))
             except chroma.InternalError as error:
@@ -347,7 +348,7 @@ class Session:
 
     def lookup(self, name: str) -> Model | None:
         """Find a collection without contacting Chroma."""
-        for key, entry in reversed(self._catalog.existing().items()):
+        for key, entry in reversed(self.catalog.existing().items()):
             if entry.name == name:
                 description = deepcopy((entry.configuration, entry.schema, entry.metadata, entry.dimension))
                 return Model(UUID(key), name, *description, self.database.tenant, self.database.name)
@@ -355,7 +356,7 @@ class Session:
 
     def not_found(self, name: str) -> None:
         """Note that Chroma has no such collection, for example because an ``AdminClient`` deleted it."""
-        for key, entry in self._catalog.existing().items():
+        for key, entry in self.catalog.existing().items():
             if entry.name == name:
                 self._applier.suspect_missing(key)
 
@@ -369,7 +370,7 @@ class Session:
             return entry._replace(state="deleted") if entry.state == "deleting" else entry
 
         self.database.sync()
-        self._catalog.update(key, change)
+        self.catalog.update(key, change)
 
     @contextmanager
     def deleting(self, models: Iterable[Model]) -> Iterator[None]:
@@ -378,22 +379,16 @@ class Session:
             keys = []
             for model in models:
                 keys.append(key := self._binding.key(model.id))
-                self._catalog.add(key, model)
-                self._catalog.update(key, lambda entry: entry._replace(state="deleting"))
+                self.catalog.add(key, model)
+                self.catalog.update(key, lambda entry: entry._replace(state="deleting"))
             try:
                 yield
             except Exception:
-                with suppress(Exception):  # If Chroma is unreachable, the next `wrap` determines the outcome.
-                    for key in keys:
-                        self.describe(key)
+                self._settle_deletions()
                 raise
             self.database.sync()
             for key in keys:
-                self._catalog.update(key, lambda entry: entry._replace(state="deleted"))
-
-    def set_dropped(self, dropped: bool) -> None:
-        """Record that the database itself was deleted or created."""
-        self._catalog.set_dropped(dropped)
+                self.catalog.update(key, lambda entry: entry._replace(state="deleted"))
 
     @contextmanager
     def paused(self) -> Iterator[None]:
@@ -412,7 +407,7 @@ class Session:
         if not self._drained:
             return
         position = self._progress.state.position
-        if self._catalog.history:
+        if self.catalog.history:
             self._survey(deadline)
             self._folder.run_once(deadline)
         elif self.database.directory:
@@ -430,12 +425,21 @@ class Session:
 
     def _was_interrupted(self) -> bool:
         """Return whether the previous owner may have left a request with Chroma."""
-        state, entries = self._progress.state, self._catalog.entries.values()
-        return state.sent > state.position or any(entry.state == "deleting" for entry in entries)
+        state = self._progress.state
+        return state.sent > state.position or bool(self.catalog.deleting())
+
+    def _settle_deletions(self) -> None:
+        """Ask Chroma for the outcome of failed deletions, until it answers."""
+        try:
+            with self._progress.lock(timeout=ABANDON_SECONDS):
+                for key in self.catalog.deleting():
+                    self.describe(key)
+        except Exception:
+            self._background.maintenance.submit(self._settle_deletions, ABANDON_SECONDS)
 
     def _reconcile(self, models: dict[str, Model], resync: bool = False, history: bool | None = None) -> None:
         """Record the changes to collections that a crash interrupted, or that bypassed the log."""
-        catalog = self._catalog
+        catalog = self.catalog
         if resync or history not in (None, catalog.history):
             self._surveyor.forget()
         known = catalog.existing()
@@ -450,6 +454,7 @@ class Session:
             replace = resync and (key not in known or self._can_be_copied(key))
             (catalog.reset if replace else catalog.add)(key, model)
         self._binding.check()
+        catalog.set_dropped(not models and self.database.is_deleted())
         if history:
             catalog.set_history(True)
         elif history is False:
@@ -460,15 +465,15 @@ class Session:
 
     def _end_history(self) -> None:
         with self._progress.lock():
-            for key in filter(self._catalog.has_history, self._binding.quarantined()):
+            for key in filter(self.catalog.has_history, self._binding.quarantined()):
                 raise ConflictError(
                     f"{self._binding.label(key)} is damaged, and only the history has its records; keep the "
                     "history until the collection is repaired or deleted"
                 )
-            self._catalog.set_history(False)
+            self.catalog.set_history(False)
         if (copies := self._streams.copies.positions()).newest > copies.purged:
             self._streams.copies.purge(copies.newest)
-        for copy in self._streams.list_folded() if self._catalog.fold_seq_id else ():
+        for copy in self._streams.list_folded() if self.catalog.fold_seq_id else ():
             self._streams.folded(*copy).delete()
 
     def _survey(self, deadline: float) -> None:
@@ -477,9 +482,9 @@ class Session:
             # Only the log can reach a child process.
             if not self.database.child or self.newest() > self._opened_at:
                 self._reconcile(self._binding.models())
-                for key, entry in self._catalog.existing().items():
+                for key, entry in self.catalog.existing().items():
                     # Chroma drops an old collection's settings after a change of its configuration.
-                    if entry.legacy or key in self._catalog.spaces:
+                    if entry.legacy or key in self.catalog.spaces:
                         self._applier.measure(key)
             self._surveyor.record(deadline)
         except Exception as error:  # Chroma has every write, so an outage now is not a failure.
@@ -488,7 +493,7 @@ class Session:
             logger.warning("could not check for writes that bypassed the log: %r", error)
 
     def _can_be_copied(self, key: str) -> bool:
-        if not self._catalog.has_history(key):
+        if not self.catalog.has_history(key):
             return True
         return self._triage.read(key, lambda id: sum(1 for _ in self.database.pages(id))) is not None
 
@@ -496,7 +501,7 @@ class Session:
         """Raise if a collection is quarantined, and no repair is coming."""
         if quarantine := self._binding.quarantine(key):
             damage = f"The {self._binding.label(key)} is damaged ({quarantine['reason']})"
-            if not self._catalog.has_history(key):
+            if not self.catalog.has_history(key):
                 raise chroma.InternalError(f"{damage}. {NO_HISTORY}")
             if error := self._repairer.abandoned.get(key):
                 raise chroma.InternalError(
@@ -540,9 +545,9 @@ class Session:
                 self._seen_fields.clear()
 
     def _check_dimension(self, key: str, found: int) -> None:
-        if self._catalog.entries[key].dimension is None:
-            self._catalog.update(key, lambda entry: entry._replace(dimension=entry.dimension or found))
-        if (expected := self._catalog.entries[key].dimension) not in (found, None):
+        if self.catalog.entries[key].dimension is None:
+            self.catalog.update(key, lambda entry: entry._replace(dimension=entry.dimension or found))
+        if (expected := self.catalog.entries[key].dimension) not in (found, None):
             raise chroma.InvalidArgumentError(
                 f"Collection expecting embedding with dimension of {expected}, got {found}"
             )
