@@ -64,7 +64,7 @@ def write_golden(directory: Path, patch: pytest.MonkeyPatch) -> None:
             session.catalog.set_space(key, "l2")
             session.catalog.set_dropped(True)
             session.catalog.set_dropped(False)
-            session.catalog.set_quarantine(key, Quarantine(reason="damaged", applied=session.newest()))
+            session.catalog.set_quarantine(key, Quarantine(reason="damaged", applied=client.flush(), sent=0))
             client.repair("legacy")
             fail(patch, stock, "_add", InvalidArgumentError("refused"), lambda call: "bad" in call["ids"])
             main.add("bad", [0])

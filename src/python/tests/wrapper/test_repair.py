@@ -8,13 +8,14 @@ from unittest.mock import Mock
 import numpy as np
 import pytest
 from chromadb.errors import InternalError
-from stratalog.chroma import RejectedError
-from stratalog.chroma.wrapper import checkpoint, repair, triage
+from stratalog.chroma import IncompleteHistoryError, RejectedError
+from stratalog.chroma.wrapper import checkpoint, database, files, repair, triage
 from stratalog.chroma.wrapper.repair import Repairer
 from stratalog.chroma.wrapper.replica import Replica
 from stratalog.errors import ConflictError, InvalidArgumentError, RetryError
 
-from .conftest import TIMEOUT, persistent, rebuild, unapplied, wrap
+from .conftest import TIMEOUT, kill, persistent, rebuild, unapplied, wait_until, wrap
+from .test_bypass import CHANGES
 from .test_history import WEEK, fold, ordered, size  # noqa: F401
 from .workload import contents, execute, operations, predict
 
@@ -123,21 +124,38 @@ def test_fold_keeps_the_skipped_writes(damaged, log, fold, monkeypatch):  # noqa
         session = client._session()
         monkeypatch.setattr(client, "flush", lambda: session.wait_for(session.newest()))
         fold(client)
-        assert not session._streams.writes.collection.stats().log_offsets
+        assert len(session._streams.writes.collection.stats().log_offsets) == 1
         client.repair("bad")
+        fold(client)
+        assert not session._streams.writes.collection.stats().log_offsets
     assert damaged.get_collection("bad").count() == 4
 
 
-@pytest.mark.parametrize("shortage", ["disk", "unknown"])
+@pytest.mark.parametrize("shortage", ["disk", "memory", "unknown"])
 def test_shortage_is_not_damage(shortage, damaged, log, monkeypatch):
     if shortage == "disk":
         monkeypatch.setattr("stratalog.chroma.wrapper.database.MIN_FREE_BYTES", float("inf"))
-    else:
+    elif shortage == "unknown":
         monkeypatch.setattr(damaged._server, "_add", Mock(side_effect=InternalError("nothing works")))
     with wrap(damaged, log) as client:
+        if shortage == "memory":
+            child = Mock(directory=log.with_name("chroma"), free_memory=lambda: 1)
+            monkeypatch.setattr(client._session().database, "child", child)
         with pytest.raises(InternalError, match="^Error.*hnsw"):
             client.get_collection("bad").count()
         assert not client._session().totals()["quarantined"]
+
+
+def test_repair_waits_for_disk_space(stock, log, monkeypatch, caplog):
+    monkeypatch.setattr(repair, "DISK_SECONDS", 0.001)
+    with wrap(stock, log, history=True) as client:
+        client.create_collection("main")
+        monkeypatch.setattr(database, "MIN_FREE_BYTES", float("inf"))
+        result = client._session().repair("main")
+        wait_until(lambda: result.done() or caplog.text.count("waiting for disk space") > repair.MAX_ATTEMPTS)
+        assert not result.done() and stock.count_collections() == 1
+        monkeypatch.setattr(database, "MIN_FREE_BYTES", 0)
+        result.result(TIMEOUT)
 
 
 def test_quarantine_without_history_ends_on_request(damaged, log, tmp_path):
@@ -189,6 +207,79 @@ def test_repair_destroys_and_revives_nothing(event, stock, log, monkeypatch):
         with pytest.raises(ConflictError, match="deleted" if event == "deletion" else "outside the log"):
             client.repair("main")
     assert [collection.id for collection in stock.list_collections()] == kept
+
+
+@pytest.mark.parametrize("change", ["add", "replace", "document", "float"])
+def test_damage_does_not_hide_bypassed_writes(change, tmp_path, log, fresh):
+    with persistent(tmp_path / "chroma") as stock:
+        with wrap(stock, log, history=True) as client:
+            (bad := client.create_collection("bad", configuration=SAVED)).add(list("abc"), np.eye(3))
+        with unapplied(stock, log) as client:
+            client.get_collection("bad").add("logged", [1, 2, 3])
+        CHANGES[change](stock.get_collection("bad"))
+    next(tmp_path.glob("chroma/*/index_metadata.pickle")).write_bytes(b"damaged")
+    with persistent(tmp_path / "chroma") as stock:
+        with pytest.raises(InternalError, match="outside the log"):
+            wrap(stock, log, resync=True).close()
+        assert stock.get_collection("bad").id == bad.id
+    if change == "add":
+        with pytest.raises(IncompleteHistoryError, match="10 records instead of 3"):
+            rebuild(fresh, log)
+        assert rebuild(fresh, log, allow_incomplete=True).collections == {"bad": 4}
+
+
+def quarantine(client, collection):
+    client._session()._triage.examine(str(collection.id), Mock(side_effect=InternalError("Error finding id")))
+
+
+@pytest.mark.parametrize("remote", [False, True])
+def test_bypassed_write_to_a_collection_that_still_loads(remote, request, log, monkeypatch):
+    def bypass():
+        stock.get_collection("main").update("a", metadatas={"k": 1})
+
+    stock = request.getfixturevalue("server").client if remote else request.getfixturevalue("stock")
+    with pytest.raises(InternalError, match="outside the log"), wrap(stock, log, history=True) as client:
+        (main := client.create_collection("main")).add("a", [1])
+        client.flush()
+        bypass() if remote else after_filling(monkeypatch, bypass)
+        quarantine(client, main)
+    assert stock.get_collection("main").get()["metadatas"] == [{"k": 1}]
+
+
+def test_server_keeps_a_collection_that_cannot_be_compared(server, log, tmp_path):
+    with wrap(server.client, log, history=True) as client:
+        (bad := client.create_collection("bad", configuration=SAVED)).add(list("abc"), np.eye(3))
+        client.flush()
+        kill(server.process)
+        next(tmp_path.glob("server/*/index_metadata.pickle")).write_bytes(b"damaged")
+        server.start()
+        assert (bad.count(), client.count_collections()) == (3, 1)
+    assert server.client.count_collections() == 2
+    with wrap(server.client, log) as client:
+        client.delete_collection("bad")
+        wait_until(lambda: not server.client.count_collections())
+
+
+@pytest.mark.parametrize("arrived", [False, True])
+@pytest.mark.parametrize("selection", [{"ids": "b"}, {"where": {"k": 1}}], ids=str)
+def test_interrupted_write_is_not_a_bypassed_one(selection, arrived, stock, log, monkeypatch):
+    def interrupted(*arguments):
+        monkeypatch.setattr(database.Database, "write", write)
+        arrived and write(*arguments)
+        quarantine(client, main)
+
+    write, values = database.Database.write, [True, 1, [1], 1.0, "\0'", None]
+    monkeypatch.setattr(files, "PAGE_RECORDS", 2)
+    with wrap(stock, log, history=True) as client:
+        (main := client.create_collection("main")).add(list("cba"), np.eye(3), [None, {"k": 1}, None])
+        for _ in range(2):  # Each key changes its type.
+            main.update("a", [1, 2, 3], dict(zip("uvwxyz", values := values[::-1])), "text", uris="uri")
+    with unapplied(stock, log) as client:
+        client.get_collection("main").delete(**selection)
+    with wrap(stock, log) as client:
+        monkeypatch.setattr(database.Database, "write", interrupted)
+        client.flush()
+    assert (found := stock.get_collection("main")).id != main.id and found.get()["ids"] == ["c", "a"]
 
 
 def test_backlog_is_applied_to_a_replacement_after_a_crash(stock, log, monkeypatch):

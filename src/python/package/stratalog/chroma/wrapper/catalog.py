@@ -153,6 +153,8 @@ class Quarantine(TypedDict):
 
     reason: str
     applied: int
+    sent: int
+    """It may also have some of the writes through this SeqId."""
 
 
 class Catalog:

@@ -7,11 +7,14 @@ import math
 import subprocess
 import sys
 import time
-from contextlib import suppress
+from collections.abc import Iterator
 from functools import lru_cache
 from pathlib import Path
 from typing import Any, NamedTuple
 from uuid import UUID
+
+from ...errors import RetryError
+from .survivors import DOCUMENT_KEY, PAGE_RECORDS, URI_KEY, Write
 
 QUERY_SECONDS = 30.0
 CLOCK_TICK_SECONDS = 0.02
@@ -87,6 +90,26 @@ def indexes(directory: Path, id: str) -> list[Path]:
     return [directory / str(UUID(segment)) for (segment,) in rows]
 
 
+def stored_records(directory: Path, id: str) -> Iterator[list[Write]]:
+    """Yield pages of a collection's records, without embeddings and lists. This needs no vector index."""
+    segment = f"select id from segments where scope = 'METADATA' and collection = '{UUID(id)}'"
+    query = f"""
+        select id, embedding_id, key, coalesce(string_value, int_value, float_value), bool_value from (
+            select id, embedding_id from embeddings where segment_id = ({segment})
+                and embedding_id > ifnull((select embedding_id from embeddings where id = %d), '')
+            order by embedding_id limit {PAGE_RECORDS}
+        ) left join embedding_metadata using (id) order by embedding_id
+    """
+    last = -1
+    while rows := _select(directory, query % last, required=True):
+        found: dict[str, dict[str, Any]] = {}
+        for last, record, key, value, flag in rows:
+            values = found.setdefault(f"{id}/{record}", {})
+            if value is not None or flag is not None:
+                values[key] = bool(flag) if value is None else value
+        yield [Write(0, id, "add", None, v.get(DOCUMENT_KEY), v.get(URI_KEY), v) for id, v in found.items()]
+
+
 def all_databases(directory: Path) -> list[tuple[str, str | None, int]]:
     """Return each database's tenant, name and whether it has collections. An empty tenant has no name."""
     query = """
@@ -101,8 +124,8 @@ def uses_plugin(directory: Path) -> bool:
     return bool(_select(directory, "select 1 from sqlite_master where name = 'stratalog_has_the_log'"))
 
 
-def _select(directory: Path, query: str) -> list[Any]:
-    """Return rows from the tables of Chroma 1.5.9, or none on failure.
+def _select(directory: Path, query: str, required: bool = False) -> list[Any]:
+    """Return rows from the tables of Chroma 1.5.9, or none on failure unless they are ``required``.
 
     This uses a child process, because closing the file here would release SQLite's locks.
     """
@@ -111,8 +134,11 @@ def _select(directory: Path, query: str) -> list[Any]:
         "print(json.dumps(sqlite3.connect(sys.argv[1], uri=True).execute(sys.argv[2]).fetchall()))"
     )
     uri = f"{(directory / 'chroma.sqlite3').absolute().as_uri()}?mode=ro"
-    with suppress(OSError, ValueError, subprocess.SubprocessError):
+    try:
         command = [sys.executable, "-I", "-S", "-c", program, uri, query]
         output = subprocess.check_output(command, stderr=subprocess.DEVNULL, timeout=QUERY_SECONDS)
         return list(json.loads(output))
-    return []
+    except (OSError, ValueError, subprocess.SubprocessError):
+        if required:
+            raise RetryError(f"could not read chroma.sqlite3 in {directory}") from None
+        return []

@@ -10,7 +10,7 @@ from __future__ import annotations
 import json
 import math
 import struct
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Container, Iterable
 from hashlib import blake2b
 from typing import Any, NamedTuple
 
@@ -59,15 +59,21 @@ class Fingerprint(NamedTuple):
 
     @classmethod
     def of_pages(
-        cls, pages: Iterable[Any], on_page: Callable[[], object] = lambda: None, embeddings: bool = True
+        cls,
+        pages: Iterable[Any],
+        on_page: Callable[[], object] = lambda: None,
+        embeddings: bool = True,
+        ignored: Container[str] = (),
     ) -> Fingerprint:
-        """Summarize results of ``Collection.get``."""
+        """Summarize results of ``Collection.get``. The IDs in ``ignored`` require ``embeddings=False``."""
         records, fields, lists = 0, _Checksum(), _Checksum()
         vectors = np.zeros(PROJECTIONS)
         for page in pages:
             on_page()
             seeds = []
             for *texts, metadata in zip(page["ids"], page["documents"], page["uris"], page["metadatas"]):
+                if texts[0] in ignored:
+                    continue
                 items = [[key, metadata[key]] for key in sorted(metadata or {})]
                 seeds.append(fields.add([texts, [item for item in items if not isinstance(item[1], list)]]))
                 if list_items := [item for item in items if isinstance(item[1], list)]:

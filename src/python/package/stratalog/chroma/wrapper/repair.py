@@ -16,22 +16,23 @@ from functools import partial
 from itertools import groupby
 
 import httpx
-from chromadb.errors import NotFoundError
+from chromadb.errors import InternalError, NotFoundError
 
 from ...errors import ClosedError, ConflictError, RetryError
 from .background import Background
 from .binding import Binding
 from .catalog import Catalog, Entry
-from .database import Database, is_temporary, temporary_name, unused_id
+from .database import Database, is_temporary, lacks_vectors, temporary_name, unused_id
 from .dead_letters import DeadLetters
+from .files import stored_records
 from .fingerprint import DIFFERENT_EMBEDDINGS, DIFFERENT_LISTS
 from .progress import OwnedProgress
 from .rebuild import verify
 from .replay import Replay, find_sources
 from .replica import Replica
 from .streams import Streams, split_id
-from .survey import Evidence, observe
-from .survivors import Write, coalesce
+from .survey import Evidence, Expectation, observe, observe_damaged
+from .survivors import Write, as_result, coalesce
 
 logger = logging.getLogger("stratalog")
 
@@ -177,7 +178,10 @@ class Repairer:
 
     def _repair(self, key: str, job: _Job) -> None:
         started = time.monotonic()
-        entry, id, position = self._fill(key)
+        is_damaged, original = bool(self._binding.quarantine(key)), self._observe(key)
+        entry, id, position = self._fill(key, original)
+        if is_damaged and self._observe(key) != original:
+            raise RetryError("the damaged collection has changed")
         previous = time.monotonic() - started
         for _ in range(MAX_ROUNDS):
             started = time.monotonic()
@@ -196,15 +200,33 @@ class Repairer:
                     logger.warning("could not rename %s yet: %r", self._binding.label(key), error)
                     self._background.sleep(RETRY_SECONDS)
 
-    def _fill(self, key: str) -> tuple[Entry, str, int]:
+    def _is_opaque(self, id: str) -> bool:
+        """Return whether a collection can be read neither from Chroma's files nor through its API."""
+        if self._database.directory or not (quarantine := self._catalog.quarantines.get(id)):
+            return False
+        return not lacks_vectors(InternalError(quarantine["reason"]))
+
+    def _observe(self, key: str) -> list[Expectation]:
+        """Read the collection that is to be replaced, which may have writes that bypassed the log."""
+        database, id = self._database, self._binding.id(key)
+        if not (quarantine := self._binding.quarantine(key)):
+            return [observe(database, key, id, self._streams, self._background.sleep)]
+        if self._is_opaque(id):
+            label = self._binding.label(key)
+            logger.warning("%s may have writes that bypassed the log, so Chroma keeps it with ID %s", label, id)
+            return []
+        pages = database.pages(id, embeddings=False)
+        if database.directory:
+            pages = map(as_result, stored_records(database.directory, id))
+        return [observe_damaged(pages, key, quarantine, self._streams.writes, self._background.sleep)]
+
+    def _fill(self, key: str, expected: list[Expectation]) -> tuple[Entry, str, int]:
         """Create and verify a replacement. Return the entry that it has, its ID and its last SeqId."""
 
         def check(*_: int) -> None:
             self._background.sleep()
 
-        streams, database, expected = self._streams, self._database, []
-        if not self._binding.quarantine(key):
-            expected.append(observe(database, key, self._binding.id(key), streams, check))
+        streams, database = self._streams, self._database
         catalog, end = Catalog(streams), self._progress.state.position
         if not (source := find_sources(streams, catalog).get(key)):
             raise ConflictError("the collection was deleted, or part of its history was purged")
@@ -214,7 +236,7 @@ class Repairer:
             if (difference := replay.differences.get(key)) in (DIFFERENT_EMBEDDINGS, DIFFERENT_LISTS):
                 logger.warning("%s has %s than its history", self._binding.label(key), difference)
             elif difference:
-                raise _bypassed(difference)
+                raise self._bypassed(key, difference)
             entry = catalog.entries[key].effective(catalog.spaces.get(key))
             replica = Replica(database, entry._replace(name=database.reserve_name()), replay.survivors, key)
             replica.update(check)
@@ -258,7 +280,7 @@ class Repairer:
             raise RetryError("the collection's configuration has changed")
         if not self._binding.quarantine(key) and state.sent <= state.position:
             if (found := database.count(str(model.id))) != (expected := database.count(id)):
-                raise _bypassed(f"{found} records instead of {expected}")
+                raise self._bypassed(key, f"{found} records instead of {expected}")
         database.modify(id, new_metadata=entry.metadata or None)
         # After a crash, `Checkpoint` would take any other last write for one that bypassed the log.
         database.collection(id).delete([unused_id()])
@@ -274,17 +296,16 @@ class Repairer:
                 models = self._database.models()
             for id, model in models.items():
                 if is_temporary(model.name) and self._binding.is_hidden(id, model.name):
+                    if self._is_opaque(id) and self._binding.key(id) in self._catalog.existing():
+                        continue
                     self._sweeps[id] += 1
-                    may_crash = id in self._catalog.quarantines and not self._database.directory
-                    may_load = not may_crash and self._sweeps[id] <= MAX_FAILURES
+                    may_load = not self._is_opaque(id) and self._sweeps[id] <= MAX_FAILURES
                     self._database.discard(id, model.name, may_load)
                     del self._sweeps[id]
         except Exception as error:
             logger.debug("could not delete a temporary collection yet: %r", error)
             self._background.maintenance.submit(self._sweep, RETRY_SECONDS)
 
-
-def _bypassed(difference: str) -> ConflictError:
-    return ConflictError(
-        f"the collection was changed outside the log: it has {difference}; wrap with resync=True first"
-    )
+    def _bypassed(self, key: str, difference: str) -> ConflictError:
+        advice = "" if self._binding.quarantine(key) else "; wrap with resync=True first"
+        return ConflictError(f"the collection was changed outside the log: it has {difference}{advice}")

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterable
-from contextlib import ExitStack
+from collections.abc import Callable, Iterable, Set
+from contextlib import ExitStack, suppress
 from functools import cached_property
 from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
 import chromadb
 from chromadb.config import Settings
+from chromadb.errors import ChromaError
 
 from .catalog import Base, Catalog, Folded
 from .database import Database, check_client
@@ -20,7 +21,7 @@ from .progress import Progress
 from .replica import FilterIndex
 from .streams import Stream, Streams, split_id
 from .survey import Expectation
-from .survivors import Survivors, Write
+from .survivors import Survivors, Write, as_result
 
 
 class Source(NamedTuple):
@@ -91,7 +92,7 @@ class Replay(ExitStack):
             if expectation.key in self.sources:
                 self._apply(position, expectation.position, on_progress)
                 position = max(position, expectation.position)
-                if difference := self._compare(expectation):
+                if difference := self._compare(expectation, on_progress):
                     self.differences[expectation.key] = difference
         self._apply(position, end, on_progress)
 
@@ -99,8 +100,9 @@ class Replay(ExitStack):
         """Return whether the original has accepted a write."""
         return seq_id <= self._applied[key] and seq_id not in self.in_history
 
-    def fingerprint(self, key: str) -> Fingerprint:
-        return Fingerprint.of_pages(self.survivors.results(key))
+    def fingerprint(self, key: str, ignored: Set[str] = frozenset()) -> Fingerprint:
+        pages = map(as_result, self.survivors.pages(key))
+        return Fingerprint.of_pages(pages, embeddings=not ignored, ignored=ignored)
 
     def _start(self, end: int) -> int:
         return min((source.start for source in self.sources.values()), default=end)
@@ -118,12 +120,16 @@ class Replay(ExitStack):
                     self.survivors.apply(key, Write.of(record), self.is_proven(key, seq_id))
             on_progress(len(batch))
 
-    def _delete_matches(self, key: str, write: Write, on_progress: Callable[[int], object]) -> None:
+    def _index(self, key: str, on_progress: Callable[[int], object]) -> FilterIndex:
         if key not in self._indexes:
             self._indexes[key] = FilterIndex(self._scratch, self._catalog.entries[key], self.survivors, key)
         self._indexes[key].update(lambda _: on_progress(0))
+        return self._indexes[key]
+
+    def _delete_matches(self, key: str, write: Write, on_progress: Callable[[int], object]) -> None:
+        index = self._index(key, on_progress)
         try:
-            ids = self._indexes[key].delete_matches(json.loads(write.document or "{}"))
+            ids = index.delete_matches(json.loads(write.document or "{}"))
         except Exception as error:
             if self._scratch.is_full(error):
                 raise
@@ -138,11 +144,15 @@ class Replay(ExitStack):
         client = self.enter_context(check_client(chromadb.PersistentClient(directory, settings)))
         return Database(client, client.tenant, client.database)
 
-    def _compare(self, expectation: Expectation) -> str | None:
-        position, key, original, margin = expectation
+    def _compare(self, expectation: Expectation, on_progress: Callable[[int], object]) -> str | None:
+        position, key, original, margin, ignored, selection = expectation
         source = self.sources[key]
         if original is None:
             return "been deleted"
         if source.folded and position < source.base["position"]:
             return source.folded["difference"]
-        return original.difference(self.fingerprint(key), margin)
+        if (difference := original.difference(self.fingerprint(key, ignored), margin)) and selection:
+            with suppress(ChromaError):
+                matches = self._scratch.select(self._index(key, on_progress).id, **json.loads(selection))
+                return original.difference(self.fingerprint(key, set(matches)))
+        return difference

@@ -389,6 +389,8 @@ class Session:
             self.database.sync()
             for key in keys:
                 self.catalog.update(key, lambda entry: entry._replace(state="deleted"))
+        if self.catalog.quarantines:
+            self._repairer.resume()  # A damaged predecessor may have been kept.
 
     @contextmanager
     def paused(self) -> Iterator[None]:
@@ -505,7 +507,7 @@ class Session:
                 raise chroma.InternalError(f"{damage}. {NO_HISTORY}")
             if error := self._repairer.abandoned.get(key):
                 raise chroma.InternalError(
-                    f"{damage}, and its repair failed ({error}). The log has its records. Try again with "
+                    f"{damage}, and its repair failed ({error}). The log has its history. Try again with "
                     "`stratalog-chroma repair`, use `stratalog-chroma rebuild`, or delete the collection"
                 )
 

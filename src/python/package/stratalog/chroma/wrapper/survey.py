@@ -11,23 +11,24 @@ import math
 import os
 import time
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from chromadb.errors import ChromaError
 
-from ...errors import ConflictError, PurgedError
+from ...errors import ConflictError, PurgedError, RetryError
 from .binding import Binding
-from .catalog import Catalog
+from .catalog import Catalog, Quarantine
 from .checkpoint import Checkpoint
 from .database import Database, is_temporary
-from .files import stamp, versions
+from .files import stamp, stored_records, versions
 from .fingerprint import Fingerprint
 from .original import inspect, is_serving
 from .progress import Progress, State
 from .streams import Stream, Streams, identify_files, split_id
+from .survivors import as_result
 from .triage import Triage
 
 logger = logging.getLogger("stratalog")
@@ -88,6 +89,10 @@ class Expectation(NamedTuple):
     fingerprint: Fingerprint | None
     margin: float = 0
     """By how many records the size may differ."""
+    ignored: frozenset[str] = frozenset()
+    """The IDs that the fingerprint omits."""
+    selection: str | None = None
+    """A later delete by filter, which the original may have applied."""
 
 
 def observe(
@@ -100,6 +105,21 @@ def observe(
     return Expectation(state.position, key, Fingerprint(fingerprint.records) if margin else fingerprint, margin)
 
 
+def observe_damaged(
+    pages: Iterable[Any], key: str, damage: Quarantine, writes: Stream, on_page: Callable[[], object]
+) -> Expectation:
+    """Summarize a damaged collection, except for the records that an interrupted step may have changed."""
+    ignored, selection = set[str](), None
+    interrupted = (write for batch in writes.batches(damage["applied"], damage["sent"]) for write in batch)
+    for write in (write for write in interrupted if split_id(write)[0] == key):
+        if (id := split_id(write)[1]) is None:  # A filter is a step of its own.
+            selection = None if ignored else write.document
+            break
+        ignored.add(id)
+    fingerprint = Fingerprint.of_pages(pages, on_page, embeddings=False, ignored=ignored)._replace(lists=None)
+    return Expectation(damage["applied"], key, fingerprint, 0, frozenset(ignored), selection)
+
+
 class Evidence:
     """What is known about the contents of the database that a log is applied to."""
 
@@ -108,6 +128,7 @@ class Evidence:
         self._progress = Progress(streams.progress)
         self._state = self._progress.state
         self._current: list[Expectation] = []
+        self._damaged: list[Expectation] = []
         self._unknown: list[str] = []
 
     def locate_original(self) -> str | None:
@@ -149,7 +170,7 @@ class Evidence:
                 stored.pop(expectation.key, None)
         gaps = [conflict] if conflict else []
         gaps += [f"collection {name!r} was created outside the log" for name in self._unknown]
-        return [*stored.values(), *self._current], gaps
+        return [*stored.values(), *self._current, *self._damaged], gaps
 
     def _stored(self) -> Iterator[Survey]:
         surveys = _read(self._streams.surveys, self._streams.surveys.positions().purged)
@@ -183,22 +204,35 @@ class Evidence:
             margins = _uncertainty(self._state, self._streams.writes, self._progress)
         except PurgedError:
             return  # The survey took longer than the history's window.
-        self._current = []
+        self._current, self._damaged = [], []
         for id, key in keys.items():
-            if id != ids.get(key, key) or id in catalog.quarantines:
+            if id != ids.get(key, key) or key not in live:
                 continue  # It no longer follows the log.
-            if key in live and id not in found:
+            if id not in found:
                 self._current.append(Expectation(position, key, None))
-            elif key in live and (fingerprint := found[id][1]):
+            elif id not in catalog.quarantines and (fingerprint := found[id][1]):
                 if margin := margins.get(key, 0):
                     fingerprint = Fingerprint(fingerprint.records)
                 self._current.append(Expectation(position, key, fingerprint, margin))
+            elif os.path.isabs(location):
+                self._read_damaged(Path(location), catalog, key, id)
         known = {ids.get(key, key) for key in catalog.entries} | catalog.keys.keys()
         known |= {id for id, (name, _) in found.items() if is_temporary(name)}
         # An empty collection may be one whose creation through the log is unfinished.
         self._unknown = [
             name for id, (name, value) in found.items() if id not in known and (not value or value.records)
         ]
+
+    def _read_damaged(self, directory: Path, catalog: Catalog, key: str, id: str) -> None:
+        state, quarantine = self._state, catalog.quarantines.get(id)
+        damage = quarantine or Quarantine(reason="", applied=state.position, sent=state.sent)
+        with suppress(RetryError, PurgedError):  # The collection counts as not compared.
+            pages = map(as_result, stored_records(directory, id))
+            expectation = observe_damaged(pages, key, damage, self._streams.writes, lambda: None)
+            # The log's owner may have deleted, replaced or written to the collection meanwhile.
+            is_bound = key in _live(catalog) and catalog.generations[state.generation]["ids"].get(key, key) == id
+            if is_bound and (quarantine or self._progress.refresh() == state):
+                self._damaged.append(expectation)
 
 
 class Surveyor:

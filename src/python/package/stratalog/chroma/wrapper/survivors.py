@@ -75,6 +75,19 @@ def coalesce(writes: Iterable[Write], present: set[str]) -> list[list[Write]]:
     return list(requests.values())
 
 
+def as_result(page: list[Write]) -> dict[str, Any]:
+    """Return records in the form of ``Collection.get``, which hides Chroma's own metadata keys."""
+    return {
+        "ids": [record.id.partition("/")[2] for record in page],
+        "embeddings": [record.embedding for record in page],
+        "documents": [record.document for record in page],
+        "uris": [record.uri for record in page],
+        "metadatas": [
+            {k: v for k, v in (record.metadata or {}).items() if not k.startswith("chroma:")} for record in page
+        ],
+    }
+
+
 class Survivors:
     """The records of several collections, in a temporary file that vanishes even if the process is killed."""
 
@@ -129,20 +142,6 @@ class Survivors:
             size += len(data)
         if page:
             yield page
-
-    def results(self, key: str) -> Iterator[dict[str, Any]]:
-        """Yield the records in the form of ``Collection.get``, which hides Chroma's own metadata keys."""
-        for page in self.pages(key):
-            yield {
-                "ids": [record.id.partition("/")[2] for record in page],
-                "embeddings": [record.embedding for record in page],
-                "documents": [record.document for record in page],
-                "uris": [record.uri for record in page],
-                "metadatas": [
-                    {k: v for k, v in (record.metadata or {}).items() if not k.startswith("chroma:")}
-                    for record in page
-                ],
-            }
 
     def steps(self, record: Write) -> Iterator[Write]:
         """Yield writes that result in ``record``: its proven state, and then each later write by itself."""

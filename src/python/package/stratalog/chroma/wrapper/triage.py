@@ -155,7 +155,8 @@ class Triage:
 
     def _quarantine(self, key: str, error: Exception) -> None:
         reason = str(error) if isinstance(error, InternalError) else "it crashes or hangs Chroma"
-        quarantine = Quarantine(reason=reason, applied=self._progress.state.position)
+        state = self._progress.state
+        quarantine = Quarantine(reason=reason, applied=state.position, sent=state.sent)
         self._catalog.set_quarantine(self._binding.id(key), quarantine)
         logger.error("quarantined %s: %s", self._binding.label(key), reason)
 

@@ -75,8 +75,12 @@ class Folder:
 
     def _fold(self, cutoff: float, check: Callable[[int], None]) -> None:
         streams = self._streams
-        applied = Progress(streams.progress).state.position
-        self._catalog.refresh()  # Any copy that this misses has a position of at least `applied`.
+        state = Progress(streams.progress).state
+        self._catalog.refresh()  # Any copy or quarantine that this misses is at `state.position` or later.
+        applied, ids = state.position, self._catalog.generations[state.generation]["ids"]
+        for key in filter(self._catalog.has_history, self._catalog.existing()):
+            if quarantine := self._catalog.quarantines.get(ids.get(key, key)):
+                applied = min(applied, quarantine["applied"])  # Its repair compares it with that point.
         start = max(self._catalog.fold["position"], streams.writes.positions().purged)
         end, changed = self._scan(start, applied, cutoff, check)
         if (end := self._catalog.foldable(end)) <= start:
