@@ -20,6 +20,7 @@ from stratalog.chroma.wrapper.catalog import Catalog
 from stratalog.chroma.wrapper.database import Database
 from stratalog.chroma.wrapper.repair import Repairer
 from stratalog.chroma.wrapper.replica import FilterIndex, Replica
+from stratalog.chroma.wrapper.session import Session
 
 from ..wrapper.conftest import PROCESSES, TIMEOUT, kill, persistent, rebuild, wait_until
 from ..wrapper.workload import FULL_SIZE, contents, predict
@@ -290,6 +291,20 @@ def test_repair_of_an_upstream(serve, server, tmp_path):
     wait_until(is_repaired)
     bad.upsert("after", [3, 4])
     assert bad.count() == len(VECTORS) + 2
+
+
+def with_obstacle(waiting, command, arguments):
+    Session.obstacle = lambda *_: setattr(waiting, "value", 1) or "being repaired"
+    command(arguments)
+
+
+def test_waiting_fork_does_not_block_other_changes(serve):
+    front = serve(through=[with_obstacle, waiting := PROCESSES.RawValue("q")], timeout=2 * TIMEOUT)
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(front.client().create_collection("bad").fork, "copy")
+        wait_until(lambda: waiting.value)
+        front.http.post(COLLECTIONS, json={"name": "good"}).raise_for_status()
+        kill(front.process)
 
 
 def test_hung_chroma_is_restarted(serve):

@@ -83,13 +83,14 @@ class Api:
         ]
 
     def _routes(self) -> list[tuple[list[str], str, Handler]]:
+        read = partial(self._read, self._forward)
         return [
             (["POST"], COLLECTION + "/add", partial(self._write, "add")),
             (["POST"], COLLECTION + "/update", partial(self._write, "update")),
             (["POST"], COLLECTION + "/upsert", partial(self._write, "upsert")),
             (["POST"], COLLECTION + "/delete", self._delete),
-            *((["POST"], f"{COLLECTION}/{name}", self._read) for name in ("query", "get", "search")),
-            *((["GET"], f"{COLLECTION}/{name}", self._read) for name in ("count", "indexing_status")),
+            *((["POST"], f"{COLLECTION}/{name}", read) for name in ("query", "get", "search")),
+            *((["GET"], f"{COLLECTION}/{name}", read) for name in ("count", "indexing_status")),
             (["POST"], COLLECTION + "/fork", self._fork),
             (["GET", "POST"], COLLECTION + "/repair", self._repair),
             (["GET"], COLLECTION, self._get_collection),
@@ -259,17 +260,17 @@ class Api:
                 raise
             await self._authorize(write, collection, **scope)
 
-    async def _read(self, call: Call, collection: str, **scope: str) -> Reply:
+    async def _read(self, send: Handler, call: Call, collection: str, **scope: str) -> Reply:
         """Like ``Session.read``, but wait for a repair without occupying a thread."""
         if not (session := self._find(collection, **scope)):
-            return await self._upstream.send(call)
+            return await send(call)
         if not session.is_applied(id := UUID(collection)):
             await _run(self._waiters, session.before_read, id, True, call.deadline)
         while True:
             await _until_readable(session, id, call.deadline)
             target = session.locate(id)
             try:
-                reply = await self._upstream.send(_redirect(call, target, -2))
+                reply = await send(_redirect(call, target, -2))
             except ReplyError as error:
                 if isinstance(error.__cause__, aiohttp.ClientConnectorError):
                     raise
@@ -323,8 +324,11 @@ class Api:
         return Reply.json({"done": done})
 
     async def _fork(self, call: Call, collection: str, **scope: str) -> Reply:
-        async with self._catalog_lock:
-            return await self._track(await self._read(call, collection, **scope))
+        async def send(call: Call) -> Reply:
+            async with self._catalog_lock, self._using_names():
+                return await self._upstream.send(call)
+
+        return await self._track(await self._read(send, call, collection, **scope))
 
     async def _before_lookup(self, scope: Scope) -> None:
         if (session := self._backend.opened(scope)) and session.delays_lookups():
