@@ -147,6 +147,7 @@ class Child:
         self._lock = lock
         self._timeout = timeout
         self._pid = 0
+        self._hung_at = -math.inf
         self._requests: dict[object, float] = {}
         """The monotonic time at which each unanswered request was sent."""
 
@@ -221,10 +222,13 @@ class Child:
     def _watch(self, process: subprocess.Popen[bytes]) -> None:
         """Return when Chroma exits or hangs, or ``stopping`` is set."""
         checked = answered = worked = time.monotonic()
-        used, patience = 0.0, max(min(self._timeout, HANG_SECONDS), 2 * HEARTBEAT_SECONDS)
+        used = 0.0
         while process.poll() is None and not self.stopping.wait(POLL_SECONDS):
             if (now := time.monotonic()) < checked + HEARTBEAT_SECONDS:
                 continue
+            # Finding the collection that caused a hang repeats it, while the other collections wait.
+            is_repeat = now < self._hung_at + 2 * HANG_SECONDS
+            patience = max(0 if is_repeat else min(self._timeout, HANG_SECONDS), 2 * HEARTBEAT_SECONDS)
             before, used = used, self._cpu_seconds()
             # After a long gap, this process was suspended itself and has yet to read its replies.
             if used - before > IDLE_LOAD * (now - checked) or now - checked > patience + HEARTBEAT_SECONDS:
@@ -235,6 +239,7 @@ class Child:
             silence = now - min([answered, *self._requests.copy().values()])
             if silence > patience and (now - worked > patience or silence > self._busy_seconds()):
                 if not self._waits_for_disk():
+                    self._hung_at = now
                     return logger.error("Chroma has not answered for %.0f s", silence)
 
     def _answers(self) -> bool:
