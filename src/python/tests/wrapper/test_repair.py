@@ -117,6 +117,11 @@ def test_attempts_are_limited(failure, attempts, damaged, log, fresh, monkeypatc
     assert contents(damaged) == contents(fresh)
 
 
+def test_resync_with_only_a_damaged_collection(damaged, log):
+    wrap(damaged, log, resync=True).close()
+    assert damaged.get_collection("bad").count() == 3
+
+
 def test_fold_keeps_the_skipped_writes(damaged, log, fold, monkeypatch):  # noqa: F811
     monkeypatch.setattr(Repairer, "resume", Mock())
     with wrap(damaged, log) as client:
