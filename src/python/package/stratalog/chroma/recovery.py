@@ -269,7 +269,7 @@ def _owner(directory: Path) -> str | None:
 def _status(log: Ingest, tenant: str, name: str) -> dict[str, Any]:
     streams = Streams.of(log, tenant, name)
     catalog, state = Catalog(streams), Progress(streams.progress).state
-    writes, ids = streams.writes.positions(), catalog.generations[state.generation]["ids"]
+    writes, damaged = streams.writes.positions(), catalog.quarantined(state.generation)
     oldest = next(streams.writes.records(max(state.position, writes.purged)), None)
     earliest = {"seq_id": catalog.fold["position"], "time": format_time(catalog.fold["unix_micros"])}
     return {
@@ -278,11 +278,7 @@ def _status(log: Ingest, tenant: str, name: str) -> dict[str, Any]:
         "deleted": catalog.dropped and not catalog.existing(),
         "location": state.location,
         "collections": sorted(entry.name for entry in catalog.existing().values()),
-        "quarantined": {
-            entry.name: quarantine["reason"]
-            for key, entry in catalog.existing().items()
-            if (quarantine := catalog.quarantines.get(ids.get(key, key)))
-        },
+        "quarantined": {catalog.entries[key].name: damaged[key]["reason"] for key in damaged},
         "applied_seq_id": state.position,
         "newest_seq_id": writes.newest,
         "backlog": writes.next_offset - 1 - state.offset,

@@ -265,7 +265,7 @@ class Api:
         if not (session := self._find(collection, **scope)):
             return await send(call)
         if not session.is_applied(id := UUID(collection)):
-            await _run(self._waiters, session.before_read, id, True, call.deadline)
+            await _run(self._waiters, session.before_read, id, call.deadline)
         while True:
             await _until_readable(session, id, call.deadline)
             target = session.locate(id)
@@ -331,7 +331,7 @@ class Api:
         return await self._track(await self._read(send, call, collection, **scope))
 
     async def _before_lookup(self, scope: Scope) -> None:
-        if (session := self._backend.opened(scope)) and session.delays_lookups():
+        if (session := self._backend.opened(*scope)) and session.delays_lookups():
             await _run(self._waiters, session.before_lookup)
 
     async def _get_by_id(self, call: Call, collection: str, **scope: str) -> Reply:
@@ -354,7 +354,7 @@ class Api:
     async def _without_temporaries(self, call: Call, scope: Scope, answer: Callable[[list[Any]], Any]) -> Reply:
         """Forward a request. If temporary collections may have affected it, ``answer`` it from the others."""
         async with self._using_names():
-            reply, session = await self._upstream.send(call), self._backend.opened(scope)
+            reply, session = await self._upstream.send(call), self._backend.opened(*scope)
             if reply.ok and session and session.database.had_temporaries:
                 path = call.target.partition("?")[0].removesuffix("_count")
                 reply = await self._upstream.send(call.get(path))

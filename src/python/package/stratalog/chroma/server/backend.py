@@ -38,6 +38,7 @@ class Backend:
         """Chroma's directory, if it runs as a child process."""
         self.pre_flight_checks = logged.get_pre_flight_checks()
         self.names = logged.background.names
+        self.opened = logged.opened
         self.dropping = logged.dropping
         self._logged = logged
         self._chroma = logged._server
@@ -47,10 +48,6 @@ class Backend:
                 logged.session(*scope)
             except Exception as error:  # A backup or rebuild reports it too.
                 logger.error("database %s/%s has no history: %r", *scope, error)
-
-    def opened(self, scope: Scope) -> Session | None:
-        """Return a database's session, if it has one. This does not block."""
-        return self._logged.opened(*scope)
 
     def find(self, scope: Scope, id: UUID) -> Session | None:
         """Return the session that has a collection in its catalog. This does not block.

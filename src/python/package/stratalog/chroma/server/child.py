@@ -26,12 +26,12 @@ from urllib.request import urlopen
 import httpx
 
 from ...errors import InvalidArgumentError, LockedError
+from ..wrapper.background import POLL_SECONDS
 from ..wrapper.database import ServerClient
 from ..wrapper.files import longest_queue
 
 logger = logging.getLogger("stratalog")
 
-POLL_SECONDS = 0.05
 MAX_RESTART_DELAY = 5.0
 HEARTBEAT_SECONDS = 1.0
 HANG_SECONDS = 10.0

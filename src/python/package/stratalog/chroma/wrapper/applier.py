@@ -233,7 +233,9 @@ class Applier:
                 self._examine(key, first.operation)
                 checked = True
             if not (quarantine := self._binding.quarantine(key)):
-                self._write(id, request)
+                if self.closing.is_set():
+                    raise ClosedError("the client was closed")
+                self._database.write(id, request.records)
         except Error:
             raise
         except Exception as error:
@@ -269,11 +271,6 @@ class Applier:
         except Exception:
             self._streak.restart()
             raise
-
-    def _write(self, id: str, request: Request) -> None:
-        if self.closing.is_set():
-            raise ClosedError("the client was closed")
-        self._database.write(id, request.records)
 
     def _dead_letter(self, record: LogRecord, message: str) -> None:
         with self._progress.lock():

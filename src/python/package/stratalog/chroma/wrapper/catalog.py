@@ -208,6 +208,11 @@ class Catalog:
         """Return the keys of the collections that Chroma may or may not have deleted."""
         return [key for key, entry in self.existing().items() if entry.state == "deleting"]
 
+    def quarantined(self, generation: int) -> dict[str, Quarantine]:
+        """Return the quarantines of the existing collections, by key."""
+        ids, keys = self.generations[generation]["ids"], self.existing() if self.quarantines else ()
+        return {key: found for key in keys if (found := self.quarantines.get(ids.get(key, key)))}
+
     def has_history(self, key: str) -> bool:
         return self.history and self.entries[key].base is not None
 

@@ -156,7 +156,8 @@ class LoggedServer:
 
     def _read(self, method: str, *, collection_id: UUID, **arguments: Any) -> Any:
         session = self.session(arguments["tenant"], arguments["database"])
-        session.before_read(collection_id, self._options.read_your_writes)
+        if self._options.read_your_writes:
+            session.before_read(collection_id)
         read = getattr(self._server, method)
         return session.read(collection_id, lambda id: read(collection_id=id, **arguments))
 
@@ -209,7 +210,7 @@ class LoggedServer:
 
     def _fork(self, **arguments: Any) -> Model:
         session = self.session(arguments["tenant"], arguments["database"])
-        session.before_read(arguments["collection_id"], wait=True)
+        session.before_read(arguments["collection_id"])
         return session.track(self._read("_fork", **arguments))
 
     def _modify(self, *, id: UUID, **arguments: Any) -> None:

@@ -9,7 +9,7 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from copy import deepcopy
 from typing import Any, TypeVar
 from uuid import UUID
@@ -300,10 +300,9 @@ class Session:
             with suppress(Exception):  # The lookup reports an outage, or succeeds without Chroma.
                 self.wait_for(self._schema_changed_at, patience, retry=False)
 
-    def before_read(self, id: UUID, wait: bool, deadline: float = math.inf) -> None:
-        """If ``wait`` is set, wait for the collection's acknowledged writes."""
-        if wait:
-            self.wait_for(self._last_write.get(self._binding.key(id), self._opened_at), _remaining(deadline))
+    def before_read(self, id: UUID, deadline: float = math.inf) -> None:
+        """Wait for the collection's acknowledged writes."""
+        self.wait_for(self._last_write.get(self._binding.key(id), self._opened_at), _remaining(deadline))
 
     def wait_for(self, seq_id: int, timeout: float | None = None, retry: bool = True) -> None:
         """Wait until Chroma has the writes through ``seq_id``. Without ``retry``, an outage ends the wait."""
@@ -392,11 +391,9 @@ class Session:
         if self.catalog.quarantines:
             self._repairer.resume()  # A damaged predecessor may have been kept.
 
-    @contextmanager
-    def paused(self) -> Iterator[None]:
+    def paused(self) -> AbstractContextManager[None]:
         """Let the caller change Chroma directly. No batch overlaps with that."""
-        with self._progress.lock(timeout=self._options.timeout):
-            yield
+        return self._progress.lock(timeout=self._options.timeout)
 
     def drain(self, timeout: float | None) -> None:
         """Apply the backlog before closing."""

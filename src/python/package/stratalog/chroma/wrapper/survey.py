@@ -230,8 +230,8 @@ class Evidence:
             pages = map(as_result, stored_records(directory, id))
             expectation = observe_damaged(pages, key, damage, self._streams.writes, lambda: None)
             # The log's owner may have deleted, replaced or written to the collection meanwhile.
-            is_bound = key in _live(catalog) and catalog.generations[state.generation]["ids"].get(key, key) == id
-            if is_bound and (quarantine or self._progress.refresh() == state):
+            live, ids = _live(catalog), catalog.generations[state.generation]["ids"]
+            if key in live and ids.get(key, key) == id and (quarantine or self._progress.refresh() == state):
                 self._damaged.append(expectation)
 
 

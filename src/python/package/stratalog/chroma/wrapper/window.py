@@ -77,10 +77,9 @@ class Folder:
         streams = self._streams
         state = Progress(streams.progress).state
         self._catalog.refresh()  # Any copy or quarantine that this misses is at `state.position` or later.
-        applied, ids = state.position, self._catalog.generations[state.generation]["ids"]
-        for key in filter(self._catalog.has_history, self._catalog.existing()):
-            if quarantine := self._catalog.quarantines.get(ids.get(key, key)):
-                applied = min(applied, quarantine["applied"])  # Its repair compares it with that point.
+        # A repair compares a damaged collection with the point of the history that it has reached.
+        damaged = self._catalog.quarantined(state.generation).items()
+        applied = min([state.position, *(q["applied"] for key, q in damaged if self._catalog.has_history(key))])
         start = max(self._catalog.fold["position"], streams.writes.positions().purged)
         end, changed = self._scan(start, applied, cutoff, check)
         if (end := self._catalog.foldable(end)) <= start:
