@@ -6,7 +6,7 @@ use crate::check::finding::{Finding, Severity};
 use crate::error::{Error, Result};
 use crate::format::index::{self, Identity, Index};
 use crate::format::segment_header::SegmentHeader;
-use crate::ids::LogId;
+use crate::ids::{LogId, SeqId};
 use crate::segment::{MemoryIndex, header_recovery, names};
 use crate::storage::Storage;
 
@@ -25,7 +25,7 @@ pub(super) struct ExpectedIndex {
 pub(super) fn segment_end(storage: &dyn Storage, log_id: LogId, base: u64) -> Option<u64> {
     header_recovery::index_identity(storage, log_id, base)
         .map(|identity| identity.end)
-        .filter(|end| *end >= base)
+        .filter(|end| (base..=SeqId::MAX.0).contains(end))
 }
 
 /// Checks the index of segment `base`.

@@ -418,14 +418,9 @@ impl<'a> LogScan<'a> {
         let log_id = OnceLock::from(self.result.order.log_id);
         let files = LogFiles::new(self.storage, &log_id);
         let mut listing = DirectoryListing::read(self.storage).ok()?;
-        let durable = self.result.end.durable;
-        let error = match recover_state(files, &mut listing, Some(&file.checkpoint), ScanMode::Follow) {
-            Ok(state) if state.replay.end.next_seq <= durable => {
-                let found = format!("the end of the log before SeqId {}", state.replay.end.next_seq);
-                Error::corrupt(&file.name, 0, format!("SeqIds up to {durable}"), found)
-            }
-            result => result.err().filter(Error::is_corruption)?,
-        };
+        let result = recover_state(files, &mut listing, Some(&file.checkpoint), ScanMode::Follow)
+            .and_then(|state| file.check_recovered(&state, self.result.end.durable));
+        let error = result.err().filter(Error::is_corruption)?;
         // Ignore the error if a writer has replaced the checkpoint since it was loaded.
         let bytes = read_if_exists(self.storage, &file.name).ok()??;
         let is_unchanged =

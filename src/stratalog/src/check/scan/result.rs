@@ -7,13 +7,14 @@ use crate::check::control_tracker::ControlTracker;
 use crate::check::finding::{Finding, LOSSLESS_REPAIR, Severity, VerifyReport};
 use crate::check::segment_order::SegmentOrder;
 use crate::check::stream_tracker::StreamTracker;
-use crate::error::Error;
+use crate::error::{Error, Result};
 use crate::format::HeaderError;
 use crate::format::checkpoint::{Checkpoint, CheckpointHeader, StreamState, StreamTable};
 use crate::format::control::Control;
 use crate::format::segment_header::SegmentHeader;
 use crate::ids::StreamId;
 use crate::log::metadata::control_state::ControlState;
+use crate::log::recovery::RecoveredState;
 use crate::log::recovery::listing::ListedFile;
 use crate::log::recovery::scan::LogEnd;
 use crate::segment::names::{CHECKPOINTS, FileKind};
@@ -44,6 +45,22 @@ pub(crate) struct CheckpointFile {
 }
 
 impl CheckpointFile {
+    /// Checks that the recovery from this checkpoint found the SeqIds up to `durable`, and the records after its
+    /// scan position to which it refers.
+    pub(super) fn check_recovered(&self, state: &RecoveredState, durable: u64) -> Result<()> {
+        let end = state.replay.end.next_seq;
+        if end <= durable {
+            let found = format!("the end of the log before SeqId {end}");
+            return Err(Error::corrupt(&self.name, 0, format!("SeqIds up to {durable}"), found));
+        }
+        let Checkpoint { header, controls, .. } = &self.checkpoint;
+        for control in controls.iter().filter(|control| control.point().seq >= header.next_seq) {
+            let last_offset = state.streams.next_log_offset(&control.source_stream()) - 1;
+            control.check_max_offset(last_offset).map_err(|error| error.in_file(&self.name, 0))?;
+        }
+        Ok(())
+    }
+
     /// Returns a note if a stream is purged past one of its cursors.
     fn overrun_cursor(&self) -> Option<Finding> {
         let control_state = ControlState::from_checkpoint(&self.checkpoint);
