@@ -71,8 +71,9 @@ impl Offers {
         *known = Served { end: end.max(known.end), offers_since: 0 };
     }
 
-    pub(crate) fn has_served(&self, id: StreamId) -> bool {
-        self.served.contains_key(&id)
+    /// Returns whether Chroma has used the collection since it has had the record at `offset`.
+    pub(crate) fn has_served(&self, id: StreamId, offset: LogOffset) -> bool {
+        self.served.get(&id).is_some_and(|served| served.end > offset)
     }
 
     /// Returns whether Chroma has used this replica recently, and since the backlog last grew.

@@ -245,7 +245,7 @@ pub(crate) fn backlogs(state: &State) -> RpcResult<Vec<Backlog>> {
         match all_markers.get(&id).filter(|markers| markers.is_known()) {
             Some(markers) => !purger::is_recently_deleted(markers, LogOffset(first_log_offset.0 + records)),
             // Another program has written the records, and Chroma has read them.
-            None => state.offers.lock().has_served(id),
+            None => state.offers.lock().has_served(id, first_log_offset),
         }
     });
     Ok(backlogs)

@@ -92,12 +92,13 @@ struct Deployment {
 
 impl Deployment {
     async fn start(open: impl Fn() -> Ingest) -> Deployment {
+        let (observer, mut replicas) = (open(), Vec::new());
         let configure = |config: &mut Config| {
+            config.backend = observer.log().is_none().then(|| "shared".into());
             config.allow_reset = true;
             config.limits.max_uncompacted_records = 12;
             config.limits.compact_after_seconds = 86_400;
         };
-        let (observer, mut replicas) = (open(), Vec::new());
         for _ in 0..if observer.log().is_some() { 1 } else { 2 } {
             let server = TestServer::with_ingest(open(), configure).await;
             let client = server.ingest_client().await;
@@ -373,10 +374,12 @@ impl<'a> Call<'a> {
                         .condition
                         .take_if(|kind| matches!(kind, submit_request::Condition::NoneWritten(_)));
                 }
+                let overtaken: Vec<_> = (0..requests.len()).filter(|k| is_overtaken(&requests, *k)).collect();
                 let mut stream = send!(self.ingest.submit_all(tokio_stream::iter(requests)));
                 let mut outcomes = Vec::new();
                 while let Some(SubmitOutcome { outcome }) = stream.message().await? {
                     outcomes.push(match outcome.unwrap() {
+                        _ if overtaken.contains(&outcomes.len()) => "overtaken".to_owned(),
                         submit_outcome::Outcome::Submitted(response) => describe(response),
                         submit_outcome::Outcome::Error(error) => {
                             describe_error(&Status::with_details(error.code.into(), "", error.details))
@@ -464,6 +467,14 @@ impl<'a> Call<'a> {
             _ => panic!("add {method} to this test"),
         })
     }
+}
+
+/// Returns whether a batch follows a later one of its producer. A directory can still compare it with the original
+/// until that one commits, so only its effect on the collection is deterministic.
+fn is_overtaken(requests: &[v1::SubmitRequest], index: usize) -> bool {
+    let Some(producer) = &requests[index].producer else { return false };
+    let mut earlier = requests[..index].iter().filter_map(|request| request.producer.as_ref());
+    earlier.any(|other| other.id == producer.id && other.sequence > producer.sequence)
 }
 
 /// Formats a value without its SeqIds, generations and timestamps.
