@@ -50,7 +50,8 @@ pub const PLAIN_FILE: EngineInfo = EngineInfo {
 };
 
 fn is_sustained_append(workload: Workload) -> bool {
-    workload.is_append() && !matches!(workload, Workload::OpenLoop { .. } | Workload::BulkLoad)
+    workload.is_append()
+        && !matches!(workload, Workload::OpenLoop { .. } | Workload::BulkLoad | Workload::Queue { .. })
 }
 
 const fn baseline(name: &'static str, supports: fn(Workload) -> bool, open: OpenFn) -> EngineInfo {

@@ -317,7 +317,7 @@ mod tests {
 
     /// The runner itself fails if an engine returns too few or too many records.
     #[test]
-    fn bulk_loads_and_cold_reads_run_on_the_engines_that_support_them() {
+    fn workloads_run_on_the_engines_that_support_them() {
         let dir = tempfile::tempdir().unwrap();
         let settings = Settings {
             rounds: 2,
@@ -328,12 +328,14 @@ mod tests {
             sync_file_system: false,
         };
         let runner = Runner { dir: dir.path(), data: Dataset::new(300), settings };
-        let engines = [STRATALOG, log::POSITIONED, log::SUBSCRIBED, baseline::PLAIN_FILE];
+        let engines =
+            [STRATALOG, log::POSITIONED, log::SUBSCRIBED, baseline::PLAIN_FILE, baseline::OVERWRITE];
         for (workload, expected) in [
             (Workload::BulkLoad, &["stratalog", "plain-file"][..]),
             (Workload::ColdReplay, &["stratalog", "stratalog-positioned", "plain-file"]),
             (Workload::ColdStreamRead, &["stratalog", "stratalog-positioned"]),
-            (Workload::DurableBatches, &["stratalog", "stratalog-subscribed"]),
+            (Workload::DurableBatches, &["stratalog", "stratalog-subscribed", "baseline"]),
+            (Workload::Queue { batch_records: 100, purge_interval: 8 }, &["stratalog"]),
         ] {
             let samples = runner.run(workload, &engines).unwrap();
             let rates = samples.iter().filter(|sample| sample.round == 0 && sample.metric == Metric::Rate);
