@@ -41,7 +41,10 @@ groups:
           summary: A background task has failed. The logs give the cause.
 
       - alert: StratalogServerErrors
-        expr: rate(stratalog_requests_total{code=~"Internal|DataLoss"}[5m]) > 0
+        # A series starts with its first error, which `rate` does not count.
+        expr: >-
+          rate(stratalog_requests_total{code=~"Internal|DataLoss"}[5m]) > 0
+          or stratalog_requests_total{code=~"Internal|DataLoss"} unless stratalog_requests_total offset 5m
         labels:
           severity: warning
         annotations:

@@ -1,7 +1,7 @@
 # Mounts the log's volume for commands that need the service to be stopped. Run them with `kubectl exec`.
 #
 # Starting this pod once also makes a new volume writable by the image's user, which Chroma's chart cannot do
-# because it has no setting for fsGroup. With PostgreSQL, remove the volume `data` and its mount.
+# because it has no setting for fsGroup. With PostgreSQL, remove the volume `data` and its mounts.
 apiVersion: v1
 kind: Pod
 metadata:
@@ -19,6 +19,13 @@ spec:
       volumeMounts:
         - { name: data, mountPath: /data }
         - { name: scratch, mountPath: /scratch }
+    # Provides `tar` for `kubectl cp -c shell`, and `mv`.
+    - name: shell
+      image: docker.io/library/busybox:1.37
+      command: [sleep, infinity]
+      securityContext: { runAsUser: 65532, runAsGroup: 65532 }
+      volumeMounts:
+        - { name: data, mountPath: /data }
   volumes:
     - name: data
       persistentVolumeClaim:

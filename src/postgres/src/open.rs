@@ -85,7 +85,7 @@ async fn wait_for_standby(database: &Database, deadline: Instant) -> Result<()> 
     while response.scalar()? == 0 {
         if Instant::now() + RETRY_INTERVAL > deadline {
             let reason = "no synchronous standby is connected; start one, or clear synchronous_standby_names \
-                          and set allow_single_node";
+                          and set allow_single_node (--allow-single-node)";
             return Err(Error::Unreachable {
                 address: database.address().to_owned(),
                 reason: reason.to_owned(),

@@ -158,7 +158,8 @@ impl ConnectConfig {
         }
         if !self.allow_single_node && is_off("has_standby") {
             problems.push(
-                "no synchronous_standby_names: set it, for example to 'ANY 1 (*)', or set allow_single_node",
+                "no synchronous_standby_names: set it, for example to 'ANY 1 (*)', or set allow_single_node \
+                 (--allow-single-node)",
             );
         }
         if problems.is_empty() {

@@ -8,12 +8,15 @@ use std::ops::Range;
 
 use stratalog::ingest::{Error, Ingest, Result, SubmitOptions};
 use stratalog::{Batch, Cursor, Error as LogError, LogOffset, StreamId};
+use tracing::warn;
 
-use crate::markers::{self, COMPACTION_CURSOR, MAX_POSITION, Markers};
+use crate::markers::{self, COMPACTION_CURSOR, Markers};
 
 /// Limits on each batch of copied records.
 const BATCH_RECORDS: usize = 1_000;
 const BATCH_BYTES: u64 = 4 << 20;
+/// Keeps saved records from counting as consumed.
+const SAVED_CURSOR: &str = "saved";
 
 /// Selects the uncompacted records to append again after Chroma's position.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -37,22 +40,21 @@ pub struct AdvanceReport {
 
 /// Makes collection `id` accept pushes again, starting after `position`, Chroma's last compacted offset.
 ///
-/// Uncompacted records are first saved in a fork, which the service never purges. Pushes are rejected until
-/// the last step. An interrupted call resumes when it is repeated with the same arguments.
+/// Uncompacted records are first saved in a fork named `ID before POSITION`, where a cursor protects them.
+/// Pushes are rejected until the last step. An interrupted call resumes when it is repeated with the same
+/// arguments.
 ///
 /// # Errors
 /// Fails without changing anything if Chroma would skip records and `replay` is `None`, if `position` or
-/// `replay` is out of range, or if another consumer has yet to read records that must be purged. Backend
-/// errors are also returned.
+/// `replay` is out of range, or if another consumer has yet to read records that must be purged. Skipping
+/// offsets cannot be undone, so a position past the end must first have been reported by Chroma or
+/// [imported](crate::positions::import). Backend errors are also returned.
 pub fn run(
     ingest: &Ingest,
     id: StreamId,
     position: LogOffset,
     replay: Option<Replay>,
 ) -> Result<AdvanceReport> {
-    if position > MAX_POSITION {
-        return Err(invalid(id, &format!("position {position} exceeds the maximum of {MAX_POSITION}")));
-    }
     let initial_markers = Markers::read(ingest, id)?;
     let (stored, last_read) = (ingest.collection(id).log_offsets()?, markers::last_read(ingest, id)?);
     if position < last_read {
@@ -61,13 +63,28 @@ pub fn run(
             &format!("it is already compacted up to offset {last_read}, past position {position}"),
         ));
     }
-    let saved = StreamId::named(&format!("{id} before {position}"));
     let is_behind = position >= stored.end;
+    if is_behind && initial_markers.fence() < Some(position) {
+        let reason = format!(
+            "Chroma is not known to have reached position {position}. Check the arguments, or run \
+             `stratalogd import-positions` first"
+        );
+        return Err(invalid(id, &reason));
+    }
+    let saved_name = format!("{id} before {position}");
+    let saved = StreamId::named(&saved_name);
     let saved_range = ingest.collection(saved).log_offsets()?;
     let is_resumed = initial_markers.fence().is_some() && !saved_range.is_empty();
     let unread = if is_resumed {
         // A push that was in flight when the fence was set may have committed after the fork.
         Some(saved_range.start..if is_behind { stored.end } else { saved_range.end })
+    } else if let Some(Replay::From(first)) = replay
+        && (stored.start..=last_read).contains(&first)
+        && !is_behind
+        && saved_range.end == LogOffset(1)
+    {
+        // Pushes filled the gap before Chroma's next report, so the records that it skipped look compacted.
+        Some(first..stored.end)
     } else {
         Some(last_read.next()..stored.end).filter(|unread| !unread.is_empty() && position > last_read)
     };
@@ -86,8 +103,9 @@ pub fn run(
     initial_markers.set_fence(ingest, position)?;
     if let Some(unread) = &unread {
         if !is_resumed {
-            ingest.collection(id).fork(saved, unread.start)?;
+            ingest.collection(id).fork(saved_name, unread.start)?;
         }
+        markers::advance_to(ingest, saved, SAVED_CURSOR, LogOffset(0))?;
         Markers::read(ingest, saved)?.release(ingest)?;
         copy(ingest, id, ingest.collection(saved).log_offsets()?.end..unread.end, saved)?;
     }
@@ -102,6 +120,14 @@ pub fn run(
     copy(ingest, saved, next..replayed.end, id)?;
     markers::advance_to(ingest, id, COMPACTION_CURSOR, position)?;
     fenced.remove_fence(ingest)?;
+    if !is_behind && !is_resumed && !replayed.is_empty() {
+        warn!(
+            "Chroma may also apply some of the replayed records at their original offsets, {} to {}. Upsert \
+             any record that was both added and changed there",
+            replayed.start,
+            replayed.end.previous()
+        );
+    }
     Ok(AdvanceReport { saved: unread.map(|_| saved), replayed: replayed.end.0 - replayed.start.0 })
 }
 

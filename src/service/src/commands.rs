@@ -139,7 +139,7 @@ impl CreateArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct ImportArgs {
-    /// Log directory or PostgreSQL URL; the log is created if missing
+    /// Log directory or PostgreSQL URL; the log is created if missing, except with --no-replay
     #[arg(long, alias = "dir", value_name = "DIR_OR_URL")]
     log: SecretUrl,
     /// CSV or psql output with the columns id and log_position, or - for standard input
@@ -155,7 +155,9 @@ pub(crate) struct ImportArgs {
 impl ImportArgs {
     fn run(&self) -> Result<()> {
         let positions = read_positions(&self.file)?;
-        let log = migrate::open(self.log.expose_secret(), self.allow_single_node)?;
+        let open = if self.no_replay { migrate::open_existing } else { migrate::open };
+        let log = open(self.log.expose_secret(), self.allow_single_node)?;
+        positions::check_current(&log, &positions)?;
         import_positions(&log, &positions, self.no_replay)?;
         // The import at startup does not do this, because its file may be as old as the backup.
         log.admin().confirm_restore()?;

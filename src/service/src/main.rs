@@ -150,6 +150,8 @@ fn apply_flags(mut config: Config, cli: &Cli) -> Result<Config, ConfigError> {
         "directory looks like a connection string; use --backend for PostgreSQL"
     } else if config.recycle && (config.backend.is_some() || config.durability != config::Durability::Sync) {
         "recycle requires a log directory with durability = \"sync\""
+    } else if config.backend.is_some() && config.durability != config::Durability::Sync {
+        "durability requires a log directory"
     } else if config.backend.is_some() && config.read_mode != config::ReadMode::Mapped {
         "read_mode requires a log directory"
     } else if config.backend.is_some() && config.checkpoint_bytes != Config::default().checkpoint_bytes {

@@ -8,7 +8,7 @@ use std::io::{self, BufRead, Read as _};
 
 use stratalog::backend::CollectionStart;
 use stratalog::ingest::{Ingest, Result};
-use stratalog::{LogOffset, StreamId};
+use stratalog::{Error as LogError, LogOffset, StreamId};
 
 use crate::markers::{self, COMPACTION_CURSOR, MAX_POSITION, Markers};
 
@@ -103,14 +103,41 @@ impl Line {
     }
 }
 
+/// Checks that `positions` could be a current export from the cluster that uses this log.
+///
+/// # Errors
+/// Fails if Chroma has collections in the log but none of them is listed, or if a collection rejects pushes
+/// because of a later position. Backend errors are also returned.
+pub fn check_current(ingest: &Ingest, positions: &Positions) -> Result<()> {
+    let invalid = |reason| Err(LogError::Invalid(reason).into());
+    let all_markers = Markers::read_all(ingest)?;
+    if all_markers.values().any(Markers::is_owned) && !all_markers.keys().any(|id| positions.contains_key(id))
+    {
+        return invalid(
+            "the positions include none of Chroma's collections in this log. Check the log and the system \
+             database; if Chroma has deleted all of them, start a new log"
+                .to_owned(),
+        );
+    }
+    for (id, position) in positions {
+        if let Some(fence) = all_markers.get(id).and_then(Markers::fence).filter(|fence| fence > position) {
+            return invalid(format!(
+                "collection {id} has reached position {fence}, but is listed with {position}. Export the \
+                 positions again; if {position} is right, pass it to `stratalogd advance`"
+            ));
+        }
+    }
+    Ok(())
+}
+
 /// Marks each collection as owned by Chroma and compacted up to its position.
 ///
 /// An empty collection continues after its position, and one that is compacted further stays where it is. The
 /// import is idempotent, so an interrupted call can be repeated.
 ///
 /// Returns the collections that hold records and are not compacted up to their position, or that already
-/// reject pushes for that reason. They are left unchanged, and must be passed to
-/// [`advance::run`](crate::advance::run) before Chroma writes to them.
+/// reject pushes for that reason. They must be passed to [`advance::run`](crate::advance::run). Until then,
+/// those that end before their position reject pushes.
 ///
 /// # Errors
 /// Returns backend errors.
@@ -140,6 +167,11 @@ pub fn import(ingest: &Ingest, positions: &Positions) -> Result<Positions> {
             behind.insert(id, position);
         } else {
             Markers::read(ingest, id)?.claim(ingest)?;
+        }
+    }
+    for (&id, &position) in &behind {
+        if (ingest.collection(id).log_offsets()?.end..=MAX_POSITION).contains(&position) {
+            Markers::read(ingest, id)?.set_fence(ingest, position)?;
         }
     }
     Ok(behind)

@@ -76,3 +76,13 @@ tests:
           - {labels: '{alertname="StratalogLastStandby"}', value: 1}
           - {labels: '{alertname="StratalogCertificateExpiring"}', value: 1}
           - {labels: '{alertname="StratalogMessagesDropped"}', value: 1}
+
+  # A single server error.
+  - interval: 1m
+    input_series:
+      - {series: 'stratalog_requests_total{code="DataLoss"}', values: _x10 1+0x10}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 12m
+        exp_samples:
+          - {labels: '{alertname="StratalogServerErrors"}', value: 1}

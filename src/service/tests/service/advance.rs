@@ -110,6 +110,43 @@ async fn position_past_end_fences_all_replicas() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn advance_skips_no_further_than_chroma_has() {
+    let (log, service, id) = start_fenced().await;
+    service.shutdown().await;
+    for id in [&id, &new_id()] {
+        assert!(advance(&log, id, "--position 101 --no-replay").unwrap_err().contains("import-positions"));
+    }
+    let collections = log.open().collections().unwrap();
+    assert!(collections.iter().map(|info| info.status.log_offsets.end).eq([LogOffset(16)]));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn skipped_records_are_replayed_after_pushes_have_filled_the_gap() {
+    let (log, id) = (TestLog::new(), new_id());
+    let mut service = TestServer::with_log(&log, |_| ()).await;
+    service.push(&id, 6).await.unwrap();
+    service.update(&id, 6).await.unwrap();
+    service.shutdown().await;
+
+    advance(&log, &id, "--position 6 --replay-from 3").unwrap();
+    assert!(advance(&log, &id, "--position 6 --replay-from 3").unwrap_err().contains("nothing to replay"));
+    let mut service = TestServer::with_log(&log, |_| ()).await;
+    assert_records(&mut service, &id, 7, 2..6).await;
+    service.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn saved_records_have_a_name_and_cannot_be_purged() {
+    let (log, service, id) = start_fenced().await;
+    service.shutdown().await;
+    advance(&log, &id, "--position 100 --no-replay").unwrap();
+    let (ingest, name) = (log.open(), format!("{id} before 100"));
+    let saved = ingest.collection(StreamId::named(&name));
+    saved.purge(saved.seq_id_at(LogOffset(5)).unwrap().unwrap()).unwrap_err();
+    assert!(ingest.collections().unwrap().iter().any(|info| info.name.as_ref() == Some(&name)));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn reading_past_end_does_not_fence() {
     let (mut service, id) = (TestServer::start().await, new_id());
     service.push(&id, 10).await.unwrap();
@@ -172,6 +209,7 @@ fn advance_resumes_after_crash() {
         let storage = SimulatedStorage::new(call);
         let log = open(&storage);
         log.submit_embeddings(id, &["a", "b", "c"].map(ingest::OperationRecord::delete)).unwrap();
+        stratalog_service::positions::import(&log, &[(id, LogOffset(100))].into()).unwrap();
         storage.crash_at_call(storage.calls() + call);
         if run(&log).is_ok() && storage.crashed().is_none() {
             assert!(call > 10);

@@ -392,7 +392,7 @@ async fn unmarked_collections_are_still_compacted() {
     let [compacted, imported, queried, pushed] = &ids;
     let handle = log.open();
     ids.iter().for_each(|id| write(&handle, id, None));
-    let table = [(parse_id(imported), LogOffset(0)), (parse_id(pushed), LogOffset(100))];
+    let table = [(parse_id(imported), LogOffset(0)), (parse_id(pushed), LogOffset(5))];
     assert_eq!(positions::import(&handle, &table.into()).unwrap(), [table[1]].into());
     handle.close().unwrap();
 
@@ -411,6 +411,17 @@ async fn unmarked_collections_are_still_compacted() {
         }
     }
     purge_compacted(&mut service, &ids, &[1, 1, 1, 2]).await;
+    service.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn collection_that_chroma_read_before_its_deletion_is_not_offered() {
+    let (mut service, id) = (TestServer::start().await, new_id());
+    write(&service.ingest, &id, None);
+    service.scout(&id).await;
+    service.ingest.delete_log(parse_id(&id)).unwrap();
+    write(&service.ingest, &id, None);
+    assert_eq!(service.dirty(1).await, []);
     service.shutdown().await;
 }
 

@@ -115,6 +115,9 @@ async fn restored_collections_are_reported_and_advanced() {
     let errors = String::from_utf8(output.stderr).unwrap();
     assert!(!output.status.success() && errors.contains("stratalogd advance"), "{errors}");
     assert_eq!(ids.each_ref().map(|id| errors.contains(id)), [true, true, false], "{errors}");
+    let mut service = TestServer::with_log(&log, |_| ()).await;
+    assert_rejected(service.push(behind, 1).await, Code::FailedPrecondition, "--position 20");
+    service.shutdown().await;
     for flags in [&["--no-replay"][..], &["--no-replay"], &[]] {
         let output = import(&log, &table, flags);
         assert!(output.status.success(), "{output:?}");
@@ -125,6 +128,26 @@ async fn restored_collections_are_reported_and_advanced() {
         service.push(id, 1).await.unwrap();
     }
     service.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn positions_that_do_not_fit_the_log_are_refused() {
+    let (log, id) = (TestLog::new(), A.to_string());
+    let assert_refused = |table: &str, expected: &str| {
+        let output = import(&log, table, &["--no-replay"]);
+        let errors = String::from_utf8_lossy(&output.stderr);
+        assert!(!output.status.success() && errors.contains(expected), "{table}: {output:?}");
+    };
+    assert_refused(&format!("{A} 20"), if is_postgres() { "no log" } else { "failed to open" });
+    let mut service = TestServer::with_log(&log, |_| ()).await;
+    service.push(&id, 5).await.unwrap();
+    service.update(&id, 20).await.unwrap();
+    service.shutdown().await;
+
+    assert_refused("id|log_position\n(0 rows)", "none of");
+    assert_refused(&format!("{B} 20"), "none of");
+    assert_refused(&format!("{A} 19\n{B} 20"), "has reached position 20");
+    assert_eq!(log.open().collections().unwrap().len(), 1);
 }
 
 /// Set `POSITIONS` to change the number of collections.
