@@ -41,8 +41,8 @@ pub struct AdvanceReport {
 /// Makes collection `id` accept pushes again, starting after `position`, Chroma's last compacted offset.
 ///
 /// Uncompacted records are first saved in a fork named `ID before POSITION`, where a cursor protects them.
-/// Pushes are rejected until the last step. An interrupted call resumes when it is repeated with the same
-/// arguments.
+/// Pushes are rejected until the last step. An interrupted call must be repeated with the same arguments.
+/// No offset is replayed twice.
 ///
 /// # Errors
 /// Fails without changing anything if Chroma would skip records and `replay` is `None`, if `position` or
@@ -55,59 +55,29 @@ pub fn run(
     position: LogOffset,
     replay: Option<Replay>,
 ) -> Result<AdvanceReport> {
-    let initial_markers = Markers::read(ingest, id)?;
-    let (stored, last_read) = (ingest.collection(id).log_offsets()?, markers::last_read(ingest, id)?);
-    if position < last_read {
-        return Err(invalid(
-            id,
-            &format!("it is already compacted up to offset {last_read}, past position {position}"),
-        ));
-    }
-    let is_behind = position >= stored.end;
-    if is_behind && initial_markers.fence() < Some(position) {
-        let reason = format!(
-            "Chroma is not known to have reached position {position}. Check the arguments, or run \
-             `stratalogd import-positions` first"
-        );
-        return Err(invalid(id, &reason));
-    }
     let saved_name = format!("{id} before {position}");
     let saved = StreamId::named(&saved_name);
-    let saved_range = ingest.collection(saved).log_offsets()?;
-    let is_resumed = initial_markers.fence().is_some() && !saved_range.is_empty();
-    let unread = if is_resumed {
-        // A push that was in flight when the fence was set may have committed after the fork.
-        Some(saved_range.start..if is_behind { stored.end } else { saved_range.end })
-    } else if let Some(Replay::From(first)) = replay
-        && (stored.start..=last_read).contains(&first)
-        && !is_behind
-        && saved_range.end == LogOffset(1)
-    {
-        // Pushes filled the gap before Chroma's next report, so the records that it skipped look compacted.
-        Some(first..stored.end)
-    } else {
-        Some(last_read.next()..stored.end).filter(|unread| !unread.is_empty() && position > last_read)
-    };
-    let replayed = match (&unread, replay) {
-        (Some(unread), _) => replay_range(id, unread, replay)?,
-        (None, Some(Replay::From(_))) => {
-            return Err(invalid(id, "Chroma skips no uncompacted records, so there is nothing to replay"));
-        }
-        (None, _) => stored.end..stored.end,
-    };
+    let before = State::read(ingest, id, saved)?;
+    let replayed = before.check(position, replay).map_err(|reason| invalid(id, &reason))?;
+    let (stored, unread) = (&before.stored, before.unread(position));
+    let is_behind = position >= stored.end;
     if is_behind && !stored.is_empty() {
         check_consumers(ingest, id, stored.end.previous())?;
     }
 
-    initial_markers.claim(ingest)?;
-    initial_markers.set_fence(ingest, position)?;
-    if let Some(unread) = &unread {
-        if !is_resumed {
-            ingest.collection(id).fork(saved_name, unread.start)?;
+    before.markers.claim(ingest)?;
+    before.markers.set_fence(ingest, position)?;
+    if !replayed.is_empty() {
+        before.markers.set_last_replay(ingest, position, &replayed)?;
+    }
+    let saves = !(unread.is_empty() && replayed.is_empty() || before.is_copy_deleted());
+    if saves {
+        if !before.was_copied() {
+            ingest.collection(id).fork(saved_name, unread.start.min(replayed.start))?;
         }
         markers::advance_to(ingest, saved, SAVED_CURSOR, LogOffset(0))?;
         Markers::read(ingest, saved)?.release(ingest)?;
-        copy(ingest, id, ingest.collection(saved).log_offsets()?.end..unread.end, saved)?;
+        copy(ingest, id, ingest.collection(saved).log_offsets()?.end..replayed.end, saved)?;
     }
     let fenced = Markers::read(ingest, id)?;
     if is_behind {
@@ -120,7 +90,7 @@ pub fn run(
     copy(ingest, saved, next..replayed.end, id)?;
     markers::advance_to(ingest, id, COMPACTION_CURSOR, position)?;
     fenced.remove_fence(ingest)?;
-    if !is_behind && !is_resumed && !replayed.is_empty() {
+    if replayed.contains(&position) {
         warn!(
             "Chroma may also apply some of the replayed records at their original offsets, {} to {}. Upsert \
              any record that was both added and changed there",
@@ -128,7 +98,101 @@ pub fn run(
             replayed.end.previous()
         );
     }
-    Ok(AdvanceReport { saved: unread.map(|_| saved), replayed: replayed.end.0 - replayed.start.0 })
+    Ok(AdvanceReport { saved: saves.then_some(saved), replayed: replayed.end.0 - replayed.start.0 })
+}
+
+/// A collection at the start of [`run`].
+struct State {
+    markers: Markers,
+    stored: Range<LogOffset>,
+    last_read: LogOffset,
+    /// The offsets of the copy that an earlier run has saved for the same position.
+    saved: Range<LogOffset>,
+}
+
+impl State {
+    fn read(ingest: &Ingest, id: StreamId, saved: StreamId) -> Result<State> {
+        Ok(State {
+            markers: Markers::read(ingest, id)?,
+            stored: ingest.collection(id).log_offsets()?,
+            last_read: markers::last_read(ingest, id)?,
+            saved: ingest.collection(saved).log_offsets()?,
+        })
+    }
+
+    fn was_copied(&self) -> bool {
+        self.saved.end > LogOffset(1)
+    }
+
+    fn is_copy_deleted(&self) -> bool {
+        self.was_copied() && self.saved.is_empty()
+    }
+
+    /// Returns the uncompacted offsets, unless Chroma reads all of them from `position`.
+    fn unread(&self, position: LogOffset) -> Range<LogOffset> {
+        let first = if position > self.last_read { self.last_read.next() } else { self.stored.end };
+        first..self.stored.end
+    }
+
+    /// Returns the offsets to replay, or the reason why the arguments do not fit the collection.
+    fn check(
+        &self,
+        position: LogOffset,
+        replay: Option<Replay>,
+    ) -> std::result::Result<Range<LogOffset>, String> {
+        let (last_read, end) = (self.last_read, self.stored.end);
+        let (fence, last_replay) = (self.markers.fence(), self.markers.last_replay());
+        let is_behind = position >= end;
+        if let Some((target, range)) = &last_replay
+            && fence == Some(*target)
+            && !(position == *target && self.is_copy_deleted())
+        {
+            let first = range.start;
+            if (position, replay) != (*target, Some(Replay::From(first))) {
+                return Err(format!(
+                    "finish the interrupted `stratalogd advance` with --position {target} --replay-from {first}"
+                ));
+            }
+            // A push that was in flight when the fence was set may have committed since.
+            return Ok(first..if is_behind { end } else { range.end });
+        }
+        if position < last_read {
+            return Err(format!(
+                "it is already compacted up to offset {last_read}, past position {position}"
+            ));
+        }
+        let is_replay = matches!(replay, Some(Replay::From(_)));
+        if fence != Some(position) && (is_behind || is_replay && fence.is_some()) {
+            return Err(format!(
+                "Chroma is not known to be at position {position}. Check the arguments, or run \
+                 `stratalogd import-positions` first"
+            ));
+        }
+        let unread = self.unread(position);
+        // If pushes filled the gap before Chroma's next report, the records that it skipped look compacted.
+        let oldest = if is_behind { unread.start } else { self.stored.start };
+        match replay {
+            Some(Replay::From(first))
+                if self.was_copied() || last_replay.is_some_and(|(_, range)| first < range.end) =>
+            {
+                Err("an earlier advance has dealt with those records, so there is nothing to replay"
+                    .to_owned())
+            }
+            Some(Replay::From(first)) if (oldest..end).contains(&first) && first <= position => {
+                Ok(first..end)
+            }
+            Some(Replay::From(first)) if unread.is_empty() || first > position => {
+                Err(format!("Chroma skips no stored record at offset {first}, so there is nothing to replay"))
+            }
+            _ if unread.is_empty() || replay == Some(Replay::Nothing) => Ok(end..end),
+            _ => Err(format!(
+                "Chroma may never have read the records at offsets {} to {}. Pass --replay-from with the first \
+                 offset that was written after the restore, or --no-replay if there is none",
+                unread.start,
+                end.previous()
+            )),
+        }
+    }
 }
 
 /// Tells the operator how to move a collection forward.
@@ -137,21 +201,6 @@ pub(crate) fn instructions(id: StreamId, position: LogOffset) -> String {
         "confirm the position in Chroma's system database, then run `stratalogd advance --log DIR_OR_URL \
          --collection {id} --position {position}`"
     )
-}
-
-fn replay_range(id: StreamId, unread: &Range<LogOffset>, replay: Option<Replay>) -> Result<Range<LogOffset>> {
-    match replay {
-        Some(Replay::Nothing) => Ok(unread.end..unread.end),
-        Some(Replay::From(first)) if unread.contains(&first) => Ok(first..unread.end),
-        _ => {
-            let (first, last) = (unread.start, unread.end.previous());
-            let reason = format!(
-                "Chroma may never have read the records at offsets {first} to {last}. Pass --replay-from \
-                 with the first offset that was written after the restore, or --no-replay if there is none"
-            );
-            Err(invalid(id, &reason))
-        }
-    }
 }
 
 fn check_consumers(ingest: &Ingest, id: StreamId, last: LogOffset) -> Result<()> {

@@ -191,7 +191,7 @@ pub(crate) fn import_positions(log: &Ingest, positions: &Positions, no_replay: b
         let message = format!(
             "{count} of {total} positions were not imported. If nothing has been pushed since the log was \
              restored, run `stratalogd import-positions --no-replay`; otherwise, run `stratalogd advance` \
-             for each collection above, and import again"
+             for each collection that is listed above, or has been written to or forked since, and import again"
         );
         return Err(message.into());
     }

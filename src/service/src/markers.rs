@@ -5,6 +5,7 @@
 //! epoch. Only the positions that must hold back purges are cursors.
 
 use std::collections::HashMap;
+use std::ops::Range;
 
 use stratalog::backend::{Attributes, CHROMA_OWNER, CursorState, CursorUpdate, RESTORED};
 use stratalog::ingest::{Error, Ingest, Result};
@@ -22,6 +23,8 @@ const PREFIX: &str = "stratalog.chroma.";
 const REPORTED: &str = "stratalog.chroma.reported";
 /// Holds Chroma's position if it was past the end of the log, in which case pushes are rejected.
 const FENCE: &str = "stratalog.chroma.fence";
+/// Holds the position and the range of offsets of the last [replay](crate::advance).
+const REPLAY: &str = "stratalog.chroma.replay";
 /// Holds the first offset and the last turn of a doubtful [offer](crate::offers).
 const OFFERED: &str = "stratalog.chroma.offered";
 /// Holds a [`Deletion`].
@@ -147,6 +150,21 @@ impl Markers {
         self.remove(ingest, FENCE)
     }
 
+    /// Returns the position and the offsets of the last replay. It is unfinished while the fence is at that position.
+    pub(crate) fn last_replay(&self) -> Option<(LogOffset, Range<LogOffset>)> {
+        let [position, start, end] = self.numbers(REPLAY)?.map(LogOffset);
+        Some((position, start..end))
+    }
+
+    pub(crate) fn set_last_replay(
+        &self,
+        ingest: &Ingest,
+        position: LogOffset,
+        range: &Range<LogOffset>,
+    ) -> Result<()> {
+        ingest.collection(self.id).set_attribute(REPLAY, format!("{position} {} {}", range.start, range.end))
+    }
+
     /// Records a turn of the job that starts at `offset`. Returns `false` if a replica has already taken it.
     pub(crate) fn claim_turn(&self, ingest: &Ingest, offset: LogOffset, turn: u64) -> Result<bool> {
         if self.numbers(OFFERED).is_some_and(|[first, taken]| first == offset.0 && taken >= turn) {
@@ -258,7 +276,7 @@ pub(crate) fn compacted(ingest: &Ingest, id: StreamId) -> Result<LogOffset> {
 }
 
 /// Like [`compacted`], for a collection whose cursors and offsets have already been read.
-pub(crate) fn compacted_in(cursors: &[Cursor], offsets: &std::ops::Range<LogOffset>) -> LogOffset {
+pub(crate) fn compacted_in(cursors: &[Cursor], offsets: &Range<LogOffset>) -> LogOffset {
     let cursor = cursors.iter().find(|cursor| cursor.name == COMPACTION_CURSOR);
     let purged = offsets.start.previous();
     cursor.map_or(purged, |cursor| cursor.log_offset.max(purged))
@@ -338,6 +356,7 @@ mod tests {
         markers().set_deletion(&ingest, deletion).unwrap();
         markers().set_fence(&ingest, LogOffset(6)).unwrap();
         markers().claim_turn(&ingest, LogOffset(7), 1).unwrap();
+        markers().set_last_replay(&ingest, LogOffset(6), &(LogOffset(1)..LogOffset(3))).unwrap();
         hold_rollback(&ingest, id, LogOffset(0)).unwrap();
         let expected = [
             "stratalog.chroma.compacted.1000=2",
@@ -345,6 +364,7 @@ mod tests {
             "stratalog.chroma.fence=6",
             "stratalog.chroma.offered=7 1",
             "stratalog.chroma.owner=",
+            "stratalog.chroma.replay=6 1 3",
             "chroma-ahead",
             "chroma-rollback-0-0",
             "compaction",

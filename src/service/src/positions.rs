@@ -8,7 +8,7 @@ use std::io::{self, BufRead, Read as _};
 
 use stratalog::backend::CollectionStart;
 use stratalog::ingest::{Ingest, Result};
-use stratalog::{Error as LogError, LogOffset, StreamId};
+use stratalog::{Cursor, Error as LogError, LogOffset, StreamId};
 
 use crate::markers::{self, COMPACTION_CURSOR, MAX_POSITION, Markers};
 
@@ -106,8 +106,9 @@ impl Line {
 /// Checks that `positions` could be a current export from the cluster that uses this log.
 ///
 /// # Errors
-/// Fails if Chroma has collections in the log but none of them is listed, or if a collection rejects pushes
-/// because of a later position. Backend errors are also returned.
+/// Fails if Chroma has collections in the log but none of them is listed, if a collection rejects pushes
+/// because of a later position, or if the export is older than a restored backup.
+/// Backend errors are also returned.
 pub fn check_current(ingest: &Ingest, positions: &Positions) -> Result<()> {
     let invalid = |reason| Err(LogError::Invalid(reason).into());
     let all_markers = Markers::read_all(ingest)?;
@@ -115,15 +116,27 @@ pub fn check_current(ingest: &Ingest, positions: &Positions) -> Result<()> {
     {
         return invalid(
             "the positions include none of Chroma's collections in this log. Check the log and the system \
-             database; if Chroma has deleted all of them, start a new log"
+             database; if Chroma has deleted all of them, delete them from the log"
                 .to_owned(),
         );
     }
     for (id, position) in positions {
         if let Some(fence) = all_markers.get(id).and_then(Markers::fence).filter(|fence| fence > position) {
+            let last_read = markers::last_read(ingest, *id)?;
             return invalid(format!(
                 "collection {id} has reached position {fence}, but is listed with {position}. Export the \
-                 positions again; if {position} is right, pass it to `stratalogd advance`"
+                 positions again; if {position} is right, first run `stratalogd advance` with --position {last_read}"
+            ));
+        }
+    }
+    for Cursor { stream: id, name, log_offset, .. } in ingest.status()?.cursors {
+        if let Some(position) = positions.get(&id).filter(|position| **position < log_offset)
+            && name == COMPACTION_CURSOR
+            && Markers::read(ingest, id)?.is_restored()
+        {
+            return invalid(format!(
+                "collection {id} had reached position {log_offset} before the backup, but is listed with \
+                 {position}. Export the positions again; if {position} is right, remove its line"
             ));
         }
     }

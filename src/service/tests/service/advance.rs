@@ -2,6 +2,7 @@
 
 use std::process::{Command, Stdio};
 
+use stratalog::ingest::Producer as _;
 use stratalog::{LogOffset, SeqId, StreamId};
 use stratalog_service::chroma::log_service_client::LogServiceClient;
 use stratalog_service::chroma::*;
@@ -110,11 +111,16 @@ async fn position_past_end_fences_all_replicas() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn advance_skips_no_further_than_chroma_has() {
+async fn advance_refuses_a_position_other_than_chromas() {
     let (log, service, id) = start_fenced().await;
     service.shutdown().await;
-    for id in [&id, &new_id()] {
-        assert!(advance(&log, id, "--position 101 --no-replay").unwrap_err().contains("import-positions"));
+    for (id, arguments) in [
+        (&id, "--position 101 --no-replay"),
+        (&id, "--position 99 --no-replay"),
+        (&id, "--position 10 --replay-from 5"),
+        (&new_id(), "--position 100"),
+    ] {
+        assert!(advance(&log, id, arguments).unwrap_err().contains("import-positions"), "{arguments}");
     }
     let collections = log.open().collections().unwrap();
     assert!(collections.iter().map(|info| info.status.log_offsets.end).eq([LogOffset(16)]));
@@ -129,7 +135,10 @@ async fn skipped_records_are_replayed_after_pushes_have_filled_the_gap() {
     service.shutdown().await;
 
     advance(&log, &id, "--position 6 --replay-from 3").unwrap();
-    assert!(advance(&log, &id, "--position 6 --replay-from 3").unwrap_err().contains("nothing to replay"));
+    for (position, first) in [(6, 3), (10, 3), (7, 8)] {
+        let error = advance(&log, &id, &format!("--position {position} --replay-from {first}")).unwrap_err();
+        assert!(error.contains("nothing to replay"), "{error}");
+    }
     let mut service = TestServer::with_log(&log, |_| ()).await;
     assert_records(&mut service, &id, 7, 2..6).await;
     service.shutdown().await;
@@ -144,6 +153,19 @@ async fn saved_records_have_a_name_and_cannot_be_purged() {
     let saved = ingest.collection(StreamId::named(&name));
     saved.purge(saved.seq_id_at(LogOffset(5)).unwrap().unwrap()).unwrap_err();
     assert!(ingest.collections().unwrap().iter().any(|info| info.name.as_ref() == Some(&name)));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn deleting_the_saved_records_does_not_block_the_collection() {
+    let (log, service, id) = start_fenced().await;
+    let (collection, saved) = (service.ingest.collection(parse_id(&id)), format!("{id} before 100"));
+    // An interrupted advance leaves this state.
+    collection.set_attribute("stratalog.chroma.replay", "100 11 16").unwrap();
+    collection.fork(&*saved, LogOffset(5)).unwrap();
+    service.ingest.delete_log(StreamId::named(&saved)).unwrap();
+    service.shutdown().await;
+    advance(&log, &id, "--position 100 --replay-from 11").unwrap_err();
+    advance(&log, &id, "--position 100 --no-replay").unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -193,9 +215,15 @@ async fn daemon_logs_instructions_once() {
 
 #[test]
 fn advance_resumes_after_crash() {
+    check_crashes(100, 101);
+    check_crashes(2, 4);
+}
+
+/// Interrupts a replay at each storage call. The replayed records must end up at offset `first`.
+fn check_crashes(position: u64, first: u64) {
     use std::sync::Arc;
 
-    use stratalog::ingest::{self, IngestOptions, Producer as _};
+    use stratalog::ingest::{self, IngestOptions};
     use stratalog::storage::SimulatedStorage;
     use stratalog_service::advance::{self, Replay};
 
@@ -204,28 +232,40 @@ fn advance_resumes_after_crash() {
         let options = stratalog::Options::new().segment_bytes(1 << 16);
         IngestOptions::new().log(options).open_storage(Arc::new(storage.clone())).unwrap()
     };
-    let run = |log: &ingest::Ingest| advance::run(log, id, LogOffset(100), Some(Replay::From(LogOffset(2))));
+    let run =
+        |log: &ingest::Ingest| advance::run(log, id, LogOffset(position), Some(Replay::From(LogOffset(2))));
     for call in 1.. {
         let storage = SimulatedStorage::new(call);
         let log = open(&storage);
         log.submit_embeddings(id, &["a", "b", "c"].map(ingest::OperationRecord::delete)).unwrap();
-        stratalog_service::positions::import(&log, &[(id, LogOffset(100))].into()).unwrap();
+        stratalog_service::positions::import(&log, &[(id, LogOffset(position))].into()).unwrap();
         storage.crash_at_call(storage.calls() + call);
         if run(&log).is_ok() && storage.crashed().is_none() {
             assert!(call > 10);
             break;
         }
         let log = open(&storage.crashed().unwrap());
+        let saved = StreamId::named(&format!("{id} before {position}"));
+        if !log.collection(saved).log_offsets().unwrap().is_empty() {
+            // Other arguments must not abandon the replay.
+            let _ = advance::run(&log, id, LogOffset(position), Some(Replay::Nothing));
+        }
         if let Err(error) = run(&log) {
             assert!(error.to_string().contains("nothing to replay"), "call {call}: {error}");
         }
-        let records = log.collection(id).read_page(LogOffset(101), 10, u64::MAX).unwrap();
+        let records = log.collection(id).read_page(LogOffset(first), 10, u64::MAX).unwrap();
         assert_eq!(
             records.iter().map(|entry| entry.record.id()).collect::<Vec<_>>(),
             ["b", "c"],
             "call {call}"
         );
         assert!(log.collection(id).cursors().unwrap().iter().map(|cursor| &cursor.name).eq(["compaction"]));
-        assert!(log.collection(id).attributes().unwrap().keys().eq(["stratalog.chroma.owner"]));
+        assert!(
+            log.collection(id)
+                .attributes()
+                .unwrap()
+                .keys()
+                .eq(["stratalog.chroma.owner", "stratalog.chroma.replay"])
+        );
     }
 }

@@ -184,15 +184,17 @@ async fn restored_log_rejects_pushes_until_positions_are_imported() {
     let (mut log, id) = (TestLog::new(), A.to_string());
     let mut service = TestServer::with_log(&log, |_| ()).await;
     service.push(&id, 50).await.unwrap();
+    service.update(&id, 2).await.unwrap();
     service.shutdown().await;
     // The second backup includes the confirmation of the first restore.
     for position in [100, 200] {
         let restored = TestLog::new();
         log.restore_to(&restored);
         log = restored;
-        // Neither an old file at startup nor an incomplete import counts.
+        // Neither an old file nor an incomplete import counts.
         let (old, current) = (temp_file(&format!("{A} 0")), format!("{A} {position}"));
         Daemon::spawn(Daemon::command(&log).arg("--positions").arg(old.path())).0.terminate();
+        assert!(!import(&log, &format!("{A} 1"), &["--no-replay"]).status.success());
         assert!(!import(&log, &current, &[]).status.success());
         let target = TestLog::new();
         let migration =
