@@ -168,13 +168,18 @@ fn repaired_storage() -> MemoryStorage {
 
 #[test]
 fn io_error_does_not_hide_lost_records() {
+    // A failed search falls back to a scan, so some errors surface only if several calls fail in a row.
+    (1..=4).for_each(read_lost_records_with_failures);
+}
+
+fn read_lost_records_with_failures(failures: i64) {
     let storage = repaired_storage();
     for (n, first, expected) in [(1, 6, &[0, 8, 9][..]), (2, 3, &[0])] {
         for failing_call in 0.. {
-            let countdown = Arc::new(AtomicI64::new(-1));
+            let countdown = Arc::new(AtomicI64::new(-failures));
             let hook_countdown = Arc::clone(&countdown);
             let before: Hook = Arc::new(move |_, _| match hook_countdown.fetch_sub(1, Ordering::SeqCst) {
-                0 => Err(io::Error::other("injected failure")),
+                left if -failures < left && left <= 0 => Err(io::Error::other("injected failure")),
                 _ => Ok(()),
             });
             let copy = HookedStorage::around(Arc::new(storage.copy().unwrap()), before, no_hook());
@@ -184,8 +189,8 @@ fn io_error_does_not_hide_lost_records() {
             let results = std::iter::from_fn(|| reader.next_record().transpose());
             let results = results.filter(|result| !matches!(result, Err(Error::Io { .. })));
             let seq_ids: Vec<_> = results.map(|result| result.map_or(0, |record| record.seq_id.0)).collect();
-            assert_eq!(seq_ids, expected, "stream {n}, failing call {failing_call}");
-            if countdown.swap(-1, Ordering::SeqCst) >= 0 {
+            assert_eq!(seq_ids, expected, "stream {n}, {failures} failures from call {failing_call}");
+            if countdown.swap(-failures, Ordering::SeqCst) >= 0 {
                 break;
             }
         }
