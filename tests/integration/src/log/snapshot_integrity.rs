@@ -71,7 +71,9 @@ impl Corruption {
     /// Replaces the file, so that other hard links to it stay intact.
     fn apply(self, path: &Path) {
         let mut bytes = fs::read(path).unwrap();
-        fs::remove_file(path).unwrap();
+        // On Windows, a removed file can keep its name for as long as the log has it open.
+        let trash = tempfile::tempdir_in(path.ancestors().nth(2).unwrap()).unwrap();
+        fs::rename(path, trash.path().join("removed")).unwrap();
         match self {
             Corruption::FlipBit(position) => bytes[position] ^= 1,
             Corruption::Truncate => bytes.truncate(10_000),
