@@ -40,8 +40,8 @@ const MAX_BATCH_BYTES: u64 = 64 << 20;
 const MAX_CURSOR_NAME_BYTES: u64 = 255;
 const MAX_IN_FLIGHT_BATCHES: u32 = 256 << 10;
 const MAX_IN_FLIGHT_BYTES: u32 = 256 << 20;
-/// The number of collections that one bulk update changes.
-const ROWS_PER_STATEMENT: usize = 5_000;
+/// The number of collections that one bulk update changes. A busy server must finish it within one attempt.
+const ROWS_PER_STATEMENT: usize = 500;
 /// Extra time allowed for copying the records of a fork.
 const FORK_TIMEOUT: Duration = Duration::from_secs(600);
 
