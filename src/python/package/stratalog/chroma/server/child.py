@@ -148,6 +148,8 @@ class Child:
         self._timeout = timeout
         self._pid = 0
         self._hung_at = -math.inf
+        self._slowness = 1.0
+        """Doubles whenever a busy Chroma is restarted, in case its work was underestimated."""
         self._requests: dict[object, float] = {}
         """The monotonic time at which each unanswered request was sent."""
 
@@ -222,7 +224,7 @@ class Child:
     def _watch(self, process: subprocess.Popen[bytes]) -> None:
         """Return when Chroma exits or hangs, or ``stopping`` is set."""
         checked = answered = worked = time.monotonic()
-        used = 0.0
+        used = waited = 0.0
         while process.poll() is None and not self.stopping.wait(POLL_SECONDS):
             if (now := time.monotonic()) < checked + HEARTBEAT_SECONDS:
                 continue
@@ -233,13 +235,20 @@ class Child:
             # After a long gap, this process was suspended itself and has yet to read its replies.
             if used - before > IDLE_LOAD * (now - checked) or now - checked > patience + HEARTBEAT_SECONDS:
                 worked = now
+            # Time in which Chroma waits for a core is not held against it.
+            waited += min(used - before, now - checked) if "R" in self._thread_states() else now - checked
             checked = now
             if not self.started or self._answers():
                 answered = now
             silence = now - min([answered, *self._requests.copy().values()])
-            if silence > patience and (now - worked > patience or silence > self._busy_seconds()):
-                if not self._waits_for_disk():
+            waited, is_idle = min(waited, silence), now - worked > patience
+            if now - silence > self._hung_at + MAX_BUSY_SECONDS:
+                self._slowness = 1.0
+            if silence > patience and (is_idle or waited > self._busy_seconds()):
+                # A restart does not help with a slow disk, and could interrupt the saving of an index.
+                if "D" not in self._thread_states():
                     self._hung_at = now
+                    self._slowness *= 1 if is_idle else 2
                     return logger.error("Chroma has not answered for %.0f s", silence)
 
     def _answers(self) -> bool:
@@ -247,11 +256,12 @@ class Child:
             return True
         return False
 
-    def _waits_for_disk(self) -> bool:
-        """A restart would not help then, and could interrupt the saving of an index."""
+    def _thread_states(self) -> set[str]:
+        """Return Linux's letters for the states of Chroma's threads: R is runnable, and D waits for a disk."""
         with suppress(OSError):
-            return any(") D " in path.read_text() for path in Path(f"/proc/{self._pid}/task").glob("*/stat"))
-        return False
+            paths = Path(f"/proc/{self._pid}/task").glob("*/stat")
+            return {path.read_text().rpartition(") ")[2][:1] for path in paths}
+        return set()
 
     def _cpu_seconds(self) -> float:
         try:
@@ -266,4 +276,4 @@ class Child:
             with suppress(OSError):
                 size += path.stat().st_size
         work = size / READ_BYTES_PER_SECOND + longest_queue(self.directory) / INDEX_BYTES_PER_SECOND
-        return min(HANG_SECONDS + work, max(MAX_BUSY_SECONDS, self._timeout))
+        return min(HANG_SECONDS + work * self._slowness, max(MAX_BUSY_SECONDS, self._timeout))
