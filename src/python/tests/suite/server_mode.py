@@ -18,6 +18,8 @@ def pytest_configure(config):
         command = [Path(sys.executable).with_name("chroma"), "run", "--path", "stock", "--host", "127.0.0.1"]
     else:
         command = [sys.executable, "-m", "stratalog.chroma", "serve", "--path", "chroma", "--log", "log"]
+        # Stock Chroma has no timeout, and a read after the largest tests' writes waits for minutes of indexing.
+        command += ["--timeout", "600"]
     environment = os.environ | {"CHROMA_ALLOW_RESET": "true"}
     server = subprocess.Popen([*command, "--port", port], env=environment, stdout=subprocess.DEVNULL)
     config.add_cleanup(lambda: (server.terminate(), server.wait()))

@@ -78,8 +78,8 @@ def last_writes(directory: Path, after: int) -> dict[str, QueuedWrite]:
 
 def longest_queue(directory: Path) -> float:
     """Return the most bytes that Chroma may have to add to one index, or infinity if that is unknown."""
-    # The constant stands for the fixed cost of a record.
-    sizes = "select total(length(vector)) + 500 * count(*) size from embeddings_queue group by topic"
+    # The constant stands for the fixed cost of a record, which is highest among identical vectors.
+    sizes = "select total(length(vector)) + 3000 * count(*) size from embeddings_queue group by topic"
     rows = _select(directory, f"select ifnull(max(size), 0) from ({sizes})")
     return float(rows[0][0]) if rows else math.inf
 
