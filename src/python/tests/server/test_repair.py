@@ -196,6 +196,9 @@ def with_kills(countdown, victims, delay, command, arguments):
 
 @pytest.mark.parametrize("series", range(5 if FULL_SIZE else 1))
 def test_kills_during_repairs(series, serve, spawn, tmp_path):
+    def is_done():
+        return front.http.get(f"{COLLECTIONS}/bad/repair").json()["done"]
+
     before = populate(directory := tmp_path / "chroma")
     front = serve(wait=False, history=True, **DEFAULTS)
     countdown, victims, delay = shared = [PROCESSES.RawValue(kind, 0) for kind in "qqd"]
@@ -213,13 +216,16 @@ def test_kills_during_repairs(series, serve, spawn, tmp_path):
                 damage_running(front, directory, "header.bin", "removed")
             else:
                 with suppress(httpx.TransportError):
-                    front.http.post(f"{COLLECTIONS}/bad/repair").raise_for_status()
+                    # A request can join an automatic repair that is past its last step.
+                    while countdown.value == step:
+                        front.http.post(f"{COLLECTIONS}/bad/repair").raise_for_status()
+                        poll(lambda: countdown.value < step or is_done())
             wait_until(lambda: not victims.value)
             if victim & 2:
                 front.process.join(TIMEOUT)
                 front.start()
             elif number % 4 != 3:
-                poll(lambda: front.http.get(f"{COLLECTIONS}/bad/repair").json()["done"])
+                poll(is_done)
             poll(lambda: count_indexes(directory) == 2 and not front.status()["quarantined"])
     check(front, directory, expected := predict(before, history))
     with persistent(tmp_path / "rebuilt") as target:
