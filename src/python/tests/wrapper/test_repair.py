@@ -1,5 +1,6 @@
 """What a repair checks, and what can happen while it runs. The server's tests cover crashes."""
 
+from contextlib import nullcontext
 from itertools import islice
 from shutil import copytree
 from threading import Event
@@ -7,9 +8,10 @@ from unittest.mock import Mock
 
 import numpy as np
 import pytest
-from chromadb.errors import InternalError
+from chromadb.errors import InternalError, NotFoundError
 from stratalog.chroma import IncompleteHistoryError, RejectedError
 from stratalog.chroma.wrapper import checkpoint, database, files, repair, triage
+from stratalog.chroma.wrapper.fingerprint import Fingerprint
 from stratalog.chroma.wrapper.repair import Repairer
 from stratalog.chroma.wrapper.replica import Replica
 from stratalog.errors import ConflictError, InvalidArgumentError, RetryError
@@ -40,15 +42,15 @@ def damaged(tmp_path, log):
         yield stock
 
 
-def after_filling(monkeypatch, action):
-    """Run ``action`` once, when a replacement has been verified."""
-    fill = Repairer._fill
+def after_filling(monkeypatch, action, step="_fill"):
+    """Run ``action`` once, when a replacement has been verified, or after a later step."""
+    method = getattr(Repairer, step)
 
-    def fill_and_act(*arguments):
-        monkeypatch.setattr(Repairer, "_fill", fill)
-        return fill(*arguments), action()
+    def step_and_act(*arguments):
+        monkeypatch.setattr(Repairer, step, method)
+        return method(*arguments), action()
 
-    monkeypatch.setattr(Repairer, "_fill", lambda *arguments: fill_and_act(*arguments)[0])
+    monkeypatch.setattr(Repairer, step, lambda *arguments: step_and_act(*arguments)[0])
 
 
 def test_work_continues_during_a_repair(damaged, log, monkeypatch):
@@ -197,21 +199,75 @@ def test_requested_repair_shrinks_the_index(stock, log, tmp_path, monkeypatch):
     assert stock.get_collection("main").configuration["hnsw"]["ef_search"] == 77
 
 
-@pytest.mark.parametrize("event", ["bypassed update", "late bypassed add", "deletion"])
-def test_repair_destroys_and_revives_nothing(event, stock, log, monkeypatch):
+@pytest.mark.parametrize("step", ["_fill", "_compare"])
+@pytest.mark.parametrize("event", ["bypassed add", "deletion"])
+def test_repair_destroys_and_revives_nothing(event, step, stock, log, monkeypatch):
     with wrap(stock, log, history=True) as client:
-        client.create_collection("main").add("a", [1])
+        (main := client.create_collection("main")).add("a", [1])
         client.flush()
-        if event == "bypassed update":
-            stock.get_collection("main").update("a", metadatas={"k": 1})
-        elif event == "deletion":
-            after_filling(monkeypatch, lambda: client.delete_collection("main"))
+        if event == "deletion":
+            after_filling(monkeypatch, lambda: client.delete_collection("main"), step)
+            kept, refusal = [], pytest.raises(NotFoundError, match="deleted")
         else:
-            after_filling(monkeypatch, lambda: stock.get_collection("main").add("b", [2]))
-        kept = [] if event == "deletion" else [stock.get_collection("main").id]
-        with pytest.raises(ConflictError, match="deleted" if event == "deletion" else "outside the log"):
+            after_filling(monkeypatch, lambda: stock.get_collection("main").add("b", [2]), step)
+            kept, refusal = [main.id], pytest.raises(ConflictError, match="outside the log")
+        with refusal:
             client.repair("main")
     assert [collection.id for collection in stock.list_collections()] == kept
+
+
+def after_each_fingerprint(monkeypatch, action):
+    of_pages = Fingerprint.of_pages
+
+    def summarize_and_act(*arguments, **keywords):
+        fingerprint = of_pages(*arguments, **keywords)
+        action()
+        return fingerprint
+
+    monkeypatch.setattr(Fingerprint, "of_pages", summarize_and_act)
+
+
+@pytest.mark.parametrize("change", [None, "replace", "metadata", "list", "embedding"])
+@pytest.mark.parametrize("late", [False, True])
+def test_logged_writes_do_not_hide_bypassed_ones(change, late, stock, log, monkeypatch):
+    def bypass():
+        change and CHANGES[change](stock.get_collection("main"))
+
+    monkeypatch.setattr(repair, "PAGE_RECORDS", 2)
+    with wrap(stock, log, history=True) as client, monkeypatch.context() as patch:
+        # Deleting these moves the other records to earlier pages.
+        (main := client.create_collection("main")).add(earlier := list("0123456789"), np.ones((10, 3)))
+        main.add(list("abc"), np.eye(3))
+        client.flush()
+        after_filling(patch, bypass) if late else bypass()
+        after_each_fingerprint(patch, lambda: earlier and (main.delete(earlier.pop()), client.flush()))
+        with pytest.raises(ConflictError, match="outside the log") if change else nullcontext():
+            client.repair("main")
+    assert (stock.get_collection("main").id == main.id) == bool(change)
+
+
+@pytest.mark.parametrize("deleted", ["", "a", "ab"])
+def test_repair_while_a_write_to_another_collection_is_in_doubt(deleted, stock, log):
+    with wrap(stock, log, history=True) as client:
+        client.create_collection("main").add(["a", "b"], [[1], [2]])
+    with unapplied(stock, log) as client:
+        client.create_collection("other").add("a", [1])
+        client._session()._progress.save(sent=client._session().newest())
+        deleted and stock.get_collection("main").delete(list(deleted))
+        with pytest.raises(ConflictError, match="outside the log") if deleted else nullcontext():
+            client.repair("main")
+    assert stock.get_collection("main").count() == 2 - len(deleted)
+
+
+def test_repair_removes_the_lists_of_a_deleted_collection(stock, log):
+    with wrap(stock, log, history=True) as client:
+        client.create_collection("old").add("a", [1], {"tags": ["old"]})
+        client.flush()
+        client.delete_collection("old")
+        (main := client.create_collection("main")).add("a", [1])
+        assert main.get()["metadatas"] == [{"tags": ["old"]}]
+        client.repair("main")
+        assert main.get()["metadatas"] == [None]
 
 
 @pytest.mark.parametrize("change", ["add", "replace", "document", "float"])

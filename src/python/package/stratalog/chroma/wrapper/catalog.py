@@ -213,6 +213,10 @@ class Catalog:
         ids, keys = self.generations[generation]["ids"], self.existing() if self.quarantines else ()
         return {key: found for key in keys if (found := self.quarantines.get(ids.get(key, key)))}
 
+    def may_have_stale_lists(self) -> bool:
+        """Return whether a collection was deleted, whose metadata lists Chroma 1.5.9 gives to new records."""
+        return bool(self.keys) or any(entry.state != "live" for entry in list(self.entries.values()))
+
     def has_history(self, key: str) -> bool:
         return self.history and self.entries[key].base is not None
 

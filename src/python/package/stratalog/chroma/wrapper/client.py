@@ -267,7 +267,7 @@ class WrappedClient(Client):
         a collection that works again.
 
         Raises:
-            ConflictError: The history is incomplete. The collection was left as it is.
+            ConflictError: The collection differs from its history, and was left as it is.
             InvalidArgumentError: The collection has no history, and is not quarantined.
         """
         result = self._session().repair(name)

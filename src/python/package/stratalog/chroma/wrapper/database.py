@@ -273,12 +273,14 @@ class Database:
 
     def pages(self, id: str, embeddings: bool = True) -> Iterator[Any]:
         """Yield the collection's records, as results of ``Collection.get``."""
-        include: Any = ["metadatas", "documents", "uris", *(["embeddings"] if embeddings else [])]
-        collection = self.collection(id)
         for offset in range(0, self.count(id), PAGE_RECORDS):
-            with convert_panics():
-                page = collection.get(limit=PAGE_RECORDS, offset=offset, include=include)
-            yield page
+            yield self.page(id, embeddings, limit=PAGE_RECORDS, offset=offset)
+
+    @convert_panics()
+    def page(self, id: str, embeddings: bool = True, **selection: Any) -> Any:
+        """Return the whole records that match the arguments of ``Collection.get``."""
+        include: Any = ["metadatas", "documents", "uris", *(["embeddings"] if embeddings else [])]
+        return self.collection(id).get(include=include, **selection)
 
     @convert_panics()
     def count(self, id: str) -> int:

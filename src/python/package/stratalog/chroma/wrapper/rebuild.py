@@ -352,10 +352,8 @@ class _Rebuild:
             raise error
 
     def _report_difference(self, key: str, difference: str) -> None:
-        entries = self._catalog.entries
-        name = entries[key].name
-        has_deletions = self._catalog.keys or any(entry.state != "live" for entry in entries.values())
-        if difference == DIFFERENT_LISTS and has_deletions:
+        name = self._catalog.entries[key].name
+        if difference == DIFFERENT_LISTS and self._catalog.may_have_stale_lists():
             self._warnings.append(
                 f"collection {name!r} has {difference} in the original, probably because Chroma gave it "
                 "those of a deleted collection"

@@ -10,10 +10,12 @@ import logging
 import threading
 import time
 from collections import Counter, deque
+from collections.abc import Iterator
 from concurrent.futures import Future
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import groupby
+from itertools import chain, groupby
 
 import httpx
 from chromadb.errors import InternalError, NotFoundError
@@ -21,17 +23,17 @@ from chromadb.errors import InternalError, NotFoundError
 from ...errors import ClosedError, ConflictError, RetryError
 from .background import Background
 from .binding import Binding
-from .catalog import Catalog, Entry
-from .database import Database, is_temporary, lacks_vectors, temporary_name, unused_id
+from .catalog import Catalog, Entry, Quarantine
+from .database import PAGE_RECORDS, Database, is_temporary, lacks_vectors, temporary_name, unused_id
 from .dead_letters import DeadLetters
 from .files import stored_records
-from .fingerprint import DIFFERENT_EMBEDDINGS, DIFFERENT_LISTS
+from .fingerprint import DIFFERENT_EMBEDDINGS, DIFFERENT_LISTS, Fingerprint
 from .progress import OwnedProgress
 from .rebuild import verify
 from .replay import Replay, find_sources
 from .replica import Replica
 from .streams import Streams, split_id
-from .survey import Evidence, Expectation, observe, observe_damaged
+from .survey import ADVICE, Evidence, Expectation, observe_damaged
 from .survivors import Write, as_result, coalesce
 
 logger = logging.getLogger("stratalog")
@@ -47,6 +49,8 @@ MAX_ROUNDS = 8
 PAUSE_SECONDS = 0.3
 """The applier is paused for the last round of catching up, once a round takes no longer than this."""
 LOCK_SECONDS = 5.0
+SETTLE_SECONDS = 30.0
+POLL_SECONDS = 0.01
 
 
 @dataclass
@@ -178,9 +182,10 @@ class Repairer:
 
     def _repair(self, key: str, job: _Job) -> None:
         started = time.monotonic()
-        is_damaged, original = bool(self._binding.quarantine(key)), self._observe(key)
+        damage = self._binding.quarantine(key)
+        original = self._observe(key, damage) if damage else []
         entry, id, position = self._fill(key, original)
-        if is_damaged and self._observe(key) != original:
+        if damage and self._observe(key, damage) != original:
             raise RetryError("the damaged collection has changed")
         previous = time.monotonic() - started
         for _ in range(MAX_ROUNDS):
@@ -189,6 +194,9 @@ class Repairer:
             if (elapsed := time.monotonic() - started) <= PAUSE_SECONDS:
                 break
             job.outrun, previous = job.outrun or elapsed > previous / 2, elapsed
+        if not damage:
+            job.outrun = False  # From here on, the applier waits for the replacement.
+            position = self._compare(key, id, position)
         with self._background.names.closed(LOCK_SECONDS):
             with self._progress.lock(timeout=LOCK_SECONDS):
                 self._catch_up(key, id, position)
@@ -206,11 +214,9 @@ class Repairer:
             return False
         return not lacks_vectors(InternalError(quarantine["reason"]))
 
-    def _observe(self, key: str) -> list[Expectation]:
-        """Read the collection that is to be replaced, which may have writes that bypassed the log."""
+    def _observe(self, key: str, quarantine: Quarantine) -> list[Expectation]:
+        """Read a damaged collection, which may have writes that bypassed the log."""
         database, id = self._database, self._binding.id(key)
-        if not (quarantine := self._binding.quarantine(key)):
-            return [observe(database, key, id, self._streams, self._background.sleep)]
         if self._is_opaque(id):
             label = self._binding.label(key)
             logger.warning("%s may have writes that bypassed the log, so Chroma keeps it with ID %s", label, id)
@@ -232,7 +238,7 @@ class Repairer:
             raise ConflictError("the collection was deleted, or part of its history was purged")
         with Replay(streams, catalog, {key: source}, end) as replay:
             replay.run(end, [*Evidence(streams).through(end)[0], *expected], check)
-            # Chroma causes these two differences by itself, and a repair is the cure.
+            # Damage causes these two differences as well. `_compare` decides for a working collection.
             if (difference := replay.differences.get(key)) in (DIFFERENT_EMBEDDINGS, DIFFERENT_LISTS):
                 logger.warning("%s has %s than its history", self._binding.label(key), difference)
             elif difference:
@@ -270,17 +276,62 @@ class Repairer:
                     self._database.write(id, request)
         return last
 
+    def _compare(self, key: str, id: str, position: int) -> int:
+        """Raise unless the replacement has the records of a working collection. Return its last SeqId."""
+        database, original = self._database, self._binding.id(key)
+        # The applier runs between pages. Its deletes move records only to pages that are still to come.
+        for offset in reversed(range(0, database.count(original) + 1, PAGE_RECORDS)):
+            read = partial(database.page, original, limit=PAGE_RECORDS, offset=offset)
+            with self._settled(key):
+                position = self._catch_up(key, id, position)
+                self._compare_sizes(key, id)
+                try:
+                    page = read()
+                except InternalError:
+                    page = read(embeddings=False)
+            if page["ids"]:
+                found = Fingerprint.of_pages([page], embeddings=page["embeddings"] is not None)
+                expected = Fingerprint.of_pages([database.page(id, ids=page["ids"])])
+                # A difference in the IDs says more than the sizes of two pages.
+                difference = found.difference(expected, margin=PAGE_RECORDS)
+                if difference == DIFFERENT_LISTS and self._catalog.may_have_stale_lists():
+                    logger.warning("%s has %s than its history", self._binding.label(key), difference)
+                elif difference:
+                    raise self._bypassed(key, difference)
+        return position
+
+    def _compare_sizes(self, key: str, id: str) -> None:
+        if (found := self._database.count(self._binding.id(key))) != (expected := self._database.count(id)):
+            raise self._bypassed(key, f"{found} records instead of {expected}")
+
+    def _is_settled(self, key: str) -> bool:
+        """Return whether a collection has exactly the writes that the paused applier has passed."""
+        state = self._progress.state
+        in_doubt = chain.from_iterable(self._streams.writes.batches(state.position, state.sent))
+        return not self._binding.quarantine(key) and all(split_id(write)[0] != key for write in in_doubt)
+
+    @contextmanager
+    def _settled(self, key: str) -> Iterator[None]:
+        """Pause the applier once it is not in the middle of a write to a collection."""
+        deadline = time.monotonic() + SETTLE_SECONDS
+        while time.monotonic() < deadline and not self._binding.quarantine(key):
+            self._background.sleep(POLL_SECONDS)
+            with self._progress.lock():
+                if self._is_settled(key):
+                    yield
+                    return
+        raise RetryError("Chroma has failed to apply a write to the collection")
+
     def _switch(self, key: str, id: str, built: Entry) -> None:
         database, state = self._database, self._progress.state
         if not (model := self._binding.models().get(key)):
-            raise ConflictError("the collection was deleted")
+            raise NotFoundError("the collection was deleted")
         self._catalog.update(key, lambda entry: entry.updated(model))
         entry = self._catalog.entries[key]
         if entry.index_settings() != built.index_settings() or entry.configuration != built.configuration:
             raise RetryError("the collection's configuration has changed")
-        if not self._binding.quarantine(key) and state.sent <= state.position:
-            if (found := database.count(str(model.id))) != (expected := database.count(id)):
-                raise self._bypassed(key, f"{found} records instead of {expected}")
+        if self._is_settled(key):
+            self._compare_sizes(key, id)
         database.modify(id, new_metadata=entry.metadata or None)
         # After a crash, `Checkpoint` would take any other last write for one that bypassed the log.
         database.collection(id).delete([unused_id()])
@@ -307,5 +358,5 @@ class Repairer:
             self._background.maintenance.submit(self._sweep, RETRY_SECONDS)
 
     def _bypassed(self, key: str, difference: str) -> ConflictError:
-        advice = "" if self._binding.quarantine(key) else "; wrap with resync=True first"
+        advice = "" if self._binding.quarantine(key) else f"; {ADVICE}"
         return ConflictError(f"the collection was changed outside the log: it has {difference}{advice}")

@@ -95,16 +95,6 @@ class Expectation(NamedTuple):
     """A later delete by filter, which the original may have applied."""
 
 
-def observe(
-    database: Database, key: str, id: str, streams: Streams, on_page: Callable[[], object]
-) -> Expectation:
-    """Read a collection while the log is being applied to it."""
-    progress = Progress(streams.progress)
-    state, fingerprint = progress.state, Fingerprint.of(database, id, on_page)
-    margin = _uncertainty(state, streams.writes, progress).get(key, 0)
-    return Expectation(state.position, key, Fingerprint(fingerprint.records) if margin else fingerprint, margin)
-
-
 def observe_damaged(
     pages: Iterable[Any], key: str, damage: Quarantine, writes: Stream, on_page: Callable[[], object]
 ) -> Expectation:
