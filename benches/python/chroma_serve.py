@@ -27,7 +27,7 @@ from typing import Any
 
 import chromadb
 import numpy as np
-from chroma_wrap import load, milliseconds
+from chroma_embedded import load, milliseconds
 
 CLIENTS = 8
 STOCK = "import chromadb_rust_bindings, sys; chromadb_rust_bindings.cli(['chroma', 'run', *sys.argv[1:]])"
@@ -39,7 +39,7 @@ def start(logged: bool, directory: str) -> Iterator[int]:
     with socket.create_server(("127.0.0.1", 0)) as unused:
         port = unused.getsockname()[1]
     with tempfile.TemporaryDirectory(dir=directory) as path:
-        program = ["-m", "stratalog.chroma", "serve", "--log", f"{path}/log"] if logged else ["-c", STOCK]
+        program = ["-m", "stratalog.chroma", "serve"] if logged else ["-c", STOCK]
         options = ["--path", f"{path}/chroma", "--host", "127.0.0.1", "--port", str(port)]
         with subprocess.Popen([sys.executable, *program, *options], stdout=subprocess.DEVNULL) as server:
             try:

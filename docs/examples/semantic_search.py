@@ -15,17 +15,12 @@ import tempfile
 from pathlib import Path
 from typing import Any
 
-import chromadb
-import stratalog.chroma
-
-
-def connect(directory: Path) -> stratalog.chroma.WrappedClient:
-    return stratalog.chroma.wrap(chromadb.PersistentClient(directory / "chroma"), directory / "log")
+from stratalog.chroma import PersistentClient
 
 
 def load_and_crash(directory: Path, records: list[dict[str, Any]]) -> None:
     """Add the records, and kill this process before Chroma has applied the last of them."""
-    client = connect(directory)
+    client = PersistentClient(directory)
     collection = client.create_collection("packages", embedding_function=None)
     for record in records:
         collection.add(record["id"], record["embedding"], record["metadata"], record["document"])
@@ -46,7 +41,7 @@ def main() -> None:
         writer.join()
         assert writer.exitcode == -signal.SIGKILL
 
-        with connect(directory) as client:
+        with PersistentClient(directory) as client:
             collection = client.get_collection("packages", embedding_function=None)
             assert collection.count() == len(records), "records were lost in the crash"
             print(f"Chroma has all {len(records)} records. Some packages and their nearest neighbors:")

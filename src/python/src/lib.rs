@@ -36,7 +36,7 @@ mod native {
     #[pymodule_export]
     use super::interpreter::{begin_exit, is_thread_abandoned, set_main_thread};
     #[pymodule_export]
-    use super::location::{check_path, creation_time};
+    use super::location::check_path;
     #[pymodule_export]
     use super::memory::Memory;
     #[pymodule_export]

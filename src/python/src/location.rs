@@ -2,7 +2,6 @@
 
 use std::ffi::OsStr;
 use std::path::PathBuf;
-use std::time::UNIX_EPOCH;
 
 use pyo3::prelude::*;
 use stratalog::Location;
@@ -32,16 +31,6 @@ impl FromPyObject<'_, '_> for Directory {
 #[pyfunction]
 pub(crate) fn check_path(path: Directory) {
     drop(path);
-}
-
-/// Returns when a file was created, in nanoseconds since the Unix epoch. `os.stat` lacks this on Linux.
-#[pyfunction]
-pub(crate) fn creation_time(path: PathBuf) -> PyResult<Option<u128>> {
-    Ok(path
-        .metadata()?
-        .created()
-        .ok()
-        .and_then(|time| Some(time.duration_since(UNIX_EPOCH).ok()?.as_nanos())))
 }
 
 /// Fails if `location` is a PostgreSQL URL or connection string.

@@ -45,7 +45,7 @@ def test_legacy_directory_opened_by_default_client_is_rejected(tmp_path: Path) -
 
 def test_legacy_directory_is_rejected(tmp_path: Path, open_stock: ClientFactory) -> None:
     path = unpack_legacy_directory(tmp_path)
-    assert_rejected(path, "SQLite queue.*stratalog.chroma.wrap")
+    assert_rejected(path, "SQLite queue.*stratalog-chroma import")
     assert_records(open_stock(path), "stored", range(95))
 
 
@@ -79,8 +79,6 @@ def test_mismatched_producer_and_consumer_are_rejected(tmp_path: Path) -> None:
     assert file_digests(tmp_path) == {}
 
 
-def test_unknown_names_point_to_the_wrapper_and_the_server() -> None:
-    with pytest.raises(ImportError, match="stratalog.chroma.wrap.*stratalog-chroma serve"):
-        from stratalog.chroma import client  # type: ignore[attr-defined]
+def test_unknown_setting_points_to_the_server() -> None:
     with pytest.raises(ValueError, match="unknown Chroma setting 'service'.*stratalog-chroma serve"):
         stratalog.chroma.settings(service="127.0.0.1:50051")

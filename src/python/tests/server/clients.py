@@ -17,7 +17,7 @@ from haystack.document_stores.types import DuplicatePolicy
 from haystack_integrations.components.retrievers.chroma import ChromaEmbeddingRetriever
 from haystack_integrations.document_stores.chroma import ChromaDocumentStore
 
-from ..wrapper.conftest import TIMEOUT
+from ..store.conftest import TIMEOUT
 
 
 def test_npm_client(serve, tmp_path):

@@ -10,15 +10,16 @@ from pathlib import Path
 from typing import Any
 
 import chromadb
+import chromadb_rust_bindings
 import httpx
 import psutil
 import pytest
 from stratalog.chroma.cli import main
 
-from ..wrapper import conftest as wrapper
-from ..wrapper.conftest import TIMEOUT, wait_until
+from ..store import conftest as store
+from ..store.conftest import TIMEOUT, wait_until
 
-patient_rebuild, server, spawn = wrapper.patient_rebuild, wrapper.server, wrapper.spawn
+data, exported, run, spawn = store.data, store.exported, store.run, store.spawn
 
 COLLECTIONS = "/api/v2/tenants/default_tenant/databases/default_database/collections"
 
@@ -26,19 +27,6 @@ COLLECTIONS = "/api/v2/tenants/default_tenant/databases/default_database/collect
 def command(arguments: list[str]) -> None:
     os.environ["CHROMA_ALLOW_RESET"] = "true"
     sys.exit(main(arguments))
-
-
-@pytest.fixture
-def run(capsys, tmp_path):
-    """Return a function that runs a subcommand and returns its output, or its error if ``status`` is set."""
-
-    def run(command, *arguments, log=tmp_path / "log", status=0):
-        found = main([command, "--log", str(log), *map(str, arguments)])
-        output = capsys.readouterr()
-        assert found == status, output.err
-        return output.err if status else output.out
-
-    return run
 
 
 class Front:
@@ -76,25 +64,52 @@ class Front:
         return chromadb.HttpClient("127.0.0.1", self.port, **options)
 
     def chroma(self) -> psutil.Process:
-        (child,) = psutil.Process(self.process.pid).children()
-        return child
+        def find() -> psutil.Process | None:
+            with suppress(psutil.Error):  # The other children run a query each.
+                children = psutil.Process(self.process.pid).children()
+                return next((child for child in children if "chromadb" in str(child.cmdline())), None)
+
+        return wait_until(find)
+
+
+def reserve_port(stack: ExitStack) -> int:
+    """A bound socket that does not listen keeps the kernel from assigning its port to anyone else."""
+    reservation = stack.enter_context(socket.socket())
+    reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    reservation.bind(("127.0.0.1", 0))
+    return reservation.getsockname()[1]
 
 
 @pytest.fixture
-def serve(spawn: Callable[..., Any], tmp_path: Path) -> Iterator[Callable[..., Front]]:
-    """Yield a function that starts a server. Without ``upstream``, it runs Chroma on ``tmp_path/chroma``."""
+def serve(spawn: Callable[..., Any], data: Path) -> Iterator[Callable[..., Front]]:
+    """Yield a function that starts a server, by default on ``data``."""
     with ExitStack() as stack:
 
         def start(wait: bool = True, through: Iterable[Any] = (), **options: Any) -> Front:
-            reservation = stack.enter_context(socket.socket())
-            reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            reservation.bind(("127.0.0.1", 0))
-            defaults = {"log": tmp_path / "log"} | (
-                {} if "upstream" in options else {"path": tmp_path / "chroma"}
-            )
-            front = Front(partial(spawn, *through), reservation.getsockname()[1], defaults | options)
+            front = Front(partial(spawn, *through), reserve_port(stack), {"path": data} | options)
             stack.enter_context(front.http)
             front.start() if wait else front.launch()
             return front
 
         yield start
+
+
+def serve_stock(path: Path, port: int) -> None:
+    os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
+    chromadb_rust_bindings.cli(
+        ["chroma", "run", "--path", str(path), "--host", "127.0.0.1", "--port", str(port)]
+    )
+
+
+@pytest.fixture
+def stock_port(spawn: Callable[..., Any], tmp_path: Path) -> Iterator[int]:
+    """Yield the port of a stock Chroma server."""
+
+    def is_listening() -> bool:
+        with socket.socket() as probe:
+            return not probe.connect_ex(("127.0.0.1", port))
+
+    with ExitStack() as stack:
+        spawn(serve_stock, tmp_path / "stock", port := reserve_port(stack))
+        wait_until(is_listening)
+        yield port

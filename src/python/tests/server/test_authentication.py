@@ -1,107 +1,32 @@
-"""Requests are authenticated by the server, or by a gateway between it and Chroma."""
+"""Nothing from the network is trusted, least of all before the token has been checked."""
 
 import os
-import threading
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+import socket
+from contextlib import ExitStack, suppress
+from itertools import product
+from random import Random
 from unittest.mock import patch
 
-import httpx
+import aiohttp
+import psutil
 import pytest
 from chromadb import Settings
 from chromadb.errors import AuthorizationError
 from stratalog.chroma.cli import main
+from stratalog.chroma.store.child import Child
 
-from ..wrapper.conftest import TIMEOUT, kill
+from ..store.conftest import PROCESSES, TIMEOUT, wait_until
 from .conftest import COLLECTIONS
 
 
-class Handler(BaseHTTPRequestHandler):
-    """Accepts a token in a custom header or in the cookie that it sets. ``reader`` cannot change anything."""
-
-    def handle_any(self):
-        body = self.rfile.read(int(self.headers.get("content-length", 0)))
-        self.server.seen.update(self.headers.values())
-        token = self.headers.get("x-key") or self.headers.get("cookie", "").removeprefix("key=")
-        status, content = 401, b"{}"
-        if token == "reader" and self.command != "GET":
-            status = 403
-        elif token in self.server.tokens:
-            try:
-                reply = self.server.chroma.request(self.command, self.path, content=body)
-                status, content = reply.status_code, reply.content
-            except httpx.TransportError:
-                status = 502
-        self.send_response(status)
-        self.send_header("set-cookie", f"key={token}; Path=/")
-        self.send_header("content-length", str(len(content)))
-        self.end_headers()
-        self.wfile.write(content)
-
-    do_GET = do_POST = do_PUT = do_DELETE = handle_any
-
-    def log_message(self, *_):
-        pass
-
-
 @pytest.fixture
-def gateway(server):
-    with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as gateway:
-        gateway.seen = set()
-        gateway.tokens = {"applier", "writer", "revoked", "idle", "reader"}
-        gateway.chroma = httpx.Client(base_url=f"http://127.0.0.1:{server.port}", timeout=None)
-        gateway.url = f"http://localhost:{gateway.server_port}"
-        threading.Thread(target=gateway.serve_forever, args=[0.05]).start()
-        yield gateway
-        gateway.shutdown()
+def token(tmp_path):
+    (path := tmp_path / "token").write_text("hunter2\n")
+    return path
 
 
-def test_each_request_is_authenticated(serve, server, gateway, tmp_path):
-    refused = serve(wait=False, upstream=gateway.url).process
-    refused.join(TIMEOUT)
-    assert refused.exitcode == 1
-    (credentials := tmp_path / "credentials").write_text("X-Key: applier\n")
-    front = serve(upstream=gateway.url, credentials=credentials)
-    notes = front.client(headers={"x-key": "writer"}).create_collection("notes")
-    path = f"{COLLECTIONS}/{notes.id}"
-
-    def status(token, method, target, **body):
-        headers = {"x-key": token} if token else {}
-        front.http.cookies.clear()
-        return front.http.request(method, target, headers=headers, json=body or None).status_code
-
-    def add(token, id="refused"):
-        return status(token, "POST", f"{path}/add", ids=[id], embeddings=[[1]])
-
-    assert (add("writer", "a"), add("revoked", "b"), status("writer", "GET", f"{COLLECTIONS}/notes")) == (
-        (201, 201, 200)
-    )
-    gateway.tokens.remove("revoked")
-    for token, expected in ((None, 401), ("wrong", 401), ("revoked", 401), ("reader", 403)):
-        assert add(token) == expected
-        assert status(token, "POST", f"{path}/delete", ids=["a"]) == expected
-        assert status(token, "PUT", path, new_name="other") == expected
-        assert status(token, "DELETE", f"{COLLECTIONS}/notes") == expected
-        assert status(token, "POST", "/api/v2/reset") == expected
-    assert (status(None, "GET", f"{path}/count"), status("reader", "GET", f"{path}/count")) == (401, 200)
-
-    # While Chroma is down, only a request that the gateway has accepted before is acknowledged.
-    kill(server.process)
-    assert [add("writer", "c"), add("idle"), add("revoked"), add(None)] == [201, 502, 401, 401]
-    assert [status(token, "GET", f"{COLLECTIONS}/notes") for token in ("writer", "idle")] == [200, 502]
-    server.start()
-    assert notes.get()["ids"] == ["a", "b", "c"]
-
-    # Without the gateway, nobody can tell whether a token is still valid.
-    gateway.shutdown()
-    gateway.server_close()
-    assert add("writer") == 503
-    assert front.status()["backlog"] == 0
-
-
-def test_token(serve, gateway, tmp_path):
-    (credentials := tmp_path / "credentials").write_text("X-Key: applier\n")
-    (token := tmp_path / "token").write_text("hunter2\n")
-    front = serve(upstream=gateway.url, credentials=credentials, token_file=token)
+def test_token(serve, token, run):
+    front = serve(token_file=token)
     for header in ("Authorization", "X-Chroma-Token"):
         settings = Settings(
             chroma_client_auth_provider="chromadb.auth.token_authn.TokenAuthClientProvider",
@@ -120,18 +45,128 @@ def test_token(serve, gateway, tmp_path):
                 body = {"ids": ["refused"], "embeddings": [[1]]}
                 assert front.http.request(method, path, headers=headers, json=body).status_code == 401
     assert notes.count() == 2
-    assert not any("hunter2" in value for value in gateway.seen)
+    assert "pass --token-file" in run("repair", "notes", status=1)
+    assert run("repair", "notes", "--token-file", token) == "Repaired notes.\n"
 
 
-def test_missing_token_is_reported(tmp_path, caplog, capsys):
+def with_witness(forwarded, command, arguments):
+    """Run a server that counts the requests that it makes for clients, and those that repeat a marker."""
+
+    def watch(owner, name):
+        def request(self, *call, **options):
+            forwarded[0] += 1
+            forwarded[1] += "marker" in str((call, options)).lower()
+            return original(self, *call, **options)
+
+        original = getattr(owner, name)
+        setattr(owner, name, request)
+
+    watch(aiohttp.ClientSession, "request")
+    watch(Child, "request")
+    command(arguments)
+
+
+def exchange(port, request):
+    """Send raw bytes, and return the status."""
+    with socket.create_connection(("127.0.0.1", port), TIMEOUT) as connection, suppress(ConnectionError):
+        connection.sendall(request)
+        return int(connection.makefile("rb").readline()[9:12] or 400)
+    return 400
+
+
+def test_no_request_chooses_where_the_server_connects(serve, token):
+    forwarded, random = PROCESSES.RawArray("q", 2), Random(0)
+    front = serve(through=[with_witness, forwarded], token_file=token)
+    notes = front.client(headers={"x-chroma-token": "hunter2"}).create_collection("notes")
+    with socket.create_server(("127.0.0.1", 0)) as victim:
+        host = f"127.0.0.1:{victim.getsockname()[1]}"
+        prefixes = [
+            "",
+            "*",
+            "*@~",
+            "@~",
+            "//~",
+            "http://~",
+            "/..",
+            "/\\~",
+            ":1@~",
+            "~",
+            "/%2f%2f~",
+            "?@~",
+            "#@~",
+        ]
+        read = f"/api/v2/tenants/marker@~/databases/..%2fmarker/collections/{notes.id}"
+        paths = ["/marker", "/api/v2/version?marker", f"{read}/count?marker=@~", f"{read}/get", f"{read}/add"]
+        fields = [
+            "Access-Control-Request-Method: GET",
+            "Origin: http://marker",
+            "X-Forwarded-Host: ~",
+            "Cookie: marker",
+        ]
+        fields += [
+            "Forwarded: host=~",
+            "Upgrade: h2c",
+            "Location: //~",
+            "Content-Type: application/marker+json",
+        ]
+        cases = list(product(["OPTIONS", "GET", "POST", "CONNECT"], prefixes, paths))
+        for secret in ("wrong", "hunter2"):
+            forwarded[0] = 0
+            for method, prefix, path in cases:
+                lines = [
+                    f"{method} {prefix}{path} HTTP/1.1",
+                    "Host: ~",
+                    *random.sample(fields, 4),
+                    "Content-Length: 2",
+                ]
+                text = "\r\n".join(lines).replace("~", host)
+                status = exchange(front.port, f"{text}\r\nX-Chroma-Token: {secret}\r\n\r\n{{}}".encode())
+                assert secret == "hunter2" or status in ((200, 400) if method == "OPTIONS" else (400, 401))
+            assert bool(forwarded[0]) == (secret == "hunter2") and not forwarded[1]
+        victim.setblocking(False)
+        with pytest.raises(BlockingIOError):
+            victim.accept()
+    before = (server := psutil.Process(front.process.pid)).memory_info().rss
+    for start in (
+        b"OPTIONS /",
+        b"GET / HTTP/1.1\r\nx: ",
+        b"OPTIONS / HTTP/1.1\r\nhost: h\r\ncontent-length: 99999999\r\n\r\n",
+    ):
+        assert exchange(front.port, start + b"x" * (64 << 20)) in (200, 400)
+    assert server.memory_info().rss - before < 16 << 20
+
+
+def test_stalled_uploads_do_not_block_others(serve):
+    front = serve(max_body_bytes=1000)
+    (notes := front.client().create_collection("notes")).add("a", [1])
+    head = f"POST {COLLECTIONS}/{notes.id}/add HTTP/1.1\r\nhost: h\r\ncontent-length: 1000\r\n\r\n".encode()
+    with ExitStack() as stack:
+        uploads = [
+            stack.enter_context(socket.create_connection(("127.0.0.1", front.port))) for _ in range(20)
+        ]
+        for number, upload in enumerate(uploads):
+            upload.sendall(head + b" " * 999)
+            notes.add(str(number), [1], documents="d" * 500)
+            assert notes.query([1], n_results=1)["ids"]
+        assert wait_until(lambda: uploads[0].recv(100)).startswith(b"HTTP/1.1 503")
+
+
+def test_chromas_own_port_reveals_nothing(serve):
+    front = serve()
+    front.client().create_collection("notes").add("a", [1])
+    (port,) = (c.laddr.port for c in front.chroma().net_connections() if c.status == psutil.CONN_LISTEN)
+    assert front.http.get(f"http://127.0.0.1:{port}{COLLECTIONS}").json() == []
+    assert front.http.post(f"http://127.0.0.1:{port}/api/v2/reset").status_code == 403
+
+
+def test_missing_token_is_reported(token, caplog, capsys):
     def start(*options):
         caplog.clear()
-        # The log cannot be opened, so the server ends before it listens.
+        # The directory cannot be created, so the server ends before it listens.
         with patch("signal.signal"), patch.dict(os.environ):
-            assert main(["serve", f"--path={tmp_path}", f"--log={token}", "--port=0", *options]) == 1
+            assert main(["serve", f"--path={token}", "--port=0", *options]) == 1
         return caplog.text + capsys.readouterr().err
 
-    (token := tmp_path / "token").write_text("hunter2")
     assert "--token-file" in start("--host=0.0.0.0")
     assert "--token-file" not in start("--host=localhost") + start("--host=0.0.0.0", f"--token-file={token}")
     token.write_text("\n")

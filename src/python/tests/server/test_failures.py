@@ -1,24 +1,22 @@
 """Outages, crashes and shutdown."""
 
-import os
+import json
 import socket
 import time
 from concurrent.futures import ThreadPoolExecutor
 from itertools import islice
 from random import Random
-from unittest.mock import patch
+from shutil import copytree
+from threading import Event
 
 import chromadb
 import httpx
-import psutil
-import pytest
 from chromadb.errors import ChromaError, NotFoundError
-from stratalog.chroma.cli import main
-from stratalog.chroma.server.app import Api
-from stratalog.chroma.server.upstream import Upstream
+from stratalog.chroma.store import child
+from stratalog.chroma.store.child import Child
 
-from ..wrapper.conftest import PROCESSES, TIMEOUT, kill, persistent, rebuild, wait_until
-from ..wrapper.workload import FULL_SIZE, contents, execute, operations, predict
+from ..store.conftest import PROCESSES, TIMEOUT, connect, kill, refilled, wait_until
+from ..store.workload import FULL_SIZE, contents, execute, operations, predict
 from .conftest import COLLECTIONS
 
 CLIENTS = 8
@@ -35,119 +33,41 @@ def statuses(front, *requests):
         return set(pool.map(send, requests))
 
 
-def test_requests_time_out_and_have_no_later_effect(serve, server):
-    (notes := server.client.create_collection("notes")).add("a", [1], {"k": 1})
-    front = serve(upstream=f"http://127.0.0.1:{server.port}", timeout=1)
-    path = f"{COLLECTIONS}/{notes.id}"
-    (chroma := psutil.Process(server.process.pid)).suspend()
-    with socket.create_connection(("127.0.0.1", front.port), TIMEOUT) as upload:
-        upload.sendall(f"POST {path}/add HTTP/1.1\r\nhost: h\r\ncontent-length: 2\r\n\r\n{{".encode())
-        assert {503} == statuses(
-            front,
-            ("GET", COLLECTIONS, None),
-            ("GET", f"{path}/count", None),
-            ("POST", f"{path}/delete", {"where": {"k": 1}}),
-            ("DELETE", f"{COLLECTIONS}/notes", None),
-        )
-        assert upload.recv(100).startswith(b"HTTP/1.1 503")
-    chroma.resume()
-    # This waits for the earlier change to a collection.
-    wait_until(lambda: front.http.put(path, json={"new_name": "renamed"}).status_code != 503)
-    wait_until(lambda: front.http.get(f"{path}/count").status_code != 503)
-    assert notes.count() == 1
-
-
-def with_patience(command, arguments):
-    """Run a server whose requests have ample time, except that those marked ``?brief`` soon stop waiting."""
-
-    class PatientApi(Api):
-        def __init__(self, backend, url, token, _timeout, *others):
-            super().__init__(backend, url, token, TIMEOUT, *others)
-
-        async def _route(self, call, path):
-            if call.target.endswith("?brief"):
-                call = call._replace(deadline=time.monotonic() + 1)
-            return await super()._route(call, path)
-
-    with patch("stratalog.chroma.server.app.Api", PatientApi):
-        command(arguments)
-
-
-def test_outage(serve, server):
-    known = server.client.create_collection("existing")
-    server.client.create_collection("notes")
-    upstream = f"http://127.0.0.1:{server.port}"
-    front = serve(through=[with_patience], upstream=upstream, max_backlog=10, timeout=4)
-    assert front.client().get_collection("notes").count() == 0
-    kill(server.process)
-
-    client = front.client()
-    client.heartbeat()
-    notes = client.get_or_create_collection("notes")
-    notes.add(["a", "b"], [[1, 2], [3, 4]], [{"k": 1}, {"k": 2}])
-    notes.delete(where={"k": 1})
-    client.get_collection(known.name).add("c", [[1]])
-    with pytest.raises(chromadb.errors.InvalidArgumentError):
-        notes.add("d", [[1]])
-    path = f"{COLLECTIONS}/{notes.id}"
-    assert front.http.post(f"{path}/delete", json={"where": {"k": {"$bad": 1}}}).status_code == 503
-    room = 10 - front.status()["backlog"]
-    notes.delete([f"missing-{number}" for number in range(room)])
-    assert {503} == statuses(
-        front,
-        ("POST", f"{path}/add?brief", {"ids": ["refused"], "embeddings": [[1, 2]]}),
-        ("GET", f"{path}/count?brief", None),
-        ("DELETE", f"{COLLECTIONS}/notes", None),
-        ("POST", COLLECTIONS, {"name": "notes"}),
-        ("GET", "/api/v2/healthcheck", None),
+def without_watchdog(command, arguments):
+    Child._watch = lambda self, process: wait_until(
+        lambda: process.poll() is not None or self._stopping.is_set()
     )
-    metrics = front.http.get("/metrics").text.splitlines()
-    assert {"stratalog_chroma_up 0", "stratalog_chroma_backlog_records 10"} <= set(metrics)
-
-    # The backlog outlives a shutdown, and the next server waits for Chroma.
-    assert front.stop() == 1
-    front = serve(wait=False, upstream=upstream)
-    server.start()
-    assert wait_until(front.status)["dead_letters"] == 0
-    assert front.client().get_collection("notes").get()["ids"] == ["b"]
-    assert known.count() == 1
-
-
-def test_collections_of_other_clients(serve, server):
-    front = serve(upstream=f"http://127.0.0.1:{server.port}")
-    front.client().create_collection("witness")
-    path = f"{COLLECTIONS}/{server.client.create_collection('notes').id}"
-    assert front.http.post(f"{path}/add", json={"ids": ["a"], "embeddings": [[1]]}).status_code == 201
-    server.client.delete_collection("notes")
-    assert front.http.get(f"{path}/count").status_code == 404
-    assert "stratalog_chroma_dead_letters 1" in front.http.get("/metrics").text.splitlines()
-
-
-def with_fatal_request(path, command, arguments):
-    """Run a server that dies when Chroma has executed a change to ``path``."""
-    send = Upstream.send
-
-    async def send_and_die(self, call, *others):
-        reply = await send(self, call, *others)
-        return os._exit(1) if call.method != "GET" and call.target.endswith(path) else reply
-
-    Upstream.send = send_and_die
     command(arguments)
 
 
-@pytest.mark.parametrize("path", ["/other", "/reset"] if FULL_SIZE else ["/other"])
-def test_kill_while_deleting_a_database(path, serve, run, tmp_path):
-    front = serve(through=[with_fatal_request, path], history=True)
-    (client := front.client())._admin_client.create_database("other")
-    front.client(database="other").create_collection("notes").add("a", [1])
-    with pytest.raises(httpx.TransportError):
-        client.reset() if path == "/reset" else client._admin_client.delete_database("other")
-    front.process.join(TIMEOUT)
-    front.start()
-    assert "other" not in run("rebuild", "--path", tmp_path / "rebuilt").partition("To continue")[0]
+def test_outage(serve, data):
+    with connect(data) as client:
+        (notes := client.create_collection("notes")).add("a", [1], {"k": 1})
+    front = serve(through=[without_watchdog], timeout=2, max_backlog=3)
+    path, client = f"{COLLECTIONS}/{notes.id}", front.client()
+    wait_until(lambda: front.http.get(f"{path}/count").is_success)
+    notes = client.get_collection("notes")
+    (chroma := front.chroma()).suspend()
+    try:
+        front.client().get_or_create_collection("notes").add(["b", "c", "d"], [[2], [3], [4]])
+        with socket.create_connection(("127.0.0.1", front.port), TIMEOUT) as upload:
+            upload.sendall(f"POST {path}/add HTTP/1.1\r\nhost: h\r\ncontent-length: 2\r\n\r\n{{".encode())
+            assert {503} == statuses(
+                front,
+                ("GET", f"{path}/count", None),
+                ("POST", f"{path}/add", {"ids": ["refused"], "embeddings": [[1]]}),
+                ("POST", f"{path}/delete", {"where": {"k": 1}}),
+            )
+            assert upload.recv(100).startswith(b"HTTP/1.1 503")
+        assert {503} == statuses(front, ("POST", COLLECTIONS, {"name": "late"}))
+        assert "stratalog_chroma_backlog_records 3" in front.http.get("/metrics").text.splitlines()
+    finally:
+        chroma.resume()
+    wait_until(lambda: front.http.get(f"{path}/count").is_success)
+    assert notes.get()["ids"] == list("abcd") and client.count_collections() == 1
 
 
-def test_child_process(serve, tmp_path):
+def test_child_process(serve, run, data):
     front = serve()
     notes = front.client().create_collection("notes")
     front.chroma().kill()
@@ -156,48 +76,45 @@ def test_child_process(serve, tmp_path):
 
     # A Chroma that outlives its server keeps the next one out, until it has stopped by itself.
     notes.add("b", [[2]])
+    status = json.loads(run("status", "--json"))
+    assert (status["owner"]["pid"], status["collections"][0]["backlog"]) == (front.process.pid, 1)
     (orphan := front.chroma()).suspend()
     try:
-        assert front.http.get("/api/v2/pre-flight-checks").json()["max_batch_size"]
         kill(front.process)
         second = serve(wait=False, timeout=0.2)
         second.process.join(TIMEOUT)
         assert second.process.exitcode == 1
     finally:
         orphan.resume()
+    wait_until(lambda: "Owner:        none" in run("status"))
     front.start()
 
     notes.add("c", [[3]])
-    child = front.chroma()
-    assert front.stop() == 0
-    assert not child.is_running()
-    with persistent(tmp_path / "chroma") as stock:
-        assert stock.get_collection("notes").get()["ids"] == ["a", "b", "c"]
+    chroma = front.chroma()
+    assert not front.status()["repairs"] and front.stop() == 0 and not chroma.is_running()
+    assert run("status").endswith("notes: ready\n")
+    with connect(data) as client:
+        assert client.get_collection("notes").get()["ids"] == ["a", "b", "c"]
 
 
-def test_directory_of_a_running_chroma(server, tmp_path, capsys):
-    server.client.create_collection("notes").add("a", [[1]])
-    with patch("signal.signal"), patch.dict(os.environ), patch("uvicorn.Server.run"):
-        assert main(["serve", f"--path={tmp_path / 'server'}", f"--log={tmp_path / 'log'}", "--port=0"]) == 1
-    assert f"process {server.process.pid} is using" in capsys.readouterr().err
+def with_short_patience(command, arguments):
+    child.HANG_SECONDS = 2
+    command(arguments)
 
 
-def test_connections_are_refused_until_the_server_is_ready(serve):
-    with socket.create_server(("127.0.0.1", 0)) as silent:
-        silent.settimeout(TIMEOUT)
-        front = serve(wait=False, upstream=f"http://127.0.0.1:{silent.getsockname()[1]}")
-        with silent.accept()[0], pytest.raises(ConnectionRefusedError):
-            socket.create_connection(("127.0.0.1", front.port))
+def test_hung_chroma_is_restarted(serve):
+    front = serve(through=[with_short_patience])
+    (notes := front.client().create_collection("notes")).add("a", [1])
+    assert notes.count() == 1
+    front.chroma().suspend()
+    assert notes.count() == 1
 
 
 def test_bad_options(serve, tmp_path):
-    (config := tmp_path / "config.yaml").write_text("max_payload_size_bytes: many\n")
-    for options, status in [
-        ({"chroma_config": config}, 1),
-        ({"log": tmp_path / "chroma"}, 1),
-        ({"credentials": config}, 1),
-        ({"upstream": "localhost:8000"}, 2),
-    ]:
+    (config := tmp_path / "config.yaml").write_text("max_payload_size_bytes: [\n")
+    (other := tmp_path / "other.yaml").write_text("sqlitedb: many\n")
+    cases = [({"chroma_config": config}, 1), ({"chroma_config": other}, 1), ({"history_window": "0d"}, 2)]
+    for options, status in cases:
         process = serve(wait=False, **options).process
         process.join(TIMEOUT)
         assert process.exitcode == status
@@ -234,10 +151,10 @@ def write(port, seed, acknowledged, permitted):
         acknowledged[seed] = number + 1
 
 
-def test_kills(serve, spawn, tmp_path):
-    front = serve(history=True, linger=0.05)
+def test_kills(serve, spawn, data):
+    front = serve(linger=0.05)
     for number in range(CLIENTS // 2):
-        front.client().create_collection(f"shared-{number}")
+        front.client().create_collection(f"shared-{number}", configuration={"hnsw": {"sync_threshold": 20}})
     acknowledged, permitted = PROCESSES.RawArray("q", CLIENTS), PROCESSES.RawValue("q", 0)
     clients = [spawn(write, front.port, seed, acknowledged, permitted) for seed in range(CLIENTS)]
     random = Random(1)
@@ -260,9 +177,32 @@ def test_kills(serve, spawn, tmp_path):
 
     history = [step for seed in range(CLIENTS) for step in islice(workload(seed), acknowledged[seed])]
     expected = predict({}, history)
-    with persistent(tmp_path / "rebuilt") as target:
-        report = rebuild(target, tmp_path / "log", allow_incomplete=True)
-        assert contents(target) == expected
-    with persistent(tmp_path / "chroma") as stock:
-        assert contents(stock) == expected
-    assert not report.warnings
+    with connect(data) as client:
+        assert contents(client) == expected
+    assert refilled(data) == expected
+
+
+def test_backup_under_load(serve, run, tmp_path):
+    def write(tenant, database):
+        collection = front.client(tenant=tenant, database=database).create_collection("main")
+        while not stop.is_set():
+            collection.add(str(acknowledged[tenant, database]), [acknowledged[tenant, database]])
+            acknowledged[tenant, database] += 1
+
+    front = serve(linger=0.05, max_lag=0.3)
+    front.client()._admin_client.create_database("staging", "acme")
+    acknowledged, stop = {("default_tenant", "default_database"): 0, ("acme", "staging"): 0}, Event()
+    with ThreadPoolExecutor() as pool:
+        writers = [pool.submit(write, *scope) for scope in acknowledged]
+        try:
+            wait_until(lambda: min(acknowledged.values()) >= 20 or any(w.done() for w in writers))
+            expected = acknowledged.copy()
+            run("backup", tmp_path / "backup")
+        finally:
+            stop.set()
+    assert not any(writer.exception() for writer in writers)
+    client = serve(path=copytree(tmp_path / "backup", tmp_path / "elsewhere")).client()
+    for scope, count in expected.items():
+        client.set_tenant(*scope)
+        found = {int(id): fields[0] for id, fields in contents(client)["main"].items()}
+        assert found == {number: [number] for number in range(max(count, len(found)))}

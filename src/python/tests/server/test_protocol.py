@@ -3,18 +3,17 @@
 import base64
 import json
 import re
-import socket
 import struct
-from contextlib import ExitStack
 from uuid import uuid4
 
 import chromadb
 import httpx
+import numpy as np
 import pytest
-from stratalog.chroma.cli import main
 
-from ..wrapper.conftest import kill, persistent, rebuild, wait_until
-from ..wrapper.workload import contents
+from ..store.conftest import kill
+from ..store.test_differential import compare_edge_cases
+from ..store.workload import contents
 from .conftest import COLLECTIONS
 
 
@@ -66,9 +65,9 @@ DELETES = [
 
 
 @pytest.mark.parametrize("operation", ["add", "update", "upsert", "delete"])
-def test_writes_match_stock(serve, server, operation):
-    front = serve(upstream=f"http://127.0.0.1:{server.port}")
-    stock = httpx.Client(base_url=f"http://127.0.0.1:{server.port}", timeout=None)
+def test_writes_match_stock(serve, stock_port, operation):
+    front = serve()
+    stock = httpx.Client(base_url=f"http://127.0.0.1:{stock_port}", timeout=None)
     paths = {}
     for name, http in (("stock", stock), ("front", front.http)):
         paths[http] = f"{COLLECTIONS}/{http.post(COLLECTIONS, json={'name': name}).json()['id']}"
@@ -101,13 +100,71 @@ def test_writes_match_stock(serve, server, operation):
             http.post(f"{COLLECTIONS}/{path}/{operation}", json=one(), headers=headers) for http in paths
         )
         assert (found.status_code, found.json()) == (expected.status_code, expected.json())
-    counts = ("backlog", "dead_letters", "quarantined", "repairs", "repair_failures")
+    counts = ("backlog", "dead_letters", "filling", "failed", "repairs", "repair_failures")
     assert front.status() == {"chroma_up": True, **dict.fromkeys(counts, 0)}
 
 
-def test_rebuild_of_unusual_writes(serve, tmp_path, caplog):
+def test_edge_cases_of_the_python_client(serve, stock_port):
+    compare_edge_cases(chromadb.HttpClient("127.0.0.1", stock_port), serve().client())
+
+
+def test_catalog_matches_stock(serve, stock_port):
+    def send(http, method, path, body=None):
+        if "ID" in path:
+            path = path.replace("ID", http.get(f"{COLLECTIONS}/first").json()["id"])
+        reply = http.request(method, path, json=body)
+        found = json.loads(re.sub(r"[0-9a-f-]{36}", "ID", reply.text))
+        # Chroma lists collections in the order of their random IDs.
+        return reply.status_code, sorted(found, key=lambda item: item["name"]) if isinstance(
+            found, list
+        ) else found
+
+    tenants, other = "/api/v2/tenants", "/api/v2/tenants/acme/databases/other/collections"
+    creations = [{"name": name} for name in ("first", "first", "second", "a", "a..b", "1.2.3.4", "x" * 513)]
+    creations += [{"name": "first", "get_or_create": True}, {"name": "third", "metadata": {}}]
+    creations += [{"name": "third", "metadata": {"k": 1}, "configuration": {"hnsw": {"space": "ip"}}}]
+    changes = [{}, {"new_name": "a"}, {"new_metadata": {}}, {"new_metadata": {"a": None, "b": 1.5}}]
+    changes += [{"new_name": "first", "new_configuration": {"hnsw": {"ef_search": 7}}}]
+    requests = [
+        *(
+            ("GET", f"/api/v2/{name}")
+            for name in ("version", "pre-flight-checks", "auth/identity", "healthcheck")
+        ),
+        *(("POST", tenants, {"name": name}) for name in ("acme", "acme")),
+        *(("POST", f"{tenants}/acme/databases", {"name": name}) for name in ("zzz", "other", "other", "a b")),
+        *(
+            ("GET", f"{tenants}/{name}")
+            for name in ("acme", "none", "none/databases", "acme/databases?offset=1")
+        ),
+        *(("GET", f"{tenants}/acme/databases/{name}") for name in ("other", "none", "x")),
+        *(("POST", COLLECTIONS, body) for body in creations),
+        ("POST", other.replace("other", "none"), {"name": "first"}),
+        *(("PUT", f"{COLLECTIONS}/ID", body) for body in changes),
+        ("PUT", f"{COLLECTIONS}/{uuid4()}", {"new_name": "other"}),
+        *(
+            ("GET", COLLECTIONS + end)
+            for end in ("", "?offset=3", "?limit=x", "_count", "/none", "/by-id/ID")
+        ),
+        *(("GET", f"{COLLECTIONS}/ID/{name}") for name in ("count", "fork_count", "indexing_status")),
+        *(
+            ("POST", f"{COLLECTIONS}/ID/{name}", {"new_name": "new", "searches": []})
+            for name in ("fork", "search")
+        ),
+        ("POST", f"{COLLECTIONS}/ID/get", {"where": {"a": {"$bad": 1}}}),
+        ("POST", f"{COLLECTIONS}/ID/add", one()),
+        ("POST", f"{COLLECTIONS}/ID/query", {"query_embeddings": [[1, 2]], "ids": ["missing"]}),
+        ("GET", f"{other}/by-id/ID"),
+        *(("DELETE", path) for path in [f"{COLLECTIONS}/second", f"{tenants}/acme/databases/zzz"] * 2),
+    ]
+    front, stock = serve(), httpx.Client(base_url=f"http://127.0.0.1:{stock_port}", timeout=None)
+    for request in requests:
+        np.testing.assert_equal(send(front.http, *request), send(stock, *request), str(request))
+    assert not front.status()["repairs"]
+
+
+def test_fill_of_unusual_writes(serve, run, exported):
     """Chroma's Python client refuses many of these, so only the server puts them in a log."""
-    front = serve(history=True)
+    front = serve()
     path = f"{COLLECTIONS}/{front.client().create_collection('notes').id}"
     for number, body in enumerate(body for body in WRITES if isinstance(body, dict) and body.get("ids")):
         for operation in ("add", "update", "upsert"):
@@ -124,13 +181,8 @@ def test_rebuild_of_unusual_writes(serve, tmp_path, caplog):
         reply = front.http.post(f"{path}/upsert", json=one(metadatas=[{"chroma:document": value}]))
         assert reply.status_code == 400
     expected = contents(front.client())
-    assert front.stop() == 0
-    assert main(["rebuild", f"--log={tmp_path / 'log'}", f"--path={tmp_path / 'rebuilt'}"]) == 0
-    assert "could not check" not in caplog.text
-    client = serve(path=tmp_path / "rebuilt").client()
-    assert contents(client) == expected
-    client.get_collection("notes").add("later", [[1, 2]])
-    assert client.get_collection("notes").count() == len(expected["notes"]) + 1
+    run("repair", "--all")
+    assert contents(front.client()) == exported() == expected
 
 
 def test_routes_limits_and_cors(serve, tmp_path):
@@ -151,16 +203,6 @@ def test_routes_limits_and_cors(serve, tmp_path):
     large = json.dumps(one(ids=["y"], documents=["d" * 1000])).encode()
     for content in (large, iter([large[:600], large[600:]])):
         assert front.http.post(f"{path}/add", content=content).status_code == 413
-    with ExitStack() as uploads:
-
-        def is_full():
-            upload = uploads.enter_context(socket.create_connection(("127.0.0.1", front.port)))
-            upload.sendall(f"POST {path}/add HTTP/1.1\r\nhost: h\r\ncontent-length: 1000\r\n\r\n".encode())
-            upload.sendall(b" " * 999)
-            return front.http.post(f"{path}/add", json=one()).status_code == 503
-
-        assert any(is_full() for _ in range(100))
-    wait_until(lambda: front.http.post(f"{path}/add", json=one()).status_code == 201)
     for route in (f"{path}/functions/attach", f"{path}/add/", f"{path}/new", "/api/v1/reset"):
         assert front.http.post(route, json=one(ids=["y"])).status_code == 501
     assert front.http.get("/api/v1/heartbeat").status_code == 410
@@ -168,16 +210,13 @@ def test_routes_limits_and_cors(serve, tmp_path):
     assert front.http.get(f"{path}/count").json() == 1
 
 
-def test_tenants_and_databases(serve, tmp_path):
-    front = serve(history=True)
+def test_tenants_and_databases(serve):
+    front = serve()
     admin = front.client()._admin_client
     admin.create_tenant("acme")
     for name in ("kept", "dropped"):
         admin.create_database(name, "acme")
         front.client(tenant="acme", database=name).create_collection("notes").add(name, [[1, 2]])
-    with pytest.raises(chromadb.errors.InvalidArgumentError, match="180 bytes"):
-        admin.create_database("x" * 300, "acme")
-    assert len(admin.list_databases(tenant="acme")) == 2
     kept = front.client(tenant="acme", database="kept").get_collection("notes")
     # Chroma ignores the database in these paths, and the spelling of the ID.
     alias = f"{COLLECTIONS}/{kept.id.hex.upper()}"
@@ -190,9 +229,6 @@ def test_tenants_and_databases(serve, tmp_path):
     admin.delete_database("default_database")
     with pytest.raises(chromadb.errors.NotFoundError):
         dropped.add("late", [[1, 2]])
-    files = {path: path.read_bytes() for path in (tmp_path / "log").rglob("*") if path.is_file()}
-    assert front.http.get("/api/v2/tenants/nobody/databases/nothing/collections").json() == []
-    assert not any(b"nobody" in path.read_bytes() for path in files if path.exists())
 
     kill(front.process)
     front.start()
@@ -201,14 +237,7 @@ def test_tenants_and_databases(serve, tmp_path):
     again = front.client(tenant="acme", database="dropped")
     assert again.list_collections() == []
     again.create_collection("notes").add("new", [[1, 2, 3]])
-    assert front.stop() == 0
-    with persistent(tmp_path / "rebuilt") as target:
-        target._admin_client.create_tenant("acme")
-        for name, id in (("kept", "kept"), ("dropped", "new")):
-            target._admin_client.create_database(name, "acme")
-            target.set_tenant("acme", name)
-            rebuild(target, tmp_path / "log")
-            assert list(contents(target)["notes"]) == [id]
+    assert list(contents(again)["notes"]) == ["new"]
 
 
 def test_changes_to_collections_with_queued_writes(serve):

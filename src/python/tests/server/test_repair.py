@@ -1,4 +1,4 @@
-"""Damaged collections are quarantined and repaired, under load and across kills."""
+"""Damaged collections are filled again and failing ones isolated, under load and across kills."""
 
 import os
 import signal
@@ -11,125 +11,64 @@ from itertools import product
 from random import Random
 
 import httpx
-import numpy as np
 import psutil
 import pytest
-from chromadb.errors import ChromaError, InternalError
+from chromadb.errors import InternalError
 from stratalog.chroma.cli import main
-from stratalog.chroma.wrapper.catalog import Catalog
-from stratalog.chroma.wrapper.database import Database
-from stratalog.chroma.wrapper.repair import Repairer
-from stratalog.chroma.wrapper.replica import FilterIndex, Replica
-from stratalog.chroma.wrapper.session import Session
+from stratalog.chroma.store import cache, survivors
+from stratalog.chroma.store.child import Child
+from stratalog.chroma.store.engine import Engine
+from stratalog.chroma.store.files import INDEX_FILES
 
-from ..wrapper.conftest import PROCESSES, TIMEOUT, kill, persistent, rebuild, wait_until
-from ..wrapper.workload import FULL_SIZE, contents, predict
-from .conftest import COLLECTIONS
+from ..store.conftest import PROCESSES, TIMEOUT, connect, kill, refilled, wait_until
+from ..store.test_repair import CASES, IDS, VECTORS, check, damage, populate
+from ..store.workload import FULL_SIZE, predict
 from .test_failures import CLIENTS, workload
 
 DEFAULTS = {"linger": 0.5, "max_lag": 0.3}
-FILES = ["data_level0.bin", "header.bin", "index_metadata.pickle", "length.bin", "link_lists.bin"]
-DAMAGE = {
-    "zeroed": lambda path: path.write_bytes(bytes(path.stat().st_size)),
-    "half zeroed": lambda path: path.write_bytes(bytes(half(path)) + path.read_bytes()[half(path) :]),
-    "truncated": lambda path: os.truncate(path, half(path)),
-    "emptied": lambda path: os.truncate(path, 0),
-    "removed": os.unlink,
-}
-CRASH = "link_lists.bin", "half zeroed"
-SURVIVABLE = {
-    *product(["length.bin"], DAMAGE.keys() - {"removed"}),
-    *product(["link_lists.bin"], ["truncated", "emptied"]),
-}
-"""Chroma may not notice these. All other damage must be found without a read."""
-STEPS = [
-    (Replica, "_create"),
-    (Replica, "_add"),
-    (Repairer, "_fill"),
-    (Database, "modify"),
-    (Catalog, "replace"),
-    (Repairer, "rename"),
-    (Database, "discard"),
-]
-VECTORS = np.random.default_rng(0).permutation(3000).reshape(1500, 2) - 4000.0
 
 
-def half(path):
-    return path.stat().st_size // 2
-
-
-def count_indexes(directory):
-    return sum(path.is_dir() for path in directory.iterdir())
-
-
-def populate(directory):
-    """Create a database without the log, and return its contents."""
-    with persistent(directory) as stock:
-        bad = stock.create_collection("bad")
-        for start in range(0, len(VECTORS), 500):
-            bad.add([str(start + number) for number in range(500)], VECTORS[start : start + 500])
-        stock.create_collection("good").add("a", [1, 2])
-        return contents(stock)
-
-
-def damage(directory, file, how):
-    """Damage the largest index."""
-    index = max(directory.glob("*/index_metadata.pickle"), key=half).parent
-    DAMAGE[how](index / file)
-
-
-def damage_running(front, directory, file, how):
-    (chroma := front.chroma()).suspend()
-    damage(directory, file, how)
-    chroma.kill()
-
-
-def poll(condition):
-    """Like ``wait_until``, but leave the server time for its work."""
-    wait_until(lambda: condition() or time.sleep(0.2))
+@pytest.fixture
+def before(data):
+    with connect(data) as client:
+        return populate(client, data)
 
 
 def persist(call):
-    """Repeat a call while the server or Chroma restarts. Any other failure is an error."""
+    """Repeat a call while the server restarts. Any other failure is an error."""
     deadline = time.monotonic() + TIMEOUT
     while True:
         try:
             return call()
-        except (ChromaError, httpx.TransportError) as error:
-            if isinstance(error, ChromaError) and "did not respond" not in str(error):
-                raise
+        except httpx.TransportError:
             assert time.monotonic() < deadline
             time.sleep(0.05)
 
 
 @contextmanager
 def load(front, pause=0.25):
-    """Write to both collections through handles that are never renewed, and yield the acknowledged writes."""
+    """Write through handles that are never renewed, and yield the acknowledged writes."""
     client, history, done = front.client(), [], threading.Event()
-    handles = {name: client.get_collection(name) for name in ("bad", "good")}
+    handles = {name: client.get_collection(name) for name in ("main", "good")}
+    ids = sorted((name, handle.id) for name, handle in handles.items())
 
-    def write(seed, name):
+    def write(seed):
         for _, method, arguments in workload(seed + 2):
+            name = "main" if seed else "good"
+            if seed and "embeddings" in arguments:
+                arguments["embeddings"] = [[x + 9, y, *range(6)] for x, y in arguments["embeddings"]]
             persist(partial(getattr(handles[name], method), **arguments))
             history.append((name, method, arguments))
             if done.wait(pause):
                 return
 
     def watch():
-        longest, ids = 0, {(name, handle.id) for name, handle in handles.items()}
         while not done.wait(pause / 4):
-            started = time.monotonic()
             assert persist(partial(handles["good"].get, "a"))["ids"] == ["a"]
-            longest = max(longest, time.monotonic() - started)
-            assert sorted((found.name, found.id) for found in persist(client.list_collections)) == sorted(ids)
-            assert persist(client.count_collections) == 2
-            assert len(persist(partial(client.list_collections, limit=2, offset=1))) == 1
-            assert persist(partial(client.get_or_create_collection, "bad")).id == handles["bad"].id
-        print(f"The slowest read of the healthy collection took {longest:.1f} s")
+            assert sorted((found.name, found.id) for found in persist(client.list_collections)) == ids
 
     with ThreadPoolExecutor(CLIENTS + 1) as pool:
-        tasks = [pool.submit(write, seed, "bad" if seed else "good") for seed in range(CLIENTS)]
-        tasks.append(pool.submit(watch))
+        tasks = [*(pool.submit(write, seed) for seed in range(CLIENTS)), pool.submit(watch)]
         try:
             wait_until(lambda: len(history) >= CLIENTS or any(task.done() for task in tasks))
             yield history
@@ -139,36 +78,31 @@ def load(front, pause=0.25):
         task.result()
 
 
-def check(front, directory, expected):
-    assert persist(lambda: contents(front.client())) == expected
-    found = persist(lambda: front.client().get_collection("bad").query(VECTORS[::15], n_results=1))
-    assert sum(ids == [str(15 * number)] for number, ids in enumerate(found["ids"])) >= 95
-    wait_until(lambda: count_indexes(directory) == 2)
-    assert front.stop() == 0
-    with persistent(directory) as stock:
-        assert contents(stock) == expected
-
-
-def repair(front, name):
-    return main(["repair", name, "--url", f"http://127.0.0.1:{front.port}"])
-
-
-@pytest.mark.parametrize(("file", "how"), list(product(FILES, DAMAGE)) if FULL_SIZE else [CRASH])
-def test_damage_under_load(file, how, serve, tmp_path):
-    before = populate(directory := tmp_path / "chroma")
-    front = serve(history=True, **DEFAULTS)
+@pytest.mark.parametrize(
+    ("file", "how"), CASES if FULL_SIZE else [("data_level0.bin", "stale"), ("chroma.sqlite3", "stale")]
+)
+@pytest.mark.parametrize("victim", ["server", "Chroma"])
+def test_damage_in_a_crash_under_load(victim, file, how, before, serve, data):
+    front = serve(**DEFAULTS)
     with load(front) as history:
-        damage_running(front, directory, file, how)
-        if (file, how) in SURVIVABLE:
-            persist(lambda: front.client().get_collection("bad").count())
+        if victim == "server":
+            chroma = front.chroma()
+            kill(front.process)
         else:
-            poll(lambda: front.status()["repairs"])
-            assert "stratalog_chroma_repairs_total 1" in front.http.get("/metrics").text.splitlines()
-    check(front, directory, predict(before, history))
+            (chroma := front.chroma()).suspend()
+            psutil.Process(front.process.pid).suspend()
+        with suppress(psutil.NoSuchProcess):
+            chroma.kill()
+        wait_until(lambda: not chroma.is_running() or chroma.status() == psutil.STATUS_ZOMBIE)
+        damage(data, file, how)
+        front.start() if victim == "server" else psutil.Process(front.process.pid).resume()
+        assert persist(lambda: front.client().get_collection("main").count()) >= len(before["main"])
+    check(front.client(), predict(before, history))
+    assert front.status()["repairs"] >= (file in (*INDEX_FILES, "chroma.sqlite3"))
 
 
 def with_kills(countdown, victims, delay, command, arguments):
-    """Run a server that kills Chroma (1), itself (2) or both, ``delay`` after a number of steps of repairs."""
+    """Run a server that kills Chroma (1), itself (2) or both, ``delay`` after a number of steps of a fill."""
 
     def strike():
         for child in psutil.Process().children() if victims.value & 1 else ():
@@ -180,60 +114,87 @@ def with_kills(countdown, victims, delay, command, arguments):
 
     def counting(method):
         def step(*arguments, **keywords):
-            if isinstance(arguments[0], FilterIndex):
-                return method(*arguments, **keywords)
-            countdown.value -= 1
-            if countdown.value == 0:
-                threading.Timer(delay.value, strike).start() if delay.value else strike()
+            if threading.current_thread().name == "stratalog-filler":
+                countdown.value -= 1
+                if countdown.value == 0:
+                    threading.Timer(delay.value, strike).start() if delay.value else strike()
             return method(*arguments, **keywords)
 
         return step
 
-    for owner, name in STEPS:
+    survivors.PAGE_RECORDS = 100
+    for owner, name in [*product([Engine], ["create", "_send", "sample", "discard"]), (cache.Cache, "save")]:
         setattr(owner, name, counting(getattr(owner, name)))
     command(arguments)
 
 
-@pytest.mark.parametrize("series", range(5 if FULL_SIZE else 1))
-def test_kills_during_repairs(series, serve, spawn, tmp_path):
-    def is_done():
-        return front.http.get(f"{COLLECTIONS}/bad/repair").json()["done"]
-
-    before = populate(directory := tmp_path / "chroma")
-    front = serve(wait=False, history=True, **DEFAULTS)
+@pytest.mark.parametrize("series", range(7 if FULL_SIZE else 1))
+def test_kills_during_fills(series, before, serve, data):
     countdown, victims, delay = shared = [PROCESSES.RawValue(kind, 0) for kind in "qqd"]
-    kill(front.process)
-    front._spawn = partial(spawn, with_kills, *shared)
-    front.start()
-    with load(front, pause=2) as history:
-        # A repair has ten steps. Before the ninth, no collection has the name.
-        for step in range(1, 11) if FULL_SIZE else [9]:
-            number = 10 * series + step
-            victim = (number + 1) % 3 + 1
+    front = serve(through=[with_kills, *shared], **DEFAULTS)
+    with load(front, pause=1) as history:
+        for step in range(1, 9) if FULL_SIZE else [3, 7]:
+            number = 8 * series + step
+            victim = number % 3 + 1
             delay.value = Random(number).random() / 20 if series >= 3 else 0
             victims.value, countdown.value = victim, step
-            if number % 4 == 3:
-                damage_running(front, directory, "header.bin", "removed")
-            else:
-                with suppress(httpx.TransportError):
-                    # A request can join an automatic repair that is past its last step.
-                    while countdown.value == step:
-                        front.http.post(f"{COLLECTIONS}/bad/repair").raise_for_status()
-                        poll(lambda: countdown.value < step or is_done())
+            main(["repair", "main" if number % 2 else "--all", "--url", str(front.http.base_url)])
             wait_until(lambda: not victims.value)
             if victim & 2:
                 front.process.join(TIMEOUT)
                 front.start()
-            elif number % 4 != 3:
-                poll(is_done)
-            poll(lambda: count_indexes(directory) == 2 and not front.status()["quarantined"])
-    check(front, directory, expected := predict(before, history))
-    with persistent(tmp_path / "rebuilt") as target:
-        assert not rebuild(target, tmp_path / "log").warnings
-        assert contents(target) == expected
+            wait_until(lambda: not front.status()["filling"] and len(list(data.glob("cache/*/"))) == 2)
+    check(front.client(), expected := predict(before, history))
+    assert front.stop() == 0 and refilled(data) == expected
 
 
-def test_handles_outlive_repairs_and_rebuilds(serve, tmp_path, capsys):
+def with_count(starts, is_short_of_memory, command, arguments):
+    """Run a server that counts Chroma's starts. Optionally, loading a large index gets Chroma killed."""
+
+    def start(self):
+        starts.value += 1
+        original_start(self)
+
+    def track(self, slot, *others):
+        if is_short_of_memory.value and slot.files:
+            os.kill(self._pid, signal.SIGKILL)
+        return original_track(self, slot, *others)
+
+    original_start, original_track = Child.start, Engine._track
+    Child.start, Engine._track, cache.RETRY_SECONDS = start, track, 0.01
+    command(arguments)
+
+
+@pytest.mark.parametrize("cause", ["crash", "memory"])
+def test_failing_collection_does_not_hurt_the_others(cause, before, serve, run):
+    starts, is_short_of_memory = PROCESSES.RawValue("q"), PROCESSES.RawValue("q", cause == "memory")
+    front = serve(through=[with_count, starts, is_short_of_memory], **DEFAULTS)
+    good, bad = map((client := front.client()).get_collection, ["good", "main"])
+    if cause == "crash":
+        bad = client.create_collection("bad", configuration={"hnsw": {"max_neighbors": 0}})
+    bad.add(["x", "y", "z"], VECTORS[0][:3])
+    while not front.status()["failed"]:
+        good.upsert("b", [3, 4])
+        assert good.count() == 2
+    reason = "Chroma crashed" if cause == "crash" else "probably for lack of memory"
+    for call in (bad.count, partial(bad.add, "refused", VECTORS[0][0])):
+        with pytest.raises(InternalError, match=f"unavailable: 6 attempts.*{reason}"):
+            call()
+    assert good.count() == 2 and starts.value == 1 + 6
+    if cause == "crash":
+        assert run("repair", "bad", status=1).startswith(
+            "error: collection 'bad' could not be filled: 6 attempts"
+        )
+        client.delete_collection("bad")
+        assert client.create_collection("bad").count() == 0 and starts.value == 1 + 7
+    else:
+        assert front.stop() == 0
+        is_short_of_memory.value = 0
+        front.start()
+        assert bad.count() == len(before["main"]) + 3 and not front.status()["repairs"]
+
+
+def test_handles_outlive_repairs(serve, run):
     def use(name):
         notes.upsert([name, "filtered"], [[1], [2]], [None, {"k": 1}])
         assert notes.delete(where={"k": 1}) == {"deleted": 1}
@@ -242,102 +203,29 @@ def test_handles_outlive_repairs_and_rebuilds(serve, tmp_path, capsys):
         assert client.get_collection(name).id == client.get_collection_by_id(notes.id).id == notes.id
         return notes.count()
 
-    front = serve(history=True)
+    front = serve()
     notes = (client := front.client()).create_collection("notes")
-    assert repair(front, "missing") == 1 and "does not exist" in capsys.readouterr().err
-    assert repair(front, "notes") == 0 and use("repaired") == 1
-    assert front.stop() == 0
-    assert main(["rebuild", f"--log={tmp_path / 'log'}", f"--path={tmp_path / 'rebuilt'}"]) == 0
-    front._options["path"] = tmp_path / "rebuilt"
-    front.start()
-    assert use("rebuilt") == 2
-    assert repair(front, "rebuilt") == 0 and use("again") == 3
+    assert run("repair", "missing", status=1) == "error: Collection [missing] does not exist\n"
+    assert run("repair", "notes") and use("repaired") == 1
+    assert run("repair", "--all") and use("replaced") == 2
+    assert "stratalog_chroma_repairs_total 2" in front.http.get("/metrics").text.splitlines()
 
 
-@pytest.mark.parametrize("adopted", [False, True] if FULL_SIZE else [True])
-def test_damage_without_history(adopted, serve, tmp_path, capsys):
-    populate(directory := tmp_path / "chroma")
-    damage(directory, *CRASH)
-    front = serve(**{"history": True} if adopted else {})
-    bad, good = map((client := front.client()).get_collection, ("bad", "good"))
-    if not adopted:
-        bad.add("acknowledged", [1, 2])
-    good.add("b", [3, 4])
-    assert good.count() == 2
-    assert front.stop() == (0 if adopted else 1)
-    front._options.pop("history", None)
-    front.start()
-    chroma = front.chroma()
-    for call in (bad.count, partial(bad.add, "refused", [1, 2])):
-        with pytest.raises(InternalError, match="'bad'.*is damaged.*Delete the collection"):
-            call()
-    assert front.status().items() >= {"quarantined": 1, "dead_letters": 0 if adopted else 1}.items()
-    main(["status", f"--log={tmp_path / 'log'}"])
-    assert "Quarantined:  bad (it crashes" in capsys.readouterr().out
-    client.delete_collection("bad")
-    assert client.create_collection("bad").count() == 0
-    assert front.status()["quarantined"] == 0 and chroma.is_running()
-
-
-def test_repair_of_an_upstream(serve, server, tmp_path):
-    def is_repaired():
-        if not server.process.is_alive():
-            server.process = server._spawn()
-        return front.status()["repairs"]
-
-    kill(server.process)
-    populate(tmp_path / "server")
-    server.start()
-    front = serve(upstream=f"http://127.0.0.1:{server.port}", history=True, linger=0)
-    bad = front.client().get_collection("bad")
-    kill(server.process)
-    damage(tmp_path / "server", *CRASH)
-    server.start()
-    bad.add("before", [1, 2])
-    wait_until(is_repaired)
-    bad.upsert("after", [3, 4])
-    assert bad.count() == len(VECTORS) + 2
-
-
-def with_obstacle(waiting, command, arguments):
-    Session.obstacle = lambda *_: setattr(waiting, "value", 1) or "being repaired"
+def with_blind_trust(command, arguments):
+    Engine.is_intact = lambda *_: True
     command(arguments)
 
 
-def test_waiting_fork_does_not_block_other_changes(serve):
-    front = serve(through=[with_obstacle, waiting := PROCESSES.RawValue("q")], timeout=2 * TIMEOUT)
-    with ThreadPoolExecutor(1) as pool:
-        pool.submit(front.client().create_collection("bad").fork, "copy")
-        wait_until(lambda: waiting.value)
-        front.http.post(COLLECTIONS, json={"name": "good"}).raise_for_status()
-        kill(front.process)
-
-
-def test_hung_chroma_is_restarted(serve):
-    front = serve(timeout=2)
-    (chroma := front.chroma()).suspend()
-    wait_until(lambda: not chroma.is_running() and front.status()["chroma_up"])
-
-
 @pytest.mark.skipif(not FULL_SIZE, reason="it waits for several timeouts")
-def test_collection_that_hangs_chroma(serve, tmp_path, monkeypatch):
-    before = populate(directory := tmp_path / "chroma")
-    monkeypatch.setitem(DAMAGE, "blocking", lambda path: (path.unlink(), os.mkfifo(path)))
-    front = serve(history=True, **DEFAULTS)
-    with load(front) as history:
-        damage_running(front, directory, "header.bin", "blocking")
-        poll(lambda: front.status()["repairs"])
-    check(front, directory, predict(before, history))
+def test_collection_that_hangs_chroma(before, serve, data):
+    front = serve(through=[with_blind_trust], **DEFAULTS)
+    (header := next(data.glob("cache/*/*.pickle")).with_name("header.bin")).unlink()
+    os.mkfifo(header)
+    check(front.client(), before)
 
 
-@pytest.mark.skipif(not FULL_SIZE, reason="the wrapper's tests simulate shortages")
-def test_lack_of_descriptors_is_not_damage(serve, tmp_path):
-    populate(tmp_path / "chroma")
+def test_lack_of_descriptors_is_not_damage(before, serve):
     front = serve()
-    bad, chroma = front.client().get_collection("bad"), front.chroma()
-    limits = chroma.rlimit(psutil.RLIMIT_NOFILE)
-    chroma.rlimit(psutil.RLIMIT_NOFILE, (chroma.num_fds() + 2, limits[1]))
-    with pytest.raises(InternalError, match="hnsw"):
-        bad.count()
-    chroma.rlimit(psutil.RLIMIT_NOFILE, limits)
-    assert persist(bad.count) == len(VECTORS) and not front.status()["quarantined"]
+    main, chroma = front.client().get_collection("main"), front.chroma()
+    chroma.rlimit(psutil.RLIMIT_NOFILE, (chroma.num_fds() + 2, chroma.rlimit(psutil.RLIMIT_NOFILE)[1]))
+    assert main.count() == len(IDS) - 5 and not front.status()["repairs"]

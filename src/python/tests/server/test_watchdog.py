@@ -3,8 +3,8 @@
 from unittest.mock import Mock
 
 import pytest
-from stratalog.chroma.server import child as module
-from stratalog.chroma.server.child import HANG_SECONDS, MAX_BUSY_SECONDS, Child
+from stratalog.chroma.store import child as module
+from stratalog.chroma.store.child import HANG_SECONDS, MAX_BUSY_SECONDS, Child
 
 WORK_SECONDS = 20
 BUDGET = HANG_SECONDS + WORK_SECONDS
@@ -13,10 +13,11 @@ BUDGET = HANG_SECONDS + WORK_SECONDS
 @pytest.fixture
 def patience(tmp_path, monkeypatch):
     """Return a function that measures how long a Chroma with a share of one core may stay silent."""
-    clock, child = Mock(now=0), Child(tmp_path, "127.0.0.1", 1, None, -1, timeout=30)
+    clock, child = Mock(now=0), Child(tmp_path, -1, timeout=30)
     monkeypatch.setattr(module, "time", Mock(monotonic=lambda: clock.now))
     monkeypatch.setattr(module, "longest_queue", lambda _: WORK_SECONDS * module.INDEX_BYTES_PER_SECOND)
-    child.stopping = Mock(wait=lambda _: setattr(clock, "now", clock.now + 1))
+    child._answers = lambda: True
+    child._stopping = Mock(wait=lambda _: setattr(clock, "now", clock.now + 1))
 
     def measure(share, state="R", after=0):
         began = clock.now = clock.now + after

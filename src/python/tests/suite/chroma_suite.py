@@ -17,8 +17,8 @@ from chromadb.utils.embedding_functions import ONNXMiniLM_L6_V2
 RESULTS = Path(os.environ["SUITE_RESULTS"])
 PUBLIC_SERVERS = {"system_ssl", "system_auth", "system_wrong_auth", "system_authn_rbac_authz"}
 """These fixtures listen on every interface."""
-INTENDED = {"wrapper": "test_add_large_exceeding"}
-"""The wrapper splits a call that Chroma refuses as too large."""
+INTENDED = {"embedded": "test_add_large_exceeding"}
+"""The embedded client splits a call that Chroma refuses as too large."""
 BOUNDS = {
     "max_examples": int(os.environ.get("EXAMPLES", 10)),
     "derandomize": True,

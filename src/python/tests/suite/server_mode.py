@@ -17,7 +17,7 @@ def pytest_configure(config):
     if "SUITE_STOCK" in os.environ:
         command = [Path(sys.executable).with_name("chroma"), "run", "--path", "stock", "--host", "127.0.0.1"]
     else:
-        command = [sys.executable, "-m", "stratalog.chroma", "serve", "--path", "chroma", "--log", "log"]
+        command = [sys.executable, "-m", "stratalog.chroma", "serve", "--path", "data"]
         # Stock Chroma has no timeout, and a read after the largest tests' writes waits for minutes of indexing.
         command += ["--timeout", "600"]
     environment = os.environ | {"CHROMA_ALLOW_RESET": "true"}

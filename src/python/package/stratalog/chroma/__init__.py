@@ -1,6 +1,7 @@
 """Integration with the Chroma vector database.
 
-``wrap`` puts a log in front of a stock Chroma client, and ``rebuild`` recreates a database from that log.
+``PersistentClient`` replaces ``chromadb.PersistentClient``. It stores everything in a log, and uses an
+unmodified Chroma as a cache of that.
 
 ``StrataLog`` and ``settings`` belong to the plug-in for Chroma's legacy engine. They need the
 ``chroma-plugin`` extra and are imported on first use.
@@ -13,19 +14,10 @@ from typing import TYPE_CHECKING
 if find_spec("chromadb") is None:
     raise ModuleNotFoundError("Chroma is missing; install stratalog with its [chroma] extra", name="chromadb")
 
-from .wrapper.client import WrappedClient, wrap
-from .wrapper.dead_letters import DeadLetter, RejectedError
-from .wrapper.rebuild import IncompleteHistoryError, RebuildReport, rebuild
+from .client import PersistentClient
+from .store.dead_letters import DeadLetter, RejectedError
 
-__all__ = [
-    "DeadLetter",
-    "IncompleteHistoryError",
-    "RebuildReport",
-    "RejectedError",
-    "WrappedClient",
-    "rebuild",
-    "wrap",
-]
+__all__ = ["DeadLetter", "PersistentClient", "RejectedError"]
 
 if TYPE_CHECKING:
     from .plugin import StrataLog as StrataLog
@@ -35,9 +27,4 @@ else:
     def __getattr__(name: str) -> object:
         if name in ("StrataLog", "settings"):
             return getattr(import_module(".plugin", __name__), name)
-        # `from ... import` discards the message of an AttributeError.
-        error = ImportError if name in ("client", "leave") else AttributeError
-        raise error(
-            f"module {__name__!r} has no attribute {name!r}; pass a stock client to stratalog.chroma.wrap, run "
-            "`stratalog-chroma serve`, or give stratalog.chroma.settings() to Chroma's legacy engine"
-        )
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -22,7 +22,7 @@ from chromadb.db.impl.sqlite import SqliteDB
 
 from ... import _native
 from ...errors import DivergedError, NotCommittedError
-from ..wrapper.database import sync_path
+from ..store.files import sync_path
 
 logger = logging.getLogger("stratalog")
 
@@ -56,8 +56,7 @@ def check_directory(directory: str) -> None:
             if tables & _DEFAULT_CLIENT_TABLES:
                 raise RuntimeError(
                     f"{directory} has been opened by Chroma's default client (1.0 or later), whose format "
-                    "the plug-in cannot use. Nothing was changed. Open it with a stock client and pass that "
-                    "to stratalog.chroma.wrap, or run `stratalog-chroma serve`"
+                    "the plug-in cannot use. Nothing was changed. Copy it with `stratalog-chroma import`"
                 )
             if "embeddings_queue" in tables:
                 _check_queue_is_empty(db, directory)
@@ -74,8 +73,8 @@ def _check_queue_is_empty(cursor: Any, directory: str) -> None:
     if cursor.execute("SELECT 1 FROM embeddings_queue LIMIT 1").fetchone():
         raise RuntimeError(
             f"{directory} has records in Chroma's SQLite queue, which the plug-in cannot take over. Nothing "
-            "was changed. Open it with a stock client and pass that to stratalog.chroma.wrap, or copy the "
-            "records to a new directory with get() and add()"
+            "was changed. Copy it with `stratalog-chroma import`, or copy the records to a new directory with "
+            "get() and add()"
         )
 
 

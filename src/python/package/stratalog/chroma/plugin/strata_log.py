@@ -228,7 +228,7 @@ class StrataLog(Producer, Consumer):
                         return
                     raise RecordError(
                         f"record {record['id']!r}: metadata {key!r} is a list, which Chroma's legacy engine "
-                        "cannot store; use stratalog.chroma.wrap",
+                        "cannot store; use stratalog.chroma.PersistentClient",
                         {"index": index, "id": record["id"]},
                     )
 

@@ -1,1 +1,1 @@
-"""Chroma's REST API in front of the wrapper. See ``docs/internals/chroma.md``."""
+"""Chroma's REST API in front of the store. See ``docs/internals/chroma.md``."""

@@ -1,205 +1,198 @@
-"""The routes of Chroma's REST API v2."""
+"""The routes of Chroma's REST API v2.
+
+No part of a request's target or headers reaches Chroma. Its paths are built from constants and from IDs that
+Chroma has issued.
+"""
 
 from __future__ import annotations
 
 import asyncio
-import hmac
 import logging
-import math
 import re
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from concurrent.futures import Executor, Future, ThreadPoolExecutor
-from contextlib import AbstractContextManager, asynccontextmanager, suppress
+from contextlib import suppress
 from functools import partial
-from typing import Any, TypeVar
-from urllib.parse import parse_qsl
+from typing import Any, NamedTuple, TypeVar
+from urllib.parse import parse_qsl, unquote
 from uuid import UUID, uuid4
 
 import aiohttp
 import httpx
 import orjson
-from chromadb.errors import ChromaError, InternalError
+from chromadb.config import DEFAULT_DATABASE, DEFAULT_TENANT
+from chromadb.errors import ChromaError, NotFoundError
 from chromadb.types import Collection as Model
 
-from ...errors import Error, InvalidArgumentError, ReopenError, RetryError
+from ...errors import ClosedError, Error, InvalidArgumentError, ReopenError, RetryError
 from ...records import Operation
-from ..wrapper.background import POLL_SECONDS
-from ..wrapper.session import Session
-from .backend import Backend, Scope
-from .payloads import Delete, PayloadError, Write, parse
-from .upstream import GATEWAY_ERRORS, Call, Headers, Reply, ReplyError, Upstream, end_to_end
+from ..store.applier import MAX_RECORDS
+from ..store.cache import Interrupted, Read
+from ..store.catalog import Entry, Scope, page
+from ..store.child import Child
+from ..store.engine import DATABASE as CACHE
+from ..store.locks import POLL_SECONDS
+from ..store.store import Store
+from ..store.validation import check_name
+from .http import Bodies, Call, Message, Receive, RefusalError, Reply, ReplyError
+from .payloads import Delete, Modification, Named, Payload, PayloadError, Write, parse
 
 logger = logging.getLogger("stratalog")
 
 T = TypeVar("T")
 Handler = Callable[..., Awaitable[Reply]]
-Message = dict[str, Any]
-Receive = Callable[[], Awaitable[Message]]
 Send = Callable[[Message], Awaitable[None]]
 
 THREADS = 64
 """The size of each thread pool. Concurrent writers share a sync of the log."""
-MAX_BODIES = 8
-"""The bodies of all requests in progress are limited to this many times the limit for one."""
 WORK_SHARE = 0.9
 """Threads cannot be cancelled, so they give up after this share of the timeout, in time to report why."""
-TOKEN_HEADERS = ("authorization", "x-chroma-token")
 TENANT = "/api/v2/tenants/{tenant}"
 DATABASE = TENANT + "/databases/{database}"
 COLLECTION = DATABASE + "/collections/{collection}"
+REPAIR = "/stratalog/repair"
+CONSTANTS = {
+    "/api/v2/version": "1.0.0",
+    "/api/v2/pre-flight-checks": {"max_batch_size": MAX_RECORDS, "supports_base64_encoding": True},
+    "/api/v2/auth/identity": {"user_id": "", "tenant": DEFAULT_TENANT, "databases": [DEFAULT_DATABASE]},
+    "/api/v2/healthcheck": {"is_executor_ready": True, "is_log_client_ready": True},
+}
+"""The replies of Chroma 1.5.9 that never change."""
+METRICS = {
+    "chroma_up": ("up", "Whether Chroma is running."),
+    "backlog": ("backlog_records", "Acknowledged records that Chroma has not applied."),
+    "dead_letters": ("dead_letters", "Acknowledged records that Chroma rejected."),
+    "filling": ("filling_collections", "Collections that are unreadable until they have been filled."),
+    "failed": ("failed_collections", "Collections on which Chroma keeps failing."),
+    "repairs": ("repairs_total", "Collections that were filled from the log."),
+    "repair_failures": ("repair_failures_total", "Attempts to do so that failed."),
+}
+
+
+class Policy(NamedTuple):
+    """Which requests the server accepts."""
+
+    token: str | None
+    max_body_bytes: int
+    allow_reset: bool
+    cors_origins: Collection[str]
 
 
 class Api:
-    """An ASGI application that logs writes, records changes to collections, and forwards everything else.
-
-    ``on_failure`` is called if the log can no longer be written.
-    """
+    """An ASGI application. ``on_failure`` is called if the log can no longer be written."""
 
     def __init__(
-        self,
-        backend: Backend,
-        url: str,
-        token: str | None,
-        timeout: float,
-        max_body_bytes: int,
-        on_failure: Callable[[ReopenError], None],
+        self, store: Store, chroma: Child, policy: Policy, on_failure: Callable[[ReopenError], None]
     ) -> None:
-        self._backend = backend
-        self._connect = partial(Upstream, url, timeout, public=not backend.credentials)
-        self._token = token
-        self._timeout = timeout
-        self._max_body_bytes = max_body_bytes
+        self._store = store
+        self._catalog = store.catalog
+        self._chroma = chroma
+        self._policy = policy
+        self._timeout = store.options.timeout
         self._on_failure = on_failure
-        self._buffered = 0
-        self._repairs: dict[UUID, Future[None]] = {}
-        self._catalog_lock = asyncio.Lock()
+        self._bodies = Bodies(policy.max_body_bytes)
+        self._repairs: dict[str | None, Future[None]] = {}
         # Calls that wait for Chroma must not occupy the threads that accept writes during an outage.
         self._writers = ThreadPoolExecutor(THREADS, "stratalog-write")
         self._waiters = ThreadPoolExecutor(THREADS, "stratalog-wait")
         self._patterns = [
-            (methods, re.compile(re.sub(r"{(\w+)}", r"(?P<\1>[^/]+)", path)), handler)
-            for methods, path, handler in self._routes()
+            (method, re.compile(re.sub(r"{(\w+)}", r"(?P<\1>[^/]+)", path)), handler)
+            for method, path, handler in self._routes()
         ]
 
-    def _routes(self) -> list[tuple[list[str], str, Handler]]:
-        read = partial(self._read, self._forward)
+    def _routes(self) -> list[tuple[str, str, Handler]]:
+        reads = [("POST", "query"), ("POST", "get"), ("GET", "count"), ("POST", "search")]
         return [
-            (["POST"], COLLECTION + "/add", partial(self._write, "add")),
-            (["POST"], COLLECTION + "/update", partial(self._write, "update")),
-            (["POST"], COLLECTION + "/upsert", partial(self._write, "upsert")),
-            (["POST"], COLLECTION + "/delete", self._delete),
-            *((["POST"], f"{COLLECTION}/{name}", read) for name in ("query", "get", "search")),
-            *((["GET"], f"{COLLECTION}/{name}", read) for name in ("count", "indexing_status")),
-            (["POST"], COLLECTION + "/fork", self._fork),
-            (["GET", "POST"], COLLECTION + "/repair", self._repair),
-            (["GET"], COLLECTION, self._get_collection),
-            (["PUT"], COLLECTION, partial(self._change, self._backend.modifying)),
-            (["DELETE"], COLLECTION, partial(self._change, self._backend.deleting_collection)),
-            (["POST"], DATABASE + "/collections", self._create_collection),
-            (["GET"], DATABASE + "/collections", self._list),
-            (["GET"], DATABASE + "/collections_count", self._count),
-            (["GET"], DATABASE + "/collections/by-id/{collection}", self._get_by_id),
-            (["DELETE"], DATABASE, partial(self._change, self._backend.dropping)),
-            (["POST"], "/api/v2/reset", partial(self._change, self._backend.dropping)),
-            (["POST"], TENANT + "/databases", self._create_database),
-            (["POST"], "/api/v2/tenants", self._create_tenant),
-            (["PATCH"], TENANT, self._forward),
-            # Clients make these requests before their first write.
-            *((["GET"], path, self._recall) for path in (DATABASE, TENANT, "/api/v2/auth/identity")),
-            (["GET"], "/api/v2/version", self._recall),
-            (["GET"], "/api/v2/pre-flight-checks", self._pre_flight_checks),
-            (["GET"], "/api/v2/heartbeat", self._heartbeat),
-            (["GET"], "/healthz", self._health),
-            (["GET"], "/metrics", self._metrics),
-            (["GET", "OPTIONS"], "/.*", self._forward),
+            ("POST", COLLECTION + "/add", partial(self._write, "add")),
+            ("POST", COLLECTION + "/update", partial(self._write, "update")),
+            ("POST", COLLECTION + "/upsert", partial(self._write, "upsert")),
+            ("POST", COLLECTION + "/delete", self._delete),
+            *((method, f"{COLLECTION}/{name}", partial(self._read, method, name)) for method, name in reads),
+            ("GET", DATABASE + "/collections/by-id/{collection}", self._get_by_id),
+            ("GET", COLLECTION, self._get_collection),
+            ("PUT", COLLECTION, self._modify_collection),
+            ("DELETE", COLLECTION, self._delete_collection),
+            ("POST", DATABASE + "/collections", self._create_collection),
+            ("GET", DATABASE + "/collections", self._list_collections),
+            ("GET", DATABASE + "/collections_count", self._count_collections),
+            ("GET", DATABASE, self._get_database),
+            ("DELETE", DATABASE, self._delete_database),
+            ("POST", TENANT + "/databases", self._create_database),
+            ("GET", TENANT + "/databases", self._list_databases),
+            ("POST", "/api/v2/tenants", self._create_tenant),
+            ("GET", TENANT, self._get_tenant),
+            ("POST", "/api/v2/reset", self._reset),
+            ("GET", "/api/v2/heartbeat", self._heartbeat),
+            *(("GET", path, partial(_constant, Reply.json(value))) for path, value in CONSTANTS.items()),
+            ("GET", "/healthz", self._health),
+            ("GET", "/metrics", self._metrics),
+            *((method, REPAIR, self._repair) for method in ("GET", "POST")),
+            # A single Chroma has no use for a tenant's resource name either.
+            ("PATCH", TENANT, partial(_constant, Reply.json({}))),
+            (
+                "POST",
+                COLLECTION + "/fork",
+                _refusal(501, "Collection forking is unsupported for local chroma"),
+            ),
+            ("GET", COLLECTION + "/fork_count", _refusal(501, "Count forks is unsupported for local chroma")),
+            ("GET", COLLECTION + "/indexing_status", _refusal(500, "Method scout_logs is not implemented")),
+            ("GET", "/api/v1/.*", _refusal(410, "The v1 API is deprecated. Please use /v2 apis")),
+            ("GET", ".*", _refusal(404, "There is no such route")),
         ]
 
     async def __call__(self, request: Message, receive: Receive, send: Send) -> None:
         if request["type"] == "lifespan":
             return await self._lifespan(receive, send)
-        path, query = request["raw_path"], request["query_string"]
-        target = (path + b"?" + query if query else path).decode("latin-1")
-        deadline = time.monotonic() + WORK_SHARE * self._timeout
-        call = Call(request["method"], target, end_to_end(request["headers"]), b"", deadline)
-        status, body, headers = await self._respond(call, request["path"], receive)
-        encoded = [(name.encode(), value.encode("latin-1")) for name, value in headers]
-        if status not in (204, 304):
-            encoded.append((b"content-length", b"%d" % len(body)))
+        headers = {name.decode("latin-1"): value.decode("latin-1") for name, value in request["headers"]}
+        path, query = (request[part].decode("latin-1") for part in ("raw_path", "query_string"))
+        call = Call(
+            request["method"], path, query, headers, b"", time.monotonic() + WORK_SHARE * self._timeout
+        )
+        status, body, fields = await self._respond(call, receive)
+        fields += (*call.cors_headers(self._policy.cors_origins), ("content-length", str(len(body))))
+        encoded = [(name.encode(), value.encode("latin-1")) for name, value in fields]
         await send({"type": "http.response.start", "status": status, "headers": encoded})
         await send({"type": "http.response.body", "body": body})
 
     async def _lifespan(self, receive: Receive, send: Send) -> None:
         await receive()
-        self._upstream = self._connect()
-        await send({"type": "lifespan.startup.complete"})
-        await receive()
-        await self._upstream.close()
+        connector, timeout = aiohttp.TCPConnector(limit=0), aiohttp.ClientTimeout(total=None)
+        async with aiohttp.ClientSession(connector=connector, timeout=timeout) as self._session:
+            await send({"type": "lifespan.startup.complete"})
+            await receive()
         await send({"type": "lifespan.shutdown.complete"})
 
-    async def _respond(self, call: Call, path: str, receive: Receive) -> Reply:
-        chunks: list[bytes] = []
-        cors: Headers = ()
+    async def _respond(self, call: Call, receive: Receive) -> Reply:
+        if call.method == "OPTIONS":  # Browsers never send a token with a preflight request.
+            return Reply(200, b"", ())
         try:
-            async with asyncio.timeout(self._timeout):
-                if call.method == "OPTIONS" and call.header("access-control-request-method"):
-                    return await self._recall(call)  # Browsers never send a token with a preflight request.
-                call = self._authenticate(call)
-                if call.header("origin"):
-                    cors = await self._upstream.cors_headers(call)
-                reply = await self._route(call._replace(body=await self._receive(receive, chunks)), path)
+            if self._policy.token:
+                call.check_token(self._policy.token)
+            async with asyncio.timeout(self._timeout), self._bodies.received(receive) as body:
+                return await self._route(call._replace(body=body))
         except Exception as error:
-            reply = self._explain(error)
-        finally:
-            self._buffered -= sum(map(len, chunks))
-        if cors and "access-control-allow-origin" not in dict(reply.headers):
-            return reply._replace(headers=reply.headers + cors)
-        return reply
+            return self._explain(error)
 
-    def _authenticate(self, call: Call) -> Call:
-        """Raise unless a request has the token. It then continues with the server's own credentials."""
-        if self._token is None:
-            return call
-        offered = (re.sub("(?i)^bearer +", "", call.header(name) or "") for name in TOKEN_HEADERS)
-        if not any(hmac.compare_digest(token.encode(), self._token.encode()) for token in offered):
-            reply = Reply.error(401, "Expected the server's token in Authorization or X-Chroma-Token")
-            raise ReplyError(reply._replace(headers=(*reply.headers, ("www-authenticate", "Bearer"))))
-        own = self._backend.credentials
-        replaced = {*TOKEN_HEADERS, *(name.lower() for name, _ in own)}
-        return call._replace(headers=(*(h for h in call.headers if h[0] not in replaced), *own))
-
-    async def _receive(self, receive: Receive, chunks: list[bytes]) -> bytes:
-        """Read a body into ``chunks``, whose size counts against the limit for all requests."""
-        size = 0
-        while (message := await receive())["type"] == "http.request":
-            chunks.append(chunk := message["body"])
-            size += len(chunk)
-            self._buffered += len(chunk)
-            if size > self._max_body_bytes:
-                raise ReplyError(Reply.error(413, "Failed to buffer the request body: length limit exceeded"))
-            if size and self._buffered > MAX_BODIES * self._max_body_bytes:
-                raise ReplyError(Reply.error(503, "Too many large requests are in progress; retry later"))
-            if not message["more_body"]:
-                chunks[:] = [b"".join(chunks)]
-                return chunks[0]
-        raise PayloadError("The client disconnected")
-
-    async def _route(self, call: Call, path: str) -> Reply:
-        method = "GET" if call.method == "HEAD" else call.method
-        for methods, pattern, handler in self._patterns:
-            if method in methods and (match := pattern.fullmatch(path)):
-                return await handler(call, **match.groupdict())
-        return Reply.error(501, f"stratalog-chroma refuses {method} {path}, which could bypass the log")
+    async def _route(self, call: Call) -> Reply:
+        wanted = "GET" if call.method == "HEAD" else call.method
+        for method, pattern, handler in self._patterns:
+            if method == wanted and (match := pattern.fullmatch(call.path)):
+                return await handler(
+                    call, **{name: unquote(text) for name, text in match.groupdict().items()}
+                )
+        return Reply.error(501, "stratalog-chroma does not support this request")
 
     def _explain(self, error: Exception) -> Reply:
         match error:
             case ReplyError():
                 return error.reply
             case ChromaError():
-                return Reply.error(error.code(), error.message())
+                is_conflict = error.message().endswith("already exists")
+                return Reply.error(409 if is_conflict else error.code(), error.message())
             case PayloadError() | InvalidArgumentError():
                 return Reply.error(400, error)
-            case RetryError():
+            case RetryError() | ClosedError():
                 return Reply.error(503, error)
             case TimeoutError():
                 return Reply.error(503, f"The request did not finish within {self._timeout:g} seconds")
@@ -210,271 +203,196 @@ class Api:
         logger.error("a request failed: %r", error, exc_info=not isinstance(error, Error) and error)
         return Reply.error(500, error)
 
-    async def _write(self, operation: Operation, call: Call, collection: str, **scope: str) -> Reply:
-        def write() -> None:
-            payload, id = parse(Write, call), _uuid(collection)
-            session = self._backend.session(Scope(**scope), id)
-            if records := payload.records(session.database, operation):
-                session.write(id, records, deadline=call.deadline)
+    # Records. Like Chroma, these find a collection by its ID alone.
 
-        async with self._admit(call, collection, **scope):
-            await _run(self._writers, write)
+    async def _write(self, operation: Operation, call: Call, collection: str, **_: str) -> Reply:
+        def write() -> None:
+            records = self._parse(Write, call, operation, lambda payload: payload.records(operation))
+            self._store.write(_key(collection), records, call.deadline)
+
+        with suppress(PayloadError, NotFoundError):  # Errors in the body take precedence.
+            await self._until(partial(self._store.write_obstacle, _key(collection), 1), call.deadline)
+        await _run(self._writers, write)
         return Reply.json({}, 201 if operation == "add" else 200)
 
-    async def _delete(self, call: Call, collection: str, **scope: str) -> Reply:
-        def delete() -> int | None:
-            session = self._backend.session(Scope(**scope), id)
-            payload.check(session, id, call.deadline)
-            return session.delete(id, deadline=call.deadline, **dict(payload))
+    async def _delete(self, call: Call, collection: str, **_: str) -> Reply:
+        payload = await _run(self._writers, self._parse, Delete, call, "delete", Delete.checked)
+        key = _key(collection)
+        if payload.has_filter:
+            await self._until(partial(self._store.read_obstacle, key, 0), call.deadline)
+        delete = partial(self._store.delete, key, deadline=call.deadline, **dict(payload))
+        return Reply.json(
+            {"deleted": await _run(self._waiters if payload.has_filter else self._writers, delete)}
+        )
 
-        async with self._admit(call, collection, **scope):
-            payload, id = parse(Delete, call), _uuid(collection)
-            count = await _run(self._waiters if payload.has_filter else self._writers, delete)
-        return Reply.json({} if count is None else {"deleted": count})
-
-    @asynccontextmanager
-    async def _admit(self, write: Call, collection: str, **scope: str) -> AsyncIterator[None]:
-        """Authorize a write. If the block finds its body malformed, raise Chroma's description of that."""
-        if not self._backend.directory:  # The child process has no authentication.
-            await self._authorize(write, collection, **scope)
+    def _parse(self, kind: type[Payload], call: Call, route: str, convert: Callable[[Payload], T]) -> T:
+        """Parse the body of a write. If it is malformed, raise Chroma's description of that."""
         try:
-            yield
+            return convert(parse(kind, call))
         except PayloadError:
             # Chroma parses a body before it looks up the collection, and an unused ID makes that harmless.
-            *prefix, _, operation = write.target.partition("?")[0].split("/")
-            target = "/".join([*prefix, str(uuid4()), operation])
-            reply = None
-            with suppress(ReplyError):
-                reply = await self._upstream.send(write._replace(target=target))
-            if reply and reply.status in (400, 415, 422):
-                raise ReplyError(reply) from None
+            try:
+                self._ask("POST", f"/{uuid4()}/{route}", call)
+            except RefusalError:
+                raise
+            except (ReplyError, ChromaError, httpx.TransportError):
+                pass
             raise
 
-    async def _authorize(self, write: Call, collection: str, **scope: str) -> None:
-        if not (session := self._find(collection, **scope)):
-            return await self._upstream.authorize(write)
-        try:
-            await self._upstream.authorize(_redirect(write, target := session.locate(UUID(collection)), -2))
-        except ReplyError:
-            if session.locate(target) == target:
-                raise
-            await self._authorize(write, collection, **scope)
-
-    async def _read(self, send: Handler, call: Call, collection: str, **scope: str) -> Reply:
-        """Like ``Session.read``, but wait for a repair without occupying a thread."""
-        if not (session := self._find(collection, **scope)):
-            return await send(call)
-        if not session.is_applied(id := UUID(collection)):
-            await _run(self._waiters, session.before_read, id, call.deadline)
+    async def _read(self, method: str, route: str, call: Call, collection: str, **_: str) -> Reply:
+        """Like ``Store.read``, but occupy no thread during a long wait or a leased read."""
+        read = Read(lambda id: self._ask(method, f"/{id}/{route}", call), partial(_ids, call))
+        store, key = self._store, _key(collection)
+        seq_id = store.visible(key)
         while True:
-            await _until_readable(session, id, call.deadline)
-            target = session.locate(id)
-            try:
-                reply = await send(_redirect(call, target, -2))
-            except ReplyError as error:
-                if isinstance(error.__cause__, aiohttp.ClientConnectorError):
+            if store.cache.slot(key).id and store.cache.slot(key).position < seq_id:
+                await _run(self._waiters, store.applier.wait_for, key, seq_id)
+            await self._until(partial(store.read_obstacle, key, seq_id), call.deadline)
+            if lease := store.cache.lease(key):
+                url = self._chroma.url + self._path(f"/{lease[0]}/{route}")
+                try:
+                    async with self._session.request(
+                        method, url, data=call.body, headers=call.content_type
+                    ) as got:
+                        reply = Reply(got.status, await got.read())
+                    if (reply.status == 200 or _is_refusal(reply)) and store.cache.lease(key) == lease:
+                        return reply
+                except aiohttp.ClientError:
+                    pass
+                except asyncio.CancelledError:
+                    store.cache.revoke(key)  # Chroma may hang, which only a request of the store reveals.
                     raise
-                reply = error.reply
-            except asyncio.CancelledError:
-                session.report(id, TimeoutError())
-                raise
-            if reply.status == 500:
-                session.report(id, InternalError(_field(reply, "message")))
-            elif reply.status in GATEWAY_ERRORS:
-                session.report(id, ConnectionError())
-            if reply.status == 500 or (reply.status in GATEWAY_ERRORS and self._backend.directory):
-                await _until_readable(session, id, call.deadline, failed_at=time.monotonic())
-            if session.locate(id) == target:
-                return reply
+            with suppress(Interrupted):
+                return await _run(self._waiters, store.read_alone, key, read, call.deadline)
 
-    def _find(self, collection: str, **scope: str) -> Session | None:
-        with suppress(PayloadError):
-            return self._backend.find(Scope(**scope), _uuid(collection))
-        return None
+    async def _until(self, obstacle: Callable[[], str | None], deadline: float) -> None:
+        while reason := obstacle():
+            if time.monotonic() >= deadline:
+                raise RetryError(reason)
+            self._store.applier.hurry()
+            await asyncio.sleep(POLL_SECONDS / 5)
 
-    def _locate(self, call: Call, collection: str, **scope: str) -> Call:
-        """Replace the ID that ends a request's path with the one that the collection has in Chroma."""
-        session = self._find(collection, **scope)
-        return _redirect(call, session.locate(UUID(collection)), -1) if session else call
+    def _ask(self, method: str, path: str, call: Call) -> Reply:
+        """Send a call's body to a path below the cache's collections. This blocks."""
+        response = self._chroma.request(method, self._path(path), call.body, call.content_type)
+        reply = Reply(response.status_code, response.content)
+        if response.is_success:
+            return reply
+        if reply.status == 404:
+            raise NotFoundError("Chroma has lost the collection")
+        raise RefusalError(reply) if _is_refusal(reply) else ReplyError(reply)
 
-    @asynccontextmanager
-    async def _using_names(self) -> AsyncIterator[None]:
-        while not self._backend.names.enter(0):
-            await asyncio.sleep(POLL_SECONDS)
-        try:
-            yield
-        finally:
-            self._backend.names.leave()
+    def _path(self, path: str) -> str:
+        return f"/api/v2/tenants/{self._chroma.tenant}/databases/{CACHE}/collections{path}"
 
-    async def _repair(self, call: Call, collection: str, **scope: str) -> Reply:
-        """``POST`` starts a repair of the collection with this name, and ``GET`` tells whether it is done."""
-        path = call.target.partition("?")[0].removesuffix("/repair")
-        if not (found := await self._open(call.get(path), Scope(**scope), collection)).ok:
-            return found
-        id = UUID(_field(found, "id"))
-        session = await _run(self._waiters, self._backend.session, Scope(**scope), id)
-        if call.method == "POST":
-            # Whoever may delete the collection's records may also have them rewritten.
-            async with self._admit(call._replace(target=f"{path}/delete"), str(id), **scope):
-                self._repairs[id] = await _run(self._waiters, session.repair, collection)
-        if not (result := self._repairs.get(id)):
-            return Reply.error(404, "No repair has been requested since the server started")
-        if (done := result.done()) and (error := result.exception()):
-            return Reply.error(500, error)
-        return Reply.json({"done": done})
+    # Collections.
 
-    async def _fork(self, call: Call, collection: str, **scope: str) -> Reply:
-        async def send(call: Call) -> Reply:
-            async with self._catalog_lock, self._using_names():
-                return await self._upstream.send(call)
+    async def _describe(self, entries: dict[str, Entry]) -> list[dict[str, Any]]:
+        return list(map(_fields, await _run(self._waiters, self._store.describe, entries)))
 
-        return await self._track(await self._read(send, call, collection, **scope))
+    async def _get_collection(self, _: Call, collection: str, **scope: str) -> Reply:
+        return Reply.json((await self._describe(self._catalog.by_name(Scope(**scope), collection)))[0])
 
-    async def _before_lookup(self, scope: Scope) -> None:
-        if (session := self._backend.opened(*scope)) and session.delays_lookups():
-            await _run(self._waiters, session.before_lookup)
+    async def _get_by_id(self, _: Call, collection: str, **scope: str) -> Reply:
+        return Reply.json((await self._describe(self._catalog.by_id(Scope(**scope), _key(collection))))[0])
 
-    async def _get_by_id(self, call: Call, collection: str, **scope: str) -> Reply:
-        await self._before_lookup(Scope(**scope))
-        async with self._using_names():
-            reply = await self._upstream.send(self._locate(call, collection, **scope))
-        return await self._track(reply)
+    async def _list_collections(self, call: Call, **scope: str) -> Reply:
+        entries = self._catalog.list_collections(Scope(**scope))
+        return Reply.json(await self._describe(dict(page(entries.items(), *_paging(call)))))
 
-    async def _list(self, call: Call, **scope: str) -> Reply:
-        def page(found: list[Any]) -> list[Any]:
-            query = dict(parse_qsl(call.target.partition("?")[2]))
-            return found[int(query.get("offset", 0)) :][: int(query.get("limit", len(found)))]
-
-        await self._before_lookup(Scope(**scope))
-        return await self._track(await self._without_temporaries(call, Scope(**scope), page))
-
-    async def _count(self, call: Call, **scope: str) -> Reply:
-        return await self._without_temporaries(call, Scope(**scope), len)
-
-    async def _without_temporaries(self, call: Call, scope: Scope, answer: Callable[[list[Any]], Any]) -> Reply:
-        """Forward a request. If temporary collections may have affected it, ``answer`` it from the others."""
-        async with self._using_names():
-            reply, session = await self._upstream.send(call), self._backend.opened(*scope)
-            if reply.ok and session and session.database.had_temporaries:
-                path = call.target.partition("?")[0].removesuffix("_count")
-                reply = await self._upstream.send(call.get(path))
-                if reply.ok:
-                    found = [c for c in orjson.loads(reply.body) if not session.is_hidden(c["id"], c["name"])]
-                    return reply._replace(body=orjson.dumps(answer(found)))
-        return reply
-
-    async def _get_collection(self, call: Call, collection: str, **scope: str) -> Reply:
-        await self._before_lookup(Scope(**scope))
-        return await self._open(call, Scope(**scope), collection)
+    async def _count_collections(self, _: Call, **scope: str) -> Reply:
+        return Reply.json(len(self._catalog.list_collections(Scope(**scope))))
 
     async def _create_collection(self, call: Call, **scope: str) -> Reply:
-        name = _field(call, "name") if _field(call, "get_or_create") else None
-        if name:
-            await self._before_lookup(Scope(**scope))
-        async with self._catalog_lock:
-            return await self._open(call, Scope(**scope), name)
+        def create(name: str) -> Model:
+            body = orjson.dumps({**(payload.model_extra or {}), "name": name})
+            return Model.from_json(orjson.loads(self._ask("POST", "", call._replace(body=body)).body))
 
-    async def _open(self, call: Call, scope: Scope, name: str | None) -> Reply:
-        """Look up a collection, in the catalog during an outage. Clients do this before each write."""
+        payload = parse(Named, call)
+        arguments = Scope(**scope), payload.name, payload.get_or_create, create, call.deadline
+        return Reply.json(_fields(await _run(self._waiters, self._store.create_collection, *arguments)))
 
-        async def look_up() -> Reply | None:
-            model = await _run(self._writers, self._backend.look_up, scope, name)
-            return Reply.json(model) if model else None
+    async def _modify_collection(self, call: Call, collection: str, **_: str) -> Reply:
+        def modify(id: str) -> None:
+            self._ask("PUT", f"/{id}", call._replace(body=orjson.dumps(changes)))
 
-        async with self._using_names():
-            reply = await self._upstream.recall(call, look_up)
-        return await self._track(reply)
+        payload = parse(Modification, call)
+        changes = {name: value for name, value in (payload.model_extra or {}).items() if value is not None}
+        arguments = _key(collection), payload.new_name, modify if changes else None, call.deadline
+        return await self._change(self._waiters, self._store.modify_collection, *arguments)
 
-    async def _track(self, reply: Reply) -> Reply:
-        def track() -> bytes:
-            found = orjson.loads(reply.body)
-            for fields in found if isinstance(found, list) else [found]:
-                fields |= self._backend.track(Model.from_json(fields))
-            return orjson.dumps(found)
+    async def _delete_collection(self, _: Call, collection: str, **scope: str) -> Reply:
+        return await self._change(None, self._store.delete_collection, Scope(**scope), collection)
 
-        return reply._replace(body=await _run(self._writers, track)) if reply.ok and reply.body else reply
+    async def _change(self, pool: Executor | None, function: Callable[..., None], *arguments: Any) -> Reply:
+        await _run(pool, function, *arguments)
+        return Reply.json({})
 
-    async def _change(
-        self, recording: Callable[..., AbstractContextManager[None]], call: Call, **names: str
-    ) -> Reply:
-        """Forward a change to collections or databases inside ``recording``, which updates the catalog."""
-        if not self._upstream.public:
-            # Recording a change writes to the log and pauses the applier, which strangers must not cause.
-            identity = await self._upstream.send(call.get("/api/v2/auth/identity"))
-            if identity.status == 401:
-                return identity
-        loop = asyncio.get_running_loop()
-
-        def change() -> Reply:
-            with self._backend.names.entered(self._timeout), recording(**names):
-                if time.monotonic() > call.deadline:
-                    raise TimeoutError
-                located = self._locate(call, **names) if call.method == "PUT" else call
-                reply = asyncio.run_coroutine_threadsafe(self._upstream.send(located), loop).result()
-                if not reply.ok:
-                    raise ReplyError(reply)
-            return reply
-
-        # The lock keeps the names in a request from changing their meaning before Chroma has it.
-        await self._catalog_lock.acquire()
-        # Once a change has been sent, its outcome must be recorded even if the request times out.
-        outcome = loop.run_in_executor(None, change)
-        outcome.add_done_callback(lambda _: self._catalog_lock.release())
-        return await asyncio.shield(outcome)
-
-    async def _create_tenant(self, call: Call) -> Reply:
-        return await self._change(self._backend.creating_tenant, call, tenant=_field(call, "name"))
+    # Databases and tenants.
 
     async def _create_database(self, call: Call, tenant: str) -> Reply:
-        database = _field(call, "name")
-        return await self._change(self._backend.creating_database, call, tenant=tenant, database=database)
+        check_name(name := parse(Named, call).name)  # An embedded Chroma accepts more.
+        return await self._change(None, self._catalog.create_database, Scope(tenant, name))
 
-    async def _forward(self, call: Call, **_: str) -> Reply:
-        return await self._upstream.send(call)
+    async def _get_database(self, _: Call, **scope: str) -> Reply:
+        return Reply.json(self._catalog.get_database(Scope(**scope)))
 
-    async def _recall(self, call: Call, **_: str) -> Reply:
-        return await self._upstream.recall(call)
+    async def _list_databases(self, call: Call, tenant: str) -> Reply:
+        return Reply.json(await _run(None, self._catalog.list_databases, tenant, *_paging(call)))
 
-    async def _pre_flight_checks(self, call: Call) -> Reply:
-        async def limits() -> Reply:
-            return Reply.json(self._backend.pre_flight_checks)
+    async def _delete_database(self, _: Call, **scope: str) -> Reply:
+        return await self._change(None, self._store.delete_database, Scope(**scope))
 
-        # A client asks this during its first write, which must not wait for a Chroma that hangs.
-        return await self._upstream.recall(call, limits, self._upstream.probe_timeout)
+    async def _create_tenant(self, call: Call) -> Reply:
+        return await self._change(None, self._catalog.create_tenant, parse(Named, call).name)
 
-    async def _heartbeat(self, call: Call) -> Reply:
-        async def now() -> Reply:
-            return Reply.json({"nanosecond heartbeat": time.time_ns()})
+    async def _get_tenant(self, _: Call, tenant: str) -> Reply:
+        return Reply.json(self._catalog.get_tenant(tenant) | {"resource_name": None})
 
-        return await self._upstream.recall(call, now, self._upstream.probe_timeout)
+    async def _reset(self, _: Call) -> Reply:
+        if not self._policy.allow_reset:
+            return Reply.error(403, "Reset is disabled by config")
+        await _run(None, self._store.reset)
+        return Reply.json(True)
+
+    # Operations.
+
+    async def _repair(self, call: Call) -> Reply:
+        """``POST`` starts to repair a collection or, without one, the whole cache. ``GET`` tells how far that is."""
+        query = dict(parse_qsl(call.query))
+        scope = Scope(query.get("tenant", DEFAULT_TENANT), query.get("database", DEFAULT_DATABASE))
+        key = self._catalog.key(scope, query["collection"]) if "collection" in query else None
+        if call.method == "POST":
+            if "application/json" not in call.headers.get("content-type", ""):
+                raise PayloadError("Expected request with `Content-Type: application/json`")
+            self._repairs = {
+                k: v for k, v in self._repairs.items() if k is None or k in self._catalog.entries
+            }
+            if key not in self._repairs or self._repairs[key].done():
+                self._repairs[key] = self._store.repair(key)
+        if not (result := self._repairs.get(key)):
+            raise NotFoundError("The server has been restarted, and fills what it lacks by itself")
+        if result.done() and (error := result.exception()):
+            return Reply.error(503 if isinstance(error, RetryError) else 409, error)
+        return Reply.json({"done": result.done(), "progress": self._store.filler.describe(key)})
+
+    async def _heartbeat(self, _: Call) -> Reply:
+        return Reply.json({"nanosecond heartbeat": time.time_ns()})
 
     async def _health(self, _: Call) -> Reply:
         return Reply.json(await self._status())
 
     async def _metrics(self, _: Call) -> Reply:
-        status = await self._status()
-        metrics = {
-            "up": ("Whether Chroma responds.", status["chroma_up"]),
-            "backlog_records": ("Acknowledged records that Chroma has not applied.", status["backlog"]),
-            "dead_letters": ("Acknowledged records that Chroma rejected.", status["dead_letters"]),
-            "quarantined_collections": ("Collections that are damaged.", status["quarantined"]),
-            "repairs_total": ("Collections that were rebuilt in place.", status["repairs"]),
-            "repair_failures_total": ("Attempts to do so that failed.", status["repair_failures"]),
-        }
-        text = "".join(
-            f"# HELP {name} {description}\n# TYPE {name} {kind}\n{name} {value:d}\n"
-            for suffix, (description, value) in metrics.items()
-            for name, kind in [(f"stratalog_chroma_{suffix}", "counter" if "_total" in suffix else "gauge")]
-        )
-        return Reply(200, text.encode(), (("content-type", "text/plain; version=0.0.4"),))
+        lines = []
+        for field, value in (await self._status()).items():
+            name, description = f"stratalog_chroma_{METRICS[field][0]}", METRICS[field][1]
+            kind = "counter" if name.endswith("_total") else "gauge"
+            lines.append(f"# HELP {name} {description}\n# TYPE {name} {kind}\n{name} {value:d}\n")
+        return Reply(200, "".join(lines).encode(), (("content-type", "text/plain; version=0.0.4"),))
 
-    async def _status(self) -> dict[str, Any]:
-        up = False
-        with suppress(ReplyError):
-            heartbeat = Call("GET", "/api/v2/heartbeat", self._backend.credentials, b"")
-            up = (await self._upstream.send(heartbeat, self._upstream.probe_seconds)).ok
+    async def _status(self) -> dict[str, int]:
         # The default pool stays free when the others are occupied.
-        return {"chroma_up": up, **await _run(None, self._backend.totals)}
+        return {"chroma_up": self._chroma.is_running(), **await _run(None, self._store.totals)}
 
 
 async def _run(pool: Executor | None, function: Callable[..., T], *arguments: Any) -> T:
@@ -485,30 +403,43 @@ async def _run(pool: Executor | None, function: Callable[..., T], *arguments: An
         work.clear()  # A cancelled call stays in the pool's queue, where it must not keep a request's body.
 
 
-async def _until_readable(session: Session, id: UUID, deadline: float, failed_at: float = -math.inf) -> None:
-    while obstacle := session.obstacle(id, failed_at):
-        if time.monotonic() >= deadline:
-            raise RetryError(obstacle)
-        await asyncio.sleep(POLL_SECONDS)
+async def _constant(reply: Reply, call: Call, **_: str) -> Reply:
+    return reply
 
 
-def _redirect(call: Call, id: UUID, index: int) -> Call:
-    """Replace one segment of a request's path with ``id``."""
-    path, separator, query = call.target.partition("?")
-    segments = path.split("/")
-    segments[index] = str(id)
-    return call._replace(target="/".join(segments) + separator + query)
+def _refusal(status: int, message: str) -> Handler:
+    return partial(_constant, Reply.error(status, message))
 
 
-def _field(message: Call | Reply, name: str) -> Any:
-    """Return a field of a body that Chroma validates."""
+def _is_refusal(reply: Reply) -> bool:
+    """Return whether a failure is due to the request. Chroma reports some storage failures as such."""
+    is_storage = b"compaction" in reply.body or b"backfill" in reply.body
+    return (reply.status == 501 or reply.status < 500) and reply.status != 404 and not is_storage
+
+
+def _ids(call: Call) -> list[str] | None:
+    """Return the IDs in a request that Chroma has parsed."""
     with suppress(ValueError, AttributeError):
-        return orjson.loads(message.body).get(name)
+        return list(orjson.loads(call.body).get("ids") or ())
     return None
 
 
-def _uuid(collection: str) -> UUID:
+def _fields(model: Model) -> dict[str, Any]:
+    fields = model.model_dump()
+    fields["schema"] = fields.pop("serialized_schema")
+    return fields
+
+
+def _paging(call: Call) -> tuple[int | None, int | None]:
+    query = dict(parse_qsl(call.query))
+    for name in ("limit", "offset"):
+        if not re.fullmatch("[0-9]{1,10}", query.get(name, "0")):
+            raise PayloadError(f"Failed to deserialize query string: {name}: invalid digit found in string")
+    return int(query["limit"]) if "limit" in query else None, int(query.get("offset", 0))
+
+
+def _key(collection: str) -> str:
     try:
-        return UUID(collection)
+        return str(UUID(collection))
     except ValueError:
         raise PayloadError("Collection ID is not a valid UUIDv4") from None

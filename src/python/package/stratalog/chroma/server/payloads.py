@@ -1,22 +1,18 @@
-"""Parses the bodies of writes. The schemas and messages are those of Chroma 1.5.9."""
+"""Parses the bodies of requests. The schemas and messages are those of Chroma 1.5.9."""
 
 from __future__ import annotations
 
 import base64
 from typing import Annotated, Any, TypeVar
-from uuid import UUID
 
 import numpy as np
 import orjson
-from chromadb.api.types import validate_where, validate_where_document
 from chromadb.errors import ChromaError
 from pydantic import BaseModel, Field, ValidationError
 
 from ...records import Operation, OperationRecord
-from ..wrapper.database import Database
-from ..wrapper.session import Session
-from ..wrapper.validation import is_valid_key, to_records
-from .upstream import Call
+from ..store.validation import is_valid_key, to_records
+from .http import Call
 
 Value = bool | int | float | str | list[bool] | list[int] | list[float] | list[str] | None
 Payload = TypeVar("Payload", bound=BaseModel)
@@ -35,7 +31,7 @@ class Write(BaseModel, strict=True):
     documents: list[str | None] | None = None
     uris: list[str | None] | None = None
 
-    def records(self, database: Database, operation: Operation) -> list[OperationRecord]:
+    def records(self, operation: Operation) -> list[OperationRecord]:
         try:
             if operation != "update" and (self.embeddings is None or None in self.embeddings):
                 raise ValueError(f"Each record of {operation} needs an embedding")
@@ -50,7 +46,7 @@ class Write(BaseModel, strict=True):
                 raise ValueError("Inconsistent number of IDs, embeddings, documents, URIs and metadatas")
             if "" in self.ids:
                 raise ValueError("Empty ID, ID must have at least one character")
-            records = to_records(database, operation, self.ids, None, *columns[1:])
+            records = to_records(True, operation, self.ids, None, *columns[1:])
         except (ValueError, TypeError, ChromaError) as error:
             raise PayloadError(error) from None
         for record in records:
@@ -80,26 +76,30 @@ class Delete(BaseModel, strict=True):
     def has_filter(self) -> bool:
         return self.where is not None or self.where_document is not None
 
-    def check(self, session: Session, id: UUID, deadline: float) -> None:
+    def checked(self) -> Delete:
         if not self.has_filter and self.ids == []:
             raise PayloadError("Validation error: ids, where: Either ids or where must be specified")
         if not self.has_filter and self.limit is not None:
             reason = "limit can only be specified when a where clause is provided"
             raise PayloadError(f"Validation error: limit, where: {reason}")
-        try:
-            if self.where is not None:
-                validate_where(self.where)
-            if self.where_document is not None:
-                validate_where_document(self.where_document)
-        except (ValueError, TypeError, RecursionError):
-            # Chroma accepts more filters than its Python client does, so it has to decide.
-            session.select(id, deadline, limit=1, where=self.where, where_document=self.where_document)
+        return self
+
+
+class Named(BaseModel, strict=True, extra="allow"):
+    """The body of a request that creates a tenant, database or collection."""
+
+    name: str
+    get_or_create: bool = False
+
+
+class Modification(BaseModel, strict=True, extra="allow"):
+    """The body of a request that changes a collection."""
+
+    new_name: str | None = None
 
 
 def parse(kind: type[Payload], call: Call) -> Payload:
-    # Browsers send other types to any origin without asking for permission.
-    media_type = (call.header("content-type") or "application/json").partition(";")[0].strip().lower()
-    if not (media_type.startswith("application/") and media_type.endswith(("/json", "+json"))):
+    if "json" not in call.content_type["content-type"]:
         raise PayloadError("Expected request with `Content-Type: application/json`")
     try:
         return kind.model_validate(orjson.loads(call.body))

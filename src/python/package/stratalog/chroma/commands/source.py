@@ -1,0 +1,298 @@
+"""Reads the directory of a stock Chroma from 0.4 to 1.5, without changing it.
+
+Chroma itself only migrates and describes a copy of the SQLite file. The indexes are read here, so a damaged
+one can neither crash the import nor hide the vectors that are intact.
+"""
+
+from __future__ import annotations
+
+import glob
+import json
+import os
+import pickletools
+import shutil
+import stat
+import struct
+from collections.abc import Iterator
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import Any, cast
+from uuid import UUID
+
+import numpy as np
+from chromadb.config import Settings
+
+from ...errors import InvalidArgumentError, LockedError, RetryError
+from ...records import Operation
+from ..store import files
+from ..store.catalog import Entry, Scope
+from ..store.engine import Engine
+from ..store.survivors import PAGE_BYTES, PAGE_RECORDS, Write
+from ..store.tasks import Task
+from .copying import copy_file
+
+OPERATIONS: list[Operation] = ["add", "update", "upsert", "delete"]
+DEFAULT_INDEX = {
+    "space": "l2",
+    "ef_construction": 100,
+    "ef_search": 100,
+    "max_neighbors": 16,
+    "resize_factor": 1.2,
+    "sync_threshold": 1000,
+}
+"""What Chroma 1.5.9 reports for a collection from before 1.0, whose index uses its segment's metadata."""
+LEGACY_SETTINGS = {
+    "hnsw:space": "space",
+    "hnsw:construction_ef": "ef_construction",
+    "hnsw:search_ef": "ef_search",
+    "hnsw:M": "max_neighbors",
+    "hnsw:num_threads": "num_threads",
+    "hnsw:resize_factor": "resize_factor",
+    "hnsw:sync_threshold": "sync_threshold",
+    "hnsw:batch_size": "batch_size",
+}
+HEADER = struct.Struct("<I6Q")
+"""The start of hnswlib's header: a version, and then the offset of level 0, the capacity, the number of
+elements, the size of one, and the offsets of its label and of its vector."""
+VALUE = "coalesce(string_value, int_value, float_value), bool_value"
+
+
+class Source(ExitStack):
+    """A stock directory. ``scratch`` receives a temporary copy of its SQLite file."""
+
+    def __init__(self, directory: Path, scratch: Path, task: Task) -> None:
+        super().__init__()
+        self._directory = directory
+        _check_unused(directory)
+        self._stamps = self._stamp()
+        originals = list(directory.glob(f"{files.SQLITE}*"))
+        if (size := sum(path.stat().st_size for path in originals)) > files.free_bytes(scratch.parent):
+            raise RetryError(f"{scratch.parent} needs {(size >> 20) + 1} MiB for a copy of {files.SQLITE}")
+        scratch.mkdir()
+        self.callback(shutil.rmtree, scratch)
+        task.begin(f"Copying {files.SQLITE}", size, "bytes")
+        for path in originals:
+            copy_file(path, scratch / path.name, task)
+        try:
+            self._describe(scratch)
+        except InvalidArgumentError:
+            raise
+        except Exception as error:
+            raise InvalidArgumentError(
+                f"Chroma cannot read {directory / files.SQLITE} ({error}); import a backup, or a copy that "
+                "SQLite's `.recover` command has written"
+            ) from None
+
+    def check_unchanged(self) -> None:
+        if self._stamp() != self._stamps:
+            raise RetryError(f"{self._directory} was changed during the import; stop whatever uses it")
+
+    def count(self, key: str) -> int:
+        query = "select count(*) from embeddings where segment_id = ?"
+        return int(self._sql.execute(query, [self._segment(key, "METADATA")]).fetchone()[0])
+
+    def pages(self, key: str) -> Iterator[list[Write]]:
+        """Yield a collection's records in the order of their insertion. A lost embedding is ``None``."""
+        segment = self._segment(key, "METADATA")
+        index = _Index(self._directory / str(UUID(self._segment(key, "VECTOR"))), self.entries[key])
+        recent = self._recent_vectors(key, index)
+        page: list[Write] = []
+        size = 0
+        query = "select id, embedding_id from embeddings where segment_id = ? order by id"
+        for row, id in self._sql.execute(query, [segment]):
+            vector = recent[id] if id in recent else index.vector(id)
+            values = self._metadata(row)
+            page.append(Write(0, id, "add").merged(Write(0, id, "add", vector, metadata=values)))
+            size += sum(len(value) for value in values.values() if isinstance(value, str))
+            if len(page) == PAGE_RECORDS or size > PAGE_BYTES:
+                yield page
+                page, size = [], 0
+        if page:
+            yield page
+
+    def unapplied(self, key: str) -> Iterator[Write]:
+        """Yield the writes that Chroma has queued, and would apply when it next loads the collection."""
+        for _, _, write in self._queue(key, self._position(self._segment(key, "METADATA"))):
+            yield Write(0, write.id, "update").merged(write)._replace(operation=write.operation)
+
+    def _describe(self, scratch: Path) -> None:
+        with files.connect(scratch) as database:
+            if database.execute(
+                "select 1 from sqlite_master where name = 'stratalog_has_the_log'"
+            ).fetchone():
+                raise InvalidArgumentError(
+                    f"the database in {self._directory} belongs to the plug-in; open it with "
+                    "stratalog.chroma.settings(), and copy its records with get() and add()"
+                )
+            self.tenants: list[str] = [name for (name,) in database.execute("select id from tenants")]
+            rows = database.execute("select id, tenant_id, name from databases")
+            self.databases = {id: Scope(tenant, name) for id, tenant, name in rows}
+        (engine := Engine(scratch, Settings(anonymized_telemetry=False))).start()
+        try:
+            lists = (engine.server.list_collections(None, None, *scope) for scope in self.databases.values())
+            reported = {str(model.id): Entry.of(model) for models in lists for model in models}
+        finally:
+            engine.stop()
+        self._sql = self.enter_context(files.connect(scratch))
+        self.entries = {key: self._effective(key, entry) for key, entry in reported.items()}
+
+    def _effective(self, key: str, entry: Entry) -> Entry:
+        """Return an entry with the settings that its index really uses."""
+        if not DEFAULT_INDEX.items() <= entry.index_settings().items():
+            return entry
+        query = "select key, coalesce(str_value, int_value, float_value) from segment_metadata where segment_id = ?"
+        rows = self._sql.execute(query, [self._segment(key, "VECTOR")])
+        return entry.with_index_settings(
+            {LEGACY_SETTINGS[k]: value for k, value in rows if k in LEGACY_SETTINGS}
+        )
+
+    def _segment(self, key: str, scope: str) -> str:
+        query = "select id from segments where collection = ? and scope = ?"
+        return str((self._sql.execute(query, [key, scope]).fetchone() or [UUID(int=0)])[0])
+
+    def _position(self, segment: str) -> int:
+        """Return the last write in Chroma's queue that a segment has stored, or 0."""
+        row = self._sql.execute("select seq_id from max_seq_id where segment_id = ?", [segment]).fetchone()
+        return _number(row[0]) if row else 0
+
+    def _queue(self, key: str, after: int) -> Iterator[tuple[int, str, Write]]:
+        query = """
+            select seq_id, created_at, id, operation, vector, encoding, metadata from embeddings_queue
+            where seq_id > ? and substr(topic, -36) = ? order by seq_id
+        """
+        for seq_id, created, id, code, data, encoding, text in self._sql.execute(query, [after, key]):
+            vector = data and np.frombuffer(data, "<i4" if encoding == "INT32" else "<f4").astype(np.float32)
+            values = json.loads(text or "null")
+            yield seq_id, created, Write(0, id, OPERATIONS[code], vector if data else None, metadata=values)
+
+    def _recent_vectors(self, key: str, index: _Index) -> dict[str, Any]:
+        """Return the vectors that have changed since the index was saved. ``None`` is a deletion."""
+        segment, recent = self._segment(key, "METADATA"), dict[str, Any]()
+        saved, applied = (
+            self._position(self._segment(key, "VECTOR")) or index.position,
+            self._position(segment),
+        )
+        is_known = index.has_all_labels or not saved
+        inserted = (
+            "select seq_id from embeddings where segment_id = ? and embedding_id = ? and created_at >= ?"
+        )
+        certain: set[str] = set()
+        for seq_id, created, (_, id, operation, vector, *_) in self._queue(key, saved):
+            if seq_id > applied:
+                break
+            if is_known or id in certain or id in index.labels:
+                exists = recent[id] is not None if id in recent else id in index.labels
+            elif operation == "add":  # It was ignored if the record is older.
+                row = self._sql.execute(inserted, [segment, id, created]).fetchone()
+                exists = not (row and _number(row[0]) >= seq_id)
+            else:
+                exists = True
+            if operation == "delete" or (vector is not None and operation != ("add" if exists else "update")):
+                recent[id] = vector
+                if operation != "update":
+                    certain.add(id)
+        return recent
+
+    def _metadata(self, row: int) -> dict[str, Any]:
+        values: dict[str, Any] = {}
+        for key, value, flag in self._sql.execute(
+            f"select key, {VALUE} from embedding_metadata where id = ?", [row]
+        ):
+            values[key] = value if flag is None else bool(flag)
+        lists: dict[str, list[Any]] = {}
+        query = f"select key, {VALUE} from embedding_metadata_array where id = ? order by rowid"
+        for key, value, flag in self._sql.execute(query, [row]):
+            if value is not None or flag is not None:
+                lists.setdefault(key, []).append(value if flag is None else bool(flag))
+        return values | lists
+
+    def _stamp(self) -> dict[Path, tuple[int, int]]:
+        paths = [*self._directory.glob(f"{files.SQLITE}*"), *self._directory.glob(f"*/{files.LABELS}")]
+        return {path: (path.stat().st_size, path.stat().st_mtime_ns) for path in paths}
+
+
+class _Index:
+    """The vectors in the files of one index, as far as they are intact."""
+
+    def __init__(self, directory: Path, entry: Entry) -> None:
+        self.labels: dict[str, int] = {}
+        self.position = 0
+        """Where Chroma 0.4 has recorded it, the last write that the index has."""
+        self.has_all_labels = False
+        self._read_labels(directory / files.LABELS)
+        settings, dimension = entry.index_settings(), entry.dimension or 0
+        # An element has its links, its vector and its label.
+        start, used = 4 + 8 * int(settings.get("max_neighbors", 16)), None
+        with suppress(OSError, struct.error):
+            _, _, _, count, size, label, vector = HEADER.unpack_from((directory / "header.bin").read_bytes())
+            if (label, size) == (vector + 4 * dimension, label + 8) and vector < 1 << 20:
+                start, used = vector, count
+        layout = np.dtype([("links", "u1", (start,)), ("vector", "<f4", (dimension,)), ("label", "<u8")])
+        self._elements = _map(directory / "data_level0.bin", layout)
+        # The unused elements at the end are uninitialized memory, so a label's first place is the true one.
+        labels = self._elements["label"][:used].tolist()
+        self._places = dict(zip(reversed(labels), reversed(range(len(labels)))))
+        is_scaled = settings.get("space") == "cosine"
+        self._lengths = _map(directory / "length.bin", np.dtype("<f4")) if is_scaled else None
+
+    def vector(self, id: str) -> Any:
+        if not (label := self.labels.get(id)) or (place := self._places.get(label)) is None:
+            return None
+        vector = np.array(self._elements["vector"][place])
+        # A cosine index stores directions and lengths. Queries need only the former.
+        if self._lengths is not None and place < len(self._lengths) and 0 < self._lengths[place] < np.inf:
+            vector *= self._lengths[place]
+        return vector if np.isfinite(vector).all() else None
+
+    def _read_labels(self, path: Path) -> None:
+        """Scan the pickle without executing it, which also recovers the start of a truncated one."""
+        field = text = None
+        try:
+            with path.open("rb") as file:
+                for code, value, _ in pickletools.genops(file):
+                    if code.name == "EMPTY_DICT":
+                        field, text = text, None
+                    elif "UNICODE" in code.name:
+                        text = cast(str, value)
+                    elif code.name.startswith(("BININT", "LONG1")) and text is not None:
+                        if field == "id_to_label":
+                            self.labels[text] = cast(int, value)
+                        elif text == "max_seq_id":
+                            self.position = cast(int, value)
+                        text = None
+                    elif code.name in ("BINGET", "LONG_BINGET"):
+                        text = None
+            self.has_all_labels = True
+        except (OSError, ValueError, MemoryError):
+            if self.labels and field == "id_to_label":
+                self.labels.popitem()  # The damage may have begun within it.
+
+
+def _map(path: Path, layout: np.dtype[Any]) -> Any:
+    """Return the whole items in a file, or none if it is unreadable."""
+    with suppress(OSError, ValueError):
+        return np.memmap(path, layout, "r", shape=(path.stat().st_size // layout.itemsize,))
+    return np.zeros(0, layout)
+
+
+def _number(value: int | bytes) -> int:
+    return int.from_bytes(value, "big") if isinstance(value, bytes) else value
+
+
+def _check_unused(directory: Path) -> None:
+    """Raise if a process that we may inspect has the database open for writing. Chroma takes no lock."""
+    paths = [directory / files.SQLITE, *directory.glob("*/header.bin")]
+    names = {path.name for path in paths}
+    for link in glob.iglob("/proc/[0-9]*/fd/*"):
+        with suppress(OSError):
+            # A link's permissions show the descriptor's mode. In a container, the file has another path.
+            is_candidate = Path(os.readlink(link)).name in names and os.lstat(link).st_mode & stat.S_IWUSR
+            if is_candidate and any(path.samefile(link) for path in paths):
+                pid = int(link.split("/")[2])
+                break
+    else:
+        return
+    raise LockedError(
+        f"process {pid} is using the database in {directory}; stop it, so that the import misses no writes",
+        {"directory": str(directory), "pid": pid},
+    )

@@ -1,0 +1,65 @@
+"""The ``status`` and ``dead-letters`` subcommands. They work beside the directory's owner."""
+
+from __future__ import annotations
+
+import argparse
+import json
+from datetime import timedelta
+from typing import Any
+
+from ...ingest import Ingest
+from ..store.catalog import Catalog, Entry
+from ..store.dead_letters import DeadLetters
+from ..store.directory import UNFINISHED, Directory
+from ..store.history import History, earliest_point
+from ..store.state import Slot, State
+from ..store.tasks import running_tasks
+
+
+def status(arguments: argparse.Namespace) -> None:
+    directory = Directory(arguments.path)
+    tasks = running_tasks(directory.tasks)
+    if (directory.path / UNFINISHED).exists() and (tasks or directory.owner()):
+        return print(json.dumps({"tasks": tasks}) if arguments.json else "\n".join(["Being written", *tasks]))
+    with directory.read_log() as log:
+        catalog, slots = Catalog(log), State(log).slots
+        collections = [
+            _describe(log, key, entry, slots.get(key, Slot())) for key, entry in catalog.entries.items()
+        ]
+        start, letters, newest = earliest_point(log, catalog), len(DeadLetters(log)), log.newest_seq_id
+    owner, usage = directory.owner(), directory.disk_usage()
+    if arguments.json:
+        history = {"window_seconds": catalog.window, "earliest_seq_id": start.seq_id, "newest_seq_id": newest}
+        report = {"owner": owner, "bytes": usage, "history": history, "dead_letters": letters, "tasks": tasks}
+        return print(json.dumps(report | {"collections": collections}, indent=2))
+    address = f", at {owner['url']}" if owner and owner["url"] else ""
+    print(f"Owner:        process {owner['pid'] or 'unknown'}{address}" if owner else "Owner:        none")
+    print(f"Disk:         log {usage['log'] / 2**20:.1f} MiB, cache {usage['cache'] / 2**20:.1f} MiB")
+    print(
+        f"History:      {timedelta(seconds=catalog.window)}, from {start if start.seq_id else 'the beginning'}"
+    )
+    print(f"Dead letters: {letters}")
+    for task in tasks:
+        print(f"In progress:  {task}")
+    print(f"Collections:  {len(collections)}")
+    for item in collections:
+        details = [item["state"], item["error"], item["backlog"] and f"{item['backlog']} record(s) to apply"]
+        print(f"  {item['tenant']}/{item['database']}/{item['name']}: {'; '.join(filter(None, details))}")
+
+
+def dead_letters(arguments: argparse.Namespace) -> None:
+    with Directory(arguments.path).read_log() as log:
+        for letter in DeadLetters(log):
+            print(json.dumps(letter._asdict(), default=lambda embedding: embedding.tolist()))
+
+
+def _describe(log: Ingest, key: str, entry: Entry, slot: Slot) -> dict[str, Any]:
+    return {
+        "tenant": entry.tenant,
+        "database": entry.database,
+        "name": entry.name,
+        "id": key,
+        "state": "failed" if slot.error else "ready" if slot.id else "to be filled",
+        "error": slot.error,
+        "backlog": max(History(log, key).writes.positions().next_offset - 1 - slot.offset, 0),
+    }

@@ -1,0 +1,259 @@
+"""The subcommands that write a new directory: ``import``, ``export`` and ``backup``."""
+
+from __future__ import annotations
+
+import argparse
+import logging
+import shutil
+import sqlite3
+from collections import deque
+from concurrent.futures import ThreadPoolExecutor, wait
+from contextlib import ExitStack, closing, suppress
+from datetime import datetime
+from pathlib import Path
+
+from chromadb.errors import InternalError
+
+from ...errors import ConflictError, InvalidArgumentError, PurgedError
+from ...ingest import Ingest
+from ..store import files
+from ..store.catalog import Catalog, Change, Entry, Point
+from ..store.child import Child
+from ..store.dead_letters import DeadLetters
+from ..store.directory import Directory
+from ..store.engine import Engine
+from ..store.history import History, append_records, earliest_point
+from ..store.options import Options
+from ..store.replica import Replica
+from ..store.state import Slot, State
+from ..store.store import Store
+from ..store.tasks import Task
+from .copying import copy_file
+from .source import Source
+
+logger = logging.getLogger("stratalog")
+
+INCOMPLETE = 3
+"""The exit status if the new directory is usable, but lacks something."""
+READ_ATTEMPTS = 3
+MAX_LISTED = 5
+
+
+def import_(arguments: argparse.Namespace) -> int:
+    original, target = Directory(arguments.source).path, Directory(arguments.path)
+    if not (original / files.SQLITE).is_file():
+        raise InvalidArgumentError(
+            f"{original} is not a directory of stock Chroma: it has no file {files.SQLITE}"
+        )
+    _check_outside(target, original)
+    with target.created() as lock, closing(Task(target.tasks)) as task:
+        with target.open_log() as log, Source(original, target.path / "original", task) as source:
+            catalog, problems, counts = target.open_catalog(log), list[str](), dict[str, int]()
+            task.begin(f"Reading {original}", sum(map(source.count, source.entries)))
+            for key in source.entries:
+                counts[key] = _import_collection(source, key, log, task, problems)
+            source.check_unchanged()
+            changes: list[Change] = [("database", id, None) for id in catalog.databases]
+            changes += [("tenant", name, True) for name in source.tenants]
+            changes += [("database", id, scope) for id, scope in source.databases.items()]
+            catalog.commit(
+                *changes, *(("collection", k, entry._asdict()) for k, entry in source.entries.items())
+            )
+        task.close()
+        chroma = Child(target.cache, lock, Options.timeout)
+        with closing(Store(target, chroma, Options(), retry_failed=False)) as store:
+            for key in source.entries:
+                try:
+                    store.flush(keys=[key])
+                except InternalError as error:
+                    problems.append(str(error))
+            if rejected := sum(letter.seq_id > 0 for letter in store.dead_letters):
+                problems.append(
+                    f"Chroma rejected {rejected} record(s); `stratalog-chroma dead-letters` prints them"
+                )
+            store.dead_letters.mark_reported(store.log.newest_seq_id)
+    return _report(f"Imported into {target.path}", source.entries, counts, problems)
+
+
+def _import_collection(source: Source, key: str, log: Ingest, task: Task, problems: list[str]) -> int:
+    """Append a collection's records to the log, and return their number."""
+    entry, writes, count = source.entries[key], History(log, key).writes, 0
+    missing, examples = 0, list[str]()
+    writes.protect()
+    try:
+        for page in source.pages(key):
+            if complete := [record for record in page if record.embedding is not None]:
+                append_records(writes, complete)
+            if lost := [record for record in page if record.embedding is None]:
+                DeadLetters(log).store(entry, lost, "the import did not find its embedding")
+                examples += [repr(record.id) for record in lost[: MAX_LISTED - len(examples)]]
+            count, missing = count + len(complete), missing + len(lost)
+            task.advance(len(page))
+        for write in source.unapplied(key):
+            writes.append([write.record()])
+    except sqlite3.DatabaseError as error:
+        if "full" in str(error):
+            raise
+        problems.append(f"{entry.label} lacks an unknown number of records, because SQLite reported: {error}")
+    if missing:
+        problems.append(
+            f"{entry.label} lacks {missing} of {count + missing} records, such as {', '.join(examples)}, because "
+            "their embeddings are lost; `stratalog-chroma dead-letters` prints their documents and metadata"
+        )
+    return count
+
+
+def export(arguments: argparse.Namespace) -> int:
+    directory, target = Directory(arguments.path), Directory(arguments.target)
+    _check_outside(target, directory.log, directory.cache)
+    with directory.read_log() as log, ExitStack() as stack:
+        until = _find_end(log, arguments.until)
+        catalog, state, problems = Catalog(log, until), State(log), list[str]()
+        lock = stack.enter_context(target.created())
+        target.guard()  # Stock Chroma must not serve the directory before it is complete.
+        chroma = Child(target.cache, lock, Options.timeout)
+        stack.callback(chroma.stop)
+        chroma.start_empty()
+        task, letters = stack.enter_context(closing(Task(directory.tasks))), DeadLetters(log)
+        overall = stack.enter_context(closing(Task(directory.tasks)))
+        sizes = {key: History(log, key).size() for key in catalog.entries}
+        overall.begin(f"Exporting to {target.path}", sum(sizes.values()))
+        replicas: dict[str, Replica] = {}
+        for key, entry in catalog.entries.items():
+            proven, share = state.slots.get(key, Slot()).position, sizes[key]
+            for attempt in range(READ_ATTEMPTS):
+                with closing(Replica(chroma, entry, History(log, key), proven, letters, task)) as replica:
+                    try:
+                        deque(replica.read(until), maxlen=0)
+                    except PurgedError:  # The owner has folded what was being read.
+                        if attempt + 1 == READ_ATTEMPTS:
+                            raise
+                        continue
+                    if _export_collection(replica, chroma, overall, share, problems):
+                        replicas[key] = replica
+                    break
+        chroma.stop()
+        _publish(target, catalog, replicas)
+    counts = {key: replica.count for key, replica in replicas.items()}
+    return _report(f"Exported to {target.path}", catalog.entries, counts, problems)
+
+
+def _export_collection(
+    replica: Replica, chroma: Engine, overall: Task, share: int, problems: list[str]
+) -> bool:
+    """Write a replica, which is ``share`` of the overall work, and return whether it is usable."""
+    before, label = overall.done, replica.entry.label
+    try:
+        for _ in replica.write():
+            overall.reach(before + share * replica.written // max(replica.count, 1))
+    except Exception as error:
+        if chroma.is_starved(error):
+            raise
+        fault = chroma.crash(error)
+        problems.append(f"{label} is left out: {fault.reason if fault else error}")
+        chroma.stop()
+        chroma.start()
+        chroma.discard(replica.name)
+        return False
+    finally:
+        overall.reach(before + share)
+    problems += [f"{label} lacks a write to {write.id!r}: {error}" for write, error in replica.rejected]
+    return True
+
+
+def _publish(target: Directory, catalog: Catalog, replicas: dict[str, Replica]) -> None:
+    """Give the collections their public names and IDs, and move Chroma's files into place."""
+    with files.connect(target.cache) as database, database:
+        database.execute("drop trigger stratalog_cleanup")
+        database.execute("delete from databases")
+        database.execute("delete from tenants")
+        database.executemany("insert into tenants values (?)", [[name] for name in catalog.tenants])
+        rows = [(id, *scope) for id, scope in catalog.databases.items()]
+        database.executemany("insert into databases (id, tenant_id, name) values (?, ?, ?)", rows)
+        for key, replica in replicas.items():
+            ids, entry = [key, replica.slot.id], replica.entry
+            place = [entry.name, str(catalog.get_database(entry.scope)["id"])]
+            database.execute(
+                "update collections set name = ?, database_id = ?, id = ? where id = ?", place + ids
+            )
+            database.execute("update collection_metadata set collection_id = ? where collection_id = ?", ids)
+            database.execute("update segments set collection = ? where collection = ?", ids)
+        # One pass over the queue, in which a topic ends with its collection's ID.
+        keys = {replica.slot.id: key for key, replica in replicas.items()}
+        database.create_function("renamed", 1, lambda topic: topic[:-36] + keys.get(topic[-36:], topic[-36:]))
+        database.execute("update embeddings_queue set topic = renamed(topic)")
+    for path in sorted(target.cache.iterdir(), key=lambda path: path.name == files.SQLITE):
+        if path.name == files.SQLITE:
+            files.sync_path(target.path)
+            shutil.rmtree(target.path / files.SQLITE)
+        path.rename(target.path / path.name)
+    target.cache.rmdir()
+
+
+def _find_end(log: Ingest, until: int | datetime | None) -> Point:
+    """Return the last point to include, after checking that the history has it."""
+    if until is None:
+        return Point(log.newest_seq_id)
+    if isinstance(until, datetime):
+        point = Point(log.newest_seq_id, round(until.timestamp() * 1e6))
+    elif until <= log.newest_seq_id:
+        log._store.check_position(until)
+        point = Point(until)
+    else:
+        raise InvalidArgumentError(
+            f"--until: expected a time or a SeqId up to {log.newest_seq_id}, found {until}"
+        )
+    if not point.includes(start := earliest_point(log, Catalog(log))):
+        raise ConflictError(f"{until} is outside the history, which starts at {start}")
+    return point
+
+
+def backup(arguments: argparse.Namespace) -> None:
+    directory, target = Directory(arguments.path), Directory(arguments.target)
+    _check_outside(target, directory.log, directory.cache)
+    with directory.read_log() as log, target.created(), closing(Task(directory.tasks)) as task:
+        task.begin(f"Backing up to {target.path}", sum(_sizes(directory.log).values()), "bytes")
+        with ThreadPoolExecutor(1) as pool:
+            snapshot = pool.submit(log.snapshot, target.log)
+            while not wait([snapshot], 0.2).done:
+                task.reach(sum(_sizes(target.log, linked=False).values()))
+            snapshot.result()
+        # A snapshot links what it can, but damage to a shared file would affect both.
+        for path in _sizes(target.log, linked=True):
+            copy_file(path, copy := target.path / "copy", task)
+            copy.replace(path)
+        files.sync_path(target.log)
+        with target.open_log(read_only=True) as copied:
+            histories = [History(copied, key) for key in Catalog(copied).entries]
+            task.begin(f"Verifying {target.path}", sum(history.size() for history in histories))
+            for history in histories:
+                for count in history.scan():
+                    task.advance(count)
+            newest = copied.newest_seq_id
+        target.guard()
+    print(f"Backed up through SeqId {newest} to {target.path}.")
+
+
+def _sizes(directory: Path, linked: bool | None = None) -> dict[Path, int]:
+    """Return the sizes of the files in a directory, or of those that have or lack a second link."""
+    sizes = {}
+    for path in directory.glob("*"):
+        with suppress(FileNotFoundError):
+            if linked in (None, (status := path.stat()).st_nlink > 1) and path.is_file():
+                sizes[path] = min(status.st_size, status.st_blocks * 512)
+    return sizes
+
+
+def _check_outside(target: Directory, *others: Path) -> None:
+    for other in others:
+        if target.path.is_relative_to(other):
+            raise InvalidArgumentError(f"{target.path} is inside {other}; use a new directory elsewhere")
+
+
+def _report(summary: str, entries: dict[str, Entry], counts: dict[str, int], problems: list[str]) -> int:
+    print(f"{summary}: {sum(counts.values())} record(s) in {len(counts)} collection(s).")
+    for key, count in counts.items():
+        print(f"  {'/'.join(entries[key][:3])}: {count} record(s)")
+    for problem in problems:
+        print(f"Incomplete: {problem}.")
+    return INCOMPLETE if problems else 0

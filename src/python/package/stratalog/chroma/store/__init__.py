@@ -1,0 +1,1 @@
+"""A Chroma database whose only durable state is a log. See ``docs/internals/chroma.md``."""

@@ -1,0 +1,264 @@
+"""Chroma as a child process, whose crashes and hangs this process survives."""
+
+from __future__ import annotations
+
+import logging
+import math
+import os
+import re
+import signal
+import socket
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Iterable
+from concurrent.futures import Future
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, cast
+
+import httpx
+from chromadb.config import Settings
+
+from ...errors import RetryError
+from .engine import Engine, Fault
+from .files import SQLITE, longest_queue
+from .locks import POLL_SECONDS
+
+logger = logging.getLogger("stratalog")
+
+HEARTBEAT_SECONDS = 1.0
+EXIT_SECONDS = 5.0
+"""How long after a lost connection Chroma may take to exit."""
+HANG_SECONDS = 10.0
+"""Chroma hangs if it leaves a request unanswered for this long, or for ``timeout``, without using the CPU."""
+IDLE_LOAD = 0.02
+READ_BYTES_PER_SECOND = 10_000_000
+INDEX_BYTES_PER_SECOND = 200_000
+"""A busy Chroma also gets the time that a slow machine needs to read its files and index its queue."""
+MAX_BUSY_SECONDS = 600.0
+
+FIXED_SETTINGS = {"ALLOW_RESET": "false", "CORS_ALLOW_ORIGINS": "[]", "MAX_PAYLOAD_SIZE_BYTES": 2**31}
+"""Only the store uses this server, and it must be able to send any record that the log has."""
+
+# PR_SET_PDEATHSIG (1) stops Chroma when the thread that started it dies. It is SIGTERM, because Chroma
+# overwrites its indexes in place.
+PROGRAM = """
+import ctypes, os, signal, sys, chromadb_rust_bindings
+if sys.platform == "linux":
+    ctypes.CDLL(None).prctl(1, ctypes.c_ulong(signal.SIGTERM))
+if os.getppid() == int(sys.argv[1]):
+    chromadb_rust_bindings.cli(["chroma", "run", sys.argv[2]])
+"""
+
+
+def _number(path: str, label: str = "") -> float:
+    """Return the number after ``label`` in one of Linux's status files, or infinity."""
+    with suppress(OSError):
+        if match := re.search(rf"^{label}\s*(\d+)", Path(path).read_text(), re.MULTILINE):
+            return int(match[1])
+    return math.inf
+
+
+def _relay(lines: Iterable[bytes]) -> None:
+    """Log Chroma's standard error, without the notice that it prints on every start."""
+    for line in lines:
+        if (text := line.decode(errors="replace").strip("=\n ")) not in ("", "No telemetry is configured."):
+            logger.warning("Chroma: %s", text)
+
+
+class _Http(httpx.Client):
+    """Has no timeout, because only a restart ensures that a request has ended, and uses no proxy."""
+
+    def __init__(self, url: str, requests: dict[object, float]) -> None:
+        headers = {"content-type": "application/json"}
+        super().__init__(base_url=url, headers=headers, timeout=None, trust_env=False, verify=False)
+        self._requests = requests
+
+    def send(self, request: httpx.Request, **options: Any) -> httpx.Response:
+        self._requests[token := object()] = time.monotonic()
+        try:
+            return super().send(request, **options)
+        except RuntimeError as error:  # The client is closed.
+            raise httpx.ConnectError(str(error)) from None
+        finally:
+            del self._requests[token]
+
+
+class Child(Engine):
+    """A stock Chroma server on a loopback port, which is killed if it hangs.
+
+    It inherits the descriptor ``lock``, so that the next owner waits for it if it outlives this process.
+    """
+
+    remote = True
+
+    def __init__(self, directory: Path, lock: int, timeout: float, config: Path | None = None) -> None:
+        super().__init__(directory, Settings(anonymized_telemetry=False))
+        self.url = ""
+        self._command = [sys.executable, "-P", "-c", PROGRAM, str(os.getpid()), str(config or os.devnull)]
+        self._lock = lock
+        self._timeout = timeout
+        self._pid = 0
+        self._stopping = threading.Event()
+        self._ending: Future[Fault] = Future()
+        self._ending.set_result(Fault("Chroma has not started", False))
+        self._hung_at = -math.inf
+        self._slowness = 1.0
+        """Doubles whenever a busy Chroma is restarted, in case its work was underestimated."""
+        self._requests: dict[object, float] = {}
+        """The monotonic time at which each unanswered request was sent."""
+
+    def start(self) -> None:
+        # A bound socket that does not listen keeps the port from being assigned to others.
+        reservation = socket.socket()
+        reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        reservation.bind(("127.0.0.1", 0))
+        self.url = "http://{}:{}".format(*reservation.getsockname())
+        self._http = _Http(self.url, self._requests)
+        self._stopping, self._ending = threading.Event(), Future()
+        threading.Thread(target=self._run, args=[reservation], name="stratalog-chroma", daemon=True).start()
+        while not self._answers():
+            if self._ending.done():
+                raise RetryError(f"{self._ending.result().reason} while starting; check its configuration")
+            time.sleep(POLL_SECONDS)
+        super().start()
+        cast(Any, self.server)._session = self._http
+
+    def stop(self) -> None:
+        self._stopping.set()
+        self._ending.result()
+        super().stop()
+
+    def is_running(self) -> bool:
+        return super().is_running() and not self._ending.done()
+
+    def crash(self, error: BaseException) -> Fault | None:
+        if not isinstance(error, httpx.TransportError):
+            return None
+        with suppress(TimeoutError):
+            return self._ending.result(EXIT_SECONDS)
+        self.stop()  # Chroma might still execute the request.
+        return Fault("Chroma did not answer a request", True)
+
+    def request(self, method: str, path: str, body: bytes, headers: dict[str, str]) -> httpx.Response:
+        return self._http.request(method, path, content=body, headers=headers)
+
+    def free_memory(self) -> float:
+        status, limits = f"/proc/{self._pid}/status", f"/proc/{self._pid}/limits"
+        budgets = [
+            (1024 * _number("/proc/meminfo", "MemAvailable:"), 0.0),
+            (_number("/sys/fs/cgroup/memory.max"), _number("/sys/fs/cgroup/memory.stat", "anon")),
+            (_number(limits, "Max address space"), 1024 * _number(status, "VmSize:")),
+        ]
+        return min(limit - used for limit, used in budgets if math.isfinite(used))
+
+    def _connection_settings(self) -> Settings:
+        return Settings(
+            chroma_api_impl="chromadb.api.fastapi.FastAPI",
+            chroma_server_host=f"{self.url}/api/v2",
+            chroma_server_http_port=0,  # It is required, but a URL takes precedence.
+            anonymized_telemetry=False,
+        )
+
+    def _run(self, reservation: socket.socket) -> None:
+        host, port = reservation.getsockname()
+        settings = {"PERSIST_PATH": self.directory, "LISTEN_ADDRESS": host, "PORT": port, **FIXED_SETTINGS}
+        environment = os.environ | {f"CHROMA_{name}": str(value) for name, value in settings.items()}
+        try:
+            with reservation:
+                ending = self._supervise(environment)
+        except Exception as error:
+            ending = Fault(f"Chroma could not be started ({error})", False)
+        if not self._stopping.is_set():
+            logger.error("%s", ending.reason)
+        self._ending.set_result(ending)
+        self.on_exit()
+
+    def _supervise(self, environment: dict[str, str]) -> Fault:
+        # In its own session, Chroma does not receive the terminal's Ctrl-C before the backlog is applied.
+        with subprocess.Popen(
+            self._command,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.PIPE,
+            env=environment,
+            pass_fds=[self._lock],
+            start_new_session=True,
+        ) as process:
+            self._pid = process.pid
+            (relay := threading.Thread(target=_relay, args=[process.stderr], daemon=True)).start()
+            try:
+                self._watch(process)
+            finally:
+                status = process.poll()
+                process.terminate()
+                with suppress(subprocess.TimeoutExpired):
+                    process.wait(self._timeout if self._stopping.is_set() else HEARTBEAT_SECONDS)
+                process.kill()
+                relay.join()
+        if status is None:
+            return Fault("Chroma stopped responding", True)
+        if status == -signal.SIGKILL:
+            return Fault("Chroma was killed, probably for lack of memory", False)
+        if status < 0:
+            return Fault(f"Chroma crashed ({signal.strsignal(-status)})", True)
+        return Fault(f"Chroma exited with status {status}", False)
+
+    def _watch(self, process: subprocess.Popen[bytes]) -> None:
+        """Return when Chroma exits or hangs, or has to stop."""
+        checked = answered = worked = time.monotonic()
+        used = waited = 0.0
+        while process.poll() is None and not self._stopping.wait(POLL_SECONDS):
+            if (now := time.monotonic()) < checked + HEARTBEAT_SECONDS:
+                continue
+            # Finding the collection that caused a hang repeats it, while the other collections wait.
+            is_repeat = now < self._hung_at + 2 * HANG_SECONDS
+            patience = max(0 if is_repeat else min(self._timeout, HANG_SECONDS), 2 * HEARTBEAT_SECONDS)
+            before, used = used, self._cpu_seconds()
+            # After a long gap, this process was suspended itself and has yet to read its replies.
+            if used - before > IDLE_LOAD * (now - checked) or now - checked > patience + HEARTBEAT_SECONDS:
+                worked = now
+            # Time in which Chroma waits for a core is not held against it.
+            waited += min(used - before, now - checked) if "R" in self._thread_states() else now - checked
+            checked = now
+            if self._answers():
+                answered = now
+            silence = now - min([answered, *self._requests.copy().values()])
+            waited, is_idle = min(waited, silence), now - worked > patience
+            if now - silence > self._hung_at + MAX_BUSY_SECONDS:
+                self._slowness = 1.0
+            if silence > patience and (is_idle or waited > self._busy_seconds()):
+                # A restart does not help with a slow disk, and could interrupt the saving of an index.
+                if "D" not in self._thread_states():
+                    self._hung_at = now
+                    self._slowness *= 1 if is_idle else 2
+                    return logger.error("Chroma has not answered for %.0f s", silence)
+
+    def _answers(self) -> bool:
+        with suppress(httpx.HTTPError):
+            return self._http.get("/api/v2/heartbeat", timeout=HEARTBEAT_SECONDS).is_success
+        return False
+
+    def _thread_states(self) -> set[str]:
+        """Return Linux's letters for the states of Chroma's threads: R is runnable, and D waits for a disk."""
+        with suppress(OSError):
+            paths = Path(f"/proc/{self._pid}/task").glob("*/stat")
+            return {path.read_text().rpartition(") ")[2][:1] for path in paths}
+        return set()
+
+    def _cpu_seconds(self) -> float:
+        try:
+            fields = Path(f"/proc/{self._pid}/stat").read_text().rpartition(")")[2].split()
+        except OSError:
+            return time.monotonic()  # Chroma counts as busy.
+        return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+
+    def _busy_seconds(self) -> float:
+        size = 0
+        for path in (self.directory / SQLITE, *self.directory.glob("*/data_level0.bin")):
+            with suppress(OSError):
+                size += path.stat().st_size
+        work = size / READ_BYTES_PER_SECOND + longest_queue(self.directory) / INDEX_BYTES_PER_SECOND
+        return min(HANG_SECONDS + work * self._slowness, max(MAX_BUSY_SECONDS, self._timeout))

@@ -1,0 +1,209 @@
+"""The layout and the ownership of a database's directory."""
+
+from __future__ import annotations
+
+import fcntl
+import json
+import logging
+import os
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+from ..._native import check_path
+from ...errors import ConflictError, InvalidArgumentError, LockedError
+from ...ingest import Ingest
+from .catalog import Catalog
+from .files import SQLITE, empty, sync_path
+from .locks import POLL_SECONDS
+
+logger = logging.getLogger("stratalog")
+
+UNFINISHED = "stratalog.unfinished"
+"""A file that is in the target of an import, export or backup until that is complete."""
+NOTICE = """This database belongs to stratalog. Open it with stratalog.chroma.PersistentClient or
+`stratalog-chroma serve`. `stratalog-chroma export` writes a copy that Chroma can open.
+"""
+LIMITS: dict[str, Any] = {"max_batch_bytes": 256 << 20, "max_record_bytes": 256 << 20}
+"""Chroma's largest batch exceeds the log's default limit at about 3,000 dimensions."""
+ORPHAN_SECONDS = 3.0
+"""How long to wait for the lock, which a command or the Chroma of a killed owner can hold briefly."""
+VISIBILITY_SECONDS = 0.1
+"""How long it can take until another process sees a write that was acknowledged."""
+
+
+class Directory:
+    """A directory with ``log``, which has all data, and ``cache``, which has Chroma's files."""
+
+    def __init__(self, path: str | os.PathLike[str]) -> None:
+        if not isinstance(path, str | os.PathLike):
+            raise InvalidArgumentError(f"path: expected a directory, found {type(path).__name__}")
+        try:
+            check_path(path)
+        except InvalidArgumentError:  # The value is not repeated, because it may have a password.
+            raise InvalidArgumentError(
+                "path: expected a local directory, found an address or connection string; prefix a directory "
+                "with ./"
+            ) from None
+        self.path = Path(path).resolve()
+        self.log, self.cache, self.tasks = self.path / "log", self.path / "cache", self.path / "tasks"
+        # As a directory, this keeps stock Chroma from starting an empty database here.
+        self._guard = self.path / SQLITE
+        self._owner = self.path / "owner.json"
+
+    def check(self, create: bool = False) -> None:
+        """Raise unless this is a complete database or, with ``create``, may become one."""
+        if (self.path / UNFINISHED).exists():
+            raise ConflictError(f"the import, export or backup to {self.path} has not finished; run it again")
+        if self._guard.is_file():
+            raise InvalidArgumentError(
+                f"{self.path} is a directory of stock Chroma; copy its records to a new directory with "
+                f"`stratalog-chroma import {self.path} --path NEW`, and use that"
+            )
+        if not _is_used(self.log):
+            if self._guard.exists():
+                raise self._missing_log()
+            if not create:
+                raise InvalidArgumentError(f"there is no database in {self.path}")
+        if not self._guard.exists() and _is_used(self.cache):
+            raise InvalidArgumentError(f"{self.cache} belongs to something else; use a new directory")
+
+    @contextmanager
+    def locked(self, timeout: float) -> Iterator[int]:
+        """Become the owner. A Chroma that inherits the yielded descriptor holds the lock until it exits."""
+        self.path.mkdir(parents=True, exist_ok=True)
+        descriptor, pid, started = os.open(self.path, os.O_RDONLY), os.getpid(), time.monotonic()
+        _LOCKS.add(descriptor)
+        try:
+            while not _try_lock(descriptor):
+                if time.monotonic() >= started + timeout:
+                    raise LockedError(
+                        f"another process is using {self.path}, which `fuser {self.path}` lists; to share a "
+                        "database between processes, run `stratalog-chroma serve` and connect them to it",
+                        {"directory": str(self.path), "pid": None},
+                    )
+                if started + 1 <= time.monotonic() < started + 1 + POLL_SECONDS:
+                    logger.info("waiting for another process to release %s", self.path)
+                time.sleep(POLL_SECONDS)
+            yield descriptor
+        finally:
+            if (
+                os.getpid() == pid
+            ):  # A forked child has closed the descriptor, and may have reused its number.
+                _LOCKS.remove(descriptor)
+                os.close(descriptor)
+
+    def announce(self, url: str | None = None) -> None:
+        """Tell other processes who the owner is, and where it listens."""
+        with suppress(OSError):  # The disk may be full.
+            self._owner.write_text(json.dumps({"pid": os.getpid(), "url": url}))
+
+    def owner(self) -> dict[str, Any] | None:
+        """Return what the owner has announced, or ``None`` if there is no owner."""
+        with ExitStack() as stack:
+            stack.callback(os.close, descriptor := os.open(self.path, os.O_RDONLY))
+            if _try_lock(descriptor):
+                return None
+        with suppress(OSError, ValueError):
+            return dict(json.loads(self._owner.read_text()))
+        return {"pid": None, "url": None}
+
+    def open_log(self, read_only: bool = False) -> Ingest:
+        # Mapped reads would count the whole history as resident memory.
+        return Ingest.open(
+            self.log, read_only=read_only, read_mode="positioned", **({} if read_only else LIMITS)
+        )
+
+    def open_catalog(self, log: Ingest) -> Catalog:
+        """Read the catalog, or create that of a new database."""
+        if (catalog := Catalog(log)).is_new:
+            if self._guard.exists():
+                raise self._missing_log()
+            if any(not (stream.name or "").startswith("chroma/") for stream in log.streams()):
+                raise InvalidArgumentError(f"{self.log} belongs to something else; use a new directory")
+            catalog.reset()
+        self.guard()
+        return catalog
+
+    def guard(self) -> None:
+        if not self._guard.exists():
+            self._guard.mkdir()
+            (self._guard / "README").write_text(NOTICE)
+            for path in (self._guard / "README", self._guard, self.path, self.path.parent):
+                with suppress(PermissionError):
+                    sync_path(path)
+
+    def read_log(self) -> Ingest:
+        """Open the log for reading, with every write that has been acknowledged, beside any owner."""
+        self.check()
+        try:
+            # After a crash, readers see the last writes only once the log has been recovered.
+            if (self.log / "LOCK").exists():  # A backup has none, and must stay as it is.
+                with self.locked(0), self.open_log():
+                    pass
+        except LockedError:
+            time.sleep(VISIBILITY_SECONDS)
+        except OSError as error:
+            logger.warning("if the database's owner has crashed, its last writes may be missing: %s", error)
+        return self.open_log(read_only=True)
+
+    @contextmanager
+    def created(self) -> Iterator[int]:
+        """Lock a new or empty directory for the block to fill. Unless that succeeds, nothing can open it."""
+        marker = self.path / UNFINISHED
+        with self.locked(ORPHAN_SECONDS) as lock:
+            if _is_used(self.path) and not marker.exists():
+                raise InvalidArgumentError(f"{self.path} is not empty; use a new directory")
+            marker.touch()
+            sync_path(self.path)
+            empty(self.path, keep=UNFINISHED)
+            try:
+                yield lock
+            except BaseException:
+                empty(self.path, keep=UNFINISHED)
+                marker.unlink()
+                raise
+            sync_path(self.path)
+            marker.unlink()
+            for path in (self.path, self.path.parent):
+                with suppress(PermissionError):
+                    sync_path(path)
+
+    def disk_usage(self) -> dict[str, int]:
+        """Return the bytes that ``log`` and ``cache`` occupy."""
+        usage = {"log": 0, "cache": 0}
+        for name in usage:
+            for path in (self.path / name).rglob("*"):
+                with suppress(OSError):
+                    usage[name] += path.stat().st_blocks * 512
+        return usage
+
+    def _missing_log(self) -> ConflictError:
+        return ConflictError(
+            f"the log in {self.log} is missing or empty; mount its volume, or restore a backup"
+        )
+
+
+def _is_used(path: Path) -> bool:
+    return path.exists() and any(entry.name != "lost+found" for entry in path.iterdir())
+
+
+def _try_lock(descriptor: int) -> bool:
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    return True
+
+
+_LOCKS: set[int] = set()
+
+
+def _drop_inherited_locks() -> None:
+    while _LOCKS:
+        os.close(_LOCKS.pop())
+
+
+os.register_at_fork(after_in_child=_drop_inherited_locks)

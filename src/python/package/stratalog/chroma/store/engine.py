@@ -1,0 +1,291 @@
+"""The stock Chroma that works on the cache's directory."""
+
+from __future__ import annotations
+
+import json
+import math
+import sqlite3
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing, contextmanager, suppress
+from pathlib import Path
+from typing import Any, NamedTuple, cast
+from uuid import UUID, uuid4
+
+import numpy as np
+from chromadb import errors
+from chromadb.api import ServerAPI
+from chromadb.api.collection_configuration import CreateCollectionConfiguration
+from chromadb.api.types import DefaultEmbeddingFunction, Schema
+from chromadb.config import Settings, System
+from chromadb.types import Collection as Model
+
+from ..._native import LogRecord
+from ...errors import RetryError
+from . import files
+from .catalog import Entry
+from .state import Slot
+from .survivors import Write
+
+DATABASE = "cache"
+SAMPLES = 8
+
+
+class Fault(NamedTuple):
+    """Why Chroma has failed on a collection."""
+
+    reason: str
+    is_damage: bool
+    """Whether filling the collection again can help."""
+
+
+class DamageError(Exception):
+    """A collection certainly differs from the log."""
+
+
+class _StoredSchema(NamedTuple):
+    """Stands in for ``Schema``, whose deserialization needs the embedding function's code and credentials."""
+
+    json: dict[str, Any]
+
+    def serialize_to_json(self) -> dict[str, Any]:
+        return self.json
+
+
+def unused_name() -> str:
+    return uuid4().hex
+
+
+def sync_threshold(entry: Entry) -> int:
+    return int(entry.index_settings().get("sync_threshold") or 1)
+
+
+def is_rejection(error: BaseException) -> bool:
+    """Return whether Chroma refused the request itself, as opposed to being unavailable or damaged."""
+    message = str(error).lower()
+    # Chroma reports some storage failures as invalid arguments.
+    if (
+        "error in compaction" in message
+        or "backfill request" in message
+        or isinstance(error, json.JSONDecodeError)
+    ):
+        return False
+    if type(error) in (errors.ChromaError, Exception):
+        symptoms = ("failed to deserialize", "not implemented", "unimplemented", "too large", "length limit")
+        return any(symptom in message for symptom in symptoms)
+    kinds = errors.InvalidArgumentError, errors.InvalidDimensionException, errors.BatchSizeExceededError
+    return isinstance(
+        error, (ValueError, TypeError, OverflowError, NotImplementedError, errors.QuotaError, *kinds)
+    )
+
+
+def lacks_records(error: BaseException) -> bool:
+    """Return whether Chroma did not find a collection, or did not find a record in its index."""
+    symptoms = ("Error finding id", "Error getting embedding")
+    return isinstance(error, errors.NotFoundError) or any(symptom in str(error) for symptom in symptoms)
+
+
+@contextmanager
+def convert_panics() -> Iterator[None]:
+    """Turn a panic of an embedded Chroma, which is not an ``Exception``, into its ``InternalError``."""
+    try:
+        yield
+    except (Exception, KeyboardInterrupt, SystemExit, GeneratorExit):
+        raise
+    except BaseException as error:
+        raise errors.InternalError(f"{type(error).__name__}: {error}") from error
+
+
+class Engine:
+    """Chroma in this process. Only one thread at a time may change it.
+
+    The methods that change a collection take its slot, and return the slot as it is afterwards.
+    """
+
+    remote = False
+
+    def __init__(self, directory: Path, settings: Settings) -> None:
+        self.directory = directory
+        self.tenant = ""
+        self.server: ServerAPI
+        self.on_exit: Callable[[], object] = lambda: None
+        self._settings = settings
+        self._system: System | None = None
+        self._counted: set[str] = set()
+
+    @convert_panics()
+    def start(self) -> None:
+        system = System(self._connection_settings())
+        self.server = system.instance(ServerAPI)  # type: ignore[type-abstract]
+        system.start()
+        self._system, self._counted = system, set()
+
+    def stop(self) -> None:
+        if system := self._system:
+            self._system = None
+            system.stop()
+
+    def is_running(self) -> bool:
+        return self._system is not None
+
+    def crash(self, error: BaseException) -> Fault | None:
+        """Return how Chroma has ended, if that is the cause of ``error``."""
+        return None
+
+    def free_memory(self) -> float:
+        """Estimate how many more bytes Chroma can allocate."""
+        return math.inf
+
+    def start_empty(self) -> None:
+        """Replace whatever the directory has with a new database, and start on it."""
+        self.stop()
+        self.directory.mkdir(exist_ok=True)
+        files.empty(self.directory)
+        with closing(sqlite3.connect(self.directory / files.SQLITE)) as new:
+            new.execute("pragma auto_vacuum = full")  # Replaced collections give their space back.
+        self.start()
+        self.tenant = unused_name()
+        self.server.create_tenant(self.tenant)
+        self.server.create_database(DATABASE, self.tenant)
+        files.execute(self.directory, files.CLEANUP_TRIGGER)
+
+    @property
+    def scope(self) -> dict[str, Any]:
+        return {"tenant": self.tenant, "database": DATABASE}
+
+    def target(self, id: str) -> dict[str, Any]:
+        return {"collection_id": UUID(id), **self.scope}
+
+    @convert_panics()
+    def create(self, name: str, entry: Entry) -> Slot:
+        """Create an empty collection with the description of ``entry``."""
+        if entry.schema is None:
+            model = self.server.create_collection(name, metadata=entry.metadata or None, **self.scope)
+        else:
+            # The schema includes the configuration, and cannot be passed together with `hnsw:*` metadata.
+            schema, configuration = cast(Schema, _StoredSchema(entry.schema)), CreateCollectionConfiguration()
+            if (entry.configuration.get("embedding_function") or {}).get("name") == "default":
+                # Chroma replaces a schema that has only defaults, and then takes the function from here.
+                configuration["embedding_function"] = cast(Any, DefaultEmbeddingFunction())
+            model = self.server.create_collection(name, schema, configuration, **self.scope)
+            if entry.metadata:
+                self.server._modify(model.id, new_metadata=entry.metadata, **self.scope)
+        return Slot(name, str(model.id), threshold=sync_threshold(entry))
+
+    def describe(self, name: str) -> Model:
+        return self.server.get_collection(name, **self.scope)
+
+    @convert_panics()
+    def discard(self, name: str) -> None:
+        """Delete a collection if it exists, including the index files that Chroma would leave behind."""
+        for index in files.find_indexes(self.directory, name):
+            files.remove(self.directory / index)
+            self.server.delete_collection(name, **self.scope)
+
+    def is_intact(self, slot: Slot) -> bool:
+        """Return whether the index files are as they were last synced. This does not read them."""
+        return not slot.directory or files.stamp_index(self.directory / slot.directory) == slot.files
+
+    def load(self, slot: Slot) -> Slot:
+        """Make Chroma load a collection, and raise unless it can search it."""
+        return self._track(slot, 0, lambda: self.search(slot.id, 0))
+
+    def write(self, slot: Slot, records: Sequence[LogRecord | Write]) -> Slot:
+        """Send writes that have the same operation, distinct IDs, and either all or no embeddings."""
+        if not slot.directory:
+            slot = slot._replace(directory=files.find_indexes(self.directory, slot.name)[0])
+        # Chroma does not notice if it fails to write an index.
+        if (
+            slot.unsaved + len(records) >= slot.threshold
+            and files.free_bytes(self.directory) < files.RESERVE_BYTES / 2
+        ):
+            raise RetryError(f"the disk is full; free some space in {self.directory}")
+        return self._track(slot, len(records), lambda: self._send(slot.id, records))
+
+    @convert_panics()
+    def get(self, id: str, **arguments: Any) -> Any:
+        return self.server._get(**arguments, **self.target(id))
+
+    @convert_panics()
+    def count(self, id: str) -> int:
+        return self.server._count(**self.target(id))
+
+    @convert_panics()
+    def search(self, id: str, offset: int) -> None:
+        """Raise unless Chroma can read the vectors of a few records, and search near them."""
+        if len(vectors := self.get(id, limit=SAMPLES, offset=offset, include=["embeddings"])["embeddings"]):
+            queries = list(np.nan_to_num(np.asarray(vectors, np.float32)))
+            self.server._query(query_embeddings=queries, n_results=1, include=[], **self.target(id))
+
+    def sample(self, id: str) -> None:
+        """Like ``search``, for records from all over a collection."""
+        count = self.count(id)
+        for offset in range(0, count, count // SAMPLES + 1):
+            self.search(id, offset)
+
+    def is_healthy(self) -> bool:
+        """Return whether a new collection works."""
+        name = unused_name()
+        try:
+            slot = self.create(name, Entry("", "", name, None, {}, None, None))._replace(threshold=1000)
+            self.load(self.write(slot, [Write(0, name, "add", np.ones(1, np.float32), "text")]))
+        except Exception:
+            return False
+        finally:
+            with suppress(Exception):
+                self.discard(name)
+        return True
+
+    def is_starved(self, error: BaseException) -> bool:
+        """Return whether ``error`` may be due to a shortage, in which small requests can still succeed."""
+        symptoms = ("disk is full", "no space left", "disk quota", "too many open files", "pool timed out")
+        if isinstance(error, RetryError) or any(symptom in str(error).lower() for symptom in symptoms):
+            return True
+        return files.free_bytes(self.directory) < files.RESERVE_BYTES
+
+    def lacks_memory(self, slot: Slot) -> bool:
+        """Return whether a collection's saved vectors exceed the memory that is left."""
+        return max(slot.files[::2], default=0) > self.free_memory()
+
+    def _connection_settings(self) -> Settings:
+        settings = self._settings.model_copy()
+        settings.persist_directory, settings.is_persistent = str(self.directory), True
+        return settings
+
+    def _track(self, slot: Slot, count: int, function: Callable[[], None]) -> Slot:
+        """Call ``function``, which sends ``count`` writes. If Chroma saves the index, make that durable."""
+        if not self.is_intact(slot):
+            raise DamageError("its index files were changed")
+        if slot.id not in self._counted:
+            # The first read repeats Chroma's queue. After a write, that would count towards the threshold twice.
+            self.count(slot.id)
+            self._counted.add(slot.id)
+        function()
+        if self.is_intact(slot):
+            return slot._replace(unsaved=min(slot.unsaved + count, slot.threshold - 1))
+        files.sync_index(index := self.directory / slot.directory)
+        return slot._replace(files=files.stamp_index(index), unsaved=0)
+
+    @convert_panics()
+    def _send(self, id: str, records: Sequence[LogRecord | Write]) -> None:
+        # `Collection` would refuse some writes that Chroma accepts from clients in other languages.
+        first, ids = records[0], [record.id for record in records]
+        if first.operation == "delete":
+            self.server._delete(ids=ids, **self.target(id))
+            return
+        if first.operation == "update" and first.embedding is not None:
+            # Chroma 1.5.9 can replay its own queue over its index, and then applies the embedding of an
+            # ignored update to a later add. An unused ID prevents that, but still sets the dimension.
+            present = set(self.get(id, ids=ids, include=[])["ids"])
+            ids = [id if id in present else unused_name() for id in ids]
+        getattr(self.server, f"_{first.operation}")(
+            ids=ids,
+            embeddings=_column([record.embedding for record in records]),
+            metadatas=_column([record.metadata or None for record in records]),
+            documents=_column([record.document for record in records]),
+            uris=_column([record.uri for record in records]),
+            **self.target(id),
+        )
+
+
+def _column(values: list[Any]) -> list[Any] | None:
+    return values if any(value is not None for value in values) else None

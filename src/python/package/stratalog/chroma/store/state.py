@@ -1,0 +1,101 @@
+"""The log's description of the cache. Files that do not match it are not trusted."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from ...ingest import Ingest
+from .files import Stamp
+from .streams import Stream
+
+MIN_SNAPSHOT_INTERVAL = 256
+
+
+class Slot(NamedTuple):
+    """What the cache has of one collection. Without an ``id``, it has to be filled."""
+
+    name: str = ""
+    id: str = ""
+    """The collection's name and ID in Chroma, which clients never see."""
+    position: int = 0
+    """Chroma has applied the writes through this SeqId, or had before the collection was lost."""
+    offset: int = 0
+    """The log offset of ``position``."""
+    directory: str = ""
+    """That of the vector index, which is looked up before the first write."""
+    files: list[int] = []
+    """The ``stamp_index`` from when the index was last synced."""
+    unsaved: int = 0
+    threshold: int = 1
+    """Chroma overwrites the index once ``unsaved``, the number of writes since it last did, reaches this."""
+    failures: int = 0
+    """The number of attempts to use or fill the collection since the last one that succeeded."""
+    error: str | None = None
+    """Why no more attempts are made."""
+
+    def emptied(self) -> Slot:
+        return Slot(position=self.position, offset=self.offset, failures=self.failures, error=self.error)
+
+
+class Seal(NamedTuple):
+    """Identifies the cache's directory."""
+
+    tenant: str = ""
+    """The random tenant of all collections, which keeps others from finding them through Chroma's port."""
+    chroma: str = ""
+    """The version of Chroma."""
+    token: int = 0
+    """The contents of the cache's token file, which is the SeqId of the last announcement."""
+    sqlite: Stamp = Stamp()
+
+
+class State:
+    """The result of the records in the cache stream. Each has the seal, and the slots that have changed."""
+
+    def __init__(self, log: Ingest) -> None:
+        self.slots: dict[str, Slot] = {}
+        self.seal = Seal()
+        self.seq_id = 0
+        """The SeqId of the newest record."""
+        self._stream = Stream(log, "chroma/cache")
+        self._announced: dict[str, Slot] = {}
+        self._lock = threading.Lock()
+        self._records = 0
+        for record, value in self._stream.read_json():
+            tenant, chroma, token, sqlite = value["seal"]
+            self.seal, self.seq_id = Seal(tenant, chroma, token, Stamp(*sqlite)), record.seq_id
+            self._apply({key: slot and Slot(**slot) for key, slot in value["slots"].items()})
+            self._records += 1
+
+    def announce(self, slots: Mapping[str, Slot]) -> None:
+        """Store what the slots will be if this process dies before it saves them."""
+        with self._lock:
+            self._append(slots, self.seal)
+            self._announced |= slots
+
+    def save(self, slots: Mapping[str, Slot | None], seal: Seal) -> None:
+        """Store changes atomically. ``None`` removes a slot."""
+        with self._lock:
+            self._append(slots, seal)
+            self.seal = seal
+            self._apply(slots)
+
+    def _append(self, slots: Mapping[str, Slot | None], seal: Seal) -> None:
+        previous = self.seq_id
+        if is_snapshot := self._records >= max(MIN_SNAPSHOT_INTERVAL, len(self.slots)):
+            slots = {**self.slots, **self._announced, **slots}
+        values = {key: slot and slot._asdict() for key, slot in slots.items()}
+        self.seq_id = self._stream.append_json({"seal": seal, "slots": values})
+        self._records = 0 if is_snapshot else self._records + 1
+        if is_snapshot:
+            self._stream.purge(previous)
+
+    def _apply(self, slots: Mapping[str, Slot | None]) -> None:
+        for key, slot in slots.items():
+            self._announced.pop(key, None)
+            if slot:
+                self.slots[key] = slot
+            else:
+                self.slots.pop(key, None)

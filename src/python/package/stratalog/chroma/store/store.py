@@ -1,0 +1,463 @@
+"""The operations of a database, which the embedded client and the server share."""
+
+from __future__ import annotations
+
+import logging
+import math
+import threading
+import time
+from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import Future, wait
+from contextlib import ExitStack, contextmanager, suppress
+from typing import Any, TypeVar
+from uuid import uuid4
+
+from chromadb import errors as chroma
+from chromadb.types import Collection as Model
+
+from ...errors import ClosedError, Error, RetryError
+from ...records import OperationRecord
+from .applier import STALL_SECONDS, Applier, Queue
+from .cache import Cache, Interrupted, Read
+from .catalog import Entry, Scope
+from .dead_letters import DeadLetters
+from .directory import Directory
+from .engine import Engine, convert_panics, is_rejection, sync_threshold
+from .filler import Filler
+from .folder import Folder
+from .locks import POLL_SECONDS, seconds_until
+from .options import Options
+from .state import Slot, State
+from .validation import to_records
+
+logger = logging.getLogger("stratalog")
+
+T = TypeVar("T")
+
+MAX_SEEN_FIELDS = 10_000
+MAX_DELETE_BATCH = 100_000
+NOTICE_SECONDS = 10.0
+"""How often a call that waits for a fill says so."""
+STOP_SECONDS = 10.0
+"""How long ``close`` waits for a request to a child process before it stops that."""
+
+
+class Store:
+    """An open database, whose directory the caller has locked. Deadlines are monotonic times.
+
+    ``retry_failed`` grants one more attempt to the collections that were given up.
+    """
+
+    def __init__(self, directory: Directory, engine: Engine, options: Options, retry_failed: bool) -> None:
+        self.engine = engine
+        self.options = options
+        self._closed = False
+        self._seen_fields: set[int] = set()
+        self._schemas: dict[str, tuple[tuple[str, int], dict[str, Any]]] = {}
+        """The metadata keys in each collection's schema, with the ID and position at which Chroma had them."""
+        with ExitStack() as resources:
+            self.log = log = resources.enter_context(directory.open_log())
+            self.catalog = catalog = directory.open_catalog(log)
+            if options.history and (window := options.history.total_seconds()) != catalog.window:
+                catalog.commit(("window", "", window))
+            self.dead_letters = DeadLetters(log)
+            self.cache = cache = Cache(engine, state := State(log), catalog)
+            self.applier = Applier(log, catalog, cache, self.dead_letters, options)
+            for key in catalog.entries:
+                if cache.slot(key).position > self.applier.queue(key).newest:  # The log has been repaired.
+                    state.save({key: Slot()}, state.seal)
+            resources.callback(cache.close)
+            cache.open(retry_failed)
+            self.filler = Filler(catalog, cache, self.applier, self.dead_letters, directory.tasks)
+            self.folder = Folder(log, catalog, cache, self.dead_letters)
+            # Unlike an executor's, these threads keep working while clients close at interpreter exit.
+            self._threads = [
+                threading.Thread(
+                    target=part.run, name=f"stratalog-{type(part).__name__.lower()}", daemon=True
+                )
+                for part in (self.applier, self.filler, self.folder)
+            ]
+            for thread in self._threads:
+                thread.start()
+            self._resources = resources.pop_all()
+
+    def close(self, timeout: float | None = None, is_embedded: bool = False) -> None:
+        """Apply what can be applied, and stop. The next start continues with any work that is left.
+
+        A program that embeds the database may never run long enough for a fold, and has no other way to learn
+        of dead letters. With ``is_embedded``, this therefore finishes the former and reports the latter.
+        """
+        self._closed, cache = True, self.cache
+        deadline = time.monotonic() + (math.inf if timeout is None else timeout)
+        with self._resources:
+            try:
+                with suppress(Error):
+                    self._wait(self._unfinished_work, deadline)
+                if is_embedded:
+                    self.folder.idle.wait(seconds_until(deadline))
+                    self.dead_letters.report()
+            finally:
+                cache.stopping.set()
+                cache.needs_work.set()
+                with cache.changed:
+                    cache.changed.notify_all()
+                with suppress(RetryError), cache.lock.held(time.monotonic() + STOP_SECONDS):
+                    pass
+                if self.engine.remote:
+                    self.engine.stop()
+                for thread in self._threads:
+                    thread.join()
+                with cache.lock.held():  # A client's thread may still have it.
+                    pass
+
+    def check_open(self) -> None:
+        if self._closed:
+            raise ClosedError("the client was closed")
+
+    # Collections.
+
+    def create_collection(
+        self, scope: Scope, name: str, reuse: bool, create: Callable[[str], Model], deadline: float = math.inf
+    ) -> Model:
+        """Create a collection, or with ``reuse`` return an existing one.
+
+        ``create`` makes the request in ``engine.scope`` under the given name, so that Chroma validates the
+        configuration and fills in its defaults.
+        """
+        if not (reuse and (key := self.catalog.find(scope, name))):
+            self.catalog.check_creation(scope, name)
+            with self._changing(deadline), self.cache.temporary() as temporary:
+                if not (reuse and (key := self.catalog.find(scope, name))):
+                    entry = Entry.of(model := create(temporary))
+                    entry = entry._replace(tenant=scope.tenant, database=scope.database, name=name)
+                    slot = Slot(temporary, str(model.id), threshold=sync_threshold(entry))
+                    self.cache.save({(key := str(uuid4())): slot})
+                    self.cache.garbage.discard(temporary)
+                    try:
+                        self.catalog.create_collection(key, entry)
+                    except Exception:
+                        self.cache.needs_work.set()
+                        raise
+                    return entry.model(key)
+        return self.describe({key: self.catalog.entry(key)})[0]
+
+    def modify_collection(
+        self, key: str, name: str | None, modify: Callable[[str], object] | None, deadline: float = math.inf
+    ) -> None:
+        """Rename a collection, and adopt the description that results if ``modify`` is applied to its ID."""
+        changes: dict[str, Any] = {} if name is None else {"name": name}
+        if name is not None:
+            self.catalog.check_rename(key, name)
+        if not modify:
+            return self.catalog.update_collection(key, lambda entry: entry._replace(**changes))
+        cache = self.cache
+        with self._changing(deadline), cache.temporary() as temporary:
+            entry = self.catalog.entry(key)
+            if (slot := cache.slot(key)).id:
+                cache.garbage.discard(temporary)
+                cache.announce(
+                    {key: math.inf}
+                )  # After a crash, Chroma might have a change that the log lacks.
+            target = slot if slot.id else self.engine.create(temporary, entry)
+            try:
+                modify(target.id)
+                new = Entry.of(self.engine.describe(target.name))
+                changes |= {
+                    "metadata": new.metadata,
+                    "configuration": new.configuration,
+                    "schema": new.schema,
+                }
+                self.catalog.update_collection(key, lambda entry: entry._replace(**changes))
+                # A loaded index keeps its threshold.
+                slot = slot._replace(threshold=min(slot.threshold, sync_threshold(new)))
+                slot = slot._replace(unsaved=min(slot.unsaved, slot.threshold - 1))
+            except Exception as error:
+                slot = slot if is_rejection(error) else slot.emptied()
+                raise
+            finally:
+                self._schemas.pop(key, None)
+                cache.save({key: slot})
+
+    def delete_collection(self, scope: Scope, name: str) -> None:
+        self.catalog.delete_collection(scope, name)
+        self.cache.needs_work.set()
+
+    def delete_database(self, scope: Scope) -> None:
+        self.catalog.delete_database(scope)
+        self.cache.needs_work.set()
+
+    def reset(self) -> None:
+        self.catalog.reset()
+        self.cache.needs_work.set()
+
+    def describe(self, entries: dict[str, Entry]) -> list[Model]:
+        """Return collections for a client. Writes add metadata keys to a schema, so Chroma is asked for those."""
+        if self.options.read_your_writes:
+            deadline = time.monotonic() + min(STALL_SECONDS, self.options.timeout / 2)
+            for key in entries:
+                # A lookup often precedes each write, so it waits only for those that extend the schema.
+                while self.cache.slot(key).position < (seq_id := self.applier.queue(key).schema_changed):
+                    if (
+                        not self.cache.slot(key).id
+                        or key in self.cache.troubles
+                        or time.monotonic() > deadline
+                    ):
+                        break
+                    self.applier.wait_for(key, seq_id)
+        with suppress(Exception):  # The catalog's schema serves while Chroma is down.
+            self._read_schemas(entries)
+        models = []
+        for key, entry in entries.items():
+            if entry.schema and (found := self._schemas.get(key)):
+                entry = entry._replace(schema=entry.schema | {"keys": found[1]})
+            models.append(entry.model(key))
+        return models
+
+    # Records.
+
+    def write(self, key: str, records: list[OperationRecord], deadline: float = math.inf) -> None:
+        """Append validated records atomically. Nothing is appended after ``deadline``."""
+        self._wait(lambda: self.write_obstacle(key, len(records)), deadline, key)
+        if not records:
+            return
+        if records[0]["operation"] != "delete":  # Deleting a record can remove the cause of a failure.
+            self._check_usable(key)
+        embeddings = (record.get("embedding") for record in records)
+        if (embedding := next((vector for vector in embeddings if vector is not None), None)) is not None:
+            self._check_dimension(key, len(embedding))
+        with (queue := self.applier.queue(key)).gate.entered(deadline):
+            seq_id = self._append(key, records, deadline)
+        self._note_fields(key, queue, records, seq_id)
+        try:
+            self.applier.keep_pace(key, len(records), deadline)
+        finally:
+            self._acknowledge(queue, seq_id)
+
+    def delete(self, key: str, ids: list[str] | None, deadline: float = math.inf, **selection: Any) -> int:
+        """Delete the records that match the arguments of ``Collection.delete``, and return their number."""
+        if selection.get("where") is None and selection.get("where_document") is None:
+            self.write(key, records := to_records(self.engine.remote, "delete", ids or []), deadline)
+            return len(records)
+        queue = self.applier.queue(key)
+        self._wait(lambda: self.read_obstacle(key, 0), deadline, key)
+        # Only IDs are logged, so that replaying the history never depends on Chroma. Until they are, no other
+        # write may change what the filter matches.
+        with queue.gate.closed(deadline):
+
+            def select(id: str) -> list[str]:
+                return list(self.engine.get(id, ids=ids, include=[], **selection)["ids"])
+
+            records = to_records(
+                self.engine.remote, "delete", self.read(key, Read(select), deadline, queue.newest)
+            )
+            for start in range(0, len(records), MAX_DELETE_BATCH):
+                batch = records[start : start + MAX_DELETE_BATCH]
+                self._acknowledge(queue, self._append(key, batch, math.inf if start else deadline))
+        return len(records)
+
+    def read(self, key: str, read: Read[T], deadline: float = math.inf, seq_id: int | None = None) -> T:
+        """Make a read once Chroma has the writes through ``seq_id``, by default the ``visible`` ones."""
+        seq_id = self.visible(key) if seq_id is None else seq_id
+        while True:
+            self._wait(lambda: self.read_obstacle(key, seq_id), deadline, key)
+            if lease := self.cache.lease(key):
+                try:
+                    with convert_panics():
+                        result = read.function(lease[0])
+                    if self.cache.lease(key) == lease:
+                        return result
+                except Exception as error:
+                    if is_rejection(error) and self.cache.lease(key) == lease:
+                        raise
+            # Chroma can fail a read that overlaps with a write, or another collection may have crashed it.
+            with suppress(Interrupted):
+                return self.read_alone(key, read, deadline)
+
+    def read_alone(self, key: str, read: Read[T], deadline: float) -> T:
+        """Like ``Cache.read``."""
+        return self.cache.read(key, read, not self.applier.backlog(key), deadline)
+
+    def visible(self, key: str) -> int:
+        """Return the SeqId of the last write that a read must see. This does not block."""
+        self.catalog.entry(key)
+        return self.applier.queue(key).acknowledged if self.options.read_your_writes else 0
+
+    def read_obstacle(self, key: str, seq_id: int) -> str | None:
+        """Return what a read has to wait for, or raise if that is in vain. This does not block."""
+        label, slot = self._check_usable(key).label, self.cache.slot(key)
+        if not slot.id:
+            self.filler.want(key)
+            return f"{label} is being filled from the log ({self.filler.describe(key)})"
+        if slot.position < seq_id or self.cache.is_waiting(key):
+            reason = self.cache.troubles.get(key, (0, "Chroma has not responded"))[1]
+            return (
+                f"{label} has {self.applier.backlog(key)} record(s) in the log still to be applied ({reason})"
+            )
+        return None
+
+    def write_obstacle(self, key: str, count: int) -> str | None:
+        """Like ``read_obstacle``, for a write of ``count`` records."""
+        self.check_open()
+        self.catalog.entry(key)
+        if (
+            self.applier.backlog(key) <= max(self.options.max_backlog - count, 0)
+            or self.cache.slot(key).error
+        ):
+            return None
+        return f"the backlog is full, so this write was not stored: {self.read_obstacle(key, 2**64)}"
+
+    # Maintenance.
+
+    def flush(self, timeout: float | None = None, keys: Iterable[str] | None = None) -> None:
+        """Wait until Chroma has every write, or until the collections ``keys`` are readable."""
+        deadline = time.monotonic() + (math.inf if timeout is None else timeout)
+        for key in self.applier.backlogs() if keys is None else keys:
+            newest = self.applier.queue(key).newest
+            with suppress(chroma.NotFoundError):
+                self._wait(lambda: self.read_obstacle(key, newest), deadline, key)
+
+    def repair(self, key: str | None) -> Future[None]:
+        """Start to fill one collection again, or to replace the whole cache. This does not block."""
+
+        def run() -> None:
+            try:
+                self._repair(key)
+            except Exception as error:
+                result.set_exception(error)
+            else:
+                result.set_result(None)
+
+        result = Future[None]()
+        threading.Thread(target=run, name="stratalog-repair", daemon=True).start()
+        return result
+
+    def totals(self) -> dict[str, int]:
+        slots = list(map(self.cache.slot, self.catalog.entries.copy()))
+        return {
+            "backlog": sum(self.applier.backlogs().values()),
+            "dead_letters": len(self.dead_letters),
+            "filling": sum(not (slot.id or slot.error) for slot in slots),
+            "failed": sum(slot.error is not None for slot in slots),
+            **self.filler.totals,
+        }
+
+    @contextmanager
+    def _changing(self, deadline: float) -> Iterator[None]:
+        """Lock the cache for a change to a collection, and have Chroma examined if that fails."""
+        with self.cache.locked(deadline):
+            if time.monotonic() > deadline:
+                raise RetryError("the request timed out, so it had no effect")
+            try:
+                with convert_panics():
+                    yield
+            except (Error, chroma.NotFoundError):
+                raise
+            except Exception as error:
+                if not is_rejection(error):
+                    self.cache.diagnose(error, Slot())
+                raise
+
+    def _repair(self, key: str | None) -> None:
+        if key:
+            return self.filler.request(key).result()
+        # The cache is deleted first, so the log must be known to have everything.
+        for key in self.catalog.entries.copy():
+            with self.cache.history_locks[key]:
+                sum(self.applier.queue(key).history.scan())
+        with self.cache.locked():
+            self.cache.clear("a repair was requested")
+            results = {key: self.filler.follow(key) for key in self.catalog.entries.copy()}
+        wait(results.values())
+        for result in results.values():
+            with suppress(chroma.NotFoundError):
+                result.result()
+
+    def _read_schemas(self, keys: Iterable[str]) -> None:
+        slots = {key: slot for key in keys if (slot := self.cache.slot(key)).id and slot.position}
+        stale = {
+            key: s for key, s in slots.items() if self._schemas.get(key, [None])[0] != (s.id, s.position)
+        }
+        if stale and self.engine.is_running():
+            if len(stale) > len(self.catalog.entries) / 8 + 1:
+                models = list(self.engine.server.list_collections(None, None, **self.engine.scope))
+            else:
+                models = [self.engine.describe(slot.name) for slot in stale.values()]
+            schemas = {model.name: model.serialized_schema or {} for model in models}
+            for key, slot in stale.items():
+                self._schemas[key] = (slot.id, slot.position), schemas[slot.name]["keys"]
+            for key in self._schemas.keys() - self.catalog.entries.keys():
+                self._schemas.pop(key, None)
+
+    def _check_usable(self, key: str) -> Entry:
+        entry = self.catalog.entry(key)
+        if error := self.cache.slot(key).error:
+            raise chroma.InternalError(
+                f"The {entry.label} is unavailable: {error}. The log has all its records. Remove the cause and "
+                "run `stratalog-chroma repair` on it, or delete the collection"
+            )
+        return entry
+
+    def _check_dimension(self, key: str, found: int) -> None:
+        if self.catalog.entry(key).dimension is None:
+            self.applier.queue(key).history.writes.protect()
+            self.catalog.update_collection(
+                key, lambda entry: entry._replace(dimension=entry.dimension or found)
+            )
+        if (expected := self.catalog.entry(key).dimension) != found:
+            raise chroma.InvalidArgumentError(
+                f"Collection expecting embedding with dimension of {expected}, got {found}"
+            )
+
+    def _append(self, key: str, records: list[OperationRecord], deadline: float) -> int:
+        if time.monotonic() > deadline:
+            raise RetryError("the request timed out, so this write was not stored")
+        try:
+            return self.applier.queue(key).history.writes.append(records)
+        finally:
+            with suppress(ClosedError):  # The next start applies the write.
+                self.applier.refresh(key)
+
+    def _acknowledge(self, queue: Queue, seq_id: int) -> None:
+        with self.cache.changed:
+            queue.acknowledged = max(queue.acknowledged, seq_id)
+
+    def _note_fields(self, key: str, queue: Queue, records: list[OperationRecord], seq_id: int) -> None:
+        fields = {
+            hash((key, record["operation"], name, type(item)))
+            for record in records
+            for name, value in (record.get("metadata") or {}).items()
+            for item in (value[:1] if isinstance(value, list) else [value])
+        }
+        with self.cache.changed:
+            if not fields <= self._seen_fields:
+                queue.schema_changed = max(queue.schema_changed, seq_id)
+                self._seen_fields |= fields
+                if len(self._seen_fields) > MAX_SEEN_FIELDS:
+                    self._seen_fields.clear()
+
+    def _unfinished_work(self) -> str | None:
+        is_tidy = not (self.cache.garbage or self.cache.needs_work.is_set()) or not self.engine.is_running()
+        return None if is_tidy and not self.applier.active_backlog() else "Chroma has not responded"
+
+    def _wait(self, obstacle: Callable[[], str | None], deadline: float, key: str | None = None) -> None:
+        """Wait until there is no obstacle. Without a deadline, give up once the work on it has stalled."""
+        progress, stall, notice = None, math.inf, time.monotonic() + NOTICE_SECONDS
+        while reason := obstacle():
+            now, slot = time.monotonic(), self.cache.slot(key or "")
+            if key is None:
+                done = self.applier.applied, len(self.cache.garbage)
+            else:
+                done = slot.position, slot.failures + (0 if slot.id else self.filler.steps)
+            if done != progress and deadline == math.inf:
+                progress, stall = done, now + self.options.timeout
+            elif now >= min(deadline, stall):
+                raise RetryError(reason)
+            if self.cache.stopping.is_set():
+                raise ClosedError("the client was closed")
+            if now >= notice:
+                notice = now + NOTICE_SECONDS
+                logger.warning("waiting, because %s", reason)
+            with self.cache.changed:
+                self.applier.hurry()
+                if obstacle():
+                    self.cache.changed.wait(POLL_SECONDS)

@@ -1,1 +1,0 @@
-"""A write-ahead log in front of an unmodified Chroma database. See ``docs/internals/chroma.md``."""

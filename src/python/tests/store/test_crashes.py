@@ -1,0 +1,152 @@
+"""Kills the embedding process. The database must end up with exactly the acknowledged operations."""
+
+import signal
+import time
+from itertools import count, islice
+from random import Random
+
+import numpy as np
+import pytest
+from chromadb.errors import InternalError
+from stratalog.chroma.store import survivors
+from stratalog.chroma.store.cache import Cache
+from stratalog.chroma.store.engine import Engine
+from stratalog.chroma.store.state import State
+
+from .conftest import PROCESSES, TIMEOUT, connect, die, refilled, store_of, unapplied, wait_until
+from .workload import FULL_SIZE, contents, execute, operations, predict
+
+SAVES_OFTEN = {"hnsw": {"sync_threshold": 7}}
+
+
+def die_after(calls, *methods):
+    """Kill this process when it has made a number of calls to any of the methods."""
+    numbers = count(1)
+    for owner, name in methods:
+
+        def instrumented(*arguments, method=getattr(owner, name), **keywords):
+            result = method(*arguments, **keywords)
+            return die() if next(numbers) == calls else result
+
+        setattr(owner, name, instrumented)
+
+
+def write_until_killed(data, seed, acknowledged):
+    if seed % 2:
+        die_after(Random(seed).randint(1, 12), (Engine, "_send"))
+    client = connect(data, linger=0.02, max_backlog=60)
+    for operation in operations(seed, manage_collections=True):
+        execute(client, operation)
+        acknowledged.value += 1
+
+
+def recover_until_killed(data, request):
+    die_after(request, (Engine, "_send"))
+    connect(data).flush()
+    die()
+
+
+def test_client_killed(data, spawn):
+    with connect(data) as client:
+        client.create_collection("main", configuration=SAVES_OFTEN)
+    state, random = {"main": {}}, Random(0)
+    for seed in range(200 if FULL_SIZE else 4):
+        acknowledged, target = PROCESSES.RawValue("q"), random.randint(1, 40)
+        child = spawn(write_until_killed, data, seed, acknowledged)
+        if seed % 2 == 0:
+            wait_until(lambda: acknowledged.value >= target or not child.is_alive())
+            time.sleep(random.random() / 10)
+            child.kill()
+        child.join(TIMEOUT)
+        assert child.exitcode == -signal.SIGKILL
+        if seed % 5 == 0:
+            spawn(recover_until_killed, data, random.randint(1, 4)).join(TIMEOUT)
+        history = list(islice(operations(seed, manage_collections=True), acknowledged.value + 1))
+        with connect(data) as client:
+            found = contents(client)
+            # The operation in flight is either complete or absent.
+            assert found == predict(state, history) or found == predict(state, history[:-1]), seed
+            for name in found.keys() - {"main"}:
+                client.delete_collection(name)
+        state = {"main": found["main"]}
+    assert refilled(data) == state
+
+
+@pytest.mark.parametrize("insert", ["add", "upsert"])
+def test_replay_ignores_update_that_preceded_insert(insert, data, spawn):
+    with unapplied(data) as client:
+        collection = client.create_collection("main")
+        collection.update("a", metadatas={"stale": 1})
+        getattr(collection, insert)("a", [1, 2], {"k": 1})
+        collection.update("a", metadatas={"k": 2})
+    spawn(recover_until_killed, data, 2).join(TIMEOUT)
+    with connect(data) as client:
+        assert client.get_collection("main").get()["metadatas"] == [{"k": 2}]
+
+
+@pytest.mark.parametrize(("records", "repairs"), [(6, 0), (7, 1)])
+def test_kill_distrusts_only_an_index_that_was_due(records, repairs, data, spawn, monkeypatch):
+    with connect(data) as client:
+        for name in ("main", "other"):
+            client.create_collection(name, configuration=SAVES_OFTEN).add(list("abcdefg"), np.eye(7))
+    with unapplied(data) as client:
+        client.get_collection("main").upsert(list("abcdefg")[:records], -np.eye(7)[:records])
+    # After a power cut, the files of an index can have changed although their times have not.
+    monkeypatch.setattr(Engine, "is_intact", lambda *_: True)
+    spawn(recover_until_killed, data, 1).join(TIMEOUT)
+    with connect(data) as client:
+        assert contents(client)["main"]["a"][0][0] == -1
+        assert store_of(client).filler.totals["repairs"] == repairs
+
+
+def repair_until_killed(data, name, calls):
+    survivors.PAGE_RECORDS = 8
+    client = connect(data)
+    steps = [(Engine, name) for name in ("create", "_send", "discard", "stop", "start")]
+    die_after(calls, *steps, (State, "save"), (State, "announce"), (Cache, "announce"))
+    client.repair(name)
+    client.close()
+
+
+@pytest.mark.parametrize("name", ["main", None])
+def test_killed_at_every_step_of_a_repair(name, data, spawn):
+    source, history = operations(0), []
+    with connect(data) as client:
+        client.create_collection("main", configuration=SAVES_OFTEN)
+    for calls in count(1, 1 if FULL_SIZE else 3):
+        with connect(data) as client:
+            for operation in islice(source, 2 if history else 20):
+                execute(client, operation)
+                history.append(operation)
+            assert contents(client) == predict({}, history)
+        (child := spawn(repair_until_killed, data, name, calls)).join(TIMEOUT)
+        if child.exitcode != -signal.SIGKILL:
+            break
+    assert child.exitcode == 0 and calls > 5 and len(list(data.glob("cache/*/"))) == 1
+
+
+def use_bad_collection(data):
+    with connect(data) as client:
+        client.flush()
+
+
+def test_collection_that_crashes_the_program(data, spawn, run, tmp_path):
+    with unapplied(data) as client:
+        client.create_collection("bad", configuration={"hnsw": {"max_neighbors": 0}}).add(
+            list("abc"), np.eye(3)
+        )
+        client.create_collection("good").add("a", [1])
+    for _ in range(2):
+        (child := spawn(use_bad_collection, data)).join(TIMEOUT)
+        assert child.exitcode == -signal.SIGSEGV
+    for _ in range(2):
+        with connect(data) as client:
+            assert client.get_collection("good").count() == 1
+            with pytest.raises(InternalError, match="'bad' is unavailable: 6 attempts.*Segmentation fault"):
+                client.get_collection("bad").count()
+    assert "bad: failed; 6 attempts" in run("status")
+    assert "'bad' is left out: Chroma crashed" in run("export", tmp_path / "plain", status=3)
+    with connect(data) as client:
+        client.get_collection("bad").delete(["b", "c"])
+    run("repair", "bad")
+    assert refilled(data).keys() == {"bad", "good"}

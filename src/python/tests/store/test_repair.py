@@ -1,0 +1,314 @@
+"""Whatever happens to the cache, reads return what the log has."""
+
+import json
+import os
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from itertools import islice, product
+from shutil import copy2, copyfile, copytree, rmtree
+
+import chromadb
+import numpy as np
+import pytest
+from stratalog.chroma.store import files, filler, survivors, tasks
+from stratalog.chroma.store.cache import Read
+from stratalog.chroma.store.engine import Engine
+from stratalog.chroma.store.replica import Replica
+from stratalog.errors import RetryError
+
+from .conftest import TIMEOUT, connect, persistent, size, slot_of, store_of, wait_until
+from .workload import FULL_SIZE, contents, execute, operations, predict
+
+IDS = list(map(str, range(300)))
+VECTORS = np.random.default_rng(0).random((2, len(IDS), 8)).round(3)
+CONFIGURATION = {"hnsw": {"sync_threshold": 100}}
+FILES = [*files.INDEX_FILES, "chroma.sqlite3", "stratalog.token"]
+DAMAGE = {
+    "zeroed": lambda path, _: path.write_bytes(bytes(path.stat().st_size)),
+    "half zeroed": lambda path, _: path.write_bytes(path.read_bytes()[: half(path)] + bytes(half(path))),
+    "truncated": lambda path, _: os.truncate(path, half(path)),
+    "removed": lambda path, _: path.unlink(),
+    "stale": lambda path, old: copyfile(old, path),
+    "stale with its time": lambda path, old: copy2(old, path),
+}
+
+
+def half(path):
+    return path.stat().st_size // 2
+
+
+def populate(client, data):
+    """Write two versions of a collection, and keep a copy of the cache that has the first."""
+    main = client.create_collection("main", configuration=CONFIGURATION)
+    client.create_collection("good").add("a", [1, 2])
+    main.add(IDS, VECTORS[0], documents=IDS)
+    assert main.count() == len(IDS)
+    client.get_collection("good").count()
+    copytree(data / "cache", data.with_name("old"))
+    main.upsert(IDS, VECTORS[1], [{"k": [1]}] * len(IDS))
+    main.delete(IDS[:5])
+    return contents(client)
+
+
+def damage(data, file, how):
+    (index,) = (path.parent.name for path in data.glob(f"cache/*/{files.LABELS}"))
+    name = f"{index}/{file}" if file in files.INDEX_FILES else file
+    DAMAGE[how](data / "cache" / name, data.with_name("old") / name)
+
+
+def check(client, expected):
+    assert contents(client) == expected
+    found = client.get_collection("main").query(VECTORS[1][5::10], n_results=1)["ids"]
+    assert sum(found, []) == IDS[5::10]
+
+
+def repairs(client):
+    return store_of(client).filler.totals["repairs"]
+
+
+@pytest.fixture
+def paused(monkeypatch):
+    """Return a function that makes the next fill call another one after its first page, without the lock."""
+    monkeypatch.setattr(survivors, "PAGE_RECORDS", 10)
+
+    def install(action):
+        def step(self, key, job):
+            original(self, key, job)
+            if job.replica and job.replica.written and not done.is_set():
+                try:
+                    action()
+                finally:
+                    done.set()
+
+        original, done = filler.Filler._step, threading.Event()
+        monkeypatch.setattr(filler.Filler, "_step", step)
+
+    return install
+
+
+CASES = list(product(FILES, DAMAGE))
+
+
+@pytest.mark.parametrize(("file", "how"), CASES if FULL_SIZE else [*CASES[::7], ("data_level0.bin", "stale")])
+def test_damage_while_stopped(file, how, data):
+    with connect(data) as client:
+        expected = populate(client, data)
+    damage(data, file, how)
+    with connect(data) as client:
+        check(client, expected)
+        assert repairs(client) == (1 if file in files.INDEX_FILES else 2)
+    assert len(list(data.glob("cache/*/"))) == 2
+
+
+@pytest.mark.parametrize(("file", "how"), CASES if FULL_SIZE else [CASES[12], *CASES[30:36]])
+def test_damage_while_running(file, how, data, no_delays):
+    with connect(data) as client:
+        expected = populate(client, data)
+        damage(data, file, how)
+        check(client, expected)
+        client.get_collection("main").upsert(IDS[5:], VECTORS[1][5:])
+        check(client, expected)
+    with connect(data) as client:
+        check(client, expected)
+
+
+def hide(path, change):
+    """Change a file as a failing disk would, without a trace in its size or time."""
+    status = path.stat()
+    path.write_bytes(change(path.read_bytes()))
+    os.utime(path, ns=(status.st_atime_ns, status.st_mtime_ns))
+
+
+@pytest.mark.parametrize("file", ["header.bin", files.LABELS, "data_level0.bin", "chroma.sqlite3"])
+def test_hidden_damage_that_chroma_notices(file, data, no_delays):
+    with connect(data) as client:
+        expected = populate(client, data)
+    path = max(data.glob(f"cache/**/{file}"), key=lambda path: path.with_name(files.LABELS).exists())
+    hide(path, lambda old: old[: len(old) // 4].ljust(len(old), b"\0") if len(old) > 100 else bytes(100))
+    with connect(data) as client:
+        check(client, expected)
+
+
+def test_repair_cures_a_zeroed_vector(data):
+    with connect(data) as client:
+        expected = populate(client, data)
+    vector = np.float32(VECTORS[1][7]).tobytes()
+    hide(
+        max(data.glob("cache/*/data_level0.bin"), key=half),
+        lambda old: old.replace(vector, bytes(len(vector))),
+    )
+    with connect(data) as client:
+        assert contents(client) != expected
+        client.repair("main")
+        check(client, expected)
+
+
+@pytest.mark.parametrize("part", ["cache", "log", "killed log", "version"])
+def test_cache_from_another_time_is_not_used(part, data, monkeypatch):
+    with connect(data) as client:
+        (main := client.create_collection("main")).add("a", [1])
+        older, send = contents(client), Engine._send
+        if part == "killed log":  # The state says that a write is in flight, so SQLite may have changed.
+            main.upsert("a", [1])
+            with monkeypatch.context() as patch:
+                snapshot = store_of(client).log.snapshot
+                patch.setattr(Engine, "_send", lambda *call: (snapshot(data / "../old"), send(*call)))
+                client.flush()
+    if part in ("cache", "log"):
+        copytree(data / part, data / "../old")
+    with connect(data) as client:
+        client.get_collection("main").add("b", [2])
+        newer = contents(client)
+    if part == "version":
+        monkeypatch.setattr(chromadb, "__version__", "1.99.0")
+    else:
+        rmtree(target := data / part.split()[-1])
+        copytree(data / "../old", target)
+    with connect(data) as client:
+        assert contents(client) == (older if "log" in part else newer) and repairs(client) == 1
+
+
+def test_saves_are_predicted_and_restarts_fill_nothing(data, monkeypatch):
+    """If Chroma saved an index unannounced, a power cut could damage it unnoticed."""
+
+    def write(engine, slot, records):
+        new = original(engine, slot, records)
+        saves.append((slot.unsaved + len(records) >= slot.threshold, new.files != slot.files))
+        return new
+
+    original, saves, source = Engine.write, [], operations(3)
+    monkeypatch.setattr(Engine, "write", write)
+    monkeypatch.setattr("stratalog.chroma.store.state.MIN_SNAPSHOT_INTERVAL", 5)
+    for start in range(4):
+        with connect(data) as client:
+            client.get_or_create_collection("main", configuration={"hnsw": {"sync_threshold": 11}})
+            for operation in islice(source, 15):
+                execute(client, operation)
+                client.flush() if start % 2 else contents(client)
+            assert not repairs(client)
+            if start == 1:
+                client.repair("main")
+    assert set(saves) == {(False, False), (True, True)}
+
+
+@pytest.mark.parametrize("is_damaged", [False, True])
+def test_work_continues_during_a_fill(is_damaged, data, paused):
+    def work():
+        for operation in islice(source, 60):
+            if "where" not in operation[2] or not is_damaged:
+                execute(client, operation)
+                history.append(operation)
+        client.get_collection("main").modify("renamed")
+        client.get_collection("renamed").modify("main")
+        assert client.get_collection("good").count() == 1 and client.count_collections() == 2
+
+    source, history = operations(0), []
+    with connect(data) as client:
+        client.create_collection("good").add("a", [1])
+        main = client.create_collection("main", configuration={"hnsw": {"sync_threshold": 5}})
+        work()
+        client.flush()
+        paused(work)
+        if is_damaged:
+            with store_of(client).cache.locked():
+                store_of(client).cache.save({str(main.id): slot_of(client, main).emptied()})
+            wait_until(lambda: repairs(client))
+        else:
+            client.repair("main")
+        assert len(history) > 110 and contents(client)["main"] == predict({}, history)["main"]
+
+
+@pytest.mark.parametrize("event", ["delete", "reconfigure", "close"])
+def test_repair_revives_and_undoes_nothing(event, data, paused):
+    with connect(data) as client, ThreadPoolExecutor(1) as pool:
+        expected, main, store = populate(client, data), client.get_collection("main"), store_of(client)
+        if event == "delete":
+            paused(lambda: client.delete_collection("main"))
+            del expected["main"]
+        elif event == "reconfigure":
+            paused(lambda: main.modify(metadata={"k": 1}, configuration={"hnsw": {"ef_search": 7}}))
+        else:
+            paused(lambda: (pool.submit(client.close), store.cache.stopping.wait(TIMEOUT)))
+        assert bool(store.repair(str(main.id)).exception(TIMEOUT)) == (event != "reconfigure")
+    with connect(data) as client:
+        assert contents(client) == expected and not repairs(client)
+        if event == "reconfigure":
+            model = store_of(client).engine.describe(slot_of(client, main).name)
+            assert (model.metadata, model.configuration_json["hnsw"]["ef_search"]) == ({"k": 1}, 7)
+    assert len(list(data.glob("cache/*/"))) == len(expected)
+
+
+def test_wanted_and_short_fills_go_first(data, paused, run, monkeypatch):
+    def request():
+        results.append(store.repair(str(client.get_collection("small").id)))
+        wait_until(lambda: len(store.filler._jobs) == 2)
+        assert (
+            "Indexing collection 'large': 3% (10 of 300 records)"
+            in json.loads(run("status", "--json"))["tasks"][0]
+        )
+
+    monkeypatch.setattr(tasks, "PUBLISH_SECONDS", 0)
+    order, results, verify = [], [], Replica._verify
+    monkeypatch.setattr(
+        Replica, "_verify", lambda replica: order.append(replica.entry.name) or verify(replica)
+    )
+    with connect(data) as client:
+        store = store_of(client)
+        for name, count in {"large": 300, "medium": 40, "small": 30}.items():
+            client.create_collection(name).add(IDS[:count], VECTORS[0][:count])
+        client.flush()
+        paused(request)
+        client.repair("large")
+        assert order == ["small", "large"] and results[0].result() is None
+        order.clear()
+        paused(lambda: store.read_obstacle(str(client.get_collection("large").id), 0))
+        client.repair()
+        assert order == ["large", "small", "medium"]
+    assert not os.listdir(data / "tasks")
+
+
+def test_fill_checks_for_room_first(data, no_delays, monkeypatch):
+    with connect(data) as client:
+        expected = populate(client, data)
+    with monkeypatch.context() as patch, connect(data, timeout=0.5) as client:
+        patch.setattr(files, "free_bytes", lambda _: files.RESERVE_BYTES + 10_000)
+        before = size(data / "cache")
+        with pytest.raises(RetryError, match="needs about 3. MiB"):
+            client.repair("main")
+        assert size(data / "cache") == before
+        damage(data, "header.bin", "removed")
+        client.get_collection("main").delete("missing")
+        store_of(client).applier.hurry()
+        wait_until(lambda: store_of(client).filler.totals["repair_failures"] == 2)
+        with pytest.raises(RetryError, match="being filled.*free some space"):
+            client.get_collection("main").count()
+        assert store_of(client).filler.totals["repair_failures"] == 2
+        patch.undo()
+        wait_until(lambda: repairs(client))
+        check(client, expected)
+
+
+def test_repairs_give_their_space_back(data, run, tmp_path):
+    with persistent(tmp_path / "chroma") as stock:
+        main = stock.create_collection("main", configuration=CONFIGURATION)
+        main.add(IDS, np.random.default_rng(0).random((len(IDS), 256)), documents=[id * 200 for id in IDS])
+    run("import", tmp_path / "chroma")
+    fresh = size(data / "cache")
+    for _ in range(3):
+        run("repair", "main")
+    assert size(data / "cache") < 1.2 * fresh
+    run("repair", "--all")
+    assert size(data / "cache") == pytest.approx(fresh, rel=0.03)
+
+
+def test_repairs_that_do_not_last_are_stopped(data, no_delays, monkeypatch):
+    monkeypatch.setattr(filler, "MAX_FILLS", 2)
+    with connect(data) as client:
+        (main := client.create_collection("main")).add("a", [1])
+        client.flush()
+
+        def count(id):
+            raise chromadb.errors.InternalError("Error finding id")
+
+        with pytest.raises(chromadb.errors.InternalError, match="damaged 2 times within an hour"):
+            store_of(client).read(str(main.id), Read(count))

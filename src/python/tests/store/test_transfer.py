@@ -1,0 +1,341 @@
+"""The subcommands that import, export and back up a database."""
+
+import importlib
+import json
+import os
+import pickle
+import signal
+import sqlite3
+import sys
+import tarfile
+from contextlib import closing
+from datetime import datetime
+from itertools import count
+from pathlib import Path
+from random import Random
+from shutil import copytree
+from unittest.mock import patch
+
+import chromadb
+import numpy as np
+import pytest
+import stratalog
+from chromadb import Schema, StringInvertedIndexConfig
+from stratalog.chroma.cli import main
+from stratalog.chroma.commands import transfer
+from stratalog.chroma.store import directory
+from stratalog.chroma.store.engine import Engine
+from stratalog.chroma.store.replica import Replica
+from stratalog.chroma.store.state import State
+from stratalog.chroma.store.streams import Stream
+from stratalog.errors import ConflictError
+
+from ..test_secrets import POSTGRES
+from .conftest import TIMEOUT, connect, persistent, refilled, store_of
+from .test_crashes import die_after
+from .test_differential import Lengths
+from .test_history import ordered, random_call
+from .test_repair import DAMAGE, IDS, VECTORS
+from .workload import FULL_SIZE, contents
+
+
+@pytest.fixture
+def original(tmp_path):
+    return tmp_path / "original"
+
+
+def files_in(path):
+    return {file: (file.stat().st_mtime_ns, file.is_file() and file.read_bytes()) for file in path.rglob("*")}
+
+
+def everything(client):
+    """Describe all databases of two tenants, with their IDs."""
+    found = {"empty": client._admin_client.get_tenant("unused")["name"]}
+    for tenant in ("default_tenant", "acme"):
+        for database in client._admin_client.list_databases(tenant=tenant):
+            client.set_tenant(tenant, database["name"])
+            models = sorted((c.get_model().model_dump() for c in client.list_collections()), key=str)
+            found[database["id"]] = database, models, contents(client)
+    return found
+
+
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+def test_round_trip(original, data, run, exported):
+    with persistent(original) as stock:
+        for tenant in ("acme", "unused"):
+            stock._admin_client.create_tenant(tenant)
+        for name in ("full", "empty"):
+            stock._admin_client.create_database(name, "acme")
+        stock.create_collection("legacy", metadata={"hnsw:space": "cosine", "hnsw:M": 20}).add("a", [3, 4])
+        stock.create_collection("schema", schema=Schema().delete_index(StringInvertedIndexConfig(), "k"))
+        stock.create_collection("defaults")
+        stock.create_collection("default-schema", schema=Schema())
+        stock.create_collection("no-function", embedding_function=None)
+        stock.create_collection("own-function", embedding_function=Lengths())
+        stock.create_collection("spann", configuration={"spann": {"space": "cosine"}}).add("a", [3, 4])
+        stock.create_collection("ignored").modify(metadata={"hnsw:M": "many", "hnsw:search_ef": 5})
+        stock.set_tenant("acme", "full")
+        both = {"metadata": {"hnsw:space": "cosine"}, "configuration": {"hnsw": {"space": "l2"}}}
+        stock.create_collection("both", **both).add("a", [3, 4], {"k": 0.5, "list": [True]}, "text", uris="u")
+        collection = stock.create_collection("before", configuration={"hnsw": {"space": "ip"}})
+        collection.modify("after", {"owner": "me"}, {"hnsw": {"ef_search": 7}})
+        collection.modify(configuration={"hnsw": {"batch_size": 9}})  # Only the schema shows this.
+        expected = everything(stock)
+        assert f"process {os.getpid()} is using" in run("import", original, status=1)
+    before = files_in(source := copytree(original, original.with_name("source")))
+    assert "3 record(s) in 10 collection(s)" in run("import", source)
+    assert files_in(source) == before and "not empty" in run("import", source, status=1)
+    with connect(data) as client:
+        assert everything(client) == expected and not store_of(client).filler.totals["repairs"]
+
+    def use(stock):
+        found = everything(stock)
+        stock.set_tenant("acme", "full")
+        (both := stock.get_collection("both")).add("b", [1, 1])
+        assert both.query([3, 4])["ids"] == [["a", "b"]]
+        return found
+
+    assert exported(observe=use) == expected
+
+
+@pytest.mark.parametrize("seed", range(20 if FULL_SIZE else 2))
+def test_import_reads_what_chroma_does(seed, original, data, run):
+    random = Random(seed)
+    with persistent(original) as stock:
+        for space in ("l2", "cosine", "ip"):
+            configuration = {
+                "hnsw": {"space": space, "sync_threshold": random.randint(2, 40), "max_neighbors": 7}
+            }
+            collection = stock.create_collection(f"{space}-space", configuration=configuration)
+            for method, arguments in (random_call(random) for _ in range(30)):
+                collection.count()  # See `test_differential`.
+                getattr(collection, method)(**arguments)
+        expected = ordered(stock)
+    run("import", copytree(original, original.with_name("source")))
+    with connect(data) as client:
+        assert ordered(client) == expected
+
+
+RESCUES = {
+    ("link_lists.bin", "zeroed"): range(1),
+    ("header.bin", "removed"): range(1),
+    ("length.bin", "truncated"): range(1),
+    ("data_level0.bin", "truncated"): range(135, 146),
+    ("data_level0.bin", "half zeroed"): range(135, 146),
+    ("index_metadata.pickle", "half zeroed"): range(40),
+    ("index_metadata.pickle", "removed"): range(279, 280),
+}
+"""How many of 300 records are lost."""
+
+
+@pytest.mark.parametrize(("file", "how"), RESCUES)
+def test_import_rescues_a_damaged_collection(file, how, original, data, run):
+    with persistent(original) as stock:
+        bad = stock.create_collection("bad", configuration={"hnsw": {"sync_threshold": 100}})
+        bad.count()
+        bad.add(IDS[:280], VECTORS[0][:280], documents=IDS[:280])
+        bad.add(IDS[279:], VECTORS[1][279:], documents=IDS[279:])  # The first of these is ignored.
+        bad.update(IDS[0], VECTORS[1][0])
+        expected = contents(stock)["bad"]
+    DAMAGE[how](next((source := copytree(original, original.with_name("source"))).glob(f"*/{file}")), None)
+    is_complete = RESCUES[file, how] == range(1)
+    status = main(["import", str(source), "--path", str(data)])
+    with connect(data) as client:
+        found = contents(client)["bad"]
+    missing = {
+        (letter := json.loads(line)["record"])["id"]: letter for line in run("dead-letters").splitlines()
+    }
+    assert (
+        status == (3 if missing else 0)
+        and len(missing) in RESCUES[file, how]
+        and not (is_complete and missing)
+    )
+    assert found == {id: record for id, record in expected.items() if id not in missing}
+    assert all(record["document"] == id for id, record in missing.items())
+
+
+@pytest.mark.parametrize("has_header", [False, True])
+def test_import_ignores_the_unused_part_of_an_index(has_header, original, data, run):
+    with persistent(original) as stock:
+        stock.create_collection("main", configuration={"hnsw": {"sync_threshold": 2}}).add(
+            list("abc"), np.eye(3)
+        )
+        expected = contents(stock)
+    (path,) = (source := copytree(original, original.with_name("source"))).glob("*/data_level0.bin")
+    # Chroma fills that part with whatever was in its memory.
+    path.write_bytes(path.read_bytes()[: 3 * 152] + (bytes(144) + (1).to_bytes(8, "little")) * 97)
+    if not has_header:
+        path.with_name("header.bin").unlink()
+    run("import", source)
+    assert refilled(data) == expected
+
+
+def test_import_executes_no_pickle_and_says_what_is_missing(original, run, tmp_path):
+    class Hostile:
+        def __reduce__(self):
+            return os.mkdir, (str(tmp_path / "executed"),)
+
+    with persistent(original) as stock:
+        stock.create_collection("bad", configuration={"hnsw": {"sync_threshold": 2}}).add(
+            list("abc"), np.eye(3)
+        )
+    source = copytree(original, tmp_path / "source")
+    next(source.glob("*/*.pickle")).write_bytes(pickle.dumps(Hostile()))
+    assert "'bad' lacks 3 of 3 records, such as 'a', 'b', 'c'" in run("import", source, status=3)
+    assert not (tmp_path / "executed").exists()
+
+
+def test_import_refuses_other_directories(original, data, run, tmp_path):
+    assert "not a directory of stock Chroma" in run("import", tmp_path, status=1)
+    persistent(original).close()
+    source = copytree(original, tmp_path / "source")
+    assert "inside" in run("import", source, path=source / "data", status=1)
+    with closing(sqlite3.connect(source / "chroma.sqlite3")) as database:
+        database.execute("create table stratalog_has_the_log (a)")
+    assert "belongs to the plug-in" in run("import", source, status=1)
+    (source / "chroma.sqlite3").write_bytes(b"\1" * 4096)
+    assert "Chroma cannot read" in run("import", source, status=1) and not os.listdir(data)
+
+
+def distances(client):
+    found = {c.name: c.query([1, 0], include=["distances"]) for c in client.list_collections()}
+    return {
+        name: (result["ids"], np.round(result["distances"], 4).tolist()) for name, result in found.items()
+    }
+
+
+def test_legacy_collections_keep_their_behavior(original, data, run, exported):
+    with tarfile.open(Path(__file__).parent / "data/chroma-0.6.3.tar.xz") as archive:
+        archive.extractall(original, filter="data")  # `data/chroma_0_6_3.py` created this.
+    run("import", original)
+    with persistent(original) as legacy, connect(data) as client:
+        assert contents(client) == contents(legacy)
+        for each in (legacy, client):
+            for name in ("empty", "empty-modified"):
+                each.get_collection(name).add("a", [10, 0])
+            each.get_collection("saved").modify(metadata={"owner": "you"})
+        assert (found := distances(client)) == distances(legacy) == exported(observe=distances)
+        cosine = dict.fromkeys(["cosine", "modified", "saved", "empty", "empty-modified"], 0)
+        assert {name: found[name][1][0][0] for name in found} == {"inner": -9, "plain": 0.8, **cosine}
+        assert (inner := client.get_collection("inner")).metadata == legacy.get_collection("inner").metadata
+        assert inner.configuration_json["hnsw"] == {
+            "space": "ip",
+            "ef_construction": 50,
+            "ef_search": 30,
+            "max_neighbors": 20,
+            "resize_factor": 1.5,
+            "sync_threshold": 3,
+        }
+
+
+def test_export_until_a_point(data, exported, run, tmp_path):
+    with connect(data) as client:
+        collection = client.create_collection("before")
+        collection.add(["a", "b"], [[1], [2]])
+        collection.modify("after")
+        points, expected = [client.flush(), datetime.now().isoformat()], contents(client)
+        run("backup", tmp_path / "backup")
+        client.delete_collection("after")
+        client.create_collection("after").add("c", [1, 2])
+        lost = client.flush()
+    assert [exported("--until", point) for point in points] == [expected] * 2
+    assert "up to" in run("export", tmp_path / "new", "--until", 2**62, status=1)
+    with connect(tmp_path / "backup") as client:
+        client.create_collection("diverged")
+    assert "not in the history" in run(
+        "export", tmp_path / "new", "--until", lost, path=tmp_path / "backup", status=1
+    )
+
+
+def test_backup_shares_no_files(data, run, tmp_path, monkeypatch):
+    monkeypatch.setattr(directory, "LIMITS", {"segment_bytes": 1 << 20})
+    with connect(data) as client:
+        collection = client.create_collection("main")
+        for id in "abcdefgh":
+            collection.add(id, [1], {"text": id * 400_000})
+        expected = contents(client)
+    run("backup", backup := tmp_path / "backup")
+    assert len(list(backup.glob("log/*.segment"))) > 2 and {
+        f.stat().st_nlink for f in backup.glob("log/*")
+    } == {1}
+    for target in (backup, data / "log/inner"):
+        assert "use a new directory" in run("backup", target, status=1)
+    before = files_in(backup)
+    assert "Owner:        none" in run("status", path=backup) and files_in(backup) == before
+    assert refilled(copytree(backup, tmp_path / "restored")) == expected
+
+
+def run_until_killed(calls, arguments):
+    writes = (Stream, "append"), (State, "save"), (Engine, "_send"), (stratalog.Ingest, "snapshot")
+    die_after(calls, *writes, (transfer, "copy_file"), (Path, "rename"), (directory.Directory, "guard"))
+    sys.exit(main(list(map(str, arguments))))
+
+
+@pytest.mark.parametrize("command", ["import", "export", "backup"])
+def test_killed_command_can_be_repeated(command, original, data, run, spawn, tmp_path):
+    with persistent(original) as stock:
+        stock.create_collection("main", configuration={"hnsw": {"sync_threshold": 2}}).add(
+            list("abc"), np.eye(3)
+        )
+        expected = contents(stock)
+    source, target = copytree(original, tmp_path / "source"), tmp_path / "target"
+    arguments = [command, source, "--path", target]
+    if command != "import":
+        run("import", source)
+        arguments = [command, target, "--path", data]
+    for calls in count(1, 1 if FULL_SIZE else 4):
+        (child := spawn(run_until_killed, calls, arguments)).join(TIMEOUT)
+        if child.exitcode != -signal.SIGKILL:
+            break
+        with pytest.raises(ConflictError, match="has not finished"):
+            connect(target)
+    assert child.exitcode == 0 and calls > 1
+    with (persistent if command == "export" else connect)(target) as client:
+        assert contents(client) == expected
+
+
+def test_interrupted_export_leaves_an_empty_directory(data, run, tmp_path):
+    with connect(data) as client:
+        client.create_collection("main").add("a", [1])
+    with patch.object(Replica, "_add", side_effect=KeyboardInterrupt):
+        assert "interrupted" in run("export", tmp_path / "new", status=130)
+    assert not os.listdir(tmp_path / "new")
+
+
+@pytest.mark.parametrize("address", ["http://127.0.0.1:1", *POSTGRES])
+def test_address_is_refused_as_a_directory(address, run, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    for command in (
+        ["serve"],
+        ["import", "old"],
+        ["export", "new"],
+        ["repair", "a"],
+        ["status"],
+        ["dead-letters"],
+    ):
+        error = run(*command, path=address, status=1)
+        assert "expected a local directory" in error and "hunter2" not in error
+    assert not os.listdir(tmp_path)
+
+
+def test_usage(run, tmp_path, capsys):
+    for arguments, text in [
+        (["--version"], f"stratalog-chroma {stratalog.__version__} (Chroma {chromadb.__version__})"),
+        (["serve", "--path", str(tmp_path), "--upstream=hunter2"], "argument --upstream; see --help"),
+    ]:
+        with pytest.raises(SystemExit):
+            main(arguments)
+        assert text in "".join(capsys.readouterr())
+    assert "no database" in run("status", status=1) and "--all" in run("repair", status=1)
+    assert not os.listdir(tmp_path)
+
+
+def test_missing_extra_is_named(run, monkeypatch):
+    monkeypatch.setitem(sys.modules, "uvicorn", None)
+    assert "[chroma] extra" in run("serve", status=1)
+    monkeypatch.setitem(sys.modules, "hnswlib", None)
+    with pytest.raises(ModuleNotFoundError, match=r"\[chroma-plugin\] extra"):
+        stratalog.chroma.settings()
+    monkeypatch.setitem(sys.modules, "chromadb", None)
+    with pytest.raises(ModuleNotFoundError, match=r"\[chroma\] extra"):
+        importlib.reload(stratalog.chroma)
