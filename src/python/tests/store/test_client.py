@@ -151,6 +151,7 @@ def test_directories_of_others_are_refused(stock, data, tmp_path):
     connect(data).close()
     with pytest.raises(ChromaError):
         persistent(data)
+    del chromadb.api.client.Client._identifier_to_system[str(data)]  # Chroma keeps the failed instance.
 
 
 @pytest.mark.parametrize("lost", ["log", "log/*"])
@@ -316,17 +317,16 @@ def test_forked_child_does_not_release_what_it_inherited(tmp_path, spawn):
 
 
 def test_lock_is_granted_in_order():
-    def take(number):
-        with lock.held():
+    def take(number, deadline=float("inf")):
+        with lock.held(deadline):
             order.append(number)
 
     lock, order = FairLock(), []
-    with ThreadPoolExecutor(3) as pool:
+    with ThreadPoolExecutor(4) as pool:
         with lock.held():
             for number in range(3):
                 pool.submit(take, number)
                 wait_until(lambda: len(lock._queue) == number + 2)
-            with pytest.raises(RetryError), lock.held(deadline=0):
-                pass
+            assert isinstance(pool.submit(take, 9, deadline=0).exception(), RetryError)
         take(3)
     assert order == [0, 1, 2, 3]

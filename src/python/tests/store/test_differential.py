@@ -68,7 +68,7 @@ def outcome(function, *arguments):
         # Chroma panics if the configuration of a deleted collection is modified.
         if type(error).__name__ != "PanicException":
             raise
-        return type(error)
+        return chromadb.errors.NotFoundError
 
 
 def descriptions(client):

@@ -358,7 +358,7 @@ class Api:
     # Operations.
 
     async def _repair(self, call: Call) -> Reply:
-        """``POST`` starts to repair a collection or, without one, the whole cache. ``GET`` tells how far that is."""
+        """``POST`` starts to repair a collection or the whole cache, and ``GET`` tells how far that is."""
         query = dict(parse_qsl(call.query))
         scope = Scope(query.get("tenant", DEFAULT_TENANT), query.get("database", DEFAULT_DATABASE))
         key = self._catalog.key(scope, query["collection"]) if "collection" in query else None

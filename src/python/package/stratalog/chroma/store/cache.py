@@ -19,7 +19,16 @@ import chromadb
 from ...errors import ClosedError, Error, RetryError
 from . import files
 from .catalog import Catalog
-from .engine import DamageError, Engine, Fault, convert_panics, is_rejection, lacks_records, unused_name
+from .engine import (
+    DamageError,
+    Engine,
+    Fault,
+    convert_panics,
+    is_rejection,
+    lacks_records,
+    unused_name,
+    was_not_sent,
+)
 from .files import Stamp
 from .locks import FairLock
 from .state import Seal, Slot, State
@@ -190,24 +199,26 @@ class Cache:
         with self.locked(deadline):
             if not (slot := self.slot(key)).id or slot.error or self.is_waiting(key):
                 raise Interrupted
-            if slot.id not in self._loaded:
+            if is_first := slot.id not in self._loaded:
                 self.announce({key: 1})
                 try:
                     slot = self.engine.load(slot)
                 except Exception as error:
                     self.blame(key, error)
                     raise Interrupted from error
-                # Loading is no success for a collection whose writes fail.
-                self.save({key: self.succeeded(key, slot) if is_applied else slot})
-                self._loaded[slot.id] = object()
             try:
                 with convert_panics():
-                    return read.function(slot.id)
+                    result = read.function(slot.id)
             except Exception as error:
-                if is_rejection(error):
-                    raise
-                self._examine(key, read, error)
+                self.save({key: slot})
+                if not is_rejection(error):
+                    self._examine(key, read, error)
                 raise
+            if is_first:
+                # A read is no success for a collection whose writes fail.
+                self.save({key: self.succeeded(key, slot) if is_applied else slot})
+                self._loaded[slot.id] = object()
+            return result
 
     def blame(self, key: str, error: Exception, is_certain: bool = False) -> None:
         """End a failed attempt, and decide whether to repeat it, fill the collection again, or give up."""
@@ -247,6 +258,9 @@ class Cache:
             return Fault(str(error), True)
         if not (fault := engine.crash(error)):
             if engine.is_starved(error):
+                if engine.remote and self._was_healthy and engine.lacks_descriptors():
+                    self._was_healthy = False
+                    self._start()  # Chroma never closes the files of a deleted collection.
                 return None
             if isinstance(error, Error | sqlite3.Error):
                 return Fault(f"its history could not be read ({error})", False)
@@ -261,6 +275,8 @@ class Cache:
                 self._was_healthy = True
         elif not engine.is_running():
             self._start()
+        if was_not_sent(error):
+            return None
         if not lacks_records(error) and engine.lacks_memory(slot):
             return Fault(f"{fault.reason}, and the index exceeds the free memory", False)
         return fault
@@ -318,7 +334,7 @@ class Cache:
         if ids or not (lacks_records(error) or MALFORMED in str(error)):
             if self.engine.crash(error):
                 self._start()
-            if not (slot := self.slot(key)).id:
+            if not (slot := self.slot(key)).id or was_not_sent(error):
                 raise Interrupted from error
             try:
                 if ids:
@@ -327,7 +343,7 @@ class Cache:
             except Exception as failure:
                 error = failure
         self.revoke(key)
-        self.blame(key, error, is_certain=True)
+        self.blame(key, error, is_certain=bool(self.engine.crash(error)) or self.engine.is_healthy())
         raise Interrupted from error
 
     def _start(self, is_first: bool = False, check: bool = False) -> None:

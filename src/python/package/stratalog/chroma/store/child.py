@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 import math
 import os
-import re
 import signal
 import socket
 import subprocess
@@ -22,7 +21,7 @@ import httpx
 from chromadb.config import Settings
 
 from ...errors import RetryError
-from .engine import Engine, Fault
+from .engine import Engine, Fault, status_number
 from .files import SQLITE, longest_queue
 from .locks import POLL_SECONDS
 
@@ -51,14 +50,6 @@ if sys.platform == "linux":
 if os.getppid() == int(sys.argv[1]):
     chromadb_rust_bindings.cli(["chroma", "run", sys.argv[2]])
 """
-
-
-def _number(path: str, label: str = "") -> float:
-    """Return the number after ``label`` in one of Linux's status files, or infinity."""
-    with suppress(OSError):
-        if match := re.search(rf"^{label}\s*(\d+)", Path(path).read_text(), re.MULTILINE):
-            return int(match[1])
-    return math.inf
 
 
 def _relay(lines: Iterable[bytes]) -> None:
@@ -100,7 +91,8 @@ class Child(Engine):
         self._command = [sys.executable, "-P", "-c", PROGRAM, str(os.getpid()), str(config or os.devnull)]
         self._lock = lock
         self._timeout = timeout
-        self._pid = 0
+        self._process: subprocess.Popen[bytes] | None = None
+        """Chroma, until it is being stopped."""
         self._stopping = threading.Event()
         self._ending: Future[Fault] = Future()
         self._ending.set_result(Fault("Chroma has not started", False))
@@ -132,7 +124,7 @@ class Child(Engine):
         super().stop()
 
     def is_running(self) -> bool:
-        return super().is_running() and not self._ending.done()
+        return super().is_running() and (process := self._process) is not None and process.poll() is None
 
     def crash(self, error: BaseException) -> Fault | None:
         if not isinstance(error, httpx.TransportError):
@@ -148,9 +140,9 @@ class Child(Engine):
     def free_memory(self) -> float:
         status, limits = f"/proc/{self._pid}/status", f"/proc/{self._pid}/limits"
         budgets = [
-            (1024 * _number("/proc/meminfo", "MemAvailable:"), 0.0),
-            (_number("/sys/fs/cgroup/memory.max"), _number("/sys/fs/cgroup/memory.stat", "anon")),
-            (_number(limits, "Max address space"), 1024 * _number(status, "VmSize:")),
+            (1024 * status_number("/proc/meminfo", "MemAvailable:"), 0.0),
+            (status_number("/sys/fs/cgroup/memory.max"), status_number("/sys/fs/cgroup/memory.stat", "anon")),
+            (status_number(limits, "Max address space"), 1024 * status_number(status, "VmSize:")),
         ]
         return min(limit - used for limit, used in budgets if math.isfinite(used))
 
@@ -187,12 +179,12 @@ class Child(Engine):
             pass_fds=[self._lock],
             start_new_session=True,
         ) as process:
-            self._pid = process.pid
+            self._pid, self._process = process.pid, process
             (relay := threading.Thread(target=_relay, args=[process.stderr], daemon=True)).start()
             try:
                 self._watch(process)
             finally:
-                status = process.poll()
+                self._process, status = None, process.poll()
                 process.terminate()
                 with suppress(subprocess.TimeoutExpired):
                     process.wait(self._timeout if self._stopping.is_set() else HEARTBEAT_SECONDS)

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import errno
 import json
 import math
+import os
+import re
 import sqlite3
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
@@ -11,6 +14,7 @@ from pathlib import Path
 from typing import Any, NamedTuple, cast
 from uuid import UUID, uuid4
 
+import httpx
 import numpy as np
 from chromadb import errors
 from chromadb.api import ServerAPI
@@ -28,6 +32,7 @@ from .survivors import Write
 
 DATABASE = "cache"
 SAMPLES = 8
+SPARE_DESCRIPTORS = 16
 
 
 class Fault(NamedTuple):
@@ -84,6 +89,19 @@ def lacks_records(error: BaseException) -> bool:
     return isinstance(error, errors.NotFoundError) or any(symptom in str(error) for symptom in symptoms)
 
 
+def was_not_sent(error: BaseException) -> bool:
+    """Return whether Chroma had ended before the request, which therefore is not the cause."""
+    return isinstance(error, httpx.ConnectError)
+
+
+def status_number(path: str, label: str = "") -> float:
+    """Return the number after ``label`` in one of Linux's status files, or infinity."""
+    with suppress(OSError):
+        if match := re.search(rf"^{label}\s*(\d+)", Path(path).read_text(), re.MULTILINE):
+            return int(match[1])
+    return math.inf
+
+
 @contextmanager
 def convert_panics() -> Iterator[None]:
     """Turn a panic of an embedded Chroma, which is not an ``Exception``, into its ``InternalError``."""
@@ -109,6 +127,7 @@ class Engine:
         self.server: ServerAPI
         self.on_exit: Callable[[], object] = lambda: None
         self._settings = settings
+        self._pid = os.getpid()
         self._system: System | None = None
         self._counted: set[str] = set()
 
@@ -240,7 +259,15 @@ class Engine:
         symptoms = ("disk is full", "no space left", "disk quota", "too many open files", "pool timed out")
         if isinstance(error, RetryError) or any(symptom in str(error).lower() for symptom in symptoms):
             return True
-        return files.free_bytes(self.directory) < files.RESERVE_BYTES
+        return files.free_bytes(self.directory) < files.RESERVE_BYTES or self.lacks_descriptors()
+
+    def lacks_descriptors(self) -> bool:
+        """Return whether Chroma can hardly open another file, which it reports like damage."""
+        try:
+            used = len(os.listdir(f"/proc/{self._pid}/fd"))
+        except OSError as error:
+            return error.errno == errno.EMFILE
+        return used + SPARE_DESCRIPTORS > status_number(f"/proc/{self._pid}/limits", "Max open files")
 
     def lacks_memory(self, slot: Slot) -> bool:
         """Return whether a collection's saved vectors exceed the memory that is left."""

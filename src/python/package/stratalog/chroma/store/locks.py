@@ -20,7 +20,7 @@ def seconds_until(deadline: float) -> float:
 
 
 class FairLock:
-    """A reentrant mutex that is granted in the order of the requests, so that a loop cannot starve other threads."""
+    """A reentrant mutex that is granted in the order of the requests, so that a loop starves no one."""
 
     def __init__(self) -> None:
         self._changed = threading.Condition()
