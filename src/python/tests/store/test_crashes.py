@@ -13,7 +13,7 @@ from stratalog.chroma.store.cache import Cache
 from stratalog.chroma.store.engine import Engine
 from stratalog.chroma.store.state import State
 
-from .conftest import PROCESSES, TIMEOUT, connect, die, refilled, store_of, unapplied, wait_until
+from .conftest import PROCESSES, TIMEOUT, connect, die, persistent, refilled, store_of, unapplied, wait_until
 from .workload import FULL_SIZE, contents, execute, operations, predict
 
 SAVES_OFTEN = {"hnsw": {"sync_threshold": 7}}
@@ -145,7 +145,9 @@ def test_collection_that_crashes_the_program(data, spawn, run, tmp_path):
             with pytest.raises(InternalError, match="'bad' is unavailable: 6 attempts.*Segmentation fault"):
                 client.get_collection("bad").count()
     assert "bad: failed; 6 attempts" in run("status")
-    assert "'bad' is left out: Chroma crashed" in run("export", tmp_path / "plain", status=3)
+    assert "'bad' has default index settings" in run("export", tmp_path / "plain", status=3)
+    with persistent(tmp_path / "plain") as stock:
+        assert stock.get_collection("bad").count() == 3
     with connect(data) as client:
         client.get_collection("bad").delete(["b", "c"])
     run("repair", "bad")

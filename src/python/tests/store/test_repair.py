@@ -2,6 +2,9 @@
 
 import json
 import os
+import resource
+import subprocess
+import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from itertools import islice, product
@@ -275,6 +278,9 @@ def test_fill_checks_for_room_first(data, no_delays, monkeypatch):
         before = size(data / "cache")
         with pytest.raises(RetryError, match="needs about 3. MiB"):
             client.repair("main")
+        with monkeypatch.context() as full, pytest.raises(RetryError, match="needs about"):
+            full.setattr(files, "free_bytes", lambda _: files.RESERVE_BYTES // 2)
+            client.repair()
         assert size(data / "cache") == before
         damage(data, "header.bin", "removed")
         client.get_collection("main").delete("missing")
@@ -286,6 +292,54 @@ def test_fill_checks_for_room_first(data, no_delays, monkeypatch):
         patch.undo()
         wait_until(lambda: repairs(client))
         check(client, expected)
+
+
+def use_many_collections(data):
+    resource.setrlimit(resource.RLIMIT_NOFILE, (160, 160))
+    with connect(data) as client:
+        collections = [client.create_collection(f"name-{n}", configuration=CONFIGURATION) for n in range(45)]
+        for collection in collections:
+            collection.add(IDS[:100], VECTORS[0][:100])
+            assert collection.count() == 100
+            collection.upsert(IDS[0], VECTORS[1][0])
+            assert collection.count() == 100
+        for collection in collections:
+            assert np.allclose(collection.get(IDS[0], include=["embeddings"])["embeddings"], VECTORS[1][0])
+        assert not repairs(client)
+
+
+def test_more_collections_than_descriptors(data, spawn):
+    """Chroma would evict indexes, and reload them without the writes since their last save."""
+    (child := spawn(use_many_collections, data)).join(TIMEOUT)
+    assert child.exitcode == 0
+
+
+def test_sqlite_is_watched_without_writes(data):
+    with connect(data) as client:
+        (main := client.create_collection("main")).add("a", [1], documents=(text := "x" * 20_000))
+        assert main.get()["documents"] == [text]
+        copy = f"import pathlib; p = pathlib.Path({str(data / 'cache/chroma.sqlite3')!r}); "
+        subprocess.run([sys.executable, "-c", copy + "p.write_bytes(p.read_bytes().replace(b'xx', b'yy'))"])
+        assert main.get()["documents"] == [text] and repairs(client) == 1
+
+
+def test_every_accepted_description_can_be_filled(data, run, tmp_path):
+    with connect(data) as client:
+        (main := client.create_collection("main", metadata={"k": float("inf"), "l": 1})).add("a", [1])
+        for name in ("sync_threshold", "batch_size"):
+            with pytest.raises(chromadb.errors.InvalidArgumentError):
+                main.modify(configuration={"hnsw": {name: 1}})
+        assert main.count() == 1 and not repairs(client)
+    run("repair", "--all")
+    with persistent(tmp_path / "chroma") as stock:
+        stock.create_collection("main").modify(configuration={"hnsw": {"sync_threshold": 1, "batch_size": 1}})
+    run("import", copytree(tmp_path / "chroma", tmp_path / "source"), path=tmp_path / "imported")
+
+
+def test_repair_by_another_user_is_refused(data, run, monkeypatch):
+    connect(data).close()
+    monkeypatch.setattr(os, "geteuid", lambda: 12345)
+    assert "as the user who owns" in run("repair", "--all", status=1)
 
 
 def test_repairs_give_their_space_back(data, run, tmp_path):

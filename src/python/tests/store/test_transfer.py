@@ -239,6 +239,8 @@ def test_export_until_a_point(data, exported, run, tmp_path):
         client.create_collection("after").add("c", [1, 2])
         lost = client.flush()
     assert [exported("--until", point) for point in points] == [expected] * 2
+    for point in ("2020-01-31", "0001-01-01"):
+        assert "did not exist" in run("export", tmp_path / "new", "--until", point, status=1)
     assert "up to" in run("export", tmp_path / "new", "--until", 2**62, status=1)
     with connect(tmp_path / "backup") as client:
         client.create_collection("diverged")

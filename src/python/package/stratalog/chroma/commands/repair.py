@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import os
 import sys
 import time
 from contextlib import closing
@@ -34,6 +35,10 @@ def repair(arguments: argparse.Namespace) -> None:
 
 
 def _repair_here(directory: Directory, arguments: argparse.Namespace) -> None:
+    if directory.log.stat().st_uid != os.geteuid():
+        raise InvalidArgumentError(
+            f"run this as the user who owns {directory.log}, and will use the new files"
+        )
     try:
         with directory.locked(ORPHAN_SECONDS) as lock:
             directory.announce()

@@ -138,13 +138,14 @@ class Source(ExitStack):
 
     def _effective(self, key: str, entry: Entry) -> Entry:
         """Return an entry with the settings that its index really uses."""
-        if not DEFAULT_INDEX.items() <= entry.index_settings().items():
-            return entry
-        query = "select key, coalesce(str_value, int_value, float_value) from segment_metadata where segment_id = ?"
-        rows = self._sql.execute(query, [self._segment(key, "VECTOR")])
-        return entry.with_index_settings(
-            {LEGACY_SETTINGS[k]: value for k, value in rows if k in LEGACY_SETTINGS}
-        )
+        settings = entry.index_settings()
+        if DEFAULT_INDEX.items() <= settings.items():
+            query = "select key, coalesce(str_value, int_value, float_value) from segment_metadata"
+            rows = self._sql.execute(f"{query} where segment_id = ?", [self._segment(key, "VECTOR")])
+            settings |= {LEGACY_SETTINGS[name]: value for name, value in rows if name in LEGACY_SETTINGS}
+        # Chroma lets these be changed to 1, but creates no such collection.
+        settings |= {name: 2 for name in ("sync_threshold", "batch_size") if settings.get(name) in (0, 1)}
+        return entry if settings == entry.index_settings() else entry.with_index_settings(settings)
 
     def _segment(self, key: str, scope: str) -> str:
         query = "select id from segments where collection = ? and scope = ?"

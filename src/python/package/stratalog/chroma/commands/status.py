@@ -11,6 +11,7 @@ from ...ingest import Ingest
 from ..store.catalog import Catalog, Entry
 from ..store.dead_letters import DeadLetters
 from ..store.directory import UNFINISHED, Directory
+from ..store.files import free_bytes
 from ..store.history import History, earliest_point
 from ..store.state import Slot, State
 from ..store.tasks import running_tasks
@@ -27,14 +28,14 @@ def status(arguments: argparse.Namespace) -> None:
             _describe(log, key, entry, slots.get(key, Slot())) for key, entry in catalog.entries.items()
         ]
         start, letters, newest = earliest_point(log, catalog), len(DeadLetters(log)), log.newest_seq_id
-    owner, usage = directory.owner(), directory.disk_usage()
+    owner, usage = directory.owner(), directory.disk_usage() | {"free": free_bytes(directory.path)}
     if arguments.json:
         history = {"window_seconds": catalog.window, "earliest_seq_id": start.seq_id, "newest_seq_id": newest}
         report = {"owner": owner, "bytes": usage, "history": history, "dead_letters": letters, "tasks": tasks}
         return print(json.dumps(report | {"collections": collections}, indent=2))
     address = f", at {owner['url']}" if owner and owner["url"] else ""
     print(f"Owner:        process {owner['pid'] or 'unknown'}{address}" if owner else "Owner:        none")
-    print(f"Disk:         log {usage['log'] / 2**20:.1f} MiB, cache {usage['cache'] / 2**20:.1f} MiB")
+    print("Disk:        ", ", ".join(f"{name} {size / 2**20:.1f} MiB" for name, size in usage.items()))
     print(
         f"History:      {timedelta(seconds=catalog.window)}, from {start if start.seq_id else 'the beginning'}"
     )

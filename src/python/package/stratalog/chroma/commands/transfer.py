@@ -14,7 +14,7 @@ from pathlib import Path
 
 from chromadb.errors import InternalError
 
-from ...errors import ConflictError, InvalidArgumentError, PurgedError
+from ...errors import ConflictError, DivergedError, InvalidArgumentError, PurgedError
 from ...ingest import Ingest
 from ..store import files
 from ..store.catalog import Catalog, Change, Entry, Point
@@ -29,7 +29,7 @@ from ..store.state import Slot, State
 from ..store.store import Store
 from ..store.tasks import Task
 from .copying import copy_file
-from .source import Source
+from .source import DEFAULT_INDEX, Source
 
 logger = logging.getLogger("stratalog")
 
@@ -143,22 +143,29 @@ def _export_collection(
 ) -> bool:
     """Write a replica, which is ``share`` of the overall work, and return whether it is usable."""
     before, label = overall.done, replica.entry.label
-    try:
-        for _ in replica.write():
-            overall.reach(before + share * replica.written // max(replica.count, 1))
-    except Exception as error:
-        if chroma.is_starved(error):
-            raise
-        fault = chroma.crash(error)
-        problems.append(f"{label} is left out: {fault.reason if fault else error}")
-        chroma.stop()
-        chroma.start()
-        chroma.discard(replica.name)
-        return False
-    finally:
-        overall.reach(before + share)
-    problems += [f"{label} lacks a write to {write.id!r}: {error}" for write, error in replica.rejected]
-    return True
+    space = replica.entry.index_settings().get("space", "l2")
+    for is_fallback in (False, True):
+        try:
+            for _ in replica.write():
+                overall.reach(before + share * replica.written // max(replica.count, 1))
+        except Exception as error:
+            if chroma.is_starved(error):
+                raise
+            reason = fault.reason if (fault := chroma.crash(error)) else error
+            problems.append(
+                f"{label} {'is left out' if is_fallback else 'has default index settings'}: {reason}"
+            )
+            chroma.stop()
+            chroma.start()
+            chroma.discard(replica.name)
+            replica.entry = replica.entry.with_index_settings(DEFAULT_INDEX | {"space": space})
+        else:
+            overall.reach(before + share)
+            problems += [
+                f"{label} lacks a write to {write.id!r}: {error}" for write, error in replica.rejected
+            ]
+            return True
+    return False
 
 
 def _publish(target: Directory, catalog: Catalog, replicas: dict[str, Replica]) -> None:
@@ -195,9 +202,14 @@ def _find_end(log: Ingest, until: int | datetime | None) -> Point:
     if until is None:
         return Point(log.newest_seq_id)
     if isinstance(until, datetime):
-        point = Point(log.newest_seq_id, round(until.timestamp() * 1e6))
+        point = Point(log.newest_seq_id, round(until.timestamp() * 1e6) if until.year > 1970 else 0)
     elif until <= log.newest_seq_id:
-        log._store.check_position(until)
+        try:
+            log._store.check_position(until)
+        except DivergedError:
+            raise ConflictError(
+                f"SeqId {until} is not in the history, which may have been restored"
+            ) from None
         point = Point(until)
     else:
         raise InvalidArgumentError(
@@ -205,6 +217,8 @@ def _find_end(log: Ingest, until: int | datetime | None) -> Point:
         )
     if not point.includes(start := earliest_point(log, Catalog(log))):
         raise ConflictError(f"{until} is outside the history, which starts at {start}")
+    if not Catalog(log, point).tenants:
+        raise ConflictError(f"the database did not exist at {until}")
     return point
 
 

@@ -6,6 +6,7 @@ import argparse
 import logging
 import os
 import re
+import resource
 import signal
 import socket
 import sys
@@ -65,6 +66,8 @@ def serve(arguments: argparse.Namespace) -> None:
     token = read_token(arguments.token_file) if arguments.token_file else None
     policy = Policy(token, arguments.max_body_bytes, *_read_config(arguments.chroma_config))
     (directory := Directory(arguments.path)).check(create=True)
+    with suppress(ValueError):  # Chroma inherits the limit, and keeps the files of each index open.
+        resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
     _on_signal(_exit)  # uvicorn calls this after finishing its requests.
     with ExitStack() as stack:
         family = socket.AF_INET6 if ":" in arguments.host else socket.AF_INET

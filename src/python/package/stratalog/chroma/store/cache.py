@@ -124,14 +124,10 @@ class Cache:
 
         The result of such a read counts only if this returns the same afterwards.
         """
-        id, commits = self.slot(key).id, self._stamp.commits
-        if (
-            (loaded := self._loaded.get(id))
-            and self.engine.is_running()
-            and self._read_stamp().commits >= commits
-        ):
-            return id, loaded
-        return None
+        id, known, found = self.slot(key).id, self._stamp, self._read_stamp()
+        is_intact = found.commits >= known.commits if self.lock.is_held() else found.follows(known)
+        loaded = self._loaded.get(id)
+        return (id, loaded) if loaded and is_intact and self.engine.is_running() else None
 
     def revoke(self, key: str) -> None:
         """Make the next read of a collection take the lock."""
@@ -142,9 +138,9 @@ class Cache:
         """Use a running Chroma alone, except for leased reads. A crash can then be attributed."""
         with self.lock.held(deadline):
             self._check_open()
-            if self.engine.is_running() and self._read_stamp() != self._stamp:
+            if self.engine.is_running() and not self._read_stamp().follows(self._stamp):
                 self._clear_damaged(f"{files.SQLITE} was changed")
-            elif not self.engine.is_running():
+            elif not self.engine.is_running() or self.engine.is_full():
                 self._start()
             try:
                 yield
@@ -258,9 +254,9 @@ class Cache:
             return Fault(str(error), True)
         if not (fault := engine.crash(error)):
             if engine.is_starved(error):
-                if engine.remote and self._was_healthy and engine.lacks_descriptors():
+                if self._was_healthy and engine.lacks_descriptors():
                     self._was_healthy = False
-                    self._start()  # Chroma never closes the files of a deleted collection.
+                    self._start()  # This closes all indexes.
                 return None
             if isinstance(error, Error | sqlite3.Error):
                 return Fault(f"its history could not be read ({error})", False)
@@ -322,7 +318,7 @@ class Cache:
                 self.troubles.pop(key, None)
 
     def discard_one(self) -> None:
-        """Delete one of the ``garbage``. If that fails, the next start of Chroma finds it again."""
+        """Delete one of the ``garbage``. If that fails, it is found again when the database is next opened."""
         with self.locked():
             if self.garbage:
                 self.engine.discard(self.garbage.pop())
@@ -357,6 +353,10 @@ class Cache:
         try:
             self.engine.start()
         except Exception as error:
+            if files.free_bytes(self.engine.directory) < files.RESERVE_BYTES:
+                raise RetryError(
+                    f"Chroma cannot start; free some space in {self.engine.directory}"
+                ) from error
             if check:
                 raise RetryError(
                     f"{error}. Deleting {self.engine.directory} while stopped is safe"
@@ -410,8 +410,7 @@ class Cache:
             raise DamageError(f"{files.SQLITE} is damaged") from None
         with (directory / files.SQLITE).open("rb") as file:
             found = Stamp.of(file.fileno())
-        is_unchanged = found == seal.sqlite or (was_writing and found.commits == seal.sqlite.commits)
-        if not (is_unchanged or found.commits > seal.sqlite.commits):
+        if not (found.follows(seal.sqlite) or (was_writing and found.commits == seal.sqlite.commits)):
             raise DamageError(f"{files.SQLITE} was changed")
         return names
 

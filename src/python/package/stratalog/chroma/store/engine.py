@@ -7,7 +7,9 @@ import json
 import math
 import os
 import re
+import resource
 import sqlite3
+import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
@@ -19,6 +21,7 @@ import numpy as np
 from chromadb import errors
 from chromadb.api import ServerAPI
 from chromadb.api.collection_configuration import CreateCollectionConfiguration
+from chromadb.api.rust import RustBindingsAPI
 from chromadb.api.types import DefaultEmbeddingFunction, Schema
 from chromadb.config import Settings, System
 from chromadb.types import Collection as Model
@@ -33,6 +36,9 @@ from .survivors import Write
 DATABASE = "cache"
 SAMPLES = 8
 SPARE_DESCRIPTORS = 16
+INDEX_CACHE_SIZE = 65536
+"""That of a Chroma server. An embedded Chroma's is so small that it evicts indexes, and then reads them without
+the writes since their last save. The store restarts Chroma instead."""
 
 
 class Fault(NamedTuple):
@@ -135,6 +141,8 @@ class Engine:
     def start(self) -> None:
         system = System(self._connection_settings())
         self.server = system.instance(ServerAPI)  # type: ignore[type-abstract]
+        if isinstance(self.server, RustBindingsAPI):
+            self.server.hnsw_cache_size = INDEX_CACHE_SIZE
         system.start()
         self._system, self._counted = system, set()
 
@@ -145,6 +153,11 @@ class Engine:
 
     def is_running(self) -> bool:
         return self._system is not None
+
+    def is_full(self) -> bool:
+        """Return whether Chroma has loaded as many indexes as is safe. It keeps four files open for each."""
+        descriptors = resource.getrlimit(resource.RLIMIT_NOFILE)[0] % sys.maxsize  # -1 means unlimited.
+        return len(self._counted) >= min(descriptors // 8, INDEX_CACHE_SIZE // 4)
 
     def crash(self, error: BaseException) -> Fault | None:
         """Return how Chroma has ended, if that is the cause of ``error``."""

@@ -44,6 +44,10 @@ class Stamp(NamedTuple):
             return cls()
         return cls(int.from_bytes(os.pread(descriptor, 4, 24), "big"), status.st_size, status.st_mtime_ns)
 
+    def follows(self, earlier: Stamp) -> bool:
+        """Return whether only SQLite can have changed the file since ``earlier``."""
+        return self == earlier or self.commits > earlier.commits
+
 
 def stamp_index(index: Path) -> list[int]:
     """Return the sizes and times of an index's files, or nothing if it has never been saved.

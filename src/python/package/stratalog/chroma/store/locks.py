@@ -26,6 +26,9 @@ class FairLock:
         self._changed = threading.Condition()
         self._queue: deque[int] = deque()
 
+    def is_held(self) -> bool:
+        return bool(self._queue)
+
     @contextmanager
     def held(self, deadline: float = math.inf) -> Iterator[None]:
         ticket = threading.get_ident()

@@ -51,6 +51,8 @@ class Replica:
         self.slot = Slot()
         self.entry = entry
         self.count = 0
+        self.needed = 0
+        """An estimate of the bytes that Chroma will use."""
         self.written = 0
         self.rejected: list[tuple[Write, Exception]] = []
         """The other writes that Chroma does not accept."""
@@ -68,23 +70,26 @@ class Replica:
     def close(self) -> None:
         self._survivors.close()
 
-    def read(self, until: Point) -> Iterator[None]:
-        """Compute the records, and check that there is room for them. This does not use Chroma."""
+    def read(self, until: Point, credit: int = 0) -> Iterator[None]:
+        """Compute the records, and check for room, of which ``credit`` bytes are yet to be freed.
+
+        This does not use Chroma.
+        """
         self._task.begin(f"Reading the history of {self.entry.label}", total := self._history.size())
         free, done = files.free_bytes(self._engine.directory), 0
         for count in self._history.replay(self._survivors, until, self._proven, self._skipped):
             self._task.reach(done := done + count)
             # The temporary file may be on the same disk.
             if (left := files.free_bytes(self._engine.directory)) < files.RESERVE_BYTES:
-                self._check_room(2 * max(free - left, 0) * total // done, free)
+                self._check_room(2 * max(free - left, 0) * total // done, free + credit)
             yield
         self.count, size = self._survivors.size()
         vectors = self.count * 4 * (self.entry.dimension or 0)
-        # Chroma's own queue keeps the newest records for a while.
-        needed = vectors + TEXT_FACTOR * (size - vectors) + size * min(self.count, 1000) // max(self.count, 1)
-        temporary = max(free - files.free_bytes(self._engine.directory), 0)
+        queue = size * min(self.count, 1000) // max(self.count, 1)  # Chroma keeps the newest records twice.
+        self.needed = vectors + TEXT_FACTOR * (size - vectors) + queue
         if self.count:
-            self._check_room(needed + temporary, free)
+            temporary = max(free - files.free_bytes(self._engine.directory), 0)
+            self._check_room(self.needed + temporary, free + credit)
 
     def write(self) -> Iterator[None]:
         """Create the collection, add the records, and compare the result with them."""
@@ -123,7 +128,7 @@ class Replica:
         if (needed := needed + files.RESERVE_BYTES) > free:
             raise NoRoomError(
                 f"filling {self.entry.label} needs about {math.ceil(needed / 2**20)} MiB of free space in "
-                f"{self._engine.directory}, which has {free >> 20}; free some space",
+                f"{self._engine.directory}, which has {max(free, 0) >> 20}; free some space",
                 {"needed": needed},
             )
 
@@ -238,6 +243,8 @@ def _contains(found: object, expected: object) -> bool:
         return all(_contains(found.get(key), expected[key]) for key in expected.keys() - {"num_threads"})
     if isinstance(found, list) and isinstance(expected, list):
         return len(found) == len(expected) and all(map(_contains, found, expected))
+    if isinstance(expected, float) and not math.isfinite(expected):
+        return True  # Only an embedded Chroma can store this in a collection's metadata.
     if isinstance(found, float) and isinstance(expected, float):
         return math.isclose(found, expected, abs_tol=1e-300)  # Chroma's JSON parser changes the last bits.
     return found == expected

@@ -8,7 +8,7 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, wait
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from typing import Any, TypeVar
 from uuid import uuid4
 
@@ -19,15 +19,18 @@ from ...errors import ClosedError, Error, RetryError
 from ...records import OperationRecord
 from .applier import STALL_SECONDS, Applier, Queue
 from .cache import Cache, Interrupted, Read
-from .catalog import Entry, Scope
+from .catalog import Entry, Point, Scope
 from .dead_letters import DeadLetters
 from .directory import Directory
 from .engine import Engine, convert_panics, is_rejection, sync_threshold
 from .filler import Filler
 from .folder import Folder
+from .history import History
 from .locks import POLL_SECONDS, seconds_until
 from .options import Options
+from .replica import Replica
 from .state import Slot, State
+from .tasks import Task
 from .validation import to_records
 
 logger = logging.getLogger("stratalog")
@@ -51,6 +54,7 @@ class Store:
     def __init__(self, directory: Directory, engine: Engine, options: Options, retry_failed: bool) -> None:
         self.engine = engine
         self.options = options
+        self._directory = directory
         self._closed = False
         self._seen_fields: set[int] = set()
         self._schemas: dict[str, tuple[tuple[str, int], dict[str, Any]]] = {}
@@ -150,30 +154,23 @@ class Store:
             self.catalog.check_rename(key, name)
         if not modify:
             return self.catalog.update_collection(key, lambda entry: entry._replace(**changes))
-        cache = self.cache
-        with self._changing(deadline), cache.temporary() as temporary:
-            entry = self.catalog.entry(key)
-            if (slot := cache.slot(key)).id:
-                cache.garbage.discard(temporary)
-                cache.announce(
-                    {key: math.inf}
-                )  # After a crash, Chroma might have a change that the log lacks.
-            target = slot if slot.id else self.engine.create(temporary, entry)
+        cache, engine = self.cache, self.engine
+        with self._changing(deadline), cache.temporary() as trial, cache.temporary() as proof:
+            modify(engine.create(trial, old := self.catalog.entry(key)).id)
+            new = Entry.of(engine.describe(trial))
+            if new.index_settings() != old.index_settings():
+                engine.create(proof, new)  # Chroma accepts changes that would make every fill fail.
+            changes |= {"metadata": new.metadata, "configuration": new.configuration, "schema": new.schema}
+            cache.announce({key: math.inf})  # After a crash, Chroma might lack the change.
+            slot = cache.slot(key)
             try:
-                modify(target.id)
-                new = Entry.of(self.engine.describe(target.name))
-                changes |= {
-                    "metadata": new.metadata,
-                    "configuration": new.configuration,
-                    "schema": new.schema,
-                }
                 self.catalog.update_collection(key, lambda entry: entry._replace(**changes))
-                # A loaded index keeps its threshold.
-                slot = slot._replace(threshold=min(slot.threshold, sync_threshold(new)))
-                slot = slot._replace(unsaved=min(slot.unsaved, slot.threshold - 1))
-            except Exception as error:
-                slot = slot if is_rejection(error) else slot.emptied()
-                raise
+                working, slot = slot, slot.emptied()
+                if working.id:
+                    modify(working.id)
+                    # A loaded index keeps its threshold.
+                    threshold = min(working.threshold, sync_threshold(new))
+                    slot = working._replace(threshold=threshold, unsaved=min(working.unsaved, threshold - 1))
             finally:
                 self._schemas.pop(key, None)
                 cache.save({key: slot})
@@ -353,17 +350,22 @@ class Store:
             except (Error, chroma.NotFoundError):
                 raise
             except Exception as error:
-                if not is_rejection(error):
-                    self.cache.diagnose(error, Slot())
+                if not is_rejection(error) and not self.cache.diagnose(error, Slot()):
+                    raise RetryError(f"Chroma cannot change collections at present: {error}") from error
                 raise
 
     def _repair(self, key: str | None) -> None:
         if key:
             return self.filler.request(key).result()
-        # The cache is deleted first, so the log must be known to have everything.
-        for key in self.catalog.entries.copy():
-            with self.cache.history_locks[key]:
-                sum(self.applier.queue(key).history.scan())
+        # The cache is deleted first, so the log must be known to have everything, and the disk the room.
+        credit = self._directory.disk_usage()["cache"]
+        with closing(Task(self._directory.tasks)) as task:
+            for key, entry in self.catalog.entries.copy().items():
+                replica = Replica(self.engine, entry, History(self.log, key), 0, self.dead_letters, task)
+                with closing(replica), self.cache.history_locks[key]:
+                    for _ in replica.read(Point(), credit):
+                        self.check_open()
+                credit -= replica.needed
         with self.cache.locked():
             self.cache.clear("a repair was requested")
             results = {key: self.filler.follow(key) for key in self.catalog.entries.copy()}
@@ -393,7 +395,7 @@ class Store:
         if error := self.cache.slot(key).error:
             raise chroma.InternalError(
                 f"The {entry.label} is unavailable: {error}. The log has all its records. Remove the cause and "
-                "run `stratalog-chroma repair` on it, or delete the collection"
+                "run `stratalog-chroma repair` on it, or save them with `stratalog-chroma export`"
             )
         return entry
 
