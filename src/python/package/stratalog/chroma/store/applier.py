@@ -81,6 +81,8 @@ class Applier:
         """The monotonic time at which the writes stop lingering."""
         self._waiting = 0
         """The number of records whose writers are in ``keep_pace``."""
+        self._in_flight = 0
+        """The backlog at the start of the current round."""
         self._stalled_at: int | None = None
         for key in catalog.entries:
             queue = self.refresh(key)
@@ -136,7 +138,7 @@ class Applier:
         if not math.isfinite(limit) or not self._cache.slot(key).id or key in self._cache.troubles:
             return
         with self._changed:
-            if (backlog := self.active_backlog()) >= min(BATCH_RECORDS, limit / 2):
+            if (backlog := self.active_backlog()) - self._in_flight >= min(BATCH_RECORDS, limit / 2):
                 self.hurry()  # Chroma works on these writes while the caller prepares the next ones.
             self._waiting += count
             try:
@@ -155,6 +157,8 @@ class Applier:
                         applied, stall = self.applied, time.monotonic() + patience
                     elif time.monotonic() > stall:
                         self._stalled_at = applied
+                    if not self._in_flight:
+                        self.hurry()
                     self._changed.wait(POLL_SECONDS)
             finally:
                 self._waiting -= count
@@ -196,6 +200,7 @@ class Applier:
         with self._changed:
             self._due = started + self._options.linger
             ends = {key: self.queue(key).newest for key in keys}
+            self._in_flight = sum(map(self.backlog, keys))
         try:
             steps = self._plan(ends)
             slots = {key: cache.slot(key) for key in steps}
@@ -219,6 +224,7 @@ class Applier:
                 self.applied += sum(slot.offset for slot in slots.values()) - before
                 self._changed.notify_all()
         finally:
+            self._in_flight = 0
             if any(cache.slot(key).position < end for key, end in ends.items()):
                 self.hurry()
 

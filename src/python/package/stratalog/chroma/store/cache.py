@@ -38,6 +38,7 @@ logger = logging.getLogger("stratalog")
 T = TypeVar("T")
 
 TOKEN = "stratalog.token"
+UNFILLED = Slot()
 MALFORMED = "database disk image is malformed"
 REFILL_FAILURES = 2
 """A collection that has failed this often in a row is filled again."""
@@ -113,7 +114,7 @@ class Cache:
             self._sqlite = None
 
     def slot(self, key: str) -> Slot:
-        return self._state.slots.get(key) or Slot()
+        return self._state.slots.get(key, UNFILLED)
 
     def is_waiting(self, key: str) -> bool:
         """Return whether it is too early for another attempt on a collection."""

@@ -223,8 +223,6 @@ class Engine:
 
     def write(self, slot: Slot, records: Sequence[LogRecord | Write]) -> Slot:
         """Send writes that have the same operation, distinct IDs, and either all or no embeddings."""
-        if not slot.directory:
-            slot = slot._replace(directory=files.find_indexes(self.directory, slot.name)[0])
         # Chroma does not notice if it fails to write an index.
         if (
             slot.unsaved + len(records) >= slot.threshold
@@ -293,6 +291,8 @@ class Engine:
 
     def _track(self, slot: Slot, count: int, function: Callable[[], None]) -> Slot:
         """Call ``function``, which sends ``count`` writes. If Chroma saves the index, make that durable."""
+        if not slot.directory and 2 * (slot.unsaved + count) >= slot.threshold:
+            slot = slot._replace(directory=files.find_indexes(self.directory, slot.name)[0])
         if not self.is_intact(slot):
             raise DamageError("its index files were changed")
         if slot.id not in self._counted:

@@ -24,7 +24,7 @@ class Slot(NamedTuple):
     offset: int = 0
     """The log offset of ``position``."""
     directory: str = ""
-    """That of the vector index, which is looked up before the first write."""
+    """That of the vector index, which is looked up well before it is first saved."""
     files: list[int] = []
     """The ``stamp_index`` from when the index was last synced."""
     unsaved: int = 0
