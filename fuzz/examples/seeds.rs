@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use stratalog::check::{self, InspectItem, SegmentHeader};
+use stratalog::check::{InspectItem, SegmentHeader};
 use stratalog::ingest::{Envelope, Metadata, MetadataValue, OperationRecord, SparseVector, write_line};
 use stratalog::storage::MemoryStorage;
 use stratalog_fuzz::{directory, files, history, inspect, options};
@@ -163,7 +163,7 @@ fn repaired() -> Vec<u8> {
         bytes[4096 + 300] ^= 1;
         stratalog_fuzz::write_file(&storage, &name, &bytes);
     }
-    let _ = check::force_repair(std::sync::Arc::new(storage.clone()));
+    let _ = testkit::repair(&storage);
     directory::encode(&segments_only(&storage), 0).unwrap_or_default()
 }
 

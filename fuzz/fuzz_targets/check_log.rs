@@ -4,11 +4,9 @@
 
 #![no_main]
 
-use std::sync::Arc;
-
 use libfuzzer_sys::fuzz_target;
-use stratalog::{StreamId, check};
-use stratalog_fuzz::{files, history, open, options, read_all, total_bytes};
+use stratalog::{Error, StreamId, check};
+use stratalog_fuzz::{history, open, options, read_all, total_bytes};
 
 fuzz_target!(|data: &[u8]| {
     let Some((flags, operations, mutations)) = history::split_input(data) else { return };
@@ -20,21 +18,19 @@ fuzz_target!(|data: &[u8]| {
     if !corrupted {
         assert!(report.is_clean(), "verify rejected an intact log: {:#?}", report.findings);
     }
-    let before = files(&storage);
-    let plan = check::plan_repair(Arc::new(storage.clone()));
-    assert!(files(&storage) == before, "planning a repair modified the files");
-    let Ok(plan) = plan else { return };
-    assert_eq!(plan.actions.is_empty(), report.is_clean(), "{plan:#?}");
-
-    let repair = check::force_repair(Arc::new(storage.clone())).unwrap();
-    // The repair may have removed every segment and checkpoint.
-    let Ok(report) = check::verify(&storage, &mut |_| {}) else { return };
+    let repair = match testkit::repair(&storage) {
+        Ok(repair) => repair,
+        // Damage to both the version and the checksum looks like a newer format.
+        Err(Error::UnsupportedVersion { .. }) => return,
+        Err(error) => panic!("{error}: {:#?}", report.findings),
+    };
+    let report = check::verify(&storage, &mut |_| {}).unwrap();
     assert!(report.is_clean(), "{repair:#?} left {:#?}", report.findings);
     let log = open(&options, &storage).unwrap();
     let bytes = total_bytes(&storage);
     let (records, _) = read_all(&log, bytes);
     records.iter().for_each(|record| model.assert_contains(record));
-    model.assert_valid_metadata(&log, Some(&repair));
+    model.assert_valid_metadata(&log);
     for n in 1..5 {
         let stream = StreamId::from_u128(n);
         let appended = log.stream(stream).append(["one more"]).unwrap();

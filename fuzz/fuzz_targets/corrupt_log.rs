@@ -24,7 +24,7 @@ fuzz_target!(|data: &[u8]| {
     if let Ok(log) = open_read_only(&options, &storage) {
         let (records, _) = read_all(&log, bytes);
         records.iter().for_each(|record| model.assert_contains(record));
-        model.assert_valid_metadata(&log, None);
+        model.assert_valid_metadata(&log);
         assert_reads_agree(&log, &records);
         assert!(log.committed() >= damage.witnessed(), "the log was truncated silently: {damage:?}");
         model.assert_complete(&log, &damage);
@@ -41,7 +41,7 @@ fuzz_target!(|data: &[u8]| {
     };
     let (records, errors) = read_all(&log, bytes);
     records.iter().for_each(|record| model.assert_contains(record));
-    model.assert_valid_metadata(&log, None);
+    model.assert_valid_metadata(&log);
     assert_reads_agree(&log, &records);
     for seq_id in stratalog_fuzz::positions(&log) {
         if let Ok(actual) = log.record(seq_id) {

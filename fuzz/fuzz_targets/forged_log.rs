@@ -1,17 +1,16 @@
 //! Alters fields in a log's files and recomputes their checksums. Reads must terminate, a log that passes
-//! verification must open, and a repair must produce a clean log.
+//! verification must open, and a repair must leave its source unchanged and either
+//! fail or produce a clean log.
 //!
 //! See `history::split_input` and `forged` for the input format.
 
 #![no_main]
 
-use std::sync::Arc;
-
 use libfuzzer_sys::fuzz_target;
-use stratalog::storage::{MemoryStorage, Storage};
+use stratalog::storage::MemoryStorage;
 use stratalog::{Error, Log, Options, Record, StreamId, check};
 use stratalog_fuzz::history::Model;
-use stratalog_fuzz::{files, forged, history, open, open_read_only, options, read_all, total_bytes};
+use stratalog_fuzz::{forged, history, open, open_read_only, options, read_all, total_bytes};
 
 const MAX_FORGERIES: usize = 6;
 
@@ -48,8 +47,6 @@ fn assert_usable(
     model: Option<&Model>,
     repair: &dyn std::fmt::Debug,
 ) {
-    // On disk, a repair leaves a lock file, which identifies the log even if all other files were removed.
-    storage.create("LOCK", 0).unwrap().write_at(b"stratalog, process 1 in pid:[1]", 0).unwrap();
     let report =
         check::verify(storage, &mut |_| {}).unwrap_or_else(|error| panic!("{error}: after {repair:#?}"));
     assert!(report.is_clean(), "{repair:#?} left {:#?}", report.findings);
@@ -83,19 +80,13 @@ fuzz_target!(|data: &[u8]| {
     if let Ok(log) = open_read_only(&options, &storage) {
         check_reads(&log, &storage, model);
     }
-    let before = files(&storage);
     let copy = storage.copy().unwrap();
     match open(&options, &copy) {
         Ok(log) => check_reads(&log, &copy, model),
         Err(error) => assert!(!report.is_clean(), "the log passed verification but failed to open: {error}"),
     }
-    let plan = match check::plan_repair(Arc::new(storage.clone())) {
-        // Repair deliberately rejects a segment that claims the name of another misnamed segment.
-        Err(error @ Error::Corrupt(_)) if error.to_string().contains("rename both manually") => return,
-        result => result.unwrap(),
-    };
-    assert!(files(&storage) == before, "planning a repair modified the files");
-    assert_eq!(plan.actions.is_empty(), report.is_clean(), "{plan:#?}");
-    let repair = check::force_repair(Arc::new(storage.clone())).unwrap();
-    assert_usable(&options, &storage, model, &repair);
+    match testkit::repair(&storage) {
+        Ok(repair) => assert_usable(&options, &storage, model, &repair),
+        Err(error) => assert!(!report.is_clean() || report.last_seq_id.0 > 1 << 62, "a clean log: {error}"),
+    }
 });

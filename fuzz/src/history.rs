@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use stratalog::check::RepairReport;
 use stratalog::storage::{MemoryStorage, Storage};
 use stratalog::{
     AppendOptions, Appended, Batch, CompactOptions, Error, Log, LogOffset, Options, ProducerId, Record,
@@ -93,12 +92,8 @@ impl Model {
     }
 
     /// Asserts that each cursor is at a former position or at the purge point (where a repair resets it), and
-    /// that no purge point is past a cursor or the requested position. A tombstone may also cover the
-    /// offsets that `repair` skipped because of lost SeqIds, as long as it hides no record that was not reported
-    /// as lost. Reclaimed SeqIds count as lost only if no valid checkpoint was left to explain them.
-    pub fn assert_valid_metadata(&self, log: &Log, repair: Option<&RepairReport>) {
-        let (lost, findings) = repair.map_or((&[][..], &[][..]), |report| (&report.lost, &report.findings));
-        let lacked_checkpoint = findings.iter().any(|finding| finding.file.starts_with("checkpoint"));
+    /// that no purge point is past a cursor or the requested position.
+    pub fn assert_valid_metadata(&self, log: &Log) {
         for cursor in log.cursors() {
             let purged = log.stream(cursor.stream).purge_point().map_or(SeqId(0), |point| point.seq_id);
             let valid = self
@@ -112,17 +107,8 @@ impl Model {
             let stream = StreamId::from_u128(n);
             let purged = log.stream(stream).purge_point().map_or(SeqId(0), |purged| purged.seq_id);
             let requested = self.purged.get(&stream).copied().unwrap_or_default();
-            let is_lost = |seq_id: &SeqId| lost.iter().any(|range| range.contains(seq_id));
-            let mut hidden = self
-                .records
-                .range(..=purged)
-                .filter(|(seq_id, entry)| entry.streams.contains(&stream) && **seq_id > requested);
-            let is_deleted = log.stream(stream).stats().is_none();
-            let is_gone = || {
-                is_lost(&purged) || lacked_checkpoint && matches!(log.record(purged), Err(Error::Gone { .. }))
-            };
             assert!(
-                purged <= requested || is_deleted && is_gone() && hidden.all(|(seq_id, _)| is_lost(seq_id)),
+                purged <= requested,
                 "stream {stream} is purged to {purged}, but only {requested} was requested"
             );
         }

@@ -60,6 +60,11 @@ pub(crate) fn note(text: impl Display) {
     let _ = writeln!(io::stderr(), "note: {}", escape_control(&text.to_string()));
 }
 
+/// Prints a warning to standard error.
+pub(crate) fn warning(text: &str) {
+    let _ = writeln!(io::stderr(), "WARNING: {text}");
+}
+
 /// Prints a failure and its hints to standard error, as JSON or as text.
 pub(crate) fn error(failure: &Failure, json: bool) {
     let text = if json {

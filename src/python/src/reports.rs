@@ -1,15 +1,22 @@
 //! Administrative operations, which return their reports as dicts.
 
+use std::ffi::CString;
+
+use pyo3::exceptions::PyRuntimeWarning;
 use pyo3::prelude::*;
-use pyo3::types::PyDict;
+use pyo3::types::{IntoPyDict, PyDict, PyRange};
+use stratalog::check::StreamLoss;
+use stratalog::ingest::Cancellation;
 use stratalog::stats::SnapshotReport;
 use stratalog::storage::DiskStorage;
 use stratalog::{Log, check};
 
 use crate::errors::exception;
+use crate::interpreter;
 use crate::location::Directory;
 use crate::options;
 use crate::pool::interruptible;
+use crate::record::Uuid;
 use crate::store::{Store, Stream};
 
 /// Copies the listed fields of a struct into a new dict.
@@ -117,5 +124,56 @@ pub(crate) fn verify(py: Python<'_>, directory: Directory) -> PyResult<Bound<'_,
     dict.set_item("clean", clean)?;
     dict.set_item("last_seq_id", report.last_seq_id.0)?;
     dict.set_item("findings", findings)?;
+    Ok(dict)
+}
+
+/// Copies everything that is intact in a corrupt log to `target`, and reports what was lost.
+#[pyfunction]
+#[pyo3(signature = (damaged, target, *, progress = None))]
+pub(crate) fn repair(
+    py: Python<'_>,
+    damaged: Directory,
+    target: Directory,
+    progress: Option<Py<PyAny>>,
+) -> PyResult<Bound<'_, PyDict>> {
+    let repair = move || {
+        // An exception in the callback cancels the repair, and is raised once that has cleaned up.
+        let (cancellation, mut raised) = (Cancellation::current(), None);
+        let mut report_progress = |current: check::Progress| {
+            let Some(progress) = progress.as_ref().filter(|_| raised.is_none()) else { return };
+            let args = (current.done, current.total);
+            raised = interpreter::attach(|py| interpreter::call(progress.bind(py), args).map(drop)).err();
+            raised.iter().for_each(|_| cancellation.cancel());
+        };
+        let result = cancellation.scope(|| check::repair(damaged.0, target.0, &mut report_progress));
+        (result, raised)
+    };
+    let (result, raised) = interruptible(py, repair)?;
+    let report = raised.map_or_else(|| result.map_err(exception), Err)?;
+    let dict = dict!(py, report: has_unknown_loss);
+    dict.set_item("last_seq_id", report.last_seq_id.0)?;
+    dict.set_item("lost_records", report.lost_records())?;
+    dict.set_item("warning", report.warning())?;
+    let streams = report.streams.iter().map(|stream| stream_loss_dict(py, stream));
+    dict.set_item("streams", streams.collect::<PyResult<Vec<_>>>()?)?;
+    let producers = report.forgotten_producers.iter().map(ToString::to_string);
+    dict.set_item("forgotten_producers", producers.collect::<Vec<_>>())?;
+    dict.set_item("findings", report.findings.iter().map(ToString::to_string).collect::<Vec<_>>())?;
+    if let Some(warning) = report.warning() {
+        PyErr::warn(py, &py.get_type::<PyRuntimeWarning>(), &CString::new(warning)?, 1)?;
+    }
+    Ok(dict)
+}
+
+fn stream_loss_dict<'py>(py: Python<'py>, stream: &StreamLoss) -> PyResult<Bound<'py, PyDict>> {
+    let dict = dict!(py, stream: change_lost, name_lost, fork_lost);
+    dict.set_item("id", Uuid(stream.id))?;
+    dict.set_item("name", &stream.name)?;
+    let range = py.get_type::<PyRange>();
+    let lost = stream.lost_offsets.iter().map(|lost| range.call1((lost.start().0, lost.end().0 + 1)));
+    dict.set_item("lost_offsets", lost.collect::<PyResult<Vec<_>>>()?)?;
+    dict.set_item("possibly_lost_from", stream.possibly_lost_from.map(|offset| offset.0))?;
+    let cursors = stream.reset_cursors.iter().map(|cursor| (&cursor.name, (cursor.from.0, cursor.to.0)));
+    dict.set_item("reset_cursors", cursors.into_py_dict(py)?)?;
     Ok(dict)
 }

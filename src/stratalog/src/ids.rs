@@ -108,6 +108,11 @@ impl StreamId {
         let namespace = Uuid::from_u128(0x6f1d_2c1b_8f0e_5c57_9a53_1e7a_7c0d_b1a6);
         Self(Uuid::new_v5(&namespace, name.as_bytes()).into_bytes())
     }
+
+    /// Returns whether this ID may have been [derived from a name](Self::named).
+    pub(crate) fn may_be_named(self) -> bool {
+        Uuid::from_bytes(self.0).get_version_num() == 5
+    }
 }
 
 /// A stream or collection as the caller identified it: by name or by [`StreamId`]. Convert from either.

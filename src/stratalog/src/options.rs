@@ -394,7 +394,7 @@ impl CompactOptions {
         self
     }
 
-    /// Sets whether to delete the files quarantined by recovery and repair, which may also contain purged
+    /// Sets whether to delete the files quarantined by recovery, which may also contain purged
     /// records. Defaults to `false`. Background compaction does not support this option.
     #[must_use]
     pub fn remove_quarantined(mut self, remove: bool) -> Self {

@@ -60,13 +60,7 @@ impl Log {
     /// ```
     pub fn snapshot(&self, target: impl AsRef<Path>) -> Result<SnapshotReport> {
         let log = self.snapshot_source()?;
-        let source = log.store.storage();
-        let directory = target::prepare(source, target.as_ref())?;
-        let result = target::with_permissions_of(source, &directory, || copy(log, &directory.storage));
-        if result.is_err() {
-            directory.remove_if_unused();
-        }
-        result
+        target::fill_directory(log.store.storage(), target.as_ref(), |storage| copy(log, storage))
     }
 
     /// Writes a [snapshot](Log::snapshot) to a custom [`Storage`].
@@ -78,8 +72,7 @@ impl Log {
     /// Returns the same errors as [`snapshot`](Log::snapshot).
     pub fn snapshot_to(&self, target: &dyn Storage) -> Result<SnapshotReport> {
         let log = self.snapshot_source()?;
-        target::check_empty(target)?;
-        copy(log, target)
+        target::fill(target, |storage| copy(log, storage))
     }
 
     /// Restores a snapshot into `directory`, which must be empty or not exist. The snapshot is not modified.
@@ -100,12 +93,7 @@ impl Log {
     }
 }
 
-/// Writes a verified copy of `log` to the empty `storage`, which is emptied again if that fails.
+/// Writes a verified copy of `log` to the empty `storage`.
 fn copy(log: SnapshotSource<'_>, storage: &dyn Storage) -> Result<SnapshotReport> {
-    let result = SnapshotBuilder::new(log, last_seq(log)?, storage).run(verify_copy);
-    if result.is_err() {
-        // Whatever remains is marked as incomplete, and the first error is the one to report.
-        let _ = target::remove_all(storage);
-    }
-    result
+    SnapshotBuilder::new(log, last_seq(log)?, storage).run(|storage| verify_copy(storage, &mut |_| Ok(())))
 }

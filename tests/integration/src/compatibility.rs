@@ -14,6 +14,7 @@ use stratalog::check::{self, Control, FrameKind, InspectItem};
 use stratalog::ingest::{Encoding, Operation, OperationRecord, RecordView};
 use stratalog::storage::MemoryStorage;
 use stratalog::{CompactOptions, Durability, Error, Log, LogOffset, Retention, SeqId};
+use testkit::clock::ClockedStorage;
 use testkit::{batch, forge, manual_options, open, open_follower, read_files, segment_names, stream};
 
 use crate::golden::{Files, directory, golden, in_memory};
@@ -21,13 +22,14 @@ use crate::golden::{Files, directory, golden, in_memory};
 type Writer = fn() -> Files;
 
 /// Each of these logs has a file `NAME.txt` that lists its contents.
-const LOGS: [(&str, Writer); 6] = [
+const LOGS: [(&str, Writer); 7] = [
     ("streams", write_streams),
     ("snapshot", write_snapshot),
     ("repaired", write_repaired),
     ("lossy", write_lossy),
     ("recycled", write_recycled),
     ("leftovers", write_leftovers),
+    ("killed", write_killed),
 ];
 
 fn files(storage: &MemoryStorage) -> Files {
@@ -196,6 +198,7 @@ fn golden_logs_have_every_kind_of_file() {
         ("Spare", "spare"),
         ("Reserve", "stratalog.reserve"),
         ("Ages", "stratalog.ages"),
+        ("Witness", "stratalog.witness"),
         ("Recycled", ".free"),
         ("Quarantined", ".aside"),
         ("Origin", "ORIGIN"),
@@ -222,7 +225,7 @@ fn with_newer_file(files: &Files, name: &str, len: usize) -> Files {
 
 #[test]
 fn newer_files_are_refused_and_left_unchanged() {
-    // Indexes and ages are omitted, since they are derived from the segments and can always be replaced.
+    // Indexes, ages and the witness file are omitted, since they are derived from the segments and can always be replaced.
     let is_primary = |name: &&String| {
         name.ends_with(".segment") || ["checkpoint-0", "checkpoint-1", "ORIGIN"].contains(&name.as_str())
     };
@@ -239,8 +242,7 @@ fn newer_files_are_refused_and_left_unchanged() {
                 assert!(read_files(storage.as_ref()) == before, "{context}: the log was modified");
             };
             assert!(!check::verify(storage.as_ref(), &mut |_| {}).unwrap().is_clean(), "{context}");
-            assert_refused(check::repair(storage.clone()).expect_err(&context));
-            assert_refused(check::force_repair(storage.clone()).expect_err(&context));
+            assert_refused(testkit::repair(storage.as_ref()).expect_err(&context));
             match manual_options().open_storage(storage.clone()) {
                 Err(error) => assert_refused(error),
                 // Opening does not read the segments that a checkpoint covers.
@@ -317,7 +319,7 @@ fn corrupt_log() -> MemoryStorage {
 
 fn write_repaired() -> Files {
     let storage = corrupt_log();
-    assert_eq!(check::repair(Arc::new(storage.clone())).unwrap().lost_records, 1);
+    assert_eq!(testkit::repair(&storage).unwrap().lost_records(), 1);
     files(&storage)
 }
 
@@ -325,7 +327,7 @@ fn write_repaired() -> Files {
 fn write_lossy() -> Files {
     let storage = in_memory(&write_repaired());
     let log = open(&manual_options(), &storage);
-    log.compact(&CompactOptions::new().remove_quarantined(true)).unwrap();
+    log.compact(&CompactOptions::new()).unwrap();
     log.close().unwrap();
     files(&storage)
 }
@@ -348,13 +350,26 @@ fn write_recycled() -> Files {
     files(&storage)
 }
 
+/// Writes a log that has a witness file, and no checkpoint.
+fn write_killed() -> Files {
+    let storage = ClockedStorage::at(0);
+    let log = open(&manual_options(), &storage);
+    log.stream(stream(1)).append(["witnessed"]).unwrap();
+    storage.advance(10_000_000);
+    log.run_maintenance().unwrap();
+    let mut files = files(&storage.inner);
+    files.values_mut().for_each(|bytes| bytes.truncate(4_608));
+    files
+}
+
 /// Adds the files whose contents mean nothing to the closed golden log.
 fn write_leftovers() -> Files {
     let mut files = golden("closed");
     let lock = format!("{:63}\n", "stratalog, process 7 in pid:[4026531836]");
     files.insert("LOCK".into(), lock.into_bytes());
     files.insert("00000000000000000002.free".into(), files["00000000000000000005.segment"].clone());
-    for name in ["spare", "stratalog.reserve", "checkpoint-0.tmp", "notes"] {
+    for name in ["spare", "stratalog.reserve", "checkpoint-0.tmp", "00000000000000000001-9000.aside", "notes"]
+    {
         files.insert(name.into(), vec![0; 64]);
     }
     files

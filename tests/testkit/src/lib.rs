@@ -20,7 +20,7 @@ use std::sync::{Arc, Mutex, mpsc};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use stratalog::storage::{Access, Storage};
+use stratalog::storage::{Access, MemoryStorage, Storage};
 use stratalog::{Batch, Durability, Log, LogOffset, Maintenance, Options, Record, SeqId, StreamId, check};
 
 /// Defines two tests that call the function `$name`: a quick one with the argument `$sample`, and an
@@ -255,6 +255,22 @@ pub fn assert_clean(storage: &dyn Storage) {
 pub fn assert_clean_with(storage: &dyn Storage, context: &str) {
     let report = check::verify(storage, &mut |_| {}).unwrap();
     assert!(report.is_clean(), "{context}: {report:#?}");
+}
+
+/// Repairs a log and moves the result into its place. Panics if the repair itself changes the log.
+pub fn repair(storage: &dyn Storage) -> stratalog::Result<check::RepairReport> {
+    let (before, repaired) = (read_files(storage), MemoryStorage::new());
+    let result = check::repair_storage(storage, &repaired, &mut |_| {});
+    assert!(read_files(storage) == before, "the repair changed its source");
+    if result.is_ok() {
+        before.keys().for_each(|name| storage.remove(name).unwrap());
+        for (name, bytes) in read_files(&repaired) {
+            storage.create(&name, bytes.len() as u64).unwrap().write_at(&bytes, 0).unwrap();
+        }
+    } else {
+        assert_eq!(repaired.list().unwrap(), [], "a failed repair left files behind");
+    }
+    result
 }
 
 /// Asserts that SeqIds increase, that per-stream log offsets are contiguous and that timestamps never decrease.

@@ -1,68 +1,102 @@
 //! The `repair` command.
 
 use std::fmt;
-use std::sync::Arc;
+use std::path::{Path, PathBuf};
 
 use serde::{Serialize, Serializer};
 use serde_json::json;
-use stratalog::Error;
-use stratalog::check::{self, RepairReport, Severity};
-use stratalog::storage::DiskStorage;
+use stratalog::check::{self, RepairReport, Severity, StreamLoss};
+use stratalog::ingest::Cancellation;
+use stratalog::{Error, StreamName};
 
 use super::verify;
 use crate::error::{CliError, Exit};
 use crate::formatting::{escape_control, quantity};
 use crate::log_directory::{self, LogArgs};
-use crate::output::Output;
+use crate::output::{self, Output};
+use crate::stop_signal::StopSignal;
+use crate::{collection, progress};
 
-/// Repair a corrupt log by removing the records that cannot be read.
+/// Copy everything that is intact in a corrupt log to a new directory, and report what was lost.
 ///
-/// All other records keep their SeqIds and log offsets. Replaced or truncated data is saved in .aside
-/// files. Without --yes, this is a dry run that exits with code 4 if a repair is needed.
+/// The corrupt log is never changed, but its writer must be stopped. Records keep their SeqIds and log
+/// offsets. On the same file system, only the damaged segments need space. The repair warns if deleted or
+/// purged records may have become readable again. If it is killed, empty the destination and start again.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     #[command(flatten)]
     pub(crate) log: LogArgs,
-    /// Repair the log instead of doing a dry run
-    #[arg(long)]
-    yes: bool,
-    /// Repair even if that could undo a recent deletion or purge, which you must then repeat
-    #[arg(long)]
-    force: bool,
+    /// Destination directory, which must be new or empty
+    #[arg(long, value_name = "NEW")]
+    to: PathBuf,
 }
 
 pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
     log_directory::check_exists(&args.log.dir)?;
-    let storage = Arc::new(DiskStorage::existing(&args.log.dir)?);
-    let report = match (args.yes, args.force) {
-        (false, _) => check::plan_repair(storage)?,
-        (true, true) => check::force_repair(storage)?,
-        (true, false) => check::repair(storage).map_err(|error| match error {
-            Error::Invalid(message) => CliError::new(Exit::Corrupt, message).help("pass --force to proceed"),
-            error => error.into(),
-        })?,
+    log_directory::check_is_path(&args.to)?;
+    let (stop, cancellation) = (StopSignal::install()?, Cancellation::default());
+    let bar = progress::start("{bar:10} {percent}% repaired, {eta} left", Some(0));
+    let result = cancellation.scope(|| {
+        check::repair(&*args.log.dir, &args.to, &mut |progress| {
+            bar.set_length(progress.total);
+            bar.set_position(progress.done);
+            if stop.received() {
+                cancellation.cancel();
+            }
+        })
+    });
+    drop(bar);
+    let report = result.map_err(explain)?;
+    // The warning comes last, and is printed even if nobody reads the report.
+    let printed =
+        out.result(args.log.json, &Summary { report: &report, to: &args.to }).and_then(|()| out.flush());
+    report.warning().into_iter().for_each(output::warning);
+    printed.map(|()| Exit::Success)
+}
+
+/// Replaces the usual hints, which would have the user change the corrupt log or use it through a service.
+fn explain(error: Error) -> CliError {
+    let (exit, help) = match error {
+        Error::Cancelled => (Exit::Interrupted, "run the command again to start over"),
+        Error::Locked { .. } => {
+            (Exit::Locked, "stop the process that is using it, and run the command again")
+        }
+        Error::Io { .. } => {
+            (Exit::Failed, "the log was not changed; fix the cause and run the command again")
+        }
+        error => return error.into(),
     };
-    out.result(args.log.json, &Summary { report: &report, done: args.yes })?;
-    Ok(if args.yes || report.actions.is_empty() { Exit::Success } else { Exit::Corrupt })
+    CliError::new(exit, error.to_string()).help(help)
 }
 
 struct Summary<'a> {
     report: &'a RepairReport,
-    /// `false` for a dry run.
-    done: bool,
+    to: &'a Path,
 }
 
 impl Serialize for Summary<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let report = self.report;
-        let actions =
-            report.actions.iter().map(|action| json!({ "file": action.file, "action": action.description }));
-        let lost = report.lost.iter().map(|ids| [ids.start().0, ids.end().0]);
+        let streams = report.streams.iter().map(|stream| {
+            let lost = stream
+                .lost_offsets
+                .iter()
+                .map(|lost| json!({ "first": lost.start().0, "last": lost.end().0 }));
+            let cursors = stream.reset_cursors.iter();
+            let cursors = cursors
+                .map(|cursor| json!({ "name": cursor.name, "from": cursor.from.0, "to": cursor.to.0 }));
+            json!({
+                "id": stream.id, "name": stream.name, "lost_offsets": lost.collect::<Vec<_>>(),
+                "possibly_lost_from": stream.possibly_lost_from.map(|offset| offset.0),
+                "reset_cursors": cursors.collect::<Vec<_>>(), "change_lost": stream.change_lost,
+                "name_lost": stream.name_lost, "fork_lost": stream.fork_lost,
+            })
+        });
         let object = json!({
-            "done": self.done, "actions": actions.collect::<Vec<_>>(), "quarantined": report.quarantined,
-            "lost": lost.collect::<Vec<_>>(), "lost_records": report.lost_records,
-            "needs_force": report.needs_force, "last_seq_id": report.last_seq_id.0,
-            "findings": verify::findings(&report.findings),
+            "directory": self.to.display().to_string(), "last_seq_id": report.last_seq_id.0,
+            "lost_records": report.lost_records(), "has_unknown_loss": report.has_unknown_loss,
+            "warning": report.warning(), "streams": streams.collect::<Vec<_>>(),
+            "forgotten_producers": report.forgotten_producers, "findings": verify::findings(&report.findings),
         });
         object.serialize(serializer)
     }
@@ -72,29 +106,50 @@ impl fmt::Display for Summary<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let report = self.report;
         for finding in report.findings.iter().filter(|finding| finding.severity > Severity::Note) {
-            writeln!(f, "{}", escape_control(&finding.to_string()))?;
+            let position = finding.position.map(|position| format!(" at position {position}"));
+            writeln!(f, "damaged: {}{}", finding.file, position.unwrap_or_default())?;
         }
-        if report.actions.is_empty() {
-            return writeln!(f, "nothing to repair; nothing was changed");
+        report.streams.iter().try_for_each(|stream| write_stream(f, stream))?;
+        for producer in &report.forgotten_producers {
+            writeln!(f, "forgot producer {producer}, which may have lost a batch and cannot resume")?;
         }
-        let (heading, lost) =
-            if self.done { ("completed actions:", "lost") } else { ("planned actions:", "would be lost") };
-        writeln!(f, "{heading}")?;
-        for action in &report.actions {
-            writeln!(f, "  {}: {}", action.file, action.description)?;
-        }
-        for ids in &report.lost {
-            writeln!(f, "{lost}: SeqIds {} to {}", ids.start(), ids.end())?;
-        }
-        let (records, last) = (quantity(report.lost_records, "record"), report.last_seq_id);
-        match self.done {
-            true => {
-                writeln!(f, "lost {records}; the last SeqId is {last}, and lost SeqIds will not be reused")
-            }
-            false => {
-                let flags = if report.needs_force { "--yes --force" } else { "--yes" };
-                writeln!(f, "{records} would be lost; nothing was changed; pass {flags} to repair the log")
+        let (directory, last) = (self.to.display(), report.last_seq_id);
+        writeln!(f, "wrote {directory}, which has the log's history up to SeqId {last}")?;
+        match (report.lost_records(), report.has_unknown_loss) {
+            (0, false) => writeln!(f, "no records were lost"),
+            (lost, false) => writeln!(f, "lost {}", quantity(lost, "record")),
+            (0, true) => writeln!(f, "an unknown number of records, or whole collections, may be lost"),
+            (lost, true) => {
+                writeln!(
+                    f,
+                    "lost {}; others, or whole collections, may be lost too",
+                    quantity(lost, "record")
+                )
             }
         }
     }
+}
+
+fn write_stream(f: &mut fmt::Formatter<'_>, stream: &StreamLoss) -> fmt::Result {
+    let name = stream.name.as_ref().map_or(stream.id.into(), StreamName::from);
+    writeln!(f, "collection {}:", escape_control(&collection::spell(&name)))?;
+    for lost in &stream.lost_offsets {
+        match (lost.start(), lost.end()) {
+            (first, last) if first == last => writeln!(f, "  lost offset {first}")?,
+            (first, last) => writeln!(f, "  lost offsets {first} to {last}")?,
+        }
+    }
+    if let Some(offset) = stream.possibly_lost_from {
+        writeln!(f, "  may have lost offsets from {offset} on, which will be assigned again")?;
+    }
+    for cursor in &stream.reset_cursors {
+        let (name, from, to) = (&cursor.name, cursor.from, cursor.to);
+        writeln!(f, "  reset cursor {name:?} from SeqId {from} to {to}, in case a rollback was lost")?;
+    }
+    let notes = [
+        (stream.change_lost, "lost a deletion, purge, fork, name, attribute or cursor update"),
+        (stream.name_lost, "may have lost its name, under which it can still be read"),
+        (stream.fork_lost, "may have been a fork, whose inherited records are among the lost ones"),
+    ];
+    notes.iter().filter(|(applies, _)| *applies).try_for_each(|(_, note)| writeln!(f, "  {note}"))
 }

@@ -51,7 +51,7 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
         (0, files) => format!("found {}; no records were lost", quantity(files as u64, "corrupt file")),
         (regions, files) => format!("found corruption in {}", quantity((regions + files) as u64, "location")),
     };
-    Err(CliError::new(Exit::Corrupt, message).suggest("repair", "shows what a repair would do"))
+    Err(CliError::new(Exit::Corrupt, message).suggest("repair --to NEW", "copies what is intact to NEW"))
 }
 
 struct Summary<'a>(&'a VerifyReport);

@@ -43,14 +43,14 @@ fn healthy_log_needs_no_repair() {
         (&true.into(), &60.into(), &run(&format!("tail {dir} -n 1")).json()["seq_id"])
     );
     assert!(run(&format!("verify --dir {dir}")).text().ends_with("no corruption found\n"));
-    assert!(run(&format!("repair --dir {dir}")).text().contains("nothing to repair"));
+    let output = run(&format!("repair {dir} --to {}", tmp.arg("new")));
+    assert_eq!(output.stderr, "");
+    assert!(output.text().ends_with("no records were lost\n"));
     assert_eq!(files(&tmp.path("log")), before);
-    let summary = run(&format!("repair --dir {dir} --yes --json")).json();
-    assert_eq!(summary["actions"], Value::Array(Vec::new()));
 }
 
 #[test]
-fn repair_that_could_undo_a_deletion_needs_force() {
+fn repair_that_could_undo_a_deletion_warns() {
     let tmp = TestDir::new();
     let (dir, segment) = create_log(&tmp);
     for name in files(&tmp.path("log")).keys().filter(|name| name.starts_with("checkpoint")) {
@@ -60,15 +60,16 @@ fn repair_that_could_undo_a_deletion_needs_force() {
     let mut bytes = fs::read(&segment).unwrap();
     bytes[4_096..4_160].fill(1);
     fs::write(segment, bytes).unwrap();
-    let plan = run(&format!("repair --dir {dir}"));
-    assert!(String::from_utf8_lossy(&plan.stdout).contains("pass --yes --force"));
-    run(&format!("repair --dir {dir} --yes")).fails_with(4, "--force");
-    run(&format!("repair --dir {dir} --yes --force")).success();
-    run(&format!("verify --dir {dir}")).success();
+    for (new, flag) in [("text", ""), ("json", " --json")] {
+        let output = run(&format!("repair {dir} --to {}{flag}", tmp.arg(new)));
+        assert!(output.stderr.starts_with("WARNING: a deletion or purge may"), "{}", output.stderr);
+        assert!(output.text().contains(if flag.is_empty() { "may be lost" } else { "readable again" }));
+        run(&format!("verify {}", tmp.arg(new))).success();
+    }
 }
 
 #[test]
-fn corruption_is_located_and_repaired_only_with_yes() {
+fn corruption_is_located_and_repaired_into_a_new_directory() {
     let tmp = TestDir::new();
     let (dir, segment) = create_log(&tmp);
     let (position, seq_id) = corrupt_record(&segment);
@@ -90,24 +91,37 @@ fn corruption_is_located_and_repaired_only_with_yes() {
     assert!(text.contains(&format!("{position}  CORRUPT record: SeqId {seq_id},")), "{text}");
 
     let before = files(&tmp.path("log"));
-    let plan = run(&format!("repair --dir {dir} --json"));
-    assert_eq!(plan.code, Some(4));
-    let plan: Value = serde_json::from_slice(&plan.stdout).unwrap();
-    assert_eq!(files(&tmp.path("log")), before, "a dry run must not modify the log");
-
-    let summary = run(&format!("repair --dir {dir} --yes --json")).json();
-    assert_eq!((&plan["actions"], &plan["lost"]), (&summary["actions"], &summary["lost"]));
-    assert_eq!((&summary["lost_records"], &summary["done"]), (&1.into(), &true.into()));
-    let quarantined = summary["quarantined"][0].as_str().unwrap();
-    let original = &before[&name];
-    assert_eq!(fs::read(tmp.path("log").join(quarantined)).unwrap(), *original);
-    // The saved copy can be inspected too.
-    assert!(run(&format!("inspect {dir}/{quarantined}")).text().contains("CORRUPT record"));
+    run(&format!("repair {dir}")).fails_with(2, "--to");
+    run(&format!("repair {dir} --to {dir}")).fails_with(2, "new or empty");
+    let text = run(&format!("repair {dir} --to {}", tmp.arg("text"))).text();
+    assert!(
+        text.contains("collection default:\n  lost offset 9\n") && text.ends_with("lost 1 record\n"),
+        "{text}"
+    );
+    let (damaged, dir) = (dir, tmp.arg("new"));
+    let summary = run(&format!("repair {damaged} --to {dir} --json")).json();
+    assert_eq!((&summary["lost_records"], &summary["warning"]), (&1.into(), &Value::Null));
+    assert_eq!(summary["streams"][0]["name"], "default");
+    assert_eq!(summary["streams"][0]["lost_offsets"], serde_json::json!([{ "first": 9, "last": 9 }]));
+    assert_eq!(files(&tmp.path("log")), before, "a repair must not modify the log");
 
     assert_eq!(run(&format!("verify --dir {dir} --json")).json()["records"], 59);
     let mut remaining = numbered_ids(0..60);
     remaining.remove((seq_id - seq_ids(&run(&format!("cat {dir} --limit 1")).success())[0]) as usize);
     assert_eq!(log_ids(&dir), remaining);
+}
+
+#[test]
+fn load_that_lost_records_is_not_skipped_after_a_repair() {
+    let tmp = TestDir::new();
+    let (dir, new, input) = (tmp.arg("log"), tmp.arg("new"), numbered(0..500));
+    run_with(&format!("ingest --dir {dir} --batch 25 --load-id a"), &input).success();
+    let segment = tmp.path("log/00000000000000000001.segment");
+    let mut bytes = fs::read(&segment).unwrap();
+    bytes[12_288..16_384].fill(0);
+    fs::write(segment, bytes).unwrap();
+    assert!(run(&format!("repair {dir} --to {new}")).text().contains("forgot producer"));
+    run_with(&format!("ingest --dir {new} --batch 25 --load-id a"), &input).fails_with(2, "forgotten load a");
 }
 
 #[test]
@@ -133,11 +147,12 @@ fn non_log_paths_are_rejected() {
     let tmp = TestDir::new();
     let (dir, _) = create_log(&tmp);
     fs::create_dir(tmp.path("other")).unwrap();
-    for command in ["verify", "repair"] {
+    for command in ["verify", &format!("repair --to {}", tmp.arg("new"))] {
         run(&format!("{command} --dir {}", tmp.arg("nothing"))).failure(6);
         tmp.file("other/notes.txt", b"mine");
         run(&format!("{command} --dir {}", tmp.arg("other"))).failure(6);
     }
+    assert!(!tmp.path("new").exists());
     run(&format!("inspect {}", tmp.arg("nothing"))).failure(1);
     run(&format!("inspect {dir}")).failure(2);
 }

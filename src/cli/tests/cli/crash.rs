@@ -91,9 +91,10 @@ fn follower_survives_writer_crashes() {
 }
 
 /// Commands that need neither a collection nor an input.
-const COMMANDS: [&str; 8] = ["cat", "tail", "stat", "cursors", "verify", "recover", "repair", "repair --yes"];
+const COMMANDS: [&str; 6] = ["cat", "tail", "stat", "cursors", "verify", "recover"];
 
 fn assert_every_command_runs(dir: &str) {
+    run(&format!("repair {dir} --to {}", TestDir::new().arg("repaired"))).success();
     for command in COMMANDS {
         run(&format!("{command} --dir {dir}")).success();
     }

@@ -180,7 +180,7 @@ fn usage_errors_respect_json_flag() {
 fn directory_can_be_positional() {
     let tmp = TestDir::new();
     let dir = two_collections(&tmp, 9);
-    for command in ["cat", "tail", "stat", "cursors", "verify", "recover", "repair"] {
+    for command in ["cat", "tail", "stat", "cursors", "verify", "recover"] {
         let [positional, flag] = ["", "--dir "].map(|flag| run(&format!("{command} {flag}{dir}")));
         assert_eq!(
             (positional.code, positional.stdout.is_empty()),

@@ -299,7 +299,8 @@ fn repaired_log_is_read_backed_up_and_erased() {
     let mut bytes = std::fs::read(&segment).unwrap();
     bytes[50_000..55_000].fill(1);
     std::fs::write(segment, bytes).unwrap();
-    run(&format!("repair {dir} --yes")).success();
+    std::fs::rename(&dir, tmp.path("damaged")).unwrap();
+    run(&format!("repair {} --to {dir}", tmp.arg("damaged"))).success();
 
     let service = Service::start(&tmp.path("log"));
     let url = &service.url;

@@ -96,11 +96,10 @@ fn unfinished_snapshot_is_unusable() {
     std::fs::rename(tmp.path("killed/ORIGIN"), tmp.path("killed/ORIGIN.tmp")).unwrap();
     let before = files(&tmp.path("killed"));
     let input = tmp.file("input", &numbered(0..3));
-    let read_commands =
-        ["cat", "tail", "stat", "cursors", "verify", "repair", "subscribe --collection default"];
+    let read_commands = ["cat", "tail", "stat", "cursors", "verify", "subscribe --collection default"];
     let write_commands = [
         "recover".to_owned(),
-        "repair --yes".to_owned(),
+        format!("repair --to {}", tmp.arg("repaired")),
         "purge --collection default --to 3".to_owned(),
         "delete --collection default --yes".to_owned(),
         format!("ingest {input}"),

@@ -109,12 +109,13 @@ fn maintenance_by_an_administrator_does_not_lock_out_the_service_user() {
     // Covers a log that has been written to, one that has not, and an empty directory.
     for directory in ["log", "restored", "backup"] {
         for arguments in
-            ["ingest work/input", "purge --collection default --keep-bytes 1B", "compact", "repair --yes"]
+            ["ingest work/input", "purge --collection default --keep-bytes 1B", "compact", "repair"]
         {
-            if arguments.starts_with("repair") {
+            let mut script = format!(r#"umask 077; "$0" {arguments} --dir {directory}"#);
+            if arguments == "repair" {
                 fs::write(sandbox.path(directory).join("checkpoint-0"), "corrupt").unwrap();
+                script += &format!(" --to new && mv {directory} {directory}.old && mv new {directory}");
             }
-            let script = format!(r#"umask 077; "$0" {arguments} --dir {directory}"#);
             let output =
                 Command::new("sh").args(["-c", &script, PROGRAM]).current_dir(sandbox.path("")).output();
             CliOutput::from(output.unwrap()).success();

@@ -11,7 +11,7 @@
 """
 
 from ._native import VERSION as __version__
-from ._native import LogRecord, Record, Records, restore, verify
+from ._native import LogRecord, Record, Records, repair, restore, verify
 from .base import Cursor, Retention, StreamCursor, StreamInfo, StreamStats
 from .errors import Error, PermanentError
 from .ingest import Collection, Ingest, Subscription
@@ -43,6 +43,7 @@ __all__ = [
     "Subscription",
     "__version__",
     "connect",
+    "repair",
     "restore",
     "verify",
 ]

@@ -177,6 +177,21 @@ def compact(store: Store, kwargs: dict[str, Any]) -> dict[str, Any]: ...
 def snapshot(store: Store, target: str) -> dict[str, Any]: ...
 def stat(store: Store) -> dict[str, Any]: ...
 def subscription(store: Store, id: str) -> dict[str, Any] | None: ...
+def repair(
+    damaged: str | PathLike[str],
+    target: str | PathLike[str],
+    *,
+    progress: Callable[[int, int], object] | None = None,
+) -> dict[str, Any]:
+    """Copy everything that is intact in a corrupt log to ``target``, a new or empty directory.
+
+    ``damaged`` is never changed. ``progress`` is called with the bytes done and their total.
+
+    The result has the fields of ``stratalog repair --json``. In each of its ``streams``, ``lost_offsets`` is a
+    list of ranges, and ``reset_cursors`` maps a cursor's name to its old and new SeqId. If deleted or purged
+    records may be readable again, ``warning`` says so and is also issued as a ``RuntimeWarning``.
+    """
+
 def restore(snapshot: str | PathLike[str], directory: str | PathLike[str]) -> dict[str, Any]:
     """Create a log in ``directory`` from a snapshot, leaving the snapshot unchanged."""
 

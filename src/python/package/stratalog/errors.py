@@ -128,7 +128,7 @@ class NotALogError(InvalidArgumentError):
 
 
 class InvalidDestinationError(InvalidArgumentError):
-    """The destination of a snapshot or restore is not a new or empty directory."""
+    """The destination of a snapshot, restore or repair is not a new or empty directory."""
 
     directory: str
     expected: str

@@ -1,9 +1,10 @@
-//! Verification of a snapshot or restored log that is still marked as incomplete.
+//! Verification of a snapshot, restored log or repaired log that is still marked as incomplete.
 
 use std::io;
 use std::sync::Arc;
 
-use crate::check::{Severity, scan};
+use crate::check::Severity;
+use crate::check::scan::{self, OnProgress};
 use crate::error::{Error, Result};
 use crate::segment::names;
 use crate::storage::atomic_file::temporary;
@@ -14,8 +15,8 @@ use crate::storage::{Access, DirectoryEntry, Storage, StorageFile, StorageLock, 
 ///
 /// # Errors
 /// Returns `Corrupt` for any other corruption, and `Io` if a file cannot be read.
-pub(crate) fn verify_copy(storage: &dyn Storage) -> Result<()> {
-    let result = scan::scan_log(&WithoutMarker(storage), &mut |_| {})?;
+pub(crate) fn verify_copy(storage: &dyn Storage, progress: OnProgress<'_>) -> Result<()> {
+    let result = scan::scan_stopped(&WithoutMarker(storage), progress)?;
     if let Some(error) = result.fatal_error {
         return Err(error);
     }

@@ -57,8 +57,7 @@ pub struct Finding {
     pub remedy: String,
 }
 
-const RESTORE_OR_REPAIR: &str =
-    "restore the file from a backup, or run a repair to drop the affected records";
+const RESTORE_OR_REPAIR: &str = "restore a backup, or run a repair to continue without the affected records";
 pub(super) const LOSSLESS_REPAIR: &str = "run a repair; no records will be lost";
 const NO_ACTION: &str = "no action needed";
 
@@ -184,12 +183,12 @@ impl VerifyReport {
     }
 }
 
-/// The progress of [`verify`](super::verify).
+/// The progress of [`verify`](super::verify) or [`repair`](super::repair()).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub struct Progress {
-    /// The number of bytes read so far.
+    /// The number of bytes processed so far.
     pub done: u64,
-    /// The total number of bytes to read.
+    /// The total number of bytes to process.
     pub total: u64,
 }

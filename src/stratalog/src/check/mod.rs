@@ -1,8 +1,8 @@
 //! Verification and repair of a log's files.
 //!
 //! * [`verify`] reads every file and reports all corruption. It can run while the log is open.
-//! * [`repair`] removes corrupt records and keeps all others under their original SeqIds and log offsets.
-//!   Opening a log never does this implicitly.
+//! * [`repair`] copies everything that is intact to a new log, and reports what is not. It never changes the
+//!   damaged log.
 //!
 //! These functions use the same rule as recovery to tell corruption from the torn tail left by a crash.
 
@@ -10,7 +10,9 @@ mod control_tracker;
 mod copy;
 mod finding;
 mod inspect;
+mod producer_tracker;
 mod repair;
+mod salvage;
 mod scan;
 mod segment_order;
 mod stream_tracker;
@@ -19,7 +21,8 @@ pub(crate) use copy::verify_copy;
 pub use finding::{Finding, Progress, Severity, VerifyReport};
 #[doc(hidden)]
 pub use inspect::{Frame, InspectItem, inspect};
-pub use repair::{RepairAction, RepairReport, force_repair, plan_repair, repair};
+pub use repair::{repair, repair_storage};
+pub use salvage::{RepairReport, ResetCursor, StreamLoss};
 
 use crate::error::Result;
 #[doc(hidden)]
@@ -48,5 +51,9 @@ use crate::storage::Storage;
 /// Returns [`Error::NotALog`](crate::Error::NotALog) if `storage` holds no log, and an I/O error if the
 /// directory cannot be listed. Corrupt and unreadable files are reported as findings rather than errors.
 pub fn verify(storage: &dyn Storage, progress: &mut dyn FnMut(Progress)) -> Result<VerifyReport> {
-    scan::scan_log(storage, progress).map(|result| result.report)
+    let mut report_progress = |current| {
+        progress(current);
+        Ok(())
+    };
+    scan::scan_log(storage, &mut report_progress).map(|result| result.report)
 }

@@ -1,27 +1,23 @@
 //! Determines the sequence of segments that a log should have, and the state of each one's file.
 
-use std::sync::OnceLock;
-
-use crate::check::finding::{Finding, LOSSLESS_REPAIR, Severity};
+use crate::check::finding::{Finding, Severity};
 use crate::error::{Error, Result};
-use crate::format::DATA_START;
 use crate::format::checkpoint::Checkpoint;
 use crate::format::control::Control;
 use crate::format::frame::Kind;
 use crate::format::segment_header::SegmentHeader;
 use crate::ids::LogId;
 use crate::log::metadata::control_state::ControlState;
-use crate::log::recovery::listing::{
-    CompactedRanges, FreedContents, inspect_freed_segment, matches_checkpoint, not_freed_error,
-};
+use crate::log::recovery::listing::{CompactedRanges, matches_checkpoint};
 use crate::segment::scan::FrameCursor;
-use crate::segment::{LogFiles, header_recovery, names, scan};
-use crate::storage::{Storage, StorageFile, file_ops};
+use crate::segment::{header_recovery, names, scan};
+use crate::storage::{Storage, file_ops};
 
 /// An entry in the expected sequence of segments.
 #[derive(Debug)]
 pub(super) struct Slot {
     pub(super) base: u64,
+    /// The name of the file, which differs from the base's if it was renamed.
     pub(super) name: String,
     pub(super) content: SlotContent,
 }
@@ -57,30 +53,19 @@ pub(super) enum SlotContent {
     Unknown,
 }
 
-/// A valid segment that has the wrong name or belongs to another log.
-#[derive(Debug)]
-pub(super) struct MisplacedSegment {
-    pub(super) name: String,
-    /// The base SeqId in the file name.
-    pub(super) base: u64,
-    /// The base SeqId in the header, or `None` if the segment belongs to another log.
-    pub(super) correct_base: Option<u64>,
-}
-
 #[derive(Debug, Default)]
 pub(super) struct SegmentOrder {
     pub(super) log_id: LogId,
     pub(super) slots: Vec<Slot>,
     /// The freed SeqId ranges, and the purges that allowed them to be freed.
     pub(super) freed: ControlState,
-    pub(super) misplaced: Vec<MisplacedSegment>,
+    /// The valid segments that have the wrong name.
+    misnamed: Vec<Slot>,
     pub(super) findings: Vec<Finding>,
     /// Whether an expected segment was missing, possibly because of a concurrent writer.
     pub(super) incomplete: bool,
-    /// A problem that prevents an automatic repair.
+    /// A problem that prevents a repair.
     pub(super) fatal_error: Option<Error>,
-    /// SeqId ranges that hold live records although they are marked as freed.
-    pub(super) live_ranges: Vec<(u64, u64)>,
 }
 
 /// A segment's stored header, and its reconstruction if the stored header is corrupt.
@@ -108,12 +93,7 @@ impl SegmentOrder {
             match file_ops::find(storage, &name) {
                 Ok(Some(file)) => {
                     let header = scan::read_header(file.as_ref(), &name);
-                    let reconstructed = corrected_header(file.as_ref(), &name, base, &header)?;
-                    let header = match (&reconstructed, header) {
-                        (Some(_), Ok(header)) => Err(wrong_base_error(&name, base, header.base)),
-                        (_, header) => header,
-                    };
-                    files.push(SegmentFile { base, header, reconstructed });
+                    files.push(SegmentFile { base, header, reconstructed: None });
                 }
                 Ok(None) => order.incomplete = true,
                 Err(error) => files.push(SegmentFile { base, header: Err(error), reconstructed: None }),
@@ -130,7 +110,7 @@ impl SegmentOrder {
         let checkpoint = newest(Some(order.log_id));
         for segment in &mut files {
             let name = names::segment(segment.base);
-            if let (Err(Error::Corrupt(_)), None) = (&segment.header, segment.reconstructed)
+            if let Err(Error::Corrupt(_)) = &segment.header
                 && let Some(file) = file_ops::find(storage, &name)?
             {
                 let reconstructed =
@@ -147,15 +127,11 @@ impl SegmentOrder {
         let mut readable: Vec<_> = files.iter().filter_map(usable_header).collect();
         readable.sort_unstable_by_key(|(_, header)| header.base);
         order.freed = find_freed_ranges(storage, &readable, checkpoint)?;
-        order.restore_live_segments(storage, &readable);
         files.into_iter().for_each(|segment| order.classify(segment));
         // A misnamed segment gets a slot only if no other file has its correct name.
-        for k in 0..order.misplaced.len() {
-            let Some(base) = order.misplaced.get(k).and_then(|segment| segment.correct_base) else {
-                continue;
-            };
-            if !order.contains(base) {
-                order.add(base, SlotContent::Unknown);
+        for slot in std::mem::take(&mut order.misnamed) {
+            if !order.contains(slot.base) {
+                order.slots.push(slot);
             }
         }
         let compacted = order.remove_superseded(storage, checkpoint);
@@ -170,28 +146,6 @@ impl SegmentOrder {
         }
         order.slots.sort_unstable_by_key(|slot| slot.base);
         Ok(order)
-    }
-
-    /// Unmarks segments that are recorded as freed but still contain unpurged records.
-    fn restore_live_segments(&mut self, storage: &dyn Storage, readable: &[(String, SegmentHeader)]) {
-        let log_id = OnceLock::from(self.log_id);
-        let files = LogFiles::new(storage, &log_id);
-        for (k, (name, header)) in readable.iter().enumerate() {
-            let Some((_, end)) =
-                self.freed.freed_range_at(header.base).filter(|_| *name == names::segment(header.base))
-            else {
-                continue;
-            };
-            let contents = inspect_freed_segment(files, header.base, &self.freed);
-            if let Ok(FreedContents::Live { stream, seq, position }) = contents {
-                let error = not_freed_error(header.base, stream, seq, position);
-                self.findings
-                    .push(Finding::from_error(Severity::Corruption, name, &error).remedy(LOSSLESS_REPAIR));
-                let next = readable.get(k + 1).map_or(end, |(_, next)| next.base.min(end));
-                self.live_ranges.push((header.base, next));
-            }
-        }
-        self.live_ranges.iter().for_each(|(first, end)| self.freed.unmark_freed(*first, *end));
     }
 
     /// Removes the slots of segments that compaction has merged into another segment.
@@ -240,7 +194,7 @@ impl SegmentOrder {
             Ok(header) if header.log_id != self.log_id => {
                 let expected = format!("a segment of log {}", self.log_id);
                 let found = format!("a segment of log {}", header.log_id);
-                self.add_misplaced(Finding::corruption(&name, expected, found).at(16), base, None);
+                self.findings.push(Finding::corruption(&name, expected, found).at(16));
                 if !freed {
                     self.add(base, SlotContent::Absent);
                 }
@@ -249,8 +203,8 @@ impl SegmentOrder {
                 let expected = format!("base SeqId {base} to match the file name");
                 let found = format!("{}; was the file renamed or copied?", header.base);
                 let remedy = format!("run a repair; the original name was {}", names::segment(header.base));
-                let finding = Finding::corruption(&name, expected, found).at(32).remedy(remedy);
-                self.add_misplaced(finding, base, Some(header.base));
+                self.findings.push(Finding::corruption(&name, expected, found).at(32).remedy(remedy));
+                self.misnamed.push(Slot { base: header.base, name, content: SlotContent::Segment(header) });
             }
             Ok(header) => self.add(base, SlotContent::Segment(header)),
             Err(error @ Error::Corrupt(_)) => {
@@ -270,34 +224,6 @@ impl SegmentOrder {
         let finding = Finding::note(name, "no such file", found);
         self.findings.push(finding.remedy("opening the log for writing removes it"));
     }
-
-    fn add_misplaced(&mut self, finding: Finding, base: u64, correct_base: Option<u64>) {
-        self.misplaced.push(MisplacedSegment { name: finding.file.clone(), base, correct_base });
-        self.findings.push(finding);
-    }
-}
-
-/// Returns a corrected header if the file name and the first frame agree on a base that differs from the
-/// header's.
-fn corrected_header(
-    file: &dyn StorageFile,
-    name: &str,
-    base: u64,
-    header: &Result<SegmentHeader>,
-) -> Result<Option<SegmentHeader>> {
-    let Ok(header) = header else { return Ok(None) };
-    if header.base == base {
-        return Ok(None);
-    }
-    let first = scan::Scanner::new(file, name, header.salt)?.header_at(DATA_START)?;
-    let corrected =
-        SegmentHeader { base, durable_upto: 0, rewritten: false, compacted: false, end: 0, ..*header };
-    Ok(first.is_ok_and(|frame| frame.first_seq == base).then_some(corrected))
-}
-
-fn wrong_base_error(name: &str, base: u64, found: u64) -> Error {
-    let expected = format!("base SeqId {base} to match the file name and first frame");
-    Error::corrupt(name, 32, expected, found.to_string())
 }
 
 /// Returns the log ID that most files have.

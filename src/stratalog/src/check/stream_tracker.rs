@@ -1,19 +1,16 @@
 //! Tracks the log offsets of each stream across lost and freed records.
 //!
-//! Log offsets are never reused, so a repair must find the end of each stream even if its last records are
-//! lost. The checkpoint covers the losses before it. Later ones are attributed to streams using a gap between
-//! two frames of a stream, or else the corrupt frame header itself. Any that remain could belong to any stream
-//! without later records, so each of those streams skips that many log offsets.
+//! A gap in a stream's log offsets shows exactly which records it lacks. Only a checkpoint, or a control record
+//! that refers to them, shows that records are missing at its end.
 
-use std::collections::{HashMap, HashSet};
-use std::ops::Range;
+use std::collections::HashMap;
+use std::ops::{Range, RangeInclusive};
 
 use crate::format::checkpoint::{StreamState, StreamTable};
 use crate::format::control::Point;
-use crate::format::frame::{FrameHeader, Kind};
-use crate::ids::StreamId;
-use crate::log::metadata::control_state::ControlState;
-use crate::log::recovery::rule;
+use crate::format::frame::FrameHeader;
+use crate::ids::{LogOffset, StreamId};
+use crate::log::metadata::control_state::{ControlState, StreamPart};
 
 /// The SeqIds `first..end`, which have no records.
 #[derive(Debug, Clone, Copy)]
@@ -25,34 +22,27 @@ struct Gap {
 #[derive(Debug, Default)]
 pub(super) struct StreamTracker {
     streams: HashMap<StreamId, StreamState>,
-    /// Ranges that were lost along with their frame headers, in ascending order.
+    /// Ranges that were lost, in ascending order.
     lost: Vec<Gap>,
-    /// The log offsets of each stream that are known to be among the lost records.
-    lost_offsets: Vec<(StreamId, Range<u64>)>,
-    /// The last record of each stream that a control record after a loss refers to.
-    references: HashMap<StreamId, Point>,
-    /// The last SeqId that an earlier repair removed, or 0.
-    last_repaired: u64,
-    corrupt_headers: Vec<FrameHeader>,
+    /// The log offsets for which a stream has no intact frame, in ascending order. They may be purged or inherited.
+    missing: HashMap<StreamId, Vec<Range<u64>>>,
     /// Ranges that were purged and reclaimed, in ascending order.
     freed: Vec<Gap>,
     /// The log offset up to which each stream needs no frames, because of a purge or fork.
     start_offsets: HashMap<StreamId, u64>,
-    /// Streams that may start at any log offset, because their fork record may be lost.
-    possible_forks: HashSet<StreamId>,
 }
 
 impl StreamTracker {
-    /// Records that the SeqIds `first..end` were lost along with their frame headers.
+    /// Records that the SeqIds `first..end` were lost.
     pub(super) fn mark_lost(&mut self, first: u64, end: u64) {
-        if first < end {
-            self.lost.push(Gap { first, end });
-        }
+        self.lost.push(Gap { first, end });
     }
 
-    /// Records that an earlier repair removed the lost SeqIds before `end`.
-    pub(super) fn mark_repaired(&mut self, end: u64) {
-        self.last_repaired = end - 1;
+    /// Records that `stream` has no intact frame for `offsets`, which may be empty.
+    pub(super) fn mark_missing(&mut self, stream: StreamId, offsets: Range<u64>) {
+        if !offsets.is_empty() {
+            self.missing.entry(stream).or_default().push(offsets);
+        }
     }
 
     /// Records that `first..end` were freed or compacted away, which explains gaps up to a purge point.
@@ -69,41 +59,9 @@ impl StreamTracker {
         }
     }
 
-    /// Loads fully freed streams from an inconsistent checkpoint, which is the only source for them.
-    pub(super) fn load_freed_streams(&mut self, table: &StreamTable) {
-        for (stream, stored) in table.iter() {
-            if !self.streams.contains_key(&stream) && self.is_freed(stored.last_seq) {
-                // The frames show no record of this stream, so it must have started in a freed range.
-                let first = self.freed.iter().find(|freed| freed.end > stored.first_seq);
-                let first_seq = first.map_or(stored.first_seq, |freed| freed.first.max(stored.first_seq));
-                self.streams.insert(stream, StreamState { first_seq, ..stored });
-            }
-        }
-    }
-
-    /// Records that a cursor, purge or fork refers to `point`, which may be the only trace of that record.
-    pub(super) fn add_reference(&mut self, stream: StreamId, point: Point) {
-        let last = self.references.get(&stream).map_or(0, |last| last.log_offset);
-        if self.any_lost() && point.log_offset > last {
-            self.references.insert(stream, point);
-        }
-    }
-
     fn is_freed(&self, seq: u64) -> bool {
         let index = self.freed.partition_point(|freed| freed.first <= seq);
         index.checked_sub(1).and_then(|k| self.freed.get(k)).is_some_and(|freed| seq < freed.end)
-    }
-
-    /// Records the loss of a control record for `stream`, which may have been a fork.
-    pub(super) fn mark_control_lost(&mut self, stream: &StreamId) {
-        if !self.streams.contains_key(stream) {
-            self.possible_forks.insert(*stream);
-        }
-    }
-
-    /// Saves a corrupt frame header as a last resort for attributing lost records.
-    pub(super) fn add_corrupt_header(&mut self, header: FrameHeader) {
-        self.corrupt_headers.push(header);
     }
 
     /// Returns whether any SeqId at or after `seq` was freed.
@@ -114,10 +72,6 @@ impl StreamTracker {
     /// Returns the last log offset of `stream` in the frames scanned so far.
     pub(super) fn last_log_offset(&self, stream: &StreamId) -> u64 {
         self.streams.get(stream).map_or(0, |state| state.next_log_offset - 1)
-    }
-
-    pub(super) fn any_lost(&self) -> bool {
-        !self.lost.is_empty()
     }
 
     /// Returns whether any SeqId after the last frame of `stream` was lost.
@@ -147,21 +101,14 @@ impl StreamTracker {
         let expected = previous.map_or(1, |state| state.next_log_offset);
         let last_seq = previous.map_or(0, |state| state.last_seq);
         let has_recent_gap = |ranges: &[Gap]| ranges.last().is_some_and(|range| range.first > last_seq);
-        let (lost, freed) = (
-            has_recent_gap(&self.lost) || self.possible_forks.remove(&header.stream),
-            has_recent_gap(&self.freed),
-        );
+        let (lost, freed) = (has_recent_gap(&self.lost), has_recent_gap(&self.freed));
         let purged = if freed { self.start_offsets.get(&header.stream).copied().unwrap_or(0) } else { 0 };
-        let missing = rule::may_be_missing(expected, offset, header.first_seq);
+        // Every record uses a SeqId, so a log offset can never exceed its SeqId.
+        let missing = offset > expected && offset <= header.first_seq;
         if offset != expected && !(missing && (lost || freed)) {
             return Err(expected);
         }
-        // A gap proves a loss only if it follows a frame that is newer than any repair. Otherwise, the repair
-        // may have skipped its offsets, or a lost fork record may have inherited them.
-        if offset > expected && lost && last_seq > self.last_repaired {
-            // Purged offsets may have been freed instead.
-            self.lost_offsets.push((header.stream, expected.max(purged + 1)..offset));
-        }
+        self.mark_missing(header.stream, expected..offset);
         let lost_first = self.lost.first().filter(|_| offset > 1).map_or(header.first_seq, |lost| lost.first);
         let state = StreamState {
             next_log_offset: offset.saturating_add(u64::from(header.count)),
@@ -174,7 +121,7 @@ impl StreamTracker {
 
     /// Compares a checkpoint's `table` with the frames, and returns `(expected, found)` if they differ.
     pub(super) fn find_mismatch(&self, table: &StreamTable) -> Option<(String, String)> {
-        let any_lost = self.any_lost();
+        let any_lost = !self.lost.is_empty();
         let unseen = |(stream, stored): &(StreamId, StreamState)| {
             let is_freed = self.is_freed(stored.first_seq) && self.is_freed(stored.last_seq);
             !self.streams.contains_key(stream) && !is_freed
@@ -212,158 +159,61 @@ impl StreamTracker {
         same || freed
     }
 
-    /// Returns the final state of every stream, sorted by ID, and whether control records may have been lost
-    /// since the checkpoint. `table` is its stream table, which covers SeqIds before `checkpoint_end`.
-    ///
-    /// `on_skip` receives the old and new state of each stream that skips log offsets as a precaution.
-    pub(super) fn finish(
-        mut self,
-        table: &StreamTable,
-        checkpoint_end: u64,
-        mut on_skip: impl FnMut(&StreamId, StreamState, StreamState),
-    ) -> (Vec<(StreamId, StreamState)>, bool) {
+    /// Adds the streams and the lost ends that only a checkpoint's `table` shows.
+    pub(super) fn merge(&mut self, table: &StreamTable) {
         for (stream, stored) in table.iter() {
+            self.mark_missing(stream, self.last_log_offset(&stream) + 1..stored.next_log_offset);
             let state = self.streams.entry(stream).or_insert(stored);
             state.next_log_offset = state.next_log_offset.max(stored.next_log_offset);
             state.first_seq = state.first_seq.min(stored.first_seq);
             state.last_seq = state.last_seq.max(stored.last_seq);
         }
-        let mut unattributed = self.count_unattributed(table, checkpoint_end);
-        let controls_lost = self.apply_corrupt_headers(checkpoint_end, &mut unattributed);
-        for (stream, point) in std::mem::take(&mut self.references) {
-            let is_newer = self.streams.get(&stream).is_none_or(|state| state.last_seq < point.seq);
-            if is_newer && self.may_have_lost_end(&stream) {
-                self.continue_at(&stream, point);
+    }
+
+    /// Extends `stream` over lost records up to `point`, of which a cursor, purge or fork is the only trace.
+    pub(super) fn extend_to(&mut self, stream: StreamId, point: Point) {
+        let previous = self.streams.get(&stream).copied();
+        let offsets = self.last_log_offset(&stream) + 1..point.log_offset + 1;
+        // A cursor need not be at a record of its stream, so use the nearest SeqIds that were lost.
+        let earlier = self.lost.get(..self.lost.partition_point(|lost| lost.first <= point.seq));
+        let Some([first, .., last] | [first @ last]) = earlier.filter(|_| !offsets.is_empty()) else {
+            return;
+        };
+        let first_seq = previous.map_or(first.first, |state| state.first_seq);
+        let last_seq = point.seq.min(last.end - 1);
+        self.streams.insert(stream, StreamState { next_log_offset: offsets.end, first_seq, last_seq });
+        self.mark_missing(stream, offsets);
+    }
+
+    /// Returns the log offsets that `stream` has lost, including inherited ones but not purged ones.
+    pub(super) fn lost_offsets(
+        &self,
+        stream: StreamId,
+        state: &ControlState,
+    ) -> Vec<RangeInclusive<LogOffset>> {
+        let mut lost: Vec<Range<u64>> = Vec::new();
+        let mut first = state.purge_point(&stream).unwrap_or_default().log_offset + 1;
+        for part in state.forks().parts(&stream).iter().chain([&StreamPart::tail(stream)]) {
+            let end = part.upto.log_offset.saturating_add(1);
+            let missing = self.missing.get(&part.stream).into_iter().flatten();
+            let missing = missing.map(|offsets| offsets.start.max(first)..offsets.end.min(end));
+            for offsets in missing.filter(|offsets| !offsets.is_empty()) {
+                let adjacent = lost.pop_if(|last| last.end == offsets.start);
+                lost.push(adjacent.map_or(offsets.start, |last| last.start)..offsets.end);
             }
+            first = end;
         }
-        if let Some(last) = self.lost.last().filter(|_| unattributed > 0) {
-            for (stream, state) in self.streams.iter_mut().filter(|(_, state)| state.last_seq < last.end - 1)
-            {
-                let before = *state;
-                // Earlier losses, which can include a long skip, cannot have been records of this stream.
-                let count = unattributed.min(last.end - 1 - state.last_seq);
-                state.next_log_offset = state.next_log_offset.saturating_add(count).min(last.end);
-                state.last_seq = last.end - 1;
-                on_skip(stream, before, *state);
-            }
-        }
-        let mut states: Vec<_> = self.streams.into_iter().collect();
+        lost.into_iter().map(|offsets| LogOffset(offsets.start)..=LogOffset(offsets.end - 1)).collect()
+    }
+
+    pub(super) fn find(&self, stream: &StreamId) -> Option<StreamState> {
+        self.streams.get(stream).copied()
+    }
+
+    /// Returns the state of every stream, sorted by ID.
+    pub(super) fn all(&self) -> Vec<(StreamId, StreamState)> {
+        let mut states: Vec<_> = self.streams.iter().map(|(stream, state)| (*stream, *state)).collect();
         states.sort_unstable_by_key(|(stream, _)| *stream);
-        (states, controls_lost || unattributed > 0)
-    }
-
-    /// Returns the number of SeqIds lost since the checkpoint that no gap in a stream accounts for.
-    fn count_unattributed(&self, table: &StreamTable, checkpoint_end: u64) -> u64 {
-        let lost = self.lost.iter().map(|lost| lost.end.saturating_sub(lost.first.max(checkpoint_end)));
-        let attributed = self.lost_offsets.iter().map(|(stream, offsets)| {
-            let first_unlisted = table.find(stream).map_or(1, |stored| stored.next_log_offset);
-            offsets.end.saturating_sub(offsets.start.max(first_unlisted))
-        });
-        attributed.fold(lost.sum(), u64::saturating_sub)
-    }
-
-    /// Attributes lost records using plausible corrupt headers. Returns whether any were control records.
-    fn apply_corrupt_headers(&mut self, checkpoint_end: u64, unattributed: &mut u64) -> bool {
-        let mut controls_lost = false;
-        for header in &self.corrupt_headers {
-            let previous = self.streams.get(&header.stream).copied();
-            let expected = previous.map_or(1, |state| state.next_log_offset);
-            let count = u64::from(header.count);
-            let fits =
-                self.lost.iter().any(|lost| header.first_seq == lost.first && header.next_seq() <= lost.end);
-            // A batch has a nonzero log offset, so one flipped bit cannot make it look like a control frame.
-            if header.kind == Kind::Control
-                && fits
-                && header.first_log_offset == 0
-                && header.first_seq >= checkpoint_end
-            {
-                controls_lost = true;
-                *unattributed = unattributed.saturating_sub(count);
-                continue;
-            }
-            let plausible = header.kind == Kind::Batch && fits && header.first_log_offset == expected;
-            if !plausible || *unattributed < count {
-                continue;
-            }
-            *unattributed -= count;
-            let first_seq = previous.map_or(header.first_seq, |state| state.first_seq);
-            let (next_log_offset, last_seq) = (expected + count, header.next_seq() - 1);
-            self.streams.insert(header.stream, StreamState { next_log_offset, first_seq, last_seq });
-        }
-        controls_lost
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn frame(stream: u8, first_seq: u64, first_log_offset: u64, count: u32) -> FrameHeader {
-        FrameHeader {
-            kind: Kind::Batch,
-            committed_when_written: false,
-            has_producer: false,
-            count,
-            body_bytes: 0,
-            first_seq,
-            durable_upto: 0,
-            stream: StreamId([stream; 16]),
-            first_log_offset,
-            unix_micros: 0,
-        }
-    }
-
-    fn next_offset(states: &[(StreamId, StreamState)], stream: u8) -> Option<u64> {
-        states.iter().find(|(id, _)| *id == StreamId([stream; 16])).map(|(_, state)| state.next_log_offset)
-    }
-
-    #[test]
-    fn lost_records_are_attributed_to_stream_with_gap() {
-        let mut tracker = StreamTracker::default();
-        tracker.add_batch(&frame(1, 1, 1, 2)).unwrap();
-        tracker.add_batch(&frame(2, 3, 1, 2)).unwrap();
-        tracker.mark_lost(5, 8);
-        tracker.add_batch(&frame(1, 8, 6, 1)).unwrap();
-        let (states, _) = tracker.finish(&StreamTable::default(), 1, |_, _, _| ());
-        assert_eq!((next_offset(&states, 1), next_offset(&states, 2)), (Some(7), Some(3)));
-    }
-
-    #[test]
-    fn every_stream_skips_lost_records_of_unknown_streams() {
-        let mut tracker = StreamTracker::default();
-        tracker.add_batch(&frame(1, 1, 1, 2)).unwrap();
-        tracker.mark_lost(3, 6);
-        tracker.add_batch(&frame(2, 6, 1, 2)).unwrap();
-        let (states, _) = tracker.finish(&StreamTable::default(), 1, |_, _, _| ());
-        // Stream 2 starts at log offset 1 after the gap, so it lost nothing.
-        assert_eq!((next_offset(&states, 1), next_offset(&states, 2)), (Some(6), Some(3)));
-    }
-
-    #[test]
-    fn skipped_log_offsets_do_not_pass_their_seq_ids() {
-        let mut tracker = StreamTracker::default();
-        tracker.mark_lost(1, 3);
-        tracker.mark_lost(3, 4);
-        tracker.add_reference(StreamId([1; 16]), Point { seq: 2, log_offset: 2 });
-        let (states, _) = tracker.finish(&StreamTable::default(), 1, |_, _, _| ());
-        assert_eq!(next_offset(&states, 1), Some(4));
-    }
-
-    #[test]
-    fn plausible_corrupt_header_attributes_lost_records() {
-        let mut tracker = StreamTracker::default();
-        tracker.add_batch(&frame(1, 1, 1, 2)).unwrap();
-        tracker.add_corrupt_header(frame(3, 3, 1, 3));
-        tracker.mark_lost(3, 6);
-        let (states, _) = tracker.finish(&StreamTable::default(), 1, |_, _, _| ());
-        assert_eq!((next_offset(&states, 1), next_offset(&states, 3)), (Some(3), Some(4)));
-    }
-
-    #[test]
-    fn offset_gap_without_loss_is_rejected() {
-        let mut tracker = StreamTracker::default();
-        tracker.add_batch(&frame(1, 1, 1, 2)).unwrap();
-        assert_eq!(tracker.add_batch(&frame(1, 3, 4, 1)), Err(3));
-        assert_eq!(tracker.add_batch(&frame(1, 4, 2, 1)), Err(3));
+        states
     }
 }

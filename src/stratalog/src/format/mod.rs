@@ -10,6 +10,7 @@ pub(crate) mod frame;
 pub(crate) mod index;
 pub(crate) mod origin;
 pub(crate) mod segment_header;
+pub(crate) mod witness;
 
 use crate::error::Error;
 use crate::ids::{LogId, SeqId};
@@ -23,6 +24,7 @@ pub(crate) const CHECKPOINT_MAGIC: [u8; 8] = *b"STRATCKP";
 pub(crate) const INDEX_MAGIC: [u8; 8] = *b"STRATIDX";
 pub(crate) const ORIGIN_MAGIC: [u8; 8] = *b"STRATORG";
 pub(crate) const AGES_MAGIC: [u8; 8] = *b"STRATAGE";
+pub(crate) const WITNESS_MAGIC: [u8; 8] = *b"STRATWIT";
 
 /// The size of a segment header, excluding the padding up to [`DATA_START`].
 pub(crate) const SEGMENT_HEADER_BYTES: usize = 128;
@@ -269,6 +271,7 @@ mod tests {
             ("CHECKPOINT_MAGIC", CHECKPOINT_MAGIC),
             ("ORIGIN_MAGIC", ORIGIN_MAGIC),
             ("AGES_MAGIC", AGES_MAGIC),
+            ("WITNESS_MAGIC", WITNESS_MAGIC),
         ];
         for (name, magic) in magics {
             assert_eq!(documented(name), format!("`{}`", String::from_utf8_lossy(&magic)), "{name}");

@@ -11,6 +11,9 @@ use crate::sync::{Condvar, Instant, Mutex};
 /// write amplification.
 const INTERVAL_SIZE_FACTOR: u64 = 8;
 
+/// The minimum time between two updates of the witness file. A durable record waits at most twice as long.
+pub(crate) const WITNESS_INTERVAL: Duration = Duration::from_secs(3);
+
 /// The last committed and last durable SeqIds.
 ///
 /// Neither ever decreases. Under `Durability::Sync`, `durable` advances first, so `committed <= durable`. In
@@ -145,6 +148,13 @@ pub(crate) struct Signals {
     /// The maintenance task, which is stopped when the log closes.
     pub(crate) maintenance: Task,
     pub(crate) checkpoint: CheckpointTrigger,
+}
+
+impl Signals {
+    /// Schedules an update of the witness file after a sync.
+    pub(crate) fn note_sync(&self) {
+        self.maintenance.notify_at(Instant::now() + WITNESS_INTERVAL);
+    }
 }
 
 /// Decides when to write a checkpoint, based on the number of bytes that recovery would have to scan.

@@ -35,7 +35,7 @@ pub(crate) fn open_writable(mut options: Options, storage: Arc<dyn Storage>) -> 
         discover(&options, Arc::clone(&storage), OpenMode::Write)?;
     let newest = checkpoints.newest.as_ref();
     let RecoveredState { streams, control_state: control, producers, mut replay } =
-        recover_state(context.files(), &mut listing, newest, ScanMode::Recover)?;
+        recover_state(context.files(), &mut listing, newest, start.durable, ScanMode::Recover)?;
     let mut report = RecoveryReport {
         last_seq_id: SeqId(replay.end.next_seq - 1),
         scanned_bytes: replay.bytes,
@@ -44,7 +44,10 @@ pub(crate) fn open_writable(mut options: Options, storage: Arc<dyn Storage>) -> 
         ..RecoveryReport::default()
     };
     let origin = snapshot::load_origin(storage.as_ref(), &listing)?;
-    snapshot::check_reaches(replay.end.next_seq, origin.map_or(0, |origin| origin.last_seq))?;
+    snapshot::check_reaches(
+        replay.end.next_seq,
+        origin.map_or(0, |origin| origin.last_seq).max(start.durable),
+    )?;
     let checkpoint_bytes = newest.map_or(0, |newest| newest.file_bytes);
     let reserve = SpaceReserve::open(Arc::clone(&storage), options.segment_bytes, checkpoint_bytes);
     options.segment_bytes = reserve.segment_bytes();
@@ -79,6 +82,7 @@ pub(crate) fn open_writable(mut options: Options, storage: Arc<dyn Storage>) -> 
     );
     let mut engine = Engine::new(options, store, metadata, write_state, &checkpoints, replay.bytes, None);
     engine.appender.signals.checkpoint.finish(checkpoint_bytes);
+    engine.checkpointer.set_witnessed(start.durable);
     let removed: HashSet<_> = report.removed_files.iter().collect();
     engine.compactor.add_obsolete_files(listing.obsolete_segments().filter(|name| !removed.contains(name)));
     (engine.recovery_report, engine.origin) = (report, origin);
@@ -93,8 +97,7 @@ pub(crate) fn try_open_follower(options: Options, storage: Arc<dyn Storage>) -> 
     let DiscoveredLog { context, mut listing, checkpoints, mut start } =
         discover(&options, storage, OpenMode::ReadOnly)?;
     let origin = snapshot::load_origin(context.storage.as_ref(), &listing)?;
-    let copied = origin.map_or(0, |origin| origin.last_seq);
-    start.durable = start.durable.max(copied);
+    start.durable = start.durable.max(origin.map_or(0, |origin| origin.last_seq));
     let newest = checkpoints.newest.as_ref();
     let (table, control, producers) = checkpoint_state(newest);
     let segments = listing.sealed_before(&context, &control, start.base);
@@ -121,7 +124,7 @@ pub(crate) fn try_open_follower(options: Options, storage: Arc<dyn Storage>) -> 
     if !listing.superseded.is_empty() {
         source.reload_segments()?;
     }
-    snapshot::check_reaches(store.watermarks.committed() + 1, copied)?;
+    snapshot::check_reaches(store.watermarks.committed() + 1, start.durable)?;
     engine.origin = origin;
     engine.recovery_report = RecoveryReport {
         clean: start.clean,

@@ -157,7 +157,7 @@ pub struct DirectoryStats {
     pub recycled: Vec<FileStats>,
     /// The index files, oldest first.
     pub indexes: Vec<FileStats>,
-    /// The files that preserve data removed or replaced by recovery or repair.
+    /// The files that preserve data removed by recovery.
     pub quarantined: Vec<FileStats>,
     /// The names of files that do not belong to the log.
     pub foreign: Vec<String>,

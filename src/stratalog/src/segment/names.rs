@@ -13,6 +13,8 @@ pub(crate) const SPARE: &str = "spare";
 pub(crate) const RESERVE: &str = "stratalog.reserve";
 /// The commit times that retention by age relies on.
 pub(crate) const AGES: &str = "stratalog.ages";
+/// The file that records how far the log is durable.
+pub(crate) const WITNESS: &str = "stratalog.witness";
 /// The file that records the source and ID of a snapshot.
 pub(crate) const ORIGIN: &str = "ORIGIN";
 /// A directory present in the root of an otherwise empty file system.
@@ -45,10 +47,9 @@ pub(crate) fn quarantine(base: u64, position: u64) -> String {
     format!("{base:020}-{position}{QUARANTINE_SUFFIX}")
 }
 
-/// Returns a quarantine file name that includes the checksum of the contents, so that rerunning a repair or
-/// recovery chooses the same name.
-pub(crate) fn quarantine_with_checksum(base: u64, reason: &str, checksum: u32) -> String {
-    format!("{base:020}-{reason}-{checksum:08x}{QUARANTINE_SUFFIX}")
+/// Like [`quarantine`], but includes the checksum of the contents, for when that name is taken.
+pub(crate) fn quarantine_with_checksum(base: u64, position: u64, checksum: u32) -> String {
+    format!("{base:020}-{position}-{checksum:08x}{QUARANTINE_SUFFIX}")
 }
 
 /// The kind of file that a name denotes.
@@ -61,6 +62,7 @@ pub(crate) enum FileKind {
     Spare,
     Reserve,
     Ages,
+    Witness,
     Recycled,
     Quarantined,
     Origin,
@@ -90,6 +92,8 @@ pub(crate) fn parse(name: &str) -> FileKind {
         FileKind::Reserve
     } else if name == AGES {
         FileKind::Ages
+    } else if name == WITNESS {
+        FileKind::Witness
     } else if name == ORIGIN {
         FileKind::Origin
     } else if name.ends_with(QUARANTINE_SUFFIX)
@@ -124,8 +128,8 @@ mod tests {
         assert_eq!(parse(&temporary(SPARE)), FileKind::Temporary);
         assert_eq!(parse(&temporary(ORIGIN)), FileKind::Temporary);
         assert_eq!(parse(&quarantine(3, 99)), FileKind::Quarantined);
-        assert_eq!(parse(&quarantine_with_checksum(3, "damaged", 0xbeef)), FileKind::Quarantined);
-        assert_eq!(parse(&temporary(&quarantine_with_checksum(3, "damaged", 0xbeef))), FileKind::Temporary);
+        assert_eq!(parse(&quarantine_with_checksum(3, 99, 0xbeef)), FileKind::Quarantined);
+        assert_eq!(parse(&temporary(&quarantine_with_checksum(3, 99, 0xbeef))), FileKind::Temporary);
     }
 
     #[test]

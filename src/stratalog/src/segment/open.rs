@@ -538,7 +538,7 @@ impl OpenSegment {
     pub(crate) fn index_mismatch_error(&self, position: u64, stream: &StreamId) -> Error {
         let expected = format!("a frame of stream {stream}");
         let found = format!(
-            "a different frame at position {position}; remove the file or run a repair to rebuild the index"
+            "a different frame at position {position}; remove the index, which the log does not need"
         );
         Error::corrupt(names::index(self.base()), 0, expected, found)
     }

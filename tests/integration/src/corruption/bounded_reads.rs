@@ -68,7 +68,7 @@ fn only_corruption_within_the_range_is_reported() {
             check_reads(&log, &all, &frame.seq_ids, &format!("{context}, indexed: {is_indexed}"));
         }
         let storage = copy_with_flip(&intact, &frame.file, (frame.start + 64) * 8);
-        repair(&storage).unwrap();
+        _ = repair(&storage).unwrap();
         check_reads(&open(&storage).unwrap(), &all, &frame.seq_ids, &format!("{context}, repaired"));
     }
 

@@ -200,11 +200,7 @@ fn corrupt_control_record_never_advances_state(sweep: &Sweep) {
                         "{context}"
                     );
                 } else if (&current.cursors, &current.purged) != (&before.cursors, &before.purged) {
-                    let reported = report
-                        .actions
-                        .iter()
-                        .any(|action| action.description.contains("lost control record"));
-                    assert!(reported, "{context}: {:#?}", report.actions);
+                    assert!(report.warning().is_some(), "{context}: {report:#?}");
                 }
                 assert_usable(&corrupt, &context, &before);
             }
@@ -213,14 +209,15 @@ fn corrupt_control_record_never_advances_state(sweep: &Sweep) {
 }
 sweep_tests!(corrupt_control_record_never_advances_state, 53);
 
-/// Asserts that the log accepts appends and purges, and reuses no SeqId or log offset.
+/// Asserts that the log accepts appends and purges, and reuses no SeqId and no log offset that it knows of.
 fn assert_usable(storage: &MemoryStorage, context: &str, before: &LogState) {
+    let current = read_state(&storage.copy().unwrap());
     let log = open(storage).unwrap();
     let last = before.records.iter().map(|record| record.seq_id).max().unwrap();
     for n in 0..STREAMS {
-        let newest = before.records.iter().filter(|record| record.stream == stream(n));
+        let newest = current.records.iter().filter(|record| record.stream == stream(n));
         let newest = newest.map(|record| record.log_offset).max().unwrap_or_default();
-        let newest = newest.max(before.purged[n as usize].map(|up_to| up_to.log_offset).unwrap_or_default());
+        let newest = newest.max(current.purged[n as usize].map(|up_to| up_to.log_offset).unwrap_or_default());
         let appended = log.stream(stream(n)).append(["later"]).unwrap();
         assert!(
             appended.first_seq_id > last && appended.first_log_offset > newest,
@@ -246,7 +243,7 @@ fn missing_live_segment_is_corruption() {
             report.findings.iter().find(|finding| finding.severity == Severity::Corruption).unwrap();
         assert_eq!(finding.file, name);
         assert!(open(&corrupt).is_err_and(|error| error.is_corruption()), "{name}");
-        repair(&corrupt).unwrap();
+        _ = repair(&corrupt).unwrap();
         assert_clean(&corrupt, &name);
         let current = read_state(&corrupt);
         assert_safe(&current, &before, &(segment_base(&name)..next_segment_base(&corrupt, &name)), &name);
@@ -312,12 +309,12 @@ fn retry_is_deduplicated_after_repair() {
             .find(|(file, info)| *file == producer_file && info.producer.is_none());
         let (file, info) = other.unwrap();
         flip_bit(&corrupt, &file, info.position * 8 + 700);
-        repair(&corrupt).unwrap();
+        _ = repair(&corrupt).unwrap();
         assert!(control_frames(&corrupt).iter().any(|(_, info)| info.producer == producer_frame.producer));
         if without_checkpoints {
             remove_checkpoints(&corrupt);
             assert!(open(&corrupt).is_err());
-            repair(&corrupt).unwrap();
+            _ = repair(&corrupt).unwrap();
         }
         assert_eq!(retry(&corrupt), first, "without checkpoints: {without_checkpoints}");
     }
@@ -336,14 +333,9 @@ fn repair_rebuilds_metadata_without_checkpoints() {
     assert_eq!(
         current.cursors.iter().map(|cursor| &cursor.name).collect::<Vec<_>>(),
         ["reader", "slow"],
-        "{:#?}",
-        report.actions
+        "{report:#?}"
     );
-    assert!(
-        report.actions.iter().any(|action| action.description.contains("lost control record")),
-        "{:#?}",
-        report.actions
-    );
+    assert!(report.warning().is_some(), "{report:#?}");
     assert_usable(&storage, "without checkpoints", &before);
 }
 
@@ -375,7 +367,7 @@ fn cursor_and_purge_stop_before_lost_record() {
     for (at_log_end, run_repair) in [(false, false), (true, false), (false, true), (true, true)] {
         let storage = log_with_corrupt_record(at_log_end);
         if run_repair {
-            repair(&storage).unwrap();
+            _ = repair(&storage).unwrap();
         }
         let log = open(&storage.copy().unwrap()).unwrap();
         let cursor = with_timeout(move || log.stream(stream(1)).cursor("c").advance(SeqId(2))).unwrap();
@@ -392,7 +384,7 @@ fn offset_of_lost_record_never_maps_to_later_record() {
     for run_repair in [false, true] {
         let storage = log_with_corrupt_record(false);
         if run_repair {
-            repair(&storage).unwrap();
+            _ = repair(&storage).unwrap();
         }
         let ingest = IngestOptions::new().open_storage(Arc::new(storage)).unwrap();
         let seq_id = ingest.collection(stream(1)).seq_id_at(LogOffset(3)).unwrap();
@@ -454,7 +446,7 @@ fn read_stream(log: &Log, stream: StreamId) -> (Vec<(u64, Vec<u8>)>, usize) {
 }
 
 fn repair_and_open(storage: &MemoryStorage, context: &str) -> Log {
-    repair(storage).unwrap();
+    _ = repair(storage).unwrap();
     let report = verify(storage);
     assert!(report.is_clean(), "{context}: {report:#?}");
     open(storage).unwrap()
@@ -521,7 +513,7 @@ fn corrupt_gap_record_does_not_discredit_checkpoints() {
     flip_bit(&storage, &name, 8 * position as u64);
     let findings = verify(&storage).findings;
     assert_eq!(findings.len(), 1, "{findings:?}");
-    repair(&storage).unwrap();
+    _ = repair(&storage).unwrap();
     let streams = open(&storage).unwrap().streams();
     assert_eq!(streams.iter().map(|stats| stats.last_log_offset.0).collect::<Vec<_>>(), [49, 49]);
 }

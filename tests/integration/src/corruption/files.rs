@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
-use stratalog::Error;
 use stratalog::check::{self, Severity};
 use stratalog::storage::{DiskStorage, MemoryStorage, Storage};
+use stratalog::{CompactOptions, Error};
 
 use super::support::{
     append, assert_only_lost, assert_repaired, closed_log, copy, copy_with_flip, crashed_log, file_names,
     fill, flip_bit, frames, has_finding, image, open, options, read_all, read_file, records_in,
-    remove_checkpoints, repair, scan_log, segments, size, truncate, verify, write,
+    remove_checkpoints, repair, repair_directory, scan_log, segments, size, stream, truncate, verify, write,
 };
 
 /// Returns the SeqIds in an intact segment.
@@ -53,7 +53,7 @@ fn missing_segment_is_reported_and_replaced() {
             assert_reported(&corrupt, &[name], name);
             let report = repair(&corrupt).unwrap();
             let affected = segment_seq_ids(&storage, name);
-            assert_eq!(report.lost_records, affected.end - affected.start, "{name}");
+            assert_eq!(report.lost_records(), affected.end - affected.start, "{name}");
             assert_repaired(&corrupt, &expected, &affected, name);
         }
     }
@@ -67,7 +67,7 @@ fn missing_last_segment_of_closed_log_is_reported() {
     let corrupt = storage.copy().unwrap();
     corrupt.remove(&name).unwrap();
     assert_reported(&corrupt, &[&name], &name);
-    repair(&corrupt).unwrap();
+    _ = repair(&corrupt).unwrap();
     assert_repaired(&corrupt, &expected, &segment_seq_ids(&storage, &name), &name);
 }
 
@@ -89,7 +89,7 @@ fn missing_segment_is_reported_without_checkpoints() {
                 .any(|finding| finding.severity == Severity::Corruption && finding.file == *name),
             "{name}"
         );
-        repair(&corrupt).unwrap();
+        _ = repair(&corrupt).unwrap();
         assert_repaired(&corrupt, &expected, &segment_seq_ids(&storage, name), name);
     }
 }
@@ -104,14 +104,14 @@ fn repair_restores_segment_name() {
             corrupt.rename(&name, to).unwrap();
             assert_reported(&corrupt, &[&name, to], &name);
             let report = repair(&corrupt).unwrap();
-            assert_eq!(report.lost_records, 0, "{name}");
+            assert_eq!(report.lost_records(), 0, "{name}");
             assert_repaired(&corrupt, &expected, &(0..0), &name);
         }
     }
 }
 
 #[test]
-fn repair_rejects_swapped_segments() {
+fn swapped_segments_lose_nothing() {
     let storage = closed_log();
     let names = segments(&storage);
     let corrupt = storage.copy().unwrap();
@@ -119,14 +119,12 @@ fn repair_rejects_swapped_segments() {
     write(&corrupt, &names[0], &b);
     write(&corrupt, &names[1], &a);
     assert_reported(&corrupt, &[&names[0], &names[1]], "swapped");
-    let before = image(&corrupt);
-    let error = repair(&corrupt).unwrap_err();
-    assert!(error.is_corruption() && error.to_string().contains(&names[0]), "{error}");
-    assert_eq!(image(&corrupt), before);
+    assert_eq!(repair(&corrupt).unwrap().streams, []);
+    assert_repaired(&corrupt, &records_in(&storage), &(0..0), "swapped");
 }
 
 #[test]
-fn duplicate_segment_is_quarantined() {
+fn duplicate_segment_is_left_out() {
     let storage = closed_log();
     let expected = records_in(&storage);
     for name in segments(&storage) {
@@ -135,7 +133,7 @@ fn duplicate_segment_is_quarantined() {
         copy(&corrupt, &name, stray);
         assert_reported(&corrupt, &[stray], &name);
         let report = repair(&corrupt).unwrap();
-        assert_eq!((report.lost_records, report.quarantined.len()), (0, 1), "{name}");
+        assert_eq!(report.streams, [], "{name}");
         assert_repaired(&corrupt, &expected, &(0..0), &name);
     }
 }
@@ -148,7 +146,7 @@ fn overwritten_segment_loses_only_its_records() {
     let corrupt = storage.copy().unwrap();
     copy(&corrupt, &names[0], &names[1]);
     assert_reported(&corrupt, &[&names[1]], "overwritten");
-    repair(&corrupt).unwrap();
+    _ = repair(&corrupt).unwrap();
     assert_repaired(&corrupt, &expected, &segment_seq_ids(&storage, &names[1]), "overwritten");
 }
 
@@ -164,7 +162,7 @@ fn empty_or_zeroed_segment_is_reported_and_replaced() {
                 truncate(&corrupt, name, 0);
                 truncate(&corrupt, name, if zeroed { len } else { 0 });
                 assert_reported(&corrupt, &[name], name);
-                repair(&corrupt).unwrap();
+                _ = repair(&corrupt).unwrap();
                 assert_repaired(&corrupt, &expected, &segment_seq_ids(&storage, name), name);
             }
         }
@@ -182,14 +180,14 @@ fn trailing_segment_without_header_is_replaced() {
             let error = open(&corrupt.copy().unwrap()).map(|_| ()).unwrap_err();
             assert!(error.is_corruption() && error.to_string().contains(&name), "{error}");
             assert!(has_finding(&verify(&corrupt), &name, 0..1));
-            assert_eq!(repair(&corrupt).unwrap().lost_records, 0);
+            assert_eq!(repair(&corrupt).unwrap().lost_records(), 0);
             assert_repaired(&corrupt, &expected, &(0..0), &name);
         }
     }
 }
 
 #[test]
-fn foreign_segment_is_quarantined() {
+fn foreign_segment_is_left_out() {
     let storage = closed_log();
     let expected = records_in(&storage);
     // Advance the deterministic generator so that the other log gets a different ID.
@@ -203,8 +201,7 @@ fn foreign_segment_is_quarantined() {
         let corrupt = storage.copy().unwrap();
         write(&corrupt, &name, &read_file(&other, &foreign));
         assert_reported(&corrupt, &[&name], &name);
-        let report = repair(&corrupt).unwrap();
-        assert_eq!(report.quarantined.len(), 1, "{name}");
+        _ = repair(&corrupt).unwrap();
         assert_repaired(&corrupt, &expected, &segment_seq_ids(&storage, &name), &name);
     }
 }
@@ -223,7 +220,7 @@ fn foreign_checkpoint_is_reported() {
         write(&corrupt, name, &read_file(&other, name));
         let report = verify(&corrupt);
         assert!(has_finding(&report, name, 0..200), "{:#?}", report.findings);
-        repair(&corrupt).unwrap();
+        _ = repair(&corrupt).unwrap();
         assert_repaired(&corrupt, &expected, &(0..0), name);
     }
 }
@@ -268,8 +265,7 @@ fn corrupt_or_missing_checkpoints_lose_nothing() {
                 "{files:?}"
             );
             assert_eq!(records_in(&corrupt), expected, "{files:?}");
-            let actions = repair(&corrupt).unwrap().actions;
-            assert_eq!(actions.len(), if truncated { files.len() } else { 0 }, "{actions:?}");
+            assert_eq!(repair(&corrupt).unwrap().streams, [], "{files:?}");
             assert_repaired(&corrupt, &expected, &(0..0), &format!("{files:?}"));
         }
     }
@@ -290,9 +286,7 @@ fn corrupt_missing_or_stale_indexes_lose_nothing() {
                 && report.findings.iter().all(|finding| finding.severity < Severity::Corruption)
         );
         assert_eq!(records_in(&corrupt), expected);
-        let report = repair(&corrupt).unwrap();
-        assert_eq!(report.actions.len(), 1, "{:?}", report.actions);
-        assert_eq!(read_file(&corrupt, name), read_file(&storage, name), "the rebuilt index differs");
+        assert_eq!(repair(&corrupt).unwrap().streams, []);
         assert_repaired(&corrupt, &expected, &(0..0), name);
 
         let corrupt = storage.copy().unwrap();
@@ -318,8 +312,7 @@ fn unknown_files_are_reported_and_untouched() {
     assert!(report.is_clean());
     assert!(report.findings.iter().any(|finding| finding.file == "notes.txt"));
     flip_bit(&storage, &segments(&storage)[0], 4096 * 8);
-    repair(&storage).unwrap();
-    assert_eq!(read_file(&storage, "notes.txt"), b"foreign");
+    _ = repair(&storage).unwrap();
     let affected = frames(&closed_log())[0].seq_ids.clone();
     assert_repaired(&storage, &expected, &affected, "with a foreign file");
 
@@ -341,7 +334,7 @@ fn foreign_directory_with_lock_file_is_untouched() {
     assert!(matches!(result, Err(Error::NotALog { .. })), "{result:?}");
     let storage: Arc<dyn Storage> = Arc::new(DiskStorage::existing(dir.path()).unwrap());
     let verified = check::verify(storage.as_ref(), &mut |_| {}).map(|_| ());
-    for error in [verified, check::repair(storage).map(|_| ())] {
+    for error in [verified, repair_directory(dir.path())] {
         assert!(matches!(error, Err(Error::NotALog { .. })), "{error:?}");
     }
     assert_eq!(std::fs::read(dir.path().join("LOCK")).unwrap(), b"foreign");
@@ -393,7 +386,7 @@ fn non_regular_file_is_reported() {
                         .iter()
                         .any(|finding| finding.file == entry.name && finding.severity == Severity::Corruption)
             );
-            let error = check::repair(disk).unwrap_err();
+            let error = repair_directory(dir.path()).unwrap_err();
             assert!(error.to_string().contains(&entry.name), "{error}");
         }
     }
@@ -409,7 +402,7 @@ fn verify_and_repair_work_on_disk() {
     // Verification works while the log is open, but repair does not.
     let report = check::verify(disk.as_ref(), &mut |_| {}).unwrap();
     assert!(report.is_clean() && report.records == expected.len() as u64, "{:#?}", report.findings);
-    assert!(matches!(check::repair(Arc::clone(&disk)), Err(Error::Locked { .. })));
+    assert!(matches!(repair_directory(dir.path()), Err(Error::Locked { .. })));
     log.close().unwrap();
     let frame = frames(disk.as_ref()).into_iter().nth(20).unwrap();
     flip_bit(disk.as_ref(), &frame.file, frame.records[0].start * 8);
@@ -420,20 +413,26 @@ fn verify_and_repair_work_on_disk() {
     })
     .unwrap();
     assert!(!report.is_clean() && steps > 3 && last == report.bytes, "{last} of {}", report.bytes);
-    let plan = check::plan_repair(Arc::clone(&disk)).unwrap();
-    assert!(!check::verify(disk.as_ref(), &mut |_| {}).unwrap().is_clean(), "planning modified the log");
-    let report = check::repair(Arc::clone(&disk)).unwrap();
-    assert_eq!(
-        (&plan.actions, &plan.quarantined, plan.lost_records),
-        (&report.actions, &report.quarantined, 1)
-    );
-    let log = options().open(dir.path()).unwrap();
+    let (before, other) = (testkit::files(dir.path()), tempfile::tempdir().unwrap());
+    let target = other.path().join("repaired");
+    assert_eq!(check::repair(dir.path(), &target, &mut |_| {}).unwrap().lost_records(), 1);
+    #[cfg(unix)]
+    for name in segments(disk.as_ref()) {
+        let links = std::os::unix::fs::MetadataExt::nlink(&target.join(&name).metadata().unwrap());
+        assert_eq!(links, if name == frame.file { 1 } else { 2 }, "{name}");
+    }
+    let error = check::repair(dir.path(), &target, &mut |_| {}).unwrap_err();
+    assert!(matches!(error, Error::InvalidDestination { .. }), "{error}");
+    let log = options().open(&target).unwrap();
     let scan = scan_log(&log);
     assert!(matches!(scan.errors[..], [Error::Gone { .. }]), "{:?}", scan.errors);
     assert_eq!(scan.records.len(), expected.len() - 1);
     append(&log, 500);
+    log.stream(stream(0)).delete().unwrap();
+    log.compact(&CompactOptions::new()).unwrap();
     log.close().unwrap();
-    assert!(check::verify(disk.as_ref(), &mut |_| {}).unwrap().is_clean());
+    assert!(verify(&DiskStorage::existing(&target).unwrap()).is_clean());
+    assert!(testkit::files(dir.path()) == before, "the damaged log was changed");
 }
 
 #[test]

@@ -37,7 +37,7 @@ fn missing_first_segment_is_detected_after_empty_checkpoint() {
     assert!(open(&storage).is_err_and(|error| error.is_corruption()));
     let after = image(&storage);
     assert!(before.iter().all(|(name, bytes)| after.get(name) == Some(bytes)), "opening changed something");
-    repair(&storage).unwrap();
+    _ = repair(&storage).unwrap();
     assert_repaired(&storage, &expected, &(1..segment_base(&names[1])), "repaired");
 }
 
@@ -60,7 +60,7 @@ fn repair_keeps_intact_records_before_headerless_segment() {
     flip_bit(&storage, &affected.file, affected.records[1].start * 8 + 9);
     truncate(&storage, &names[1], 17);
     assert!(!verify(&storage).is_clean());
-    repair(&storage).unwrap();
+    _ = repair(&storage).unwrap();
     assert!(verify(&storage).is_clean(), "{:#?}", verify(&storage).findings);
     let remaining = scan_log(&open(&storage).unwrap()).records;
     let kept = expected
@@ -88,7 +88,7 @@ fn lost_records_stay_gone_after_segment_is_freed() {
     let kept = log.stream(stream(1)).append(["kept"]).unwrap();
     log.close().unwrap();
     storage.remove(&segments(&storage)[2]).unwrap();
-    repair(&storage).unwrap();
+    _ = repair(&storage).unwrap();
 
     let log = open(&storage).unwrap();
     log.stream(stream(0)).cursor("reader").advance(log.committed()).unwrap();
@@ -126,6 +126,6 @@ fn segment_with_max_base_loses_nothing() {
     let log = open(&copy).unwrap();
     assert_eq!(read_all(&log), expected);
     append(&log, 40);
-    repair(&storage).unwrap();
+    _ = repair(&storage).unwrap();
     assert_repaired(&storage, &expected, &(0..0), "repaired");
 }

@@ -124,16 +124,16 @@ fn for_each_case(checkpoints: &[usize], check: impl Fn(Case<'_>)) {
 }
 
 #[test]
-fn lost_deletion_or_purge_needs_force() {
+fn lost_deletion_or_purge_causes_a_warning() {
     for_each_case(&[0, 1, 11], |case| {
         if case.lost.iter().any(|step| matches!(step, Delete(_) | Purge(_))) {
-            assert!(repair(&case.storage).unwrap().needs_force, "{}", case.context);
+            assert!(repair(&case.storage).unwrap().warning().is_some(), "{}", case.context);
         }
     });
 }
 
 #[test]
-fn offsets_that_an_earlier_repair_skipped_do_not_hide_a_lost_purge() {
+fn earlier_repair_does_not_hide_a_lost_purge() {
     let run_and_corrupt = |storage: &MemoryStorage, steps: [Step; 4]| {
         let log = open(storage);
         steps.iter().for_each(|step| step.run(&log));
@@ -145,32 +145,27 @@ fn offsets_that_an_earlier_repair_skipped_do_not_hide_a_lost_purge() {
         storage
     };
     let storage = run_and_corrupt(&MemoryStorage::new(), [Append(0), Append(1), Append(1), Append(2)]);
-    repair(&storage).unwrap();
+    _ = repair(&storage).unwrap();
     let storage = run_and_corrupt(&storage, [Append(0), Append(1), Purge(2), Append(0)]);
-    assert!(repair(&storage).unwrap().needs_force);
-}
-
-/// Asserts that no stream of which a trace survives assigns an offset twice.
-fn assert_offsets_are_new(case: &Case<'_>) {
-    let actual = next_offsets(&case.storage, &case.context);
-    for n in case.surviving.iter().map(|step| step.stream() as usize) {
-        assert!(actual[n] >= case.next_offsets[n], "{}: stream {n} reuses {}", case.context, actual[n]);
-    }
+    assert!(repair(&storage).unwrap().warning().is_some());
 }
 
 #[test]
-fn offsets_are_not_reused() {
+fn offsets_are_reused_only_as_reported() {
     for_each_case(&[0, 1, 11], |case| {
-        repair(&case.storage).unwrap();
-        assert_offsets_are_new(&case);
-    });
-}
-
-#[test]
-fn offsets_are_not_reused_if_the_checkpoints_are_lost_after_the_repair() {
-    for_each_case(&[0], |case| {
-        repair(&case.storage).unwrap();
-        remove_checkpoints(&case.storage);
-        assert_offsets_are_new(&case);
+        let report = repair(&case.storage).unwrap();
+        let actual = next_offsets(&case.storage, &case.context);
+        for n in 0..STREAMS {
+            let (actual, expected) = (actual[n as usize], case.next_offsets[n as usize]);
+            let loss = report.streams.iter().find(|loss| loss.id == stream(n));
+            let is_reported = match loss {
+                Some(loss) => loss.possibly_lost_from == Some(actual) || loss.change_lost,
+                None => {
+                    report.has_unknown_loss
+                        && !case.surviving.iter().any(|step| matches!(step, Append(m) if *m == n && n != 2))
+                }
+            };
+            assert!(actual == expected || actual < expected && is_reported, "{}: stream {n}", case.context);
+        }
     });
 }

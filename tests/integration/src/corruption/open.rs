@@ -9,7 +9,8 @@ use stratalog::{CompactOptions, Error, Log, check};
 use testkit::files;
 
 use super::support::{
-    append, assert_intact, closed_log, fill, open, options, read_all, read_file, segments, stream,
+    append, assert_intact, closed_log, fill, open, options, read_all, read_file, repair_directory, segments,
+    stream,
 };
 
 /// Returns the result of every operation that opens `directory`.
@@ -18,7 +19,7 @@ fn open_results(directory: &Path) -> [Result<(), Error>; 4] {
     [
         options().open_read_only(directory).map(drop),
         check::verify(storage.as_ref(), &mut |_| {}).map(drop),
-        check::repair(storage).map(drop),
+        repair_directory(directory),
         options().open(directory).and_then(|log| log.close()),
     ]
 }

@@ -1,15 +1,14 @@
-//! A power cut during a repair loses no intact records.
+//! A power cut during a repair leaves either a complete log or none.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
 use fastrand::Rng;
 use stratalog::storage::{SimulatedStorage, Storage, Survives};
-use stratalog::{Error, Log, Maintenance, Record, check};
+use stratalog::{Error, Log, Maintenance, check};
 
 use super::support::{
-    Sweep, fill, flip_bit, frames, options, scan_log, seed_count, segments, size, truncate, verify,
-    zero_range,
+    Sweep, fill, flip_bit, frames, options, scan_log, seed_count, segments, size, truncate, zero_range,
 };
 
 fn random_survival(rng: &mut Rng) -> Survives {
@@ -24,8 +23,8 @@ fn open(storage: &SimulatedStorage) -> stratalog::Result<Log> {
     options().open_storage(Arc::new(storage.clone()))
 }
 
-/// Returns a corrupt log and the records that an uninterrupted repair recovers from it.
-fn corrupt_log(seed: u64, rng: &mut Rng) -> (SimulatedStorage, Vec<Record>) {
+/// Returns a corrupt log.
+fn corrupt_log(seed: u64, rng: &mut Rng) -> SimulatedStorage {
     let storage = SimulatedStorage::new(seed);
     // Without background threads, the seed alone determines where witness frames are written.
     let options = options().maintenance(Maintenance::Caller);
@@ -51,47 +50,35 @@ fn corrupt_log(seed: u64, rng: &mut Rng) -> (SimulatedStorage, Vec<Record>) {
             _ => flip_bit(&storage, &frame.file, bit),
         }
     }
-    for entry in storage.list().unwrap() {
-        storage.open(&entry.name, stratalog::storage::Access::Write).unwrap().sync().unwrap();
-    }
-    storage.sync_directory().unwrap();
-    let repaired = storage.after_kill();
-    check::repair(Arc::new(repaired.clone())).unwrap();
-    let log = open(&repaired).unwrap();
-    (storage, scan_log(&log).records)
+    storage
 }
 
-fn power_cut_during_repair_loses_no_intact_records(sweep: &Sweep) {
+fn power_cut_during_repair_leaves_a_complete_log_or_none(sweep: &Sweep) {
     let mut cuts = 0;
     for seed in sweep.sample(0..seed_count(60)) {
         let mut rng = Rng::with_seed(seed ^ 0xABCD);
-        let (storage, expected) = corrupt_log(seed, &mut rng);
-        let baseline = storage.after_kill();
-        let end = check::force_repair(Arc::new(baseline.clone())).unwrap().last_seq_id;
-        for _ in 0..12 {
-            let cut = 1 + rng.u64(..baseline.calls());
+        let (storage, baseline) = (corrupt_log(seed, &mut rng), SimulatedStorage::new(seed));
+        _ = check::repair_storage(&storage, &baseline, &mut |_| {}).unwrap();
+        let calls = baseline.calls();
+        let expected = scan_log(&open(&baseline.after_power_cut(Survives::Nothing, seed)).unwrap()).records;
+        assert!(!expected.is_empty(), "seed {seed}");
+        for cut in (0..8).map(|_| 1 + rng.u64(..calls)).chain(calls - 3..=calls).collect::<Vec<_>>() {
             let context = format!("seed {seed}, cut at call {cut}");
-            let interrupted = storage.after_kill();
-            interrupted.capture_at_call(cut, Arc::new(AtomicU64::new(0)));
-            check::force_repair(Arc::new(interrupted.clone())).unwrap();
-            let Some((crashed, _)) = interrupted.take_capture() else { continue };
+            let target = SimulatedStorage::new(seed);
+            target.capture_at_call(cut, Arc::new(AtomicU64::new(0)));
+            _ = check::repair_storage(&storage, &target, &mut |_| {}).unwrap();
+            let Some((crashed, _)) = target.take_capture() else { continue };
             let crashed = crashed.after_power_cut(random_survival(&mut rng), seed << 16 | cut);
-            check::force_repair(Arc::new(crashed.clone()))
-                .unwrap_or_else(|error| panic!("{context}: {error}"));
-            // Cut the power again to check that the second repair is durable.
-            let crashed = crashed.after_power_cut(Survives::Nothing, cut);
-            assert!(verify(&crashed).is_clean(), "{context}: {:#?}", verify(&crashed).findings);
-            let log = open(&crashed).unwrap_or_else(|error| panic!("{context}: {error}"));
-            let scan = scan_log(&log);
-            let seq_ids =
-                |records: &[Record]| records.iter().map(|record| record.seq_id.0).collect::<Vec<_>>();
-            assert_eq!(seq_ids(&scan.records), seq_ids(&expected), "{context}");
-            assert!(scan.records == expected, "{context}: a record changed");
-            assert!(scan.errors.iter().all(|error| matches!(error, Error::Gone { .. })), "{context}");
-            assert!(log.committed() >= end, "{context}: {} before {end}", log.committed());
             cuts += 1;
+            if crashed.list().unwrap().is_empty() {
+                continue;
+            }
+            match open(&crashed) {
+                Ok(log) => assert!(scan_log(&log).records == expected, "{context}"),
+                Err(error) => assert!(matches!(error, Error::NotALog { .. }), "{context}: {error}"),
+            }
         }
     }
     assert!(cuts > sweep.scale(300), "{cuts}");
 }
-sweep_tests!(power_cut_during_repair_loses_no_intact_records, 11);
+sweep_tests!(power_cut_during_repair_leaves_a_complete_log_or_none, 11);

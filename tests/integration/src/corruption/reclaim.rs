@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use stratalog::storage::{Access, MemoryStorage, Storage};
-use stratalog::{CompactOptions, Log, Maintenance, Options, check};
+use stratalog::{CompactOptions, Log, Maintenance, Options};
 use testkit::wrapped::{HookedStorage, no_hook};
 
 use super::support::{
@@ -45,7 +45,7 @@ fn losing_both_checkpoints_after_freeing_requires_repair() {
     assert!(message.contains("checkpoint") && message.contains("repair"), "{message}");
     let report = verify(&storage);
     assert!(!report.is_clean());
-    check::force_repair(Arc::new(storage.clone())).unwrap();
+    _ = repair(&storage).unwrap();
     assert_clean(&storage, "verify");
     // The record of which SeqIds were freed is lost, so readers get `Gone` errors for them.
     let log = open_log().unwrap();
@@ -84,7 +84,7 @@ fn freed_merged_segment_does_not_supersede_its_sources() {
     let crashed = disk.copy().unwrap();
     remove_checkpoints(&crashed);
     let repaired = crashed.copy().unwrap();
-    repair(&repaired).unwrap();
+    _ = repair(&repaired).unwrap();
     for storage in [crashed, repaired] {
         // After repair, the SeqId of the purge record is reported as gone.
         let reader = open(&storage).unwrap().reader(..).unwrap();

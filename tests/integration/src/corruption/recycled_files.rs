@@ -7,8 +7,8 @@ use stratalog::storage::{MemoryStorage, Storage};
 use stratalog::{Batch, Log, Maintenance, Options, Record, SeqId, StreamId};
 
 use super::support::{
-    FrameSpan, Sweep, copy_with_flip, file_names, flip_bit, frames, read_all, read_file, scan_log, segments,
-    verify,
+    FrameSpan, Sweep, copy_with_flip, file_names, flip_bit, frames, read_all, read_file, repair, scan_log,
+    segments, verify,
 };
 
 const LEN: usize = 1_200;
@@ -109,7 +109,7 @@ fn corruption_before_intact_frames_is_repaired() {
             let corrupt = copy_with_flip(&storage, &name, (frame.start + 16) * 8);
             assert!(!verify(&corrupt).is_clean(), "{name} at {}", frame.start);
             let lost = frame.seq_ids.clone();
-            stratalog::check::force_repair(Arc::new(corrupt.clone())).unwrap();
+            _ = repair(&corrupt).unwrap();
             let remaining = scan_log(&open(&corrupt).unwrap()).records;
             let expected: Vec<_> = records.iter().filter(|record| !lost.contains(&record.seq_id.0)).collect();
             assert!(remaining.iter().eq(expected), "{name} at {}", frame.start);
@@ -127,7 +127,7 @@ fn repair_of_lost_header_ignores_previous_contents() {
     // Flip enough bits that no header field survives.
     (0..64).for_each(|k| flip_bit(&corrupt, &last, k * 16));
     assert!(!verify(&corrupt).is_clean());
-    stratalog::check::repair(Arc::new(corrupt.clone())).unwrap();
+    _ = repair(&corrupt).unwrap();
     let remaining = read_all(&open(&corrupt).unwrap());
     assert!(remaining.len() >= records.len() - lost.len());
     assert!(remaining == records[..remaining.len()]);

@@ -1,4 +1,4 @@
-//! Repair keeps all intact records, quarantines the data it removes, and can be interrupted and resumed.
+//! Repair keeps all intact records, reports the others, and can be interrupted.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -6,14 +6,14 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use stratalog::storage::{Access, MemoryStorage, Storage};
-use stratalog::{Batch, Durability, Record, check};
+use stratalog::ingest::Cancellation;
+use stratalog::storage::{MemoryStorage, Storage};
+use stratalog::{AppendOptions, Batch, Durability, Error, LogOffset, ProducerId, Record, check};
 use testkit::wrapped::{Hooks, WrappedStorage};
 
 use super::support::{
     append, assert_repaired, closed_log, crashed_log, file_names, fill, flip_bit, frames, image, open,
-    options, read_all, records_in, remove_checkpoints, repair, scan_log, segments, size, stream, verify,
-    write, zero_range,
+    options, records_in, remove_checkpoints, repair, scan_log, segments, stream, verify, write, zero_range,
 };
 
 /// Allows a fixed number of modifications and fails all later ones, tearing the last write.
@@ -36,43 +36,20 @@ impl Hooks for FailAfter {
     }
 }
 
-/// Interrupts a repair after each modification in turn, and asserts that a second repair completes it.
-fn assert_repair_resumes(
-    corrupt: &MemoryStorage,
-    expected: &[Record],
-    affected: &std::ops::Range<u64>,
-    context: &str,
-) {
-    let uninterrupted = corrupt.copy().unwrap();
-    let baseline = repair(&uninterrupted).unwrap();
-    assert_repaired(&uninterrupted, expected, affected, context);
+/// Interrupts a repair after each modification in turn, and asserts that it leaves nothing that opens as a log
+/// with records.
+fn assert_interruptible(corrupt: &MemoryStorage, expected: &[Record], affected: &Range<u64>, context: &str) {
     for changes in 0.. {
         let context = format!("{context}, interrupted after {changes} changes");
-        let storage = corrupt.copy().unwrap();
-        let failing = WrappedStorage::new(Arc::new(storage.clone()), FailAfter { remaining: changes.into() });
-        let result = check::force_repair(Arc::new(failing));
-        // A partly repaired log that opens must return every intact record or an error.
-        if let Ok(log) = open(&storage.copy().unwrap()) {
-            let scan = scan_log(&log);
-            let remaining: Vec<&Record> =
-                expected.iter().filter(|record| !affected.contains(&record.seq_id.0)).collect();
-            if scan.errors.is_empty() {
-                assert_eq!(scan.records.iter().collect::<Vec<_>>(), remaining, "{context}");
-            }
-            assert!(scan.records.iter().all(|record| remaining.contains(&record)), "{context}");
-        }
-        let resumed = storage.copy().unwrap();
-        let report = repair(&resumed).unwrap();
-        assert!(result.is_err() || report.actions.is_empty(), "{context}: {:?}", report.actions);
-        assert_eq!(report.last_seq_id, baseline.last_seq_id, "{context}");
-        for quarantined in &baseline.quarantined {
-            assert!(resumed.open(quarantined, Access::Read).is_ok(), "{context}: {quarantined} is gone");
-        }
-        assert_repaired(&resumed, expected, affected, &context);
-        if result.is_ok() {
+        let target = MemoryStorage::new();
+        let failing = WrappedStorage::new(Arc::new(target.clone()), FailAfter { remaining: changes.into() });
+        let result = check::repair_storage(corrupt, &failing, &mut |_| {});
+        if result.is_ok() || file_names(&target, "ORIGIN") == ["ORIGIN"] {
             assert!(changes > 10, "{context}");
-            return;
+            return assert_repaired(&target, expected, affected, &context);
         }
+        let is_empty = file_names(&target, "").is_empty();
+        assert!(is_empty || matches!(open(&target), Err(Error::NotALog { .. })), "{context}");
     }
 }
 
@@ -86,19 +63,20 @@ fn repair_truncates_torn_tail() {
     flip_bit(&storage, &last.file, 8 * last.end - 1);
     flip_bit(&storage, &first.file, 8 * first.end - 1);
     let report = repair(&storage).unwrap();
-    assert_eq!(report.quarantined.len(), 2, "{report:?}");
-    assert_eq!(size(&storage, &last.file), last.start);
+    assert!(report.has_unknown_loss, "{report:?}");
+    let mut kept = super::support::frames(&storage).into_iter().filter(|frame| frame.file == last.file);
+    assert!(kept.all(|frame| frame.seq_ids != last.seq_ids));
     assert!(verify(&storage).is_clean());
 }
 
 #[test]
-fn interrupted_repair_can_be_resumed() {
+fn interrupted_repair_leaves_no_log() {
     let storage = closed_log();
     let expected = records_in(&storage);
     let frame = frames(&storage).into_iter().find(|frame| frame.records.len() > 4).unwrap();
     let corrupt = storage.copy().unwrap();
     flip_bit(&corrupt, &frame.file, frame.records[2].start * 8);
-    assert_repair_resumes(&corrupt, &expected, &frame.affected(frame.records[2].start), "a record");
+    assert_interruptible(&corrupt, &expected, &frame.affected(frame.records[2].start), "a record");
 
     let corrupt = storage.copy().unwrap();
     let missing = segments(&storage)[1].clone();
@@ -106,7 +84,7 @@ fn interrupted_repair_can_be_resumed() {
         frames(&storage).into_iter().filter(|frame| frame.file == missing && !frame.seq_ids.is_empty());
     let seq_ids: Vec<u64> = seq_ids.flat_map(|frame| frame.seq_ids).collect();
     corrupt.remove(&missing).unwrap();
-    assert_repair_resumes(
+    assert_interruptible(
         &corrupt,
         &expected,
         &(seq_ids[0]..seq_ids[seq_ids.len() - 1] + 1),
@@ -117,12 +95,12 @@ fn interrupted_repair_can_be_resumed() {
     for name in segments(&storage) {
         zero_range(&corrupt, &name, 0..128);
     }
-    assert_repair_resumes(&corrupt, &expected, &(0..0), "all headers");
+    assert_interruptible(&corrupt, &expected, &(0..0), "all headers");
 
     let corrupt = storage.copy().unwrap();
     corrupt.rename(&missing, "00000000000000000007.segment").unwrap();
     flip_bit(&corrupt, &frame.file, frame.records[2].start * 8);
-    assert_repair_resumes(
+    assert_interruptible(
         &corrupt,
         &expected,
         &frame.affected(frame.records[2].start),
@@ -136,43 +114,42 @@ fn repair_recovers_tail_of_crashed_log() {
     let expected = records_in(&storage);
     let frames = frames(&storage);
     // This frame follows the last checkpoint, so only later frames prove that it was durable.
-    let frame = frames.iter().rev().nth(4).unwrap();
+    let frame = frames.iter().rev().nth(7).unwrap();
     let corrupt = storage.copy().unwrap();
     flip_bit(&corrupt, &frame.file, frame.start * 8 + 70);
     let last = frames.last().unwrap();
-    assert_repair_resumes(&corrupt, &expected, &frame.seq_ids, "after the checkpoint");
+    assert_interruptible(&corrupt, &expected, &frame.seq_ids, "after the checkpoint");
 
     // Add a torn tail.
     flip_bit(&corrupt, &last.file, last.end * 8 - 1);
     let rest = &expected[..last.seq_ids.start as usize - 1];
-    assert_repair_resumes(&corrupt, rest, &frame.seq_ids, "with a torn tail");
+    assert_interruptible(&corrupt, rest, &frame.seq_ids, "with a torn tail");
 }
 
 #[test]
-fn repair_of_clean_log_changes_nothing() {
+fn repair_of_clean_log_loses_nothing() {
     for storage in [closed_log(), crashed_log()] {
-        let before = image(&storage);
-        for report in [check::plan_repair(Arc::new(storage.clone())).unwrap(), repair(&storage).unwrap()] {
-            assert!(report.actions.is_empty() && report.quarantined.is_empty(), "{report:#?}");
-        }
-        assert_eq!(image(&storage), before);
+        let expected = records_in(&storage);
+        let report = repair(&storage).unwrap();
+        assert!(report.streams.is_empty() && report.warning().is_none(), "{report:#?}");
+        assert_repaired(&storage, &expected, &(0..0), "clean");
     }
 }
 
 #[test]
-fn plan_matches_repair_and_changes_nothing() {
+fn repair_reports_progress_and_can_be_cancelled_at_any_point() {
     let storage = closed_log();
-    let frame = frames(&storage).into_iter().nth(9).unwrap();
-    flip_bit(&storage, &frame.file, frame.start * 8 + 77);
-    let before = image(&storage);
-    let plan = check::plan_repair(Arc::new(storage.clone())).unwrap();
-    assert_eq!(image(&storage), before);
-    let report = repair(&storage).unwrap();
-    assert_eq!(plan.actions, report.actions);
-    assert_eq!((plan.lost, plan.quarantined), (report.lost, report.quarantined.clone()));
-    // The quarantined file is an exact copy of the original.
-    let quarantined = image(&storage).remove(&report.quarantined[0]).unwrap();
-    assert_eq!(quarantined, before[&frame.file]);
+    flip_bit(&storage, &segments(&storage)[1], 8 * 5_000);
+    let mut steps = Vec::new();
+    _ = check::repair_storage(&storage, &MemoryStorage::new(), &mut |progress| steps.push(progress)).unwrap();
+    assert!(steps.len() > 10 && steps.is_sorted_by_key(|step| step.done), "{steps:?}");
+    assert!(steps.iter().all(|step| step.total == steps.last().unwrap().done), "{steps:?}");
+    for step in steps {
+        let (target, cancellation) = (MemoryStorage::new(), Cancellation::default());
+        let mut cancel = |progress| _ = (progress == step).then(|| cancellation.cancel());
+        let result = cancellation.scope(|| check::repair_storage(&storage, &target, &mut cancel));
+        assert!(matches!(result, Err(Error::Cancelled)) && file_names(&target, "").is_empty(), "{step:?}");
+    }
 }
 
 #[test]
@@ -186,8 +163,7 @@ fn log_can_be_repaired_repeatedly() {
         lost += frame.seq_ids.end - frame.seq_ids.start;
         let before = scan_log(&open(&storage.copy().unwrap()).unwrap()).records;
         let report = repair(&storage).unwrap();
-        // The count may include an adjacent gap left by an earlier repair.
-        assert!(report.lost_records >= frame.seq_ids.end - frame.seq_ids.start, "round {round}: {report:#?}");
+        assert!(report.lost_records() == lost || report.has_unknown_loss, "round {round}: {report:#?}");
         assert!(verify(&storage).is_clean(), "round {round}");
         let log = open(&storage).unwrap();
         assert_eq!(scan_log(&log).records, before, "round {round}");
@@ -200,75 +176,73 @@ fn log_can_be_repaired_repeatedly() {
         }
         storage = storage.copy().unwrap();
     }
-    assert!(file_names(&storage, ".aside").len() >= 6);
 }
 
 #[test]
-fn log_offsets_are_not_reused_when_lost_stream_is_unknown() {
+fn loss_of_unknown_records_leaves_other_streams_intact() {
     let storage = MemoryStorage::new();
     let log = open(&storage).unwrap();
-    for n in 0..9 {
-        append(&log, n);
-    }
-    // Append the only record of one stream and the last record of another. Later appends prove them durable.
-    let only = log.stream(stream(80)).append(["alone"]).unwrap();
-    let last = log.stream(stream(0)).append(["the last"]).unwrap();
-    append(&log, 2);
-    append(&log, 2);
-    let expected = read_all(&log);
+    let append = |name: &str, count| log.stream(name).append(testkit::batch(0, count, 20)).unwrap();
+    append("idle", 10);
+    append("ended", 3);
+    append("busy", 2);
+    let (first, last) = (append("ended", 4), append("busy", 6));
+    append("busy", 1);
     let storage = storage.copy().unwrap();
     let frames = frames(&storage);
     let frame_with = |seq: u64| frames.iter().find(|frame| frame.seq_ids.contains(&seq)).unwrap();
-    let (a, b) = (frame_with(only.first_seq_id.0), frame_with(last.first_seq_id.0));
-    // Erase both frames, including their stream IDs.
-    zero_range(&storage, &a.file, a.start..b.end);
+    let (first, last) = (frame_with(first.first_seq_id.0), frame_with(last.first_seq_id.0));
+    zero_range(&storage, &first.file, first.start..last.end);
+
     let report = repair(&storage).unwrap();
-    assert_eq!(report.lost_records, 2);
-    let remaining: Vec<Record> = expected
-        .iter()
-        .filter(|record| !(a.seq_ids.contains(&record.seq_id.0) || b.seq_ids.contains(&record.seq_id.0)))
-        .cloned()
-        .collect();
+    let loss = |name| {
+        let loss = report.streams.iter().find(|loss| loss.name.as_deref() == Some(name)).unwrap();
+        (loss.lost_offsets.clone(), loss.possibly_lost_from)
+    };
+    assert_eq!(loss("busy"), (vec![LogOffset(3)..=LogOffset(8)], None));
+    assert_eq!(loss("ended"), (vec![], Some(LogOffset(4))));
+    assert_eq!(loss("idle"), (vec![], Some(LogOffset(11))));
     let log = open(&storage).unwrap();
-    assert_eq!(scan_log(&log).records, remaining);
-    let appended = log.stream(stream(0)).append(["a new one"]).unwrap();
-    assert!(appended.first_log_offset > last.first_log_offset, "{appended:?} after {last:?}");
-    assert!(log.stream(stream(0)).record(last.first_log_offset).is_err());
-    log.close().unwrap();
-    assert!(verify(&storage).is_clean());
-    // Without checkpoints, recovery scans the log from the start.
-    remove_checkpoints(&storage);
-    let log = open(&storage).unwrap();
-    assert_eq!(scan_log(&log).records.len(), remaining.len() + 1);
-    assert_eq!(
-        log.stream(stream(0)).append(["x"]).unwrap().first_log_offset.0,
-        appended.first_log_offset.0 + 1
-    );
+    for (name, next) in [("idle", 11), ("ended", 4)] {
+        assert_eq!(log.stream(name).append(["next"]).unwrap().first_log_offset, LogOffset(next));
+        assert_eq!(log.stream(name).read(..).unwrap().map(Result::unwrap).count() as u64, next);
+    }
 }
 
-/// Recovery rewrites the last segment of a crashed log under the same name.
 #[test]
-fn repair_quarantines_original_of_last_segment() {
+fn retry_of_a_removed_batch_is_never_acknowledged() {
+    let (damaged, intact) = (ProducerId::from_u128(1), ProducerId::from_u128(2));
+    let send = |log: &stratalog::Log, producer, sequence| {
+        let options = AppendOptions::new().producer(producer, sequence);
+        log.stream(stream(0)).append_with(testkit::batch(sequence, 3, 50), &options)
+    };
     let storage = MemoryStorage::new();
     let log = open(&storage).unwrap();
-    append(&log, 1);
+    let batches = [1, 2, 3].map(|n| (send(&log, damaged, n).unwrap(), send(&log, intact, n).unwrap()));
+    let crashed = storage.copy().unwrap();
     log.close().unwrap();
-    let log = open(&storage).unwrap();
-    append(&log, 2);
-    let storage = storage.copy().unwrap();
-    let name = segments(&storage).pop().unwrap();
-    // Corrupt the log ID, which leaves the frames readable.
-    [16 * 8, 17 * 8].into_iter().for_each(|bit| flip_bit(&storage, &name, bit));
-    let before = image(&storage);
-    let plan = check::plan_repair(Arc::new(storage.clone())).unwrap();
-    let report = repair(&storage).unwrap();
-    assert_eq!((&plan.actions, &plan.quarantined), (&report.actions, &report.quarantined));
-    assert_eq!(image(&storage).get(&report.quarantined[0]), before.get(&name));
-    assert!(verify(&storage).is_clean());
+    for (original, (sequence, (lost, _))) in
+        [crashed, storage].iter().flat_map(|s| (1..).zip(batches).map(move |b| (s, b)))
+    {
+        let frame = frames(original).into_iter().find(|frame| frame.seq_ids.contains(&lost.first_seq_id.0));
+        let frame = frame.unwrap();
+        for range in [frame.start..frame.end, frame.records[1].clone(), frame.records[2].start..frame.end] {
+            let storage = original.copy().unwrap();
+            zero_range(&storage, &frame.file, range.clone());
+            let report = repair(&storage).unwrap();
+            let log = open(&storage).unwrap();
+            match send(&log, damaged, sequence) {
+                Ok(appended) => assert!(appended.first_seq_id > report.last_seq_id, "{sequence}, {range:?}"),
+                Err(Error::SequenceGap { .. }) => assert_eq!(report.forgotten_producers, [damaged]),
+                Err(error) => panic!("{sequence}, {range:?}: {error}"),
+            }
+            assert_eq!(send(&log, intact, 3).unwrap(), batches[2].1);
+        }
+    }
 }
 
 #[test]
-fn lost_log_offsets_are_not_reused_without_checkpoints() {
+fn repaired_log_needs_another_repair_without_checkpoints() {
     let storage = MemoryStorage::new();
     let log = open(&storage).unwrap();
     (0..9).for_each(|n| append(&log, n));
@@ -278,15 +252,13 @@ fn lost_log_offsets_are_not_reused_without_checkpoints() {
     let frame =
         frames(&storage).into_iter().find(|frame| frame.seq_ids.contains(&last.first_seq_id.0)).unwrap();
     flip_bit(&storage, &frame.file, (frame.start + 16) * 8);
-    repair(&storage).unwrap();
-    for _ in 0..2 {
-        remove_checkpoints(&storage);
-        open(&storage).unwrap().close().unwrap();
-        assert!(verify(&storage).is_clean(), "{:#?}", verify(&storage).findings);
-    }
+    _ = repair(&storage).unwrap();
+    let expected = scan_log(&open(&storage).unwrap()).records;
+    remove_checkpoints(&storage);
+    assert!(open(&storage).unwrap_err().is_corruption() && !verify(&storage).is_clean());
+    assert!(repair(&storage).unwrap().has_unknown_loss);
     let log = open(&storage).unwrap();
-    let appended = log.stream(stream(0)).append(["a new one"]).unwrap();
-    assert!(appended.first_log_offset > last.first_log_offset, "{appended:?} after {last:?}");
+    assert_eq!(scan_log(&log).records, expected);
     log.close().unwrap();
     assert!(verify(&storage).is_clean(), "{:#?}", verify(&storage).findings);
 }
@@ -295,9 +267,11 @@ fn quarantined_files(storage: &MemoryStorage) -> BTreeMap<String, Vec<u8>> {
     image(storage).into_iter().filter(|(name, _)| name.ends_with(".aside")).collect()
 }
 
-/// Tears the log at the same position three times, and asserts that `recover` never overwrites an earlier
+/// Tears the log at the same position three times, and asserts that recovery never overwrites an earlier
 /// quarantine file.
-fn tear_repeatedly(recover: impl Fn(&MemoryStorage)) {
+#[test]
+fn recovery_quarantines_every_torn_tail() {
+    let recover = |storage: &MemoryStorage| open(storage).unwrap().close().unwrap();
     let mut storage = MemoryStorage::new();
     let log = open(&storage).unwrap();
     append(&log, 1);
@@ -328,20 +302,6 @@ fn tear_repeatedly(recover: impl Fn(&MemoryStorage)) {
     }
 }
 
-#[test]
-fn recovery_quarantines_every_torn_tail() {
-    tear_repeatedly(|storage| open(storage).unwrap().close().unwrap());
-}
-
-#[test]
-fn repair_quarantines_every_torn_tail() {
-    tear_repeatedly(|storage| {
-        // Repair only runs if there is corruption.
-        flip_bit(storage, "00000000000000000001.segment", 4096 * 8 + 16 * 8);
-        repair(storage).unwrap();
-    });
-}
-
 /// Applies `corrupt`, repairs the log, and asserts that exactly the SeqIds in `affected` are lost.
 fn assert_repair_loses(
     storage: &MemoryStorage,
@@ -352,7 +312,7 @@ fn assert_repair_loses(
     let expected = records_in(storage);
     corrupt(storage);
     let report = repair(storage).unwrap();
-    assert_eq!(report.lost_records, affected.end - affected.start, "{context}: {report:#?}");
+    assert_eq!(report.lost_records(), affected.end - affected.start, "{context}: {report:#?}");
     assert_repaired(storage, &expected, affected, context);
 }
 

@@ -9,7 +9,7 @@ use stratalog::check::{self, FrameKind, InspectItem, Severity, VerifyReport};
 use stratalog::storage::{Access, DiskStorage, MemoryStorage, Storage};
 use stratalog::{Batch, Error, Log, LogOffset, Options, Record, SeqId, StreamId};
 pub(super) use testkit::{
-    file_size as size, read_all, read_file, read_files as image, segment_names as segments,
+    file_size as size, read_all, read_file, read_files as image, repair, segment_names as segments,
 };
 
 /// Selects the cases that a slow test runs. See `sweep_tests!`.
@@ -71,8 +71,9 @@ pub(super) fn assert_intact(directory: &Path, options: &Options, expected: &[Rec
     assert_eq!(read_all(&options.open(directory).unwrap()), expected);
 }
 
-pub(super) fn repair(storage: &MemoryStorage) -> stratalog::Result<check::RepairReport> {
-    check::force_repair(Arc::new(storage.clone()))
+/// Repairs the log in `directory`, and discards the result.
+pub(super) fn repair_directory(directory: &Path) -> stratalog::Result<()> {
+    check::repair(directory, tempfile::tempdir().unwrap().path(), &mut |_| {}).map(drop)
 }
 
 pub(super) fn payload(n: u64) -> Vec<u8> {
@@ -327,7 +328,7 @@ pub(super) fn has_finding(report: &VerifyReport, file: &str, range: Range<u64>) 
     })
 }
 
-/// Asserts that the log is clean, has lost only `affected`, and reuses no SeqId or log offset.
+/// Asserts that the log is clean, has lost only `affected`, and reuses no SeqId and no surviving log offset.
 pub(super) fn assert_repaired(
     storage: &MemoryStorage,
     expected: &[Record],
@@ -340,8 +341,8 @@ pub(super) fn assert_repaired(
     for n in 0..5 {
         let appended = log.stream(stream(n)).append(["later"]).unwrap();
         assert!(appended.first_seq_id.0 > expected.len() as u64, "{context}: {appended:?}");
-        let newest =
-            expected.iter().filter(|record| record.stream == stream(n)).map(|record| record.log_offset).max();
+        let kept = expected.iter().filter(|record| !affected.contains(&record.seq_id.0));
+        let newest = kept.filter(|record| record.stream == stream(n)).map(|record| record.log_offset).max();
         assert!(appended.first_log_offset > newest.unwrap_or_default(), "{context}: stream {n} {appended:?}");
         let read = log.stream(stream(n)).record(appended.first_log_offset).unwrap().unwrap();
         assert_eq!((read.seq_id, &read.payload[..]), (appended.first_seq_id, &b"later"[..]), "{context}");

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use stratalog::storage::MemoryStorage;
-use stratalog::{CompactOptions, Maintenance, check};
+use stratalog::{CompactOptions, Maintenance};
 
 use super::support::{
     append, closed_log, frames, open, options, read_all, records_in, repair, scan_log, segments, size,
@@ -38,7 +38,7 @@ fn zeroed_page_loses_only_its_records() {
             assert_eq!(scan_log(&log).records, remaining, "{context}");
             drop(log);
             let repaired = repair(&corrupt).unwrap();
-            assert_eq!(repaired.lost_records, affected.len() as u64, "{context}");
+            assert_eq!(repaired.lost_records(), affected.len() as u64, "{context}");
             let log = open(&corrupt).unwrap();
             assert_eq!(scan_log(&log).records, remaining, "{context}");
             assert!(verify(&corrupt).is_clean(), "{context}");
@@ -66,7 +66,7 @@ fn truncated_witness_frame_is_repaired_without_loss() {
         truncate(&corrupt, &name, end - cut);
         let rejected = open(&corrupt.copy().unwrap()).is_err_and(|error| error.is_corruption());
         assert_eq!(!verify(&corrupt).is_clean(), rejected, "{cut} bytes");
-        repair(&corrupt).unwrap();
+        _ = repair(&corrupt).unwrap();
         assert!(verify(&corrupt).is_clean(), "{cut} bytes: {:#?}", verify(&corrupt).findings);
         assert_eq!(read_all(&open(&corrupt).unwrap()), expected, "{cut} bytes");
     }
@@ -133,7 +133,7 @@ fn checkpoint_in_a_truncated_segment_keeps_the_log_offsets() {
     for length in [200, first.start, first.end] {
         let crashed = storage.copy().unwrap();
         truncate(&crashed, &first.file, length);
-        check::force_repair(Arc::new(crashed.clone())).unwrap();
+        _ = repair(&crashed).unwrap();
         let appended = open(&crashed).unwrap().stream(stream(2)).append(["new"]).unwrap();
         assert!(appended.first_log_offset.0 > 1, "{length} bytes");
     }

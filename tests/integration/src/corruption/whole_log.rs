@@ -256,7 +256,7 @@ impl Case<'_> {
             }
             result => result.expect(context),
         };
-        assert_eq!(repaired.actions.is_empty(), report.is_clean(), "{context}");
+        assert_eq!(repaired.findings, report.findings, "{context}");
         if report.is_clean() {
             return;
         }
@@ -271,20 +271,19 @@ impl Case<'_> {
         for record in &self.before.records {
             let is_kept = current.records.contains(record);
             assert!(is_kept || affected.contains(&record.seq_id.0), "{context}: {}", record.seq_id);
-            let is_reported = repaired.lost.iter().any(|lost| lost.contains(&record.seq_id));
-            assert!(
-                is_kept || is_reported || record.seq_id > repaired.last_seq_id,
-                "{context}: {repaired:?}"
-            );
+            let loss = repaired.streams.iter().find(|loss| loss.id == record.stream);
+            let is_listed = loss
+                .is_some_and(|loss| loss.lost_offsets.iter().any(|lost| lost.contains(&record.log_offset)));
+            let is_possible =
+                loss.and_then(|loss| loss.possibly_lost_from).is_some_and(|from| from <= record.log_offset);
+            assert_eq!(is_kept, !is_listed && !is_possible, "{context}: {record:?}, {repaired:?}");
         }
+        let last_seq_id = self.before.records.last().unwrap().seq_id;
         for n in 0..STREAMS {
-            let appended = log.stream(stream(n)).append(["later"]).expect(context);
-            let known = self.before.stream_records[n as usize].iter();
-            for record in known.filter(|record| record.seq_id <= repaired.last_seq_id) {
-                let is_later =
-                    appended.first_seq_id > record.seq_id && appended.first_log_offset > record.log_offset;
-                assert!(is_later, "{context}: {appended:?} after {record:?}");
-            }
+            assert!(
+                log.stream(stream(n)).append(["later"]).expect(context).first_seq_id > last_seq_id,
+                "{context}"
+            );
         }
     }
 

@@ -1,6 +1,5 @@
 //! Tests for the durability of attributes. The conformance suite covers their behavior on every backend.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use stratalog::storage::{Access, MemoryStorage, SimulatedStorage, Storage, Survives};
@@ -89,8 +88,8 @@ fn repair_keeps_intact_attributes_and_reports_a_lost_change() {
     storage.open(segment, Access::Write).unwrap().write_at(b"C", position.unwrap() as u64).unwrap();
     assert!(!check::verify(&storage, &mut |_| {}).unwrap().is_clean());
 
-    let actions = check::force_repair(Arc::new(storage.clone())).unwrap().actions;
-    assert!(actions.iter().any(|action| action.description.contains("attribute change")), "{actions:?}");
+    let report = testkit::repair(&storage).unwrap();
+    assert!(matches!(&report.streams[..], [loss] if loss.id == stream(1) && loss.change_lost), "{report:?}");
     let attributes = open(&manual_options(), &storage).stream(stream(1)).attributes();
     assert_eq!(attributes, [("later".into(), "kept".into()), ("vote".into(), "first".into())].into());
 }

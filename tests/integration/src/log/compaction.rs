@@ -1,7 +1,6 @@
 //! Tests that compaction reclaims space and erases purged records without disturbing live records or readers.
 
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
@@ -224,7 +223,7 @@ fn corrupt_segment_is_skipped_and_reported() {
 
     // Records lost in a repair are still reported as lost after the next compaction.
     log.close().unwrap();
-    check::repair(Arc::new(storage.clone())).unwrap();
+    _ = testkit::repair(&storage).unwrap();
     assert_clean(&storage);
     let log = open(&small_options(), &storage);
     let read_errors = |log: &Log| -> Vec<String> {
@@ -233,8 +232,7 @@ fn corrupt_segment_is_skipped_and_reported() {
     let before = read_errors(&log);
     assert!(!before.is_empty());
     log.stream(stream(3)).delete().unwrap();
-    // The repair quarantined a copy of the corrupt file.
-    let report = log.compact(&CompactOptions::new().remove_quarantined(true)).unwrap();
+    let report = log.compact(&CompactOptions::new()).unwrap();
     assert!(report.corrupt_segments.is_empty(), "{report:?}");
     assert!(!read_errors(&log).is_empty());
     assert_eq!(collections_on_disk(&storage), [1]);

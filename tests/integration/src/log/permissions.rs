@@ -3,9 +3,7 @@
 use std::fs;
 use std::os::unix::fs::{MetadataExt, chown};
 use std::path::Path;
-use std::sync::Arc;
 
-use stratalog::storage::DiskStorage;
 use stratalog::{CompactOptions, Log, check};
 use testkit::unprivileged::{NOBODY, set_mode};
 use testkit::{batch, files, manual_options, stream};
@@ -30,12 +28,13 @@ fn create(directory: &Path, mode: u32) -> u32 {
 
 /// Runs every kind of maintenance, and checks the mode and group of all files after each.
 fn maintain(directory: &Path, mode: u32, group: u32) {
-    let check = |after: &str| {
+    let check_in = |directory: &Path, after: &str| {
         for name in files(directory).keys() {
             let metadata = fs::metadata(directory.join(name)).unwrap();
             assert_eq!((metadata.mode() & 0o7777, metadata.gid()), (mode, group), "{name} after {after}");
         }
     };
+    let check = |after| check_in(directory, after);
     let log = manual_options().recycle(true).open(directory).unwrap();
     log.stream(stream(0)).delete().unwrap();
     assert!(log.compact(&CompactOptions::new()).unwrap().rewritten > 0);
@@ -47,8 +46,9 @@ fn maintain(directory: &Path, mode: u32, group: u32) {
     check("recycling");
     log.close().unwrap();
     fs::write(directory.join("checkpoint-0"), "corrupt").unwrap();
-    check::repair(Arc::new(DiskStorage::existing(directory).unwrap())).unwrap();
-    check("a repair");
+    let repaired = tempfile::tempdir().unwrap();
+    _ = check::repair(directory, repaired.path(), &mut |_| {}).unwrap();
+    check_in(repaired.path(), "a repair");
 }
 
 #[test]

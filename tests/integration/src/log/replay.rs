@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 
 use stratalog::storage::{MemoryStorage, SimulatedStorage, Storage, Survives};
-use stratalog::{CompactOptions, Durability, Error, Log, LogOffset, SeqId, check};
+use stratalog::{CompactOptions, Durability, Error, Log, LogOffset, SeqId};
 use testkit::wrapped::{Hook, HookedStorage, no_hook};
 use testkit::{batch, fill, manual_options, open, open_follower, quiet_options, segment_names, stream};
 
@@ -162,7 +162,7 @@ fn repaired_storage() -> MemoryStorage {
     }
     log.close().unwrap();
     storage.remove(&segment_names(&storage)[1]).unwrap();
-    assert_eq!(check::repair(Arc::new(storage.clone())).unwrap().lost, [SeqId(4)..=SeqId(6)]);
+    assert_eq!(testkit::repair(&storage).unwrap().lost_records(), 3);
     storage
 }
 

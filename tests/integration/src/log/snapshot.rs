@@ -316,8 +316,9 @@ fn corrupt_origin_file_changes_id_and_keeps_records() {
         let report = verify();
         assert!(!report.is_clean() && report.findings.iter().all(|finding| finding.file == "ORIGIN"));
         if repaired {
-            let repair = check::repair(Arc::new(storage())).unwrap();
-            assert_eq!((repair.actions.len(), repair.lost_records), (1, 0), "{repair:?}");
+            let damaged = dir.path().join("damaged");
+            fs::rename(&copy, &damaged).unwrap();
+            assert_eq!(check::repair(&damaged, &copy, &mut |_| {}).unwrap().streams, []);
             assert!(verify().is_clean());
         }
         let reopened = small_options().open(&copy).unwrap();

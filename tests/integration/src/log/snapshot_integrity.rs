@@ -176,8 +176,7 @@ fn incomplete_backup_is_not_restored() {
     assert!(Log::restore(backup, &restored).unwrap_err().is_corruption());
     let storage = DiskStorage::existing(backup).unwrap();
     assert!(!check::verify(&storage, &mut |_| {}).unwrap().is_clean());
-    check::force_repair(Arc::new(storage)).unwrap();
-    assert_eq!(Log::restore(backup, backup.with_file_name("repaired")).unwrap().seq_id, log.committed());
+    assert!(check::repair(backup, backup.with_file_name("repaired"), &mut |_| {}).unwrap().has_unknown_loss);
     paths(backup, "").iter().for_each(|path| Corruption::Remove.apply(path));
     assert!(matches!(Log::restore(backup, &restored), Err(Error::NotALog { .. })));
     assert!(!restored.exists());

@@ -4,9 +4,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::PathBuf;
-use std::sync::Arc;
 
-use stratalog::storage::DiskStorage;
 use stratalog::{Log, Maintenance, Options, Record, SeqId, check};
 use testkit::{abandon, batch, buffered_options, files, read_all, small_options, stream};
 
@@ -119,8 +117,8 @@ fn unchanged_by_repair() {
     fs::remove_file(path.join(name)).unwrap();
     fs::write(path.join(name), bytes).unwrap();
     fs::File::options().write(true).open(path.join(name)).unwrap().write_all_at(b"broken", 5_000).unwrap();
-    let report = check::repair(Arc::new(DiskStorage::existing(&path).unwrap())).unwrap();
-    assert!(report.lost_records > 0);
+    let report = check::repair(&path, dir.path().join("repaired"), &mut |_| {}).unwrap();
+    assert!(report.lost_records() > 0);
     snapshot.assert_unchanged("a repair");
 }
 

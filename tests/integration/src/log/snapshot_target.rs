@@ -3,7 +3,6 @@
 #[cfg(unix)]
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::{fs, thread};
 
 use stratalog::storage::DiskStorage;
@@ -118,8 +117,9 @@ fn unfinished_snapshot_is_rejected() {
         assert_rejected(Log::open_read_only(&unfinished).map(drop));
         let storage = || DiskStorage::existing(&unfinished).unwrap();
         assert_rejected(check::verify(&storage(), &mut |_| {}).map(drop));
-        assert_rejected(check::repair(Arc::new(storage())).map(drop));
-        assert_rejected(check::plan_repair(Arc::new(storage())).map(drop));
+        assert_rejected(
+            check::repair(&unfinished, unfinished.with_file_name("repaired"), &mut |_| {}).map(drop),
+        );
         assert!(rejection_reason(log.snapshot(&unfinished)).contains("unfinished"));
         assert!(rejection_reason(Log::restore(&target, &unfinished)).contains("unfinished"));
         assert_eq!(files(&unfinished), before);

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use fastrand::Rng;
 use stratalog::storage::{Access, MemoryStorage, Storage};
-use stratalog::{Batch, CompactOptions, Log, LogOffset, Options, ReadMode, SeqId, check};
+use stratalog::{Batch, CompactOptions, Log, LogOffset, Options, ReadMode, SeqId};
 use testkit::clock::ClockedStorage;
 use testkit::{
     assert_well_formed, manual_options, open, open_follower, payload, read_all, read_stream, segment_names,
@@ -135,7 +135,7 @@ fn search_tolerates_corruption() {
         };
         check(&log, "corrupt");
         log.close().unwrap();
-        check::repair(Arc::new(corrupt.clone())).unwrap();
+        _ = testkit::repair(&corrupt).unwrap();
         check(&small_options().open_storage(Arc::new(corrupt)).unwrap(), "repaired");
     }
 }

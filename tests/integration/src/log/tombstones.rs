@@ -1,8 +1,5 @@
 //! Tests that deleting a stream removes it for good, and leaves only a tombstone.
 
-use std::sync::Arc;
-
-use stratalog::check;
 use stratalog::storage::{Access, MemoryStorage, Storage};
 use stratalog::{CompactOptions, Log, StreamId};
 use testkit::{assert_clean, batch, manual_options, open, open_follower, read_file, read_files, stream};
@@ -97,7 +94,7 @@ fn tombstones_take_forty_bytes_and_keep_no_name() {
 }
 
 #[test]
-fn repair_keeps_streams_deleted_when_they_skip_lost_offsets() {
+fn repair_keeps_streams_deleted() {
     let storage = MemoryStorage::new();
     let log = log_with_deletion(&storage);
     log.close().unwrap();
@@ -108,10 +105,10 @@ fn repair_keeps_streams_deleted_when_they_skip_lost_offsets() {
     let segment = crashed.open(&testkit::segment_names(&crashed).pop().unwrap(), Access::Write).unwrap();
     // The batch follows a skip frame.
     segment.write_at(&[0xff; 64], 4_096 + 64).unwrap();
-    check::force_repair(Arc::new(crashed.clone())).unwrap();
+    _ = testkit::repair(&crashed).unwrap();
     let log = open(&manual_options(), &crashed);
     assert_eq!(listed(&log), [KEPT, stream(3)]);
-    assert_eq!(append(&log, DELETED, 1), 7, "the lost record may have belonged to this stream");
+    assert_eq!(append(&log, DELETED, 1), 6);
 }
 
 #[test]
@@ -125,7 +122,7 @@ fn repair_without_checkpoints_rebuilds_a_tombstone_from_the_deletion() {
     log.stream(DELETED).delete().unwrap();
     log.close().unwrap();
     checkpoints(&storage).iter().for_each(|name| storage.remove(name).unwrap());
-    check::force_repair(Arc::new(storage.clone())).unwrap();
+    _ = testkit::repair(&storage).unwrap();
     let log = open(&manual_options(), &storage);
     assert_eq!((listed(&log), append(&log, DELETED, 1)), (vec![KEPT], 6));
 }
@@ -144,35 +141,30 @@ fn corrupt(storage: &MemoryStorage, (name, position): &(String, u64)) {
 }
 
 #[test]
-fn repair_that_could_revive_deleted_records_must_be_forced() {
+fn repair_that_could_revive_deleted_records_warns() {
     let storage = MemoryStorage::new();
     let log = log_with_deletion(&storage);
     append(&log, KEPT, 1);
     let (name, record) = last_mention(&storage, DELETED);
     let header =
         read_files(&storage)[&name][..record as usize].windows(16).rposition(|id| id == DELETED.as_bytes());
-    for (position, lost) in [(record, DELETED.to_string()), (header.unwrap() as u64, "any stream".to_owned())]
-    {
+    for (position, is_known) in [(record, true), (header.unwrap() as u64, false)] {
         let crashed = storage.copy().unwrap();
         corrupt(&crashed, &(name.clone(), position));
-        let before = read_files(&crashed);
-        let error = check::repair(Arc::new(crashed.clone())).unwrap_err();
-        assert!(error.to_string().contains("readable again"), "{error}");
-        assert_eq!(read_files(&crashed), before);
-
-        let plan = check::plan_repair(Arc::new(crashed.clone())).unwrap();
-        let warning = format!("{lost}; if it was a deletion or purge, the records become readable again");
-        assert!(plan.actions.iter().any(|action| action.description.contains(&warning)), "{plan:?}");
-        assert!(plan.needs_force && check::force_repair(Arc::new(crashed.clone())).unwrap().needs_force);
+        let report = testkit::repair(&crashed).unwrap();
+        assert!(report.warning().unwrap().contains("readable again"));
+        let is_listed = report.streams.iter().any(|loss| loss.id == DELETED && loss.change_lost);
+        assert_eq!((is_listed, report.has_unknown_loss), (is_known, !is_known));
         assert_clean(&crashed);
     }
 }
 
 #[test]
-fn repair_needs_no_force_if_a_checkpoint_has_the_deletion() {
+fn repair_does_not_warn_if_a_checkpoint_has_the_deletion() {
     let storage = MemoryStorage::new();
     log_with_deletion(&storage).close().unwrap();
     corrupt(&storage, &last_mention(&storage, DELETED));
-    assert_eq!(check::repair(Arc::new(storage.clone())).unwrap().lost_records, 1);
+    let report = testkit::repair(&storage).unwrap();
+    assert_eq!((report.warning(), report.lost_records()), (None, 0));
     assert!(!listed(&open(&manual_options(), &storage)).contains(&DELETED));
 }

@@ -10,6 +10,8 @@ use crate::ids::{LogId, SeqId};
 use crate::segment::{MemoryIndex, header_recovery, names};
 use crate::storage::Storage;
 
+const REMOVE_INDEX: &str = "delete the index; no records will be lost";
+
 /// An index rebuilt from the frames of a segment.
 #[derive(Debug)]
 pub(super) struct ExpectedIndex {
@@ -50,7 +52,7 @@ pub(super) fn check(
         Ok(stored) => stored,
         Err(error) => {
             let finding = Finding::from_error(Severity::Rebuildable, &name, &error.in_file(&name));
-            return Ok(Some(finding.remedy("the index is rebuilt on demand, and a repair will rewrite it")));
+            return Ok(Some(finding.remedy(REMOVE_INDEX)));
         }
     };
     if expected.corrupt {
@@ -68,6 +70,6 @@ pub(super) fn check(
     Ok(mismatch.map(|position| {
         Finding::corruption(&name, "the positions of the segment's frames", "different positions")
             .at(position as u64)
-            .remedy("run a repair to rebuild the index; no records will be lost")
+            .remedy(REMOVE_INDEX)
     }))
 }

@@ -20,8 +20,10 @@ use crate::check::finding::{Finding, Progress, Severity};
 use crate::check::segment_order::{SegmentOrder, Slot, SlotContent};
 use crate::error::{Error, Result};
 use crate::format::checkpoint::Checkpoint;
-use crate::ids::SeqId;
+use crate::format::witness::WitnessFile;
+use crate::ids::{LogId, SeqId};
 use crate::log::metadata::control_state::ControlState;
+use crate::log::recovery::checkpoints::read_witness;
 use crate::log::recovery::listing::{self, DirectoryListing, ListedFile, not_a_file};
 use crate::log::recovery::rule::ScanMode;
 use crate::log::recovery::{ownership, recover_state, retry_conflicts};
@@ -37,6 +39,9 @@ use segment::{SegmentEnd, SegmentScan};
 
 pub(super) use result::{ScanResult, SegmentState};
 
+/// Receives the progress of a scan, and stops it by returning an error.
+pub(crate) type OnProgress<'a> = &'a mut dyn FnMut(Progress) -> Result<()>;
+
 /// The number of times to restart if a concurrent writer removes files while they are being listed.
 const MAX_RESTARTS: usize = 5;
 
@@ -48,7 +53,7 @@ const MAX_RELOADS: usize = 100;
 /// # Errors
 /// Returns `NotALog` if `storage` holds no log, and an I/O error if the directory cannot be listed or a
 /// writer disturbs every attempt.
-pub(super) fn scan_log(storage: &dyn Storage, progress: &mut dyn FnMut(Progress)) -> Result<ScanResult> {
+pub(super) fn scan_log(storage: &dyn Storage, progress: OnProgress<'_>) -> Result<ScanResult> {
     let list = || Ok::<Vec<_>, Error>(list_log_files(storage)?.into_iter().map(|file| file.name).collect());
     let mut previous = Vec::new();
     retry_conflicts(storage, || {
@@ -64,18 +69,22 @@ pub(super) fn scan_log(storage: &dyn Storage, progress: &mut dyn FnMut(Progress)
 }
 
 /// Scans the log, starting over a few times if its files are inconsistent.
-fn scan_once(storage: &dyn Storage, progress: &mut dyn FnMut(Progress)) -> Result<ScanResult> {
+fn scan_once(storage: &dyn Storage, progress: OnProgress<'_>) -> Result<ScanResult> {
     for _ in 0..MAX_RESTARTS {
         if let Some(result) = LogScan::new(storage, progress)?.run(true)? {
             return Ok(result);
         }
     }
-    let last = LogScan::new(storage, progress)?.run(false)?;
-    Ok(last.unwrap_or_default())
+    scan_stopped(storage, progress)
+}
+
+/// Like [`scan_log`], for a log that has no writer.
+pub(super) fn scan_stopped(storage: &dyn Storage, progress: OnProgress<'_>) -> Result<ScanResult> {
+    Ok(LogScan::new(storage, progress)?.run(false)?.unwrap_or_default())
 }
 
 /// Lists the directory, and fails with `NotALog` if it contains no log files.
-pub(super) fn list_log_files(storage: &dyn Storage) -> Result<Vec<ListedFile>> {
+fn list_log_files(storage: &dyn Storage) -> Result<Vec<ListedFile>> {
     ownership::check(storage)?;
     let files = listing::list_files(storage)?;
     if files.iter().all(|file| {
@@ -100,19 +109,22 @@ type OpenResult = Result<Option<Arc<dyn StorageFile>>>;
 
 struct LogScan<'a> {
     storage: &'a dyn Storage,
-    on_progress: &'a mut dyn FnMut(Progress),
+    on_progress: OnProgress<'a>,
     progress: Progress,
     files: Vec<ListedFile>,
     /// The size of each file, in bytes.
     sizes: HashMap<String, u64>,
+    witness: Option<WitnessFile>,
     result: ScanResult,
 }
 
 impl<'a> LogScan<'a> {
-    fn new(storage: &'a dyn Storage, on_progress: &'a mut dyn FnMut(Progress)) -> Result<Self> {
+    fn new(storage: &'a dyn Storage, on_progress: OnProgress<'a>) -> Result<Self> {
         // Read the checkpoints before listing segments, so that the listing has every segment they refer to.
         let mut result = ScanResult::default();
         result.load_checkpoints(storage, &list_log_files(storage)?);
+        // The same goes for the witness file. If it is unreadable, that is reported with the other files.
+        let witness = read_witness(storage).ok().flatten();
         let mut sizes = HashMap::new();
         let mut files = list_log_files(storage)?;
         // A concurrent writer may remove files. Other failures to open a file are reported later.
@@ -127,16 +139,21 @@ impl<'a> LogScan<'a> {
             !removed
         });
         let progress = Progress { done: 0, total: sizes.values().sum() };
-        Ok(LogScan { storage, on_progress, progress, files, sizes, result })
+        Ok(LogScan { storage, on_progress, progress, files, sizes, witness, result })
     }
 
     /// Runs the scan. Returns `None` if `can_restart` is set and the directory may have changed concurrently.
     fn run(mut self, can_restart: bool) -> Result<Option<ScanResult>> {
-        self.advance(0);
+        self.advance(0)?;
         let mut order = segment_order(self.storage, &self.files, &self.result.checkpoints)?;
         if can_restart && order.incomplete {
             return Ok(None);
         }
+        // The witness file may be all that is left of a log.
+        if let Some(witness) = self.witness.filter(|_| order.log_id == LogId::default()) {
+            order.log_id = witness.log_id;
+        }
+        self.witness.take_if(|witness| witness.log_id != order.log_id);
         self.check_order(&mut order);
         self.result.end.durable = self.durable_end(&order.slots);
         self.load_checkpoint_state(&order);
@@ -149,6 +166,7 @@ impl<'a> LogScan<'a> {
             return Ok(None);
         }
         self.check_other_files()?;
+        self.advance(self.progress.total)?;
         Ok(Some(self.finish()))
     }
 
@@ -162,7 +180,7 @@ impl<'a> LogScan<'a> {
         self.result.drop_foreign_checkpoints(order);
     }
 
-    /// Returns the highest SeqId that a checkpoint, a segment header or a snapshot records as durable.
+    /// Returns the highest SeqId that a checkpoint, a segment header, `ORIGIN` or the witness file records as durable.
     fn durable_end(&self, slots: &[Slot]) -> u64 {
         let checkpoints = self.result.checkpoints.iter().map(|file| file.checkpoint.durable());
         let headers = slots.iter().filter_map(|slot| match &slot.content {
@@ -175,7 +193,8 @@ impl<'a> LogScan<'a> {
         let has_origin = self.files.iter().any(|file| file.kind == FileKind::Origin);
         let origin = if has_origin { read_origin(self.storage).ok().flatten() } else { None };
         let snapshot_end = origin.map(|origin| origin.last_seq);
-        checkpoints.chain(headers).chain(snapshot_end).max().unwrap_or(0)
+        let witnessed = self.witness.map(|witness| witness.durable_upto);
+        checkpoints.chain(headers).chain(snapshot_end).chain(witnessed).max().unwrap_or(0)
     }
 
     /// Initializes the state that the frames are compared with.
@@ -184,7 +203,6 @@ impl<'a> LogScan<'a> {
         self.result.end.last_micros =
             self.result.newest_checkpoint().map_or(0, |newest| newest.header.last_micros);
         self.result.controls = ControlTracker::new(self.result.newest_checkpoint());
-        self.result.controls.mark_live(&order.live_ranges);
         self.result.streams.load_start_offsets(&order.freed);
     }
 
@@ -206,13 +224,12 @@ impl<'a> LogScan<'a> {
         self.result.report.last_seq_id = SeqId(self.result.next_seq.saturating_sub(1));
         self.result.report.durable = SeqId(self.result.end.durable);
         self.result.report.findings.sort_by(|a, b| (&a.file, a.position).cmp(&(&b.file, b.position)));
-        self.advance(self.progress.total);
         self.result
     }
 
-    fn advance(&mut self, done: u64) {
+    fn advance(&mut self, done: u64) -> Result<()> {
         self.progress.done = done;
-        (self.on_progress)(self.progress);
+        (self.on_progress)(self.progress)
     }
 
     fn file_size(&self, name: &str) -> u64 {
@@ -388,7 +405,7 @@ impl<'a> LogScan<'a> {
             Ok(None) => Err(Error::io("open", &slot.name, std::io::ErrorKind::NotFound.into())),
             Err(error) => Err(error),
         };
-        self.advance(previous + self.file_size(&slot.name));
+        self.advance(previous + self.file_size(&slot.name))?;
         match result {
             Err(error @ Error::Io { .. }) => {
                 let finding =
@@ -418,7 +435,7 @@ impl<'a> LogScan<'a> {
         let log_id = OnceLock::from(self.result.order.log_id);
         let files = LogFiles::new(self.storage, &log_id);
         let mut listing = DirectoryListing::read(self.storage).ok()?;
-        let result = recover_state(files, &mut listing, Some(&file.checkpoint), ScanMode::Follow)
+        let result = recover_state(files, &mut listing, Some(&file.checkpoint), 0, ScanMode::Follow)
             .and_then(|state| file.check_recovered(&state, self.result.end.durable));
         let error = result.err().filter(Error::is_corruption)?;
         // Ignore the error if a writer has replaced the checkpoint since it was loaded.
@@ -461,8 +478,13 @@ impl<'a> LogScan<'a> {
                 FileKind::Origin => self.check_origin(&file.name),
                 _ => self.check_readable(&file, bytes),
             }
+            if file.kind == FileKind::Witness && self.witness.is_none() {
+                let finding =
+                    Finding::note(&file.name, "a witness", "an invalid file, or one of another log");
+                self.result.add(finding.remedy("it is ignored until the writer replaces it"));
+            }
             self.result.report.findings.extend(unused_file_note(&file, bytes));
-            self.advance(self.progress.done + bytes);
+            self.advance(self.progress.done + bytes)?;
         }
         Ok(())
     }
@@ -472,9 +494,8 @@ impl<'a> LogScan<'a> {
         match read_origin(self.storage) {
             Ok(_) => {}
             Err(error @ Error::Corrupt(_)) => {
-                let remedy = "a repair or the next writer will rewrite it with a new log ID";
+                let remedy = "the next writer will rewrite it with a new log ID";
                 self.result.add(Finding::from_error(Severity::Rebuildable, name, &error).remedy(remedy));
-                self.result.bad_origin = true;
             }
             Err(error) => {
                 self.result.add_fatal(Finding::from_error(Severity::Corruption, name, &error), error)
@@ -502,7 +523,7 @@ fn unused_file_note(file: &ListedFile, bytes: u64) -> Option<Finding> {
             ("a complete file", "a temporary file".to_owned(), "opening the log for writing removes it")
         }
         FileKind::Quarantined => {
-            let found = format!("{bytes} bytes quarantined by recovery or repair");
+            let found = format!("{bytes} bytes quarantined by recovery");
             ("a file in use", found, "delete it when you no longer need it")
         }
         _ => return None,

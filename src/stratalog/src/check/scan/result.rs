@@ -5,11 +5,12 @@ use std::collections::HashMap;
 use super::index::ExpectedIndex;
 use crate::check::control_tracker::ControlTracker;
 use crate::check::finding::{Finding, LOSSLESS_REPAIR, Severity, VerifyReport};
+use crate::check::producer_tracker::ProducerTracker;
 use crate::check::segment_order::SegmentOrder;
 use crate::check::stream_tracker::StreamTracker;
 use crate::error::{Error, Result};
 use crate::format::HeaderError;
-use crate::format::checkpoint::{Checkpoint, CheckpointHeader, StreamState, StreamTable};
+use crate::format::checkpoint::{Checkpoint, CheckpointHeader};
 use crate::format::control::Control;
 use crate::format::segment_header::SegmentHeader;
 use crate::ids::StreamId;
@@ -25,14 +26,12 @@ use crate::storage::Storage;
 pub(crate) struct SegmentState {
     pub(crate) base: u64,
     pub(crate) end: u64,
-    /// The stored or reconstructed header, or `None` if the segment is unreadable.
-    pub(crate) header: Option<SegmentHeader>,
+    /// The file's name and its stored or reconstructed header, or `None` if the segment is unreadable.
+    pub(crate) file: Option<(String, SegmentHeader)>,
     /// Whether the file exists.
     pub(crate) present: bool,
     /// Whether the segment must be rewritten.
     pub(crate) corrupt: bool,
-    /// The positions of frames that have valid checksums but contradict the log, in ascending order.
-    pub(crate) rejected_frames: Vec<u64>,
 }
 
 /// A successfully decoded checkpoint.
@@ -88,16 +87,17 @@ pub(crate) struct ScanResult {
     pub(crate) end: LogEnd,
     pub(crate) streams: StreamTracker,
     pub(crate) controls: ControlTracker,
+    pub(crate) producers: ProducerTracker,
+    /// The SeqId at which the last loss ends, even if no SeqId is known to be in it.
+    lost_end: u64,
     pub(crate) checkpoints: Vec<CheckpointFile>,
-    pub(crate) bad_checkpoints: Vec<String>,
+    bad_checkpoints: Vec<String>,
     pub(crate) bad_indexes: Vec<u64>,
     /// The indexes rebuilt from the frames, by segment base.
     pub(super) expected_indexes: HashMap<u64, ExpectedIndex>,
-    /// Whether compaction has removed records whose effects only checkpoints preserve.
-    any_compacted: bool,
-    /// Whether the `ORIGIN` file is corrupt.
-    pub(crate) bad_origin: bool,
-    /// A problem that prevents an automatic repair.
+    /// Whether compaction or a repair has removed records, whose effects only checkpoints preserve.
+    any_removed: bool,
+    /// A problem that prevents a repair.
     pub(crate) fatal_error: Option<Error>,
 }
 
@@ -110,30 +110,20 @@ impl ScanResult {
             .max_by_key(|checkpoint| checkpoint.header.generation)
     }
 
-    /// Returns the newest checkpoint that is consistent with the frames.
-    fn newest_valid_checkpoint(&self) -> Option<&Checkpoint> {
-        let valid = self.checkpoints.iter().filter(|file| !self.bad_checkpoints.contains(&file.name));
-        valid.map(|file| &file.checkpoint).max_by_key(|checkpoint| checkpoint.header.generation)
+    /// Returns whether segments were freed or rewritten and no valid checkpoint remains.
+    pub(super) fn lacks_required_checkpoint(&self) -> bool {
+        self.checkpoints.iter().all(|file| self.bad_checkpoints.contains(&file.name))
+            && (self.controls.any_freed() || self.any_removed)
     }
 
-    /// Returns whether segments were freed or compacted and no valid checkpoint remains.
-    pub(crate) fn lacks_required_checkpoint(&self) -> bool {
-        self.newest_valid_checkpoint().is_none() && (self.controls.any_freed() || self.any_compacted)
-    }
-
-    /// Returns the final state of every stream, and whether control records may have been lost.
-    pub(crate) fn stream_states(&mut self) -> (Vec<(StreamId, StreamState)>, bool) {
-        let mut streams = std::mem::take(&mut self.streams);
-        let (table, end) = match self.newest_valid_checkpoint() {
-            Some(newest) => (newest.streams.clone(), newest.header.next_seq),
-            None => {
-                self.newest_checkpoint()
-                    .into_iter()
-                    .for_each(|invalid| streams.load_freed_streams(&invalid.streams));
-                (StreamTable::default(), 1)
-            }
-        };
-        streams.finish(&table, end, |stream, before, after| self.controls.skip_offsets(stream, before, after))
+    /// Returns whether damage extends to the end of the log, and no clean shutdown shows that nothing followed.
+    pub(crate) fn may_have_lost_tail(&self) -> bool {
+        let was_closed = self.newest_checkpoint().is_some_and(|Checkpoint { header, .. }| {
+            let last_base = self.segments.last().map_or(0, |state| state.base);
+            header.clean && header.next_seq == self.next_seq && last_base < header.next_seq
+        });
+        let is_torn = self.end.torn.is_some() || !self.end.unreachable.is_empty();
+        !was_closed && (is_torn || self.lost_end >= self.next_seq)
     }
 
     pub(super) fn add(&mut self, finding: Finding) {
@@ -146,21 +136,42 @@ impl ScanResult {
         self.fatal_error.get_or_insert(error);
     }
 
+    /// Reports a frame that has valid checksums but contradicts the log, which a disk cannot cause.
+    pub(super) fn add_contradiction(&mut self, file: &str, position: u64, expected: &str, found: String) {
+        let error = Error::corrupt(file, position, expected, format!("{found}, which cannot be repaired"));
+        self.add_fatal(
+            Finding::corruption(file, expected, found).at(position).remedy("restore a backup"),
+            error,
+        );
+    }
+
     /// Records the loss of the SeqIds `first..end`, whose contents are unknown.
     pub(super) fn mark_lost(&mut self, first: u64, end: u64) {
+        self.lost_end = end;
         if first < end {
             self.streams.mark_lost(first, end);
             self.controls.mark_lost(end);
+            self.producers.mark_lost(first..end);
+        }
+    }
+
+    /// Records that an earlier repair removed the SeqIds `first..end`. Its checkpoints account for them.
+    pub(super) fn mark_repaired(&mut self, first: u64, end: u64) {
+        self.any_removed = true;
+        if self.checkpoints.is_empty() {
+            self.mark_lost(first, end)
+        } else {
+            self.streams.mark_lost(first, end)
         }
     }
 
     /// Records the loss of control record `seq`, which applied to `stream`.
     pub(super) fn mark_control_lost(&mut self, seq: u64, stream: &StreamId) {
         self.controls.mark_control_lost(seq, stream);
-        self.streams.mark_control_lost(stream);
+        self.streams.mark_lost(seq, seq + 1);
     }
 
-    /// Returns whether `control` frees live segments or refers to records that its stream does not have.
+    /// Returns whether `control` refers to records that its stream does not have.
     pub(super) fn contradicts(&self, control: &Control) -> bool {
         let checkpoint = self.newest_checkpoint();
         let checkpoint_end = checkpoint.map_or(1, |checkpoint| checkpoint.header.next_seq);
@@ -170,15 +181,14 @@ impl ScanResult {
         let stored = checkpoint.and_then(|checkpoint| checkpoint.streams.find(&stream));
         let stored_offset = stored.map_or(0, |state| state.next_log_offset - 1);
         let max_offset = self.streams.last_log_offset(&stream).max(stored_offset);
-        self.controls.contradicts(control) || (!has_gaps && control.check_max_offset(max_offset).is_err())
+        !has_gaps && control.check_max_offset(max_offset).is_err()
     }
 
     /// Records the loss of the segment for `base..end`. `finding` is `None` if it was already reported.
     pub(super) fn mark_segment_lost(&mut self, base: u64, end: u64, present: bool, finding: Option<Finding>) {
         self.report.findings.extend(finding.map(|finding| finding.affecting(base, end)));
         self.mark_lost(base, end);
-        let rejected_frames = Vec::new();
-        self.segments.push(SegmentState { base, end, header: None, present, corrupt: true, rejected_frames });
+        self.segments.push(SegmentState { base, end, file: None, present, corrupt: true });
     }
 
     /// Records that the SeqIds `first..end` were freed.
@@ -190,17 +200,18 @@ impl ScanResult {
     /// Records that compaction removed the SeqIds `first..end`, which were purged or were control records.
     pub(super) fn mark_compacted(&mut self, first: u64, end: u64) {
         if first < end {
-            self.any_compacted = true;
+            self.any_removed = true;
             self.mark_reclaimed(first, end);
         }
     }
 
     /// Only a checkpoint preserves the effects of reclaimed records, so without one they count as lost.
     fn mark_reclaimed(&mut self, first: u64, end: u64) {
-        if self.newest_checkpoint().is_some() {
-            self.streams.mark_freed(first, end);
+        self.controls.mark_lost(end);
+        if self.checkpoints.is_empty() {
+            self.streams.mark_lost(first, end);
         } else {
-            self.mark_lost(first, end);
+            self.streams.mark_freed(first, end);
         }
     }
 
@@ -222,7 +233,7 @@ impl ScanResult {
                 }
                 Err(error @ HeaderError::Invalid(_)) => {
                     let finding = Finding::from_error(Severity::Rebuildable, name, &error.in_file(name));
-                    self.add(finding.remedy("the log or a repair will rewrite this checkpoint"));
+                    self.add(finding.remedy("the next writer will rewrite this checkpoint"));
                     self.bad_checkpoints.push(name.clone());
                 }
                 Err(error) => {
@@ -248,7 +259,7 @@ impl ScanResult {
     /// Reports that no checkpoint is usable. Recovery would have to read every SeqId from 1, which is
     /// impossible once segments have been freed or compacted.
     pub(super) fn report_missing_checkpoint(&mut self) {
-        let expected = "a checkpoint, because segments have been freed or compacted";
+        let expected = "a checkpoint, because segments have been freed or rewritten";
         let found = "no valid checkpoint, so some cursors and purges may be lost";
         self.add(Finding::corruption(CHECKPOINTS[0], expected, found));
     }
@@ -286,7 +297,8 @@ impl ScanResult {
     /// Checks that every checkpoint points to a frame boundary.
     pub(super) fn check_checkpoint_positions(&mut self) {
         // Checkpoints never point into a compacted segment, so one that does was replaced during the scan.
-        let compacted = |state: &SegmentState| state.header.is_some_and(|header| header.compacted);
+        let compacted =
+            |state: &SegmentState| state.file.as_ref().is_some_and(|(_, header)| header.compacted);
         let is_reachable = |header: &CheckpointHeader| {
             let is_intact = |state: &SegmentState| !state.corrupt && !compacted(state);
             // The end of a truncated segment counts as a missing segment after it.

@@ -2,9 +2,9 @@
 //!
 //! A witness frame has no records and no SeqId. It only proves that the frames before it are durable.
 
-use super::LogScan;
 use super::index::ExpectedIndex;
 use super::result::{ScanResult, SegmentState};
+use super::{LogScan, OnProgress};
 use crate::check::finding::{Finding, LOSSLESS_REPAIR, Progress, Severity};
 use crate::check::segment_order::{Slot, SlotContent};
 use crate::error::Result;
@@ -43,7 +43,7 @@ fn points_into(checkpoint: &CheckpointHeader, header: &SegmentHeader) -> bool {
 pub(super) struct SegmentScan<'a> {
     storage: &'a dyn Storage,
     result: &'a mut ScanResult,
-    on_progress: &'a mut dyn FnMut(Progress),
+    on_progress: OnProgress<'a>,
     /// The overall progress at the start of this segment.
     progress: Progress,
     cursor: FrameCursor<'a>,
@@ -53,10 +53,8 @@ pub(super) struct SegmentScan<'a> {
     expected_seq: u64,
     next_base: Option<u64>,
     corrupt: bool,
-    /// The SeqId ranges removed by an earlier repair.
-    gaps: Vec<(u64, u64)>,
-    /// The positions of frames that have valid checksums but contradict the log.
-    rejected_frames: Vec<u64>,
+    /// Whether an earlier repair has removed SeqIds from the segment.
+    has_gaps: bool,
     index: Option<MemoryIndex>,
     /// The end position of the last frame that has records.
     data_end: u64,
@@ -85,9 +83,9 @@ impl<'a> SegmentScan<'a> {
             header,
             expected_seq: from,
             next_base,
-            corrupt: matches!(slot.content, SlotContent::CorruptHeader(..)),
-            gaps: Vec::new(),
-            rejected_frames: Vec::new(),
+            corrupt: matches!(slot.content, SlotContent::CorruptHeader(..))
+                || slot.name != names::segment(slot.base),
+            has_gaps: false,
             index: check_index.then(|| MemoryIndex::new(header.base)),
             data_end: DATA_START,
             reported_position: 0,
@@ -182,16 +180,18 @@ impl<'a> SegmentScan<'a> {
         }
         // Read the rest of the file to detect I/O errors.
         file_ops::read_chunks(file, name, position, size, |_, _| Ok(()))?;
-        self.note_gaps();
+        if self.has_gaps {
+            let found = "a segment from which an earlier repair removed damaged data";
+            self.result.add(Finding::note(name, "all SeqIds of the segment", found));
+        }
         if let Some(index) = self.index {
             let (data_end, corrupt) = (self.data_end, self.corrupt);
             self.result
                 .expected_indexes
                 .insert(base, ExpectedIndex { index, data_end, header, end, corrupt });
         }
-        let (header, corrupt, rejected_frames) = (Some(header), self.corrupt, self.rejected_frames);
-        let state = SegmentState { base, end, header, present: true, corrupt, rejected_frames };
-        self.result.segments.push(state);
+        let file = Some((name.to_owned(), header));
+        self.result.segments.push(SegmentState { base, end, file, present: true, corrupt: self.corrupt });
         Ok(segment_end)
     }
 
@@ -219,7 +219,7 @@ impl<'a> SegmentScan<'a> {
             if rule::segment_end(self.expected_seq, self.next_base).is_some() {
                 return Ok(SegmentEnd::Next(self.expected_seq));
             }
-            self.report_progress();
+            self.report_progress()?;
             let (corrupt_frame, error) = match self.read_frame()? {
                 Ok(frame) if frame.corrupt_records.is_empty() => {
                     self.accept_frame(&frame)?;
@@ -329,9 +329,8 @@ impl<'a> SegmentScan<'a> {
             };
             self.result.mark_compacted(self.expected_seq, lost_from);
             if lost_from < header.first_seq {
-                self.result.mark_lost(lost_from, header.first_seq);
-                self.result.streams.mark_repaired(header.first_seq);
-                self.gaps.push((lost_from, header.first_seq));
+                self.result.mark_repaired(lost_from, header.first_seq);
+                self.has_gaps = true;
             }
         }
         let corrupt_count =
@@ -339,11 +338,16 @@ impl<'a> SegmentScan<'a> {
         let intact_count = u64::from(header.count) - corrupt_count;
         match header.kind {
             Kind::Batch => {
-                if !self.add_to_stream(frame) {
-                    self.reject_frame(frame);
-                } else if header.has_producer && !frame.is_producer_corrupt() {
+                self.add_to_stream(frame);
+                if header.has_producer {
                     let entry = ProducerEntry::from_frame(header, self.cursor.content(frame)?);
-                    entry.into_iter().for_each(|entry| self.result.controls.add_producer_entry(entry));
+                    match entry.filter(|_| !frame.is_producer_corrupt()) {
+                        Some(entry) => self.result.producers.add(entry, corrupt_count > 0),
+                        None if corrupt_count > 0 => {
+                            self.result.producers.mark_lost(header.first_seq..header.next_seq());
+                        }
+                        None => {}
+                    }
                 }
                 self.result.report.records += intact_count;
             }
@@ -373,7 +377,7 @@ impl<'a> SegmentScan<'a> {
     fn apply_controls(&mut self, frame: &CheckedFrame) -> Result<()> {
         let header = &frame.header;
         let content = self.cursor.content(frame)?;
-        let (mut contradicts, mut after_gap) = (false, false);
+        let mut after_gap = false;
         for (index, (_, _, bytes)) in (0..).zip(raw_records(header, content)) {
             let seq = header.first_seq + u64::from(index);
             let control = Control::decode_at(bytes, seq);
@@ -399,26 +403,22 @@ impl<'a> SegmentScan<'a> {
             match control {
                 Ok(control) if !frame.is_record_corrupt(index) && self.result.contradicts(&control) => {
                     let expected = "a control record consistent with the preceding frames";
-                    let finding = Finding::corruption(self.name, expected, format!("{control:?}"));
-                    self.result.add(finding.at(frame.position).affecting(seq, seq + 1));
-                    self.result.mark_control_lost(seq, &header.stream);
-                    contradicts = true;
+                    self.result.add_contradiction(
+                        self.name,
+                        frame.position,
+                        expected,
+                        format!("{control:?}"),
+                    );
                 }
-                Ok(control) if !frame.is_record_corrupt(index) => {
-                    self.result.streams.add_reference(control.source_stream(), control.point());
-                    self.result.controls.apply(seq, &control);
-                }
+                Ok(control) if !frame.is_record_corrupt(index) => self.result.controls.apply(seq, &control),
                 _ => self.result.mark_control_lost(seq, &header.stream),
             }
-        }
-        if contradicts {
-            self.reject_frame(frame);
         }
         Ok(())
     }
 
-    /// Adds a batch to its stream. Returns `false` if its log offset is out of sequence.
-    fn add_to_stream(&mut self, frame: &CheckedFrame) -> bool {
+    /// Adds a batch to its stream.
+    fn add_to_stream(&mut self, frame: &CheckedFrame) {
         let (name, header, position) = (self.name, &frame.header, frame.position);
         let stream = header.stream;
         let first = header.first_log_offset;
@@ -431,22 +431,13 @@ impl<'a> SegmentScan<'a> {
             }
             Err(expected_offset) => {
                 let expected = format!("log offset {expected_offset} of stream {stream}");
-                let found = format!("log offset {first}");
-                let finding = Finding::corruption(name, expected, found).at(position);
-                self.result.add(finding.affecting(header.first_seq, header.next_seq()));
-                return false;
+                self.result.add_contradiction(name, position, &expected, format!("log offset {first}"));
             }
         }
-        true
-    }
-
-    /// Marks `frame` for removal by a repair.
-    fn reject_frame(&mut self, frame: &CheckedFrame) {
-        let (first, end) = (frame.header.first_seq, frame.header.next_seq());
-        self.result.mark_lost(first, end);
-        self.result.end.durable = self.result.end.durable.max(end - 1);
-        self.rejected_frames.push(frame.position);
-        self.corrupt = true;
+        for record in frame.corrupt_records.iter().filter(|record| record.index < header.count) {
+            let offset = first + u64::from(record.index);
+            self.result.streams.mark_missing(stream, offset..offset + 1);
+        }
     }
 
     /// Reports the corrupt records of a frame whose header is intact, then accepts the frame.
@@ -476,9 +467,6 @@ impl<'a> SegmentScan<'a> {
             return Ok(false);
         }
         self.corrupt = true;
-        if let Ok(header) = self.cursor.scanner.peek_header(position)? {
-            self.result.streams.add_corrupt_header(header);
-        }
         let bound = self.next_base.unwrap_or(u64::MAX);
         let next =
             self.cursor.seek(|header| header.first_seq >= expected_seq && header.next_seq() <= bound)?;
@@ -510,32 +498,19 @@ impl<'a> SegmentScan<'a> {
 
     fn report_torn_tail(&mut self, bytes: u64) {
         let position = self.cursor.position;
-        let found = format!("an unfinished commit of {bytes} bytes, never acknowledged");
+        let found = format!("an incomplete commit of {bytes} bytes that is not known to have been synced");
         let finding = Finding::note(self.name, format!("the frame of SeqId {}", self.expected_seq), found);
         let remedy = "opening the log will truncate and quarantine it";
         self.result.add(finding.at(position).remedy(remedy));
         self.result.end.torn = Some(Truncation { base: self.header.base, position, bytes });
     }
 
-    /// Adds a note about the records that an earlier repair removed.
-    fn note_gaps(&mut self) {
-        let (Some((first, _)), Some((_, end))) = (self.gaps.first(), self.gaps.last()) else { return };
-        let missing: u64 = self
-            .gaps
-            .iter()
-            .flat_map(|(first, end)| self.result.controls.assigned(*first, *end))
-            .map(|(first, end)| end - first)
-            .sum();
-        let found = format!("a segment that lost {missing} of its records in an earlier repair");
-        let finding = Finding::note(self.name, "all SeqIds of the segment", found);
-        self.result.add(if self.gaps.len() == 1 { finding.affecting(*first, *end) } else { finding });
-    }
-
-    fn report_progress(&mut self) {
+    fn report_progress(&mut self) -> Result<()> {
         let position = self.cursor.position;
-        if position >= self.reported_position + PROGRESS_STEP {
-            self.reported_position = position;
-            (self.on_progress)(Progress { done: self.progress.done + position, ..self.progress });
+        if position < self.reported_position + PROGRESS_STEP {
+            return Ok(());
         }
+        self.reported_position = position;
+        (self.on_progress)(Progress { done: self.progress.done + position, ..self.progress })
     }
 }

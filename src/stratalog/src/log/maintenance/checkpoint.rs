@@ -1,22 +1,28 @@
-//! Writing checkpoints.
+//! Writing checkpoints and the witness file.
 //!
 //! A checkpoint stores the log's metadata and the position at which recovery starts scanning. It is written
 //! only after the records it covers are durable. Successive checkpoints alternate between two files, so
 //! recovery can fall back to the older one if the newer one is corrupt.
+//!
+//! A checkpoint can be large, so one is written only after enough data. In between, the small *witness file*
+//! records how far the log is durable, so that the end of the last segment cannot be lost unnoticed.
 
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 
 use crate::error::{Error, Result};
 use crate::format::checkpoint::{self, Checkpoint, CheckpointHeader, StreamTable};
+use crate::format::witness::WitnessFile;
 use crate::log::deferred::{self, DeferMutexGuard};
 use crate::log::files::SegmentStore;
 use crate::log::lock_order;
 use crate::log::metadata::Metadata;
 use crate::log::metadata::producers::FrozenProducers;
 use crate::log::metadata::streams::{StreamStates, merge};
+use crate::log::notify::WITNESS_INTERVAL;
 use crate::log::recovery::checkpoints::{LoadedCheckpoints, read_file};
 use crate::log::write::completion::Ticket;
 use crate::log::write::flush;
@@ -24,7 +30,7 @@ use crate::log::write::group_commit::Appender;
 use crate::log::write::group_commit::WriteGuard;
 use crate::segment::names;
 use crate::storage::{atomic_file, file_ops};
-use crate::sync::OrderedMutex;
+use crate::sync::{Mutex, OrderedMutex};
 use crate::telemetry::{self, Timer, event};
 
 /// Maximum number of attempts to write a checkpoint that concurrent changes keep invalidating.
@@ -38,6 +44,9 @@ pub(crate) struct Checkpointer {
     appender: Arc<Appender>,
     write_lock: OrderedMutex<()>,
     files: OrderedMutex<CheckpointFiles>,
+    /// The last SeqId that is known to be durable outside the segments, and the uptime when it was set. No
+    /// other lock is acquired while this one is held.
+    witnessed: Mutex<(u64, i64)>,
 }
 
 /// The state of the two checkpoint files.
@@ -76,7 +85,42 @@ impl Checkpointer {
             appender: Arc::clone(appender),
             write_lock: OrderedMutex::new(lock_order::CHECKPOINT, ()),
             files: OrderedMutex::new(lock_order::CHECKPOINT_FILES, files),
+            witnessed: Mutex::default(),
         }
+    }
+
+    /// Records that a checkpoint or the witness file covers `seq`.
+    pub(crate) fn set_witnessed(&self, seq: u64) {
+        let now = self.store.storage().uptime_micros();
+        *self.witnessed.lock() = (seq, now);
+    }
+
+    /// Returns whether the witness file is behind the durable records.
+    pub(crate) fn has_unwitnessed(&self) -> bool {
+        self.store.watermarks.durable() > self.witnessed.lock().0
+    }
+
+    /// Updates the witness file if it is behind, unless it was written within [`WITNESS_INTERVAL`].
+    pub(crate) fn update_witness(&self) -> Result<()> {
+        let (storage, (_, written_at)) = (self.store.storage(), *self.witnessed.lock());
+        let age = || Duration::from_micros(storage.uptime_micros().abs_diff(written_at));
+        if !self.has_unwitnessed() || age() < WITNESS_INTERVAL {
+            return Ok(());
+        }
+        let _guard = self.lock();
+        self.appender.check_running()?;
+        let durable_upto = self.store.watermarks.durable();
+        let bytes = WitnessFile { log_id: self.store.context.writer_log_id(), durable_upto }.encode();
+        self.install(names::WITNESS, &bytes)?;
+        self.set_witnessed(durable_upto);
+        Ok(())
+    }
+
+    /// Durably replaces the file `name`.
+    fn install(&self, name: &str, bytes: &[u8]) -> Result<()> {
+        self.store.reserve.with_fallback(|| atomic_file::write(self.store.storage(), name, bytes))?;
+        // Poison the log on failure, because later directory syncs could succeed without persisting anything.
+        file_ops::sync_directory(self.store.storage()).map_err(|e| self.appender.poison(e))
     }
 
     /// Returns the generation of the newest checkpoint, or 0 if there is none.
@@ -179,9 +223,7 @@ impl Checkpointer {
             return Ok(None);
         }
         self.store.reserve.set_checkpoint_bytes(bytes.len() as u64);
-        self.store.reserve.with_fallback(|| atomic_file::write(self.store.storage(), name, &bytes))?;
-        // Poison the log on failure, because later directory syncs could succeed without persisting anything.
-        file_ops::sync_directory(self.store.storage()).map_err(|e| self.appender.poison(e))?;
+        self.install(name, &bytes)?;
         files.generation = header.generation;
         files.scan_bases[slot] = header.scan_base;
         let contents = read_file(self.store.storage(), self.store.context.read_mode, name)?;

@@ -6,8 +6,8 @@
 //! * The *committer* commits batches whose callers are not blocked waiting for them. When the log becomes
 //!   idle, it zero-fills ahead of the next group and writes a witness, an empty frame which records that the
 //!   preceding frames are durable.
-//! * The *maintenance task* preallocates segments, writes indexes and checkpoints, performs periodic syncs
-//!   and enforces retention.
+//! * The *maintenance task* preallocates segments, writes indexes, checkpoints and the witness file,
+//!   performs periodic syncs and enforces retention.
 //! * The *compaction task* runs [background compaction](compaction::background).
 
 pub(crate) mod ages;
@@ -29,6 +29,7 @@ use crate::log::maintenance::compaction::Compactor;
 use crate::log::maintenance::preallocation::WriteRate;
 use crate::log::maintenance::reclaim::Reclaimer;
 use crate::log::maintenance::retention::RetentionEnforcer;
+use crate::log::notify::WITNESS_INTERVAL;
 use crate::log::write::group_commit::Appender;
 use crate::log::write::{flush, idle};
 use crate::options::{Durability, Options};
@@ -95,7 +96,8 @@ impl Scheduler {
         if let Durability::Buffered(Some(_)) = self.options.durability {
             flush::sync_all(&self.appender)?;
         }
-        maintenance_result.and(retention_result).and(compaction_result)?;
+        let witness_result = self.checkpointer.update_witness();
+        maintenance_result.and(retention_result).and(compaction_result).and(witness_result)?;
         idle::write_witness(&self.appender);
         self.appender.check_running()
     }
@@ -124,16 +126,19 @@ impl Scheduler {
         let rate = *self.write_rate.lock();
         let period = rate.remaining(self.store.storage());
         let sync = self.appender.lock().sync_deadline.map(|at| at.saturating_duration_since(Instant::now()));
-        [self.retention.next_run_in(), sync, retry, period].into_iter().flatten().min()
+        let witness = self.checkpointer.has_unwitnessed().then_some(WITNESS_INTERVAL);
+        [self.retention.next_run_in(), sync, retry, period, witness].into_iter().flatten().min()
     }
 
     /// Runs the maintenance task once, and returns the time until its next run.
     fn run_task(&self) -> Option<Duration> {
         // A poisoned log needs no maintenance.
         self.appender.check_running().ok()?;
-        // This runs first because it can free space on a full disk, and `maintain` may block in a long sync.
+        let witness_result = self.checkpointer.update_witness();
+        // This runs early because it can free space on a full disk, and `maintain` may block in a long sync.
         let retention_result = self.retention.run(true);
-        let result = self.sync_if_due().and_then(|()| self.maintain()).and(retention_result);
+        let result =
+            self.sync_if_due().and_then(|()| self.maintain()).and(retention_result).and(witness_result);
         if let Err(error) = &result {
             report_error("maintenance", error);
         }

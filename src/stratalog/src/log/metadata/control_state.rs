@@ -91,19 +91,6 @@ impl ControlState {
         self.freed.insert(first, end);
     }
 
-    /// Removes the SeqIds `first..end` from the freed ranges.
-    pub(crate) fn unmark_freed(&mut self, first: u64, end: u64) {
-        let ranges: Vec<(u64, u64)> = self.freed.range(..end).map(|(a, b)| (*a, *b)).collect();
-        for (range_start, range_end) in ranges.into_iter().filter(|(_, range_end)| *range_end > first) {
-            self.freed.remove(&range_start);
-            for (a, b) in [(range_start, first), (end, range_end)] {
-                if a < b {
-                    self.freed.insert(a, b);
-                }
-            }
-        }
-    }
-
     /// Applies `clamp` to every cursor and purge point, and drops fork parts that extend beyond the limit.
     pub(crate) fn clamp_points(&mut self, clamp: impl Fn(&StreamId, Point) -> Point) {
         self.forks.clamp_points(&clamp);
@@ -483,18 +470,5 @@ mod tests {
         assert_eq!(state.next_freed(5), Some(20));
         assert!(state.any_freed_in(8, 9) && state.any_freed_in(9, 21) && !state.any_freed_in(9, 20));
         assert!(state.is_freed(29) && !state.is_freed(30));
-    }
-
-    #[test]
-    fn unmark_freed_splits_ranges() {
-        let mut state = state_from(&[
-            Control::Freed { first: 1, end: 9 },
-            Control::Freed { first: 12, end: 20 },
-            Control::Freed { first: 30, end: 40 },
-        ]);
-        state.unmark_freed(5, 15);
-        state.unmark_freed(33, 35);
-        state.unmark_freed(50, 60);
-        assert_eq!(state.freed.into_iter().collect::<Vec<_>>(), [(1, 5), (15, 20), (30, 33), (35, 40)]);
     }
 }

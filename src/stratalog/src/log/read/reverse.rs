@@ -102,7 +102,7 @@ impl ReverseReader {
             chunk.push(result);
         }
         let growth = if 2 * bytes <= MAX_CHUNK_BYTES { 2 } else { 1 };
-        // A repair can skip a vast number of log offsets.
+        // A vast number of log offsets can be lost.
         let limit = if chunk.iter().any(Result::is_ok) { MAX_CHUNK_RECORDS } else { u64::MAX };
         self.chunk_records = ((end - first) * growth).min(limit);
         (self.chunk, self.offsets.end, self.seq_ids.end) = (chunk, first, end_seq);

@@ -24,8 +24,9 @@
 use std::sync::Arc;
 
 use crate::error::{Error, Result};
-use crate::format::DATA_START;
+use crate::format::frame::FrameHeader;
 use crate::format::segment_header::SegmentHeader;
+use crate::format::{DATA_START, FRAME_HEADER_BYTES};
 use crate::ids::SeqId;
 use crate::log::files::reserve::SpaceReserve;
 use crate::log::files::segment_writer::SegmentWriter;
@@ -96,7 +97,10 @@ impl RecoveryReport {
     }
 }
 
-/// An incomplete, unacknowledged commit that recovery moved from the end of the log to a quarantine file.
+/// An incomplete commit that recovery moved from the end of the log to a quarantine file.
+///
+/// Nothing proves that it was synced. Usually a crash has interrupted it, but damage to the last commit before
+/// a crash looks the same.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct TornTail {
@@ -172,25 +176,20 @@ pub(crate) fn apply(
 ///
 /// If a file with different contents already has that name, a checksum is appended. Unlike a counter, this
 /// yields the same name when recovery is rerun.
-pub(crate) fn quarantine_name(storage: &dyn Storage, base: u64, start: u64, end: u64) -> Result<String> {
+fn quarantine_name(storage: &dyn Storage, base: u64, start: u64, end: u64) -> Result<String> {
     let name = names::quarantine(base, start);
     if file_ops::find(storage, &name)?.is_none() {
         return Ok(name);
     }
     let checksum = file_ops::checksum(storage, &names::segment(base), start, end)?;
     let is_identical = file_ops::checksum(storage, &name, 0, u64::MAX)? == checksum;
-    Ok(if is_identical { name } else { names::quarantine_with_checksum(base, &start.to_string(), checksum) })
-}
-
-/// Returns the quarantine file name for a torn tail.
-pub(crate) fn torn_tail_name(storage: &dyn Storage, torn: &Truncation) -> Result<String> {
-    quarantine_name(storage, torn.base, torn.position, torn.position + torn.bytes)
+    Ok(if is_identical { name } else { names::quarantine_with_checksum(base, start, checksum) })
 }
 
 /// Copies a torn tail to a quarantine file and returns the file's name.
-pub(crate) fn quarantine_torn_tail(storage: &dyn Storage, torn: &Truncation) -> Result<String> {
-    let copied_to = torn_tail_name(storage, torn)?;
+fn quarantine_torn_tail(storage: &dyn Storage, torn: &Truncation) -> Result<String> {
     let end = torn.position + torn.bytes;
+    let copied_to = quarantine_name(storage, torn.base, torn.position, end)?;
     back_up_range(storage, &names::segment(torn.base), torn.position, end, &copied_to)?;
     Ok(copied_to)
 }
@@ -232,7 +231,7 @@ fn rewrite(context: &LogContext, reserve: &SpaceReserve, replay: &mut Replay) ->
 ///
 /// If a torn tail reappeared after its segment was freed, it would be mistaken for live records. `last` is
 /// the base of the last segment, or `None` after a clean shutdown.
-pub(crate) fn truncate_tail(
+fn truncate_tail(
     storage: &dyn Storage,
     last: Option<u64>,
     torn: Option<Truncation>,
@@ -321,7 +320,7 @@ fn remove_orphans(
 }
 
 /// Copies `frames` from the segment `name` to a new, durable segment. Returns its end position.
-pub(crate) fn rewrite_unsynced(
+fn rewrite_unsynced(
     storage: &dyn Storage,
     scanner: &mut Scanner<'_>,
     name: &str,
@@ -329,7 +328,7 @@ pub(crate) fn rewrite_unsynced(
     header: &SegmentHeader,
 ) -> Result<u64> {
     let len = frames.first().zip(frames.last()).map_or(0, |(first, last)| last.end_position - first.position);
-    let mut writer = SegmentWriter::create(storage, header, DATA_START + len)?;
+    let mut writer = SegmentWriter::create(storage, header, DATA_START + len + FRAME_HEADER_BYTES as u64)?;
     for unsynced in frames {
         let frame = match scanner.frame_at(unsynced.position)? {
             Ok(frame) => frame,
@@ -337,5 +336,8 @@ pub(crate) fn rewrite_unsynced(
         };
         writer.copy_frame(&frame, scanner.frame_content(unsynced.position, &frame)?)?;
     }
+    // If the header is damaged, a repair needs a second frame to confirm the salt that it derives from the first.
+    let witness = FrameHeader::witness(header.durable_upto + 1, header.created_micros);
+    writer.write_frame(&witness, [].into_iter(), &[])?;
     writer.finish()
 }

@@ -1,9 +1,10 @@
-//! Loading checkpoints.
+//! Loading checkpoints and the witness file.
 
 use bytes::Bytes;
 
 use crate::error::{Error, Result};
 use crate::format::checkpoint::{self, Checkpoint};
+use crate::format::witness::{WITNESS_BYTES, WitnessFile};
 use crate::log::recovery::listing::DirectoryListing;
 use crate::options::ReadMode;
 use crate::segment::names;
@@ -82,6 +83,14 @@ pub(crate) fn peek_newest(storage: &dyn Storage) -> Result<(u64, u64)> {
         newest = newest.max(checkpoint::unchecked_position(&header));
     }
     Ok(newest)
+}
+
+/// Reads the witness file. Returns `None` if it is missing or invalid.
+pub(crate) fn read_witness(storage: &dyn Storage) -> Result<Option<WitnessFile>> {
+    let Some(file) = file_ops::find(storage, names::WITNESS)? else { return Ok(None) };
+    let mut bytes = [0; WITNESS_BYTES];
+    file_ops::read(file.as_ref(), names::WITNESS, &mut bytes, 0)?;
+    Ok(WitnessFile::decode(&bytes))
 }
 
 /// Reads an entire file, memory-mapping it if `mode` and the storage allow.

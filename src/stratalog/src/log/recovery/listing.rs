@@ -89,7 +89,8 @@ pub(crate) fn list_files(storage: &dyn Storage) -> Result<Vec<ListedFile>> {
         }
     }
     if is_incomplete_snapshot(files.iter().map(|file| file.name.as_str())) {
-        let found = "an unfinished copy of a log; remove its files and repeat the snapshot or restore";
+        let found =
+            "an unfinished copy of a log; remove its files and repeat the snapshot, restore or repair";
         return Err(Error::NotALog { directory: storage.name(), found: found.into() });
     }
     Ok(files)
@@ -128,7 +129,7 @@ impl DirectoryListing {
                 FileKind::Quarantined => listing.quarantined.push(name),
                 FileKind::Origin => listing.origin = true,
                 FileKind::Foreign => listing.foreign.push(name),
-                FileKind::Lock | FileKind::Reserve | FileKind::Ages => {}
+                FileKind::Lock | FileKind::Reserve | FileKind::Ages | FileKind::Witness => {}
             }
         }
         Ok(listing)
@@ -243,7 +244,7 @@ impl DirectoryListing {
 
 /// The contents of a segment that is marked as freed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum FreedContents {
+enum FreedContents {
     /// All records are purged.
     Purged,
     /// A record is still live, so the segment should not have been freed.
@@ -253,11 +254,7 @@ pub(crate) enum FreedContents {
 }
 
 /// Scans the frame headers of the freed segment at `base` for live records.
-pub(crate) fn inspect_freed_segment(
-    files: LogFiles<'_>,
-    base: u64,
-    state: &ControlState,
-) -> Result<FreedContents> {
+fn inspect_freed_segment(files: LogFiles<'_>, base: u64, state: &ControlState) -> Result<FreedContents> {
     let name = names::segment(base);
     let Some(file) = file_ops::find(files.storage, &name)? else { return Ok(FreedContents::Purged) };
     let header = match read_header(file.as_ref(), &name) {
@@ -291,12 +288,12 @@ pub(crate) fn inspect_freed_segment(
 }
 
 /// Returns the error for a segment that is marked as freed but has a live record.
-pub(crate) fn not_freed_error(base: u64, stream: StreamId, seq: u64, position: u64) -> Error {
+fn not_freed_error(base: u64, stream: StreamId, seq: u64, position: u64) -> Error {
     let seq = SeqId(seq);
     let expected = "only purged records in a segment that is marked as freed";
     let found = format!(
-        "SeqId {seq} of stream {stream}, which is not purged; restore the checkpoints from a backup, \
-         or run a repair, which keeps the segment"
+        "SeqId {seq} of stream {stream}, which is not purged; restore a backup, or run a repair to \
+         continue without the segment"
     );
     Error::corrupt(names::segment(base), position, expected, found)
 }

@@ -69,18 +69,17 @@ pub(crate) fn discover(
 ) -> Result<DiscoveredLog> {
     let mut listing = DirectoryListing::read(storage.as_ref())?;
     let checkpoints = checkpoints::load(storage.as_ref(), options.read_mode, &listing)?;
+    let witness = checkpoints::read_witness(storage.as_ref())?;
     let log_id = match (&checkpoints.newest, listing.segments.first()) {
         (Some(newest), _) => Some(newest.header.log_id),
         (None, Some(base)) => {
             let name = names::segment(*base);
             Some(read_header(file_ops::open(storage.as_ref(), &name)?.as_ref(), &name)?.log_id)
         }
-        (None, None) => match mode {
-            OpenMode::Write => Some(random_log_id(storage.as_ref())),
-            OpenMode::ReadOnly => None,
-        },
+        (None, None) => witness.map(|witness| witness.log_id),
     };
-    let start = match &checkpoints.newest {
+    let log_id = log_id.or_else(|| matches!(mode, OpenMode::Write).then(|| random_log_id(storage.as_ref())));
+    let mut start = match &checkpoints.newest {
         Some(newest) => {
             // List again, because a concurrent writer's checkpoint may be newer than the first listing.
             if matches!(mode, OpenMode::ReadOnly) {
@@ -106,6 +105,9 @@ pub(crate) fn discover(
             ScanStart::FIRST
         }
     };
+    if let Some(witness) = witness.filter(|witness| Some(witness.log_id) == log_id) {
+        start.durable = start.durable.max(witness.durable_upto);
+    }
     let context = LogContext::new(storage, log_id, options.read_mode);
     Ok(DiscoveredLog { context, listing, checkpoints, start })
 }
@@ -165,7 +167,7 @@ impl RecoveredState {
 }
 
 /// Replays the log from `checkpoint`, or from the start, without modifying any files. Freed and superseded
-/// segments are moved out of `listing.segments`.
+/// segments are moved out of `listing.segments`. Other files have shown that the log is `durable` up to there.
 ///
 /// # Errors
 /// Returns [`Error::Corrupt`] if the log cannot be opened safely.
@@ -173,11 +175,12 @@ pub(crate) fn recover_state(
     files: LogFiles<'_>,
     listing: &mut DirectoryListing,
     checkpoint: Option<&Checkpoint>,
+    durable: u64,
     mode: ScanMode,
 ) -> Result<RecoveredState> {
     let recovered = match checkpoint {
-        Some(_) => replay_from(files, listing, checkpoint, mode)?,
-        None => replay_all(files, listing, mode)?,
+        Some(_) => replay_from(files, listing, checkpoint, durable, mode)?,
+        None => replay_all(files, listing, durable, mode)?,
     };
     check_segments(files, listing, checkpoint, &recovered.control_state)?;
     Ok(recovered)
@@ -187,17 +190,22 @@ pub(crate) fn recover_state(
 pub(crate) fn scan_tail(files: LogFiles<'_>, mode: ReadMode) -> Result<RecoveredState> {
     let newest = checkpoints::load(files.storage, mode, &DirectoryListing::read(files.storage)?)?.newest;
     // List again, because the checkpoint may be newer than the first listing.
-    recover_state(files, &mut DirectoryListing::read(files.storage)?, newest.as_ref(), ScanMode::Follow)
+    recover_state(files, &mut DirectoryListing::read(files.storage)?, newest.as_ref(), 0, ScanMode::Follow)
 }
 
 /// Replays a log that has no checkpoint.
 ///
 /// A freed segment cannot supersede others, but the freed ranges are only known after the replay. If they
 /// show that a segment was wrongly excluded, the replay is repeated.
-fn replay_all(files: LogFiles<'_>, listing: &mut DirectoryListing, mode: ScanMode) -> Result<RecoveredState> {
+fn replay_all(
+    files: LogFiles<'_>,
+    listing: &mut DirectoryListing,
+    durable: u64,
+    mode: ScanMode,
+) -> Result<RecoveredState> {
     let all_segments = listing.segments.clone();
     let compacted = listing.exclude_superseded(files, None, &ControlState::default())?;
-    let recovered = replay_from(files, listing, None, mode)?;
+    let recovered = replay_from(files, listing, None, durable, mode)?;
     let state = &recovered.control_state;
     let is_live = |base: &u64| !state.is_freed(*base) && !compacted.supersedes(*base, state);
     if !listing.superseded.iter().any(is_live) {
@@ -206,18 +214,20 @@ fn replay_all(files: LogFiles<'_>, listing: &mut DirectoryListing, mode: ScanMod
     listing.segments = all_segments;
     listing.superseded.clear();
     listing.exclude_superseded(files, None, state)?;
-    replay_from(files, listing, None, mode)
+    replay_from(files, listing, None, durable, mode)
 }
 
 fn replay_from(
     files: LogFiles<'_>,
     listing: &DirectoryListing,
     checkpoint: Option<&Checkpoint>,
+    durable: u64,
     mode: ScanMode,
 ) -> Result<RecoveredState> {
     let (table, mut control_state, mut producers) = checkpoint_state(checkpoint);
     let mut streams = Streams::new(table);
     let start = checkpoint.map_or(ScanStart::FIRST, ScanStart::from_checkpoint);
+    let start = ScanStart { durable: start.durable.max(durable), ..start };
     let replay = Scan::run(files, &listing.segments, Some(&mut streams), mode, start)?;
     replay.controls.iter().for_each(|(_, control)| control_state.apply(control));
     for last in replay.last_batches.values().flatten() {

@@ -8,7 +8,7 @@ use crate::format::checkpoint::Checkpoint;
 use crate::format::origin::ORIGIN_BYTES;
 use crate::format::{
     AGES_MAGIC, CHECKPOINT_MAGIC, DATA_START, FRAME_HEADER_BYTES, HeaderError, INDEX_MAGIC, MAX_BODY_BYTES,
-    MIN_SEGMENT_BYTES, ORIGIN_MAGIC, SEGMENT_MAGIC,
+    MIN_SEGMENT_BYTES, ORIGIN_MAGIC, SEGMENT_MAGIC, WITNESS_MAGIC,
 };
 use crate::log::recovery::checkpoints::read_file;
 use crate::log::recovery::listing::{ListedFile, list_files};
@@ -84,6 +84,7 @@ fn examine(storage: &dyn Storage, ListedFile { name, kind, is_file }: &ListedFil
         FileKind::Index(_) => &INDEX_MAGIC,
         FileKind::Origin => &ORIGIN_MAGIC,
         FileKind::Ages => &AGES_MAGIC,
+        FileKind::Witness => &WITNESS_MAGIC,
         FileKind::Lock => lock_file::PREFIX.as_bytes(),
         FileKind::Temporary | FileKind::Quarantined | FileKind::Foreign => return Ok(Evidence::Foreign),
     };

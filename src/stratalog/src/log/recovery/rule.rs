@@ -14,7 +14,7 @@
 //! | A valid frame starts at `n`, or later within the range of a rewritten segment | `Accept` |
 //! | A valid frame in a compacted segment belongs to the next segment | `SegmentEnds` |
 //! | A polling follower finds that nothing has been written | `End` |
-//! | A checkpoint, segment header or earlier frame is a witness for `n` | `Corrupt` |
+//! | A checkpoint, the witness file, a segment header or an earlier frame is a witness for `n` | `Corrupt` |
 //! | A later frame or segment header is a witness for `n` | `Corrupt` |
 //! | A later segment is unreadable, so it could contain a witness | `Corrupt` |
 //! | Data has been written at or after this position | `Torn` |
@@ -56,7 +56,7 @@ pub(crate) struct ScanPoint {
     /// Whether the segment was compacted, in which case its file may overlap the following segments.
     pub(crate) compacted: bool,
     pub(crate) probe: FrameProbe,
-    /// The highest SeqId that checkpoints, segment headers and earlier frames prove durable.
+    /// The highest SeqId that checkpoints, the witness file, segment headers and earlier frames prove durable.
     pub(crate) durable: u64,
     /// Whether a checkpoint points past this position.
     pub(crate) checkpoint_after: bool,
@@ -113,7 +113,7 @@ pub(crate) enum Decision {
 impl std::fmt::Display for Witness {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Witness::Earlier => f.write_str("an earlier frame or a checkpoint"),
+            Witness::Earlier => f.write_str("an earlier frame, a checkpoint or the witness file"),
             Witness::Checkpoint => f.write_str("a checkpoint"),
             Witness::Frame { position } => write!(f, "the frame at {position}"),
             Witness::LaterHeader { file } => write!(f, "the header of {file}"),
@@ -130,12 +130,6 @@ pub(crate) fn segment_end(expected_seq: u64, next_base: Option<u64>) -> Option<D
         Some(next) if next < expected_seq => Some(Decision::Gap),
         _ => None,
     }
-}
-
-/// Returns `true` if lost records could explain why a frame starts at `log_offset` instead of
-/// `expected_offset`. Every record uses a SeqId, so a log offset can never exceed its SeqId.
-pub(crate) fn may_be_missing(expected_offset: u64, log_offset: u64, first_seq: u64) -> bool {
-    log_offset > expected_offset && log_offset <= first_seq
 }
 
 impl ScanPoint {

@@ -5,7 +5,6 @@
 
 use std::collections::VecDeque;
 use std::io;
-use std::ops::Range;
 use std::sync::Arc;
 
 use crate::error::{Error, Result};
@@ -104,8 +103,6 @@ pub(crate) struct Scan<'a> {
     streams: Option<&'a mut Streams>,
     mode: ScanMode,
     replay: Replay,
-    /// The SeqIds that repairs removed from the scanned segments, in ascending order.
-    lost: Vec<Range<u64>>,
 }
 
 /// The segment being scanned.
@@ -146,7 +143,7 @@ impl<'a> Scan<'a> {
             last_batches: LastBatches::default(),
             changes: TableChanges::default(),
         };
-        Scan { files, segments, streams, mode, replay, lost: Vec::new() }.replay_segments(start)
+        Scan { files, segments, streams, mode, replay }.replay_segments(start)
     }
 
     fn replay_segments(mut self, start: ScanStart) -> Result<Replay> {
@@ -174,7 +171,7 @@ impl<'a> Scan<'a> {
             }
             let stop_reason = if is_closed {
                 // After a clean shutdown, the log can only continue in a segment that starts at the next
-                // SeqId. Any other data was never acknowledged.
+                // SeqId. Any other data is from a write that failed.
                 let expected_seq = self.replay.end.next_seq;
                 next_base.filter(|next| *next != expected_seq).map(|next| out_of_order(expected_seq, next))
             } else {
@@ -191,36 +188,7 @@ impl<'a> Scan<'a> {
                 break;
             }
         }
-        self.skip_lost_offsets();
         Ok(self.replay)
-    }
-
-    /// Advances log offsets past records that a repair removed, so that no offset is assigned twice.
-    ///
-    /// Only a later checkpoint could tell which streams lost records. Without one, each stream has to assume
-    /// that it owned all the lost records after its last surviving one.
-    fn skip_lost_offsets(&mut self) {
-        let Some(streams) = self.streams.as_deref_mut().filter(|_| !self.lost.is_empty()) else { return };
-        let (mut sum, end) = (0, self.lost.last().map_or(0, |last| last.end));
-        // A cursor, purge or fork may be the only trace of a stream.
-        for (_, control) in &self.replay.controls {
-            let (stream, point) = (control.source_stream(), control.point());
-            if point.log_offset >= streams.next_log_offset(&stream) {
-                streams.advance(&stream, point.log_offset, point.seq, 1);
-            }
-        }
-        let sums = self.lost.iter().rev().map(|lost| {
-            sum += lost.end - lost.start;
-            sum
-        });
-        let suffix_sums: Vec<u64> = sums.collect();
-        for (stream, state) in streams.all() {
-            let earlier = self.lost.partition_point(|lost| lost.end - 1 <= state.last_seq);
-            if let Some(sum) = suffix_sums.iter().rev().nth(earlier) {
-                let count = (end - 1 - state.last_seq).min(*sum);
-                streams.advance(&stream, state.next_log_offset, end - count, count);
-            }
-        }
     }
 
     /// Checks that the start position is valid in the first segment.
@@ -254,16 +222,12 @@ impl<'a> Scan<'a> {
                 Ok(header) => header,
                 Err(error) => return Ok(Some(error)),
             };
-            if current.header.compacted && header.first_seq > expected_seq {
-                return Err(compacted_gap_error(current, expected_seq, header.first_seq));
+            if current.header.rewritten && header.first_seq > expected_seq {
+                return Err(rewritten_gap_error(current, expected_seq, header.first_seq));
             }
-            // A rewritten segment ends with a witness frame, so every gap in it is followed by a frame.
             let probe = FrameProbe::Frame(header.first_seq, header.next_seq());
             if self.scan_point(current, probe).decide(None) != Decision::Accept {
                 return Ok(Some(out_of_order(expected_seq, header.first_seq)));
-            }
-            if header.first_seq > expected_seq {
-                self.lost.push(expected_seq..header.first_seq);
             }
             match header.kind {
                 Kind::Batch => self.replay_batch(current, &header)?,
@@ -312,11 +276,8 @@ impl<'a> Scan<'a> {
             });
             if let Some(streams) = &mut self.streams {
                 state.into_iter().for_each(|state| streams.extend(&stream, state));
-                // Stream lengths are unknown once records have been lost.
-                if self.lost.is_empty() {
-                    let last_offset = streams.next_log_offset(&control.source_stream()) - 1;
-                    control.check_max_offset(last_offset).map_err(to_error)?;
-                }
+                let last_offset = streams.next_log_offset(&control.source_stream()) - 1;
+                control.check_max_offset(last_offset).map_err(to_error)?;
             } else if let Some(state) = state {
                 self.replay.changes.push(Extent { seq, stream, state, producer: None });
             }
@@ -344,11 +305,7 @@ impl<'a> Scan<'a> {
         self.replay.last_batches.extend(producer.map(|last| (last.id.producer, Some(last))));
         let expected = streams.next_log_offset(&header.stream);
         let actual = header.first_log_offset;
-        // Records that a repair removed from this or any earlier segment may have belonged to the stream.
-        let may_be_missing = rule::may_be_missing(expected, actual, header.first_seq);
-        if may_be_missing && let Some(lost) = self.lost.first() {
-            streams.advance(&header.stream, expected, lost.start, actual - expected);
-        } else if actual != expected {
+        if actual != expected {
             let (expected, actual) = (LogOffset(expected), LogOffset(actual));
             return Err(Error::log_offset_mismatch(
                 current.name,
@@ -500,13 +457,13 @@ fn invalid_control_error(name: &str, position: u64, error: FormatError) -> Error
     Error::corrupt(name, position + offset, expected, format!("{found}; run a repair to continue without it"))
 }
 
-/// Returns the error for a scan that reaches a gap left by compaction. Both checkpoints are moved past a
-/// segment before it is compacted, so this only happens if they were lost.
-fn compacted_gap_error(current: &CurrentSegment<'_>, expected_seq: u64, first_seq: u64) -> Error {
+/// Returns the error for a scan that reaches a gap left by compaction or repair. Both checkpoints are past
+/// such a segment, so this only happens if they were lost.
+fn rewritten_gap_error(current: &CurrentSegment<'_>, expected_seq: u64, first_seq: u64) -> Error {
     let last = first_seq - 1;
     let expected =
         format!("SeqIds {expected_seq} to {last}, which are required when there is no valid checkpoint");
-    let found = "a compacted segment without them; restore a checkpoint from a backup, or run a repair";
+    let found = "a rewritten segment without them; restore a checkpoint from a backup, or run a repair";
     Error::corrupt(current.name, current.position, expected, found)
 }
 

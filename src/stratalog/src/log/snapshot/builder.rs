@@ -86,8 +86,7 @@ struct SnapshotState {
 
 impl<'a> SnapshotBuilder<'a> {
     pub(crate) fn new(log: SnapshotSource<'a>, last_seq: u64, target: &'a dyn Storage) -> Self {
-        let transfer =
-            Transfer { source: log.store.storage(), target, done: HashMap::new(), written_bytes: 0 };
+        let transfer = Transfer::new(log.store.storage(), target);
         SnapshotBuilder { log, last_seq, transfer, partial_segment: None }
     }
 
@@ -298,7 +297,7 @@ impl<'a> SnapshotBuilder<'a> {
         let log_id = OnceLock::new();
         let files = LogFiles::new(self.transfer.target, &log_id);
         let mut listing = DirectoryListing { segments, ..DirectoryListing::default() };
-        let recovered = recover_state(files, &mut listing, newest, ScanMode::Recover)?;
+        let recovered = recover_state(files, &mut listing, newest, 0, ScanMode::Recover)?;
         if let Some(actual) = recovered.end().filter(|actual| *actual != end.location) {
             let expected =
                 format!("frames up to position {} of {}", end.location.1, names::segment(end.location.0));
@@ -325,14 +324,7 @@ impl<'a> SnapshotBuilder<'a> {
             spent_seqs: 0,
         };
         let contents = checkpoint_contents(&mut state.recovered, next_seq - 1);
-        for generation in [1, 2] {
-            let header = CheckpointHeader { generation, ..header };
-            let bytes = checkpoint::encode(&header, &state.segments, &contents);
-            let name = names::checkpoint(generation);
-            atomic_file::write(target, name, &bytes)?;
-            self.transfer.written_bytes += bytes.len() as u64;
-        }
-        Ok(())
+        self.transfer.write_checkpoints(header, &state.segments, &contents)
     }
 }
 
@@ -383,8 +375,8 @@ fn checkpoint_contents(recovered: &mut RecoveredState, last_seq: u64) -> checkpo
     contents
 }
 
-/// Hard-links or copies files from a log to a snapshot.
-struct Transfer<'a> {
+/// Hard-links or copies files from a log to a snapshot or a repaired log.
+pub(crate) struct Transfer<'a> {
     source: &'a dyn Storage,
     target: &'a dyn Storage,
     /// The files that have been transferred whole, by name. The writer may have replaced any of them since.
@@ -408,9 +400,28 @@ impl FileIdentity {
     }
 }
 
-impl Transfer<'_> {
-    /// Transfers a durable, immutable segment or index, if it exists.
-    fn link_or_copy_named(&mut self, name: &str) -> Result<()> {
+impl<'a> Transfer<'a> {
+    pub(crate) fn new(source: &'a dyn Storage, target: &'a dyn Storage) -> Self {
+        Transfer { source, target, done: HashMap::new(), written_bytes: 0 }
+    }
+
+    /// Writes both checkpoints, so that either can be lost.
+    pub(crate) fn write_checkpoints(
+        &mut self,
+        header: CheckpointHeader,
+        segments: &[u64],
+        contents: &checkpoint::Contents,
+    ) -> Result<()> {
+        for generation in [1, 2] {
+            let bytes = checkpoint::encode(&CheckpointHeader { generation, ..header }, segments, contents);
+            atomic_file::write(self.target, names::checkpoint(generation), &bytes)?;
+            self.written_bytes += bytes.len() as u64;
+        }
+        Ok(())
+    }
+
+    /// Transfers a durable, immutable file, if it exists.
+    pub(crate) fn link_or_copy_named(&mut self, name: &str) -> Result<()> {
         let Some(file) = file_ops::find(self.source, name)? else { return Ok(()) };
         self.link_or_copy(file.as_ref(), name, true)
     }
@@ -450,7 +461,7 @@ impl Transfer<'_> {
 }
 
 /// Adds the target directory to the path in an I/O error, which would otherwise seem to refer to the source.
-fn with_target_path(target: &dyn Storage, error: Error) -> Error {
+pub(crate) fn with_target_path(target: &dyn Storage, error: Error) -> Error {
     match error {
         Error::Io { operation, file, source } if !file.starts_with(&target.name()) => {
             Error::Io { operation, file: format!("{}/{file}", target.name()), source }

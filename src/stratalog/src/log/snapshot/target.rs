@@ -1,4 +1,4 @@
-//! The directory that receives a snapshot, which must be new or empty.
+//! The directory that receives a snapshot or a repaired log, which must be new or empty.
 
 use std::ffi::OsStr;
 use std::path::Path;
@@ -12,8 +12,29 @@ use crate::storage::atomic_file::temporary;
 use crate::storage::location::check_is_path;
 use crate::storage::{DirectoryEntry, DiskStorage, LockedDirectory, Storage, file_ops};
 
+/// Like [`fill`], for the directory at `path`, which is created if necessary and locked.
+pub(crate) fn fill_directory<T>(
+    source: &dyn Storage,
+    path: &Path,
+    copy: impl FnOnce(&dyn Storage) -> Result<T>,
+) -> Result<T> {
+    let directory = prepare(source, path)?;
+    let result = with_permissions_of(source, &directory, || fill(&directory.storage, copy));
+    if result.is_err() {
+        directory.remove_if_unused();
+    }
+    result
+}
+
+/// Lets `copy` write a log to `storage`, which must be empty and is emptied again if that fails.
+pub(crate) fn fill<T>(storage: &dyn Storage, copy: impl FnOnce(&dyn Storage) -> Result<T>) -> Result<T> {
+    check_empty(storage)?;
+    // Whatever remains is marked as incomplete, and the first error is the one to report.
+    copy(storage).inspect_err(|_| _ = remove_all(storage))
+}
+
 /// Locks the directory at `path` for a snapshot of `source`, creating it if necessary.
-pub(crate) fn prepare(source: &dyn Storage, path: &Path) -> Result<LockedDirectory> {
+fn prepare(source: &dyn Storage, path: &Path) -> Result<LockedDirectory> {
     check_is_path(path)?;
     // This also removes the trailing dots and spaces that Windows ignores.
     let path = std::path::absolute(path).map_err(|e| Error::io("find", path.display().to_string(), e))?;
@@ -53,7 +74,7 @@ fn check_name(source: &dyn Storage, path: &Path) -> Result<()> {
 }
 
 /// Returns [`Error::InvalidDestination`] unless `storage` is empty.
-pub(crate) fn check_empty(storage: &dyn Storage) -> Result<()> {
+fn check_empty(storage: &dyn Storage) -> Result<()> {
     let entries = file_ops::list(storage)?;
     let contents =
         || entries.iter().map(|entry| entry.name.as_str()).filter(|name| *name != names::LOST_AND_FOUND);
@@ -92,7 +113,7 @@ pub(crate) fn size(storage: &dyn Storage) -> Result<u64> {
 }
 
 /// Deletes a snapshot that has failed. Unrelated files are left in place.
-pub(crate) fn remove_all(storage: &dyn Storage) -> Result<()> {
+fn remove_all(storage: &dyn Storage) -> Result<()> {
     let (entries, marker) = (file_ops::list(storage)?, temporary(ORIGIN));
     if entries.iter().any(|entry| entry.name == ORIGIN) {
         file_ops::rename(storage, ORIGIN, &marker)?;
@@ -112,7 +133,7 @@ pub(crate) fn remove_all(storage: &dyn Storage) -> Result<()> {
 ///
 /// A new directory is private until then, and afterwards gets the owner and mode of the source's.
 #[cfg(unix)]
-pub(crate) fn with_permissions_of<T>(
+fn with_permissions_of<T>(
     source: &dyn Storage,
     target: &LockedDirectory,
     copy: impl FnOnce() -> Result<T>,
@@ -140,7 +161,7 @@ pub(crate) fn with_permissions_of<T>(
 
 /// Runs `copy`. Files inherit their access rights from the directory.
 #[cfg(windows)]
-pub(crate) fn with_permissions_of<T>(
+fn with_permissions_of<T>(
     _source: &dyn Storage,
     _target: &LockedDirectory,
     copy: impl FnOnce() -> Result<T>,

@@ -570,6 +570,7 @@ impl Appender {
     pub(super) fn note_syncs(&self, syncs: u64) {
         if syncs > 0 {
             self.writer.counters.record_syncs(syncs);
+            self.signals.note_sync();
             self.committer.notify_at(Instant::now() + Duration::from_millis(10));
         }
     }

@@ -149,6 +149,7 @@ impl GroupWriter {
             progress.sync_time = self.write_part(active, part, next_seq, group)?;
             if let Some(time) = progress.sync_time {
                 telemetry::fsync_seconds(time.as_secs_f64());
+                self.signals.note_sync();
             }
             (progress.bytes, progress.next_seq) = (end, next_seq);
         }
@@ -230,6 +231,7 @@ impl GroupWriter {
     fn limit_unsynced(&self) -> Result<(), WriteFailure> {
         let syncs = self.store.unsynced.sync_excess(&self.store.watermarks);
         self.counters.record_syncs(syncs.map_err(|error| WriteFailure { error, poison: true })?);
+        self.signals.note_sync();
         if self.store.unsynced.should_sync() {
             self.signals.maintenance.notify();
         }

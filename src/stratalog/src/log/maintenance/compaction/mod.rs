@@ -595,7 +595,7 @@ pub struct CompactReport {
     pub freed: u64,
     /// An error message for each segment that was skipped because it is corrupt.
     pub corrupt_segments: Vec<String>,
-    /// Names of the files quarantined by recovery or repair. They may still contain purged records.
+    /// Names of the files quarantined by recovery. They may still contain purged records.
     pub quarantined: Vec<String>,
     /// Names of the quarantined files that were deleted.
     pub removed_quarantined: Vec<String>,

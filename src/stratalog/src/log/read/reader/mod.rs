@@ -738,9 +738,10 @@ impl Reader {
         self.finished |= stream.next_log_offset >= stream.end_log_offset;
         corruption.map_or(Ok(()), Err)?;
         self.next_seq = self.next_seq.max(state.last_seq + 1);
-        // A point read of the last record produces a more specific error.
-        read_record(&self.source, SeqId(state.last_seq))?;
+        // A point read of the last record produces a more specific error. A fork may have inherited it.
         let newest = LogOffset(state.next_log_offset - 1);
+        let inherited = self.source.metadata.inherited(id).filter(|(_, last)| last.log_offset == newest.0);
+        read_record(&self.source, SeqId(inherited.map_or(state.last_seq, |(_, last)| last.seq)))?;
         let last = self.segments.last().map_or_else(String::new, |segment| segment.name().to_owned());
         let expected =
             format!("log offset {first_missing} of stream {id}, which ends at log offset {newest}");

@@ -1,0 +1,61 @@
+//! Finds the producers that may have lost a batch.
+//!
+//! The log remembers only a producer's last batch, and takes it as proof that all earlier ones are stored. A
+//! producer with a hole in its sequence must therefore be forgotten, or its retries would be acknowledged.
+
+use std::collections::{BTreeMap, HashSet};
+use std::ops::Range;
+
+use crate::format::checkpoint::Checkpoint;
+use crate::format::control::ProducerEntry;
+use crate::ids::ProducerId;
+
+#[derive(Debug, Default)]
+pub(super) struct ProducerTracker {
+    last_batches: BTreeMap<ProducerId, ProducerEntry>,
+    /// The lost SeqIds whose producer is unknown, in ascending order.
+    lost: Vec<Range<u64>>,
+    incomplete: HashSet<ProducerId>,
+}
+
+impl ProducerTracker {
+    pub(super) fn mark_lost(&mut self, seq_ids: Range<u64>) {
+        self.lost.push(seq_ids);
+    }
+
+    /// Adds a producer's next batch, which is `damaged` if some of its records are lost.
+    pub(super) fn add(&mut self, entry: ProducerEntry, damaged: bool) {
+        let (producer, sequence) = (entry.id.producer, entry.id.sequence);
+        let previous = self.last_batches.insert(producer, entry);
+        let (last_sequence, last_seq) = previous.map_or((0, 0), |last| (last.id.sequence, last.first_seq));
+        if sequence == 1 && entry.first_seq > last_seq {
+            // The producer was forgotten and has started again.
+            self.incomplete.remove(&producer);
+        }
+        // Purged batches leave holes too, so one counts only if it coincides with a loss.
+        let has_hole = sequence > 1 && sequence.wrapping_sub(last_sequence) > 1;
+        let first = if has_hole { last_seq } else { entry.first_seq };
+        let next_loss = self.lost.get(self.lost.partition_point(|lost| lost.end <= first));
+        if damaged || next_loss.is_some_and(|lost| lost.start < entry.first_seq + u64::from(entry.count)) {
+            self.incomplete.insert(producer);
+        }
+    }
+
+    /// Returns the last batches of the complete and the incomplete producers, sorted by ID.
+    pub(super) fn finish(
+        mut self,
+        checkpoint: Option<&Checkpoint>,
+    ) -> (Vec<ProducerEntry>, Vec<ProducerEntry>) {
+        // Earlier frames may belong to producers that have been forgotten.
+        let checkpoint_end = checkpoint.map_or(0, |checkpoint| checkpoint.header.next_seq);
+        let mut current = self.last_batches.clone();
+        current.retain(|_, entry| entry.first_seq >= checkpoint_end);
+        for entry in checkpoint.iter().flat_map(|checkpoint| checkpoint.producers.iter()) {
+            current.entry(entry.id.producer).or_insert_with(|| {
+                self.add(entry, false);
+                entry
+            });
+        }
+        current.into_values().partition(|entry| !self.incomplete.contains(&entry.id.producer))
+    }
+}

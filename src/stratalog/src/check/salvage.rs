@@ -1,0 +1,144 @@
+//! The metadata that a repair keeps, and its report of what it could not keep.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
+
+use crate::check::finding::Finding;
+use crate::check::scan::ScanResult;
+use crate::format::checkpoint::{Contents, StreamState, StreamTable};
+use crate::format::control::Control;
+use crate::ids::{LogOffset, ProducerId, SeqId, StreamId};
+
+/// The result of [`repair`](super::repair()).
+#[derive(Debug, Clone, Default)]
+#[non_exhaustive]
+#[must_use = "a repair can undo deletions and purges; check `warning`"]
+pub struct RepairReport {
+    /// What [`verify`](super::verify) finds in the damaged log.
+    pub findings: Vec<Finding>,
+    /// The affected streams, sorted by ID.
+    pub streams: Vec<StreamLoss>,
+    /// The producers that may have lost a batch. The new log has forgotten them, so that it acknowledges no
+    /// retry of a lost batch. They start again at sequence number 1.
+    pub forgotten_producers: Vec<ProducerId>,
+    /// Whether data was lost of which nothing is known. It may have held records, including whole streams that
+    /// are not listed, and [changes](StreamLoss::change_lost) to any stream.
+    pub has_unknown_loss: bool,
+    /// The last SeqId that the two logs share. The new log rejects the damaged one's later positions.
+    pub last_seq_id: SeqId,
+}
+
+impl RepairReport {
+    /// Returns the number of records that are known to be lost. One that forks share counts for each of them.
+    #[must_use]
+    pub fn lost_records(&self) -> u64 {
+        let ranges = self.streams.iter().flat_map(|stream| &stream.lost_offsets);
+        ranges.map(|range| range.end().0 - range.start().0 + 1).fold(0, u64::saturating_add)
+    }
+
+    /// Returns a message for the operator if deleted or purged records may be readable in the new log.
+    #[must_use]
+    pub fn warning(&self) -> Option<&'static str> {
+        (self.has_unknown_loss || self.streams.iter().any(|stream| stream.change_lost)).then_some(
+            "a deletion or purge may have been lost, so its records may be readable again; before any consumer \
+             reads the new log, repeat the recent deletions and purges, and check the recent forks, cursors and \
+             attributes",
+        )
+    }
+}
+
+/// What one stream has lost.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[non_exhaustive]
+pub struct StreamLoss {
+    /// The stream's ID.
+    pub id: StreamId,
+    /// The stream's name, if it is known.
+    pub name: Option<String>,
+    /// The log offsets that are neither readable nor purged, in ascending order. This includes those that an
+    /// earlier repair removed. Reading them fails with [`Error::Gone`](crate::Error::Gone).
+    pub lost_offsets: Vec<RangeInclusive<LogOffset>>,
+    /// Set if an unknown number of records may have followed the stream's last one. The new log assigns the log
+    /// offsets from here on again.
+    pub possibly_lost_from: Option<LogOffset>,
+    /// The cursors that were moved to the purge point, because a lost record may have rolled them back.
+    pub reset_cursors: Vec<ResetCursor>,
+    /// Whether a deletion, purge, fork, name, attribute or cursor update of this stream is known to be lost.
+    pub change_lost: bool,
+    /// Whether the stream's name may have been lost. It is still found by that name, and listed by its ID.
+    pub name_lost: bool,
+    /// Whether the stream may have been a fork, whose inherited records are now among `lost_offsets`.
+    pub fork_lost: bool,
+}
+
+/// A cursor that a repair has moved.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ResetCursor {
+    /// The cursor's name.
+    pub name: String,
+    /// Its last known position in the damaged log.
+    pub from: SeqId,
+    /// Its position in the new log.
+    pub to: SeqId,
+}
+
+/// Returns the metadata of a new log that shares the SeqIds before `end`, and a report of what is missing.
+pub(super) fn salvage_metadata(mut scan: ScanResult, end: u64) -> (Contents, RepairReport) {
+    let checkpoint = scan.newest_checkpoint().cloned();
+    let table = checkpoint.as_ref().map(|checkpoint| checkpoint.streams.clone()).unwrap_or_default();
+    scan.streams.merge(&table);
+    let state = &scan.controls.state;
+    let cursors = state.cursors().map(|(stream, _, point)| (stream, point));
+    let forks = state.forks().to_records().into_iter().map(|fork| (fork.source, fork.upto));
+    for (stream, point) in cursors.chain(forks).chain(state.purge_points()) {
+        scan.streams.extend_to(stream, point);
+    }
+    let unknown_end = if scan.may_have_lost_tail() { u64::MAX } else { scan.controls.unknown_end };
+    let streams = stream_losses(&mut scan, &table, unknown_end);
+
+    let mut contents = scan.controls.state.encode(scan.streams.all());
+    let (complete, incomplete) = scan.producers.finish(checkpoint.as_ref());
+    complete.into_iter().for_each(|entry| Control::Produced(entry).encode_into(&mut contents.controls));
+    let report = RepairReport {
+        findings: scan.report.findings,
+        streams,
+        forgotten_producers: incomplete.iter().map(|entry| entry.id.producer).collect(),
+        has_unknown_loss: unknown_end > 0,
+        last_seq_id: SeqId(end - 1),
+    };
+    (contents, report)
+}
+
+/// Resets the stale cursors, and lists what each stream has lost. `table` is from the checkpoint, and the last
+/// loss with unknown contents ends at SeqId `unknown_end`.
+fn stream_losses(scan: &mut ScanResult, table: &StreamTable, unknown_end: u64) -> Vec<StreamLoss> {
+    let ScanResult { streams, controls, .. } = scan;
+    let mut reset: BTreeMap<StreamId, Vec<ResetCursor>> = BTreeMap::new();
+    for ((stream, name), from, to) in controls.reset_cursors() {
+        reset.entry(stream).or_default().push(ResetCursor { name, from: SeqId(from.seq), to: SeqId(to.seq) });
+    }
+    let (state, mut names) = (&controls.state, controls.state.attributes().names());
+    let mut ids: BTreeSet<StreamId> = streams.all().into_iter().map(|(id, _)| id).collect();
+    ids.extend(names.keys().chain(reset.keys()).chain(controls.lost.keys()));
+    let losses = ids.into_iter().filter_map(|id| {
+        let (stream, name) = (streams.find(&id).unwrap_or(StreamState::EMPTY), names.remove(&id));
+        let (lost_offsets, change_lost) = (streams.lost_offsets(id, state), controls.lost.contains_key(&id));
+        let exists = name.is_some() || !state.purged.is_deleted(&id, stream);
+        let may_lack_end = exists && stream.last_seq + 1 < unknown_end;
+        let may_lack_change = exists && (change_lost || controls.unknown_end > 0);
+        let may_be_new_fork = table.find(&id).is_none() && state.forks().parts(&id).is_empty();
+        let lacks_first_record = lost_offsets.first().is_some_and(|lost| lost.start().0 == 1);
+        let loss = StreamLoss {
+            lost_offsets,
+            possibly_lost_from: may_lack_end.then_some(LogOffset(stream.next_log_offset)),
+            reset_cursors: reset.remove(&id).unwrap_or_default(),
+            change_lost,
+            name_lost: may_lack_change && name.is_none() && id.may_be_named(),
+            fork_lost: may_lack_change && may_be_new_fork && lacks_first_record,
+            ..StreamLoss::default()
+        };
+        (loss != StreamLoss::default()).then_some(StreamLoss { id, name, ..loss })
+    });
+    losses.collect()
+}

@@ -1,0 +1,329 @@
+//! Applies one ordinary fault to a random log, repairs it, and compares the report with what was really lost.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use fastrand::Rng;
+use stratalog::check::{RepairReport, StreamLoss};
+use stratalog::storage::{MemoryStorage, Storage};
+use stratalog::{
+    AppendOptions, Appended, Batch, CompactOptions, Durability, Error, Log, LogOffset, Options, ProducerId,
+    Record, SeqId, StreamId,
+};
+use testkit::clock::{Clock, ClockedStorage};
+use testkit::{batch, manual_options};
+
+use super::support::{
+    ScanResult, Sweep, assert_clean, frames, image, repair, seed_count, segment_base, segments, verify, write,
+};
+
+const NAMES: [&str; 7] = ["a", "b", "c", "d", "fork", "second fork", "third fork"];
+const CURSORS: [&str; 2] = ["fast", "slow"];
+
+type Image = BTreeMap<String, Vec<u8>>;
+
+/// A batch that a producer has sent.
+struct Sent {
+    stream: &'static str,
+    batch: Batch,
+    options: AppendOptions,
+    appended: Appended,
+}
+
+/// A log, its producers' batches, and earlier states of its files.
+struct History {
+    storage: MemoryStorage,
+    options: Options,
+    sent: Vec<Sent>,
+    images: Vec<Image>,
+}
+
+impl History {
+    /// Runs random operations, and then closes the log or kills it after ten idle seconds.
+    fn new(rng: &mut Rng) -> History {
+        let durability = if rng.bool() { Durability::Sync } else { Durability::Buffered(None) };
+        let options = manual_options().checkpoint_bytes(if rng.bool() { 1 << 30 } else { 128 << 10 });
+        let options = options.durability(durability).recycle(durability == Durability::Sync && rng.bool());
+        let mut storage = ClockedStorage::at(1 << 51);
+        let mut log = testkit::open(&options, &storage);
+        let (mut sent, mut images) = (Vec::new(), Vec::new());
+        for step in 0..rng.u64(20..250) {
+            storage.advance(rng.i64(1_000..500_000));
+            match rng.u8(..100) {
+                0..60 => sent.extend(append(&log, rng, step)),
+                60..87 => change_metadata(&log, rng),
+                87 => _ = log.compact(&CompactOptions::new()).unwrap(),
+                88 => log.checkpoint().unwrap(),
+                89..93 => images.push(image(&storage)),
+                93..98 => log.run_maintenance().unwrap(),
+                kind => {
+                    if kind == 98 {
+                        log.close().unwrap();
+                    }
+                    let now = storage.unix_micros();
+                    storage = ClockedStorage::new(Arc::new(storage.inner.copy().unwrap()), Clock::default());
+                    storage.set(now + 20_000_000);
+                    log = testkit::open(&options, &storage);
+                }
+            }
+        }
+        if rng.u8(..3) == 0 {
+            log.close().unwrap();
+        } else {
+            log.sync().unwrap();
+            storage.advance(10_000_000);
+            log.run_maintenance().unwrap();
+        }
+        History { storage: storage.inner.copy().unwrap(), options, sent, images }
+    }
+}
+
+/// Appends a batch, and returns it if it has a producer.
+fn append(log: &Log, rng: &mut Rng, step: u64) -> Option<Sent> {
+    // A fork's name must be unused until it is created.
+    let is_usable = |name: &&str| !name.contains("fork") || log.stream(*name).stats().is_some();
+    let stream = rng.choice(NAMES).filter(is_usable).unwrap_or(NAMES[0]);
+    let batch = batch(step * 10, rng.u64(1..8), rng.usize(10..1_500));
+    let producer = rng.bool().then(|| ProducerId::from_u128(rng.u128(1..5)));
+    let next =
+        |producer| AppendOptions::new().producer(producer, log.last_sequence(producer).unwrap_or(0) + 1);
+    let options = producer.map_or_else(AppendOptions::new, next);
+    let appended = log.stream(stream).append_with(&batch, &options).unwrap();
+    producer.map(|_| Sent { stream, batch, options, appended })
+}
+
+/// Makes a random change. The log may reject it, for example because a cursor blocks a purge.
+fn change_metadata(log: &Log, rng: &mut Rng) {
+    let stream = log.stream(rng.choice(NAMES).unwrap());
+    let records: Vec<Record> = stream.read(..).unwrap().map(Result::unwrap).collect();
+    let Some(record) = rng.choice(&records) else { return };
+    let cursor = stream.cursor(rng.choice(CURSORS).unwrap());
+    cursor.open().unwrap();
+    match rng.u8(..16) {
+        0..4 => _ = cursor.advance(record.seq_id),
+        4 => _ = cursor.advance(log.committed()),
+        5 => _ = cursor.rollback(record.seq_id),
+        6 => _ = cursor.remove(),
+        7..10 => _ = stream.purge(record.seq_id),
+        10..12 => _ = stream.purge_consumed(),
+        12 => _ = stream.delete(),
+        13 => _ = stream.set_attribute("key", record.seq_id.to_string()),
+        _ => _ = stream.fork(rng.choice(&NAMES[4..]).copied().unwrap(), record.log_offset),
+    }
+}
+
+/// Applies a fault to one file, and describes it.
+fn apply_fault(storage: &MemoryStorage, history: &History, rng: &mut Rng) -> String {
+    let (files, names) = (image(storage), segments(storage));
+    let name = match rng.u8(..8) {
+        0..3 => names.last(),
+        3..6 => rng.choice(&names),
+        _ => rng.choice(files.keys()),
+    };
+    let (name, mut bytes) = name.map(|name| (name, files[name].clone())).unwrap();
+    let used = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
+    let position =
+        if rng.u8(..4) == 0 { used.saturating_sub(rng.usize(1..2_000)) } else { rng.usize(..=used) };
+    let position = position.min(bytes.len() - 1);
+    let kind = rng.choice(["sector", "block", "bit", "truncated", "missing", "stale"]).unwrap();
+    match kind {
+        "sector" | "block" => {
+            let size = if kind == "block" { 4096 } else { 512 };
+            bytes.chunks_mut(size).nth(position / size).unwrap().fill(0);
+        }
+        "bit" => bytes[position] ^= 1 << rng.u8(..8),
+        "truncated" => bytes.truncate(position),
+        _ => {}
+    }
+    write(storage, name, &bytes);
+    if kind == "missing" {
+        storage.remove(name).unwrap();
+    } else if kind == "stale" {
+        let earlier = history.images.iter().flatten().filter(|(name, bytes)| files.get(*name) != Some(bytes));
+        let Some((name, bytes)) = rng.choice(earlier.collect::<Vec<_>>()) else { return "none".into() };
+        write(storage, name, bytes);
+        return format!("stale {name}");
+    }
+    format!("{kind} {name} at {position}")
+}
+
+/// Returns the SeqIds whose own bytes, or whose frame's header, the fault has changed.
+fn affected(intact: &MemoryStorage, damaged: &MemoryStorage) -> BTreeSet<u64> {
+    let (before, after) = (image(intact), image(damaged));
+    // If the checkpoint predates a merge, a source that reappears takes the place of its part of the result.
+    let is_listed = |name: &String| {
+        let base = segment_base(name).to_le_bytes();
+        let mut checkpoints = before.iter().filter(|(name, _)| name.starts_with("checkpoint"));
+        checkpoints.any(|(_, bytes)| bytes.chunks(8).any(|field| field == base))
+    };
+    let reappeared = segments(damaged).into_iter().find(|name| !before.contains_key(name) && is_listed(name));
+    let mut affected = BTreeSet::new();
+    for frame in frames(intact) {
+        let differs = |start: u64, end: u64| {
+            let range = start as usize..end as usize;
+            after.get(&frame.file).and_then(|bytes| bytes.get(range.clone()))
+                != before[&frame.file].get(range)
+        };
+        let is_replaced = |name: &String| frame.file < *name && segment_base(name) <= frame.seq_ids.start;
+        let is_whole = after.get(&frame.file).is_some_and(|bytes| bytes.len() as u64 >= frame.end)
+            && !reappeared.as_ref().is_some_and(is_replaced);
+        for (seq, record) in frame.seq_ids.clone().zip(&frame.records) {
+            if !is_whole || differs(frame.start, frame.records[0].start) || differs(record.start, record.end)
+            {
+                affected.insert(seq);
+            }
+        }
+    }
+    affected
+}
+
+/// Reads a stream in every way, and asserts that they agree with each other and with the report.
+fn read_stream(log: &Log, id: StreamId, loss: &StreamLoss) -> Vec<Record> {
+    let stream = log.stream(id);
+    let first = stream.purge_point().map_or(LogOffset(1), |point| point.log_offset.next());
+    let check = |results: Vec<stratalog::Result<Record>>| {
+        let errors: Vec<_> = results.iter().filter_map(|result| result.as_ref().err()).collect();
+        assert!(errors.iter().all(|error| matches!(error, Error::Gone { .. })), "{id}: {errors:?}");
+        assert_eq!(errors.is_empty(), loss.lost_offsets.is_empty(), "{id}: {errors:?}");
+        results.into_iter().flatten().collect::<Vec<_>>()
+    };
+    let records = check(stream.read(..).unwrap().take(100_000).collect());
+    assert!(check(stream.read_offsets(first..).unwrap().take(100_000).collect()) == records);
+    assert!(check(stream.read_rev(..).unwrap().take(100_000).collect()).iter().rev().eq(&records));
+    for (k, record) in records.iter().enumerate().step_by(17) {
+        assert_eq!(stream.record(record.log_offset).unwrap().as_ref(), Some(record));
+        let rest = ScanResult::collect(stream.read(record.seq_id.next()..).unwrap());
+        let has_later_loss = loss.lost_offsets.last().is_some_and(|lost| *lost.end() > record.log_offset);
+        assert!(rest.records == records[k + 1..]);
+        assert_eq!(
+            !rest.errors.is_empty(),
+            has_later_loss,
+            "{id} after {}: {:?}",
+            record.log_offset,
+            rest.errors
+        );
+    }
+    for offset in loss.lost_offsets.iter().flat_map(|lost| [*lost.start(), *lost.end()]) {
+        assert!(matches!(stream.record(offset), Err(Error::Gone { .. })), "{id} at {offset}");
+    }
+    let lost: u64 = loss.lost_offsets.iter().map(|lost| lost.end().0 + 1 - lost.start().0).sum();
+    assert_eq!(first.0 + records.len() as u64 + lost, testkit::last_offset(log, id).unwrap_or(0) + 1, "{id}");
+    records
+}
+
+/// Compares one stream before and after the repair. Returns its lost records.
+fn compare_stream(before: &Log, after: &Log, id: StreamId, report: &RepairReport) -> Vec<Record> {
+    let loss = report.streams.iter().find(|loss| loss.id == id).cloned().unwrap_or_default();
+    let may_differ = loss.change_lost || report.has_unknown_loss;
+    let (old, new) = (testkit::read_stream(before, id), read_stream(after, id, &loss));
+    let purged = before.stream(id).purge_point().map_or(LogOffset(0), |point| point.log_offset);
+    let is_explained = |offset: LogOffset| offset > purged || may_differ && report.warning().is_some();
+    assert!(new.iter().all(|record| is_explained(record.log_offset)), "{id} has revived records");
+    assert!(loss.lost_offsets.iter().all(|lost| is_explained(*lost.start())), "{id} lists purged records");
+    assert!(new.iter().all(|record| record.log_offset <= purged || old.contains(record)), "{id}");
+
+    let exists = after.stream(id).stats().is_some();
+    let lost: Vec<Record> = old.into_iter().filter(|record| !new.contains(record)).collect();
+    for Record { log_offset, .. } in &lost {
+        let is_listed = loss.lost_offsets.iter().any(|lost| lost.contains(log_offset));
+        let is_possible = loss.possibly_lost_from.is_some_and(|from| from <= *log_offset);
+        assert!(is_listed || is_possible || !exists && may_differ, "{id} lost {log_offset} silently");
+    }
+    for cursor in after.stream(id).cursors() {
+        let old = before.stream(id).cursors().into_iter().find(|old| old.name == cursor.name);
+        let is_reset =
+            loss.reset_cursors.iter().any(|reset| (&reset.name, reset.to) == (&cursor.name, cursor.seq_id));
+        assert!(old.as_ref().is_none_or(|old| cursor.seq_id <= old.seq_id), "{cursor:?} was {old:?}");
+        let is_at_start =
+            cursor.seq_id == after.stream(id).purge_point().map_or(SeqId(0), |point| point.seq_id);
+        assert!(
+            old.as_ref() == Some(&cursor) || is_reset || may_differ && (is_at_start || old.is_none()),
+            "{cursor:?}"
+        );
+        after.stream(id).read(cursor.seq_id.next()..).unwrap();
+    }
+    let metadata =
+        |log: &Log| (log.stream(id).cursors(), log.stream(id).attributes(), log.stream(id).purge_point());
+    assert!(may_differ || metadata(before) == metadata(after), "{id}");
+    let name = |log: &Log| log.stream_names().remove(&id);
+    assert!(
+        !exists || name(before).is_none() || name(after).is_some() || loss.name_lost,
+        "{id} lost its name"
+    );
+    assert!(loss == StreamLoss::default() || loss.name == name(after));
+    lost
+}
+
+/// Checks one fault, and returns the repair's report.
+fn check_fault(history: &History, storage: &MemoryStorage) -> RepairReport {
+    let options = &history.options;
+    let before = testkit::open(options, &history.storage.copy().unwrap());
+    let (affected, was_clean) = (affected(&history.storage, storage), verify(storage).is_clean());
+    let report = repair(storage).unwrap();
+    let (follower, after) = (testkit::open_follower(options, storage), testkit::open(options, storage));
+    let ids = NAMES.map(StreamId::named);
+    let lost: Vec<Record> = ids.iter().flat_map(|id| compare_stream(&before, &after, *id, &report)).collect();
+    assert!(!was_clean || lost.is_empty() && report.lost_records() == 0, "verify missed a loss");
+    for record in &lost {
+        let is_inherited = || before.record(record.seq_id).ok().flatten().as_ref() != Some(record);
+        assert!(
+            affected.contains(&record.seq_id.0) || report.warning().is_some() && is_inherited(),
+            "SeqId {} was not affected",
+            record.seq_id
+        );
+        let is_rejected = matches!(after.check_position(record.seq_id), Err(Error::Diverged { .. }));
+        assert_eq!(is_rejected, record.seq_id > report.last_seq_id, "{}", record.seq_id);
+    }
+    let read_all = |log: &Log| {
+        let results = log.reader(..).unwrap().with_forks().take(100_000);
+        let records = results.inspect(|result| assert!(matches!(result, Ok(_) | Err(Error::Gone { .. }))));
+        records.flatten().map(|record| (record.stream, record.log_offset)).collect::<BTreeSet<_>>()
+    };
+    let by_stream = ids.iter().flat_map(|id| after.stream(*id).read(..).unwrap().flatten());
+    let by_stream: BTreeSet<_> = by_stream.map(|record| (record.stream, record.log_offset)).collect();
+    assert!(read_all(&after) == by_stream && read_all(&follower) == by_stream);
+
+    for Sent { stream, batch, options, appended } in &history.sent {
+        let seq_ids = appended.first_seq_id..=appended.last_seq_id().unwrap();
+        if lost
+            .iter()
+            .any(|record| record.stream == StreamId::named(stream) && seq_ids.contains(&record.seq_id))
+        {
+            let log = testkit::open(&history.options, &storage.copy().unwrap());
+            match log.stream(*stream).append_with(batch, options) {
+                Ok(appended) => {
+                    assert!(appended.first_seq_id > report.last_seq_id, "a retry was acknowledged")
+                }
+                Err(error) => assert!(matches!(error, Error::SequenceGap { .. }), "{error}"),
+            }
+        }
+    }
+    for id in ids {
+        assert!(after.stream(id).append(["later"]).unwrap().first_seq_id > before.committed());
+    }
+    after.stream(ids[0]).delete().unwrap();
+    assert_eq!(after.compact(&CompactOptions::new()).unwrap().corrupt_segments, [""; 0]);
+    after.snapshot_to(&MemoryStorage::new()).unwrap();
+    after.close().unwrap();
+    assert_clean(storage, "after more writes");
+    report
+}
+
+fn every_loss_is_reported(sweep: &Sweep) {
+    // The faults without a loss, with only known losses, and with a warning.
+    let mut counts = [0; 3];
+    for seed in sweep.sample(0..seed_count(200)) {
+        let mut rng = Rng::with_seed(seed);
+        let history = History::new(&mut rng);
+        for _ in 0..5 {
+            let storage = history.storage.copy().unwrap();
+            let fault = apply_fault(&storage, &history, &mut rng);
+            let check = std::panic::AssertUnwindSafe(|| check_fault(&history, &storage));
+            let report = std::panic::catch_unwind(check).unwrap_or_else(|_| panic!("seed {seed}: {fault}"));
+            counts[if report.warning().is_some() { 2 } else { usize::from(report.lost_records() > 0) }] += 1;
+        }
+    }
+    println!("{counts:?}");
+    assert!(counts.iter().all(|count| *count > sweep.scale(50)), "{counts:?}");
+}
+sweep_tests!(every_loss_is_reported, 11);
