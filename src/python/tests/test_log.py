@@ -152,6 +152,45 @@ def test_snapshot_restore_compact_and_verify(tmp_path: Path) -> None:
     assert stratalog.verify(tmp_path / "restored")["clean"]
 
 
+def damage(directory: Path, text: bytes) -> None:
+    """Flip a bit in the last occurrence of ``text`` in the only segment."""
+    (segment,) = directory.glob("*.segment")
+    data = bytearray(segment.read_bytes())
+    data[data.rindex(text)] ^= 1
+    segment.write_bytes(data)
+
+
+def test_repair_reports_lost_offsets_and_progress(tmp_path: Path) -> None:
+    with Log.open(tmp_path / "log") as log:
+        log.stream("events").append([b"first", b"second", b"third"])
+    damage(tmp_path / "log", b"second")
+    with pytest.raises(ZeroDivisionError):
+        stratalog.repair(tmp_path / "log", tmp_path / "new", progress=lambda done, total: 1 / (done < total))
+    assert not (tmp_path / "new").exists()
+
+    steps: list[float] = []
+    report = stratalog.repair(tmp_path / "log", tmp_path / "new", progress=lambda a, b: steps.append(a / b))
+    assert steps == sorted(steps) and steps[-1] == 1
+    assert (report["lost_records"], report["warning"]) == (1, None)
+    assert [(s["name"], s["lost_offsets"]) for s in report["streams"]] == [("events", [range(2, 3)])]
+    with Log.open(tmp_path / "new") as log:
+        assert [record.payload for record in log.stream("events").read_offsets(3)] == [b"third"]
+
+
+def test_repair_warns_about_a_lost_deletion(tmp_path: Path) -> None:
+    with Log.open(tmp_path / "log") as log:
+        log.stream("events").append(b"deleted")
+        (stream,) = log.streams()
+        log.stream("kept").append(b"kept")
+        log.stream("events").delete()
+    damage(tmp_path / "log", stream.id.bytes)
+    for checkpoint in (tmp_path / "log").glob("checkpoint-*"):
+        checkpoint.unlink()
+    with pytest.warns(RuntimeWarning, match="readable again"):
+        report = stratalog.repair(tmp_path / "log", tmp_path / "new")
+    assert [(s["id"], s["change_lost"]) for s in report["streams"]] == [(stream.id, True)]
+
+
 def test_corruption_report_names_file(tmp_path: Path) -> None:
     with Log.open(tmp_path / "log") as log:
         log.stream("events").append(b"a" * 1000)

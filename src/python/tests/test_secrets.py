@@ -37,6 +37,8 @@ def test_address_is_refused_without_its_password(
         lambda: stratalog.Log.ephemeral().snapshot(address),
         lambda: stratalog.restore("backup", address),
         lambda: stratalog.restore(address, "log"),
+        lambda: stratalog.repair("damaged", address),
+        lambda: stratalog.repair(address, "log"),
         lambda: stratalog.verify(address),
     ):
         with pytest.raises(InvalidArgumentError) as excinfo:

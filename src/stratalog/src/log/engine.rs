@@ -78,7 +78,8 @@ impl Engine {
         crate::sync::claim_parking_table();
         let (store, metadata) = (Arc::new(store), Arc::new(metadata));
         let checkpoint = CheckpointTrigger::new(options.checkpoint_bytes, scanned_bytes);
-        let signals = Arc::new(Signals { maintenance: Task::default(), checkpoint });
+        let signals =
+            Arc::new(Signals { maintenance: Task::default(), witness: Task::default(), checkpoint });
         let writer = GroupWriter::new(&store, &metadata, &signals, options.durability);
         let appender = Arc::new(Appender::new(&options, &store, &signals, writer, write_state));
         let source = Arc::new(RecordSource::new(&store, &metadata, &appender, tail));
@@ -196,6 +197,7 @@ impl Engine {
         self.appender.signals.maintenance.stop();
         committer::stop(&self.appender);
         self.appender.signals.maintenance.join();
+        self.appender.signals.witness.join();
         self.compactor.schedule.stop();
         // The failure of one batch must not keep the others from becoming durable.
         let result = flushed.map_or(Ok(()), |flushed| flushed.and(self.finish_clean_shutdown()));

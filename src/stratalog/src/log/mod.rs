@@ -493,6 +493,7 @@ impl Log {
     /// Call this periodically if the log uses [`Maintenance::Caller`](crate::Maintenance::Caller). It commits
     /// submitted batches, preallocates the next segment, writes checkpoints and indexes, applies retention,
     /// reclaims space and compacts. It syncs a buffered log that has an interval, which the calls then replace.
+    /// At most every three seconds, it records how far the log is durable, so that a lost tail is detected.
     /// It is also safe to call while background threads are running.
     ///
     /// # Errors

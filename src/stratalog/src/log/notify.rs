@@ -147,13 +147,15 @@ impl TailNotifier {
 pub(crate) struct Signals {
     /// The maintenance task, which is stopped when the log closes.
     pub(crate) maintenance: Task,
+    /// The task that updates the witness file.
+    pub(crate) witness: Task,
     pub(crate) checkpoint: CheckpointTrigger,
 }
 
 impl Signals {
     /// Schedules an update of the witness file after a sync.
     pub(crate) fn note_sync(&self) {
-        self.maintenance.notify_at(Instant::now() + WITNESS_INTERVAL);
+        self.witness.notify_at(Instant::now() + WITNESS_INTERVAL);
     }
 }
 

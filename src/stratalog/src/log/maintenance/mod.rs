@@ -1,13 +1,14 @@
 //! Background work that is kept off the commit path.
 //!
-//! A writable log has three [tasks](crate::pool::Task), unless the application calls
+//! A writable log has four [tasks](crate::pool::Task), unless the application calls
 //! [`Log::run_maintenance`](crate::Log::run_maintenance) instead:
 //!
 //! * The *committer* commits batches whose callers are not blocked waiting for them. When the log becomes
 //!   idle, it zero-fills ahead of the next group and writes a witness, an empty frame which records that the
 //!   preceding frames are durable.
-//! * The *maintenance task* preallocates segments, writes indexes, checkpoints and the witness file,
-//!   performs periodic syncs and enforces retention.
+//! * The *maintenance task* preallocates segments, writes indexes and checkpoints, performs periodic syncs
+//!   and enforces retention.
+//! * The *witness task* updates the [witness file](checkpoint). It has a deadline, so it waits for no other task.
 //! * The *compaction task* runs [background compaction](compaction::background).
 
 pub(crate) mod ages;
@@ -53,7 +54,8 @@ pub(crate) struct Scheduler {
     retention: Arc<RetentionEnforcer>,
     /// The most recent error of the maintenance task that did not poison the log.
     error: OrderedMutex<Option<Error>>,
-    /// No other lock is acquired while this one is held.
+    /// No other lock is acquired while one of these is held.
+    witness_error: Mutex<Option<Error>>,
     write_rate: Mutex<WriteRate>,
 }
 
@@ -76,6 +78,7 @@ impl Scheduler {
             compactor: Arc::clone(compactor),
             retention: Arc::clone(retention),
             error: OrderedMutex::new(lock_order::BACKGROUND_ERROR, None),
+            witness_error: Mutex::default(),
             write_rate: Mutex::default(),
         }
     }
@@ -83,6 +86,7 @@ impl Scheduler {
     /// Returns the last error of a background task that will be retried.
     pub(crate) fn error(&self) -> Option<Error> {
         let error = self.error.lock().clone();
+        let error = error.or_else(|| self.witness_error.lock().clone());
         error.or_else(|| self.appender.check_threads().err()).or_else(|| self.compactor.schedule.error())
     }
 
@@ -108,6 +112,19 @@ impl Scheduler {
         if let Some(deadline) = self.next_run_in().and_then(|delay| Instant::now().checked_add(delay)) {
             task.notify_at(deadline);
         }
+        let scheduler = Arc::clone(self);
+        self.appender.signals.witness.start(pool, move || scheduler.run_witness_task());
+        if self.checkpointer.has_unwitnessed() {
+            self.appender.signals.note_sync();
+        }
+    }
+
+    /// Runs the witness task once, and returns the time until its next run.
+    fn run_witness_task(&self) -> Option<Duration> {
+        self.appender.check_running().ok()?;
+        let result = self.checkpointer.update_witness();
+        *self.witness_error.lock() = result.inspect_err(|error| report_error("witness", error)).err();
+        self.checkpointer.has_unwitnessed().then_some(WITNESS_INTERVAL)
     }
 
     /// Syncs a buffered log if its interval has ended.
@@ -126,19 +143,16 @@ impl Scheduler {
         let rate = *self.write_rate.lock();
         let period = rate.remaining(self.store.storage());
         let sync = self.appender.lock().sync_deadline.map(|at| at.saturating_duration_since(Instant::now()));
-        let witness = self.checkpointer.has_unwitnessed().then_some(WITNESS_INTERVAL);
-        [self.retention.next_run_in(), sync, retry, period, witness].into_iter().flatten().min()
+        [self.retention.next_run_in(), sync, retry, period].into_iter().flatten().min()
     }
 
     /// Runs the maintenance task once, and returns the time until its next run.
     fn run_task(&self) -> Option<Duration> {
         // A poisoned log needs no maintenance.
         self.appender.check_running().ok()?;
-        let witness_result = self.checkpointer.update_witness();
-        // This runs early because it can free space on a full disk, and `maintain` may block in a long sync.
+        // This runs first because it can free space on a full disk, and `maintain` may block in a long sync.
         let retention_result = self.retention.run(true);
-        let result =
-            self.sync_if_due().and_then(|()| self.maintain()).and(retention_result).and(witness_result);
+        let result = self.sync_if_due().and_then(|()| self.maintain()).and(retention_result);
         if let Err(error) = &result {
             report_error("maintenance", error);
         }
