@@ -301,6 +301,7 @@ fn repaired_log_is_read_backed_up_and_erased() {
     std::fs::write(segment, bytes).unwrap();
     std::fs::rename(&dir, tmp.path("damaged")).unwrap();
     run(&format!("repair {} --to {dir}", tmp.arg("damaged"))).success();
+    tmp.file("log/00000000000000000001-9000.aside", b"xxxxxxxx");
 
     let service = Service::start(&tmp.path("log"));
     let url = &service.url;
