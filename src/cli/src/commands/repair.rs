@@ -149,7 +149,7 @@ fn write_stream(f: &mut fmt::Formatter<'_>, stream: &StreamLoss) -> fmt::Result 
     let notes = [
         (stream.change_lost, "lost a deletion, purge, fork, name, attribute or cursor update"),
         (stream.name_lost, "may have lost its name, under which it can still be read"),
-        (stream.fork_lost, "may have been a fork, whose inherited records are among the lost ones"),
+        (stream.fork_lost, "may have been a fork, and lost the records that it inherited"),
     ];
     notes.iter().filter(|(applies, _)| *applies).try_for_each(|(_, note)| writeln!(f, "  {note}"))
 }

@@ -193,7 +193,8 @@ fn rewrite_segment(
 
 /// Copies the intact records of a segment to `writer`, and returns the timestamp of the last frame.
 ///
-/// Batches are atomic only with respect to crashes, so the rest of a partly corrupt batch is kept.
+/// Batches are atomic only with respect to crashes, so the rest of a partly corrupt batch is kept. A fork
+/// is useless in part, so control frames are not split.
 fn copy_intact_records(
     cursor: &mut FrameCursor<'_>,
     Range { start: base, end }: Range<u64>,
@@ -213,12 +214,9 @@ fn copy_intact_records(
         writer.record_loss(lost_from, header.map_or(end, |header| header.first_seq), last_micros)?;
         let Some(Ok(frame)) = header.map(|_| cursor.frame()).transpose()? else { return Ok(last_micros) };
         if frame.header.kind != Kind::Witness {
-            writer.copy_records(
-                &frame.header,
-                cursor.content(&frame)?,
-                |index| !frame.is_record_corrupt(index),
-                true,
-            )?;
+            let is_lost = frame.header.kind == Kind::Control && !frame.corrupt_records.is_empty();
+            let keep = |index| !is_lost && !frame.is_record_corrupt(index);
+            writer.copy_records(&frame.header, cursor.content(&frame)?, keep, true)?;
         }
         (expected_seq, last_micros) = (frame.header.next_seq(), frame.header.unix_micros.max(last_micros));
         cursor.advance_past(&frame);

@@ -67,7 +67,7 @@ pub struct StreamLoss {
     pub change_lost: bool,
     /// Whether the stream's name may have been lost. It is still found by that name, and listed by its ID.
     pub name_lost: bool,
-    /// Whether the stream may have been a fork, whose inherited records are now among `lost_offsets`.
+    /// Whether the stream may have been a fork, and has lost the records that it inherited.
     pub fork_lost: bool,
 }
 
@@ -123,19 +123,20 @@ fn stream_losses(scan: &mut ScanResult, table: &StreamTable, unknown_end: u64) -
     ids.extend(names.keys().chain(reset.keys()).chain(controls.lost.keys()));
     let losses = ids.into_iter().filter_map(|id| {
         let (stream, name) = (streams.find(&id).unwrap_or(StreamState::EMPTY), names.remove(&id));
-        let (lost_offsets, change_lost) = (streams.lost_offsets(id, state), controls.lost.contains_key(&id));
+        let change_end = controls.lost.get(&id).copied();
         let exists = name.is_some() || !state.purged.is_deleted(&id, stream);
-        let may_lack_end = exists && stream.last_seq + 1 < unknown_end;
-        let may_lack_change = exists && (change_lost || controls.unknown_end > 0);
-        let may_be_new_fork = table.find(&id).is_none() && state.forks().parts(&id).is_empty();
-        let lacks_first_record = lost_offsets.first().is_some_and(|lost| lost.start().0 == 1);
+        let may_lack_change = exists && (change_end.is_some() || controls.unknown_end > 0);
+        let is_new = table.find(&id).is_none() && state.forks().parts(&id).is_empty();
+        let fork_lost = may_lack_change && is_new && streams.lacks_start(&id);
+        let may_lack_end = exists && stream.last_seq + 1 < unknown_end
+            || fork_lost && change_end.is_some_and(|end| stream.last_seq < end);
         let loss = StreamLoss {
-            lost_offsets,
+            lost_offsets: streams.lost_offsets(id, state),
             possibly_lost_from: may_lack_end.then_some(LogOffset(stream.next_log_offset)),
             reset_cursors: reset.remove(&id).unwrap_or_default(),
-            change_lost,
+            change_lost: change_end.is_some(),
             name_lost: may_lack_change && name.is_none() && id.may_be_named(),
-            fork_lost: may_lack_change && may_be_new_fork && lacks_first_record,
+            fork_lost,
             ..StreamLoss::default()
         };
         (loss != StreamLoss::default()).then_some(StreamLoss { id, name, ..loss })

@@ -174,13 +174,17 @@ impl StreamTracker {
     pub(super) fn extend_to(&mut self, stream: StreamId, point: Point) {
         let previous = self.streams.get(&stream).copied();
         let offsets = self.last_log_offset(&stream) + 1..point.log_offset + 1;
-        // A cursor need not be at a record of its stream, so use the nearest SeqIds that were lost.
-        let earlier = self.lost.get(..self.lost.partition_point(|lost| lost.first <= point.seq));
-        let Some([first, .., last] | [first @ last]) = earlier.filter(|_| !offsets.is_empty()) else {
+        // A cursor need not be at a record of its stream, so use the nearest lost SeqId before it. If there is
+        // none, the stream inherited the records, and its fork was lost later.
+        let later = self.lost.partition_point(|lost| lost.first <= point.seq);
+        let before =
+            later.checked_sub(1).and_then(|k| self.lost.get(k)).map(|lost| point.seq.min(lost.end - 1));
+        let min_seq = point.log_offset.max(previous.map_or(0, |state| state.last_seq + 1));
+        let last_seq = before.filter(|seq| *seq >= min_seq).or(self.lost.get(later).map(|lost| lost.first));
+        let Some((first, last_seq)) = self.lost.first().zip(last_seq).filter(|_| !offsets.is_empty()) else {
             return;
         };
         let first_seq = previous.map_or(first.first, |state| state.first_seq);
-        let last_seq = point.seq.min(last.end - 1);
         self.streams.insert(stream, StreamState { next_log_offset: offsets.end, first_seq, last_seq });
         self.mark_missing(stream, offsets);
     }
@@ -204,6 +208,12 @@ impl StreamTracker {
             first = end;
         }
         lost.into_iter().map(|offsets| LogOffset(offsets.start)..=LogOffset(offsets.end - 1)).collect()
+    }
+
+    /// Returns whether no frame has the first record of `stream`.
+    pub(super) fn lacks_start(&self, stream: &StreamId) -> bool {
+        let first_missing = self.missing.get(stream).and_then(|missing| missing.first());
+        first_missing.map_or(!self.streams.contains_key(stream), |offsets| offsets.start == 1)
     }
 
     pub(super) fn find(&self, stream: &StreamId) -> Option<StreamState> {

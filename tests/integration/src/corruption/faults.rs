@@ -11,10 +11,11 @@ use stratalog::{
     Record, SeqId, StreamId,
 };
 use testkit::clock::{Clock, ClockedStorage};
-use testkit::{batch, manual_options};
+use testkit::{batch, forge, manual_options};
 
 use super::support::{
-    ScanResult, Sweep, assert_clean, frames, image, repair, seed_count, segment_base, segments, verify, write,
+    FrameSpan, ScanResult, Sweep, assert_clean, frames, image, repair, seed_count, segment_base, segments,
+    verify, write,
 };
 
 const NAMES: [&str; 7] = ["a", "b", "c", "d", "fork", "second fork", "third fork"];
@@ -125,6 +126,12 @@ fn apply_fault(storage: &MemoryStorage, history: &History, rng: &mut Rng) -> Str
     let position =
         if rng.u8(..4) == 0 { used.saturating_sub(rng.usize(1..2_000)) } else { rng.usize(..=used) };
     let position = position.min(bytes.len() - 1);
+    // Control frames are small, so aim at them sometimes.
+    let is_control =
+        |frame: &FrameSpan| frame.file == *name && forge::kind(&bytes, frame.start as usize) == 3;
+    let control = rng.choice(frames(storage).into_iter().filter(is_control).collect::<Vec<_>>());
+    let control = control.filter(|_| rng.u8(..4) == 0);
+    let position = control.map_or(position, |frame| rng.u64(frame.start..frame.end) as usize);
     let kind = rng.choice(["sector", "block", "bit", "truncated", "missing", "stale"]).unwrap();
     match kind {
         "sector" | "block" => {

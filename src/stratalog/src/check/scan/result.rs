@@ -12,8 +12,8 @@ use crate::error::{Error, Result};
 use crate::format::HeaderError;
 use crate::format::checkpoint::{Checkpoint, CheckpointHeader};
 use crate::format::control::Control;
+use crate::format::frame::FrameHeader;
 use crate::format::segment_header::SegmentHeader;
-use crate::ids::StreamId;
 use crate::log::metadata::control_state::ControlState;
 use crate::log::recovery::RecoveredState;
 use crate::log::recovery::listing::ListedFile;
@@ -165,10 +165,10 @@ impl ScanResult {
         }
     }
 
-    /// Records the loss of control record `seq`, which applied to `stream`.
-    pub(super) fn mark_control_lost(&mut self, seq: u64, stream: &StreamId) {
-        self.controls.mark_control_lost(seq, stream);
-        self.streams.mark_lost(seq, seq + 1);
+    /// Records the loss of the records in a control frame.
+    pub(super) fn mark_controls_lost(&mut self, header: &FrameHeader) {
+        self.controls.mark_control_lost(header.next_seq() - 1, &header.stream);
+        self.streams.mark_lost(header.first_seq, header.next_seq());
     }
 
     /// Returns whether `control` refers to records that its stream does not have.

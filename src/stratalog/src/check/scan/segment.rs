@@ -376,42 +376,34 @@ impl<'a> SegmentScan<'a> {
 
     fn apply_controls(&mut self, frame: &CheckedFrame) -> Result<()> {
         let header = &frame.header;
-        let content = self.cursor.content(frame)?;
+        // A fork or gap has several records, and is kept or lost as a whole.
+        if !frame.corrupt_records.is_empty() {
+            self.result.mark_controls_lost(header);
+            return Ok(());
+        }
         let mut after_gap = false;
-        for (index, (_, _, bytes)) in (0..).zip(raw_records(header, content)) {
-            let seq = header.first_seq + u64::from(index);
-            let control = Control::decode_at(bytes, seq);
-            // A corrupt record directly after a skip frame may have declared a gap too.
-            let follows_skip = index == 0 && frame.position == DATA_START + FRAME_HEADER_BYTES as u64;
-            if matches!(control, Ok(Control::Skipped { .. })) || follows_skip && frame.is_record_corrupt(0) {
-                // The skipped log offsets count as records that were freed here.
-                self.result.streams.mark_freed(seq, seq + 1);
-                after_gap = true;
-            }
+        for (seq, (_, _, bytes)) in (header.first_seq..).zip(raw_records(header, self.cursor.content(frame)?))
+        {
+            let Ok(control) = Control::decode_at(bytes, seq) else { continue };
             match &control {
-                // A corrupt record could name any stream and offset.
-                _ if frame.is_record_corrupt(index) => {}
-                Ok(Control::Purge { stream, upto }) if after_gap => {
+                Control::Skipped { .. } => {
+                    // The skipped log offsets count as records that were freed here.
+                    self.result.streams.mark_freed(seq, seq + 1);
+                    after_gap = true;
+                }
+                Control::Purge { stream, upto } if after_gap => {
                     self.result.streams.continue_at(stream, *upto)
                 }
-                Ok(Control::Fork(fork)) => {
-                    let upto = Point { seq, log_offset: fork.upto.log_offset };
-                    self.result.streams.continue_at(&fork.stream, upto);
+                Control::Fork(fork) => {
+                    self.result.streams.continue_at(&fork.stream, Point { seq, ..fork.upto });
                 }
                 _ => {}
             }
-            match control {
-                Ok(control) if !frame.is_record_corrupt(index) && self.result.contradicts(&control) => {
-                    let expected = "a control record consistent with the preceding frames";
-                    self.result.add_contradiction(
-                        self.name,
-                        frame.position,
-                        expected,
-                        format!("{control:?}"),
-                    );
-                }
-                Ok(control) if !frame.is_record_corrupt(index) => self.result.controls.apply(seq, &control),
-                _ => self.result.mark_control_lost(seq, &header.stream),
+            if self.result.contradicts(&control) {
+                let expected = "a control record consistent with the preceding frames";
+                self.result.add_contradiction(self.name, frame.position, expected, format!("{control:?}"));
+            } else {
+                self.result.controls.apply(seq, &control);
             }
         }
         Ok(())
@@ -488,8 +480,11 @@ impl<'a> SegmentScan<'a> {
             self.result.controls.apply(end, &Control::Skipped { first: expected_seq, end });
             expected_seq = end;
         }
-        let finding = Finding::from_format_error(Severity::Corruption, self.name, position, error)
+        let mut finding = Finding::from_format_error(Severity::Corruption, self.name, position, error)
             .affecting(expected_seq, seq);
+        if written == 0 {
+            finding.found = "no more data; the end of this segment or a later segment is missing".into();
+        }
         self.result.add(if expected_seq == seq { finding.remedy(LOSSLESS_REPAIR) } else { finding });
         self.result.mark_lost(expected_seq, seq);
         self.expected_seq = seq;
