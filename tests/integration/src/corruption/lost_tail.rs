@@ -36,7 +36,7 @@ fn killed_log(was_closed_before: bool) -> (MemoryStorage, SeqId) {
     let log = testkit::open(&options, &storage);
     log.stream(stream(1)).delete().unwrap();
     let appended = (0..100).map(|n| log.stream(stream(0)).append(batch(n, 10, 100)).unwrap());
-    let last = appended.last().unwrap().last_seq_id().unwrap();
+    let last = appended.filter_map(|appended| appended.last_seq_id()).max().unwrap();
     storage.advance(TEN_SECONDS);
     log.run_maintenance().unwrap();
     (storage.inner.copy().unwrap(), last)

@@ -193,6 +193,7 @@ impl ScanResult {
 
     /// Records that the SeqIds `first..end` were freed.
     pub(super) fn mark_freed(&mut self, first: u64, end: u64) {
+        self.end.next_seq = self.end.next_seq.max(end);
         self.mark_reclaimed(first, end);
         self.controls.mark_freed(first, end);
     }
