@@ -125,7 +125,9 @@ impl SegmentOrder {
             stored.copied().or(segment.reconstructed).map(|header| (names::segment(segment.base), header))
         };
         let mut readable: Vec<_> = files.iter().filter_map(usable_header).collect();
-        readable.sort_unstable_by_key(|(_, header)| header.base);
+        // As with the slots, a file that has the correct name takes precedence.
+        readable.sort_by_cached_key(|(name, header)| (header.base, *name != names::segment(header.base)));
+        readable.dedup_by_key(|(_, header)| header.base);
         order.freed = find_freed_ranges(storage, &readable, checkpoint)?;
         files.into_iter().for_each(|segment| order.classify(segment));
         // A misnamed segment gets a slot only if no other file has its correct name.
