@@ -4,7 +4,7 @@
 //! Submits are retried idempotently, so no batch is written twice, and subscriptions resume after a
 //! reconnect.
 //!
-//! Requests are retried until their [deadline](ClientOptions::deadline). They then fail with
+//! Requests are retried until their [deadline](ClientOptions::deadline), if they have one. They then fail with
 //! [`Unreachable`](stratalog::ingest::Error::Unreachable) if nothing was written, and otherwise with
 //! [`OutcomeUnknown`](stratalog::ingest::Error::OutcomeUnknown).
 //!

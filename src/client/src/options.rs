@@ -6,6 +6,7 @@ use secrecy::{ExposeSecret as _, SecretString};
 use stratalog::Error as LogError;
 use stratalog::HubOptions;
 use stratalog::ingest::{Error, Ingest, Result};
+use stratalog_runtime::NO_DEADLINE;
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::transport::Endpoint;
 
@@ -13,8 +14,6 @@ use crate::backend;
 
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 const NETWORK_TIMEOUT: Duration = Duration::from_secs(5);
-
-const MAX_DEADLINE: Duration = Duration::from_secs(24 * 3600);
 
 /// HTTP/2 flow control window in bytes, large enough for a page of records.
 const STREAM_WINDOW: u32 = 8 << 20;
@@ -61,12 +60,18 @@ impl ClientOptions {
         ClientOptions::default()
     }
 
-    /// Sets the time limit for each request, including retries.
+    /// Sets the time limit for each request, including retries. Defaults to 30 seconds. Methods such as
+    /// `subscribe` make several requests.
     ///
-    /// Defaults to 30 seconds and is capped at one day. Methods such as `subscribe` make several requests.
+    /// With `None`, every call waits out an outage of the service or its database, including `connect` and
+    /// `close`. Batches are then stored once each, and in their order within a collection. The client holds up to
+    /// 1,024 of them or 64 MiB, and later appends wait for room.
+    ///
+    /// [`Error::OutcomeUnknown`] remains for what cannot be repeated safely: a call such as `delete` whose result
+    /// the outage has hidden, and a batch that was sent more than three weeks ago and never answered.
     #[must_use]
-    pub fn deadline(mut self, deadline: Duration) -> Self {
-        self.deadline = deadline.min(MAX_DEADLINE);
+    pub fn deadline(mut self, deadline: impl Into<Option<Duration>>) -> Self {
+        self.deadline = deadline.into().unwrap_or(NO_DEADLINE).min(NO_DEADLINE);
         self
     }
 

@@ -159,7 +159,7 @@ impl RpcClient {
     {
         let deadline = Instant::now() + self.deadline;
         let (mut delays, mut may_have_arrived) = (backoff(), false);
-        let id = matches!(effect, Effect::NonIdempotent | Effect::Maintenance).then(RequestId::random);
+        let mut id = matches!(effect, Effect::NonIdempotent | Effect::Maintenance).then(RequestId::random);
         // The instances that may have executed the call, as of the first attempt with an unknown outcome.
         let mut recipients = String::new();
         loop {
@@ -202,13 +202,16 @@ impl RpcClient {
                 Ok(response) => return Ok(response.into_inner()),
                 Err(status) => status,
             };
-            match status::from_status(&status) {
+            let error = status::from_status(&status);
+            let is_unwritten = matches!(error, Some(Error::Unreachable { .. }));
+            match error {
                 _ if was_fenced(&status) => {}
+                // The service cannot reach its database.
+                Some(Error::Unreachable { .. } | Error::OutcomeUnknown { .. }) if id.is_none() => {}
+                // The service would answer the same request ID with the same error.
+                Some(Error::Unreachable { .. }) if !may_have_arrived => id = Some(RequestId::random()),
                 // The log has failed, and the service is expected to restart.
                 Some(error) if error.kind() == ErrorKind::Reopen && id.is_none() => {}
-                Some(Error::OutcomeUnknown { address, reason }) if effect == Effect::ReadOnly => {
-                    return Err(Error::Unreachable { address, reason });
-                }
                 // The error describes only this attempt.
                 Some(error)
                     if may_have_arrived && effect != Effect::ReadOnly && error.kind() == ErrorKind::Retry =>
@@ -230,7 +233,8 @@ impl RpcClient {
                 None if may_have_arrived => return Err(self.no_response(effect, &status, true)),
                 None => return Err(self.rejection(&status)),
             }
-            may_have_arrived |= !is_connect_error(&status) && !was_refused(&status) && !was_fenced(&status);
+            may_have_arrived |=
+                !(is_unwritten || is_connect_error(&status) || was_refused(&status) || was_fenced(&status));
             let delay = delays.next().unwrap_or(MAX_BACKOFF);
             if Instant::now() + delay >= deadline {
                 return Err(self.no_response(effect, &status, may_have_arrived));

@@ -2,7 +2,8 @@
 //!
 //! Batches are sent and acknowledged in submission order. After a disconnect, unacknowledged batches are
 //! resent, and the service deduplicates them by producer ID and sequence number. The outcome of a sent batch
-//! is unknown only if it times out or its retry is rejected.
+//! is unknown only if it times out or its retry is rejected. A service that cannot reach its database is treated
+//! like a disconnect.
 //!
 //! A producer has one batch on the wire at a time, because the log can repeat only its latest result. A batch
 //! that has no producer borrows a temporary one.
@@ -53,11 +54,13 @@ pub(crate) struct InFlightBatch {
     temporary: Option<Temporary>,
     deadline: Instant,
     cancellation: Cancellation,
-    /// The monotonic clock stops while the machine is suspended, so the batch's age needs the system clock.
-    submitted_at: SystemTime,
+    /// When the batch got its temporary producer. The monotonic clock would stop while the machine is suspended.
+    borrowed_at: SystemTime,
     may_have_arrived: bool,
     /// Whether the batch may have been sent on an earlier connection.
     is_retry: bool,
+    /// Whether the service has reported that the attempt on the current connection wrote nothing.
+    is_unwritten: bool,
 }
 
 /// A producer that the client has generated.
@@ -104,9 +107,10 @@ impl InFlightBatch {
             temporary: None,
             deadline,
             cancellation: Cancellation::current(),
-            submitted_at: SystemTime::now(),
+            borrowed_at: SystemTime::now(),
             may_have_arrived: false,
             is_retry: false,
+            is_unwritten: false,
         }
     }
 
@@ -116,7 +120,7 @@ impl InFlightBatch {
 
     /// Returns whether the deadline has passed, or the service may soon forget the batch's producer.
     fn is_expired(&self, now: Instant) -> bool {
-        self.deadline <= now || self.temporary.is_some_and(|producer| producer.may_expire(self.submitted_at))
+        self.deadline <= now || self.temporary.is_some_and(|producer| producer.may_expire(self.borrowed_at))
     }
 }
 
@@ -175,13 +179,21 @@ impl SubmitStream {
             if self.run_stream().await {
                 delays = rpc::backoff();
             }
-            self.queued = 0;
+            self.unqueue();
             if self.in_flight.iter().any(|batch| batch.waiter.is_some())
                 && let Some(delay) = delays.next()
             {
                 self.back_off(delay).await;
             }
         }
+    }
+
+    /// Forgets the connection. The batches that it did not deliver give up their producers, which a long outage
+    /// would otherwise outlast.
+    fn unqueue(&mut self) {
+        self.queued = 0;
+        let undelivered = self.in_flight.iter_mut().filter(|batch| !batch.may_have_arrived);
+        self.idle.extend(undelivered.filter_map(|batch| batch.temporary.take()));
     }
 
     /// Waits for a batch to send. Returns `false` if none is left and the sender has been dropped.
@@ -222,16 +234,17 @@ impl SubmitStream {
             }
             let batch = &mut self.in_flight[self.queued];
             if batch.producer.is_none() && batch.temporary.is_none() {
+                batch.borrowed_at = SystemTime::now();
                 let idle = self.idle.pop().filter(|producer| !producer.may_expire(producer.used_at));
                 let producer = batch.temporary.insert(idle.unwrap_or_else(|| Temporary {
                     id: ProducerId::temporary(2 * (self.rpc.deadline + TRANSIT_MARGIN)),
                     next_sequence: 1,
-                    used_at: batch.submitted_at,
+                    used_at: batch.borrowed_at,
                 }));
                 let (id, sequence) = (Bytes::copy_from_slice(producer.id.as_bytes()), producer.next_sequence);
                 batch.request.producer = Some(v1::Producer { id, sequence, input_position: 0 });
             }
-            batch.is_retry = batch.may_have_arrived;
+            (batch.is_retry, batch.is_unwritten) = (batch.may_have_arrived, false);
             let _ = outgoing.send(Outgoing { request: batch.request.clone(), deadline: batch.deadline });
             self.queued += 1;
         }
@@ -246,7 +259,7 @@ impl SubmitStream {
     /// Makes the temporary producer of an answered batch idle, provided that its next sequence number is certain.
     fn release(&mut self, batch: &InFlightBatch, result: &Result<Appended>) {
         let Some(producer) = batch.temporary else { return };
-        let (next_sequence, used_at) = (producer.next_sequence + 1, batch.submitted_at);
+        let (next_sequence, used_at) = (producer.next_sequence + 1, batch.borrowed_at);
         match result {
             Ok(_) => self.idle.push(Temporary { next_sequence, used_at, ..producer }),
             // The log has forgotten this producer early, and probably the others too. If it was restored, the
@@ -311,7 +324,10 @@ impl SubmitStream {
         // The service may have accepted the stream before any batch was sent.
         let was_sent = *send_gate.get_or_init(|| false);
         if was_sent && self.queued > 0 {
-            self.in_flight.iter_mut().take(self.queued).for_each(|batch| batch.may_have_arrived = true);
+            self.in_flight
+                .iter_mut()
+                .take(self.queued)
+                .for_each(|batch| batch.may_have_arrived |= !batch.is_unwritten);
             self.rpc.writer().end(self.epoch);
         }
         made_progress
@@ -367,6 +383,7 @@ impl SubmitStream {
 
     /// Completes the oldest batch. Returns `false` if the stream must be reopened, as after a log failure.
     fn complete(&mut self, outcome: SubmitOutcome) -> bool {
+        let is_reported = outcome.outcome.is_some();
         let result = match outcome.outcome {
             Some(submit_outcome::Outcome::Submitted(ack)) => {
                 Ok(Appended::new(SeqId(ack.first_seq_id), LogOffset(ack.first_log_offset), ack.count))
@@ -382,17 +399,20 @@ impl SubmitStream {
             }),
         };
         if let Err(error) = &result
-            && error.kind() == ErrorKind::Reopen
+            && (error.kind() == ErrorKind::Reopen
+                || is_reported && matches!(error, Error::Unreachable { .. } | Error::OutcomeUnknown { .. }))
         {
             self.last_error = error.to_string();
+            if let Some(batch) = self.in_flight.front_mut() {
+                batch.is_unwritten = matches!(error, Error::Unreachable { .. });
+            }
             return false;
         }
         let Some(batch) = self.pop_oldest() else { return false };
         if let (Ok(appended), Ok(id)) = (&result, batch.request.collection.parse()) {
             *self.rpc.last_append.lock() = appended.last_seq_id().map(|last| (id, last));
         }
-        // A new epoch needs a new stream, at whose start the service also checks the last append.
-        if let Err(Error::OutcomeUnknown { .. } | Error::Unreachable { .. }) = result {
+        if !is_reported {
             self.rpc.writer().end(self.epoch);
         }
         self.release(&batch, &result);
@@ -400,8 +420,15 @@ impl SubmitStream {
             Err(Error::Log(LogError::SequenceReused { .. })) if batch.temporary.is_some() => {
                 Err(self.outcome_unknown("the collection was deleted before the batch was acknowledged"))
             }
-            // The earlier attempt was just as early.
-            Err(Error::Log(LogError::SequenceGap { .. })) if batch.producer.is_some() => result,
+            // The caller does not know this producer, and a new batch gets another.
+            Err(Error::Log(LogError::SequenceGap { .. })) if batch.temporary.is_some() => {
+                let (address, reason) =
+                    (self.rpc.address.clone(), "the log has forgotten this client".to_owned());
+                Err(match batch.is_retry {
+                    true => Error::OutcomeUnknown { address, reason },
+                    false => Error::Unreachable { address, reason },
+                })
+            }
             // A temporary failure says nothing about the earlier attempt.
             Err(error) if batch.is_retry && error.kind() == ErrorKind::Retry => {
                 Err(self.outcome_unknown(&error.to_string()))
@@ -558,8 +585,21 @@ mod tests {
         let _rx = fixture.submit(Instant::now() + HOUR);
         assert_eq!(fixture.pending_after_expiry(), 1);
         fixture.stream.send_ready(&mpsc::unbounded_channel().0);
-        fixture.stream.in_flight[0].submitted_at -= HOUR;
+        fixture.stream.in_flight[0].borrowed_at -= HOUR;
         assert_eq!(fixture.pending_after_expiry(), 0);
+    }
+
+    #[test]
+    fn undelivered_batch_outlasts_its_producer() {
+        let mut fixture = Fixture::new();
+        let _rx = fixture.submit(Instant::now() + HOUR);
+        assert_eq!(fixture.pending_after_expiry(), 1);
+        fixture.stream.send_ready(&mpsc::unbounded_channel().0);
+        fixture.stream.unqueue();
+        fixture.stream.in_flight[0].borrowed_at -= HOUR;
+        assert_eq!(fixture.pending_after_expiry(), 1);
+        fixture.stream.send_ready(&mpsc::unbounded_channel().0);
+        assert_eq!(fixture.pending_after_expiry(), 1);
     }
 
     #[test]
@@ -580,7 +620,7 @@ mod tests {
             assert_eq!(fixture.pending_after_expiry(), 1);
             fixture.stream.send_ready(&mpsc::unbounded_channel().0);
             let mut batch = fixture.stream.pop_oldest().unwrap();
-            batch.submitted_at -= idle_time;
+            batch.borrowed_at -= idle_time;
             fixture.stream.release(&batch, &result);
             batch.request.producer.unwrap().sequence
         };

@@ -144,6 +144,11 @@ impl AppendQueue {
         self.store.runtime.spawn(async move {
             let Some(group) = queue.next_group(id) else { return };
             let outcomes = queue.commit(id, &group).await;
+            if outcomes.is_err() {
+                // A client of the service may resend these batches, so its later ones must not overtake them.
+                let tokens = group.iter().map(|batch| &batch.cancellation);
+                tokens.filter(|token| token.epoch().is_some()).for_each(Cancellation::cancel);
+            }
             queue.finish(&group);
             // The next group starts first, because a waker may block on another batch for this collection.
             queue.spawn_commit(id);

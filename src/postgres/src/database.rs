@@ -27,8 +27,10 @@ use crate::timeline::Timeline;
 
 /// Writes a WAL record, so that the commit waits for a standby, without modifying any table.
 const BARRIER: &str = "select pg_logical_emit_message(true, 'stratalog', '')::text";
-/// The timeout of a first attempt, which detects a hung primary. It grows linearly with each retry.
+/// The timeout of a first attempt, which detects a hung primary. It grows linearly with each slow attempt.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(4);
+/// How long `expire_requests` keeps the result of a write, and hence for how long repeating it is safe.
+const RESULT_LIFETIME: Duration = Duration::from_hours(24);
 /// The period after a barrier during which reads that return nothing new need no further barrier.
 const CONFIRMATION_TTL: Duration = Duration::from_secs(1);
 /// The size of a readiness check after the disk was full. A small row may fit into a page that already exists.
@@ -86,11 +88,14 @@ impl Database {
         }
     }
 
-    async fn retry(&self, query: &Query, deadline: Instant) -> Result<Response> {
-        let (mut delays, mut attempts, mut may_have_committed) = (BACKOFF.build(), 0, false);
-        let (start, mut reason) = (Instant::now(), String::new());
-        while let Some(result) = self.attempt(query, attempts, deadline).await {
+    async fn retry(&self, query: &Query, mut deadline: Instant) -> Result<Response> {
+        let (mut delays, mut attempts, mut may_have_committed) = (BACKOFF.build(), 0_u64, false);
+        let (start, mut slow_attempts, mut reason) = (Instant::now(), 0, String::new());
+        loop {
+            let sent_at = Instant::now();
+            let Some(result) = self.attempt(query, slow_attempts, deadline).await else { break };
             attempts += 1;
+            slow_attempts += u32::from(sent_at.elapsed() >= ATTEMPT_TIMEOUT);
             match result {
                 Ok(response) => return Ok(response),
                 // An earlier attempt may have committed, so this error does not determine the outcome.
@@ -101,6 +106,9 @@ impl Database {
                 Err(Failure::Fatal(error)) => return Err(error),
                 Err(failure) => {
                     may_have_committed |= query.writes && matches!(failure, Failure::Indeterminate(_));
+                    if may_have_committed {
+                        deadline = deadline.min(sent_at + RESULT_LIFETIME);
+                    }
                     // An attempt that the deadline has cut short says less about the cause than the previous one.
                     if attempts == 1 || Instant::now() < deadline {
                         reason = failure.to_string();
@@ -128,12 +136,13 @@ impl Database {
     async fn attempt(
         &self,
         query: &Query,
-        retries: u32,
+        slow_attempts: u32,
         deadline: Instant,
     ) -> Option<Result<Response, Failure>> {
         let pooled = time::timeout_at(deadline, self.pool.acquire()).await.ok()?;
         let attempt = self.pool.config.writer().filter(|_| query.is_fenced).map(Writer::attempt);
-        let result = self.send(pooled, query, attempt.as_ref().map(Attempt::epoch), retries, deadline).await;
+        let result =
+            self.send(pooled, query, attempt.as_ref().map(Attempt::epoch), slow_attempts, deadline).await;
         if let Some(attempt) = attempt
             && !matches!(result, Some(Err(Failure::Indeterminate(_))))
         {
@@ -147,7 +156,7 @@ impl Database {
         pooled: Result<PooledSession, Failure>,
         query: &Query,
         epoch: Option<Epoch>,
-        retries: u32,
+        slow_attempts: u32,
         deadline: Instant,
     ) -> Option<Result<Response, Failure>> {
         if let Ok(Err(error)) = CANCELLATION.try_with(Cancellation::check) {
@@ -165,7 +174,7 @@ impl Database {
             self.pool.release(pooled);
             return None;
         }
-        let timeout = ATTEMPT_TIMEOUT * (retries + 1) + query.extra_timeout;
+        let timeout = ATTEMPT_TIMEOUT * (slow_attempts + 1) + query.extra_timeout;
         let check = CommitCheck::for_callers(&query.tokens, deadline + query.overtime, epoch);
         let limit = timeout.min(remaining) + query.overtime;
         let Ok(response) = time::timeout(limit, pooled.session.execute(query, &check)).await else {

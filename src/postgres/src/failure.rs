@@ -68,8 +68,8 @@ impl Failure {
             code if code.starts_with("08") || code.starts_with("57") || code == "40003" => {
                 Failure::Indeterminate(describe(error))
             }
-            // Raised by `check_version`. An upgraded process can serve the request.
-            "SL001" => remote(ErrorKind::Retry),
+            // Raised by `check_version`. Only an upgraded process can serve the request.
+            "SL001" => remote(ErrorKind::Reopen),
             // Corrupt data or index.
             "XX001" | "XX002" => remote(ErrorKind::Repair),
             // The server's own message may be in any language.

@@ -5,10 +5,10 @@ use std::time::Duration;
 use stratalog::HubOptions;
 use stratalog::Retention;
 use stratalog::ingest::{Ingest, Result};
+use stratalog_runtime::NO_DEADLINE;
 
 use crate::backend;
 
-const MAX_DEADLINE: Duration = Duration::from_secs(24 * 3_600);
 const MAX_CONNECTIONS: usize = 10_000;
 const MAX_BATCH_RECORDS: usize = 1 << 20;
 
@@ -58,12 +58,17 @@ impl PostgresOptions {
         PostgresOptions::default()
     }
 
-    /// Sets the time limit for each request, including retries. It is capped at one day.
+    /// Sets the time limit for each request, including retries.
     ///
     /// The default of 30 seconds covers a typical failover, which takes about 20 seconds.
+    ///
+    /// With `None`, every call waits out an outage, including `connect` and `close`. Batches are then stored once
+    /// each, and in their order within a collection. Only a write that was sent more than a day ago and never
+    /// answered fails with [`OutcomeUnknown`](stratalog::ingest::Error::OutcomeUnknown), because the log may
+    /// forget it.
     #[must_use]
-    pub fn deadline(mut self, deadline: Duration) -> Self {
-        self.deadline = deadline.min(MAX_DEADLINE);
+    pub fn deadline(mut self, deadline: impl Into<Option<Duration>>) -> Self {
+        self.deadline = deadline.into().unwrap_or(NO_DEADLINE).min(NO_DEADLINE);
         self
     }
 

@@ -30,6 +30,8 @@ const NEW_CLUSTER_GRACE: Duration = Duration::from_secs(10);
 /// The interval at which the other hosts are tried while one is slow to respond.
 const DISCOVERY_INTERVAL: Duration = Duration::from_secs(1);
 const MAINTENANCE_INTERVAL: Duration = Duration::from_millis(500);
+/// Bounds the search for abandoned requests that have ended, even if requests have no deadline.
+const MAX_RECOVERY_TIME: Duration = Duration::from_secs(60);
 
 /// A process that is waiting for input exits as soon as it notices that its connection is closed.
 const BUSY_PROCESSES: &str = "
@@ -188,7 +190,7 @@ impl Pool {
             time::sleep(MAINTENANCE_INTERVAL).await;
             self.state.lock().idle.retain(|(_, released)| released.elapsed() < self.idle_timeout);
             // After a failure the permits stay reserved, and the next round tries again.
-            let deadline = Instant::now() + self.request_timeout;
+            let deadline = Instant::now() + self.request_timeout.min(MAX_RECOVERY_TIME);
             let _ = time::timeout_at(deadline, self.recover_permits(deadline)).await;
         }
     }

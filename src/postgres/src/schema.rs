@@ -66,7 +66,7 @@ pub(crate) fn check_version(found: i32) -> Result<(), Failure> {
     let message = format!(
         "the log has schema version {found}, but this process uses version {VERSION}; upgrade and restart it"
     );
-    Err(Failure::Fatal(Error::Remote { kind: stratalog::ErrorKind::Retry, message }))
+    Err(Failure::Fatal(Error::Remote { kind: stratalog::ErrorKind::Reopen, message }))
 }
 
 /// Creates the log unless it exists, and waits until it is durable.

@@ -92,7 +92,8 @@ fn code(error: &Error) -> Code {
         (Error::Log(error), _) if error.is_volume_full() => Code::ResourceExhausted,
         (Error::Log(LogError::QueueFull { .. }), _) => Code::ResourceExhausted,
         (Error::Log(LogError::Cancelled), _) => Code::Cancelled,
-        (Error::Log(LogError::SequenceGap { .. }), _) => Code::FailedPrecondition,
+        // The service's files are not the request's fault.
+        (Error::Log(LogError::Io { .. }), _) => Code::Internal,
         (Error::Unreachable { .. }, _) => Code::Unavailable,
         (Error::Log(LogError::CursorNotFound { .. }), _) | (_, ErrorKind::Skip) => Code::NotFound,
         (_, ErrorKind::InvalidArgument) => Code::InvalidArgument,

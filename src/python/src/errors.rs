@@ -61,7 +61,7 @@ fn build(py: Python<'_>, error: &Error) -> PyResult<PyErr> {
 
 /// Stores the attributes in `$fields` and evaluates to the class name.
 macro_rules! class {
-    ($fields:ident, $class:literal $(, $key:literal = $value:expr)*) => {{
+    ($fields:ident, $class:expr $(, $key:literal = $value:expr)*) => {{
         $($fields.set_item($key, $value)?;)*
         $class
     }};
@@ -85,8 +85,7 @@ fn ingest_class(error: &Error, fields: &Bound<'_, PyDict>) -> PyResult<&'static 
         Error::OutcomeUnknown { address, reason } => {
             class!(fields, "OutcomeUnknownError", "address" = address, "reason" = reason)
         }
-        Error::Remote { kind, .. } => base_class(*kind),
-        _ => "Error",
+        _ => base_class(error.kind()),
     })
 }
 
@@ -99,7 +98,6 @@ fn log_class(error: &LogError, fields: &Bound<'_, PyDict>) -> PyResult<&'static 
         OutOfRange { name, expected, found } => {
             class!(fields, "OutOfRangeError", "name" = &**name, "expected" = expected, "found" = found)
         }
-        Invalid(_) => "InvalidArgumentError",
         ReadOnly => "ReadOnlyError",
         SubscriptionConflict { subscription, cursor } => {
             class!(fields, "SubscriptionConflictError", "subscription" = subscription, "cursor" = cursor)
@@ -163,7 +161,6 @@ fn log_class(error: &LogError, fields: &Bound<'_, PyDict>) -> PyResult<&'static 
         Exhausted => "ExhaustedError",
         Closed => "ClosedError",
         Poisoned(_) => "PoisonedError",
-        SubmitFailed { .. } => "ReopenError",
         Internal(_) => "InternalError",
         Locked { directory, pid } => class!(fields, "LockedError", "directory" = directory, "pid" = pid),
         Forked { opened_by } => class!(fields, "ForkedError", "opened_by" = opened_by),
@@ -200,9 +197,10 @@ fn log_class(error: &LogError, fields: &Bound<'_, PyDict>) -> PyResult<&'static 
         ),
         Gone { first, next } => class!(fields, "GoneError", "first" = first.0, "next" = next.0),
         Io { operation, file, source } => {
-            class!(fields, "IoError", "operation" = operation, "file" = file, "errno" = source.raw_os_error())
+            let name = if error.kind() == ErrorKind::Retry { "IoError" } else { "PathError" };
+            class!(fields, name, "operation" = operation, "file" = file, "errno" = source.raw_os_error())
         }
-        _ => "Error",
+        _ => base_class(error.kind()),
     })
 }
 

@@ -125,7 +125,7 @@ pub(crate) fn for_compaction(kwargs: &Bound<'_, PyAny>) -> PyResult<CompactOptio
 /// Parses the options of a service connection.
 pub(crate) fn for_service(kwargs: &Bound<'_, PyDict>) -> PyResult<ClientOptions> {
     let mut parser = Parser::new(kwargs, ClientOptions::new())?
-        .set("deadline", seconds, ClientOptions::deadline)?
+        .set("deadline", |value| optional(value, seconds), ClientOptions::deadline)?
         .set("token", plain::<String>, ClientOptions::token)?
         .set("root_certificate", plain::<Vec<u8>>, ClientOptions::root_certificate)?;
     let identity = (parser.take("certificate", plain::<Vec<u8>>)?, parser.take("key", plain::<Vec<u8>>)?);

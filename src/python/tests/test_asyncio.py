@@ -1,17 +1,19 @@
 """Tests that asynchronous calls neither block the event loop nor need a thread each."""
 
 import asyncio
+import os
 import subprocess
 import sys
 import threading
-from contextlib import suppress
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from urllib.parse import urlsplit
+from uuid import uuid4
 
 import pytest
 import stratalog
 from stratalog import Ingest
-from stratalog.errors import OffsetConflictError, OutcomeUnknownError, RetryError, StaleSequenceError
+from stratalog.errors import OffsetConflictError, RetryError
 
 from .conftest import service
 
@@ -107,49 +109,47 @@ def test_appends_keep_their_order_under_backpressure(tmp_path: Path) -> None:
     assert [seq_ids[0] - ranges[0][0] for seq_ids in ranges] == list(range(200))
 
 
-def test_concurrent_retries_are_stored_once_and_in_order(tmp_path: Path) -> None:
-    """Responses are lost until each task has failed twice, so that some retries are early and some stale."""
-    numbers, failures = iter(range(1, 375)), [0] * 8
+@pytest.mark.parametrize("backend", ["directory", "postgres"])
+def test_appends_without_a_deadline_wait_out_an_outage(backend: str, tmp_path: Path) -> None:
+    """Responses are lost, and then the service stops. More batches wait than the client can hold."""
+    if backend == "postgres" and "TEST_POSTGRES" not in os.environ:
+        pytest.skip("set TEST_POSTGRES to the URL of a server")
+    log = tmp_path if backend == "directory" else f"{os.environ['TEST_POSTGRES']}?schema=s{uuid4().hex}"
 
-    async def produce(notes: stratalog.Collection, task: int) -> None:
-        for n in numbers:
-            while True:
-                try:
-                    with suppress(StaleSequenceError):
-                        await notes.append_async([{"id": str(n)}], producer=(7, n))
-                    break
-                except (RetryError, OutcomeUnknownError):
-                    failures[task] += 1
-                    await asyncio.sleep(0.002 * (-n % 8))
-
-    async def run(address: str) -> None:
-        url, outage = urlsplit(address), asyncio.Event()
+    async def run(services: ExitStack) -> list[str]:
+        address, is_lossy, has_lost = services.enter_context(service(log)), False, asyncio.Event()
 
         async def copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, is_response: bool) -> None:
-            with suppress(ConnectionError):
+            with suppress(ConnectionError), closing(writer):
                 while data := await reader.read(1 << 16):
-                    if is_response and outage.is_set() and min(failures) < 2:
-                        break
+                    if is_response and is_lossy:
+                        return has_lost.set()
                     writer.write(data)
-            writer.close()
 
         async def relay(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-            server_reader, server_writer = await asyncio.open_connection(url.hostname, url.port)
-            await asyncio.gather(copy(reader, server_writer, False), copy(server_reader, writer, True))
+            with suppress(ConnectionError), closing(writer):
+                url = urlsplit(address)
+                server_reader, server_writer = await asyncio.open_connection(url.hostname, url.port)
+                await asyncio.gather(copy(reader, server_writer, False), copy(server_reader, writer, True))
 
         proxy = await asyncio.start_server(relay, "127.0.0.1", 0)
         proxied = f"http://127.0.0.1:{proxy.sockets[0].getsockname()[1]}"
-        async with await asyncio.to_thread(stratalog.connect, proxied, deadline=2) as ingest:
-            await ingest.collection("notes").append_async([{"id": "0"}])
-            outage.set()
-            async with asyncio.timeout(120):
-                await asyncio.gather(*(produce(ingest.collection("notes"), task) for task in range(8)))
+        async with await asyncio.to_thread(stratalog.connect, proxied, deadline=None) as ingest:
+            notes = ingest.collection("notes")
+            await notes.append_async([{"id": "0"}])
+            is_lossy = True
+            async with asyncio.timeout(120), asyncio.TaskGroup() as tasks:
+                for n in range(1, 1500):
+                    tasks.create_task(notes.append_async([{"id": str(n)}]))
+                await has_lost.wait()
+                await asyncio.to_thread(services.close)
+                address, is_lossy = await asyncio.to_thread(services.enter_context, service(log)), False
+            ids = await asyncio.to_thread(lambda: [record.id for record in notes.read()])
         proxy.close()
+        return ids
 
-    with service(tmp_path) as address, stratalog.connect(address) as direct:
-        asyncio.run(run(address))
-        assert [int(record.id) for record in direct.collection("notes").read()] == list(range(375))
-        assert direct.last_sequence(7) == 374
+    with ExitStack() as services:
+        assert asyncio.run(run(services)) == [str(n) for n in range(1500)]
 
 
 def test_cancelled_submits_do_not_reorder_others(ingest: Ingest) -> None:
@@ -348,8 +348,9 @@ def test_close_fails_if_a_submit_is_stalled(tmp_path: Path) -> None:
             ingest = stratalog.connect(address, deadline=600)
         task = asyncio.create_task(ingest.collection("notes").append_async([{"id": "a"}]))
         await asyncio.sleep(0)
-        with pytest.raises(stratalog.Error):
+        with pytest.raises(stratalog.Error) as raised:
             ingest.close(0.05)
+        assert not isinstance(raised.value, RetryError)
         task.cancel()
 
     asyncio.run(run())

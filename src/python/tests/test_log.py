@@ -316,7 +316,7 @@ def test_read_by_log_offset() -> None:
 
 def test_io_error_has_an_errno(tmp_path):
     (tmp_path / "loop").symlink_to("loop")
-    with pytest.raises(errors.IoError, match="loop") as raised:
+    with pytest.raises(errors.PathError, match="loop") as raised:
         Log.open(tmp_path / "loop" / "log")
     assert raised.value.errno == pickle.loads(pickle.dumps(raised.value)).errno == errno.ELOOP
 

@@ -7,6 +7,7 @@ mod in_flight;
 mod writer;
 
 use std::pin::Pin;
+use std::time::Duration;
 use std::{future, io, thread};
 
 pub use in_flight::{InFlightLimit, Permit, Receipt};
@@ -17,6 +18,9 @@ use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
 use tokio::task;
 pub use writer::{Attempt, Writer};
+
+/// The time limit that stands for none. Unlike `Duration::MAX`, it can be added to any platform's `Instant`.
+pub const NO_DEADLINE: Duration = Duration::from_hours(30 * 365 * 24);
 
 /// Every batch in flight may have a waker that blocks, and each such waker occupies a thread.
 const MAX_BLOCKING_THREADS: usize = 2_048;

@@ -143,7 +143,7 @@ pub struct Retention {
     pub compacted_seconds: u64,
     /// The time to keep collections that Chroma has deleted, or 0 for forever. Defaults to seven days.
     pub deleted_seconds: u64,
-    /// The time for which a directory remembers an idle producer with an explicit ID. Defaults to one day.
+    /// The time for which a directory remembers an idle producer with an explicit ID. Defaults to 30 days.
     pub producer_seconds: u64,
     /// Limits that purge a record only once all cursors of its collection, if any, have passed it.
     pub up_to_cursors: RetentionLimits,
@@ -267,7 +267,7 @@ impl Default for Retention {
         Retention {
             compacted_seconds: 3_600,
             deleted_seconds: 7 * 86_400,
-            producer_seconds: 86_400,
+            producer_seconds: 30 * 86_400,
             up_to_cursors: RetentionLimits::default(),
             past_cursors: RetentionLimits::default(),
         }

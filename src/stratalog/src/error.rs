@@ -24,7 +24,7 @@ pub enum ErrorKind {
     InvalidArgument,
     /// The call conflicts with the current state of the log. Read that state before retrying.
     Conflict,
-    /// The failure may be temporary, such as a full queue or disk. The log is still usable.
+    /// Repeating the same call can succeed, as after a full queue or disk. The log is still usable.
     Retry,
     /// The log cannot continue safely. Close it and open it again.
     Reopen,
@@ -231,11 +231,12 @@ pub enum Error {
         /// The sequence number of the rejected batch.
         found: u64,
     },
-    /// An earlier batch of the producer is missing. Nothing was written, so retry once that batch is stored.
-    #[error(
-        "batch {found} of producer {producer} is early: the log has {last} of its batches; append the missing \
-         ones first, or start a new producer if the log has lost or forgotten them"
-    )]
+    /// The log lacks an earlier batch of the producer, or has forgotten the producer. Nothing was written.
+    #[error("cannot append batch {found} of producer {producer}: {}", match last {
+        0 => "the log has none of its batches, or has forgotten them; number its batches from 1 again, starting \
+              with the first that the log lacks".to_owned(),
+        last => format!("the log has its batches up to {last}; continue with batch {}", last.saturating_add(1)),
+    })]
     SequenceGap {
         /// The batch's producer.
         producer: ProducerId,
@@ -419,7 +420,8 @@ pub enum Error {
         /// The original error.
         error: Arc<dyn std::error::Error + Send + Sync>,
     },
-    /// A system call failed.
+    /// A system call failed. The kind is [`Retry`](ErrorKind::Retry), unless a path, its permissions or its file
+    /// system rule the call out.
     #[error("failed to {operation} {file}: {}", with_causes(source))]
     Io {
         /// The failed operation, such as "write" or "sync".
@@ -448,6 +450,30 @@ impl From<Error> for io::Error {
     }
 }
 
+/// Returns whether a system call is bound to fail again until someone changes a path or a setting.
+fn is_permanent(error: &io::Error) -> bool {
+    use io::ErrorKind::*;
+    // The standard library has no stable name for a loop of symbolic links.
+    #[cfg(target_os = "linux")]
+    if error.raw_os_error() == Some(libc::ELOOP) {
+        return true;
+    }
+    matches!(
+        error.kind(),
+        NotFound
+            | PermissionDenied
+            | AlreadyExists
+            | NotADirectory
+            | IsADirectory
+            | ReadOnlyFilesystem
+            | CrossesDevices
+            | FileTooLarge
+            | InvalidFilename
+            | InvalidInput
+            | Unsupported
+    )
+}
+
 fn with_causes(error: &dyn std::error::Error) -> String {
     let chain = iter::successors(Some(error), |&error| error.source());
     chain.map(ToString::to_string).collect::<Vec<_>>().join(": ")
@@ -473,6 +499,7 @@ impl Error {
     #[must_use]
     pub fn kind(&self) -> ErrorKind {
         match self {
+            Error::Io { source, .. } if is_permanent(source) => ErrorKind::InvalidArgument,
             Error::Limit { .. }
             | Error::OutOfRange { .. }
             | Error::Invalid(_)
@@ -491,13 +518,11 @@ impl Error {
             | Error::Diverged { .. }
             | Error::StreamExists { .. }
             | Error::StaleSequence { .. }
+            | Error::SequenceGap { .. }
+            | Error::Cancelled
             | Error::CursorReset { .. }
             | Error::BlockedByCursor { .. } => ErrorKind::Conflict,
-            Error::QueueFull { .. }
-            | Error::SequenceGap { .. }
-            | Error::Locked { .. }
-            | Error::Cancelled
-            | Error::Io { .. } => ErrorKind::Retry,
+            Error::QueueFull { .. } | Error::Locked { .. } | Error::Io { .. } => ErrorKind::Retry,
             Error::Closed | Error::Poisoned(_) | Error::SubmitFailed { .. } | Error::Internal(_) => {
                 ErrorKind::Reopen
             }

@@ -31,8 +31,10 @@ pub(crate) struct SessionRunner<'a> {
     pulls: Vec<(u64, u64, Pull)>,
     /// The number of records that the inline subscription must have received.
     expected_deliveries: usize,
-    /// Whether the log has reported that it is poisoned. It must not acknowledge any later write.
+    /// Whether the log has reported that it is poisoned.
     poisoned: bool,
+    /// Whether it had done so before the current call, which must then fail. A batch in flight can report it later.
+    rejects_writes: bool,
     /// The number of faults injected before the current operation.
     injected: u64,
     policies: Vec<Policy>,
@@ -49,6 +51,7 @@ impl<'a> SessionRunner<'a> {
             pulls: Vec::new(),
             expected_deliveries: 0,
             poisoned: false,
+            rejects_writes: false,
             injected: 0,
             policies: policies(session),
         }
@@ -56,6 +59,7 @@ impl<'a> SessionRunner<'a> {
 
     pub(crate) fn step(&mut self, run: &mut Run<'_>, op: &Op) -> CheckResult {
         self.injected = run.storage.injected();
+        self.rejects_writes = self.poisoned;
         match *op {
             Op::Append { stream, count, len, mode } => self.append(run, stream, count, len, mode)?,
             Op::Submit { stream, count, len } => self.submit(run, stream, count, len)?,
@@ -188,12 +192,12 @@ impl<'a> SessionRunner<'a> {
         result: stratalog::Result<T>,
     ) -> Result<Option<T>, Violation> {
         match result {
-            Ok(_) if self.poisoned => {
+            Ok(_) if self.rejects_writes => {
                 Err(Violation::new("P9", "a poisoned log to reject writes", "a success"))
             }
             Ok(value) => Ok(Some(value)),
             Err(Error::Poisoned(_)) if self.fault_injected(run) => {
-                self.poisoned = true;
+                (self.poisoned, self.rejects_writes) = (true, true);
                 Ok(None)
             }
             Err(_) if self.may_fail(run) => Ok(None),
@@ -397,7 +401,7 @@ impl<'a> SessionRunner<'a> {
         self.pulls.clear();
         drop(handle);
         self.settle_pending(run, true)?;
-        self.poisoned = false;
+        (self.poisoned, self.rejects_writes) = (false, false);
         self.policies = policies(self.session);
         (self.expected_deliveries, self.last_refresh_seq) = (0, None);
         self.handle = run.open(self.session)?;
@@ -409,6 +413,7 @@ impl<'a> SessionRunner<'a> {
             return Ok(());
         }
         self.injected = run.storage.injected();
+        self.rejects_writes = self.poisoned;
         let result = self.with_handle(Handle::close);
         let clean = result.is_ok();
         match result {

@@ -96,3 +96,60 @@ fn steps_of_conditional_submit_share_one_deadline() {
         .append_with(&[record("b")], &SubmitOptions::new().condition(condition));
     assert_ne!(result.unwrap_err().kind(), ErrorKind::InvalidArgument);
 }
+
+/// Starts a service whose requests to the database time out after a second, and returns a client without a deadline.
+fn client_of_impatient_service(runtime: &tokio::runtime::Runtime, schema: &str) -> Ingest {
+    let mut config = Config::default();
+    config.listen.set_port(0);
+    config.backend = Some(address().into());
+    let bind =
+        || Server::bind(connect_with_deadline(schema, &address(), Duration::from_secs(1)), config.clone());
+    let server = (0..100).find_map(|_| runtime.block_on(bind()).ok()).unwrap();
+    let address = format!("http://{}", server.address());
+    runtime.spawn(server.run(std::future::pending()));
+    ClientOptions::new().deadline(None).connect(&address).unwrap()
+}
+
+#[test]
+fn writes_without_a_deadline_wait_for_the_database_in_order() {
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    for through_service in [false, true] {
+        let schema = schema();
+        let ingest = options(&schema).deadline(None).connect(&address()).unwrap();
+        let ingest = if through_service { client_of_impatient_service(&runtime, &schema) } else { ingest };
+        // Only the first batch fails, so the later ones could overtake it.
+        let outage = "create function S.fail() returns trigger language plpgsql as $$ \
+                begin raise serialization_failure; end $$; \
+            create trigger outage before insert on S.batches for each row \
+            when (position('first'::bytea in new.records) > 0) execute function S.fail(); \
+            create trigger outage before insert on S.attributes for each row execute function S.fail(); \
+            create trigger outage before insert on S.cursors for each row execute function S.fail()";
+        sql(&address(), &outage.replace('S', &schema));
+        let (notes, other) = (ingest.collection(collection(1)), ingest.collection(collection(2)));
+        let mut pending = vec![notes.submit(&[record("first")]).unwrap()];
+        std::thread::scope(|scope| {
+            // This is not idempotent, so it cannot be repeated if the service's timeout cuts an attempt short.
+            scope.spawn(|| {
+                let result = other.set_attribute("key", "value");
+                assert!(matches!(result, Ok(()) | Err(Error::OutcomeUnknown { .. })), "{result:?}");
+            });
+            scope.spawn(|| other.cursor("reader").open().unwrap());
+            for _ in 0..60 {
+                std::thread::sleep(Duration::from_millis(50));
+                pending.push(notes.submit(&[record("later")]).unwrap());
+            }
+            assert_eq!(
+                sql(
+                    &address(),
+                    &format!("select count(*) from {schema}.batches where collection = '{}'", notes.id())
+                ),
+                "0"
+            );
+            sql(&address(), &format!("drop function {schema}.fail cascade"));
+        });
+        let offsets = pending.into_iter().map(|pending| pending.wait().unwrap().first_log_offset.0);
+        assert_eq!(offsets.collect::<Vec<_>>(), Vec::from_iter(1..=61));
+        assert_eq!(notes.log_offsets().unwrap().end, LogOffset(62));
+    }
+    runtime.shutdown_background();
+}

@@ -61,8 +61,9 @@ fn open_handle_stops_writing_when_the_version_rises() {
         ingest.admin().confirm_restore(),
     ];
     for result in results {
-        let error = result.unwrap_err().to_string();
-        assert!(error.contains("schema version 99"), "{error}");
+        let error = result.unwrap_err();
+        assert!(error.to_string().contains("schema version 99"), "{error}");
+        assert_eq!(error.kind(), stratalog::ErrorKind::Reopen);
     }
     monitor.admin().check_ready().unwrap_err();
     assert_eq!(contents(&schema), before);

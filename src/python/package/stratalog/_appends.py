@@ -10,7 +10,7 @@ from typing import Any
 from typing_extensions import Self
 
 from . import _native
-from .errors import RetryError
+from .errors import ConflictError
 
 IN_FLIGHT: dict[Append, None] = {}
 """The appends whose callers have not received the outcome yet, in the order in which they started."""
@@ -50,7 +50,7 @@ class Append:
                 except Exception as error:
                     self._error = error
                 except BaseException:
-                    self._error = RetryError("the append was interrupted, and may or may not be written")
+                    self._error = ConflictError("the append was interrupted; read the log to see if it is stored")
                     raise
                 finally:
                     if self._result is not None or self._error is not None:

@@ -19,7 +19,7 @@ from . import _native
 from ._appends import IN_FLIGHT, Append, in_flight, settle
 from ._asyncio import resolve
 from ._callbacks import is_in_callback
-from .errors import ForkedError, RetryError
+from .errors import ConflictError, ForkedError
 
 logger = logging.getLogger("stratalog")
 
@@ -313,7 +313,7 @@ class BaseLog:
         is left unacknowledged. A local log is synced and unlocked regardless.
 
         If an asynchronous append that is still in progress fails, this raises its error. If one stalls for
-        ``timeout`` seconds, this raises ``RetryError``. The log is closed in either case.
+        ``timeout`` seconds, this raises ``ConflictError``. The log is closed in either case.
         """
         try:
             _close(self._store, timeout)
@@ -413,9 +413,7 @@ def _close(store: _native.Store, timeout: float | None) -> None:
         for append in appends:
             IN_FLIGHT.pop(append, None)
     if not settle(appends, 0) and not is_in_callback():
-        raise RetryError(
-            "the log was closed while an append was stalled; it may or may not have been written"
-        )
+        raise ConflictError("the log was closed while an append was stalled; read it to see if that is stored")
 
 
 @atexit.register

@@ -16,6 +16,9 @@ class Error(Exception):
     def __init__(self, message: str, fields: dict[str, Any] | None = None) -> None:
         super().__init__(message)
         self.__dict__.update(fields or {})
+        if isinstance(self, OSError):
+            # OSError has a slot of this name, which hides the field.
+            self.errno: int | None = vars(self).get("errno")
 
 
 class InvalidArgumentError(Error, ValueError):
@@ -27,7 +30,7 @@ class ConflictError(Error):
 
 
 class RetryError(Error):
-    """The failure may be temporary. The log is still usable."""
+    """Repeating the same call can succeed. The log is still usable."""
 
 
 class ReopenError(Error):
@@ -135,6 +138,13 @@ class InvalidDestinationError(InvalidArgumentError):
     found: str
 
 
+class PathError(InvalidArgumentError, OSError):
+    """A system call failed because of a path, its permissions or its file system."""
+
+    operation: str
+    file: str
+
+
 class UnsupportedVersionError(InvalidArgumentError):
     """A newer version of this package wrote the file. Nothing was changed."""
 
@@ -174,8 +184,11 @@ class StaleSequenceError(ConflictError):
     found: int
 
 
-class SequenceGapError(RetryError):
-    """An earlier batch of the producer is missing. ``last`` is 0 if it is unknown. Nothing was written."""
+class SequenceGapError(ConflictError):
+    """The log has the producer's batches only up to ``last``, so continue after that. Nothing was written.
+
+    ``last`` is 0 if the producer is new or has been forgotten.
+    """
 
     producer: str
     last: int
@@ -218,7 +231,7 @@ class BlockedByCursorError(ConflictError):
 class OutcomeUnknownError(ConflictError):
     """The server did not respond, so the write may or may not have been applied.
 
-    Retry with the same ``producer``, or read the log to find out.
+    Read the log to find out, or repeat the call if it has a ``producer``.
     """
 
     address: str
@@ -247,15 +260,10 @@ class LockedError(RetryError):
 
 
 class IoError(RetryError, OSError):
-    """A system call failed."""
+    """A system call failed for a reason that may pass, such as a full disk."""
 
     operation: str
     file: str
-    errno: int | None
-
-    def __init__(self, message: str, fields: dict[str, Any] | None = None) -> None:
-        super().__init__(message, fields)
-        self.errno = vars(self).get("errno")  # OSError has a slot of this name, which hides the field.
 
 
 class ClosedError(ReopenError):

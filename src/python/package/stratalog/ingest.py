@@ -32,8 +32,10 @@ from .records import Metadata, Operation, OperationRecord
 class ClientOptions(CommonOptions, total=False):
     """Options for connecting to a log service."""
 
-    deadline: float
-    """The time limit for a call in seconds, including retries. Defaults to 30."""
+    deadline: float | None
+    """The time limit for a call in seconds, including retries. Defaults to 30.
+
+    With ``None``, every call waits out an outage, and batches are stored once each and in order."""
     token: str
     """The service's bearer token."""
     root_certificate: bytes
@@ -111,16 +113,17 @@ class Collection(BaseStream):
 
         Args:
             records: The operations to store. Records that were read from a log are copied exactly.
-            producer: A producer ID and the number of this batch, from 1, which make it safe to retry the call.
+            producer: A producer ID and the number of this batch, from 1. A program that restarts can then
+                repeat the call, or continue after ``last_sequence``.
             next_offset: If set, the batch is written only if its first record gets this log offset.
 
         Raises:
             RecordError: A record is invalid. Nothing was written.
             OffsetConflictError: ``next_offset`` did not match. Nothing was written.
-            SequenceGapError: An earlier batch of the producer is missing. Retry once it is stored.
+            SequenceGapError: The log lacks an earlier batch of the producer. Continue after its ``last``.
             StaleSequenceError: The producer has stored a batch with this number, and later ones.
             SequenceReusedError: The number belongs to a different or deleted batch.
-            OutcomeUnknownError: A remote log did not respond. Retry with the same ``producer``.
+            OutcomeUnknownError: A remote log did not respond before the ``deadline``.
         """
         batch = _native.Batch.from_dicts(list(records))
         return self._append(batch, producer, next_offset)

@@ -7,6 +7,7 @@ use futures_util::stream;
 use stratalog::ingest::{Cancellation, Condition, Error, PendingSubmit, RecordView, SubmitOptions};
 use stratalog::{Appended, Batch, Error as LogError, LogOffset, ProducerId};
 use stratalog_proto::record::from_wire;
+use stratalog_proto::status;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio::time::{self, Instant};
@@ -111,8 +112,13 @@ async fn enqueue_all(
         let token = token.expiring_at(deadline.map(Instant::into_std));
         let pending = with_deadline(deadline, &token, enqueue(&state, request, &token)).await?;
         CallResources::current().release_request();
+        // The client resends such a batch, so no later one may overtake it.
+        let error = pending.as_ref().err().and_then(status::from_status);
+        let is_unanswered = matches!(error, Some(Error::Unreachable { .. } | Error::OutcomeUnknown { .. }));
         if tx.send(InFlight { pending, deadline, received }).await.is_err() {
             return Ok(());
+        } else if is_unanswered && token.epoch().is_some() {
+            return Err(Error::Log(LogError::Cancelled).into());
         }
     }
 }

@@ -78,6 +78,7 @@ pub(super) fn from_error(error: &Error) -> Status {
             with_backoff(Status::unavailable(message), "unavailable")
         }
         Error::NotARecord(_) => Status::data_loss(message),
+        Error::Log(LogError::Io { .. } | LogError::Cancelled) => Status::internal(message),
         _ => match error.kind() {
             ErrorKind::InvalidArgument => Status::invalid_argument(message),
             ErrorKind::Conflict => Status::failed_precondition(message),
@@ -105,7 +106,9 @@ pub(super) fn from_push_error(error: &Error) -> Status {
         Error::Log(cause) if cause.is_volume_full() => from_error(error),
         _ if space::is_database_full(error) => from_error(error),
         Error::OutcomeUnknown { .. } => Status::internal(error.to_string()),
-        _ if matches!(error.kind(), ErrorKind::Retry | ErrorKind::Reopen) => {
+        _ if matches!(error, Error::Log(LogError::Io { .. }))
+            || matches!(error.kind(), ErrorKind::Retry | ErrorKind::Reopen) =>
+        {
             Status::internal(format!("the outcome of the push is unknown: {error}"))
         }
         _ => from_error(error),

@@ -260,8 +260,6 @@ fn database_can_be_restored_under_a_running_service() {
             );
             runtime.block_on(stub.submit(request)).unwrap();
             append(&producer).unwrap_err();
-        } else {
-            assert!(matches!(append(&producer), Err(Error::Unreachable { .. })));
         }
         for _ in 0..2 {
             assert_eq!(divergence(append(&producer)).0, lost);

@@ -371,3 +371,47 @@ async fn async_consumer_does_not_block_during_an_outage() {
     client.close().unwrap();
     service.shutdown().await;
 }
+
+/// More batches wait than the client can hold.
+#[tokio::test(flavor = "multi_thread")]
+async fn appends_without_a_deadline_wait_out_an_outage() {
+    let log = TestLog::new();
+    let service = TestServer::with_log(&log, |_| ()).await;
+    let upstream = Arc::new(parking_lot::Mutex::new(Some(service.address)));
+    let address = proxy::flaky(proxy::switchable(Arc::clone(&upstream)).await, 7).await;
+    let client = ClientOptions::new().deadline(None).connect(&format!("http://{address}")).unwrap();
+    let append =
+        |n: u64| client.collection(COLLECTION).append_async(&[OperationRecord::delete(n.to_string())]);
+    append(1).await.unwrap();
+
+    let appends: Vec<_> = (2..=1_500).map(append).collect();
+    *upstream.lock() = None;
+    service.shutdown().await;
+    let service = TestServer::with_log(&log, |_| ()).await;
+    *upstream.lock() = Some(service.address);
+    for (append, offset) in appends.into_iter().zip(2..) {
+        assert_eq!(append.await.unwrap().first_log_offset.0, offset);
+    }
+    assert_eq!(client.collection(COLLECTION).log_offsets().unwrap().end, LogOffset(1_501));
+    client.close_async().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn forgotten_producer_is_told_how_to_continue() {
+    let service = TestServer::with_log(&TestLog::directory_only(), |_| ()).await;
+    let (notes, records) = (connect(service.address).collection(COLLECTION), [OperationRecord::delete("a")]);
+    let append = |n| notes.append_with(&records, &SubmitOptions::new().producer(ProducerId::from_u128(7), n));
+    append(1).unwrap();
+    notes.append(&records).unwrap();
+    let log = service.ingest.log().unwrap();
+    assert_eq!(log.admin().forget_producers(log.committed()).unwrap(), 2);
+
+    let error = append(2).unwrap_err();
+    assert!(error.kind() == ErrorKind::Conflict && error.to_string().contains("from 1 again"), "{error}");
+    append(1).unwrap();
+    assert!(append(3).unwrap_err().to_string().ends_with("continue with batch 2"));
+    // The client replaces its own producers.
+    assert_eq!(notes.append(&records).unwrap_err().kind(), ErrorKind::Retry);
+    assert_eq!(notes.append(&records).unwrap().first_log_offset, LogOffset(4));
+    service.shutdown().await;
+}

@@ -208,6 +208,8 @@ fn handle_read_error(subscription: &Subscription, task: &mut Task, error: Error)
     match error.named(&subscription.name) {
         Error::Closed => Outcome::Terminated(Termination::Closed),
         error if error.is_unavailable() => Outcome::Unreachable(error.to_string()),
+        // An operator may fix the file, and the cancellation belongs to the caller of an inline delivery.
+        error @ (Error::Io { .. } | Error::Cancelled) => Outcome::Failed(error.to_string()),
         error if error.kind() == ErrorKind::Retry => Outcome::Failed(error.to_string()),
         // Retrying cannot restore corrupt or purged records, and continuing would silently skip them.
         error => {

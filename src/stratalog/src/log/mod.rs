@@ -236,8 +236,8 @@ impl Log {
     /// * The error of a batch that fails during the call.
     /// * [`Error::SubmitFailed`] if a batch failed earlier. Every call fails this way until that batch's
     ///   `PendingAppend` returns its error or the log is reopened.
-    /// * [`Error::Io`] if the sync itself fails, which [poisons](Log#poisoning) the log.
-    /// * [`Error::Closed`], [`Error::ReadOnly`] or [`Error::Poisoned`] if the log does not accept writes.
+    /// * [`Error::Poisoned`] if this sync or an earlier one has [failed](Log#poisoning).
+    /// * [`Error::Closed`] or [`Error::ReadOnly`] if the log does not accept writes.
     ///
     /// # Examples
     ///

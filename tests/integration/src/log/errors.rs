@@ -142,3 +142,28 @@ async fn errors_identify_stream_as_caller_did() {
     log.stream("other").purge(last).unwrap();
     assert!(matches!(log.record(last), Err(Error::Purged { stream, .. }) if stream.name() == Some("other")));
 }
+
+#[test]
+fn retry_is_advised_only_if_it_can_succeed() {
+    use stratalog::ErrorKind;
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::write(dir.path().join("file"), "").unwrap();
+    for path in [dir.path().join("file/log"), dir.path().join("x".repeat(300))] {
+        assert_eq!(stratalog::Log::open(path).unwrap_err().kind(), ErrorKind::InvalidArgument);
+    }
+    let missing = stratalog::Log::open_read_only(dir.path().join("missing"));
+    assert_eq!(missing.unwrap_err().kind(), ErrorKind::InvalidArgument);
+
+    let mut kinds = std::collections::HashSet::new();
+    for call in 1..30 {
+        let storage = stratalog::storage::SimulatedStorage::new(call);
+        let log = testkit::open(&testkit::manual_options(), &storage);
+        let write = || log.stream("orders").append(["created"]).and_then(|_| log.checkpoint());
+        storage.fail_call(storage.calls() + call);
+        if let Err(error) = write() {
+            assert!(error.kind() != ErrorKind::Retry || write().is_ok(), "call {call}: {error}");
+            kinds.insert(error.kind());
+        }
+    }
+    assert!(kinds.contains(&ErrorKind::Retry) && kinds.contains(&ErrorKind::Reopen), "{kinds:?}");
+}

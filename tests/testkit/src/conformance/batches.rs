@@ -187,6 +187,7 @@ pub(super) fn only_next_sequence_is_accepted(ingest: &Client) -> TestResult {
     let submit = |n| ingest.submit_with(collection(1), &records(0..1), &idempotent(PRODUCER, n));
     for next in 1..=3 {
         for early in [next + 1, u64::MAX] {
+            assert_eq!(submit(early).unwrap_err().kind(), stratalog::ErrorKind::Conflict);
             assert_err!(
                 submit(early),
                 Error::Log(LogError::SequenceGap { producer: PRODUCER, last, found })

@@ -654,6 +654,9 @@ impl Appender {
             self.store.reserve.request_reclaim();
             self.signals.maintenance.notify();
         }
+        if failure.poison {
+            failure.error = failure.error.poisoned();
+        }
         let submitted = group.submitted.iter().chain(&state.group.submitted);
         let failed = submitted.filter(|seq| **seq >= progress.next_seq).count();
         state.unreported.add(failed as u64, &failure.error);
@@ -736,13 +739,13 @@ impl Appender {
         self.finish(state, group, WriteProgress { next_seq, bytes: 0, sync_time: None, failure })
     }
 
-    /// Poisons the log, which fails all pending and future writes. Returns `error` with the directory added.
-    pub(crate) fn poison(&self, error: Error) -> Error {
-        let error = error.in_directory(|| self.store.storage().name());
-        event!(ERROR, "the log rejects writes until it is reopened", error = error);
-        let mut state = self.lock();
-        state.stopped = Some(error.poisoned());
-        state.fail_waiting(&error.poisoned());
+    /// Poisons the log, which fails all pending and future writes. Returns their error.
+    pub(crate) fn poison(&self, cause: Error) -> Error {
+        let cause = cause.in_directory(|| self.store.storage().name());
+        event!(ERROR, "the log rejects writes until it is reopened", error = cause);
+        let (error, mut state) = (cause.poisoned(), self.lock());
+        state.stopped = Some(error.clone());
+        state.fail_waiting(&error);
         self.group_finished.notify_all();
         // A leader fails the staged group itself, when it reacquires the lock and sees the error.
         if !state.leader.has_leader() {

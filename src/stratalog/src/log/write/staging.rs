@@ -344,7 +344,7 @@ impl WriteState {
     /// group.
     pub(crate) fn roll_back(&mut self, committed: u64, failure: &WriteFailure) -> Arc<GroupCompletion> {
         if failure.poison {
-            self.stopped = Some(failure.error.poisoned());
+            self.stopped = Some(failure.error.clone());
         } else if allocator::is_allocation_failure(&failure.error) {
             let capacity = self.target.position.map_or(u64::MAX, |tail| tail.capacity);
             self.target.capacity.record_failure(capacity);
