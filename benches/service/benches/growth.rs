@@ -34,6 +34,10 @@ const CALLS: &[(&str, Call)] = &[
     ("find_time", |f| keep(f.busy.first_log_offset_since(f.middle.unix_micros).unwrap())),
     ("next_offset", |f| keep(f.busy.next_log_offset())),
     ("size", |f| keep(f.log.size_bytes().unwrap())),
+    ("list_page", |f| {
+        let ingest = IngestOptions::new().wrap(f.log.clone()).unwrap();
+        keep(ingest.admin().list_collections(None, 100).unwrap());
+    }),
     ("stats", |f| keep(f.log.stats())),
     ("backlog", |f| keep(f.busy.cursor("0").backlog())),
     ("scout_logs", Fixture::scout),

@@ -181,7 +181,7 @@ impl AppendQueue {
         if let [(Outcome::RecordsLost(shared), _)] = outcomes[..] {
             // The loss is reported once, because a service must go on to serve its other clients.
             *self.store.last_append.lock() = (known.0, SeqId(shared));
-            return Err(LogError::Diverged { seq_id: known.1, shared: SeqId(shared) }.into());
+            return Err(LogError::Diverged { seq_id: known.1, shared: SeqId(shared), skipped: true }.into());
         }
         // This commit was replicated, so all earlier records have been replicated too.
         let ends = outcomes.iter().filter_map(|(outcome, seq_id)| match outcome {

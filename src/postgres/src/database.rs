@@ -80,7 +80,7 @@ impl Database {
     pub(crate) async fn call(&self, query: &Query, deadline: Instant) -> Result<Response> {
         match self.retry(query, deadline).await {
             // A deposed primary does not know its successor's SeqIds.
-            Err(Error::Log(LogError::Diverged { .. } | LogError::NotCommitted { .. })) => {
+            Err(Error::Log(LogError::Diverged { .. })) => {
                 self.barrier(deadline).await?;
                 self.retry(query, deadline).await
             }

@@ -130,8 +130,7 @@ fn position_error(error: &DbError) -> Option<LogError> {
     let (seq_id, shared) = error.detail()?.split_once(' ')?;
     let (seq_id, shared) = (SeqId(seq_id.parse().ok()?), SeqId(shared.parse().ok()?));
     match error.code().code() {
-        "SL003" => Some(LogError::Diverged { seq_id, shared }),
-        "SL004" => Some(LogError::NotCommitted { seq_id, committed: shared }),
+        code @ ("SL003" | "SL004") => Some(LogError::Diverged { seq_id, shared, skipped: code == "SL003" }),
         _ => None,
     }
 }

@@ -147,8 +147,7 @@ reasons! {
     log {
         "LIMIT_EXCEEDED" => Limit { resource, size, limit },
         "OUT_OF_RANGE" => OutOfRange { name, expected, found },
-        "NOT_COMMITTED" => NotCommitted { seq_id, committed },
-        "DIVERGED" => Diverged { seq_id, shared },
+        "DIVERGED" => Diverged { seq_id, shared, skipped },
         "CURSOR_DIRECTION" => CursorDirection { stream, cursor, current, requested },
         "QUEUE_FULL" => QueueFull { queued_bytes, limit },
         "OFFSET_CONFLICT" => Conflict { stream, expected, next },
@@ -274,8 +273,7 @@ mod tests {
         let log_errors = [
             LogError::Limit { resource: Resource::BatchBytes, size: 9, limit: 5 },
             LogError::out_of_range("end", "1 to 5", 9),
-            LogError::NotCommitted { seq_id: requested, committed: current },
-            LogError::Diverged { seq_id: requested, shared: current },
+            LogError::Diverged { seq_id: requested, shared: current, skipped: true },
             LogError::CursorDirection { stream: stream.into(), cursor: cursor.clone(), current, requested },
             LogError::QueueFull { queued_bytes: 9, limit: 5 },
             LogError::Conflict { stream: stream.into(), expected: LogOffset(u64::MAX), next: log_offset },

@@ -102,9 +102,6 @@ fn log_class(error: &LogError, fields: &Bound<'_, PyDict>) -> PyResult<&'static 
         SubscriptionConflict { subscription, cursor } => {
             class!(fields, "SubscriptionConflictError", "subscription" = subscription, "cursor" = cursor)
         }
-        NotCommitted { seq_id, committed } => {
-            class!(fields, "NotCommittedError", "seq_id" = seq_id.0, "committed" = committed.0)
-        }
         CursorDirection { stream, cursor, current, requested } => class!(
             fields,
             "CursorDirectionError",
@@ -141,7 +138,7 @@ fn log_class(error: &LogError, fields: &Bound<'_, PyDict>) -> PyResult<&'static 
         SequenceReused { producer, sequence } => {
             class!(fields, "SequenceReusedError", "producer" = producer.to_string(), "sequence" = sequence)
         }
-        Diverged { seq_id, shared } => {
+        Diverged { seq_id, shared, .. } => {
             class!(fields, "DivergedError", "seq_id" = seq_id.0, "shared" = shared.0)
         }
         BlockedByCursor { stream, cursor, current, requested } => class!(

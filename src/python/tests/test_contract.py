@@ -101,7 +101,7 @@ def test_start_and_end_can_be_seq_ids_or_a_cursor(ingest: Ingest) -> None:
 
 def test_uncommitted_start_is_rejected(ingest: Ingest) -> None:
     (last,) = ingest.collection("notes").append(ids("a"))
-    with pytest.raises(errors.NotCommittedError):
+    with pytest.raises(errors.DivergedError):
         ingest.collection("notes").subscribe(print, last + 7)
 
 

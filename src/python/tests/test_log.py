@@ -297,7 +297,7 @@ def test_read_from_a_position_never_skips_records(stream: str | None) -> None:
     with Log.ephemeral() as log:
         a, b, c = log.stream("events").append([b"a", b"b", b"c"])
         source = log if stream is None else log.stream(stream)
-        with pytest.raises(errors.NotCommittedError):
+        with pytest.raises(errors.DivergedError):
             payloads(source, c + 1)
         log.stream("events").purge(b)
         for start in (0, a):

@@ -167,7 +167,7 @@ impl Admin<'_> {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::NotCommitted`](crate::Error::NotCommitted) if `upto` is not committed. Also fails if
+    /// Returns [`Error::Diverged`](crate::Error::Diverged) if `upto` is not in the log. Also fails if
     /// the [checkpoint](Log::checkpoint) cannot be written, in which case the producers may reappear after a
     /// crash.
     pub fn forget_producers(&self, upto: SeqId) -> Result<u64> {

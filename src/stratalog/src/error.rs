@@ -147,31 +147,28 @@ pub enum Error {
         /// The cursor that both would advance, or `None` if the IDs conflict.
         cursor: Option<String>,
     },
-    /// An argument refers to a SeqId that has not been committed. Nothing was written.
+    /// A position is not in the log's history. Nothing was written.
     ///
-    /// If the SeqId was once valid, the log has lost records since: it was restored from a backup, or the
-    /// machine lost power before they were synced.
-    #[error("position is beyond the end of the log: expected at most SeqId {committed}, found {seq_id}")]
-    NotCommitted {
-        /// The requested SeqId.
-        seq_id: SeqId,
-        /// The newest committed SeqId.
-        committed: SeqId,
-    },
-    /// A position belongs to a history that this log does not have. Nothing was written.
-    ///
-    /// The log has lost the record at that position, for example in a restore or in a power loss before a sync.
-    /// Discard whatever was derived from records after `shared`, and resume after the last record that you keep.
-    /// If the log was restored more than once, that position may be lost too.
+    /// If a record had that position, the log has lost it, for example in a restore or in a power loss before a
+    /// sync. Discard whatever was derived from records after `shared`, and resume after the last record that you
+    /// keep. If the log was restored more than once, that position may be lost too.
     #[error(
-        "SeqId {seq_id} is not in the history of this log, which may have been restored or replaced; the \
-         histories part after SeqId {shared}, so undo the later records and resume after the last one left"
+        "SeqId {seq_id} is {}; the histories part after SeqId {shared}, so undo the later records and resume after \
+         the last one left",
+        if *skipped {
+            "not in the history of this log, which may have been restored or replaced"
+        } else {
+            "beyond the end of the log or unused, so check where it came from. If a record had it, the log was \
+             restored or replaced"
+        }
     )]
     Diverged {
         /// The requested SeqId.
         seq_id: SeqId,
-        /// The last SeqId of this log before `seq_id`, or 0 if there is none.
+        /// The last SeqId that the two histories can have in common, or 0 if there is none.
         shared: SeqId,
+        /// Whether the log has jumped over `seq_id` where it may have lost records. If not, a range may end there.
+        skipped: bool,
     },
     /// An advance would move the cursor backward, or a rollback would move it forward.
     #[error("cannot move cursor {cursor:?} of stream {stream}: {}", if requested < current {
@@ -506,7 +503,6 @@ impl Error {
             | Error::ReadOnly
             | Error::SequenceReused { .. }
             | Error::SubscriptionConflict { .. }
-            | Error::NotCommitted { .. }
             | Error::CursorDirection { .. }
             | Error::CursorNotFound { .. }
             | Error::Exhausted

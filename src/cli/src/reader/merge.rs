@@ -56,7 +56,7 @@ impl Merge {
         merge.poll()?;
         if let Some(end) = end {
             match check_in_all(&merge.log, merge.collections.keys().copied(), end) {
-                Ok(()) | Err(Error::NotCommitted { .. }) => {}
+                Ok(()) | Err(Error::Diverged { skipped: false, .. }) => {}
                 Err(error) => return Err(error),
             }
         }
@@ -116,7 +116,7 @@ impl Merge {
             check_in_all(&self.log, statuses.iter().map(|(name, _)| name.id()), seq_id)?;
             let committed = statuses.iter().map(|(_, status)| status.committed).max().unwrap_or_default();
             if seq_id > committed {
-                return Err(Error::NotCommitted { seq_id, committed });
+                return Err(Error::Diverged { seq_id, shared: committed, skipped: false });
             }
         }
         for (name, status) in statuses {
@@ -172,7 +172,7 @@ fn check_in_all(log: &Ingest, ids: impl Iterator<Item = StreamId>, seq_id: SeqId
     for id in ids {
         match check_position(log, id, seq_id) {
             Ok(()) => is_known = true,
-            Err(Error::Diverged { .. } | Error::NotCommitted { .. }) => rejected = Some(id),
+            Err(Error::Diverged { .. }) => rejected = Some(id),
             Err(error) => return Err(error),
         }
     }

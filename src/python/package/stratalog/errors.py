@@ -90,13 +90,6 @@ class SubscriptionConflictError(InvalidArgumentError):
     cursor: str | None
 
 
-class NotCommittedError(InvalidArgumentError):
-    """An argument refers to a SeqId that has not been committed. Nothing was written."""
-
-    seq_id: int
-    committed: int
-
-
 class CursorDirectionError(InvalidArgumentError):
     """An advance would move the cursor backward, or a rollback would move it forward."""
 
@@ -203,13 +196,16 @@ class SequenceReusedError(InvalidArgumentError):
 
 
 class DivergedError(ConflictError):
-    """The log has lost ``seq_id``, for example in a restore. Undo what followed ``shared``.
+    """``seq_id`` is not in the log's history, for example after a restore. Undo what followed ``shared``.
 
     Then resume after the last record that you have kept.
     """
 
     seq_id: int
     shared: int
+
+
+NotCommittedError = DivergedError
 
 
 class CursorResetError(ConflictError):

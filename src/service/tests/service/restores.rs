@@ -93,7 +93,7 @@ fn log_and_copy() -> (TestLog, TestLog) {
 #[track_caller]
 fn divergence<T: Debug>(result: Result<T, impl Into<Error>>) -> (SeqId, SeqId) {
     match result.map_err(Into::into) {
-        Err(Error::Log(LogError::Diverged { seq_id, shared })) => (seq_id, shared),
+        Err(Error::Log(LogError::Diverged { seq_id, shared, .. })) => (seq_id, shared),
         other => panic!("expected Diverged, found {other:?}"),
     }
 }

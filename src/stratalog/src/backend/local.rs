@@ -132,19 +132,18 @@ impl Backend for LocalBackend {
 
     fn list_collections(&self, after: Option<StreamId>, limit: usize) -> Result<Vec<CollectionInfo>> {
         let committed = self.log.committed();
-        let page = self.log.streams().into_iter().filter(|stats| Some(stats.stream) > after).take(limit);
-        let mut names = self.log.stream_names();
+        let Engine { metadata, source, .. } = self.engine();
         let describe = |stats: StreamStats| {
             let id = stats.stream;
-            let status = self.collection_status(
-                id,
-                committed,
-                self.engine().metadata.find_purge_point(id),
-                Some(stats),
-            );
-            CollectionInfo::new(id, names.remove(&id), status)
+            let status = self.collection_status(id, committed, metadata.find_purge_point(id), Some(stats));
+            let name = metadata
+                .read()
+                .attributes()
+                .get(id, NAME_KEY)
+                .map(|name| String::from_utf8_lossy(name).into());
+            CollectionInfo::new(id, name, status)
         };
-        Ok(page.map(describe).collect())
+        Ok(source.stream_stats_after(after).take(limit).map(describe).collect())
     }
 
     fn collection_sizes(&self) -> Result<BTreeMap<StreamId, u64>> {

@@ -337,6 +337,12 @@ impl StreamEntries {
         entries.get(i).filter(|entry| Stream::get(entry) == *stream).map(StreamState::read)
     }
 
+    pub(crate) fn ids_after(&self, after: Option<StreamId>) -> impl Iterator<Item = StreamId> + '_ {
+        let entries = self.entries();
+        let start = entries.partition_point(|entry| Some(Stream::get(entry)) <= after);
+        entries.iter().skip(start).map(Stream::get)
+    }
+
     pub(crate) fn iter(&self) -> impl Iterator<Item = (StreamId, StreamState)> + '_ {
         self.entries().iter().map(|entry| (Stream::get(entry), StreamState::read(entry)))
     }

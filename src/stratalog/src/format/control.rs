@@ -201,9 +201,8 @@ impl ControlKind {
         match self {
             ControlKind::Advance | ControlKind::Rollback => (1..=MAX_CURSOR_NAME_BYTES, 0..=u32::MAX),
             ControlKind::Drop => (1..=MAX_CURSOR_NAME_BYTES, 0..=0),
-            ControlKind::Purge | ControlKind::Delete | ControlKind::Freed | ControlKind::Skipped => {
-                (0..=0, 0..=0)
-            }
+            ControlKind::Purge | ControlKind::Delete | ControlKind::Freed => (0..=0, 0..=0),
+            ControlKind::Skipped => (0..=0, 0..=1),
             ControlKind::Produced => {
                 (PRODUCER_SEQUENCE_BYTES..=PRODUCER_SEQUENCE_BYTES, 1..=MAX_BATCH_RECORDS as u32)
             }
@@ -231,8 +230,9 @@ pub enum Control {
     /// Records that the segments with SeqIds `first..end` were fully purged and freed.
     Freed { first: u64, end: u64 },
     /// Records that the SeqIds `first..end` were never assigned in this history of the log. A skip frame
-    /// implies it. In a control frame, it lets the following records move the end of a stream.
-    Skipped { first: u64, end: u64 },
+    /// implies it. In a control frame, it lets the following records move the end of a stream. `after_close` is set
+    /// if the log was shut down cleanly at `first`.
+    Skipped { first: u64, end: u64, after_close: bool },
     /// Records a producer's last batch. Only checkpoints use this, since frames identify their producer.
     Produced(ProducerEntry),
     /// Forks a stream.
@@ -250,7 +250,7 @@ impl Control {
     /// Returns the record that a skip frame implies, and its SeqId.
     pub(crate) fn from_skip_frame(header: &FrameHeader) -> (u64, Control) {
         let end = header.next_seq() - 1;
-        (end, Control::Skipped { first: header.first_seq, end })
+        (end, Control::Skipped { first: header.first_seq, end, after_close: header.after_close })
     }
 
     pub(crate) fn encode_into(&self, out: &mut Vec<u8>) {
@@ -271,8 +271,9 @@ impl Control {
             Control::Freed { first, end } => {
                 (ControlKind::Freed, StreamId::NIL, no_name, Point { seq: *first, log_offset: *end }, 0)
             }
-            Control::Skipped { first, end } => {
-                (ControlKind::Skipped, StreamId::NIL, no_name, Point { seq: *first, log_offset: *end }, 0)
+            Control::Skipped { first, end, after_close } => {
+                let point = Point { seq: *first, log_offset: *end };
+                (ControlKind::Skipped, StreamId::NIL, no_name, point, u32::from(*after_close))
             }
             Control::Produced(entry) => {
                 id = entry.id.encode();
@@ -359,7 +360,9 @@ impl Control {
                 return Err(field_error(Seq::AT, "0 < first < end"));
             }
             ControlKind::Freed => Control::Freed { first: point.seq, end: point.log_offset },
-            ControlKind::Skipped => Control::Skipped { first: point.seq, end: point.log_offset },
+            ControlKind::Skipped => {
+                Control::Skipped { first: point.seq, end: point.log_offset, after_close: count == 1 }
+            }
             ControlKind::Produced => Control::Produced(ProducerEntry {
                 id: name
                     .first_chunk()
@@ -538,7 +541,7 @@ mod tests {
             Control::Purge { stream, upto: to },
             Control::Delete { stream, upto: Point::default() },
             Control::Freed { first: 1, end: SeqId::MAX.0 + 1 },
-            Control::Skipped { first: 3, end: 1 << 50 },
+            Control::Skipped { first: 3, end: 1 << 50, after_close: true },
             Control::Produced(ProducerEntry {
                 id: ProducerSequence {
                     producer: ProducerId([3; 16]),

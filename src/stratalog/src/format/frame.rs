@@ -43,7 +43,9 @@ const _: () = assert!(UnixMicros::END == FRAME_HEADER_BYTES && RecordChecksum::E
 const FLAG_COMMITTED_WHEN_WRITTEN: u8 = 1;
 /// Set if a producer sequence follows the records. It has a table entry but is not included in `count`.
 const FLAG_PRODUCER: u8 = 2;
-const KNOWN_FLAGS: u8 = FLAG_COMMITTED_WHEN_WRITTEN | FLAG_PRODUCER;
+/// Set in a skip frame that directly follows a clean shutdown.
+const FLAG_AFTER_CLOSE: u8 = 4;
+const KNOWN_FLAGS: u8 = FLAG_COMMITTED_WHEN_WRITTEN | FLAG_PRODUCER | FLAG_AFTER_CLOSE;
 
 /// The type tag of a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -105,6 +107,7 @@ pub struct FrameHeader {
     pub kind: Kind,
     pub committed_when_written: bool,
     pub has_producer: bool,
+    pub after_close: bool,
     pub count: u32,
     pub body_bytes: u32,
     /// The SeqId of the first record. For a witness, the next SeqId to be assigned.
@@ -160,6 +163,7 @@ impl FrameHeader {
             kind: Kind::Witness,
             committed_when_written: true,
             has_producer: false,
+            after_close: false,
             count: 0,
             body_bytes: 0,
             first_seq: next_seq,
@@ -220,7 +224,8 @@ impl FrameHeader {
         KindByte::set(&mut header, self.kind as u8);
         let flag = |set: bool, flag: u8| if set { flag } else { 0 };
         let flags = flag(self.committed_when_written, FLAG_COMMITTED_WHEN_WRITTEN)
-            | flag(self.has_producer, FLAG_PRODUCER);
+            | flag(self.has_producer, FLAG_PRODUCER)
+            | flag(self.after_close, FLAG_AFTER_CLOSE);
         Flags::set(&mut header, flags);
         Count::set(&mut header, self.count);
         BodyBytes::set(&mut header, self.body_bytes);
@@ -284,6 +289,7 @@ impl FrameHeader {
         self.kind = kind;
         self.committed_when_written = flags & FLAG_COMMITTED_WHEN_WRITTEN != 0;
         self.has_producer = flags & FLAG_PRODUCER != 0;
+        self.after_close = flags & FLAG_AFTER_CLOSE != 0;
         self.count = Count::get(header);
         self.body_bytes = BodyBytes::get(header);
         self.first_seq = FirstSeq::get(header);
@@ -291,7 +297,7 @@ impl FrameHeader {
         self.stream = Stream::get(header);
         self.first_log_offset = FirstLogOffset::get(header);
         self.unix_micros = UnixMicros::get(header);
-        if flags & !KNOWN_FLAGS != 0 || Padding::get(header) != 0 {
+        if flags & !KNOWN_FLAGS != 0 || self.after_close && kind != Kind::Skip || Padding::get(header) != 0 {
             let found = format!("{:02x?}", &header[Flags::AT..Padding::END]);
             return Err(FormatError::new(Flags::AT as u64, "known flags and zero padding", found));
         }
@@ -468,6 +474,7 @@ mod tests {
             kind: Kind::Batch,
             committed_when_written: false,
             has_producer: false,
+            after_close: false,
             count: 3,
             body_bytes: batch.body().len() as u32,
             first_seq: 10,

@@ -237,7 +237,6 @@ fn advance_cursor(state: &HubState, subscription: &Subscription, task: &mut Task
         Err(
             error @ (Error::CursorReset { .. }
             | Error::Diverged { .. }
-            | Error::NotCommitted { .. }
             | Error::Backend { kind: ErrorKind::InvalidArgument, .. }),
         ) => {
             subscription.record_failed_attempt(describe(error));

@@ -138,12 +138,8 @@ impl BatchReader {
         self.rewind();
         // This corrects the cached status, from which `position` would otherwise advance to a lost SeqId.
         feed.fetch_newest(self.stream)?;
-        let check = |seq_id| match feed.check_position(self.stream, seq_id) {
-            Err(Error::NotCommitted { committed, .. }) => Err(Error::Diverged { seq_id, shared: committed }),
-            result => result,
-        };
-        check(self.consumed)?;
-        match check(self.position) {
+        feed.check_position(self.stream, self.consumed)?;
+        match feed.check_position(self.stream, self.position) {
             Err(Error::Diverged { .. }) => self.position = self.consumed,
             result => result?,
         }

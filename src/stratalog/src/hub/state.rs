@@ -133,9 +133,10 @@ impl HubState {
             Some(end) if start >= end => {
                 Err(Error::out_of_range("end", format_args!("a SeqId after the start, {start}"), end))
             }
-            Some(end) if end <= self.feed.committed(stream) => {
-                self.feed.check_position(stream, end).map(|()| start)
-            }
+            Some(end) if end <= self.feed.committed(stream) => match self.feed.check_position(stream, end) {
+                Ok(()) | Err(Error::Diverged { skipped: false, .. }) => Ok(start),
+                Err(error) => Err(error),
+            },
             _ => Ok(start),
         }
     }
@@ -365,7 +366,7 @@ impl HubState {
             committed = newest.max(self.feed.committed(subscription.stream));
         }
         if seq_id > committed {
-            return Err(Error::NotCommitted { seq_id, committed });
+            return Err(invalid(&format!("the log ends at SeqId {committed}")));
         }
         let deadline = timeout.map(|timeout| Instant::now() + timeout.min(MAX_DELAY));
         self.scheduler().wait_for(subscription, seq_id, deadline)?;

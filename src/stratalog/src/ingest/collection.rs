@@ -228,12 +228,11 @@ impl Collection {
     ///
     /// # Errors
     /// Returns [`Purged`](crate::Error::Purged) if the start was purged, and
-    /// [`Diverged`](crate::Error::Diverged) or [`NotCommitted`](crate::Error::NotCommitted) if it is not in the
-    /// log's history.
+    /// [`Diverged`](crate::Error::Diverged) if it is not in the log's history or the log may have lost the end.
     pub fn read(&self, range: impl RangeBounds<SeqId>) -> Result<LogRecords> {
         let (first, end) = bounds(&range, |seq_id| seq_id.0);
         if end < u64::MAX
-            && let Err(error @ Error::Log(crate::Error::Diverged { .. })) =
+            && let Err(error @ Error::Log(crate::Error::Diverged { skipped: true, .. })) =
                 self.log_offset_at(SeqId(end).previous())
         {
             return Err(error);
@@ -374,7 +373,7 @@ impl Collection {
     /// The result is never before the purge point.
     ///
     /// # Errors
-    /// Returns [`NotCommitted`](crate::Error::NotCommitted) if `seq_id` is after the newest SeqId.
+    /// Returns [`Diverged`](crate::Error::Diverged) if `seq_id` is not in the log's history.
     pub fn log_offset_at(&self, seq_id: SeqId) -> Result<LogOffset> {
         self.ingest.backend()?.log_offset_at(self.id, seq_id).map_err(|error| error.named(&self.name))
     }

@@ -45,9 +45,8 @@ impl CollectionCursor {
     /// Durably moves the cursor forward to a SeqId, creating it if necessary.
     ///
     /// # Errors
-    /// Returns [`Diverged`](crate::Error::Diverged) or [`NotCommitted`](crate::Error::NotCommitted) if
-    /// `to` is not in the log, and [`CursorDirection`](crate::Error::CursorDirection) if it is before the
-    /// cursor.
+    /// Returns [`Diverged`](crate::Error::Diverged) if `to` is not in the log, and
+    /// [`CursorDirection`](crate::Error::CursorDirection) if it is before the cursor.
     ///
     /// Returns [`CursorReset`](crate::Error::CursorReset) if the cursor was rolled back or removed since it
     /// was [opened](Self::open) or first advanced through this [`Ingest`](super::Ingest), or if it has ever been

@@ -56,7 +56,7 @@ pub trait Consumer: Send + Sync {
     ///
     /// # Errors
     /// * [`OutOfRange`](crate::Error::OutOfRange) if `start >= end`.
-    /// * [`NotCommitted`](crate::Error::NotCommitted) if `start` is after the newest SeqId.
+    /// * [`Diverged`](crate::Error::Diverged) if `start` is not in the log's history.
     /// * [`Purged`](crate::Error::Purged) if `start` is before the purge point.
     /// * [`SubscriptionConflict`](crate::Error::SubscriptionConflict) if the ID or cursor is in use.
     fn subscribe(

@@ -322,9 +322,9 @@ impl Log {
     ///
     /// # Errors
     ///
-    /// * [`Error::Diverged`] if the log has lost the record at `seq_id`, for example in a restore.
-    /// * [`Error::NotCommitted`] if the log ends before `seq_id`. A read-only log first
-    ///   [refreshes](Log::refresh), and waits up to a second for the writer to confirm its last commit.
+    /// * [`Error::Diverged`] if the log has lost the record at `seq_id`, for example in a restore, or ends before
+    ///   it. A read-only log first [refreshes](Log::refresh), and waits up to a second for the writer to confirm
+    ///   its last commit.
     /// * [`Error::Closed`] if the log is closed.
     pub fn check_position(&self, seq_id: SeqId) -> Result<()> {
         start::check_position(&self.engine.source, seq_id)
@@ -505,6 +505,9 @@ impl Log {
     }
 
     /// Returns the size of the log's segments in bytes, including purged records whose space is not reclaimed yet.
+    ///
+    /// [Background compaction](Options::compact_in_background) reclaims that space within seconds of a purge,
+    /// including that of the segment being written, so a queue can enforce a quota with this.
     ///
     /// This takes constant time unless a segment has been added or removed since the last call, so it suits a
     /// check before every append. [`disk_usage`](crate::Admin::disk_usage) also counts indexes and preallocated space.

@@ -69,7 +69,15 @@ pub(crate) fn open_writable(mut options: Options, storage: Arc<dyn Storage>) -> 
     let spent = newest.map_or(0, |newest| newest.header.next_seq + u64::from(newest.header.spent_seqs));
     let unused = spent.max(replay.end.next_seq + unsynced);
     let skip_to = skipped::first_seq(storage.as_ref(), unused, replay.end.last_micros);
-    let sequencer = Sequencer { skip_to, ..new_sequencer(&replay, streams, producers) };
+    // The source of a snapshot may have continued with the next SeqId.
+    let follows_close = report.clean
+        && spent == replay.end.next_seq
+        && origin.is_none_or(|origin| origin.last_seq + 1 < unused);
+    let sequencer = Sequencer {
+        skip_to,
+        closed_at: follows_close.then_some(replay.end.next_seq),
+        ..new_sequencer(&replay, streams, producers)
+    };
     let write_state = WriteState::new(sequencer, capacity, Some(lock));
     let metadata = Metadata::new(control, hints, write_state.sequencer.next_seq);
     let store = SegmentStore::new(
@@ -140,6 +148,7 @@ fn new_sequencer(replay: &Replay, streams: Streams, producers: Producers) -> Seq
     Sequencer {
         next_seq,
         skip_to: 0,
+        closed_at: None,
         last_micros,
         streams,
         producers,

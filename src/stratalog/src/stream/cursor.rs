@@ -83,7 +83,7 @@ impl StreamCursor {
     ///
     /// # Errors
     ///
-    /// * [`Error::Diverged`] or [`Error::NotCommitted`] if `to` is not in the log's history.
+    /// * [`Error::Diverged`] if `to` is not in the log's history.
     /// * [`Error::CursorDirection`] if the cursor is past `to`. See [`rollback`](Self::rollback).
     /// * [`Error::CursorReset`] if the cursor was rolled back and has not been [opened](Self::open) since,
     ///   which also applies after a restart, or if it was removed under a consumer. Drop the subscriptions, pull

@@ -237,9 +237,9 @@ impl Stream {
     ///
     /// # Errors
     ///
-    /// * [`Error::Diverged`] if the range belongs to another history, as it can after a restore.
-    /// * [`Error::NotCommitted`] if it starts after the log's next SeqId. A read-only log first
-    ///   [refreshes](Log::refresh), and waits up to a second for the writer to confirm its last commit.
+    /// * [`Error::Diverged`] if the position before the start is not [in the log's history](Log::check_position),
+    ///   or if the end may be that of a lost record. The end may be beyond the log, or up to 10,000 past the point
+    ///   at which it was once closed. To read a number of records, use [`Iterator::take`].
     /// * [`Error::Closed`] if the log is closed.
     ///
     /// # Examples
@@ -383,7 +383,7 @@ impl Stream {
     ///
     /// * [`Error::OutOfRange`] if an option is invalid, or the end is not after the start.
     /// * [`Error::Invalid`] if two options conflict.
-    /// * [`Error::Diverged`] or [`Error::NotCommitted`] if the start is not in the log's history.
+    /// * [`Error::Diverged`] if the start is not in the log's history.
     /// * [`Error::Purged`] if the start is before the stream's purge point.
     /// * [`Error::SubscriptionConflict`] if an active subscription has the same ID or advances the same
     ///   cursor.
@@ -527,7 +527,7 @@ impl Stream {
     /// # Errors
     ///
     /// * [`Error::BlockedByCursor`] if a cursor of the stream has not reached `upto`.
-    /// * [`Error::Diverged`] or [`Error::NotCommitted`] if `upto` is not in the log's history.
+    /// * [`Error::Diverged`] if `upto` is not in the log's history.
     /// * [`Error::Io`] if freeing segments fails. The records stay purged, and the next purge tries again.
     /// * Any error of [`append`](Self::append).
     pub fn purge(&self, upto: SeqId) -> Result<PurgePoint> {

@@ -58,7 +58,7 @@ fn wait_accepts_any_committed_seq_id() {
     let subscription = log.stream(stream(1)).subscribe(from_start(), noop).unwrap();
     log.stream(stream(2)).append(batch(0, 2, 20)).unwrap();
     assert!(subscription.wait_for(SeqId(2), Some(Duration::MAX)).unwrap());
-    assert!(matches!(subscription.wait_for(SeqId(3), None), Err(Error::NotCommitted { .. })));
+    assert!(matches!(subscription.wait_for(SeqId(3), None), Err(Error::Invalid(_))));
     assert!(ingest(&log).wait_for(&"unknown".into(), SeqId(1), None).is_err());
 }
 

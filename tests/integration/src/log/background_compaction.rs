@@ -47,7 +47,8 @@ fn reclaims_garbage_and_keeps_live_records() {
     log.run_maintenance().unwrap();
     let stats = log.stats().compaction;
     assert!(stats.rewritten > 3 && stats.merged > 0 && stats.freed_bytes > before / 3, "{stats:?}");
-    assert!(segment_bytes(&storage) <= before - stats.freed_bytes + 4096, "{stats:?}, {before} before");
+    // The active segment has been rewritten too, so there is a new one.
+    assert!(segment_bytes(&storage) <= before - stats.freed_bytes + (68 << 10), "{stats:?}, {before} before");
     assert!(stats.dead_bytes < before / 8, "{stats:?}");
     assert_eq!((read_all(&log), read_stream(&log, stream(2)).len()), (expected, 100));
     assert_clean(&storage);

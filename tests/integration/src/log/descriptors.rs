@@ -131,8 +131,9 @@ fn assert_releases_freed_segments(new_reader: impl Fn(&Log) -> Reader) {
     assert_eq!((seq_ids.len(), seq_ids.last()), (100, Some(&last)));
     log.stream(stream(1)).purge(last).unwrap();
     log.run_maintenance().unwrap();
-    assert_eq!(deleted_files(directory.path()), Vec::<String>::new());
+    assert!(deleted_files(directory.path()).len() <= 1, "only the reader's own segment is kept");
     assert!(reader.next_record().unwrap().is_none());
+    assert_eq!(deleted_files(directory.path()), Vec::<String>::new());
 }
 
 #[test]

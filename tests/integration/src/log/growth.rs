@@ -4,9 +4,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
 use stratalog::storage::{Access, DiskStorage, MemoryStorage, Storage};
-use stratalog::{Durability, Error, Log, LogOffset, Options, ReadMode, Stream};
+use stratalog::{Durability, Error, Log, LogOffset, Maintenance, Options, ReadMode, SeqId, Stream, StreamId};
 use testkit::wrapped::{HookedStorage, no_hook};
-use testkit::{manual_options, open, segment_names};
+use testkit::{batch, manual_options, open, segment_names, wait_until};
 
 const SEGMENTS: u64 = 128;
 
@@ -146,4 +146,68 @@ fn file_that_shrinks_before_it_is_mapped_can_be_read() {
     let reader = manual_options().open_storage_read_only(Arc::new(storage)).unwrap();
     assert_eq!(testkit::read_all(&reader).len(), 1);
     assert!(file.size().unwrap() < size);
+}
+
+#[test]
+fn size_falls_after_a_purge_without_a_call_to_compact() {
+    for (quota, kept) in [(16 << 20, 0), (100 << 10, 0), (16 << 20, 1)] {
+        let options = Options::new().maintenance(Maintenance::Caller);
+        let log = open(&options, &MemoryStorage::new());
+        let queue = log.stream("queue");
+        for round in 0..3 {
+            while log.size_bytes().unwrap() < quota {
+                queue.append(batch(0, 16, 1_000)).unwrap();
+            }
+            queue.purge(SeqId(log.committed().0 - kept)).unwrap();
+            (0..=kept).for_each(|_| log.run_maintenance().unwrap());
+            let size = log.size_bytes().unwrap();
+            assert!(size < 16 << 10, "{size} bytes are left of {quota} in round {round}");
+            assert_eq!(queue.read(..).unwrap().map(Result::unwrap).count() as u64, kept);
+        }
+    }
+}
+
+#[test]
+fn size_of_an_idle_log_falls_by_itself() {
+    let log = open(&Options::new(), &MemoryStorage::new());
+    let (queue, idle) = (log.stream("queue"), log.stream("idle"));
+    for kept in [0, 1] {
+        idle.append(batch(0, kept, 8)).unwrap();
+        for _ in 0..400 {
+            queue.append(batch(0, 10, 1_000)).unwrap();
+        }
+        queue.purge(SeqId(log.committed().0 - kept)).unwrap();
+        wait_until("the space is reclaimed", || log.size_bytes().unwrap() < 16 << 10);
+    }
+}
+
+#[test]
+fn pages_of_collections_follow_changes_and_checkpoints() {
+    let log = open(&manual_options(), &MemoryStorage::new());
+    let ingest = stratalog::ingest::IngestOptions::new().wrap(log.clone()).unwrap();
+    for round in 0..6 {
+        for n in 300 * round..300 * round + 600 {
+            let stream = log.stream(format!("{n}"));
+            match n % 7 {
+                0 | 1 if round % 2 == 1 => stream.delete().unwrap(),
+                2 => drop(stream.fork(format!("{n} in {round}"), LogOffset(1)).unwrap()),
+                _ => {}
+            }
+            if n % 7 > 0 {
+                stream.append(["record"]).unwrap();
+            }
+        }
+        if round % 3 == 1 {
+            log.checkpoint().unwrap();
+        }
+        let (mut listed, names) = (Vec::<(StreamId, _, _)>::new(), log.stream_names());
+        while let page = ingest.admin().list_collections(listed.last().map(|(id, ..)| *id), 100).unwrap()
+            && !page.is_empty()
+        {
+            listed.extend(page.into_iter().map(|info| (info.id, info.name, info.status.newest_seq_id)));
+        }
+        let expected =
+            log.streams().into_iter().map(|s| (s.stream, names.get(&s.stream).cloned(), s.last_seq_id));
+        assert_eq!(listed, expected.collect::<Vec<_>>(), "round {round}");
+    }
 }

@@ -81,7 +81,7 @@ fn subscription_starts_after_seq_id_or_at_oldest_record() {
         assert_eq!(rx.recv_timeout(TIMEOUT).unwrap(), first);
     }
     assert!(matches!(stream.pull(Start::After(SeqId(0))), Err(Error::Purged { .. })));
-    assert!(matches!(stream.pull(Start::After(SeqId(10))), Err(Error::NotCommitted { .. })));
+    assert!(matches!(stream.pull(Start::After(SeqId(10))), Err(Error::Diverged { .. })));
     let mut pull = stream.pull(Start::After(SeqId(8))).unwrap();
     stream.append(["5"]).unwrap();
     assert_eq!(pull.next_batch(None).unwrap()[0].payload, "5");

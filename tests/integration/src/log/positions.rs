@@ -6,6 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use stratalog::ingest::IngestOptions;
 use stratalog::storage::{Access, DiskStorage, MemoryStorage, SimulatedStorage, Storage, Survives};
 use stratalog::{CompactOptions, Durability, Error, Log, Result, Retention, SeqId, Start, check};
 use testkit::clock::ClockedStorage;
@@ -110,6 +111,99 @@ fn position_fails_after_power_cut_whatever_the_clock() {
         let image = storage.after_power_cut(Survives::Nothing, 0);
         image.set_clock(NOW + step);
         check_histories_part(&(Arc::new(image) as _), lost, shared);
+    }
+}
+
+#[test]
+fn position_ahead_of_a_restored_log_diverges() {
+    let (mut storage, backup) = (SimulatedStorage::new(1), ClockedStorage::at(NOW + 1_000_000));
+    storage.set_clock(NOW);
+    let mut log = open(&manual_options(), &storage);
+    let shared = append(&log, 50);
+    log.snapshot_to(&backup).unwrap();
+    // Each crash moves the SeqIds further ahead of the clock.
+    for _ in 0..3 {
+        storage = storage.after_kill();
+        log = open(&manual_options(), &storage);
+        append(&log, 1);
+    }
+    let (lost, restored) = (append(&log, 1), open(&manual_options(), &backup));
+    for _ in 0..2 {
+        let orders = restored.stream(stream(1));
+        assert_diverged(orders.read(lost.next()..), shared);
+        assert_diverged(orders.pull(Start::After(lost)), shared);
+        assert_diverged(orders.cursor("c").advance(lost), shared);
+        assert_diverged(orders.purge(lost), shared);
+        assert!(append(&restored, 80) < lost);
+    }
+}
+
+#[test]
+fn position_fails_if_every_boot_has_the_same_date() {
+    for seed in 0..30 {
+        let storage = SimulatedStorage::new(seed);
+        let run = |storage: &SimulatedStorage| {
+            storage.set_clock(NOW);
+            let log = open(&manual_options(), storage);
+            storage.set_clock(NOW + 60_000_000);
+            append(&log, 50)
+        };
+        // The first run was opened earlier in its boot, so its SeqIds are behind the clock.
+        storage.set_clock(NOW - 1_000_000);
+        let log = open(&manual_options(), &storage);
+        storage.set_clock(NOW + 60_000_000);
+        let shared = append(&log, 50);
+        log.close().unwrap();
+        let copy = storage.after_power_cut(Survives::Nothing, seed + 100);
+        let lost = run(&storage);
+        run(&copy);
+        let result = open_follower(&manual_options(), &copy).check_position(lost);
+        assert!(
+            matches!(result, Err(Error::Diverged { shared: at, .. }) if at >= shared),
+            "{seed}: {result:?}"
+        );
+    }
+}
+
+#[test]
+fn range_may_end_shortly_after_a_clean_shutdown() {
+    let storage = ClockedStorage::at(NOW);
+    let log = open(&manual_options(), &storage);
+    let last = append(&log, 10);
+    let (range, far) = (SeqId(last.0 - 9)..SeqId(last.0 + 91), SeqId(last.0 + 10_001));
+    let (killed, snapshot) = (storage.inner.copy().unwrap(), MemoryStorage::new());
+    log.snapshot_to(&snapshot).unwrap();
+    log.close().unwrap();
+    let copy = storage.inner.copy().unwrap();
+    let check = |log: &Log| {
+        let orders = log.stream(stream(1));
+        assert_eq!(orders.read(range.clone()).unwrap().map(Result::unwrap).count(), 10);
+        assert_eq!(orders.read_rev(range.clone()).unwrap().map(Result::unwrap).count(), 10);
+        assert_eq!(log.reader(range.clone()).unwrap().map(Result::unwrap).count(), 10);
+        orders.pull(stratalog::PullOptions::new().start(Start::Oldest).end(range.end)).unwrap();
+        let collection = IngestOptions::new().wrap(log.clone()).unwrap().collection(stream(1));
+        assert_eq!(collection.read(range.clone()).unwrap().count(), 10);
+        assert_eq!(log.record(range.end).unwrap(), None);
+        assert_diverged(orders.read(range.end..), last);
+    };
+    let mut lost = None;
+    for count in [0, 5, 0] {
+        // However soon the log is reopened, its next record is not in the accepted range.
+        storage.advance(1);
+        let log = open(&manual_options(), &storage);
+        lost = lost.or(log.stream(stream(1)).append(batch(0, count, 8)).unwrap().last_seq_id());
+        check(&log);
+        check(&open_follower(&manual_options(), &storage));
+        assert_diverged(log.reader(..=far), last);
+    }
+    assert_diverged(open(&manual_options(), &copy).reader(..=lost.unwrap()), last);
+    // The writers of these may have gone on to use the SeqIds in the range.
+    for storage in [killed, snapshot] {
+        for count in [0, 5, 0] {
+            let log = open(&manual_options(), &storage);
+            log.stream(stream(1)).append(batch(0, count, 8)).unwrap();
+            assert_diverged(log.reader(range.clone()), last);
+        }
     }
 }
 

@@ -76,7 +76,7 @@ fn new_producer_is_rejected_when_table_is_full() {
     log.stream(stream(1)).append(batch(9, 1, 20)).unwrap();
 
     let error = log.admin().forget_producers(log.committed().next()).unwrap_err();
-    assert!(matches!(error, Error::NotCommitted { .. }), "{error}");
+    assert!(matches!(error, Error::Diverged { .. }), "{error}");
     assert_eq!(log.admin().forget_producers(SeqId(2)).unwrap(), 1);
     assert_eq!((log.stats().producers, log.last_sequence(producer(1))), (2, None));
     append(&log, 3, 1).unwrap();

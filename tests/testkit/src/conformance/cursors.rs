@@ -90,10 +90,7 @@ pub(super) fn rollback_moves_cursor_back(ingest: &Client) -> TestResult {
 pub(super) fn cursor_past_newest_record_is_rejected(ingest: &Client) -> TestResult {
     let at = ingest.fill(1, 5)?;
     for seq_id in [SeqId(at[5].0 + 1_000), ingest.max_seqid(), SeqId(u64::MAX)] {
-        assert_err!(
-            ingest.advance_cursor(collection(1), "c", seq_id),
-            Error::Log(LogError::NotCommitted { .. })
-        );
+        assert_err!(ingest.advance_cursor(collection(1), "c", seq_id), Error::Log(LogError::Diverged { .. }));
     }
     assert_eq!(ingest.collection(collection(1)).cursors()?, []);
     Ok(())

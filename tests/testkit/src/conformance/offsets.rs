@@ -170,7 +170,7 @@ pub(super) fn seq_id_maps_to_log_offset(ingest: &Client) -> TestResult {
         assert_eq!(offset_at(others[1])?, LogOffset(3));
     }
     assert_eq!(offset_at(second[1])?, LogOffset(5));
-    assert_err!(offset_at(SeqId(1 << 60)), Error::Log(LogError::NotCommitted { .. }));
+    assert_err!(offset_at(SeqId(1 << 60)), Error::Log(LogError::Diverged { .. }));
     Ok(())
 }
 

@@ -105,7 +105,7 @@ pub(super) fn start_past_newest_record_is_rejected(ingest: &Client) -> TestResul
         for &start in &starts {
             assert_err!(
                 ingest.subscriber(1, SubscribeOptions::new().start(start)),
-                Error::Log(LogError::NotCommitted { .. })
+                Error::Log(LogError::Diverged { .. })
             );
         }
         let newest = ingest.submit(1, 0..5)?[4];

@@ -64,8 +64,9 @@ pub(super) fn resolve(
 ) -> Result<Start, CliError> {
     let (stream, newest) = (&args.collection, status.committed);
     if let Some(last) = last {
-        log.collection(stream).log_offset_at(last.seq_id).map_err(|error| match error.into() {
-            error @ (Error::Diverged { .. } | Error::NotCommitted { .. }) => CliError::failed(format!(
+        log.collection(stream).log_offset_at(last.seq_id).map_err(|error| {
+            match error.into() {
+            error @ Error::Diverged { .. } => CliError::failed(format!(
                 "cannot resume the output: {error}"
             ))
             .help(
@@ -73,6 +74,7 @@ pub(super) fn resolve(
                      new --output file",
             ),
             error => error.into(),
+        }
         })?;
     }
     if let (Some(cursor), Some(last), Some(path)) = (cursor, last, &args.output)

@@ -477,7 +477,9 @@ impl<'a> SegmentScan<'a> {
             && let end = (seq - 1).saturating_sub(room / RECORD_ENTRY_BYTES as u64)
             && end > expected_seq
         {
-            self.result.controls.apply(end, &Control::Skipped { first: expected_seq, end });
+            self.result
+                .controls
+                .apply(end, &Control::Skipped { first: expected_seq, end, after_close: false });
             expected_seq = end;
         }
         let mut finding = Finding::from_format_error(Severity::Corruption, self.name, position, error)

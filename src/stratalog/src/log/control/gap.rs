@@ -144,7 +144,7 @@ impl GapWriter<'_> {
 
     /// Returns the records of the control frame at `seq`, which follows a skip from `first`.
     fn gap_records(&self, gap: &Gap, first: u64, seq: u64) -> Vec<Control> {
-        let mut controls = vec![Control::Skipped { first, end: seq - 1 }];
+        let mut controls = vec![Control::Skipped { first, end: seq - 1, after_close: false }];
         let metadata = self.metadata.read();
         let point_before = |next: u64| Point { seq, log_offset: next - 1 };
         let advance = |stream, name: &str, to| {

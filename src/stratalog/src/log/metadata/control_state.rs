@@ -74,7 +74,7 @@ impl ControlState {
             }
             Control::Attribute { stream, key, value } => self.attributes.set(*stream, key, value.as_deref()),
             Control::Freed { first, end } => self.mark_freed(*first, *end),
-            Control::Skipped { first, end } => self.skipped.add(*first..*end),
+            Control::Skipped { first, end, after_close } => self.skipped.add(*first..*end, *after_close),
             Control::Produced(_) => {}
             Control::Fork(fork) => self.forks.add(fork, self.purge_point(&fork.stream).unwrap_or_default()),
         }
@@ -246,9 +246,7 @@ impl ControlState {
         for (first, end) in &self.freed {
             Control::Freed { first: *first, end: *end }.encode_into(bytes);
         }
-        for range in self.skipped.after(0) {
-            Control::Skipped { first: range.start, end: range.end }.encode_into(bytes);
-        }
+        self.skipped.controls().for_each(|control| control.encode_into(bytes));
         contents
     }
 }

@@ -8,6 +8,7 @@ use std::collections::VecDeque;
 use std::ops::Range;
 
 use crate::error::{Error, Result};
+use crate::format::control::Control;
 use crate::ids::SeqId;
 use crate::storage::Storage;
 
@@ -21,6 +22,9 @@ const PLAUSIBLE_MICROS: Range<u64> = 1 << 50..3 << 51;
 /// How far a writer jumps if the clock is of no use.
 const RANDOM_JUMP: Range<u64> = 1 << 24..1 << 28;
 
+/// Every writer skips at least this many SeqIds. After a clean shutdown, no history can therefore have used them.
+const MIN_JUMP: u64 = 10_000;
+
 /// Returns the first SeqId of a writer that has just opened a log.
 ///
 /// No earlier writer of these files can have assigned `unused` or a later SeqId. `last_micros` is the timestamp
@@ -30,27 +34,31 @@ pub(crate) fn first_seq(storage: &dyn Storage, unused: u64, last_micros: i64) ->
     if unused == 1 && now < PLAUSIBLE_MICROS.end {
         return now;
     }
-    // At least one SeqId is skipped, and the frame that records the jump takes another.
-    let (lowest, last) = (unused + 2, last_micros.unsigned_abs());
-    if PLAUSIBLE_MICROS.contains(&now) && now >= lowest {
+    // The frame that records the jump takes another SeqId.
+    let (lowest, last) = (unused + MIN_JUMP + 1, last_micros.unsigned_abs());
+    let random_jump = || RANDOM_JUMP.start + storage.random() % (RANDOM_JUMP.end - RANDOM_JUMP.start);
+    if !PLAUSIBLE_MICROS.contains(&now) {
+        lowest + random_jump()
+    } else if now > last && now >= lowest {
         now
-    } else if PLAUSIBLE_MICROS.contains(&now) && (PLAUSIBLE_MICROS.start..now).contains(&last) {
+    } else if (PLAUSIBLE_MICROS.start..now).contains(&last) {
         // The SeqIds are ahead of a working clock. A copy that is opened later still starts higher.
         lowest + (now - last)
     } else {
-        lowest + RANDOM_JUMP.start + storage.random() % (RANDOM_JUMP.end - RANDOM_JUMP.start)
+        // The clock has gone back, so another writer may have seen the same time.
+        lowest.max(now) + random_jump()
     }
 }
 
-/// The ranges of SeqIds that a log has skipped, in ascending order.
+/// The ranges of SeqIds that a log has skipped, in ascending order, and whether each follows a clean shutdown.
 #[derive(Debug, Default)]
-pub(crate) struct SkippedRanges(VecDeque<Range<u64>>);
+pub(crate) struct SkippedRanges(VecDeque<(Range<u64>, bool)>);
 
 impl SkippedRanges {
     /// Adds a range, unless it does not follow the others because it is being replayed.
-    pub(crate) fn add(&mut self, range: Range<u64>) {
-        if self.0.back().is_none_or(|last| last.end <= range.start) {
-            self.0.push_back(range);
+    pub(crate) fn add(&mut self, range: Range<u64>, after_close: bool) {
+        if self.0.back().is_none_or(|(last, _)| last.end <= range.start) {
+            self.0.push_back((range, after_close));
         }
         if self.0.len() > MAX_RANGES {
             // The first range stays, because it rejects the positions of every older log.
@@ -58,18 +66,34 @@ impl SkippedRanges {
         }
     }
 
-    /// Returns the ranges that end after `seq`.
-    pub(crate) fn after(&self, seq: u64) -> impl Iterator<Item = Range<u64>> {
-        self.0.range(self.0.partition_point(|range| range.end <= seq)..).cloned()
+    /// Returns the records that store the ranges in a checkpoint.
+    pub(crate) fn controls(&self) -> impl Iterator<Item = Control> {
+        let ranges = self.0.iter().cloned();
+        ranges.map(|(range, after_close)| Control::Skipped {
+            first: range.start,
+            end: range.end,
+            after_close,
+        })
+    }
+
+    /// Returns the last SeqId before the newest range.
+    pub(crate) fn before_last_jump(&self) -> Option<SeqId> {
+        self.0.back().map(|(range, _)| SeqId(range.start).previous())
     }
 
     /// Fails with [`Error::Diverged`] if `seq_id` was skipped.
     pub(crate) fn check(&self, seq_id: SeqId) -> Result<()> {
-        match self.after(seq_id.0).next().filter(|range| range.contains(&seq_id.0)) {
-            Some(range) => Err(Error::Diverged { seq_id, shared: SeqId(range.start).previous() }),
+        let index = self.0.partition_point(|(range, _)| range.end <= seq_id.0);
+        match self.0.get(index).filter(|(range, _)| range.contains(&seq_id.0)) {
+            Some((range, after_close)) => Err(diverged(seq_id, SeqId(range.start).previous(), *after_close)),
             None => Ok(()),
         }
     }
+}
+
+/// Returns the error for a position within the jump that follows `shared`.
+pub(crate) fn diverged(seq_id: SeqId, shared: SeqId, after_close: bool) -> Error {
+    Error::Diverged { seq_id, shared, skipped: !after_close || seq_id.0 > shared.0 + MIN_JUMP }
 }
 
 #[cfg(test)]
@@ -80,7 +104,7 @@ mod tests {
     fn first_and_newest_ranges_are_remembered() {
         let mut skipped = SkippedRanges::default();
         for n in (0..5_000).chain(800..5_000) {
-            skipped.add(10 * n + 1..10 * n + 5);
+            skipped.add(10 * n + 1..10 * n + 5, false);
         }
         let rejected = (0..5_000).filter(|n| skipped.check(SeqId(10 * n + 4)).is_err());
         assert!(rejected.eq([0].into_iter().chain(905..5_000)));

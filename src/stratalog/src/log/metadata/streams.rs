@@ -1,6 +1,7 @@
 //! Tracks the next log offset and the SeqId range of every stream.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
+use std::ops::Bound;
 use std::sync::Arc;
 
 use crate::format::checkpoint::{StreamState, StreamTable};
@@ -22,6 +23,8 @@ pub(crate) struct Streams {
     table: StreamTable,
     /// Streams whose backlog may have grown. `None` until [`take_dirty`](Self::take_dirty) enables tracking.
     dirty: Option<HashSet<StreamId, foldhash::fast::RandomState>>,
+    /// The IDs in `live` and `frozen`. `None` until [`ids_after`](Self::ids_after) needs them in order.
+    changed: Option<BTreeSet<StreamId>>,
 }
 
 impl Streams {
@@ -35,6 +38,15 @@ impl Streams {
             .or_else(|| self.frozen.as_ref()?.get(stream))
             .copied()
             .or_else(|| self.table.find(stream))
+    }
+
+    #[inline]
+    fn set(&mut self, stream: &StreamId, state: StreamState) {
+        if self.live.insert(*stream, state).is_none()
+            && let Some(changed) = &mut self.changed
+        {
+            changed.insert(*stream);
+        }
     }
 
     /// Returns the log offset that the stream's next record will be assigned.
@@ -59,8 +71,8 @@ impl Streams {
     ) {
         let existing = previous.filter(|state| state.next_log_offset > 1);
         self.mark_dirty(stream);
-        self.live.insert(
-            *stream,
+        self.set(
+            stream,
             StreamState {
                 next_log_offset: first_log_offset + count,
                 first_seq: existing.map_or(first_seq, |state| state.first_seq),
@@ -73,7 +85,7 @@ impl Streams {
     pub(crate) fn extend(&mut self, stream: &StreamId, later: StreamState) {
         let state = self.find(stream).unwrap_or(StreamState::EMPTY).followed_by(later);
         self.mark_dirty(stream);
-        self.live.insert(*stream, state);
+        self.set(stream, state);
     }
 
     /// Records that a backlog of the stream may have grown.
@@ -94,14 +106,14 @@ impl Streams {
     pub(crate) fn continue_at(&mut self, stream: &StreamId, next_log_offset: u64, seq: u64) {
         let existing = self.find(stream).filter(|state| state.next_log_offset > 1);
         let first_seq = existing.map_or(seq, |state| state.first_seq);
-        self.live.insert(*stream, StreamState { next_log_offset, first_seq, last_seq: seq });
+        self.set(stream, StreamState { next_log_offset, first_seq, last_seq: seq });
     }
 
     /// Rolls a stream back to its previous state.
     pub(crate) fn restore(&mut self, stream: &StreamId, previous: Option<StreamState>) {
         // Insert an empty state instead of removing the entry, because the frozen layer may contain the
         // change.
-        self.live.insert(*stream, previous.unwrap_or(StreamState::EMPTY));
+        self.set(stream, previous.unwrap_or(StreamState::EMPTY));
     }
 
     /// Freezes the current changes for a checkpoint. Returns `None` if a checkpoint is already in progress.
@@ -116,15 +128,14 @@ impl Streams {
 
     /// Replaces the frozen changes with the table of the completed checkpoint.
     pub(crate) fn install(&mut self, table: StreamTable) {
-        self.table = table;
-        self.frozen = None;
+        (self.table, self.frozen, self.changed) = (table, None, None);
     }
 
     /// Replaces everything before `next_seq` with the table of another process's checkpoint.
     pub(crate) fn rebase(&mut self, table: StreamTable, next_seq: u64) {
         self.live.retain(|_, state| state.last_seq >= next_seq);
         self.live.shrink_to_fit();
-        self.table = table;
+        (self.table, self.changed) = (table, None);
     }
 
     /// Merges the frozen changes back after a failed checkpoint.
@@ -151,6 +162,19 @@ impl Streams {
             &self.changes(),
             &StreamTable { existing: self.table.existing.clone(), ..StreamTable::default() },
         )
+    }
+
+    /// Returns the first `limit` IDs that follow `after`, in order. Some may be those of empty or deleted streams.
+    pub(crate) fn ids_after(&mut self, after: Option<StreamId>, limit: usize) -> Vec<StreamId> {
+        let unsorted = self.live.keys().chain(self.frozen.iter().flat_map(|frozen| frozen.keys()));
+        let changed = self.changed.get_or_insert_with(|| unsorted.copied().collect());
+        let changed = changed.range((after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded));
+        let mut ids: Vec<_> = changed.copied().take(limit).collect();
+        ids.extend(self.table.existing.ids_after(after).take(limit));
+        ids.sort();
+        ids.dedup();
+        ids.truncate(limit);
+        ids
     }
 
     fn changes(&self) -> StreamStates {

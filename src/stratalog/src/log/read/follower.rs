@@ -399,7 +399,7 @@ fn check_history(storage: &dyn Storage, seq_id: SeqId) -> Option<Result<()>> {
     state.end()?;
     let shared = SeqId(state.replay.end.next_seq - 1);
     Some(if seq_id > shared {
-        Err(Error::Diverged { seq_id, shared })
+        Err(Error::Diverged { seq_id, shared, skipped: true })
     } else {
         state.control_state.skipped.check(seq_id)
     })

@@ -7,8 +7,8 @@ use crate::error::{Error, Result};
 use crate::format::checkpoint::StreamState;
 use crate::ids::{LogOffset, SeqId, StreamId};
 use crate::log::files::SegmentStore;
-use crate::log::metadata::Metadata;
 use crate::log::metadata::streams::inherit;
+use crate::log::metadata::{Metadata, skipped};
 use crate::log::read::follower::{Follower, Refreshed};
 use crate::log::read::locate::Remembered;
 use crate::log::recovery::scan::ScanStart;
@@ -18,6 +18,9 @@ use crate::sync::{Instant, Mutex, thread};
 
 /// The interval at which a waiting follower checks the files for new commits.
 const FOLLOWER_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The number of streams that a listing finds at a time, which bounds how long it delays appends.
+const IDS_PER_LOCK: usize = 256;
 
 /// What readers and lookups read from. Holding it does not keep the log open.
 #[derive(Debug)]
@@ -69,18 +72,25 @@ impl RecordSource {
         let committed = self.committed();
         self.metadata.read().skipped.check(seq_id)?;
         if seq_id <= committed {
-            Ok(())
-        } else if seq_id.0 < self.appender.lock().sequencer.skip_to {
-            Err(Error::Diverged { seq_id, shared: committed })
-        } else {
-            Err(Error::NotCommitted { seq_id, committed })
+            return Ok(());
         }
+        let (skip_to, closed_at) = {
+            let sequencer = &self.appender.lock().sequencer;
+            (sequencer.skip_to, sequencer.closed_at)
+        };
+        if seq_id.0 < skip_to {
+            return Err(skipped::diverged(seq_id, committed, closed_at == Some(committed.next().0)));
+        }
+        // A writer cannot have lost its own records, so another history parted before it jumped ahead.
+        let has_jumped = self.follower.is_none() && skip_to <= committed.0;
+        let shared = self.metadata.read().skipped.before_last_jump().filter(|_| has_jumped);
+        Err(Error::Diverged { seq_id, shared: shared.unwrap_or(committed), skipped: false })
     }
 
-    /// Like [`check_position`](Self::check_position), but accepts a SeqId that the log has yet to reach.
+    /// Like [`check_position`](Self::check_position), but accepts any SeqId at which a range may end.
     pub(crate) fn check_not_skipped(&self, seq_id: SeqId) -> Result<()> {
         match self.check_position(seq_id) {
-            Err(Error::NotCommitted { .. }) => Ok(()),
+            Err(Error::Diverged { skipped: false, .. }) => Ok(()),
             result => result,
         }
     }
@@ -206,6 +216,19 @@ impl RecordSource {
         }
         // The flag is not set on a `Segment` that has been replaced in the list, so check the metadata too.
         Ok(segment.is_freed() || self.metadata.read().is_freed(segment.base()))
+    }
+
+    /// Lazily returns the statistics of the streams whose IDs follow `after` and that are not deleted, in order.
+    pub(crate) fn stream_stats_after(
+        &self,
+        mut after: Option<StreamId>,
+    ) -> impl Iterator<Item = StreamStats> {
+        let pages = std::iter::from_fn(move || {
+            let ids = self.appender.lock().sequencer.streams.ids_after(after, IDS_PER_LOCK);
+            after = Some(*ids.last()?);
+            Some(ids)
+        });
+        pages.flatten().filter_map(|id| self.existing_stream_stats(id))
     }
 
     /// Returns the statistics of every stream that is not deleted, sorted by ID.

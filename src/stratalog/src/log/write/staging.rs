@@ -250,6 +250,7 @@ impl WriteState {
             kind: Kind::Control,
             committed_when_written: stamp.committed_when_written,
             has_producer: false,
+            after_close: false,
             count: batch.len() as u32,
             body_bytes: batch.body().len() as u32,
             first_seq,
@@ -585,6 +586,8 @@ pub(crate) struct Sequencer {
     pub(crate) next_seq: u64,
     /// The lowest SeqId that may be assigned. If it is after `next_seq`, the next segment starts with a skip.
     pub(crate) skip_to: u64,
+    /// The value of `next_seq` when the log was opened, if the previous session had closed it there.
+    pub(crate) closed_at: Option<u64>,
     pub(crate) last_micros: i64,
     pub(crate) streams: Streams,
     pub(crate) producers: Producers,
@@ -625,6 +628,7 @@ impl Sequencer {
         self.next_seq = self.next_assigned();
         (first_seq < self.next_seq).then(|| FrameHeader {
             kind: Kind::Skip,
+            after_close: self.closed_at == Some(first_seq),
             committed_when_written: stamp.committed_when_written,
             durable_upto: stamp.durable_upto.min(first_seq - 1),
             first_log_offset: self.next_seq - first_seq - 1,
@@ -653,6 +657,7 @@ impl Sequencer {
             kind: Kind::Batch,
             committed_when_written: stamp.committed_when_written,
             has_producer: false,
+            after_close: false,
             count: batch.len() as u32,
             body_bytes: batch.body().len() as u32,
             first_seq: self.next_assigned(),

@@ -29,6 +29,13 @@ const SCAN_TIME_BUDGET: Duration = Duration::from_millis(1);
 /// eligible for compaction once its live size has not changed for this long.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// A draining segment is cheap to copy if it has this many dead bytes for each live one. It is then eligible as soon
+/// as one pass finds it unchanged.
+const CHEAP_COPY_RATIO: u64 = 16;
+
+/// An active segment without live records needs no copying, so this much garbage justifies sealing it.
+const MIN_FREED_BYTES: u64 = 8 << 10;
+
 /// The pause after a chunk, as a multiple of the time that the chunk took.
 const PAUSE_FACTOR: u32 = 32;
 /// Replaces [`PAUSE_FACTOR`] if nothing was appended since the previous chunk.
@@ -102,6 +109,14 @@ struct Background<'a> {
 impl Policy for Background<'_> {
     const IS_FOREGROUND: bool = false;
 
+    fn should_seal(&self, active: &Candidate, options: &CompactOptions) -> bool {
+        let Compactor { store, appender, .. } = self.compactor;
+        let is_dead = active.has_purged && active.live_bytes == 0 && active.dead_bytes >= MIN_FREED_BYTES;
+        (is_dead || active.should_seal(options))
+            && appender.signals.checkpoint.is_worthwhile(active.dead_bytes)
+            && !store.reserve.is_low()
+    }
+
     fn pick(&mut self, candidates: &[Candidate], options: &CompactOptions) -> Vec<Vec<Candidate>> {
         let compactor = self.compactor;
         let eligible = {
@@ -111,6 +126,13 @@ impl Policy for Background<'_> {
         };
         if compactor.store.reserve.is_low() {
             return Vec::new();
+        }
+        // No further purge may come to trigger the pass that finds such a segment unchanged.
+        let is_deferred = |candidate: &Candidate| {
+            eligible.binary_search_by_key(&candidate.range.base, |other| other.range.base).is_err()
+        };
+        if candidates.iter().any(|candidate| is_cheap(candidate) && is_deferred(candidate)) {
+            compactor.request_pass();
         }
         let mut groups = pick_groups(&eligible, options, compactor.options.segment_bytes);
         // Rewriting the newest segments takes extra checkpoints, which the savings must justify.
@@ -154,6 +176,10 @@ impl Policy for Background<'_> {
     }
 }
 
+fn is_cheap(candidate: &Candidate) -> bool {
+    candidate.live_bytes <= candidate.dead_bytes / CHEAP_COPY_RATIO
+}
+
 /// Filters out draining segments, unless they have stalled.
 ///
 /// Upcoming purges will free such segments entirely. Compacting them would write every record twice in a log
@@ -171,7 +197,9 @@ fn exclude_draining(
             previous.get(&candidate.range.base).filter(|(live_bytes, _)| *live_bytes == candidate.live_bytes);
         let since = unchanged.map_or(now, |(_, since)| *since);
         draining.insert(candidate.range.base, (candidate.live_bytes, since));
-        if now.saturating_duration_since(since) >= DRAIN_TIMEOUT {
+        if now.saturating_duration_since(since) >= DRAIN_TIMEOUT
+            || unchanged.is_some() && is_cheap(&candidate)
+        {
             eligible.push(candidate);
         }
     }

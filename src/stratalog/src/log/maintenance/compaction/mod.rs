@@ -251,16 +251,20 @@ impl Compactor {
         }
     }
 
-    /// Rolls over to a new segment if the last one has enough garbage. The last segment cannot be rewritten,
-    /// because it receives appends and recovery has to scan it.
-    fn seal_last(&self, options: &CompactOptions) -> Result<()> {
+    /// Rolls over to a new segment if the last one has enough garbage. The last segment cannot be freed or
+    /// rewritten, because it receives appends and recovery has to scan it.
+    fn seal_last<P: Policy>(&self, policy: &P, options: &CompactOptions) -> Result<()> {
         let segments = self.store.segments();
         let live_ranges = self.live_ranges();
         let Some(last) = segments.last().filter(|last| !last.is_empty() && !live_ranges.is_empty()) else {
             return Ok(());
         };
+        // Analyzing the segment after every purge of older ones would be wasted work.
+        if !P::IS_FOREGROUND && live_ranges.values().all(|ranges| ranges.purged.seq < last.base()) {
+            return Ok(());
+        }
         match Candidate::analyze(self.store.storage(), last, &live_ranges) {
-            Ok(candidate) if candidate.should_seal(options) => {
+            Ok(candidate) if policy.should_seal(&candidate, options) => {
                 self.appender.commit_controls(&[Control::noop()], true).map(drop)
             }
             Ok(_) | Err(Error::Corrupt(_)) => Ok(()),
@@ -366,9 +370,14 @@ type LiveRangesByStream = HashMap<StreamId, LiveRanges>;
 
 /// Decides which segments a [`Pass`] rewrites, and at what pace.
 trait Policy {
-    /// Whether a caller is waiting for the result. Only such a pass waits for other compactions, seals the
-    /// active segment and borrows reserved disk space.
+    /// Whether a caller is waiting for the result. Only such a pass waits for other compactions and borrows
+    /// reserved disk space.
     const IS_FOREGROUND: bool;
+
+    /// Returns whether to seal the active segment, so that its space can be reclaimed.
+    fn should_seal(&self, active: &Candidate, options: &CompactOptions) -> bool {
+        active.should_seal(options)
+    }
 
     /// Returns groups of adjacent segments, in the order in which to rewrite them.
     fn pick(&mut self, candidates: &[Candidate], options: &CompactOptions) -> Vec<Vec<Candidate>>;
@@ -446,11 +455,10 @@ impl<'a, P: Policy> Pass<'a, P> {
         {
             let mut state = self.lock()?;
             state.remove_obsolete_files(compactor.store.storage())?;
-            if P::IS_FOREGROUND {
-                compactor.seal_last(&self.options)?;
-            } else if !compactor.metadata.read().any_purged() {
+            if !P::IS_FOREGROUND && !compactor.metadata.read().any_purged() {
                 return Ok(Plan { groups: Vec::new(), live_ranges: HashMap::new() });
             }
+            compactor.seal_last(&self.policy, &self.options)?;
             self.report.freed += compactor.free_dead_segments()?;
         }
         let mut state = self.lock()?;

@@ -36,7 +36,7 @@ pub(crate) struct Candidate {
     /// Whether the file may contain data from purged records.
     pub(crate) has_purged: bool,
     pub(crate) live_bytes: u64,
-    dead_bytes: u64,
+    pub(crate) dead_bytes: u64,
     /// The part of `live_bytes` that upcoming purges are expected to free.
     draining_bytes: u64,
     /// The space after the last frame, which is wasted once the segment is sealed.
@@ -53,7 +53,9 @@ impl Candidate {
         let usage = open.usage(|stream| live_ranges.get(stream).cloned().unwrap_or_default())?;
         let live_bytes = usage.live_bytes.saturating_sub(usage.control_bytes);
         let file = file_ops::open(storage, segment.name())?;
-        let has_stale_data = if open.header.compacted {
+        let has_purged = if usage.any_dead {
+            true
+        } else if open.header.compacted {
             // After an interrupted merge, the file also has records of later segments, which may be purged.
             open.header.end != segment.end_seq()
         } else {
@@ -63,7 +65,7 @@ impl Candidate {
         let used_bytes = open.data_end()?;
         Ok(Candidate {
             range: SegmentRange { base: segment.base(), end: segment.end_seq() },
-            has_purged: usage.any_dead || has_stale_data,
+            has_purged,
             live_bytes,
             draining_bytes: usage.draining_bytes,
             dead_bytes: used_bytes.saturating_sub(DATA_START + live_bytes),
