@@ -94,25 +94,8 @@ fn redact(mut error: clap::Error) -> clap::Error {
     error
 }
 
-/// Returns what to use instead of an unknown option or command that a user may expect.
-fn alternative(error: &clap::Error) -> Option<&'static str> {
-    let unknown = error.get(ContextKind::InvalidArg).or(error.get(ContextKind::InvalidSubcommand))?;
-    match unknown.to_string().as_str() {
-        "--resume" => Some("to continue a load, pass --load-id with the ID that it printed when it started"),
-        "--allow-single-node" => Some(target::POSTGRES_HINT),
-        "--drop-tombstones" => {
-            Some("a deleted collection keeps its tombstone; `compact` alone erases its records")
-        }
-        "bench" => {
-            Some("to measure a disk, run `cargo run --profile dist -p stratalog-compare -- --dir DIR`")
-        }
-        _ => None,
-    }
-}
-
 fn print_usage_error(error: &clap::Error) {
-    let alternative = alternative(error);
-    if alternative.is_none() && !wants_json() {
+    if !wants_json() {
         // Standard error may be closed.
         let _ = error.print();
         return;
@@ -120,8 +103,7 @@ fn print_usage_error(error: &clap::Error) {
     let text = error.to_string();
     let (message, help) = text.split_once("\n\n").unwrap_or((&text, ""));
     let message = message.trim_start_matches("error: ");
-    let help = alternative.unwrap_or(help.trim());
-    if let CliError::Failed(failure) = CliError::new(Exit::Usage, message).help(help) {
-        output::error(&failure, wants_json());
+    if let CliError::Failed(failure) = CliError::new(Exit::Usage, message).help(help.trim()) {
+        output::error(&failure, true);
     }
 }

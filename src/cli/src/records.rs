@@ -21,6 +21,8 @@ const TIME: &str = "time";
 #[derive(Debug)]
 pub(crate) struct RecordFormatter {
     raw: bool,
+    /// Whether raw payloads are printed as strings, if they are valid UTF-8.
+    text: bool,
     /// The fields to print, in order. An empty list selects all fields.
     fields: Vec<String>,
     names: Names,
@@ -33,7 +35,8 @@ impl RecordFormatter {
     /// Creates a formatter. If `raw` is set, payloads are printed as hexadecimal instead of decoded.
     pub(crate) fn new(raw: bool, names: Names) -> Self {
         let nil = StreamId::default();
-        RecordFormatter { raw, fields: Vec::new(), stream: (nil, names.get(nil)), names, line: Vec::new() }
+        let stream = (nil, names.get(nil));
+        RecordFormatter { raw, text: false, fields: Vec::new(), stream, names, line: Vec::new() }
     }
 
     fn select_fields(&mut self, unix_micros: i64) -> serde_json::Result<()> {
@@ -58,16 +61,20 @@ impl RecordFormatter {
         let (seq_id, log_offset) = (record.seq_id.0, record.log_offset.0);
         let decode_error = |reason: String| {
             CliError::failed(format!("SeqId {seq_id}: {reason}"))
-                .help("--raw prints payloads that are not operation records")
+                .help("--raw, or `cat --text`, prints payloads that are not operation records")
         };
         self.line.clear();
         if self.raw {
-            let (unix_micros, payload) = (record.unix_micros, hex(&record.payload));
+            let unix_micros = record.unix_micros;
+            let payload = match str::from_utf8(&record.payload) {
+                Ok(text) if self.text => format!("\"payload\":{}", serde_json::Value::from(text)),
+                _ => format!("\"payload_hex\":\"{}\"", hex(&record.payload)),
+            };
             let collection = serde_json::Value::from(collection.as_str());
             self.line.extend_from_slice(
                 format!(
                     "{{\"collection\":{collection},\"seq_id\":{seq_id},\"log_offset\":{log_offset},\
-                     \"unix_micros\":{unix_micros},\"payload_hex\":\"{payload}\"}}\n"
+                     \"unix_micros\":{unix_micros},{payload}}}\n"
                 )
                 .as_bytes(),
             );
@@ -120,6 +127,9 @@ pub(crate) struct ReadArgs {
     /// Print payloads in hexadecimal instead of decoding them
     #[arg(long)]
     pub(crate) raw: bool,
+    /// Like --raw, but print payloads that are valid UTF-8 as strings
+    #[arg(long, conflicts_with_all = ["raw", "fields", "no_embedding"])]
+    text: bool,
     /// Print only these fields, in this order
     #[arg(long, value_name = "NAME,...", value_delimiter = ',', conflicts_with = "raw",
         value_parser = clap::builder::PossibleValuesParser::new(FIELDS))]
@@ -141,7 +151,7 @@ impl ReadArgs {
             }
             false => self.fields.clone(),
         };
-        RecordFormatter { fields, ..RecordFormatter::new(self.raw, names) }
+        RecordFormatter { fields, text: self.text, ..RecordFormatter::new(self.raw || self.text, names) }
     }
 }
 

@@ -3,7 +3,7 @@
 use std::fmt;
 
 use stratalog::ingest::Error;
-use stratalog::{Error as LogError, ErrorKind, SeqId};
+use stratalog::{Error as LogError, ErrorKind};
 use tokio_postgres::error::{DbError, Severity};
 
 /// The text in the error with which the server rolls back a late write.
@@ -128,7 +128,7 @@ impl fmt::Display for Failure {
 /// Decodes an error that `offset_at` has raised.
 fn position_error(error: &DbError) -> Option<LogError> {
     let (seq_id, shared) = error.detail()?.split_once(' ')?;
-    let (seq_id, shared) = (SeqId(seq_id.parse().ok()?), SeqId(shared.parse().ok()?));
+    let (seq_id, shared) = (seq_id.parse().ok()?, shared.parse().ok()?);
     match error.code().code() {
         code @ ("SL003" | "SL004") => Some(LogError::Diverged { seq_id, shared, skipped: code == "SL003" }),
         _ => None,

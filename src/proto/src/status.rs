@@ -187,7 +187,7 @@ macro_rules! text_fields {
     )*};
 }
 
-text_fields!(bool, u64, String, StreamId, ProducerId, SeqId => SeqId, LogOffset => LogOffset);
+text_fields!(bool, u64, String, StreamId, ProducerId, SeqId, LogOffset);
 text_fields!(Box<str> => String::into_boxed_str);
 
 /// Only the ID is sent. The client's handle supplies the name.

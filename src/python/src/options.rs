@@ -66,15 +66,7 @@ impl<'py, B> Parser<'py, B> {
     /// Returns the builder, or an error if an argument is unknown.
     fn finish(self) -> PyResult<B> {
         let Some((name, _)) = self.remaining.iter().next() else { return Ok(self.builder) };
-        Err(match name.to_string().as_str() {
-            "purge_on_advance" => invalid_argument(
-                "purge_on_advance is not an option; subscribe with purge=True, or call purge_consumed",
-            ),
-            "drop_tombstones" => invalid_argument(
-                "drop_tombstones is not an option; call compact without it, and use a new name to start at offset 1",
-            ),
-            _ => unexpected_value("option", &format!("one of {}", self.known.join(", ")), name),
-        })
+        Err(unexpected_value("option", &format!("one of {}", self.known.join(", ")), name))
     }
 }
 

@@ -1,6 +1,7 @@
 //! Identifiers for records, streams, producers and logs.
 
 use std::fmt;
+use std::num::ParseIntError;
 use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +15,12 @@ use uuid::fmt::{Hyphenated, Simple};
 /// which to resume. Each writer starts from the current time in microseconds, and a SeqId that the log has
 /// skipped fails with [`Error::Diverged`](crate::Error::Diverged). To count records, use [`LogOffset`]s.
 ///
-/// As a bound, 0 means "before the first record".
+/// As a bound, 0 means "before the first record". Like a log offset, it is displayed and parsed as a decimal number:
+///
+/// ```
+/// assert_eq!(stratalog::SeqId(42).to_string().parse(), Ok(stratalog::SeqId(42)));
+/// assert!("-1".parse::<stratalog::LogOffset>().is_err());
+/// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct SeqId(pub u64);
 
@@ -60,6 +66,14 @@ macro_rules! impl_sequence_number {
         impl fmt::Display for $name {
             fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 self.0.fmt(f)
+            }
+        }
+
+        impl FromStr for $name {
+            type Err = ParseIntError;
+
+            fn from_str(text: &str) -> Result<Self, Self::Err> {
+                text.parse().map(Self)
             }
         }
     };
@@ -196,6 +210,17 @@ impl ProducerId {
     /// A temporary ID is a version 8 UUID with this prefix, followed by its time to live in minutes.
     const TEMPORARY: u128 = 0x9d5c_7e31_0000_8000 << 64;
     const TEMPORARY_MASK: u128 = 0xffff_ffff_0000_ff00 << 64;
+
+    /// Generates a random ID. Store it in order to resume the producer after a restart.
+    ///
+    /// ```
+    /// # use stratalog::ProducerId;
+    /// assert_ne!(ProducerId::random(), ProducerId::random());
+    /// ```
+    #[must_use]
+    pub fn random() -> Self {
+        Self(Uuid::new_v4().into_bytes())
+    }
 
     /// Generates a random ID for a producer that never retries a batch after `time_to_live`.
     ///

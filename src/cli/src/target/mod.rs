@@ -15,7 +15,7 @@ use connection::ConnectionArgs;
 /// The default time limit for an operation whose duration grows with the size of the log.
 const MAINTENANCE_TIMEOUT: Duration = Duration::from_secs(3600);
 
-pub(crate) const POSTGRES_HINT: &str =
+const POSTGRES_HINT: &str =
     "serve the database with `stratalogd --backend URL`, and give that service's address instead";
 
 /// A log given positionally or with `--log`.

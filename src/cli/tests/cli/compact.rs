@@ -65,7 +65,6 @@ fn compaction_erases_deleted_collections() {
     // A second compaction finds only the little metadata written since the first.
     let summary = run(&format!("compact --dir {dir} --json")).json();
     assert!(summary["freed_bytes"].as_u64().unwrap() < 4096, "{summary}");
-    run(&format!("compact --dir {dir} --drop-tombstones")).fails_with(2, "`compact` alone");
 }
 
 #[test]

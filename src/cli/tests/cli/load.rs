@@ -128,13 +128,6 @@ fn load_that_was_killed_before_its_first_batch_can_be_repeated() {
 }
 
 #[test]
-fn resume_names_load_id() {
-    let tmp = TestDir::new();
-    run(&format!("ingest --log {} --resume", tmp.arg("log"))).fails_with(2, "pass --load-id");
-    assert!(!tmp.path("log").exists());
-}
-
-#[test]
 fn signal_commits_lines_read_from_pipe() {
     let tmp = TestDir::new();
     let dir = tmp.arg("log");

@@ -100,6 +100,23 @@ fn undecodable_payload_requires_raw() {
 }
 
 #[test]
+fn text_is_printed_as_a_string_and_other_bytes_in_hexadecimal() {
+    let tmp = TestDir::new();
+    let log = stratalog::Log::open(tmp.path("log")).unwrap();
+    log.stream("text").append(["\"é\"\n"]).unwrap();
+    log.stream("bytes").append([b"\xff"]).unwrap();
+    log.close().unwrap();
+    for command in ["cat", "tail"] {
+        let print =
+            |name| run(&format!("{command} --dir {} --text --collection {name}", tmp.arg("log"))).json();
+        assert_eq!(
+            (&print("text")["payload"], &print("bytes")["payload_hex"]),
+            (&"\"é\"\n".into(), &"ff".into())
+        );
+    }
+}
+
+#[test]
 fn stat_is_accurate_with_and_without_writer() {
     let tmp = TestDir::new();
     let dir = two_collections(&tmp, 300);

@@ -368,7 +368,6 @@ fn postgres_is_reached_through_the_service() {
         for command in [
             "ingest --acks acks --log",
             "stat --log",
-            "stat --allow-single-node --log",
             "cat --log",
             "compact --log",
             "snapshot backup --log",

@@ -398,7 +398,7 @@ pub(crate) async fn check_last_append(
         return Ok(());
     }
     let (id, seq_id) = last_append.split_once(':').unwrap_or_default();
-    let (Ok(id), Ok(seq_id)) = (id.parse::<StreamId>(), seq_id.parse().map(SeqId)) else {
+    let (Ok(id), Ok(seq_id)) = (id.parse::<StreamId>(), seq_id.parse::<SeqId>()) else {
         return Err(Status::invalid_argument(format!("{LAST_APPEND_HEADER} must be COLLECTION:SEQ_ID")));
     };
     let check = move |state: &State| match state.ingest.log() {

@@ -414,6 +414,14 @@ impl Collection {
         self.ingest.purge_log(self.id)
     }
 
+    /// Like [`purge_consumed`](Self::purge_consumed), but waits on a thread pool. Requires the `async` feature.
+    #[cfg(feature = "async")]
+    pub async fn purge_consumed_async(&self) -> Result<Option<PurgePoint>> {
+        self.ingest.feed().check_process()?;
+        let collection = self.clone();
+        crate::pool::unblock(move || collection.purge_consumed())?.await
+    }
+
     /// Creates `target` from the records starting at `from`, with the same log offsets and cursors.
     ///
     /// The collections are independent afterwards. Returns the last log offset they share.

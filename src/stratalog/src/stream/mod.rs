@@ -558,6 +558,19 @@ impl Stream {
         self.engine().purger.purge_consumed(self.id)
     }
 
+    /// Like [`purge_consumed`](Self::purge_consumed), but waits on a thread pool. Requires the `async` feature.
+    ///
+    /// If the future is dropped, the purge may still take place.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`purge_consumed`](Self::purge_consumed).
+    #[cfg(feature = "async")]
+    pub async fn purge_consumed_async(&self) -> Result<Option<PurgePoint>> {
+        let id = self.id;
+        self.log.unblock(move |log| log.stream(id).purge_consumed()).await
+    }
+
     /// Returns the position up to which the stream is purged, or `None` if it has never been purged.
     #[must_use]
     pub fn purge_point(&self) -> Option<PurgePoint> {

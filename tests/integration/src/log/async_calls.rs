@@ -135,6 +135,7 @@ fn async_calls_perform_no_io_on_an_idle_log() {
                     .log_offset,
                 LogOffset(70)
             );
+            assert_eq!(events.purge_consumed_async().await.unwrap().unwrap().log_offset, LogOffset(80));
             log.close_async().await.unwrap();
             assert!(matches!(events.append_async(["late"]).await, Err(Error::Closed)));
             // Dropping the last handles of a closed log does no I/O either.
@@ -295,6 +296,8 @@ fn collection_appends_keep_their_order_without_blocking() {
         assert_eq!(append(12).await.unwrap().first_log_offset, LogOffset(11));
         assert_eq!(subscription.status().failures, 0);
         notes.purge_async(notes.seq_id_at(LogOffset(3)).unwrap().unwrap()).await.unwrap();
+        notes.cursor("c").advance_async(notes.seq_id_at(LogOffset(4)).unwrap().unwrap()).await.unwrap();
+        assert_eq!(notes.purge_consumed_async().await.unwrap().unwrap().log_offset, LogOffset(4));
         ingest.close_async().await.unwrap();
     });
 }
