@@ -22,7 +22,7 @@ use openraft::testing::{blank_ent, log_id};
 use openraft::type_config::alias::{LogIdOf, VoteOf};
 use openraft::{Config, LogIdOptionExt, RaftTypeConfig};
 use serde::{Deserialize, Serialize};
-use stratalog::{AppendOptions, Bytes, Log, LogOffset, Stream};
+use stratalog::{Batch, Bytes, Condition, Log, LogOffset, Stream};
 use tokio::sync::RwLock;
 use tokio::task::spawn_blocking;
 
@@ -121,9 +121,9 @@ impl<C: RaftTypeConfig> LogStore<C> {
 
         let mut state = self.state.write().await;
         // If an earlier batch has failed, this condition rejects the later ones, which would leave a hole.
-        let options = AppendOptions::new().first_log_offset(state.last.next());
+        let batch = Batch::from_iter(&records).condition(Condition::NextOffset(state.last.next()));
         // The call fixes the batch's place in the log, however late its future is awaited.
-        let pending = self.stream.append_async_with(&records, &options);
+        let pending = self.stream.append_async(batch);
         for (change, record) in changes.into_iter().zip(records) {
             let offset = state.last.next();
             state.apply(offset, change);

@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use stratalog::backend::AppendOptions;
 use stratalog::storage::{MemoryStorage, Storage};
 use stratalog::{
-    AppendOptions, Appended, Batch, CompactOptions, Error, Log, LogOffset, Options, ProducerId, Record,
-    SeqId, StreamId,
+    Appended, Batch, CompactOptions, Error, Log, LogOffset, Options, ProducerId, Record, SeqId, StreamId,
 };
+use testkit::{idempotent, with_options};
 
 use crate::damage::Damage;
 
@@ -141,7 +142,7 @@ impl Model {
         let payloads: Vec<Vec<u8>> = (n..n + count).map(|n| payload(n, len)).collect();
         payloads.iter().for_each(|payload| batch.push(payload));
         let next_offset = self.next_offsets.entry(stream).or_insert(1);
-        let appended = log.stream(stream).append_with(&batch, options).unwrap();
+        let appended = log.stream(stream).append(with_options(&batch, options)).unwrap();
         assert_eq!(appended.first_log_offset, LogOffset(*next_offset));
         let last_seq_id = self.records.keys().next_back().copied().unwrap_or_default();
         assert!(appended.first_seq_id > last_seq_id, "a SeqId was reused");
@@ -158,9 +159,10 @@ impl Model {
     fn produce(&mut self, log: &Log, argument: u8) {
         let producer = u128::from(argument % 2);
         let last = self.producers.get(&producer).copied();
-        let options = |sequence| AppendOptions::new().producer(ProducerId::from_u128(producer), sequence);
+        let options = |sequence| idempotent(ProducerId::from_u128(producer), sequence);
         if let Some((sequence, stream, appended)) = last.filter(|_| argument & 0x80 != 0) {
-            let retry = |payload: &[u8]| log.stream(stream).append_with([payload], &options(sequence));
+            let retry =
+                |payload: &[u8]| log.stream(stream).append(with_options([payload], &options(sequence)));
             assert!(matches!(retry(b"different"), Err(Error::SequenceReused { .. })));
             match retry(&self.records[&appended.first_seq_id].payload) {
                 // The model does not tell deletions from purges.
@@ -262,10 +264,10 @@ pub fn build(options: &Options, operations: &[u8], crash: bool) -> (MemoryStorag
         let operation = operation % 18;
         match operation {
             0..=3 => {
-                model.append(&log, &AppendOptions::new(), operation, 1 + size % 4, size * 3);
+                model.append(&log, &AppendOptions::default(), operation, 1 + size % 4, size * 3);
             }
             4 => {
-                model.append(&log, &AppendOptions::new(), argument, 1, 8000 + size * 150);
+                model.append(&log, &AppendOptions::default(), argument, 1, 8000 + size * 150);
             }
             5 if argument & 1 == 0 => log.checkpoint().unwrap(),
             5 => log.run_maintenance().unwrap(),

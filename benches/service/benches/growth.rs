@@ -9,9 +9,7 @@ use std::time::Duration;
 
 use criterion::Criterion;
 use stratalog::ingest::{IngestOptions, OperationRecord};
-use stratalog::{
-    AppendOptions, Batch, Durability, Log, LogOffset, Options, ProducerId, Record, SeqId, Stream,
-};
+use stratalog::{Batch, Durability, Log, LogOffset, Options, ProducerId, Record, SeqId, Stream};
 use stratalog_bench::log::stream;
 use stratalog_proto::chroma::log_service_client::LogServiceClient;
 use stratalog_proto::chroma::{self, PullLogsRequest, PushLogsRequest, ScoutLogsRequest};
@@ -49,8 +47,9 @@ const CALLS: &[(&str, Call)] = &[
     ("append_and_advance", |f| keep(f.busy.cursor("0").advance(f.append()).unwrap())),
     ("append_idempotent", |f| {
         let producer = ProducerId::from_u128(0);
-        let options = AppendOptions::new().producer(producer, f.log.last_sequence(producer).unwrap() + 1);
-        f.queue.append_with(&f.batch, &options).unwrap();
+        f.queue
+            .append(f.batch.clone().producer(producer, f.log.last_sequence(producer).unwrap() + 1))
+            .unwrap();
     }),
 ];
 
@@ -98,9 +97,7 @@ impl Fixture {
         (0..count("streams")).for_each(|n| keep(log.stream(stream(4 + n)).append(&batch).unwrap()));
         (0..count("cursors")).for_each(|n| keep(busy.cursor(n.to_string()).advance(SeqId(0)).unwrap()));
         for n in 0..count("producers") {
-            queue
-                .append_with(&batch, &AppendOptions::new().producer(ProducerId::from_u128(n.into()), 1))
-                .unwrap();
+            queue.append(batch.clone().producer(ProducerId::from_u128(n.into()), 1)).unwrap();
         }
         busy.append(&batch).unwrap();
         log.checkpoint().unwrap();

@@ -7,16 +7,16 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use prost::Message as _;
 use stratalog::backend::{
-    Attributes, Backend, BackendInfo, ConditionSupport, CursorState, CursorUpdate, ReadFrom, StatusCache,
+    AppendOptions, Attributes, Backend, BackendInfo, ConditionSupport, CursorState, CursorUpdate, ReadFrom,
+    StatusCache,
 };
 use stratalog::ingest::{
-    CollectionInfo, CollectionStatus, Condition, Error, Ingest, IngestStatus, PendingSubmit, Result,
-    SubmitOptions,
+    CollectionInfo, CollectionStatus, Error, Ingest, IngestStatus, PendingSubmit, Result,
 };
 use stratalog::stats::{CompactReport, SnapshotReport};
 use stratalog::{
-    Appended, Backlog, Batch, CompactOptions, Cursor, Error as LogError, ErrorKind, LogOffset, ProducerId,
-    PurgePoint, Record, Resource, Retention, SeqId, StreamId,
+    Appended, Backlog, Batch, CompactOptions, Condition, Cursor, Error as LogError, ErrorKind, LogOffset,
+    ProducerId, PurgePoint, Record, Resource, Retention, SeqId, StreamId,
 };
 use stratalog_proto::MAX_LISTED_COLLECTIONS;
 use stratalog_proto::v1::{self, locate_request::At, read_request::Start, submit_request};
@@ -79,7 +79,7 @@ impl RemoteBackend {
         &self,
         id: StreamId,
         batch: &Batch,
-        options: &SubmitOptions,
+        options: &AppendOptions,
     ) -> Result<(oneshot::Receiver<Result<Appended>>, Receipt)> {
         let deadline = Instant::now() + self.rpc.deadline;
         let records = copy_records(batch);
@@ -176,7 +176,7 @@ impl Backend for RemoteBackend {
         self.rpc.runtime.check_open()
     }
 
-    fn submit(&self, id: StreamId, batch: &Batch, options: &SubmitOptions) -> Result<PendingSubmit> {
+    fn submit(&self, id: StreamId, batch: &Batch, options: &AppendOptions) -> Result<PendingSubmit> {
         let (response, receipt) = self.send(id, batch, options)?;
         // The caller's waker may block on another batch, so it must not run on the submit stream's task.
         let (tx, rx) = oneshot::channel();
@@ -188,7 +188,7 @@ impl Backend for RemoteBackend {
         Ok(PendingSubmit::new(task::unconstrained(self.complete(id, rx, receipt))))
     }
 
-    fn append(&self, id: StreamId, batch: &Batch, options: &SubmitOptions) -> Result<Appended> {
+    fn append(&self, id: StreamId, batch: &Batch, options: &AppendOptions) -> Result<Appended> {
         let (rx, receipt) = self.send(id, batch, options)?;
         self.rpc.runtime.wait(self.complete(id, rx, receipt))
     }

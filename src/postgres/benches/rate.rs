@@ -85,11 +85,7 @@ fn measure_ingest(ingest: &Ingest, clients: usize, batch: &Batch, duration: Dura
     let run = |client| {
         let mut count = 0;
         while start.elapsed() < duration {
-            count += ingest
-                .collection(collection(client))
-                .append_encoded(batch, &Default::default())
-                .unwrap()
-                .count as usize;
+            count += ingest.collection(collection(client)).append(batch).unwrap().count as usize;
         }
         count
     };

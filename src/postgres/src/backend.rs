@@ -5,17 +5,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use stratalog::backend::{
-    Attributes, Backend, BackendInfo, CollectionStart, ConditionSupport, CursorState, CursorUpdate,
-    INCOMPLETE, MAX_STREAM_ATTRIBUTES, PAGE_BYTES, PAGE_RECORDS, RESTORED, ReadFrom, check_deletable,
+    AppendOptions, Attributes, Backend, BackendInfo, CollectionStart, ConditionSupport, CursorState,
+    CursorUpdate, INCOMPLETE, MAX_STREAM_ATTRIBUTES, PAGE_BYTES, PAGE_RECORDS, RESTORED, ReadFrom,
+    check_deletable,
 };
 use stratalog::ingest::{
-    Cancellation, CollectionInfo, CollectionStatus, Condition, Ingest, IngestStatus, PendingSubmit, Result,
-    SubmitOptions,
+    Cancellation, CollectionInfo, CollectionStatus, Ingest, IngestStatus, PendingSubmit, Result,
 };
 use stratalog::telemetry::report_background_error;
 use stratalog::{
-    Appended, Backlog, Batch, Cursor, Error as LogError, LogOffset, ProducerId, PurgePoint, Record, Resource,
-    Retention, SeqId, StreamId,
+    Appended, Backlog, Batch, Condition, Cursor, Error as LogError, LogOffset, ProducerId, PurgePoint,
+    Record, Resource, Retention, SeqId, StreamId,
 };
 use stratalog_runtime::{InFlightLimit, Runtime, Writer};
 use tokio::sync::oneshot;
@@ -137,7 +137,7 @@ impl PostgresBackend {
         &self,
         id: StreamId,
         batch: &Batch,
-        options: &SubmitOptions,
+        options: &AppendOptions,
         repeat_since: Option<i64>,
     ) -> Result<PendingSubmit> {
         // Collections commit independently, so the batch would be rejected if it overtook its predecessor.
@@ -233,15 +233,20 @@ impl Backend for PostgresBackend {
         self.store.runtime.check_open()
     }
 
-    fn submit(&self, id: StreamId, batch: &Batch, options: &SubmitOptions) -> Result<PendingSubmit> {
+    fn submit(&self, id: StreamId, batch: &Batch, options: &AppendOptions) -> Result<PendingSubmit> {
         self.enqueue(id, batch, options, None)
     }
 
     fn submit_unless_repeated(&self, id: StreamId, batch: &Batch, since: i64) -> Result<PendingSubmit> {
-        self.enqueue(id, batch, &SubmitOptions::new().fail_if_full(), Some(since))
+        self.enqueue(
+            id,
+            batch,
+            &AppendOptions { fail_if_full: true, ..AppendOptions::default() },
+            Some(since),
+        )
     }
 
-    fn append(&self, id: StreamId, batch: &Batch, options: &SubmitOptions) -> Result<Appended> {
+    fn append(&self, id: StreamId, batch: &Batch, options: &AppendOptions) -> Result<Appended> {
         self.store.runtime.wait(self.submit(id, batch, options)?)
     }
 

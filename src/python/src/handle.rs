@@ -5,7 +5,8 @@ use std::pin::pin;
 use std::sync::{Arc, Mutex, PoisonError, Weak, mpsc};
 
 use pyo3::prelude::*;
-use stratalog::ingest::{self, Cancellation, Error, Ingest, SubmitOptions};
+use stratalog::backend::AppendOptions;
+use stratalog::ingest::{self, Cancellation, Error, Ingest};
 use stratalog::{Appended, Error as LogError, StreamId};
 
 use crate::batch::Batch;
@@ -101,12 +102,14 @@ impl Handle {
         py: Python<'_>,
         stream: Stream,
         batch: &Batch,
-        options: SubmitOptions,
+        options: AppendOptions,
     ) -> Pending {
         let (id, this, batch) = (stream.0.id(), Arc::clone(self), Arc::clone(&batch.0));
-        let submit = move |options| this.ingest.collection(&stream.0).submit_encoded(&batch, &options);
+        let submit =
+            move |options: AppendOptions| this.ingest.collection(&stream.0).submit((&*batch, &options));
         let is_first = self.ingest.admin().is_nonblocking() && Arc::strong_count(&self.queued) == 1;
-        match is_first.then(|| py.detach(|| submit(options.clone().fail_if_full()))) {
+        match is_first.then(|| py.detach(|| submit(AppendOptions { fail_if_full: true, ..options.clone() })))
+        {
             None | Some(Err(Error::Log(LogError::QueueFull { .. }))) => {
                 let (queued, token) = (Arc::clone(&self.queued), Cancellation::default());
                 let guard = CancelOnDrop { ingest: self.ingest.clone(), token: Some(token.clone()) };

@@ -4,10 +4,11 @@ use std::time::Duration;
 
 use pyo3::prelude::*;
 use pyo3::types::{PyBool, PyDict};
-use stratalog::ingest::{self, Condition, SubmitOptions};
+use stratalog::backend::AppendOptions;
+use stratalog::ingest::{self};
 use stratalog::{
-    CompactOptions, Delivery, Durability, HubOptions, LogOffset, Options, PermanentError, ProducerId,
-    ReadMode, Record, Retention, SeqId, Start, SubscribeOptions,
+    CompactOptions, Condition, Delivery, Durability, HubOptions, LogOffset, Options, PermanentError,
+    ProducerId, ReadMode, Record, Retention, SeqId, Start, SubscribeOptions,
 };
 use stratalog_client::ClientOptions;
 
@@ -131,14 +132,11 @@ pub(crate) fn for_service(kwargs: &Bound<'_, PyDict>) -> PyResult<ClientOptions>
 }
 
 /// Builds submit options from a `(producer ID, sequence)` pair and the first record's required log offset.
-pub(crate) fn for_submit(producer: Option<(u128, u64)>, next_offset: Option<u64>) -> SubmitOptions {
-    let mut options = SubmitOptions::new();
-    if let Some((producer, sequence)) = producer {
-        options = options.producer(ProducerId::from_u128(producer), sequence);
-    }
-    match next_offset {
-        Some(next) => options.condition(Condition::NextOffset(LogOffset(next))),
-        None => options,
+pub(crate) fn for_submit(producer: Option<(u128, u64)>, next_offset: Option<u64>) -> AppendOptions {
+    AppendOptions {
+        producer: producer.map(|(producer, sequence)| (ProducerId::from_u128(producer), sequence)),
+        condition: next_offset.map(|next| Condition::NextOffset(LogOffset(next))),
+        ..AppendOptions::default()
     }
 }
 

@@ -79,7 +79,7 @@ impl Store {
     ) -> PyResult<AppendedTuple> {
         let (batch, options) = (Arc::clone(&batch.get().0), options::for_submit(producer, next_offset));
         self.handle()?.run_delivering(py, stream.0.id(), move |handle| {
-            handle.ingest.collection(stream.0).append_encoded(&batch, &options).map(appended_tuple)
+            handle.ingest.collection(stream.0).append((&*batch, &options)).map(appended_tuple)
         })
     }
 

@@ -6,7 +6,7 @@
 
 use std::ops::Range;
 
-use stratalog::ingest::{Error, Ingest, Result, SubmitOptions};
+use stratalog::ingest::{Error, Ingest, Result};
 use stratalog::{Batch, Cursor, Error as LogError, LogOffset, StreamId};
 use tracing::warn;
 
@@ -242,7 +242,7 @@ fn copy(ingest: &Ingest, source: StreamId, mut range: Range<LogOffset>, target: 
         range.start = records.last().ok_or_else(missing)?.log_offset.next();
         let mut batch = Batch::new();
         records.iter().for_each(|record| batch.push(record.record.payload()));
-        ingest.collection(target).append_encoded(&batch, &SubmitOptions::new())?;
+        ingest.collection(target).append(&batch)?;
     }
     Ok(())
 }

@@ -12,10 +12,8 @@ use std::thread;
 use std::time::Duration;
 
 use stratalog::backend::{Attributes, CollectionStart, INCOMPLETE};
-use stratalog::ingest::{
-    Condition, Error, Ingest, IngestOptions, LogRecord, Producer as _, Result, SubmitOptions,
-};
-use stratalog::{Batch, Cursor, Error as LogError, ErrorKind, Location, Log, LogOffset, StreamId};
+use stratalog::ingest::{Error, Ingest, IngestOptions, LogRecord, Producer as _, Result};
+use stratalog::{Batch, Condition, Cursor, Error as LogError, ErrorKind, Location, Log, LogOffset, StreamId};
 use tempfile::TempDir;
 
 use crate::markers::{self, Markers};
@@ -359,7 +357,7 @@ impl Collection {
         let mut batch = Batch::new();
         records.iter().for_each(|record| batch.push(record.record.payload()));
         let to = to.collection(self.id);
-        to.append_encoded(&batch, &SubmitOptions::new().condition(Condition::NextOffset(first)))?;
+        to.append(batch.condition(Condition::NextOffset(first)))?;
         let copies = to.read_page(first, records.len(), u64::MAX)?;
         let is_equal = |(a, b): (&LogRecord, &LogRecord)| {
             a.log_offset == b.log_offset && a.record.payload() == b.record.payload()

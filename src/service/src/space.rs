@@ -128,8 +128,7 @@ pub(crate) fn measure_backlogs(state: &State) -> RpcResult<()> {
     let limits = state.config.retention.past_cursors;
     let (mut exceeded, mut total) = (Exceeded::default(), 0);
     let backlogs = compaction::backlogs(state)?;
-    let sizes =
-        if backlogs.is_empty() { Default::default() } else { state.ingest.admin().collection_sizes()? };
+    let sizes = if backlogs.is_empty() { Default::default() } else { state.ingest.collection_sizes()? };
     for backlog in backlogs {
         let Some(&size) = sizes.get(&backlog.stream) else { continue };
         let offsets = state.ingest.collection(backlog.stream).log_offsets()?;

@@ -2,12 +2,18 @@
 
 use std::borrow::Cow;
 
+#[cfg(doc)]
+use crate::error::Error;
 use crate::format::frame::{self, RecordEntry};
+use crate::ids::{LogOffset, ProducerId};
 
 /// A sequence of records that is appended to a stream atomically.
 ///
 /// Records are encoded and checksummed as they are pushed, so the log only has to copy them while it holds
 /// its lock. A batch can be appended more than once, and cleared for reuse.
+///
+/// A batch can also carry a [producer](Self::producer) and a [condition](Self::condition). They are checked
+/// atomically with the assignment of SeqIds, so no other append can intervene.
 ///
 /// # Examples
 ///
@@ -24,6 +30,7 @@ pub struct Batch {
     largest_record: usize,
     /// The buffer passed to `push_with` closures, which keeps them from modifying earlier records.
     scratch: Vec<u8>,
+    pub(crate) options: AppendOptions,
 }
 
 impl Batch {
@@ -39,6 +46,58 @@ impl Batch {
         let mut batch = Batch::new();
         batch.push(record);
         batch
+    }
+
+    /// Makes appending the batch idempotent, by tagging it with a producer ID and a sequence number.
+    ///
+    /// A producer numbers its batches 1, 2, 3 and so on, across all streams, and none may be empty. Only the
+    /// next one is written: a later one fails with [`Error::SequenceGap`], and an earlier one with
+    /// [`Error::StaleSequence`]. Repeating the last batch returns the original result without checking its
+    /// condition, or fails with [`Error::SequenceReused`] if it differs or has been deleted.
+    ///
+    /// Producers are remembered across restarts. Once there are
+    /// [`max_producers`](crate::Options::max_producers), new ones fail with [`Error::Limit`] until
+    /// [`Admin::forget_producers`](crate::Admin::forget_producers) is called.
+    ///
+    /// The service's client needs no producer to retry safely, and sends a producer's batches one at a time.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use stratalog::{Batch, ProducerId};
+    /// # let dir = tempfile::tempdir()?;
+    /// # let orders = stratalog::Log::open(dir.path())?.stream("orders");
+    /// let batch = Batch::from_iter(["created", "paid"]).producer(ProducerId::random(), 1);
+    /// let appended = orders.append(&batch)?;
+    ///
+    /// // A retry returns the original result and writes nothing.
+    /// assert_eq!(orders.append(&batch)?, appended);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    #[must_use]
+    pub fn producer(mut self, producer: ProducerId, sequence: u64) -> Self {
+        self.options.producer = Some((producer, sequence));
+        self
+    }
+
+    /// Has the batch written only if `condition` holds. An empty batch succeeds regardless.
+    ///
+    /// The condition is evaluated as if all batches in flight were already committed.
+    #[must_use]
+    pub fn condition(mut self, condition: Condition) -> Self {
+        self.options.condition = Some(condition);
+        self
+    }
+
+    /// Makes the append fail with [`Error::QueueFull`] instead of waiting for room in the
+    /// [queue](crate::Options::queue_bytes).
+    ///
+    /// On a collection, it also fails behind async appends that have yet to enter the queue. The error's sizes
+    /// are then 0.
+    #[must_use]
+    pub fn fail_if_full(mut self) -> Self {
+        self.options.fail_if_full = true;
+        self
     }
 
     /// Adds a record. Size limits are checked when the batch is appended.
@@ -114,8 +173,9 @@ impl Batch {
         })
     }
 
-    /// Removes all records, keeping the allocated memory.
+    /// Makes the batch like a new one, without records, producer or condition, but keeps the allocated memory.
     pub fn clear(&mut self) {
+        self.options = AppendOptions::default();
         self.table.clear();
         self.body.clear();
         self.largest_record = 0;
@@ -146,6 +206,42 @@ impl<R: AsRef<[u8]>> FromIterator<R> for Batch {
         batch.extend(records);
         batch
     }
+}
+
+/// A precondition that is checked atomically with a write. If it does not hold, nothing is written.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Condition {
+    /// The batch must start at this log offset. Otherwise the append fails with [`Error::Conflict`].
+    NextOffset(LogOffset),
+    /// None of `ids` may have been written after `since`. Otherwise the append fails with
+    /// [`IdConflict`](crate::ingest::Error::IdConflict). Only the records of a collection have IDs, so a stream
+    /// rejects this condition.
+    ///
+    /// If the check cannot catch up with the end of the collection within the backend's timeout (30 seconds
+    /// by default), the append fails with [`Error::Conflict`].
+    NoneWritten {
+        /// The record IDs that the batch depends on.
+        ids: Vec<String>,
+        /// The last log offset that the caller has read, or 0. It must lie between the purge point and the
+        /// newest record.
+        since: LogOffset,
+    },
+}
+
+/// What a [`Batch`] carries besides its records, as a backend receives it.
+///
+/// A server that shares its batches can pass `(records, &options)` to a collection instead of copying them.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct AppendOptions {
+    /// See [`Batch::producer`].
+    pub producer: Option<(ProducerId, u64)>,
+    /// How far the producer has read its input at the end of this batch, in its own units. It is stored with the
+    /// sequence number.
+    pub input_position: u64,
+    /// See [`Batch::condition`].
+    pub condition: Option<Condition>,
+    /// See [`Batch::fail_if_full`].
+    pub fail_if_full: bool,
 }
 
 /// The records of one append: a [`Batch`], or an array or other iterator of byte strings.
@@ -196,6 +292,14 @@ mod tests {
         let mut batch = Batch::new();
         records.iter().for_each(|record| batch.push(record));
         assert_eq!(batch.iter().collect::<Vec<_>>(), records);
+    }
+
+    #[test]
+    fn clear_removes_the_producer_and_condition() {
+        let mut batch =
+            Batch::one(b"a").producer(ProducerId::random(), 1).condition(Condition::NextOffset(LogOffset(1)));
+        batch.clear();
+        assert_eq!(batch.options, AppendOptions::default());
     }
 
     #[test]

@@ -202,7 +202,7 @@ impl From<&StreamName> for StreamName {
 
 /// The 16-byte ID of an idempotent producer, displayed and parsed as a UUID.
 ///
-/// The application chooses the ID. See [`AppendOptions::producer`](crate::AppendOptions::producer).
+/// The application chooses the ID. See [`Batch::producer`](crate::Batch::producer).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct ProducerId(pub(crate) [u8; 16]);
 

@@ -169,7 +169,7 @@
 //! # Next steps
 //!
 //! * [`SubscribeOptions`] makes a subscription resume from a cursor, and configures retries.
-//! * [`AppendOptions`] makes appends conditional or idempotent.
+//! * [`Batch`] makes appends conditional or idempotent.
 //! * [`Log::open_read_only`] follows a log that another process is writing.
 //! * [`Log::snapshot`] backs up a running log, and [`check`] verifies and repairs one.
 //! * [`ingest`] adds embedding records and Chroma's producer and consumer interfaces.
@@ -199,7 +199,7 @@ mod sync;
 pub mod telemetry;
 
 pub use admin::Admin;
-pub use batch::{Batch, IntoBatch};
+pub use batch::{Batch, Condition, IntoBatch};
 pub use bytes::Bytes;
 pub use error::{Corruption, Error, ErrorKind, Resource, Result};
 #[cfg(feature = "async")]
@@ -209,9 +209,11 @@ pub use hub::{
     SubscriptionId, SubscriptionState, SubscriptionStatus,
 };
 pub use ids::{LogId, LogOffset, ParseIdError, ProducerId, SeqId, StreamId, StreamName};
+#[doc(hidden)]
+pub use log::CommitObserver;
 pub use log::{
-    AppendOptions, Appended, AsyncAppend, Backlog, CommitObserver, Cursor, Log, PendingAppend, PurgePoint,
-    Reader, Record, RecordRef, ReverseReader, WithForks, stats,
+    Appended, AsyncAppend, Backlog, Cursor, Log, PendingAppend, PurgePoint, Reader, Record, RecordRef,
+    ReverseReader, WithForks, stats,
 };
 pub use options::{CompactOptions, Durability, HubOptions, Maintenance, Options, ReadMode, Retention};
 pub use storage::location::Location;

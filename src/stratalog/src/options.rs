@@ -203,7 +203,7 @@ impl Options {
     /// Sets the maximum size of all batches in flight in bytes, from 4 KiB to 16 GiB. Defaults to 64 MiB.
     ///
     /// A full queue applies backpressure: appends wait in order of arrival, or fail if
-    /// [`AppendOptions::fail_if_full`](crate::AppendOptions::fail_if_full) is set. A batch that is larger
+    /// [`Batch::fail_if_full`](crate::Batch::fail_if_full) is set. A batch that is larger
     /// than the limit is accepted when the queue is empty.
     #[must_use]
     pub fn queue_bytes(mut self, bytes: u64) -> Self {
@@ -287,7 +287,7 @@ impl Options {
         self
     }
 
-    /// Sets the maximum number of idempotent [producers](crate::AppendOptions::producer), from 1 to
+    /// Sets the maximum number of idempotent [producers](crate::Batch::producer), from 1 to
     /// 16,777,216. Defaults to 1,048,576.
     ///
     /// Additional producers are rejected, because their retries could not be detected. Each producer takes 64

@@ -9,13 +9,15 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use stratalog::backend::AppendOptions;
 use stratalog::ingest::{self, Metadata, MetadataValue, OperationRecord, RecordView, SparseVector};
 use stratalog::storage::{Access, MemoryStorage, Storage};
 use stratalog::{
-    AppendOptions, Batch, CompactOptions, Cursor, Log, LogOffset, Maintenance, Options, ProducerId, Record,
-    SeqId, StreamId, check,
+    Batch, CompactOptions, Cursor, Log, LogOffset, Maintenance, Options, ProducerId, Record, SeqId, StreamId,
+    check,
 };
 use testkit::wrapped::{Hooks, WrappedStorage};
+use testkit::{idempotent, with_options};
 
 pub(crate) type Files = BTreeMap<String, Vec<u8>>;
 
@@ -62,7 +64,7 @@ fn v1_log_is_readable() {
     assert_eq!(read_all(&log), unpurged());
     assert_metadata(&log);
     // A retry of the producer's batch writes nothing.
-    let retry = log.stream(B).append_with(["of a producer"], &producer_options()).unwrap();
+    let retry = log.stream(B).append(with_options(["of a producer"], &producer_options())).unwrap();
     assert_eq!((retry.first_seq_id, retry.first_log_offset), (SeqId(THIRD + 2), LogOffset(4)));
     assert_eq!(log.committed(), SeqId(THIRD + 6));
     let operation = log.stream(B).record(LogOffset(1)).unwrap().unwrap();
@@ -154,7 +156,7 @@ fn unpurged() -> Vec<Record> {
 }
 
 fn producer_options() -> AppendOptions {
-    AppendOptions::new().producer(ProducerId::from_u128(0xd4), 1)
+    idempotent(ProducerId::from_u128(0xd4), 1)
 }
 
 /// Asserts that `log` has the golden log's cursors and purge points.
@@ -276,7 +278,7 @@ fn write_golden_log() -> (Files, Files) {
     let log = open_at(&options(), &crashed, THIRD);
     log.stream(A).cursor("índex").advance(SeqId(SECOND + 1)).unwrap();
     log.stream(C).cursor("reader").advance(SeqId(SECOND)).unwrap();
-    log.stream(B).append_with(["of a producer"], &producer_options()).unwrap();
+    log.stream(B).append(with_options(["of a producer"], &producer_options())).unwrap();
     log.stream(A).purge(SeqId(2)).unwrap();
     append(&log, 9..10);
     // A dropped cursor leaves its control records behind.

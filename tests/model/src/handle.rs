@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use stratalog::ingest::{self, Condition, Ingest, IngestOptions, Producer, SubmitOptions};
+use stratalog::ingest::{self, Ingest, IngestOptions, Producer};
 use stratalog::storage::Storage;
 use stratalog::{
-    AppendOptions, Cursor, Delivery, Log, LogOffset, Options, ProducerId, Pull, PullOptions, PurgePoint,
+    Batch, Condition, Cursor, Delivery, Log, LogOffset, Options, ProducerId, Pull, PullOptions, PurgePoint,
     Record, Result, SeqId, Start, SubscribeOptions,
 };
 
@@ -89,27 +89,19 @@ impl Handle {
         codec: Codec,
     ) -> Result<AssignedIds> {
         let id = stream_id(stream);
-        let mut append_options = AppendOptions::new();
-        if let Some(next) = conditions.next_offset {
-            append_options = append_options.first_log_offset(LogOffset(next));
-        }
-        if let Some((producer, sequence)) = conditions.producer {
-            append_options = append_options.producer(producer, sequence);
-        }
+        let condition = conditions.next_offset.map(|next| Condition::NextOffset(LogOffset(next)));
+        let with_conditions = |batch: Batch| {
+            let batch = condition.into_iter().fold(batch, Batch::condition);
+            conditions.producer.into_iter().fold(batch, |batch, (id, sequence)| batch.producer(id, sequence))
+        };
         let appended = match self {
             Handle::Log(log) | Handle::Hub(log, _) => {
-                log.stream(id).append_with(codec.batch(ids), &append_options)?
+                log.stream(id).append(with_conditions(codec.batch(ids)))?
             }
             Handle::Ingest(ingest) => {
-                let mut options = SubmitOptions::new();
-                if let Some((producer, sequence)) = conditions.producer {
-                    options = options.producer(producer, sequence);
-                }
-                if let Some(next) = conditions.next_offset {
-                    options = options.condition(Condition::NextOffset(LogOffset(next)));
-                }
                 let records: Vec<_> = ids.iter().map(|id| Codec::record(*id)).collect();
-                to_log_result(ingest.collection(id).append_with(&records, &options))?
+                let batch = with_conditions(to_log_result(Batch::encode(&records))?);
+                to_log_result(ingest.collection(id).append(batch))?
             }
         };
         Ok(AssignedIds {

@@ -9,7 +9,7 @@ use std::time::Duration;
 use shuttle::future::block_on;
 use shuttle::sync::atomic::{AtomicUsize, Ordering};
 use shuttle::thread;
-use stratalog::{AppendOptions, Batch, Durability, Error, ProducerId, SeqId};
+use stratalog::{Batch, Condition, Durability, Error, ProducerId, SeqId};
 
 use crate::disk::Disk;
 use crate::harness::{
@@ -107,8 +107,8 @@ fn concurrent_retry_is_written_once() {
         let attempts = (0..2).map(|_| {
             let (disk, log) = (disk.clone(), log.clone());
             thread::spawn(move || {
-                let append_options = AppendOptions::new().producer(ProducerId::from_u128(7), 1);
-                let appended = log.stream(stream(2)).append_with(&batch(1, 1), &append_options).unwrap();
+                let appended =
+                    log.stream(stream(2)).append(batch(1, 1).producer(ProducerId::from_u128(7), 1)).unwrap();
                 assert_acknowledged(&disk, &log, appended.first_seq_id, &payload(1, 1));
                 appended
             })
@@ -127,8 +127,8 @@ fn only_one_conflicting_conditional_append_succeeds() {
         let (_disk, log) = new_log();
         let producers = (0..2).map(|producer| {
             let log = log.clone();
-            let append_options = AppendOptions::new().first_log_offset(stratalog::LogOffset(1));
-            thread::spawn(move || log.stream(stream(1)).append_with(&batch(producer, 0), &append_options))
+            let condition = Condition::NextOffset(stratalog::LogOffset(1));
+            thread::spawn(move || log.stream(stream(1)).append(batch(producer, 0).condition(condition)))
         });
         let results = join_all(producers);
         assert_eq!(results.iter().filter(|result| result.is_ok()).count(), 1, "{results:?}");

@@ -20,8 +20,12 @@ use std::sync::{Arc, Mutex, mpsc};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
+use stratalog::backend::AppendOptions;
 use stratalog::storage::{Access, MemoryStorage, Storage};
-use stratalog::{Batch, Durability, Log, LogOffset, Maintenance, Options, Record, SeqId, StreamId, check};
+use stratalog::{
+    Batch, Condition, Durability, IntoBatch, Log, LogOffset, Maintenance, Options, ProducerId, Record, SeqId,
+    StreamId, check,
+};
 
 /// Defines two tests that call the function `$name`: a quick one with the argument `$sample`, and an
 /// ignored one with the argument `$exhaustive`.
@@ -285,4 +289,30 @@ pub fn assert_well_formed(records: &[Record]) {
         assert!(record.unix_micros >= time);
         time = record.unix_micros;
     }
+}
+
+/// Returns the options of a producer's batch.
+pub fn idempotent(producer: ProducerId, sequence: u64) -> AppendOptions {
+    AppendOptions { producer: Some((producer, sequence)), ..AppendOptions::default() }
+}
+
+pub fn conditional(condition: Condition) -> AppendOptions {
+    AppendOptions { condition: Some(condition), ..AppendOptions::default() }
+}
+
+pub fn at_offset(next: LogOffset) -> AppendOptions {
+    conditional(Condition::NextOffset(next))
+}
+
+pub fn fail_if_full() -> AppendOptions {
+    AppendOptions { fail_if_full: true, ..AppendOptions::default() }
+}
+
+/// Returns a batch of `records` that carries `options`.
+pub fn with_options(records: impl IntoBatch, options: &AppendOptions) -> Batch {
+    let batch = records.into_batch().into_owned();
+    let batch =
+        options.producer.into_iter().fold(batch, |batch, (id, sequence)| batch.producer(id, sequence));
+    let batch = options.condition.clone().into_iter().fold(batch, Batch::condition);
+    if options.fail_if_full { batch.fail_if_full() } else { batch }
 }

@@ -196,7 +196,7 @@ fn appends_survive_maintenance_under_a_connection_limit() {
             }
         });
         for offset in (1..).take_while(|offset| *offset == 1 || !maintenance.is_finished()) {
-            let submit = |id| log.collection(collection(id)).submit_with(&[record("a")], &Default::default());
+            let submit = |id| log.collection(collection(id)).submit(&[record("a")]);
             for pending in [1, 2, 3, 4, 5].map(submit) {
                 assert_eq!(pending.unwrap().wait().unwrap().first_log_offset, LogOffset(offset));
             }

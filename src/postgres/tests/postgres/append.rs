@@ -7,8 +7,10 @@ use std::thread;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use stratalog::ingest::{Cancellation, Condition, Error, Ingest, OperationRecord, Producer, SubmitOptions};
-use stratalog::{Error as LogError, LogOffset, ProducerId};
+use stratalog::backend::AppendOptions;
+use stratalog::ingest::{Cancellation, Error, Ingest, OperationRecord, Producer};
+use stratalog::{Condition, Error as LogError, LogOffset, ProducerId};
+use testkit::{conditional, idempotent};
 
 use crate::support::{
     address, collection, open, options, record, record_ids, schema, seq_id, sql, subscribe,
@@ -65,8 +67,8 @@ fn exactly_one_conditional_submit_wins() {
     let schema = schema();
     let handles = [open(&schema), open(&schema)];
     for offset in 1..=20 {
-        let options = SubmitOptions::new().condition(Condition::NextOffset(LogOffset(offset)));
-        let submit = |ingest: &Ingest| ingest.collection(collection(1)).append_with(&[record("a")], &options);
+        let options = conditional(Condition::NextOffset(LogOffset(offset)));
+        let submit = |ingest: &Ingest| ingest.collection(collection(1)).append((&[record("a")], &options));
         let results = thread::scope(|scope| {
             let writers = handles.each_ref().map(|ingest| scope.spawn(move || submit(ingest)));
             writers.map(|writer| writer.join().unwrap())
@@ -94,11 +96,11 @@ fn retry_through_another_handle_is_deduplicated() {
     let schema = schema();
     let (first, second) = (open(&schema), open(&schema));
     for sequence in 1..=3 {
-        let options = SubmitOptions::new().producer(ProducerId::from_u128(7), sequence);
+        let options = idempotent(ProducerId::from_u128(7), sequence);
         let original =
-            first.collection(collection(1)).append_with(&[record("a"), record("b")], &options).unwrap();
+            first.collection(collection(1)).append((&[record("a"), record("b")], &options)).unwrap();
         assert_eq!(
-            second.collection(collection(1)).append_with(&[record("a"), record("b")], &options).unwrap(),
+            second.collection(collection(1)).append((&[record("a"), record("b")], &options)).unwrap(),
             original
         );
     }
@@ -122,8 +124,8 @@ fn large_record() -> OperationRecord {
     record("large").embedding(vec![0.5; 300_000])
 }
 
-fn with_sequence(sequence: u64) -> SubmitOptions {
-    SubmitOptions::new().producer(ProducerId::from_u128(7), sequence)
+fn with_sequence(sequence: u64) -> AppendOptions {
+    idempotent(ProducerId::from_u128(7), sequence)
 }
 
 #[test]
@@ -133,7 +135,7 @@ fn later_batches_fail_until_failed_batch_is_retried() {
     let submit = |sequence| {
         // A large batch is committed in its own transaction.
         let record = if sequence == 1 { large_record() } else { record("small") };
-        ingest.collection(collection(1)).submit_with(&[record], &with_sequence(sequence)).unwrap()
+        ingest.collection(collection(1)).submit((&[record], &with_sequence(sequence))).unwrap()
     };
     let mut pending = vec![submit(1), submit(2)];
     // This submit completes only after the first batch has failed.
@@ -190,12 +192,12 @@ fn start_proxy(token: Cancellation) -> (String, mpsc::Receiver<Deliver>) {
 
 #[test]
 fn delayed_attempt_of_cancelled_batch_writes_nothing() {
-    for submit in [SubmitOptions::new(), SubmitOptions::new().producer(ProducerId::from_bytes([1; 16]), 1)] {
+    for submit in [AppendOptions::default(), idempotent(ProducerId::from_bytes([1; 16]), 1)] {
         let (token, id) = (Cancellation::default(), collection(1));
         let (url, withheld) = start_proxy(token.clone());
         let ingest = options(&schema()).connect(&url).unwrap();
         token
-            .scope(|| ingest.collection(id).submit_with(&[record(ABANDONED)], &submit))
+            .scope(|| ingest.collection(id).submit((&[record(ABANDONED)], &submit)))
             .unwrap()
             .wait()
             .unwrap_err();

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use stratalog::ingest::{Ingest, OperationRecord, Producer, SubmitOptions};
+use stratalog::ingest::{Ingest, OperationRecord, Producer};
 use stratalog::{CompactOptions, ProducerId, Retention};
-use testkit::wait_until;
+use testkit::{idempotent, wait_until};
 
 use crate::support::{A, B, YEAR_MICROS, address, open, record, schema, shifted_clock, sql};
 
@@ -55,13 +55,13 @@ fn size_limit_purges_in_order_of_appending() {
 fn producers_and_epochs_outlive_a_jump() {
     let schema = schema();
     let log = open(&schema);
-    let once = SubmitOptions::new().producer(ProducerId::from_u128(1), 1);
+    let once = idempotent(ProducerId::from_u128(1), 1);
     log.admin().fence();
-    let original = log.collection(A).append_with(&[record("a")], &once).unwrap();
+    let original = log.collection(A).append((&[record("a")], &once)).unwrap();
     set_clock(&schema, 1);
     open(&schema).compact(&CompactOptions::new()).unwrap();
     assert_eq!(sql(&address(), &format!("select count(*) from {schema}.epochs")), "1");
-    assert_eq!(log.collection(A).append_with(&[record("a")], &once).unwrap(), original);
+    assert_eq!(log.collection(A).append((&[record("a")], &once)).unwrap(), original);
 }
 
 #[test]

@@ -3,11 +3,11 @@
 use std::process::Command;
 use std::time::Duration;
 
-use stratalog::ingest::{Condition, Error, Ingest, Producer, SubmitOptions};
-use stratalog::{ErrorKind, LogOffset, ProducerId, SeqId};
+use stratalog::ingest::{Error, Ingest, Producer};
+use stratalog::{Condition, ErrorKind, LogOffset, ProducerId, SeqId};
 use stratalog_client::ClientOptions;
 use stratalog_service::{Config, Server};
-use testkit::wait_until;
+use testkit::{conditional, idempotent, wait_until};
 
 use crate::servers::PrivateServer;
 use crate::support::{
@@ -37,8 +37,8 @@ fn while_frozen<T>(server: &PrivateServer, task: impl FnOnce() -> T) -> T {
 
 fn check_late_writes(ingest: &Ingest, server: &PrivateServer) {
     let id = collection(1);
-    let once = SubmitOptions::new().producer(ProducerId::from_u128(1), 1);
-    wait_until("a write succeeds", || ingest.collection(id).append_with(&[record("in time")], &once).is_ok());
+    let once = idempotent(ProducerId::from_u128(1), 1);
+    wait_until("a write succeeds", || ingest.collection(id).append((&[record("in time")], &once)).is_ok());
     let result = while_frozen(server, || ingest.submit_embedding(id, &record("late")));
     assert!(matches!(result, Err(Error::OutcomeUnknown { .. } | Error::Unreachable { .. })), "{result:?}");
     let first = retry_timeouts(DEADLINE, || ingest.collection(id).stats()).newest_seq_id;
@@ -88,9 +88,7 @@ fn steps_of_conditional_submit_share_one_deadline() {
         create view S.batches as select * from S.stored where S.slow() with check option";
     sql(&address(), &delays.replace('S', &schema));
     let condition = Condition::NoneWritten { ids: vec!["b".into()], since: LogOffset(0) };
-    let result = ingest
-        .collection(collection(1))
-        .append_with(&[record("b")], &SubmitOptions::new().condition(condition));
+    let result = ingest.collection(collection(1)).append((&[record("b")], &conditional(condition)));
     assert_ne!(result.unwrap_err().kind(), ErrorKind::InvalidArgument);
 }
 

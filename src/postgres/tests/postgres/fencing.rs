@@ -2,9 +2,10 @@
 
 use std::thread;
 
-use stratalog::ingest::{Cancellation, Error, Ingest, Producer, Result, SubmitOptions};
+use stratalog::backend::AppendOptions;
+use stratalog::ingest::{Cancellation, Error, Ingest, Producer, Result};
 use stratalog::{CompactOptions, Error as LogError, LogOffset, StreamId};
-use testkit::wait_until;
+use testkit::{fail_if_full, wait_until};
 
 use crate::daemon::Daemon;
 use crate::support::{A, B, address, direct_address, open, record, record_ids, schema, seq_id, sql};
@@ -116,12 +117,12 @@ fn dropped_batch_precedes_a_later_one_by_another_route() {
     let (replica, direct) = (Daemon::start(&open(&schema)), open(&schema));
     let client = stratalog_client::connect(&replica.url).unwrap();
     let submit =
-        |log: &Ingest, name, options: SubmitOptions| log.collection(A).submit_with(&[record(name)], &options);
+        |log: &Ingest, name, options: AppendOptions| log.collection(A).submit((&[record(name)], &options));
     for (first, second) in [(&client, &direct), (&direct, &client)] {
         let stall = Stall::next(&schema, "append_batches");
-        drop(submit(first, "old", SubmitOptions::new()).unwrap());
+        drop(submit(first, "old", AppendOptions::default()).unwrap());
         stall.wait();
-        let overtaking = submit(second, "early", SubmitOptions::new().fail_if_full()).map(drop);
+        let overtaking = submit(second, "early", fail_if_full()).map(drop);
         stall.resume();
         assert!(matches!(overtaking, Err(Error::Log(LogError::QueueFull { .. }))), "{overtaking:?}");
         append(second, A, "new").unwrap();

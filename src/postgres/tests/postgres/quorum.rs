@@ -7,12 +7,12 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use stratalog::ingest::{Consumer, Ingest, LogRecord, Producer, Result, SubmitOptions};
+use stratalog::ingest::{Consumer, Ingest, LogRecord, Producer, Result};
 use stratalog::{LogOffset, ProducerId, SeqId, SubscribeOptions};
 use stratalog_postgres::PostgresOptions;
 use stratalog_service::{Config, Server};
 use tempfile::TempDir;
-use testkit::{TIMEOUT, spawn_with, wait_until, with_timeout};
+use testkit::{TIMEOUT, idempotent, spawn_with, wait_until, with_timeout};
 use tokio::sync::oneshot;
 
 use crate::servers::{PgBouncer, PrivateServer, Process, ServerDirectory, signal};
@@ -126,12 +126,12 @@ fn deduplicated_retry_waits_for_standby() {
          language sql as 'select true'"
     ));
     cluster.freeze_standby();
-    let options = SubmitOptions::new().producer(ProducerId::from_u128(7), 1);
+    let options = idempotent(ProducerId::from_u128(7), 1);
     let (tx, rx) = mpsc::channel();
     let submit = |ingest: Ingest| {
         let (tx, options) = (tx.clone(), options.clone());
         thread::spawn(move || {
-            tx.send(ingest.collection(collection(1)).append_with(&[record("a")], &options)).unwrap()
+            tx.send(ingest.collection(collection(1)).append((&[record("a")], &options))).unwrap()
         });
     };
     submit(first);
@@ -424,8 +424,8 @@ fn check_connection_limit(cluster: &Cluster, address: &str) {
     cluster.freeze_standby();
     let start_writer = |id| {
         spawn_with(&ingest, move |ingest| {
-            let options = SubmitOptions::new().producer(ProducerId::from_u128(id), 1);
-            while ingest.collection(collection(id)).append_with(&[record("a")], &options).is_err() {}
+            let options = idempotent(ProducerId::from_u128(id), 1);
+            while ingest.collection(collection(id)).append((&[record("a")], &options)).is_err() {}
             assert_eq!(ingest.collection(collection(id)).log_offsets().unwrap().end, LogOffset(2));
         })
     };

@@ -99,8 +99,7 @@ fn replicas_enforce_a_size_limit_without_purging_too_much() {
     let (schema, limits) = (schema(), Retention::new().max_log_bytes(105_000));
     let replicas =
         [(); 3].map(|()| options(&schema).retention_up_to_cursors(limits).connect(&address()).unwrap());
-    let submit =
-        |n: usize| replicas[0].collection([A, B][n % 2]).submit_with(&[large_record()], &Default::default());
+    let submit = |n: usize| replicas[0].collection([A, B][n % 2]).submit(&[large_record()]);
     for pending in (0..60).map(submit).collect::<Vec<_>>() {
         pending.unwrap().wait().unwrap();
     }

@@ -172,7 +172,7 @@ impl ingest_server::Ingest for IngestService {
 
     async fn get_sizes(&self, request: Request<GetSizesRequest>) -> Reply<GetSizesResponse> {
         self.handle(request, |state, _| {
-            let sizes = state.ingest.admin().collection_sizes()?.into_iter();
+            let sizes = state.ingest.collection_sizes()?.into_iter();
             Ok(GetSizesResponse { bytes: sizes.map(|(id, bytes)| (id.to_string(), bytes)).collect() })
         })
         .await

@@ -4,8 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::stream;
-use stratalog::ingest::{Cancellation, Condition, Error, PendingSubmit, RecordView, SubmitOptions};
-use stratalog::{Appended, Batch, Error as LogError, LogOffset, ProducerId};
+use stratalog::backend::AppendOptions;
+use stratalog::ingest::{Cancellation, Error, PendingSubmit, RecordView};
+use stratalog::{Appended, Batch, Condition, Error as LogError, LogOffset, ProducerId};
 use stratalog_proto::record::from_wire;
 use stratalog_proto::status;
 use tokio::sync::mpsc;
@@ -164,7 +165,7 @@ fn submit_batch(state: &State, request: &SubmitRequest, fail_if_full: bool) -> R
             .try_push_with(|bytes| record.encode_into(bytes))
             .map_err(|error| invalid_record(index, error))?;
     }
-    state.ingest.collection(id).submit_encoded(&batch, &options).map_err(append_error)
+    state.ingest.collection(id).submit((&batch, &options)).map_err(append_error)
 }
 
 /// PostgreSQL fails one append after it has lost the service's previous one, which may have been any client's.
@@ -178,25 +179,21 @@ fn append_error(error: Error) -> RpcError {
     })
 }
 
-fn submit_options(request: &SubmitRequest, fail_if_full: bool) -> RpcResult<SubmitOptions> {
-    let mut options = SubmitOptions::new();
-    if fail_if_full {
-        options = options.fail_if_full();
-    }
+fn submit_options(request: &SubmitRequest, fail_if_full: bool) -> RpcResult<AppendOptions> {
+    let condition = request.condition.clone().map(|condition| match condition {
+        submit_request::Condition::NextLogOffset(next) => Condition::NextOffset(LogOffset(next)),
+        submit_request::Condition::NoneWritten(condition) => {
+            Condition::NoneWritten { ids: condition.ids, since: LogOffset(condition.since) }
+        }
+    });
+    let mut options = AppendOptions { condition, fail_if_full, ..AppendOptions::default() };
     if let Some(Producer { id, sequence, input_position }) = &request.producer {
         let invalid =
             |_| invalid_argument(format!("invalid producer ID: expected 16 bytes, found {}", id.len()));
-        options = options.producer(ProducerId::from_bytes(id[..].try_into().map_err(invalid)?), *sequence);
+        options.producer = Some((ProducerId::from_bytes(id[..].try_into().map_err(invalid)?), *sequence));
         options.input_position = *input_position;
     }
-    Ok(match request.condition.clone() {
-        None => options,
-        Some(submit_request::Condition::NextLogOffset(next)) => {
-            options.condition(Condition::NextOffset(LogOffset(next)))
-        }
-        Some(submit_request::Condition::NoneWritten(condition)) => options
-            .condition(Condition::NoneWritten { ids: condition.ids, since: LogOffset(condition.since) }),
-    })
+    Ok(options)
 }
 
 /// Returns the deadline of a batch that was just read, or an error if it arrived with no time left.

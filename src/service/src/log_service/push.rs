@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
-use stratalog::ingest::{Condition, Error, PendingSubmit, Producer as _, SubmitOptions};
-use stratalog::{LogOffset, StreamId};
+use stratalog::backend::AppendOptions;
+use stratalog::ingest::{Error, PendingSubmit, Producer as _};
+use stratalog::{Condition, LogOffset, StreamId};
 use stratalog_proto::record::from_wire;
 use tonic::Status;
 
@@ -57,10 +58,9 @@ fn submit(state: &State, id: StreamId, request: PushLogsRequest) -> RpcResult<Pe
     }
     let markers = admit(state, id)?;
     let is_legacy = request.database_name.is_empty() && request.condition.is_none();
-    let mut options = SubmitOptions::new().fail_if_full();
-    if let Some(condition) = request.condition {
-        options = options.condition(parse_condition(condition, &request.records)?);
-    }
+    let condition =
+        request.condition.map(|condition| parse_condition(condition, &request.records)).transpose()?;
+    let options = AppendOptions { condition, fail_if_full: true, ..AppendOptions::default() };
     let mut records = Vec::with_capacity(count);
     for (index, record) in request.records.into_iter().enumerate() {
         records.push(from_wire(record).map_err(|error| invalid_record(index, error))?);
@@ -69,7 +69,7 @@ fn submit(state: &State, id: StreamId, request: PushLogsRequest) -> RpcResult<Pe
     let pending = if is_legacy && dedup::is_idempotent(&records) {
         state.ingest.admin().submit_unless_repeated(id, &records, dedup::window_start())
     } else {
-        state.ingest.collection(id).submit_with(&records, &options)
+        state.ingest.collection(id).submit((&records, &options))
     };
     pending.map_err(|error| push_error(state, &error))
 }

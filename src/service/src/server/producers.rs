@@ -82,7 +82,7 @@ impl IdleProducers {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use stratalog::storage::MemoryStorage;
-    use stratalog::{AppendOptions, ProducerId};
+    use stratalog::{Batch, ProducerId};
 
     use super::*;
 
@@ -99,7 +99,7 @@ mod tests {
                 ids.extend((0..SMALL_TABLE).map(|_| ProducerId::temporary(1_000 * MINUTE)));
             }
             for id in ids {
-                log.stream(stream).append_with(["a"], &AppendOptions::new().producer(id, 1)).unwrap();
+                log.stream(stream).append(Batch::one(b"a").producer(id, 1)).unwrap();
                 written.push((id, minute));
             }
             log.stream(stream).delete().unwrap();

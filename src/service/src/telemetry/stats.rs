@@ -311,7 +311,7 @@ impl StatsCollector {
         {
             let (state, cache, start) = (Arc::clone(&self.state), Arc::clone(&self.sizes), Instant::now());
             let task = tokio::task::spawn_blocking(move || {
-                let Ok(sizes) = state.ingest.admin().collection_sizes() else { return };
+                let Ok(sizes) = state.ingest.collection_sizes() else { return };
                 *cache.lock() = Arc::new(sizes);
                 *valid_until = Instant::now() + start.elapsed() * SIZES_PAUSE_FACTOR;
             });

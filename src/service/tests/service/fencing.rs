@@ -6,13 +6,11 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use stratalog::backend::Epoch;
-use stratalog::ingest::{
-    Cancellation, Condition, Error, Ingest, OperationRecord, Producer as _, Result, SubmitOptions,
-};
-use stratalog::{Error as LogError, LogOffset, Retention, StreamId};
+use stratalog::ingest::{Cancellation, Error, Ingest, OperationRecord, Producer as _, Result};
+use stratalog::{Condition, Error as LogError, LogOffset, Retention, StreamId};
 use stratalog_proto::{INSTANCES_HEADER, epoch};
 use stratalog_service::v1::{GetStatusRequest, SubmitRequest};
-use testkit::wait_until;
+use testkit::{conditional, fail_if_full, wait_until};
 use tonic::{Code, Request};
 
 use crate::proxy::{Delaying, HeldRequest, Upstream};
@@ -145,9 +143,7 @@ async fn dropped_submit_precedes_later_writes_of_other_handles() {
     let held = deployment.proxy.hold(id.to_string());
     drop(client.collection(id).submit(&[OperationRecord::delete("old")]).unwrap());
     let held = held.await.unwrap();
-    let overtaking = other
-        .collection(id)
-        .submit_with(&[OperationRecord::delete("new")], &SubmitOptions::new().fail_if_full());
+    let overtaking = other.collection(id).submit((&[OperationRecord::delete("new")], &fail_if_full()));
     assert!(matches!(overtaking, Err(Error::Log(LogError::QueueFull { .. }))), "{overtaking:?}");
     upsert(&other, StreamId::named("other"), "unrelated").unwrap();
     let later = thread::spawn(move || upsert(&other, id, "new"));
@@ -265,17 +261,17 @@ async fn close_reports_a_failure_that_nobody_has_received() {
     let log = TestLog::new();
     let service = TestServer::with_log(&log, |_| ()).await;
     let (id, records) = (StreamId::named("notes"), [OperationRecord::delete("a")]);
-    let conflicting = SubmitOptions::new().condition(Condition::NextOffset(LogOffset(1_000)));
+    let conflicting = conditional(Condition::NextOffset(LogOffset(1_000)));
     for is_received in [true, false] {
         for ingest in is_postgres().then(|| log.open()).into_iter().chain([connect(service.address)]) {
-            let failed = ingest.collection(id).submit_with(&records, &conflicting).unwrap();
+            let failed = ingest.collection(id).submit((&records, &conflicting)).unwrap();
             if is_received {
                 failed.wait().unwrap_err();
             } else {
                 drop(failed);
             }
             for _ in 0..20 {
-                ingest.collection(id).append_with(&records, &conflicting).unwrap_err();
+                ingest.collection(id).append((&records, &conflicting)).unwrap_err();
             }
             match ingest.close() {
                 Ok(()) => assert!(is_received),

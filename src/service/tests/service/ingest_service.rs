@@ -175,8 +175,7 @@ async fn snapshot_interrupted_by_shutdown_fails() {
 async fn blocking_wait_ignores_cooperative_budget() {
     let service = TestServer::start().await;
     let (client, id) = (connect(service.address), StreamId::from_u128(1));
-    let submit =
-        |_| client.collection(id).submit_with(&[OperationRecord::delete("a")], &Default::default()).unwrap();
+    let submit = |_| client.collection(id).submit(&[OperationRecord::delete("a")]).unwrap();
     let pending: Vec<_> = (0..200).map(submit).collect();
     let runtime = tokio::runtime::Handle::current();
     let wait_all = async { pending.into_iter().try_for_each(|submit| submit.wait().map(drop)) };
@@ -214,7 +213,7 @@ fn compaction_reports_the_space_that_it_freed() {
     let (client, records) =
         (connect(address), vec![stratalog::ingest::OperationRecord::delete("x".repeat(20_000)); 10]);
     for n in 0..40 {
-        client.collection(testkit::stream(1 + n % 4)).append_with(&records, &Default::default()).unwrap();
+        client.collection(testkit::stream(1 + n % 4)).append(&records).unwrap();
     }
     client.delete_log(testkit::stream(1)).unwrap();
     let report = client.compact(&stratalog::CompactOptions::new()).unwrap();

@@ -69,7 +69,7 @@ async fn pull_is_truncated_only_at_end_of_log() {
     let last = service.client.pull_logs(pull(1_901, 2_000)).await.unwrap().into_inner();
     assert_eq!(last.records.len(), 100);
     let malformed = stratalog::Batch::one(b"no record");
-    service.ingest.collection(parse_id(&id)).append_encoded(&malformed, &Default::default()).unwrap();
+    service.ingest.collection(parse_id(&id)).append(&malformed).unwrap();
     assert_rejected(service.client.pull_logs(pull(1_901, 2_000)).await, Code::DataLoss, "2001");
     service.shutdown().await;
 }

@@ -236,7 +236,7 @@ async fn abusive_clients_stay_within_budget(divisor: usize) {
     for _ in 0..5 {
         producers.spawn_blocking(move || {
             let (client, id) = (connect(), stratalog::StreamId::named(&new_id()));
-            let submit = |_| client.collection(id).submit_with(&[document(1)], &Default::default()).unwrap();
+            let submit = |_| client.collection(id).submit(&[document(1)]).unwrap();
             for (pending, offset) in
                 (0..2_000 / divisor / divisor).map(submit).collect::<Vec<_>>().into_iter().zip(1..)
             {
@@ -521,7 +521,7 @@ async fn client_retries_until_memory_is_free() {
     };
     assert_retryable(&status);
 
-    let submit = |bytes| client.collection(id).submit_with(&[document(bytes)], &Default::default()).unwrap();
+    let submit = |bytes| client.collection(id).submit(&[document(bytes)]).unwrap();
     let batches = [1, 2 * MIB, 1].map(submit);
     tokio::time::sleep(Duration::from_millis(100)).await;
     assert_eq!(service.ingest.collection(id).log_offsets().unwrap().end, LogOffset(1));

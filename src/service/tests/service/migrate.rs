@@ -7,10 +7,10 @@ use std::path::PathBuf;
 use std::process::{Command, Output};
 use std::time::Duration;
 
-use stratalog::ingest::{Error, Ingest, OperationRecord, Producer as _, Result, SubmitOptions};
+use stratalog::ingest::{Error, Ingest, OperationRecord, Producer as _, Result};
 use stratalog::{Error as LogError, Log, LogOffset, Options, ProducerId, Retention, SeqId, StreamId};
 use stratalog_service::migrate::{self, MigrationStats};
-use testkit::wait_until;
+use testkit::{idempotent, wait_until};
 
 use crate::support::*;
 
@@ -276,8 +276,8 @@ async fn source_with_an_idle_service_is_rejected() {
 fn retry_is_refused_by_the_target() {
     let (from, to) = (TestLog::directory_only(), TestLog::new());
     let submit = |ingest: &Ingest, sequence| {
-        let options = SubmitOptions::new().producer(ProducerId::from_u128(1), sequence);
-        ingest.collection(A).append_with(&[OperationRecord::delete("a")], &options)
+        let options = idempotent(ProducerId::from_u128(1), sequence);
+        ingest.collection(A).append((&[OperationRecord::delete("a")], &options))
     };
     let source = from.open();
     submit(&source, 1).unwrap();

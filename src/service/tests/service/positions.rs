@@ -82,8 +82,7 @@ fn only_empty_collections_are_continued() {
         ingest.collection(id).cursors().unwrap().iter().map(|cursor| cursor.log_offset.0).collect::<Vec<_>>()
     };
     assert_eq!(ids.map(cursors), [vec![9], vec![0], vec![], vec![39], vec![89], vec![59, 59]]);
-    let append =
-        |id| ingest.collection(id).append_with(&[OperationRecord::delete("b")], &Default::default()).unwrap();
+    let append = |id| ingest.collection(id).append(&[OperationRecord::delete("b")]).unwrap();
     assert_eq!(ids.map(|id| append(id).first_log_offset.0), [10, 1, 2, 40, 90, 60]);
 }
 

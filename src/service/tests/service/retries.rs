@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::{FutureExt as _, StreamExt as _};
-use stratalog::ingest::{Error, OperationRecord, Producer as _, SubmitOptions};
+use stratalog::ingest::{Error, OperationRecord, Producer as _};
 use stratalog::{
     CompactOptions, Error as LogError, ErrorKind, LogOffset, Options, ProducerId, PullOptions, Retention,
     SeqId, StreamId,
@@ -16,7 +16,7 @@ use stratalog_proto::idempotency::RequestId;
 use stratalog_service::v1::submit_outcome::Outcome;
 use stratalog_service::v1::submit_request::Condition;
 use stratalog_service::v1::{DeleteRequest, GetStatusRequest, Producer, ResetRequest, SubmitRequest};
-use testkit::wait_until;
+use testkit::{idempotent, wait_until};
 use tonic::{Code, Request};
 
 use crate::proxy;
@@ -198,8 +198,8 @@ async fn pipelined_batches_from_explicit_producer_are_written_once() {
     for round in 0..30 {
         let pending: Vec<_> = (1..=20)
             .map(|k| {
-                let options = SubmitOptions::new().producer(ProducerId::from_u128(5), round * 20 + k);
-                client.collection(COLLECTION).submit_with(&[OperationRecord::delete("a")], &options).unwrap()
+                let options = idempotent(ProducerId::from_u128(5), round * 20 + k);
+                client.collection(COLLECTION).submit((&[OperationRecord::delete("a")], &options)).unwrap()
             })
             .collect();
         for submit in pending {
@@ -304,10 +304,7 @@ async fn clients_use_few_producers_and_are_served_when_the_table_is_full() {
     let service = TestServer::with_ingest(log.open_with(Options::new().max_producers(1)), |_| ()).await;
     let records = [OperationRecord::delete("a")];
     let explicit = |id| {
-        service
-            .ingest
-            .collection(COLLECTION)
-            .append_with(&records, &SubmitOptions::new().producer(ProducerId::from_u128(id), 1))
+        service.ingest.collection(COLLECTION).append((&records, &idempotent(ProducerId::from_u128(id), 1)))
     };
     let original = explicit(1).unwrap();
     assert!(matches!(explicit(2), Err(Error::Log(LogError::Limit { .. }))));
@@ -400,7 +397,7 @@ async fn appends_without_a_deadline_wait_out_an_outage() {
 async fn forgotten_producer_is_told_how_to_continue() {
     let service = TestServer::with_log(&TestLog::directory_only(), |_| ()).await;
     let (notes, records) = (connect(service.address).collection(COLLECTION), [OperationRecord::delete("a")]);
-    let append = |n| notes.append_with(&records, &SubmitOptions::new().producer(ProducerId::from_u128(7), n));
+    let append = |n| notes.append((&records, &idempotent(ProducerId::from_u128(7), n)));
     append(1).unwrap();
     notes.append(&records).unwrap();
     let log = service.ingest.log().unwrap();

@@ -161,7 +161,7 @@ fn produce(client: &Ingest, index: u64, stop: &AtomicBool) -> Vec<(LogOffset, St
         }
         let batch: Vec<_> =
             (0..=n % 3).map(|k| OperationRecord::delete(format!("{index}/{n}/{k}"))).collect();
-        let appended = client.collection(collection(index)).append_with(&batch, &Default::default()).unwrap();
+        let appended = client.collection(collection(index)).append(&batch).unwrap();
         acknowledged.extend(appended.log_offsets().zip(batch.into_iter().map(|record| record.id)));
     }
     acknowledged

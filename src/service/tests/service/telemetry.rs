@@ -50,8 +50,7 @@ async fn metrics_and_status_page_report_activity() {
     let stats = http_get(status, "/status.json");
     assert!(stats.contains(&id) && stats.contains("\"uncompacted_records\":4"), "{stats}");
     assert!(stats.contains(concat!("\"version\":\"", env!("CARGO_PKG_VERSION"))), "{stats}");
-    let size =
-        format!("\"bytes\":{}", service.ingest.admin().collection_sizes().unwrap()[&id.parse().unwrap()]);
+    let size = format!("\"bytes\":{}", service.ingest.collection_sizes().unwrap()[&id.parse().unwrap()]);
     wait_until("the sizes are listed", || http_get(status, "/status.json").contains(&size));
     assert!(http_get(status, "/").contains("<title>stratalog</title>"));
     assert!(http_get(status, "/push").starts_with("HTTP/1.1 404"));

@@ -36,7 +36,7 @@ fn enable_tls(client_ca: Option<&str>) -> impl FnOnce(&mut Config) {
 
 fn submit(address: &str, options: ClientOptions) -> Result<LogOffset, Error> {
     let (client, records) = (options.connect(address)?, [OperationRecord::delete("a")]);
-    Ok(client.collection(StreamId::from_u128(1)).append_with(&records, &Default::default())?.first_log_offset)
+    Ok(client.collection(StreamId::from_u128(1)).append(&records)?.first_log_offset)
 }
 
 /// Uses a short deadline, because the client retries a closed connection until it expires.

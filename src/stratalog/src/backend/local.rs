@@ -7,21 +7,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::{
-    Attributes, Backend, BackendInfo, CollectionStart, ConditionSupport, CursorState, CursorUpdate,
-    INCOMPLETE, RESTORED, ReadFrom,
+    AppendOptions, Attributes, Backend, BackendInfo, CollectionStart, ConditionSupport, CursorState,
+    CursorUpdate, INCOMPLETE, RESTORED, ReadFrom,
 };
-use crate::ingest::{
-    Cancellation, CollectionInfo, CollectionStatus, Condition, IngestStatus, PendingSubmit, Result,
-    SubmitOptions,
-};
+use crate::ingest::{Cancellation, CollectionInfo, CollectionStatus, IngestStatus, PendingSubmit, Result};
 use crate::log::engine::Engine;
 use crate::log::metadata::attributes::NAME_KEY;
 use crate::log::read::lookup;
 use crate::log::stats::{self, CompactReport, StreamStats};
 use crate::log::{Append, SnapshotReport};
 use crate::{
-    AppendOptions, Appended, Backlog, Batch, CompactOptions, Cursor, Error as LogError, Log, LogOffset,
-    PendingAppend, ProducerId, PurgePoint, Reader, Record, Retention, SeqId, StreamId,
+    Appended, Backlog, Batch, CompactOptions, Cursor, Error as LogError, Log, LogOffset, PendingAppend,
+    ProducerId, PurgePoint, Reader, Record, Retention, SeqId, StreamId,
 };
 
 /// How long a conditional submit competes with other writers before it reports a conflict.
@@ -85,15 +82,15 @@ impl Backend for LocalBackend {
         Ok(self.engine().source.check_open()?)
     }
 
-    fn submit(&self, id: StreamId, batch: &Batch, options: &SubmitOptions) -> Result<PendingSubmit> {
-        let append = Append { stream: &id.into(), name: None, batch, options: &append_options(options) };
+    fn submit(&self, id: StreamId, batch: &Batch, options: &AppendOptions) -> Result<PendingSubmit> {
+        let append = Append { stream: &id.into(), name: None, batch, options };
         let pending = PendingAppend::submit(&self.engine().appender, &append)?;
         Ok(PendingSubmit::new(async move { Ok(pending.await?) }))
     }
 
-    fn append(&self, id: StreamId, batch: &Batch, options: &SubmitOptions) -> Result<Appended> {
+    fn append(&self, id: StreamId, batch: &Batch, options: &AppendOptions) -> Result<Appended> {
         // `Stream::append` would also run inline subscriptions, which the collection does.
-        let append = Append { stream: &id.into(), name: None, batch, options: &append_options(options) };
+        let append = Append { stream: &id.into(), name: None, batch, options };
         Ok(self.engine().appender.append(&append)?)
     }
 
@@ -313,13 +310,4 @@ impl Backend for LocalBackend {
     fn close(&self) -> Result<()> {
         Ok(self.log.close()?)
     }
-}
-
-pub(crate) fn append_options(submit: &SubmitOptions) -> AppendOptions {
-    let SubmitOptions { producer, input_position, fail_if_full, .. } = *submit;
-    let first_log_offset = match submit.condition {
-        Some(Condition::NextOffset(next)) => Some(next),
-        Some(Condition::NoneWritten { .. }) | None => None,
-    };
-    AppendOptions { first_log_offset, producer, input_position, fail_if_full }
 }

@@ -7,7 +7,7 @@
 
 mod cache;
 mod feed;
-pub(crate) mod local;
+mod local;
 mod repeats;
 
 use std::collections::BTreeMap;
@@ -18,9 +18,8 @@ pub use cache::StatusCache;
 pub(crate) use feed::CachedFeed;
 pub(crate) use local::LocalBackend;
 
-use crate::ingest::{
-    CollectionInfo, CollectionStatus, Error, IngestStatus, PendingSubmit, Result, SubmitOptions,
-};
+pub use crate::batch::AppendOptions;
+use crate::ingest::{CollectionInfo, CollectionStatus, Error, IngestStatus, PendingSubmit, Result};
 pub use crate::log::CollectionStart;
 use crate::log::SnapshotReport;
 pub use crate::log::cancellation::Epoch;
@@ -82,7 +81,7 @@ impl BackendInfo {
     }
 }
 
-/// The kinds of [`Condition`](crate::ingest::Condition) that a backend evaluates.
+/// The kinds of [`Condition`](crate::Condition) that a backend evaluates.
 ///
 /// If it does not support `NoneWritten`, that condition is evaluated by reading the collection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -123,10 +122,11 @@ pub trait Backend: Send + Sync {
     /// Fails if the backend has been closed. Must not block.
     fn check_open(&self) -> Result<()>;
 
-    /// Enqueues a batch behind earlier ones for the collection. The batch is non-empty and within the limits.
+    /// Enqueues a batch behind earlier ones for the collection. The batch is non-empty and within the limits, and
+    /// `options` replace its own.
     ///
     /// The [`StatusCache`] must include the batch by the time the returned future succeeds.
-    fn submit(&self, id: StreamId, batch: &Batch, options: &SubmitOptions) -> Result<PendingSubmit>;
+    fn submit(&self, id: StreamId, batch: &Batch, options: &AppendOptions) -> Result<PendingSubmit>;
 
     /// Submits a batch unless it equals the newest records and none of them predates `since`, in microseconds
     /// since the Unix epoch. The default reads those records and submits conditionally.
@@ -135,7 +135,7 @@ pub trait Backend: Send + Sync {
     }
 
     /// Submits a batch and blocks until it is committed.
-    fn append(&self, id: StreamId, batch: &Batch, options: &SubmitOptions) -> Result<Appended>;
+    fn append(&self, id: StreamId, batch: &Batch, options: &AppendOptions) -> Result<Appended>;
 
     /// Reads committed records up to both limits. The first record is returned even if it exceeds
     /// `max_bytes`.

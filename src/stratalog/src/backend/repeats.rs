@@ -3,10 +3,10 @@
 use std::future;
 use std::time::Duration;
 
-use super::{Backend, ConditionSupport, ReadFrom};
-use crate::ingest::{Condition, Error, PendingSubmit, Result, SubmitOptions};
+use super::{AppendOptions, Backend, ConditionSupport, ReadFrom};
+use crate::ingest::{Error, PendingSubmit, Result};
 use crate::sync::Instant;
-use crate::{Appended, Batch, Error as LogError, LogOffset, StreamId};
+use crate::{Appended, Batch, Condition, Error as LogError, LogOffset, StreamId};
 
 /// The number of attempts to append directly after the compared records, before appending unconditionally.
 const CONDITIONAL_ATTEMPTS: usize = 2;
@@ -30,10 +30,8 @@ pub(super) fn submit(
         // The condition detects a concurrent copy of this batch, but on a busy collection it may never hold.
         // In that case, the copy would not remain the newest batch long enough to be recognized anyway.
         attempts += 1;
-        let mut options = SubmitOptions::new().fail_if_full();
-        if attempts <= CONDITIONAL_ATTEMPTS {
-            options = options.condition(Condition::NextOffset(end));
-        }
+        let condition = (attempts <= CONDITIONAL_ATTEMPTS).then_some(Condition::NextOffset(end));
+        let options = AppendOptions { condition, fail_if_full: true, ..AppendOptions::default() };
         let result = match backend.info().conditions {
             ConditionSupport::OffsetOnSubmit => backend.submit(id, batch, &options),
             _ => backend.append(id, batch, &options).map(ready),

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Weak;
 
-use super::{CollectionInfo, Ingest, OperationRecord, PendingSubmit, Result, SubmitOptions};
+use super::{CollectionInfo, Ingest, OperationRecord, PendingSubmit, Result};
 use crate::backend::{Attributes, CollectionStart, CursorState, CursorUpdate};
 use crate::log::metadata::attributes::check_attribute;
 use crate::log::metadata::cursors::check_cursor_name;
@@ -13,7 +13,8 @@ use crate::{CommitObserver, Error as LogError, LogOffset, ProducerId, SeqId, Str
 /// purge points and cursors in one frame.
 const CONTINUE_CHUNK: usize = 1 << 17;
 
-/// Operations for serving or migrating a log, returned by [`Ingest::admin`]. Applications do not need them.
+/// Operations for serving or migrating a log, returned by [`Ingest::admin`]. They are not part of the
+/// documented API, and can change in any release.
 ///
 /// Methods list only the errors that are not [common to all](Ingest#errors).
 #[derive(Debug, Clone, Copy)]
@@ -23,8 +24,8 @@ pub struct Admin<'a>(pub(super) &'a Ingest);
 impl Admin<'_> {
     /// Returns whether status and cursor queries are served from memory, so that async code can call them.
     ///
-    /// If so, [`Collection::submit_with`](super::Collection::submit_with) does not block either, provided
-    /// that it uses [`SubmitOptions::fail_if_full()`] and no [`NoneWritten`](super::Condition::NoneWritten).
+    /// If so, [`Collection::submit`](super::Collection::submit) does not block either, provided
+    /// that it uses [`fail_if_full`](crate::Batch::fail_if_full) and no [`NoneWritten`](crate::Condition::NoneWritten).
     #[must_use]
     pub fn is_nonblocking(&self) -> bool {
         // A read-only log has to read its newest records to count them.
@@ -67,24 +68,24 @@ impl Admin<'_> {
     /// This detects the retries of clients that have no producer ID. It may block to read the records.
     ///
     /// # Errors
-    /// Returns the errors of [`Collection::submit_with`](super::Collection::submit_with) with
-    /// [`SubmitOptions::fail_if_full()`].
+    /// Returns the errors of [`Collection::submit`](super::Collection::submit) with
+    /// [`fail_if_full`](crate::Batch::fail_if_full).
     pub fn submit_unless_repeated(
         &self,
         collection: StreamId,
         records: &[OperationRecord],
         since: i64,
     ) -> Result<PendingSubmit> {
-        let batch = self.0.encode(records)?;
+        let batch = self.0.encode(&records)?;
         if batch.is_empty() {
-            return self.0.collection(collection).submit_encoded(&batch, &SubmitOptions::new());
+            return self.0.collection(collection).submit(&*batch);
         }
         self.0.check_limits(&batch)?;
         let pending = self.0.backend()?.submit_unless_repeated(collection, &batch, since)?;
         Ok(self.0.deliver_on_commit(collection, pending))
     }
 
-    /// Returns the sequence number and [input position](SubmitOptions::input_position) of a producer's last batch.
+    /// Returns the sequence number and input position of a producer's last batch.
     pub fn last_batch(&self, producer: ProducerId) -> Result<Option<(u64, u64)>> {
         self.0.backend()?.last_batch(producer)
     }
@@ -106,15 +107,6 @@ impl Admin<'_> {
     /// Returns one page of [`Ingest::collections`]: the first `limit` whose IDs follow `after`.
     pub fn list_collections(&self, after: Option<StreamId>, limit: usize) -> Result<Vec<CollectionInfo>> {
         self.0.backend()?.list_collections(after, limit)
-    }
-
-    /// Returns the stored size of each collection's unpurged records, in bytes.
-    ///
-    /// Empty collections are omitted. A directory reads all its indexes, and counts the records that a fork
-    /// shares only once: under its source until that purges them. PostgreSQL also counts purged records until
-    /// it has deleted their rows.
-    pub fn collection_sizes(&self) -> Result<BTreeMap<StreamId, u64>> {
-        self.0.backend()?.collection_sizes()
     }
 
     /// Sets the same attribute of many collections, or removes it if `value` is `None`, at a far lower cost

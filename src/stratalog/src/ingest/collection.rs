@@ -6,16 +6,15 @@ use std::ops::{Bound, Range, RangeBounds};
 
 use super::log_record::{decode_located, decode_prefix};
 use super::{
-    CollectionCursor, CollectionStatus, Condition, Error, Ingest, LogRecord, OperationRecord, PendingSubmit,
-    Producer, Result, SubmitOptions, condition,
+    CollectionCursor, CollectionStatus, Error, Ingest, LogRecord, Operations, PendingSubmit, Producer,
+    Result, condition,
 };
-use crate::backend::local::append_options;
-use crate::backend::{ConditionSupport, ReadFrom};
+use crate::backend::{AppendOptions, ConditionSupport, ReadFrom};
 use crate::log::read::reader::bounds;
 use crate::log::write::staging::check_sequence;
 use crate::{
-    Appended, Batch, ConsumeError, Cursor, LogOffset, PermanentError, Pull, PullOptions, PurgePoint, Record,
-    SeqId, Stream, StreamId, StreamName, SubscribeOptions, Subscription,
+    Appended, Batch, Condition, ConsumeError, Cursor, LogOffset, PermanentError, Pull, PullOptions,
+    PurgePoint, Record, SeqId, Stream, StreamId, StreamName, SubscribeOptions, Subscription,
 };
 
 /// A handle to one collection of an [`Ingest`], created by [`Ingest::collection`].
@@ -66,21 +65,28 @@ impl Collection {
     /// Atomically appends a batch, and blocks until it is committed. An empty batch writes nothing.
     ///
     /// # Errors
-    /// See [`Producer::submit_embeddings`].
-    pub fn append(&self, records: &[OperationRecord]) -> Result<Appended> {
-        self.append_with(records, &SubmitOptions::new())
-    }
-
-    /// Appends a batch idempotently or conditionally. An empty batch succeeds regardless of the condition.
+    /// Returns the errors of [`Producer::submit_embeddings`], and those of the batch's
+    /// [`producer`](Batch::producer), [`condition`](Batch::condition) and [`fail_if_full`](Batch::fail_if_full).
     ///
-    /// # Errors
-    /// Returns the errors of [`append`](Self::append), [`SubmitOptions`] and [`Condition`].
-    pub fn append_with(&self, records: &[OperationRecord], options: &SubmitOptions) -> Result<Appended> {
-        self.append_encoded(&self.ingest.encode(records)?, options)
+    /// # Examples
+    ///
+    /// ```
+    /// use stratalog::ingest::{Ingest, OperationRecord};
+    /// use stratalog::{Batch, Condition, LogOffset};
+    ///
+    /// let packages = Ingest::ephemeral()?.collection("packages");
+    /// packages.append(&[OperationRecord::add("libc6")])?;
+    ///
+    /// let batch = Batch::encode(&[OperationRecord::add("bash")])?;
+    /// packages.append(batch.condition(Condition::NextOffset(LogOffset(2))))?;
+    /// # Ok::<(), stratalog::ingest::Error>(())
+    /// ```
+    pub fn append(&self, records: impl Operations) -> Result<Appended> {
+        let batch = self.ingest.encode(&records)?;
+        self.append_batch(&batch, records.options().unwrap_or(&batch.options))
     }
 
-    /// Like [`append_with`](Self::append_with), for records encoded with [`OperationRecord::encode_into`].
-    pub fn append_encoded(&self, batch: &Batch, options: &SubmitOptions) -> Result<Appended> {
+    fn append_batch(&self, batch: &Batch, options: &AppendOptions) -> Result<Appended> {
         let (backend, id) = (self.ingest.backend()?, self.id);
         check_sequence(batch, options.producer)?;
         if batch.is_empty() {
@@ -106,26 +112,13 @@ impl Collection {
     /// # Errors
     /// Returns the errors of [`append`](Self::append).
     #[cfg(feature = "async")]
-    pub fn append_async(
-        &self,
-        records: &[OperationRecord],
-    ) -> impl Future<Output = Result<Appended>> + Send + use<> {
-        self.append_async_with(records, &SubmitOptions::new())
-    }
-
-    /// Like [`append_async`](Self::append_async), with the given options.
-    ///
-    /// # Errors
-    /// Returns the errors of [`append_with`](Self::append_with).
-    #[cfg(feature = "async")]
-    pub fn append_async_with(
-        &self,
-        records: &[OperationRecord],
-        options: &SubmitOptions,
-    ) -> impl Future<Output = Result<Appended>> + Send + use<> {
-        let pending = self.ingest.encode(records).and_then(|batch| self.start_append(batch, options));
+    pub fn append_async(&self, records: impl Operations) -> PendingSubmit {
+        let pending = self.ingest.encode(&records).and_then(|batch| {
+            let options = records.options().unwrap_or(&batch.options).clone();
+            self.start_append(batch, options)
+        });
         let (ingest, id) = (self.ingest.clone(), self.id);
-        async move {
+        PendingSubmit::new(async move {
             let appended = pending?.await?;
             if let Some(last) = appended.last_seq_id().filter(|_| ingest.0.hub.delivers_inline()) {
                 let deliver = move || ingest.0.hub.deliver_committed(id, last);
@@ -136,12 +129,16 @@ impl Collection {
                 }
             }
             Ok(appended)
-        }
+        })
     }
 
     /// Fixes the order of a batch without blocking.
     #[cfg(feature = "async")]
-    fn start_append(&self, batch: Batch, options: &SubmitOptions) -> Result<PendingSubmit> {
+    fn start_append(
+        &self,
+        batch: std::borrow::Cow<'_, Batch>,
+        options: AppendOptions,
+    ) -> Result<PendingSubmit> {
         self.ingest.feed().check_process()?;
         self.ingest.backend()?;
         self.ingest.check_limits(&batch)?;
@@ -149,10 +146,10 @@ impl Collection {
         let reads_log = matches!(options.condition, Some(Condition::NoneWritten { .. }));
         if let Some(log) = self.ingest.log().filter(|_| !reads_log && queue.is_idle()) {
             let stream = if let Some(stream) = &self.local { stream } else { &log.stream(self.id) };
-            let pending = stream.append_async_with(batch, &append_options(options));
+            let pending = stream.append_async_as(&batch, &options);
             return Ok(PendingSubmit::new(async move { Ok(pending.await?) }));
         }
-        let (collection, options, token) = (self.clone(), options.clone(), super::Cancellation::current());
+        let (collection, batch, token) = (self.clone(), batch.into_owned(), super::Cancellation::current());
         let enqueued = queue.run(Box::new(move || token.scope(|| collection.enqueue(&batch, &options))))?;
         Ok(PendingSubmit::new(async move { enqueued.await?.await }))
     }
@@ -160,27 +157,18 @@ impl Collection {
     /// Enqueues a batch and returns a future for its result.
     ///
     /// This blocks only while the queue is full, while another handle is writing a batch to the collection
-    /// whose future was dropped, or to store the name of a remote collection for the first time.
+    /// whose future was dropped, or to store the name of a remote collection for the first time. It also blocks
+    /// to evaluate [`Condition::NoneWritten`], which on some backends takes until the batch is committed. On
+    /// PostgreSQL, it waits for the producer's batches to another collection.
     ///
     /// # Errors
     /// The errors of [`append`](Self::append) are returned either here or by the future.
-    pub fn submit(&self, records: &[OperationRecord]) -> Result<PendingSubmit> {
-        self.submit_with(records, &SubmitOptions::new())
+    pub fn submit(&self, records: impl Operations) -> Result<PendingSubmit> {
+        let batch = self.ingest.encode(&records)?;
+        self.submit_batch(&batch, records.options().unwrap_or(&batch.options))
     }
 
-    /// Like [`submit`](Self::submit), with the given options.
-    ///
-    /// This also blocks to evaluate [`Condition::NoneWritten`], which on some backends takes until the batch
-    /// is committed. On PostgreSQL, it waits for the producer's batches to another collection.
-    ///
-    /// # Errors
-    /// The errors of [`append_with`](Self::append_with) are returned either here or by the future.
-    pub fn submit_with(&self, records: &[OperationRecord], options: &SubmitOptions) -> Result<PendingSubmit> {
-        self.submit_encoded(&self.ingest.encode(records)?, options)
-    }
-
-    /// Like [`submit_with`](Self::submit_with), for records encoded with [`OperationRecord::encode_into`].
-    pub fn submit_encoded(&self, batch: &Batch, options: &SubmitOptions) -> Result<PendingSubmit> {
+    fn submit_batch(&self, batch: &Batch, options: &AppendOptions) -> Result<PendingSubmit> {
         #[cfg(feature = "async")]
         if options.fail_if_full && self.ingest.has_async_appends()? {
             return Err(crate::Error::QueueFull { queued_bytes: 0, limit: 0 }.into());
@@ -192,7 +180,7 @@ impl Collection {
     }
 
     /// Adds a batch to the backend's queue.
-    fn enqueue(&self, batch: &Batch, options: &SubmitOptions) -> Result<PendingSubmit> {
+    fn enqueue(&self, batch: &Batch, options: &AppendOptions) -> Result<PendingSubmit> {
         let (backend, id) = (self.ingest.backend()?, self.id);
         check_sequence(batch, options.producer)?;
         if batch.is_empty() {
@@ -210,7 +198,7 @@ impl Collection {
             if must_wait {
                 Ok(PendingSubmit::new(future::ready(Ok(backend.append(id, batch, options)?))))
             } else if let Some(stream) = &self.local {
-                let pending = stream.submit_with(batch, &append_options(options))?;
+                let pending = stream.submit_as(batch, options)?;
                 Ok(PendingSubmit::new(async move { Ok(pending.await?) }))
             } else if options.condition.is_some() {
                 let (pending, name) = (backend.submit(id, batch, options)?, self.name.clone());

@@ -2,37 +2,18 @@
 
 use std::collections::HashSet;
 
-use super::{Cancellation, Error, RecordView, Result, SubmitOptions};
-use crate::backend::{Backend, ConditionSupport, ReadFrom};
+use super::{Cancellation, Error, RecordView, Result};
+use crate::backend::{AppendOptions, Backend, ConditionSupport, ReadFrom};
 use crate::sync::Instant;
-use crate::{Error as LogError, LogOffset, StreamId};
-
-/// A precondition that is checked atomically with a write. If it does not hold, nothing is written.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Condition {
-    /// The batch must start at this log offset. Otherwise the submit fails with [`LogError::Conflict`].
-    NextOffset(LogOffset),
-    /// None of `ids` may have been written after `since`. Otherwise the submit fails with
-    /// [`Error::IdConflict`].
-    ///
-    /// If the check cannot catch up with the end of the collection within the backend's timeout (30 seconds
-    /// by default), the submit fails with [`LogError::Conflict`].
-    NoneWritten {
-        /// The record IDs that the batch depends on.
-        ids: Vec<String>,
-        /// The last log offset that the caller has read, or 0. It must lie between the purge point and the
-        /// newest record.
-        since: LogOffset,
-    },
-}
+use crate::{Condition, Error as LogError, LogOffset, StreamId};
 
 /// Calls `write`, reducing [`Condition::NoneWritten`] to a scan and an offset condition if the backend needs
 /// it.
 pub(super) fn enforce<T>(
     backend: &dyn Backend,
     id: StreamId,
-    options: &SubmitOptions,
-    write: impl Fn(&SubmitOptions) -> Result<T>,
+    options: &AppendOptions,
+    write: impl Fn(&AppendOptions) -> Result<T>,
 ) -> Result<T> {
     let Some(Condition::NoneWritten { ids, since }) = &options.condition else { return write(options) };
     if backend.info().conditions == ConditionSupport::All {
@@ -45,13 +26,13 @@ pub(super) fn enforce<T>(
 fn scan_and_write<T>(
     backend: &dyn Backend,
     id: StreamId,
-    options: &SubmitOptions,
+    options: &AppendOptions,
     ids: &[String],
     since: LogOffset,
-    write: impl Fn(&SubmitOptions) -> Result<T>,
+    write: impl Fn(&AppendOptions) -> Result<T>,
 ) -> Result<T> {
     let write_at =
-        |offset| write(&SubmitOptions { condition: Some(Condition::NextOffset(offset)), ..*options });
+        |offset| write(&AppendOptions { condition: Some(Condition::NextOffset(offset)), ..*options });
     // The rest of the timeout is left for the last write, whose outcome would be unknown if it timed out.
     let deadline = Instant::now() + backend.info().timeout / 10 * 9;
     let newest = backend.collection(id)?.log_offsets.end.previous();

@@ -1,6 +1,7 @@
 //! [`Ingest`], which implements the ingest API once for every backend.
 
-use std::collections::HashSet;
+use std::borrow::Cow;
+use std::collections::{BTreeMap, HashSet};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,7 +9,7 @@ use std::{fmt, slice};
 
 use super::{
     Admin, Collection, CollectionInfo, Consume, Consumer, Error, IngestOptions, IngestStatus,
-    OperationRecord, PendingSubmit, Producer, Result,
+    OperationRecord, Operations, PendingSubmit, Producer, Result,
 };
 use crate::backend::{Backend, CachedFeed, LocalBackend, StatusCache};
 use crate::hub::{Feed, SharedHub};
@@ -133,7 +134,8 @@ impl Ingest {
         Collection::new(self.clone(), collection.into())
     }
 
-    /// Returns the operations for serving or migrating the log.
+    /// Returns the operations that the service and the other programs of this project need.
+    #[doc(hidden)]
     #[must_use]
     pub fn admin(&self) -> Admin<'_> {
         Admin(self)
@@ -189,6 +191,15 @@ impl Ingest {
     /// Lists the collections that have held a record and are not deleted, in order of ID.
     pub fn collections(&self) -> Result<Vec<CollectionInfo>> {
         self.admin().list_collections(None, u32::MAX as usize)
+    }
+
+    /// Returns the stored size of each collection's unpurged records, in bytes.
+    ///
+    /// Empty collections are omitted. A directory reads all its indexes, and counts the records that a fork
+    /// shares only once: under its source until that purges them. PostgreSQL also counts purged records until
+    /// it has deleted their rows.
+    pub fn collection_sizes(&self) -> Result<BTreeMap<StreamId, u64>> {
+        self.backend()?.collection_sizes()
     }
 
     /// Returns the sequence number of a producer's last batch, or `None` if it is unknown or has expired.
@@ -338,20 +349,10 @@ impl Ingest {
         Ok(Some(guard))
     }
 
-    pub(super) fn encode(&self, records: &[OperationRecord]) -> Result<Batch> {
-        let encode =
-            || {
-                self.check_count(records.len())?;
-                let mut batch = Batch::new();
-                for (index, record) in records.iter().enumerate() {
-                    batch.try_push_with(|buffer| record.encode_into(buffer)).map_err(|error| {
-                        Error::Record { index, id: record.id.chars().take(64).collect(), error }
-                    })?;
-                }
-                Ok(batch)
-            };
+    pub(super) fn encode<'a>(&self, records: &'a impl Operations) -> Result<Cow<'a, Batch>> {
+        let batch = self.check_count(records.count()).and_then(|()| records.to_batch());
         // `Closed` takes precedence over errors in the batch.
-        encode().or_else(|error| self.0.backend.check_open().and(Err(error)))
+        batch.or_else(|error| self.0.backend.check_open().and(Err(error)))
     }
 
     fn check_count(&self, count: usize) -> Result<()> {

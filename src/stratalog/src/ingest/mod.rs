@@ -39,6 +39,7 @@ mod in_order;
 #[cfg(feature = "json")]
 mod json;
 mod log_record;
+mod operations;
 mod options;
 mod pending;
 mod record;
@@ -46,20 +47,21 @@ mod status;
 mod traits;
 
 pub use crate::log::cancellation::Cancellation;
+#[doc(hidden)]
 pub use admin::Admin;
 pub use codec::{
     DecodeError, EmbeddingView, EncodeError, MAX_ID_BYTES, MAX_KEY_BYTES, MAX_METADATA_ENTRIES,
     MAX_PAYLOAD_BYTES, MetadataView, RECORD_VERSION, RecordView, ValueView,
 };
 pub use collection::{Collection, LogRecords};
-pub use condition::Condition;
 pub use cursor::CollectionCursor;
 pub use error::{Error, Result};
 pub use handle::Ingest;
 #[cfg(feature = "json")]
 pub use json::{Envelope, JsonError, JsonLine, parse_line, parse_metadata, write_line, write_metadata};
 pub use log_record::{LogRecord, NotARecord};
-pub use options::{IngestOptions, SubmitOptions};
+pub use operations::Operations;
+pub use options::IngestOptions;
 pub use pending::PendingSubmit;
 pub use record::{
     DuplicateKeyError, Embedding, EmbeddingRef, Encoding, Metadata, MetadataValue, Operation,

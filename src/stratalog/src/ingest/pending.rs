@@ -12,7 +12,8 @@ use crate::sync::thread::{self, Thread};
 
 /// A batch in flight. Await it on any executor, or block with [`wait`](Self::wait).
 ///
-/// Dropping it does not cancel the batch, which still precedes this process's later writes to the collection.
+/// Dropping it cancels the batch only if `append_async` has yet to pass that to the backend. Otherwise the batch
+/// still precedes this process's later writes to the collection.
 /// It keeps the log open, even after the last handle is dropped. Its waker should only schedule a task, as
 /// ordinary executors do. A local log refuses writes from a waker.
 #[must_use = "a batch is not known to be committed until `wait` or `.await` succeeds"]

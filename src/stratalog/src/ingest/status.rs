@@ -53,7 +53,7 @@ impl CollectionStatus {
 pub struct CollectionInfo {
     /// The collection's ID.
     pub id: StreamId,
-    /// The name, if one was [registered](crate::ingest::Admin::name_collection).
+    /// The name, if the collection was written through a handle that has one.
     pub name: Option<String>,
     /// The collection's status.
     pub status: CollectionStatus,

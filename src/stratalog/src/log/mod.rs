@@ -61,7 +61,7 @@ pub use read::reverse::ReverseReader;
 pub use read::{Record, RecordRef};
 pub(crate) use stats::{CompactReport, LogStats, RecoveryReport, SnapshotReport, StreamStats};
 pub(crate) use write::Append;
-pub use write::{AppendOptions, Appended, AsyncAppend, PendingAppend};
+pub use write::{Appended, AsyncAppend, PendingAppend};
 
 /// A handle to an open write-ahead log.
 ///

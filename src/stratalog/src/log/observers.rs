@@ -9,7 +9,7 @@ use crate::log::deferred;
 use crate::sync::RwLock;
 use crate::sync::atomic::{AtomicBool, Ordering};
 
-/// A receiver of commit notifications, registered with [`Admin::observe`](crate::ingest::Admin::observe).
+/// A receiver of commit notifications, which the service uses to wake its readers.
 ///
 /// Observers run on the committing thread, after the records have become readable. They delay every append,
 /// so they must not block or write to the log. A panic in an observer is caught and ignored.

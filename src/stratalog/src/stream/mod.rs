@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 pub use cursor::StreamCursor;
 
-use crate::batch::{Batch, IntoBatch};
+use crate::batch::{AppendOptions, Batch, IntoBatch};
 #[cfg(doc)]
 use crate::error::Error;
 use crate::error::Result;
@@ -23,8 +23,7 @@ use crate::log::metadata::attributes::NAME_KEY;
 use crate::log::read::{lookup, start};
 use crate::log::stats::StreamStats;
 use crate::log::{
-    Append, AppendOptions, Appended, AsyncAppend, Cursor, Log, PendingAppend, PurgePoint, Reader, Record,
-    ReverseReader,
+    Append, Appended, AsyncAppend, Cursor, Log, PendingAppend, PurgePoint, Reader, Record, ReverseReader,
 };
 use crate::sync::atomic::{AtomicU64, Ordering};
 
@@ -93,8 +92,8 @@ impl Stream {
 
     /// Appends records as one batch, and blocks until they are committed.
     ///
-    /// `records` is an array or other iterator of byte strings, or a [`&Batch`](Batch), which can be reused
-    /// to append without allocating. Appending no records does nothing.
+    /// `records` is an array or other iterator of byte strings, or a [`Batch`], which can carry a producer and a
+    /// condition, and be reused to append without allocating. Appending no records does nothing.
     ///
     /// The batch is atomic: after a crash, the log contains either all of its records or none. Batches from
     /// concurrent calls are written together and share one sync.
@@ -103,6 +102,8 @@ impl Stream {
     ///
     /// * [`Error::Limit`] if the batch or a record is too large, [`Error::Exhausted`] if no SeqIds are left,
     ///   or [`Error::Closed`] if the log is closed. Nothing was written.
+    /// * The errors of the batch's [`producer`](Batch::producer), [`condition`](Batch::condition) and
+    ///   [`fail_if_full`](Batch::fail_if_full). Nothing was written.
     /// * [`Error::Io`] if a file operation fails. The batch does not become visible while the log stays open,
     ///   but recovery may still find the complete batch.
     /// * [`Error::Poisoned`] if the log is [poisoned](Log#poisoning). Reopen it to find out whether the batch
@@ -121,27 +122,12 @@ impl Stream {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn append(&self, records: impl IntoBatch) -> Result<Appended> {
-        self.append_with(records, &AppendOptions::default())
-    }
-
-    /// Appends a batch conditionally or idempotently. See [`AppendOptions`] for an example.
-    ///
-    /// # Errors
-    ///
-    /// In addition to the errors of [`append`](Self::append), the following reject the batch before it is
-    /// written:
-    ///
-    /// * [`Error::Conflict`] if the condition is not met.
-    /// * The errors of [`AppendOptions::producer`] if the batch is neither the producer's next nor a retry.
-    /// * [`Error::Limit`] if a new producer would exceed [`max_producers`](crate::Options::max_producers).
-    /// * [`Error::QueueFull`] if the queue is full and [`AppendOptions::fail_if_full`] is set.
-    pub fn append_with(&self, records: impl IntoBatch, options: &AppendOptions) -> Result<Appended> {
-        self.append_batch(&records.into_batch(), options)
+        self.append_batch(&records.into_batch())
     }
 
     #[inline]
-    fn append_batch(&self, batch: &Batch, options: &AppendOptions) -> Result<Appended> {
-        let append = || self.engine().appender.append(&self.arguments(batch, options));
+    fn append_batch(&self, batch: &Batch) -> Result<Appended> {
+        let append = || self.engine().appender.append(&self.arguments(batch, &batch.options));
         match self.log.inline_hub() {
             Some(hub) => hub.append(self.id, append),
             None => append(),
@@ -165,7 +151,7 @@ impl Stream {
     /// # Cancel safety
     ///
     /// Dropping the future withdraws the batch if it is still waiting for room. Otherwise the commit proceeds.
-    /// To retry without risking a duplicate, set [`AppendOptions::producer`].
+    /// To retry without risking a duplicate, set [`Batch::producer`].
     ///
     /// # Examples
     ///
@@ -180,23 +166,20 @@ impl Stream {
     /// # }
     /// ```
     pub fn append_async(&self, records: impl IntoBatch) -> AsyncAppend {
-        self.append_async_with(records, &AppendOptions::default())
+        let batch = records.into_batch();
+        self.append_async_as(&batch, &batch.options)
     }
 
-    /// Like [`append_async`](Self::append_async), with the given options.
-    ///
-    /// # Errors
-    ///
-    /// Returns the same errors as [`append_with`](Self::append_with).
-    pub fn append_async_with(&self, records: impl IntoBatch, options: &AppendOptions) -> AsyncAppend {
-        AsyncAppend::new(&self.engine().appender, &self.arguments(&records.into_batch(), options))
+    pub(crate) fn append_async_as(&self, batch: &Batch, options: &AppendOptions) -> AsyncAppend {
+        AsyncAppend::new(&self.engine().appender, &self.arguments(batch, options))
     }
 
     /// Queues a batch without waiting for it to be committed.
     ///
     /// Call [`PendingAppend::wait`] or `.await` the returned value to get the result. Batches are committed
     /// in the order of submission. This method blocks while the [queue](crate::Options::queue_bytes) is full,
-    /// so async code should use [`append_async`](Self::append_async).
+    /// so async code should use [`append_async`](Self::append_async). With
+    /// [`fail_if_full`](Batch::fail_if_full), it neither blocks nor performs I/O.
     ///
     /// # Errors
     ///
@@ -215,19 +198,12 @@ impl Stream {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn submit(&self, records: impl IntoBatch) -> Result<PendingAppend> {
-        self.submit_with(records, &AppendOptions::default())
+        let batch = records.into_batch();
+        self.submit_as(&batch, &batch.options)
     }
 
-    /// Queues a batch like [`submit`](Self::submit), with the given options.
-    ///
-    /// Conditions are evaluated as if all batches in flight were already committed. With
-    /// [`fail_if_full`](AppendOptions::fail_if_full), this neither blocks nor performs I/O.
-    ///
-    /// # Errors
-    ///
-    /// Returns the same errors as [`append_with`](Self::append_with).
-    pub fn submit_with(&self, records: impl IntoBatch, options: &AppendOptions) -> Result<PendingAppend> {
-        PendingAppend::submit(&self.engine().appender, &self.arguments(&records.into_batch(), options))
+    pub(crate) fn submit_as(&self, batch: &Batch, options: &AppendOptions) -> Result<PendingAppend> {
+        PendingAppend::submit(&self.engine().appender, &self.arguments(batch, options))
     }
 
     /// Returns a reader over the records in a range of [`SeqId`]s, in order.

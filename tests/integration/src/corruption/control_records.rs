@@ -8,10 +8,8 @@ use stratalog::backend::CollectionStart;
 use stratalog::check::{self, Frame, FrameKind, InspectItem, Severity};
 use stratalog::ingest::IngestOptions;
 use stratalog::storage::{MemoryStorage, Storage};
-use stratalog::{
-    AppendOptions, Batch, Cursor, Log, LogOffset, ProducerId, PurgePoint, Record, SeqId, StreamId,
-};
-use testkit::with_timeout;
+use stratalog::{Batch, Cursor, Log, LogOffset, ProducerId, PurgePoint, Record, SeqId, StreamId};
+use testkit::{idempotent, with_options, with_timeout};
 
 use super::support::{
     ScanResult, Sweep, append, append_records, assert_clean, file_names, fill, flip_bit, frames, open,
@@ -48,8 +46,8 @@ fn write_control_records(log: &Log) {
     log.stream(stream(0)).cursor("reader").advance(log.committed()).unwrap();
     log.stream(stream(0)).purge_consumed().unwrap().unwrap();
     let first = append_records(log, 2, 3);
-    let append_options = AppendOptions::new().producer(PRODUCER, 1);
-    log.stream(stream(2)).append_with(["by a producer"], &append_options).unwrap();
+    let append_options = idempotent(PRODUCER, 1);
+    log.stream(stream(2)).append(with_options(["by a producer"], &append_options)).unwrap();
     let up_to = append_records(log, 0, 3);
     log.stream(stream(0)).cursor("reader").advance(up_to).unwrap();
     log.stream(stream(2)).cursor("gone").advance(up_to).unwrap();
@@ -296,8 +294,12 @@ fn retry_is_deduplicated_after_repair() {
     let (producer_file, producer_frame) =
         control_frames(&storage).into_iter().find(|(_, info)| info.producer.is_some()).unwrap();
     let retry = |storage: &MemoryStorage| {
-        let append_options = AppendOptions::new().producer(PRODUCER, 1);
-        open(storage).unwrap().stream(stream(2)).append_with(["by a producer"], &append_options).unwrap()
+        let append_options = idempotent(PRODUCER, 1);
+        open(storage)
+            .unwrap()
+            .stream(stream(2))
+            .append(with_options(["by a producer"], &append_options))
+            .unwrap()
     };
     let first = retry(&storage.copy().unwrap());
     assert_eq!(first.first_seq_id.0, producer_frame.header.first_seq);

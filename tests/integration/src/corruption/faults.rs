@@ -4,14 +4,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use fastrand::Rng;
+use stratalog::backend::AppendOptions;
 use stratalog::check::{RepairReport, StreamLoss};
 use stratalog::storage::{MemoryStorage, Storage};
 use stratalog::{
-    AppendOptions, Appended, Batch, CompactOptions, Durability, Error, Log, LogOffset, Options, ProducerId,
-    Record, SeqId, StreamId,
+    Appended, Batch, CompactOptions, Durability, Error, Log, LogOffset, Options, ProducerId, Record, SeqId,
+    StreamId,
 };
 use testkit::clock::{Clock, ClockedStorage};
-use testkit::{batch, forge, manual_options};
+use testkit::{batch, forge, idempotent, manual_options, with_options};
 
 use super::support::{
     FrameSpan, ScanResult, Sweep, assert_clean, frames, image, repair, seed_count, segment_base, segments,
@@ -86,10 +87,9 @@ fn append(log: &Log, rng: &mut Rng, step: u64) -> Option<Sent> {
     let stream = rng.choice(NAMES).filter(is_usable).unwrap_or(NAMES[0]);
     let batch = batch(step * 10, rng.u64(1..8), rng.usize(10..1_500));
     let producer = rng.bool().then(|| ProducerId::from_u128(rng.u128(1..5)));
-    let next =
-        |producer| AppendOptions::new().producer(producer, log.last_sequence(producer).unwrap_or(0) + 1);
-    let options = producer.map_or_else(AppendOptions::new, next);
-    let appended = log.stream(stream).append_with(&batch, &options).unwrap();
+    let next = |producer| idempotent(producer, log.last_sequence(producer).unwrap_or(0) + 1);
+    let options = producer.map_or_else(AppendOptions::default, next);
+    let appended = log.stream(stream).append(with_options(&batch, &options)).unwrap();
     producer.map(|_| Sent { stream, batch, options, appended })
 }
 
@@ -297,7 +297,7 @@ fn check_fault(history: &History, storage: &MemoryStorage) -> RepairReport {
             .any(|record| record.stream == StreamId::named(stream) && seq_ids.contains(&record.seq_id))
         {
             let log = testkit::open(&history.options, &storage.copy().unwrap());
-            match log.stream(*stream).append_with(batch, options) {
+            match log.stream(*stream).append(with_options(batch, options)) {
                 Ok(appended) => {
                     assert!(appended.first_seq_id > report.last_seq_id, "a retry was acknowledged")
                 }

@@ -8,8 +8,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use stratalog::ingest::Cancellation;
 use stratalog::storage::{MemoryStorage, Storage};
-use stratalog::{AppendOptions, Batch, Durability, Error, LogOffset, ProducerId, Record, check};
+use stratalog::{Batch, Durability, Error, LogOffset, ProducerId, Record, check};
 use testkit::wrapped::{Hooks, WrappedStorage};
+use testkit::{idempotent, with_options};
 
 use super::support::{
     append, assert_repaired, closed_log, crashed_log, file_names, fill, flip_bit, frames, image, open,
@@ -213,8 +214,8 @@ fn loss_of_unknown_records_leaves_other_streams_intact() {
 fn retry_of_a_removed_batch_is_never_acknowledged() {
     let (damaged, intact) = (ProducerId::from_u128(1), ProducerId::from_u128(2));
     let send = |log: &stratalog::Log, producer, sequence| {
-        let options = AppendOptions::new().producer(producer, sequence);
-        log.stream(stream(0)).append_with(testkit::batch(sequence, 3, 50), &options)
+        let options = idempotent(producer, sequence);
+        log.stream(stream(0)).append(with_options(testkit::batch(sequence, 3, 50), &options))
     };
     let storage = MemoryStorage::new();
     let log = open(&storage).unwrap();

@@ -8,12 +8,13 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
+use stratalog::backend::AppendOptions;
 use stratalog::check::{Finding, FrameKind, InspectItem, Severity, VerifyReport};
 use stratalog::storage::MemoryStorage;
 use stratalog::{
-    AppendOptions, Batch, Cursor, Durability, Error, Log, LogOffset, Options, ProducerId, PurgePoint, Record,
-    SeqId, check,
+    Batch, Cursor, Durability, Error, Log, LogOffset, Options, ProducerId, PurgePoint, Record, SeqId, check,
 };
+use testkit::{idempotent, with_options};
 
 use super::support::{
     FrameSpan, ScanResult, Sweep, assert_clean, frames, has_finding, image, repair, scan_log, segment_base,
@@ -45,10 +46,9 @@ fn run_session(storage: &MemoryStorage, session: u64, free_segments: bool) -> Lo
                     .as_bytes(),
             );
         }
-        let append_options =
-            AppendOptions::new().producer(PRODUCER, log.last_sequence(PRODUCER).unwrap_or(0) + 1);
-        let append_options = if n % 4 == 1 { append_options } else { AppendOptions::new() };
-        let appended = log.stream(stream(n % 3)).append_with(&batch, &append_options).unwrap();
+        let append_options = idempotent(PRODUCER, log.last_sequence(PRODUCER).unwrap_or(0) + 1);
+        let append_options = if n % 4 == 1 { append_options } else { AppendOptions::default() };
+        let appended = log.stream(stream(n % 3)).append(with_options(&batch, &append_options)).unwrap();
         if n % 5 == 2 {
             log.stream(stream(n % 3)).cursor("reader").advance(appended.first_seq_id).unwrap();
         }

@@ -7,13 +7,11 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use stratalog::storage::{Access, DiskStorage, MemoryStorage, SimulatedStorage, Storage, Survives};
-use stratalog::{
-    AppendOptions, Durability, Error, Log, Maintenance, Options, ProducerId, ReadMode, Record, SeqId,
-};
+use stratalog::{Durability, Error, Log, Maintenance, Options, ProducerId, ReadMode, Record, SeqId};
 use testkit::wrapped::{Hook, HookedStorage, no_hook};
 use testkit::{
     abandon, batch, buffered_options, manual_options, open, open_follower, payload, quiet_options, read_all,
-    read_stream, segment_names, small_options, stream,
+    read_stream, segment_names, small_options, stream, with_options,
 };
 
 use super::unsynced_options;
@@ -324,8 +322,8 @@ fn never_sees_batch_whose_write_failed() {
         let log = open(&unsynced_options(), &storage);
         log.stream(stream(1)).append(batch(1, 1, 100)).unwrap();
         // A batch with a producer sequence is staged, so the next one joins its group.
-        let idempotent = AppendOptions::new().producer(ProducerId::from_u128(1), 1);
-        let first = log.stream(stream(1)).submit_with(batch(2, 1, 100), &idempotent).unwrap();
+        let idempotent = testkit::idempotent(ProducerId::from_u128(1), 1);
+        let first = log.stream(stream(1)).submit(with_options(batch(2, 1, 100), &idempotent)).unwrap();
         // The seed determines how much of the group is written.
         storage.fail_call(storage.calls() + 1);
         log.stream(stream(1)).append(batch(3, 1, 100)).unwrap_err();

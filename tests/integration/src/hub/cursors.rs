@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use stratalog::storage::MemoryStorage;
 use stratalog::{
-    AppendOptions, Delivery, Durability, Error, Log, LogOffset, Maintenance, ProducerId, PullOptions, Record,
-    SeqId, Start, SubscribeOptions, SubscriptionState,
+    Delivery, Durability, Error, Log, LogOffset, Maintenance, ProducerId, PullOptions, Record, SeqId, Start,
+    SubscribeOptions, SubscriptionState,
 };
 use testkit::faults::FaultyStorage;
-use testkit::{batch, open, small_options, stream, wait_until};
+use testkit::{at_offset, batch, idempotent, open, small_options, stream, wait_until, with_options};
 
 use super::{
     from_start, ignore_disconnect, memory_log, noop, recv_seq_ids, statuses, subscribe_channel,
@@ -142,13 +142,11 @@ fn idempotent_append_is_delivered_once() {
     let log = memory_log();
     let (_subscription, rx) =
         subscribe_channel(&log, stream(1), SubscribeOptions::new().delivery(Delivery::Inline));
-    let append_options = AppendOptions::new().producer(ProducerId::from_u128(1), 1);
-    let first = log.stream(stream(1)).append_with(batch(0, 2, 20), &append_options).unwrap();
+    let append_options = idempotent(ProducerId::from_u128(1), 1);
+    let first = log.stream(stream(1)).append(with_options(batch(0, 2, 20), &append_options)).unwrap();
     assert_eq!(recv_seq_ids(&rx, 2), [1, 2]);
-    assert_eq!(log.stream(stream(1)).append_with(batch(0, 2, 20), &append_options).unwrap(), first);
-    let conflict = log
-        .stream(stream(1))
-        .append_with(batch(0, 1, 20), &AppendOptions::new().first_log_offset(LogOffset(9)));
+    assert_eq!(log.stream(stream(1)).append(with_options(batch(0, 2, 20), &append_options)).unwrap(), first);
+    let conflict = log.stream(stream(1)).append(with_options(batch(0, 1, 20), &at_offset(LogOffset(9))));
     assert!(matches!(conflict, Err(Error::Conflict { .. })));
     log.stream(stream(1)).append(batch(2, 1, 20)).unwrap();
     assert_eq!(recv_seq_ids(&rx, 1).len(), 1);

@@ -5,10 +5,10 @@ use std::thread;
 use std::time::Duration;
 
 use stratalog::{
-    AppendOptions, Batch, Error, HubOptions, Log, LogOffset, ProducerId, PullOptions, Record, SeqId,
-    SubscribeOptions, SubscriptionState,
+    Batch, Error, HubOptions, Log, LogOffset, ProducerId, PullOptions, Record, SeqId, SubscribeOptions,
+    SubscriptionState,
 };
-use testkit::{batch, stream};
+use testkit::{at_offset, batch, idempotent, stream, with_options};
 
 use super::{
     DELIVERY_MODES, from_start, log_with_hub, memory_log, noop, recv_seq_ids, seq_ids, subscribe_channel,
@@ -208,13 +208,11 @@ fn append_option_boundaries() {
     let log = seeded_log();
     let records = batch(3, 1, 20);
     for next in [LogOffset(0), LogOffset(1), LogOffset(u64::MAX)] {
-        let result =
-            log.stream(stream(1)).append_with(&records, &AppendOptions::new().first_log_offset(next));
+        let result = log.stream(stream(1)).append(with_options(&records, &at_offset(next)));
         assert!(matches!(result, Err(Error::Conflict { .. })), "{result:?}");
     }
-    let append = |n| {
-        log.stream(stream(1)).append_with(&records, &AppendOptions::new().producer(ProducerId::default(), n))
-    };
+    let append =
+        |n| log.stream(stream(1)).append(with_options(&records, &idempotent(ProducerId::default(), n)));
     assert!(matches!(append(0), Err(Error::OutOfRange { .. })));
     assert!(matches!(append(u64::MAX), Err(Error::SequenceGap { .. })));
 }

@@ -5,11 +5,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 
-use stratalog::ingest::{
-    Consumer as _, Ingest, IngestOptions, LogRecord, OperationRecord, Producer as _, SubmitOptions,
-};
+use stratalog::ingest::{Consumer as _, Ingest, IngestOptions, LogRecord, OperationRecord, Producer as _};
 use stratalog::storage::{SimulatedStorage, Survives};
 use stratalog::{Delivery, ProducerId, SeqId, Start, StreamId, SubscribeOptions};
+use testkit::idempotent;
 
 const COLLECTION: StreamId = StreamId::from_u128(7);
 const OTHER: StreamId = StreamId::from_u128(8);
@@ -26,7 +25,7 @@ fn submit(ingest: &Ingest, sequence: u64) -> Vec<SeqId> {
         .collect();
     ingest
         .collection(COLLECTION)
-        .append_with(&batch, &SubmitOptions::new().producer(PRODUCER, sequence))
+        .append((&batch, &idempotent(PRODUCER, sequence)))
         .unwrap()
         .seq_ids()
         .collect()

@@ -7,9 +7,10 @@ use std::thread;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use stratalog::backend::AppendOptions;
 use stratalog::ingest::{
     Consume, Consumer, Embedding, Error, Ingest, IngestOptions, LogRecord, OperationRecord, PendingSubmit,
-    Producer, Result, SubmitOptions,
+    Producer, Result,
 };
 use stratalog::{
     Appended, Cursor, Delivery, Options, PermanentError, Pull, PullOptions, PurgePoint, SeqId, Start,
@@ -183,7 +184,7 @@ impl Interceptor for FaultyBackend {
 
     fn submit_embeddings(&self, collection: StreamId, records: &[OperationRecord]) -> Result<Vec<SeqId>> {
         let mut seq_ids: Vec<_> =
-            self.submit_with(collection, records, &SubmitOptions::new())?.seq_ids().collect();
+            self.submit_with(collection, records, &AppendOptions::default())?.seq_ids().collect();
         if self.has(Fault::SeqIdsById) {
             // Mimics a map keyed by record ID, in which the last duplicate wins.
             for k in 0..seq_ids.len() {
@@ -198,36 +199,34 @@ impl Interceptor for FaultyBackend {
         &self,
         collection: StreamId,
         records: &[OperationRecord],
-        options: &SubmitOptions,
+        options: &AppendOptions,
     ) -> Result<Appended> {
         let _guard = self.has(Fault::WakesUnderLock).then(|| self.submit_lock.lock());
-        let mut forwarded = SubmitOptions::new();
-        if let (false, Some((producer, sequence))) = (self.has(Fault::RetryWritesAgain), options.producer) {
-            forwarded = forwarded.producer(producer, sequence);
-        }
-        if let (false, Some(condition)) = (self.has(Fault::ConditionIgnored), options.condition.as_ref()) {
-            forwarded = forwarded.condition(condition.clone());
-        }
+        let forwarded = AppendOptions {
+            producer: options.producer.filter(|_| !self.has(Fault::RetryWritesAgain)),
+            condition: options.condition.clone().filter(|_| !self.has(Fault::ConditionIgnored)),
+            ..AppendOptions::default()
+        };
         let mut batch: Vec<_> = records.iter().map(|record| self.corrupt(record)).collect();
         if self.has(Fault::LimitIgnored) {
             batch.truncate(self.inner.max_batch_size());
         }
         if self.has(Fault::BatchSplit) && batch.len() > 1 {
             let (first, second) = batch.split_at(1);
-            let mut appended = self.inner.collection(collection).append_with(first, &forwarded)?;
-            appended.count += self.inner.collection(collection).append_with(second, &forwarded)?.count;
+            let mut appended = self.inner.collection(collection).append((first, &forwarded))?;
+            appended.count += self.inner.collection(collection).append((second, &forwarded))?.count;
             return Ok(appended);
         }
-        self.inner.collection(collection).append_with(&batch, &forwarded)
+        self.inner.collection(collection).append((&batch, &forwarded))
     }
 
     fn submit_async(
         &self,
         collection: StreamId,
         records: &[OperationRecord],
-        options: &SubmitOptions,
+        options: &AppendOptions,
     ) -> Result<PendingSubmit> {
-        let pending = self.inner.collection(collection).submit_with(records, options)?;
+        let pending = self.inner.collection(collection).submit((records, options))?;
         Ok(if self.has(Fault::WakesUnderLock) { self.wake_under_lock(pending) } else { pending })
     }
 

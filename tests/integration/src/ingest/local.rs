@@ -4,15 +4,14 @@ use std::sync::{Arc, mpsc};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use stratalog::ingest::{
-    Condition, Consumer as _, Error, Ingest, IngestOptions, LogRecord, OperationRecord, Producer as _,
-    SubmitOptions,
+    Consumer as _, Error, Ingest, IngestOptions, LogRecord, OperationRecord, Producer as _,
 };
 use stratalog::storage::{MemoryStorage, Storage as _};
 use stratalog::{
-    Batch, Delivery, Error as LogError, Log, LogOffset, SeqId, Start, StreamId, SubscribeOptions,
+    Batch, Condition, Delivery, Error as LogError, Log, LogOffset, SeqId, Start, StreamId, SubscribeOptions,
     SubscriptionId, SubscriptionState, SubscriptionStatus,
 };
-use testkit::{TIMEOUT, manual_options, wait_until, with_timeout};
+use testkit::{TIMEOUT, conditional, manual_options, wait_until, with_timeout};
 
 const COLLECTION: StreamId = StreamId::from_u128(7);
 
@@ -112,11 +111,7 @@ fn id_condition_fails_on_undecodable_record() {
     let ingest = in_memory();
     ingest.log().unwrap().stream(COLLECTION).append(["not a record"]).unwrap();
     let unwritten = |since| Condition::NoneWritten { ids: vec!["a".into()], since: LogOffset(since) };
-    let submit = |since| {
-        ingest
-            .collection(COLLECTION)
-            .append_with(&records(1), &SubmitOptions::new().condition(unwritten(since)))
-    };
+    let submit = |since| ingest.collection(COLLECTION).append((&records(1), &conditional(unwritten(since))));
     let error = submit(0).unwrap_err().to_string();
     assert!(error.contains("log offset 1") && error.contains("operation record"), "{error}");
     assert_eq!(submit(1).unwrap().first_seq_id, SeqId(2));
@@ -125,17 +120,15 @@ fn id_condition_fails_on_undecodable_record() {
 #[test]
 fn id_condition_waits_for_batches_in_flight() {
     let ingest = in_memory();
-    let unwritten = SubmitOptions::new()
-        .condition(Condition::NoneWritten { ids: vec!["guarded".into()], since: LogOffset(0) });
+    let unwritten = conditional(Condition::NoneWritten { ids: vec!["guarded".into()], since: LogOffset(0) });
     for round in 0..50u64 {
         // These batches are committed in the background.
         let in_flight: Vec<_> =
             (0..10).map(|n| ingest.collection(COLLECTION).submit(&[record(n)]).unwrap()).collect();
         let collection = StreamId::from_u128(100 + u128::from(round));
         drop(ingest.collection(collection).submit(&[record(1)]).unwrap());
-        ingest.collection(collection).append_with(&[OperationRecord::add("guarded")], &unwritten).unwrap();
-        let result =
-            ingest.collection(collection).append_with(&[OperationRecord::add("guarded")], &unwritten);
+        ingest.collection(collection).append((&[OperationRecord::add("guarded")], &unwritten)).unwrap();
+        let result = ingest.collection(collection).append((&[OperationRecord::add("guarded")], &unwritten));
         assert!(matches!(result, Err(Error::IdConflict { log_offset: LogOffset(2), .. })), "{result:?}");
         in_flight.into_iter().for_each(|pending| assert_eq!(pending.wait().unwrap().count, 1));
     }
@@ -196,8 +189,8 @@ fn fork_supports_cursors_conditions_and_subscriptions() {
     assert_eq!(ingest.collection(fork).cursor("compaction").backlog().unwrap(), 1);
     let unwritten = |id: &str| Condition::NoneWritten { ids: vec![id.to_owned()], since: LogOffset(1) };
     let submit = |id: &str| {
-        let options = SubmitOptions::new().condition(unwritten(id));
-        ingest.collection(fork).append_with(&[record(9)], &options)
+        let options = conditional(unwritten(id));
+        ingest.collection(fork).append((&[record(9)], &options))
     };
     assert!(matches!(submit("id 2"), Err(Error::IdConflict { log_offset: LogOffset(3), .. })));
     submit("id 0").unwrap();
@@ -298,9 +291,7 @@ fn id_condition_sees_staged_batches_without_background_threads() {
         let ingest = IngestOptions::new().log(manual_options()).open(directory.path()).unwrap();
         let submit_if_new = |n| {
             let condition = Condition::NoneWritten { ids: vec![record(n).id], since: LogOffset(0) };
-            ingest
-                .collection(COLLECTION)
-                .append_with(&[record(n)], &SubmitOptions::new().condition(condition))
+            ingest.collection(COLLECTION).append((&[record(n)], &conditional(condition)))
         };
         let _staged = ingest.collection(COLLECTION).submit(&[record(1)]).unwrap();
         assert_eq!(submit_if_new(2).unwrap().count, 1);

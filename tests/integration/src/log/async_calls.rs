@@ -11,15 +11,18 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::future::join_all;
 use pollster::block_on;
-use stratalog::ingest::{self, Condition, IngestOptions, OperationRecord, SubmitOptions};
+use stratalog::backend::AppendOptions;
+use stratalog::ingest::{self, IngestOptions, OperationRecord};
 use stratalog::storage::{MemoryStorage, SimulatedStorage, Storage, Survives};
 use stratalog::{
-    AppendOptions, Delivery, Durability, Error, Log, LogOffset, Maintenance, Options, SeqId, Start,
+    Condition, Delivery, Durability, Error, Log, LogOffset, Maintenance, Options, SeqId, Start,
     SubscribeOptions,
 };
 use testkit::faults::FaultyStorage;
 use testkit::wrapped::{Gate, Hooks, WrappedStorage};
-use testkit::{open, quiet_options, read_stream, spawn_with, stream, with_timeout};
+use testkit::{
+    at_offset, conditional, open, quiet_options, read_stream, spawn_with, stream, with_options, with_timeout,
+};
 
 const MODES: [Durability; 3] =
     [Durability::Sync, Durability::Buffered(Some(Duration::from_millis(10))), Durability::Buffered(None)];
@@ -85,11 +88,14 @@ fn nothing_blocks_while_a_blocking_append_is_frozen() {
         gate.wait_until_blocked();
         let handle = log.clone();
         on_executor(async move {
-            let (named, fail_if_full) = (handle.stream("new"), AppendOptions::new().fail_if_full());
-            let submitted = named.submit_with(["small"], &fail_if_full).unwrap();
+            let (named, fail_if_full) = (handle.stream("new"), testkit::fail_if_full());
+            let submitted = named.submit(with_options(["small"], &fail_if_full)).unwrap();
             let mut appends: Vec<_> = (0..9).map(|n| named.append_async([[n; 1_500]])).collect();
             assert!(appends.iter_mut().all(is_pending));
-            assert!(matches!(named.submit_with(["small"], &fail_if_full), Err(Error::QueueFull { .. })));
+            assert!(matches!(
+                named.submit(with_options(["small"], &fail_if_full)),
+                Err(Error::QueueFull { .. })
+            ));
             assert!(handle.stats().queued_bytes <= 4_096);
             let mut sync = pin!(handle.sync_async());
             assert!(is_pending(&mut sync));
@@ -117,7 +123,7 @@ fn async_calls_perform_no_io_on_an_idle_log() {
             let mut batches = events.pull(Start::Oldest).unwrap().into_stream();
             for n in 1..=40 {
                 events.append_async([[7; 2_000]]).await.unwrap();
-                events.submit_with(["b"], &AppendOptions::new().fail_if_full()).unwrap().await.unwrap();
+                events.submit(with_options(["b"], &testkit::fail_if_full())).unwrap().await.unwrap();
                 assert_eq!(batches.next().await.unwrap().unwrap().len(), 2);
                 events
                     .cursor("c")
@@ -150,7 +156,7 @@ fn order_is_that_of_the_calls_and_dropping_withdraws_a_waiting_batch() {
     gate.close();
     let staged = events.append_async([[0; 3_000]]);
     let (withdrawn, never_polled) = (events.append_async([[1; 3_000]]), events.append_async([[2; 10]]));
-    let stale = events.append_async_with([[3; 3_000]], &AppendOptions::new().first_log_offset(LogOffset(1)));
+    let stale = events.append_async(with_options([[3; 3_000]], &at_offset(LogOffset(1))));
     // These fit, but must not overtake the large batches.
     let small: Vec<_> = (4..8).map(|n| events.append_async([[n; 10]])).collect();
     assert_eq!(log.stats().watermarks.appended, SeqId(2));
@@ -200,8 +206,8 @@ fn fail_if_full_does_not_overtake_async_appends_of_a_collection() {
     for n in 0..20 {
         let record = [OperationRecord::delete(n.to_string())];
         let unwritten = Condition::NoneWritten { ids: vec!["other".to_owned()], since: LogOffset(0) };
-        let first = notes.append_async_with(&record, &SubmitOptions::new().condition(unwritten));
-        let second = notes.submit_with(&record, &SubmitOptions::new().fail_if_full());
+        let first = notes.append_async((&record, &conditional(unwritten)));
+        let second = notes.submit((&record, &testkit::fail_if_full()));
         let first = block_on(first).unwrap();
         match second {
             Ok(second) => assert!(block_on(second).unwrap().first_seq_id > first.first_seq_id),
@@ -235,11 +241,10 @@ fn full_volume_is_examined_off_the_executor() {
     disk.set_capacity(Some(4 << 20));
     let (log, _) = freezable_log(&quiet_options(), disk.clone());
     let events = log.stream(stream(1));
-    let fail_if_full = AppendOptions::new().fail_if_full();
     for use_submit in [false, true] {
         let append = |events: stratalog::Stream| async move {
             match use_submit {
-                true => events.submit_with([[7; 30_000]], &fail_if_full)?.await,
+                true => events.submit(stratalog::Batch::one(&[7; 30_000]).fail_if_full())?.await,
                 false => events.append_async([[7; 30_000]]).await,
             }
         };
@@ -257,11 +262,11 @@ fn many_tasks_and_threads_share_a_small_queue() {
         let log = open(&options().durability(mode), &MemoryStorage::new());
         testkit::run_threads(4, |thread| {
             let events = log.stream(stream(thread.into()));
-            let at = |n: u64| AppendOptions::new().first_log_offset(LogOffset(n));
+            let at = |n: u64| at_offset(LogOffset(n));
             if thread % 2 == 0 {
-                (1..=200).for_each(|n| assert!(events.append_with([[7; 900]], &at(n)).is_ok()));
+                (1..=200).for_each(|n| assert!(events.append(with_options([[7; 900]], &at(n))).is_ok()));
             } else {
-                let appends = (1..=200).map(|n| events.append_async_with([[7; 900]], &at(n)));
+                let appends = (1..=200).map(|n| events.append_async(with_options([[7; 900]], &at(n))));
                 assert!(block_on(join_all(appends)).iter().all(Result::is_ok));
             }
         });
@@ -283,9 +288,8 @@ fn collection_appends_keep_their_order_without_blocking() {
         let append = |n: u64| {
             // This condition reads the log, so the batch and those after it need another thread.
             let unwritten = Condition::NoneWritten { ids: vec![n.to_string()], since: LogOffset(0) };
-            let options =
-                if n == 5 { SubmitOptions::new().condition(unwritten) } else { SubmitOptions::new() };
-            notes.append_async_with(&[OperationRecord::add(n.to_string()).embedding([0.5; 400])], &options)
+            let options = if n == 5 { conditional(unwritten) } else { AppendOptions::default() };
+            notes.append_async((&[OperationRecord::add(n.to_string()).embedding([0.5; 400])], &options))
         };
         let appends: Vec<_> = (1..=10).map(append).collect();
         drop(append(11));

@@ -2,9 +2,9 @@
 
 use std::io;
 
-use stratalog::{AppendOptions, Batch, Log, LogOffset, ProducerId, SeqId};
+use stratalog::{Batch, Log, LogOffset, ProducerId, SeqId};
 use testkit::faults::FaultyStorage;
-use testkit::{open, payload, read_stream, small_options, stream};
+use testkit::{idempotent, open, payload, read_stream, small_options, stream, with_options};
 
 fn try_fill(log: &Log, n: u128, count: u64) -> stratalog::Result<SeqId> {
     let mut last = SeqId(0);
@@ -19,9 +19,7 @@ fn batch_in_flight_is_not_reported_as_stored() {
     let storage = FaultyStorage::default();
     let log = open(&testkit::manual_options(), &storage);
     try_fill(&log, 1, 3).unwrap();
-    let submit = |n| {
-        log.stream(stream(1)).submit_with(["a"], &AppendOptions::new().producer(ProducerId::default(), n))
-    };
+    let submit = |n| log.stream(stream(1)).submit(with_options(["a"], &idempotent(ProducerId::default(), n)));
     let pending = [1, 2, 1].map(|n| submit(n).unwrap());
     storage.fail("write", io::ErrorKind::StorageFull);
     for pending in pending {
@@ -39,15 +37,15 @@ fn failed_append_does_not_consume_sequence() {
     let storage = FaultyStorage::default();
     let log = open(&small_options(), &storage);
     try_fill(&log, 1, 3).unwrap();
-    let append_options = |sequence| AppendOptions::new().producer(ProducerId::from_u128(1), sequence);
-    log.stream(stream(1)).append_with(["one"], &append_options(1)).unwrap();
+    let append_options = |sequence| idempotent(ProducerId::from_u128(1), sequence);
+    log.stream(stream(1)).append(with_options(["one"], &append_options(1))).unwrap();
     for (sequence, record) in [(1, "one"), (2, "again")] {
         storage.fail("write", io::ErrorKind::StorageFull);
-        let result = log.stream(stream(1)).append_with(["two"], &append_options(2));
+        let result = log.stream(stream(1)).append(with_options(["two"], &append_options(2)));
         assert!(result.is_err(), "{result:?}");
         storage.heal();
         // The failed sequence was rolled back, but the previous one is still deduplicated.
-        let retry = log.stream(stream(1)).append_with([record], &append_options(sequence)).unwrap();
+        let retry = log.stream(stream(1)).append(with_options([record], &append_options(sequence))).unwrap();
         assert_eq!(retry.first_log_offset, LogOffset(3 + sequence));
         assert_eq!(log.record(retry.first_seq_id).unwrap().unwrap().log_offset, retry.first_log_offset);
     }

@@ -5,8 +5,8 @@ use std::fs;
 use std::io;
 use std::sync::Arc;
 
-use stratalog::{AppendOptions, Error, Log, LogOffset, SeqId, StreamId, StreamName};
-use testkit::remove_directory;
+use stratalog::{Error, Log, LogOffset, SeqId, StreamId, StreamName};
+use testkit::{at_offset, remove_directory, with_options};
 
 fn io_error(source: io::Error) -> Error {
     Error::Io { operation: "write", file: "a".into(), source: Arc::new(source) }
@@ -106,10 +106,10 @@ async fn errors_identify_stream_as_caller_did() {
         };
         let (stream, batch) = (log.stream(&name), testkit::batch(0, 3, 20));
         let at: Vec<_> = stream.append(&batch).unwrap().seq_ids().collect();
-        let stale = AppendOptions::new().first_log_offset(LogOffset(1));
-        check(stream.append_with(&batch, &stale).err(), "append to stream @ failed");
-        check(stream.submit_with(&batch, &stale).err(), "append to stream @ failed");
-        check(stream.append_async_with(&batch, &stale).await.err(), "append to stream @ failed");
+        let stale = at_offset(LogOffset(1));
+        check(stream.append(with_options(&batch, &stale)).err(), "append to stream @ failed");
+        check(stream.submit(with_options(&batch, &stale)).err(), "append to stream @ failed");
+        check(stream.append_async(with_options(&batch, &stale)).await.err(), "append to stream @ failed");
         check(stream.read_offsets(LogOffset(9)..).err(), "at most 4, the next log offset of stream @");
         check(stream.continue_at(LogOffset(9)).err(), "continue stream @ at log offset 9");
         log.stream("other").append(&batch).unwrap();

@@ -7,12 +7,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 
 use stratalog::storage::{DiskStorage, MemoryStorage};
-use stratalog::{AppendOptions, Error, Log, Options, SeqId};
+use stratalog::{Error, Log, Options, SeqId};
 use testkit::faults::FaultyStorage;
 use testkit::wrapped::{Gate, HookedStorage, no_hook};
 use testkit::{
-    assert_clean, assert_well_formed, batch, buffered_options, open, payload, read_all, run_threads,
-    small_options, stream,
+    assert_clean, assert_well_formed, batch, buffered_options, fail_if_full, open, payload, read_all,
+    run_threads, small_options, stream, with_options,
 };
 
 fn open_faulty(options: &Options, storage: &FaultyStorage) -> stratalog::Result<Log> {
@@ -272,7 +272,7 @@ fn full_queue_applies_backpressure() {
     let mut rejections = 0;
     let mut pending = Vec::new();
     for n in 0..100 {
-        match log.stream(stream(1)).submit_with(batch(n, 1, 1_000), &AppendOptions::new().fail_if_full()) {
+        match log.stream(stream(1)).submit(with_options(batch(n, 1, 1_000), &fail_if_full())) {
             Ok(append) => pending.push(append),
             Err(Error::QueueFull { queued_bytes, limit }) => {
                 assert!(queued_bytes <= limit && limit == 8_192);

@@ -7,12 +7,11 @@ use std::thread;
 
 use fastrand::Rng;
 use parking_lot::Mutex;
+use stratalog::backend::AppendOptions;
 use stratalog::storage::{MemoryStorage, Storage};
-use stratalog::{
-    AppendOptions, CompactOptions, Durability, Log, LogOffset, ProducerId, Reader, Result, SeqId,
-};
+use stratalog::{CompactOptions, Durability, Log, LogOffset, ProducerId, Reader, Result, SeqId};
 use testkit::wrapped::{Hooks, WrappedStorage};
-use testkit::{abandon, batch, manual_options, open, open_follower, stream};
+use testkit::{abandon, batch, idempotent, manual_options, open, open_follower, stream, with_options};
 
 const STREAMS: u64 = 3;
 const CHANGES: [&str; 5] = ["create", "rename", "remove", "write", "set_len"];
@@ -139,11 +138,10 @@ fn random_operation(log: &Log, rng: &mut Rng) -> Result<()> {
             let (records, len) = (rng.u64(..20) + 1, rng.u64(..1_500) as usize);
             let producer = ProducerId::from_u128(u128::from(n % 3) + 1);
             let options = match n % 3 {
-                0 => AppendOptions::new(),
-                _ => AppendOptions::new()
-                    .producer(producer, log.last_sequence(producer).unwrap_or_default() + 1),
+                0 => AppendOptions::default(),
+                _ => idempotent(producer, log.last_sequence(producer).unwrap_or_default() + 1),
             };
-            log.stream(id).append_with(batch(0, records, len), &options).map(drop)
+            log.stream(id).append(with_options(batch(0, records, len), &options)).map(drop)
         }
     }
 }
@@ -217,8 +215,8 @@ fn answers_from_the_same_state_as_the_writer() {
     let log = open(&manual_options().durability(Durability::Buffered(None)), &storage);
     let follower = open_follower(&manual_options(), &storage);
     let append = |id, producer, sequence| {
-        let options = AppendOptions::new().producer(ProducerId::from_u128(producer), sequence);
-        log.stream(stream(id)).append_with(batch(0, 3, 10), &options).map(drop)
+        let options = idempotent(ProducerId::from_u128(producer), sequence);
+        log.stream(stream(id)).append(with_options(batch(0, 3, 10), &options)).map(drop)
     };
     let steps: [&dyn Fn() -> Result<()>; 11] = [
         &|| append(0, 1, 1),
@@ -248,9 +246,7 @@ fn does_not_count_unconfirmed_batches() {
     let follower = open_follower(&manual_options(), &storage);
     let producer = ProducerId::from_u128(1);
     for sequence in 1..=3 {
-        log.stream(stream(0))
-            .append_with(batch(0, 2, 10), &AppendOptions::new().producer(producer, sequence))
-            .unwrap();
+        log.stream(stream(0)).append(with_options(batch(0, 2, 10), &idempotent(producer, sequence))).unwrap();
         assert_eq!(follower.admin().unconfirmed_records().unwrap(), 2);
         assert_eq!(follower.last_sequence(producer).unwrap_or(0), sequence - 1);
         assert_eq!(follower.stream(stream(0)).cursor("index").backlog(), 2 * (sequence - 1));

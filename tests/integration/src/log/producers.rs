@@ -2,9 +2,10 @@
 
 use std::time::Instant;
 
+use stratalog::backend::AppendOptions;
 use stratalog::storage::MemoryStorage;
-use stratalog::{AppendOptions, Error, Log, LogOffset, Maintenance, ProducerId, SeqId};
-use testkit::{batch, buffered_options, open, sampled_tests, stream};
+use stratalog::{Error, Log, LogOffset, Maintenance, ProducerId, SeqId};
+use testkit::{batch, buffered_options, idempotent, open, sampled_tests, stream, with_options};
 
 fn producer(n: u64) -> ProducerId {
     // Scramble the IDs so that they are not inserted in order.
@@ -12,12 +13,12 @@ fn producer(n: u64) -> ProducerId {
 }
 
 fn with_sequence(n: u64, sequence: u64) -> AppendOptions {
-    AppendOptions::new().producer(producer(n), sequence)
+    idempotent(producer(n), sequence)
 }
 
 fn append(log: &Log, n: u64, sequence: u64) -> Result<SeqId, Error> {
     log.stream(stream(1))
-        .append_with(batch(n, 1, 20), &with_sequence(n, sequence))
+        .append(with_options(batch(n, 1, 20), &with_sequence(n, sequence)))
         .map(|appended| appended.first_seq_id)
 }
 
@@ -92,8 +93,9 @@ fn new_producer_is_rejected_when_table_is_full() {
 fn rejected_append_does_not_register_producer() {
     let storage = MemoryStorage::new();
     let log = open(&buffered_options().max_producers(1), &storage);
-    let condition = with_sequence(1, 1).first_log_offset(LogOffset(7));
-    assert!(log.stream(stream(1)).append_with(batch(0, 1, 20), &condition).is_err());
+    let conflicting =
+        batch(0, 1, 20).producer(producer(1), 1).condition(stratalog::Condition::NextOffset(LogOffset(7)));
+    assert!(log.stream(stream(1)).append(conflicting).is_err());
     assert_eq!(log.stats().producers, 0);
     append(&log, 2, 1).unwrap();
     assert_eq!(log.stats().producers, 1);
@@ -135,18 +137,18 @@ sampled_tests!(checkpoint_write_amplification_is_bounded, sample = 8_000, exhaus
 fn different_retry_is_rejected_after_crash() {
     let (storage, options) = (MemoryStorage::new(), with_sequence(1, 1));
     let log = open(&buffered_options(), &storage);
-    let original = log.stream(stream(1)).append_with(["a", "b"], &options).unwrap();
+    let original = log.stream(stream(1)).append(with_options(["a", "b"], &options)).unwrap();
     let stream = open(&buffered_options(), &storage.copy().unwrap()).stream(stream(1));
     for records in [["a", "c"], ["a", "b\0"], ["ab", ""]] {
-        assert!(matches!(stream.append_with(records, &options), Err(Error::SequenceReused { .. })));
+        assert!(matches!(stream.append(with_options(records, &options)), Err(Error::SequenceReused { .. })));
     }
-    assert_eq!(stream.append_with(["a", "b"], &options).unwrap(), original);
+    assert_eq!(stream.append(with_options(["a", "b"], &options)).unwrap(), original);
 }
 
 #[test]
 fn records_that_end_with_their_own_crc_are_told_apart() {
     let stream = open(&buffered_options(), &MemoryStorage::new()).stream(stream(1));
-    stream.append_with([b"a\x43\xbe\xb7\xe8"], &with_sequence(1, 1)).unwrap();
-    let other = stream.append_with([b"b\xf9\xef\xbe\x71"], &with_sequence(1, 1));
+    stream.append(with_options([b"a\x43\xbe\xb7\xe8"], &with_sequence(1, 1))).unwrap();
+    let other = stream.append(with_options([b"b\xf9\xef\xbe\x71"], &with_sequence(1, 1)));
     assert!(matches!(other, Err(Error::SequenceReused { .. })), "{other:?}");
 }

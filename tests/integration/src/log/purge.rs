@@ -7,12 +7,12 @@ use std::thread;
 use std::time::Duration;
 
 use stratalog::storage::{Access, MemoryStorage, Storage};
-use stratalog::{AppendOptions, Batch, Error, LogOffset, ProducerId, ReadMode, SeqId, check};
+use stratalog::{Batch, Error, LogOffset, ProducerId, ReadMode, SeqId, check};
 use testkit::faults::FaultyStorage;
 use testkit::wrapped::{Gate, Hook, HookedStorage, no_hook};
 use testkit::{
-    batch, buffered_options, fill, open, open_follower, payload, quiet_options, read_all, read_file,
-    read_stream, segment_names, small_options, spawn_with, stream, wait_until,
+    batch, buffered_options, fill, idempotent, open, open_follower, payload, quiet_options, read_all,
+    read_file, read_stream, segment_names, small_options, spawn_with, stream, wait_until, with_options,
 };
 
 fn index_count(storage: &MemoryStorage) -> usize {
@@ -291,14 +291,14 @@ fn retry_of_committed_batch_is_not_reported_as_failed() {
     let log = quiet_options()
         .open_storage(Arc::new(HookedStorage::around(Arc::new(memory), before, no_hook())))
         .unwrap();
-    let append_options = AppendOptions::new().producer(ProducerId::from_u128(7), 1);
-    let first = log.stream(stream(1)).append_with(batch(0, 1, 100), &append_options).unwrap();
+    let append_options = idempotent(ProducerId::from_u128(7), 1);
+    let first = log.stream(stream(1)).append(with_options(batch(0, 1, 100), &append_options)).unwrap();
     gate.close();
     let leader = spawn_with(&log, |log| log.stream(stream(2)).append(batch(1, 1, 100)));
     gate.wait_until_blocked();
     // Stage another append and a retry of the committed batch behind the blocked group.
     let staged = log.stream(stream(2)).submit(batch(2, 1, 100)).unwrap();
-    let retry = log.stream(stream(1)).submit_with(batch(0, 1, 100), &append_options).unwrap();
+    let retry = log.stream(stream(1)).submit(with_options(batch(0, 1, 100), &append_options)).unwrap();
     failing.store(true, Ordering::SeqCst);
     gate.open();
     assert!(leader.join().unwrap().is_err() && staged.wait().is_err());

@@ -8,10 +8,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 
 use stratalog::storage::{DiskStorage, MemoryStorage, Storage};
-use stratalog::{AppendOptions, Error, Log, LogOffset, Options, ProducerId, Record, SeqId, StreamId, check};
+use stratalog::{Error, Log, LogOffset, Options, ProducerId, Record, SeqId, StreamId, check};
 use testkit::wrapped::{HookedStorage, no_hook};
 use testkit::{
-    CAN_RECYCLE, batch, buffered_options, manual_options, open, read_all, read_stream, small_options, stream,
+    CAN_RECYCLE, batch, buffered_options, idempotent, manual_options, open, read_all, read_stream,
+    small_options, stream, with_options,
 };
 
 #[track_caller]
@@ -62,13 +63,13 @@ fn includes_committed_records_and_opens_without_scan() {
 fn captures_cursors_purge_points_and_producers() {
     let dir = tempfile::tempdir().unwrap();
     let log = small_options().open(dir.path().join("log")).unwrap();
-    let producer = |sequence| AppendOptions::new().producer(ProducerId::from_u128(7), sequence);
+    let producer = |sequence| idempotent(ProducerId::from_u128(7), sequence);
     for n in 0..100 {
         log.stream(stream(n % 2)).append(batch(n as u64, 1, 3_000)).unwrap();
     }
     let first = read_all(&log)[0].seq_id;
     let nth = |n: u64| SeqId(first.0 + n - 1);
-    log.stream(stream(2)).append_with(["first"], &producer(1)).unwrap();
+    log.stream(stream(2)).append(with_options(["first"], &producer(1))).unwrap();
     log.stream(stream(0)).cursor("index").advance(nth(41)).unwrap();
     log.checkpoint().unwrap();
     log.stream(stream(0)).cursor("index").advance(nth(61)).unwrap();
@@ -80,7 +81,7 @@ fn captures_cursors_purge_points_and_producers() {
     log.stream(stream(0)).cursor("another").advance(nth(81)).unwrap();
     log.stream(stream(0)).purge_consumed().unwrap();
     log.stream(stream(1)).delete().unwrap();
-    log.stream(stream(2)).append_with(["second"], &producer(2)).unwrap();
+    log.stream(stream(2)).append(with_options(["second"], &producer(2))).unwrap();
     log.checkpoint().unwrap();
 
     assert_dir_clean(&dir.path().join("copy"));
@@ -90,7 +91,7 @@ fn captures_cursors_purge_points_and_producers() {
     assert_eq!((purge_seq_id(&copy, stream(0)), purge_seq_id(&copy, stream(1))), (nth(61), nth(50)));
     assert_eq!(read_stream(&copy, stream(1)).len(), 25);
     assert_eq!(copy.last_sequence(ProducerId::from_u128(7)), Some(1));
-    let retry = copy.stream(stream(2)).append_with(["first"], &producer(1)).unwrap();
+    let retry = copy.stream(stream(2)).append(with_options(["first"], &producer(1))).unwrap();
     assert!(retry.first_seq_id <= report.seq_id && retry.first_log_offset == LogOffset(1));
     let next = copy.stream(stream(0)).append(["next"]).unwrap();
     assert!(next.first_seq_id > report.seq_id && next.first_log_offset == LogOffset(51), "{next:?}");

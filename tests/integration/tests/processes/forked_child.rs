@@ -10,9 +10,10 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
 use stratalog::storage::MemoryStorage;
 use stratalog::{
-    AppendOptions, Batch, Durability, Error, Log, Options, PendingAppend, ProducerId, PullOptions, Reader,
-    SeqId, StreamId, SubscribeOptions,
+    Batch, Durability, Error, Log, Options, PendingAppend, ProducerId, PullOptions, Reader, SeqId, StreamId,
+    SubscribeOptions,
 };
+use testkit::{idempotent, with_options};
 
 const CHILDREN: usize = 200;
 
@@ -76,8 +77,9 @@ fn log_calls_fail_in_child() {
         // Stop at the first failure, since each hang costs a full timeout.
         let mut passing = true;
         let results = (1..=CHILDREN).map_while(|n| {
-            let options = AppendOptions::new().producer(ProducerId::from_u128(1), n as u64);
-            let pending = log.stream(StreamId::from_u128(9)).submit_with(["parent"], &options).unwrap();
+            let options = idempotent(ProducerId::from_u128(1), n as u64);
+            let pending =
+                log.stream(StreamId::from_u128(9)).submit(with_options(["parent"], &options)).unwrap();
             let reader = log.reader(..).unwrap();
             let result = passing.then(|| run_in_child(|| count_rejected_calls(&log, pending, reader)));
             passing = result == Some(Some(8));

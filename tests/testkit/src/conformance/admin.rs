@@ -2,9 +2,11 @@
 
 use std::time::Duration;
 
-use stratalog::ingest::{Condition, Error, OperationRecord, PendingSubmit, SubmitOptions};
+use crate::{conditional, idempotent};
+use stratalog::ingest::{Error, OperationRecord, PendingSubmit};
 use stratalog::{
-    CompactOptions, Error as LogError, LogOffset, ProducerId, Retention, SeqId, Start, StreamId, StreamName,
+    CompactOptions, Condition, Error as LogError, LogOffset, ProducerId, Retention, SeqId, Start, StreamId,
+    StreamName,
 };
 
 use super::support::*;
@@ -34,7 +36,7 @@ pub(super) fn sizes_cover_unpurged_records(ingest: &Client) -> TestResult {
         ingest.submit_embeddings(collection(n), &records)?;
     }
     ingest.delete_log(collection(3))?;
-    let sizes = ingest.admin().collection_sizes()?.into_iter().map(|(id, bytes)| (id, bytes / 1_000));
+    let sizes = ingest.collection_sizes()?.into_iter().map(|(id, bytes)| (id, bytes / 1_000));
     assert_eq!(sizes.collect::<Vec<_>>(), [(collection(1), 10), (collection(2), 20)]);
     Ok(())
 }
@@ -98,9 +100,9 @@ pub(super) fn errors_identify_collection_as_caller_did(ingest: &Client) -> TestR
             (unwritten(0), "write to collection @ failed"),
             (unwritten(9), "the newest in collection @"),
         ] {
-            let options = SubmitOptions::new().condition(condition);
-            check(orders.append_with(&batch, &options).err(), expected);
-            check(orders.submit_with(&batch, &options).and_then(PendingSubmit::wait).err(), expected);
+            let options = conditional(condition);
+            check(orders.append((&batch, &options)).err(), expected);
+            check(orders.submit((&batch, &options)).and_then(PendingSubmit::wait).err(), expected);
         }
         check(orders.read_offsets(LogOffset(9)..).err(), "at most 4, the next log offset of stream @");
         check(orders.continue_at(LogOffset(9)).err(), " @");
@@ -138,7 +140,7 @@ pub(super) fn last_sequence_tracks_producer(ingest: &Client) -> TestResult {
     let producer = ProducerId::from_u128(7);
     assert_eq!(ingest.last_sequence(producer)?, None);
     for n in 1..=4 {
-        let mut options = SubmitOptions::new().producer(producer, n);
+        let mut options = idempotent(producer, n);
         options.input_position = u64::MAX / n;
         ingest.submit_with(collection(n), &records(0..1), &options)?;
         assert_eq!(ingest.last_sequence(producer)?, Some(n));

@@ -1,14 +1,16 @@
 //! Batch atomicity, limits and idempotent retries.
 
-use stratalog::ingest::{Condition, Encoding, Error, OperationRecord, Producer as _, Result, SubmitOptions};
-use stratalog::{Error as LogError, LogOffset, ProducerId, SeqId, SubscribeOptions};
+use stratalog::backend::AppendOptions;
+use stratalog::ingest::{Encoding, Error, OperationRecord, Producer as _, Result};
+use stratalog::{Condition, Error as LogError, LogOffset, ProducerId, SeqId, SubscribeOptions};
 
 use super::support::*;
 use super::{Backend, TestResult};
+use crate::idempotent;
 
 pub(super) fn empty_batch_writes_nothing(ingest: &Client) -> TestResult {
     assert_eq!(ingest.submit_embeddings(collection(1), &[])?, []);
-    let options = SubmitOptions::new();
+    let options = AppendOptions::default();
     assert_eq!(ingest.submit_async(collection(1), &[], &options)?.wait()?.count, 0);
     assert_eq!(ingest.status()?.newest_seq_id, SeqId(0));
     assert_eq!(ingest.submit_with(collection(1), &[record(0)], &options)?.first_log_offset, LogOffset(1));
@@ -71,7 +73,7 @@ pub(super) fn oversized_batch_is_rejected(ingest: &Client) -> TestResult {
     let limit = ingest.max_batch_size();
     let too_many = vec![OperationRecord::delete("a"); limit + 1];
     let expected = format!("Cannot submit more than {limit} embeddings at once.");
-    let options = SubmitOptions::new();
+    let options = AppendOptions::default();
     let results = [
         ingest.submit_embeddings(collection(1), &too_many),
         ingest
@@ -121,7 +123,7 @@ pub(super) fn concurrent_batches_are_not_interleaved(ingest: &Client) -> TestRes
 }
 
 pub(super) fn async_submits_keep_their_order(ingest: &Client) -> TestResult {
-    let options = SubmitOptions::new();
+    let options = AppendOptions::default();
     let pending: Vec<_> = (0..10u64)
         .map(|n| ingest.submit_async(collection(1), &records(n * 3..n * 3 + 3), &options))
         .collect::<Result<_>>()?;
@@ -134,16 +136,12 @@ pub(super) fn async_submits_keep_their_order(ingest: &Client) -> TestResult {
 
 pub(super) fn dropped_async_submit_is_still_written(ingest: &Client) -> TestResult {
     let mut subscriber = ingest.subscriber(1, SubscribeOptions::new())?;
-    drop(ingest.submit_async(collection(1), &records(0..2), &SubmitOptions::new())?);
+    drop(ingest.submit_async(collection(1), &records(0..2), &AppendOptions::default())?);
     assert_eq!(ids(&subscriber.take(2)?), ["id 0", "id 1"]);
     Ok(())
 }
 
 const PRODUCER: ProducerId = ProducerId::from_u128(0x5eed);
-
-fn idempotent(producer: ProducerId, sequence: u64) -> SubmitOptions {
-    SubmitOptions::new().producer(producer, sequence)
-}
 
 fn record_count(ingest: &Client) -> TestResult<usize> {
     Ok(ingest.read(1)?.len())
@@ -241,7 +239,8 @@ pub(super) fn concurrent_retries_are_stored_in_order(ingest: &Client) -> TestRes
 
 pub(super) fn rejected_batch_can_be_retried_in_order(ingest: &Client) -> TestResult {
     let submit = |n, options: &_| ingest.submit_async(collection(1), &records(n..n + 1), options);
-    let conflicting = idempotent(PRODUCER, 1).condition(Condition::NextOffset(LogOffset(9)));
+    let conflicting =
+        AppendOptions { condition: Some(Condition::NextOffset(LogOffset(9))), ..idempotent(PRODUCER, 1) };
     // A local log rejects the batch at once.
     if let Ok(first) = submit(1, &conflicting) {
         let second = submit(2, &idempotent(PRODUCER, 2)).and_then(|pending| pending.wait());
@@ -285,7 +284,7 @@ pub(super) fn conditional_retry_is_idempotent(ingest: &Client) -> TestResult {
     let next = Condition::NextOffset(LogOffset(1));
     let unwritten = Condition::NoneWritten { ids: vec!["a".into()], since: LogOffset(1) };
     for (sequence, condition) in [(1, next), (2, unwritten)] {
-        let options = idempotent(PRODUCER, sequence).condition(condition);
+        let options = AppendOptions { condition: Some(condition), ..idempotent(PRODUCER, sequence) };
         let first = ingest.submit_with(collection(1), &batch, &options)?;
         // The first attempt has invalidated the condition.
         assert_eq!(ingest.submit_with(collection(1), &batch, &options)?, first, "sequence = {sequence}");

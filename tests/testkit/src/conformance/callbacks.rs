@@ -8,7 +8,7 @@ use std::task::{Context, Wake, Waker};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use stratalog::ingest::SubmitOptions;
+use stratalog::backend::AppendOptions;
 use stratalog::{CommitObserver, Delivery, SeqId, StreamId, SubscribeOptions};
 
 use super::TestResult;
@@ -193,7 +193,7 @@ fn run_in_waker<T: Send + 'static>(
     let task: Task = Box::new(move || drop(tx.send(task(&client))));
     let waker = Waker::from(Arc::new(TaskWaker(Mutex::new(Some(task)))));
     for _ in 0..MAX_ATTEMPTS {
-        let mut pending = ingest.submit_async(collection(1), &[record(0)], &SubmitOptions::new())?;
+        let mut pending = ingest.submit_async(collection(1), &[record(0)], &AppendOptions::default())?;
         if Pin::new(&mut pending).poll(&mut Context::from_waker(&waker)).is_pending() {
             return Ok(rx
                 .recv_timeout(ingest.timeout)
@@ -206,7 +206,7 @@ fn run_in_waker<T: Send + 'static>(
 /// A backend may refuse the submit, but it must not deadlock or store a batch that it refused.
 pub(super) fn submit_in_waker_returns(ingest: &Client) -> TestResult {
     let result = run_in_waker(ingest, |ingest| ingest.submit_embedding(collection(2), &record(1)))?;
-    let next = ingest.submit_async(collection(2), &[record(2)], &SubmitOptions::new())?.wait()?;
+    let next = ingest.submit_async(collection(2), &[record(2)], &AppendOptions::default())?.wait()?;
     assert_eq!(next.first_log_offset.0, if result.is_ok() { 2 } else { 1 });
     Ok(())
 }

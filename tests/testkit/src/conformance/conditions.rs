@@ -1,21 +1,23 @@
 //! Conditional submits and their conflicts.
 
-use stratalog::ingest::{Condition, Error, OperationRecord, Result, SubmitOptions};
-use stratalog::{Error as LogError, LogOffset, SeqId};
+use crate::conditional;
+use stratalog::backend::AppendOptions;
+use stratalog::ingest::{Error, OperationRecord, Result};
+use stratalog::{Condition, Error as LogError, LogOffset, SeqId};
 
 use super::TestResult;
 use super::support::*;
 
-fn at_offset(next: u64) -> SubmitOptions {
-    SubmitOptions::new().condition(Condition::NextOffset(LogOffset(next)))
+fn at_offset(next: u64) -> AppendOptions {
+    conditional(Condition::NextOffset(LogOffset(next)))
 }
 
-fn none_written(ids: &[&str], since: u64) -> SubmitOptions {
+fn none_written(ids: &[&str], since: u64) -> AppendOptions {
     let ids = ids.iter().map(|id| (*id).to_owned()).collect();
-    SubmitOptions::new().condition(Condition::NoneWritten { ids, since: LogOffset(since) })
+    conditional(Condition::NoneWritten { ids, since: LogOffset(since) })
 }
 
-fn upsert(ingest: &Client, id: &str, options: &SubmitOptions) -> Result<Vec<SeqId>> {
+fn upsert(ingest: &Client, id: &str, options: &AppendOptions) -> Result<Vec<SeqId>> {
     ingest.submit_with(collection(1), &[OperationRecord::upsert(id)], options).map(assigned_seq_ids)
 }
 
@@ -54,7 +56,7 @@ pub(super) fn id_condition_accepts_unwritten_ids(ingest: &Client) -> TestResult 
 pub(super) fn id_conflict_reports_latest_write(ingest: &Client) -> TestResult {
     ingest.submit(2, 0..1)?;
     for id in ["a", "b", "a", "c"] {
-        upsert(ingest, id, &SubmitOptions::new())?;
+        upsert(ingest, id, &AppendOptions::default())?;
     }
     let third = ingest.read(1)?[2].seq_id;
     for (ids, since) in [(vec!["x", "a"], 0), (vec!["a"], 2)] {
@@ -77,7 +79,7 @@ pub(super) fn id_conflict_reports_latest_write(ingest: &Client) -> TestResult {
 
 pub(super) fn id_condition_ignores_earlier_writes(ingest: &Client) -> TestResult {
     for id in ["a", "b", "a"] {
-        upsert(ingest, id, &SubmitOptions::new())?;
+        upsert(ingest, id, &AppendOptions::default())?;
     }
     upsert(ingest, "a", &none_written(&["a"], 3))?;
     assert_err!(
@@ -152,7 +154,7 @@ pub(super) fn disjoint_id_conditions_do_not_conflict(ingest: &Client) -> TestRes
 }
 
 pub(super) fn async_submit_enforces_conditions(ingest: &Client) -> TestResult {
-    let submit = |id: &str, options: &SubmitOptions| {
+    let submit = |id: &str, options: &AppendOptions| {
         ingest
             .submit_async(collection(1), &[OperationRecord::upsert(id)], options)
             .and_then(|pending| pending.wait())
@@ -167,7 +169,7 @@ pub(super) fn async_submit_enforces_conditions(ingest: &Client) -> TestResult {
     let pending: Vec<_> = (0..10)
         .map(|n| {
             let id = format!("id {n}");
-            let options = if n % 2 == 0 { none_written(&[&id], 0) } else { SubmitOptions::new() };
+            let options = if n % 2 == 0 { none_written(&[&id], 0) } else { AppendOptions::default() };
             ingest.submit_async(collection(1), &[OperationRecord::add(&*id)], &options)
         })
         .collect::<Result<_>>()?;

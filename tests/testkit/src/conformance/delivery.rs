@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 
-use stratalog::ingest::{LogRecord, Result, SubmitOptions};
+use stratalog::backend::AppendOptions;
+use stratalog::ingest::{LogRecord, Result};
 use stratalog::{Delivery, PullOptions, SeqId, SubscribeOptions, SubscriptionState};
 
 use super::TestResult;
@@ -144,7 +145,7 @@ pub(super) fn submit_waits_for_inline_callbacks(ingest: &Client) -> TestResult {
 pub(super) fn async_submit_waits_for_inline_callbacks(ingest: &Client) -> TestResult {
     let mut subscriber = ingest.subscriber(1, inline())?;
     for n in 0..10 {
-        let pending = ingest.submit_async(collection(1), &records(n..n + 2), &SubmitOptions::new())?;
+        let pending = ingest.submit_async(collection(1), &records(n..n + 2), &AppendOptions::default())?;
         let assigned = assigned_seq_ids(pending.wait()?);
         assert_eq!(seq_ids(&subscriber.drain()), assigned);
     }

@@ -1,6 +1,7 @@
 //! Closing, resetting and inspecting a backend.
 
-use stratalog::ingest::{Error, SubmitOptions};
+use stratalog::backend::AppendOptions;
+use stratalog::ingest::Error;
 use stratalog::{Error as LogError, LogOffset, SeqId, SubscribeOptions};
 
 use super::support::*;
@@ -10,7 +11,7 @@ pub(super) fn calls_after_close_fail(ingest: &Client) -> TestResult {
     let at = ingest.fill(1, 3)?;
     ingest.advance_cursor(collection(1), "c", at[1])?;
     ingest.close()?;
-    let (id, name, options) = (collection(1), "c", SubmitOptions::new());
+    let (id, name, options) = (collection(1), "c", AppendOptions::default());
     let results = [
         ("submit_embeddings", ingest.submit_embeddings(id, &records(0..2)).map(drop)),
         ("empty submit_embeddings", ingest.submit_embeddings(id, &[]).map(drop)),
@@ -68,7 +69,7 @@ pub(super) fn close_stops_delivery(backend: &mut dyn Backend) -> TestResult {
 pub(super) fn fork_and_delete_follow_batches_in_flight(ingest: &Client) -> TestResult {
     let submit = |n| {
         (0..n)
-            .map(|k| ingest.submit_async(collection(1), &[record(k)], &SubmitOptions::new()))
+            .map(|k| ingest.submit_async(collection(1), &[record(k)], &AppendOptions::default()))
             .collect::<Result<Vec<_>, _>>()
     };
     let mut pending = submit(300)?;

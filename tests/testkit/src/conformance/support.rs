@@ -5,9 +5,9 @@ use std::sync::{Arc, Barrier, mpsc};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use stratalog::backend::AppendOptions;
 use stratalog::ingest::{
     Consume, Consumer as _, Ingest, LogRecord, OperationRecord, PendingSubmit, Producer as _, Result,
-    SubmitOptions,
 };
 use stratalog::{
     Appended, ConsumeError, Cursor, LogOffset, Pull, PullOptions, PurgePoint, SeqId, StreamId,
@@ -58,10 +58,10 @@ intercepted! {
     fn submit_embedding(id: StreamId, record: &OperationRecord) -> SeqId = ingest.submit_embedding(id, record);
     fn submit_embeddings(id: StreamId, records: &[OperationRecord]) -> Vec<SeqId> =
         ingest.submit_embeddings(id, records);
-    fn submit_with(id: StreamId, records: &[OperationRecord], options: &SubmitOptions) -> Appended =
-        ingest.collection(id).append_with(records, options);
-    fn submit_async(id: StreamId, records: &[OperationRecord], options: &SubmitOptions) -> PendingSubmit =
-        ingest.collection(id).submit_with(records, options);
+    fn submit_with(id: StreamId, records: &[OperationRecord], options: &AppendOptions) -> Appended =
+        ingest.collection(id).append((records, options));
+    fn submit_async(id: StreamId, records: &[OperationRecord], options: &AppendOptions) -> PendingSubmit =
+        ingest.collection(id).submit((records, options));
     fn purge_log(id: StreamId) -> Option<PurgePoint> = ingest.purge_log(id);
     fn purge_upto(id: StreamId, seq_id: SeqId) -> PurgePoint = ingest.collection(id).purge(seq_id);
     fn delete_log(id: StreamId) -> () = ingest.delete_log(id);

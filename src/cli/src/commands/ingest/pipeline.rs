@@ -14,7 +14,8 @@ use std::time::Instant;
 use hdrhistogram::Histogram;
 use indicatif::ProgressBar;
 use parking_lot::{Condvar, Mutex};
-use stratalog::ingest::{Error, Ingest, PendingSubmit, SubmitOptions};
+use stratalog::backend::AppendOptions;
+use stratalog::ingest::{Error, Ingest, PendingSubmit};
 use stratalog::{Error as LogError, SeqId};
 
 use super::chunks::{Chunk, Chunks};
@@ -166,9 +167,9 @@ impl<'a> Pipeline<'a> {
             let started = Instant::now();
             position.advance_batch(batch.batch.len() as u64, &batch.checksum)?;
             last_sequence += 1;
-            let mut options = SubmitOptions::new().producer(self.load.producer, last_sequence);
-            options.input_position = position.encode();
-            match self.log.collection(batch.stream).submit_encoded(&batch.batch, &options) {
+            let (producer, input_position) = (Some((self.load.producer, last_sequence)), position.encode());
+            let options = AppendOptions { producer, input_position, ..AppendOptions::default() };
+            match self.log.collection(batch.stream).submit((&batch.batch, &options)) {
                 Ok(submitted) if self.log.log().is_some() => pending.push((submitted, started)),
                 // If another process has taken this number, the next batch must not follow its records.
                 Ok(submitted) => self.await_ack(batch, submitted, started)?,

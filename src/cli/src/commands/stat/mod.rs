@@ -80,7 +80,7 @@ impl<'a> Report<'a> {
             names: Names::of(&collections),
             collections,
             directory,
-            sizes: if args.streams { log.admin().collection_sizes()? } else { BTreeMap::new() },
+            sizes: if args.streams { log.collection_sizes()? } else { BTreeMap::new() },
             first_seq_ids: streams
                 .iter()
                 .flatten()

@@ -11,9 +11,9 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
 
-use stratalog::ingest::{Producer, SubmitOptions};
+use stratalog::ingest::Producer;
 use stratalog::{LogOffset, ProducerId};
-use testkit::wait_until;
+use testkit::{idempotent, wait_until};
 
 use self::cluster::Cluster;
 use self::workload::Workload;
@@ -110,8 +110,8 @@ fn rolled_back_record_is_never_read() {
     let [reader, writer] = [30 * deadline, deadline].map(|deadline| cluster.connect(&schema, deadline));
     // These writes can be repeated, in case a busy machine makes them miss the deadline.
     let write = |sequence, id| {
-        let once = SubmitOptions::new().producer(ProducerId::from_u128(1), sequence);
-        writer.collection(collection(1)).append_with(&[record(id)], &once)
+        let once = idempotent(ProducerId::from_u128(1), sequence);
+        writer.collection(collection(1)).append((&[record(id)], &once))
     };
     reader.submit_embedding(collection(1), &record("before")).unwrap();
     retry_timeouts(deadline, || write(1, "before"));

@@ -8,8 +8,9 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use stratalog::ingest::{Ingest, SubmitOptions};
+use stratalog::ingest::Ingest;
 use stratalog::{LogOffset, ProducerId};
+use testkit::idempotent;
 
 use super::cluster::Cluster;
 use crate::support::{collection, record, subscribe};
@@ -117,9 +118,9 @@ fn write(ingest: &Ingest, writer: u64, flags: &Flags, acks: &Mutex<(Instant, Dur
     let mut acked = Vec::new();
     for sequence in 1.. {
         let batch: Vec<_> = (0..BATCH_SIZE).map(|k| record(format!("{writer} {sequence} {k}"))).collect();
-        let options = SubmitOptions::new().producer(ProducerId::from_u128(writer.into()), sequence);
+        let options = idempotent(ProducerId::from_u128(writer.into()), sequence);
         let appended = loop {
-            match ingest.collection(collection((writer % COLLECTIONS).into())).append_with(&batch, &options) {
+            match ingest.collection(collection((writer % COLLECTIONS).into())).append((&batch, &options)) {
                 Ok(appended) => break appended,
                 Err(error) => println!("writer {writer}: {error}"),
             }

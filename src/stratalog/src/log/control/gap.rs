@@ -17,7 +17,7 @@ use crate::log::write::group_commit::Appender;
 use crate::log::write::staging::WriteState;
 
 /// The position at which an empty collection continues. See
-/// [`Admin::continue_logs`](crate::ingest::Admin::continue_logs).
+/// [`Backend::continue_all`](crate::backend::Backend::continue_all).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CollectionStart {
     /// The lowest log offset that the next record may be assigned.

@@ -40,7 +40,7 @@ impl Cursor {
 }
 
 /// A cursor, which may be missing, and its generation. See
-/// [`Admin::update_cursor`](crate::ingest::Admin::update_cursor).
+/// [`Backend::update_cursor`](crate::backend::Backend::update_cursor).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CursorState {
     /// The cursor, if it exists.
@@ -53,7 +53,7 @@ pub struct CursorState {
     pub generation: u64,
 }
 
-/// A change to a cursor. See [`Admin::update_cursor`](crate::ingest::Admin::update_cursor).
+/// A change to a cursor. See [`Backend::update_cursor`](crate::backend::Backend::update_cursor).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CursorUpdate {
     /// Moves the cursor forward, creating it if necessary.

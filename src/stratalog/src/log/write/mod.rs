@@ -18,11 +18,11 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use crate::batch::Batch;
+use crate::batch::{AppendOptions, Batch};
 use crate::error::{Error, Result};
 use crate::format::RECORD_ENTRY_BYTES;
 use crate::format::control::PRODUCER_SEQUENCE_BYTES;
-use crate::ids::{LogOffset, ProducerId, SeqId, StreamName};
+use crate::ids::{LogOffset, SeqId, StreamName};
 use crate::log::deferred::in_waker;
 use crate::log::write::completion::Ticket;
 use crate::log::write::group_commit::Appender;
@@ -44,74 +44,6 @@ impl Append<'_> {
     fn queued_bytes(&self) -> u64 {
         let trailer = self.options.producer.map_or(0, |_| RECORD_ENTRY_BYTES + PRODUCER_SEQUENCE_BYTES);
         (self.batch.frame_bytes() + trailer) as u64
-    }
-}
-
-/// Options that make an append conditional or idempotent.
-///
-/// Conditions are checked atomically with the assignment of SeqIds, so no other append can intervene.
-///
-/// # Examples
-///
-/// ```
-/// use stratalog::{AppendOptions, Log, LogOffset, ProducerId, StreamId};
-/// # let dir = tempfile::tempdir()?;
-/// # let log = Log::open(dir.path())?;
-/// # let stream = StreamId::from_u128(1);
-/// let options = AppendOptions::new().producer(ProducerId::from_u128(7), 1).first_log_offset(LogOffset(1));
-/// let appended = log.stream(stream).append_with(["paid"], &options)?;
-///
-/// // A retry returns the original result and writes nothing.
-/// assert_eq!(log.stream(stream).append_with(["paid"], &options)?, appended);
-/// # Ok::<(), Box<dyn std::error::Error>>(())
-/// ```
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct AppendOptions {
-    pub(crate) first_log_offset: Option<LogOffset>,
-    pub(crate) producer: Option<(ProducerId, u64)>,
-    pub(crate) input_position: u64,
-    pub(crate) fail_if_full: bool,
-}
-
-impl AppendOptions {
-    /// Returns the options for an unconditional append.
-    #[must_use]
-    pub fn new() -> Self {
-        AppendOptions::default()
-    }
-
-    /// Requires the first record to be assigned this log offset, or the append fails with
-    /// [`Error::Conflict`].
-    ///
-    /// Use this to detect concurrent appends to the same stream.
-    #[must_use]
-    pub fn first_log_offset(mut self, first: LogOffset) -> Self {
-        self.first_log_offset = Some(first);
-        self
-    }
-
-    /// Makes the append idempotent by tagging it with a producer ID and a sequence number.
-    ///
-    /// A producer numbers its batches 1, 2, 3 and so on, across all streams, and none may be empty. Only the
-    /// next one is written: a later one fails with [`Error::SequenceGap`], and an earlier one with
-    /// [`Error::StaleSequence`]. Repeating the last batch returns the original result without checking other
-    /// conditions, or fails with [`Error::SequenceReused`] if it differs or has been deleted.
-    ///
-    /// Producers are remembered across restarts. Once there are
-    /// [`max_producers`](crate::Options::max_producers), new ones fail with [`Error::Limit`] until
-    /// [`Admin::forget_producers`](crate::Admin::forget_producers) is called.
-    #[must_use]
-    pub fn producer(mut self, producer: ProducerId, sequence: u64) -> Self {
-        self.producer = Some((producer, sequence));
-        self
-    }
-
-    /// Fails with [`Error::QueueFull`] instead of waiting when the [queue](crate::Options::queue_bytes) is
-    /// full.
-    #[must_use]
-    pub fn fail_if_full(mut self) -> Self {
-        self.fail_if_full = true;
-        self
     }
 }
 
@@ -234,7 +166,7 @@ impl PendingAppend {
 
     /// Returns the SeqIds and log offsets that the batch will have if its commit succeeds.
     ///
-    /// They are known unless [`fail_if_full`](AppendOptions::fail_if_full) was set and the volume was full.
+    /// They are known unless [`fail_if_full`](Batch::fail_if_full) was set and the volume was full.
     #[must_use]
     pub fn tentative(&self) -> Option<Appended> {
         match &self.progress {

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::batch::Batch;
+use crate::batch::{AppendOptions, Batch, Condition};
 use crate::error::{Error, Resource, Result};
 use crate::format::checkpoint::StreamState;
 use crate::format::control::{
@@ -27,7 +27,7 @@ use crate::log::write::pauses::PausePredictor;
 use crate::log::write::unreported::UnreportedFailures;
 use crate::log::write::waiting::WaitingBatches;
 use crate::log::write::writer::{ActiveSegment, WriteFailure};
-use crate::log::write::{Append, AppendOptions, Appended};
+use crate::log::write::{Append, Appended};
 use crate::options::Options;
 use crate::storage::StorageLock;
 
@@ -399,13 +399,20 @@ impl WriteState {
         if let Some((producer, sequence)) = options.producer {
             self.sequencer.producers.check_next(producer, sequence, max_producers)?;
         }
-        if let Some(expected) = options.first_log_offset {
-            let next = LogOffset(self.sequencer.streams.next_log_offset(&stream.id()));
-            if next != expected {
-                return Err(Error::Conflict { stream: stream.into(), expected, next });
+        match options.condition {
+            None => Ok(()),
+            Some(Condition::NextOffset(expected)) => {
+                let next = LogOffset(self.sequencer.streams.next_log_offset(&stream.id()));
+                if next == expected {
+                    Ok(())
+                } else {
+                    Err(Error::Conflict { stream: stream.into(), expected, next })
+                }
             }
+            Some(Condition::NoneWritten { .. }) => Err(Error::Invalid(format!(
+                "the records of stream {stream} have no IDs; use Condition::NextOffset, or append to a collection"
+            ))),
         }
-        Ok(())
     }
 
     /// Assigns SeqIds to a batch that bypasses the group, and encodes its header into `header_buffer`. Returns

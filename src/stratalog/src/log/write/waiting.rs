@@ -7,13 +7,13 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::task::Waker;
 
-use crate::batch::Batch;
+use crate::batch::{AppendOptions, Batch};
 use crate::error::Result;
 use crate::ids::StreamName;
 use crate::log::cancellation::Cancellation;
 use crate::log::write::completion::Ticket;
 use crate::log::write::staging::WriteState;
-use crate::log::write::{Append, AppendOptions, Appended};
+use crate::log::write::{Append, Appended};
 use crate::sync::Mutex;
 
 /// The waiting batches, in order of arrival.
@@ -32,7 +32,7 @@ impl WaitingBatches {
             stream: append.stream.clone(),
             name: append.name.map(Box::from),
             batch: append.batch.clone(),
-            options: *append.options,
+            options: append.options.clone(),
             is_submitted,
             cancellation: Cancellation::current(),
             place: Arc::clone(&place),
