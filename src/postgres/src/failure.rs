@@ -3,7 +3,7 @@
 use std::fmt;
 
 use stratalog::ingest::Error;
-use stratalog::{Error as LogError, ErrorKind, SeqId};
+use stratalog::{Error as LogError, ErrorKind};
 use tokio_postgres::error::{DbError, Severity};
 
 /// The text in the error with which the server rolls back a late write.
@@ -68,8 +68,8 @@ impl Failure {
             code if code.starts_with("08") || code.starts_with("57") || code == "40003" => {
                 Failure::Indeterminate(describe(error))
             }
-            // Raised by `check_version`. An upgraded process can serve the request.
-            "SL001" => remote(ErrorKind::Retry),
+            // Raised by `check_version`. Only an upgraded process can serve the request.
+            "SL001" => remote(ErrorKind::Reopen),
             // Corrupt data or index.
             "XX001" | "XX002" => remote(ErrorKind::Repair),
             // The server's own message may be in any language.
@@ -128,10 +128,9 @@ impl fmt::Display for Failure {
 /// Decodes an error that `offset_at` has raised.
 fn position_error(error: &DbError) -> Option<LogError> {
     let (seq_id, shared) = error.detail()?.split_once(' ')?;
-    let (seq_id, shared) = (SeqId(seq_id.parse().ok()?), SeqId(shared.parse().ok()?));
+    let (seq_id, shared) = (seq_id.parse().ok()?, shared.parse().ok()?);
     match error.code().code() {
-        "SL003" => Some(LogError::Diverged { seq_id, shared }),
-        "SL004" => Some(LogError::NotCommitted { seq_id, committed: shared }),
+        code @ ("SL003" | "SL004") => Some(LogError::Diverged { seq_id, shared, skipped: code == "SL003" }),
         _ => None,
     }
 }

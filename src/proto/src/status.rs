@@ -92,7 +92,8 @@ fn code(error: &Error) -> Code {
         (Error::Log(error), _) if error.is_volume_full() => Code::ResourceExhausted,
         (Error::Log(LogError::QueueFull { .. }), _) => Code::ResourceExhausted,
         (Error::Log(LogError::Cancelled), _) => Code::Cancelled,
-        (Error::Log(LogError::SequenceGap { .. }), _) => Code::FailedPrecondition,
+        // The service's files are not the request's fault.
+        (Error::Log(LogError::Io { .. }), _) => Code::Internal,
         (Error::Unreachable { .. }, _) => Code::Unavailable,
         (Error::Log(LogError::CursorNotFound { .. }), _) | (_, ErrorKind::Skip) => Code::NotFound,
         (_, ErrorKind::InvalidArgument) => Code::InvalidArgument,
@@ -146,8 +147,7 @@ reasons! {
     log {
         "LIMIT_EXCEEDED" => Limit { resource, size, limit },
         "OUT_OF_RANGE" => OutOfRange { name, expected, found },
-        "NOT_COMMITTED" => NotCommitted { seq_id, committed },
-        "DIVERGED" => Diverged { seq_id, shared },
+        "DIVERGED" => Diverged { seq_id, shared, skipped },
         "CURSOR_DIRECTION" => CursorDirection { stream, cursor, current, requested },
         "QUEUE_FULL" => QueueFull { queued_bytes, limit },
         "OFFSET_CONFLICT" => Conflict { stream, expected, next },
@@ -187,7 +187,7 @@ macro_rules! text_fields {
     )*};
 }
 
-text_fields!(bool, u64, String, StreamId, ProducerId, SeqId => SeqId, LogOffset => LogOffset);
+text_fields!(bool, u64, String, StreamId, ProducerId, SeqId, LogOffset);
 text_fields!(Box<str> => String::into_boxed_str);
 
 /// Only the ID is sent. The client's handle supplies the name.
@@ -273,8 +273,7 @@ mod tests {
         let log_errors = [
             LogError::Limit { resource: Resource::BatchBytes, size: 9, limit: 5 },
             LogError::out_of_range("end", "1 to 5", 9),
-            LogError::NotCommitted { seq_id: requested, committed: current },
-            LogError::Diverged { seq_id: requested, shared: current },
+            LogError::Diverged { seq_id: requested, shared: current, skipped: true },
             LogError::CursorDirection { stream: stream.into(), cursor: cursor.clone(), current, requested },
             LogError::QueueFull { queued_bytes: 9, limit: 5 },
             LogError::Conflict { stream: stream.into(), expected: LogOffset(u64::MAX), next: log_offset },

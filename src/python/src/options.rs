@@ -4,10 +4,11 @@ use std::time::Duration;
 
 use pyo3::prelude::*;
 use pyo3::types::{PyBool, PyDict};
-use stratalog::ingest::{self, Condition, SubmitOptions};
+use stratalog::backend::AppendOptions;
+use stratalog::ingest::{self};
 use stratalog::{
-    CompactOptions, Delivery, Durability, HubOptions, LogOffset, Options, PermanentError, ProducerId,
-    ReadMode, Record, Retention, SeqId, Start, SubscribeOptions,
+    CompactOptions, Condition, Delivery, Durability, HubOptions, LogOffset, Options, PermanentError,
+    ProducerId, ReadMode, Record, Retention, SeqId, Start, SubscribeOptions,
 };
 use stratalog_client::ClientOptions;
 
@@ -66,15 +67,7 @@ impl<'py, B> Parser<'py, B> {
     /// Returns the builder, or an error if an argument is unknown.
     fn finish(self) -> PyResult<B> {
         let Some((name, _)) = self.remaining.iter().next() else { return Ok(self.builder) };
-        Err(match name.to_string().as_str() {
-            "purge_on_advance" => invalid_argument(
-                "purge_on_advance is not an option; subscribe with purge=True, or call purge_consumed",
-            ),
-            "drop_tombstones" => invalid_argument(
-                "drop_tombstones is not an option; call compact without it, and use a new name to start at offset 1",
-            ),
-            _ => unexpected_value("option", &format!("one of {}", self.known.join(", ")), name),
-        })
+        Err(unexpected_value("option", &format!("one of {}", self.known.join(", ")), name))
     }
 }
 
@@ -125,7 +118,7 @@ pub(crate) fn for_compaction(kwargs: &Bound<'_, PyAny>) -> PyResult<CompactOptio
 /// Parses the options of a service connection.
 pub(crate) fn for_service(kwargs: &Bound<'_, PyDict>) -> PyResult<ClientOptions> {
     let mut parser = Parser::new(kwargs, ClientOptions::new())?
-        .set("deadline", seconds, ClientOptions::deadline)?
+        .set("deadline", |value| optional(value, seconds), ClientOptions::deadline)?
         .set("token", plain::<String>, ClientOptions::token)?
         .set("root_certificate", plain::<Vec<u8>>, ClientOptions::root_certificate)?;
     let identity = (parser.take("certificate", plain::<Vec<u8>>)?, parser.take("key", plain::<Vec<u8>>)?);
@@ -139,14 +132,11 @@ pub(crate) fn for_service(kwargs: &Bound<'_, PyDict>) -> PyResult<ClientOptions>
 }
 
 /// Builds submit options from a `(producer ID, sequence)` pair and the first record's required log offset.
-pub(crate) fn for_submit(producer: Option<(u128, u64)>, next_offset: Option<u64>) -> SubmitOptions {
-    let mut options = SubmitOptions::new();
-    if let Some((producer, sequence)) = producer {
-        options = options.producer(ProducerId::from_u128(producer), sequence);
-    }
-    match next_offset {
-        Some(next) => options.condition(Condition::NextOffset(LogOffset(next))),
-        None => options,
+pub(crate) fn for_submit(producer: Option<(u128, u64)>, next_offset: Option<u64>) -> AppendOptions {
+    AppendOptions {
+        producer: producer.map(|(producer, sequence)| (ProducerId::from_u128(producer), sequence)),
+        condition: next_offset.map(|next| Condition::NextOffset(LogOffset(next))),
+        ..AppendOptions::default()
     }
 }
 

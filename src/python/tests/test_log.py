@@ -152,6 +152,45 @@ def test_snapshot_restore_compact_and_verify(tmp_path: Path) -> None:
     assert stratalog.verify(tmp_path / "restored")["clean"]
 
 
+def damage(directory: Path, text: bytes) -> None:
+    """Flip a bit in the last occurrence of ``text`` in the only segment."""
+    (segment,) = directory.glob("*.segment")
+    data = bytearray(segment.read_bytes())
+    data[data.rindex(text)] ^= 1
+    segment.write_bytes(data)
+
+
+def test_repair_reports_lost_offsets_and_progress(tmp_path: Path) -> None:
+    with Log.open(tmp_path / "log") as log:
+        log.stream("events").append([b"first", b"second", b"third"])
+    damage(tmp_path / "log", b"second")
+    with pytest.raises(ZeroDivisionError):
+        stratalog.repair(tmp_path / "log", tmp_path / "new", progress=lambda done, total: 1 / (done < total))
+    assert not (tmp_path / "new").exists()
+
+    steps: list[float] = []
+    report = stratalog.repair(tmp_path / "log", tmp_path / "new", progress=lambda a, b: steps.append(a / b))
+    assert steps == sorted(steps) and steps[-1] == 1
+    assert (report["lost_records"], report["warning"]) == (1, None)
+    assert [(s["name"], s["lost_offsets"]) for s in report["streams"]] == [("events", [range(2, 3)])]
+    with Log.open(tmp_path / "new") as log:
+        assert [record.payload for record in log.stream("events").read_offsets(3)] == [b"third"]
+
+
+def test_repair_warns_about_a_lost_deletion(tmp_path: Path) -> None:
+    with Log.open(tmp_path / "log") as log:
+        log.stream("events").append(b"deleted")
+        (stream,) = log.streams()
+        log.stream("kept").append(b"kept")
+        log.stream("events").delete()
+    damage(tmp_path / "log", stream.id.bytes)
+    for checkpoint in (tmp_path / "log").glob("checkpoint-*"):
+        checkpoint.unlink()
+    with pytest.warns(RuntimeWarning, match="readable again"):
+        report = stratalog.repair(tmp_path / "log", tmp_path / "new")
+    assert [(s["id"], s["change_lost"]) for s in report["streams"]] == [(stream.id, True)]
+
+
 def test_corruption_report_names_file(tmp_path: Path) -> None:
     with Log.open(tmp_path / "log") as log:
         log.stream("events").append(b"a" * 1000)
@@ -258,7 +297,7 @@ def test_read_from_a_position_never_skips_records(stream: str | None) -> None:
     with Log.ephemeral() as log:
         a, b, c = log.stream("events").append([b"a", b"b", b"c"])
         source = log if stream is None else log.stream(stream)
-        with pytest.raises(errors.NotCommittedError):
+        with pytest.raises(errors.DivergedError):
             payloads(source, c + 1)
         log.stream("events").purge(b)
         for start in (0, a):
@@ -277,7 +316,7 @@ def test_read_by_log_offset() -> None:
 
 def test_io_error_has_an_errno(tmp_path):
     (tmp_path / "loop").symlink_to("loop")
-    with pytest.raises(errors.IoError, match="loop") as raised:
+    with pytest.raises(errors.PathError, match="loop") as raised:
         Log.open(tmp_path / "loop" / "log")
     assert raised.value.errno == pickle.loads(pickle.dumps(raised.value)).errno == errno.ELOOP
 

@@ -20,8 +20,12 @@ use std::sync::{Arc, Mutex, mpsc};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use stratalog::storage::{Access, Storage};
-use stratalog::{Batch, Durability, Log, LogOffset, Maintenance, Options, Record, SeqId, StreamId, check};
+use stratalog::backend::AppendOptions;
+use stratalog::storage::{Access, MemoryStorage, Storage};
+use stratalog::{
+    Batch, Condition, Durability, IntoBatch, Log, LogOffset, Maintenance, Options, ProducerId, Record, SeqId,
+    StreamId, check,
+};
 
 /// Defines two tests that call the function `$name`: a quick one with the argument `$sample`, and an
 /// ignored one with the argument `$exhaustive`.
@@ -257,6 +261,22 @@ pub fn assert_clean_with(storage: &dyn Storage, context: &str) {
     assert!(report.is_clean(), "{context}: {report:#?}");
 }
 
+/// Repairs a log and moves the result into its place. Panics if the repair itself changes the log.
+pub fn repair(storage: &dyn Storage) -> stratalog::Result<check::RepairReport> {
+    let (before, repaired) = (read_files(storage), MemoryStorage::new());
+    let result = check::repair_storage(storage, &repaired, &mut |_| {});
+    assert!(read_files(storage) == before, "the repair changed its source");
+    if result.is_ok() {
+        before.keys().for_each(|name| storage.remove(name).unwrap());
+        for (name, bytes) in read_files(&repaired) {
+            storage.create(&name, bytes.len() as u64).unwrap().write_at(&bytes, 0).unwrap();
+        }
+    } else {
+        assert_eq!(repaired.list().unwrap(), [], "a failed repair left files behind");
+    }
+    result
+}
+
 /// Asserts that SeqIds increase, that per-stream log offsets are contiguous and that timestamps never decrease.
 pub fn assert_well_formed(records: &[Record]) {
     let mut offsets = std::collections::HashMap::new();
@@ -269,4 +289,30 @@ pub fn assert_well_formed(records: &[Record]) {
         assert!(record.unix_micros >= time);
         time = record.unix_micros;
     }
+}
+
+/// Returns the options of a producer's batch.
+pub fn idempotent(producer: ProducerId, sequence: u64) -> AppendOptions {
+    AppendOptions { producer: Some((producer, sequence)), ..AppendOptions::default() }
+}
+
+pub fn conditional(condition: Condition) -> AppendOptions {
+    AppendOptions { condition: Some(condition), ..AppendOptions::default() }
+}
+
+pub fn at_offset(next: LogOffset) -> AppendOptions {
+    conditional(Condition::NextOffset(next))
+}
+
+pub fn fail_if_full() -> AppendOptions {
+    AppendOptions { fail_if_full: true, ..AppendOptions::default() }
+}
+
+/// Returns a batch of `records` that carries `options`.
+pub fn with_options(records: impl IntoBatch, options: &AppendOptions) -> Batch {
+    let batch = records.into_batch().into_owned();
+    let batch =
+        options.producer.into_iter().fold(batch, |batch, (id, sequence)| batch.producer(id, sequence));
+    let batch = options.condition.clone().into_iter().fold(batch, Batch::condition);
+    if options.fail_if_full { batch.fail_if_full() } else { batch }
 }

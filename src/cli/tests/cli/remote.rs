@@ -299,7 +299,9 @@ fn repaired_log_is_read_backed_up_and_erased() {
     let mut bytes = std::fs::read(&segment).unwrap();
     bytes[50_000..55_000].fill(1);
     std::fs::write(segment, bytes).unwrap();
-    run(&format!("repair {dir} --yes")).success();
+    std::fs::rename(&dir, tmp.path("damaged")).unwrap();
+    run(&format!("repair {} --to {dir}", tmp.arg("damaged"))).success();
+    tmp.file("log/00000000000000000001-9000.aside", b"xxxxxxxx");
 
     let service = Service::start(&tmp.path("log"));
     let url = &service.url;
@@ -366,7 +368,6 @@ fn postgres_is_reached_through_the_service() {
         for command in [
             "ingest --acks acks --log",
             "stat --log",
-            "stat --allow-single-node --log",
             "cat --log",
             "compact --log",
             "snapshot backup --log",

@@ -3,11 +3,11 @@
 use std::process::Command;
 use std::time::Duration;
 
-use stratalog::ingest::{Condition, Error, Ingest, Producer, SubmitOptions};
-use stratalog::{ErrorKind, LogOffset, ProducerId, SeqId};
+use stratalog::ingest::{Error, Ingest, Producer};
+use stratalog::{Condition, ErrorKind, LogOffset, ProducerId, SeqId};
 use stratalog_client::ClientOptions;
 use stratalog_service::{Config, Server};
-use testkit::wait_until;
+use testkit::{conditional, idempotent, wait_until};
 
 use crate::servers::PrivateServer;
 use crate::support::{
@@ -37,18 +37,15 @@ fn while_frozen<T>(server: &PrivateServer, task: impl FnOnce() -> T) -> T {
 
 fn check_late_writes(ingest: &Ingest, server: &PrivateServer) {
     let id = collection(1);
-    let once = SubmitOptions::new().producer(ProducerId::from_u128(1), 1);
-    wait_until("a write succeeds", || ingest.collection(id).append_with(&[record("in time")], &once).is_ok());
+    let once = idempotent(ProducerId::from_u128(1), 1);
+    wait_until("a write succeeds", || ingest.collection(id).append((&[record("in time")], &once)).is_ok());
     let result = while_frozen(server, || ingest.submit_embedding(id, &record("late")));
     assert!(matches!(result, Err(Error::OutcomeUnknown { .. } | Error::Unreachable { .. })), "{result:?}");
     let first = retry_timeouts(DEADLINE, || ingest.collection(id).stats()).newest_seq_id;
     // This prepares the statement, so that the next call can send it to the frozen server. A successful
     // purge would start a background task, which could take the only connection.
     wait_until("a purge is rejected", || {
-        matches!(
-            ingest.collection(id).purge(SeqId::MAX),
-            Err(Error::Log(stratalog::Error::NotCommitted { .. }))
-        )
+        matches!(ingest.collection(id).purge(SeqId::MAX), Err(Error::Log(stratalog::Error::Diverged { .. })))
     });
     while_frozen(server, || ingest.collection(id).purge(first)).unwrap_err();
     assert_eq!(retry_timeouts(DEADLINE, || ingest.collection(id).log_offsets()), LogOffset(1)..LogOffset(2));
@@ -91,8 +88,63 @@ fn steps_of_conditional_submit_share_one_deadline() {
         create view S.batches as select * from S.stored where S.slow() with check option";
     sql(&address(), &delays.replace('S', &schema));
     let condition = Condition::NoneWritten { ids: vec!["b".into()], since: LogOffset(0) };
-    let result = ingest
-        .collection(collection(1))
-        .append_with(&[record("b")], &SubmitOptions::new().condition(condition));
+    let result = ingest.collection(collection(1)).append((&[record("b")], &conditional(condition)));
     assert_ne!(result.unwrap_err().kind(), ErrorKind::InvalidArgument);
+}
+
+/// Starts a service whose requests to the database time out after a second, and returns a client without a deadline.
+fn client_of_impatient_service(runtime: &tokio::runtime::Runtime, schema: &str) -> Ingest {
+    let mut config = Config::default();
+    config.listen.set_port(0);
+    config.backend = Some(address().into());
+    let bind =
+        || Server::bind(connect_with_deadline(schema, &address(), Duration::from_secs(1)), config.clone());
+    let server = (0..100).find_map(|_| runtime.block_on(bind()).ok()).unwrap();
+    let address = format!("http://{}", server.address());
+    runtime.spawn(server.run(std::future::pending()));
+    ClientOptions::new().deadline(None).connect(&address).unwrap()
+}
+
+#[test]
+fn writes_without_a_deadline_wait_for_the_database_in_order() {
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    for through_service in [false, true] {
+        let schema = schema();
+        let ingest = options(&schema).deadline(None).connect(&address()).unwrap();
+        let ingest = if through_service { client_of_impatient_service(&runtime, &schema) } else { ingest };
+        // Only the first batch fails, so the later ones could overtake it.
+        let outage = "create function S.fail() returns trigger language plpgsql as $$ \
+                begin raise serialization_failure; end $$; \
+            create trigger outage before insert on S.batches for each row \
+            when (position('first'::bytea in new.records) > 0) execute function S.fail(); \
+            create trigger outage before insert on S.attributes for each row execute function S.fail(); \
+            create trigger outage before insert on S.cursors for each row execute function S.fail()";
+        sql(&address(), &outage.replace('S', &schema));
+        let (notes, other) = (ingest.collection(collection(1)), ingest.collection(collection(2)));
+        let mut pending = vec![notes.submit(&[record("first")]).unwrap()];
+        std::thread::scope(|scope| {
+            // This is not idempotent, so it cannot be repeated if the service's timeout cuts an attempt short.
+            scope.spawn(|| {
+                let result = other.set_attribute("key", "value");
+                assert!(matches!(result, Ok(()) | Err(Error::OutcomeUnknown { .. })), "{result:?}");
+            });
+            scope.spawn(|| other.cursor("reader").open().unwrap());
+            for _ in 0..60 {
+                std::thread::sleep(Duration::from_millis(50));
+                pending.push(notes.submit(&[record("later")]).unwrap());
+            }
+            assert_eq!(
+                sql(
+                    &address(),
+                    &format!("select count(*) from {schema}.batches where collection = '{}'", notes.id())
+                ),
+                "0"
+            );
+            sql(&address(), &format!("drop function {schema}.fail cascade"));
+        });
+        let offsets = pending.into_iter().map(|pending| pending.wait().unwrap().first_log_offset.0);
+        assert_eq!(offsets.collect::<Vec<_>>(), Vec::from_iter(1..=61));
+        assert_eq!(notes.log_offsets().unwrap().end, LogOffset(62));
+    }
+    runtime.shutdown_background();
 }

@@ -16,6 +16,9 @@ class Error(Exception):
     def __init__(self, message: str, fields: dict[str, Any] | None = None) -> None:
         super().__init__(message)
         self.__dict__.update(fields or {})
+        if isinstance(self, OSError):
+            # OSError has a slot of this name, which hides the field.
+            self.errno: int | None = vars(self).get("errno")
 
 
 class InvalidArgumentError(Error, ValueError):
@@ -27,7 +30,7 @@ class ConflictError(Error):
 
 
 class RetryError(Error):
-    """The failure may be temporary. The log is still usable."""
+    """Repeating the same call can succeed. The log is still usable."""
 
 
 class ReopenError(Error):
@@ -87,13 +90,6 @@ class SubscriptionConflictError(InvalidArgumentError):
     cursor: str | None
 
 
-class NotCommittedError(InvalidArgumentError):
-    """An argument refers to a SeqId that has not been committed. Nothing was written."""
-
-    seq_id: int
-    committed: int
-
-
 class CursorDirectionError(InvalidArgumentError):
     """An advance would move the cursor backward, or a rollback would move it forward."""
 
@@ -128,11 +124,18 @@ class NotALogError(InvalidArgumentError):
 
 
 class InvalidDestinationError(InvalidArgumentError):
-    """The destination of a snapshot or restore is not a new or empty directory."""
+    """The destination of a snapshot, restore or repair is not a new or empty directory."""
 
     directory: str
     expected: str
     found: str
+
+
+class PathError(InvalidArgumentError, OSError):
+    """A system call failed because of a path, its permissions or its file system."""
+
+    operation: str
+    file: str
 
 
 class UnsupportedVersionError(InvalidArgumentError):
@@ -174,8 +177,11 @@ class StaleSequenceError(ConflictError):
     found: int
 
 
-class SequenceGapError(RetryError):
-    """An earlier batch of the producer is missing. ``last`` is 0 if it is unknown. Nothing was written."""
+class SequenceGapError(ConflictError):
+    """The log has the producer's batches only up to ``last``, so continue after that. Nothing was written.
+
+    ``last`` is 0 if the producer is new or has been forgotten.
+    """
 
     producer: str
     last: int
@@ -190,13 +196,16 @@ class SequenceReusedError(InvalidArgumentError):
 
 
 class DivergedError(ConflictError):
-    """The log has lost ``seq_id``, for example in a restore. Undo what followed ``shared``.
+    """``seq_id`` is not in the log's history, for example after a restore. Undo what followed ``shared``.
 
     Then resume after the last record that you have kept.
     """
 
     seq_id: int
     shared: int
+
+
+NotCommittedError = DivergedError
 
 
 class CursorResetError(ConflictError):
@@ -218,7 +227,7 @@ class BlockedByCursorError(ConflictError):
 class OutcomeUnknownError(ConflictError):
     """The server did not respond, so the write may or may not have been applied.
 
-    Retry with the same ``producer``, or read the log to find out.
+    Read the log to find out, or repeat the call if it has a ``producer``.
     """
 
     address: str
@@ -247,15 +256,10 @@ class LockedError(RetryError):
 
 
 class IoError(RetryError, OSError):
-    """A system call failed."""
+    """A system call failed for a reason that may pass, such as a full disk."""
 
     operation: str
     file: str
-    errno: int | None
-
-    def __init__(self, message: str, fields: dict[str, Any] | None = None) -> None:
-        super().__init__(message, fields)
-        self.errno = vars(self).get("errno")  # OSError has a slot of this name, which hides the field.
 
 
 class ClosedError(ReopenError):

@@ -172,7 +172,7 @@ impl ingest_server::Ingest for IngestService {
 
     async fn get_sizes(&self, request: Request<GetSizesRequest>) -> Reply<GetSizesResponse> {
         self.handle(request, |state, _| {
-            let sizes = state.ingest.admin().collection_sizes()?.into_iter();
+            let sizes = state.ingest.collection_sizes()?.into_iter();
             Ok(GetSizesResponse { bytes: sizes.map(|(id, bytes)| (id.to_string(), bytes)).collect() })
         })
         .await
@@ -398,7 +398,7 @@ pub(crate) async fn check_last_append(
         return Ok(());
     }
     let (id, seq_id) = last_append.split_once(':').unwrap_or_default();
-    let (Ok(id), Ok(seq_id)) = (id.parse::<StreamId>(), seq_id.parse().map(SeqId)) else {
+    let (Ok(id), Ok(seq_id)) = (id.parse::<StreamId>(), seq_id.parse::<SeqId>()) else {
         return Err(Status::invalid_argument(format!("{LAST_APPEND_HEADER} must be COLLECTION:SEQ_ID")));
     };
     let check = move |state: &State| match state.ingest.log() {

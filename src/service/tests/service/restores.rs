@@ -93,7 +93,7 @@ fn log_and_copy() -> (TestLog, TestLog) {
 #[track_caller]
 fn divergence<T: Debug>(result: Result<T, impl Into<Error>>) -> (SeqId, SeqId) {
     match result.map_err(Into::into) {
-        Err(Error::Log(LogError::Diverged { seq_id, shared })) => (seq_id, shared),
+        Err(Error::Log(LogError::Diverged { seq_id, shared, .. })) => (seq_id, shared),
         other => panic!("expected Diverged, found {other:?}"),
     }
 }
@@ -260,8 +260,6 @@ fn database_can_be_restored_under_a_running_service() {
             );
             runtime.block_on(stub.submit(request)).unwrap();
             append(&producer).unwrap_err();
-        } else {
-            assert!(matches!(append(&producer), Err(Error::Unreachable { .. })));
         }
         for _ in 0..2 {
             assert_eq!(divergence(append(&producer)).0, lost);

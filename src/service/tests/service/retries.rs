@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::{FutureExt as _, StreamExt as _};
-use stratalog::ingest::{Error, OperationRecord, Producer as _, SubmitOptions};
+use stratalog::ingest::{Error, OperationRecord, Producer as _};
 use stratalog::{
     CompactOptions, Error as LogError, ErrorKind, LogOffset, Options, ProducerId, PullOptions, Retention,
     SeqId, StreamId,
@@ -16,7 +16,7 @@ use stratalog_proto::idempotency::RequestId;
 use stratalog_service::v1::submit_outcome::Outcome;
 use stratalog_service::v1::submit_request::Condition;
 use stratalog_service::v1::{DeleteRequest, GetStatusRequest, Producer, ResetRequest, SubmitRequest};
-use testkit::wait_until;
+use testkit::{idempotent, wait_until};
 use tonic::{Code, Request};
 
 use crate::proxy;
@@ -198,8 +198,8 @@ async fn pipelined_batches_from_explicit_producer_are_written_once() {
     for round in 0..30 {
         let pending: Vec<_> = (1..=20)
             .map(|k| {
-                let options = SubmitOptions::new().producer(ProducerId::from_u128(5), round * 20 + k);
-                client.collection(COLLECTION).submit_with(&[OperationRecord::delete("a")], &options).unwrap()
+                let options = idempotent(ProducerId::from_u128(5), round * 20 + k);
+                client.collection(COLLECTION).submit((&[OperationRecord::delete("a")], &options)).unwrap()
             })
             .collect();
         for submit in pending {
@@ -304,10 +304,7 @@ async fn clients_use_few_producers_and_are_served_when_the_table_is_full() {
     let service = TestServer::with_ingest(log.open_with(Options::new().max_producers(1)), |_| ()).await;
     let records = [OperationRecord::delete("a")];
     let explicit = |id| {
-        service
-            .ingest
-            .collection(COLLECTION)
-            .append_with(&records, &SubmitOptions::new().producer(ProducerId::from_u128(id), 1))
+        service.ingest.collection(COLLECTION).append((&records, &idempotent(ProducerId::from_u128(id), 1)))
     };
     let original = explicit(1).unwrap();
     assert!(matches!(explicit(2), Err(Error::Log(LogError::Limit { .. }))));
@@ -369,5 +366,49 @@ async fn async_consumer_does_not_block_during_an_outage() {
     assert_eq!(batches.next().await.unwrap().unwrap()[0].seq_id, seq_id);
     assert_eq!(advance.await.unwrap().seq_id, seq_id);
     client.close().unwrap();
+    service.shutdown().await;
+}
+
+/// More batches wait than the client can hold.
+#[tokio::test(flavor = "multi_thread")]
+async fn appends_without_a_deadline_wait_out_an_outage() {
+    let log = TestLog::new();
+    let service = TestServer::with_log(&log, |_| ()).await;
+    let upstream = Arc::new(parking_lot::Mutex::new(Some(service.address)));
+    let address = proxy::flaky(proxy::switchable(Arc::clone(&upstream)).await, 7).await;
+    let client = ClientOptions::new().deadline(None).connect(&format!("http://{address}")).unwrap();
+    let append =
+        |n: u64| client.collection(COLLECTION).append_async(&[OperationRecord::delete(n.to_string())]);
+    append(1).await.unwrap();
+
+    let appends: Vec<_> = (2..=1_500).map(append).collect();
+    *upstream.lock() = None;
+    service.shutdown().await;
+    let service = TestServer::with_log(&log, |_| ()).await;
+    *upstream.lock() = Some(service.address);
+    for (append, offset) in appends.into_iter().zip(2..) {
+        assert_eq!(append.await.unwrap().first_log_offset.0, offset);
+    }
+    assert_eq!(client.collection(COLLECTION).log_offsets().unwrap().end, LogOffset(1_501));
+    client.close_async().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn forgotten_producer_is_told_how_to_continue() {
+    let service = TestServer::with_log(&TestLog::directory_only(), |_| ()).await;
+    let (notes, records) = (connect(service.address).collection(COLLECTION), [OperationRecord::delete("a")]);
+    let append = |n| notes.append((&records, &idempotent(ProducerId::from_u128(7), n)));
+    append(1).unwrap();
+    notes.append(&records).unwrap();
+    let log = service.ingest.log().unwrap();
+    assert_eq!(log.admin().forget_producers(log.committed()).unwrap(), 2);
+
+    let error = append(2).unwrap_err();
+    assert!(error.kind() == ErrorKind::Conflict && error.to_string().contains("from 1 again"), "{error}");
+    append(1).unwrap();
+    assert!(append(3).unwrap_err().to_string().ends_with("continue with batch 2"));
+    // The client replaces its own producers.
+    assert_eq!(notes.append(&records).unwrap_err().kind(), ErrorKind::Retry);
+    assert_eq!(notes.append(&records).unwrap().first_log_offset, LogOffset(4));
     service.shutdown().await;
 }

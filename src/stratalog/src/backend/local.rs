@@ -7,21 +7,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::{
-    Attributes, Backend, BackendInfo, CollectionStart, ConditionSupport, CursorState, CursorUpdate,
-    INCOMPLETE, RESTORED, ReadFrom,
+    AppendOptions, Attributes, Backend, BackendInfo, CollectionStart, ConditionSupport, CursorState,
+    CursorUpdate, INCOMPLETE, RESTORED, ReadFrom,
 };
-use crate::ingest::{
-    Cancellation, CollectionInfo, CollectionStatus, Condition, IngestStatus, PendingSubmit, Result,
-    SubmitOptions,
-};
+use crate::ingest::{Cancellation, CollectionInfo, CollectionStatus, IngestStatus, PendingSubmit, Result};
 use crate::log::engine::Engine;
 use crate::log::metadata::attributes::NAME_KEY;
 use crate::log::read::lookup;
 use crate::log::stats::{self, CompactReport, StreamStats};
 use crate::log::{Append, SnapshotReport};
 use crate::{
-    AppendOptions, Appended, Backlog, Batch, CompactOptions, Cursor, Error as LogError, Log, LogOffset,
-    PendingAppend, ProducerId, PurgePoint, Reader, Record, Retention, SeqId, StreamId,
+    Appended, Backlog, Batch, CompactOptions, Cursor, Error as LogError, Log, LogOffset, PendingAppend,
+    ProducerId, PurgePoint, Reader, Record, Retention, SeqId, StreamId,
 };
 
 /// How long a conditional submit competes with other writers before it reports a conflict.
@@ -85,15 +82,15 @@ impl Backend for LocalBackend {
         Ok(self.engine().source.check_open()?)
     }
 
-    fn submit(&self, id: StreamId, batch: &Batch, options: &SubmitOptions) -> Result<PendingSubmit> {
-        let append = Append { stream: &id.into(), name: None, batch, options: &append_options(options) };
+    fn submit(&self, id: StreamId, batch: &Batch, options: &AppendOptions) -> Result<PendingSubmit> {
+        let append = Append { stream: &id.into(), name: None, batch, options };
         let pending = PendingAppend::submit(&self.engine().appender, &append)?;
         Ok(PendingSubmit::new(async move { Ok(pending.await?) }))
     }
 
-    fn append(&self, id: StreamId, batch: &Batch, options: &SubmitOptions) -> Result<Appended> {
+    fn append(&self, id: StreamId, batch: &Batch, options: &AppendOptions) -> Result<Appended> {
         // `Stream::append` would also run inline subscriptions, which the collection does.
-        let append = Append { stream: &id.into(), name: None, batch, options: &append_options(options) };
+        let append = Append { stream: &id.into(), name: None, batch, options };
         Ok(self.engine().appender.append(&append)?)
     }
 
@@ -132,19 +129,18 @@ impl Backend for LocalBackend {
 
     fn list_collections(&self, after: Option<StreamId>, limit: usize) -> Result<Vec<CollectionInfo>> {
         let committed = self.log.committed();
-        let page = self.log.streams().into_iter().filter(|stats| Some(stats.stream) > after).take(limit);
-        let mut names = self.log.stream_names();
+        let Engine { metadata, source, .. } = self.engine();
         let describe = |stats: StreamStats| {
             let id = stats.stream;
-            let status = self.collection_status(
-                id,
-                committed,
-                self.engine().metadata.find_purge_point(id),
-                Some(stats),
-            );
-            CollectionInfo::new(id, names.remove(&id), status)
+            let status = self.collection_status(id, committed, metadata.find_purge_point(id), Some(stats));
+            let name = metadata
+                .read()
+                .attributes()
+                .get(id, NAME_KEY)
+                .map(|name| String::from_utf8_lossy(name).into());
+            CollectionInfo::new(id, name, status)
         };
-        Ok(page.map(describe).collect())
+        Ok(source.stream_stats_after(after).take(limit).map(describe).collect())
     }
 
     fn collection_sizes(&self) -> Result<BTreeMap<StreamId, u64>> {
@@ -314,13 +310,4 @@ impl Backend for LocalBackend {
     fn close(&self) -> Result<()> {
         Ok(self.log.close()?)
     }
-}
-
-pub(crate) fn append_options(submit: &SubmitOptions) -> AppendOptions {
-    let SubmitOptions { producer, input_position, fail_if_full, .. } = *submit;
-    let first_log_offset = match submit.condition {
-        Some(Condition::NextOffset(next)) => Some(next),
-        Some(Condition::NoneWritten { .. }) | None => None,
-    };
-    AppendOptions { first_log_offset, producer, input_position, fail_if_full }
 }

@@ -61,7 +61,7 @@ pub use read::reverse::ReverseReader;
 pub use read::{Record, RecordRef};
 pub(crate) use stats::{CompactReport, LogStats, RecoveryReport, SnapshotReport, StreamStats};
 pub(crate) use write::Append;
-pub use write::{AppendOptions, Appended, AsyncAppend, PendingAppend};
+pub use write::{Appended, AsyncAppend, PendingAppend};
 
 /// A handle to an open write-ahead log.
 ///
@@ -236,8 +236,8 @@ impl Log {
     /// * The error of a batch that fails during the call.
     /// * [`Error::SubmitFailed`] if a batch failed earlier. Every call fails this way until that batch's
     ///   `PendingAppend` returns its error or the log is reopened.
-    /// * [`Error::Io`] if the sync itself fails, which [poisons](Log#poisoning) the log.
-    /// * [`Error::Closed`], [`Error::ReadOnly`] or [`Error::Poisoned`] if the log does not accept writes.
+    /// * [`Error::Poisoned`] if this sync or an earlier one has [failed](Log#poisoning).
+    /// * [`Error::Closed`] or [`Error::ReadOnly`] if the log does not accept writes.
     ///
     /// # Examples
     ///
@@ -322,9 +322,9 @@ impl Log {
     ///
     /// # Errors
     ///
-    /// * [`Error::Diverged`] if the log has lost the record at `seq_id`, for example in a restore.
-    /// * [`Error::NotCommitted`] if the log ends before `seq_id`. A read-only log first
-    ///   [refreshes](Log::refresh), and waits up to a second for the writer to confirm its last commit.
+    /// * [`Error::Diverged`] if the log has lost the record at `seq_id`, for example in a restore, or ends before
+    ///   it. A read-only log first [refreshes](Log::refresh), and waits up to a second for the writer to confirm
+    ///   its last commit.
     /// * [`Error::Closed`] if the log is closed.
     pub fn check_position(&self, seq_id: SeqId) -> Result<()> {
         start::check_position(&self.engine.source, seq_id)
@@ -493,6 +493,7 @@ impl Log {
     /// Call this periodically if the log uses [`Maintenance::Caller`](crate::Maintenance::Caller). It commits
     /// submitted batches, preallocates the next segment, writes checkpoints and indexes, applies retention,
     /// reclaims space and compacts. It syncs a buffered log that has an interval, which the calls then replace.
+    /// At most every three seconds, it records how far the log is durable, so that a lost tail is detected.
     /// It is also safe to call while background threads are running.
     ///
     /// # Errors
@@ -504,6 +505,9 @@ impl Log {
     }
 
     /// Returns the size of the log's segments in bytes, including purged records whose space is not reclaimed yet.
+    ///
+    /// [Background compaction](Options::compact_in_background) reclaims that space within seconds of a purge,
+    /// including that of the segment being written, so a queue can enforce a quota with this.
     ///
     /// This takes constant time unless a segment has been added or removed since the last call, so it suits a
     /// check before every append. [`disk_usage`](crate::Admin::disk_usage) also counts indexes and preallocated space.

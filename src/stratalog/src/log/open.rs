@@ -35,7 +35,7 @@ pub(crate) fn open_writable(mut options: Options, storage: Arc<dyn Storage>) -> 
         discover(&options, Arc::clone(&storage), OpenMode::Write)?;
     let newest = checkpoints.newest.as_ref();
     let RecoveredState { streams, control_state: control, producers, mut replay } =
-        recover_state(context.files(), &mut listing, newest, ScanMode::Recover)?;
+        recover_state(context.files(), &mut listing, newest, start.durable, ScanMode::Recover)?;
     let mut report = RecoveryReport {
         last_seq_id: SeqId(replay.end.next_seq - 1),
         scanned_bytes: replay.bytes,
@@ -44,7 +44,10 @@ pub(crate) fn open_writable(mut options: Options, storage: Arc<dyn Storage>) -> 
         ..RecoveryReport::default()
     };
     let origin = snapshot::load_origin(storage.as_ref(), &listing)?;
-    snapshot::check_reaches(replay.end.next_seq, origin.map_or(0, |origin| origin.last_seq))?;
+    snapshot::check_reaches(
+        replay.end.next_seq,
+        origin.map_or(0, |origin| origin.last_seq).max(start.durable),
+    )?;
     let checkpoint_bytes = newest.map_or(0, |newest| newest.file_bytes);
     let reserve = SpaceReserve::open(Arc::clone(&storage), options.segment_bytes, checkpoint_bytes);
     options.segment_bytes = reserve.segment_bytes();
@@ -66,7 +69,15 @@ pub(crate) fn open_writable(mut options: Options, storage: Arc<dyn Storage>) -> 
     let spent = newest.map_or(0, |newest| newest.header.next_seq + u64::from(newest.header.spent_seqs));
     let unused = spent.max(replay.end.next_seq + unsynced);
     let skip_to = skipped::first_seq(storage.as_ref(), unused, replay.end.last_micros);
-    let sequencer = Sequencer { skip_to, ..new_sequencer(&replay, streams, producers) };
+    // The source of a snapshot may have continued with the next SeqId.
+    let follows_close = report.clean
+        && spent == replay.end.next_seq
+        && origin.is_none_or(|origin| origin.last_seq + 1 < unused);
+    let sequencer = Sequencer {
+        skip_to,
+        closed_at: follows_close.then_some(replay.end.next_seq),
+        ..new_sequencer(&replay, streams, producers)
+    };
     let write_state = WriteState::new(sequencer, capacity, Some(lock));
     let metadata = Metadata::new(control, hints, write_state.sequencer.next_seq);
     let store = SegmentStore::new(
@@ -79,6 +90,7 @@ pub(crate) fn open_writable(mut options: Options, storage: Arc<dyn Storage>) -> 
     );
     let mut engine = Engine::new(options, store, metadata, write_state, &checkpoints, replay.bytes, None);
     engine.appender.signals.checkpoint.finish(checkpoint_bytes);
+    engine.checkpointer.set_witnessed(start.durable);
     let removed: HashSet<_> = report.removed_files.iter().collect();
     engine.compactor.add_obsolete_files(listing.obsolete_segments().filter(|name| !removed.contains(name)));
     (engine.recovery_report, engine.origin) = (report, origin);
@@ -93,8 +105,7 @@ pub(crate) fn try_open_follower(options: Options, storage: Arc<dyn Storage>) -> 
     let DiscoveredLog { context, mut listing, checkpoints, mut start } =
         discover(&options, storage, OpenMode::ReadOnly)?;
     let origin = snapshot::load_origin(context.storage.as_ref(), &listing)?;
-    let copied = origin.map_or(0, |origin| origin.last_seq);
-    start.durable = start.durable.max(copied);
+    start.durable = start.durable.max(origin.map_or(0, |origin| origin.last_seq));
     let newest = checkpoints.newest.as_ref();
     let (table, control, producers) = checkpoint_state(newest);
     let segments = listing.sealed_before(&context, &control, start.base);
@@ -121,7 +132,7 @@ pub(crate) fn try_open_follower(options: Options, storage: Arc<dyn Storage>) -> 
     if !listing.superseded.is_empty() {
         source.reload_segments()?;
     }
-    snapshot::check_reaches(store.watermarks.committed() + 1, copied)?;
+    snapshot::check_reaches(store.watermarks.committed() + 1, start.durable)?;
     engine.origin = origin;
     engine.recovery_report = RecoveryReport {
         clean: start.clean,
@@ -137,6 +148,7 @@ fn new_sequencer(replay: &Replay, streams: Streams, producers: Producers) -> Seq
     Sequencer {
         next_seq,
         skip_to: 0,
+        closed_at: None,
         last_micros,
         streams,
         producers,

@@ -8,12 +8,13 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
+use stratalog::backend::AppendOptions;
 use stratalog::check::{Finding, FrameKind, InspectItem, Severity, VerifyReport};
 use stratalog::storage::MemoryStorage;
 use stratalog::{
-    AppendOptions, Batch, Cursor, Durability, Error, Log, LogOffset, Options, ProducerId, PurgePoint, Record,
-    SeqId, check,
+    Batch, Cursor, Durability, Error, Log, LogOffset, Options, ProducerId, PurgePoint, Record, SeqId, check,
 };
+use testkit::{idempotent, with_options};
 
 use super::support::{
     FrameSpan, ScanResult, Sweep, assert_clean, frames, has_finding, image, repair, scan_log, segment_base,
@@ -45,10 +46,9 @@ fn run_session(storage: &MemoryStorage, session: u64, free_segments: bool) -> Lo
                     .as_bytes(),
             );
         }
-        let append_options =
-            AppendOptions::new().producer(PRODUCER, log.last_sequence(PRODUCER).unwrap_or(0) + 1);
-        let append_options = if n % 4 == 1 { append_options } else { AppendOptions::new() };
-        let appended = log.stream(stream(n % 3)).append_with(&batch, &append_options).unwrap();
+        let append_options = idempotent(PRODUCER, log.last_sequence(PRODUCER).unwrap_or(0) + 1);
+        let append_options = if n % 4 == 1 { append_options } else { AppendOptions::default() };
+        let appended = log.stream(stream(n % 3)).append(with_options(&batch, &append_options)).unwrap();
         if n % 5 == 2 {
             log.stream(stream(n % 3)).cursor("reader").advance(appended.first_seq_id).unwrap();
         }
@@ -256,7 +256,7 @@ impl Case<'_> {
             }
             result => result.expect(context),
         };
-        assert_eq!(repaired.actions.is_empty(), report.is_clean(), "{context}");
+        assert_eq!(repaired.findings, report.findings, "{context}");
         if report.is_clean() {
             return;
         }
@@ -271,20 +271,19 @@ impl Case<'_> {
         for record in &self.before.records {
             let is_kept = current.records.contains(record);
             assert!(is_kept || affected.contains(&record.seq_id.0), "{context}: {}", record.seq_id);
-            let is_reported = repaired.lost.iter().any(|lost| lost.contains(&record.seq_id));
-            assert!(
-                is_kept || is_reported || record.seq_id > repaired.last_seq_id,
-                "{context}: {repaired:?}"
-            );
+            let loss = repaired.streams.iter().find(|loss| loss.id == record.stream);
+            let is_listed = loss
+                .is_some_and(|loss| loss.lost_offsets.iter().any(|lost| lost.contains(&record.log_offset)));
+            let is_possible =
+                loss.and_then(|loss| loss.possibly_lost_from).is_some_and(|from| from <= record.log_offset);
+            assert_eq!(is_kept, !is_listed && !is_possible, "{context}: {record:?}, {repaired:?}");
         }
+        let last_seq_id = self.before.records.last().unwrap().seq_id;
         for n in 0..STREAMS {
-            let appended = log.stream(stream(n)).append(["later"]).expect(context);
-            let known = self.before.stream_records[n as usize].iter();
-            for record in known.filter(|record| record.seq_id <= repaired.last_seq_id) {
-                let is_later =
-                    appended.first_seq_id > record.seq_id && appended.first_log_offset > record.log_offset;
-                assert!(is_later, "{context}: {appended:?} after {record:?}");
-            }
+            assert!(
+                log.stream(stream(n)).append(["later"]).expect(context).first_seq_id > last_seq_id,
+                "{context}"
+            );
         }
     }
 

@@ -5,8 +5,8 @@ use std::fs;
 use std::io;
 use std::sync::Arc;
 
-use stratalog::{AppendOptions, Error, Log, LogOffset, SeqId, StreamId, StreamName};
-use testkit::remove_directory;
+use stratalog::{Error, Log, LogOffset, SeqId, StreamId, StreamName};
+use testkit::{at_offset, remove_directory, with_options};
 
 fn io_error(source: io::Error) -> Error {
     Error::Io { operation: "write", file: "a".into(), source: Arc::new(source) }
@@ -106,10 +106,10 @@ async fn errors_identify_stream_as_caller_did() {
         };
         let (stream, batch) = (log.stream(&name), testkit::batch(0, 3, 20));
         let at: Vec<_> = stream.append(&batch).unwrap().seq_ids().collect();
-        let stale = AppendOptions::new().first_log_offset(LogOffset(1));
-        check(stream.append_with(&batch, &stale).err(), "append to stream @ failed");
-        check(stream.submit_with(&batch, &stale).err(), "append to stream @ failed");
-        check(stream.append_async_with(&batch, &stale).await.err(), "append to stream @ failed");
+        let stale = at_offset(LogOffset(1));
+        check(stream.append(with_options(&batch, &stale)).err(), "append to stream @ failed");
+        check(stream.submit(with_options(&batch, &stale)).err(), "append to stream @ failed");
+        check(stream.append_async(with_options(&batch, &stale)).await.err(), "append to stream @ failed");
         check(stream.read_offsets(LogOffset(9)..).err(), "at most 4, the next log offset of stream @");
         check(stream.continue_at(LogOffset(9)).err(), "continue stream @ at log offset 9");
         log.stream("other").append(&batch).unwrap();
@@ -141,4 +141,29 @@ async fn errors_identify_stream_as_caller_did() {
     let last = log.stream("other").last_record().unwrap().unwrap().seq_id;
     log.stream("other").purge(last).unwrap();
     assert!(matches!(log.record(last), Err(Error::Purged { stream, .. }) if stream.name() == Some("other")));
+}
+
+#[test]
+fn retry_is_advised_only_if_it_can_succeed() {
+    use stratalog::ErrorKind;
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::write(dir.path().join("file"), "").unwrap();
+    for path in [dir.path().join("file/log"), dir.path().join("x".repeat(300))] {
+        assert_eq!(stratalog::Log::open(path).unwrap_err().kind(), ErrorKind::InvalidArgument);
+    }
+    let missing = stratalog::Log::open_read_only(dir.path().join("missing"));
+    assert_eq!(missing.unwrap_err().kind(), ErrorKind::InvalidArgument);
+
+    let mut kinds = std::collections::HashSet::new();
+    for call in 1..30 {
+        let storage = stratalog::storage::SimulatedStorage::new(call);
+        let log = testkit::open(&testkit::manual_options(), &storage);
+        let write = || log.stream("orders").append(["created"]).and_then(|_| log.checkpoint());
+        storage.fail_call(storage.calls() + call);
+        if let Err(error) = write() {
+            assert!(error.kind() != ErrorKind::Retry || write().is_ok(), "call {call}: {error}");
+            kinds.insert(error.kind());
+        }
+    }
+    assert!(kinds.contains(&ErrorKind::Retry) && kinds.contains(&ErrorKind::Reopen), "{kinds:?}");
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 
 use stratalog::storage::{MemoryStorage, SimulatedStorage, Storage, Survives};
-use stratalog::{CompactOptions, Durability, Error, Log, LogOffset, SeqId, check};
+use stratalog::{CompactOptions, Durability, Error, Log, LogOffset, SeqId};
 use testkit::wrapped::{Hook, HookedStorage, no_hook};
 use testkit::{batch, fill, manual_options, open, open_follower, quiet_options, segment_names, stream};
 
@@ -45,14 +45,7 @@ fn read_from_a_position_lost_in_a_power_cut_fails() {
                 log.stream(stream(1)).read(SeqId(first)..),
             ];
             for error in readers.map(Result::unwrap_err) {
-                assert!(
-                    matches!(
-                        error,
-                        Error::Diverged { shared: SeqId(50), .. }
-                            | Error::NotCommitted { committed: SeqId(50), .. }
-                    ),
-                    "{error}"
-                );
+                assert!(matches!(error, Error::Diverged { shared: SeqId(50), .. }), "{error}");
             }
             let error = log.stream(stream(1)).read_offsets(LogOffset(first)..).unwrap_err();
             assert!(matches!(error, Error::OutOfRange { .. }) && error.to_string().contains("51"), "{error}");
@@ -162,7 +155,7 @@ fn repaired_storage() -> MemoryStorage {
     }
     log.close().unwrap();
     storage.remove(&segment_names(&storage)[1]).unwrap();
-    assert_eq!(check::repair(Arc::new(storage.clone())).unwrap().lost, [SeqId(4)..=SeqId(6)]);
+    assert_eq!(testkit::repair(&storage).unwrap().lost_records(), 3);
     storage
 }
 

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::batch::Batch;
+use crate::batch::{AppendOptions, Batch, Condition};
 use crate::error::{Error, Resource, Result};
 use crate::format::checkpoint::StreamState;
 use crate::format::control::{
@@ -27,7 +27,7 @@ use crate::log::write::pauses::PausePredictor;
 use crate::log::write::unreported::UnreportedFailures;
 use crate::log::write::waiting::WaitingBatches;
 use crate::log::write::writer::{ActiveSegment, WriteFailure};
-use crate::log::write::{Append, AppendOptions, Appended};
+use crate::log::write::{Append, Appended};
 use crate::options::Options;
 use crate::storage::StorageLock;
 
@@ -250,6 +250,7 @@ impl WriteState {
             kind: Kind::Control,
             committed_when_written: stamp.committed_when_written,
             has_producer: false,
+            after_close: false,
             count: batch.len() as u32,
             body_bytes: batch.body().len() as u32,
             first_seq,
@@ -344,7 +345,7 @@ impl WriteState {
     /// group.
     pub(crate) fn roll_back(&mut self, committed: u64, failure: &WriteFailure) -> Arc<GroupCompletion> {
         if failure.poison {
-            self.stopped = Some(failure.error.poisoned());
+            self.stopped = Some(failure.error.clone());
         } else if allocator::is_allocation_failure(&failure.error) {
             let capacity = self.target.position.map_or(u64::MAX, |tail| tail.capacity);
             self.target.capacity.record_failure(capacity);
@@ -398,13 +399,20 @@ impl WriteState {
         if let Some((producer, sequence)) = options.producer {
             self.sequencer.producers.check_next(producer, sequence, max_producers)?;
         }
-        if let Some(expected) = options.first_log_offset {
-            let next = LogOffset(self.sequencer.streams.next_log_offset(&stream.id()));
-            if next != expected {
-                return Err(Error::Conflict { stream: stream.into(), expected, next });
+        match options.condition {
+            None => Ok(()),
+            Some(Condition::NextOffset(expected)) => {
+                let next = LogOffset(self.sequencer.streams.next_log_offset(&stream.id()));
+                if next == expected {
+                    Ok(())
+                } else {
+                    Err(Error::Conflict { stream: stream.into(), expected, next })
+                }
             }
+            Some(Condition::NoneWritten { .. }) => Err(Error::Invalid(format!(
+                "the records of stream {stream} have no IDs; use Condition::NextOffset, or append to a collection"
+            ))),
         }
-        Ok(())
     }
 
     /// Assigns SeqIds to a batch that bypasses the group, and encodes its header into `header_buffer`. Returns
@@ -585,6 +593,8 @@ pub(crate) struct Sequencer {
     pub(crate) next_seq: u64,
     /// The lowest SeqId that may be assigned. If it is after `next_seq`, the next segment starts with a skip.
     pub(crate) skip_to: u64,
+    /// The value of `next_seq` when the log was opened, if the previous session had closed it there.
+    pub(crate) closed_at: Option<u64>,
     pub(crate) last_micros: i64,
     pub(crate) streams: Streams,
     pub(crate) producers: Producers,
@@ -625,6 +635,7 @@ impl Sequencer {
         self.next_seq = self.next_assigned();
         (first_seq < self.next_seq).then(|| FrameHeader {
             kind: Kind::Skip,
+            after_close: self.closed_at == Some(first_seq),
             committed_when_written: stamp.committed_when_written,
             durable_upto: stamp.durable_upto.min(first_seq - 1),
             first_log_offset: self.next_seq - first_seq - 1,
@@ -653,6 +664,7 @@ impl Sequencer {
             kind: Kind::Batch,
             committed_when_written: stamp.committed_when_written,
             has_producer: false,
+            after_close: false,
             count: batch.len() as u32,
             body_bytes: batch.body().len() as u32,
             first_seq: self.next_assigned(),
