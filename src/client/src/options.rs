@@ -68,7 +68,7 @@ impl ClientOptions {
     /// 1,024 of them or 64 MiB, and later appends wait for room.
     ///
     /// [`Error::OutcomeUnknown`] remains for what cannot be repeated safely: a call such as `delete` whose result
-    /// the outage has hidden, and a batch that was sent more than three weeks ago and never answered.
+    /// the outage has hidden, and a batch that was sent more than a day ago and never answered.
     #[must_use]
     pub fn deadline(mut self, deadline: impl Into<Option<Duration>>) -> Self {
         self.deadline = deadline.into().unwrap_or(NO_DEADLINE).min(NO_DEADLINE);

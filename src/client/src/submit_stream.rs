@@ -39,6 +39,8 @@ pub(crate) const MAX_BYTES: u32 = 64 << 20;
 const MAX_TEMPORARY: usize = 64;
 /// The time allowed for a batch to reach the log, in addition to the client's deadline.
 const TRANSIT_MARGIN: Duration = Duration::from_secs(30);
+/// Bounds how long the log must remember a temporary producer, so that short-lived clients cannot fill its table.
+const MAX_RESEND_AGE: Duration = Duration::from_secs(24 * 3600);
 
 /// The reason reported when a batch times out on a healthy connection.
 const TIMED_OUT: &str = "timed out waiting for a response";
@@ -237,7 +239,7 @@ impl SubmitStream {
                 batch.borrowed_at = SystemTime::now();
                 let idle = self.idle.pop().filter(|producer| !producer.may_expire(producer.used_at));
                 let producer = batch.temporary.insert(idle.unwrap_or_else(|| Temporary {
-                    id: ProducerId::temporary(2 * (self.rpc.deadline + TRANSIT_MARGIN)),
+                    id: ProducerId::temporary(2 * (self.rpc.deadline.min(MAX_RESEND_AGE) + TRANSIT_MARGIN)),
                     next_sequence: 1,
                     used_at: batch.borrowed_at,
                 }));

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use parking_lot::Mutex;
-use stratalog::ingest::{Cancellation, CollectionStatus, Result};
+use stratalog::ingest::{Cancellation, CollectionStatus, Error, Result};
 use stratalog::{Appended, Error as LogError, LogOffset, ProducerId, SeqId, StreamId};
 use stratalog_runtime::Permit;
 use tokio::sync::oneshot;
@@ -144,8 +144,8 @@ impl AppendQueue {
         self.store.runtime.spawn(async move {
             let Some(group) = queue.next_group(id) else { return };
             let outcomes = queue.commit(id, &group).await;
-            if outcomes.is_err() {
-                // A client of the service may resend these batches, so its later ones must not overtake them.
+            if let Err(Error::Unreachable { .. } | Error::OutcomeUnknown { .. }) = outcomes {
+                // A client of the service resends these batches, so its later ones must not overtake them.
                 let tokens = group.iter().map(|batch| &batch.cancellation);
                 tokens.filter(|token| token.epoch().is_some()).for_each(Cancellation::cancel);
             }

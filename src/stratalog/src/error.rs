@@ -151,10 +151,10 @@ pub enum Error {
     ///
     /// If a record had that position, the log has lost it, for example in a restore or in a power loss before a
     /// sync. Discard whatever was derived from records after `shared`, and resume after the last record that you
-    /// keep. If the log was restored more than once, that position may be lost too.
+    /// keep. `shared` is an upper bound, so repeat this if that position turns out to be lost too.
     #[error(
-        "SeqId {seq_id} is {}; the histories part after SeqId {shared}, so undo the later records and resume after \
-         the last one left",
+        "SeqId {seq_id} is {}; the histories part after SeqId {shared}, so if you have received that record, \
+         undo the later ones and resume after the last one left",
         if *skipped {
             "not in the history of this log, which may have been restored or replaced"
         } else {

@@ -166,7 +166,7 @@ impl Demo {
         let total = self.input.len() as u64;
         let mut child = self.start_ingest()?;
         // Withhold the last quarter of the input so that the writer cannot finish before it is killed.
-        let stop_at = (total * 3 / 4) as usize;
+        let stop_at = (total * 3 / 4 / BATCH * BATCH) as usize;
         let target = fastrand::u64(total / 4..total / 2);
         let stdin = child.stdin.take();
         let (tx, rx) = mpsc::channel::<()>();

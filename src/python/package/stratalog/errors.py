@@ -205,9 +205,6 @@ class DivergedError(ConflictError):
     shared: int
 
 
-NotCommittedError = DivergedError
-
-
 class CursorResetError(ConflictError):
     """The cursor was rolled back or removed since its consumer started. Nothing was written."""
 

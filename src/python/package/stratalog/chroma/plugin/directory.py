@@ -21,7 +21,7 @@ from chromadb.config import Settings
 from chromadb.db.impl.sqlite import SqliteDB
 
 from ... import _native
-from ...errors import DivergedError, NotCommittedError
+from ...errors import DivergedError
 from ..store.files import sync_path
 
 logger = logging.getLogger("stratalog")
@@ -134,7 +134,7 @@ def storage_paths(directory: str) -> list[str]:
 def _check_not_behind(directory: str, store: _native.Store, applied: int) -> None:
     try:
         store.check_position(applied)
-    except (DivergedError, NotCommittedError) as error:
+    except DivergedError as error:
         raise RuntimeError(
             f"Chroma's segments in {directory} have applied SeqId {applied}, which the log has lost. Restore "
             f"the directory and its log from the same backup. {_reset_advice(directory)}"

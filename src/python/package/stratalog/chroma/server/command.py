@@ -58,6 +58,7 @@ def serve(arguments: argparse.Namespace) -> None:
     import uvicorn  # The other subcommands start faster without these.
 
     from .app import Api, Policy
+    from .http import BoundedProtocol
 
     if arguments.max_body_bytes < 1 or arguments.timeout <= 0:
         raise InvalidArgumentError("--max-body-bytes and --timeout must be positive")
@@ -94,7 +95,7 @@ def serve(arguments: argparse.Namespace) -> None:
 
         config = uvicorn.Config(
             Api(store, chroma, policy, fail),
-            http="h11",  # Unlike the default parser, this one limits the size of the headers.
+            http=BoundedProtocol,
             lifespan="on",
             log_config=None,
             access_log=False,

@@ -11,6 +11,7 @@ from contextlib import asynccontextmanager
 from typing import Any, NamedTuple
 
 import orjson
+from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
 
 Headers = tuple[tuple[str, str], ...]
 Message = dict[str, Any]
@@ -18,8 +19,29 @@ Receive = Callable[[], Awaitable[Message]]
 
 ERRORS = {400: "InvalidArgumentError", 401: "AuthorizationError", 404: "NotFoundError", 500: "InternalError"}
 TOKEN_HEADERS = ("authorization", "x-chroma-token")
+MAX_HEAD_BYTES = 64 << 10
 MAX_BODIES = 8
 """The bodies of all requests in progress are limited to this many times the limit for one."""
+
+
+class BoundedProtocol(HttpToolsProtocol):
+    """Limits the size of a request's target, headers and trailers, which uvicorn buffers without a bound."""
+
+    _buffered = 0
+
+    def data_received(self, data: bytes) -> None:
+        self._buffered += len(data)
+        super().data_received(data)
+        if self._buffered > MAX_HEAD_BYTES:
+            self.transport.abort()
+
+    def on_body(self, body: bytes) -> None:
+        self._buffered = 0
+        super().on_body(body)
+
+    def on_message_complete(self) -> None:
+        self._buffered = 0
+        super().on_message_complete()
 
 
 class Call(NamedTuple):
