@@ -48,7 +48,7 @@ const CALLS: &[(&str, Call)] = &[
     ("append_idempotent", |f| {
         let producer = ProducerId::from_u128(0);
         f.queue
-            .append(f.batch.clone().producer(producer, f.log.last_sequence(producer).unwrap() + 1))
+            .append(f.batch.clone().producer(producer, f.log.last_sequence(producer).unwrap().unwrap() + 1))
             .unwrap();
     }),
 ];

@@ -156,8 +156,8 @@ pub(crate) fn repair(
     dict.set_item("warning", report.warning())?;
     let streams = report.streams.iter().map(|stream| stream_loss_dict(py, stream));
     dict.set_item("streams", streams.collect::<PyResult<Vec<_>>>()?)?;
-    let producers = report.forgotten_producers.iter().map(ToString::to_string);
-    dict.set_item("forgotten_producers", producers.collect::<Vec<_>>())?;
+    let producers = report.incomplete_producers.iter().map(ToString::to_string);
+    dict.set_item("incomplete_producers", producers.collect::<Vec<_>>())?;
     dict.set_item("findings", report.findings.iter().map(ToString::to_string).collect::<Vec<_>>())?;
     if let Some(warning) = report.warning() {
         PyErr::warn(py, &py.get_type::<PyRuntimeWarning>(), &CString::new(warning)?, 1)?;

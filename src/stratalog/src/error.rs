@@ -229,10 +229,16 @@ pub enum Error {
         found: u64,
     },
     /// The log lacks an earlier batch of the producer, or has forgotten the producer. Nothing was written.
-    #[error("cannot append batch {found} of producer {producer}: {}", match last {
-        0 => "the log has none of its batches, or has forgotten them; number its batches from 1 again, starting \
-              with the first that the log lacks".to_owned(),
-        last => format!("the log has its batches up to {last}; continue with batch {}", last.saturating_add(1)),
+    ///
+    /// If `last` is `u64::MAX`, a [repair](crate::check::repair()) may have lost some of the producer's batches.
+    /// All its appends then fail, and so does looking up its last sequence number, for which `found` is 0.
+    #[error("{}", match *last {
+        0 => format!("cannot append batch {found} of producer {producer}: the log has none of its batches, or has \
+                      forgotten them; number its batches from 1 again, starting with the first that the log lacks"),
+        u64::MAX => format!("producer {producer} cannot continue, because a repair may have lost some of its \
+                             batches; check which records the log has, and append the rest under a new producer ID"),
+        last => format!("cannot append batch {found} of producer {producer}: the log has its batches up to {last}; \
+                         continue with batch {}", last + 1),
     })]
     SequenceGap {
         /// The batch's producer.

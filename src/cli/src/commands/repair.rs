@@ -96,7 +96,7 @@ impl Serialize for Summary<'_> {
             "directory": self.to.display().to_string(), "last_seq_id": report.last_seq_id.0,
             "lost_records": report.lost_records(), "has_unknown_loss": report.has_unknown_loss,
             "warning": report.warning(), "streams": streams.collect::<Vec<_>>(),
-            "forgotten_producers": report.forgotten_producers, "findings": verify::findings(&report.findings),
+            "incomplete_producers": report.incomplete_producers, "findings": verify::findings(&report.findings),
         });
         object.serialize(serializer)
     }
@@ -110,8 +110,8 @@ impl fmt::Display for Summary<'_> {
             writeln!(f, "damaged: {}{}", finding.file, position.unwrap_or_default())?;
         }
         report.streams.iter().try_for_each(|stream| write_stream(f, stream))?;
-        for producer in &report.forgotten_producers {
-            writeln!(f, "forgot producer {producer}, which may have lost a batch and cannot resume")?;
+        for producer in &report.incomplete_producers {
+            writeln!(f, "producer {producer} may have lost a batch, and cannot resume")?;
         }
         let (directory, last) = (self.to.display(), report.last_seq_id);
         writeln!(f, "wrote {directory}, which has the log's history up to SeqId {last}")?;

@@ -112,16 +112,23 @@ fn corruption_is_located_and_repaired_into_a_new_directory() {
 }
 
 #[test]
-fn load_that_lost_records_is_not_skipped_after_a_repair() {
-    let tmp = TestDir::new();
-    let (dir, new, input) = (tmp.arg("log"), tmp.arg("new"), numbered(0..500));
-    run_with(&format!("ingest --dir {dir} --batch 25 --load-id a"), &input).success();
-    let segment = tmp.path("log/00000000000000000001.segment");
-    let mut bytes = fs::read(&segment).unwrap();
-    bytes[12_288..16_384].fill(0);
-    fs::write(segment, bytes).unwrap();
-    assert!(run(&format!("repair {dir} --to {new}")).text().contains("forgot producer"));
-    run_with(&format!("ingest --dir {new} --batch 25 --load-id a"), &input).fails_with(2, "forgotten load a");
+fn load_that_lost_records_is_refused_after_a_repair() {
+    // Without checkpoints, the first block has the only copy of the load's origin.
+    for (block, has_checkpoints) in [(3, true), (1, false)] {
+        let tmp = TestDir::new();
+        let (dir, new, input) = (tmp.arg("log"), tmp.arg("new"), numbered(0..500));
+        run_with(&format!("ingest --dir {dir} --batch 25 --load-id a"), &input).success();
+        let segment = tmp.path("log/00000000000000000001.segment");
+        let mut bytes = fs::read(&segment).unwrap();
+        bytes[block * 4096..][..4096].fill(0);
+        fs::write(segment, bytes).unwrap();
+        if !has_checkpoints {
+            (0..2).for_each(|n| _ = fs::remove_file(tmp.path(&format!("log/checkpoint-{n}"))));
+        }
+        assert!(run(&format!("repair {dir} --to {new}")).text().contains("may have lost a batch"));
+        run_with(&format!("ingest --dir {new} --batch 25 --load-id a"), &input)
+            .fails_with(2, "lost records of load a");
+    }
 }
 
 #[test]

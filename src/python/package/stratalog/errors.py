@@ -180,7 +180,8 @@ class StaleSequenceError(ConflictError):
 class SequenceGapError(ConflictError):
     """The log has the producer's batches only up to ``last``, so continue after that. Nothing was written.
 
-    ``last`` is 0 if the producer is new or has been forgotten.
+    ``last`` is 0 if the producer is new or has been forgotten. It is ``2**64 - 1`` if a repair may have lost
+    some of its batches, in which case it must continue under a new ID.
     """
 
     producer: str

@@ -106,7 +106,7 @@ mod tests {
             IdleProducers::load(log.clone(), 30 * MINUTE).tick(MINUTE).unwrap();
             for (id, written_at) in &written {
                 let (age, limit) = ((minute - written_at) * MINUTE, id.time_to_live().unwrap_or(30 * MINUTE));
-                match log.last_sequence(*id) {
+                match log.last_sequence(*id).unwrap() {
                     Some(_) => assert!(age <= limit * 3 / 2, "{id} was kept for {age:?}"),
                     None => assert!(age >= limit, "{id} was forgotten after {age:?}"),
                 }

@@ -153,7 +153,7 @@ impl Backend for LocalBackend {
     }
 
     fn last_batch(&self, producer: ProducerId) -> Result<Option<(u64, u64)>> {
-        Ok(self.engine().appender.last_batch(producer).map(|last| (last.sequence, last.input_position)))
+        Ok(self.engine().appender.last_batch(producer)?.map(|last| (last.sequence, last.input_position)))
     }
 
     fn first_log_offset_since(&self, id: StreamId, unix_micros: i64) -> Result<LogOffset> {

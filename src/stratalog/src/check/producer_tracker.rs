@@ -1,13 +1,14 @@
 //! Finds the producers that may have lost a batch.
 //!
 //! The log remembers only a producer's last batch, and takes it as proof that all earlier ones are stored. A
-//! producer with a hole in its sequence must therefore be forgotten, or its retries would be acknowledged.
+//! producer with a hole in its sequence must therefore be marked as incomplete, or its retries would be
+//! acknowledged. If it were forgotten instead, it would start again and duplicate the batches that survived.
 
 use std::collections::{BTreeMap, HashSet};
 use std::ops::Range;
 
 use crate::format::checkpoint::Checkpoint;
-use crate::format::control::ProducerEntry;
+use crate::format::control::{ProducerEntry, ProducerSequence};
 use crate::ids::ProducerId;
 
 #[derive(Debug, Default)]
@@ -41,11 +42,8 @@ impl ProducerTracker {
         }
     }
 
-    /// Returns the last batches of the complete and the incomplete producers, sorted by ID.
-    pub(super) fn finish(
-        mut self,
-        checkpoint: Option<&Checkpoint>,
-    ) -> (Vec<ProducerEntry>, Vec<ProducerEntry>) {
+    /// Returns the last batches of all producers, sorted by ID, and marks the incomplete ones.
+    pub(super) fn finish(mut self, checkpoint: Option<&Checkpoint>) -> Vec<ProducerEntry> {
         // Earlier frames may belong to producers that have been forgotten.
         let checkpoint_end = checkpoint.map_or(0, |checkpoint| checkpoint.header.next_seq);
         let mut current = self.last_batches.clone();
@@ -56,6 +54,9 @@ impl ProducerTracker {
                 entry
             });
         }
-        current.into_values().partition(|entry| !self.incomplete.contains(&entry.id.producer))
+        for entry in current.values_mut().filter(|entry| self.incomplete.contains(&entry.id.producer)) {
+            entry.id.sequence = ProducerSequence::INCOMPLETE;
+        }
+        current.into_values().collect()
     }
 }

@@ -6,7 +6,7 @@ use std::ops::RangeInclusive;
 use crate::check::finding::Finding;
 use crate::check::scan::ScanResult;
 use crate::format::checkpoint::{Contents, StreamState, StreamTable};
-use crate::format::control::Control;
+use crate::format::control::{Control, ProducerSequence};
 use crate::ids::{LogOffset, ProducerId, SeqId, StreamId};
 
 /// The result of [`repair`](super::repair()).
@@ -18,9 +18,9 @@ pub struct RepairReport {
     pub findings: Vec<Finding>,
     /// The affected streams, sorted by ID.
     pub streams: Vec<StreamLoss>,
-    /// The producers that may have lost a batch. The new log has forgotten them, so that it acknowledges no
-    /// retry of a lost batch. They start again at sequence number 1.
-    pub forgotten_producers: Vec<ProducerId>,
+    /// The producers that may have lost a batch. The new log refuses their appends with
+    /// [`Error::SequenceGap`](crate::Error::SequenceGap), so they must continue under new IDs.
+    pub incomplete_producers: Vec<ProducerId>,
     /// Whether data was lost of which nothing is known. It may have held records, including whole streams that
     /// are not listed, and [changes](StreamLoss::change_lost) to any stream.
     pub has_unknown_loss: bool,
@@ -98,12 +98,13 @@ pub(super) fn salvage_metadata(mut scan: ScanResult, end: u64) -> (Contents, Rep
     let streams = stream_losses(&mut scan, &table, unknown_end);
 
     let mut contents = scan.controls.state.encode(scan.streams.all());
-    let (complete, incomplete) = scan.producers.finish(checkpoint.as_ref());
-    complete.into_iter().for_each(|entry| Control::Produced(entry).encode_into(&mut contents.controls));
+    let producers = scan.producers.finish(checkpoint.as_ref());
+    producers.iter().for_each(|entry| Control::Produced(*entry).encode_into(&mut contents.controls));
+    let incomplete = producers.iter().filter(|entry| entry.id.sequence == ProducerSequence::INCOMPLETE);
     let report = RepairReport {
         findings: scan.report.findings,
         streams,
-        forgotten_producers: incomplete.iter().map(|entry| entry.id.producer).collect(),
+        incomplete_producers: incomplete.map(|entry| entry.id.producer).collect(),
         has_unknown_loss: unknown_end > 0,
         last_seq_id: SeqId(end - 1),
     };

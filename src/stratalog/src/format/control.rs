@@ -81,6 +81,17 @@ pub struct ProducerSequence {
 }
 
 impl ProducerSequence {
+    /// The sequence number that a repair stores for a producer that may have lost a batch.
+    pub(crate) const INCOMPLETE: u64 = u64::MAX;
+
+    /// Fails if a repair has marked the producer as incomplete. `found` is the rejected sequence number, or 0.
+    pub(crate) fn check_complete(self, found: u64) -> crate::Result<Self> {
+        if self.sequence == Self::INCOMPLETE {
+            return Err(crate::Error::SequenceGap { producer: self.producer, last: self.sequence, found });
+        }
+        Ok(self)
+    }
+
     pub(crate) fn encode(&self) -> [u8; PRODUCER_SEQUENCE_BYTES] {
         let mut bytes = [0; PRODUCER_SEQUENCE_BYTES];
         Producer::set(&mut bytes, self.producer);

@@ -294,9 +294,12 @@ impl Log {
     ///
     /// A restarted producer can use this to resume. Batches that are in flight or already purged are
     /// included.
-    #[must_use]
-    pub fn last_sequence(&self, producer: ProducerId) -> Option<u64> {
-        self.engine.appender.last_batch(producer).map(|last| last.sequence)
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::SequenceGap`] if a repair may have lost some of the producer's batches.
+    pub fn last_sequence(&self, producer: ProducerId) -> Result<Option<u64>> {
+        Ok(self.engine.appender.last_batch(producer)?.map(|last| last.sequence))
     }
 
     /// Returns the record with the given SeqId, or `None` if no such record has been committed.

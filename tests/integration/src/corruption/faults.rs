@@ -87,7 +87,7 @@ fn append(log: &Log, rng: &mut Rng, step: u64) -> Option<Sent> {
     let stream = rng.choice(NAMES).filter(is_usable).unwrap_or(NAMES[0]);
     let batch = batch(step * 10, rng.u64(1..8), rng.usize(10..1_500));
     let producer = rng.bool().then(|| ProducerId::from_u128(rng.u128(1..5)));
-    let next = |producer| idempotent(producer, log.last_sequence(producer).unwrap_or(0) + 1);
+    let next = |producer| idempotent(producer, log.last_sequence(producer).unwrap().unwrap_or(0) + 1);
     let options = producer.map_or_else(AppendOptions::default, next);
     let appended = log.stream(stream).append(with_options(&batch, &options)).unwrap();
     producer.map(|_| Sent { stream, batch, options, appended })

@@ -13,8 +13,9 @@ use testkit::wrapped::{Hooks, WrappedStorage};
 use testkit::{idempotent, with_options};
 
 use super::support::{
-    append, assert_repaired, closed_log, crashed_log, file_names, fill, flip_bit, frames, image, open,
-    options, records_in, remove_checkpoints, repair, scan_log, segments, stream, verify, write, zero_range,
+    append, assert_repaired, closed_log, copy_with_flip, crashed_log, file_names, fill, flip_bit, frames,
+    image, open, options, records_in, remove_checkpoints, repair, scan_log, segments, stream, verify, write,
+    zero_range,
 };
 
 /// Allows a fixed number of modifications and fails all later ones, tearing the last write.
@@ -234,10 +235,42 @@ fn retry_of_a_removed_batch_is_never_acknowledged() {
             let log = open(&storage).unwrap();
             match send(&log, damaged, sequence) {
                 Ok(appended) => assert!(appended.first_seq_id > report.last_seq_id, "{sequence}, {range:?}"),
-                Err(Error::SequenceGap { .. }) => assert_eq!(report.forgotten_producers, [damaged]),
+                Err(Error::SequenceGap { .. }) => assert_eq!(report.incomplete_producers, [damaged]),
                 Err(error) => panic!("{sequence}, {range:?}: {error}"),
             }
             assert_eq!(send(&log, intact, 3).unwrap(), batches[2].1);
+        }
+    }
+}
+
+#[test]
+fn producer_that_lost_a_batch_cannot_continue_or_start_again() {
+    let producer = ProducerId::from_u128(1);
+    let send = |log: &stratalog::Log, n| {
+        log.stream(stream(0)).append(testkit::batch(n, 3, 50).producer(producer, n))
+    };
+    let assert_refused = |storage: &MemoryStorage| {
+        let log = open(storage).unwrap();
+        let errors = (1..=4).map(|n| send(&log, n).unwrap_err());
+        for error in errors.chain([log.last_sequence(producer).unwrap_err()]) {
+            assert!(error.to_string().contains("a repair may have lost"), "{error}");
+        }
+        log.close().unwrap();
+    };
+    let original = MemoryStorage::new();
+    let log = open(&original).unwrap();
+    let batches = [1, 2, 3].map(|n| send(&log, n).unwrap().first_seq_id.0);
+    log.close().unwrap();
+    for frame in
+        frames(&original).iter().filter(|frame| batches.iter().any(|seq| frame.seq_ids.contains(seq)))
+    {
+        for record in &frame.records[..3] {
+            let storage = copy_with_flip(&original, &frame.file, record.start * 8);
+            // The second repair has an intact log.
+            for _ in 0..2 {
+                assert_eq!(repair(&storage).unwrap().incomplete_producers, [producer]);
+                assert_refused(&storage);
+            }
         }
     }
 }

@@ -46,7 +46,7 @@ fn run_session(storage: &MemoryStorage, session: u64, free_segments: bool) -> Lo
                     .as_bytes(),
             );
         }
-        let append_options = idempotent(PRODUCER, log.last_sequence(PRODUCER).unwrap_or(0) + 1);
+        let append_options = idempotent(PRODUCER, log.last_sequence(PRODUCER).unwrap().unwrap_or(0) + 1);
         let append_options = if n % 4 == 1 { append_options } else { AppendOptions::default() };
         let appended = log.stream(stream(n % 3)).append(with_options(&batch, &append_options)).unwrap();
         if n % 5 == 2 {

@@ -44,7 +44,7 @@ fn read_seq_ids(log: &Log) -> Vec<Vec<SeqId>> {
 
 /// Describes everything that a log answers from its stream and producer tables.
 fn tables(log: &Log) -> String {
-    let sequences = [1, 2, 3].map(|n| log.last_sequence(ProducerId::from_u128(n)));
+    let sequences = [1, 2, 3].map(|n| log.last_sequence(ProducerId::from_u128(n)).unwrap());
     let (streams, backlogs) = (log.streams(), log.backlogs("index", 1).unwrap());
     format!("{streams:?} {backlogs:?} {sequences:?} {}", log.stats().producers)
 }
@@ -139,7 +139,7 @@ fn random_operation(log: &Log, rng: &mut Rng) -> Result<()> {
             let producer = ProducerId::from_u128(u128::from(n % 3) + 1);
             let options = match n % 3 {
                 0 => AppendOptions::default(),
-                _ => idempotent(producer, log.last_sequence(producer).unwrap_or_default() + 1),
+                _ => idempotent(producer, log.last_sequence(producer).unwrap().unwrap_or_default() + 1),
             };
             log.stream(id).append(with_options(batch(0, records, len), &options)).map(drop)
         }
@@ -248,7 +248,7 @@ fn does_not_count_unconfirmed_batches() {
     for sequence in 1..=3 {
         log.stream(stream(0)).append(with_options(batch(0, 2, 10), &idempotent(producer, sequence))).unwrap();
         assert_eq!(follower.admin().unconfirmed_records().unwrap(), 2);
-        assert_eq!(follower.last_sequence(producer).unwrap_or(0), sequence - 1);
+        assert_eq!(follower.last_sequence(producer).unwrap().unwrap_or(0), sequence - 1);
         assert_eq!(follower.stream(stream(0)).cursor("index").backlog(), 2 * (sequence - 1));
     }
 }

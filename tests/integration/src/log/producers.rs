@@ -38,7 +38,11 @@ fn producers_survive_crash_and_close() {
     let assert_known = |log: &Log| {
         assert_eq!(log.stats().producers, count);
         for n in 0..count {
-            assert_eq!(log.last_sequence(producer(n)), Some(1 + u64::from(n % 1000 == 0)), "producer {n}");
+            assert_eq!(
+                log.last_sequence(producer(n)).unwrap(),
+                Some(1 + u64::from(n % 1000 == 0)),
+                "producer {n}"
+            );
         }
         for n in (1..count).step_by(999) {
             let sequence = 1 + u64::from(n % 1000 == 0);
@@ -70,7 +74,7 @@ fn new_producer_is_rejected_when_table_is_full() {
     let log = open(&options, &storage);
     let error = append(&log, 3, 1).unwrap_err();
     assert!(matches!(error, Error::Limit { limit: 3, .. }), "{error}");
-    assert_eq!((log.committed(), log.last_sequence(producer(3))), (SeqId(3), None));
+    assert_eq!((log.committed(), log.last_sequence(producer(3)).unwrap()), (SeqId(3), None));
     // Existing producers and appends without a producer ID are unaffected.
     assert_eq!(append(&log, 0, 1).unwrap(), SeqId(1));
     assert!(append(&log, 0, 2).unwrap() > SeqId(3));
@@ -79,12 +83,12 @@ fn new_producer_is_rejected_when_table_is_full() {
     let error = log.admin().forget_producers(log.committed().next()).unwrap_err();
     assert!(matches!(error, Error::Diverged { .. }), "{error}");
     assert_eq!(log.admin().forget_producers(SeqId(2)).unwrap(), 1);
-    assert_eq!((log.stats().producers, log.last_sequence(producer(1))), (2, None));
+    assert_eq!((log.stats().producers, log.last_sequence(producer(1)).unwrap()), (2, None));
     append(&log, 3, 1).unwrap();
     assert!(matches!(append(&log, 1, 2), Err(Error::SequenceGap { last: 0, .. })));
     // Forgetting is durable, and raising the limit also admits new producers.
     let log = open(&buffered_options().max_producers(4), &storage.copy().unwrap());
-    assert_eq!((log.stats().producers, log.last_sequence(producer(1))), (3, None));
+    assert_eq!((log.stats().producers, log.last_sequence(producer(1)).unwrap()), (3, None));
     append(&log, 1, 1).unwrap();
     log.close().unwrap();
 }

@@ -90,7 +90,7 @@ fn captures_cursors_purge_points_and_producers() {
     assert_eq!(cursors, [("index".to_owned(), nth(61))]);
     assert_eq!((purge_seq_id(&copy, stream(0)), purge_seq_id(&copy, stream(1))), (nth(61), nth(50)));
     assert_eq!(read_stream(&copy, stream(1)).len(), 25);
-    assert_eq!(copy.last_sequence(ProducerId::from_u128(7)), Some(1));
+    assert_eq!(copy.last_sequence(ProducerId::from_u128(7)).unwrap(), Some(1));
     let retry = copy.stream(stream(2)).append(with_options(["first"], &producer(1))).unwrap();
     assert!(retry.first_seq_id <= report.seq_id && retry.first_log_offset == LogOffset(1));
     let next = copy.stream(stream(0)).append(["next"]).unwrap();

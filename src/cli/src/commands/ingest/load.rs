@@ -12,8 +12,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use indicatif::ProgressBar;
-use stratalog::ingest::{Collection, Ingest};
-use stratalog::{LogOffset, ProducerId, StreamId};
+use stratalog::ingest::{self, Collection, Ingest};
+use stratalog::{Error, LogOffset, ProducerId, StreamId};
 use uuid::Uuid;
 
 use super::Args;
@@ -31,6 +31,8 @@ const NAMESPACE: Uuid = Uuid::from_u128(0x3f0b_6c1e_8d52_4a97_b1c4_7e29_d05a_83f
 const TIME_TO_LIVE: Duration = Duration::from_hours(30 * 24);
 /// The attribute that holds a load's origin. Each load has its own collection for it, which has no records.
 const ORIGIN: &str = "load-origin";
+const USE_NEW_ID: &str =
+    "nothing was written; check which records the log has, and ingest the rest with a new --load-id";
 
 /// One run of a load.
 pub(super) struct Load<'a> {
@@ -59,7 +61,13 @@ impl<'a> Load<'a> {
             },
         };
         let producer = producer(&id);
-        let last_batch = log.admin().last_batch(producer)?;
+        let last_batch = match log.admin().last_batch(producer) {
+            Err(ingest::Error::Log(Error::SequenceGap { .. })) => {
+                let message = format!("a repair may have lost records of load {id}, so it cannot resume");
+                return Err(CliError::new(Exit::Usage, message).help(USE_NEW_ID));
+            }
+            result => result?,
+        };
         let load = Load { log, id, producer, last_batch, ends, has_origin: origin.is_some() };
         if last_batch.is_none() && origin.is_some_and(|origin| origin != hash(&load.ends).as_bytes()) {
             return Err(load.forgotten());
@@ -138,9 +146,7 @@ impl<'a> Load<'a> {
 
     fn forgotten(&self) -> CliError {
         let message = format!("the log may have forgotten load {}, so it cannot tell what to skip", self.id);
-        CliError::new(Exit::Usage, message).help(
-            "nothing was written; check which records the log has, and ingest the rest with a new --load-id",
-        )
+        CliError::new(Exit::Usage, message).help(USE_NEW_ID)
     }
 
     fn changed(&self, difference: String) -> CliError {

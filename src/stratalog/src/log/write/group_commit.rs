@@ -250,8 +250,13 @@ impl Appender {
     }
 
     /// Returns a producer's last batch, including batches in flight.
-    pub(crate) fn last_batch(&self, producer: ProducerId) -> Option<ProducerSequence> {
-        self.lock().sequencer.producers.last_batch(&producer).map(|last| last.id)
+    pub(crate) fn last_batch(&self, producer: ProducerId) -> Result<Option<ProducerSequence>> {
+        self.lock()
+            .sequencer
+            .producers
+            .last_batch(&producer)
+            .map(|last| last.id.check_complete(0))
+            .transpose()
     }
 
     /// Returns whether appends are being rejected because the volume is full.

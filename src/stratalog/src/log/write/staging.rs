@@ -372,6 +372,7 @@ impl WriteState {
         let Some((producer, sequence)) = append.options.producer else { return Ok(None) };
         let last = self.sequencer.producers.last_batch(&producer);
         let Some(last) = last.filter(|last| sequence <= last.id.sequence) else { return Ok(None) };
+        last.id.check_complete(sequence)?;
         // `StaleSequence` promises that the batch is stored, but those in the undo log may yet fail.
         let earlier = self.sequencer.uncommitted.iter().filter_map(|undo| undo.producer?.1);
         let entry = std::iter::once(last)
