@@ -165,8 +165,13 @@ impl Batch {
     /// Returns a checksum of the records, which a log compares to recognize a producer's retry.
     #[must_use]
     pub fn checksum(&self) -> u64 {
+        Self::checksum_of(self.table.iter().copied().zip(self.iter()))
+    }
+
+    /// Returns the [checksum](Self::checksum) of a batch with these table entries and records.
+    pub(crate) fn checksum_of<'a>(records: impl Iterator<Item = (RecordEntry, &'a [u8])>) -> u64 {
         let mix = |sum: u64, value: u64| (sum ^ value).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(32);
-        self.table.iter().zip(self.iter()).fold(1, |sum, (entry, record)| {
+        records.fold(1, |sum, (entry, record)| {
             // Records of one length that end with their own CRC-32 all have the same entry.
             let end = record.last_chunk().copied().map_or(0, u32::from_le_bytes);
             mix(mix(sum, u64::from(entry.checksum) << 32 | u64::from(entry.len)), end.into())

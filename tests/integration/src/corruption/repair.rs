@@ -271,6 +271,9 @@ fn producer_that_lost_a_batch_cannot_continue_or_start_again() {
                 assert_eq!(repair(&storage).unwrap().incomplete_producers, [producer]);
                 assert_refused(&storage);
             }
+            remove_checkpoints(&storage);
+            assert_eq!(repair(&storage).unwrap().incomplete_producers, [producer]);
+            assert_refused(&storage);
         }
     }
 }

@@ -5,6 +5,7 @@
 use super::index::ExpectedIndex;
 use super::result::{ScanResult, SegmentState};
 use super::{LogScan, OnProgress};
+use crate::batch::Batch;
 use crate::check::finding::{Finding, LOSSLESS_REPAIR, Progress, Severity};
 use crate::check::segment_order::{Slot, SlotContent};
 use crate::error::Result;
@@ -342,7 +343,10 @@ impl<'a> SegmentScan<'a> {
                 if header.has_producer {
                     let entry = ProducerEntry::from_frame(header, self.cursor.content(frame)?);
                     match entry.filter(|_| !frame.is_producer_corrupt()) {
-                        Some(entry) => self.result.producers.add(entry, corrupt_count > 0),
+                        Some(entry) => {
+                            let damaged = corrupt_count > 0 || self.is_remnant(frame, &entry)?;
+                            self.result.producers.add(entry, damaged);
+                        }
                         None if corrupt_count > 0 => {
                             self.result.producers.mark_lost(header.first_seq..header.next_seq());
                         }
@@ -372,6 +376,17 @@ impl<'a> SegmentScan<'a> {
         }
         self.expected_seq = header.next_seq();
         Ok(())
+    }
+
+    /// Returns whether `frame` is only part of its producer's batch, and no checkpoint tells if the rest was lost.
+    fn is_remnant(&mut self, frame: &CheckedFrame, entry: &ProducerEntry) -> Result<bool> {
+        if !self.header.rewritten || !self.result.checkpoints.is_empty() {
+            return Ok(false);
+        }
+        let records = raw_records(&frame.header, self.cursor.content(frame)?).take(entry.count as usize);
+        let records =
+            records.map(|(_, entry, bytes)| (entry, bytes.get(..entry.len as usize).unwrap_or(bytes)));
+        Ok(Batch::checksum_of(records) != entry.id.checksum)
     }
 
     fn apply_controls(&mut self, frame: &CheckedFrame) -> Result<()> {
