@@ -279,6 +279,32 @@ fn producer_that_lost_a_batch_cannot_continue_or_start_again() {
 }
 
 #[test]
+fn reader_of_a_fork_resumes_after_a_lost_inherited_record() {
+    let storage = MemoryStorage::new();
+    let log = open(&storage).unwrap();
+    let append = |name: &str| log.stream(name).append([name]).unwrap().first_seq_id;
+    let seq_ids = ["a", "a", "b", "b"].map(append);
+    log.stream("a").fork("fork", LogOffset(2)).unwrap();
+    log.close().unwrap();
+    for frame in frames(&storage) {
+        if [1, 3].iter().any(|n| frame.seq_ids.contains(&seq_ids[*n].0)) {
+            flip_bit(&storage, &frame.file, frame.records[0].start * 8);
+        }
+    }
+    _ = repair(&storage).unwrap();
+    let log = open(&storage).unwrap();
+    let fork = log.stream("fork");
+    for appended in 0..2 {
+        let result = fork.read(seq_ids[0].next()..).unwrap().next();
+        let Some(Err(Error::Gone { next, .. })) = result else { panic!("{result:?}") };
+        for start in [next, seq_ids[2]] {
+            assert_eq!(fork.read(start..).unwrap().map(Result::unwrap).count(), appended);
+        }
+        fork.append(["later"]).unwrap();
+    }
+}
+
+#[test]
 fn repaired_log_needs_another_repair_without_checkpoints() {
     let storage = MemoryStorage::new();
     let log = open(&storage).unwrap();

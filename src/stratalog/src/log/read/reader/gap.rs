@@ -107,7 +107,9 @@ impl Gap {
             // Looking up the last record is slow, so a gap before a frame is examined only on suspicion.
             let is_suspect =
                 self.stream_end.is_some() || evidence.may_have_lost(&source.metadata, self.passed.clone());
-            let unread = self.passed.start..self.stream_end.unwrap_or(self.passed.end);
+            // An inherited record is older than the fork, so a loss between the two cannot explain it.
+            let part_end = source.metadata.part(id, self.last_log_offset).upto.seq.saturating_add(1);
+            let unread = self.passed.start..self.stream_end.unwrap_or(self.passed.end).min(part_end);
             let is_missing = evidence.corruption.is_some()
                 || is_suspect && is_lost(source, id, self.last_log_offset, unread)?;
             if !is_missing {
