@@ -93,6 +93,7 @@ fn corruption_is_located_and_repaired_into_a_new_directory() {
     let before = files(&tmp.path("log"));
     assert_eq!(run(&format!("repair {dir}")).code, Some(2));
     run(&format!("repair {dir} --to {dir}")).fails_with(2, "new or empty");
+    run(&format!("repair {dir} --to {dir}/new/log")).fails_with(2, "outside the damaged log");
     let text = run(&format!("repair {dir} --to {}", tmp.arg("text"))).text();
     assert!(
         text.contains("collection default:\n  lost offset 9\n") && text.ends_with("lost 1 record\n"),

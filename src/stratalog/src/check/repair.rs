@@ -26,6 +26,7 @@ use crate::log::snapshot::{self, target};
 use crate::options::Options;
 use crate::segment::names;
 use crate::segment::scan::FrameCursor;
+use crate::storage::location::check_is_path;
 use crate::storage::{DiskStorage, LockedDirectory, Storage, file_ops};
 
 /// Copies everything that is intact in the log at `damaged` to `target`, which must be a new or empty
@@ -52,7 +53,7 @@ use crate::storage::{DiskStorage, LockedDirectory, Storage, file_ops};
 ///
 /// # Errors
 /// * [`Error::NotALog`] if `damaged` holds no log.
-/// * [`Error::InvalidDestination`] if `target` is not empty.
+/// * [`Error::InvalidDestination`] if `target` is not empty, or is inside `damaged`.
 /// * [`Error::Locked`] if either directory is open for writing.
 /// * [`Error::UnsupportedVersion`] if a file has a newer format.
 /// * [`Error::Corrupt`] if files with valid checksums contradict each other, or if an entry that has the name
@@ -68,9 +69,25 @@ pub fn repair(
     progress: &mut dyn FnMut(Progress),
 ) -> Result<RepairReport> {
     let source = DiskStorage::existing(damaged.as_ref())?;
+    check_outside(damaged.as_ref(), target.as_ref())?;
     // Unlike the writer's lock, this excludes writers without changing `LOCK`.
     let _lock = LockedDirectory::create(damaged.as_ref())?;
     target::fill_directory(&source, target.as_ref(), |target| run(&source, target, progress))
+}
+
+/// Rejects a target inside the damaged log, which would change it and be deleted with it.
+fn check_outside(damaged: &Path, target: &Path) -> Result<()> {
+    check_is_path(target)?;
+    let resolve =
+        |path| std::path::absolute(path).ok()?.ancestors().find_map(|path| path.canonicalize().ok());
+    if resolve(target).zip(resolve(damaged)).is_some_and(|(target, damaged)| target.starts_with(damaged)) {
+        return Err(Error::InvalidDestination {
+            directory: target.display().to_string(),
+            expected: "a new or empty directory outside the damaged log",
+            found: "a path within it".to_owned(),
+        });
+    }
+    Ok(())
 }
 
 /// Like [`repair`], for a custom [`Storage`]. `target` must be empty, and neither may be used concurrently.
