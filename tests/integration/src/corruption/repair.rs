@@ -318,7 +318,9 @@ fn repaired_log_needs_another_repair_without_checkpoints() {
     _ = repair(&storage).unwrap();
     let expected = scan_log(&open(&storage).unwrap()).records;
     remove_checkpoints(&storage);
-    assert!(open(&storage).unwrap_err().is_corruption() && !verify(&storage).is_clean());
+    let error = open(&storage).unwrap_err();
+    assert!(error.is_corruption() && !verify(&storage).is_clean());
+    assert!(error.to_string().contains("run a repair, or restore a whole backup"), "{error}");
     assert!(repair(&storage).unwrap().has_unknown_loss);
     let log = open(&storage).unwrap();
     assert_eq!(scan_log(&log).records, expected);

@@ -463,7 +463,7 @@ fn rewritten_gap_error(current: &CurrentSegment<'_>, expected_seq: u64, first_se
     let last = first_seq - 1;
     let expected =
         format!("SeqIds {expected_seq} to {last}, which are required when there is no valid checkpoint");
-    let found = "a rewritten segment without them; restore a checkpoint from a backup, or run a repair";
+    let found = "a rewritten segment without them; run a repair, or restore a whole backup";
     Error::corrupt(current.name, current.position, expected, found)
 }
 
