@@ -22,8 +22,7 @@ import pytest
 import stratalog
 from chromadb import Schema, StringInvertedIndexConfig
 from stratalog.chroma.cli import main
-from stratalog.chroma.commands import transfer
-from stratalog.chroma.store import directory
+from stratalog.chroma.store import directory, files
 from stratalog.chroma.store.engine import Engine
 from stratalog.chroma.store.replica import Replica
 from stratalog.chroma.store.state import State
@@ -269,7 +268,7 @@ def test_backup_shares_no_files(data, run, tmp_path, monkeypatch):
 
 def run_until_killed(calls, arguments):
     writes = (Stream, "append"), (State, "save"), (Engine, "_send"), (stratalog.Ingest, "snapshot")
-    die_after(calls, *writes, (transfer, "copy_file"), (Path, "rename"), (directory.Directory, "guard"))
+    die_after(calls, *writes, (files, "copy_file"), (Path, "rename"), (directory.Directory, "guard"))
     sys.exit(main(list(map(str, arguments))))
 
 

@@ -29,7 +29,6 @@ from ..store.catalog import Entry, Scope
 from ..store.engine import Engine
 from ..store.survivors import PAGE_BYTES, PAGE_RECORDS, Write
 from ..store.tasks import Task
-from .copying import copy_file
 
 OPERATIONS: list[Operation] = ["add", "update", "upsert", "delete"]
 DEFAULT_INDEX = {
@@ -72,7 +71,7 @@ class Source(ExitStack):
         self.callback(shutil.rmtree, scratch)
         task.begin(f"Copying {files.SQLITE}", size, "bytes")
         for path in originals:
-            copy_file(path, scratch / path.name, task)
+            files.copy_file(path, scratch / path.name, task)
         try:
             self._describe(scratch)
         except InvalidArgumentError:

@@ -28,7 +28,6 @@ from ..store.replica import Replica
 from ..store.state import Slot, State
 from ..store.store import Store
 from ..store.tasks import Task
-from .copying import copy_file
 from .source import DEFAULT_INDEX, Source
 
 logger = logging.getLogger("stratalog")
@@ -234,7 +233,7 @@ def backup(arguments: argparse.Namespace) -> None:
             snapshot.result()
         # A snapshot links what it can, but damage to a shared file would affect both.
         for path in _sizes(target.log, linked=True):
-            copy_file(path, copy := target.path / "copy", task)
+            files.copy_file(path, copy := target.path / "copy", task)
             copy.replace(path)
         files.sync_path(target.log)
         with target.open_log(read_only=True) as copied:

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 from uuid import UUID
 
 from ...errors import RetryError
+from .tasks import Task
 
 SQLITE = "chroma.sqlite3"
 LABELS = "index_metadata.pickle"
@@ -23,6 +24,7 @@ INDEX_FILES = (LABELS, "header.bin", "data_level0.bin", "length.bin", "link_list
 RESERVE_BYTES = 32 << 20
 """With less free space, no fill starts, and failures are attributed to the disk."""
 QUERY_SECONDS = 30.0
+CHUNK_BYTES = 4 << 20
 CLEANUP_TRIGGER = """
     create trigger if not exists stratalog_cleanup after delete on embeddings
     begin delete from embedding_metadata_array where id = old.id; end
@@ -125,6 +127,15 @@ def connect(directory: Path) -> closing[sqlite3.Connection]:
 
 def _uri(directory: Path) -> str:
     return f"{(directory / SQLITE).absolute().as_uri()}?mode=rw"
+
+
+def copy_file(source: Path, target: Path, task: Task) -> None:
+    """Write a durable copy that shares no blocks with ``source``."""
+    with source.open("rb") as reader, target.open("wb") as writer:
+        while count := writer.write(reader.read(CHUNK_BYTES)):
+            task.advance(count)
+        writer.flush()
+        os.fsync(writer)
 
 
 def free_bytes(path: Path) -> int:
