@@ -272,8 +272,6 @@ class Cache:
                 self._was_healthy = True
         elif not engine.is_running():
             self._start()
-        if was_not_sent(error):
-            return None
         if not lacks_records(error) and engine.lacks_memory(slot):
             return Fault(f"{fault.reason}, and the index exceeds the free memory", False)
         return fault
