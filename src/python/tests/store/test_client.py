@@ -234,8 +234,9 @@ def test_backlog_is_bounded_and_needs_no_memory(data):
 def test_threads_create_delete_and_reset(data):
     def churn(number):
         for _ in range(8):
+            collection = client.get_or_create_collection("main")
             with suppress(NotFoundError):
-                client.get_or_create_collection("main").add("a", [1])
+                collection.add("a", [1])
                 client.delete_collection("main") if number else client.reset()
 
     with connect(data) as client, ThreadPoolExecutor(4) as pool:

@@ -226,12 +226,15 @@ class Catalog:
             raise NotFoundError(f"Collection [{name}] does not exist")
         return key
 
-    def check_creation(self, scope: Scope, name: str) -> None:
+    def check_creation(self, scope: Scope, name: str, reuse: bool = False) -> dict[str, Entry]:
+        """Raise unless a collection can be created. With ``reuse``, return any that has the name."""
         check_name(name, "name")
         if scope not in self._database_ids:
             raise InvalidArgumentError(f"Database [{scope.database}] does not exist")
-        if self.find(scope, name):
+        entry = self.entries.get(key := self.find(scope, name) or "")
+        if entry and not reuse:
             raise InternalError(f"Collection [{name}] already exists")
+        return {key: entry} if entry else {}
 
     def check_rename(self, key: str, name: str) -> None:
         check_name(name, "new_name")

@@ -128,10 +128,9 @@ class Store:
         ``create`` makes the request in ``engine.scope`` under the given name, so that Chroma validates the
         configuration and fills in its defaults.
         """
-        if not (reuse and (key := self.catalog.find(scope, name))):
-            self.catalog.check_creation(scope, name)
+        if not (found := self.catalog.check_creation(scope, name, reuse)):
             with self._changing(deadline), self.cache.temporary() as temporary:
-                if not (reuse and (key := self.catalog.find(scope, name))):
+                if not (reuse and (found := self.catalog.check_creation(scope, name, reuse))):
                     entry = Entry.of(model := create(temporary))
                     entry = entry._replace(tenant=scope.tenant, database=scope.database, name=name)
                     slot = Slot(temporary, str(model.id), threshold=sync_threshold(entry))
@@ -143,7 +142,7 @@ class Store:
                         self.cache.needs_work.set()
                         raise
                     return entry.model(key)
-        return self.describe({key: self.catalog.entry(key)})[0]
+        return self.describe(found)[0]
 
     def modify_collection(
         self, key: str, name: str | None, modify: Callable[[str], object] | None, deadline: float = math.inf
