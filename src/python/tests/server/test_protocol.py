@@ -105,7 +105,7 @@ def test_writes_match_stock(serve, stock_port, operation):
 
 
 def test_edge_cases_of_the_python_client(serve, stock_port):
-    compare_edge_cases(chromadb.HttpClient("127.0.0.1", stock_port), serve().client())
+    compare_edge_cases(chromadb.HttpClient("127.0.0.1", stock_port), serve().client(), is_remote=True)
 
 
 def test_catalog_matches_stock(serve, stock_port):
@@ -159,7 +159,12 @@ def test_catalog_matches_stock(serve, stock_port):
     front, stock = serve(), httpx.Client(base_url=f"http://127.0.0.1:{stock_port}", timeout=None)
     for request in requests:
         np.testing.assert_equal(send(front.http, *request), send(stock, *request), str(request))
-    assert not front.status()["repairs"]
+    every = front.http.get(COLLECTIONS).json()
+    assert [front.http.get(f"{COLLECTIONS}?limit=1&offset={n}").json() for n in (0, 1)] == [
+        every[:1],
+        every[1:2],
+    ]
+    assert len(every) > 1 and not front.status()["repairs"]
 
 
 def test_fill_of_unusual_writes(serve, run, exported):

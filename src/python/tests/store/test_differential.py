@@ -185,13 +185,15 @@ EDGE_CASES = [
 ]
 
 
-def compare_edge_cases(stock, client):
+def compare_edge_cases(stock, client, is_remote=False):
     pair = stock.create_collection("main"), client.create_collection("main")
     for method, (number, case) in product(["add", "upsert", "update"], enumerate([{}, *EDGE_CASES])):
         arguments = {"ids": f"{method[0]}{number}", "embeddings": [1, 2]} | case
         expected, found = (outcome(lambda: getattr(c, method)(**arguments)) for c in pair)
-        is_subtype = expected is chromadb.errors.ChromaError and found is chromadb.errors.InvalidArgumentError
-        assert found == expected or is_subtype, (method, ascii(case)[:100])
+        if is_remote and "SparseVector" in repr(case):  # The server raises a subclass.
+            assert expected is chromadb.errors.ChromaError
+            expected = chromadb.errors.InvalidArgumentError
+        assert found == expected, (method, ascii(case)[:100])
     # This write would make a stock embedded collection unreadable.
     with pytest.raises(chromadb.errors.ChromaError):
         pair[1].add("a", [1, 2], {"k": [nan]})

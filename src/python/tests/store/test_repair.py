@@ -13,7 +13,7 @@ from shutil import copy2, copyfile, copytree, rmtree
 import chromadb
 import numpy as np
 import pytest
-from stratalog.chroma.store import files, filler, survivors, tasks
+from stratalog.chroma.store import directory, engine, files, filler, survivors, tasks
 from stratalog.chroma.store.cache import Read
 from stratalog.chroma.store.engine import Engine
 from stratalog.chroma.store.replica import Replica
@@ -23,9 +23,9 @@ from .conftest import TIMEOUT, connect, persistent, size, slot_of, store_of, wai
 from .workload import FULL_SIZE, contents, execute, operations, predict
 
 IDS = list(map(str, range(300)))
-VECTORS = np.random.default_rng(0).random((2, len(IDS), 8)).round(3)
+VECTORS = np.random.default_rng(0).random((2, len(IDS), 8))
 CONFIGURATION = {"hnsw": {"sync_threshold": 100}}
-FILES = [*files.INDEX_FILES, "chroma.sqlite3", "stratalog.token"]
+FILES = [*files.INDEX_FILES, "chroma.sqlite3", "stratalog.marker"]
 DAMAGE = {
     "zeroed": lambda path, _: path.write_bytes(bytes(path.stat().st_size)),
     "half zeroed": lambda path, _: path.write_bytes(path.read_bytes()[: half(path)] + bytes(half(path))),
@@ -366,3 +366,31 @@ def test_repairs_that_do_not_last_are_stopped(data, no_delays, monkeypatch):
 
         with pytest.raises(chromadb.errors.InternalError, match="damaged 2 times within an hour"):
             store_of(client).read(str(main.id), Read(count))
+
+
+@pytest.mark.parametrize("file", ["header.bin", "chroma.sqlite3"])
+def test_cache_outlives_a_damaged_log(file, data, run, monkeypatch, no_delays, caplog):
+    """A copy that loses a file's time makes the cache untrusted, although it has the only good records."""
+    monkeypatch.setattr(directory, "LIMITS", {"segment_bytes": 1 << 20})
+    with connect(data) as client:
+        main = client.create_collection("main", configuration=CONFIGURATION)
+        for id, vector in zip(IDS, VECTORS[0]):
+            main.add(id, vector, documents=f"<{id}>" + " " * 5000)
+        client.create_collection("good").add("a", [1, 2])
+        expected = contents(client)
+    segment = min(data.glob("log/*.segment"))
+    hide(segment, lambda old: old.replace(b"<7>", b"<?>"))
+    for _ in range(2):
+        for path in data.glob(f"cache/**/{file}"):
+            os.utime(path)
+        with connect(data) as client:
+            with pytest.raises(chromadb.errors.InternalError, match="history could not be read"):
+                client.get_collection("main").count()
+            assert client.get_collection("good").count() == 1
+    kept = data / "cache" / ("kept" if file == "chroma.sqlite3" else "")
+    assert file != "chroma.sqlite3" or str(kept) in caplog.text
+    run("import", kept, path=data.with_name("rescued"))
+    with connect(data.with_name("rescued")) as client:
+        (tenant,) = store_of(client).catalog.tenants.keys() - {chromadb.DEFAULT_TENANT}
+        client.set_tenant(tenant, engine.DATABASE)
+        assert expected["main"] in contents(client).values()

@@ -74,6 +74,8 @@ def contents(client: Any) -> Contents:
     for collection in client.list_collections():
         found = collection.get(include=["embeddings", "documents", "metadatas", "uris"])
         metadatas = [metadata or {} for metadata in found["metadatas"]]
-        rows = zip(found["embeddings"].round(4).tolist(), found["documents"], metadatas, found["uris"])
+        # A server sends a float32 as its shortest decimal, which would round differently.
+        vectors = found["embeddings"].astype("float32").astype(float).round(4).tolist()
+        rows = zip(vectors, found["documents"], metadatas, found["uris"])
         state[collection.name] = dict(zip(found["ids"], rows, strict=True))
     return state

@@ -17,6 +17,7 @@ from typing import Generic, TypeVar
 import chromadb
 
 from ...errors import ClosedError, Error, RetryError
+from ...ingest import Ingest
 from . import files
 from .catalog import Catalog
 from .engine import (
@@ -30,6 +31,7 @@ from .engine import (
     was_not_sent,
 )
 from .files import Stamp
+from .history import History
 from .locks import FairLock
 from .state import Seal, Slot, State
 
@@ -37,7 +39,7 @@ logger = logging.getLogger("stratalog")
 
 T = TypeVar("T")
 
-TOKEN = "stratalog.token"
+MARKER = "stratalog.marker"
 UNFILLED = Slot()
 MALFORMED = "database disk image is malformed"
 REFILL_FAILURES = 2
@@ -67,7 +69,7 @@ class Read(Generic[T]):
 class Cache:
     """Chroma's directory and the ``State`` that describes it. Changing either requires ``locked``."""
 
-    def __init__(self, engine: Engine, state: State, catalog: Catalog) -> None:
+    def __init__(self, engine: Engine, log: Ingest, state: State, catalog: Catalog) -> None:
         self.engine = engine
         self.lock = FairLock()
         self.stopping = threading.Event()
@@ -81,6 +83,7 @@ class Cache:
         """Keep a fold from removing what a fill reads."""
         self.troubles: dict[str, tuple[float, str]] = {}
         """The monotonic time of the next attempt on each failing collection, and why the last one failed."""
+        self._log = log
         self._state = state
         self._catalog = catalog
         self._loaded: dict[str, object] = {}
@@ -163,8 +166,8 @@ class Cache:
         for key, slot in slots.items():
             if old[key].name and not (slot and slot.name == old[key].name):
                 self.garbage.add(old[key].name)
+            if not slot or (slot.name, slot.id) != (old[key].name, old[key].id):
                 self._loaded.pop(old[key].id, None)
-            if not slot or slot.name != old[key].name:
                 self.needs_work.set()
         with self.changed:
             self.changed.notify_all()
@@ -179,11 +182,11 @@ class Cache:
             unsaved = int(min(slot.unsaved + writes[key], slot.threshold))
             slots[key] = slot._replace(failures=slot.failures + 1, unsaved=unsaved)
         self._state.announce(slots)
-        # The token shows if the log has been restored to a point before these changes.
-        with open(os.open(self.engine.directory / TOKEN, os.O_WRONLY | os.O_CREAT, 0o666), "wb", 0) as file:
+        # The marker shows if the log has been restored to a point before these changes.
+        with open(os.open(self.engine.directory / MARKER, os.O_WRONLY | os.O_CREAT, 0o666), "wb", 0) as file:
             file.write(b"%20d" % self._state.seq_id)
             os.fsync(file)
-        self._state.seal = self._state.seal._replace(token=self._state.seq_id)
+        self._state.seal = self._state.seal._replace(marker=self._state.seq_id)
 
     def succeeded(self, key: str, slot: Slot) -> Slot:
         """Return a slot without its failures."""
@@ -281,8 +284,8 @@ class Cache:
         if reason:
             logger.warning("filling the cache from the log, because %s", reason)
         self.close()
-        slots = {key: self.succeeded(key, slot.emptied()) for key, slot in self._state.slots.items()}
-        self._state.save(slots, Seal())
+        slots = {key: self.succeeded(key, slot._replace(name="")) for key, slot in self._state.slots.items()}
+        self._state.save({key: slot.emptied() for key, slot in slots.items()}, Seal())
         self.garbage.clear()
         try:
             self.engine.start_empty()
@@ -357,9 +360,7 @@ class Cache:
                     f"Chroma cannot start; free some space in {self.engine.directory}"
                 ) from error
             if check:
-                raise RetryError(
-                    f"{error}. Deleting {self.engine.directory} while stopped is safe"
-                ) from error
+                raise RetryError(f"{error}. To rebuild {self.engine.directory}, move it away") from error
             return self._start(is_first, check=True)
         self._open_sqlite()
         lost: dict[str, Slot] = {}
@@ -382,6 +383,9 @@ class Cache:
         self._clearings += 1
         if self._clearings > MAX_CLEARINGS:
             raise RetryError(f"the cache keeps being damaged ({reason}); check the disk, and restart")
+        if (directory := self.engine.directory).joinpath(files.SQLITE).exists():
+            if not all(History(self._log, key).is_readable() for key in self._catalog.entries.copy()):
+                logger.error("the log is damaged too, so the old cache is kept in %s", files.keep(directory))
         self.clear(reason if self._state.slots else None)
 
     def _inspect(self, check: bool) -> set[str]:
@@ -391,12 +395,12 @@ class Cache:
             raise DamageError("it is missing")
         if seal.chroma != chromadb.__version__:
             raise DamageError(f"it was written by Chroma {seal.chroma}")
-        token = 0
+        marker = 0
         with suppress(FileNotFoundError, ValueError):
-            token = int((directory / TOKEN).read_bytes())
-        if token not in (seal.token, self._state.seq_id):
+            marker = int((directory / MARKER).read_bytes())
+        if marker not in (seal.marker, self._state.seq_id):
             raise DamageError("it does not belong to this state of the log")
-        self._state.seal = seal._replace(token=token)
+        self._state.seal = seal._replace(marker=marker)
         was_writing = self._has_journal()
         try:
             with files.connect(directory) as database:  # This rolls back an interrupted transaction.

@@ -171,7 +171,7 @@ class Engine:
         """Replace whatever the directory has with a new database, and start on it."""
         self.stop()
         self.directory.mkdir(exist_ok=True)
-        files.empty(self.directory)
+        files.empty(self.directory, keep=files.KEPT)
         with closing(sqlite3.connect(self.directory / files.SQLITE)) as new:
             new.execute("pragma auto_vacuum = full")  # Replaced collections give their space back.
         self.start()

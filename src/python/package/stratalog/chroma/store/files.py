@@ -19,6 +19,7 @@ from ...errors import RetryError
 from .tasks import Task
 
 SQLITE = "chroma.sqlite3"
+KEPT = "kept"
 LABELS = "index_metadata.pickle"
 INDEX_FILES = (LABELS, "header.bin", "data_level0.bin", "length.bin", "link_lists.bin")
 RESERVE_BYTES = 32 << 20
@@ -147,6 +148,18 @@ def empty(directory: Path, keep: str = "") -> None:
     for path in directory.iterdir():
         if path.name not in (keep, "lost+found"):
             remove(path)
+
+
+def keep(directory: Path) -> Path:
+    """Move the contents of a directory into its subdirectory ``KEPT``, unless that has an older database."""
+    (kept := directory / KEPT).mkdir(exist_ok=True)
+    if not (kept / SQLITE).exists():
+        # SQLite's file is moved last, so that an interrupted move is continued.
+        for path in sorted(directory.iterdir(), key=lambda path: path.name == SQLITE):
+            if path.name not in (KEPT, "lost+found"):
+                path.rename(kept / path.name)
+        sync_path(kept)
+    return kept
 
 
 def sync_path(path: Path) -> None:

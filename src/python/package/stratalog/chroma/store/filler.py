@@ -177,6 +177,8 @@ class Filler:
                 self._finish(key, NotFoundError("The collection was deleted"))
             elif error := self._cache.slot(key).error:
                 self._finish(key, ConflictError(f"{entry.label} could not be filled: {error}"))
+        for key in self._fills.keys() - self._catalog.entries.keys():
+            self._fills.pop(key, None)
         for key in self._catalog.entries.copy():
             if not ((slot := self._cache.slot(key)).id or slot.error):
                 with self._lock:
@@ -233,6 +235,10 @@ class Filler:
             replica = Replica(cache.engine, entry, history, old.position, self._dead_letters, task)
             job.replica = stack.enter_context(closing(replica))
             stack.callback(vars(job).update, task=None, replica=None)
+            if old.name and not old.id and history.is_readable():  # The fill may need the old one's room.
+                with cache.locked():
+                    cache.save({key: cache.slot(key)._replace(name="")})
+                raise _Superseded
             with cache.locked():
                 tenant, end = cache.engine.tenant, self._end(key)
                 self._check_rate(key)

@@ -93,6 +93,8 @@ class Folder:
                 if is_replaced or key not in self._catalog.mentioned:
                     self._note_purge()
                     self._log.collection(name).delete()
+        for key in self._cache.history_locks.copy().keys() - self._catalog.mentioned.copy():
+            del self._cache.history_locks[key]
         if "compact" in self._notes.attributes():
             self._log.compact()
             self._notes.remove_attribute("compact")

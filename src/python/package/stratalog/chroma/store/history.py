@@ -8,7 +8,7 @@ from itertools import chain
 from typing import NamedTuple
 from uuid import uuid4
 
-from ...errors import InvalidArgumentError, PurgedError
+from ...errors import InvalidArgumentError, PurgedError, RepairError, SkipError
 from ...ingest import Ingest
 from ...records import OperationRecord
 from .catalog import Catalog, Point
@@ -53,6 +53,15 @@ class History:
         base = self.base()
         copy = Stream(self.writes.log, base.copy).batches(0, base.last) if base.last else ()
         return map(len, chain(copy, self.writes.batches(base.position, self.writes.positions().newest)))
+
+    def is_readable(self) -> bool:
+        """Read the whole history, and return whether it is intact."""
+        base = self.base()
+        try:
+            sum(self.scan())
+        except (RepairError, SkipError):
+            return self.base() != base and self.is_readable()  # A fold removes what it has replaced.
+        return True
 
     def replay(
         self, survivors: Survivors, until: Point, proven: int, rejected: Container[int]

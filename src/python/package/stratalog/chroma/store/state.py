@@ -36,7 +36,8 @@ class Slot(NamedTuple):
     """Why no more attempts are made."""
 
     def emptied(self) -> Slot:
-        return Slot(position=self.position, offset=self.offset, failures=self.failures, error=self.error)
+        """The name is kept, because the old collection may be the only good copy until the log is read."""
+        return Slot(self.name, "", self.position, self.offset, failures=self.failures, error=self.error)
 
 
 class Seal(NamedTuple):
@@ -46,8 +47,8 @@ class Seal(NamedTuple):
     """The random tenant of all collections, which keeps others from finding them through Chroma's port."""
     chroma: str = ""
     """The version of Chroma."""
-    token: int = 0
-    """The contents of the cache's token file, which is the SeqId of the last announcement."""
+    marker: int = 0
+    """The contents of the cache's marker file, which is the SeqId of the last announcement."""
     sqlite: Stamp = Stamp()
 
 
@@ -64,8 +65,8 @@ class State:
         self._lock = threading.Lock()
         self._records = 0
         for record, value in self._stream.read_json():
-            tenant, chroma, token, sqlite = value["seal"]
-            self.seal, self.seq_id = Seal(tenant, chroma, token, Stamp(*sqlite)), record.seq_id
+            tenant, chroma, marker, sqlite = value["seal"]
+            self.seal, self.seq_id = Seal(tenant, chroma, marker, Stamp(*sqlite)), record.seq_id
             self._apply({key: slot and Slot(**slot) for key, slot in value["slots"].items()})
             self._records += 1
 

@@ -65,7 +65,7 @@ class Store:
             if options.history and (window := options.history.total_seconds()) != catalog.window:
                 catalog.commit(("window", "", window))
             self.dead_letters = DeadLetters(log)
-            self.cache = cache = Cache(engine, state := State(log), catalog)
+            self.cache = cache = Cache(engine, log, state := State(log), catalog)
             self.applier = Applier(log, catalog, cache, self.dead_letters, options)
             for key in catalog.entries:
                 if cache.slot(key).position > self.applier.queue(key).newest:  # The log has been repaired.
@@ -268,6 +268,8 @@ class Store:
             # Chroma can fail a read that overlaps with a write, or another collection may have crashed it.
             with suppress(Interrupted):
                 return self.read_alone(key, read, deadline)
+            if time.monotonic() > deadline:
+                raise RetryError("the request timed out while Chroma was failing")
 
     def read_alone(self, key: str, read: Read[T], deadline: float) -> T:
         """Like ``Cache.read``."""
@@ -285,7 +287,7 @@ class Store:
             self.filler.want(key)
             return f"{label} is being filled from the log ({self.filler.describe(key)})"
         if slot.position < seq_id or self.cache.is_waiting(key):
-            reason = self.cache.troubles.get(key, (0, "Chroma has not responded"))[1]
+            reason = self.cache.troubles.get(key, (0, "Chroma is still busy"))[1]
             return (
                 f"{label} has {self.applier.backlog(key)} record(s) in the log still to be applied ({reason})"
             )
@@ -393,8 +395,8 @@ class Store:
         entry = self.catalog.entry(key)
         if error := self.cache.slot(key).error:
             raise chroma.InternalError(
-                f"The {entry.label} is unavailable: {error}. The log has all its records. Remove the cause and "
-                "run `stratalog-chroma repair` on it, or save them with `stratalog-chroma export`"
+                f"The {entry.label} is unavailable: {error}. Remove the cause and run `stratalog-chroma repair` "
+                "on it, or save its records with `stratalog-chroma export`"
             )
         return entry
 
@@ -438,7 +440,7 @@ class Store:
 
     def _unfinished_work(self) -> str | None:
         is_tidy = not (self.cache.garbage or self.cache.needs_work.is_set()) or not self.engine.is_running()
-        return None if is_tidy and not self.applier.active_backlog() else "Chroma has not responded"
+        return None if is_tidy and not self.applier.active_backlog() else "Chroma is still busy"
 
     def _wait(self, obstacle: Callable[[], str | None], deadline: float, key: str | None = None) -> None:
         """Wait until there is no obstacle. Without a deadline, give up once the work on it has stalled."""
