@@ -109,9 +109,9 @@ impl ClientOptions {
     ///
     /// # Errors
     /// Returns [`Error::Unreachable`] if the service does not respond before the deadline, [`Error::Remote`]
-    /// if it rejects the token or either side rejects a certificate, and
-    /// [`LogError::Invalid`] for a malformed address, token or certificate, or
-    /// for TLS options with an `http` address.
+    /// if it rejects the token, either side rejects a certificate or only one uses TLS, and
+    /// [`LogError::Invalid`] for a malformed address, token or certificate, or for TLS options with an `http`
+    /// address.
     pub fn connect(&self, address: &str) -> Result<Ingest> {
         backend::connect(address, self)
     }

@@ -341,10 +341,12 @@ pub(crate) fn describe(status: &Status) -> String {
     }
 }
 
-/// Returns the remedy if either side has rejected a certificate.
+/// Returns the remedy if either side has rejected a certificate, or only one side uses TLS.
 fn tls_advice(status: &Status) -> Option<&'static str> {
     // Tonic does not expose the error type of rustls.
-    const ADVICE: [(&str, &str); 6] = [
+    const ADVICE: [(&str, &str); 8] = [
+        ("InvalidContentType", "the service does not use TLS; connect with http://"),
+        ("security properties do not meet", "the service requires TLS; connect with https://"),
         (
             "CaUsedAsEndEntity",
             "the service's certificate is marked as a CA; create it again, passing `-addext \

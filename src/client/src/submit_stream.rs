@@ -538,7 +538,11 @@ mod tests {
 
     impl Fixture {
         fn new() -> Fixture {
-            let rpc = RpcClient::new("http://127.0.0.1:1", &ClientOptions::new()).unwrap();
+            Fixture::with_options(&ClientOptions::new())
+        }
+
+        fn with_options(options: &ClientOptions) -> Fixture {
+            let rpc = RpcClient::new("http://127.0.0.1:1", options).unwrap();
             // Tests of the same log would end each other's epochs.
             let log_id = ProducerId::temporary(HOUR).to_string();
             rpc.identify(v1::GetStatusResponse { log_id, ..Default::default() });
@@ -602,6 +606,19 @@ mod tests {
         assert_eq!(fixture.pending_after_expiry(), 1);
         fixture.stream.send_ready(&mpsc::unbounded_channel().0);
         assert_eq!(fixture.pending_after_expiry(), 1);
+    }
+
+    #[test]
+    fn producer_of_a_client_without_a_deadline_expires_within_days() {
+        let mut fixture = Fixture::with_options(&ClientOptions::new().deadline(None));
+        let _rx = fixture.submit(Instant::now() + 100 * HOUR);
+        assert_eq!(fixture.pending_after_expiry(), 1);
+        fixture.stream.send_ready(&mpsc::unbounded_channel().0);
+        assert!(fixture.stream.in_flight[0].temporary.unwrap().id.time_to_live().unwrap() < 72 * HOUR);
+        for (age, pending) in [(23, 1), (2, 0)] {
+            fixture.stream.in_flight[0].borrowed_at -= age * HOUR;
+            assert_eq!(fixture.pending_after_expiry(), pending);
+        }
     }
 
     #[test]

@@ -77,9 +77,11 @@ impl Failure {
                 kind: ErrorKind::Retry,
                 message: format!("{DISK_FULL}: {}", describe(error)),
             }),
-            // Insufficient resources, limits such as wraparound, objects in use, I/O errors, old snapshots and
-            // internal errors.
-            code if ["53", "54", "55", "58", "72", "XX"].iter().any(|class| code.starts_with(class)) => {
+            // The protection against wraparound, and objects that are not ready or in use. The other codes of
+            // these classes describe the statement.
+            "54000" | "55000" | "55006" => remote(ErrorKind::Retry),
+            // Insufficient resources, I/O errors, old snapshots and internal errors.
+            code if ["53", "58", "72", "XX"].iter().any(|class| code.starts_with(class)) => {
                 remote(ErrorKind::Retry)
             }
             _ => remote(ErrorKind::InvalidArgument),

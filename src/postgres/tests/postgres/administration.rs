@@ -121,6 +121,10 @@ fn server_conditions_are_not_blamed_on_the_request() {
         assert_eq!(error.kind(), ErrorKind::Retry, "{error}");
         log.admin().check_ready().expect_err(statement);
     }
+    for statement in ["raise statement_too_complex", "raise cant_change_runtime_param"] {
+        on_insert(&schema, statement);
+        assert_eq!(log.submit_embedding(A, &record("a")).unwrap_err().kind(), ErrorKind::InvalidArgument);
+    }
     on_insert(&schema, "null");
     exercise(&log);
 }

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::pki_types::CertificateDer;
@@ -21,6 +22,10 @@ use crate::config::{ConfigError, Tls};
 
 const NOT_A_CA_ADVICE: &str =
     "create it again, passing `-addext basicConstraints=critical,CA:FALSE` to `openssl req`";
+
+/// An empty SETTINGS frame, and a GOAWAY frame with the code INADEQUATE_SECURITY (RFC 9113, sections 6 and 7).
+const TLS_REQUIRED: &[u8] = b"\0\0\0\x04\0\0\0\0\0\0\0\x14\x07\0\0\0\0\0\0\0\0\0\0\0\0\x0cTLS required";
+const MAX_DISCARDED_BYTES: u64 = 64 << 10;
 
 /// Performs handshakes with one set of certificates.
 #[derive(Clone)]
@@ -70,7 +75,15 @@ impl Acceptor {
         self.expiry
     }
 
-    pub(super) async fn accept(&self, stream: TcpStream) -> io::Result<Box<dyn Transport>> {
+    pub(super) async fn accept(&self, mut stream: TcpStream) -> io::Result<Box<dyn Transport>> {
+        // HTTP/2's preface starts with "PRI". Such a client would take a TLS alert for an outage, and retry.
+        let mut first = [0];
+        if stream.peek(&mut first).await? == 1 && first == *b"P" {
+            stream.write_all(TLS_REQUIRED).await?;
+            // Closing with unread data resets the connection, which can discard the reply.
+            let _ = tokio::io::copy(&mut stream.take(MAX_DISCARDED_BYTES), &mut tokio::io::sink()).await;
+            return Err(io::Error::new(io::ErrorKind::InvalidData, "the client does not use TLS"));
+        }
         match self.inner.accept(stream).await {
             Ok(stream) => Ok(Box::new(stream)),
             Err(error) if error.to_string().contains("CaUsedAsEndEntity") => {

@@ -97,6 +97,13 @@ async fn compacted_records_give_way_before_pushes_are_rejected() {
     service.shutdown().await;
 }
 
+fn fail_inserts(schema: &str) -> String {
+    format!(
+        "create function {schema}.fail() returns trigger language plpgsql as 'begin raise disk_full; end';
+        create trigger fail before insert on {schema}.batches execute function {schema}.fail()"
+    )
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn compacted_records_give_way_when_the_database_is_full() {
     let (log, id) = (TestLog::new(), new_id());
@@ -104,17 +111,27 @@ async fn compacted_records_give_way_when_the_database_is_full() {
     let mut service = TestServer::with_log(&log, |_| ()).await;
     service.push(&id, 10).await.unwrap();
     service.update(&id, 6).await.unwrap();
-    let fill = format!(
-        "create function {schema}.fail() returns trigger language plpgsql as 'begin raise disk_full; end';
-        create trigger fail before insert on {schema}.batches execute function {schema}.fail()"
-    );
-    assert!(psql(&fill).unwrap().success());
+    assert!(psql(&fail_inserts(schema)).unwrap().success());
     assert_rejected(service.push(&id, 1).await, Code::ResourceExhausted, "disk is full");
     assert_rejected(service.push(&id, 1).await, Code::ResourceExhausted, "backoff-reason");
     assert!(psql(&format!("drop trigger fail on {schema}.batches")).unwrap().success());
     service.push(&id, 1).await.unwrap();
     assert_rejected(service.pull(&id, 6, 1).await, Code::NotFound, "purged");
     assert_eq!(service.pull(&id, 7, 5).await.unwrap().len(), 5);
+    service.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn pipelined_batches_are_known_to_be_unwritten_when_the_database_is_full() {
+    let log = TestLog::new();
+    let Some(schema) = &log.schema else { return };
+    let service = TestServer::with_log(&log, |_| ()).await;
+    let notes = connect(service.address).collection(StreamId::from_u128(1));
+    assert!(psql(&fail_inserts(schema)).unwrap().success());
+    let pending: Vec<_> = (0..200).map(|_| notes.submit(&[OperationRecord::delete("a")]).unwrap()).collect();
+    for error in pending.into_iter().map(|batch| batch.wait().unwrap_err()) {
+        assert!(error.kind() == ErrorKind::Retry && error.to_string().contains("disk is full"), "{error}");
+    }
     service.shutdown().await;
 }
 

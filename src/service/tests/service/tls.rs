@@ -54,8 +54,25 @@ async fn client_needs_matching_root_certificate() {
     assert!(error.contains("requires a root certificate"), "{error}");
     // This certificate did not sign the server's.
     submit_error(&address, ClientOptions::new().root_certificate(read("client.pem")));
-    submit_error(&format!("http://{}", service.address), ClientOptions::new());
     service.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn wrong_scheme_is_not_retried() {
+    let (secure, plain) = (TestServer::with_config(enable_tls(None)).await, TestServer::start().await);
+    for (address, options, advice) in [
+        (format!("http://{}", secure.address), ClientOptions::new(), "with https://"),
+        (
+            format!("https://{}", plain.address),
+            ClientOptions::new().root_certificate(read("root.pem")),
+            "with http://",
+        ),
+    ] {
+        let error = submit(&address, options).unwrap_err();
+        assert!(error.kind() == ErrorKind::InvalidArgument && error.to_string().contains(advice), "{error}");
+    }
+    secure.shutdown().await;
+    plain.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
