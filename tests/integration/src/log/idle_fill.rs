@@ -24,6 +24,12 @@ impl Hooks for CommitterFault {
         let fault = self.0.lock().unwrap().take_if(|failing| is_committer && *failing == operation);
         fault.map_or(Ok(()), |_| Err(io::Error::other("injected")))
     }
+
+    /// Only the system clock shows the pauses. If the uptime did too, maintenance would find the log idle and truncate
+    /// its segment, and its thread would commit any batch that arrived meanwhile.
+    fn uptime_micros(&self) -> Option<i64> {
+        Some(0)
+    }
 }
 
 /// A producer on a simulated clock.
