@@ -32,6 +32,12 @@ fn flags_override_environment_and_file() {
 }
 
 #[test]
+fn idle_producers_are_remembered_for_30_days_by_default() {
+    let output = String::from_utf8(stratalogd(&["--print-config"], &[]).stdout).unwrap();
+    assert!(output.contains(&format!("producer_seconds = {}\n", 30 * 24 * 60 * 60)), "{output}");
+}
+
+#[test]
 fn variables_injected_by_kubernetes_are_ignored() {
     let mut command = Command::new(STRATALOGD);
     for service in ["STRATALOG", "STRATALOG_DB_RW", "STRATALOG_TLS", "STRATALOG_LIMITS__2"] {
