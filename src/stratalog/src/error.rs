@@ -151,7 +151,7 @@ pub enum Error {
     ///
     /// If a record had that position, the log has lost it, for example in a restore or in a power loss before a
     /// sync. Discard whatever was derived from records after `shared`, and resume after the last record that you
-    /// keep. `shared` is an upper bound, so repeat this if that position turns out to be lost too.
+    /// keep. The log checks that position too.
     #[error(
         "SeqId {seq_id} is {}; the histories part after SeqId {shared}, so if you have received that record, \
          undo the later ones and resume after the last one left",
@@ -165,9 +165,11 @@ pub enum Error {
     Diverged {
         /// The requested SeqId.
         seq_id: SeqId,
-        /// The last SeqId that the two histories can have in common, or 0 if there is none.
+        /// The last SeqId that is safe to keep, or 0 if there is none. Within a day after a restore or repair, it may
+        /// be earlier than necessary.
         shared: SeqId,
-        /// Whether the log has jumped over `seq_id` where it may have lost records. If not, a range may end there.
+        /// Whether a lost record may have had `seq_id`. If not, the number was probably computed, as in
+        /// `last + 1`, and a range may end there.
         skipped: bool,
     },
     /// An advance would move the cursor backward, or a rollback would move it forward.

@@ -13,7 +13,7 @@ use std::time::Duration;
 use stratalog::check::{self, Control, FrameKind, InspectItem};
 use stratalog::ingest::{Encoding, Operation, OperationRecord, RecordView};
 use stratalog::storage::MemoryStorage;
-use stratalog::{CompactOptions, Durability, Error, Log, LogOffset, Retention, SeqId};
+use stratalog::{CompactOptions, Durability, Error, Log, LogOffset, ProducerId, Retention, SeqId};
 use testkit::clock::ClockedStorage;
 use testkit::{batch, forge, manual_options, open, open_follower, read_files, segment_names, stream};
 
@@ -22,7 +22,7 @@ use crate::golden::{Files, directory, golden, in_memory};
 type Writer = fn() -> Files;
 
 /// Each of these logs has a file `NAME.txt` that lists its contents.
-const LOGS: [(&str, Writer); 7] = [
+const LOGS: [(&str, Writer); 8] = [
     ("streams", write_streams),
     ("snapshot", write_snapshot),
     ("repaired", write_repaired),
@@ -30,6 +30,7 @@ const LOGS: [(&str, Writer); 7] = [
     ("recycled", write_recycled),
     ("leftovers", write_leftovers),
     ("killed", write_killed),
+    ("salvaged", write_salvaged),
 ];
 
 fn files(storage: &MemoryStorage) -> Files {
@@ -320,6 +321,23 @@ fn corrupt_log() -> MemoryStorage {
 fn write_repaired() -> Files {
     let storage = corrupt_log();
     assert_eq!(testkit::repair(&storage).unwrap().lost_records(), 1);
+    files(&storage)
+}
+
+/// Writes a repaired log that has lost a frame of an unknown stream, and the producer of another.
+fn write_salvaged() -> Files {
+    let storage = MemoryStorage::new();
+    let log = open(&manual_options(), &storage);
+    log.stream(stream(1)).append(batch(0, 1, 8).producer(ProducerId::from_u128(1), 1)).unwrap();
+    for n in [2, 1] {
+        log.stream(stream(n)).append(["record"]).unwrap();
+    }
+    let (mut damaged, name) = (files(&storage), segment_names(&storage).remove(0));
+    let bytes = damaged.get_mut(&name).unwrap();
+    let second = forge::frames(bytes)[1];
+    bytes[second - 40..second + 64].fill(0);
+    let storage = in_memory(&damaged);
+    assert!(testkit::repair(&storage).unwrap().has_unknown_loss);
     files(&storage)
 }
 

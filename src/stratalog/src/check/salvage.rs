@@ -5,6 +5,7 @@ use std::ops::RangeInclusive;
 
 use crate::check::finding::Finding;
 use crate::check::scan::ScanResult;
+use crate::check::stream_tracker::Loss;
 use crate::format::checkpoint::{Contents, StreamState, StreamTable};
 use crate::format::control::{Control, ProducerSequence};
 use crate::ids::{LogOffset, ProducerId, SeqId, StreamId};
@@ -29,7 +30,7 @@ pub struct RepairReport {
 }
 
 impl RepairReport {
-    /// Returns the number of records that are known to be lost. One that forks share counts for each of them.
+    /// Returns the number of records that are known to be newly lost. One that forks share counts for each of them.
     #[must_use]
     pub fn lost_records(&self) -> u64 {
         let ranges = self.streams.iter().flat_map(|stream| &stream.lost_offsets);
@@ -55,9 +56,11 @@ pub struct StreamLoss {
     pub id: StreamId,
     /// The stream's name, if it is known.
     pub name: Option<String>,
-    /// The log offsets that are neither readable nor purged, in ascending order. This includes those that an
-    /// earlier repair removed. Reading them fails with [`Error::Gone`](crate::Error::Gone).
+    /// The log offsets that are neither readable nor purged, in ascending order. Reading them fails with
+    /// [`Error::Gone`](crate::Error::Gone).
     pub lost_offsets: Vec<RangeInclusive<LogOffset>>,
+    /// Like `lost_offsets`, for the records that an earlier repair removed. Those next to new damage count as new.
+    pub previously_lost_offsets: Vec<RangeInclusive<LogOffset>>,
     /// Set if an unknown number of records may have followed the stream's last one. The new log assigns the log
     /// offsets from here on again.
     pub possibly_lost_from: Option<LogOffset>,
@@ -84,7 +87,8 @@ pub struct ResetCursor {
 }
 
 /// Returns the metadata of a new log that shares the SeqIds before `end`, and a report of what is missing.
-pub(super) fn salvage_metadata(mut scan: ScanResult, end: u64) -> (Contents, RepairReport) {
+/// Only a log that `is_copy` can have been repaired before.
+pub(super) fn salvage_metadata(mut scan: ScanResult, end: u64, is_copy: bool) -> (Contents, RepairReport) {
     let checkpoint = scan.newest_checkpoint().cloned();
     let table = checkpoint.as_ref().map(|checkpoint| checkpoint.streams.clone()).unwrap_or_default();
     scan.streams.merge(&table);
@@ -95,12 +99,13 @@ pub(super) fn salvage_metadata(mut scan: ScanResult, end: u64) -> (Contents, Rep
         scan.streams.extend_to(stream, point);
     }
     let unknown_end = if scan.may_have_lost_tail() { u64::MAX } else { scan.controls.unknown_end };
-    let streams = stream_losses(&mut scan, &table, unknown_end);
+    let streams = stream_losses(&mut scan, &table, unknown_end, is_copy);
 
     let mut contents = scan.controls.state.encode(scan.streams.all());
     let producers = scan.producers.finish(checkpoint.as_ref());
     producers.iter().for_each(|entry| Control::Produced(*entry).encode_into(&mut contents.controls));
     let incomplete = producers.iter().filter(|entry| entry.id.sequence == ProducerSequence::INCOMPLETE);
+    let incomplete = incomplete.filter(|entry| !entry.id.is_stand_in());
     let report = RepairReport {
         findings: scan.report.findings,
         streams,
@@ -113,7 +118,12 @@ pub(super) fn salvage_metadata(mut scan: ScanResult, end: u64) -> (Contents, Rep
 
 /// Resets the stale cursors, and lists what each stream has lost. `table` is from the checkpoint, and the last
 /// loss with unknown contents ends at SeqId `unknown_end`.
-fn stream_losses(scan: &mut ScanResult, table: &StreamTable, unknown_end: u64) -> Vec<StreamLoss> {
+fn stream_losses(
+    scan: &mut ScanResult,
+    table: &StreamTable,
+    unknown_end: u64,
+    is_copy: bool,
+) -> Vec<StreamLoss> {
     let ScanResult { streams, controls, .. } = scan;
     let mut reset: BTreeMap<StreamId, Vec<ResetCursor>> = BTreeMap::new();
     for ((stream, name), from, to) in controls.reset_cursors() {
@@ -122,6 +132,7 @@ fn stream_losses(scan: &mut ScanResult, table: &StreamTable, unknown_end: u64) -
     let (state, mut names) = (&controls.state, controls.state.attributes().names());
     let mut ids: BTreeSet<StreamId> = streams.all().into_iter().map(|(id, _)| id).collect();
     ids.extend(names.keys().chain(reset.keys()).chain(controls.lost.keys()));
+    let is_old = |loss| is_copy && loss == Loss::Earlier;
     let losses = ids.into_iter().filter_map(|id| {
         let (stream, name) = (streams.find(&id).unwrap_or(StreamState::EMPTY), names.remove(&id));
         let change_end = controls.lost.get(&id).copied();
@@ -132,7 +143,8 @@ fn stream_losses(scan: &mut ScanResult, table: &StreamTable, unknown_end: u64) -
         let may_lack_end = exists && stream.last_seq + 1 < unknown_end
             || fork_lost && change_end.is_some_and(|end| stream.last_seq < end);
         let loss = StreamLoss {
-            lost_offsets: streams.lost_offsets(id, state),
+            lost_offsets: streams.lost_offsets(id, state, |loss| !is_old(loss)),
+            previously_lost_offsets: streams.lost_offsets(id, state, is_old),
             possibly_lost_from: may_lack_end.then_some(LogOffset(stream.next_log_offset)),
             reset_cursors: reset.remove(&id).unwrap_or_default(),
             change_lost: change_end.is_some(),

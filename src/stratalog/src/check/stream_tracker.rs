@@ -19,13 +19,26 @@ struct Gap {
     end: u64,
 }
 
+/// The way in which records came to be missing.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Loss {
+    /// They are corrupt, but their frame's header is intact.
+    Record,
+    /// Their frames may have been in a damaged part of the log.
+    Frame,
+    /// They were missing before the log was damaged.
+    Earlier,
+}
+
 #[derive(Debug, Default)]
 pub(super) struct StreamTracker {
     streams: HashMap<StreamId, StreamState>,
     /// Ranges that were lost, in ascending order.
     lost: Vec<Gap>,
+    /// The ranges whose contents the files no longer explain, unlike those that an earlier repair removed.
+    damaged: Vec<Gap>,
     /// The log offsets for which a stream has no intact frame, in ascending order. They may be purged or inherited.
-    missing: HashMap<StreamId, Vec<Range<u64>>>,
+    missing: HashMap<StreamId, Vec<(Range<u64>, Loss)>>,
     /// Ranges that were purged and reclaimed, in ascending order.
     freed: Vec<Gap>,
     /// The log offset up to which each stream needs no frames, because of a purge or fork.
@@ -38,10 +51,21 @@ impl StreamTracker {
         self.lost.push(Gap { first, end });
     }
 
+    /// Records that no earlier repair accounts for the SeqIds `first..end`.
+    pub(super) fn mark_damaged(&mut self, first: u64, end: u64) {
+        self.damaged.push(Gap { first, end });
+    }
+
+    /// Returns why a stream lacks records that were among the SeqIds `after + 1..=upto`.
+    fn loss_between(&self, after: u64, upto: u64) -> Loss {
+        let next = self.damaged.get(self.damaged.partition_point(|gap| gap.end <= after + 1));
+        if next.is_some_and(|gap| gap.first <= upto) { Loss::Frame } else { Loss::Earlier }
+    }
+
     /// Records that `stream` has no intact frame for `offsets`, which may be empty.
-    pub(super) fn mark_missing(&mut self, stream: StreamId, offsets: Range<u64>) {
+    pub(super) fn mark_missing(&mut self, stream: StreamId, offsets: Range<u64>, loss: Loss) {
         if !offsets.is_empty() {
-            self.missing.entry(stream).or_default().push(offsets);
+            self.missing.entry(stream).or_default().push((offsets, loss));
         }
     }
 
@@ -108,7 +132,7 @@ impl StreamTracker {
         if offset != expected && !(missing && (lost || freed)) {
             return Err(expected);
         }
-        self.mark_missing(header.stream, expected..offset);
+        self.mark_missing(header.stream, expected..offset, self.loss_between(last_seq, header.first_seq));
         let lost_first = self.lost.first().filter(|_| offset > 1).map_or(header.first_seq, |lost| lost.first);
         let state = StreamState {
             next_log_offset: offset.saturating_add(u64::from(header.count)),
@@ -162,7 +186,9 @@ impl StreamTracker {
     /// Adds the streams and the lost ends that only a checkpoint's `table` shows.
     pub(super) fn merge(&mut self, table: &StreamTable) {
         for (stream, stored) in table.iter() {
-            self.mark_missing(stream, self.last_log_offset(&stream) + 1..stored.next_log_offset);
+            let seen = self.find(&stream).unwrap_or(StreamState::EMPTY);
+            let loss = self.loss_between(seen.last_seq, stored.last_seq);
+            self.mark_missing(stream, seen.next_log_offset..stored.next_log_offset, loss);
             let state = self.streams.entry(stream).or_insert(stored);
             state.next_log_offset = state.next_log_offset.max(stored.next_log_offset);
             state.first_seq = state.first_seq.min(stored.first_seq);
@@ -186,21 +212,23 @@ impl StreamTracker {
         };
         let first_seq = previous.map_or(first.first, |state| state.first_seq);
         self.streams.insert(stream, StreamState { next_log_offset: offsets.end, first_seq, last_seq });
-        self.mark_missing(stream, offsets);
+        self.mark_missing(stream, offsets, Loss::Frame);
     }
 
-    /// Returns the log offsets that `stream` has lost, including inherited ones but not purged ones.
+    /// Returns the log offsets that `stream` has lost in a `selected` way, including inherited ones but not purged ones.
     pub(super) fn lost_offsets(
         &self,
         stream: StreamId,
         state: &ControlState,
+        selected: impl Fn(Loss) -> bool,
     ) -> Vec<RangeInclusive<LogOffset>> {
         let mut lost: Vec<Range<u64>> = Vec::new();
         let mut first = state.purge_point(&stream).unwrap_or_default().log_offset + 1;
         for part in state.forks().parts(&stream).iter().chain([&StreamPart::tail(stream)]) {
             let end = part.upto.log_offset.saturating_add(1);
-            let missing = self.missing.get(&part.stream).into_iter().flatten();
-            let missing = missing.map(|offsets| offsets.start.max(first)..offsets.end.min(end));
+            let missing =
+                self.missing.get(&part.stream).into_iter().flatten().filter(|(_, loss)| selected(*loss));
+            let missing = missing.map(|(offsets, _)| offsets.start.max(first)..offsets.end.min(end));
             for offsets in missing.filter(|offsets| !offsets.is_empty()) {
                 let adjacent = lost.pop_if(|last| last.end == offsets.start);
                 lost.push(adjacent.map_or(offsets.start, |last| last.start)..offsets.end);
@@ -213,7 +241,9 @@ impl StreamTracker {
     /// Returns whether no frame has the first record of `stream`.
     pub(super) fn lacks_start(&self, stream: &StreamId) -> bool {
         let first_missing = self.missing.get(stream).and_then(|missing| missing.first());
-        first_missing.map_or(!self.streams.contains_key(stream), |offsets| offsets.start == 1)
+        first_missing.map_or(!self.streams.contains_key(stream), |(offsets, loss)| {
+            offsets.start == 1 && *loss != Loss::Record
+        })
     }
 
     pub(super) fn find(&self, stream: &StreamId) -> Option<StreamState> {

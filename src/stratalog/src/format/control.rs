@@ -18,7 +18,7 @@
 use std::ops::RangeInclusive;
 
 use super::field::Field;
-use super::frame::{FrameHeader, padded};
+use super::frame::{FrameHeader, SkipCause, padded};
 use super::{FormatError, MAX_BATCH_RECORDS, MAX_BODY_BYTES, MAX_NEXT};
 use crate::ids::{ProducerId, StreamId};
 
@@ -83,6 +83,20 @@ pub struct ProducerSequence {
 impl ProducerSequence {
     /// The sequence number that a repair stores for a producer that may have lost a batch.
     pub(crate) const INCOMPLETE: u64 = u64::MAX;
+
+    /// The start of the IDs that [`stand_in`](Self::stand_in) returns, which are version 8 UUIDs.
+    const STAND_IN: u128 = 0x4c1f_a6d3_0b72_8e59_9000 << 48;
+
+    /// Returns the ID under which a repair stores a batch that has lost its producer sequence. `checksum` is that of
+    /// the lost bytes, which the frame's table still has, so only a retry of the batch arrives at the same ID.
+    pub(crate) fn stand_in(stream: StreamId, checksum: u32) -> ProducerId {
+        let stream = u128::from(crc32fast::hash(stream.as_bytes()) & 0xff_ffff);
+        ProducerId::from_u128(Self::STAND_IN | stream << 32 | u128::from(checksum))
+    }
+
+    pub(crate) fn is_stand_in(self) -> bool {
+        u128::from_be_bytes(self.producer.0) >> 56 == Self::STAND_IN >> 56
+    }
 
     /// Fails if a repair has marked the producer as incomplete. `found` is the rejected sequence number, or 0.
     pub(crate) fn check_complete(self, found: u64) -> crate::Result<Self> {
@@ -213,7 +227,7 @@ impl ControlKind {
             ControlKind::Advance | ControlKind::Rollback => (1..=MAX_CURSOR_NAME_BYTES, 0..=u32::MAX),
             ControlKind::Drop => (1..=MAX_CURSOR_NAME_BYTES, 0..=0),
             ControlKind::Purge | ControlKind::Delete | ControlKind::Freed => (0..=0, 0..=0),
-            ControlKind::Skipped => (0..=0, 0..=1),
+            ControlKind::Skipped => (0..=0, 0..=SkipCause::Damage as u32),
             ControlKind::Produced => {
                 (PRODUCER_SEQUENCE_BYTES..=PRODUCER_SEQUENCE_BYTES, 1..=MAX_BATCH_RECORDS as u32)
             }
@@ -241,9 +255,8 @@ pub enum Control {
     /// Records that the segments with SeqIds `first..end` were fully purged and freed.
     Freed { first: u64, end: u64 },
     /// Records that the SeqIds `first..end` were never assigned in this history of the log. A skip frame
-    /// implies it. In a control frame, it lets the following records move the end of a stream. `after_close` is set
-    /// if the log was shut down cleanly at `first`.
-    Skipped { first: u64, end: u64, after_close: bool },
+    /// implies it. In a control frame, it lets the following records move the end of a stream.
+    Skipped { first: u64, end: u64, cause: SkipCause },
     /// Records a producer's last batch. Only checkpoints use this, since frames identify their producer.
     Produced(ProducerEntry),
     /// Forks a stream.
@@ -261,7 +274,7 @@ impl Control {
     /// Returns the record that a skip frame implies, and its SeqId.
     pub(crate) fn from_skip_frame(header: &FrameHeader) -> (u64, Control) {
         let end = header.next_seq() - 1;
-        (end, Control::Skipped { first: header.first_seq, end, after_close: header.after_close })
+        (end, Control::Skipped { first: header.first_seq, end, cause: header.skip_cause })
     }
 
     pub(crate) fn encode_into(&self, out: &mut Vec<u8>) {
@@ -282,9 +295,9 @@ impl Control {
             Control::Freed { first, end } => {
                 (ControlKind::Freed, StreamId::NIL, no_name, Point { seq: *first, log_offset: *end }, 0)
             }
-            Control::Skipped { first, end, after_close } => {
+            Control::Skipped { first, end, cause } => {
                 let point = Point { seq: *first, log_offset: *end };
-                (ControlKind::Skipped, StreamId::NIL, no_name, point, u32::from(*after_close))
+                (ControlKind::Skipped, StreamId::NIL, no_name, point, *cause as u32)
             }
             Control::Produced(entry) => {
                 id = entry.id.encode();
@@ -372,7 +385,9 @@ impl Control {
             }
             ControlKind::Freed => Control::Freed { first: point.seq, end: point.log_offset },
             ControlKind::Skipped => {
-                Control::Skipped { first: point.seq, end: point.log_offset, after_close: count == 1 }
+                let causes = [SkipCause::Close, SkipCause::Restore, SkipCause::Damage];
+                let cause = causes.into_iter().find(|cause| *cause as u32 == count).unwrap_or_default();
+                Control::Skipped { first: point.seq, end: point.log_offset, cause }
             }
             ControlKind::Produced => Control::Produced(ProducerEntry {
                 id: name
@@ -552,7 +567,7 @@ mod tests {
             Control::Purge { stream, upto: to },
             Control::Delete { stream, upto: Point::default() },
             Control::Freed { first: 1, end: SeqId::MAX.0 + 1 },
-            Control::Skipped { first: 3, end: 1 << 50, after_close: true },
+            Control::Skipped { first: 3, end: 1 << 50, cause: SkipCause::Damage },
             Control::Produced(ProducerEntry {
                 id: ProducerSequence {
                     producer: ProducerId([3; 16]),

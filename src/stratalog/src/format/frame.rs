@@ -45,7 +45,8 @@ const FLAG_COMMITTED_WHEN_WRITTEN: u8 = 1;
 const FLAG_PRODUCER: u8 = 2;
 /// Set in a skip frame that directly follows a clean shutdown.
 const FLAG_AFTER_CLOSE: u8 = 4;
-const KNOWN_FLAGS: u8 = FLAG_COMMITTED_WHEN_WRITTEN | FLAG_PRODUCER | FLAG_AFTER_CLOSE;
+/// Set in the first skip frame after a restore or repair.
+const FLAG_AFTER_RESTORE: u8 = 8;
 
 /// The type tag of a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -82,6 +83,21 @@ impl Kind {
     }
 }
 
+/// The reason why a log has no records in a range of SeqIds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[cfg_attr(feature = "json", derive(serde::Serialize))]
+pub enum SkipCause {
+    /// A crash or a failed write, for example. Records may have been lost.
+    #[default]
+    Unknown = 0,
+    /// The log was shut down cleanly at the start of the range.
+    Close = 1,
+    /// The log is a restored or repaired copy, whose source may have continued.
+    Restore = 2,
+    /// A repair could not tell what the range held. Only checkpoints use this.
+    Damage = 3,
+}
+
 /// The length and checksum of a record. The checksum includes the padding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct RecordEntry {
@@ -107,7 +123,7 @@ pub struct FrameHeader {
     pub kind: Kind,
     pub committed_when_written: bool,
     pub has_producer: bool,
-    pub after_close: bool,
+    pub skip_cause: SkipCause,
     pub count: u32,
     pub body_bytes: u32,
     /// The SeqId of the first record. For a witness, the next SeqId to be assigned.
@@ -163,7 +179,7 @@ impl FrameHeader {
             kind: Kind::Witness,
             committed_when_written: true,
             has_producer: false,
-            after_close: false,
+            skip_cause: SkipCause::Unknown,
             count: 0,
             body_bytes: 0,
             first_seq: next_seq,
@@ -225,7 +241,8 @@ impl FrameHeader {
         let flag = |set: bool, flag: u8| if set { flag } else { 0 };
         let flags = flag(self.committed_when_written, FLAG_COMMITTED_WHEN_WRITTEN)
             | flag(self.has_producer, FLAG_PRODUCER)
-            | flag(self.after_close, FLAG_AFTER_CLOSE);
+            | flag(self.skip_cause == SkipCause::Close, FLAG_AFTER_CLOSE)
+            | flag(self.skip_cause == SkipCause::Restore, FLAG_AFTER_RESTORE);
         Flags::set(&mut header, flags);
         Count::set(&mut header, self.count);
         BodyBytes::set(&mut header, self.body_bytes);
@@ -289,7 +306,6 @@ impl FrameHeader {
         self.kind = kind;
         self.committed_when_written = flags & FLAG_COMMITTED_WHEN_WRITTEN != 0;
         self.has_producer = flags & FLAG_PRODUCER != 0;
-        self.after_close = flags & FLAG_AFTER_CLOSE != 0;
         self.count = Count::get(header);
         self.body_bytes = BodyBytes::get(header);
         self.first_seq = FirstSeq::get(header);
@@ -297,7 +313,14 @@ impl FrameHeader {
         self.stream = Stream::get(header);
         self.first_log_offset = FirstLogOffset::get(header);
         self.unix_micros = UnixMicros::get(header);
-        if flags & !KNOWN_FLAGS != 0 || self.after_close && kind != Kind::Skip || Padding::get(header) != 0 {
+        let cause = match (flags & !(FLAG_COMMITTED_WHEN_WRITTEN | FLAG_PRODUCER), kind) {
+            (0, _) => Some(SkipCause::Unknown),
+            (FLAG_AFTER_CLOSE, Kind::Skip) => Some(SkipCause::Close),
+            (FLAG_AFTER_RESTORE, Kind::Skip) => Some(SkipCause::Restore),
+            _ => None,
+        };
+        self.skip_cause = cause.unwrap_or_default();
+        if cause.is_none() || Padding::get(header) != 0 {
             let found = format!("{:02x?}", &header[Flags::AT..Padding::END]);
             return Err(FormatError::new(Flags::AT as u64, "known flags and zero padding", found));
         }
@@ -474,7 +497,7 @@ mod tests {
             kind: Kind::Batch,
             committed_when_written: false,
             has_producer: false,
-            after_close: false,
+            skip_cause: SkipCause::Unknown,
             count: 3,
             body_bytes: batch.body().len() as u32,
             first_seq: 10,

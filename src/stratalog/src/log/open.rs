@@ -4,6 +4,8 @@ use std::collections::HashSet;
 use std::sync::Arc;
 
 use crate::error::{Error, Result};
+use crate::format::frame::SkipCause;
+use crate::format::origin::OriginFile;
 use crate::ids::SeqId;
 use crate::log::engine::Engine;
 use crate::log::files::allocator::{self, CapacityPlan};
@@ -69,15 +71,10 @@ pub(crate) fn open_writable(mut options: Options, storage: Arc<dyn Storage>) -> 
     let spent = newest.map_or(0, |newest| newest.header.next_seq + u64::from(newest.header.spent_seqs));
     let unused = spent.max(replay.end.next_seq + unsynced);
     let skip_to = skipped::first_seq(storage.as_ref(), unused, replay.end.last_micros);
-    // The source of a snapshot may have continued with the next SeqId.
-    let follows_close = report.clean
-        && spent == replay.end.next_seq
-        && origin.is_none_or(|origin| origin.last_seq + 1 < unused);
-    let sequencer = Sequencer {
-        skip_to,
-        closed_at: follows_close.then_some(replay.end.next_seq),
-        ..new_sequencer(&replay, streams, producers)
-    };
+    let mut sequencer = Sequencer { skip_to, ..new_sequencer(&replay, streams, producers, origin) };
+    if report.clean && spent == sequencer.next_seq && sequencer.previous_end.0 < spent {
+        sequencer.previous_end = (spent, SkipCause::Close);
+    }
     let write_state = WriteState::new(sequencer, capacity, Some(lock));
     let metadata = Metadata::new(control, hints, write_state.sequencer.next_seq);
     let store = SegmentStore::new(
@@ -111,7 +108,7 @@ pub(crate) fn try_open_follower(options: Options, storage: Arc<dyn Storage>) -> 
     let segments = listing.sealed_before(&context, &control, start.base);
     let replay = Scan::run(context.files(), &[], None, ScanMode::Follow, start)?;
     let hints = StreamHints { table: table.clone(), next_seq: start.next_seq };
-    let sequencer = new_sequencer(&replay, Streams::new(table), producers);
+    let sequencer = new_sequencer(&replay, Streams::new(table), producers, origin);
     let capacity = CapacityPlan::new(options.segment_bytes, options.segment_bytes);
     let mut write_state = WriteState::new(sequencer, capacity, None);
     write_state.stopped = Some(Error::ReadOnly);
@@ -143,12 +140,17 @@ pub(crate) fn try_open_follower(options: Options, storage: Arc<dyn Storage>) -> 
     Ok(engine)
 }
 
-fn new_sequencer(replay: &Replay, streams: Streams, producers: Producers) -> Sequencer {
+fn new_sequencer(
+    replay: &Replay,
+    streams: Streams,
+    producers: Producers,
+    origin: Option<OriginFile>,
+) -> Sequencer {
     let (next_seq, last_micros) = (replay.end.next_seq, replay.end.last_micros);
     Sequencer {
         next_seq,
         skip_to: 0,
-        closed_at: None,
+        previous_end: (origin.map_or(0, |origin| origin.last_seq + 1), SkipCause::Restore),
         last_micros,
         streams,
         producers,

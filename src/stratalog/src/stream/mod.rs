@@ -235,7 +235,7 @@ impl Stream {
             // A reader that knows its first log offset reports lost records more precisely.
             return self.read_offsets(..);
         }
-        start::check_seq_ids(&self.engine().source, &range)?;
+        start::check_seq_ids(&self.engine().source, Some(self.id), &range)?;
         Ok(Reader::for_stream_by_seq(Arc::clone(&self.engine().source), self.id, &range).named(&self.name))
     }
 

@@ -157,7 +157,8 @@ fn apply_fault(storage: &MemoryStorage, history: &History, rng: &mut Rng) -> Str
 /// Returns the SeqIds whose own bytes, or whose frame's header, the fault has changed.
 fn affected(intact: &MemoryStorage, damaged: &MemoryStorage) -> BTreeSet<u64> {
     let (before, after) = (image(intact), image(damaged));
-    // If the checkpoint predates a merge, a source that reappears takes the place of its part of the result.
+    // If the checkpoint predates a merge, a source that reappears takes the place of its part of the result,
+    // exactly as after a crash during the merge. The records that a stale one lacks must still be reported as lost.
     let is_listed = |name: &String| {
         let base = segment_base(name).to_le_bytes();
         let mut checkpoints = before.iter().filter(|(name, _)| name.starts_with("checkpoint"));
@@ -279,7 +280,19 @@ fn check_fault(history: &History, storage: &MemoryStorage) -> RepairReport {
             record.seq_id
         );
         let is_rejected = matches!(after.check_position(record.seq_id), Err(Error::Diverged { .. }));
-        assert_eq!(is_rejected, record.seq_id > report.last_seq_id, "{}", record.seq_id);
+        let is_tail = record.seq_id > report.last_seq_id;
+        assert!(is_rejected == is_tail || is_rejected && report.has_unknown_loss, "{}", record.seq_id);
+        // A consumer of the stream is refused exactly if the record's log offset will be assigned again.
+        let is_reused = testkit::last_offset(&after, record.stream) < Some(record.log_offset.0);
+        if affected.contains(&record.seq_id.0) && ids[..4].contains(&record.stream) {
+            let result = after.stream(record.stream).read(record.seq_id.next()..);
+            assert_eq!(
+                matches!(result, Err(Error::Diverged { .. })),
+                is_tail || is_reused,
+                "{}",
+                record.seq_id
+            );
+        }
     }
     let read_all = |log: &Log| {
         let results = log.reader(..).unwrap().with_forks().take(100_000);

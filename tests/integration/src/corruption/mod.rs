@@ -21,6 +21,7 @@ mod faults;
 mod files;
 mod forged;
 mod fuzz_findings;
+mod histories;
 mod hostile_input;
 mod lost_frames;
 mod lost_tail;

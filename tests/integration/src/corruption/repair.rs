@@ -6,9 +6,9 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use stratalog::ingest::Cancellation;
+use stratalog::ingest::{Cancellation, IngestOptions, OperationRecord};
 use stratalog::storage::{MemoryStorage, Storage};
-use stratalog::{Batch, Durability, Error, LogOffset, ProducerId, Record, check};
+use stratalog::{Batch, Durability, Error, LogOffset, ProducerId, Record, SeqId, Start, check};
 use testkit::wrapped::{Hooks, WrappedStorage};
 use testkit::{idempotent, with_options};
 
@@ -165,7 +165,14 @@ fn log_can_be_repaired_repeatedly() {
         lost += frame.seq_ids.end - frame.seq_ids.start;
         let before = scan_log(&open(&storage.copy().unwrap()).unwrap()).records;
         let report = repair(&storage).unwrap();
-        assert!(report.lost_records() == lost || report.has_unknown_loss, "round {round}: {report:#?}");
+        let earlier = report.streams.iter().flat_map(|stream| &stream.previously_lost_offsets);
+        let earlier: u64 = earlier.map(|lost| lost.end().0 + 1 - lost.start().0).sum();
+        assert!(
+            report.lost_records() + earlier == lost || report.has_unknown_loss,
+            "round {round}: {report:#?}"
+        );
+        assert!(report.lost_records() >= frame.seq_ids.end - frame.seq_ids.start || report.has_unknown_loss);
+        assert_eq!(repair(&storage.copy().unwrap()).unwrap().lost_records(), 0, "round {round}");
         assert!(verify(&storage).is_clean(), "round {round}");
         let log = open(&storage).unwrap();
         assert_eq!(scan_log(&log).records, before, "round {round}");
@@ -234,7 +241,14 @@ fn retry_of_a_removed_batch_is_never_acknowledged() {
             let report = repair(&storage).unwrap();
             let log = open(&storage).unwrap();
             match send(&log, damaged, sequence) {
-                Ok(appended) => assert!(appended.first_seq_id > report.last_seq_id, "{sequence}, {range:?}"),
+                Ok(appended) => {
+                    assert!(appended.first_seq_id > report.last_seq_id, "{sequence}, {range:?}");
+                    assert_eq!(range.start, frame.start, "the retry has duplicated a record");
+                }
+                // The report cannot name a producer whose ID was lost with the end of its last batch.
+                Err(Error::SequenceGap { .. }) if report.incomplete_producers.is_empty() => {
+                    assert_eq!((sequence, range.start), (3, frame.records[2].start));
+                }
                 Err(Error::SequenceGap { .. }) => assert_eq!(report.incomplete_producers, [damaged]),
                 Err(error) => panic!("{sequence}, {range:?}: {error}"),
             }
@@ -276,6 +290,98 @@ fn producer_that_lost_a_batch_cannot_continue_or_start_again() {
             assert_refused(&storage);
         }
     }
+}
+
+#[test]
+fn retry_is_refused_if_its_batch_has_lost_its_producer() {
+    let (producer, other) = (ProducerId::from_u128(1), ProducerId::from_u128(2));
+    let send = |log: &stratalog::Log, producer, n| {
+        log.stream(stream(0)).append(testkit::batch(n, 3, 50).producer(producer, n))
+    };
+    for (last, lost_records) in [(1, 0), (1, 1), (3, 0), (3, 2)] {
+        let storage = MemoryStorage::new();
+        let log = open(&storage).unwrap();
+        let appended = (1..=last).map(|n| send(&log, producer, n).unwrap()).last().unwrap();
+        log.stream(stream(1)).append(["later"]).unwrap();
+        let storage = storage.copy().unwrap();
+        let frame = frames(&storage).into_iter().find(|frame| frame.seq_ids.start == appended.first_seq_id.0);
+        let frame = frame.filter(|frame| frame.records.len() == 3).unwrap();
+        let start = frame.records.get(3 - lost_records).map_or(frame.records[2].end, |record| record.start);
+        zero_range(&storage, &frame.file, start..frame.end);
+        for _ in 0..2 {
+            assert_eq!(repair(&storage).unwrap().incomplete_producers, []);
+            let log = open(&storage).unwrap();
+            let result = send(&log, producer, last);
+            assert!(matches!(result, Err(Error::SequenceGap { last: u64::MAX, .. })), "{result:?}");
+            send(&log, other, 1).unwrap();
+            log.close().unwrap();
+        }
+    }
+}
+
+#[test]
+fn load_is_refused_if_its_next_batch_may_have_lost_its_producer() {
+    let (storage, producer) = (MemoryStorage::new(), ProducerId::from_u128(1));
+    let log = open(&storage).unwrap();
+    let ingest = IngestOptions::new().wrap(log.clone()).unwrap();
+    for n in 1..=2 {
+        let options = stratalog::backend::AppendOptions { input_position: 3 * n, ..idempotent(producer, n) };
+        let batch = Batch::encode(&["a", "b", "c"].map(OperationRecord::add)).unwrap();
+        ingest.collection(stream(0)).append((&batch, &options)).unwrap();
+    }
+    log.stream(stream(1)).append(["later"]).unwrap();
+    let storage = storage.copy().unwrap();
+    let frame = frames(&storage).into_iter().rfind(|frame| frame.records.len() == 3).unwrap();
+    zero_range(&storage, &frame.file, frame.records[2].start..frame.end);
+    // A load may divide its input differently when it resumes, so its retry cannot be recognized.
+    assert_eq!(repair(&storage).unwrap().incomplete_producers, [producer]);
+}
+
+#[test]
+fn cursor_among_lost_records_can_resume() {
+    let storage = MemoryStorage::new();
+    let log = open(&storage).unwrap();
+    let events = log.stream("events");
+    let seq_ids = [(); 4].map(|()| events.append(["event"]).unwrap().first_seq_id);
+    events.cursor("indexer").advance(seq_ids[2]).unwrap();
+    log.stream("other").append(["later"]).unwrap();
+    let storage = storage.copy().unwrap();
+    for frame in frames(&storage).iter().filter(|frame| seq_ids[1..].contains(&SeqId(frame.seq_ids.start))) {
+        zero_range(&storage, &frame.file, frame.start..frame.end);
+    }
+    _ = repair(&storage).unwrap();
+    let events = open(&storage).unwrap().stream("events");
+    for appended in 0..2 {
+        let result = events.read(seq_ids[0].next()..).unwrap().next();
+        let Some(Err(Error::Gone { next, .. })) = result else { panic!("{result:?}") };
+        assert_eq!(events.read(next..).unwrap().map(Result::unwrap).count(), appended);
+        events.pull(Start::Cursor("indexer".into())).unwrap();
+        // The log offset of the last record is assigned again.
+        for result in [events.purge(seq_ids[3]).map(drop), events.cursor("new").advance(seq_ids[3]).map(drop)]
+        {
+            assert!(
+                matches!(result, Err(Error::Diverged { shared, .. }) if shared == seq_ids[0]),
+                "{result:?}"
+            );
+        }
+        assert_eq!(events.append(["new"]).unwrap().first_log_offset, LogOffset(4 + appended as u64));
+    }
+}
+
+#[test]
+fn stream_whose_first_frame_survives_was_not_a_fork() {
+    let storage = MemoryStorage::new();
+    let log = open(&storage).unwrap();
+    let first = [0, 1, 1].map(|n| log.stream(stream(n)).append(["one", "two"]).unwrap().first_seq_id.0);
+    let storage = storage.copy().unwrap();
+    let frame =
+        |n: usize| frames(&storage).into_iter().find(|frame| frame.seq_ids.contains(&first[n])).unwrap();
+    let (partial, lost) = (frame(0), frame(1));
+    zero_range(&storage, &partial.file, partial.records[0].clone());
+    zero_range(&storage, &lost.file, lost.start..lost.end);
+    let report = repair(&storage).unwrap();
+    let forks = report.streams.iter().filter(|loss| loss.fork_lost).map(|loss| loss.id);
+    assert_eq!(forks.collect::<Vec<_>>(), [stream(1)]);
 }
 
 #[test]

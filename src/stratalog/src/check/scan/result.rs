@@ -1,6 +1,7 @@
 //! The state accumulated by a scan, and its comparison with the checkpoints.
 
 use std::collections::HashMap;
+use std::ops::Range;
 
 use super::index::ExpectedIndex;
 use crate::check::control_tracker::ControlTracker;
@@ -90,6 +91,8 @@ pub(crate) struct ScanResult {
     pub(crate) producers: ProducerTracker,
     /// The SeqId at which the last loss ends, even if no SeqId is known to be in it.
     lost_end: u64,
+    /// The SeqIds since the checkpoint whose contents are unknown.
+    pub(crate) unknown: Vec<Range<u64>>,
     pub(crate) checkpoints: Vec<CheckpointFile>,
     bad_checkpoints: Vec<String>,
     pub(crate) bad_indexes: Vec<u64>,
@@ -150,6 +153,8 @@ impl ScanResult {
         self.lost_end = end;
         if first < end {
             self.streams.mark_lost(first, end);
+            self.streams.mark_damaged(first, end);
+            self.unknown.push(first.max(self.controls.checkpoint_end)..end);
             self.controls.mark_lost(end);
             self.producers.mark_lost(first..end);
         }
@@ -169,6 +174,7 @@ impl ScanResult {
     pub(super) fn mark_controls_lost(&mut self, header: &FrameHeader) {
         self.controls.mark_control_lost(header.next_seq() - 1, &header.stream);
         self.streams.mark_lost(header.first_seq, header.next_seq());
+        self.streams.mark_damaged(header.first_seq, header.next_seq());
     }
 
     /// Returns whether `control` refers to records that its stream does not have.
@@ -209,6 +215,9 @@ impl ScanResult {
     /// Only a checkpoint preserves the effects of reclaimed records, so without one they count as lost.
     fn mark_reclaimed(&mut self, first: u64, end: u64) {
         self.controls.mark_lost(end);
+        if end > self.controls.checkpoint_end {
+            self.streams.mark_damaged(first, end);
+        }
         if self.checkpoints.is_empty() {
             self.streams.mark_lost(first, end);
         } else {

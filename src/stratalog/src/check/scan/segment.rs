@@ -8,10 +8,11 @@ use super::{LogScan, OnProgress};
 use crate::batch::Batch;
 use crate::check::finding::{Finding, LOSSLESS_REPAIR, Progress, Severity};
 use crate::check::segment_order::{Slot, SlotContent};
+use crate::check::stream_tracker::Loss;
 use crate::error::Result;
 use crate::format::checkpoint::CheckpointHeader;
 use crate::format::control::{Control, Point, ProducerEntry};
-use crate::format::frame::Kind;
+use crate::format::frame::{Kind, SkipCause};
 use crate::format::segment_header::SegmentHeader;
 use crate::format::{DATA_START, FRAME_HEADER_BYTES, FormatError, RECORD_ENTRY_BYTES, SEGMENT_HEADER_BYTES};
 use crate::log::recovery::rule::{self, Decision, FrameProbe, ScanMode, ScanPoint};
@@ -28,8 +29,7 @@ pub(super) enum SegmentEnd {
     Log(u64),
 }
 
-const PRODUCER_LOST: &str =
-    "run a repair; no records will be lost, but a retry of this batch will not be deduplicated";
+const PRODUCER_LOST: &str = "run a repair; no records will be lost, but a retry of this batch may be refused";
 /// The number of bytes between progress reports.
 const PROGRESS_STEP: u64 = 1 << 20;
 const SECTOR_BYTES: u64 = 512;
@@ -347,10 +347,11 @@ impl<'a> SegmentScan<'a> {
                             let damaged = corrupt_count > 0 || self.is_remnant(frame, &entry)?;
                             self.result.producers.add(entry, damaged);
                         }
-                        None if corrupt_count > 0 => {
-                            self.result.producers.mark_lost(header.first_seq..header.next_seq());
+                        None => {
+                            let tag = raw_records(header, self.cursor.content(frame)?).last();
+                            let checksum = tag.map_or(0, |(_, entry, _)| entry.checksum);
+                            self.result.producers.add_anonymous(header, checksum, intact_count);
                         }
-                        None => {}
                     }
                 }
                 self.result.report.records += intact_count;
@@ -443,7 +444,7 @@ impl<'a> SegmentScan<'a> {
         }
         for record in frame.corrupt_records.iter().filter(|record| record.index < header.count) {
             let offset = first + u64::from(record.index);
-            self.result.streams.mark_missing(stream, offset..offset + 1);
+            self.result.streams.mark_missing(stream, offset..offset + 1, Loss::Record);
         }
     }
 
@@ -494,7 +495,7 @@ impl<'a> SegmentScan<'a> {
         {
             self.result
                 .controls
-                .apply(end, &Control::Skipped { first: expected_seq, end, after_close: false });
+                .apply(end, &Control::Skipped { first: expected_seq, end, cause: SkipCause::Unknown });
             expected_seq = end;
         }
         let mut finding = Finding::from_format_error(Severity::Corruption, self.name, position, error)

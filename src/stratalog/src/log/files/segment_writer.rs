@@ -112,7 +112,6 @@ impl<'a> SegmentWriter<'a> {
             let offset_delta = if header.kind == Kind::Batch { u64::from(*first) } else { 0 };
             let run_header = FrameHeader {
                 has_producer: producer.is_some(),
-                after_close: false,
                 count: run.len() as u32,
                 body_bytes: body.len() as u32,
                 first_seq,

@@ -7,8 +7,9 @@ use std::sync::Arc;
 
 use crate::error::{Error, Resource, Result};
 use crate::format::checkpoint::ProducerTable;
-use crate::format::control::{Control, PRODUCER_ENTRY_BYTES, ProducerEntry};
-use crate::ids::ProducerId;
+use crate::format::control::{Control, PRODUCER_ENTRY_BYTES, ProducerEntry, ProducerSequence};
+use crate::format::frame::RecordEntry;
+use crate::ids::{ProducerId, StreamId};
 
 /// Additional capacity for temporary producers, so that other producers cannot lock them out.
 const TEMPORARY_RESERVE: u64 = 1 << 20;
@@ -43,8 +44,14 @@ impl Producers {
         entry.copied().unwrap_or_else(|| self.table.find(producer))
     }
 
-    /// Fails unless `found` is the producer's next sequence number, and the table has space for the producer.
-    pub(crate) fn check_next(&self, producer: ProducerId, found: u64, limit: u64) -> Result<()> {
+    /// Fails unless `id` is its producer's next batch, and the table has space for the producer.
+    pub(crate) fn check_next(&self, stream: StreamId, id: ProducerSequence, limit: u64) -> Result<()> {
+        let ProducerSequence { producer, sequence: found, .. } = id;
+        let stand_in = ProducerSequence::stand_in(stream, RecordEntry::new(&id.encode()).checksum);
+        // Only a repair adds stand-ins, and it writes them to a checkpoint.
+        if self.table.find(&stand_in).is_some() {
+            return Err(Error::SequenceGap { producer, last: ProducerSequence::INCOMPLETE, found });
+        }
         let last = self.last_batch(&producer).map_or(0, |last| last.id.sequence);
         let limit = limit + producer.time_to_live().map_or(0, |_| TEMPORARY_RESERVE);
         if last.checked_add(1) != Some(found) {
@@ -153,8 +160,6 @@ fn encode(changes: &LastBatches, table: &ProducerTable, out: &mut Vec<u8>) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::format::control::ProducerSequence;
-    use crate::ids::StreamId;
 
     fn entry(producer: u8, first_seq: u64) -> ProducerEntry {
         let id = ProducerSequence {

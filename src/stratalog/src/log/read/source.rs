@@ -7,8 +7,8 @@ use crate::error::{Error, Result};
 use crate::format::checkpoint::StreamState;
 use crate::ids::{LogOffset, SeqId, StreamId};
 use crate::log::files::SegmentStore;
+use crate::log::metadata::Metadata;
 use crate::log::metadata::streams::inherit;
-use crate::log::metadata::{Metadata, skipped};
 use crate::log::read::follower::{Follower, Refreshed};
 use crate::log::read::locate::Remembered;
 use crate::log::recovery::scan::ScanStart;
@@ -69,30 +69,24 @@ impl RecordSource {
     /// goes through here.
     pub(crate) fn check_position(&self, seq_id: SeqId) -> Result<()> {
         // A skip is applied before it becomes visible, so the end must be read first.
-        let committed = self.committed();
+        let next = self.committed().next().0;
         self.metadata.read().skipped.check(seq_id)?;
-        if seq_id <= committed {
+        if seq_id.0 < next {
             return Ok(());
         }
-        let (skip_to, closed_at) = {
+        let (skip_to, cause) = {
             let sequencer = &self.appender.lock().sequencer;
-            (sequencer.skip_to, sequencer.closed_at)
+            (sequencer.skip_to, sequencer.skip_cause(next))
         };
-        if seq_id.0 < skip_to {
-            return Err(skipped::diverged(seq_id, committed, closed_at == Some(committed.next().0)));
-        }
-        // A writer cannot have lost its own records, so another history parted before it jumped ahead.
-        let has_jumped = self.follower.is_none() && skip_to <= committed.0;
-        let shared = self.metadata.read().skipped.before_last_jump().filter(|_| has_jumped);
-        Err(Error::Diverged { seq_id, shared: shared.unwrap_or(committed), skipped: false })
-    }
-
-    /// Like [`check_position`](Self::check_position), but accepts any SeqId at which a range may end.
-    pub(crate) fn check_not_skipped(&self, seq_id: SeqId) -> Result<()> {
-        match self.check_position(seq_id) {
-            Err(Error::Diverged { skipped: false, .. }) => Ok(()),
-            result => result,
-        }
+        // A follower cannot tell whether its log has a writer, or the next one will jump to the current time.
+        let now =
+            self.follower.as_ref().map(|_| self.store.storage().unix_micros().unsigned_abs().max(next + 1));
+        let (jump, skipped) = (next..now.unwrap_or(skip_to).max(next), &self.metadata.read().skipped);
+        Err(if seq_id.0 < skip_to {
+            skipped.in_jump(seq_id, &jump, cause)
+        } else {
+            skipped.past_end(seq_id, &jump, cause)
+        })
     }
 
     /// Makes one attempt to scan a read-only log that is being opened.

@@ -409,7 +409,7 @@ impl Appender {
         if let Some(original) = state.find_retry(append, &self.writer.metadata)? {
             return Ok(original);
         }
-        state.check_conditions(stream, options, self.options.max_producers)?;
+        state.check_conditions(append, self.options.max_producers)?;
         let stream = stream.id();
         self.request_witness(state);
         let (stamp, new_salt) = (self.stamp(), || self.new_salt());
@@ -677,7 +677,7 @@ impl Appender {
             return Ok(None);
         }
         Cancellation::check_current()?;
-        state.check_conditions(append.stream, append.options, self.options.max_producers)?;
+        state.check_conditions(append, self.options.max_producers)?;
         self.request_witness(state);
         state.stage_direct(append.stream.id(), append.batch, self.stamp())
     }

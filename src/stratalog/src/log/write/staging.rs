@@ -14,9 +14,9 @@ use crate::format::checkpoint::StreamState;
 use crate::format::control::{
     Control, Fork, PRODUCER_SEQUENCE_BYTES, Point, ProducerEntry, ProducerSequence,
 };
-use crate::format::frame::{self, FrameHeader, Kind, RecordEntry};
+use crate::format::frame::{self, FrameHeader, Kind, RecordEntry, SkipCause};
 use crate::format::{DATA_START, FRAME_HEADER_BYTES, MIN_SEGMENT_BYTES};
-use crate::ids::{LogOffset, ProducerId, SeqId, StreamId, StreamName};
+use crate::ids::{LogOffset, ProducerId, SeqId, StreamId};
 use crate::log::files::allocator::{self, CapacityPlan};
 use crate::log::metadata::Metadata;
 use crate::log::metadata::producers::Producers;
@@ -184,12 +184,7 @@ impl WriteState {
         self.end_pause(stamp);
         let FrameHeader { first_seq, first_log_offset, .. } = header;
         let seed = self.reserve_frame(header.frame_bytes(), stamp, new_salt);
-        let id = options.producer.map(|(producer, sequence)| ProducerSequence {
-            producer,
-            sequence,
-            checksum: batch.checksum(),
-            input_position: options.input_position,
-        });
+        let id = producer_sequence(batch, options);
         let trailer = id.map(|id| id.encode());
         let entry = trailer.map(|bytes| RecordEntry::new(&bytes));
         header.encode_into(batch.table().iter().copied().chain(entry), seed, &mut self.group.bytes);
@@ -250,7 +245,7 @@ impl WriteState {
             kind: Kind::Control,
             committed_when_written: stamp.committed_when_written,
             has_producer: false,
-            after_close: false,
+            skip_cause: SkipCause::Unknown,
             count: batch.len() as u32,
             body_bytes: batch.body().len() as u32,
             first_seq,
@@ -391,14 +386,10 @@ impl WriteState {
     }
 
     /// Checks the conditions in `options`, and that the batch is its producer's next.
-    pub(crate) fn check_conditions(
-        &self,
-        stream: &StreamName,
-        options: &AppendOptions,
-        max_producers: u64,
-    ) -> Result<()> {
-        if let Some((producer, sequence)) = options.producer {
-            self.sequencer.producers.check_next(producer, sequence, max_producers)?;
+    pub(crate) fn check_conditions(&self, append: &Append<'_>, max_producers: u64) -> Result<()> {
+        let Append { stream, batch, options, .. } = *append;
+        if let Some(id) = producer_sequence(batch, options) {
+            self.sequencer.producers.check_next(stream.id(), id, max_producers)?;
         }
         match options.condition {
             None => Ok(()),
@@ -509,6 +500,11 @@ pub(crate) fn check_sequence(batch: &Batch, producer: Option<(ProducerId, u64)>)
     }
 }
 
+fn producer_sequence(batch: &Batch, options: &AppendOptions) -> Option<ProducerSequence> {
+    let ((producer, sequence), input_position) = (options.producer?, options.input_position);
+    Some(ProducerSequence { producer, sequence, checksum: batch.checksum(), input_position })
+}
+
 pub(crate) fn check_limits(batch: &Batch, options: &Options) -> Result<()> {
     let limits = [
         (Resource::RecordBytes, batch.largest_record() as u64, options.max_record_bytes),
@@ -594,8 +590,8 @@ pub(crate) struct Sequencer {
     pub(crate) next_seq: u64,
     /// The lowest SeqId that may be assigned. If it is after `next_seq`, the next segment starts with a skip.
     pub(crate) skip_to: u64,
-    /// The value of `next_seq` when the log was opened, if the previous session had closed it there.
-    pub(crate) closed_at: Option<u64>,
+    /// The SeqId before which the previous session ended, and how it did.
+    pub(crate) previous_end: (u64, SkipCause),
     pub(crate) last_micros: i64,
     pub(crate) streams: Streams,
     pub(crate) producers: Producers,
@@ -630,13 +626,19 @@ impl Sequencer {
         if self.skip_to > self.next_seq { self.skip_to.max(self.next_seq + 2) } else { self.next_seq }
     }
 
+    /// Returns the cause of a skip that starts at `first_seq`.
+    pub(crate) fn skip_cause(&self, first_seq: u64) -> SkipCause {
+        let (end, cause) = self.previous_end;
+        if end == first_seq { cause } else { SkipCause::Unknown }
+    }
+
     /// Performs the pending skip, if there is one, and returns its frame.
     fn take_skip(&mut self, stamp: FrameStamp) -> Option<FrameHeader> {
         let first_seq = self.next_seq;
         self.next_seq = self.next_assigned();
         (first_seq < self.next_seq).then(|| FrameHeader {
             kind: Kind::Skip,
-            after_close: self.closed_at == Some(first_seq),
+            skip_cause: self.skip_cause(first_seq),
             committed_when_written: stamp.committed_when_written,
             durable_upto: stamp.durable_upto.min(first_seq - 1),
             first_log_offset: self.next_seq - first_seq - 1,
@@ -665,7 +667,7 @@ impl Sequencer {
             kind: Kind::Batch,
             committed_when_written: stamp.committed_when_written,
             has_producer: false,
-            after_close: false,
+            skip_cause: SkipCause::Unknown,
             count: batch.len() as u32,
             body_bytes: batch.body().len() as u32,
             first_seq: self.next_assigned(),

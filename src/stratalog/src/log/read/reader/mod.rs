@@ -741,7 +741,12 @@ impl Reader {
         // A point read of the last record produces a more specific error. A fork may have inherited it.
         let newest = LogOffset(state.next_log_offset - 1);
         let inherited = self.source.metadata.inherited(id).filter(|(_, last)| last.log_offset == newest.0);
-        read_record(&self.source, SeqId(inherited.map_or(state.last_seq, |(_, last)| last.seq)))?;
+        let result = read_record(&self.source, SeqId(inherited.map_or(state.last_seq, |(_, last)| last.seq)));
+        if let Err(Error::Gone { first, next }) = result {
+            // The lost SeqIds after the stream's end are not positions in it.
+            return Err(Error::Gone { first, next: next.min(SeqId(state.last_seq + 1)) });
+        }
+        result?;
         let last = self.segments.last().map_or_else(String::new, |segment| segment.name().to_owned());
         let expected =
             format!("log offset {first_missing} of stream {id}, which ends at log offset {newest}");
