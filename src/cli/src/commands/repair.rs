@@ -1,14 +1,16 @@
 //! The `repair` command.
 
 use std::fmt;
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 
 use serde::{Serialize, Serializer};
 use serde_json::json;
 use stratalog::check::{self, RepairReport, Severity, StreamLoss};
 use stratalog::ingest::Cancellation;
-use stratalog::{Error, StreamName};
+use stratalog::{Error, LogOffset, StreamName};
 
+use super::ingest::is_load;
 use super::verify;
 use crate::error::{CliError, Exit};
 use crate::formatting::{escape_control, quantity};
@@ -77,16 +79,16 @@ struct Summary<'a> {
 impl Serialize for Summary<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let report = self.report;
+        let range =
+            |lost: &RangeInclusive<LogOffset>| json!({ "first": lost.start().0, "last": lost.end().0 });
+        let ranges = |lost: &[_]| lost.iter().map(range).collect::<Vec<_>>();
         let streams = report.streams.iter().map(|stream| {
-            let lost = stream
-                .lost_offsets
-                .iter()
-                .map(|lost| json!({ "first": lost.start().0, "last": lost.end().0 }));
             let cursors = stream.reset_cursors.iter();
             let cursors = cursors
                 .map(|cursor| json!({ "name": cursor.name, "from": cursor.from.0, "to": cursor.to.0 }));
             json!({
-                "id": stream.id, "name": stream.name, "lost_offsets": lost.collect::<Vec<_>>(),
+                "id": stream.id, "name": stream.name, "lost_offsets": ranges(&stream.lost_offsets),
+                "previously_lost_offsets": ranges(&stream.previously_lost_offsets),
                 "possibly_lost_from": stream.possibly_lost_from.map(|offset| offset.0),
                 "reset_cursors": cursors.collect::<Vec<_>>(), "change_lost": stream.change_lost,
                 "name_lost": stream.name_lost, "fork_lost": stream.fork_lost,
@@ -111,7 +113,9 @@ impl fmt::Display for Summary<'_> {
         }
         report.streams.iter().try_for_each(|stream| write_stream(f, stream))?;
         for producer in &report.incomplete_producers {
-            writeln!(f, "producer {producer} may have lost a batch, and cannot resume")?;
+            // A load's producer is a hash of its ID, which the log does not store.
+            let kind = if is_load(*producer) { " (an `ingest` load)" } else { "" };
+            writeln!(f, "producer {producer}{kind} may have lost a batch, and cannot resume")?;
         }
         let (directory, last) = (self.to.display(), report.last_seq_id);
         writeln!(f, "wrote {directory}, which has the log's history up to SeqId {last}")?;
@@ -133,10 +137,14 @@ impl fmt::Display for Summary<'_> {
 fn write_stream(f: &mut fmt::Formatter<'_>, stream: &StreamLoss) -> fmt::Result {
     let name = stream.name.as_ref().map_or(stream.id.into(), StreamName::from);
     writeln!(f, "collection {}:", escape_control(&collection::spell(&name)))?;
-    for lost in &stream.lost_offsets {
-        match (lost.start(), lost.end()) {
-            (first, last) if first == last => writeln!(f, "  lost offset {first}")?,
-            (first, last) => writeln!(f, "  lost offsets {first} to {last}")?,
+    for (verb, ranges) in
+        [("had already lost", &stream.previously_lost_offsets), ("lost", &stream.lost_offsets)]
+    {
+        for lost in ranges {
+            match (lost.start(), lost.end()) {
+                (first, last) if first == last => writeln!(f, "  {verb} offset {first}")?,
+                (first, last) => writeln!(f, "  {verb} offsets {first} to {last}")?,
+            }
         }
     }
     if let Some(offset) = stream.possibly_lost_from {

@@ -110,6 +110,14 @@ fn corruption_is_located_and_repaired_into_a_new_directory() {
     let mut remaining = numbered_ids(0..60);
     remaining.remove((seq_id - seq_ids(&run(&format!("cat {dir} --limit 1")).success())[0]) as usize);
     assert_eq!(log_ids(&dir), remaining);
+    let stream = &run(&format!("stat {dir} --streams --json")).json()["stream_list"][0];
+    assert_eq!((&stream["records"], &stream["live_records"]), (&60.into(), &59.into()));
+
+    let text = run(&format!("repair {dir} --to {}", tmp.arg("again"))).text();
+    assert!(
+        text.contains("  had already lost offset 9\n") && text.ends_with("no records were lost\n"),
+        "{text}"
+    );
 }
 
 #[test]
@@ -126,9 +134,11 @@ fn load_that_lost_records_is_refused_after_a_repair() {
         if !has_checkpoints {
             (0..2).for_each(|n| _ = fs::remove_file(tmp.path(&format!("log/checkpoint-{n}"))));
         }
-        assert!(run(&format!("repair {dir} --to {new}")).text().contains("may have lost a batch"));
+        let report = run(&format!("repair {dir} --to {new}")).text();
+        let (before, _) = report.split_once(" (an `ingest` load) may have lost a batch").unwrap();
+        let producer = before.lines().last().unwrap();
         run_with(&format!("ingest --dir {new} --batch 25 --load-id a"), &input)
-            .fails_with(2, "lost records of load a");
+            .fails_with(2, &format!("lost records of load a ({producer})"));
     }
 }
 

@@ -62,10 +62,7 @@ impl<'a> Load<'a> {
         };
         let producer = producer(&id);
         let last_batch = match log.admin().last_batch(producer) {
-            Err(ingest::Error::Log(Error::SequenceGap { .. })) => {
-                let message = format!("a repair may have lost records of load {id}, so it cannot resume");
-                return Err(CliError::new(Exit::Usage, message).help(USE_NEW_ID));
-            }
+            Err(ingest::Error::Log(Error::SequenceGap { .. })) => return Err(incomplete(&id)),
             result => result?,
         };
         let load = Load { log, id, producer, last_batch, ends, has_origin: origin.is_some() };
@@ -155,6 +152,20 @@ impl<'a> Load<'a> {
              to append every record",
         )
     }
+}
+
+/// Returns the error for a load whose producer a repair has marked as incomplete.
+pub(super) fn incomplete(id: &str) -> CliError {
+    let message = format!(
+        "a repair may have lost records of load {id} (producer {}), so it cannot resume",
+        producer(id)
+    );
+    CliError::new(Exit::Usage, message).help(USE_NEW_ID)
+}
+
+/// Returns whether `producer` has the form of a load's.
+pub(crate) fn is_load(producer: ProducerId) -> bool {
+    producer.time_to_live() == Some(TIME_TO_LIVE)
 }
 
 /// Returns the next log offset of the load's collection, or of all collections if the input chooses them.

@@ -35,6 +35,7 @@ use chunks::Chunks;
 use encoder::Encoder;
 use input::{Lines, ReadControl, STDIN};
 use load::Load;
+pub(super) use load::is_load;
 use pipeline::Pipeline;
 use rows::Rows;
 use summary::Summary;

@@ -20,7 +20,7 @@ use stratalog::{Error as LogError, SeqId};
 
 use super::chunks::{Chunk, Chunks};
 use super::encoder::{Encoder, StreamBatch};
-use super::load::Load;
+use super::load::{Load, incomplete};
 use super::position::InputPosition;
 use crate::error::{CliError, Exit};
 use crate::formatting;
@@ -159,7 +159,10 @@ impl<'a> Pipeline<'a> {
         }
         for batch in batches {
             if let Some(name) = &batch.name {
-                self.log.admin().name_collection(name).map_err(|error| batch_error(batch, error))?;
+                self.log
+                    .admin()
+                    .name_collection(name)
+                    .map_err(|error| batch_error(self.load, batch, error))?;
             }
         }
         let mut pending = Vec::with_capacity(batches.len());
@@ -175,7 +178,9 @@ impl<'a> Pipeline<'a> {
                 Ok(submitted) => self.await_ack(batch, submitted, started)?,
                 // If a predecessor failed, its error is the cause of this one.
                 Err(error) => {
-                    return self.wait_for_acks(batches, pending).and(Err(batch_error(batch, error)));
+                    return self
+                        .wait_for_acks(batches, pending)
+                        .and(Err(batch_error(self.load, batch, error)));
                 }
             }
         }
@@ -201,7 +206,7 @@ impl<'a> Pipeline<'a> {
         pending: PendingSubmit,
         started: Instant,
     ) -> Result<(), CliError> {
-        let appended = pending.wait().map_err(|error| batch_error(batch, error))?;
+        let appended = pending.wait().map_err(|error| batch_error(self.load, batch, error))?;
         let mut stats = self.stats.lock();
         if let Some(latencies) = &mut stats.latencies {
             // The histogram resizes itself, so every value is in range.
@@ -260,11 +265,12 @@ impl<'a> Pipeline<'a> {
 }
 
 /// Adds the batch's line range to an error.
-fn batch_error(batch: &StreamBatch, error: Error) -> CliError {
+fn batch_error(load: &Load<'_>, batch: &StreamBatch, error: Error) -> CliError {
     let error = match error {
         Error::Log(LogError::StaleSequence { .. } | LogError::SequenceReused { .. }) => {
             CliError::new(Exit::Locked, "another process is running the same load").help("wait for it to end")
         }
+        Error::Log(LogError::SequenceGap { last: u64::MAX, .. }) => incomplete(&load.id),
         error => error.into(),
     };
     error.context(format!("{} to {}", batch.first, batch.last.line))
