@@ -121,25 +121,17 @@ fn log_class(error: &LogError, fields: &Bound<'_, PyDict>) -> PyResult<&'static 
             "next" = next.0
         ),
         StreamExists { stream } => class!(fields, "StreamExistsError", "stream" = Uuid(stream.id())),
-        StaleSequence { producer, last, found } => class!(
-            fields,
-            "StaleSequenceError",
-            "producer" = producer.to_string(),
-            "last" = last,
-            "found" = found
-        ),
-        SequenceGap { producer, last, found } => class!(
-            fields,
-            "SequenceGapError",
-            "producer" = producer.to_string(),
-            "last" = last,
-            "found" = found
-        ),
-        SequenceReused { producer, sequence } => {
-            class!(fields, "SequenceReusedError", "producer" = producer.to_string(), "sequence" = sequence)
+        StaleSequence { producer, last, found } => {
+            class!(fields, "StaleSequenceError", "producer" = Uuid(producer), "last" = last, "found" = found)
         }
-        Diverged { seq_id, shared, .. } => {
-            class!(fields, "DivergedError", "seq_id" = seq_id.0, "shared" = shared.0)
+        SequenceGap { producer, last, found } => {
+            class!(fields, "SequenceGapError", "producer" = Uuid(producer), "last" = last, "found" = found)
+        }
+        SequenceReused { producer, sequence } => {
+            class!(fields, "SequenceReusedError", "producer" = Uuid(producer), "sequence" = sequence)
+        }
+        Diverged { seq_id, shared, skipped } => {
+            class!(fields, "DivergedError", "seq_id" = seq_id.0, "shared" = shared.0, "skipped" = skipped)
         }
         BlockedByCursor { stream, cursor, current, requested } => class!(
             fields,

@@ -12,10 +12,11 @@ use crate::errors::{decode_error, invalid_argument, unexpected_value};
 use crate::memory::Memory;
 use crate::{interpreter, metadata};
 
-/// Converts a stream ID to a `uuid.UUID`. A string would be taken for a name if it were passed back.
-pub(crate) struct Uuid(pub(crate) StreamId);
+/// Converts a stream or producer ID to a `uuid.UUID`. A string would be taken for a name, or rejected, if it were
+/// passed back.
+pub(crate) struct Uuid<T = StreamId>(pub(crate) T);
 
-impl<'py> IntoPyObject<'py> for Uuid {
+impl<'py, T: ToString> IntoPyObject<'py> for Uuid<T> {
     type Target = PyAny;
     type Output = Bound<'py, PyAny>;
     type Error = PyErr;

@@ -156,7 +156,7 @@ pub(crate) fn repair(
     dict.set_item("warning", report.warning())?;
     let streams = report.streams.iter().map(|stream| stream_loss_dict(py, stream));
     dict.set_item("streams", streams.collect::<PyResult<Vec<_>>>()?)?;
-    let producers = report.incomplete_producers.iter().map(ToString::to_string);
+    let producers = report.incomplete_producers.iter().map(Uuid);
     dict.set_item("incomplete_producers", producers.collect::<Vec<_>>())?;
     dict.set_item("findings", report.findings.iter().map(ToString::to_string).collect::<Vec<_>>())?;
     if let Some(warning) = report.warning() {
@@ -170,8 +170,12 @@ fn stream_loss_dict<'py>(py: Python<'py>, stream: &StreamLoss) -> PyResult<Bound
     dict.set_item("id", Uuid(stream.id))?;
     dict.set_item("name", &stream.name)?;
     let range = py.get_type::<PyRange>();
-    let lost = stream.lost_offsets.iter().map(|lost| range.call1((lost.start().0, lost.end().0 + 1)));
-    dict.set_item("lost_offsets", lost.collect::<PyResult<Vec<_>>>()?)?;
+    for (key, lost) in
+        [("lost_offsets", &stream.lost_offsets), ("previously_lost_offsets", &stream.previously_lost_offsets)]
+    {
+        let lost = lost.iter().map(|lost| range.call1((lost.start().0, lost.end().0 + 1)));
+        dict.set_item(key, lost.collect::<PyResult<Vec<_>>>()?)?;
+    }
     dict.set_item("possibly_lost_from", stream.possibly_lost_from.map(|offset| offset.0))?;
     let cursors = stream.reset_cursors.iter().map(|cursor| (&cursor.name, (cursor.from.0, cursor.to.0)));
     dict.set_item("reset_cursors", cursors.into_py_dict(py)?)?;

@@ -6,6 +6,7 @@ import pickle
 import signal
 import subprocess
 import sys
+import uuid
 from pathlib import Path
 
 import numpy as np
@@ -177,6 +178,20 @@ def test_repair_reports_lost_offsets_and_progress(tmp_path: Path) -> None:
         assert [record.payload for record in log.stream("events").read_offsets(3)] == [b"third"]
 
 
+def test_repair_names_producers_as_the_api_does(tmp_path: Path) -> None:
+    producer = uuid.uuid4()
+    with Log.open(tmp_path / "log") as log:
+        log.stream("events").append([b"first", b"second"], producer=(producer, 1))
+    damage(tmp_path / "log", b"second")
+    assert stratalog.repair(tmp_path / "log", tmp_path / "new")["incomplete_producers"] == [producer]
+    with Log.open(tmp_path / "new") as log, pytest.raises(errors.SequenceGapError) as refused:
+        log.last_sequence(producer)
+    assert refused.value.producer == producer
+
+    (stream,) = stratalog.repair(tmp_path / "new", tmp_path / "newer")["streams"]
+    assert (stream["lost_offsets"], stream["previously_lost_offsets"]) == ([], [range(2, 3)])
+
+
 def test_repair_warns_about_a_lost_deletion(tmp_path: Path) -> None:
     with Log.open(tmp_path / "log") as log:
         log.stream("events").append(b"deleted")
@@ -297,8 +312,11 @@ def test_read_from_a_position_never_skips_records(stream: str | None) -> None:
     with Log.ephemeral() as log:
         a, b, c = log.stream("events").append([b"a", b"b", b"c"])
         source = log if stream is None else log.stream(stream)
-        with pytest.raises(errors.DivergedError):
+        with pytest.raises(errors.DivergedError) as unused:
             payloads(source, c + 1)
+        with pytest.raises(errors.DivergedError) as lost:
+            payloads(source, a - 1_000_000)
+        assert (unused.value.skipped, lost.value.skipped) == (False, True)
         log.stream("events").purge(b)
         for start in (0, a):
             with pytest.raises(errors.PurgedError):

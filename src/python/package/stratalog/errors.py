@@ -172,7 +172,7 @@ class StreamExistsError(ConflictError):
 class StaleSequenceError(ConflictError):
     """A batch with this sequence number is already stored, and so are later ones. Nothing was written."""
 
-    producer: str
+    producer: UUID
     last: int
     found: int
 
@@ -184,7 +184,7 @@ class SequenceGapError(ConflictError):
     some of its batches, in which case it must continue under a new ID.
     """
 
-    producer: str
+    producer: UUID
     last: int
     found: int
 
@@ -192,18 +192,20 @@ class SequenceGapError(ConflictError):
 class SequenceReusedError(InvalidArgumentError):
     """The sequence number belongs to a different or deleted batch. Nothing was written."""
 
-    producer: str
+    producer: UUID
     sequence: int
 
 
 class DivergedError(ConflictError):
     """``seq_id`` is not in the log's history, for example after a restore. Undo what followed ``shared``.
 
-    Then resume after the last record that you have kept.
+    Then resume after the last record that you have kept. If ``skipped`` is false, the log has no sign that a
+    record had this SeqId, so check first that it was not computed, as in ``last + 1``.
     """
 
     seq_id: int
     shared: int
+    skipped: bool
 
 
 class CursorResetError(ConflictError):
