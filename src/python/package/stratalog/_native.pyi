@@ -186,9 +186,10 @@ def repair(
 
     ``damaged`` is never changed. ``progress`` is called with the bytes done and their total.
 
-    The result is like that of ``stratalog repair --json``. In each of its ``streams``, ``lost_offsets`` is a
-    list of ranges, and ``reset_cursors`` maps a cursor's name to its old and new SeqId. If deleted or purged
-    records may be readable again, ``warning`` says so and is also issued as a ``RuntimeWarning``.
+    The result is like that of ``stratalog repair --json``. In each of its ``streams``, ``lost_offsets`` and
+    ``previously_lost_offsets`` are lists of ranges, and ``reset_cursors`` maps a cursor's name to its old and
+    new SeqId. IDs are ``UUID`` objects. If deleted or purged records may be readable again, ``warning`` says so
+    and is also issued as a ``RuntimeWarning``.
     """
 
 def restore(snapshot: str | PathLike[str], directory: str | PathLike[str]) -> dict[str, Any]:
