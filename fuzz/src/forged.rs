@@ -75,10 +75,11 @@ pub fn apply(storage: &MemoryStorage, forgery: [u8; 8]) -> bool {
     invented_fork || name.ends_with(".segment")
 }
 
-/// Returns the stream and the source of each fork in a checkpoint.
-fn forks(checkpoint: &[u8]) -> Vec<([u8; 16], Vec<u8>)> {
+/// Returns the stream, the source and the last inherited log offset of each fork in a checkpoint.
+fn forks(checkpoint: &[u8]) -> Vec<([u8; 16], Vec<u8>, u64)> {
     let controls = Checkpoint::parse(checkpoint).controls.into_iter();
-    controls.filter(|control| control.kind == FORK_RECORD).map(|fork| (fork.stream, fork.name)).collect()
+    let forks = controls.filter(|control| control.kind == FORK_RECORD);
+    forks.map(|fork| (fork.stream, fork.name, fork.log_offset)).collect()
 }
 
 /// Returns the number of frames whose SeqIds include `seq_id`.
