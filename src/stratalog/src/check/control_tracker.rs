@@ -24,6 +24,8 @@ pub(super) struct ControlTracker {
     pub(super) unknown_end: u64,
     /// For each stream that is known to have lost a control record since the checkpoint, the SeqId after it.
     pub(super) lost: HashMap<StreamId, u64>,
+    /// The furthest record of each stream to which a control record refers, even one that was undone later.
+    pub(super) furthest: HashMap<StreamId, Point>,
     /// The purges, forks and freed ranges in the frames scanned so far. Any later checkpoint must include
     /// them.
     observed: ControlState,
@@ -47,6 +49,8 @@ impl ControlTracker {
         if seq < self.checkpoint_end {
             return;
         }
+        let furthest = self.furthest.entry(control.source_stream()).or_default();
+        *furthest = std::cmp::max_by_key(control.point(), *furthest, |point| point.log_offset);
         if let Control::Advance { stream, name, to, generation }
         | Control::Rollback { stream, name, to, generation } = control
         {

@@ -95,7 +95,8 @@ pub(super) fn salvage_metadata(mut scan: ScanResult, end: u64, is_copy: bool) ->
     let state = &scan.controls.state;
     let cursors = state.cursors().map(|(stream, _, point)| (stream, point));
     let forks = state.forks().to_records().into_iter().map(|fork| (fork.source, fork.upto));
-    for (stream, point) in cursors.chain(forks).chain(state.purge_points()) {
+    let undone = scan.controls.furthest.iter().map(|(stream, point)| (*stream, *point));
+    for (stream, point) in cursors.chain(forks).chain(state.purge_points()).chain(undone) {
         scan.streams.extend_to(stream, point);
     }
     let unknown_end = if scan.may_have_lost_tail() { u64::MAX } else { scan.controls.unknown_end };

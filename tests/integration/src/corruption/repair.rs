@@ -369,6 +369,20 @@ fn cursor_among_lost_records_can_resume() {
 }
 
 #[test]
+fn removed_cursor_still_shows_which_records_were_lost() {
+    let storage = MemoryStorage::new();
+    let log = open(&storage).unwrap();
+    let events = log.stream(stream(0));
+    let seq_ids = [(); 2].map(|()| events.append(["event"]).unwrap().first_seq_id);
+    events.cursor("indexer").advance(seq_ids[1]).unwrap();
+    events.cursor("indexer").remove().unwrap();
+    let storage = storage.copy().unwrap();
+    let frame = frames(&storage).into_iter().find(|frame| frame.seq_ids.contains(&seq_ids[1].0)).unwrap();
+    zero_range(&storage, &frame.file, frame.start..frame.end);
+    assert_eq!(repair(&storage).unwrap().streams[0].lost_offsets, [LogOffset(2)..=LogOffset(2)]);
+}
+
+#[test]
 fn stream_whose_first_frame_survives_was_not_a_fork() {
     let storage = MemoryStorage::new();
     let log = open(&storage).unwrap();
