@@ -301,7 +301,8 @@ fn retry_is_refused_if_its_batch_has_lost_its_producer() {
     for (last, lost_records) in [(1, 0), (1, 1), (3, 0), (3, 2)] {
         let storage = MemoryStorage::new();
         let log = open(&storage).unwrap();
-        let appended = (1..=last).map(|n| send(&log, producer, n).unwrap()).last().unwrap();
+        (1..last).for_each(|n| _ = send(&log, producer, n).unwrap());
+        let appended = send(&log, producer, last).unwrap();
         log.stream(stream(1)).append(["later"]).unwrap();
         let storage = storage.copy().unwrap();
         let frame = frames(&storage).into_iter().find(|frame| frame.seq_ids.start == appended.first_seq_id.0);
