@@ -384,15 +384,14 @@ begin
     return new_results;
 end $$;
 
--- Deletes stored results: after one day for requests, and after 30 days for producers whose ID does not
--- encode another time to live (see `ProducerId::temporary`). Epochs are kept for 30 days too.
+-- Deletes stored results: after one day for requests, and for producers only if their ID encodes a time to live
+-- (see `ProducerId::temporary`). Epochs are kept for 30 days.
 create function expire_requests() returns void language sql as $$
     delete from epochs where ((select read_clock()) - log_micros) / 60000000 > 30 * 24 * 60;
     delete from requests where ((select read_clock()) - log_micros) / 60000000 > case
         when collection is null then 24 * 60
         when caller::text like '9d5c7e31-____-80%'
             then get_byte(uuid_send(caller), 4) * 256 + get_byte(uuid_send(caller), 5)
-        else 30 * 24 * 60
     end
 $$;
 

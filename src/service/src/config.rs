@@ -143,8 +143,6 @@ pub struct Retention {
     pub compacted_seconds: u64,
     /// The time to keep collections that Chroma has deleted, or 0 for forever. Defaults to seven days.
     pub deleted_seconds: u64,
-    /// The time for which a directory remembers an idle producer with an explicit ID. Defaults to 30 days.
-    pub producer_seconds: u64,
     /// Limits that purge a record only once all cursors of its collection, if any, have passed it.
     pub up_to_cursors: RetentionLimits,
     /// Limits that ignore cursors, so slow consumers lose records. Chroma is the exception: its pushes are
@@ -267,7 +265,6 @@ impl Default for Retention {
         Retention {
             compacted_seconds: 3_600,
             deleted_seconds: 7 * 86_400,
-            producer_seconds: 30 * 86_400,
             up_to_cursors: RetentionLimits::default(),
             past_cursors: RetentionLimits::default(),
         }
@@ -322,7 +319,6 @@ impl Config {
             ("retention.compacted_seconds", self.retention.compacted_seconds, 0, 1 << 32),
             ("retention.deleted_seconds", self.retention.deleted_seconds, 0, 1 << 32),
             // The minimum outlasts the retries of a client with the default deadline.
-            ("retention.producer_seconds", self.retention.producer_seconds, 120, 1 << 32),
             (
                 "retention.up_to_cursors.max_age_seconds",
                 self.retention.up_to_cursors.max_age_seconds,

@@ -158,10 +158,6 @@ fn apply_flags(mut config: Config, cli: &Cli) -> Result<Config, ConfigError> {
         "checkpoint_bytes requires a log directory"
     } else if config.backend.is_none() && config.postgres != config::Postgres::default() {
         "the postgres settings require a PostgreSQL backend"
-    } else if config.backend.is_some()
-        && config.retention.producer_seconds != config::Retention::default().producer_seconds
-    {
-        "retention.producer_seconds requires a log directory; PostgreSQL keeps producers for 30 days"
     } else {
         return Ok(config);
     };

@@ -77,3 +77,18 @@ fn time_without_clients_counts_if_the_uptime_confirms_it() {
         assert_eq!([7_200, 1_800].map(|seconds| expire(&log, Duration::from_secs(seconds))), [0, expired]);
     }
 }
+
+#[test]
+fn only_temporary_producers_expire() {
+    let schema = schema();
+    let log = open(&schema);
+    let producers = [ProducerId::random(), ProducerId::temporary(Duration::from_hours(1))];
+    for producer in producers {
+        log.collection(A).append((&[record("a")], &idempotent(producer, 1))).unwrap();
+    }
+    for (micros, expected) in [(60_000_000, [Some(1), Some(1)]), (YEAR_MICROS, [Some(1), None])] {
+        sql(&address(), &format!("update {schema}.requests set log_micros = log_micros - {micros}"));
+        log.compact(&CompactOptions::new()).unwrap();
+        assert_eq!(producers.map(|producer| log.last_sequence(producer).unwrap()), expected);
+    }
+}

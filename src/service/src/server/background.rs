@@ -79,8 +79,7 @@ async fn find_overrun(state: &Arc<State>) {
 async fn expire_producers(state: &State) {
     // PostgreSQL expires producers itself.
     let Some(log) = state.ingest.log().cloned() else { return };
-    let mut producers =
-        IdleProducers::load(log, Duration::from_secs(state.config.retention.producer_seconds));
+    let mut producers = IdleProducers::load(log);
     loop {
         time::sleep(PURGE_INTERVAL).await;
         let tick = task::spawn_blocking(move || (producers.tick(PURGE_INTERVAL), producers));

@@ -1,4 +1,6 @@
-//! Expires the deduplication state of idle producers in a log directory.
+//! Expires the deduplication state of idle temporary producers in a log directory.
+//!
+//! Other producers never expire, because a forgotten one that started again would store its batches twice.
 //!
 //! The log stores the SeqId of each producer's last batch but not its time, and the batch may have been
 //! purged. The service therefore samples the newest SeqId at regular intervals, and stores the samples in
@@ -26,21 +28,19 @@ const ENTRIES_PER_TICK: u64 = 1 << 16;
 #[derive(Debug)]
 pub(super) struct IdleProducers {
     log: Log,
-    /// The time to live of producers whose ID does not specify one.
-    idle_timeout: Duration,
     /// The newest SeqId at each time, in seconds. The last key is the current time.
     samples: BTreeMap<u64, SeqId>,
     ticks_until_scan: u64,
 }
 
 impl IdleProducers {
-    pub(super) fn load(log: Log, idle_timeout: Duration) -> Self {
+    pub(super) fn load(log: Log) -> Self {
         let stored = log.stream(CLOCK).attribute(SAMPLES).unwrap_or_default();
         let numbers: Vec<_> = stored.as_chunks().0.iter().copied().map(u64::from_le_bytes).collect();
         let pairs = numbers.as_chunks().0.iter();
         let mut samples: BTreeMap<_, _> = pairs.map(|&[time, seq_id]| (time, SeqId(seq_id))).collect();
         samples.retain(|time, _| *time < u64::from(u32::MAX));
-        IdleProducers { log, idle_timeout, samples, ticks_until_scan: 0 }
+        IdleProducers { log, samples, ticks_until_scan: 0 }
     }
 
     /// Advances the clock by `elapsed`, and forgets the producers whose time to live has expired.
@@ -49,7 +49,7 @@ impl IdleProducers {
         self.samples.entry(now).or_insert(self.log.committed());
         if self.ticks_until_scan == 0 {
             self.log.admin().forget_producers_by(|id| {
-                let cutoff = now.checked_sub(id.time_to_live().unwrap_or(self.idle_timeout).as_secs());
+                let cutoff = id.time_to_live().and_then(|time| now.checked_sub(time.as_secs()));
                 let sample = cutoff.and_then(|cutoff| self.samples.range(..=cutoff).next_back());
                 sample.map_or(SeqId(0), |(_, seq_id)| *seq_id)
             })?;
@@ -94,8 +94,9 @@ mod tests {
         let mut written = Vec::new();
         for minute in 0..70u32 {
             let log = testkit::open(&testkit::manual_options(), &storage);
-            let mut ids = vec![ProducerId::from_u128(minute.into()), ProducerId::temporary(2 * MINUTE)];
+            let mut ids = [2, 30].map(|minutes| ProducerId::temporary(minutes * MINUTE)).to_vec();
             if minute == 0 {
+                ids.push(ProducerId::from_u128(1));
                 ids.extend((0..SMALL_TABLE).map(|_| ProducerId::temporary(1_000 * MINUTE)));
             }
             for id in ids {
@@ -103,15 +104,22 @@ mod tests {
                 written.push((id, minute));
             }
             log.stream(stream).delete().unwrap();
-            IdleProducers::load(log.clone(), 30 * MINUTE).tick(MINUTE).unwrap();
+            IdleProducers::load(log.clone()).tick(MINUTE).unwrap();
             for (id, written_at) in &written {
-                let (age, limit) = ((minute - written_at) * MINUTE, id.time_to_live().unwrap_or(30 * MINUTE));
+                let (age, limit) =
+                    ((minute - written_at) * MINUTE, id.time_to_live().unwrap_or(Duration::MAX / 3));
                 match log.last_sequence(*id).unwrap() {
                     Some(_) => assert!(age <= limit * 3 / 2, "{id} was kept for {age:?}"),
                     None => assert!(age >= limit, "{id} was forgotten after {age:?}"),
                 }
             }
             assert!(log.stream(CLOCK).attribute(SAMPLES).unwrap().len() < 25 * 16);
+        }
+        let log = testkit::open(&testkit::manual_options(), &storage);
+        let mut producers = IdleProducers::load(log.clone());
+        producers.tick(1_000_000 * MINUTE).unwrap();
+        for (id, _) in written {
+            assert_eq!(log.last_sequence(id).unwrap().is_some(), id.time_to_live().is_none());
         }
     }
 }

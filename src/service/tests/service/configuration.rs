@@ -32,12 +32,6 @@ fn flags_override_environment_and_file() {
 }
 
 #[test]
-fn idle_producers_are_remembered_for_30_days_by_default() {
-    let output = String::from_utf8(stratalogd(&["--print-config"], &[]).stdout).unwrap();
-    assert!(output.contains(&format!("producer_seconds = {}\n", 30 * 24 * 60 * 60)), "{output}");
-}
-
-#[test]
 fn variables_injected_by_kubernetes_are_ignored() {
     let mut command = Command::new(STRATALOGD);
     for service in ["STRATALOG", "STRATALOG_DB_RW", "STRATALOG_TLS", "STRATALOG_LIMITS__2"] {
@@ -105,7 +99,6 @@ fn invalid_settings_are_explained() {
         ("[limits]\nmax_concurrent_requests = -1", "requests"),
         ("[limits]\nmax_message_bytes = 0", "expected 65536 to"),
         ("[limits]\nmax_memory_bytes = 100_000_000", "six times limits.max_message_bytes"),
-        ("[retention]\nproducer_seconds = 10", "expected 120 to"),
         ("[tls]\nkey = \"a\"", "certificate"),
     ];
     for (text, expected) in cases {
