@@ -12,6 +12,7 @@
 //! as soon as its own have been answered.
 
 use std::collections::VecDeque;
+use std::mem;
 use std::pin::pin;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
@@ -21,12 +22,13 @@ use stratalog::backend::Epoch;
 use stratalog::ingest::{Cancellation, Error, Result};
 use stratalog::{Appended, Error as LogError, ErrorKind, LogOffset, ProducerId, SeqId};
 use stratalog_proto::v1::{self, SubmitOutcome, SubmitRequest, submit_outcome};
-use stratalog_proto::{epoch, status};
+use stratalog_proto::{INSTANCES_HEADER, epoch, status};
 use stratalog_runtime::Permit;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{self, Instant};
 use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::UnboundedReceiverStream;
+use tonic::metadata::AsciiMetadataValue;
 use tonic::{Status, Streaming};
 
 use crate::rpc::{self, RpcClient};
@@ -150,6 +152,8 @@ pub(crate) struct SubmitStream {
     in_flight: VecDeque<InFlightBatch>,
     /// The number of leading batches in `in_flight` that have been queued on the current connection.
     queued: usize,
+    /// The instances of the service that the current connection may reach.
+    instances: Option<AsciiMetadataValue>,
     /// The epoch of the current connection.
     epoch: Epoch,
     /// A lower bound on the deadlines of the batches that still have a waiter.
@@ -167,6 +171,7 @@ impl SubmitStream {
             rx,
             in_flight: VecDeque::new(),
             queued: 0,
+            instances: None,
             epoch: rpc.writer().epoch(),
             next_deadline: None,
             last_error: TIMED_OUT.to_owned(),
@@ -281,7 +286,6 @@ impl SubmitStream {
     async fn run_stream(&mut self) -> bool {
         let (outgoing, requests) = mpsc::unbounded_channel();
         self.epoch = self.rpc.writer().epoch();
-        self.send_ready(&outgoing);
         // The transport starts sending as soon as it connects, before the service responds. This races with
         // the deadlines: the transport sets the gate to `true` before its first send, and a timeout sets it
         // to `false`, which guarantees that nothing is sent.
@@ -292,6 +296,13 @@ impl SubmitStream {
         let rpc = Arc::clone(&self.rpc);
         let mut request = rpc.streaming_request(requests.map(Outgoing::into_request));
         epoch::insert(request.metadata_mut(), self.epoch);
+        // A restarted service may have a repaired log, which would reject the next batch of one old producer but
+        // store the later batches of others.
+        let instances = request.metadata().get(INSTANCES_HEADER).cloned();
+        if mem::replace(&mut self.instances, instances) != self.instances {
+            self.idle.clear();
+        }
+        self.send_ready(&outgoing);
         let mut connect = pin!(client.submit_all(request));
         let result = loop {
             tokio::select! {

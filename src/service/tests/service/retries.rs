@@ -393,6 +393,28 @@ async fn appends_without_a_deadline_wait_out_an_outage() {
     client.close_async().await.unwrap();
 }
 
+/// A repair or restore can make the log forget the client's producers while the service is stopped.
+#[tokio::test(flavor = "multi_thread")]
+async fn appends_keep_their_order_if_a_restarted_log_has_forgotten_the_client() {
+    let log = TestLog::directory_only();
+    let service = TestServer::with_log(&log, |_| ()).await;
+    let upstream = Arc::new(parking_lot::Mutex::new(Some(service.address)));
+    let notes = connect(proxy::switchable(Arc::clone(&upstream)).await).collection(COLLECTION);
+    notes.append(&[OperationRecord::delete("a")]).unwrap();
+    *upstream.lock() = None;
+    service.shutdown().await;
+    let service = TestServer::with_log(&log, |_| ()).await;
+    assert_eq!(service.ingest.log().unwrap().admin().forget_producers_by(|_| SeqId::MAX).unwrap(), 1);
+    *upstream.lock() = Some(service.address);
+    // A read finds the new instance first, so that no batch has an unknown outcome.
+    notes.log_offsets().unwrap();
+    let appends: Vec<_> = (0..20).map(|_| notes.append_async(&[OperationRecord::delete("a")])).collect();
+    for (append, offset) in appends.into_iter().zip(2..) {
+        assert_eq!(append.await.unwrap().first_log_offset.0, offset);
+    }
+    service.shutdown().await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn forgotten_producer_is_told_how_to_continue() {
     let service = TestServer::with_log(&TestLog::directory_only(), |_| ()).await;

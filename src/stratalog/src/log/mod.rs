@@ -333,7 +333,7 @@ impl Log {
     pub fn check_position(&self, seq_id: SeqId) -> Result<()> {
         start::check_position(&self.engine.source, None, seq_id)?;
         let damage = self.engine.metadata.read().skipped.find_damage(seq_id);
-        damage.map_or(Ok(()), |(shared, _)| Err(Error::Diverged { seq_id, shared, skipped: true }))
+        damage.map_or(Ok(()), |damage| Err(Error::Diverged { seq_id, shared: damage.shared, skipped: true }))
     }
 
     /// Returns a reader over the records of all streams in a range of SeqIds, in order.

@@ -310,7 +310,8 @@ fn retry_is_refused_if_its_batch_has_lost_its_producer() {
         let start = frame.records.get(3 - lost_records).map_or(frame.records[2].end, |record| record.start);
         zero_range(&storage, &frame.file, start..frame.end);
         for _ in 0..2 {
-            assert_eq!(repair(&storage).unwrap().incomplete_producers, []);
+            let report = repair(&storage).unwrap();
+            assert!(report.incomplete_producers.is_empty() && report.streams[0].producer_lost);
             let log = open(&storage).unwrap();
             let result = send(&log, producer, last);
             assert!(matches!(result, Err(Error::SequenceGap { last: u64::MAX, .. })), "{result:?}");
@@ -338,6 +339,67 @@ fn load_is_refused_if_its_next_batch_may_have_lost_its_producer() {
     assert_eq!(repair(&storage).unwrap().incomplete_producers, [producer]);
 }
 
+#[track_caller]
+fn assert_diverged(stream: &stratalog::Stream, position: SeqId) {
+    let results =
+        [stream.read(position.next()..).map(drop), stream.cursor("new").advance(position).map(drop)];
+    assert!(results.iter().all(|result| matches!(result, Err(Error::Diverged { .. }))), "{results:?}");
+}
+
+/// Returns a repaired copy of a running log, which has lost the frames of these records.
+fn repair_without(storage: &MemoryStorage, lost: &[SeqId]) -> stratalog::Log {
+    let storage = storage.copy().unwrap();
+    for frame in frames(&storage).iter().filter(|frame| lost.contains(&SeqId(frame.seq_ids.start))) {
+        zero_range(&storage, &frame.file, frame.start..frame.end);
+    }
+    _ = repair(&storage).unwrap();
+    open(&storage).unwrap()
+}
+
+#[test]
+fn position_whose_offset_is_reused_stays_lost_after_a_purge() {
+    let storage = MemoryStorage::new();
+    let log = open(&storage).unwrap();
+    let [_, lost, _] = [0, 0, 1].map(|n| log.stream(stream(n)).append(["old"]).unwrap().first_seq_id);
+    let events = repair_without(&storage, &[lost]).stream(stream(0));
+    assert_diverged(&events, lost);
+    events.purge(events.append(["new"]).unwrap().first_seq_id).unwrap();
+    assert_diverged(&events, lost);
+}
+
+#[test]
+fn abandoned_position_stays_lost_without_the_segment_that_skipped_it() {
+    let (original, restored) = (MemoryStorage::new(), MemoryStorage::new());
+    let append = |log: &stratalog::Log| log.stream(stream(0)).append([[0; 20_000]]).unwrap().first_seq_id;
+    let log = open(&original).unwrap();
+    append(&log);
+    log.snapshot_to(&restored).unwrap();
+    let abandoned = append(&log);
+    let (before, log) = (segments(&restored).len(), open(&restored).unwrap());
+    while segments(&restored).len() < before + 2 {
+        append(&log);
+    }
+    let storage = restored.copy().unwrap();
+    storage.remove(&segments(&storage)[before]).unwrap();
+    _ = repair(&storage).unwrap();
+    assert_diverged(&open(&storage).unwrap().stream(stream(0)), abandoned);
+}
+
+#[test]
+fn reader_of_a_fork_resumes_after_its_lost_end() {
+    let storage = MemoryStorage::new();
+    let log = open(&storage).unwrap();
+    let seq_ids = [0, 0, 1].map(|n| log.stream(stream(n)).append(["old"]).unwrap().first_seq_id);
+    log.stream(stream(0)).fork(stream(2), LogOffset(1)).unwrap();
+    let fork = repair_without(&storage, &seq_ids[1..]).stream(stream(2));
+    for appended in 0..2 {
+        let result = fork.read(seq_ids[0].next()..).unwrap().next();
+        let Some(Err(Error::Gone { next, .. })) = result else { panic!("{result:?}") };
+        assert_eq!(fork.read(next..).unwrap().map(Result::unwrap).count(), appended);
+        fork.append(["new"]).unwrap();
+    }
+}
+
 #[test]
 fn cursor_among_lost_records_can_resume() {
     let storage = MemoryStorage::new();
@@ -346,12 +408,7 @@ fn cursor_among_lost_records_can_resume() {
     let seq_ids = [(); 4].map(|()| events.append(["event"]).unwrap().first_seq_id);
     events.cursor("indexer").advance(seq_ids[2]).unwrap();
     log.stream("other").append(["later"]).unwrap();
-    let storage = storage.copy().unwrap();
-    for frame in frames(&storage).iter().filter(|frame| seq_ids[1..].contains(&SeqId(frame.seq_ids.start))) {
-        zero_range(&storage, &frame.file, frame.start..frame.end);
-    }
-    _ = repair(&storage).unwrap();
-    let events = open(&storage).unwrap().stream("events");
+    let events = repair_without(&storage, &seq_ids[1..]).stream("events");
     for appended in 0..2 {
         let result = events.read(seq_ids[0].next()..).unwrap().next();
         let Some(Err(Error::Gone { next, .. })) = result else { panic!("{result:?}") };

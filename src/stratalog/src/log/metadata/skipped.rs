@@ -57,6 +57,16 @@ pub(crate) fn first_seq(storage: &dyn Storage, unused: u64, last_micros: i64) ->
     }
 }
 
+/// A range of SeqIds whose contents a repair could not tell.
+pub(crate) struct Damage {
+    /// The last SeqId before all the damage that the repair found.
+    pub(crate) shared: SeqId,
+    /// The last SeqId of this range.
+    pub(crate) last: SeqId,
+    /// The last SeqId that the repair kept.
+    pub(crate) repaired: SeqId,
+}
+
 /// The ranges of SeqIds that a log has skipped, in ascending order.
 #[derive(Debug, Default)]
 pub(crate) struct SkippedRanges(VecDeque<(Range<u64>, SkipCause)>);
@@ -120,13 +130,17 @@ impl SkippedRanges {
         }
     }
 
-    /// If a repair could not tell what had `seq_id`, returns the last SeqId before the damage that it found, and
-    /// the last one that it kept.
-    pub(crate) fn find_damage(&self, seq_id: SeqId) -> Option<(SeqId, SeqId)> {
+    /// Returns the damage around `seq_id`, if a repair could not tell what had that SeqId.
+    pub(crate) fn find_damage(&self, seq_id: SeqId) -> Option<Damage> {
         let mut later = self.0.range(self.index(seq_id.0)..);
-        later.next().filter(|(range, cause)| range.contains(&seq_id.0) && *cause == SkipCause::Damage)?;
+        let (range, _) =
+            later.next().filter(|(range, cause)| range.contains(&seq_id.0) && *cause == SkipCause::Damage)?;
         let (jump, _) = later.find(|(_, cause)| *cause == SkipCause::Restore)?;
-        Some((self.shared(jump), SeqId(jump.start).previous()))
+        Some(Damage {
+            shared: self.shared(jump),
+            last: SeqId(range.end - 1),
+            repaired: SeqId(jump.start).previous(),
+        })
     }
 
     /// Returns the last SeqId that this log shares with a history whose position is in `jump`.

@@ -45,23 +45,24 @@ pub(crate) fn check_end(source: &Arc<RecordSource>, stream: Option<StreamId>, se
         .or_else(|error| if is_unused(&error) { Ok(()) } else { Err(error) })
 }
 
-/// Fails unless `seq_id` is in the log's history, and a repair has not ended `stream` before it.
+/// Fails unless `seq_id` is in the history of `stream`.
 ///
-/// If a repair cannot tell that a stream had further records, their log offsets are assigned again, so the stream's
-/// history parts there. Any other lost record keeps its offset and, like a purged one, remains a position.
+/// Where a repair could not tell what the log had, a SeqId may belong to a record whose log offset is assigned again,
+/// or to another history. The only positions there are those that the log itself gives to the stream's readers.
 pub(crate) fn check_in_stream(source: &Arc<RecordSource>, stream: StreamId, seq_id: SeqId) -> Result<()> {
     source.check_position(seq_id)?;
-    let Some((_, repaired)) = source.metadata.read().skipped.find_damage(seq_id) else { return Ok(()) };
-    let last = LogOffset(lookup::log_offset_at(source, stream, repaired)?);
-    let shared = lookup::seq_id_at(source, stream, last)?.unwrap_or_default();
-    // The stream's last records may be lost, and known only from a checkpoint or a cursor.
-    let end =
-        source.committed_stream(stream).map(|state| SeqId(state.last_seq)).filter(|end| *end <= repaired);
-    let has_cursor = source.metadata.read().stream_cursors(&stream).any(|(_, point)| point.seq == seq_id.0);
-    if has_cursor || seq_id <= end.unwrap_or_default().max(shared) {
+    let Some(damage) = source.metadata.read().skipped.find_damage(seq_id) else { return Ok(()) };
+    let last = LogOffset(lookup::log_offset_at(source, stream, damage.repaired)?);
+    let last = lookup::seq_id_at(source, stream, last)?.unwrap_or_default();
+    // A reader resumes after the end of a gap only if its stream continued there.
+    let follows_gap = seq_id == damage.last && (seq_id..=damage.repaired).contains(&last);
+    let is_stored = source.committed_stream(stream).is_some_and(|state| state.last_seq == seq_id.0)
+        || source.metadata.purge_point(stream).seq == seq_id.0
+        || source.metadata.read().stream_cursors(&stream).any(|(_, point)| point.seq == seq_id.0);
+    if follows_gap || is_stored {
         return Ok(());
     }
-    Err(Error::Diverged { seq_id, shared, skipped: true })
+    Err(Error::Diverged { seq_id, shared: if last < seq_id { last } else { damage.shared }, skipped: true })
 }
 
 /// Fails if the log is closed, or if `range` starts after the stream's next log offset.

@@ -742,9 +742,9 @@ impl Reader {
         let newest = LogOffset(state.next_log_offset - 1);
         let inherited = self.source.metadata.inherited(id).filter(|(_, last)| last.log_offset == newest.0);
         let result = read_record(&self.source, SeqId(inherited.map_or(state.last_seq, |(_, last)| last.seq)));
-        if let Err(Error::Gone { first, next }) = result {
-            // The lost SeqIds after the stream's end are not positions in it.
-            return Err(Error::Gone { first, next: next.min(SeqId(state.last_seq + 1)) });
+        if let Err(Error::Gone { first, .. }) = result {
+            // Of the lost SeqIds, only the stream's own end is a position in it.
+            return Err(Error::Gone { first, next: SeqId(state.last_seq + 1) });
         }
         result?;
         let last = self.segments.last().map_or_else(String::new, |segment| segment.name().to_owned());
