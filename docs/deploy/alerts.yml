@@ -10,6 +10,15 @@ groups:
         annotations:
           summary: The service cannot be scraped. Check its process and logs.
 
+      - alert: StratalogAbsent
+        # Service discovery drops the target of a pod that is gone, so `up` is never 0 for it.
+        expr: absent(up{job="stratalog"})
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: No instance of the service is left. Check its pods and their events.
+
       - alert: StratalogNotReady
         expr: stratalog_ready == 0 unless stratalog_volume_full == 1
         for: 2m
@@ -74,25 +83,44 @@ groups:
           summary: Records have been awaiting Chroma's compactor for an hour.
 
       - alert: StratalogCollectionNotCompacted
-        expr: stratalog_compaction_wait_seconds > 1800
+        expr: stratalog_abandoned_collections > 0
         labels:
           severity: warning
         annotations:
-          summary: Chroma ignores a collection that is offered for compaction. Reset its compaction_failure_count.
+          summary: Chroma has given up on compacting a collection. Reset its compaction_failure_count.
 
-      - alert: StratalogCollectionFenced
-        expr: stratalog_cursors{name="chroma-ahead"} > 0
+      - alert: StratalogSysDbUnavailable
+        expr: avg_over_time(stratalog_sysdb_available[2m]) < 0.5
+        for: 1m
         labels:
           severity: critical
         annotations:
-          summary: Chroma is ahead of a collection, which rejects pushes. Run stratalogd advance.
+          summary: Chroma's system database does not answer. Nothing is purged, and unchecked collections reject pushes.
 
-      - alert: StratalogAwaitingPositions
-        expr: stratalog_awaiting_positions == 1
+      - alert: StratalogCollectionRefused
+        expr: stratalog_refused_collections > 0
+        for: 1m
         labels:
           severity: critical
         annotations:
-          summary: The log was restored, and rejects Chroma's pushes. Run stratalogd import-positions.
+          summary: A collection does not fit Chroma's position, and refuses pushes. The logs say what to do.
+
+      - alert: StratalogPositionCorrected
+        # Most corrections happen at startup, before the first scrape.
+        expr: >-
+          increase(stratalog_position_corrections_total[10m]) > 0
+          or stratalog_position_corrections_total > 0 unless stratalog_position_corrections_total offset 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: The log and Chroma's positions disagreed. If nobody restored or migrated either, find out why.
+
+      - alert: StratalogNeedsSysDb
+        expr: stratalog_needs_sysdb == 1
+        labels:
+          severity: critical
+        annotations:
+          summary: The log was restored, and refuses Chroma's pushes. Set chroma_sysdb.
 
       - alert: StratalogManyProducers
         expr: stratalog_producers > 800000 and stratalog_segments

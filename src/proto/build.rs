@@ -9,10 +9,11 @@ use prost::Message as _;
 
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed=proto");
-    let interfaces = ["chromadb/proto/logservice.proto", "stratalog/v1/ingest.proto"];
-    let files = protox::compile(interfaces, ["proto"])?;
+    let served = ["chromadb/proto/logservice.proto", "stratalog/v1/ingest.proto"];
     // The service exposes these descriptors through gRPC reflection.
-    fs::write(Path::new(&env::var("OUT_DIR")?).join("descriptors.bin"), files.encode_to_vec())?;
+    let descriptors = protox::compile(served, ["proto"])?.encode_to_vec();
+    fs::write(Path::new(&env::var("OUT_DIR")?).join("descriptors.bin"), descriptors)?;
+    let files = protox::compile(served.into_iter().chain(["chromadb/proto/coordinator.proto"]), ["proto"])?;
     let mut config = prost_build::Config::new();
     // `Bytes` fields share the receive buffer instead of copying from it.
     config.bytes([".chroma.Vector", ".stratalog.v1"]);

@@ -1,7 +1,7 @@
 # Mounts the log's volume for commands that need the service to be stopped. Run them with `kubectl exec`.
 #
 # Starting this pod once also makes a new volume writable by the image's user, which Chroma's chart cannot do
-# because it has no setting for fsGroup. With PostgreSQL, remove the volume `data` and its mounts.
+# because it has no setting for fsGroup.
 apiVersion: v1
 kind: Pod
 metadata:

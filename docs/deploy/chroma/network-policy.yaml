@@ -31,3 +31,21 @@ spec:
               kubernetes.io/metadata.name: monitoring
       ports:
         - port: 9464
+---
+# Lets the service reach Chroma's system database, even if other policies restrict the namespace. A policy isolates
+# the pods that it selects, so this one admits all pods of the namespace, which include Chroma's own.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: sysdb
+  namespace: chroma
+spec:
+  podSelector:
+    matchLabels:
+      app: sysdb
+  policyTypes: [Ingress]
+  ingress:
+    - from:
+        - podSelector: {}
+      ports:
+        - port: 50051

@@ -24,6 +24,9 @@ rustLogService:
     # Chroma's API, without authentication. The chart fixes this port.
     - name: STRATALOG_CHROMA_LISTEN
       value: 0.0.0.0:50051
+    # Chroma's system database, in the same namespace. The service asks it how far collections are compacted.
+    - name: STRATALOG_CHROMA_SYSDB
+      value: sysdb:50051
     # The full API, for `kubectl exec` and `kubectl port-forward`.
     - name: STRATALOG_LISTEN
       value: 127.0.0.1:50052

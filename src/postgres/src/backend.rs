@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use stratalog::backend::{
     AppendOptions, Attributes, Backend, BackendInfo, CollectionStart, ConditionSupport, CursorState,
-    CursorUpdate, INCOMPLETE, MAX_STREAM_ATTRIBUTES, PAGE_BYTES, PAGE_RECORDS, RESTORED, ReadFrom,
+    CursorUpdate, INCOMPLETE, MAX_STREAM_ATTRIBUTES, PAGE_BYTES, PAGE_RECORDS, Peek, ReadFrom,
     check_deletable,
 };
 use stratalog::ingest::{
@@ -68,11 +68,24 @@ const CURSOR_STATE: &str = "
     select id, $2, log_offset, seq_at(id, log_offset), coalesce(generation, cursor_generation)
     from collections left join cursors on collection = id and cursors.name = $2 where id = $1";
 const ATTRIBUTES: &str = "select key, value from attributes where collection = $1";
-const PEEK_ATTRIBUTES: &str = "
-    select key, value from attributes where collection = $1
-    union all select $2, '' from metadata where origin <> row_origin(xmin)";
+/// Every way to lose commits starts another server or copies the rows, which changes the history.
+const PEEK: &str = "
+    select coalesce(purged_offset, 0) + 1, coalesce(next_offset, 1),
+        (select log_offset from cursors where collection = $1 and cursors.name = $2),
+        extract(epoch from pg_postmaster_start_time()) || ' ' || row_origin(metadata.xmin),
+        origin <> row_origin(metadata.xmin), keys, contents
+    from metadata left join collections on id = $1,
+        (select array_agg(key) keys, array_agg(value) contents from attributes where collection = $1) found";
 const FIND_ATTRIBUTES: &str =
-    "select key, value, collection from attributes where substr(key, 1, length($1)) = $1";
+    "select key, value, collection from attributes where key >= $1 and key < $2 order by key limit $3";
+const LAGGING: &str = "
+    select id, coalesce(next_offset - 1 - consumed, 0), consumed + 1,
+        (select unix_micros from batches where collection = id and first_offset <= consumed + 1
+         order by first_offset desc limit 1),
+        keys, contents
+    from unsettled_collections($1),
+        lateral (select array_agg(key) keys, array_agg(value) contents from attributes where collection = id) found
+    order by id";
 const BACKLOGS: &str = "
     select id, next_offset - 1 - consumed, consumed + 1,
         (select unix_micros from batches where collection = id and first_offset <= consumed + 1
@@ -381,25 +394,48 @@ impl Backend for PostgresBackend {
     }
 
     fn peek_attributes(&self, id: StreamId) -> Result<Attributes> {
-        let query = Query::read(PEEK_ATTRIBUTES, params![uuid(id), RESTORED.as_bytes()]);
-        self.store.call(query)?.rows.iter().map(decode_attribute).collect()
+        self.store
+            .call(Query::read(ATTRIBUTES, params![uuid(id)]))?
+            .rows
+            .iter()
+            .map(decode_attribute)
+            .collect()
     }
 
-    fn confirm_restore(&self) -> Result<()> {
-        self.store.call(Query::write(versioned!("confirm_restore()"), params![])).map(drop)
+    fn peek(&self, id: StreamId, cursor: &str) -> Result<Peek> {
+        let response = self.store.call(Query::read(PEEK, params![uuid(id), cursor.as_bytes().to_vec()]))?;
+        let row = response.row()?;
+        Ok(Peek {
+            log_offsets: LogOffset(get_u64(row, 0)?)..LogOffset(get_u64(row, 1)?),
+            cursor: get::<Option<i64>>(row, 2)?.map(|offset| LogOffset(offset.cast_unsigned())),
+            history: Some(get(row, 3)?),
+            is_restored: get(row, 4)?,
+            attributes: decode_attributes(row, 5)?,
+        })
     }
 
     fn peek_attributes_with_cursors(&self, id: StreamId) -> Result<(Attributes, Vec<Cursor>)> {
         self.store.run(|store| async move { store.cursors_with(id, true).await })
     }
 
-    fn find_attributes(&self, prefix: &str) -> Result<BTreeMap<StreamId, Attributes>> {
-        let query = Query::read(FIND_ATTRIBUTES, params![prefix.as_bytes().to_vec()]);
+    fn find_attributes(
+        &self,
+        start: &str,
+        end: Option<&str>,
+        limit: usize,
+    ) -> Result<BTreeMap<StreamId, Attributes>> {
+        // This byte does not occur in UTF-8.
+        let end = end.map_or(vec![0xff], Vec::from);
+        let query = Query::read(FIND_ATTRIBUTES, params![Vec::from(start), end, to_bigint(limit as u64)]);
         let mut found = BTreeMap::<_, Attributes>::new();
         for row in &self.store.read_durable(query)?.rows {
             found.entry(get_id(row, 2)?).or_default().extend([decode_attribute(row)?]);
         }
         Ok(found)
+    }
+
+    fn clock_micros(&self) -> Result<u64> {
+        self.store.call(Query::maintenance(versioned!("current_log_micros()"), params![]))?.scalar()
     }
 
     fn backlog(&self, id: StreamId, name: &str) -> Result<u64> {
@@ -410,11 +446,23 @@ impl Backend for PostgresBackend {
 
     fn backlogs(&self, name: &str, min_records: u64) -> Result<Vec<Backlog>> {
         let query = Query::read(BACKLOGS, params![name.as_bytes().to_vec(), to_bigint(min_records.max(1))]);
-        let decode = |row: &Row| {
-            let micros = get::<Option<i64>>(row, 3)?.unwrap_or(0);
-            Ok(Backlog::new(get_id(row, 0)?, get_u64(row, 1)?, LogOffset(get_u64(row, 2)?), micros))
-        };
-        self.store.read_durable(query)?.rows.iter().map(decode).collect()
+        self.store.read_durable(query)?.rows.iter().map(decode_backlog).collect()
+    }
+
+    fn lagging(&self, name: &str) -> Result<Vec<(Backlog, Attributes)>> {
+        let (mut lagging, mut settled) = (Vec::new(), Vec::<Uuid>::new());
+        for row in &self.store.read_durable(Query::read(LAGGING, params![Vec::from(name)]))?.rows {
+            match get_u64(row, 1)? {
+                0 => settled.push(get(row, 0)?),
+                _ => lagging.push((decode_backlog(row)?, decode_attributes(row, 4)?)),
+            }
+        }
+        // This only makes later calls cheaper, and must not keep a consumer from freeing a full disk.
+        let _ = settled.chunks(ROWS_PER_STATEMENT).try_for_each(|ids| {
+            let params = params![ids.to_vec(), Vec::from(name)];
+            self.store.call(Query::maintenance(versioned!("settle_collections($1, $2)"), params)).map(drop)
+        });
+        Ok(lagging)
     }
 
     fn purge(&self, id: StreamId, upto: Option<SeqId>) -> Result<Option<PurgePoint>> {
@@ -573,4 +621,16 @@ fn check_cursor_name(name: &str) -> Result<()> {
 
 fn decode_attribute(row: &Row) -> Result<(String, Vec<u8>)> {
     Ok((get_name(row, 0)?, get(row, 1)?))
+}
+
+/// Decodes an array of keys in `column`, and an array of values in the next one.
+fn decode_attributes(row: &Row, column: usize) -> Result<Attributes> {
+    let array = |column| get::<Option<Vec<Vec<u8>>>>(row, column).map(Option::unwrap_or_default);
+    let keys = array(column)?.into_iter().map(|key| String::from_utf8_lossy(&key).into_owned());
+    Ok(keys.zip(array(column + 1)?).collect())
+}
+
+fn decode_backlog(row: &Row) -> Result<Backlog> {
+    let micros = get::<Option<i64>>(row, 3)?.unwrap_or(0);
+    Ok(Backlog::new(get_id(row, 0)?, get_u64(row, 1)?, LogOffset(get_u64(row, 2)?), micros))
 }

@@ -8,10 +8,8 @@
 create table metadata (
     version int not null,
     log_id uuid primary key,
-    -- The `row_origin` of this row, unless the log has been restored since an operator last confirmed it.
-    origin text not null,
-    -- The start time of the server on which that happened.
-    confirmed_on timestamptz
+    -- The `row_origin` of this row, unless the log has been restored.
+    origin text not null
 );
 
 -- A single row that holds the log's clock, which measures ages. Unlike the server's clock, it does not jump.
@@ -48,9 +46,11 @@ create table collections (
     -- The total size of the collection's `batches.records`, including purged rows that are not deleted yet.
     stored_bytes bigint not null default 0,
     -- The generation of a missing cursor. Each rollback or removal of one of the collection's cursors adds 2.
-    cursor_generation bigint not null default 0
+    cursor_generation bigint not null default 0,
+    -- The name of a cursor that is known to be missing or at the end. No cursor's name is empty.
+    settled_cursor bytea not null default ''
 ) with (fillfactor = 50);
-create index collections_with_records on collections (id) where has_records;
+create index collections_with_records on collections (settled_cursor) where has_records;
 
 -- Each row starts a run of consecutive SeqIds, in which log offset `base_offset + n` has SeqId `base_seq + n`.
 -- Its first record has n = 1. The SeqIds between `previous_seq` and `base_seq` were skipped.
@@ -98,6 +98,7 @@ create table attributes (
     value bytea not null,
     primary key (collection, key)
 );
+create index attributes_by_key on attributes (key);
 
 -- The latest request of each caller and the latest batch of each producer, used to deduplicate retries.
 create table requests (
@@ -283,10 +284,6 @@ begin
     raise 'the SeqId is not committed' using errcode = 'SL004', detail = seq || ' ' || shared;
 end $$;
 
-create function confirm_restore() returns void language sql as $$
-    update metadata set origin = row_origin(pg_current_xact_id()::xid), confirmed_on = pg_postmaster_start_time()
-$$;
-
 -- Runs at the end of every write, with the epochs of the writers on whose behalf it is made, in descending
 -- order. Fails if one of them has committed in a later epoch.
 --
@@ -464,7 +461,7 @@ begin
         and shared_seq(known_collection, known_seq) < known_seq
     then
         -- Nothing else tells a point-in-time recovery or a lagging standby from an ordinary failover.
-        update metadata set origin = '' where confirmed_on is distinct from pg_postmaster_start_time();
+        update metadata set origin = '' where origin <> '';
         results := array[9, shared_seq(known_collection, known_seq), 0];
     else
         results := load_results(caller_id, request);
@@ -542,7 +539,7 @@ begin
         update collections
         set next_offset = end_offset, newest_unix_micros = batch_micros, newest_log_micros = batch_log_micros,
             has_records = true, newest_seq = state.newest_seq + (end_offset - next_offset),
-            stored_bytes = stored_bytes + length(payload)
+            stored_bytes = stored_bytes + length(payload), settled_cursor = ''
         where id = target;
     end if;
     results := store_results(caller_id, request, results);
@@ -619,6 +616,7 @@ begin
         if results[1] = 0 then
             insert into cursors values (target, cursor_name, upto, expected)
             on conflict (collection, name) do update set log_offset = upto;
+            update collections set settled_cursor = '' where id = target and settled_cursor = cursor_name;
         end if;
     end if;
     return store_results(caller_id, request, results);
@@ -646,7 +644,7 @@ begin
         else array[0, upto, state.cursor_generation + 1]
     end;
     if results[1] = 0 then
-        update collections set cursor_generation = cursor_generation + 2 where id = target;
+        update collections set cursor_generation = cursor_generation + 2, settled_cursor = '' where id = target;
         update cursors set log_offset = upto, generation = results[3]
         where collection = target and name = cursor_name;
     end if;
@@ -675,6 +673,31 @@ begin
         delete from cursors where collection = target and name = cursor_name;
     end if;
     return store_results(caller_id, request, results);
+end $$;
+
+-- Returns the collections in which a cursor may have records to process, with its position if it exists. Unlike a
+-- bitmap scan, an index scan learns to skip the entries of updated rows before they are vacuumed.
+create function unsettled_collections(cursor_name bytea)
+returns table (id uuid, next_offset bigint, consumed bigint)
+language sql stable set enable_seqscan = off set enable_bitmapscan = off as $$
+    select id, next_offset,
+        (select greatest(log_offset, purged_offset) from cursors where collection = id and name = cursor_name)
+    from (
+        select * from collections where has_records and settled_cursor < cursor_name
+        union all select * from collections where has_records and settled_cursor > cursor_name
+    ) unsettled
+$$;
+
+-- Hides those of `targets` in which the cursor has nothing to process from `unsettled_collections`. Moving a cursor
+-- does not do this, because it would have to lock the collection.
+create function settle_collections(targets uuid[], cursor_name bytea)
+returns void language plpgsql set enable_seqscan = off as $$
+declare
+    locked uuid[] := array(select id from collections where id = any(targets) for no key update skip locked);
+begin
+    update collections set settled_cursor = cursor_name
+    where id = any(locked)
+        and (select log_offset < next_offset - 1 from cursors where collection = id and name = cursor_name) is not true;
 end $$;
 
 -- Moves the purge point to `seq`, or to the slowest cursor if `seq` is null. Returns the purge point and
@@ -864,7 +887,7 @@ begin
         set next_offset = origin.next_offset, purged_offset = origin.purged_offset,
             fork_offset = origin.next_offset - 1, newest_seq = origin.newest_seq,
             newest_unix_micros = origin.newest_unix_micros, newest_log_micros = origin.newest_log_micros,
-            has_records = origin.purged_offset < origin.next_offset - 1,
+            has_records = origin.purged_offset < origin.next_offset - 1, settled_cursor = '',
             stored_bytes = (select coalesce(sum(size), 0) from copied_batches)
         from origin where id = target
         returning array[0, origin.next_offset - 1, 0] into results;

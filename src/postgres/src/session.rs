@@ -6,7 +6,7 @@
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicI32, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Once, OnceLock};
 use std::time::SystemTime;
 
 use parking_lot::Mutex;
@@ -61,6 +61,7 @@ pub(crate) struct ConnectConfig {
     pub(crate) log_id: OnceLock<Uuid>,
     pub(crate) timelines: Mutex<Timelines>,
     writer: OnceLock<Arc<Writer>>,
+    torn_page_warning: Once,
 }
 
 impl ConnectConfig {
@@ -71,6 +72,7 @@ impl ConnectConfig {
             log_id: OnceLock::new(),
             timelines: Mutex::default(),
             writer: OnceLock::new(),
+            torn_page_warning: Once::new(),
             address,
         }
     }
@@ -107,7 +109,7 @@ impl ConnectConfig {
     fn identity_query(&self) -> String {
         format!(
             "select log_id, version, clock_timestamp() as clock,
-                current_setting('fsync') = 'on' and current_setting('full_page_writes') = 'on' as is_durable,
+                current_setting('fsync') = 'on' as is_durable,
                 current_setting('synchronous_standby_names') <> '' as has_standby
             from {}.metadata",
             self.quoted_schema()
@@ -151,7 +153,13 @@ impl ConnectConfig {
             problems.push("fsync = off: set it to on");
         }
         if is_off("full_page_writes") {
-            problems.push("full_page_writes = off: set it to on");
+            self.torn_page_warning.call_once(|| {
+                tracing::warn!(
+                    "{}: full_page_writes = off, so a power loss can corrupt the log unless the file system \
+                     never writes part of a page, as on ZFS",
+                    self.address.redacted
+                );
+            });
         }
         if !self.allow_single_node && is_off("data_checksums") {
             problems.push("data_checksums = off: stop the server and run pg_checksums --enable");
@@ -406,7 +414,7 @@ impl Session {
             .map_err(|failure| Failure::Indeterminate(failure.to_string()))?;
         self.read_clock(&identity);
         if !identity.try_get("is_durable").unwrap_or(false) {
-            return Err(Failure::Indeterminate("fsync or full_page_writes was turned off".to_owned()));
+            return Err(Failure::Indeterminate("fsync was turned off".to_owned()));
         }
         // Clearing synchronous_standby_names releases waiting commits without a warning.
         let has_standby = identity.try_get("has_standby").unwrap_or(false);

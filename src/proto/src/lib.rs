@@ -11,7 +11,7 @@ use stratalog::ingest::{CollectionStatus, Error};
 use stratalog::stats::CompactReport;
 use stratalog::{Cursor, ErrorKind, LogOffset, PurgePoint, SeqId, StreamId};
 
-/// Bindings for `chroma.LogService`.
+/// Bindings for `chroma.LogService`, and for the part of `chroma.SysDB` that the log service calls.
 pub mod chroma {
     #![allow(missing_docs, unreachable_pub, clippy::all)]
     tonic::include_proto!("chroma");

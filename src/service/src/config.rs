@@ -26,6 +26,9 @@ pub struct Config {
     /// An additional gRPC address that serves only `chroma.LogService` and health checks, without tokens or
     /// TLS, which Chroma's clients do not support. Disabled by default.
     pub chroma_listen: Option<SocketAddr>,
+    /// The gRPC address of Chroma's system database, such as `sysdb:50051`. The service asks it how far collections
+    /// have been compacted, so that either side can be restored. Without it, a restored log refuses Chroma's pushes.
+    pub chroma_sysdb: Option<String>,
     /// The HTTP address of the status page and metrics, which are unauthenticated. Disabled by default.
     pub status_listen: Option<SocketAddr>,
     /// The log directory. Defaults to `stratalog-data`.
@@ -210,6 +213,7 @@ impl Default for Config {
         Config {
             listen: SocketAddr::from(([127, 0, 0, 1], 50_051)),
             chroma_listen: None,
+            chroma_sysdb: None,
             status_listen: None,
             directory: PathBuf::from("stratalog-data"),
             backend: None,
@@ -305,6 +309,7 @@ impl Config {
         if files.any(|file| file.to_string_lossy().contains("-----BEGIN")) {
             return Err(ConfigError("tls: give the path of a PEM file, not its contents".to_owned()));
         }
+        self.chroma_sysdb.as_deref().map(crate::sysdb::parse_address).transpose()?;
         let limits = &self.limits;
         let ranges = [
             ("checkpoint_bytes", self.checkpoint_bytes, 1 << 16, 1 << 48),

@@ -20,18 +20,16 @@
 //! # Differences from Chroma's log service
 //!
 //! * The compactor's progress is the cursor [`COMPACTION_CURSOR`]. Compacted records are purged according to
-//!   [`config::Retention`], but only in collections that Chroma has pushed to or forked, or whose position was
-//!   [imported](positions).
+//!   [`config::Retention`], but only in collections that Chroma uses.
+//! * The service asks Chroma's system database, at [`Config::chroma_sysdb`], how far a collection has been compacted.
+//!   It refuses pushes to a collection that is not registered there.
 //! * `ScoutLogFragments`, `SealLog` and `MigrateLog` are not supported, `PurgeFromCache` does nothing, and
 //!   `ScrubLog` computes no setsum.
 //! * Chroma's Python client sends no idempotency key. If it resends a collection's newest records within a
 //!   minute, and their IDs are distinct, it gets the original response.
-//! * After `RollbackCollectionLogOffset`, a cursor `chroma-rollback-*` keeps the later records, and they are
-//!   offered for compaction, until Chroma has compacted a record that was pushed since.
-//! * Chroma reports a deletion only if the collection has uncompacted records. Any other stays listed, without
-//!   records, until it is deleted from the log.
+//! * Chroma reports a deletion only if the collection has uncompacted records. One without any records stays listed
+//!   until it is deleted from the log.
 
-pub mod advance;
 mod auth;
 mod commits;
 pub mod config;
@@ -44,13 +42,13 @@ mod log_service;
 mod markers;
 mod messages;
 pub mod migrate;
-mod offers;
-pub mod positions;
 mod purger;
+mod reconcile;
 pub mod secret;
 mod server;
 mod space;
 mod state;
+mod sysdb;
 mod telemetry;
 mod throttle;
 

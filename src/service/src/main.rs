@@ -4,6 +4,7 @@ mod commands;
 mod logging;
 mod process;
 
+use std::fs::DirEntry;
 use std::io::{self, Write as _};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -12,16 +13,16 @@ use std::time::Duration;
 
 use clap::Parser;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
+use stratalog::backend::INCOMPLETE;
 use stratalog::ingest::{self, Ingest, IngestOptions};
 use stratalog::{Durability, Options, ReadMode, SeqId};
 use stratalog_service::config::{self, ConfigError};
-use stratalog_service::positions::Positions;
 use stratalog_service::secret::{REDACTED, SecretUrl, may_contain_password};
 use stratalog_service::{Config, Credentials, Server};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tracing::{error, info, warn};
 
-use crate::commands::{Command, import_positions, read_positions};
+use crate::commands::Command;
 
 type Result<T, E = Box<dyn std::error::Error + Send + Sync>> = std::result::Result<T, E>;
 
@@ -59,9 +60,6 @@ struct Cli {
     /// Allow a PostgreSQL primary without standbys; losing it loses acknowledged writes
     #[arg(long)]
     allow_single_node: bool,
-    /// Import Chroma's positions before serving; see the import-positions command
-    #[arg(long, value_name = "FILE")]
-    positions: Option<PathBuf>,
     /// Print the effective configuration, with passwords redacted, and exit
     #[arg(long)]
     print_config: bool,
@@ -126,10 +124,14 @@ fn run_daemon(cli: &Cli) -> Result<()> {
     if config.token_file.is_none() && std::env::var_os("STRATALOG_TOKEN").is_some() {
         warn!("STRATALOG_TOKEN applies only to clients; set token_file to require a token");
     }
-    let positions = cli.positions.as_deref().map(read_positions).transpose()?;
+    if config.chroma_listen.is_some() && config.chroma_sysdb.is_none() {
+        warn!(
+            "set chroma_sysdb, or Chroma can lose writes after either the log or its system database is restored"
+        );
+    }
     stratalog_service::install_metrics_recorder();
     let runtime = tokio::runtime::Runtime::new()?;
-    let result = runtime.block_on(serve(config, positions));
+    let result = runtime.block_on(serve(config));
     // Dropping the runtime would wait for tasks that are blocked on an unreachable database.
     runtime.shutdown_background();
     result
@@ -164,7 +166,7 @@ fn apply_flags(mut config: Config, cli: &Cli) -> Result<Config, ConfigError> {
     Err(ConfigError(problem.to_owned()))
 }
 
-async fn serve(config: Config, positions: Option<Positions>) -> Result<()> {
+async fn serve(config: Config) -> Result<()> {
     // Install the handlers before logging anything, because a supervisor may react to the first line.
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
@@ -176,14 +178,14 @@ async fn serve(config: Config, positions: Option<Positions>) -> Result<()> {
         }
         info!("shutting down");
     });
-    let (ingest, location, newest) = tokio::select! {
-        result = open_in_background(config.clone(), positions) => result?,
+    let (ingest, location) = tokio::select! {
+        result = open_in_background(config.clone()) => result?,
         () = &mut shutdown => return Ok(()),
     };
     let server = Server::bind(ingest, config).await?;
     tokio::spawn(reload_on_signal(hangup, server.credentials()));
     let version = env!("CARGO_PKG_VERSION");
-    info!("listening on {}, {location}, newest SeqId {newest}, version {version}", server.address());
+    info!("listening on {}, {location}, version {version}", server.address());
     if let Some(address) = server.chroma_address() {
         info!("serving chroma.LogService without authentication on {address}");
     }
@@ -204,18 +206,10 @@ async fn reload_on_signal(mut signal: Signal, credentials: Credentials) {
     }
 }
 
-/// Runs [`open`] and imports `positions` on the blocking pool, since both may wait for a failover. Also
-/// returns the newest SeqId.
-async fn open_in_background(config: Config, positions: Option<Positions>) -> Result<(Ingest, String, SeqId)> {
+/// Runs [`open`] on the blocking pool, since it may wait for a failover.
+async fn open_in_background(config: Config) -> Result<(Ingest, String)> {
     let is_database = config.backend.is_some();
-    let mut task = tokio::task::spawn_blocking(move || {
-        let (ingest, location) = open(&config)?;
-        if let Some(positions) = positions {
-            import_positions(&ingest, &positions, false)?;
-        }
-        let newest = ingest.status()?.newest_seq_id;
-        Ok((ingest, location, newest))
-    });
+    let mut task = tokio::task::spawn_blocking(move || open(&config));
     tokio::select! {
         result = &mut task => return result?,
         () = tokio::time::sleep(SLOW_CONNECT_THRESHOLD), if is_database => info!("waiting for the database"),
@@ -265,7 +259,7 @@ fn open(config: &Config) -> Result<(Ingest, String)> {
                 .retention_up_to_cursors(config.retention.up_to_cursors.into())
                 .retention_past_cursors(config.retention.past_cursors.into());
             let location = format!("directory {}", config.directory.display());
-            let is_missing = is_missing_or_empty(&config.directory);
+            let is_missing = holds_no_log(&config.directory);
             let open = || Ok(IngestOptions::new().log(options).open(&config.directory)?);
             let ingest = if is_missing {
                 create(config, &format!("no log found in {location}"), open)?
@@ -277,13 +271,26 @@ fn open(config: &Config) -> Result<(Ingest, String)> {
     }
 }
 
-/// Returns whether `directory` is what a missing or new volume leaves. Opening the log reports other
-/// problems.
-fn is_missing_or_empty(directory: &Path) -> bool {
+/// Returns whether `directory` lacks the segments and checkpoints of a log, as on a missing or emptied volume. Opening
+/// the log reports other problems.
+fn holds_no_log(directory: &Path) -> bool {
+    let is_log_file = |entry: DirEntry| {
+        let name = entry.file_name().to_string_lossy().into_owned();
+        (name.ends_with(".segment") || ["checkpoint-0", "checkpoint-1"].contains(&&*name))
+            && !entry.metadata().is_ok_and(|metadata| metadata.len() == 0)
+    };
     match std::fs::read_dir(directory) {
-        Ok(mut entries) => entries.all(|entry| entry.is_ok_and(|entry| entry.file_name() == "lost+found")),
+        Ok(mut entries) => !entries.any(|entry| entry.map_or(true, is_log_file)),
         Err(error) => error.kind() == io::ErrorKind::NotFound,
     }
+}
+
+/// Gives a new directory its first segment, so that it can be told from one that has been emptied.
+fn mark_created(ingest: &Ingest) -> ingest::Result<()> {
+    if ingest.log().is_some_and(|log| log.committed() == SeqId(0)) {
+        ingest.collection(INCOMPLETE.0).set_attribute("stratalog.local.created", "")?;
+    }
+    Ok(())
 }
 
 /// Calls `open` to create a missing log, if the configuration allows it.
@@ -291,11 +298,12 @@ fn create(config: &Config, problem: &str, open: impl FnOnce() -> ingest::Result<
     if !config.create_log {
         let message = format!(
             "{problem}, and create_log is false. Check that the right volume or database is attached. To \
-             start a new log, run `stratalogd create`, or `stratalogd import-positions` if Chroma has data"
+             start a new log, run `stratalogd create`"
         );
         return Err(message.into());
     }
     let ingest = open()?;
+    mark_created(&ingest)?;
     warn!(
         "{problem}; created a new log, whose offsets start at 1. Set create_log to false, so that a missing \
          volume or database cannot go unnoticed"

@@ -1,36 +1,32 @@
 //! Durable state about Chroma's use of a collection.
 //!
 //! The state is stored in attributes, so it survives restarts, snapshots and migrations, and all replicas see
-//! it. Their values are decimal numbers separated by spaces, and times are in milliseconds since the Unix
-//! epoch. Only the positions that must hold back purges are cursors.
+//! it. Their values are separated by spaces, and times are in microseconds on the
+//! [log's clock](stratalog::ingest::Admin::clock_micros).
 
-use std::collections::HashMap;
 use std::ops::Range;
 
-use stratalog::backend::{Attributes, CHROMA_OWNER, CursorState, CursorUpdate, RESTORED};
+use stratalog::backend::{Attributes, CHROMA_OWNER, CursorState, CursorUpdate, INCOMPLETE, Peek};
 use stratalog::ingest::{Error, Ingest, Result};
 use stratalog::{Cursor, Error as LogError, LogOffset, SeqId, StreamId};
 
 /// The name of the cursor that tracks how far Chroma has compacted a collection.
 pub const COMPACTION_CURSOR: &str = "compaction";
-/// The cursor that protects the records that Chroma had not read when their collection was fenced.
-pub(crate) const FENCE_CURSOR: &str = "chroma-ahead";
-/// The name of a cursor that [protects rolled back records](hold_rollback) continues with their offsets.
-const ROLLBACK_CURSOR_PREFIX: &str = "chroma-rollback-";
 
-const PREFIX: &str = "stratalog.chroma.";
 /// Present if Chroma has reported progress on a collection that it does not own yet.
 const REPORTED: &str = "stratalog.chroma.reported";
-/// Holds Chroma's position if it was past the end of the log, in which case pushes are rejected.
-const FENCE: &str = "stratalog.chroma.fence";
-/// Holds the position and the range of offsets of the last [replay](crate::advance).
-const REPLAY: &str = "stratalog.chroma.replay";
-/// Holds the first offset and the last turn of a doubtful [offer](crate::offers).
-const OFFERED: &str = "stratalog.chroma.offered";
+/// Holds the collection's next offset when it was first [checked](crate::reconcile) in a history, and that history.
+const CHECKED: &str = "stratalog.chroma.checked";
+/// Holds the reason why pushes are refused.
+const REFUSED: &str = "stratalog.chroma.refused";
+/// Present if the collection holds the records that another has [skipped](crate::reconcile::skip).
+const SAVED: &str = "stratalog.chroma.saved";
 /// Holds a [`Deletion`].
 const DELETED: &str = "stratalog.chroma.deleted";
-/// The key of a [`Timer`] continues with its time, so that replicas do not overwrite each other's timers.
+/// The key of a [`Timer`] continues with its time, so that those that are due can be found without reading others.
 const TIMER_PREFIX: &str = "stratalog.chroma.compacted.";
+/// The collection and key of the attribute that marks a log as migrated from a restored one.
+pub(crate) const RESTORED: (StreamId, &str) = (INCOMPLETE.0, "stratalog.local.restored");
 
 /// Keeps the timers well below the number of attributes that a collection may have.
 const MAX_TIMERS: usize = 64;
@@ -39,16 +35,16 @@ const MAX_TIMERS: usize = 64;
 /// prevents their exhaustion.
 pub(crate) const MAX_POSITION: LogOffset = LogOffset(1 << 48);
 
-/// The records up to `offset` had been compacted by the time `millis`.
+/// The records up to `offset` had been compacted by the time `micros`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Timer {
-    pub(crate) millis: u64,
+    pub(crate) micros: u64,
     pub(crate) offset: LogOffset,
 }
 
 impl Timer {
-    fn key(self) -> String {
-        format!("{TIMER_PREFIX}{}", self.millis)
+    fn key(micros: u64) -> String {
+        format!("{TIMER_PREFIX}{micros:020}")
     }
 }
 
@@ -61,10 +57,54 @@ pub(crate) struct Deletion {
     pub(crate) last_reported: u64,
 }
 
-/// The state of one collection at the time it was read.
+/// A collection's offsets, compaction cursor and markers at the time they were read.
+pub(crate) struct View {
+    pub(crate) id: StreamId,
+    pub(crate) offsets: Range<LogOffset>,
+    pub(crate) cursor: Option<LogOffset>,
+    pub(crate) markers: Markers,
+    /// See [`Peek::history`].
+    pub(crate) history: Option<String>,
+    pub(crate) is_restored: bool,
+}
+
+impl View {
+    pub(crate) fn read(ingest: &Ingest, id: StreamId) -> Result<View> {
+        let Peek { log_offsets: offsets, cursor, attributes, history, is_restored } =
+            ingest.admin().peek(id, COMPACTION_CURSOR)?;
+        Ok(View { id, offsets, cursor, markers: Markers { id, attributes }, history, is_restored })
+    }
+
+    /// Returns the offset of the last record that is compacted or purged.
+    pub(crate) fn compacted(&self) -> LogOffset {
+        self.offsets.start.previous().max(self.cursor.unwrap_or_default())
+    }
+
+    /// Returns the offsets that were purged although Chroma is not known to have compacted them.
+    pub(crate) fn lost(&self) -> Range<LogOffset> {
+        // Deleting a collection removes its cursor and its markers, and leaves only its offsets.
+        let without_cursor = if self.markers.is_owned() { self.offsets.start } else { LogOffset(1) };
+        self.cursor.map_or(without_cursor, LogOffset::next)..self.offsets.start
+    }
+
+    /// Returns the first offset that was written in the current history, if the collection has been checked in it.
+    ///
+    /// A directory may be rolled back whenever it is closed, so its history is the `instance` of the service.
+    pub(crate) fn checked_from(&self, instance: &str) -> Option<LogOffset> {
+        let (first, history) = self.markers.text(CHECKED)?.split_once(' ')?;
+        first.parse().ok().map(LogOffset).filter(|_| history == self.history.as_deref().unwrap_or(instance))
+    }
+
+    pub(crate) fn set_checked(&self, ingest: &Ingest, instance: &str) -> Result<()> {
+        let value = format!("{} {}", self.offsets.end, self.history.as_deref().unwrap_or(instance));
+        ingest.collection(self.id).set_attribute(CHECKED, value)
+    }
+}
+
+/// The markers of one collection at the time they were read.
 pub(crate) struct Markers {
-    id: StreamId,
-    attributes: Attributes,
+    pub(crate) id: StreamId,
+    pub(crate) attributes: Attributes,
 }
 
 impl Markers {
@@ -78,20 +118,21 @@ impl Markers {
         Ok((Markers { id, attributes }, cursors))
     }
 
-    /// Reads every collection that has markers, in one round trip.
-    pub(crate) fn read_all(ingest: &Ingest) -> Result<HashMap<StreamId, Markers>> {
-        let all = ingest.admin().find_attributes(PREFIX)?.into_iter();
-        Ok(all.map(|(id, attributes)| (id, Markers { id, attributes })).collect())
+    /// Returns the collections of the first `limit` timers that started within `times`, with only those timers.
+    pub(crate) fn find_timers(ingest: &Ingest, times: Range<u64>, limit: usize) -> Result<Vec<Markers>> {
+        let found =
+            ingest.admin().find_attributes(&Timer::key(times.start), Some(&Timer::key(times.end)), limit)?;
+        Ok(found.into_iter().map(|(id, attributes)| Markers { id, attributes }).collect())
+    }
+
+    /// Returns up to `limit` collections that refuse pushes.
+    pub(crate) fn find_refused(ingest: &Ingest, limit: usize) -> Result<Vec<StreamId>> {
+        find(ingest, REFUSED, limit)
     }
 
     /// Returns whether the collection is Chroma's. The service purges and deletes only those.
     pub(crate) fn is_owned(&self) -> bool {
         self.attributes.contains_key(CHROMA_OWNER)
-    }
-
-    /// Returns whether the log has been restored since Chroma's positions were last imported.
-    pub(crate) fn is_restored(&self) -> bool {
-        self.attributes.contains_key(RESTORED)
     }
 
     /// Returns whether Chroma owns the collection or has reported progress on it.
@@ -104,16 +145,10 @@ impl Markers {
         if self.is_owned() {
             return Ok(());
         }
-        let cursors = ingest.collection(self.id).cursors()?;
-        let exists = |name| cursors.iter().any(|cursor| cursor.name == name);
-        if !exists(COMPACTION_CURSOR) {
+        if ingest.admin().cursor_state(self.id, COMPACTION_CURSOR)?.cursor.is_none() {
             advance_to(ingest, self.id, COMPACTION_CURSOR, LogOffset(0))?;
         }
-        // A fence outlasts its cursor, so a cursor without one was inherited from a fenced collection.
-        if exists(FENCE_CURSOR) && Markers::read(ingest, self.id)?.fence().is_none() {
-            ingest.collection(self.id).cursor(FENCE_CURSOR).remove()?;
-        }
-        mark_owned(ingest, &[self.id])?;
+        ingest.collection(self.id).set_attribute(CHROMA_OWNER, "")?;
         self.remove(ingest, REPORTED)
     }
 
@@ -127,70 +162,56 @@ impl Markers {
         }
     }
 
-    /// Returns Chroma's position if the collection is fenced.
-    pub(crate) fn fence(&self) -> Option<LogOffset> {
-        self.numbers(FENCE).map(|[position]| LogOffset(position))
+    /// Returns the reason why the collection refuses pushes, if it does.
+    pub(crate) fn refusal(&self) -> Option<String> {
+        self.text(REFUSED).map(str::to_owned)
     }
 
-    /// Fences the collection. Returns `false` if it already has a fence at or after `position`.
-    pub(crate) fn set_fence(&self, ingest: &Ingest, position: LogOffset) -> Result<bool> {
-        let is_new = self.fence() < Some(position);
-        if is_new {
-            ingest.collection(self.id).set_attribute(FENCE, position.to_string())?;
+    pub(crate) fn refuse(&self, ingest: &Ingest, reason: &str) -> Result<()> {
+        if self.text(REFUSED) == Some(reason) {
+            return Ok(());
         }
-        advance_to(ingest, self.id, FENCE_CURSOR, last_read(ingest, self.id)?)?;
-        Ok(is_new)
+        ingest.collection(self.id).set_attribute(REFUSED, reason)
     }
 
-    /// Removes the fence, if there was one when the markers were read.
-    pub(crate) fn remove_fence(&self, ingest: &Ingest) -> Result<()> {
-        if self.fence().is_some() {
-            ingest.collection(self.id).cursor(FENCE_CURSOR).remove()?;
-        }
-        self.remove(ingest, FENCE)
+    /// Ends a refusal, if there was one when the markers were read.
+    pub(crate) fn accept(&self, ingest: &Ingest) -> Result<()> {
+        self.remove(ingest, REFUSED)
     }
 
-    /// Returns the position and the offsets of the last replay. It is unfinished while the fence is at that position.
-    pub(crate) fn last_replay(&self) -> Option<(LogOffset, Range<LogOffset>)> {
-        let [position, start, end] = self.numbers(REPLAY)?.map(LogOffset);
-        Some((position, start..end))
+    pub(crate) fn is_saved(&self) -> bool {
+        self.attributes.contains_key(SAVED)
     }
 
-    pub(crate) fn set_last_replay(
-        &self,
-        ingest: &Ingest,
-        position: LogOffset,
-        range: &Range<LogOffset>,
-    ) -> Result<()> {
-        ingest.collection(self.id).set_attribute(REPLAY, format!("{position} {} {}", range.start, range.end))
-    }
-
-    /// Records a turn of the job that starts at `offset`. Returns `false` if a replica has already taken it.
-    pub(crate) fn claim_turn(&self, ingest: &Ingest, offset: LogOffset, turn: u64) -> Result<bool> {
-        if self.numbers(OFFERED).is_some_and(|[first, taken]| first == offset.0 && taken >= turn) {
-            return Ok(false);
-        }
-        ingest.collection(self.id).set_attribute(OFFERED, format!("{offset} {turn}")).map(|()| true)
+    pub(crate) fn set_saved(&self, ingest: &Ingest) -> Result<()> {
+        ingest.collection(self.id).set_attribute(SAVED, "")
     }
 
     pub(crate) fn timers(&self) -> impl Iterator<Item = Timer> {
         self.attributes.keys().filter_map(|key| {
-            let millis = key.strip_prefix(TIMER_PREFIX)?.parse().ok()?;
-            self.numbers(key).map(|[offset]| Timer { millis, offset: LogOffset(offset) })
+            let micros = key.strip_prefix(TIMER_PREFIX)?.parse().ok()?;
+            self.numbers(key).map(|[offset]| Timer { micros, offset: LogOffset(offset) })
         })
     }
 
-    /// Adds a timer. If there are too many, it replaces the newest.
-    pub(crate) fn add_timer(&self, ingest: &Ingest, timer: Timer) -> Result<()> {
-        if let Some(newest) = self.timers().skip(MAX_TIMERS - 1).last() {
-            self.remove(ingest, &newest.key())?;
-        }
-        ingest.collection(self.id).set_attribute(&timer.key(), timer.offset.to_string())
+    /// Adds `timer`, and then removes the timers that it `replaces`. If there are too many, it replaces the newest.
+    pub(crate) fn add_timer(
+        &self,
+        ingest: &Ingest,
+        timer: Timer,
+        replaces: impl Fn(Timer) -> bool,
+    ) -> Result<()> {
+        ingest.collection(self.id).set_attribute(&Timer::key(timer.micros), timer.offset.to_string())?;
+        let surplus = self.timers().skip(MAX_TIMERS - 1).last();
+        self.remove_timers(ingest, |old| {
+            old.micros != timer.micros && (replaces(old) || Some(old) == surplus)
+        })
     }
 
     /// Removes timers that existed when the markers were read.
     pub(crate) fn remove_timers(&self, ingest: &Ingest, matches: impl Fn(Timer) -> bool) -> Result<()> {
-        self.timers().filter(|timer| matches(*timer)).try_for_each(|timer| self.remove(ingest, &timer.key()))
+        let mut timers = self.timers().filter(|timer| matches(*timer));
+        timers.try_for_each(|timer| self.remove(ingest, &Timer::key(timer.micros)))
     }
 
     /// Returns the pending deletion of the collection, unless it has since grown to end at `end`.
@@ -209,15 +230,12 @@ impl Markers {
         self.remove(ingest, DELETED)
     }
 
-    /// Removes all markers and Chroma's cursors, so that the collection is no longer Chroma's.
-    pub(crate) fn release(&self, ingest: &Ingest) -> Result<()> {
-        let mut keys = self.attributes.keys().filter(|key| key.starts_with(PREFIX));
-        keys.try_for_each(|key| self.remove(ingest, key))?;
-        remove_cursors(ingest, self.id, is_chroma_cursor)
+    fn text(&self, key: &str) -> Option<&str> {
+        str::from_utf8(self.attributes.get(key)?).ok()
     }
 
     fn numbers<const N: usize>(&self, key: &str) -> Option<[u64; N]> {
-        let fields = str::from_utf8(self.attributes.get(key)?).ok()?.split(' ');
+        let fields = self.text(key)?.split(' ');
         fields.map(|field| field.parse().ok()).collect::<Option<Vec<_>>>()?.try_into().ok()
     }
 
@@ -230,64 +248,27 @@ impl Markers {
     }
 }
 
-/// Marks collections as Chroma's. They must have a compaction cursor.
-pub(crate) fn mark_owned(ingest: &Ingest, ids: &[StreamId]) -> Result<()> {
-    ingest.admin().set_attribute_of_all(ids, CHROMA_OWNER, Some(b""))
+/// Returns up to `limit` collections that have the attribute `key`.
+pub(crate) fn find(ingest: &Ingest, key: &str, limit: usize) -> Result<Vec<StreamId>> {
+    Ok(ingest.admin().find_attributes(key, Some(&format!("{key}\0")), limit)?.into_keys().collect())
 }
 
-pub(crate) fn is_chroma_cursor(name: &str) -> bool {
-    [COMPACTION_CURSOR, FENCE_CURSOR].contains(&name) || name.starts_with(ROLLBACK_CURSOR_PREFIX)
+/// Returns whether an attribute holds a time, which has no meaning in another log.
+pub(crate) fn is_timed(key: &str) -> bool {
+    key == DELETED || key.starts_with(TIMER_PREFIX)
 }
 
-/// Keeps the records after `position`, to which Chroma was rolled back, until it has compacted newer ones.
-///
-/// A report cannot be ignored after a rollback, because Chroma's compactor repeats its last one to correct a
-/// rollback that its system database does not reflect. But it looks the same as one that was delayed, and
-/// therefore purges, forks and compaction jobs still start from `position`. Only a report past the current end of
-/// the log must have been sent later.
-pub(crate) fn hold_rollback(ingest: &Ingest, id: StreamId, position: LogOffset) -> Result<()> {
-    let last = ingest.collection(id).log_offsets()?.end.previous();
-    advance_to(ingest, id, &format!("{ROLLBACK_CURSOR_PREFIX}{position}-{last}"), position)
-}
-
-/// Ends the protection of the rollbacks that a report of `position` must have followed.
-pub(crate) fn release_rollbacks(ingest: &Ingest, id: StreamId, position: LogOffset) -> Result<()> {
-    let last = |name: &str| name.strip_prefix(ROLLBACK_CURSOR_PREFIX)?.split_once('-')?.1.parse().ok();
-    remove_cursors(ingest, id, |name| last(name).is_some_and(|last| LogOffset(last) < position))
-}
-
-fn remove_cursors(ingest: &Ingest, id: StreamId, matches: impl Fn(&str) -> bool) -> Result<()> {
-    let mut cursors = ingest.collection(id).cursors()?.into_iter().filter(|cursor| matches(&cursor.name));
-    cursors.try_for_each(|cursor| ingest.collection(id).cursor(cursor.name).remove().map(drop))
+/// Returns whether the log, or one from which it was migrated, is known to have been restored.
+pub(crate) fn is_restored(ingest: &Ingest) -> Result<bool> {
+    let view = View::read(ingest, RESTORED.0)?;
+    Ok(view.is_restored || view.markers.attributes.contains_key(RESTORED.1))
 }
 
 /// Purges the records up to `last`, whether or not Chroma has compacted them.
 pub(crate) fn purge(ingest: &Ingest, id: StreamId, last: LogOffset) -> Result<()> {
     let seq_id = ingest.collection(id).seq_id_at(last)?.unwrap_or_default();
-    for cursor in ingest.collection(id).cursors()?.iter().filter(|cursor| is_chroma_cursor(&cursor.name)) {
-        advance_cursor(ingest, id, &cursor.name, seq_id)?;
-    }
+    advance_cursor(ingest, id, COMPACTION_CURSOR, seq_id)?;
     ingest.collection(id).purge(seq_id).map(drop)
-}
-
-/// Returns the offset of the last record that is compacted or purged.
-pub(crate) fn compacted(ingest: &Ingest, id: StreamId) -> Result<LogOffset> {
-    Ok(compacted_in(&ingest.collection(id).cursors()?, &ingest.collection(id).log_offsets()?))
-}
-
-/// Like [`compacted`], for a collection whose cursors and offsets have already been read.
-pub(crate) fn compacted_in(cursors: &[Cursor], offsets: &Range<LogOffset>) -> LogOffset {
-    let cursor = cursors.iter().find(|cursor| cursor.name == COMPACTION_CURSOR);
-    let purged = offsets.start.previous();
-    cursor.map_or(purged, |cursor| cursor.log_offset.max(purged))
-}
-
-/// Like [`compacted`], but ignores progress that Chroma reported after a fence or a [rollback](hold_rollback).
-pub(crate) fn last_read(ingest: &Ingest, id: StreamId) -> Result<LogOffset> {
-    let cursors = ingest.collection(id).cursors()?.into_iter();
-    let holds = cursors.filter(|cursor| is_chroma_cursor(&cursor.name));
-    let last = holds.map(|cursor| cursor.log_offset).fold(compacted(ingest, id)?, LogOffset::min);
-    Ok(last.max(ingest.collection(id).log_offsets()?.start.previous()))
 }
 
 /// Like [`advance_cursor`], but moves the cursor to a log offset, or to the purge point if that is later.
@@ -298,7 +279,7 @@ pub(crate) fn advance_to(ingest: &Ingest, id: StreamId, name: &str, offset: LogO
 /// Creates or advances a cursor, unless it is already further ahead.
 ///
 /// Replicas create and remove the same cursors, so this does not rely on what the handle last saw of them.
-pub(crate) fn advance_cursor(ingest: &Ingest, id: StreamId, name: &str, seq_id: SeqId) -> Result<()> {
+fn advance_cursor(ingest: &Ingest, id: StreamId, name: &str, seq_id: SeqId) -> Result<()> {
     advance_cursor_from(ingest, id, name, seq_id, ingest.admin().cursor_state(id, name)?)
 }
 
@@ -316,10 +297,8 @@ pub(crate) fn advance_cursor_from(
             Err(error @ Error::Log(LogError::CursorReset { .. })) => {
                 let existed = state.cursor.is_some();
                 state = ingest.admin().cursor_state(id, name)?;
-                // Only the compaction cursor is ever rolled back, and a concurrent removal of any cursor
-                // changes the generation of a missing cursor.
-                let is_behind = state.cursor.as_ref().map_or(existed, |cursor| cursor.seq_id < seq_id);
-                if name == COMPACTION_CURSOR && is_behind {
+                // A concurrent removal of any cursor changes the generation of a missing cursor.
+                if state.cursor.as_ref().map_or(existed, |cursor| cursor.seq_id < seq_id) {
                     return Err(error);
                 }
             }
@@ -349,32 +328,26 @@ mod tests {
         markers().note_progress(&ingest).unwrap();
         assert_eq!(stored(), ["stratalog.chroma.reported="]);
 
-        let timer = Timer { millis: 1_000, offset: LogOffset(2) };
+        let timer = Timer { micros: 1_000, offset: LogOffset(2) };
         let deletion = Deletion { end: LogOffset(3), first_reported: 4_000, last_reported: 5_000 };
         markers().claim(&ingest).unwrap();
-        markers().add_timer(&ingest, timer).unwrap();
+        markers().add_timer(&ingest, timer, |_| false).unwrap();
         markers().set_deletion(&ingest, deletion).unwrap();
-        markers().set_fence(&ingest, LogOffset(6)).unwrap();
-        markers().claim_turn(&ingest, LogOffset(7), 1).unwrap();
-        markers().set_last_replay(&ingest, LogOffset(6), &(LogOffset(1)..LogOffset(3))).unwrap();
-        hold_rollback(&ingest, id, LogOffset(0)).unwrap();
+        markers().refuse(&ingest, "reason").unwrap();
+        markers().set_saved(&ingest).unwrap();
+        View::read(&ingest, id).unwrap().set_checked(&ingest, "history").unwrap();
         let expected = [
-            "stratalog.chroma.compacted.1000=2",
+            "stratalog.chroma.checked=1 history",
+            "stratalog.chroma.compacted.00000000000000001000=2",
             "stratalog.chroma.deleted=3 4000 5000",
-            "stratalog.chroma.fence=6",
-            "stratalog.chroma.offered=7 1",
             "stratalog.chroma.owner=",
-            "stratalog.chroma.replay=6 1 3",
-            "chroma-ahead",
-            "chroma-rollback-0-0",
+            "stratalog.chroma.refused=reason",
+            "stratalog.chroma.saved=",
             "compaction",
         ];
         assert_eq!(stored(), expected);
         assert!(markers().is_owned() && markers().timers().eq([timer]));
-        assert_eq!(
-            (markers().deletion(deletion.end), markers().fence()),
-            (Some(deletion), Some(LogOffset(6)))
-        );
+        assert_eq!(markers().deletion(deletion.end), Some(deletion));
     }
 
     #[test]
@@ -383,13 +356,13 @@ mod tests {
         let seq_ids = ingest.submit_embeddings(id, &vec![OperationRecord::delete("a"); 100]).unwrap();
         let missing = ingest.admin().cursor_state(id, COMPACTION_CURSOR).unwrap();
         // The removal of another cursor does not fail a report.
-        ingest.collection(id).cursor(FENCE_CURSOR).remove().unwrap();
+        ingest.collection(id).cursor("other").remove().unwrap();
         advance_cursor_from(&ingest, id, COMPACTION_CURSOR, seq_ids[99], missing.clone()).unwrap();
         let existing = ingest.admin().cursor_state(id, COMPACTION_CURSOR).unwrap();
         ingest.collection(id).cursor(COMPACTION_CURSOR).rollback(seq_ids[9]).unwrap();
         for state in [missing, existing] {
             advance_cursor_from(&ingest, id, COMPACTION_CURSOR, seq_ids[99], state).unwrap_err();
         }
-        assert_eq!(compacted(&ingest, id).unwrap(), LogOffset(10));
+        assert_eq!(View::read(&ingest, id).unwrap().compacted(), LogOffset(10));
     }
 }

@@ -16,7 +16,8 @@ use stratalog::ingest::{Error, Ingest, IngestOptions, LogRecord, Producer as _, 
 use stratalog::{Batch, Condition, Cursor, Error as LogError, ErrorKind, Location, Log, LogOffset, StreamId};
 use tempfile::TempDir;
 
-use crate::markers::{self, Markers};
+use crate::markers::{self, Markers, RESTORED};
+use crate::purger;
 
 /// Limits on each batch of copied records.
 const BATCH_RECORDS: usize = 10_000;
@@ -119,6 +120,9 @@ pub fn run(
         collections.values().map(|collection| collection.offsets.end.0 - collection.offsets.start.0).sum();
     copy(&source, &target, &collections, |done| on_progress(done, total))
         .map_err(|error| invalid(format!("{error}; {START_AGAIN}")))?;
+    if markers::is_restored(&source.ingest)? {
+        target.collection(RESTORED.0).set_attribute(RESTORED.1, "")?;
+    }
     marked.remove_attribute(key)?;
     target.close()?;
     source.ingest.close()?;
@@ -205,7 +209,6 @@ impl Source {
     fn open(location: &str, allow_single_node: bool) -> Result<Source> {
         let Location::Directory(directory) = Location::parse(location)? else {
             let ingest = open_existing(location, allow_single_node)?;
-            check_reconciled(&ingest)?;
             let readiness_checks = readiness_checks(&ingest)?;
             let source = Source { ingest, readiness_checks, _locks: Vec::new(), _snapshot: None };
             if readiness_checks > Some(0.0) {
@@ -227,7 +230,6 @@ impl Source {
             )));
         }
         let (mut log, mut snapshot) = (open_read_only(directory)?, None);
-        check_reconciled(&IngestOptions::new().wrap(log.clone())?)?;
         // A read-only log hides the last commit of a writer that was killed, but its snapshots include it.
         if log.admin().unconfirmed_records()? > 0 {
             let failed = |error: &dyn Display| {
@@ -281,16 +283,6 @@ fn readiness_checks(ingest: &Ingest) -> Result<Option<f64>> {
     Ok(metrics.into_iter().find_map(|(name, value)| (name == "readiness_checks").then_some(value)))
 }
 
-/// Fails if the log rejects Chroma's pushes because it was restored, which its copy would not know.
-fn check_reconciled(ingest: &Ingest) -> Result<()> {
-    if Markers::read(ingest, INCOMPLETE.0)?.is_restored() && !Markers::read_all(ingest)?.is_empty() {
-        return Err(invalid(
-            "it is a copy of a Chroma cluster's log; run `stratalogd import-positions` on it first",
-        ));
-    }
-    Ok(())
-}
-
 struct SharedLock(File);
 
 impl Drop for SharedLock {
@@ -312,6 +304,8 @@ struct Collection {
     is_deleted: bool,
     cursors: BTreeMap<String, LogOffset>,
     attributes: Attributes,
+    /// The last record that awaits a purge. Its retention period starts again, because each log has its own clock.
+    expiring: Option<LogOffset>,
 }
 
 impl Collection {
@@ -324,6 +318,7 @@ impl Collection {
             is_deleted: false,
             cursors: BTreeMap::new(),
             attributes: Attributes::new(),
+            expiring: None,
         }
     }
 
@@ -341,10 +336,14 @@ impl Collection {
             let collection = all.entry(stream).or_insert_with(|| Collection::new(stream));
             collection.cursors.insert(name, log_offset.max(collection.offsets.start.previous()));
         }
-        for (id, mut attributes) in ingest.admin().find_attributes("")? {
-            attributes.retain(|key, _| !key.starts_with(LOCAL_PREFIX));
+        for (id, attributes) in ingest.admin().find_attributes("", None, usize::MAX)? {
+            let markers = Markers { id, attributes };
+            let (expiring, mut attributes) =
+                (markers.timers().map(|timer| timer.offset).max(), markers.attributes);
+            attributes.retain(|key, _| !key.starts_with(LOCAL_PREFIX) && !markers::is_timed(key));
             if !attributes.is_empty() {
-                all.entry(id).or_insert_with(|| Collection::new(id)).attributes = attributes;
+                let collection = all.entry(id).or_insert_with(|| Collection::new(id));
+                (collection.attributes, collection.expiring) = (attributes, expiring);
             }
         }
         Ok(all)
@@ -376,6 +375,7 @@ impl Collection {
         for (name, offset) in &self.cursors {
             markers::advance_to(to, self.id, name, *offset)?;
         }
+        self.expiring.map_or(Ok(()), |last| purger::restart(to, self.id, last))?;
         self.attributes.iter().try_for_each(|(key, value)| to.collection(self.id).set_attribute(key, value))
     }
 

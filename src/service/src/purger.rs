@@ -6,14 +6,24 @@
 //!
 //! The timers are [markers](crate::markers), so they survive restarts and any replica can act on them.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use stratalog::ingest::{Ingest, Result};
+use stratalog::ingest::{Cancellation, Ingest, Result};
 use stratalog::{LogOffset, StreamId};
 use tracing::info;
 
-use crate::markers::{self, COMPACTION_CURSOR, Deletion, Markers, Timer};
-use crate::state::{State, now_micros, offsets_by_id};
+use crate::error::RpcResult;
+use crate::markers::{self, COMPACTION_CURSOR, Deletion, Markers, Timer, View};
+use crate::reconcile;
+use crate::state::State;
+use crate::sysdb::{IDS_PER_CALL, SysDb};
+
+/// Bounds the memory and the duration of a round of purges.
+const MAX_TIMERS_PER_ROUND: usize = 10_000;
+
+/// A timer that is further ahead than this was started before the log's clock went back.
+const MAX_LEAD_MICROS: u64 = 60_000_000;
 
 /// After this interval, a deleted collection is reported to the compactor again to reconfirm the deletion.
 const RECONFIRM_INTERVAL: Duration = Duration::from_secs(600);
@@ -25,84 +35,124 @@ const RECONFIRM_TIMEOUT: Duration = Duration::from_secs(6 * 3_600);
 /// the number of timers and the time by which records outlive the period.
 const TIMERS_PER_PERIOD: u64 = 10;
 
-/// Starts the retention period of the records that a collection's timers do not cover yet.
-pub(crate) fn schedule(state: &State, id: StreamId) -> Result<()> {
-    let ingest = &state.ingest;
-    let markers = Markers::read(ingest, id)?;
-    if !markers.is_owned() {
+/// Starts the retention period of the records up to `compacted` that no timer covers yet.
+///
+/// Call this before moving the cursor, so that a crash cannot leave compacted records without a timer.
+pub(crate) fn schedule(state: &State, id: StreamId, compacted: LogOffset) -> Result<()> {
+    let (ingest, markers) = (&state.ingest, Markers::read(&state.ingest, id)?);
+    if !markers.is_owned() || markers.timers().any(|timer| timer.offset >= compacted) {
         return Ok(());
     }
-    let compacted = markers::compacted(ingest, id)?;
-    if compacted < ingest.collection(id).log_offsets()?.start
-        || markers.timers().any(|timer| timer.offset >= compacted)
-    {
-        return Ok(());
-    }
-    let millis = now_millis();
-    markers.add_timer(ingest, Timer { millis, offset: compacted })?;
+    let micros = ingest.admin().clock_micros()?;
+    let step = (state.config.retention.compacted_seconds * 1_000_000 / TIMERS_PER_PERIOD).max(1);
+    let is_same_step = |timer: Timer| (micros - micros % step..micros).contains(&timer.micros);
+    markers.add_timer(ingest, Timer { micros, offset: compacted }, is_same_step)?;
     state.space.note_compacted();
-    let step = (state.config.retention.compacted_seconds * 1_000 / TIMERS_PER_PERIOD).max(1);
-    markers.remove_timers(ingest, |timer| (millis - millis % step..millis).contains(&timer.millis))
+    Ok(())
 }
 
-/// Cancels the retention period of a collection's compacted records.
-pub(crate) fn cancel(ingest: &Ingest, id: StreamId) -> Result<()> {
-    Markers::read(ingest, id)?.remove_timers(ingest, |_| true)
+/// Replaces a collection's timers with a new one for the records up to `compacted`.
+pub(crate) fn restart(ingest: &Ingest, id: StreamId, compacted: LogOffset) -> Result<()> {
+    let timer = Timer { micros: ingest.admin().clock_micros()?, offset: compacted };
+    Markers::read(ingest, id)?.add_timer(ingest, timer, |_| true)
 }
 
-/// Starts the retention period of compacted records that have no timer, which a crash can leave behind.
-pub(crate) fn schedule_missing(state: &State) -> Result<()> {
-    let mut cursors = state.ingest.status()?.cursors;
-    let markers = Markers::read_all(&state.ingest)?;
-    cursors.retain(|cursor| {
-        let lacks_timer = |markers: &Markers| markers.timers().all(|timer| timer.offset < cursor.log_offset);
-        cursor.name == COMPACTION_CURSOR && markers.get(&cursor.stream).is_some_and(lacks_timer)
-    });
-    if cursors.is_empty() {
-        return Ok(());
-    }
-    let offsets = offsets_by_id(&state.ingest.collections()?);
-    cursors
-        .retain(|cursor| offsets.get(&cursor.stream).is_some_and(|range| range.contains(&cursor.log_offset)));
-    cursors.iter().try_for_each(|cursor| schedule(state, cursor.stream))
+/// Deletes a collection of saved records, which ends at `last`, after the retention period.
+pub(crate) fn delete_later(state: &State, id: StreamId, last: LogOffset) -> Result<()> {
+    Markers::read(&state.ingest, id)?.set_saved(&state.ingest)?;
+    restart(&state.ingest, id, last).map(|()| state.space.note_compacted())
 }
 
 /// Purges the records that were compacted at least `age` ago. An error does not stop the other purges.
-pub(crate) fn purge_all_expired(state: &State, age: Duration) -> Result<()> {
+pub(crate) async fn purge_all_expired(state: &Arc<State>, age: Duration) -> RpcResult<()> {
+    let ids =
+        state.blocking_with(Cancellation::default(), move |state| Ok(find_expired(state, age)?)).await?;
     let mut result = Ok(());
-    for (id, markers) in Markers::read_all(&state.ingest)? {
-        if markers.timers().any(|timer| elapsed(timer.millis) >= age) {
-            result = result.and(purge_expired(state, id, age));
-        }
-        if markers.timers().any(|timer| elapsed(timer.millis) < age) {
-            state.space.note_compacted();
+    for ids in ids.chunks(IDS_PER_CALL) {
+        // Its absence has been reported, and waiting for it would hold up the writers that need space.
+        if state.sysdb.as_ref().is_none_or(SysDb::is_available) {
+            result = result.and(purge_expired(state, ids, age).await);
         }
     }
     result
 }
 
-/// Purges a collection's records that were compacted at least `age` ago, stopping at its slowest cursor.
-pub(crate) fn purge_expired(state: &State, id: StreamId, age: Duration) -> Result<()> {
+/// Returns the collections that have a timer of at least `age`, or one that must be started again.
+fn find_expired(state: &State, age: Duration) -> Result<Vec<StreamId>> {
     let ingest = &state.ingest;
-    let markers = Markers::read(ingest, id)?;
-    let expired = markers.timers().filter(|timer| elapsed(timer.millis) >= age);
-    if let Some(last) = expired.map(|timer| timer.offset).max() {
-        let upto = ingest
-            .collection(id)
-            .cursors()?
-            .iter()
-            .map(|cursor| cursor.log_offset)
-            .fold(last, LogOffset::min);
-        if markers.is_owned()
-            && let Some(seq_id) = ingest.collection(id).seq_id_at(upto)?
-        {
-            ingest.collection(id).purge(seq_id)?;
-        }
-        // The timers go last, so that a failed purge is retried.
-        markers.remove_timers(ingest, |timer| timer.offset <= last)?;
+    // Reading the clock can write to the log, which should stay unchanged while it is idle.
+    if Markers::find_timers(ingest, 0..u64::MAX, 1)?.is_empty() {
+        return Ok(Vec::new());
     }
-    // Records that another consumer has held back need a new timer.
-    schedule(state, id)
+    if !age.is_zero() {
+        state.space.note_compacted();
+    }
+    let now = ingest.admin().clock_micros()?;
+    let mut found = Markers::find_timers(
+        ingest,
+        0..(now + 1).saturating_sub(age.as_micros() as u64),
+        MAX_TIMERS_PER_ROUND,
+    )?;
+    found.extend(Markers::find_timers(ingest, now + MAX_LEAD_MICROS..u64::MAX, MAX_TIMERS_PER_ROUND)?);
+    Ok(found.into_iter().map(|markers| markers.id).collect())
+}
+
+/// Purges the records that were compacted at least `age` ago, if the system database confirms that they still are.
+pub(crate) async fn purge_expired(state: &Arc<State>, ids: &[StreamId], age: Duration) -> RpcResult<()> {
+    let progress = match &state.sysdb {
+        Some(sysdb) => Some(sysdb.ask(ids).await?),
+        None => None,
+    };
+    let mut result = Ok(());
+    for &id in ids {
+        let confirmed =
+            progress.as_ref().map_or(Some(LogOffset(u64::MAX)), |all| Some(all.get(&id)?.position));
+        let purge = move |state: &State| Ok(purge_confirmed(state, id, age, confirmed)?);
+        match state.blocking_with(Cancellation::default(), purge).await {
+            // The timers have been started again, so a failed check is repeated in time.
+            Ok(false) => drop(reconcile::check(state, id).await),
+            outcome => result = result.and(outcome.map(drop)),
+        }
+    }
+    result
+}
+
+/// Purges up to a collection's slowest cursor. `position` is `None` if the collection is not registered.
+///
+/// Returns `false`, and purges nothing, if the position has gone back.
+fn purge_confirmed(state: &State, id: StreamId, age: Duration, position: Option<LogOffset>) -> Result<bool> {
+    let (ingest, collection) = (&state.ingest, state.ingest.collection(id));
+    let (markers, now) = (Markers::read(ingest, id)?, ingest.admin().clock_micros()?);
+    let Some(newest) = markers.timers().map(|timer| timer.offset).max() else { return Ok(true) };
+    if markers.timers().any(|timer| timer.micros >= now + MAX_LEAD_MICROS) {
+        return restart(ingest, id, newest).map(|()| true);
+    }
+    let is_expired = |timer: Timer| timer.micros.saturating_add(age.as_micros() as u64) <= now;
+    let Some(last) = markers.timers().filter(|timer| is_expired(*timer)).map(|timer| timer.offset).max()
+    else {
+        return Ok(true);
+    };
+    if markers.is_saved() {
+        return collection.delete().map(|()| true);
+    }
+    let upto = collection.cursors()?.iter().map(|cursor| cursor.log_offset).fold(last, LogOffset::min);
+    let is_confirmed = position >= Some(upto);
+    if is_confirmed
+        && markers.is_owned()
+        && let Some(seq_id) = collection.seq_id_at(upto)?
+    {
+        collection.purge(seq_id)?;
+    }
+    // The timers go last, so that a failed purge is retried.
+    if markers.is_owned() && last >= collection.log_offsets()?.start {
+        markers.add_timer(ingest, Timer { micros: now, offset: last }, is_expired)?;
+    } else {
+        markers.remove_timers(ingest, is_expired)?;
+    }
+    if position.is_none() {
+        report_deleted(state, id)?;
+    }
+    Ok(is_confirmed || position.is_none())
 }
 
 /// Handles Chroma's report that a collection does not exist.
@@ -111,20 +161,21 @@ pub(crate) fn purge_expired(state: &State, id: StreamId, age: Duration) -> Resul
 /// period. Only then are the records purged, and only if the collection is marked as Chroma's.
 pub(crate) fn report_deleted(state: &State, id: StreamId) -> Result<()> {
     let ingest = &state.ingest;
-    let (range, markers) = (ingest.collection(id).log_offsets()?, Markers::read(ingest, id)?);
+    let View { offsets: range, markers, .. } = View::read(ingest, id)?;
     // A collection with other cursors is still in use outside Chroma.
-    let is_shared =
-        ingest.collection(id).cursors()?.iter().any(|cursor| !markers::is_chroma_cursor(&cursor.name));
+    let is_shared = ingest.collection(id).cursors()?.iter().any(|cursor| cursor.name != COMPACTION_CURSOR);
     if range.is_empty() || !markers.is_known() || is_shared {
         return Ok(());
     }
-    let (now, last) = (now_millis(), range.end.previous());
-    let pending =
-        markers.deletion(range.end).filter(|deletion| elapsed(deletion.last_reported) <= RECONFIRM_TIMEOUT);
+    let (now, last) = (ingest.admin().clock_micros()?, range.end.previous());
+    let pending = markers
+        .deletion(range.end)
+        .filter(|deletion| is_within(deletion.last_reported, RECONFIRM_TIMEOUT, now));
     let first_reported = pending.map_or(now, |deletion| deletion.first_reported);
-    let period = state.config.retention.deleted_seconds;
-    let can_purge = period > 0 && markers.is_owned() && markers.fence().is_none();
-    if can_purge && pending.is_some() && elapsed(first_reported).as_secs() >= period {
+    let period = Duration::from_secs(state.config.retention.deleted_seconds);
+    let can_purge =
+        !period.is_zero() && markers.is_owned() && state.sysdb.as_ref().is_none_or(SysDb::is_available);
+    if can_purge && Duration::from_micros(now.saturating_sub(first_reported)) >= period {
         markers::purge(ingest, id, last)?;
         info!("purged collection {id} up to offset {last}, because Chroma has deleted it");
         // Records that were pushed in the meantime stay, and are still Chroma's.
@@ -137,15 +188,10 @@ pub(crate) fn report_deleted(state: &State, id: StreamId) -> Result<()> {
 }
 
 /// Returns `true` if Chroma recently reported the collection, which ends at `end`, as deleted.
-pub(crate) fn is_recently_deleted(markers: &Markers, end: LogOffset) -> bool {
-    markers.deletion(end).is_some_and(|deletion| elapsed(deletion.last_reported) < RECONFIRM_INTERVAL)
+pub(crate) fn is_recently_deleted(markers: &Markers, end: LogOffset, now: u64) -> bool {
+    markers.deletion(end).is_some_and(|deletion| is_within(deletion.last_reported, RECONFIRM_INTERVAL, now))
 }
 
-fn now_millis() -> u64 {
-    now_micros().unsigned_abs() / 1_000
-}
-
-/// A time in the future is from a clock that has since been corrected, and must not stop a timer until then.
-fn elapsed(unix_millis: u64) -> Duration {
-    Duration::from_millis(now_millis().abs_diff(unix_millis))
+fn is_within(micros: u64, period: Duration, now: u64) -> bool {
+    Duration::from_micros(now.abs_diff(micros)) < period
 }

@@ -8,17 +8,17 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use parking_lot::{Mutex, RwLock};
+use parking_lot::RwLock;
 use stratalog::StreamId;
-use stratalog::ingest::{Cancellation, Error, Result};
+use stratalog::ingest::Error;
 use stratalog::telemetry::report_background_error;
+use tokio::sync::Mutex;
 use tracing::warn;
 
 use crate::error::RpcResult;
 use crate::log_service::compaction;
-use crate::markers::COMPACTION_CURSOR;
 use crate::purger;
-use crate::state::{State, offsets_by_id};
+use crate::state::State;
 use crate::throttle::Throttle;
 
 #[derive(Default)]
@@ -33,8 +33,6 @@ pub(crate) struct Space {
     purging: Mutex<()>,
     warnings: Throttle,
     exceeded: RwLock<Exceeded>,
-    /// The result of the last [`find_overrun`].
-    overrun: RwLock<HashSet<StreamId>>,
 }
 
 /// The limits of `retention.past_cursors` that the uncompacted records alone exceed.
@@ -53,10 +51,6 @@ impl Space {
         if is_database_full(error) {
             self.is_database_full.store(true, Ordering::Relaxed);
         }
-    }
-
-    pub(crate) fn was_overrun(&self, id: StreamId) -> bool {
-        self.overrun.read().contains(&id)
     }
 
     /// Returns the setting whose limit a push to the collection must wait for, if any.
@@ -80,10 +74,7 @@ pub(crate) async fn make_room(state: &Arc<State>) {
         return;
     }
     // The purge serves all writers, so it does not end with the request that started it.
-    let purge = state.blocking_with(Cancellation::default(), |state| Ok(purge_oldest(state)?));
-    if let Err(error) = purge.await {
-        report_background_error("purge", &error);
-    }
+    let _ = tokio::spawn(purge_oldest(Arc::clone(state))).await;
 }
 
 fn should_purge(State { ingest, space, .. }: &State) -> bool {
@@ -95,9 +86,9 @@ fn should_purge(State { ingest, space, .. }: &State) -> bool {
 
 /// Shortens the retention period step by step, because query nodes are most likely to need the newest
 /// records.
-fn purge_oldest(state: &State) -> Result<()> {
-    let (space, period) = (&state.space, state.config.retention.compacted());
-    let _guard = space.purging.lock();
+async fn purge_oldest(state: Arc<State>) {
+    let (state, space, period) = (&state, &state.space, state.config.retention.compacted());
+    let _guard = space.purging.lock().await;
     if should_purge(state)
         && let Some(suppressed) = space.warnings.admit()
     {
@@ -111,16 +102,14 @@ fn purge_oldest(state: &State) -> Result<()> {
             break;
         }
         let compactions = space.compactions.load(Ordering::Relaxed);
-        let result = purger::purge_all_expired(state, age);
+        // The last step tries these collections again, and one failure must not keep the others from it.
+        let result = purger::purge_all_expired(state, age).await;
+        result.unwrap_or_else(|error| report_background_error("purge", &error));
         if age.is_zero() {
             space.purged.store(compactions, Ordering::Relaxed);
             space.is_database_full.store(false, Ordering::Relaxed);
-            return result;
         }
-        // The last step tries these collections again, and one failure must not keep the others from it.
-        result.unwrap_or_else(|error| report_background_error("purge", &error));
     }
-    Ok(())
 }
 
 /// Compares the uncompacted records with the size limits of `retention.past_cursors`.
@@ -129,7 +118,7 @@ pub(crate) fn measure_backlogs(state: &State) -> RpcResult<()> {
     let (mut exceeded, mut total) = (Exceeded::default(), 0);
     let backlogs = compaction::backlogs(state)?;
     let sizes = if backlogs.is_empty() { Default::default() } else { state.ingest.collection_sizes()? };
-    for backlog in backlogs {
+    for (backlog, _) in backlogs {
         let Some(&size) = sizes.get(&backlog.stream) else { continue };
         let offsets = state.ingest.collection(backlog.stream).log_offsets()?;
         let records = (offsets.end.0 - offsets.start.0).max(backlog.records).max(1);
@@ -141,19 +130,5 @@ pub(crate) fn measure_backlogs(state: &State) -> RpcResult<()> {
     }
     exceeded.log = (1..=total).contains(&limits.max_log_bytes);
     *state.space.exceeded.write() = exceeded;
-    Ok(())
-}
-
-/// Finds the collections that may have lost uncompacted records to another program's retention policy.
-pub(crate) fn find_overrun(state: &State) -> RpcResult<()> {
-    let mut status = state.ingest.status()?;
-    status.cursors.retain(|cursor| cursor.name == COMPACTION_CURSOR);
-    if !status.cursors.is_empty() {
-        let offsets = offsets_by_id(&state.ingest.collections()?);
-        status.cursors.retain(|cursor| {
-            offsets.get(&cursor.stream).is_some_and(|range| cursor.log_offset.next() < range.start)
-        });
-    }
-    *state.space.overrun.write() = status.cursors.iter().map(|cursor| cursor.stream).collect();
     Ok(())
 }

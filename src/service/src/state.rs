@@ -1,15 +1,12 @@
 //! State shared by all request handlers, and helpers that run backend calls on the blocking thread pool.
 
-use std::collections::HashMap;
-use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use parking_lot::Mutex;
 use stratalog::backend::Epoch;
-use stratalog::ingest::{self, Cancellation, CollectionInfo, Ingest};
-use stratalog::{ErrorKind, LogOffset, SeqId, StreamId};
+use stratalog::ingest::{self, Cancellation, Ingest};
+use stratalog::{ErrorKind, SeqId};
 use tokio::sync::{Notify, OwnedRwLockReadGuard, oneshot};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
@@ -20,8 +17,11 @@ use crate::epochs::Epochs;
 use crate::error::{RpcResult, internal};
 use crate::limits::{Budget, CallResources};
 use crate::locks::PushLocks;
-use crate::offers::Offers;
+use crate::log_service::backoff::Backoff;
+use crate::markers;
+use crate::reconcile::Checked;
 use crate::space::Space;
+use crate::sysdb::SysDb;
 use crate::telemetry::metrics::Metrics;
 
 /// Batches up to this size are cheap enough to encode on an async worker thread.
@@ -38,10 +38,11 @@ pub(crate) struct State {
     pub(crate) space: Space,
     epochs: Epochs,
     pub(crate) metrics: Arc<Metrics>,
-    pub(crate) offers: Mutex<Offers>,
-    /// Nonzero if a collection may be fenced or rolled back. While none is, listing the work of the compactor in a
-    /// directory need not visit every cursor.
-    pub(crate) possible_holds: AtomicU64,
+    pub(crate) sysdb: Option<SysDb>,
+    pub(crate) checked: Checked,
+    pub(crate) backoff: Mutex<Backoff>,
+    /// Whether the log was known to have been restored when the service started.
+    pub(crate) is_restored: bool,
     pub(crate) readiness: Mutex<Readiness>,
     /// Notified when the log can no longer accept writes.
     pub(crate) log_failed: Notify,
@@ -50,7 +51,7 @@ pub(crate) struct State {
 }
 
 impl State {
-    pub(crate) fn new(ingest: Ingest, config: Config) -> ingest::Result<Self> {
+    pub(crate) fn new(ingest: Ingest, config: Config, sysdb: Option<SysDb>) -> ingest::Result<Self> {
         let shutdown = CancellationToken::new();
         Ok(State {
             budget: Budget::new(&config.limits, shutdown.clone()),
@@ -60,8 +61,10 @@ impl State {
             space: Space::default(),
             epochs: Epochs::default(),
             metrics: Arc::new(Metrics::new()),
-            offers: Mutex::default(),
-            possible_holds: AtomicU64::new(1),
+            sysdb,
+            checked: Checked::default(),
+            backoff: Mutex::default(),
+            is_restored: markers::is_restored(&ingest)?,
             readiness: Mutex::new(Readiness::Starting),
             log_failed: Notify::new(),
             shutdown,
@@ -205,9 +208,4 @@ impl Drop for CancelOnDrop {
 pub(crate) fn now_micros() -> i64 {
     let elapsed = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     i64::try_from(elapsed.as_micros()).unwrap_or(i64::MAX)
-}
-
-/// Returns the offsets of each collection's unpurged records.
-pub(crate) fn offsets_by_id(collections: &[CollectionInfo]) -> HashMap<StreamId, Range<LogOffset>> {
-    collections.iter().map(|collection| (collection.id, collection.status.log_offsets.clone())).collect()
 }

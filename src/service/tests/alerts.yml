@@ -8,7 +8,7 @@ tests:
       - {series: 'up{job="stratalog"}', values: 1+0x20}
       - {series: 'stratalog_ready', values: 1+0x20}
       - {series: 'stratalog_volume_full', values: 0+0x20}
-      - {series: 'stratalog_awaiting_positions', values: 0+0x20}
+      - {series: 'stratalog_needs_sysdb', values: 0+0x20}
       - {series: 'stratalog_volume_bytes', values: 100+0x20}
       - {series: 'stratalog_volume_available_bytes', values: 50+0x20}
       - {series: 'stratalog_background_errors_total', values: 3+0x20}
@@ -16,8 +16,10 @@ tests:
       - {series: 'stratalog_retention_unconsumed_records_total', values: 3+0x20}
       - {series: 'stratalog_cursor_lag_records{name="a"}', values: 10+0x20}
       - {series: 'stratalog_uncompacted_age_seconds', values: 100+0x20}
-      - {series: 'stratalog_compaction_wait_seconds', values: 100+0x20}
-      - {series: 'stratalog_cursors{name="chroma-ahead"}', values: 0+0x20}
+      - {series: 'stratalog_abandoned_collections', values: 0+0x20}
+      - {series: 'stratalog_sysdb_available', values: 1+0x20}
+      - {series: 'stratalog_position_corrections_total', values: 3+0x20}
+      - {series: 'stratalog_refused_collections', values: 0+0x20}
       - {series: 'stratalog_producers', values: 100+0x20}
       - {series: 'stratalog_segments', values: 1+0x20}
       - {series: 'stratalog_backend{name="standbys"}', values: 2+0x20}
@@ -30,6 +32,7 @@ tests:
   # An unavailable database.
   - interval: 1m
     input_series:
+      - {series: 'up{job="stratalog"}', values: 1+0x20}
       - {series: 'stratalog_ready', values: 0+0x20}
     promql_expr_test:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
@@ -42,7 +45,7 @@ tests:
       - {series: 'up{job="stratalog"}', values: 0+0x20}
       - {series: 'stratalog_ready', values: 0+0x20}
       - {series: 'stratalog_volume_full', values: 1+0x20}
-      - {series: 'stratalog_awaiting_positions', values: 1+0x20}
+      - {series: 'stratalog_needs_sysdb', values: 1+0x20}
       - {series: 'stratalog_volume_bytes', values: 100+0x20}
       - {series: 'stratalog_volume_available_bytes', values: 5+0x20}
       - {series: 'stratalog_background_errors_total', values: 0+1x20}
@@ -50,8 +53,10 @@ tests:
       - {series: 'stratalog_retention_unconsumed_records_total', values: 0+1x20}
       - {series: 'stratalog_cursor_lag_records{name="a"}', values: 200000+0x20}
       - {series: 'stratalog_uncompacted_age_seconds', values: 4000+0x20}
-      - {series: 'stratalog_compaction_wait_seconds', values: 4000+0x20}
-      - {series: 'stratalog_cursors{name="chroma-ahead"}', values: 1+0x20}
+      - {series: 'stratalog_abandoned_collections', values: 1+0x20}
+      - {series: 'stratalog_sysdb_available', values: 0+0x20}
+      - {series: 'stratalog_position_corrections_total', values: 0+1x20}
+      - {series: 'stratalog_refused_collections', values: 1+0x20}
       - {series: 'stratalog_producers', values: 900000+0x20}
       - {series: 'stratalog_segments', values: 1+0x20}
       - {series: 'stratalog_backend{name="standbys"}', values: 1+0x20}
@@ -69,20 +74,34 @@ tests:
           - {labels: '{alertname="StratalogRecordsDropped"}', value: 1}
           - {labels: '{alertname="StratalogConsumerBehind"}', value: 1}
           - {labels: '{alertname="StratalogCompactionStalled"}', value: 1}
-          - {labels: '{alertname="StratalogAwaitingPositions"}', value: 1}
+          - {labels: '{alertname="StratalogNeedsSysDb"}', value: 1}
           - {labels: '{alertname="StratalogCollectionNotCompacted"}', value: 1}
-          - {labels: '{alertname="StratalogCollectionFenced"}', value: 1}
+          - {labels: '{alertname="StratalogCollectionRefused"}', value: 1}
+          - {labels: '{alertname="StratalogSysDbUnavailable"}', value: 1}
+          - {labels: '{alertname="StratalogPositionCorrected"}', value: 1}
           - {labels: '{alertname="StratalogManyProducers"}', value: 1}
           - {labels: '{alertname="StratalogLastStandby"}', value: 1}
           - {labels: '{alertname="StratalogCertificateExpiring"}', value: 1}
           - {labels: '{alertname="StratalogMessagesDropped"}', value: 1}
 
-  # A single server error.
+  # The last pod disappears.
   - interval: 1m
     input_series:
+      - {series: 'up{job="stratalog"}', values: 1+0x5 stale}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 9m
+        exp_samples:
+          - {labels: '{alertname="StratalogAbsent"}', value: 1}
+  # A single server error, and a correction before the first scrape.
+  - interval: 1m
+    input_series:
+      - {series: 'up{job="stratalog"}', values: 1+0x20}
+      - {series: 'stratalog_position_corrections_total', values: _x10 1+0x10}
       - {series: 'stratalog_requests_total{code="DataLoss"}', values: _x10 1+0x10}
     promql_expr_test:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 12m
         exp_samples:
           - {labels: '{alertname="StratalogServerErrors"}', value: 1}
+          - {labels: '{alertname="StratalogPositionCorrected"}', value: 1}

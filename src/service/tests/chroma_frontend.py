@@ -199,6 +199,11 @@ class Workers:
         self.compacted[request.id] = {}
         return {"collection": collection}
 
+    def GetCollections(self, request: Any) -> dict[str, Any]:
+        ids = (id for id in request.ids_filter.ids if id in self.collections)
+        rows = ({"id": id, "log_position": self.position(id)} for id in ids)
+        return {"collections": [row | {"compaction_failure_count": self.failures[row["id"]]} for row in rows]}
+
     def GetCollectionWithSegments(self, request: Any) -> dict[str, Any]:
         return self.collections[request.value]
 
@@ -289,6 +294,7 @@ class Cluster:
                 "STRATALOG_BACKEND": self.location,
                 "STRATALOG_DIRECTORY": self.location,
                 "STRATALOG_CHROMA_LISTEN": f"{host}:{self.log_port}",
+                "STRATALOG_CHROMA_SYSDB": f"127.0.0.1:{self.workers.port}",
                 "STRATALOG_LISTEN": "127.0.0.1:0",
                 "STRATALOG_STATUS_LISTEN": "127.0.0.1:0",
             }
@@ -485,16 +491,12 @@ def test_records_and_forks_survive_a_kill(cluster: Cluster, sample: list[Any]) -
         collection.check()
 
 
-def test_new_log_continues_at_imported_positions(cluster: Cluster, sample: list[Any]) -> None:
+def test_new_log_continues_at_chromas_positions(cluster: Cluster, sample: list[Any]) -> None:
     packages = CheckedCollection(cluster)
     packages.write("add", sample[:10])
     cluster.workers.compact()
     cluster.kill_daemons()
     cluster.use_new_log()
-    rows = (entry["collection"] for entry in cluster.workers.collections.values())
-    table = "".join(f"{row['id']},{row['log_position']}\n" for row in rows)
-    arguments = ["import-positions", "--allow-single-node", "--log", cluster.location, "-"]
-    subprocess.run([os.environ["STRATALOGD"], *arguments], input=table, text=True, check=True)
     cluster.start_daemons()
     packages.check()
     packages.write("add", sample[10:20])
@@ -541,29 +543,29 @@ def test_compaction_survives_a_dead_member(
     if returns:
         cluster.start_daemons(victim)
     else:
+        # Without a request, the new owners would wait for up to a few minutes.
         del workers.members[victim]
-    workers.compact(rounds=1 if returns else 24)
+        for id in ids:
+            workers.call_log("ScoutLogs", collection_id=id, database_name=DATABASE)
+    workers.compact()
     assert [workers.position(id) for id in ids] == [10] * len(ids)
 
 
-def test_every_collection_is_fenced_after_a_volume_rollback(unmodified_cluster: Cluster) -> None:
-    cluster, workers = unmodified_cluster, unmodified_cluster.workers
-    ids = cluster.register(60)
-    cluster.push(ids, 100)
-    workers.compact(rounds=2)
-    assert {workers.position(id) for id in ids} == {100}
-    # Like a rolled back volume, this log has fewer records and no sign of a restore.
+def test_add_is_readable_after_a_volume_rollback(cluster: Cluster, sample: list[Any]) -> None:
+    packages, earlier = CheckedCollection(cluster), cluster.location
     cluster.kill_daemons()
     cluster.use_new_log()
     cluster.start_daemons()
-    [healthy] = cluster.register(1)
-    cluster.push([*ids, healthy], 60)
-    workers.compact(rounds=2)
-    for id in ids:
-        with pytest.raises(grpc.RpcError, match=f"stratalogd advance .* {id} --position 100"):
-            cluster.push([id], 1)
-    assert workers.position(healthy) == 60
-    assert not workers.schedule()
+    packages.write("add", sample[:60])
+    cluster.workers.compact()
+    # Like a rolled back volume, the earlier log has fewer records and no sign of a restore.
+    cluster.kill_daemons()
+    cluster.location = earlier
+    cluster.start_daemons()
+    packages.write("add", sample[60:160])
+    packages.check()
+    cluster.workers.compact()
+    packages.check()
 
 
 def test_compactor_and_writers_share_the_memory(unmodified_cluster: Cluster) -> None:
@@ -576,8 +578,8 @@ def test_compactor_and_writers_share_the_memory(unmodified_cluster: Cluster) -> 
     records = [{"id": id, "vector": {"dimension": 1536, "vector": vectors[int(id)].tobytes()}} for id in ids]
     # Like Chroma, use one connection per replica, and one replica per collection.
     keys = [
-        {"collection_id": str(uuid.uuid4()), "database_name": DATABASE, "host": host}
-        for host in islice(cycle(cluster.hosts), jobs)
+        {"collection_id": id, "database_name": DATABASE, "host": host}
+        for id, host in zip(cluster.register(jobs), cycle(cluster.hosts))
     ]
     with ThreadPoolExecutor(4) as pool:
         list(pool.map(lambda key: call_log("PushLogs", records=records, **key), keys * windows))

@@ -91,8 +91,8 @@ fn check_not_chromas(log: &Ingest, stream: &StreamName, name: &str) -> ingest::R
     if name != "compaction" || log.collection(stream).attribute(CHROMA_OWNER)?.is_none() {
         return Ok(());
     }
-    let message = "the cursor protects records that Chroma has not compacted; repair Chroma's compactor, or use \
-                   `stratalogd advance` if Chroma is already past them";
+    let message = "the cursor protects records that Chroma has not compacted; repair Chroma's compactor, or set \
+                   the service's chroma_sysdb if Chroma is already past them";
     Err(Error::Invalid(message.to_owned()).into())
 }
 

@@ -24,7 +24,9 @@ fn exercise(log: &Ingest) {
     log.collection(A).fork(B, LogOffset(1)).unwrap();
     assert_eq!(log.apply_retention(&Retention::new().max_age(Duration::from_micros(1)), None).unwrap(), 2);
     assert_eq!(record_ids(&log.collection(B).read_page(LogOffset(2), 9, 1 << 20).unwrap()), ["b"]);
-    log.admin().confirm_restore().unwrap();
+    log.collection(A).cursor("c").advance(seq_ids[1]).unwrap();
+    assert_eq!(log.admin().lagging("c").unwrap().len(), 1);
+    log.admin().clock_micros().unwrap();
     log.admin().check_ready().unwrap();
     assert_eq!(log.collections().unwrap().len(), 2);
     log.reset().unwrap();

@@ -4,7 +4,7 @@ use std::thread;
 use std::time::Instant;
 
 use stratalog::ingest::Producer;
-use stratalog::{LogOffset, Retention};
+use stratalog::{LogOffset, Retention, SeqId};
 
 use crate::daemon::Daemon;
 use crate::servers::PrivateServer;
@@ -82,4 +82,57 @@ fn operations_do_no_redundant_work() {
     assert_eq!(ingest.collection(id).log_offsets().unwrap().end, LogOffset(322));
     assert!(cost.commits <= 320 + cost.background, "pushes: {cost:?}");
     assert!(cost.statements <= 3 * 320 + cost.background, "pushes: {cost:?}");
+}
+
+/// The planner has no statistics here, as after a bulk load.
+#[test]
+fn lagging_cursors_and_attributes_are_found_without_reading_idle_collections() {
+    let server = PrivateServer::start();
+    server.set("autovacuum", "off");
+    let ingest = options("log").connect(&server.address).unwrap();
+    ingest.submit_embedding(A, &record("a")).unwrap();
+    server.sql(
+        "insert into log.collections (id, next_offset, has_records)
+            select gen_random_uuid(), 2, true from generate_series(1, 20000);
+        insert into log.cursors select id, 'c', 1, 0 from log.collections where newest_seq = 0 and random() < 0.5;
+        insert into log.attributes select id, 'owner', '' from log.collections",
+    );
+    let lagging = || {
+        ingest
+            .admin()
+            .lagging("c")
+            .unwrap()
+            .into_iter()
+            .map(|(backlog, _)| backlog.stream)
+            .collect::<Vec<_>>()
+    };
+    // Each of these changes must undo the mark of the call before it.
+    let cursor = ingest.collection(A).cursor("c");
+    let changes: [&dyn Fn(); 3] =
+        [&|| drop(cursor.advance(SeqId(0)).unwrap()), &|| drop(cursor.rollback(SeqId(0)).unwrap()), &|| {
+            _ = ingest.submit_embedding(A, &record("b")).unwrap()
+        }];
+    for change in changes {
+        assert_eq!(lagging(), []);
+        change();
+        assert_eq!(lagging(), [A]);
+        cursor.advance(ingest.collection(A).stats().unwrap().newest_seq_id).unwrap();
+    }
+    ingest.close().unwrap();
+
+    // A process reports its statistics when it exits.
+    let rows_read = || {
+        let others = "select count(*) from pg_stat_activity where backend_type = 'client backend'";
+        testkit::wait_until("the connections are closed", || server.sql(others) == "1");
+        let sql = "select sum(seq_tup_read + coalesce(idx_tup_fetch, 0)) from pg_stat_user_tables";
+        server.sql(sql).parse::<u64>().unwrap()
+    };
+    let (before, ingest) = (rows_read(), options("log").connect(&server.address).unwrap());
+    for _ in 0..10 {
+        assert!(ingest.admin().lagging("c").unwrap().is_empty());
+        assert!(ingest.admin().find_attributes("timer.", Some("timer/"), 10_000).unwrap().is_empty());
+    }
+    ingest.close().unwrap();
+    let rows = rows_read() - before;
+    assert!(rows < 5_000, "{rows} rows were read");
 }

@@ -244,8 +244,7 @@ fn purge_deletes_rows_only_after_replication() {
 #[test]
 fn rejects_unsafe_server_settings() {
     let (cluster, schema) = (Cluster::start(), schema());
-    for (setting, value) in [("fsync", "off"), ("full_page_writes", "off"), ("synchronous_standby_names", "")]
-    {
+    for (setting, value) in [("fsync", "off"), ("synchronous_standby_names", "")] {
         let previous = cluster.primary.sql(&format!("show {setting}"));
         cluster.primary.set(setting, value);
         let error =
@@ -253,6 +252,10 @@ fn rejects_unsafe_server_settings() {
         assert!(error.contains(setting), "{setting}: {error}");
         cluster.primary.set(setting, &previous);
     }
+    // This is safe on ZFS.
+    cluster.primary.set("full_page_writes", "off");
+    let ingest = PostgresOptions::new().schema(&schema).connect(&cluster.primary.address).unwrap();
+    ingest.submit_embedding(collection(1), &record("a")).unwrap();
 }
 
 #[test]

@@ -3,7 +3,6 @@
 use std::fmt::Debug;
 use std::sync::mpsc::RecvTimeoutError;
 
-use stratalog::backend::RESTORED;
 use stratalog::ingest::{Error, Ingest, Producer};
 use stratalog::{Error as LogError, LogOffset, SeqId, Start};
 use testkit::{TIMEOUT, wait_until};
@@ -20,7 +19,7 @@ fn write(log: &Ingest, count: usize) -> SeqId {
 }
 
 fn is_restored(log: &Ingest) -> bool {
-    log.admin().peek_attributes(B).unwrap().contains_key(RESTORED)
+    log.admin().peek(B, "c").unwrap().is_restored
 }
 
 #[track_caller]
@@ -59,6 +58,9 @@ fn check_restore(url: &str, is_copy: bool, back_up: impl FnOnce(), restore: impl
     let [mut behind, mut ahead] =
         [shared, lost].map(|start| reader.collection(A).pull(Start::After(start)).unwrap());
     assert!(!is_restored(&writer));
+    let history = |log: &Ingest| log.admin().peek(B, "c").unwrap().history.unwrap();
+    let before = history(&writer);
+    assert_eq!(history(&reader), before);
     restore();
 
     assert_eq!(idle.recv_timeout(TIMEOUT), Err(RecvTimeoutError::Disconnected));
@@ -66,6 +68,7 @@ fn check_restore(url: &str, is_copy: bool, back_up: impl FnOnce(), restore: impl
     let restarted = connect();
     assert_lost(&restarted, lost, shared);
     assert_eq!(is_restored(&restarted), is_copy);
+    assert_ne!(history(&restarted), before);
     let newest = write(&restarted, 80);
     assert!(lost < newest && newest.0 < 1 << 53, "{newest}");
     for log in [&writer, &reader, &restarted] {
@@ -78,9 +81,7 @@ fn check_restore(url: &str, is_copy: bool, back_up: impl FnOnce(), restore: impl
 
     assert_eq!(divergence(writer.submit_embedding(B, &record("b"))), (lost, shared));
     assert!(is_restored(&restarted));
-    restarted.admin().confirm_restore().unwrap();
     assert_eq!(write(&writer, 1), newest.next());
-    assert!(!is_restored(&writer));
 }
 
 fn recreate_database(name: &str, template: &str) {

@@ -1,6 +1,5 @@
 //! A running handle follows its log to another cluster, whose timelines start again at 1.
 
-use stratalog::backend::RESTORED;
 use stratalog::ingest::{Ingest, Producer};
 use stratalog::{LogOffset, Retention};
 use testkit::{TIMEOUT, wait_until};
@@ -77,5 +76,5 @@ fn pg_upgrade_after_a_failover() {
         run(directory.command("pg_upgrade").args(["-b", &old.bin, "-d", &from, "-D", &to]));
         new.control("start", 1);
     });
-    assert!(!log.admin().peek_attributes(A).unwrap().contains_key(RESTORED));
+    assert!(!log.admin().peek(A, "c").unwrap().is_restored);
 }

@@ -24,7 +24,7 @@ use self::idempotency::IdempotencyCache;
 use crate::auth::{RESERVED_PREFIX, Role};
 use crate::error::{RpcError, RpcResult, invalid_argument};
 use crate::limits::CallResources;
-use crate::markers::{MAX_POSITION, Markers, is_chroma_cursor};
+use crate::markers::{COMPACTION_CURSOR, MAX_POSITION, Markers};
 use crate::messages::{Messages, send_page, send_pages};
 use crate::state::State;
 use crate::v1::locate_request::At;
@@ -432,9 +432,9 @@ fn update_cursor(
     Ok(state.ingest.admin().update_cursor(id, name, update, generation)?.into())
 }
 
-/// Reserves Chroma's cursors for admins, because they trigger purges.
+/// Reserves Chroma's cursor for admins, because it triggers purges.
 fn authorize_cursor<T>(request: &Request<T>, name: &str) -> Result<(), Status> {
-    if is_chroma_cursor(name) { require_admin(request, "cursor", name) } else { Ok(()) }
+    if name == COMPACTION_CURSOR { require_admin(request, "cursor", name) } else { Ok(()) }
 }
 
 fn require_admin<T>(request: &Request<T>, kind: &str, name: &str) -> Result<(), Status> {

@@ -1,6 +1,7 @@
 //! Handlers for the administrative calls: inspection, scrubbing and garbage collection.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use serde_json::json;
 use stratalog::LogOffset;
@@ -14,7 +15,7 @@ use crate::chroma::{
     ScrubLogRequest, ScrubLogResponse,
 };
 use crate::error::{RpcError, RpcResult};
-use crate::markers;
+use crate::markers::View;
 use crate::purger;
 use crate::state::State;
 
@@ -38,13 +39,13 @@ pub(super) fn log_state(
         "next_log_offset": range.end.0,
         "cursors": cursors,
     });
-    let (start, limit) = (markers::compacted(&state.ingest, id)?.0 + 1, range.end.0);
+    let (start, limit) = (View::read(&state.ingest, id)?.compacted().0 + 1, range.end.0);
     Ok(InspectLogStateResponse { debug: format!("{json:#}"), start, limit, json: json.to_string() })
 }
 
 /// Reports the compaction backlogs in the format of Chroma's dirty log.
 pub(super) fn dirty_log(state: &State) -> RpcResult<InspectDirtyLogResponse> {
-    let markers = compaction::backlogs(state)?.into_iter().map(|backlog| {
+    let markers = compaction::backlogs(state)?.into_iter().map(|(backlog, _)| {
         json!({ "mark_dirty": {
             "collection_id": backlog.stream.to_string(),
             "log_position": backlog.first_log_offset.0,
@@ -82,10 +83,13 @@ pub(super) fn scrub(state: &State, request: &ScrubLogRequest) -> RpcResult<Scrub
 }
 
 /// Purges the records that all cursors have consumed and whose retention period has expired.
-pub(super) fn collect_garbage(state: &State, request: &GarbageCollectPhase2Request) -> RpcResult<()> {
+pub(super) async fn collect_garbage(
+    state: &Arc<State>,
+    request: GarbageCollectPhase2Request,
+) -> RpcResult<()> {
     match &request.log_to_collect {
         Some(LogToCollect::CollectionId(id)) => {
-            Ok(purger::purge_expired(state, parse_collection(id)?, state.config.retention.compacted())?)
+            purger::purge_expired(state, &[parse_collection(id)?], state.config.retention.compacted()).await
         }
         Some(LogToCollect::DirtyLog(_)) => Err(no_dirty_log()),
         None => Err(Status::not_found("log_to_collect is required").into()),

@@ -1,11 +1,12 @@
 //! Implements `chroma.LogService` on top of any backend.
 
+pub(crate) mod backoff;
 pub(crate) mod compaction;
 mod dedup;
 mod inspect;
 mod pull;
 mod push;
-mod status;
+pub(crate) mod status;
 
 use std::sync::Arc;
 
@@ -57,21 +58,21 @@ impl LogService for ChromaService {
     }
 
     async fn fork_logs(&self, request: Request<ForkLogsRequest>) -> Reply<ForkLogsResponse> {
-        self.handle(request, push::fork).await
+        reply(push::fork(&self.0, request.into_inner()).await)
     }
 
     async fn get_all_collection_info_to_compact(
         &self,
         request: Request<GetAllCollectionInfoToCompactRequest>,
     ) -> Reply<GetAllCollectionInfoToCompactResponse> {
-        self.handle(request, compaction::list_candidates).await
+        reply(compaction::list_candidates(&self.0, request.into_inner()).await)
     }
 
     async fn update_collection_log_offset(
         &self,
         request: Request<UpdateCollectionLogOffsetRequest>,
     ) -> Reply<UpdateCollectionLogOffsetResponse> {
-        self.handle(request, compaction::update_offset).await?;
+        reply(compaction::update_offset(&self.0, request.into_inner()).await)?;
         Ok(Response::new(UpdateCollectionLogOffsetResponse {}))
     }
 
@@ -120,7 +121,7 @@ impl LogService for ChromaService {
         &self,
         request: Request<GarbageCollectPhase2Request>,
     ) -> Reply<GarbageCollectPhase2Response> {
-        self.handle(request, inspect::collect_garbage).await?;
+        reply(inspect::collect_garbage(&self.0, request.into_inner()).await)?;
         Ok(Response::new(GarbageCollectPhase2Response {}))
     }
 

@@ -11,8 +11,10 @@ use super::{check_database, parse_collection, status};
 use crate::chroma::{PullLogsRequest, ScoutLogsRequest, ScoutLogsResponse};
 use crate::error::{RpcResult, invalid_argument};
 use crate::limits::{Page, PageSize, Queue};
-use crate::markers::{self, Markers};
+use crate::markers::{COMPACTION_CURSOR, Markers};
+use crate::reconcile;
 use crate::state::State;
+use crate::sysdb::SysDb;
 
 /// The protobuf overhead allowed for each record, in addition to its stored size.
 const RECORD_OVERHEAD_BYTES: u64 = 64;
@@ -22,6 +24,12 @@ const EXPECTED_RECORD_BYTES: u64 = 16 << 10;
 pub(super) async fn scout(state: &Arc<State>, request: &ScoutLogsRequest) -> RpcResult<ScoutLogsResponse> {
     let id = parse_collection(&request.collection_id)?;
     check_database(&request.database_name)?;
+    // Chroma also derives its indexing status and its conditions from the end of the log. Queries must not depend on
+    // the outcome.
+    if state.sysdb.as_ref().is_some_and(SysDb::is_available) && !state.checked.touch(id) {
+        let _ = reconcile::check(state, id).await;
+    }
+    state.backoff.lock().note_served(id);
     let (response, newest) = state.lookup(move |state| find_uncompacted(state, id)).await?;
     state.sync_through(newest).await?;
     Ok(response)
@@ -32,11 +40,10 @@ fn find_uncompacted(state: &State, id: StreamId) -> RpcResult<(ScoutLogsResponse
     // Reading the cursors first guarantees `start <= end` despite concurrent pushes and compactions.
     let (markers, cursors) = Markers::read_with_cursors(&state.ingest, id)?;
     let CollectionStatus { log_offsets: offsets, newest_seq_id, .. } = state.ingest.collection(id).stats()?;
-    let (start, end) = (markers::compacted_in(&cursors, &offsets).next(), offsets.end);
+    let cursor = cursors.iter().find(|cursor| cursor.name == COMPACTION_CURSOR);
+    let (start, end) =
+        (cursor.map_or(offsets.start, |at| at.log_offset.next().max(offsets.start)), offsets.end);
     markers.cancel_deletion(&state.ingest)?;
-    if start < end {
-        state.offers.lock().note_served(id, end);
-    }
     let response = ScoutLogsResponse {
         first_uninserted_record_offset: end.0 as i64,
         first_uncompacted_record_offset: start.0 as i64,

@@ -4,25 +4,29 @@ use std::sync::Arc;
 
 use stratalog::backend::AppendOptions;
 use stratalog::ingest::{Error, PendingSubmit, Producer as _};
-use stratalog::{Condition, LogOffset, StreamId};
+use stratalog::{Appended, Condition, LogOffset, StreamId};
 use stratalog_proto::record::from_wire;
 use tonic::Status;
 
-use super::{check_database, compaction, dedup, parse_collection, status};
+use super::{check_database, dedup, parse_collection, status};
 use crate::chroma::{
     Cmek, ForkLogsRequest, ForkLogsResponse, OperationRecord, PushLogsCondition, PushLogsRequest,
     PushLogsResponse,
 };
 use crate::error::{RpcError, RpcResult, invalid_argument, invalid_record};
-use crate::markers::{self, COMPACTION_CURSOR, Markers};
-use crate::space;
+use crate::markers::View;
 use crate::state::{CancelOnDrop, MAX_INLINE_RECORDS, State};
+use crate::{reconcile, space};
+
+const MAX_CHECKS: usize = 4;
 
 pub(super) async fn push(state: &Arc<State>, request: PushLogsRequest) -> RpcResult<PushLogsResponse> {
     let id = parse_collection(&request.collection_id)?;
     let count = request.records.len();
     let guard = CancelOnDrop::default();
     space::make_room(state).await;
+    let view = read_checked(state, id).await?;
+    let history = view.history.clone().filter(|_| state.sysdb.is_some());
     let lock = state.push_locks.acquire(id, request.condition.is_some()).await;
     // Conditions and deduplication read from the log, and a collection's first push writes its ownership
     // marker. All of these can block.
@@ -30,23 +34,63 @@ pub(super) async fn push(state: &Arc<State>, request: PushLogsRequest) -> RpcRes
         && !request.database_name.is_empty()
         && count <= MAX_INLINE_RECORDS
         && state.ingest.admin().is_nonblocking()
-        && Markers::read(&state.ingest, id)?.is_owned();
+        && view.markers.is_owned();
     let pending = if can_run_inline {
-        submit(state, id, request)?
+        submit(state, &view, request)?
     } else {
-        state.blocking_with(guard.token(), move |state| submit(state, id, request)).await?
+        state.blocking_with(guard.token(), move |state| submit(state, &view, request)).await?
     };
     drop(lock);
-    let first = pending.await.map_err(|error| push_error(state, &error))?.first_log_offset;
-    state.offers.lock().note_served(id, LogOffset(first.0 + count as u64));
+    let appended = pending.await.map_err(|error| push_error(state, &error))?;
+    if let Some(history) = history {
+        confirm(state, id, appended, history)
+            .await
+            .map_err(|error| Status::internal(format!("the outcome of the push is unknown: {error}")))?;
+    }
     Ok(PushLogsResponse {
         record_count: i32::try_from(count).unwrap_or(i32::MAX),
         log_is_sealed: false,
-        first_inserted_record_offset: Some(first.0 as i64),
+        first_inserted_record_offset: Some(appended.first_log_offset.0 as i64),
     })
 }
 
-fn submit(state: &State, id: StreamId, request: PushLogsRequest) -> RpcResult<PendingSubmit> {
+/// Reads the state of a collection, once it agrees with Chroma's position.
+async fn read_checked(state: &Arc<State>, id: StreamId) -> RpcResult<View> {
+    state.backoff.lock().note_served(id);
+    let read = move |state: &State| View::read(&state.ingest, id).map_err(|error| push_error(state, &error));
+    let mut view = state.lookup(read).await?;
+    for _ in 0..MAX_CHECKS {
+        if reconcile::is_checked(state, &view) {
+            return Ok(view);
+        }
+        if reconcile::check(state, id).await?.is_none() {
+            let message = format!(
+                "collection {id} is not in the system database at chroma_sysdb, so Chroma would never read its records"
+            );
+            return Err(Status::not_found(message).into());
+        }
+        view = state.lookup(read).await?;
+    }
+    Err(status::try_again("the collection keeps changing while its position is checked").into())
+}
+
+/// Fails if Chroma may never read a batch, because the database was restored after the collection had been checked.
+///
+/// An append outlasts an outage of the database, and only a check tells a restore from a failover.
+async fn confirm(state: &Arc<State>, id: StreamId, batch: Appended, history: String) -> RpcResult<()> {
+    if state.lookup(move |state| Ok(View::read(&state.ingest, id)?.history)).await? == Some(history) {
+        return Ok(());
+    }
+    let (position, first) = (reconcile::check(state, id).await?, batch.first_log_offset);
+    let stored = state.lookup(move |state| Ok(state.ingest.collection(id).seq_id_at(first)?)).await?;
+    if position.is_some_and(|position| position < first) && stored == Some(batch.first_seq_id) {
+        return Ok(());
+    }
+    Err(Status::aborted("the database may have been restored meanwhile").into())
+}
+
+fn submit(state: &State, view: &View, request: PushLogsRequest) -> RpcResult<PendingSubmit> {
+    let id = view.id;
     check_database(&request.database_name)?;
     check_no_cmek(request.cmek.as_ref())?;
     let (count, max) = (request.records.len(), state.ingest.max_batch_size().min(i32::MAX as usize));
@@ -56,7 +100,7 @@ fn submit(state: &State, id: StreamId, request: PushLogsRequest) -> RpcResult<Pe
     if count > max {
         return Err(invalid_argument(format!("Too many records: expected at most {max}, found {count}")));
     }
-    let markers = admit(state, id)?;
+    admit(state, view)?;
     let is_legacy = request.database_name.is_empty() && request.condition.is_none();
     let condition =
         request.condition.map(|condition| parse_condition(condition, &request.records)).transpose()?;
@@ -65,7 +109,7 @@ fn submit(state: &State, id: StreamId, request: PushLogsRequest) -> RpcResult<Pe
     for (index, record) in request.records.into_iter().enumerate() {
         records.push(from_wire(record).map_err(|error| invalid_record(index, error))?);
     }
-    markers.claim(&state.ingest).map_err(|error| push_error(state, &error))?;
+    view.markers.claim(&state.ingest).map_err(|error| push_error(state, &error))?;
     let pending = if is_legacy && dedup::is_idempotent(&records) {
         state.ingest.admin().submit_unless_repeated(id, &records, dedup::window_start())
     } else {
@@ -75,45 +119,63 @@ fn submit(state: &State, id: StreamId, request: PushLogsRequest) -> RpcResult<Pe
 }
 
 /// Creates a collection that starts with the uncompacted records of another.
-pub(super) fn fork(state: &State, request: &ForkLogsRequest) -> RpcResult<ForkLogsResponse> {
+pub(super) async fn fork(state: &Arc<State>, request: ForkLogsRequest) -> RpcResult<ForkLogsResponse> {
     let source = parse_collection(&request.source_collection_id)?;
     let target = parse_collection(&request.target_collection_id)?;
     check_database(&request.database_name)?;
     check_no_cmek(request.cmek.as_ref())?;
+    // The fork must start no later than the current position. A failure matters only if the source is unchecked.
+    let _ = reconcile::check(state, source).await;
+    let view = read_checked(state, source).await?;
+    state.blocking(move |state| state.durably(|| create_fork(state, &view, target))).await
+}
+
+fn create_fork(state: &State, source: &View, target: StreamId) -> RpcResult<ForkLogsResponse> {
     admit(state, source)?;
-    let ingest = &state.ingest;
-    let compacted = markers::last_read(ingest, source)?;
-    let last = ingest.collection(source).fork(target, compacted.next())?;
+    let (ingest, compacted) = (&state.ingest, source.compacted());
+    let last = ingest.collection(source.id).fork(target, compacted.next())?;
     // A fork of an empty source stays unmarked so that it can be retried.
     if last > LogOffset(0) {
-        Markers::read(ingest, target)?.claim(ingest)?;
+        let view = View::read(ingest, target)?;
+        view.markers.claim(ingest)?;
+        // Chroma registers the target only after this call, with the position of the source.
+        if state.sysdb.is_some() && view.history == source.history {
+            reconcile::mark_checked(state, &view)?;
+        }
     }
     Ok(ForkLogsResponse { compaction_offset: compacted.0, enumeration_offset: last.0 })
 }
 
-/// Checks that a collection is neither fenced nor too far ahead of the compactor, and returns its markers.
-fn admit(state: &State, id: StreamId) -> RpcResult<Markers> {
-    let markers = Markers::read(&state.ingest, id)?;
-    if markers.is_restored() {
-        return Err(status::restored().into());
+/// Checks that Chroma will read a collection's new records, and that its compactor is not too far behind.
+fn admit(state: &State, view: &View) -> RpcResult<()> {
+    if state.sysdb.is_none() {
+        check_unreconciled(state, view)?;
     }
-    if let Some(position) = markers.fence() {
-        return Err(status::fenced(id, position).into());
-    }
-    compaction::check_readable(state, id, &markers)?;
-    if let Some(setting) = state.space.exceeded_limit(id) {
+    if let Some(setting) = state.space.exceeded_limit(view.id) {
         return Err(status::over_size_limit(setting).into());
     }
-    let backlog = state.ingest.collection(id).cursor(COMPACTION_CURSOR).backlog()?;
+    let backlog = view.offsets.end.0.saturating_sub(view.compacted().next().0);
     let limit = state.config.limits.max_uncompacted_records;
     if backlog >= limit {
         // The compactor must learn about the collection even if no push has marked it yet.
-        let end = state.ingest.collection(id).log_offsets()?.end;
-        state.offers.lock().note_served(id, end);
+        view.markers.claim(&state.ingest)?;
         return Err(status::needs_compaction(backlog, limit).into());
     }
-    markers.cancel_deletion(&state.ingest).map_err(|error| push_error(state, &error))?;
-    Ok(markers)
+    view.markers.cancel_deletion(&state.ingest).map_err(|error| push_error(state, &error))
+}
+
+/// Fails on any sign that the collection disagrees with Chroma's position, for which the service cannot ask.
+fn check_unreconciled(state: &State, view: &View) -> Result<(), Status> {
+    let (lost, advice) = (view.lost(), status::SET_SYSDB);
+    Err(Status::failed_precondition(if view.is_restored || state.is_restored {
+        format!("the log was restored. Pushes are refused because Chroma may never read them. {advice}")
+    } else if let Some(reason) = view.markers.refusal() {
+        reason
+    } else if !lost.is_empty() {
+        format!("{}. {advice}", status::purged_too_early(view.id, lost.start.previous(), lost.end.previous()))
+    } else {
+        return Ok(());
+    }))
 }
 
 /// Converts a write error into a status, and starts a shutdown if the log must be reopened.

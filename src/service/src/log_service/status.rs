@@ -9,9 +9,17 @@ use stratalog_proto::status::{to_status, with_backoff};
 use tonic::Status;
 use tonic::metadata::MetadataValue;
 
-use crate::{advance, space};
+use crate::space;
 
 const PULL_LOGS_REASON: &str = "pull-logs-reason";
+
+/// The advice for a problem that the service resolves by itself if it can ask for positions.
+pub(super) const SET_SYSDB: &str = "Set chroma_sysdb to the address of Chroma's system database";
+
+/// Tells the client to repeat a request that has written nothing.
+pub(crate) fn try_again(message: impl Into<String>) -> Status {
+    with_backoff(Status::unavailable(message), "unavailable")
+}
 
 /// Tells the client to back off until the compactor has caught up.
 pub(super) fn needs_compaction(backlog: u64, limit: u64) -> Status {
@@ -25,15 +33,14 @@ pub(super) fn over_size_limit(setting: &str) -> Status {
     with_backoff(Status::resource_exhausted(message), "compaction")
 }
 
-/// Reports that records after Chroma's `position` have been purged.
-pub(super) fn overrun(id: StreamId, position: LogOffset, purged: LogOffset) -> Status {
-    Status::failed_precondition(format!(
-        "offsets {} to {purged} of collection {id} were purged or deleted, but Chroma is not known to have \
-         compacted them. Pushes are rejected because Chroma cannot read past a gap. To give up those records, \
-         set the collection's log_position to {purged}; {}",
+/// Explains that records after Chroma's `position` have been purged.
+pub(crate) fn purged_too_early(id: StreamId, position: LogOffset, purged: LogOffset) -> String {
+    format!(
+        "offsets {} to {purged} of collection {id} are no longer in the log, but Chroma has not compacted them. \
+         Pushes are refused because Chroma cannot read past a gap. Restore a newer backup of its system database, \
+         or give up those records by setting the collection's log_position to {purged}",
         position.next(),
-        advance::instructions(id, purged)
-    ))
+    )
 }
 
 /// Reports that some of the requested records are not in the log.
@@ -43,20 +50,11 @@ pub(super) fn purged(detail: &str) -> Status {
     status
 }
 
-/// Reports that Chroma's position is past the end of the collection.
-pub(super) fn fenced(id: StreamId, position: LogOffset) -> Status {
-    Status::failed_precondition(format!(
-        "the log of collection {id} fell behind Chroma's position {position}, probably through a restore. \
-         Pushes are rejected because Chroma would never read them; {}",
-        advance::instructions(id, position)
-    ))
-}
-
-/// Reports that Chroma's positions may be past the end of any collection.
-pub(super) fn restored() -> Status {
-    Status::failed_precondition(
-        "the log was restored. Pushes are rejected because Chroma may never read them; export the current \
-         positions from Chroma's system database, then run `stratalogd import-positions --no-replay`",
+/// Explains that Chroma's position is past the end of the collection.
+pub(crate) fn behind(id: StreamId, position: LogOffset, advice: &str) -> String {
+    format!(
+        "collection {id} ends before Chroma's position {position}, probably because of a restore. Pushes are \
+         refused because Chroma would never read them. {advice}"
     )
 }
 
@@ -74,9 +72,7 @@ pub(super) fn from_error(error: &Error) -> Status {
         Error::Log(LogError::StreamExists { .. }) => Status::already_exists(message),
         Error::Log(LogError::CursorNotFound { .. }) => Status::not_found(message),
         Error::Log(LogError::ReadOnly) => Status::permission_denied("service is in read-only mode"),
-        Error::Log(LogError::Closed) | Error::Unreachable { .. } => {
-            with_backoff(Status::unavailable(message), "unavailable")
-        }
+        Error::Log(LogError::Closed) | Error::Unreachable { .. } => try_again(message),
         Error::NotARecord(_) => Status::data_loss(message),
         Error::Log(LogError::Io { .. } | LogError::Cancelled) => Status::internal(message),
         _ => match error.kind() {
@@ -98,9 +94,7 @@ pub(super) fn from_push_error(error: &Error) -> Status {
         Error::Log(LogError::Purged { .. }) => {
             Status::failed_precondition(format!("observed_log_offset is too old: {error}"))
         }
-        Error::Log(LogError::Diverged { .. }) => {
-            with_backoff(Status::unavailable("the database has just been restored"), "unavailable")
-        }
+        Error::Log(LogError::Diverged { .. }) => try_again("the database has just been restored"),
         // `Closed` is not among these, because closing a database connection abandons the commits in flight.
         Error::Log(LogError::QueueFull { .. }) | Error::Unreachable { .. } => from_error(error),
         Error::Log(cause) if cause.is_volume_full() => from_error(error),

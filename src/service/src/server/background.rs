@@ -9,7 +9,7 @@ use tokio::{task, time};
 use super::producers::IdleProducers;
 use crate::auth::Credentials;
 use crate::state::State;
-use crate::{purger, space};
+use crate::{purger, reconcile, space};
 
 const PURGE_INTERVAL: Duration = Duration::from_secs(10);
 const SPACE_INTERVAL: Duration = Duration::from_secs(1);
@@ -23,7 +23,7 @@ pub(super) async fn maintain(state: Arc<State>, credentials: Credentials) {
         purge(&state),
         make_room(&state),
         measure_backlogs(&state),
-        find_overrun(&state),
+        check_refused(&state),
         expire_producers(&state),
         credentials.watch_files(),
         state.metrics.run_upkeep()
@@ -31,16 +31,13 @@ pub(super) async fn maintain(state: Arc<State>, credentials: Credentials) {
 }
 
 async fn purge(state: &Arc<State>) {
-    let mut has_all_timers = false;
     let mut ticker = time::interval(PURGE_INTERVAL);
     ticker.set_missed_tick_behavior(time::MissedTickBehavior::Delay);
     loop {
         ticker.tick().await;
-        let round = state.blocking(move |state| {
-            let scheduled = if has_all_timers { Ok(()) } else { purger::schedule_missing(state) };
-            Ok(purger::purge_all_expired(state, state.config.retention.compacted()).and(scheduled)?)
-        });
-        has_all_timers = round.await.inspect_err(|error| report_background_error("purge", error)).is_ok();
+        if let Err(error) = purger::purge_all_expired(state, state.config.retention.compacted()).await {
+            report_background_error("purge", &error);
+        }
     }
 }
 
@@ -66,11 +63,10 @@ async fn measure_backlogs(state: &Arc<State>) {
     }
 }
 
-async fn find_overrun(state: &Arc<State>) {
-    // A push to a directory checks for itself.
-    while !state.ingest.admin().is_nonblocking() {
-        if let Err(error) = state.blocking(space::find_overrun).await {
-            report_background_error("cursor check", &error);
+async fn check_refused(state: &Arc<State>) {
+    loop {
+        if let Err(error) = reconcile::check_refused(state).await {
+            report_background_error("position check", &error);
         }
         time::sleep(PURGE_INTERVAL).await;
     }

@@ -35,6 +35,7 @@ use crate::config::Config;
 use crate::ingest_service::{IngestService, snapshot};
 use crate::log_service::ChromaService;
 use crate::state::{Readiness, State};
+use crate::sysdb::SysDb;
 use crate::telemetry;
 use crate::telemetry::traces::TraceExporter;
 use crate::v1::ingest_server::{self, IngestServer};
@@ -75,7 +76,8 @@ impl Server {
             snapshot::remove_orphans(&config.directory);
         }
         let traces = config.trace_endpoint.as_ref().map(TraceExporter::new).transpose()?.map(Arc::new);
-        let state = Arc::new(State::new(ingest, config)?);
+        let sysdb = config.chroma_sysdb.as_deref().map(SysDb::new).transpose()?;
+        let state = Arc::new(State::new(ingest, config, sysdb)?);
         let bind = |key, address| Listener::bind(&state, key, address);
         let listener = bind("listen", state.config.listen)?;
         let chroma_listener =

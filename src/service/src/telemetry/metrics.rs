@@ -18,6 +18,8 @@ use super::traces::TraceExporter;
 /// The interval at which buffered histogram samples are moved to their buckets.
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
 
+const CORRECTIONS: &str = "stratalog_position_corrections_total";
+
 /// The process-wide recorder, which receives the library's counters and histograms.
 static GLOBAL: OnceLock<PrometheusHandle> = OnceLock::new();
 
@@ -75,6 +77,10 @@ impl Metrics {
         with_local_recorder(&recorder, || {
             describe_counter!("stratalog_requests_total", "Completed requests and streamed batches");
             describe_histogram!("stratalog_request_seconds", "Latency of requests and streamed batches");
+            describe_counter!(CORRECTIONS, "Collections that were made to agree with Chroma's position");
+            for kind in ["skipped", "replayed", "rewound"] {
+                counter!(CORRECTIONS, "kind" => kind).increment(0);
+            }
         });
         Metrics {
             recorder,
@@ -116,6 +122,10 @@ impl Metrics {
             counter!("stratalog_requests_total", &labels).increment(1);
             histogram!("stratalog_request_seconds", "method" => method.to_owned()).record(latency);
         });
+    }
+
+    pub(crate) fn record_correction(&self, kind: &'static str) {
+        with_local_recorder(&self.recorder, || counter!(CORRECTIONS, "kind" => kind).increment(1));
     }
 
     fn record_response(&self, path: &str, code: Code, start: Instant) {

@@ -2,6 +2,7 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant, UNIX_EPOCH};
@@ -9,24 +10,27 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 use metrics::{gauge, with_local_recorder};
 use parking_lot::Mutex;
 use serde::Serialize;
-use stratalog::ingest::{CollectionInfo, Error};
+use stratalog::backend::CHROMA_OWNER;
+use stratalog::ingest::Error;
 use stratalog::telemetry::report_background_error;
-use stratalog::{Cursor, StreamId};
+use stratalog::{Cursor, LogOffset, StreamId};
 
 use super::metrics::new_recorder;
 use crate::auth::Credentials;
 use crate::error::RpcResult;
 use crate::log_service::compaction;
-use crate::markers::Markers;
-use crate::state::{Readiness, State, now_micros, offsets_by_id};
+use crate::markers::{self, Markers};
+use crate::state::{Readiness, State, now_micros};
+use crate::sysdb::SysDb;
 
 /// The maximum number of collections and of backlogs to list.
 const MAX_LISTED: usize = 50;
 /// The maximum number of cursor names to report. Those with the least lag are summed under [`OTHER_CURSORS`].
 const MAX_CURSOR_NAMES: usize = 200;
 const OTHER_CURSORS: &str = "(other)";
-/// The cache TTL in seconds is the collection count divided by this value, which bounds the cost of scrapes.
-const COLLECTIONS_PER_SECOND: u64 = 10_000;
+/// Totals visit every collection, so they are reused for a minute for each time this many collections.
+const COLLECTIONS_PER_MINUTE: u64 = 10_000;
+const MAX_TOTALS_MINUTES: u64 = 10;
 /// The time that a scrape waits for the backend before falling back to cached statistics.
 const BACKEND_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -56,8 +60,10 @@ pub(super) struct Stats {
     uncompacted_records: u64,
     /// The age of the oldest uncompacted record.
     uncompacted_seconds: f64,
-    compaction_wait_seconds: u64,
-    awaiting_positions: bool,
+    abandoned_collections: u64,
+    refused_collections: u64,
+    needs_sysdb: bool,
+    sysdb_available: Option<bool>,
     /// The largest compaction backlogs.
     backlogs: Vec<BacklogStats>,
     connections: u64,
@@ -74,6 +80,9 @@ pub(super) struct Stats {
     /// The rendered gauges that the library reports for a log directory.
     #[serde(skip)]
     log_gauges: String,
+    /// The time until which the totals are reused.
+    #[serde(skip)]
+    totals_valid_until: Option<Instant>,
 }
 
 /// Totals over all cursors that share a name.
@@ -102,66 +111,71 @@ struct BacklogStats {
 }
 
 impl Stats {
-    /// Queries the backend, and leaves the service's own statistics unset.
-    fn query(state: &State, bytes: &Sizes) -> RpcResult<Stats> {
+    /// Queries the totals over all collections.
+    fn query_totals(state: &State, bytes: &Sizes) -> RpcResult<Stats> {
         let status = state.ingest.status()?;
-        let collections = state.ingest.collections()?;
-        let names: HashMap<_, _> =
-            collections.iter().filter_map(|info| Some((info.id, info.name.as_ref()?))).collect();
-        let describe = |id, records| CollectionStats {
-            name: names.get(&id).copied().cloned(),
-            collection: format!("{id}"),
-            records,
-            bytes: bytes.get(&id).copied(),
-        };
-        let offsets = offsets_by_id(&collections);
-        let mut sizes: Vec<_> =
-            offsets.iter().map(|(id, range)| (*id, range.end.0 - range.start.0)).collect();
-        sizes.retain(|(_, records)| *records > 0);
-        sizes.sort_unstable_by_key(|(id, records)| (Reverse((bytes.get(id).copied(), *records)), *id));
-
-        let mut backlogs = compaction::backlogs(state)?;
-        // Deleted collections are reported to the compactor periodically, but will never be compacted.
-        let markers = Markers::read_all(&state.ingest)?;
-        let awaiting_positions = match markers.iter().find(|(_, markers)| markers.is_owned()) {
-            Some((id, _)) => Markers::read(&state.ingest, *id)?.is_restored(),
-            None => false,
-        };
-        let deletion = |id| markers.get(&id)?.deletion(offsets.get(&id)?.end);
-        backlogs.retain(|backlog| deletion(backlog.stream).is_none());
-        backlogs.sort_by_key(|backlog| Reverse(backlog.records));
-        let now = now_micros();
-        let age = |micros: i64| if micros > 0 { (now - micros).max(0) as f64 / 1e6 } else { 0.0 };
-        let largest = backlogs.iter().take(MAX_LISTED).map(|backlog| BacklogStats {
-            collection: describe(backlog.stream, backlog.records),
-            first_log_offset: backlog.first_log_offset.0,
-            seconds: age(backlog.first_unix_micros),
+        let mut collections = state.ingest.collections()?;
+        let offsets: HashMap<_, _> =
+            collections.iter().map(|info| (info.id, info.status.log_offsets.clone())).collect();
+        let records = |range: &Range<LogOffset>| range.end.0 - range.start.0;
+        collections.retain(|info| !info.status.log_offsets.is_empty());
+        collections.sort_by_key(|info| Reverse((bytes.get(&info.id), records(&info.status.log_offsets))));
+        let largest = collections.iter().take(MAX_LISTED).map(|info| CollectionStats {
+            collection: info.id.to_string(),
+            name: info.name.clone(),
+            records: records(&info.status.log_offsets),
+            bytes: bytes.get(&info.id).copied(),
         });
-
+        let minutes = offsets.len().max(status.cursors.len()) as u64 / COLLECTIONS_PER_MINUTE;
         let mut backend: BTreeMap<_, _> = status.metrics.into_iter().collect();
-        let mut stats = Stats {
+        Ok(Stats {
             newest_seq_id: status.newest_seq_id.0,
-            collections: Some(sizes.len() as u64),
-            records: Some(sizes.iter().map(|(_, records)| records).sum()),
-            largest_collections: sizes
-                .iter()
-                .take(MAX_LISTED)
-                .map(|&(id, records)| describe(id, records))
-                .collect(),
-            cursors: CursorStats::by_name(status.cursors, &collections),
-            uncompacted_collections: backlogs.len() as u64,
-            uncompacted_records: backlogs.iter().map(|backlog| backlog.records).sum(),
-            uncompacted_seconds: backlogs
-                .iter()
-                .map(|backlog| age(backlog.first_unix_micros))
-                .fold(0.0, f64::max),
-            compaction_wait_seconds: state.offers.lock().longest_wait().as_secs(),
-            awaiting_positions,
-            backlogs: largest.collect(),
+            collections: Some(collections.len() as u64),
+            records: Some(offsets.values().map(records).sum()),
+            largest_collections: largest.collect(),
+            cursors: CursorStats::by_name(status.cursors, &offsets),
             log_bytes: backend.remove("log_bytes").map(|bytes| bytes as u64),
             producers: backend.remove("producers").map(|count| count as u64),
             backend,
+            totals_valid_until: Some(Instant::now() + Duration::from_mins(minutes.min(MAX_TOTALS_MINUTES))),
             ..Stats::default()
+        })
+    }
+
+    /// Queries the backend, and leaves the service's own statistics unset.
+    fn query(state: &State, bytes: &Sizes, previous: Stats) -> RpcResult<Stats> {
+        let is_recent = previous.totals_valid_until > Some(Instant::now());
+        let totals = if is_recent { previous } else { Stats::query_totals(state, bytes)? };
+        let mut backlogs = compaction::backlogs(state)?;
+        // Deleted collections are reported to the compactor periodically, but will never be compacted.
+        backlogs.retain(|(backlog, markers)| markers.deletion(compaction::end_of(backlog)).is_none());
+        backlogs.sort_by_key(|(backlog, _)| Reverse(backlog.records));
+        let now = now_micros();
+        let age = |micros: i64| if micros > 0 { (now - micros).max(0) as f64 / 1e6 } else { 0.0 };
+        let largest = backlogs.iter().take(MAX_LISTED).map(|(backlog, _)| {
+            let collection = backlog.stream.to_string();
+            let listed = totals.largest_collections.iter().find(|listed| listed.collection == collection);
+            let (name, bytes) =
+                (listed.and_then(|listed| listed.name.clone()), bytes.get(&backlog.stream).copied());
+            BacklogStats {
+                collection: CollectionStats { collection, name, records: backlog.records, bytes },
+                first_log_offset: backlog.first_log_offset.0,
+                seconds: age(backlog.first_unix_micros),
+            }
+        });
+        let mut stats = Stats {
+            uncompacted_collections: backlogs.len() as u64,
+            uncompacted_records: backlogs.iter().map(|(backlog, _)| backlog.records).sum(),
+            uncompacted_seconds: backlogs
+                .iter()
+                .map(|(backlog, _)| age(backlog.first_unix_micros))
+                .fold(0.0, f64::max),
+            refused_collections: Markers::find_refused(&state.ingest, usize::MAX)?.len() as u64,
+            needs_sysdb: state.sysdb.is_none()
+                && markers::is_restored(&state.ingest)?
+                && !markers::find(&state.ingest, CHROMA_OWNER, 1)?.is_empty(),
+            backlogs: largest.collect(),
+            ..totals
         };
         if let Some(log) = state.ingest.log() {
             let (usage, recorder) = (log.admin().disk_usage().map_err(Error::from)?, new_recorder());
@@ -206,14 +220,24 @@ impl Stats {
             self.uncompacted_seconds as u64,
         );
         set(
-            "compaction_wait_seconds",
-            "Longest time that a collection has been offered to the compactor without progress",
-            self.compaction_wait_seconds,
+            "abandoned_collections",
+            "Collections that Chroma has failed to compact five times",
+            self.abandoned_collections,
         );
         set(
-            "awaiting_positions",
-            "Whether a restore blocks Chroma's pushes",
-            u64::from(self.awaiting_positions),
+            "refused_collections",
+            "Collections that cannot agree with Chroma's position",
+            self.refused_collections,
+        );
+        set(
+            "needs_sysdb",
+            "Whether a restored log refuses pushes for lack of chroma_sysdb",
+            u64::from(self.needs_sysdb),
+        );
+        set(
+            "sysdb_available",
+            "Whether Chroma's system database answers",
+            self.sysdb_available.map(u64::from),
         );
         set("memory_bytes", "Resident memory, including mapped files", self.memory_bytes);
         set("anonymous_memory_bytes", "Resident memory, excluding mapped files", self.anonymous_memory_bytes);
@@ -252,8 +276,10 @@ fn set_named(metric: &str, help: &'static str, name: &str, value: f64) {
 }
 
 impl CursorStats {
-    fn by_name(cursors: Vec<Cursor>, collections: &[CollectionInfo]) -> BTreeMap<String, CursorStats> {
-        let offsets = offsets_by_id(collections);
+    fn by_name(
+        cursors: Vec<Cursor>,
+        offsets: &HashMap<StreamId, Range<LogOffset>>,
+    ) -> BTreeMap<String, CursorStats> {
         let (mut totals, mut consumers) =
             (BTreeMap::<_, CursorStats>::new(), BTreeMap::<_, CursorStats>::new());
         for cursor in cursors {
@@ -283,9 +309,8 @@ pub(super) struct StatsCollector {
     pub(super) state: Arc<State>,
     /// The result of the last successful backend query.
     cached: Arc<Mutex<Stats>>,
-    /// The time until which that result is reused. The lock is held during a query, so that scrapes cannot
-    /// pile up on an unresponsive backend.
-    valid_until: Arc<tokio::sync::Mutex<Instant>>,
+    /// Held during a query, so that scrapes cannot pile up on an unresponsive backend.
+    querying: Arc<tokio::sync::Mutex<()>>,
     /// The sizes cost more to measure and are not exported as metrics, so they have a cache of their own.
     sizes: Arc<Mutex<Arc<Sizes>>>,
     sizes_valid_until: Arc<tokio::sync::Mutex<Instant>>,
@@ -297,7 +322,7 @@ impl StatsCollector {
         StatsCollector {
             state,
             cached: Arc::default(),
-            valid_until: Arc::new(Instant::now().into()),
+            querying: Arc::default(),
             sizes: Arc::default(),
             sizes_valid_until: Arc::new(Instant::now().into()),
             credentials,
@@ -337,6 +362,8 @@ impl StatsCollector {
                 .credentials
                 .expiry()
                 .and_then(|time| Some(time.duration_since(UNIX_EPOCH).ok()?.as_secs())),
+            abandoned_collections: self.state.backoff.lock().abandoned(),
+            sysdb_available: self.state.sysdb.as_ref().map(SysDb::is_available),
             active_requests: metrics.active_requests.load(Ordering::Relaxed),
             reserved_memory_bytes: self.state.budget.reserved(),
             connections: metrics.connections.load(Ordering::Relaxed),
@@ -352,22 +379,14 @@ impl StatsCollector {
 
     /// Updates the cache from the backend, and returns `true` on success.
     async fn refresh(&self) -> bool {
-        let StatsCollector { state, cached, valid_until, .. } = self.clone();
+        let StatsCollector { state, cached, querying, .. } = self.clone();
         let sizes = Arc::clone(&self.sizes.lock());
-        let mut valid_until = valid_until.lock_owned().await;
-        if Instant::now() < *valid_until {
-            return true;
-        }
+        let guard = querying.lock_owned().await;
         let task = tokio::task::spawn_blocking(move || {
-            let stats = Stats::query(&state, &sizes);
-            let Ok(stats) = stats.inspect_err(|error| report_background_error("statistics", error)) else {
-                return false;
-            };
-            let cursors = stats.cursors.values().map(|cursor| cursor.collections);
-            let size = cursors.chain(stats.collections).max().unwrap_or(0);
-            *valid_until = Instant::now() + Duration::from_secs(size / COLLECTIONS_PER_SECOND);
-            *cached.lock() = stats;
-            true
+            let (_guard, previous) = (guard, cached.lock().clone());
+            let stats = Stats::query(&state, &sizes, previous);
+            let stats = stats.inspect_err(|error| report_background_error("statistics", error));
+            stats.map(|stats| *cached.lock() = stats).is_ok()
         });
         task.await.unwrap_or(false)
     }

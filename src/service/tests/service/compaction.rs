@@ -8,12 +8,13 @@ use stratalog::ingest::{self, Ingest, IngestOptions, Producer as _};
 use stratalog::storage::MemoryStorage;
 use stratalog_service::chroma::*;
 use stratalog_service::v1;
-use stratalog_service::{COMPACTION_CURSOR, Config, migrate, positions};
+use stratalog_service::{COMPACTION_CURSOR, Config, migrate};
 use testkit::TIMEOUT;
 use testkit::clock::ClockedStorage;
 use testkit::faults::FaultyStorage;
 use tonic::Code;
 
+use crate::chroma::Chroma;
 use crate::support::*;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -35,102 +36,65 @@ async fn collection_is_dirty_from_min_size_until_compacted() {
     service.shutdown().await;
 }
 
-/// Chroma's compactor repairs a rollback with a report that cannot be told from a delayed one.
 #[tokio::test(flavor = "multi_thread")]
-async fn rolled_back_records_are_kept_until_newer_ones_are_compacted() {
-    let (log, id) = (TestLog::new(), new_id());
-    let ingest = log.open();
-    let replica = || {
-        TestServer::with_ingest(ingest.clone(), |config| {
-            (config.backend, config.retention.compacted_seconds) = (Some("shared".into()), 0);
-        })
-    };
-    let (mut first, mut second) = (replica().await, replica().await);
-    first.push(&id, 10).await.unwrap();
-    first.update(&id, 3).await.unwrap();
-    first.rollback(&id, 3).await.unwrap();
-    second.update(&id, 10).await.unwrap();
-    second.collect_garbage(&id).await;
-    assert_eq!(second.pull(&id, 4, 7).await.unwrap().len(), 7);
-    assert_eq!(second.scout(&id).await, (11, 11));
-
-    second.push(&id, 2).await.unwrap();
-    first.update(&id, 11).await.unwrap();
-    first.collect_garbage(&id).await;
-    assert_rejected(first.pull(&id, 11, 1).await, Code::NotFound, "purged");
-}
-
-/// Returns the number of rounds, out of 144, in which the compactor is offered a job.
-async fn count_offers(service: &mut TestServer) -> usize {
-    let mut offers = 0;
-    for _ in 0..144 {
-        offers += service.dirty(1).await.len();
-    }
-    offers
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn doubtful_job_is_offered_less_and_less_often() {
-    let (log, id) = (TestLog::new(), new_id());
-    let ingest = log.open();
-    let replica = || TestServer::with_ingest(ingest.clone(), |config| config.backend = Some("shared".into()));
-    let (mut former, mut current) = (replica().await, replica().await);
-    former.push(&id, 5).await.unwrap();
-    current.push(&id, 5).await.unwrap();
-    assert_eq!(count_offers(&mut former).await, 4);
-    // Its later turns are taken, and no job has followed its first offers.
-    assert_eq!(count_offers(&mut current).await, 2);
-    for _ in 0..10 {
-        current.scout(&id).await;
-        assert_eq!(current.dirty(1).await.len(), 1);
-    }
-
-    // If the system database was not rolled back, every job only repeats this report.
-    current.rollback(&id, 0).await.unwrap();
-    current.update(&id, 10).await.unwrap();
-    assert_eq!(count_offers(&mut current).await, 4);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn metric_shows_an_offer_without_progress() {
-    let (mut service, id) = (TestServer::with_config(enable_status).await, new_id());
-    let status = service.status_address.unwrap();
-    service.push(&id, 5).await.unwrap();
-    service.dirty(1).await;
-    testkit::wait_until("the wait is reported", || metric(status, "compaction_wait_seconds") > Some(0));
-    service.update(&id, 5).await.unwrap();
-    service.dirty(1).await;
-    wait_for_metric(status, "compaction_wait_seconds", 0);
-    service.shutdown().await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn interrupted_rollback_has_no_effect_or_keeps_its_records() {
+async fn interrupted_report_leaves_no_compacted_record_without_a_timer() {
     let options = IngestOptions::new().log(testkit::quiet_options());
-    let configure = |config: &mut Config| config.retention.compacted_seconds = 0;
     for failing_call in 1.. {
         let (memory, id) = (MemoryStorage::with_system_clock(), new_id());
         let storage = FaultyStorage::wrap(memory.clone());
         let mut first =
             TestServer::with_ingest(options.open_storage(Arc::new(storage.clone())).unwrap(), |_| ()).await;
         first.push(&id, 10).await.unwrap();
-        first.update(&id, 8).await.unwrap();
         storage.fail_nth(storage.calls() + failing_call, true);
-        let is_complete = first.rollback(&id, 3).await.is_ok();
+        let is_complete = first.update(&id, 8).await.is_ok();
         first.stop().await.ok();
 
         let mut second =
-            TestServer::with_ingest(options.open_storage(Arc::new(memory)).unwrap(), configure).await;
-        if second.scout(&id).await != (11, 9) || is_complete {
-            second.update(&id, 8).await.unwrap();
-            second.collect_garbage(&id).await;
-            assert_eq!(second.pull(&id, 4, 7).await.unwrap().len(), 7);
-        }
+            TestServer::with_ingest(options.open_storage(Arc::new(memory)).unwrap(), purge_promptly).await;
+        let (end, uncompacted) = second.scout(&id).await;
+        purge_compacted(&mut second, &[id], &[(end - uncompacted) as u64]).await;
         second.shutdown().await;
         if is_complete {
             break;
         }
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn step_of_the_clock_purges_nothing() {
+    let (log, id, hour) = (TestLog::new(), new_id(), 3_600_000_000);
+    let clock = ClockedStorage::at(1_000_000 * hour);
+    let mut service = match log.schema {
+        Some(_) => TestServer::with_log(&log, |_| ()).await,
+        None => {
+            TestServer::with_ingest(
+                IngestOptions::new().open_storage(Arc::new(clock.clone())).unwrap(),
+                |_| (),
+            )
+            .await
+        }
+    };
+    service.push(&id, 5).await.unwrap();
+    service.update(&id, 3).await.unwrap();
+    let update_clock = |change: String| {
+        assert!(
+            psql(&format!("update {}.clock set {change}", log.schema.as_ref().unwrap())).unwrap().success()
+        );
+    };
+    for step in [48 * hour, -96 * hour] {
+        match log.schema {
+            Some(_) => update_clock(format!("unix_micros = unix_micros - ({step})")),
+            None => clock.set(1_000_000 * hour + step),
+        }
+        service.collect_garbage(&id).await;
+        assert_eq!(record_count(&service, &id), 5);
+    }
+    match log.schema {
+        Some(_) => update_clock(format!("log_micros = log_micros + {hour}")),
+        None => clock.advance(hour),
+    }
+    purge_compacted(&mut service, &[id], &[2]).await;
+    service.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -150,12 +114,13 @@ async fn times_in_the_future_delay_neither_compaction_nor_purges() {
     let (year_2200_millis, id) = (7_258_118_400_000, new_id());
     let storage = Arc::new(ClockedStorage::at(year_2200_millis * 1_000));
     let mut service =
-        TestServer::with_ingest(IngestOptions::new().open_storage(storage).unwrap(), |_| ()).await;
+        TestServer::with_ingest(IngestOptions::new().open_storage(storage).unwrap(), purge_promptly).await;
     service.push(&id, 5).await.unwrap();
     assert_eq!(service.dirty(10).await, [(id.clone(), 1)]);
-    service.update(&id, 3).await.unwrap();
-    let timer = format!("stratalog.chroma.compacted.{year_2200_millis}");
+    // The log's clock starts again if its file is lost.
+    let timer = format!("stratalog.chroma.compacted.{year_2200_millis:020}");
     service.ingest.collection(parse_id(&id)).set_attribute(&timer, "3").unwrap();
+    service.update(&id, 3).await.unwrap();
     purge_compacted(&mut service, &[id], &[2]).await;
     service.shutdown().await;
 }
@@ -176,8 +141,6 @@ async fn compaction_offset_is_monotonic_and_bounded() {
     let uncompacted = new_id();
     service.push(&uncompacted, 2).await.unwrap();
     service.rollback(&uncompacted, 1).await.unwrap_err();
-    let cursors = service.ingest.status().unwrap().cursors;
-    assert!(cursors.iter().all(|cursor| !cursor.name.contains("rollback")), "{cursors:?}");
     service.shutdown().await;
 }
 
@@ -387,30 +350,36 @@ async fn chroma_owns_its_forks_without_a_push() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn unmarked_collections_are_still_compacted() {
-    let (log, ids) = (TestLog::new(), [(); 4].map(|()| new_id()));
-    let [compacted, imported, queried, pushed] = &ids;
-    let handle = log.open();
-    ids.iter().for_each(|id| write(&handle, id, None));
-    let table = [(parse_id(imported), LogOffset(0)), (parse_id(pushed), LogOffset(5))];
-    assert_eq!(positions::import(&handle, &table.into()).unwrap(), [table[1]].into());
-    handle.close().unwrap();
-
-    let mut service = TestServer::with_log(&log, purge_promptly).await;
+async fn collections_of_other_writers_are_compacted_once_chroma_uses_them() {
+    let (log, chroma, ids) = (TestLog::new(), Chroma::start(), [(); 4].map(|()| new_id()));
+    let [compacted, queried, pushed, unregistered] = &ids;
+    let mut service = TestServer::with_log(&log, |config| {
+        chroma.configure(config);
+        purge_promptly(config);
+    })
+    .await;
+    ids.iter().for_each(|id| write(&service.ingest, id, None));
+    ids[..3].iter().for_each(|id| chroma.set_position(id, 2));
+    assert_eq!(service.dirty(1).await, []);
     service.update(compacted, 2).await.unwrap();
-    assert_eq!(dirty_ids(&mut service).await, ids[..2]);
-    // A replica repeats an offer at once only if Chroma has come to it for the collection.
-    for id in [compacted, imported, queried] {
-        service.scout(id).await;
-    }
+    service.scout(queried).await;
     service.push(pushed, 1).await.unwrap();
-    assert_eq!(dirty_ids(&mut service).await, ids);
-    for id in &ids {
-        for position in [3, 4] {
-            service.update(id, position).await.unwrap();
-        }
+    service.scout(unregistered).await;
+    assert_eq!(dirty_ids(&mut service).await, ids[..3]);
+    purge_compacted(&mut service, &ids, &[3, 3, 4, 5]).await;
+    service.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn second_report_claims_a_collection_without_a_system_database() {
+    let (mut service, ids) = (TestServer::with_config(purge_promptly).await, [new_id()]);
+    write(&service.ingest, &ids[0], None);
+    assert_eq!(service.dirty(1).await, []);
+    for (position, remaining) in [(2, 5), (4, 1)] {
+        service.update(&ids[0], position).await.unwrap();
+        assert_eq!(dirty_ids(&mut service).await, ids);
+        purge_compacted(&mut service, &ids, &[remaining]).await;
     }
-    purge_compacted(&mut service, &ids, &[1, 1, 1, 2]).await;
     service.shutdown().await;
 }
 
@@ -460,17 +429,6 @@ async fn timers_and_deletion_marks_survive_restarts() {
     service.collect_garbage(compacted).await;
     service.report_deleted(&ids[1..]).await;
     assert_eq!(ids.each_ref().map(|id| record_count(&service, id)), [3, 0, 5, 5, 10]);
-    service.shutdown().await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn compaction_without_a_timer_is_purged() {
-    let (log, id) = (TestLog::new(), new_id());
-    let ingest = log.open();
-    write(&ingest, &id, Some(2));
-    ingest.collection(parse_id(&id)).set_attribute("stratalog.chroma.owner", "").unwrap();
-    let service = TestServer::with_ingest(ingest, purge_promptly).await;
-    testkit::wait_until("the records are purged", || record_count(&service, &id) == 3);
     service.shutdown().await;
 }
 
@@ -532,7 +490,7 @@ async fn size_limits_slow_chroma_down_instead_of_dropping_its_records() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn collection_that_lost_uncompacted_records_rejects_pushes_until_advanced() {
+async fn collection_that_lost_uncompacted_records_rejects_pushes_until_chroma_is_past_them() {
     let (log, id) = (TestLog::new(), new_id());
     let mut service = TestServer::with_log(&log, |_| ()).await;
     service.push(&id, 5).await.unwrap();
@@ -553,21 +511,14 @@ async fn collection_that_lost_uncompacted_records_rejects_pushes_until_advanced(
     other_program.close().unwrap();
 
     let mut service = TestServer::with_log(&log, |_| ()).await;
-    // A database is checked in the background. Until then, this push is rejected only for its empty ID.
-    let mut invalid = PushLogsRequest { records: vec![record(1)], ..push_request(&id) };
-    invalid.condition = Some(PushLogsCondition { observed_log_offset: 6, read_ids: vec![String::new()] });
-    let deadline = Instant::now() + TIMEOUT;
-    while service.client.push_logs(invalid.clone()).await.unwrap_err().code() == Code::InvalidArgument {
-        assert!(Instant::now() < deadline, "the loss was not detected");
-    }
-    assert_rejected(service.push(&id, 1).await, Code::FailedPrecondition, "--position 5");
-    stratalog_service::advance::run(&service.ingest, stream, LogOffset(5), None).unwrap();
+    assert_rejected(service.push(&id, 1).await, Code::FailedPrecondition, "log_position to 5");
+    service.update(&id, 5).await.unwrap();
     assert_eq!(service.push(&id, 1).await.unwrap().first_inserted_record_offset, Some(6));
     service.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn collection_that_was_deleted_from_the_log_rejects_pushes_until_advanced() {
+async fn collection_that_was_deleted_from_the_log_rejects_pushes_until_chroma_is_past_them() {
     let (mut service, id) = (TestServer::start().await, new_id());
     let stream = parse_id(&id);
     service.push(&id, 5).await.unwrap();
@@ -583,12 +534,12 @@ async fn collection_that_was_deleted_from_the_log_rejects_pushes_until_advanced(
     }
     service.ingest.collection(stream).remove_attribute(stratalog::backend::CHROMA_OWNER).unwrap();
     connect(service.address).delete_log(stream).unwrap();
-    assert_rejected(service.push(&id, 1).await, Code::FailedPrecondition, "--position 5");
+    assert_rejected(service.push(&id, 1).await, Code::FailedPrecondition, "log_position to 5");
     // A job that was running during the deletion does not close the gap.
     service.update(&id, 4).await.unwrap();
-    assert_rejected(service.push(&id, 1).await, Code::FailedPrecondition, "--position 5");
-    assert_rejected(service.fork(&id, &new_id()).await, Code::FailedPrecondition, "--position 5");
-    stratalog_service::advance::run(&service.ingest, stream, LogOffset(5), None).unwrap();
+    assert_rejected(service.push(&id, 1).await, Code::FailedPrecondition, "log_position to 5");
+    assert_rejected(service.fork(&id, &new_id()).await, Code::FailedPrecondition, "log_position to 5");
+    service.update(&id, 5).await.unwrap();
     assert_eq!(service.push(&id, 1).await.unwrap().first_inserted_record_offset, Some(6));
     service.shutdown().await;
 }

@@ -117,21 +117,17 @@ fn invalid_settings_are_explained() {
 }
 
 #[test]
-fn positions_file_is_validated_before_listening() {
-    let log = TestLog::new();
-    let location = log.arguments();
-    let start = |positions: &str| {
-        let file = temp_file(positions);
-        let mut arguments = vec!["--positions", file.path().to_str().unwrap()];
-        arguments.extend(location.iter().map(String::as_str));
-        // This address cannot be bound, so the daemon exits after reading the positions.
-        String::from_utf8(stratalogd(&[&arguments[..], &["--listen", "192.0.2.1:1"]].concat(), &[]).stderr)
-            .unwrap()
-    };
-    for line in ["a 1", "c0110000-0000-4000-8000-000000000001", "c0110000-0000-4000-8000-000000000001 -1"] {
-        assert!(start(line).contains("line 1 must have a collection ID"), "{line}");
+fn system_database_address_is_validated() {
+    let load = |address| stratalogd(&["--print-config"], &[("STRATALOG_CHROMA_SYSDB", address)]);
+    for address in ["sysdb:50051", "http://sysdb.chroma:50051/", "[::1]:1"] {
+        assert!(load(address).status.success(), "{address}");
     }
-    assert!(start("c0110000-0000-4000-8000-000000000001 5000\n").contains("listen"));
+    for address in
+        ["", "sysdb", "https://sysdb:50051", "postgres://chroma:secret@db:5432/sysdb", "a:secret@db:5432"]
+    {
+        let error = String::from_utf8(load(address).stderr).unwrap();
+        assert!(error.contains("chroma_sysdb: expected") && !error.contains("secret"), "{address}: {error}");
+    }
 }
 
 #[test]

@@ -4,10 +4,10 @@
 //! [`unprivileged`] or tests that call `TestLog::directory_only` or supply their own storage.
 #![allow(clippy::unwrap_used)]
 
-mod advance;
 mod auth;
 mod buffered;
 mod cancellation;
+mod chroma;
 mod compaction;
 mod configuration;
 mod conformance;

@@ -334,3 +334,38 @@ fn overrun_cursor_is_rejected_until_it_is_advanced() {
     run(&from, &to, |_, _| ()).unwrap();
     assert_eq!(to.open().collection(A).cursors().unwrap()[0].log_offset, LogOffset(3));
 }
+
+#[test]
+fn only_empty_collections_are_continued() {
+    let log = TestLog::new();
+    let ingest = log.open();
+    let ids @ [_new, _unused, filled, deleted, ahead, consumed] = [1, 2, 3, 4, 5, 6].map(StreamId::from_u128);
+    for id in [filled, deleted] {
+        ingest.submit_embedding(id, &OperationRecord::delete("a")).unwrap();
+    }
+    ingest.delete_log(deleted).unwrap();
+    ingest.collection(ahead).continue_at(LogOffset(90)).unwrap();
+    ingest.collection(consumed).cursor("old").advance(stratalog::SeqId(0)).unwrap();
+    let starts = |offsets: [u64; 6], cursor: &str| {
+        let start = |next| stratalog::backend::CollectionStart {
+            next: LogOffset(next),
+            cursor: Some(cursor.to_owned()),
+        };
+        ids.into_iter().zip(offsets.map(start)).collect()
+    };
+    for (last, cursor) in [(0, "c"), (u64::MAX, "c"), (99, "")] {
+        ingest.admin().continue_logs(starts([99, 99, 99, 99, 99, last], cursor)).unwrap_err();
+    }
+    for _ in 0..2 {
+        assert_eq!(ingest.admin().continue_logs(starts([10, 1, 30, 40, 50, 60], "c")).unwrap(), [filled]);
+    }
+    ingest.close().unwrap();
+
+    let ingest = log.open();
+    let cursors = |id| {
+        ingest.collection(id).cursors().unwrap().iter().map(|cursor| cursor.log_offset.0).collect::<Vec<_>>()
+    };
+    assert_eq!(ids.map(cursors), [vec![9], vec![0], vec![], vec![39], vec![89], vec![59, 59]]);
+    let append = |id| ingest.collection(id).append(&[OperationRecord::delete("b")]).unwrap();
+    assert_eq!(ids.map(|id| append(id).first_log_offset.0), [10, 1, 2, 40, 90, 60]);
+}

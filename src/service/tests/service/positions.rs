@@ -1,218 +1,520 @@
-//! Importing the positions of Chroma's system database.
+//! The log follows the positions in Chroma's system database, whichever of the two has been restored.
 
-use std::process::{Command, Output};
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
 
-use stratalog::backend::CollectionStart;
-use stratalog::ingest::{IngestOptions, OperationRecord, Producer as _};
-use stratalog::{LogOffset, Maintenance, Options, SeqId, StreamId};
-use stratalog_service::positions::{self, Positions};
+use stratalog::ingest::{self, IngestOptions, Producer as _};
+use stratalog::storage::MemoryStorage;
+use stratalog::{LogOffset, SeqId};
+use stratalog_service::Config;
+use stratalog_service::chroma::*;
+use testkit::faults::FaultyStorage;
+use testkit::{TIMEOUT, wait_until};
+use tokio::task::JoinHandle;
 use tonic::Code;
 
+use crate::chroma::{Chroma, Client, Fault, assign};
 use crate::support::*;
 
-const A: StreamId = StreamId::from_u128(0xa);
-const B: StreamId = StreamId::from_u128(0xb);
-
-fn import(log: &TestLog, table: &str, flags: &[&str]) -> Output {
-    let mut command = Command::new(STRATALOGD);
-    command.args(["import-positions", "--allow-single-node", "--log", &log.arguments()[1], "-"]).args(flags);
-    command.stdin(temp_file(table).reopen().unwrap()).output().unwrap()
+async fn serve(log: &TestLog, chroma: &Chroma) -> TestServer {
+    serve_with(log, chroma, |_| ()).await
 }
 
-#[test]
-fn parses_csv_and_psql_output() {
-    for table in [
-        format!("{A} 0\n\n{B}\t70"),
-        format!("id,log_position\n{A},0\n{B},70\n{B},70\n"),
-        format!("\u{feff}\"id\";\"log_position\"\r\n\"{A}\";\"0\"\r\n\"{B}\";\"70\"\r\n"),
-        format!("id|log_position\n{A}|0\n{B}|70\n(2 rows)\n"),
-        format!("  id  | log_position \n-----+-----\n {A} |   0\n {B} |  70\n(2 rows)\n\n"),
-        format!("┌──┬──┐\n│ id │ log_position │\n├──┼──┤\n│ {A} │ 0 │\n│ {B} │ 70 │\n└──┴──┘\n(2 Zeilen)\n"),
-    ] {
-        let expected = Positions::from([(A, LogOffset(0)), (B, LogOffset(70))]);
-        assert_eq!(positions::parse(table.as_bytes()).unwrap(), expected, "{table}");
-    }
+async fn serve_with(log: &TestLog, chroma: &Chroma, configure: fn(&mut Config)) -> TestServer {
+    TestServer::with_log(log, |config| {
+        chroma.configure(config);
+        enable_status(config);
+        configure(config);
+    })
+    .await
 }
 
-#[test]
-fn invalid_input_imports_nothing() {
-    let log = TestLog::directory_only();
-    for (table, expected) in [
-        ("\n".to_owned(), "empty"),
-        (format!("{A},1\n{B},\n"), "line 2 must have"),
-        (format!("{A},NULL\n"), "line 1 must have"),
-        (format!("{A} | 1,200\n"), "line 1 must have"),
-        (format!("{A},1\nconnection lost\n"), "line 2 must have"),
-        (format!("{A},{}\n", u64::MAX), "line 1 must have"),
-        (format!("{A},1\n{A},2\n"), "already has 1"),
-        (format!("{A}|1\n(2 rows)\n"), "reports 2 rows"),
-        ("x".repeat(5_000), "shorter"),
-    ] {
-        let output = import(&log, &table, &[]);
-        assert!(String::from_utf8_lossy(&output.stderr).contains(expected), "{table}: {output:?}");
-        assert_eq!((output.status.code(), log.directory().exists()), (Some(2), false));
-    }
+fn purge_promptly(config: &mut Config) {
+    config.retention.compacted_seconds = 0;
 }
 
-#[test]
-fn only_empty_collections_are_continued() {
-    let log = TestLog::new();
-    let ingest = log.open();
-    let ids @ [_new, _unused, filled, deleted, ahead, consumed] = [1, 2, 3, 4, 5, 6].map(StreamId::from_u128);
-    for id in [filled, deleted] {
-        ingest.submit_embedding(id, &OperationRecord::delete("a")).unwrap();
+/// Starts three replicas on PostgreSQL, or one service on a directory.
+async fn serve_replicas(log: &TestLog, chroma: &Chroma) -> (Vec<TestServer>, Vec<Client>) {
+    let mut services = Vec::new();
+    for _ in 0..if is_postgres() { 3 } else { 1 } {
+        services.push(serve(log, chroma).await);
     }
-    ingest.delete_log(deleted).unwrap();
-    ingest.collection(ahead).continue_at(LogOffset(90)).unwrap();
-    ingest.collection(consumed).cursor("old").advance(SeqId(0)).unwrap();
-    let starts = |offsets: [u64; 6], cursor: &str| {
-        let start = |next| CollectionStart { next: LogOffset(next), cursor: Some(cursor.to_owned()) };
-        ids.into_iter().zip(offsets.map(start)).collect()
-    };
-    for (last, cursor) in [(0, "c"), (u64::MAX, "c"), (99, "")] {
-        ingest.admin().continue_logs(starts([99, 99, 99, 99, 99, last], cursor)).unwrap_err();
-    }
-    for _ in 0..2 {
-        assert_eq!(ingest.admin().continue_logs(starts([10, 1, 30, 40, 50, 60], "c")).unwrap(), [filled]);
-    }
-    ingest.close().unwrap();
-
-    let ingest = log.open();
-    let cursors = |id| {
-        ingest.collection(id).cursors().unwrap().iter().map(|cursor| cursor.log_offset.0).collect::<Vec<_>>()
-    };
-    assert_eq!(ids.map(cursors), [vec![9], vec![0], vec![], vec![39], vec![89], vec![59, 59]]);
-    let append = |id| ingest.collection(id).append(&[OperationRecord::delete("b")]).unwrap();
-    assert_eq!(ids.map(|id| append(id).first_log_offset.0), [10, 1, 2, 40, 90, 60]);
+    let clients = services.iter().map(|service| service.client.clone()).collect();
+    (services, clients)
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn daemon_restarts_with_the_same_file() {
-    let (log, id) = (TestLog::new(), new_id());
-    let file = temp_file(&format!("id,log_position\n{id},100\n"));
-    for (round, compacted) in [(0, 100), (1, 105), (2, 109)] {
-        Daemon::spawn(Daemon::command(&log).arg("--positions").arg(file.path())).0.terminate();
-        let mut service = TestServer::with_log(&log, |_| ()).await;
-        assert_eq!(service.push(&id, 3).await.unwrap().first_inserted_record_offset, Some(101 + 3 * round));
-        assert_eq!(service.dirty(1).await, [(id.clone(), if round < 2 { 101 } else { 106 })]);
-        service.update(&id, compacted).await.unwrap();
+async fn shut_down(services: Vec<TestServer>) {
+    for service in services {
         service.shutdown().await;
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn restored_collections_are_reported_and_advanced() {
-    let (log, ids) = (TestLog::new(), [(); 3].map(|()| new_id()));
-    let [behind, lagging, missing] = &ids;
-    let mut service = TestServer::with_log(&log, |_| ()).await;
-    service.push(behind, 5).await.unwrap();
-    service.push(lagging, 5).await.unwrap();
-    service.shutdown().await;
-
-    let table = format!("{behind},20\n{lagging},3\n{missing},7\n");
-    let output = import(&log, &table, &[]);
-    let errors = String::from_utf8(output.stderr).unwrap();
-    assert!(!output.status.success() && errors.contains("stratalogd advance"), "{errors}");
-    assert_eq!(ids.each_ref().map(|id| errors.contains(id)), [true, true, false], "{errors}");
-    let mut service = TestServer::with_log(&log, |_| ()).await;
-    assert_rejected(service.push(behind, 1).await, Code::FailedPrecondition, "--position 20");
-    service.shutdown().await;
-    for flags in [&["--no-replay"][..], &["--no-replay"], &[]] {
-        let output = import(&log, &table, flags);
-        assert!(output.status.success(), "{output:?}");
-    }
-    let mut service = TestServer::with_log(&log, |_| ()).await;
-    for (id, expected) in ids.iter().zip([(21, 21), (6, 4), (8, 8)]) {
-        assert_eq!(service.scout(id).await, expected);
-        service.push(id, 1).await.unwrap();
-    }
-    service.shutdown().await;
+fn offsets(service: &TestServer, id: &str) -> std::ops::Range<u64> {
+    let range = service.ingest.collection(parse_id(id)).log_offsets().unwrap();
+    range.start.0..range.end.0
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn positions_that_do_not_fit_the_log_are_refused() {
-    let (log, id) = (TestLog::new(), A.to_string());
-    let assert_refused = |table: &str, expected: &str| {
-        let output = import(&log, table, &["--no-replay"]);
-        let errors = String::from_utf8_lossy(&output.stderr);
-        assert!(!output.status.success() && errors.contains(expected), "{table}: {output:?}");
-    };
-    assert_refused(&format!("{A} 20"), if is_postgres() { "no log" } else { "failed to open" });
-    let mut service = TestServer::with_log(&log, |_| ()).await;
-    service.push(&id, 5).await.unwrap();
-    service.update(&id, 20).await.unwrap();
-    service.shutdown().await;
-
-    assert_refused("id|log_position\n(0 rows)", "none of");
-    assert_refused(&format!("{B} 20"), "none of");
-    assert_refused(&format!("{A} 19\n{B} 20"), "has reached position 20");
-    assert_eq!(log.open().collections().unwrap().len(), 1);
+fn corrections(service: &TestServer, kind: &str) -> Option<u64> {
+    metric(service.status_address.unwrap(), &format!("position_corrections_total{{kind=\"{kind}\"}}"))
 }
 
-/// Set `POSITIONS` to change the number of collections.
-#[test]
-#[cfg(target_os = "linux")]
-fn import_writes_under_a_kilobyte_per_collection() {
-    let count: u64 = std::env::var("POSITIONS").map_or(5_000, |count| count.parse().unwrap());
-    let expected: Positions =
-        (1..=count).map(|n| (StreamId::from_u128(fastrand::u128(..)), LogOffset(7 * n))).collect();
-    let log = TestLog::new();
-    let written = || {
-        let text = std::fs::read_to_string("/proc/thread-self/io").unwrap();
-        text.lines().find_map(|line| line.strip_prefix("wchar: ")).unwrap().parse::<u64>().unwrap()
-    };
-    // Background threads would zero-fill and preallocate more or less, depending on their timing. On
-    // PostgreSQL, the count excludes the server's writes.
-    let options = Options::new().maintenance(Maintenance::Caller);
-    let open_directory = || IngestOptions::new().wrap(options.open(log.directory()).unwrap()).unwrap();
-    for run in ["first", "repeated"] {
-        let before = written();
-        let ingest = if is_postgres() { log.open() } else { open_directory() };
-        assert_eq!(positions::import(&ingest, &expected).unwrap(), Positions::new());
-        ingest.close().unwrap();
-        let bytes = written() - before;
-        println!("{run} import of {count} positions: {bytes} bytes written");
-        assert!(bytes < 1_000 * count, "{bytes} bytes");
-    }
-    let collections = log.open().collections().unwrap();
-    assert!(collections.iter().map(|info| (info.id, info.status.log_offsets.end.previous())).eq(expected));
+/// Tasks that push numbered records to one collection, each through all replicas in turn.
+struct Writers {
+    is_done: Arc<AtomicBool>,
+    /// The writes that are acknowledged while this is set must be read.
+    is_counting: Arc<AtomicBool>,
+    counted: Arc<AtomicUsize>,
+    tasks: Vec<JoinHandle<Vec<String>>>,
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn restored_log_rejects_pushes_until_positions_are_imported() {
-    let (mut log, id) = (TestLog::new(), A.to_string());
-    let mut service = TestServer::with_log(&log, |_| ()).await;
-    service.push(&id, 50).await.unwrap();
-    service.update(&id, 2).await.unwrap();
-    service.shutdown().await;
-    // The second backup includes the confirmation of the first restore.
-    for position in [100, 200] {
-        let restored = TestLog::new();
-        log.restore_to(&restored);
-        log = restored;
-        // Neither an old file nor an incomplete import counts.
-        let (old, current) = (temp_file(&format!("{A} 0")), format!("{A} {position}"));
-        Daemon::spawn(Daemon::command(&log).arg("--positions").arg(old.path())).0.terminate();
-        assert!(!import(&log, &format!("{A} 1"), &["--no-replay"]).status.success());
-        assert!(!import(&log, &current, &[]).status.success());
-        let target = TestLog::new();
-        let migration =
-            stratalog_service::migrate::run(&log.arguments()[1], &target.arguments()[1], true, |_, _| ());
-        assert!(migration.unwrap_err().to_string().contains("import-positions"));
-
-        let mut service = TestServer::with_log(&log, enable_status).await;
-        wait_for_metric(service.status_address.unwrap(), "awaiting_positions", 1);
-        for id in [&id, &new_id()] {
-            assert_rejected(service.push(id, 80).await, Code::FailedPrecondition, "import-positions");
-            assert_rejected(service.fork(id, &new_id()).await, Code::FailedPrecondition, "import-positions");
+impl Writers {
+    fn start(clients: &[Client], id: &str, is_counting: bool) -> Writers {
+        let mut writers = Writers {
+            is_done: Arc::default(),
+            is_counting: Arc::new(is_counting.into()),
+            counted: Arc::default(),
+            tasks: Vec::new(),
+        };
+        for writer in 0..4 {
+            let (is_done, is_counting) = (writers.is_done.clone(), writers.is_counting.clone());
+            let (counted, mut clients, id) = (writers.counted.clone(), clients.to_vec(), id.to_owned());
+            writers.tasks.push(tokio::spawn(async move {
+                let (mut acknowledged, name) = (Vec::new(), new_id());
+                for n in (writer..).take_while(|_| !is_done.load(Ordering::SeqCst)) {
+                    let record = OperationRecord { id: format!("{name} {n}"), ..record(0) };
+                    let request = PushLogsRequest { records: vec![record.clone()], ..push_request(&id) };
+                    let replica = n % clients.len();
+                    let must_be_read = is_counting.load(Ordering::SeqCst);
+                    if clients[replica].push_logs(request).await.is_ok() && must_be_read {
+                        acknowledged.push(record.id);
+                        counted.fetch_add(1, Ordering::SeqCst);
+                    }
+                }
+                acknowledged
+            }));
         }
-        connect(service.address).submit_embedding(B, &OperationRecord::delete("not Chroma's")).unwrap();
-        service.shutdown().await;
+        writers
+    }
 
-        assert!(import(&log, &current, &["--no-replay"]).status.success());
-        let mut service = TestServer::with_log(&log, |_| ()).await;
-        service.push(&id, 80).await.unwrap();
-        assert_eq!(service.pull(&id, position + 1, 80).await.unwrap().len(), 80);
+    fn wait_for_writes(&self) {
+        let target = self.counted.load(Ordering::SeqCst) + 20;
+        wait_until("writes are acknowledged", || self.counted.load(Ordering::SeqCst) >= target);
+    }
+
+    /// Stops the writers, and asserts that Chroma reads each acknowledged write once and in order.
+    async fn check(self, chroma: &Chroma, clients: &[Client], id: &str) {
+        self.wait_for_writes();
+        chroma.compact(clients, 1).await;
+        self.wait_for_writes();
+        self.is_done.store(true, Ordering::SeqCst);
+        let writes = futures_util::future::try_join_all(self.tasks).await.unwrap();
+        chroma.compact(clients, 1).await;
+        for acknowledged in writes {
+            let (mut read, own) = (chroma.get(id).records, HashSet::<_>::from_iter(&acknowledged));
+            read.retain(|record| own.contains(record));
+            assert_eq!(read, acknowledged);
+        }
+    }
+}
+
+/// Returns a log that Chroma has compacted up to 100, and a copy of it that ends at `copied`.
+async fn log_and_backup(
+    chroma: &Chroma,
+    id: &str,
+    copied: u64,
+    copy: fn(&TestLog, &TestLog),
+) -> [TestLog; 2] {
+    let [log, backup] = [(); 2].map(|()| TestLog::new());
+    let mut service = serve(&log, chroma).await;
+    service.push(id, 10).await.unwrap();
+    chroma.compact(&[service.client.clone()], 1).await;
+    service.push(id, copied - 10).await.unwrap();
+    service.shutdown().await;
+    copy(&log, &backup);
+    let mut service = serve(&log, chroma).await;
+    service.push(id, 100 - copied).await.unwrap();
+    chroma.compact(&[service.client.clone()], 1).await;
+    service.shutdown().await;
+    [log, backup]
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn restored_rolled_back_or_new_log_continues_after_the_position() {
+    let copies: [fn(&TestLog, &TestLog); 3] = [TestLog::restore_to, TestLog::copy_to, |_, _| ()];
+    for (copy, has_records) in copies.into_iter().zip([true, true, false]) {
+        let chroma = Chroma::start();
+        let id = chroma.create();
+        let [_, backup] = log_and_backup(&chroma, &id, 60, copy).await;
+        let (services, clients) = serve_replicas(&backup, &chroma).await;
+        Writers::start(&clients, &id, true).check(&chroma, &clients, &id).await;
+        assert_eq!(offsets(&services[0], &id).start, 101);
+        assert!(services.iter().any(|service| corrections(service, "skipped") > Some(0)));
+        let saved = || format!("{id} before 100");
+        let end = services[0].ingest.collection(saved()).log_offsets().unwrap().end;
+        assert_eq!(end, LogOffset(if has_records { 61 } else { 1 }));
+        shut_down(services).await;
+
+        let service = serve_with(&backup, &chroma, purge_promptly).await;
+        let saved = service.ingest.collection(saved());
+        wait_until("the saved records expire", || saved.log_offsets().unwrap().is_empty());
         service.shutdown().await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn database_is_restored_beneath_running_replicas() {
+    if !is_postgres() {
+        return;
+    }
+    let chroma = Chroma::start();
+    let id = chroma.create();
+    let [log, backup] = log_and_backup(&chroma, &id, 20, TestLog::copy_to).await;
+    let (services, clients) = serve_replicas(&log, &chroma).await;
+    Writers::start(&clients, &id, true).check(&chroma, &clients, &id).await;
+    let writers = Writers::start(&clients, &id, false);
+    backup.copy_to(&log);
+    writers.is_counting.store(true, Ordering::SeqCst);
+    writers.check(&chroma, &clients, &id).await;
+    shut_down(services).await;
+}
+
+/// The replica's earlier appends are all in the backup, so the append itself notices nothing.
+#[tokio::test(flavor = "multi_thread")]
+async fn push_that_waits_through_a_restore_is_acknowledged_only_if_chroma_reads_it() {
+    for (position, is_read) in [(5, true), (100, false)] {
+        let (log, chroma) = (TestLog::new(), Chroma::start());
+        let Some(schema) = &log.schema else { return };
+        let (mut service, id) = (serve(&log, &chroma).await, chroma.create());
+        service.push(&id, 5).await.unwrap();
+        // Rewriting these rows is what loading a dump does.
+        let restore = format!(
+            "create function {schema}.restore() returns trigger language plpgsql as
+                $$ begin update {schema}.metadata set version = version; return new; end $$;
+            create trigger restore before insert on {schema}.batches for each row execute function {schema}.restore()"
+        );
+        assert!(psql(&restore).unwrap().success());
+        chroma.set_position(&id, position);
+        let result = service.push(&id, 1).await;
+        if is_read {
+            result.unwrap();
+        } else {
+            assert_rejected(result, Code::Internal, "outcome of the push is unknown");
+        }
+        service.shutdown().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn restored_system_database_compacts_the_records_again() {
+    let (log, chroma) = (TestLog::new(), Chroma::start());
+    let (id, (services, clients)) = (chroma.create(), serve_replicas(&log, &chroma).await);
+    let writers = Writers::start(&clients, &id, true);
+    let mut states = Vec::new();
+    for _ in 0..2 {
+        writers.wait_for_writes();
+        chroma.compact(&clients, 1).await;
+        states.push(chroma.collections.lock().clone());
+    }
+    *chroma.collections.lock() = states.remove(0);
+    writers.check(&chroma, &clients, &id).await;
+    assert_eq!(services.iter().filter_map(|service| corrections(service, "rewound")).sum::<u64>(), 1);
+    shut_down(services).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn purge_and_fork_ask_for_the_position_first() {
+    let (log, chroma) = (TestLog::new(), Chroma::start());
+    let (mut service, ids) = (serve(&log, &chroma).await, [chroma.create(), chroma.create()]);
+    for id in &ids {
+        service.push(id, 150).await.unwrap();
+    }
+    chroma.compact(&[service.client.clone()], 1).await;
+    ids.iter().for_each(|id| chroma.set_position(id, 100));
+    // The target is registered only afterwards.
+    let target = new_id();
+    assert_eq!(service.fork(&ids[1], &target).await.unwrap(), (100, 150));
+    service.push(&target, 1).await.unwrap();
+    chroma.set_position(&target, 100);
+    service.shutdown().await;
+
+    let mut service = serve_with(&log, &chroma, purge_promptly).await;
+    let deadline = Instant::now() + TIMEOUT;
+    while offsets(&service, &ids[0]).start == 1 {
+        assert!(Instant::now() < deadline, "nothing was purged");
+        service.collect_garbage(&ids[0]).await;
+    }
+    assert_eq!(offsets(&service, &ids[0]), 101..151);
+    assert_eq!(service.dirty(1).await, [&ids[0], &ids[1], &target].map(|id| (id.clone(), 101)));
+    service.shutdown().await;
+}
+
+/// Chroma's compactor repairs a rollback with a report that cannot be told from a delayed one.
+#[tokio::test(flavor = "multi_thread")]
+async fn delayed_report_does_not_undo_a_rollback() {
+    let (log, chroma) = (TestLog::new(), Chroma::start());
+    let (mut service, id) = (serve_with(&log, &chroma, purge_promptly).await, chroma.create());
+    service.push(&id, 10).await.unwrap();
+    chroma.set_position(&id, 3);
+    service.update(&id, 3).await.unwrap();
+    service.rollback(&id, 3).await.unwrap();
+    service.update(&id, 10).await.unwrap();
+    service.collect_garbage(&id).await;
+    assert_eq!(service.pull(&id, 4, 7).await.unwrap().len(), 7);
+    assert_eq!(service.dirty(1).await, [(id, 4)]);
+    service.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn position_before_the_purge_point_refuses_pushes_until_it_is_put_right() {
+    let (log, chroma) = (TestLog::new(), Chroma::start());
+    let (mut service, id) = (serve_with(&log, &chroma, purge_promptly).await, chroma.create());
+    let status = service.status_address.unwrap();
+    service.push(&id, 150).await.unwrap();
+    chroma.compact(&[service.client.clone()], 1).await;
+    service.collect_garbage(&id).await;
+    service.push(&id, 1).await.unwrap();
+    chroma.set_position(&id, 100);
+    assert_eq!(service.dirty(1).await, []);
+    assert_rejected(service.push(&id, 1).await, Code::FailedPrecondition, "offsets 101 to 150");
+    assert_rejected(service.fork(&id, &new_id()).await, Code::FailedPrecondition, "log_position to 150");
+    wait_for_metric(status, "refused_collections", 1);
+
+    chroma.set_position(&id, 150);
+    service.push(&id, 1).await.unwrap();
+    assert_eq!(service.dirty(1).await, [(id, 151)]);
+    wait_for_metric(status, "refused_collections", 0);
+    service.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn writes_that_a_compaction_from_before_the_restore_passes_are_appended_again() {
+    let chroma = Chroma::start();
+    let id = chroma.create();
+    let [_, backup] = log_and_backup(&chroma, &id, 60, TestLog::copy_to).await;
+    chroma.set_position(&id, 10);
+    let (mut services, clients) = serve_replicas(&backup, &chroma).await;
+    let writers = Writers::start(&clients, &id, true);
+    writers.wait_for_writes();
+    chroma.set_position(&id, 50_000);
+    services[0].update(&id, 50_000).await.unwrap();
+    writers.check(&chroma, &clients, &id).await;
+    assert_eq!(services.iter().filter_map(|service| corrections(service, "replayed")).sum::<u64>(), 1);
+    assert!(chroma.get(&id).records[100..].iter().all(|record| record.starts_with("c011")));
+    shut_down(services).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn position_that_no_compaction_could_reach_loses_nothing() {
+    let (log, chroma) = (TestLog::new(), Chroma::start());
+    let (mut service, id) = (serve(&log, &chroma).await, chroma.create());
+    service.push(&id, 5).await.unwrap();
+    chroma.set_position(&id, 1 << 48);
+    assert_eq!(service.dirty(1).await, []);
+    assert_rejected(service.push(&id, 1).await, Code::FailedPrecondition, "missed offsets 1 to 5");
+    chroma.set_position(&id, 0);
+    service.push(&id, 1).await.unwrap();
+    assert_eq!(offsets(&service, &id), 1..7);
+    service.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn skipping_waits_for_other_consumers() {
+    let chroma = Chroma::start();
+    let id = chroma.create();
+    let [_, backup] = log_and_backup(&chroma, &id, 60, TestLog::copy_to).await;
+    let ingest = backup.open();
+    let cursor = ingest.collection(parse_id(&id)).cursor("indexer");
+    cursor.advance(SeqId(0)).unwrap();
+    let mut service = TestServer::with_ingest(ingest.clone(), |config| chroma.configure(config)).await;
+    assert_rejected(service.push(&id, 1).await, Code::FailedPrecondition, "indexer");
+    assert_eq!(offsets(&service, &id), 1..61);
+    cursor.advance(seq_id(&ingest, parse_id(&id), 60)).unwrap();
+    assert_eq!(service.push(&id, 1).await.unwrap().first_inserted_record_offset, Some(101));
+    service.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn interrupted_skip_is_finished_after_a_restart() {
+    let (options, chroma) = (IngestOptions::new().log(testkit::quiet_options()), Chroma::start());
+    let serve = |ingest| TestServer::with_ingest(ingest, |config| chroma.configure(config));
+    for failing_call in 1.. {
+        let (memory, id) = (MemoryStorage::with_system_clock(), chroma.create());
+        let storage = FaultyStorage::wrap(memory.clone());
+        let ingest = options.open_storage(Arc::new(storage.clone())).unwrap();
+        ingest.submit_embeddings(parse_id(&id), &["a", "b"].map(ingest::OperationRecord::delete)).unwrap();
+        chroma.set_position(&id, 100);
+        let mut first = serve(ingest).await;
+        storage.fail_nth(storage.calls() + failing_call, true);
+        let is_complete = first.push(&id, 1).await.is_ok();
+        first.stop().await.ok();
+
+        let mut second = serve(options.open_storage(Arc::new(memory)).unwrap()).await;
+        let first_offset = second.push(&id, 1).await.unwrap().first_inserted_record_offset.unwrap();
+        assert!((101 + i64::from(is_complete)..=102).contains(&first_offset), "call {failing_call}");
+        let saved = second.ingest.collection(format!("{id} before 100"));
+        assert_eq!(saved.log_offsets().unwrap(), LogOffset(1)..LogOffset(3), "call {failing_call}");
+        second.shutdown().await;
+        if is_complete {
+            assert!(failing_call > 10);
+            break;
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn without_an_answer_only_checked_collections_accept_pushes_and_nothing_is_purged() {
+    let (log, chroma) = (TestLog::new(), Chroma::start());
+    let mut service = serve_with(&log, &chroma, purge_promptly).await;
+    let (status, checked, unchecked) = (service.status_address.unwrap(), chroma.create(), chroma.create());
+    service.push(&checked, 10).await.unwrap();
+    let entry =
+        |id: &str, log_position| Collection { id: id.into(), log_position, compaction_failure_count: 0 };
+    let faults = [
+        Fault::Down,
+        Fault::Reply(vec![entry(&unchecked, -1)]),
+        Fault::Reply(vec![entry(&unchecked, i64::MAX)]),
+        Fault::Reply(vec![entry(&unchecked, 0), entry(&unchecked, 7)]),
+        Fault::Reply(vec![entry(&new_id(), 0)]),
+        Fault::Reply(vec![entry(&"x".repeat(17 << 20), 0)]),
+        Fault::Reply(vec![Collection::default(); 100_000]),
+        Fault::Silent,
+    ];
+    for fault in faults {
+        *chroma.fault.lock() = fault;
+        assert_rejected(service.push(&unchecked, 1).await, Code::Unavailable, "backoff-reason");
+        service.push(&checked, 1).await.unwrap();
+        assert_eq!(service.scout(&unchecked).await, (1, 1));
+        wait_for_metric(status, "sysdb_available", 0);
+    }
+    chroma.set_position(&checked, 10);
+    service.update(&checked, 10).await.unwrap();
+    assert_eq!(service.dirty(1).await, [(checked.clone(), 11)]);
+    let log_to_collect = Some(garbage_collect_phase2_request::LogToCollect::CollectionId(checked.clone()));
+    let request = GarbageCollectPhase2Request { log_to_collect, database_name: "default".into() };
+    assert_rejected(service.client.garbage_collect_phase2(request).await, Code::Unavailable, "chroma_sysdb");
+    assert_eq!(offsets(&service, &checked), 1..19);
+
+    *chroma.fault.lock() = Fault::None;
+    service.push(&unchecked, 1).await.unwrap();
+    service.collect_garbage(&checked).await;
+    assert_eq!(offsets(&service, &checked), 11..19);
+    wait_for_metric(status, "sysdb_available", 1);
+    service.shutdown().await;
+
+    // A restart forgets the checks.
+    *chroma.fault.lock() = Fault::Down;
+    let mut service = serve(&log, &chroma).await;
+    assert_rejected(service.push(&checked, 1).await, Code::Unavailable, "chroma_sysdb");
+    service.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unregistered_collection_refuses_pushes_and_keeps_its_records() {
+    let (log, chroma) = (TestLog::new(), Chroma::start());
+    let (mut service, id) = (serve(&log, &chroma).await, chroma.create());
+    service.push(&id, 5).await.unwrap();
+    chroma.compact(&[service.client.clone()], 1).await;
+    service.shutdown().await;
+    chroma.collections.lock().clear();
+    let mut service = serve_with(&log, &chroma, purge_promptly).await;
+    assert_rejected(service.push(&id, 1).await, Code::NotFound, "chroma_sysdb");
+    for _ in 0..3 {
+        service.collect_garbage(&id).await;
+    }
+    assert_eq!(offsets(&service, &id), 1..6);
+    service.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn restored_log_refuses_pushes_without_the_setting() {
+    let chroma = Chroma::start();
+    let id = chroma.create();
+    let [_, restored] = log_and_backup(&chroma, &id, 60, TestLog::restore_to).await;
+    // A directory is the quicker source, because a database would be watched for a running service.
+    let mut logs = vec![restored.clone()];
+    if !is_postgres() {
+        logs.push(TestLog::new());
+        stratalog_service::migrate::run(&restored.arguments()[1], &logs[1].arguments()[1], true, |_, _| ())
+            .unwrap();
+    }
+    for log in logs {
+        let mut service = TestServer::with_log(&log, enable_status).await;
+        wait_for_metric(service.status_address.unwrap(), "needs_sysdb", 1);
+        for id in [&id, &new_id()] {
+            assert_rejected(service.push(id, 80).await, Code::FailedPrecondition, "chroma_sysdb");
+            assert_rejected(service.fork(id, &new_id()).await, Code::FailedPrecondition, "chroma_sysdb");
+        }
+        let record = ingest::OperationRecord::delete("not Chroma's");
+        connect(service.address).submit_embedding(testkit::stream(1), &record).unwrap();
+        service.shutdown().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn report_past_the_end_refuses_pushes_until_the_setting_is_made() {
+    let (log, chroma, id) = (TestLog::new(), Chroma::start(), new_id());
+    let mut service = TestServer::with_log(&log, |_| ()).await;
+    service.push(&id, 10).await.unwrap();
+    // Reading past the end proves nothing.
+    service.pull(&id, 101, 1).await.unwrap_err();
+    service.push(&id, 1).await.unwrap();
+    service.update(&id, 100).await.unwrap();
+    service.shutdown().await;
+    let mut service = TestServer::with_log(&log, |_| ()).await;
+    assert_rejected(service.push(&id, 1).await, Code::FailedPrecondition, "chroma_sysdb");
+    assert_eq!(service.dirty(1).await, []);
+    service.shutdown().await;
+
+    chroma.set_position(&id, 100);
+    let mut service = serve(&log, &chroma).await;
+    assert_eq!(service.push(&id, 1).await.unwrap().first_inserted_record_offset, Some(101));
+    service.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn any_number_of_compactors_needs_one_round() {
+    let (log, chroma) = (TestLog::new(), Chroma::start());
+    let (mut services, clients) = serve_replicas(&log, &chroma).await;
+    let ids = [(); 24].map(|()| chroma.create());
+    for compactors in 1..=4 {
+        for id in &ids {
+            services[0].push(id, 1).await.unwrap();
+        }
+        chroma.compact(&clients, compactors).await;
+        assert!(ids.iter().all(|id| chroma.get(id).position == compactors as i64), "{compactors} compactors");
+    }
+    shut_down(services).await;
+}
+
+#[tokio::test]
+async fn jobs_of_a_dead_replica_are_offered_less_and_less_often() {
+    let (log, chroma) = (TestLog::new(), Chroma::start());
+    let mut service = TestServer::with_log(&log, |config| {
+        chroma.configure(config);
+        enable_status(config);
+        config.backend = Some("shared".into());
+    })
+    .await;
+    let id = std::iter::repeat_with(|| chroma.create()).find(|id| assign(id, 2) == 1).unwrap();
+    service.push(&id, 5).await.unwrap();
+    let members = [service.client.clone(), Client::new(channel(([127, 0, 0, 1], 1).into()))];
+    for (minutes, failures) in [(0, 2), (1, 3), (3, 3), (1, 4), (15, 4), (5, 5)] {
+        advance_clock(Duration::from_mins(minutes)).await;
+        for _ in 0..5 {
+            chroma.compact(&members, 3).await;
+        }
+        assert_eq!(chroma.get(&id).failures, failures, "after {minutes} more minutes");
+    }
+    let status = service.status_address.unwrap();
+    tokio::task::spawn_blocking(move || wait_for_metric(status, "abandoned_collections", 1)).await.unwrap();
+
+    // Chroma's requests show that it has assigned the collection to this replica.
+    chroma.collections.lock().get_mut(&id).unwrap().failures = 4;
+    assert_eq!(service.dirty(1).await, []);
+    service.scout(&id).await;
+    chroma.compact(&members[..1], 3).await;
+    assert_eq!(chroma.get(&id).position, 5);
+    service.shutdown().await;
 }

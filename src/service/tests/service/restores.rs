@@ -243,8 +243,11 @@ fn database_can_be_restored_under_a_running_service() {
         copy.copy_to(&log);
         subscriber.assert_stops();
         assert_rejected(runtime.block_on(pages.message()), tonic::Code::FailedPrecondition, "histories part");
-        runtime.block_on(service.push(&A.to_string(), 1)).unwrap_err();
-        log.open().admin().confirm_restore().unwrap();
+        assert_rejected(
+            runtime.block_on(service.push(&A.to_string(), 1)),
+            tonic::Code::FailedPrecondition,
+            "chroma_sysdb",
+        );
         let append = |client: &Ingest| client.submit_embedding(A, &OperationRecord::delete("a"));
         if copied == 0 {
             // A client that has lost nothing must not be told to undo its records.
@@ -264,7 +267,9 @@ fn database_can_be_restored_under_a_running_service() {
         for _ in 0..2 {
             assert_eq!(divergence(append(&producer)).0, lost);
         }
-        runtime.block_on(service.push(&A.to_string(), 1)).unwrap();
+        let request =
+            SubmitRequest { collection: A.to_string(), operations: vec![record(0)], ..Default::default() };
+        runtime.block_on(stub.submit(request)).unwrap();
         Subscriber::new(&deployment.connect()).receive(1, copied as u64 + 1);
     }
 }

@@ -113,16 +113,6 @@ fn daemon_handles_sigterm_while_waiting_for_database() {
     Daemon::spawn_until(&mut command, "waiting for the database").0.terminate();
 }
 
-#[test]
-fn imported_positions_survive_shutdown() {
-    let (log, id) = (TestLog::new(), new_id());
-    let positions = temp_file(&format!("{id} 5000\n"));
-    Daemon::spawn(Daemon::command(&log).arg("--positions").arg(positions.path())).0.terminate();
-    let (ingest, id) = (log.open(), parse_id(&id));
-    assert_eq!(ingest.collection(id).log_offsets().unwrap(), LogOffset(5_001)..LogOffset(5_001));
-    assert_eq!(ingest.collection(id).cursors().unwrap()[0].log_offset, LogOffset(5_000));
-}
-
 #[tokio::test]
 async fn log_failure_exits_with_code_1() {
     let log = TestLog::directory_only();

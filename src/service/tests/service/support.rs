@@ -86,7 +86,9 @@ impl TestLog {
             let tables = ["metadata", "collections", "spans", "batches", "cursors", "attributes", "requests"];
             let copy =
                 |table| format!("delete from {to}.{table}; insert into {to}.{table} table {from}.{table};");
-            psql(&tables.map(copy).concat())
+            // Replicas may be using the target.
+            let lock = format!("lock {};", tables.map(|table| format!("{to}.{table}")).join(", "));
+            psql(&(lock + &tables.map(copy).concat()))
         } else {
             if target.directory().exists() {
                 std::fs::remove_dir_all(target.directory()).unwrap();

@@ -114,7 +114,9 @@ fn daemon_reports_recovery_writes_and_deletions() {
     let segment = File::options().write(true).open(log.directory().join("00000000000000000001.segment"));
     segment.unwrap().write_all_at(b"part of an unfinished commit", 8_192).unwrap();
 
-    let (daemon, address, status) = Daemon::spawn_logged(&mut Daemon::command(&log), output.path());
+    let mut command = Daemon::command(&log);
+    let (daemon, address, status) =
+        Daemon::spawn_logged(command.env("STRATALOG_CHROMA_SYSDB", "127.0.0.1:1"), output.path());
     let client = connect(address);
     for _ in 0..3 {
         client.submit_embeddings(id, &records).unwrap();

@@ -33,12 +33,17 @@ fn missing_log_is_refused_until_it_is_created() {
     let mut command = Daemon::command(&log);
     command.env("STRATALOG_CREATE_LOG", "false");
     // A volume that is not mounted leaves either nothing or an empty mount point.
-    for path in ["", "lost+found", ""] {
+    // A cleanup can also miss the files that hold no records.
+    for path in ["", "lost+found", "LOCK", "stratalog.ages", "checkpoint-0", ""] {
         let output = command.output().unwrap();
         let error = String::from_utf8_lossy(&output.stderr);
         assert!(output.status.code() == Some(1) && error.contains("stratalogd create"), "{output:?}");
-        fs::create_dir_all(log.directory().join(path)).unwrap();
+        match path {
+            "" | "lost+found" => fs::create_dir_all(log.directory().join(path)).unwrap(),
+            _ => fs::write(log.directory().join(path), "").unwrap(),
+        }
     }
+    fs::remove_file(log.directory().join("checkpoint-0")).unwrap();
     for _ in 0..2 {
         let arguments = ["create", "--allow-single-node", "--log", &log.arguments()[1]];
         assert!(Command::new(STRATALOGD).args(arguments).output().unwrap().status.success());

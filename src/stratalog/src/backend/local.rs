@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use super::{
     AppendOptions, Attributes, Backend, BackendInfo, CollectionStart, ConditionSupport, CursorState,
-    CursorUpdate, INCOMPLETE, RESTORED, ReadFrom,
+    CursorUpdate, ReadFrom,
 };
 use crate::ingest::{Cancellation, CollectionInfo, CollectionStatus, IngestStatus, PendingSubmit, Result};
 use crate::log::engine::Engine;
 use crate::log::metadata::attributes::NAME_KEY;
-use crate::log::read::lookup;
+use crate::log::read::{backlog, lookup};
 use crate::log::stats::{self, CompactReport, StreamStats};
 use crate::log::{Append, SnapshotReport};
 use crate::{
@@ -25,8 +25,6 @@ use crate::{
 const CONTENTION_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long to wait for another writer's batch. The wait is bounded because that batch may fail.
 const COMMIT_WAIT: Duration = Duration::from_millis(10);
-/// The stream and key of the attribute that identifies the last confirmed restore.
-const CONFIRMED: (StreamId, &str) = (INCOMPLETE.0, "stratalog.local.confirmed");
 
 pub(crate) struct LocalBackend {
     log: Log,
@@ -47,11 +45,6 @@ impl LocalBackend {
 
     fn engine(&self) -> &Engine {
         &self.log.engine
-    }
-
-    /// Identifies the snapshot from which the log was restored, if any.
-    fn restore_id(&self) -> Option<Vec<u8>> {
-        self.log.admin().origin().map(|origin| format!("{} {}", origin.log_id, origin.seq_id).into())
     }
 
     fn collection_status(
@@ -197,27 +190,27 @@ impl Backend for LocalBackend {
         Ok(self.log.stream(id).attributes())
     }
 
-    fn peek_attributes(&self, id: StreamId) -> Result<Attributes> {
-        let mut attributes = self.attributes(id)?;
-        if self.restore_id().is_some_and(|id| self.log.stream(CONFIRMED.0).attribute(CONFIRMED.1) != Some(id))
-        {
-            attributes.insert(RESTORED.to_owned(), Vec::new());
-        }
-        Ok(attributes)
+    fn is_restored(&self) -> bool {
+        self.engine().origin.is_some()
     }
 
-    fn confirm_restore(&self) -> Result<()> {
-        self.set_attribute(&[CONFIRMED.0], CONFIRMED.1, self.restore_id().as_deref())
-    }
-
-    fn find_attributes(&self, prefix: &str) -> Result<BTreeMap<StreamId, Attributes>> {
+    fn find_attributes(
+        &self,
+        start: &str,
+        end: Option<&str>,
+        limit: usize,
+    ) -> Result<BTreeMap<StreamId, Attributes>> {
         let (state, mut found) = (self.engine().metadata.read(), BTreeMap::<_, Attributes>::new());
-        for (id, key, value) in state.attributes().iter() {
-            if key != NAME_KEY && key.starts_with(prefix) {
-                found.entry(id).or_default().insert(key.to_owned(), value.to_vec());
-            }
+        let entries = state.attributes().by_key(start);
+        for (id, key, value) in entries.take_while(|(_, key, _)| end.is_none_or(|end| *key < end)).take(limit)
+        {
+            found.entry(id).or_default().insert(key.to_owned(), value.to_vec());
         }
         Ok(found)
+    }
+
+    fn clock_micros(&self) -> Result<u64> {
+        Ok(self.engine().retention.ages.now()?.max(0).unsigned_abs())
     }
 
     fn backlog(&self, id: StreamId, name: &str) -> Result<u64> {
@@ -226,6 +219,14 @@ impl Backend for LocalBackend {
 
     fn backlogs(&self, name: &str, min_records: u64) -> Result<Vec<Backlog>> {
         Ok(self.log.backlogs(name, min_records)?)
+    }
+
+    fn lagging(&self, name: &str) -> Result<Vec<(Backlog, Attributes)>> {
+        let backlogs = backlog::backlogs(&self.engine().source, name, 1, true)?;
+        Ok(backlogs
+            .into_iter()
+            .map(|backlog| (backlog, self.log.stream(backlog.stream).attributes()))
+            .collect())
     }
 
     fn purge(&self, id: StreamId, upto: Option<SeqId>) -> Result<Option<PurgePoint>> {

@@ -11,6 +11,7 @@ mod local;
 mod repeats;
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::path::Path;
 use std::time::Duration;
 
@@ -42,8 +43,20 @@ pub type Attributes = BTreeMap<String, Vec<u8>>;
 /// The attribute in which the log service records that a Chroma cluster uses a collection.
 pub const CHROMA_OWNER: &str = "stratalog.chroma.owner";
 
-/// The attribute that [`Backend::peek_attributes`] adds while a restore has not been confirmed.
-pub const RESTORED: &str = "stratalog.local.restored";
+/// The state of a collection, which a failover may undo. See [`Backend::peek`].
+#[derive(Debug, Clone)]
+pub struct Peek {
+    /// The log offsets of the unpurged records.
+    pub log_offsets: Range<LogOffset>,
+    /// The position of the requested cursor, if it exists.
+    pub cursor: Option<LogOffset>,
+    /// The attributes, which are at least as recent as the other fields.
+    pub attributes: Attributes,
+    /// A value that changes whenever the log may have lost writes, or `None` if that cannot happen while it is open.
+    pub history: Option<String>,
+    /// Whether the log is known to have been restored at some time.
+    pub is_restored: bool,
+}
 
 /// Fails if the collection belongs to a Chroma cluster. A backend that stores collections itself must call
 /// this before it [deletes](Backend::delete) one.
@@ -226,19 +239,38 @@ pub trait Backend: Send + Sync {
         self.attributes(id)
     }
 
-    /// Durably clears [`RESTORED`] until the next restore. Unsupported by default.
-    fn confirm_restore(&self) -> Result<()> {
-        Err(self.info().unsupported("confirming a restore"))
+    /// Returns the state of a collection and one of its cursors, without waiting for replication.
+    fn peek(&self, id: StreamId, cursor: &str) -> Result<Peek> {
+        let cursor = self.cursor_state(id, cursor)?.cursor.map(|cursor| cursor.log_offset);
+        let log_offsets = self.collection(id)?.log_offsets;
+        let attributes = self.peek_attributes(id)?;
+        Ok(Peek { log_offsets, cursor, attributes, history: None, is_restored: self.is_restored() })
     }
 
-    /// Combines [`peek_attributes`](Self::peek_attributes) and [`cursors`](Self::cursors). May omit [`RESTORED`].
+    /// Returns [`Peek::is_restored`] for the default implementation of [`peek`](Self::peek).
+    fn is_restored(&self) -> bool {
+        false
+    }
+
+    /// Combines [`peek_attributes`](Self::peek_attributes) and [`cursors`](Self::cursors).
     fn peek_attributes_with_cursors(&self, id: StreamId) -> Result<(Attributes, Vec<Cursor>)> {
         Ok((self.peek_attributes(id)?, self.cursors(id)?))
     }
 
-    /// Returns the attributes whose keys start with `prefix`, by collection. Unsupported by default.
-    fn find_attributes(&self, _prefix: &str) -> Result<BTreeMap<StreamId, Attributes>> {
+    /// Returns the first `limit` attributes whose keys are at least `start` and less than `end`, by collection. The
+    /// cost must not depend on the other attributes. Unsupported by default.
+    fn find_attributes(
+        &self,
+        _start: &str,
+        _end: Option<&str>,
+        _limit: usize,
+    ) -> Result<BTreeMap<StreamId, Attributes>> {
         Err(self.info().unsupported("searching for attributes"))
+    }
+
+    /// Returns the time in microseconds on the clock with which retention measures ages. Unsupported by default.
+    fn clock_micros(&self) -> Result<u64> {
+        Err(self.info().unsupported("reading the log's clock"))
     }
 
     /// Counts the records after a cursor.
@@ -246,6 +278,12 @@ pub trait Backend: Send + Sync {
 
     /// Lists the collections with at least `min_records` records after the named cursor.
     fn backlogs(&self, name: &str, min_records: u64) -> Result<Vec<Backlog>>;
+
+    /// Lists the collections that have the named cursor and records after it, with their attributes. The cost must
+    /// not depend on the other collections. Unsupported by default.
+    fn lagging(&self, _name: &str) -> Result<Vec<(Backlog, Attributes)>> {
+        Err(self.info().unsupported("listing lagging cursors"))
+    }
 
     /// Purges through `upto`, or through the slowest cursor if it is `None`. Returns the purge point.
     fn purge(&self, id: StreamId, upto: Option<SeqId>) -> Result<Option<PurgePoint>>;

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::Weak;
 
 use super::{CollectionInfo, Ingest, OperationRecord, PendingSubmit, Result};
-use crate::backend::{Attributes, CollectionStart, CursorState, CursorUpdate};
+use crate::backend::{Attributes, CollectionStart, CursorState, CursorUpdate, Peek};
 use crate::log::metadata::attributes::check_attribute;
 use crate::log::metadata::cursors::check_cursor_name;
-use crate::{CommitObserver, Error as LogError, LogOffset, ProducerId, SeqId, StreamId};
+use crate::{Backlog, CommitObserver, Error as LogError, LogOffset, ProducerId, SeqId, StreamId};
 
 /// The maximum number of collections in one call to `Backend::continue_all`. A local log must fit their
 /// purge points and cursors in one frame.
@@ -123,10 +123,9 @@ impl Admin<'_> {
         self.0.backend()?.peek_attributes(collection)
     }
 
-    /// Records that the consumers which store only log offsets have been reconciled with a restored log. Until
-    /// then, [`peek_attributes`](Self::peek_attributes) includes [`RESTORED`](crate::backend::RESTORED).
-    pub fn confirm_restore(&self) -> Result<()> {
-        self.0.backend()?.confirm_restore()
+    /// Returns the state of a collection and one of its cursors in one round trip. A failover may undo it.
+    pub fn peek(&self, collection: StreamId, cursor: &str) -> Result<Peek> {
+        self.0.backend()?.peek(collection, cursor)
     }
 
     /// Combines [`peek_attributes`](Self::peek_attributes) and
@@ -138,12 +137,36 @@ impl Admin<'_> {
         self.0.backend()?.peek_attributes_with_cursors(collection)
     }
 
-    /// Returns the attributes whose keys start with `prefix`, for every collection.
+    /// Returns the first `limit` attributes whose keys are at least `start` and less than `end`, by collection.
     ///
     /// # Errors
     /// The log service does not support this method.
-    pub fn find_attributes(&self, prefix: &str) -> Result<BTreeMap<StreamId, Attributes>> {
-        self.0.backend()?.find_attributes(prefix)
+    pub fn find_attributes(
+        &self,
+        start: &str,
+        end: Option<&str>,
+        limit: usize,
+    ) -> Result<BTreeMap<StreamId, Attributes>> {
+        self.0.backend()?.find_attributes(start, end, limit)
+    }
+
+    /// Like [`Ingest::backlogs`], but lists only the collections that have the cursor, and adds their attributes.
+    /// The cost does not depend on the number of other collections.
+    ///
+    /// # Errors
+    /// The log service does not support this method.
+    pub fn lagging(&self, cursor: &str) -> Result<Vec<(Backlog, Attributes)>> {
+        self.0.backend()?.lagging(cursor)
+    }
+
+    /// Returns the time in microseconds on the clock with which retention measures ages.
+    ///
+    /// Setting the system clock does not affect it. Its origin is arbitrary, and it can go back after a crash.
+    ///
+    /// # Errors
+    /// The log service does not support this method.
+    pub fn clock_micros(&self) -> Result<u64> {
+        self.0.backend()?.clock_micros()
     }
 
     /// Returns a cursor and its generation, for [`update_cursor`](Self::update_cursor).

@@ -426,7 +426,7 @@ impl Log {
     ///
     /// Returns [`Error::Closed`] if the log is closed.
     pub fn backlogs(&self, name: &str, min_records: u64) -> Result<Vec<Backlog>> {
-        backlog::backlogs(&self.engine.source, name, min_records)
+        backlog::backlogs(&self.engine.source, name, min_records, false)
     }
 
     /// Applies a retention policy once, and returns the number of records purged.

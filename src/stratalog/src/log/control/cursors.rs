@@ -65,6 +65,9 @@ impl Cursors {
         metadata.check_not_purged(stream, to)?;
         let to = Point { seq: to.0, log_offset: log_offset_at(&self.source, stream, to)? };
         self.appender.commit_control(Control::Advance { stream, name: name.to_owned(), to, generation })?;
+        if current.is_none() {
+            self.appender.lock().sequencer.streams.mark_dirty(&stream);
+        }
         Ok(read_cursor(metadata, stream, name))
     }
 

@@ -114,6 +114,14 @@ impl AgeTracker {
         Ok(by_timestamp.unwrap_or(u64::MAX).min(interval.last_seq + 1).max(first))
     }
 
+    /// Returns the time on the log's clock. It can go back if the file is lost or out of date.
+    pub(crate) fn now(&self) -> Result<i64> {
+        if !self.is_read_only {
+            self.save(false)?;
+        }
+        Ok(self.update(&mut self.state.lock())?.ages.elapsed)
+    }
+
     /// Saves the intervals. Without `force`, this does nothing shortly after the previous save.
     pub(crate) fn save(&self, force: bool) -> Result<()> {
         let mut state = self.state.lock();

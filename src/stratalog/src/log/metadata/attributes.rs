@@ -1,6 +1,7 @@
 //! The attributes and names of streams, and their limits.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
 
 use crate::error::{Error, Resource, Result};
 use crate::format::control::{Control, MAX_ATTRIBUTE_KEY_BYTES, MAX_ATTRIBUTE_VALUE_BYTES, attribute_bytes};
@@ -26,6 +27,8 @@ pub(crate) const NAME_KEY: &str = "";
 #[derive(Debug, Default)]
 pub(crate) struct Attributes {
     values: BTreeMap<(StreamId, String), Box<[u8]>>,
+    /// The streams that have each key, except for names.
+    streams: BTreeMap<String, BTreeSet<StreamId>>,
     encoded_bytes: usize,
 }
 
@@ -36,6 +39,17 @@ impl Attributes {
             Some(value) => self.values.insert((stream, key.to_owned()), value.into()),
             None => self.values.remove(&(stream, key.to_owned())),
         };
+        if key != NAME_KEY {
+            let streams = self.streams.entry(key.to_owned()).or_default();
+            if value.is_some() {
+                streams.insert(stream);
+            } else {
+                streams.remove(&stream);
+            }
+            if streams.is_empty() {
+                self.streams.remove(key);
+            }
+        }
         self.encoded_bytes += value.map_or(0, |value| attribute_bytes(key, value));
         self.encoded_bytes -= previous.map_or(0, |value| attribute_bytes(key, &value));
     }
@@ -68,6 +82,12 @@ impl Attributes {
     /// Returns all attributes and names, sorted by stream and key.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (StreamId, &str, &[u8])> {
         self.values.iter().map(|((stream, key), value)| (*stream, key.as_str(), &**value))
+    }
+
+    /// Returns the attributes whose keys are at least `start`, sorted by key and stream.
+    pub(crate) fn by_key(&self, start: &str) -> impl Iterator<Item = (StreamId, &str, &[u8])> {
+        let keys = self.streams.range::<str, _>((Bound::Included(start), Bound::Unbounded));
+        keys.flat_map(|(key, ids)| ids.iter().filter_map(|id| Some((*id, key.as_str(), self.get(*id, key)?))))
     }
 
     pub(crate) fn names(&self) -> BTreeMap<StreamId, String> {

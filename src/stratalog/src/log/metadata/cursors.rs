@@ -119,4 +119,4 @@ pub(crate) fn check_cursor_count(metadata: &Metadata) -> Result<()> {
 }
 
 /// Maps each queried cursor name to a superset of the streams that have records after that cursor.
-pub(crate) type BacklogIndex = BTreeMap<String, HashSet<StreamId, foldhash::fast::RandomState>>;
+pub(crate) type BacklogIndex = BTreeMap<(String, bool), HashSet<StreamId, foldhash::fast::RandomState>>;

@@ -39,11 +39,17 @@ pub(crate) fn count(source: &RecordSource, stream: StreamId, name: &str) -> u64 
     last_offset.saturating_sub(source.metadata.consumed_point(stream, name).log_offset)
 }
 
-/// Implements [`Log::backlogs`](crate::Log::backlogs).
-pub(crate) fn backlogs(source: &Arc<RecordSource>, name: &str, min_records: u64) -> Result<Vec<Backlog>> {
+/// Implements [`Log::backlogs`](crate::Log::backlogs). If `must_exist` is set, streams without the cursor are
+/// left out.
+pub(crate) fn backlogs(
+    source: &Arc<RecordSource>,
+    name: &str,
+    min_records: u64,
+    must_exist: bool,
+) -> Result<Vec<Backlog>> {
     source.check_open()?;
     let mut backlogs = Vec::new();
-    for stream in backlog_candidates(source, name) {
+    for stream in backlog_candidates(source, name, must_exist) {
         backlogs.extend(read_backlog(source, stream, name, min_records.max(1))?);
     }
     Ok(backlogs)
@@ -78,7 +84,14 @@ fn read_backlog(
 }
 
 /// Returns a sorted superset of the streams that have records after the cursor `name`.
-fn backlog_candidates(source: &Arc<RecordSource>, name: &str) -> Vec<StreamId> {
+fn backlog_candidates(source: &Arc<RecordSource>, name: &str, must_exist: bool) -> Vec<StreamId> {
+    let key = (name.to_owned(), must_exist);
+    // Include records in flight, because their stream is not marked dirty again when they commit.
+    let has_backlog = |stream: &StreamId| {
+        (!must_exist || source.metadata.cursor(*stream, name).is_some())
+            && source.appender.last_assigned_offset(*stream)
+                > source.metadata.consumed_point(*stream, name).log_offset
+    };
     let mut index = source.metadata.backlog_index();
     let dirty = source.appender.lock().sequencer.streams.take_dirty();
     match dirty {
@@ -86,20 +99,18 @@ fn backlog_candidates(source: &Arc<RecordSource>, name: &str) -> Vec<StreamId> {
         // A follower has replaced its table.
         None => index.clear(),
     }
-    if !index.contains_key(name) {
+    if !index.contains_key(&key) {
         let states = source.appender.lock().sequencer.streams.listed();
         let ids = states.into_iter().map(|(stream, _)| stream);
         if index.len() >= MAX_INDEXED_CURSOR_NAMES {
-            return ids.collect();
+            return ids.filter(has_backlog).collect();
         }
-        index.insert(name.to_owned(), ids.collect());
+        index.insert(key.clone(), ids.collect());
     }
-    let Some(streams) = index.get_mut(name) else { return Vec::new() };
-    // Include records in flight, because their stream is not marked dirty again when they commit.
-    streams.retain(|stream| {
-        source.appender.last_assigned_offset(*stream)
-            > source.metadata.consumed_point(*stream, name).log_offset
-    });
+    let Some(streams) = index.get_mut(&key) else { return Vec::new() };
+    streams.retain(has_backlog);
+    // Iterating over a set takes time in proportion to its capacity.
+    streams.shrink_to(2 * streams.len());
     let mut streams: Vec<_> = streams.iter().copied().collect();
     streams.sort_unstable();
     streams
