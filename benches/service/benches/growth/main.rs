@@ -1,7 +1,12 @@
 //! Measures common calls of the library and the service against the number of segments, streams, cursors and
-//! producers. The log is buffered, so that syncs do not hide the growth.
+//! producers. The log is buffered, so that syncs do not hide the growth. [`idle`] measures the service against the
+//! number of idle collections.
 
 #![allow(clippy::unwrap_used)]
+
+mod idle;
+#[path = "../support/mod.rs"]
+mod support;
 
 use std::cell::LazyCell;
 use std::hint::black_box;
@@ -148,6 +153,12 @@ impl Fixture {
 }
 
 fn main() {
+    support::serve_if_replica();
+    let is_bench = std::env::args().any(|arg| arg == "--bench");
+    // It takes minutes and is not one of criterion's benchmarks, so it runs only if it is named.
+    if !is_bench || std::env::args().any(|arg| arg == "idle") {
+        Runtime::new().unwrap().block_on(idle::run(is_bench));
+    }
     let mut criterion = Criterion::default()
         .sample_size(10)
         .nresamples(2_000)
@@ -155,7 +166,7 @@ fn main() {
         .measurement_time(Duration::from_millis(150))
         .configure_from_args();
     let mut group = criterion.benchmark_group("growth");
-    let sizes: &[u64] = if std::env::args().any(|arg| arg == "--bench") { &[1, 30, 1_000] } else { &[2] };
+    let sizes: &[u64] = if is_bench { &[1, 30, 1_000] } else { &[2] };
     for dimension in ["segments", "streams", "cursors", "producers"] {
         let fixture = |size| (size, LazyCell::new(move || Fixture::new(dimension, size)));
         let fixtures: Vec<_> = sizes.iter().copied().map(fixture).collect();
