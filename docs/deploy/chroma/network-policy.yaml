@@ -32,8 +32,8 @@ spec:
       ports:
         - port: 9464
 ---
-# Lets the service reach Chroma's system database, even if other policies restrict the namespace. A policy isolates
-# the pods that it selects, so this one admits all pods of the namespace, which include Chroma's own.
+# The service asks Chroma's system database for positions, and trusts its answers. This policy admits the service and
+# the other pods of Chroma's chart. If your cluster denies egress by default, also allow the service to reach it.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -46,6 +46,18 @@ spec:
   policyTypes: [Ingress]
   ingress:
     - from:
-        - podSelector: {}
+        - podSelector:
+            matchExpressions:
+              - key: app
+                operator: In
+                values:
+                  - compaction-service
+                  - fn-consumer
+                  - foundation-server
+                  - garbage-collector
+                  - query-service
+                  - rust-frontend-service
+                  - rust-log-service
+                  - work-queue-service
       ports:
         - port: 50051
