@@ -3,6 +3,7 @@
 use std::thread;
 use std::time::Instant;
 
+use stratalog::backend::CursorUpdate;
 use stratalog::ingest::Producer;
 use stratalog::{LogOffset, Retention, SeqId};
 
@@ -116,8 +117,11 @@ fn lagging_cursors_and_attributes_are_found_without_reading_idle_collections() {
         assert_eq!(lagging(), []);
         change();
         assert_eq!(lagging(), [A]);
-        cursor.advance(ingest.collection(A).stats().unwrap().newest_seq_id).unwrap();
+        let to_end = CursorUpdate::Advance(ingest.collection(A).stats().unwrap().newest_seq_id);
+        let generation = ingest.admin().cursor_state(A, "c").unwrap().generation;
+        ingest.admin().update_cursor(A, "c", to_end, generation).unwrap();
     }
+    assert_eq!(lagging(), []);
     ingest.close().unwrap();
 
     // A process reports its statistics when it exits.
