@@ -11,6 +11,7 @@ mod redb;
 #[cfg(feature = "rocksdb")]
 mod rocksdb;
 mod sqlite;
+mod wal_db;
 
 use anyhow::{Context, Result};
 use stratalog_bench::engine::EngineInfo;
@@ -22,6 +23,7 @@ pub(crate) const ALL: &[EngineInfo] = &[
     okaywal::INFO,
     raft_engine::INFO,
     open_wal::INFO,
+    wal_db::INFO,
     mrecordlog::INFO,
     fjall::INFO,
     redb::INFO,
