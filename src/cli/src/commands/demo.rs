@@ -3,7 +3,7 @@
 use std::fs;
 use std::io::Write;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitStatus, Stdio};
+use std::process::{Child, Command, Stdio};
 use std::sync::mpsc;
 use std::thread;
 use std::time::{Duration, Instant};
@@ -13,9 +13,8 @@ use stratalog::{Log, SeqId, check};
 
 use super::ingest::encoder::Encoder;
 use super::ingest::input::Lines;
-use super::recover::RecoverySummary;
 use crate::error::{CliError, Exit};
-use crate::formatting::{bytes, count};
+use crate::formatting::{bytes, count, quantity};
 use crate::log_directory::{self, FreedSpace};
 use crate::output::Output;
 use crate::stop_signal::StopSignal;
@@ -124,9 +123,8 @@ impl Demo {
         let acked = last_record.log_offset.0;
         writeln!(out, "kill -9  killed the writer after {} records were acknowledged", count(acked))?;
 
-        for (index, line) in RecoverySummary(log.recovery()).to_string().lines().enumerate() {
-            writeln!(out, "{:<9}{line}", if index == 0 { "recover" } else { "" })?;
-        }
+        let scanned = quantity(log.recovery().scanned_records, "record");
+        writeln!(out, "recover  reopened the log, and checked the {scanned} after its last checkpoint")?;
         let recovered = self.compare(&log)?;
         ensure(
             recovered >= acked,
@@ -170,7 +168,7 @@ impl Demo {
         let target = fastrand::u64(total / 4..total / 2);
         let stdin = child.stdin.take();
         let (tx, rx) = mpsc::channel::<()>();
-        let status = thread::scope(|scope| {
+        let was_killed = thread::scope(|scope| {
             scope.spawn(move || {
                 if let Some(mut stdin) = stdin {
                     // The write fails once the child is killed.
@@ -178,15 +176,16 @@ impl Demo {
                     let _ = rx.recv();
                 }
             });
-            let status = kill_when(child, || {
+            let was_killed = kill_when(&mut child, || {
                 check_stop(&self.stop)?;
                 self.acknowledged().map(|(first, last)| last - first >= target)
             });
             drop(tx);
-            status
+            was_killed
         })?;
-        if let Some(status) = status {
-            return Err(CliError::failed(format!("the writer exited before it was killed ({status})")));
+        if !was_killed {
+            self.finish(child, "the writer")?;
+            return Err(CliError::failed("the writer exited before it was killed"));
         }
         self.acknowledged().map(|(_, last)| SeqId(last))
     }
@@ -208,9 +207,16 @@ impl Demo {
             .stdin
             .take()
             .map_or(Ok(()), |mut stdin| self.input.iter().try_for_each(|line| stdin.write_all(line)));
-        let status = child.wait().map_err(command_failed)?;
+        self.finish(child, "the writer")?;
+        write_result.map_err(command_failed)
+    }
+
+    /// Waits for a child process. Its notes are shown only if it fails.
+    fn finish(&self, child: Child, role: &str) -> Result<(), CliError> {
+        let output = child.wait_with_output().map_err(command_failed)?;
         check_stop(&self.stop)?;
-        ensure(status.success() && write_result.is_ok(), format!("the writer failed to resume ({status})"))
+        let notes = String::from_utf8_lossy(&output.stderr);
+        ensure(output.status.success(), format!("{role} failed ({})\n{}", output.status, notes.trim_end()))
     }
 
     fn start_ingest(&self) -> Result<Child, CliError> {
@@ -237,9 +243,7 @@ impl Demo {
         )?;
         out.flush()?;
 
-        let status = self.start_consumer(BATCH)?.wait().map_err(command_failed)?;
-        check_stop(&self.stop)?;
-        ensure(status.success(), format!("the consumer failed to resume ({status})"))?;
+        self.finish(self.start_consumer(BATCH)?, "the consumer")?;
         ensure(self.cat()? == self.read_output()?, "the consumer's file differs from the log".to_owned())?;
         let total = count(self.input.len() as u64);
         writeln!(out, "restart  all {total} records are in the file, with no gaps or duplicates")
@@ -251,12 +255,11 @@ impl Demo {
         for _ in 0..MAX_ATTEMPTS {
             let written = || fs::metadata(&self.output_file).map_or(0, |metadata| metadata.len());
             // Small batches slow the consumer down, which leaves more time to kill it.
-            let status = kill_when(self.start_consumer(2)?, || {
-                check_stop(&self.stop)?;
-                Ok(written() >= target)
-            })?;
-            let Some(status) = status else { return Ok(()) };
-            ensure(status.success(), format!("the consumer failed ({status})"))?;
+            let mut child = self.start_consumer(2)?;
+            if kill_when(&mut child, || check_stop(&self.stop).map(|()| written() >= target))? {
+                return Ok(());
+            }
+            self.finish(child, "the consumer")?;
             self.reset_consumer()?;
         }
         Err(CliError::failed(format!(
@@ -325,16 +328,12 @@ impl Demo {
 /// Builds a command that runs this executable on `log`.
 fn subcommand(command: &str, log: &Path) -> Result<Command, CliError> {
     let mut process = Command::new(std::env::current_exe().map_err(command_failed)?);
-    process.arg(command).arg("--dir").arg(log);
+    process.arg(command).arg("--dir").arg(log).stderr(Stdio::piped());
     Ok(process)
 }
 
-/// Kills `child` once `condition` holds, unless it exits first. Returns its exit status.
-/// Returns its exit status if it exited by itself.
-fn kill_when(
-    mut child: Child,
-    condition: impl Fn() -> Result<bool, CliError>,
-) -> Result<Option<ExitStatus>, CliError> {
+/// Kills `child` once `condition` holds. Returns `false` if it has exited by itself.
+fn kill_when(child: &mut Child, condition: impl Fn() -> Result<bool, CliError>) -> Result<bool, CliError> {
     let started = Instant::now();
     let result = loop {
         match (child.try_wait().map_err(command_failed), condition()) {
@@ -347,7 +346,7 @@ fn kill_when(
     let was_running = matches!(child.try_wait(), Ok(None));
     let _ = child.kill();
     let status = child.wait().map_err(command_failed);
-    result.and(status).map(|status| (!was_running || status.success()).then_some(status))
+    result.and(status).map(|status| was_running && !status.success())
 }
 
 /// Fails if a stop signal has been received.

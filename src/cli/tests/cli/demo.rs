@@ -6,7 +6,9 @@ use crate::support::*;
 fn demo_runs_every_step() {
     let tmp = TestDir::new();
     let dir = tmp.arg("demo");
-    let text = run(&format!("demo --dir {dir}")).text();
+    let output = run(&format!("demo --dir {dir}"));
+    assert_eq!(output.stderr, "");
+    let text = output.text();
     for expected in [
         "killed the writer",
         "all 1,000 records match the input",
