@@ -20,21 +20,19 @@ jobs:
       fail-fast: false
       matrix:
         stages:
-          - lint cross compare
-          - test units extended
+          - engine
+          - services
+          - cross compare miri
+          - extended failover
           - portable
-          - postgres failover
-          - python chroma
+          - browser chroma
           - release
           - parquet package
           - examples
-          - model mutants
-          - schedules miri
-          - fuzz
     steps:
       - uses: actions/checkout@v4
       - run: rustup default 1.95.0
-      - if: contains(matrix.stages, 'lint')
+      - if: matrix.stages == 'services'
         uses: taiki-e/install-action@cargo-deny
       - run: .ci/run ${{ matrix.stages }}
 
@@ -75,11 +73,17 @@ jobs:
       - run: cargo run --locked -- demo
       - run: cargo test --locked --no-fail-fast -p stratalog -p stratalog-integration
 
-  campaign:
+  explore:
     if: github.event_name == 'schedule'
     runs-on: ubuntu-24.04
     steps:
       - uses: actions/checkout@v4
       - run: rustup default 1.95.0
-      # Network partitions require root.
-      - run: sudo --preserve-env env "PATH=$PATH" .ci/run campaign
+      # The disk tests require root.
+      - run: sudo --preserve-env env "PATH=$PATH" .ci/run explore 4h
+      - if: failure()
+        uses: actions/upload-artifact@v4
+        with:
+          path: |
+            target/explore
+            target/fuzz/output/*/*-*

@@ -1,4 +1,4 @@
-# Builds, tests and publishes the version that a tag names. See "Releasing" in docs/contributing.md.
+# Builds, tests and publishes the version that a tag names. See docs/release.md.
 name: Release
 
 on:
