@@ -1,7 +1,7 @@
 //! A key-value store that is correct in every durability mode.
 //!
 //! The data lives in a *memtable*, and each write goes to the log first. From time to time the store saves a
-//! snapshot of the memtable and purges the records that it covers. To recover, the store loads the snapshot
+//! copy of the memtable and purges the records that it covers. To recover, the store loads the saved state
 //! and replays the records after it.
 //!
 //! ```sh
@@ -24,11 +24,11 @@ fn main() -> io::Result<()> {
 
     let mut store = open()?;
     store.write(&[("alice", Some("100")), ("bob", Some("20"))])?;
-    store.snapshot()?;
+    store.save()?;
     store.write(&[("alice", Some("120")), ("bob", None)])?;
     drop(store);
 
-    // The first write is recovered from the snapshot, and the second from the log.
+    // The first write is recovered from the saved state, and the second from the log.
     println!("{:?}", open()?.memtable());
     Ok(())
 }
@@ -36,7 +36,7 @@ fn main() -> io::Result<()> {
 /// A map of strings that survives crashes.
 pub struct Store {
     writes: Stream,
-    /// The snapshot's directory. `std::fs` would do, but tests can replace a `Storage` with a simulated disk.
+    /// The saved state's directory. `std::fs` would do, but tests can replace a `Storage` with a simulated disk.
     files: Arc<dyn Storage>,
     memtable: BTreeMap<String, String>,
     /// The last record that the memtable reflects.
@@ -46,7 +46,7 @@ pub struct Store {
 impl Store {
     /// Recovers the store, which is empty at first.
     pub fn open(writes: Stream, files: Arc<dyn Storage>) -> io::Result<Store> {
-        let (applied, memtable) = match files.open("snapshot", Access::Read) {
+        let (applied, memtable) = match files.open("state", Access::Read) {
             Ok(file) => {
                 let mut bytes = vec![0; file.size()? as usize];
                 file.read_at(&mut bytes, 0)?;
@@ -56,7 +56,7 @@ impl Store {
             Err(error) => return Err(error),
         };
         let mut store = Store { writes, files, memtable, applied: SeqId(applied) };
-        // Unlike `read(..)`, this fails if the log does not continue where the snapshot ends.
+        // Unlike `read(..)`, this fails if the log does not continue where the saved state ends.
         for record in store.writes.read(store.applied.next()..)? {
             let record = record?;
             let (key, value) = serde_json::from_slice(&record.payload)?;
@@ -93,20 +93,20 @@ impl Store {
     }
 
     /// Saves the memtable and frees the log's space. A crash between any two steps loses nothing.
-    pub fn snapshot(&self) -> io::Result<()> {
-        // 1. Sync the log. In a buffered mode, a power loss could otherwise leave it behind the snapshot, and
+    pub fn save(&self) -> io::Result<()> {
+        // 1. Sync the log. In a buffered mode, a power loss could otherwise leave it behind the saved state, and
         //    the store would fail to open with `Error::Diverged`.
         self.writes.log().sync()?;
 
-        // 2. Replace the snapshot atomically. The data and its position share a file, so they always agree.
+        // 2. Replace the saved state atomically. The data and its position share a file, so they always agree.
         let bytes = serde_json::to_vec(&(self.applied.0, &self.memtable))?;
-        let file = self.files.create("snapshot.tmp", bytes.len() as u64)?;
+        let file = self.files.create("state.tmp", bytes.len() as u64)?;
         file.write_at(&bytes, 0)?;
         file.sync()?;
-        self.files.rename("snapshot.tmp", "snapshot")?;
+        self.files.rename("state.tmp", "state")?;
         self.files.sync_directory()?;
 
-        // 3. Purge the records, now that the snapshot is durable.
+        // 3. Purge the records, now that the saved state is durable.
         self.writes.purge(self.applied)?;
         Ok(())
     }

@@ -70,7 +70,7 @@ pub(crate) fn connect(address: &str, options: &ClientOptions) -> Result<Ingest> 
         info,
         rpc,
     };
-    Ingest::new(Arc::new(backend), cache, &options.hub)
+    Ingest::new(Arc::new(backend), cache, options.max_callback_threads)
 }
 
 impl RemoteBackend {

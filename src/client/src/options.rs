@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use secrecy::{ExposeSecret as _, SecretString};
 use stratalog::Error as LogError;
-use stratalog::HubOptions;
 use stratalog::ingest::{Error, Ingest, Result};
 use stratalog_runtime::NO_DEADLINE;
 use tonic::metadata::{Ascii, MetadataValue};
@@ -31,7 +30,7 @@ const MAX_FRAME_BYTES: u32 = 1 << 20;
 #[derive(Debug, Clone)]
 pub struct ClientOptions {
     pub(crate) deadline: Duration,
-    pub(crate) hub: HubOptions,
+    pub(crate) max_callback_threads: Option<usize>,
     token: Option<SecretString>,
     #[cfg(feature = "tls")]
     root: Option<Vec<u8>>,
@@ -43,7 +42,7 @@ impl Default for ClientOptions {
     fn default() -> Self {
         ClientOptions {
             deadline: Duration::from_secs(30),
-            hub: HubOptions::new(),
+            max_callback_threads: None,
             token: None,
             #[cfg(feature = "tls")]
             root: None,
@@ -75,10 +74,10 @@ impl ClientOptions {
         self
     }
 
-    /// Sets the limits on the threads that run subscriptions.
+    /// Limits the threads that run callbacks, as [`stratalog::Options::max_callback_threads`] does.
     #[must_use]
-    pub fn hub(mut self, options: HubOptions) -> Self {
-        self.hub = options;
+    pub fn max_callback_threads(mut self, threads: usize) -> Self {
+        self.max_callback_threads = Some(threads);
         self
     }
 

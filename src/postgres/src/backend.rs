@@ -142,7 +142,7 @@ pub(crate) fn connect(address: &str, options: &PostgresOptions) -> Result<Ingest
     for policy in policies {
         store.runtime.spawn(policy.enforce_periodically(Arc::downgrade(&store)));
     }
-    Ingest::new(Arc::new(backend), Arc::clone(&store.cache), &options.hub)
+    Ingest::new(Arc::new(backend), Arc::clone(&store.cache), options.max_callback_threads)
 }
 
 impl PostgresBackend {

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use stratalog::HubOptions;
 use stratalog::Retention;
 use stratalog::ingest::{Ingest, Result};
 use stratalog_runtime::NO_DEADLINE;
@@ -23,7 +22,7 @@ const MAX_BATCH_RECORDS: usize = 1 << 20;
 #[derive(Debug, Clone)]
 pub struct PostgresOptions {
     pub(crate) deadline: Duration,
-    pub(crate) hub: HubOptions,
+    pub(crate) max_callback_threads: Option<usize>,
     pub(crate) connections: usize,
     pub(crate) idle_timeout: Duration,
     pub(crate) schema: String,
@@ -38,7 +37,7 @@ impl Default for PostgresOptions {
     fn default() -> Self {
         PostgresOptions {
             deadline: Duration::from_secs(30),
-            hub: HubOptions::new(),
+            max_callback_threads: None,
             connections: 32,
             idle_timeout: Duration::from_secs(30),
             schema: "stratalog".to_owned(),
@@ -72,10 +71,10 @@ impl PostgresOptions {
         self
     }
 
-    /// Sets the limits on the threads that run subscriptions.
+    /// Limits the threads that run callbacks, as [`stratalog::Options::max_callback_threads`] does.
     #[must_use]
-    pub fn hub(mut self, options: HubOptions) -> Self {
-        self.hub = options;
+    pub fn max_callback_threads(mut self, threads: usize) -> Self {
+        self.max_callback_threads = Some(threads);
         self
     }
 

@@ -152,7 +152,7 @@ fn log_class(error: &LogError, fields: &Bound<'_, PyDict>) -> PyResult<&'static 
         Poisoned(_) => "PoisonedError",
         Internal(_) => "InternalError",
         Locked { directory, pid } => class!(fields, "LockedError", "directory" = directory, "pid" = pid),
-        Forked { opened_by } => class!(fields, "ForkedError", "opened_by" = opened_by),
+        WrongProcess { opened_by } => class!(fields, "WrongProcessError", "opened_by" = opened_by),
         NotALog { directory, found } => {
             class!(fields, "NotALogError", "directory" = directory, "found" = found)
         }

@@ -7,8 +7,8 @@ use pyo3::types::{PyBool, PyDict};
 use stratalog::backend::AppendOptions;
 use stratalog::ingest::{self};
 use stratalog::{
-    CompactOptions, Condition, Delivery, Durability, HubOptions, LogOffset, Options, PermanentError,
-    ProducerId, ReadMode, Record, Retention, SeqId, Start, SubscribeOptions,
+    CompactOptions, Condition, Delivery, Durability, LogOffset, Options, PermanentError, ProducerId,
+    ReadMode, Record, Retention, SeqId, Start, SubscribeOptions,
 };
 use stratalog_client::ClientOptions;
 
@@ -58,12 +58,6 @@ impl<'py, B> Parser<'py, B> {
         Ok(self)
     }
 
-    /// Parses the options that every backend has.
-    fn hub(&mut self) -> PyResult<HubOptions> {
-        let threads = self.take("max_callback_threads", plain)?;
-        Ok(threads.map_or_else(HubOptions::new, |threads| HubOptions::new().max_threads(threads)))
-    }
-
     /// Returns the builder, or an error if an argument is unknown.
     fn finish(self) -> PyResult<B> {
         let Some((name, _)) = self.remaining.iter().next() else { return Ok(self.builder) };
@@ -93,8 +87,7 @@ pub(crate) fn for_local(kwargs: &Bound<'_, PyDict>, read_only: bool) -> PyResult
                 Options::compact_in_background,
             )?;
     }
-    let hub = parser.hub()?;
-    Ok(parser.finish()?.hub(hub))
+    parser.set("max_callback_threads", plain, Options::max_callback_threads)?.finish()
 }
 
 /// Parses a retention policy.
@@ -122,8 +115,7 @@ pub(crate) fn for_service(kwargs: &Bound<'_, PyDict>) -> PyResult<ClientOptions>
         .set("token", plain::<String>, ClientOptions::token)?
         .set("root_certificate", plain::<Vec<u8>>, ClientOptions::root_certificate)?;
     let identity = (parser.take("certificate", plain::<Vec<u8>>)?, parser.take("key", plain::<Vec<u8>>)?);
-    let hub = parser.hub()?;
-    let options = parser.finish()?.hub(hub);
+    let options = parser.set("max_callback_threads", plain, ClientOptions::max_callback_threads)?.finish()?;
     match identity {
         (Some(certificate), Some(key)) => Ok(options.identity(certificate, key)),
         (None, None) => Ok(options),

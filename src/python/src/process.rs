@@ -32,7 +32,7 @@ impl<T: Send> ProcessLocal<T> {
     }
 
     pub(crate) fn get(&self) -> PyResult<&T> {
-        self.try_get().ok_or_else(|| exception(Error::Forked { opened_by: self.pid }))
+        self.try_get().ok_or_else(|| exception(Error::WrongProcess { opened_by: self.pid }))
     }
 
     pub(crate) fn try_get(&self) -> Option<&T> {

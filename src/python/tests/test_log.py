@@ -112,7 +112,7 @@ def test_append_in_forked_child_fails(tmp_path: Path) -> None:
         if child == 0:
             try:
                 log.stream("events").append(b"a")
-            except errors.ForkedError:
+            except errors.WrongProcessError:
                 os._exit(7)
             os._exit(1)
         _, status = os.waitpid(child, 0)

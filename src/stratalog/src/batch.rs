@@ -55,8 +55,8 @@ impl Batch {
     /// [`Error::StaleSequence`]. Repeating the last batch returns the original result without checking its
     /// condition, or fails with [`Error::SequenceReused`] if it differs or has been deleted.
     ///
-    /// Producers are remembered across restarts. Once there are
-    /// [`max_producers`](crate::Options::max_producers), new ones fail with [`Error::Limit`] until
+    /// Every backend remembers a producer for good, unless it is [temporary](crate::ProducerId::temporary). Once a
+    /// directory has [`max_producers`](crate::Options::max_producers), new ones fail with [`Error::Limit`] until
     /// [`Admin::forget_producers`](crate::Admin::forget_producers) is called.
     ///
     /// The service's client needs no producer to retry safely, and sends a producer's batches one at a time.

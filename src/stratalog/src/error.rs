@@ -45,23 +45,23 @@ pub enum Resource {
     BatchBytes,
     /// The number of records in a batch.
     BatchRecords,
-    /// The length of a cursor name.
+    /// The length of a cursor name, at most 255 bytes.
     CursorNameBytes,
-    /// The length of a stream name.
+    /// The length of a stream name, at most 255 bytes.
     StreamNameBytes,
-    /// The number of cursors in the log.
+    /// The number of cursors in the log, at most 4,194,304.
     Cursors,
-    /// The number of cursors on one stream.
+    /// The number of cursors on one stream that is forked or continued at an offset, at most 65,536.
     StreamCursors,
-    /// The length of an attribute's key.
+    /// The length of an attribute's key, at most 255 bytes.
     AttributeKeyBytes,
-    /// The length of an attribute's value.
+    /// The length of an attribute's value, at most 4 KiB.
     AttributeValueBytes,
-    /// The number of attributes of one stream.
+    /// The number of attributes of one stream, at most 256.
     StreamAttributes,
-    /// The total size of the attributes and stream names in the log.
+    /// The total size of the attributes and stream names in the log, at most 256 MiB.
     AttributeBytes,
-    /// The length of a chain of forks.
+    /// The length of a chain of forks, at most 1,000.
     ForkDepth,
     /// The number of producers tracked for deduplication. Raise
     /// [`Options::max_producers`](crate::Options::max_producers) or remove idle producers.
@@ -341,8 +341,8 @@ pub enum Error {
     ///
     /// The child must also avoid infallible methods, such as those that return statistics: they may wait for
     /// a thread that exists only in the parent.
-    #[error("a log opened by process {opened_by} cannot be used in a forked child; open it after the fork")]
-    Forked {
+    #[error("a log opened by process {opened_by} cannot be used in its child process; open it in the child")]
+    WrongProcess {
         /// The ID of the process that opened the log.
         opened_by: u32,
     },
@@ -412,7 +412,7 @@ pub enum Error {
     /// anything, or a later write from the same client has overtaken it.
     #[error("the operation was cancelled; nothing was written")]
     Cancelled,
-    /// An error that an ingest backend reported through the hub. A [`Log`](crate::Log) never returns it.
+    /// An error that an ingest backend reported to a subscription. A [`Log`](crate::Log) never returns it.
     ///
     /// Converting it into an [`ingest::Error`](crate::ingest::Error) restores the original error.
     #[error("{error}")]
@@ -514,7 +514,7 @@ impl Error {
             | Error::CursorDirection { .. }
             | Error::CursorNotFound { .. }
             | Error::Exhausted
-            | Error::Forked { .. }
+            | Error::WrongProcess { .. }
             | Error::NotALog { .. }
             | Error::InvalidDestination { .. }
             | Error::UnsupportedVersion { .. } => ErrorKind::InvalidArgument,

@@ -213,6 +213,8 @@ impl ProducerId {
 
     /// Generates a random ID. Store it in order to resume the producer after a restart.
     ///
+    /// The log remembers the ID for good. For one that you do not store, use [`temporary`](Self::temporary).
+    ///
     /// ```
     /// # use stratalog::ProducerId;
     /// assert_ne!(ProducerId::random(), ProducerId::random());

@@ -57,7 +57,7 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!
-//! # Replaying after a snapshot
+//! # Replaying after saved state
 //!
 //! An application that saves its own state needs no cursor. It stores the last applied SeqId with that
 //! state, purges the stream up to it, and replays the rest when it starts. If the log does not continue
@@ -68,18 +68,18 @@
 //! # let dir = tempfile::tempdir()?;
 //! # let writes = stratalog::Log::open(dir.path())?.stream("writes");
 //! # writes.append(["a = 1"])?;
-//! # let load_snapshot = || std::io::Result::Ok((Vec::new(), SeqId(0)));
-//! # let save_snapshot_durably = |_, _| std::io::Result::Ok(());
-//! let (mut state, mut applied) = load_snapshot()?;
+//! # let load_state = || std::io::Result::Ok((Vec::new(), SeqId(0)));
+//! # let save_state_durably = |_, _| std::io::Result::Ok(());
+//! let (mut state, mut applied) = load_state()?;
 //! for record in writes.read(applied.next()..)? {
 //!     let record = record?;
 //!     state.push(record.payload);
 //!     applied = record.seq_id;
 //! }
 //!
-//! // With a buffered `Durability`, a power loss could otherwise leave the log behind the snapshot.
+//! // With a buffered `Durability`, a power loss could otherwise leave the log behind the saved state.
 //! writes.log().sync()?;
-//! save_snapshot_durably(&state, applied)?;
+//! save_state_durably(&state, applied)?;
 //! writes.purge(applied)?;
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
@@ -138,24 +138,9 @@
 //! | Records per batch | 1,048,576 | 1,048,576 | `max_batch_records` |
 //! | Write queue size | 64 MiB | 16 GiB | `queue_bytes` |
 //! | Segment size | 64 MiB | 16 GiB or 1/32 of the volume | `segment_bytes` |
-//! | Idempotent producers | 1,048,576 | 16,777,216 | `max_producers` |
-//! | Callback threads | 4,096 | 65,536 | `HubOptions::max_threads` |
-//! | Cursors | | 4,194,304, with names of up to 255 bytes | |
-//! | Attributes | | 256 per stream, with keys of up to 255 bytes and values of up to 4 KiB | |
-//! | All attributes and stream names | | 256 MiB | |
-//! | Depth of nested forks | | 1,000 | |
-//! | SeqId | | 2^63 - 1 | |
 //!
-//! A deleted stream keeps a 40-byte *tombstone* for good. A million of them take 200 MB of disk space: 40 MB in each of the
-//! two checkpoints, and 120 MB in the reserve file. Every checkpoint writes its 40 MB again, and an open log keeps the
-//! newest one mapped or in memory.
-//!
-//! The log keeps at most 1,024 segments open, plus one per reader. It adapts to lower process limits, down to 64
-//! file descriptors and 256 MiB of address space. A call that needs a thread fails if the process cannot start one. To run
-//! without threads, use `Maintenance::Caller`.
-//!
-//! The library installs no signal handlers. A disk error on a mapped page raises `SIGBUS` unless you choose
-//! [`ReadMode::Positioned`], and exceeding `ulimit -f` raises `SIGXFSZ` unless the process ignores it.
+//! The options are methods of [`Options`]. Rarer limits are listed in [`Resource`], and [`Log`] describes its use of
+//! descriptors, threads and signals.
 //!
 //! # Cargo features
 //!
@@ -215,6 +200,6 @@ pub use log::{
     Appended, AsyncAppend, Backlog, Cursor, Log, PendingAppend, PurgePoint, Reader, Record, RecordRef,
     ReverseReader, WithForks, stats,
 };
-pub use options::{CompactOptions, Durability, HubOptions, Maintenance, Options, ReadMode, Retention};
+pub use options::{CompactOptions, Durability, Maintenance, Options, ReadMode, Retention};
 pub use storage::location::Location;
 pub use stream::{Stream, StreamCursor};

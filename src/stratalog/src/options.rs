@@ -109,7 +109,7 @@ pub struct Options {
     pub(crate) retention_past_cursors: Retention,
     pub(crate) compaction: Option<CompactOptions>,
     pub(crate) max_producers: u64,
-    pub(crate) hub: HubOptions,
+    pub(crate) max_callback_threads: usize,
 }
 
 impl Default for Options {
@@ -130,7 +130,7 @@ impl Default for Options {
             retention_past_cursors: Retention::default(),
             compaction: Some(CompactOptions::new().min_garbage_ratio(0.5).min_garbage_bytes(1 << 20)),
             max_producers: 1 << 20,
-            hub: HubOptions::default(),
+            max_callback_threads: DEFAULT_CALLBACK_THREADS,
         }
     }
 }
@@ -299,10 +299,14 @@ impl Options {
         self
     }
 
-    /// Sets the limits on the threads that run the log's subscriptions, including those of its collections.
+    /// Sets the maximum number of threads that run subscriptions' callbacks, from 1 to 65,536. Defaults to 4,096.
+    ///
+    /// Threads start when slow callbacks would delay other subscriptions, are shared with other logs, and exit
+    /// when idle. At the limit, delayed subscriptions report
+    /// [`waiting_for_worker`](crate::SubscriptionStatus::waiting_for_worker).
     #[must_use]
-    pub fn hub(mut self, options: HubOptions) -> Self {
-        self.hub = options;
+    pub fn max_callback_threads(mut self, threads: usize) -> Self {
+        self.max_callback_threads = threads;
         self
     }
 
@@ -333,7 +337,7 @@ impl Options {
                 return Err(Error::out_of_range(name, format_args!("{min} to {max}"), value));
             }
         }
-        self.hub.validate()?;
+        check_callback_threads(self.max_callback_threads)?;
         self.retention_up_to_cursors.validate()?;
         self.retention_past_cursors.validate()?;
         self.compaction.iter().try_for_each(CompactOptions::validate_in_background)?;
@@ -419,39 +423,10 @@ impl CompactOptions {
     }
 }
 
-/// Limits on the subscriptions of a log. See [`Options::hub`].
-#[derive(Debug, Clone)]
-pub struct HubOptions {
-    pub(crate) max_threads: usize,
-}
+pub(crate) const DEFAULT_CALLBACK_THREADS: usize = 4_096;
 
-impl Default for HubOptions {
-    fn default() -> Self {
-        HubOptions { max_threads: 4_096 }
-    }
-}
-
-impl HubOptions {
-    /// Returns the default options.
-    #[must_use]
-    pub fn new() -> Self {
-        HubOptions::default()
-    }
-
-    /// Sets the maximum number of worker threads, from 1 to 65,536. Defaults to 4,096.
-    ///
-    /// Workers start when slow callbacks would delay other subscriptions, and exit when idle. At the limit,
-    /// delayed subscriptions report [`waiting_for_worker`](crate::SubscriptionStatus::waiting_for_worker).
-    /// The threads are shared with other logs, and exit when they are idle.
-    #[must_use]
-    pub fn max_threads(mut self, threads: usize) -> Self {
-        self.max_threads = threads;
-        self
-    }
-
-    pub(crate) fn validate(&self) -> Result<()> {
-        check_range("max_threads", self.max_threads as u64, 1, 65_536)
-    }
+pub(crate) fn check_callback_threads(threads: usize) -> Result<()> {
+    check_range("max_callback_threads", threads as u64, 1, 65_536)
 }
 
 pub(crate) fn check_range(name: &'static str, value: u64, min: u64, max: u64) -> Result<()> {

@@ -20,17 +20,17 @@ fn survives_kills() {
 }
 
 #[test]
-fn lost_snapshot_is_an_error() {
+fn lost_state_is_an_error() {
     let (directory, files) = (tempfile::tempdir().unwrap(), Arc::new(MemoryStorage::new()));
     let writes = Log::open(directory.path()).unwrap().stream("writes");
     let mut store = Store::open(writes.clone(), files.clone()).unwrap();
-    store.snapshot().unwrap();
+    store.save().unwrap();
     store.write(&[]).unwrap();
     store.write(&[("a", Some("1"))]).unwrap();
-    store.snapshot().unwrap();
+    store.save().unwrap();
     assert_eq!(writes.read(..).unwrap().count(), 0);
 
-    files.remove("snapshot").unwrap();
+    files.remove("state").unwrap();
     assert!(Store::open(writes, files).is_err());
 }
 
@@ -67,7 +67,7 @@ fn workload(session: &mut Session<'_>) -> Result {
         session.acknowledged(step);
         assert!(*store.memtable() == model, "wrong contents after write {step}");
         if session.rng(!step).u8(..8) == 0 {
-            store.snapshot()?;
+            store.save()?;
             session.durable(step);
         }
     }

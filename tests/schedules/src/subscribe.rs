@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use shuttle::thread;
-use stratalog::{HubOptions, SeqId, Start, SubscribeOptions, SubscriptionState};
+use stratalog::{SeqId, Start, SubscribeOptions, SubscriptionState};
 
 use crate::disk::Disk;
 use crate::harness::{
@@ -128,7 +128,7 @@ fn failed_delivery_is_retried_in_order() {
 #[test]
 fn two_subscriptions_share_one_worker() {
     explore(|| {
-        let log = open(&options().hub(HubOptions::new().max_threads(1)), &Disk::default());
+        let log = open(&options().max_callback_threads(1), &Disk::default());
         let deliveries: Vec<_> = (0..2).map(|_| Arc::new(Deliveries::default())).collect();
         let producer = spawn_producer(&log, 0, 3);
         for deliveries in &deliveries {

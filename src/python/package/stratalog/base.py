@@ -19,7 +19,7 @@ from . import _native
 from ._appends import IN_FLIGHT, Append, in_flight, settle
 from ._asyncio import resolve
 from ._callbacks import is_in_callback
-from .errors import ConflictError, ForkedError
+from .errors import ConflictError, WrongProcessError
 
 logger = logging.getLogger("stratalog")
 
@@ -302,7 +302,7 @@ class BaseLog:
     def __repr__(self) -> str:
         try:
             state = "closed" if self._store.is_closed() else "open"
-        except ForkedError:
+        except WrongProcessError:
             state = "owned by the parent process"
         return f"<{type(self).__name__} {self._location}, {state}>"
 

@@ -110,7 +110,7 @@ class ExhaustedError(InvalidArgumentError):
     """The log has run out of SeqIds, or the stream has run out of offsets. Nothing was written."""
 
 
-class ForkedError(InvalidArgumentError):
+class WrongProcessError(InvalidArgumentError):
     """The log was used in a child process after ``fork``. Open it after forking instead."""
 
     opened_by: int

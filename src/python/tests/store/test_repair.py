@@ -181,7 +181,7 @@ def test_saves_are_predicted_and_restarts_fill_nothing(data, monkeypatch):
 
     original, saves, source = Engine.write, [], operations(3)
     monkeypatch.setattr(Engine, "write", write)
-    monkeypatch.setattr("stratalog.chroma.store.state.MIN_SNAPSHOT_INTERVAL", 5)
+    monkeypatch.setattr("stratalog.chroma.store.state.MIN_REWRITE_INTERVAL", 5)
     for start in range(4):
         with connect(data) as client:
             client.get_or_create_collection("main", configuration={"hnsw": {"sync_threshold": 11}})

@@ -1,6 +1,18 @@
 //! Encoding and decoding of the on-disk format. This module performs no I/O.
 //!
-//! The layout is specified in `docs/internals/format.md`.
+//! A log is a directory of segments. Each starts with a [`segment_header`], which is followed by checksummed
+//! [`frame`]s. A frame holds one batch of records, or [`control`] records such as purges and cursor updates.
+//! Segments are the source of truth, and the other files serve them:
+//!
+//! | File | Purpose |
+//! |---|---|
+//! | [`index`] | Finds a frame in a sealed segment without a scan |
+//! | [`checkpoint`] | The metadata up to a SeqId, so that recovery scans only what follows |
+//! | [`witness`] | Proves how far the log was durable, so that a lost end is noticed |
+//! | [`origin`] | Marks a snapshot, or a log that was restored or repaired |
+//! | [`ages`] | Measures the age of records for retention, despite steps of the clock |
+//!
+//! Read [`frame`] first. Every byte is specified in `docs/internals/format.md`.
 
 pub(crate) mod ages;
 pub(crate) mod checkpoint;

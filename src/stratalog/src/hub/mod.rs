@@ -60,7 +60,12 @@ impl Log {
     /// Returns the log's hub, creating it on first use. Fails in a forked child process.
     pub(crate) fn hub(&self) -> Result<SharedHub> {
         self.engine.appender.check_process()?;
-        let create = || SharedHub::new(Arc::clone(&self.engine) as Arc<dyn Feed>, &self.engine.options.hub);
+        let create = || {
+            SharedHub::new(
+                Arc::clone(&self.engine) as Arc<dyn Feed>,
+                self.engine.options.max_callback_threads,
+            )
+        };
         let hub: &dyn Any = self.hub.get_or_init(|| Box::new(create())).as_ref();
         hub.downcast_ref().cloned().ok_or(Error::Internal("the log's hub has another type"))
     }

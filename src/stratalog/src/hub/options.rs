@@ -226,8 +226,8 @@ impl SubscribeOptions {
     /// for them unless delivery is [inline](Delivery::Inline). On a read-only log, a consumer waits until the
     /// writer has synced them or, after a crash, recovered them.
     ///
-    /// Enable this only if the consumer keeps its state in memory, or its position in a cursor. A power loss
-    /// can take back unsynced records, and a position stored elsewhere would skip those that replace them.
+    /// Enable this only if the consumer can undo its work. A power loss can take back unsynced records, and
+    /// resuming from the position of one of them then fails with [`Error::Diverged`].
     #[must_use]
     pub fn allow_unsynced(mut self, allow: bool) -> Self {
         self.allow_unsynced = allow;

@@ -25,7 +25,6 @@ use super::threads::{Role, STALL_TIMEOUT, TimerState, Workers};
 use super::{Feed, FeedReader, delivery, lock_order};
 use crate::error::{Error, Result};
 use crate::ids::{SeqId, StreamId};
-use crate::options::HubOptions;
 use crate::pool::{self, Pool};
 use crate::sync::atomic::{AtomicBool, AtomicUsize, Ordering, fence};
 use crate::sync::thread::{self, ThreadId};
@@ -126,12 +125,12 @@ pub(super) struct Scheduler {
 
 impl Scheduler {
     pub(super) fn new(
-        options: &HubOptions,
+        max_threads: usize,
         log_pool: pool::WeakPool,
         thread_main: Box<dyn Fn(Role) + Send + Sync>,
     ) -> Arc<Self> {
         Arc::new_cyclic(|this| Scheduler {
-            state: OrderedMutex::new(lock_order::SCHEDULER, State::new(options)),
+            state: OrderedMutex::new(lock_order::SCHEDULER, State::new(max_threads)),
             changed: Condvar::new(),
             timer: pool::Task::default(),
             closed: AtomicBool::new(false),
@@ -731,8 +730,8 @@ struct State {
 }
 
 impl State {
-    fn new(options: &HubOptions) -> Self {
-        State { workers: Workers::new(options.max_threads), ..State::default() }
+    fn new(max_threads: usize) -> Self {
+        State { workers: Workers::new(max_threads), ..State::default() }
     }
 
     fn insert(&mut self, subscription: &Arc<Subscription>) {
@@ -918,7 +917,11 @@ mod tests {
 
     #[test]
     fn later_commit_does_not_postpone_end_check() {
-        let scheduler = Scheduler::new(&HubOptions::new(), pool::WeakPool::default(), Box::new(drop));
+        let scheduler = Scheduler::new(
+            crate::options::DEFAULT_CALLBACK_THREADS,
+            pool::WeakPool::default(),
+            Box::new(drop),
+        );
         let deadline_after_commit = || {
             scheduler.has_end_waiters.store(true, Ordering::SeqCst);
             scheduler.log_advanced();

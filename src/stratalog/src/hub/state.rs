@@ -18,7 +18,6 @@ use crate::ids::{SeqId, StreamId, StreamName};
 use crate::log::deferred::{drop_catching_panic, in_waker};
 use crate::log::metadata::claims::{ClaimedCursor, Lease};
 use crate::log::{Appended, CommitObserver};
-use crate::options::HubOptions;
 use crate::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use crate::sync::{Instant, Mutex, OrderedRwLock};
 
@@ -34,9 +33,8 @@ pub(crate) struct SharedHub(Arc<CloseOnDrop>);
 struct CloseOnDrop(Arc<HubState>);
 
 impl SharedHub {
-    /// The options must be valid.
-    pub(crate) fn new(feed: Arc<dyn Feed>, options: &HubOptions) -> Self {
-        SharedHub(Arc::new(CloseOnDrop(HubState::new(feed, options))))
+    pub(crate) fn new(feed: Arc<dyn Feed>, max_threads: usize) -> Self {
+        SharedHub(Arc::new(CloseOnDrop(HubState::new(feed, max_threads))))
     }
 }
 
@@ -72,7 +70,7 @@ pub(crate) struct HubState {
 }
 
 impl HubState {
-    fn new(feed: Arc<dyn Feed>, options: &HubOptions) -> Arc<Self> {
+    fn new(feed: Arc<dyn Feed>, max_threads: usize) -> Arc<Self> {
         let id = NEXT_HUB_ID.fetch_add(1, Ordering::Relaxed);
         let state = Arc::new_cyclic(|this: &Weak<Self>| {
             let this = Weak::clone(this);
@@ -84,7 +82,8 @@ impl HubState {
                     threads::run(&state, role);
                 }
             };
-            let dispatcher = Arc::new(Dispatcher::new(Scheduler::new(options, feed.pool(), Box::new(run))));
+            let dispatcher =
+                Arc::new(Dispatcher::new(Scheduler::new(max_threads, feed.pool(), Box::new(run))));
             let poller = feed.is_read_only().then(|| Mutex::new(Poller::new()));
             HubState {
                 id,

@@ -112,7 +112,7 @@ pub struct SubscriptionStatus {
     /// The message of the most recent failure.
     pub last_error: Option<String>,
     /// Whether delivery is delayed because all workers are busy and no more can be started. See
-    /// [`HubOptions::max_threads`](crate::HubOptions::max_threads).
+    /// [`Options::max_callback_threads`](crate::Options::max_callback_threads).
     pub waiting_for_worker: bool,
 }
 

@@ -17,11 +17,12 @@ use crate::log::SnapshotReport;
 use crate::log::metadata::attributes::check_stream_name;
 use crate::log::metadata::claims::Claims;
 use crate::log::stats::CompactReport;
+use crate::options::{DEFAULT_CALLBACK_THREADS, check_callback_threads};
 use crate::sync::Mutex;
 use crate::telemetry::event;
 use crate::{
-    Backlog, Batch, CompactOptions, Delivery, Error as LogError, HubOptions, Log, ProducerId, PurgePoint,
-    Resource, Retention, SeqId, StreamId, StreamName, SubscribeOptions, SubscriptionId, SubscriptionStatus,
+    Backlog, Batch, CompactOptions, Delivery, Error as LogError, Log, ProducerId, PurgePoint, Resource,
+    Retention, SeqId, StreamId, StreamName, SubscribeOptions, SubscriptionId, SubscriptionStatus,
 };
 
 /// The maximum number of names that a handle remembers having registered.
@@ -99,15 +100,21 @@ impl Ingest {
     /// Creates a handle for a custom backend, which must publish commits to `cache`.
     ///
     /// # Errors
-    /// Returns [`LogError::OutOfRange`] if an option is invalid.
-    pub fn new(backend: Arc<dyn Backend>, cache: Arc<StatusCache>, options: &HubOptions) -> Result<Self> {
-        options.validate()?;
+    /// Returns [`LogError::OutOfRange`] if [`max_callback_threads`](crate::Options::max_callback_threads) is
+    /// invalid. `None` selects its default.
+    pub fn new(
+        backend: Arc<dyn Backend>,
+        cache: Arc<StatusCache>,
+        max_callback_threads: Option<usize>,
+    ) -> Result<Self> {
+        let threads = max_callback_threads.unwrap_or(DEFAULT_CALLBACK_THREADS);
+        check_callback_threads(threads)?;
         let feed = CachedFeed {
             backend: Arc::clone(&backend),
             cache: Arc::clone(&cache),
             claims: Arc::new(Claims::new()),
         };
-        let hub = SharedHub::new(Arc::new(feed), options);
+        let hub = SharedHub::new(Arc::new(feed), threads);
         Ok(Ingest::assemble(hub, backend, Source::Remote(cache), Delivery::default()))
     }
 

@@ -70,7 +70,7 @@ impl IngestOptions {
     /// Wraps an open log, which keeps its own options and may be read-only.
     ///
     /// # Errors
-    /// Returns [`Forked`](crate::Error::Forked) if the log belongs to the parent process.
+    /// Returns [`WrongProcess`](crate::Error::WrongProcess) if the log belongs to the parent process.
     pub fn wrap(&self, log: Log) -> Result<Ingest> {
         Ingest::local(log, self.delivery)
     }

@@ -83,6 +83,15 @@ pub use write::{Appended, AsyncAppend, PendingAppend};
 /// After a failed sync the contents of the disk are unknown, so the log is *poisoned*: it can still be read,
 /// but all further writes fail with [`Error::Poisoned`]. Close and reopen the log to recover it.
 ///
+/// # Process resources
+///
+/// A log keeps at most 1,024 segments open, plus one per reader. It adapts to lower process limits, down to 64
+/// file descriptors and 256 MiB of address space. [`Maintenance`](crate::Maintenance) describes its threads.
+///
+/// The library installs no signal handlers. A disk error on a mapped page raises `SIGBUS` unless you choose
+/// [`ReadMode::Positioned`](crate::ReadMode::Positioned), and exceeding `ulimit -f` raises `SIGXFSZ` unless the
+/// process ignores it.
+///
 /// # Examples
 ///
 /// ```

@@ -21,7 +21,7 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use crate::error::{Error, Result, START_THREAD};
-use crate::storage::{self, ForkGuard};
+use crate::storage::{self, ProcessGuard};
 use crate::sync::atomic::{AtomicBool, Ordering};
 use crate::sync::thread::{self, Builder, JoinHandle, ThreadId};
 use crate::sync::{Condvar, Instant, Mutex, MutexGuard};
@@ -47,7 +47,7 @@ pub(crate) struct Pool(Arc<Owner>);
 
 struct Owner {
     threads: Arc<Threads>,
-    process: ForkGuard,
+    process: ProcessGuard,
     #[cfg(feature = "async")]
     calls: Mutex<unblock::Calls>,
 }
@@ -85,7 +85,7 @@ impl Pool {
         threads.start_thread(&mut threads.state.lock(), Threads::keep_time)?;
         let owner = Arc::new(Owner {
             threads,
-            process: ForkGuard::new(),
+            process: ProcessGuard::new(),
             #[cfg(feature = "async")]
             calls: Mutex::default(),
         });

@@ -346,7 +346,7 @@ impl Stream {
     /// Records are delivered in order, without gaps and at least once, one batch at a time. The callback may
     /// call any method of the log, and is dropped when the subscription terminates. A callback that blocks
     /// does not delay other subscriptions, unless it is [inline](crate::Delivery::Inline) or the log has
-    /// reached [`max_threads`](crate::HubOptions::max_threads).
+    /// reached [`max_callback_threads`](crate::Options::max_callback_threads).
     ///
     /// If the callback fails or panics, the same batch is retried with exponential backoff. The subscription
     /// stops if it runs out of attempts, the callback returns [`PermanentError`](crate::PermanentError), or a
@@ -624,6 +624,10 @@ impl Stream {
     /// The stream is no longer [listed](Log::streams). Only a *tombstone* with its ID and
     /// [purge point](Self::purge_point) remains, so that log offsets are not reused: a later append continues
     /// after the last deleted record.
+    ///
+    /// A tombstone takes 40 bytes for good. A million of them take 200 MB of disk space: 40 MB in each of the two
+    /// checkpoints, and 120 MB in the reserve file. Every checkpoint writes its 40 MB again, and an open log
+    /// keeps the newest one mapped or in memory.
     ///
     /// # Errors
     ///

@@ -5,10 +5,10 @@ use std::sync::{Arc, mpsc};
 use std::thread;
 
 use stratalog::ingest::{self, Ingest, OperationRecord};
-use stratalog::{Error, HubOptions, LogOffset, Start, SubscribeOptions};
+use stratalog::{Error, LogOffset, Start, SubscribeOptions};
 use testkit::{TIMEOUT, wait_until};
 
-use super::{ingest, log_with_hub, memory_log, noop};
+use super::{ingest, log_with_threads, memory_log, noop};
 
 fn records(count: u32) -> Vec<OperationRecord> {
     (0..count).map(|n| OperationRecord::delete(n.to_string())).collect()
@@ -20,7 +20,7 @@ fn advancing() -> SubscribeOptions {
 
 #[test]
 fn thread_limit_of_the_log_applies_to_collections() {
-    let ingest = ingest(&log_with_hub(HubOptions::new().max_threads(1)).unwrap());
+    let ingest = ingest(&log_with_threads(1).unwrap());
     let entered = Arc::new(AtomicU64::new(0));
     let subscribe = |_| {
         let (entered, (release, released)) = (Arc::clone(&entered), mpsc::channel::<()>());

@@ -26,8 +26,8 @@ use std::thread;
 use stratalog::ingest::{Ingest, IngestOptions};
 use stratalog::storage::MemoryStorage;
 use stratalog::{
-    ConsumeError, Delivery, Durability, HubOptions, Log, Record, SeqId, Start, StreamId, SubscribeOptions,
-    Subscription, SubscriptionState, SubscriptionStatus,
+    ConsumeError, Delivery, Durability, Log, Record, SeqId, Start, StreamId, SubscribeOptions, Subscription,
+    SubscriptionState, SubscriptionStatus,
 };
 use testkit::{TIMEOUT, buffered_options, open, quiet_options, wait_until};
 
@@ -37,8 +37,8 @@ fn memory_log() -> Log {
     open(&quiet_options().durability(Durability::Buffered(None)), &MemoryStorage::new())
 }
 
-fn log_with_hub(options: HubOptions) -> stratalog::Result<Log> {
-    buffered_options().hub(options).open_storage(Arc::new(MemoryStorage::new()))
+fn log_with_threads(threads: usize) -> stratalog::Result<Log> {
+    buffered_options().max_callback_threads(threads).open_storage(Arc::new(MemoryStorage::new()))
 }
 
 fn ingest(log: &Log) -> Ingest {

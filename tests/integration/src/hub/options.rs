@@ -5,13 +5,12 @@ use std::thread;
 use std::time::Duration;
 
 use stratalog::{
-    Batch, Error, HubOptions, Log, LogOffset, ProducerId, PullOptions, Record, SeqId, SubscribeOptions,
-    SubscriptionState,
+    Batch, Error, Log, LogOffset, ProducerId, PullOptions, Record, SeqId, SubscribeOptions, SubscriptionState,
 };
 use testkit::{at_offset, batch, idempotent, stream, with_options};
 
 use super::{
-    DELIVERY_MODES, from_start, log_with_hub, memory_log, noop, recv_seq_ids, seq_ids, subscribe_channel,
+    DELIVERY_MODES, from_start, log_with_threads, memory_log, noop, recv_seq_ids, seq_ids, subscribe_channel,
     wait_for_state, with_timeout,
 };
 
@@ -192,11 +191,11 @@ fn pull_timeout_boundaries() {
 #[test]
 fn thread_limit_boundaries() {
     for threads in [0, 65_537, usize::MAX] {
-        let result = log_with_hub(HubOptions::new().max_threads(threads));
+        let result = log_with_threads(threads);
         assert!(matches!(result, Err(Error::OutOfRange { .. })), "{threads} threads");
     }
     for threads in [1, 65_536] {
-        let log = log_with_hub(HubOptions::new().max_threads(threads)).unwrap();
+        let log = log_with_threads(threads).unwrap();
         log.stream(stream(1)).append(batch(0, 3, 20)).unwrap();
         let (_subscription, rx) = subscribe_channel(&log, stream(1), from_start());
         assert_eq!(recv_seq_ids(&rx, 3), [1, 2, 3]);

@@ -6,14 +6,14 @@ use std::sync::{Arc, mpsc};
 use std::thread;
 use std::time::Duration;
 
-use stratalog::{Durability, HubOptions, Log, PullOptions, SeqId, SubscribeOptions, Subscription};
+use stratalog::{Durability, Log, PullOptions, SeqId, SubscribeOptions, Subscription};
 use testkit::{TIMEOUT, batch, small_options, stream, wait_until};
 
-use super::{from_start, log_with_hub, memory_log, recv_seq_ids, subscribe_channel, with_timeout};
+use super::{from_start, log_with_threads, memory_log, recv_seq_ids, subscribe_channel, with_timeout};
 
 #[test]
 fn max_threads_limits_concurrency() {
-    let log = log_with_hub(HubOptions::new().max_threads(2)).unwrap();
+    let log = log_with_threads(2).unwrap();
     let peak = Arc::new(AtomicU64::new(0));
     let active = Arc::new(AtomicU64::new(0));
     let (tx, rx) = mpsc::channel();
@@ -38,7 +38,7 @@ fn max_threads_limits_concurrency() {
 
 #[test]
 fn long_backfill_yields_worker() {
-    let log = log_with_hub(HubOptions::new().max_threads(1)).unwrap();
+    let log = log_with_threads(1).unwrap();
     for n in 0..40 {
         log.stream(stream(1)).append(batch(n * 1_000, 1_000, 20)).unwrap();
     }
@@ -131,7 +131,7 @@ fn pool_grows_past_400_blocked_callbacks() {
 
 #[test]
 fn saturated_pool_is_reported_in_status() {
-    let log = log_with_hub(HubOptions::new().max_threads(2)).unwrap();
+    let log = log_with_threads(2).unwrap();
     let (entered_rx, blocked, release) = block_workers(&log, 2);
     (0..2).for_each(|_| entered_rx.recv_timeout(SPAWN_TIMEOUT).unwrap());
     let (subscription, rx) = subscribe_channel(&log, stream(1), from_start());

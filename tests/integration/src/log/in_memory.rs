@@ -6,7 +6,7 @@ use std::thread;
 use std::time::Duration;
 
 use stratalog::storage::{MemoryStorage, Storage};
-use stratalog::{Batch, Delivery, Durability, HubOptions, Log, Options, SeqId, Start, SubscribeOptions};
+use stratalog::{Batch, Delivery, Durability, Log, Options, SeqId, Start, SubscribeOptions};
 use testkit::{assert_well_formed, batch, open, open_follower, read_all, read_stream, run_threads, stream};
 
 /// Disables the idle witness, whose timing is unpredictable under Miri.
@@ -126,7 +126,7 @@ fn follower_reads_during_appends() {
 
 #[test]
 fn threaded_and_inline_subscribers_receive_concurrent_appends() {
-    let log = open(&miri_options().hub(HubOptions::new().max_threads(2)), &MemoryStorage::new());
+    let log = open(&miri_options().max_callback_threads(2), &MemoryStorage::new());
     log.stream(stream(1)).append(["before"]).unwrap();
     let (tx, rx) = mpsc::channel();
     let from_start = || SubscribeOptions::new().start(Start::After(SeqId(0)));

@@ -22,7 +22,7 @@ unsafe extern "C" {
     fn _exit(code: i32) -> !;
 }
 
-/// Returns the number of writing or blocking calls that fail with `Error::Forked`.
+/// Returns the number of writing or blocking calls that fail with `Error::WrongProcess`.
 fn count_rejected_calls(log: &Log, pending: PendingAppend, mut reader: Reader) -> usize {
     let stream = StreamId::from_u128(1);
     let results = [
@@ -35,7 +35,7 @@ fn count_rejected_calls(log: &Log, pending: PendingAppend, mut reader: Reader) -
         log.sync(),
         log.close(),
     ];
-    results.iter().filter(|result| matches!(result, Err(Error::Forked { .. }))).count()
+    results.iter().filter(|result| matches!(result, Err(Error::WrongProcess { .. }))).count()
 }
 
 /// Runs `run` in a forked child and returns its result, or `None` if the child hangs or is killed.
@@ -192,7 +192,7 @@ fn hub_calls_fail_in_child() {
                 drop(inherited_pull);
                 drop(subscription);
                 let _ = log.close();
-                results.iter().filter(|result| matches!(result, Err(Error::Forked { .. }))).count()
+                results.iter().filter(|result| matches!(result, Err(Error::WrongProcess { .. }))).count()
             })
         };
         let mut passing = true;

@@ -57,8 +57,8 @@ pub struct RecoveryReport {
     pub torn_tail: Option<TornTail>,
     /// An error message for each corrupt checkpoint.
     ///
-    /// Recovery compensates by scanning more of the log. If the newest checkpoint is corrupt, stream names
-    /// assigned since the previous one are lost, and producers forgotten since then reappear.
+    /// Recovery compensates by scanning more of the log. If the newest checkpoint is corrupt, producers
+    /// that were forgotten since the previous one reappear.
     pub corrupt_checkpoints: Vec<String>,
     /// Names of the temporary and obsolete files that were deleted.
     pub removed_files: Vec<String>,

@@ -70,7 +70,7 @@ use crate::log::write::writer::{Counters, GroupWriter, WriteFailure, WriteProgre
 use crate::log::write::{Append, Appended, Progress, full_volume, idle};
 use crate::options::{Durability, Maintenance, Options};
 use crate::pool::Task;
-use crate::storage::ForkGuard;
+use crate::storage::ProcessGuard;
 use crate::sync::{Condvar, Instant, OrderedMutex, OrderedMutexGuard};
 use crate::telemetry::event;
 
@@ -132,7 +132,7 @@ pub(crate) struct Appender {
     pub(super) writer: GroupWriter,
     pub(crate) observers: Observers,
     /// The process that opened the log for writing. `None` if the log is read-only.
-    owner: Option<ForkGuard>,
+    owner: Option<ProcessGuard>,
     /// Held around a direct write. Other blocking appends wait here, which is much cheaper than finding a
     /// leader and falling back to a group commit.
     direct_write: OrderedMutex<()>,
@@ -158,7 +158,7 @@ impl Appender {
             signals: Arc::clone(signals),
             writer,
             observers: Observers::default(),
-            owner: state.directory_lock.as_ref().map(|_| ForkGuard::new()),
+            owner: state.directory_lock.as_ref().map(|_| ProcessGuard::new()),
             direct_write: OrderedMutex::new(lock_order::DIRECT_WRITE, ()),
             state: OrderedMutex::new(lock_order::WRITE_STATE, state),
             group_finished: Condvar::new(),
@@ -207,7 +207,7 @@ impl Appender {
     /// Call this before taking any lock, because a lock held during the fork is never released in the child.
     pub(crate) fn check_process(&self) -> Result<()> {
         match self.owner {
-            Some(owner) if !owner.is_same_process() => Err(Error::Forked { opened_by: owner.pid() }),
+            Some(owner) if !owner.is_same_process() => Err(Error::WrongProcess { opened_by: owner.pid() }),
             _ => Ok(()),
         }
     }

@@ -582,7 +582,7 @@ mod tests {
         let log = open_log(Durability::Sync);
         let group = CommitGroup { bytes: vec![0; 128], next_seq: 1_000, ..CommitGroup::default() };
         let writer = &log.engine.appender.writer;
-        let progress = writer.write_group(&mut None, &group, Err(Error::Forked { opened_by: 1 }));
+        let progress = writer.write_group(&mut None, &group, Err(Error::WrongProcess { opened_by: 1 }));
         assert!(progress.failure.unwrap().poison && progress.next_seq == 2);
     }
 

@@ -14,7 +14,7 @@ use super::file_system::FileSystem;
 use super::permissions::Permissions;
 use crate::error::{Error, Result};
 use crate::storage::location::check_is_path;
-use crate::storage::{DirectoryEntry, ForkGuard, platform};
+use crate::storage::{DirectoryEntry, ProcessGuard, platform};
 use crate::sync::Mutex;
 
 /// The default mode of a new file, before the umask is applied.
@@ -25,7 +25,7 @@ const DIRECTORY_SYNC: &str = "fsync on directories";
 #[derive(Debug)]
 pub(crate) struct Directory {
     handle: Arc<File>,
-    process: ForkGuard,
+    process: ProcessGuard,
     /// The path at the time of opening, for error messages.
     display_path: String,
     absolute_path: PathBuf,
@@ -98,7 +98,7 @@ impl Directory {
             file_system,
             counts_links,
             handle: Arc::new(handle),
-            process: ForkGuard::new(),
+            process: ProcessGuard::new(),
             absolute_path,
             display_path,
             sync_failed: Mutex::new(false),

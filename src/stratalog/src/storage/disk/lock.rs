@@ -14,7 +14,7 @@ use super::permissions::Permissions;
 use crate::error::{Error, Result};
 use crate::storage::lock_file::{self, BYTES, CHECKPOINTS, NAME};
 use crate::storage::platform::pid_namespace;
-use crate::storage::{ForkGuard, StorageLock};
+use crate::storage::{ProcessGuard, StorageLock};
 use crate::sync::Mutex;
 
 /// The number of attempts to lock `LOCK` if it keeps being replaced.
@@ -43,7 +43,7 @@ pub(super) struct DirectoryLock {
 
 impl DirectoryLock {
     /// Acquires both locks, or fails with `Locked` if another writer holds either.
-    fn acquire(directory: &Directory, process: ForkGuard) -> Result<Self> {
+    fn acquire(directory: &Directory, process: ProcessGuard) -> Result<Self> {
         let io_error = |operation| {
             let file = format!("{}/{NAME}", directory.display_path());
             move |e| Error::io(operation, file, e)
@@ -186,11 +186,11 @@ fn read_content(file: &File) -> io::Result<Vec<u8>> {
 #[derive(Debug)]
 struct FileLock {
     file: Arc<File>,
-    process: ForkGuard,
+    process: ProcessGuard,
 }
 
 impl FileLock {
-    fn try_lock(file: impl Into<Arc<File>>, process: ForkGuard) -> Result<Self, TryLockError> {
+    fn try_lock(file: impl Into<Arc<File>>, process: ProcessGuard) -> Result<Self, TryLockError> {
         let file = file.into();
         file.try_lock()?;
         Ok(FileLock { file, process })
@@ -225,13 +225,13 @@ impl Drop for FileLock {
 #[derive(Debug)]
 pub(super) struct DiskLock {
     lock_state: SharedLockState,
-    process: ForkGuard,
+    process: ProcessGuard,
 }
 
 impl DiskLock {
     /// Acquires both locks and stores them in `lock_state`.
     pub(super) fn acquire(directory: &Directory, lock_state: &SharedLockState) -> Result<Self> {
-        let process = ForkGuard::new();
+        let process = ProcessGuard::new();
         let mut state = lock_state.lock();
         // A second lock on the directory's own handle would succeed, and release the first when dropped.
         if matches!(&*state, LockState::Held(lock) if lock.file.process.is_same_process()) {

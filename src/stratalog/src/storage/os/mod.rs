@@ -16,13 +16,13 @@ pub(crate) use windows::*;
 
 /// Detects use of a value in a forked child process.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct ForkGuard {
+pub(crate) struct ProcessGuard {
     pid: u32,
 }
 
-impl ForkGuard {
+impl ProcessGuard {
     pub(crate) fn new() -> Self {
-        ForkGuard { pid: pid() }
+        ProcessGuard { pid: pid() }
     }
 
     pub(crate) fn pid(self) -> u32 {

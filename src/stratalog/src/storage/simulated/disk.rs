@@ -47,10 +47,10 @@ impl Disk {
         }
         let now = self.calls;
         if let Some((_, progress)) = self.faults.capture_at.take_if(|(call, _)| *call == now) {
-            self.faults.capture = Some((Box::new(self.fork()), progress.load(Ordering::SeqCst)));
+            self.faults.capture = Some((Box::new(self.duplicate()), progress.load(Ordering::SeqCst)));
         }
         if self.faults.crash_at == Some(now) {
-            self.faults.crashed = Some(Box::new(self.fork()));
+            self.faults.crashed = Some(Box::new(self.duplicate()));
             return Err(io::Error::other("simulated crash"));
         }
         if self.faults.full_from.take_if(|call| *call <= now).is_some() {
@@ -131,7 +131,7 @@ impl Disk {
     }
 
     /// Returns a copy of the disk as a new process would see it, with the page cache intact.
-    pub(super) fn fork(&self) -> Disk {
+    pub(super) fn duplicate(&self) -> Disk {
         let mut disk = Disk {
             files: self.files.clone(),
             names: self.names.clone(),

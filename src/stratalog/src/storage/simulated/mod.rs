@@ -106,19 +106,19 @@ impl SimulatedStorage {
     /// Returns the disk at the time of the scheduled crash, with its page cache intact, if that has occurred.
     #[must_use]
     pub fn crashed(&self) -> Option<SimulatedStorage> {
-        self.disk.lock().faults.crashed.as_ref().map(|disk| Self::from_disk(disk.fork()))
+        self.disk.lock().faults.crashed.as_ref().map(|disk| Self::from_disk(disk.duplicate()))
     }
 
     /// Returns a copy of the disk as killing the process would leave it, with its page cache intact.
     #[must_use]
     pub fn after_kill(&self) -> SimulatedStorage {
-        Self::from_disk(self.disk.lock().fork())
+        Self::from_disk(self.disk.lock().duplicate())
     }
 
     /// Returns a copy of the disk as a power cut would leave it.
     #[must_use]
     pub fn after_power_cut(&self, survives: Survives, seed: u64) -> SimulatedStorage {
-        let mut disk = self.disk.lock().fork();
+        let mut disk = self.disk.lock().duplicate();
         let mut rng = Rng::with_seed(seed);
         disk.power_cut(&mut || match survives {
             Survives::Nothing => false,
@@ -138,14 +138,14 @@ impl SimulatedStorage {
     /// lengths and modified sectors. Files that would be unreachable in every outcome are excluded.
     #[must_use]
     pub fn unsynced(&self) -> usize {
-        self.disk.lock().fork().unsynced().len()
+        self.disk.lock().duplicate().unsynced().len()
     }
 
     /// Returns the disk after a power cut that keeps exactly the [`unsynced`](Self::unsynced) changes whose
     /// index satisfies `survives`. This lets tests enumerate every outcome.
     #[must_use]
     pub fn after_power_cut_keeping(&self, survives: impl Fn(usize) -> bool) -> SimulatedStorage {
-        let mut disk = self.disk.lock().fork();
+        let mut disk = self.disk.lock().duplicate();
         let survivors = disk.unsynced().into_iter().enumerate().filter(|(i, _)| survives(*i));
         let survivors: BTreeSet<Unsynced> = survivors.map(|(_, item)| item).collect();
         for (i, change) in std::mem::take(&mut disk.name_changes).into_iter().enumerate() {

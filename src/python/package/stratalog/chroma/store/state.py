@@ -10,7 +10,8 @@ from ...ingest import Ingest
 from .files import Stamp
 from .streams import Stream
 
-MIN_SNAPSHOT_INTERVAL = 256
+MIN_REWRITE_INTERVAL = 256
+"""The number of records after which one has all slots, so that the earlier ones can be purged."""
 
 
 class Slot(NamedTuple):
@@ -85,12 +86,12 @@ class State:
 
     def _append(self, slots: Mapping[str, Slot | None], seal: Seal) -> None:
         previous = self.seq_id
-        if is_snapshot := self._records >= max(MIN_SNAPSHOT_INTERVAL, len(self.slots)):
+        if is_complete := self._records >= max(MIN_REWRITE_INTERVAL, len(self.slots)):
             slots = {**self.slots, **self._announced, **slots}
         values = {key: slot and slot._asdict() for key, slot in slots.items()}
         self.seq_id = self._stream.append_json({"seal": seal, "slots": values})
-        self._records = 0 if is_snapshot else self._records + 1
-        if is_snapshot:
+        self._records = 0 if is_complete else self._records + 1
+        if is_complete:
             self._stream.purge(previous)
 
     def _apply(self, slots: Mapping[str, Slot | None]) -> None:

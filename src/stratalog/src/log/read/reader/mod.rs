@@ -297,7 +297,7 @@ impl Reader {
     ///
     /// # Errors
     /// In addition to the errors of [`next_record`](Self::next_record), returns [`Error::Closed`] if the log
-    /// is closed while waiting, and [`Error::Forked`] in a forked child process, which would never be woken.
+    /// is closed while waiting, and [`Error::WrongProcess`] in a forked child process, which would never be woken.
     pub fn wait_record(&mut self, timeout: Option<Duration>) -> Result<Option<Record>> {
         self.source.appender.check_process()?;
         let deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
