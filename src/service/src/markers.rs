@@ -17,6 +17,8 @@ pub const COMPACTION_CURSOR: &str = "compaction";
 const REPORTED: &str = "stratalog.chroma.reported";
 /// Holds the collection's next offset when it was first [checked](crate::reconcile) in a history, and that history.
 const CHECKED: &str = "stratalog.chroma.checked";
+/// Holds the first offset that Chroma has passed without reading it, until those records are appended again.
+const MISSED: &str = "stratalog.chroma.missed";
 /// Holds the reason why pushes are refused.
 const REFUSED: &str = "stratalog.chroma.refused";
 /// Present if the collection holds the records that another has [skipped](crate::reconcile::skip).
@@ -176,7 +178,19 @@ impl Markers {
 
     /// Ends a refusal, if there was one when the markers were read.
     pub(crate) fn accept(&self, ingest: &Ingest) -> Result<()> {
+        self.remove(ingest, MISSED)?;
         self.remove(ingest, REFUSED)
+    }
+
+    pub(crate) fn missed(&self) -> Option<LogOffset> {
+        self.numbers(MISSED).map(|[first]| LogOffset(first))
+    }
+
+    pub(crate) fn set_missed(&self, ingest: &Ingest, first: LogOffset) -> Result<()> {
+        if self.missed() == Some(first) {
+            return Ok(());
+        }
+        ingest.collection(self.id).set_attribute(MISSED, first.to_string())
     }
 
     pub(crate) fn is_saved(&self) -> bool {
@@ -334,12 +348,14 @@ mod tests {
         markers().add_timer(&ingest, timer, |_| false).unwrap();
         markers().set_deletion(&ingest, deletion).unwrap();
         markers().refuse(&ingest, "reason").unwrap();
+        markers().set_missed(&ingest, LogOffset(6)).unwrap();
         markers().set_saved(&ingest).unwrap();
         View::read(&ingest, id).unwrap().set_checked(&ingest, "history").unwrap();
         let expected = [
             "stratalog.chroma.checked=1 history",
             "stratalog.chroma.compacted.00000000000000001000=2",
             "stratalog.chroma.deleted=3 4000 5000",
+            "stratalog.chroma.missed=6",
             "stratalog.chroma.owner=",
             "stratalog.chroma.refused=reason",
             "stratalog.chroma.saved=",

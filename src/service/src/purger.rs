@@ -28,7 +28,8 @@ const MAX_LEAD_MICROS: u64 = 60_000_000;
 /// After this interval, a deleted collection is reported to the compactor again to reconfirm the deletion.
 const RECONFIRM_INTERVAL: Duration = Duration::from_secs(600);
 
-/// The retention period of a deleted collection restarts if Chroma does not reconfirm within this time.
+/// The retention period of a deleted collection restarts if Chroma does not reconfirm within this time, in
+/// addition to the retention period of compacted records.
 const RECONFIRM_TIMEOUT: Duration = Duration::from_secs(6 * 3_600);
 
 /// Reports that are less than this fraction of the retention period apart share a timer, which bounds both
@@ -168,9 +169,10 @@ pub(crate) fn report_deleted(state: &State, id: StreamId) -> Result<()> {
         return Ok(());
     }
     let (now, last) = (ingest.admin().clock_micros()?, range.end.previous());
-    let pending = markers
-        .deletion(range.end)
-        .filter(|deletion| is_within(deletion.last_reported, RECONFIRM_TIMEOUT, now));
+    // Without a backlog, only the collection's timer repeats the report.
+    let timeout = RECONFIRM_TIMEOUT + state.config.retention.compacted();
+    let pending =
+        markers.deletion(range.end).filter(|deletion| is_within(deletion.last_reported, timeout, now));
     let first_reported = pending.map_or(now, |deletion| deletion.first_reported);
     let period = Duration::from_secs(state.config.retention.deleted_seconds);
     let can_purge =

@@ -118,7 +118,9 @@ fn reconcile(state: &State, before: &View, cursor: CursorState, position: LogOff
     }
     if position >= view.offsets.end {
         let written = view
-            .checked_from(&state.instance)
+            .markers
+            .missed()
+            .or(view.checked_from(&state.instance))
             .map_or(view.offsets.end, |first| first.max(view.compacted().next()));
         return if written < view.offsets.end {
             replay(state, &view, written..view.offsets.end, position).map(|()| false)
@@ -213,10 +215,12 @@ fn replay(state: &State, view: &View, written: Range<LogOffset>, position: LogOf
     let (count, gap) = (written.end.0 - written.start.0, position.next().0 - written.end.0);
     let advice = format!(
         "Check chroma_sysdb. If it is right, Chroma has missed offsets {} to {}: save them with `stratalog cat`, \
-         advance the cursor `compaction` past them, and write them again",
+         run `stratalog delete --force` on the collection's log, and write them to Chroma again",
         written.start,
         written.end.previous()
     );
+    // After a restart, nothing else would tell these records from those that predate the restore.
+    view.markers.set_missed(&state.ingest, written.start)?;
     // Further pushes would make the condition fail.
     let refusal = status::behind(id, position, &advice);
     view.markers.refuse(&state.ingest, &refusal)?;

@@ -15,7 +15,7 @@ use stratalog_proto::status::with_backoff;
 use tokio::sync::Semaphore;
 use tonic::client::Grpc;
 use tonic::transport::{Channel, Endpoint};
-use tonic::{Request, Status};
+use tonic::{Code, Request, Status};
 use tonic_prost::ProstCodec;
 use tracing::{error, info};
 
@@ -80,7 +80,7 @@ impl SysDb {
     }
 
     async fn call(&self, ids: &[StreamId]) -> Result<HashMap<StreamId, Progress>, String> {
-        let _permit = self.calls.acquire().await;
+        let permit = self.calls.acquire().await;
         let mut client = Grpc::new(self.channel.lock().clone()).max_decoding_message_size(MAX_REPLY_BYTES);
         client.ready().await.map_err(|error| error.to_string())?;
         let request = Request::new(GetCollectionsRequest {
@@ -89,6 +89,13 @@ impl SysDb {
         });
         let path = PathAndQuery::from_static("/chroma.SysDB/GetCollections");
         let reply = client.unary(request, path, ProstCodec::<_, Reply>::default()).await;
+        drop(permit);
+        if ids.len() > 1 && reply.as_ref().is_err_and(|status| status.code() == Code::OutOfRange) {
+            // The reply is too large.
+            let (first, second) = ids.split_at(ids.len() / 2);
+            let first = Box::pin(self.call(first)).await?;
+            return Ok(first.into_iter().chain(Box::pin(self.call(second)).await?).collect());
+        }
         let reply = reply.map_err(|status| format!("{:?}: {:.200}", status.code(), status.message()))?;
         let mut all = HashMap::new();
         for Collection { id, log_position, compaction_failure_count } in reply.into_inner().0 {

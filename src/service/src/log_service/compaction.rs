@@ -152,16 +152,24 @@ pub(super) async fn list_candidates(
 }
 
 /// Handles the compactor's report that collections no longer exist in Chroma.
-pub(super) fn report_deleted(state: &State, request: &PurgeDirtyForCollectionRequest) -> RpcResult<()> {
+pub(super) async fn report_deleted(
+    state: &Arc<State>,
+    request: PurgeDirtyForCollectionRequest,
+) -> RpcResult<()> {
     if request.topology_name.is_some() {
         return Err(invalid_argument("topology_name is not supported"));
     }
     let ids = request.collection_ids.iter().map(|id| parse_collection(id));
     let ids = ids.collect::<Result<HashSet<_>, _>>()?;
-    for id in ids {
-        purger::report_deleted(state, id)?;
+    if let Some(sysdb) = &state.sysdb {
+        // Nothing is purged unless it answers.
+        sysdb.ask(&[StreamId::from_u128(0)]).await?;
     }
-    Ok(())
+    state
+        .blocking(|state| {
+            state.durably(|| Ok(ids.into_iter().try_for_each(|id| purger::report_deleted(state, id))?))
+        })
+        .await
 }
 
 /// Returns the compaction backlogs of Chroma's collections, excluding deleted collections.

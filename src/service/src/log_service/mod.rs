@@ -88,7 +88,7 @@ impl LogService for ChromaService {
         &self,
         request: Request<PurgeDirtyForCollectionRequest>,
     ) -> Reply<PurgeDirtyForCollectionResponse> {
-        self.handle(request, compaction::report_deleted).await?;
+        reply(compaction::report_deleted(&self.0, request.into_inner()).await)?;
         Ok(Response::new(PurgeDirtyForCollectionResponse {}))
     }
 

@@ -37,8 +37,9 @@ pub(super) fn over_size_limit(setting: &str) -> Status {
 pub(crate) fn purged_too_early(id: StreamId, position: LogOffset, purged: LogOffset) -> String {
     format!(
         "offsets {} to {purged} of collection {id} are no longer in the log, but Chroma has not compacted them. \
-         Pushes are refused because Chroma cannot read past a gap. Restore a newer backup of its system database, \
-         or give up those records by setting the collection's log_position to {purged}",
+         Pushes are refused because Chroma cannot read past a gap. Unless the log has been restored too, restore a \
+         newer backup of the system database. Otherwise, give up those records by setting the collection's \
+         log_position to {purged}",
         position.next(),
     )
 }

@@ -35,6 +35,8 @@ pub(crate) enum Fault {
     Down,
     Silent,
     Reply(Vec<Collection>),
+    /// A reply with several collections exceeds the service's limit.
+    LargeSchemas,
 }
 
 #[derive(Clone)]
@@ -59,7 +61,10 @@ impl SysDb for Chroma {
             Some(Collection { id, log_position, compaction_failure_count })
         };
         let collections = match fault {
-            Fault::None => ids.into_iter().filter_map(find).collect(),
+            Fault::LargeSchemas if ids.len() > 1 => {
+                vec![Collection { id: "x".repeat(17 << 20), ..Default::default() }]
+            }
+            Fault::None | Fault::LargeSchemas => ids.into_iter().filter_map(find).collect(),
             Fault::Down => return Err(Status::unavailable("down")),
             Fault::Silent => std::future::pending().await,
             Fault::Reply(collections) => collections,

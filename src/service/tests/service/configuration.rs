@@ -147,7 +147,7 @@ fn defaults_match_documentation() {
             count += 1;
         }
     }
-    assert_eq!(count, 25);
+    assert_eq!(count, 24);
 }
 
 #[test]

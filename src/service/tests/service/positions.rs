@@ -320,6 +320,69 @@ async fn position_that_no_compaction_could_reach_loses_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn missed_records_outlast_a_restart_until_they_are_appended_again_or_deleted() {
+    let (log, chroma) = (TestLog::new(), Chroma::start());
+    let (mut service, ids) = (serve(&log, &chroma).await, [chroma.create(), chroma.create()]);
+    for id in &ids {
+        service.push(id, 5).await.unwrap();
+        chroma.set_position(id, 10_000_000);
+    }
+    assert_eq!(service.dirty(1).await, []);
+    service.shutdown().await;
+    if let Some(schema) = &log.schema {
+        // This changes the history, as a restart of the database does.
+        assert!(psql(&format!("update {schema}.metadata set version = version")).unwrap().success());
+    }
+
+    let mut service = serve(&log, &chroma).await;
+    for id in &ids {
+        assert_rejected(service.push(id, 1).await, Code::FailedPrecondition, "missed offsets 1 to 5");
+    }
+    let deleted = service.ingest.collection(parse_id(&ids[1]));
+    deleted.remove_attribute(stratalog::backend::CHROMA_OWNER).unwrap();
+    deleted.delete().unwrap();
+    chroma.set_position(&ids[0], 20);
+    for (id, offset) in ids.iter().zip([26, 10_000_001]) {
+        assert_eq!(service.push(id, 1).await.unwrap().first_inserted_record_offset, Some(offset));
+    }
+    service.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn large_replies_are_requested_in_parts() {
+    let (log, chroma) = (TestLog::new(), Chroma::start());
+    let (mut service, ids) = (serve(&log, &chroma).await, [chroma.create(), chroma.create()]);
+    for id in &ids {
+        service.push(id, 5).await.unwrap();
+        chroma.set_position(id, 5);
+    }
+    *chroma.fault.lock() = Fault::LargeSchemas;
+    assert_eq!(service.dirty(1).await, []);
+    service.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn deleted_collection_is_purged_despite_a_long_retention_period() {
+    let (log, chroma) = (TestLog::new(), Chroma::start());
+    let Some(schema) = &log.schema else { return };
+    let mut service = serve_with(&log, &chroma, |config| {
+        (config.retention.compacted_seconds, config.retention.deleted_seconds) = (25 * 3600, 12 * 3600);
+    })
+    .await;
+    let id = chroma.create();
+    service.push(&id, 5).await.unwrap();
+    chroma.compact(&[service.client.clone()], 1).await;
+    chroma.collections.lock().clear();
+    for start in [1, 6] {
+        let step = format!("update {schema}.clock set log_micros = log_micros + 26 * 3600000000");
+        assert!(psql(&step).unwrap().success());
+        service.collect_garbage(&id).await;
+        assert_eq!(offsets(&service, &id), start..6);
+    }
+    service.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn skipping_waits_for_other_consumers() {
     let chroma = Chroma::start();
     let id = chroma.create();
@@ -394,6 +457,13 @@ async fn without_an_answer_only_checked_collections_accept_pushes_and_nothing_is
     let log_to_collect = Some(garbage_collect_phase2_request::LogToCollect::CollectionId(checked.clone()));
     let request = GarbageCollectPhase2Request { log_to_collect, database_name: "default".into() };
     assert_rejected(service.client.garbage_collect_phase2(request).await, Code::Unavailable, "chroma_sysdb");
+    let request =
+        PurgeDirtyForCollectionRequest { collection_ids: vec![checked.clone()], topology_name: None };
+    assert_rejected(
+        service.client.purge_dirty_for_collection(request).await,
+        Code::Unavailable,
+        "chroma_sysdb",
+    );
     assert_eq!(offsets(&service, &checked), 1..19);
 
     *chroma.fault.lock() = Fault::None;
