@@ -15,9 +15,6 @@ use std::time::Duration;
 /// off.
 const DELEGATION_THRESHOLD: usize = 3;
 
-/// With at least this many waiters, the delay is skipped if half have arrived. The rest form the next group.
-const HALF_GROUP_THRESHOLD: usize = 32;
-
 /// The group delay is the average sync time divided by this value.
 const SYNC_TIME_DIVISOR: u32 = 4;
 
@@ -84,9 +81,7 @@ impl LeaderState {
 
     /// Returns whether the committer should let more threads join a group that has `blocked` waiters.
     pub(crate) fn should_delay(&self, blocked: usize) -> bool {
-        let target =
-            if self.waiters < HALF_GROUP_THRESHOLD { self.waiters } else { self.waiters.div_ceil(2) };
-        self.expects_more() && blocked < target
+        self.expects_more() && blocked < self.waiters
     }
 
     /// Returns how long the committer should wait for more threads, or `None` if it should not wait.
@@ -166,7 +161,7 @@ mod tests {
 
     #[test]
     fn last_expected_waiter_leads() {
-        for waiters in 2..HALF_GROUP_THRESHOLD {
+        for waiters in 2..=64 {
             let mut state = after_commit(waiters);
             for blocked in 1..waiters {
                 assert!(
@@ -184,14 +179,6 @@ mod tests {
         for waiters in 1..10 {
             assert!(after_commit(waiters).should_lead(1, false));
         }
-    }
-
-    #[test]
-    fn large_group_is_not_delayed_once_half_full() {
-        let state = after_commit(HALF_GROUP_THRESHOLD);
-        assert!(
-            state.should_delay(HALF_GROUP_THRESHOLD / 2 - 1) && !state.should_delay(HALF_GROUP_THRESHOLD / 2)
-        );
     }
 
     #[test]
