@@ -414,10 +414,6 @@ impl Backend for PostgresBackend {
         })
     }
 
-    fn peek_attributes_with_cursors(&self, id: StreamId) -> Result<(Attributes, Vec<Cursor>)> {
-        self.store.run(|store| async move { store.cursors_with(id, true).await })
-    }
-
     fn find_attributes(
         &self,
         start: &str,

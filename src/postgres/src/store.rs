@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use stratalog::backend::{Attributes, ReadFrom, StatusCache};
+use stratalog::backend::{ReadFrom, StatusCache};
 use stratalog::ingest::{Cancellation, CollectionStatus, Error, Result};
 use stratalog::{Cursor, Error as LogError, ErrorKind, LogOffset, PurgePoint, Record, SeqId, StreamId};
 use stratalog_runtime::Runtime;
@@ -26,10 +26,8 @@ use crate::schema::versioned;
 /// `xmin` identifies the transaction that last wrote the row.
 /// Returns a collection's cursors, and also its attributes if `$2` is set. Only the latter have a value.
 const CURSORS: &str = "
-    select collection, name, log_offset, seq_at(collection, log_offset), null as value, xmin::text
-    from cursors where collection = $1
-    union all select collection, key, 0, 0, value, '' from attributes where collection = $1 and $2
-    order by name";
+    select collection, name, log_offset, seq_at(collection, log_offset), xmin::text
+    from cursors where collection = $1 order by name";
 
 /// Builds a query for the [status](decode_status) of collections, which continues with more columns.
 macro_rules! select_status {
@@ -287,28 +285,15 @@ impl Store {
 
     /// Returns the cursors of a collection once they have been replicated.
     pub(crate) async fn cursors(&self, id: StreamId) -> Result<Vec<Cursor>> {
-        Ok(self.cursors_with(id, false).await?.1)
-    }
-
-    /// Like [`cursors`](Self::cursors), but can also return the attributes, which may not be replicated.
-    pub(crate) async fn cursors_with(
-        &self,
-        id: StreamId,
-        with_attributes: bool,
-    ) -> Result<(Attributes, Vec<Cursor>)> {
         let (database, deadline, query) =
-            (&self.database, self.deadline(), Query::read(CURSORS, params![uuid(id), with_attributes]));
+            (&self.database, self.deadline(), Query::read(CURSORS, params![uuid(id)]));
         loop {
             let response = database.call(&query, deadline).await?;
             let mut hasher = DefaultHasher::new();
-            let (mut attributes, mut cursors) = (Attributes::new(), Vec::new());
+            let mut cursors = Vec::new();
             for row in &response.rows {
-                if let Some(value) = get(row, 4)? {
-                    attributes.insert(get_name(row, 1)?, value);
-                    continue;
-                }
                 cursors.push(decode_cursor(row)?);
-                (get::<&[u8]>(row, 1)?, get_u64(row, 2)?, get::<&str>(row, 5)?).hash(&mut hasher);
+                (get::<&[u8]>(row, 1)?, get_u64(row, 2)?, get::<&str>(row, 4)?).hash(&mut hasher);
             }
             let is_unchanged = self.cursor_digests.lock().get(&id) == Some(&hasher.finish());
             if is_unchanged && database.is_recently_confirmed(&response)
@@ -319,7 +304,7 @@ impl Store {
                     digests.clear();
                 }
                 digests.insert(id, hasher.finish());
-                return Ok((attributes, cursors));
+                return Ok(cursors);
             }
         }
     }

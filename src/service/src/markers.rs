@@ -8,7 +8,7 @@ use std::ops::Range;
 
 use stratalog::backend::{Attributes, CHROMA_OWNER, CursorState, CursorUpdate, INCOMPLETE, Peek};
 use stratalog::ingest::{Error, Ingest, Result};
-use stratalog::{Cursor, Error as LogError, LogOffset, SeqId, StreamId};
+use stratalog::{Error as LogError, LogOffset, SeqId, StreamId};
 
 /// The name of the cursor that tracks how far Chroma has compacted a collection.
 pub const COMPACTION_CURSOR: &str = "compaction";
@@ -112,12 +112,6 @@ pub(crate) struct Markers {
 impl Markers {
     pub(crate) fn read(ingest: &Ingest, id: StreamId) -> Result<Markers> {
         Ok(Markers { id, attributes: ingest.admin().peek_attributes(id)? })
-    }
-
-    /// Also reads the collection's cursors, in the same round trip.
-    pub(crate) fn read_with_cursors(ingest: &Ingest, id: StreamId) -> Result<(Markers, Vec<Cursor>)> {
-        let (attributes, cursors) = ingest.admin().peek_attributes_with_cursors(id)?;
-        Ok((Markers { id, attributes }, cursors))
     }
 
     /// Returns the collections of the first `limit` timers that started within `times`, with only those timers.
@@ -334,8 +328,8 @@ mod tests {
         let (ingest, id) = (Ingest::ephemeral().unwrap(), StreamId::from_u128(1));
         let markers = || Markers::read(&ingest, id).unwrap();
         let stored = || {
-            let (markers, cursors) = Markers::read_with_cursors(&ingest, id).unwrap();
-            let attributes = markers.attributes.into_iter();
+            let cursors = ingest.collection(id).cursors().unwrap();
+            let attributes = markers().attributes.into_iter();
             let attributes = attributes.map(|(key, value)| format!("{key}={}", value.escape_ascii()));
             attributes.chain(cursors.into_iter().map(|cursor| cursor.name)).collect::<Vec<_>>()
         };

@@ -11,7 +11,7 @@ use super::{check_database, parse_collection, status};
 use crate::chroma::{PullLogsRequest, ScoutLogsRequest, ScoutLogsResponse};
 use crate::error::{RpcResult, invalid_argument};
 use crate::limits::{Page, PageSize, Queue};
-use crate::markers::{COMPACTION_CURSOR, Markers};
+use crate::markers::{Markers, View};
 use crate::reconcile;
 use crate::state::State;
 use crate::sysdb::SysDb;
@@ -37,13 +37,11 @@ pub(super) async fn scout(state: &Arc<State>, request: &ScoutLogsRequest) -> Rpc
 
 /// Returns the offsets that the compactor has yet to read, and the SeqId of the collection's newest record.
 fn find_uncompacted(state: &State, id: StreamId) -> RpcResult<(ScoutLogsResponse, SeqId)> {
-    // Reading the cursors first guarantees `start <= end` despite concurrent pushes and compactions.
-    let (markers, cursors) = Markers::read_with_cursors(&state.ingest, id)?;
+    let view = View::read(&state.ingest, id)?;
     let CollectionStatus { log_offsets: offsets, newest_seq_id, .. } = state.ingest.collection(id).stats()?;
-    let cursor = cursors.iter().find(|cursor| cursor.name == COMPACTION_CURSOR);
-    let (start, end) =
-        (cursor.map_or(offsets.start, |at| at.log_offset.next().max(offsets.start)), offsets.end);
-    markers.cancel_deletion(&state.ingest)?;
+    // A failover between the two reads can leave the cursor past the end.
+    let (start, end) = (view.compacted().next().max(offsets.start).min(offsets.end), offsets.end);
+    view.markers.cancel_deletion(&state.ingest)?;
     let response = ScoutLogsResponse {
         first_uninserted_record_offset: end.0 as i64,
         first_uncompacted_record_offset: start.0 as i64,

@@ -303,17 +303,8 @@ impl<'a> Call<'a> {
                 reply!(self.chroma.fork_logs(request))
             }
             "GetAllCollectionInfoToCompact" => {
-                // A replica offers in every round only the collections that Chroma uses through it.
-                for backlog in self.observer.backlogs(stratalog_service::COMPACTION_CURSOR, 1).unwrap() {
-                    let collection_id = backlog.stream.to_string();
-                    send!(self.chroma.scout_logs(ScoutLogsRequest { collection_id, ..Default::default() }));
-                }
                 let request = GetAllCollectionInfoToCompactRequest { min_compaction_size: count };
-                let mut offers =
-                    send!(self.chroma.get_all_collection_info_to_compact(request)).all_collection_info;
-                // Each replica has its own schedule for the records of a rollback, which have no timestamp.
-                offers.retain(|info| info.first_log_ts != 0);
-                describe(offers)
+                describe(send!(self.chroma.get_all_collection_info_to_compact(request)).all_collection_info)
             }
             "UpdateCollectionLogOffset" => {
                 let request = offset_request(&collection_id, offset);

@@ -252,11 +252,6 @@ pub trait Backend: Send + Sync {
         false
     }
 
-    /// Combines [`peek_attributes`](Self::peek_attributes) and [`cursors`](Self::cursors).
-    fn peek_attributes_with_cursors(&self, id: StreamId) -> Result<(Attributes, Vec<Cursor>)> {
-        Ok((self.peek_attributes(id)?, self.cursors(id)?))
-    }
-
     /// Returns the first `limit` attributes whose keys are at least `start` and less than `end`, by collection. The
     /// cost must not depend on the other attributes. Unsupported by default.
     fn find_attributes(

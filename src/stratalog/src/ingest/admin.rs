@@ -128,15 +128,6 @@ impl Admin<'_> {
         self.0.backend()?.peek(collection, cursor)
     }
 
-    /// Combines [`peek_attributes`](Self::peek_attributes) and
-    /// [`Collection::cursors`](super::Collection::cursors) in one round trip.
-    pub fn peek_attributes_with_cursors(
-        &self,
-        collection: StreamId,
-    ) -> Result<(Attributes, Vec<crate::Cursor>)> {
-        self.0.backend()?.peek_attributes_with_cursors(collection)
-    }
-
     /// Returns the first `limit` attributes whose keys are at least `start` and less than `end`, by collection.
     ///
     /// # Errors
