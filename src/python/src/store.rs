@@ -235,7 +235,7 @@ impl Store {
     fn forget_producers(&self, py: Python<'_>, upto: u64) -> PyResult<u64> {
         self.run(py, move |ingest| match ingest.log() {
             Some(log) => log.admin().forget_producers(SeqId(upto)).map_err(stratalog::ingest::Error::from),
-            // Remote backends expire producers themselves.
+            // Remote backends have no such call.
             None => Ok(0),
         })
     }

@@ -42,7 +42,7 @@ impl Admin<'_> {
         self.0.close()
     }
 
-    /// Returns the source of this log if it was created by [`snapshot`](Log::snapshot).
+    /// Returns the source of this log if it was created by a [`snapshot`](Log::snapshot), restore or repair.
     #[must_use]
     pub fn origin(&self) -> Option<SnapshotOrigin> {
         self.0.origin.as_ref().map(SnapshotOrigin::from_file)

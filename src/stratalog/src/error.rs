@@ -64,7 +64,8 @@ pub enum Resource {
     /// The length of a chain of forks, at most 1,000.
     ForkDepth,
     /// The number of producers tracked for deduplication. Raise
-    /// [`Options::max_producers`](crate::Options::max_producers) or remove idle producers.
+    /// [`Options::max_producers`](crate::Options::max_producers) or
+    /// [forget](crate::Admin::forget_producers) those that have finished.
     Producers,
     /// The number of collections to which one remote client is subscribed.
     WatchedCollections,

@@ -33,8 +33,8 @@
 //!
 //! Batches are atomic: after a crash, [`Log::open`] recovers either all records of a batch or none. By
 //! default [`Stream::append`] returns once the batch is synced to disk, and concurrent appends share one
-//! sync. Use [`Stream::submit`] to keep several batches in flight or to await a commit in async code. To
-//! trade protection against power loss for speed, choose another [`Durability`] in the [`Options`].
+//! sync. Use [`Stream::submit`] to keep several batches in flight, and [`Stream::append_async`] in async
+//! code. To trade protection against power loss for speed, choose another [`Durability`] in the [`Options`].
 //!
 //! # Tracking progress and reclaiming space
 //!

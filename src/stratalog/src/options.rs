@@ -290,7 +290,7 @@ impl Options {
     /// Sets the maximum number of idempotent [producers](crate::Batch::producer), from 1 to
     /// 16,777,216. Defaults to 1,048,576.
     ///
-    /// Additional producers are rejected, because their retries could not be detected. Each producer takes 64
+    /// Additional producers are rejected, because their retries could not be detected. Each producer takes 80
     /// bytes in every checkpoint, and about 100 bytes of memory if it has appended since the last checkpoint.
     /// Another 1,048,576 entries are reserved for [temporary](crate::ProducerId::temporary) producers.
     #[must_use]

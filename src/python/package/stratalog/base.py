@@ -353,7 +353,7 @@ class BaseLog:
     def forget_producers(self, upto: int) -> int:
         """Forget the producers whose last batch starts at or before SeqId ``upto``, and return their number.
 
-        The log then expects their batch 1 again. Remote logs expire producers themselves and return 0.
+        The log then expects their batch 1 again. A remote log forgets nothing and returns 0.
         """
         return self._store.forget_producers(upto)
 
@@ -433,7 +433,7 @@ def close_stores(stores: Iterable[_native.Store]) -> None:
 
 
 def _after_fork() -> None:
-    """Prevent a forked child from using or closing its parent's logs."""
+    """Prevent a child process from using or closing its parent's logs."""
     _native.refresh_pid()
     _native.set_main_thread(threading.get_ident())
     _OPEN_STORES.clear()

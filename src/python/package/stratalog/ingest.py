@@ -252,8 +252,8 @@ class Collection(BaseStream):
             **options: ``inline=True`` runs the callback before ``append`` returns. ``advance_cursor=True``
                 advances the ``start`` cursor after each successful call, and ``purge=True`` then purges
                 what all cursors have consumed. ``allow_unsynced=True`` skips the sync that otherwise precedes
-                a delivery under buffered ``durability``; use it only if the consumer's position is in memory
-                or in a cursor. The others are ``id``,
+                a delivery under buffered ``durability``; use it only if the consumer can undo its work.
+                The others are ``id``,
                 ``max_batch_records``, ``max_batch_bytes``, ``max_attempts``, and ``initial_backoff`` and
                 ``max_backoff`` in seconds. ``linger`` is how many seconds a partial batch waits to fill.
 

@@ -73,7 +73,7 @@ async fn check_refused(state: &Arc<State>) {
 }
 
 async fn expire_producers(state: &State) {
-    // PostgreSQL expires producers itself.
+    // PostgreSQL expires temporary producers itself.
     let Some(log) = state.ingest.log().cloned() else { return };
     let mut producers = IdleProducers::load(log);
     loop {

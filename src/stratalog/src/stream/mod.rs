@@ -424,7 +424,7 @@ impl Stream {
         state.stream_cursors(&self.id).map(|(name, point)| Cursor::from_point(self.id, name, point)).collect()
     }
 
-    /// Stores a small value with the stream, such as a Raft vote or the position of a snapshot.
+    /// Stores a small value with the stream, such as a Raft vote or the position of saved state.
     ///
     /// The attribute is durable when this returns, whatever the log's [`Durability`](crate::Durability), and
     /// so is every record committed before it. The stream does not need to have records. Attributes never

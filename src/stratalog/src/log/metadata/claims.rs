@@ -1,7 +1,7 @@
 //! Keeps a consumer from overwriting the rollback or removal of its cursor.
 //!
 //! Storage accepts a cursor update only if it names the cursor's current *generation*, which changes with
-//! every rollback and removal. The plain calls, such as `advance_cursor`, take no generation, so each handle
+//! every rollback and removal. The plain calls, such as `advance`, take no generation, so each handle
 //! remembers the one under which it last opened or advanced a cursor. That is its *claim* on the cursor.
 //!
 //! Without a claim, a handle cannot tell whether its caller's position predates a rollback. It therefore
