@@ -22,15 +22,17 @@ def ids(*names: str) -> list[stratalog.OperationRecord]:
 
 
 def test_empty_batch_writes_nothing(ingest: Ingest) -> None:
+    before = ingest.newest_seq_id
     assert list(ingest.collection("notes").append([])) == []
-    assert ingest.newest_seq_id == 0
+    assert ingest.newest_seq_id == before
 
 
 def test_invalid_record_rejects_whole_batch(ingest: Ingest) -> None:
+    before = ingest.newest_seq_id
     with pytest.raises(errors.RecordError) as excinfo:
         ingest.collection("notes").append(ids("a", "x" * 70_000))
     assert excinfo.value.index == 1
-    assert ingest.newest_seq_id == 0
+    assert ingest.newest_seq_id == before
 
 
 def test_oversized_batch_fails_with_chroma_message() -> None:
