@@ -23,7 +23,8 @@ from .conftest import TIMEOUT, connect, persistent, size, slot_of, store_of, wai
 from .workload import FULL_SIZE, contents, execute, operations, predict
 
 IDS = list(map(str, range(300)))
-VECTORS = np.random.default_rng(0).random((2, len(IDS), 8))
+VECTORS = np.random.default_rng(0).random((len(IDS), 8)) + np.array([[[0]], [[0.002]]])
+"""Two versions that are close, because moving a vector far can make it unreachable in Chroma's index."""
 CONFIGURATION = {"hnsw": {"sync_threshold": 100}}
 FILES = [*files.INDEX_FILES, "chroma.sqlite3", "stratalog.marker"]
 DAMAGE = {
@@ -61,8 +62,8 @@ def damage(data, file, how):
 
 def check(client, expected):
     assert contents(client) == expected
-    found = client.get_collection("main").query(VECTORS[1][5::10], n_results=1)["ids"]
-    assert sum(found, []) == IDS[5::10]
+    found = client.get_collection("main").query(VECTORS[1][5::10], n_results=1)
+    assert sum(found["ids"], []) == IDS[5::10] and np.max(found["distances"]) < 1e-9
 
 
 def repairs(client):
