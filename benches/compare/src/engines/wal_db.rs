@@ -22,7 +22,7 @@ impl Engine for WalDb {
     fn producer(&self, _id: usize) -> Result<Producer<'_>> {
         Ok(Box::new(|records| {
             for record in records {
-                self.0.append(record)?;
+                _ = self.0.append(record)?;
             }
             Ok(self.0.sync()?)
         }))
