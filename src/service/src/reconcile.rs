@@ -188,10 +188,7 @@ pub(crate) fn skip(state: &State, view: &View, position: LogOffset) -> RpcResult
             return Err(refuse(state, view, status::behind(id, position, &advice)));
         }
         let name = format!("{id} before {position}");
-        match ingest.collection(id).fork(&*name, view.offsets.start) {
-            Ok(_) | Err(Error::Log(LogError::StreamExists { .. })) => {}
-            Err(error) => return Err(error.into()),
-        }
+        save(state, id, &name, view.offsets.start)?;
         purger::delete_later(state, StreamId::named(&name), last)?;
         markers::purge(ingest, id, last)?;
         saved = format!("; its records are kept in {name:?} for retention.compacted_seconds");
@@ -213,26 +210,22 @@ pub(crate) fn skip(state: &State, view: &View, position: LogOffset) -> RpcResult
 fn replay(state: &State, view: &View, written: Range<LogOffset>, position: LogOffset) -> RpcResult<()> {
     let (id, collection) = (view.id, state.ingest.collection(view.id));
     let (count, gap) = (written.end.0 - written.start.0, position.next().0 - written.end.0);
-    let advice = format!(
-        "Check chroma_sysdb. If it is right, Chroma has missed offsets {} to {}: save them with `stratalog cat`, \
-         run `stratalog delete --force` on the collection's log, and write them to Chroma again",
-        written.start,
-        written.end.previous()
-    );
     // After a restart, nothing else would tell these records from those that predate the restore.
     view.markers.set_missed(&state.ingest, written.start)?;
     // Further pushes would make the condition fail.
-    let refusal = status::behind(id, position, &advice);
-    view.markers.refuse(&state.ingest, &refusal)?;
+    if view.markers.refusal().is_none() {
+        view.markers
+            .refuse(&state.ingest, &status::behind(id, position, "Its new records are being moved"))?;
+    }
     let (mut batch, mut filler) = (Batch::new(), Vec::new());
     OperationRecord::delete(FILLER_ID).encode_into(&mut filler).map_err(crate::error::internal)?;
     let room = MAX_REPLAY_BYTES.checked_sub(gap * (filler.len() as u64 + 16));
     let Some(room) = room.filter(|_| gap + count <= state.ingest.max_batch_size() as u64) else {
-        return Err(refuse(state, view, refusal));
+        return Err(refuse_missed(state, view, written, position)?);
     };
     let records = collection.read_page(written.start, count as usize, room)?;
     if records.len() as u64 != count {
-        return Err(refuse(state, view, refusal));
+        return Err(refuse_missed(state, view, written, position)?);
     }
     (0..gap).for_each(|_| batch.push(&filler));
     records.iter().for_each(|record| batch.push(record.record.payload()));
@@ -242,6 +235,32 @@ fn replay(state: &State, view: &View, written: Range<LogOffset>, position: LogOf
         "Chroma's position {position} passed {count} new records of collection {id}, so they were appended again"
     );
     Ok(())
+}
+
+/// Refuses a collection whose `missed` records are too many to append again. Only deleting it ends that, so they are
+/// first saved in a fork that never expires.
+fn refuse_missed(
+    state: &State,
+    view: &View,
+    missed: Range<LogOffset>,
+    position: LogOffset,
+) -> Result<RpcError> {
+    let offsets = format!("missed offsets {} to {}", missed.start, missed.end.previous());
+    let name = format!("{} {offsets}", view.id);
+    save(state, view.id, &name, missed.start)?;
+    let advice = format!(
+        "Check chroma_sysdb. If it is right, Chroma has {offsets}, which are saved in the collection {name:?}: run \
+         `stratalog delete --force` on the refused collection, and write the saved records to Chroma again"
+    );
+    Ok(refuse(state, view, status::behind(view.id, position, &advice)))
+}
+
+/// Forks the records of a collection from offset `first` on, unless an earlier attempt has.
+fn save(state: &State, id: StreamId, name: &str, first: LogOffset) -> Result<()> {
+    match state.ingest.collection(id).fork(name, first) {
+        Err(Error::Log(LogError::StreamExists { .. })) => Ok(()),
+        result => result.map(drop),
+    }
 }
 
 /// Makes every replica refuse the collection's pushes, until a check succeeds. Returns the error for them.

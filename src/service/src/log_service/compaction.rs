@@ -82,9 +82,13 @@ fn apply_report(state: &State, id: StreamId, position: LogOffset) -> RpcResult<(
 pub(super) fn roll_back_offset(state: &State, request: &UpdateCollectionLogOffsetRequest) -> RpcResult<()> {
     let (id, position) = parse_position(request)?;
     let (ingest, collection) = (&state.ingest, state.ingest.collection(id));
+    let view = View::read(ingest, id)?;
     let Some(seq_id) = collection.seq_id_at(position)? else {
-        return Err(refuse_behind(state, &View::read(ingest, id)?, position));
+        return Err(refuse_behind(state, &view, position));
     };
+    if view.cursor >= Some(position) {
+        view.markers.set_rolled_back(ingest, view.offsets.end.previous())?;
+    }
     collection.cursor(COMPACTION_CURSOR).rollback(seq_id)?;
     Ok(purger::restart(ingest, id, position)?)
 }

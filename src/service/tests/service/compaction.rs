@@ -37,6 +37,59 @@ async fn collection_is_dirty_from_min_size_until_compacted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn rolled_back_records_are_kept_until_newer_ones_are_compacted() {
+    let (log, id) = (TestLog::new(), new_id());
+    let ingest = log.open();
+    let replica = || {
+        TestServer::with_ingest(ingest.clone(), |config| {
+            (config.backend, config.retention.compacted_seconds) = (Some("shared".into()), 0);
+        })
+    };
+    let (mut first, mut second) = (replica().await, replica().await);
+    first.push(&id, 10).await.unwrap();
+    first.update(&id, 3).await.unwrap();
+    first.rollback(&id, 3).await.unwrap();
+    second.update(&id, 10).await.unwrap();
+    second.collect_garbage(&id).await;
+    assert_eq!(second.pull(&id, 4, 7).await.unwrap().len(), 7);
+    assert_eq!(second.scout(&id).await, (11, 11));
+
+    second.push(&id, 2).await.unwrap();
+    first.update(&id, 11).await.unwrap();
+    first.collect_garbage(&id).await;
+    assert_rejected(first.pull(&id, 11, 1).await, Code::NotFound, "purged");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn interrupted_rollback_has_no_effect_or_keeps_its_records() {
+    let options = IngestOptions::new().log(testkit::quiet_options());
+    let configure = |config: &mut Config| config.retention.compacted_seconds = 0;
+    for failing_call in 1.. {
+        let (memory, id) = (MemoryStorage::with_system_clock(), new_id());
+        let storage = FaultyStorage::wrap(memory.clone());
+        let mut first =
+            TestServer::with_ingest(options.open_storage(Arc::new(storage.clone())).unwrap(), |_| ()).await;
+        first.push(&id, 10).await.unwrap();
+        first.update(&id, 8).await.unwrap();
+        storage.fail_nth(storage.calls() + failing_call, true);
+        let is_complete = first.rollback(&id, 3).await.is_ok();
+        first.stop().await.ok();
+
+        let mut second =
+            TestServer::with_ingest(options.open_storage(Arc::new(memory)).unwrap(), configure).await;
+        if second.scout(&id).await != (11, 9) || is_complete {
+            second.update(&id, 8).await.unwrap();
+            second.collect_garbage(&id).await;
+            assert_eq!(second.pull(&id, 4, 7).await.unwrap().len(), 7);
+        }
+        second.shutdown().await;
+        if is_complete {
+            break;
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn interrupted_report_leaves_no_compacted_record_without_a_timer() {
     let options = IngestOptions::new().log(testkit::quiet_options());
     for failing_call in 1.. {

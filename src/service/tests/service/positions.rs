@@ -341,6 +341,8 @@ async fn missed_records_outlast_a_restart_until_they_are_appended_again_or_delet
     let deleted = service.ingest.collection(parse_id(&ids[1]));
     deleted.remove_attribute(stratalog::backend::CHROMA_OWNER).unwrap();
     deleted.delete().unwrap();
+    let saved = service.ingest.collection(format!("{} missed offsets 1 to 5", ids[1]));
+    assert_eq!(saved.read_page(LogOffset(1), 10, u64::MAX).unwrap().len(), 5);
     chroma.set_position(&ids[0], 20);
     for (id, offset) in ids.iter().zip([26, 10_000_001]) {
         assert_eq!(service.push(id, 1).await.unwrap().first_inserted_record_offset, Some(offset));
