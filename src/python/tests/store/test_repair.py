@@ -388,10 +388,27 @@ def test_cache_outlives_a_damaged_log(file, data, run, monkeypatch, no_delays, c
             with pytest.raises(chromadb.errors.InternalError, match="history could not be read"):
                 client.get_collection("main").count()
             assert client.get_collection("good").count() == 1
-    kept = data / "cache" / ("kept" if file == "chroma.sqlite3" else "")
+    kept = data / "cache" / ("kept/1" if file == "chroma.sqlite3" else "")
     assert file != "chroma.sqlite3" or str(kept) in caplog.text
+    assert not (data / "cache/kept/2").exists()
     run("import", kept, path=data.with_name("rescued"))
     with connect(data.with_name("rescued")) as client:
         (tenant,) = store_of(client).catalog.tenants.keys() - {chromadb.DEFAULT_TENANT}
         client.set_tenant(tenant, engine.DATABASE)
         assert expected["main"] in contents(client).values()
+
+
+def test_each_cache_with_the_only_copy_of_a_collection_is_kept(data, monkeypatch, no_delays):
+    monkeypatch.setattr(directory, "LIMITS", {"segment_bytes": 1 << 20})
+    for number in (1, 2):
+        with connect(data) as client:
+            collection = client.create_collection(f"main-{number}")
+            for id, vector in zip(IDS, VECTORS[0]):
+                collection.add(id, vector, documents=f"<{number} {id}>" + " " * 5000)
+            assert collection.count() == len(IDS)
+        text = f"<{number} 7>".encode()
+        (segment,) = (path for path in data.glob("log/*.segment") if text in path.read_bytes())
+        hide(segment, lambda old: old.replace(text, b"?" * len(text)))
+        os.utime(data / "cache/chroma.sqlite3")
+        connect(data).close()
+        assert text in (data / f"cache/kept/{number}/chroma.sqlite3").read_bytes()

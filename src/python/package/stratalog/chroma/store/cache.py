@@ -384,7 +384,10 @@ class Cache:
         if self._clearings > MAX_CLEARINGS:
             raise RetryError(f"the cache keeps being damaged ({reason}); check the disk, and restart")
         if (directory := self.engine.directory).joinpath(files.SQLITE).exists():
-            if not all(History(self._log, key).is_readable() for key in self._catalog.entries.copy()):
+            keys = list(self._catalog.entries)
+            if (directory / files.KEPT).exists():  # Keep another only for a collection that was filled since.
+                keys = [key for key in keys if self.slot(key).name]
+            if not all(History(self._log, key).is_readable() for key in keys):
                 logger.error("the log is damaged too, so the old cache is kept in %s", files.keep(directory))
         self.clear(reason if self._state.slots else None)
 
