@@ -166,7 +166,7 @@ pub(crate) fn repair(
 }
 
 fn stream_loss_dict<'py>(py: Python<'py>, stream: &StreamLoss) -> PyResult<Bound<'py, PyDict>> {
-    let dict = dict!(py, stream: change_lost, name_lost, fork_lost, producer_lost);
+    let dict = dict!(py, stream: change_lost, name_lost, fork_lost);
     dict.set_item("id", Uuid(stream.id))?;
     dict.set_item("name", &stream.name)?;
     let range = py.get_type::<PyRange>();

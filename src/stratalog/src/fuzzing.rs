@@ -17,12 +17,11 @@ pub fn frame(bytes: &[u8], salt: u32, position: u64) -> Option<Vec<u8>> {
     let seed = frame::seed(salt, position);
     let header = FrameHeader::peek(bytes, bytes.len() as u64).ok()?;
     header.verify(bytes, seed).ok()?;
-    let (prefix, rest) = bytes.split_at_checked(header.body_offset())?;
+    let (table, rest) = header.split(bytes);
     let body = rest.get(..header.body_bytes as usize)?;
-    let table = prefix.get(FRAME_HEADER_BYTES..)?;
     frame::verify_body(table, body).ok()?;
     let mut out = Vec::new();
-    header.encode_into(frame::entries(table), seed, &mut out);
+    header.encode_into(frame::entries(table), header.producer(bytes), seed, &mut out);
     out.extend_from_slice(body);
     Some(out)
 }
@@ -108,7 +107,8 @@ pub fn update_frame_checksums(bytes: &mut [u8], salt: u32, position: u64) -> Opt
     let header = FrameHeader::peek(bytes, bytes.len() as u64).ok()?;
     let (prefix, body) = bytes.split_at_mut_checked(header.body_offset())?;
     let mut rest: &[u8] = body;
-    for entry in prefix.get_mut(FRAME_HEADER_BYTES..)?.as_chunks_mut::<RECORD_ENTRY_BYTES>().0 {
+    let table = prefix.get_mut(FRAME_HEADER_BYTES..frame::frame_len(header.count as usize, 0))?;
+    for entry in table.as_chunks_mut::<RECORD_ENTRY_BYTES>().0 {
         let (len, checksum) = entry.split_at_mut_checked(4)?;
         let len = frame::padded(LittleEndian::read_u32(len) as usize);
         let record = rest.split_off(..len.min(rest.len()))?;

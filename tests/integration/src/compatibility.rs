@@ -133,8 +133,7 @@ impl Used {
                 let is_loss = frame.header.kind == FrameKind::Witness
                     && frame.header.durable_upto + 1 < frame.header.first_seq;
                 self.add("loss markers", is_loss.then_some(1));
-                let entries = frame.record_bytes.len() + usize::from(frame.producer.is_some());
-                let mut body = &bytes[64 + 8 * entries..];
+                let mut body = &bytes[forge::body(bytes, 0)..];
                 for len in frame.record_bytes.into_iter().map(|len| len as usize) {
                     match frame.header.kind {
                         FrameKind::Control => self.add("control kinds", [body[0]]),
@@ -324,18 +323,18 @@ fn write_repaired() -> Files {
     files(&storage)
 }
 
-/// Writes a repaired log that has lost a frame of an unknown stream, and the producer of another.
+/// Writes a repaired log that has lost a frame of an unknown stream, and the end of a producer's batch.
 fn write_salvaged() -> Files {
     let storage = MemoryStorage::new();
     let log = open(&manual_options(), &storage);
-    log.stream(stream(1)).append(batch(0, 1, 8).producer(ProducerId::from_u128(1), 1)).unwrap();
+    log.stream(stream(1)).append(batch(0, 2, 8).producer(ProducerId::from_u128(1), 1)).unwrap();
     for n in [2, 1] {
         log.stream(stream(n)).append(["record"]).unwrap();
     }
     let (mut damaged, name) = (files(&storage), segment_names(&storage).remove(0));
     let bytes = damaged.get_mut(&name).unwrap();
     let second = forge::frames(bytes)[1];
-    bytes[second - 40..second + 64].fill(0);
+    bytes[second - 8..second + 64].fill(0);
     let storage = in_memory(&damaged);
     assert!(testkit::repair(&storage).unwrap().has_unknown_loss);
     files(&storage)

@@ -201,8 +201,7 @@ impl Index {
 /// Returns the length of the frame at the start of `bytes`, or `None` if its header is implausible.
 fn frame_bytes(bytes: &[u8]) -> Option<usize> {
     let header = bytes.get(..FRAME_HEADER)?;
-    let entries = u64::from(u32_at(header, 8)) + u64::from(header[5] >> 1 & 1);
-    let len = usize::try_from(64 + entries * 8 + u64::from(u32_at(header, 12))).ok()?;
+    let len = body(header, 0) + u32_at(header, 12) as usize;
     ((1..=3).contains(&header[4]) && len <= bytes.len()).then_some(len)
 }
 
@@ -225,7 +224,7 @@ pub fn kind(segment: &[u8], offset: usize) -> u8 {
 /// Returns the byte offset of the first record in the frame at `offset`.
 pub fn body(segment: &[u8], offset: usize) -> usize {
     let header = &segment[offset..];
-    offset + FRAME_HEADER + 8 * (u32_at(header, 8) as usize + usize::from(header[5] >> 1 & 1))
+    offset + FRAME_HEADER + 8 * u32_at(header, 8) as usize + 40 * usize::from(header[5] >> 1 & 1)
 }
 
 /// Recomputes all checksums of the frame at `offset`. Does nothing if its header is implausible.
@@ -233,9 +232,9 @@ pub fn update_frame_checksums(segment: &mut [u8], offset: usize) {
     let salt = u32_at(segment, SALT);
     let Some(len) = segment.get(offset..).and_then(frame_bytes) else { return };
     let frame = &mut segment[offset..offset + len];
-    let header = body(frame, 0);
+    let (header, count) = (body(frame, 0), u32_at(frame, 8) as usize);
     let (header, mut rest) = frame.split_at_mut(header);
-    for entry in header[FRAME_HEADER..].chunks_exact_mut(8) {
+    for entry in header[FRAME_HEADER..].chunks_exact_mut(8).take(count) {
         let len = (u32_at(entry, 0) as usize).next_multiple_of(8).min(rest.len());
         let (record, after) = std::mem::take(&mut rest).split_at_mut(len);
         entry[4..].copy_from_slice(&crc32fast::hash(record).to_le_bytes());

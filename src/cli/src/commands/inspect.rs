@@ -70,8 +70,7 @@ fn print_item(item: &InspectItem, records: bool, out: &mut Output) -> Result<(),
         }
         InspectItem::Control(control) => writeln!(out, "{:14}{control:?}", ""),
         InspectItem::CorruptRecord { position, seq, expected, found } => {
-            let part = seq.map_or("producer sequence:".to_owned(), |seq| format!("record: SeqId {seq},"));
-            writeln!(out, "{position:>12}  CORRUPT {part} expected {expected}, found {found}")
+            writeln!(out, "{position:>12}  CORRUPT record: SeqId {seq}, expected {expected}, found {found}")
         }
         InspectItem::Corruption { position, expected, found, next_valid } => {
             let next = next_valid.map_or("no valid frame follows".to_owned(), |next| {

@@ -91,7 +91,7 @@ impl Serialize for Summary<'_> {
                 "previously_lost_offsets": ranges(&stream.previously_lost_offsets),
                 "possibly_lost_from": stream.possibly_lost_from.map(|offset| offset.0),
                 "reset_cursors": cursors.collect::<Vec<_>>(), "change_lost": stream.change_lost,
-                "name_lost": stream.name_lost, "fork_lost": stream.fork_lost, "producer_lost": stream.producer_lost,
+                "name_lost": stream.name_lost, "fork_lost": stream.fork_lost,
             })
         });
         let object = json!({
@@ -158,7 +158,6 @@ fn write_stream(f: &mut fmt::Formatter<'_>, stream: &StreamLoss) -> fmt::Result 
         (stream.change_lost, "lost a deletion, purge, fork, name, attribute or cursor update"),
         (stream.name_lost, "may have lost its name, under which it can still be read"),
         (stream.fork_lost, "may have been a fork, and lost the records that it inherited"),
-        (stream.producer_lost, "has a batch whose producer is unknown, and whose retry is refused"),
     ];
     notes.iter().filter(|(applies, _)| *applies).try_for_each(|(_, note)| writeln!(f, "  {note}"))
 }

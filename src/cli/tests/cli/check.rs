@@ -22,8 +22,8 @@ fn corrupt_record(segment: &PathBuf) -> (u64, u64) {
     let items = json_lines(&run(&format!("inspect {} --json", segment.display())).success());
     let batch = items.iter().filter(|line| line["header"]["kind"] == "batch").nth(1).unwrap();
     let lengths = batch["record_bytes"].as_array().unwrap();
-    // Skip the header and the table, which has an entry per record and one for the producer sequence.
-    let table = 64 + 8 * (lengths.len() as u64 + 1);
+    // Skip the header, the table and the producer sequence.
+    let table = 64 + 8 * lengths.len() as u64 + 40;
     let position =
         batch["position"].as_u64().unwrap() + table + lengths[0].as_u64().unwrap().next_multiple_of(8);
     let mut bytes = fs::read(segment).unwrap();

@@ -27,10 +27,10 @@ pub enum InspectItem {
     Frame(Frame),
     /// A control record of the preceding frame or checkpoint.
     Control(Control),
-    /// A record of the preceding frame that failed validation, or its producer sequence if `seq` is `None`.
+    /// A record of the preceding frame that failed validation.
     CorruptRecord {
         position: u64,
-        seq: Option<u64>,
+        seq: u64,
         expected: String,
         found: String,
     },
@@ -78,7 +78,7 @@ pub struct Frame {
     pub position: u64,
     /// The frame's header.
     pub header: FrameHeader,
-    /// The producer sequence, if the frame has an intact one.
+    /// The producer sequence, if the frame has one.
     pub producer: Option<ProducerSequence>,
     /// The length of each record.
     pub record_bytes: Vec<u32>,
@@ -186,8 +186,8 @@ fn inspect_frame(cursor: &mut FrameCursor<'_>, frame: CheckedFrame, visitor: Vis
     let (position, header) = (frame.position, frame.header);
     let content = cursor.content(&frame)?;
     let (table, _) = header.split(content);
-    let record_bytes = frame::entries(table).take(header.count as usize).map(|entry| entry.len).collect();
-    let producer = ProducerSequence::from_frame(&header, content).filter(|_| !frame.is_producer_corrupt());
+    let record_bytes = frame::entries(table).map(|entry| entry.len).collect();
+    let producer = header.producer(content);
     visitor(InspectItem::Frame(Frame { position, header, producer, record_bytes }))?;
     if header.kind == Kind::Control {
         for (seq, (_, _, bytes)) in (header.first_seq..).zip(raw_records(&header, content)) {
@@ -199,7 +199,7 @@ fn inspect_frame(cursor: &mut FrameCursor<'_>, frame: CheckedFrame, visitor: Vis
     cursor.advance_past(&frame);
     frame.corrupt_records.into_iter().try_for_each(|record| {
         let Mismatch { offset, expected, found } = record.error.mismatch();
-        let seq = (record.index < header.count).then(|| header.first_seq + u64::from(record.index));
+        let seq = header.first_seq + u64::from(record.index);
         visitor(InspectItem::CorruptRecord { position: position + offset, seq, expected, found })
     })
 }

@@ -9,7 +9,6 @@ use std::ops::Range;
 
 use crate::format::checkpoint::Checkpoint;
 use crate::format::control::{ProducerEntry, ProducerSequence};
-use crate::format::frame::FrameHeader;
 use crate::ids::ProducerId;
 
 #[derive(Debug, Default)]
@@ -43,29 +42,12 @@ impl ProducerTracker {
         }
     }
 
-    /// Adds a batch that has `intact` records left, but has lost the producer sequence with this checksum.
-    pub(super) fn add_anonymous(&mut self, header: &FrameHeader, checksum: u32, intact: u64) {
-        let FrameHeader { stream, first_seq, first_log_offset, count, .. } = *header;
-        if intact < u64::from(count) {
-            self.mark_lost(first_seq..header.next_seq());
-        }
-        if intact > 0 {
-            let (producer, sequence) =
-                (ProducerSequence::stand_in(stream, checksum), ProducerSequence::INCOMPLETE);
-            let id = ProducerSequence { producer, sequence, checksum: 0, input_position: 0 };
-            self.last_batches
-                .insert(producer, ProducerEntry { id, stream, first_seq, first_log_offset, count });
-        }
-    }
-
     /// Returns the last batches of all producers, sorted by ID, and marks the incomplete ones.
     pub(super) fn finish(mut self, checkpoint: Option<&Checkpoint>) -> Vec<ProducerEntry> {
         // Earlier frames may belong to producers that have been forgotten.
         let checkpoint_end = checkpoint.map_or(0, |checkpoint| checkpoint.header.next_seq);
         let mut current = self.last_batches.clone();
         current.retain(|_, entry| entry.first_seq >= checkpoint_end);
-        let anonymous =
-            current.values().filter(|entry| entry.id.is_stand_in()).map(|entry| entry.first_seq).max();
         for entry in checkpoint.iter().flat_map(|checkpoint| checkpoint.producers.iter()) {
             current.entry(entry.id.producer).or_insert_with(|| {
                 self.add(entry, false);
@@ -73,9 +55,7 @@ impl ProducerTracker {
             });
         }
         for entry in current.values_mut() {
-            // A producer that resumes from its input position may form other batches, which no stand-in matches.
-            let may_repeat = entry.id.input_position != 0 && Some(entry.first_seq) < anonymous;
-            if may_repeat || self.incomplete.contains(&entry.id.producer) {
+            if self.incomplete.contains(&entry.id.producer) {
                 entry.id.sequence = ProducerSequence::INCOMPLETE;
             }
         }

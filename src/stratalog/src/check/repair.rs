@@ -259,7 +259,7 @@ fn write_last_segment(target: &dyn Storage, scan: &mut ScanResult, end: u64) -> 
     }
     let mut writer = SegmentWriter::create(target, &header, 0)?;
     for frame in [skip, witness(next_seq)] {
-        writer.write_frame(&frame, [].into_iter(), &[])?;
+        writer.write_empty(&frame)?;
     }
     Ok(CheckpointHeader {
         log_id: header.log_id,

@@ -72,9 +72,6 @@ pub struct StreamLoss {
     pub name_lost: bool,
     /// Whether the stream may have been a fork, and has lost the records that it inherited.
     pub fork_lost: bool,
-    /// Whether a batch has kept records but lost its producer's ID. [`last_sequence`](crate::Log::last_sequence) may
-    /// not count it. Its retry is refused, but other batches that repeat its records are stored.
-    pub producer_lost: bool,
 }
 
 /// A cursor that a repair has moved.
@@ -104,14 +101,11 @@ pub(super) fn salvage_metadata(mut scan: ScanResult, end: u64, is_copy: bool) ->
     }
     let unknown_end = if scan.may_have_lost_tail() { u64::MAX } else { scan.controls.unknown_end };
     let producers = std::mem::take(&mut scan.producers).finish(checkpoint.as_ref());
-    let anonymous =
-        producers.iter().filter(|entry| entry.id.is_stand_in()).map(|entry| entry.stream).collect();
-    let streams = stream_losses(&mut scan, &table, &anonymous, unknown_end, is_copy);
+    let streams = stream_losses(&mut scan, &table, unknown_end, is_copy);
 
     let mut contents = scan.controls.state.encode(scan.streams.all());
     producers.iter().for_each(|entry| Control::Produced(*entry).encode_into(&mut contents.controls));
     let incomplete = producers.iter().filter(|entry| entry.id.sequence == ProducerSequence::INCOMPLETE);
-    let incomplete = incomplete.filter(|entry| !entry.id.is_stand_in());
     let report = RepairReport {
         findings: scan.report.findings,
         streams,
@@ -122,13 +116,11 @@ pub(super) fn salvage_metadata(mut scan: ScanResult, end: u64, is_copy: bool) ->
     (contents, report)
 }
 
-/// Resets the stale cursors, and lists what each stream has lost. `table` is from the checkpoint, the
-/// `anonymous` streams have a batch that has lost its producer, and the last loss with unknown contents ends at SeqId
-/// `unknown_end`.
+/// Resets the stale cursors, and lists what each stream has lost. `table` is from the checkpoint, and the
+/// last loss with unknown contents ends at SeqId `unknown_end`.
 fn stream_losses(
     scan: &mut ScanResult,
     table: &StreamTable,
-    anonymous: &BTreeSet<StreamId>,
     unknown_end: u64,
     is_copy: bool,
 ) -> Vec<StreamLoss> {
@@ -158,7 +150,6 @@ fn stream_losses(
             change_lost: change_end.is_some(),
             name_lost: may_lack_change && name.is_none() && id.may_be_named(),
             fork_lost,
-            producer_lost: anonymous.contains(&id),
             ..StreamLoss::default()
         };
         (loss != StreamLoss::default()).then_some(StreamLoss { id, name, ..loss })

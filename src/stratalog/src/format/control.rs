@@ -70,7 +70,7 @@ impl Point {
     }
 }
 
-/// The identity of an idempotent batch, which is stored after the records.
+/// The identity of an idempotent batch, which is stored before its records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[cfg_attr(feature = "json", derive(serde::Serialize))]
 pub struct ProducerSequence {
@@ -83,20 +83,6 @@ pub struct ProducerSequence {
 impl ProducerSequence {
     /// The sequence number that a repair stores for a producer that may have lost a batch.
     pub(crate) const INCOMPLETE: u64 = u64::MAX;
-
-    /// The start of the IDs that [`stand_in`](Self::stand_in) returns, which are version 8 UUIDs.
-    const STAND_IN: u128 = 0x4c1f_a6d3_0b72_8e59_9000 << 48;
-
-    /// Returns the ID under which a repair stores a batch that has lost its producer sequence. `checksum` is that of
-    /// the lost bytes, which the frame's table still has, so only a retry of the batch arrives at the same ID.
-    pub(crate) fn stand_in(stream: StreamId, checksum: u32) -> ProducerId {
-        let stream = u128::from(crc32fast::hash(stream.as_bytes()) & 0xff_ffff);
-        ProducerId::from_u128(Self::STAND_IN | stream << 32 | u128::from(checksum))
-    }
-
-    pub(crate) fn is_stand_in(self) -> bool {
-        u128::from_be_bytes(self.producer.0) >> 56 == Self::STAND_IN >> 56
-    }
 
     /// Fails if a repair has marked the producer as incomplete. `found` is the rejected sequence number, or 0.
     pub(crate) fn check_complete(self, found: u64) -> crate::Result<Self> {
@@ -123,11 +109,6 @@ impl ProducerSequence {
             input_position: InputPosition::get(bytes),
         }
     }
-
-    /// Reads the producer sequence at the end of a frame, if it has one.
-    pub(crate) fn from_frame(header: &FrameHeader, content: &[u8]) -> Option<ProducerSequence> {
-        content.last_chunk().filter(|_| header.has_producer).map(ProducerSequence::decode)
-    }
 }
 
 /// The last batch appended by a producer.
@@ -144,7 +125,7 @@ pub struct ProducerEntry {
 impl ProducerEntry {
     /// Returns the entry for a frame, or `None` if it was appended without a producer ID.
     pub(crate) fn from_frame(header: &FrameHeader, content: &[u8]) -> Option<ProducerEntry> {
-        ProducerSequence::from_frame(header, content).map(|id| ProducerEntry {
+        header.producer(content).map(|id| ProducerEntry {
             id,
             stream: header.stream,
             first_seq: header.first_seq,

@@ -1,20 +1,21 @@
 //! Frames, the unit in which batches and control records are written to a segment.
 //!
 //! ```text
-//! frame  = header (64) | table (8 per record) | body
+//! frame  = header (64) | table (8 per record) | [ producer sequence (40) ] | body
 //! header = checksum u32 | kind u8 | flags u8 | 0 u16 | count u32 | body_bytes u32
 //!          first SeqId u64 | durable_upto u64 | stream 16 | first log_offset u64 | unix_micros i64
-//! table  = count x ( record bytes u32 | record checksum u32 ), [ entry for the producer sequence ]
-//! body   = count x ( record, zeros up to a multiple of 8 ), [ producer sequence ]
+//! table  = count x ( record bytes u32 | record checksum u32 )
+//! body   = count x ( record, zeros up to a multiple of 8 )
 //! ```
 //!
-//! The frame checksum covers the header and the record table, but not the body. That checksum is seeded
+//! The frame checksum covers everything before the body, so no record outlives its producer's ID. It is seeded
 //! with the segment's salt and the frame's position, so stale frames in a recycled file and frames embedded
 //! in a payload do not validate. Record checksums are unseeded, which lets them be computed before the
 //! position is known and lets a point read verify a single record.
 
 use byteorder::{ByteOrder, LittleEndian};
 
+use super::control::{PRODUCER_SEQUENCE_BYTES, ProducerSequence};
 use super::field::Field;
 use super::{
     ALIGNMENT, FRAME_HEADER_BYTES, FormatError, MAX_BATCH_RECORDS, MAX_BODY_BYTES, MAX_NEXT,
@@ -41,7 +42,7 @@ const _: () = assert!(UnixMicros::END == FRAME_HEADER_BYTES && RecordChecksum::E
 
 /// Set if the frame is committed as soon as it is written, as in every mode except `Durability::Sync`.
 const FLAG_COMMITTED_WHEN_WRITTEN: u8 = 1;
-/// Set if a producer sequence follows the records. It has a table entry but is not included in `count`.
+/// Set if a producer sequence follows the table.
 const FLAG_PRODUCER: u8 = 2;
 /// Set in a skip frame that directly follows a clean shutdown.
 const FLAG_AFTER_CLOSE: u8 = 4;
@@ -106,11 +107,6 @@ pub(crate) struct RecordEntry {
 }
 
 impl RecordEntry {
-    /// Creates the entry for a record whose length is already aligned.
-    pub(crate) fn new(record: &[u8]) -> Self {
-        RecordEntry { len: record.len() as u32, checksum: crc32fast::hash(record) }
-    }
-
     #[inline(always)]
     fn read(bytes: &[u8; RECORD_ENTRY_BYTES]) -> RecordEntry {
         RecordEntry { len: RecordLen::get(bytes), checksum: RecordChecksum::get(bytes) }
@@ -144,9 +140,10 @@ pub(crate) const fn frame_len(records: usize, body_bytes: usize) -> usize {
     FRAME_HEADER_BYTES + records * RECORD_ENTRY_BYTES + body_bytes
 }
 
-/// Returns the frame length declared by an unverified header. Uses `u64` because a `usize` could overflow.
-const fn declared_len(entries: u64, body_bytes: u32) -> u64 {
-    FRAME_HEADER_BYTES as u64 + entries * RECORD_ENTRY_BYTES as u64 + body_bytes as u64
+/// Returns the size of everything before the body. Uses `u64` because an unverified count could overflow a `usize`.
+const fn prefix_len(count: u32, has_producer: bool) -> u64 {
+    let producer = if has_producer { PRODUCER_SEQUENCE_BYTES } else { 0 };
+    (FRAME_HEADER_BYTES + producer) as u64 + count as u64 * RECORD_ENTRY_BYTES as u64
 }
 
 /// Returns the initial checksum value for the frame at `position`.
@@ -219,22 +216,34 @@ impl FrameHeader {
 
     /// Returns the total size of the frame.
     pub fn frame_bytes(&self) -> u64 {
-        declared_len(u64::from(self.count) + u64::from(self.has_producer), self.body_bytes)
+        prefix_len(self.count, self.has_producer) + u64::from(self.body_bytes)
     }
 
-    /// Returns the offset of the body within the frame, which is the size of the header and table.
+    /// Returns the offset of the body within the frame.
     pub(crate) fn body_offset(&self) -> usize {
-        frame_len(self.count as usize + usize::from(self.has_producer), 0)
+        prefix_len(self.count, self.has_producer) as usize
     }
 
     /// Splits a frame into its table and body. They are incomplete if `content` is truncated.
     pub(crate) fn split<'a>(&self, content: &'a [u8]) -> (&'a [u8], &'a [u8]) {
-        let (prefix, body) = content.split_at(self.body_offset().min(content.len()));
-        (prefix.get(FRAME_HEADER_BYTES..).unwrap_or_default(), body)
+        let table = FRAME_HEADER_BYTES..frame_len(self.count as usize, 0).min(content.len());
+        (content.get(table).unwrap_or_default(), content.get(self.body_offset()..).unwrap_or_default())
     }
 
-    /// Appends the header and table to `out`. The caller writes the body.
-    pub(crate) fn encode_into(&self, table: impl Iterator<Item = RecordEntry>, seed: u32, out: &mut Vec<u8>) {
+    /// Returns the producer sequence of the frame that starts with `content`, if it has one.
+    pub(crate) fn producer(&self, content: &[u8]) -> Option<ProducerSequence> {
+        let prefix = content.get(..self.body_offset()).filter(|_| self.has_producer)?;
+        prefix.last_chunk().map(ProducerSequence::decode)
+    }
+
+    /// Appends the header, the table and the producer sequence to `out`. The caller writes the body.
+    pub(crate) fn encode_into(
+        &self,
+        table: impl Iterator<Item = RecordEntry>,
+        producer: Option<ProducerSequence>,
+        seed: u32,
+        out: &mut Vec<u8>,
+    ) {
         let start = out.len();
         let mut header = [0u8; FRAME_HEADER_BYTES];
         KindByte::set(&mut header, self.kind as u8);
@@ -258,6 +267,9 @@ impl FrameHeader {
             RecordChecksum::set(&mut bytes, entry.checksum);
             out.extend_from_slice(&bytes);
         }
+        if let Some(producer) = producer {
+            out.extend_from_slice(&producer.encode());
+        }
         let frame = out.get_mut(start..).unwrap_or_default();
         if let Some((stored, covered)) = frame.split_first_chunk_mut::<CHECKSUM_BYTES>() {
             Checksum::set(stored, checksum(seed, covered));
@@ -275,8 +287,8 @@ impl FrameHeader {
         let (kind, count) = (Kind::from_byte(KindByte::get(header))?, Count::get(header));
         let next_seq =
             FirstSeq::get(header).saturating_add(kind.seq_count(count, FirstLogOffset::get(header)));
-        let entries = u64::from(count) + u64::from(Flags::get(header) & FLAG_PRODUCER != 0);
-        Some((next_seq, declared_len(entries, BodyBytes::get(header))))
+        let prefix = prefix_len(count, Flags::get(header) & FLAG_PRODUCER != 0);
+        Some((next_seq, prefix + u64::from(BodyBytes::get(header))))
     }
 
     /// Parses a header and checks that its fields are in range and the frame fits in `remaining` bytes.
@@ -378,7 +390,7 @@ impl FrameHeader {
         FormatError::new(offset as u64, expected, found)
     }
 
-    /// Verifies the checksum of the header and table, and that the table matches the body size.
+    /// Verifies the frame checksum, and that the table matches the body size.
     #[inline(always)]
     pub(crate) fn verify(&self, bytes: &[u8], seed: u32) -> Result<(), FormatError> {
         let prefix = bytes.get(..self.body_offset());
@@ -395,8 +407,7 @@ impl FrameHeader {
                 format!("{stored:#010x}"),
             ));
         }
-        let table = covered.get(FRAME_HEADER_BYTES - CHECKSUM_BYTES..).unwrap_or_default();
-        let body = stored_bytes(table);
+        let body = stored_bytes(self.split(bytes).0);
         if body != self.body_bytes as usize {
             let expected = format!("a body of {body} bytes");
             return Err(FormatError::new(BodyBytes::AT as u64, expected, self.body_bytes.to_string()));
@@ -507,7 +518,7 @@ mod tests {
             unix_micros: 1_700_000_000_000_000,
         };
         let mut out = Vec::new();
-        header.encode_into(batch.table().iter().copied(), seed(SALT, position), &mut out);
+        header.encode_into(batch.table().iter().copied(), None, seed(SALT, position), &mut out);
         out.extend_from_slice(batch.body());
         out
     }
@@ -547,13 +558,13 @@ mod tests {
     #[test]
     fn frame_length_does_not_overflow() {
         for (count, body_bytes, expected) in
-            [((1 << 29) - 8, 0u32, 1u64 << 32), (u32::MAX, u32::MAX, 64 + (1 << 32) * 8 + (1 << 32) - 1)]
+            [((1 << 29) - 8, 0u32, 1u64 << 32), (u32::MAX, u32::MAX, 64 + 40 + 9 * u64::from(u32::MAX))]
         {
             let has_producer = count == u32::MAX;
             let header =
                 FrameHeader { kind: Kind::Batch, has_producer, count, body_bytes, ..FrameHeader::NONE };
             let mut bytes = Vec::new();
-            header.encode_into([].into_iter(), 0, &mut bytes);
+            header.encode_into([].into_iter(), None, 0, &mut bytes);
             assert_eq!(header.frame_bytes(), expected);
             assert_eq!(FrameHeader::stride(&bytes).map(|(_, bytes)| bytes), Some(expected));
             assert!(FrameHeader::peek(&bytes, u64::MAX).is_err());
@@ -563,7 +574,7 @@ mod tests {
     #[test]
     fn witness_round_trip() {
         let mut out = Vec::new();
-        FrameHeader::witness(8, 5).encode_into([].into_iter(), seed(SALT, 64), &mut out);
+        FrameHeader::witness(8, 5).encode_into([].into_iter(), None, seed(SALT, 64), &mut out);
         let header = check(&out, 64).unwrap();
         assert_eq!((header.kind, header.durable_upto, header.next_seq()), (Kind::Witness, 7, 8));
     }

@@ -386,7 +386,7 @@ impl<'a> FrameCursor<'a> {
 pub(crate) struct CheckedFrame {
     pub(crate) position: u64,
     pub(crate) header: FrameHeader,
-    /// The corrupt records in ascending order. The producer sequence has the index after the last record.
+    /// The corrupt records in ascending order.
     pub(crate) corrupt_records: Vec<CorruptRecord>,
 }
 
@@ -399,11 +399,6 @@ impl CheckedFrame {
     pub(crate) fn checksums_ok(&self) -> bool {
         self.corrupt_records.iter().all(|record| record.checksum_ok)
     }
-
-    /// Returns `true` if the producer sequence is corrupt.
-    pub(crate) fn is_producer_corrupt(&self) -> bool {
-        self.is_record_corrupt(self.header.count)
-    }
 }
 
 #[derive(Debug)]
@@ -415,7 +410,7 @@ pub(crate) struct CorruptRecord {
     pub(crate) checksum_ok: bool,
 }
 
-/// Returns the offset, table entry and padded bytes of each record in a frame, and of its producer sequence.
+/// Returns the offset, table entry and padded bytes of each record in a frame.
 pub(crate) fn raw_records<'a>(
     header: &FrameHeader,
     content: &'a [u8],

@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use stratalog::ingest::{Cancellation, IngestOptions, OperationRecord};
+use stratalog::ingest::Cancellation;
 use stratalog::storage::{MemoryStorage, Storage};
 use stratalog::{Batch, Durability, Error, LogOffset, ProducerId, Record, SeqId, Start, check};
 use testkit::wrapped::{Hooks, WrappedStorage};
@@ -293,50 +293,34 @@ fn producer_that_lost_a_batch_cannot_continue_or_start_again() {
 }
 
 #[test]
-fn retry_is_refused_if_its_batch_has_lost_its_producer() {
-    let (producer, other) = (ProducerId::from_u128(1), ProducerId::from_u128(2));
-    let send = |log: &stratalog::Log, producer, n| {
-        log.stream(stream(0)).append(testkit::batch(n, 3, 50).producer(producer, n))
-    };
-    for (last, lost_records) in [(1, 0), (1, 1), (3, 0), (3, 2)] {
-        let storage = MemoryStorage::new();
-        let log = open(&storage).unwrap();
-        (1..last).for_each(|n| _ = send(&log, producer, n).unwrap());
-        let appended = send(&log, producer, last).unwrap();
+fn producer_that_resumes_after_a_repair_stores_each_record_once_or_is_refused() {
+    let producer = ProducerId::from_u128(1);
+    let payloads = |n: u64| [1, 2, 3].map(|k| format!("record {k} of batch {n}"));
+    for last in [1, 3] {
+        let original = MemoryStorage::new();
+        let log = open(&original).unwrap();
+        for n in 1..=last {
+            log.stream(stream(0)).append(Batch::from_iter(payloads(n)).producer(producer, n)).unwrap();
+        }
         log.stream(stream(1)).append(["later"]).unwrap();
-        let storage = storage.copy().unwrap();
-        let frame = frames(&storage).into_iter().find(|frame| frame.seq_ids.start == appended.first_seq_id.0);
-        let frame = frame.filter(|frame| frame.records.len() == 3).unwrap();
-        let start = frame.records.get(3 - lost_records).map_or(frame.records[2].end, |record| record.start);
-        zero_range(&storage, &frame.file, start..frame.end);
-        for _ in 0..2 {
+        let frame = frames(&original).into_iter().rfind(|frame| frame.records.len() == 3).unwrap();
+        for position in (frame.start..frame.end).step_by(4) {
+            let storage = copy_with_flip(&original, &frame.file, position * 8);
             let report = repair(&storage).unwrap();
-            assert!(report.incomplete_producers.is_empty() && report.streams[0].producer_lost);
             let log = open(&storage).unwrap();
-            let result = send(&log, producer, last);
-            assert!(matches!(result, Err(Error::SequenceGap { last: u64::MAX, .. })), "{result:?}");
-            send(&log, other, 1).unwrap();
-            log.close().unwrap();
+            let Ok(stored) = log.last_sequence(producer) else {
+                assert_eq!(report.incomplete_producers, [producer]);
+                continue;
+            };
+            // The producer divides the rest of its input differently this time.
+            let next = stored.unwrap_or(0) + 1;
+            for (n, payload) in (next..).zip((next..=last).flat_map(payloads)) {
+                log.stream(stream(0)).append(Batch::one(payload.as_bytes()).producer(producer, n)).unwrap();
+            }
+            let records = log.stream(stream(0)).read(..).unwrap().flatten().map(|record| record.payload);
+            assert!(records.eq((1..=last).flat_map(payloads)), "byte {position}");
         }
     }
-}
-
-#[test]
-fn load_is_refused_if_its_next_batch_may_have_lost_its_producer() {
-    let (storage, producer) = (MemoryStorage::new(), ProducerId::from_u128(1));
-    let log = open(&storage).unwrap();
-    let ingest = IngestOptions::new().wrap(log.clone()).unwrap();
-    for n in 1..=2 {
-        let options = stratalog::backend::AppendOptions { input_position: 3 * n, ..idempotent(producer, n) };
-        let batch = Batch::encode(&["a", "b", "c"].map(OperationRecord::add)).unwrap();
-        ingest.collection(stream(0)).append((&batch, &options)).unwrap();
-    }
-    log.stream(stream(1)).append(["later"]).unwrap();
-    let storage = storage.copy().unwrap();
-    let frame = frames(&storage).into_iter().rfind(|frame| frame.records.len() == 3).unwrap();
-    zero_range(&storage, &frame.file, frame.records[2].start..frame.end);
-    // A load may divide its input differently when it resumes, so its retry cannot be recognized.
-    assert_eq!(repair(&storage).unwrap().incomplete_producers, [producer]);
 }
 
 #[track_caller]

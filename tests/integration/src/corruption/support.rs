@@ -208,8 +208,8 @@ pub(super) fn frames(storage: &dyn Storage) -> Vec<FrameSpan> {
             if let InspectItem::Frame(info) = item {
                 let count = info.record_bytes.len() as u64;
                 assert_eq!(matches!(info.header.kind, FrameKind::Witness | FrameKind::Skip), count == 0);
-                let producer_entries = u64::from(info.producer.is_some());
-                let mut position = info.position + 64 + 8 * (count + producer_entries);
+                let mut position =
+                    info.position + info.header.frame_bytes() - u64::from(info.header.body_bytes);
                 let records = info.record_bytes.iter().map(|len| {
                     let start = position;
                     position += u64::from(*len).next_multiple_of(8);

@@ -29,7 +29,6 @@ pub(super) enum SegmentEnd {
     Log(u64),
 }
 
-const PRODUCER_LOST: &str = "run a repair; no records will be lost, but a retry of this batch may be refused";
 /// The number of bytes between progress reports.
 const PROGRESS_STEP: u64 = 1 << 20;
 const SECTOR_BYTES: u64 = 512;
@@ -334,25 +333,14 @@ impl<'a> SegmentScan<'a> {
                 self.has_gaps = true;
             }
         }
-        let corrupt_count =
-            frame.corrupt_records.iter().filter(|record| record.index < header.count).count() as u64;
+        let corrupt_count = frame.corrupt_records.len() as u64;
         let intact_count = u64::from(header.count) - corrupt_count;
         match header.kind {
             Kind::Batch => {
                 self.add_to_stream(frame);
-                if header.has_producer {
-                    let entry = ProducerEntry::from_frame(header, self.cursor.content(frame)?);
-                    match entry.filter(|_| !frame.is_producer_corrupt()) {
-                        Some(entry) => {
-                            let damaged = corrupt_count > 0 || self.is_remnant(frame, &entry)?;
-                            self.result.producers.add(entry, damaged);
-                        }
-                        None => {
-                            let tag = raw_records(header, self.cursor.content(frame)?).last();
-                            let checksum = tag.map_or(0, |(_, entry, _)| entry.checksum);
-                            self.result.producers.add_anonymous(header, checksum, intact_count);
-                        }
-                    }
+                if let Some(entry) = ProducerEntry::from_frame(header, self.cursor.content(frame)?) {
+                    let damaged = corrupt_count > 0 || self.is_remnant(frame, &entry)?;
+                    self.result.producers.add(entry, damaged);
                 }
                 self.result.report.records += intact_count;
             }
@@ -384,7 +372,7 @@ impl<'a> SegmentScan<'a> {
         if !self.header.rewritten || !self.result.checkpoints.is_empty() {
             return Ok(false);
         }
-        let records = raw_records(&frame.header, self.cursor.content(frame)?).take(entry.count as usize);
+        let records = raw_records(&frame.header, self.cursor.content(frame)?);
         let records =
             records.map(|(_, entry, bytes)| (entry, bytes.get(..entry.len as usize).unwrap_or(bytes)));
         Ok(Batch::checksum_of(records) != entry.id.checksum)
@@ -442,7 +430,7 @@ impl<'a> SegmentScan<'a> {
                 self.result.add_contradiction(name, position, &expected, format!("log offset {first}"));
             }
         }
-        for record in frame.corrupt_records.iter().filter(|record| record.index < header.count) {
+        for record in &frame.corrupt_records {
             let offset = first + u64::from(record.index);
             self.result.streams.mark_missing(stream, offset..offset + 1, Loss::Record);
         }
@@ -452,13 +440,10 @@ impl<'a> SegmentScan<'a> {
     fn report_corrupt_records(&mut self, frame: &CheckedFrame) -> Result<()> {
         for run in frame.corrupt_records.chunk_by(|a, b| a.index + 1 == b.index) {
             let (Some(first), Some(last)) = (run.first(), run.last()) else { continue };
-            // The producer sequence follows the records and has no SeqId.
-            let count = frame.header.count;
-            let seq = |index: u32| frame.header.first_seq + u64::from(index.min(count));
+            let seq = |index: u32| frame.header.first_seq + u64::from(index);
             let finding =
                 Finding::from_format_error(Severity::Corruption, self.name, frame.position, &first.error);
-            let finding = finding.affecting(seq(first.index), seq(last.index.saturating_add(1)));
-            self.result.add(if first.index < count { finding } else { finding.remedy(PRODUCER_LOST) });
+            self.result.add(finding.affecting(seq(first.index), seq(last.index) + 1));
         }
         self.corrupt = true;
         // Part of the frame is known to be durable, and frames become durable as a whole.

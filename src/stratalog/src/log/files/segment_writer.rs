@@ -4,6 +4,7 @@
 
 use crate::error::Result;
 use crate::format::DATA_START;
+use crate::format::control::ProducerSequence;
 use crate::format::frame::{self, FrameHeader, Kind, RecordEntry};
 use crate::format::segment_header::SegmentHeader;
 use crate::log::files::WRITEBACK_BYTES;
@@ -49,15 +50,21 @@ impl<'a> SegmentWriter<'a> {
         })
     }
 
+    /// Appends a frame without records.
+    pub(crate) fn write_empty(&mut self, header: &FrameHeader) -> Result<()> {
+        self.write_frame(header, [].into_iter(), None, &[])
+    }
+
     /// Appends a frame, computing its checksum for the new position.
-    pub(crate) fn write_frame(
+    fn write_frame(
         &mut self,
         header: &FrameHeader,
         table: impl Iterator<Item = RecordEntry>,
+        producer: Option<ProducerSequence>,
         body: &[u8],
     ) -> Result<()> {
         let position = self.position + self.buffer.len() as u64;
-        header.encode_into(table, frame::seed(self.header.salt, position), &mut self.buffer);
+        header.encode_into(table, producer, frame::seed(self.header.salt, position), &mut self.buffer);
         self.buffer.extend_from_slice(body);
         if self.buffer.len() < BUFFER_BYTES {
             return Ok(());
@@ -72,13 +79,13 @@ impl<'a> SegmentWriter<'a> {
     /// Copies a whole frame from another segment.
     pub(crate) fn copy_frame(&mut self, header: &FrameHeader, content: &[u8]) -> Result<()> {
         let (table, body) = header.split(content);
-        self.write_frame(header, frame::entries(table), body)
+        self.write_frame(header, frame::entries(table), header.producer(content), body)
     }
 
     /// Copies the records of a frame whose indexes satisfy `keep`. Each contiguous run becomes one frame.
     ///
-    /// The producer sequence has the index after the last record, and is attached to the last run. If
-    /// `mark_lost` is set, the omitted records are [recorded as lost](Self::record_loss).
+    /// The last run gets the producer sequence. If `mark_lost` is set, the omitted records are
+    /// [recorded as lost](Self::record_loss).
     pub(crate) fn copy_records(
         &mut self,
         header: &FrameHeader,
@@ -86,16 +93,14 @@ impl<'a> SegmentWriter<'a> {
         keep: impl Fn(u32) -> bool,
         mark_lost: bool,
     ) -> Result<()> {
-        if (0..header.count + u32::from(header.has_producer)).all(&keep) {
+        if (0..header.count).all(&keep) {
             return self.copy_frame(header, content);
         }
-        let entries: Vec<(u32, RecordEntry, &[u8])> = (0..)
+        let records: Vec<(u32, RecordEntry, &[u8])> = (0..)
             .zip(raw_records(header, content))
             .map(|(index, (_, entry, bytes))| (index, entry, bytes))
             .collect();
-        let (records, producer) = entries.split_at((header.count as usize).min(entries.len()));
-        let producer = producer.first().filter(|(index, ..)| keep(*index));
-        let last = records.iter().rev().map(|(index, ..)| *index).find(|index| keep(*index));
+        let last = (0..header.count).rfind(|index| keep(*index));
         for run in records.chunk_by(|a, b| keep(a.0) == keep(b.0)) {
             let (Some((first, ..)), Some((end, ..))) = (run.first(), run.last()) else { continue };
             let first_seq = header.first_seq + u64::from(*first);
@@ -105,9 +110,8 @@ impl<'a> SegmentWriter<'a> {
                 }
                 continue;
             }
-            let producer = producer.filter(|_| Some(*end) == last);
-            let run_entries = || run.iter().chain(producer);
-            let body: Vec<u8> = run_entries().flat_map(|(_, _, bytes)| bytes.iter().copied()).collect();
+            let producer = header.producer(content).filter(|_| Some(*end) == last);
+            let body: Vec<u8> = run.iter().flat_map(|(_, _, bytes)| bytes.iter().copied()).collect();
             // Control records have no log offset.
             let offset_delta = if header.kind == Kind::Batch { u64::from(*first) } else { 0 };
             let run_header = FrameHeader {
@@ -118,7 +122,7 @@ impl<'a> SegmentWriter<'a> {
                 first_log_offset: header.first_log_offset + offset_delta,
                 ..*header
             };
-            self.write_frame(&run_header, run_entries().map(|(_, entry, _)| *entry), &body)?;
+            self.write_frame(&run_header, run.iter().map(|(_, entry, _)| *entry), producer, &body)?;
         }
         Ok(())
     }
@@ -129,7 +133,7 @@ impl<'a> SegmentWriter<'a> {
     /// segment, every missing record is lost.
     pub(crate) fn record_loss(&mut self, first: u64, end: u64, unix_micros: i64) -> Result<()> {
         if self.header.compacted && first < end {
-            self.write_frame(&FrameHeader::loss(first, end, unix_micros), [].into_iter(), &[])?;
+            self.write_empty(&FrameHeader::loss(first, end, unix_micros))?;
         }
         Ok(())
     }
@@ -156,7 +160,7 @@ impl<'a> SegmentWriter<'a> {
     /// Writes a witness that marks the end of the segment. A compacted segment also gets a backup of its
     /// header, which is the only record of the range of segments that it replaces.
     fn write_trailer(&mut self, unix_micros: i64) -> Result<()> {
-        self.write_frame(&FrameHeader::witness(self.header.end, unix_micros), [].into_iter(), &[])?;
+        self.write_empty(&FrameHeader::witness(self.header.end, unix_micros))?;
         if self.header.compacted {
             self.buffer.extend_from_slice(&self.header.encode());
         }

@@ -8,8 +8,7 @@ use std::sync::Arc;
 use crate::error::{Error, Resource, Result};
 use crate::format::checkpoint::ProducerTable;
 use crate::format::control::{Control, PRODUCER_ENTRY_BYTES, ProducerEntry, ProducerSequence};
-use crate::format::frame::RecordEntry;
-use crate::ids::{ProducerId, StreamId};
+use crate::ids::ProducerId;
 
 /// Additional capacity for temporary producers, so that other producers cannot lock them out.
 const TEMPORARY_RESERVE: u64 = 1 << 20;
@@ -45,13 +44,8 @@ impl Producers {
     }
 
     /// Fails unless `id` is its producer's next batch, and the table has space for the producer.
-    pub(crate) fn check_next(&self, stream: StreamId, id: ProducerSequence, limit: u64) -> Result<()> {
+    pub(crate) fn check_next(&self, id: ProducerSequence, limit: u64) -> Result<()> {
         let ProducerSequence { producer, sequence: found, .. } = id;
-        let stand_in = ProducerSequence::stand_in(stream, RecordEntry::new(&id.encode()).checksum);
-        // Only a repair adds stand-ins, and it writes them to a checkpoint.
-        if self.table.find(&stand_in).is_some() {
-            return Err(Error::SequenceGap { producer, last: ProducerSequence::INCOMPLETE, found });
-        }
         let last = self.last_batch(&producer).map_or(0, |last| last.id.sequence);
         let limit = limit + producer.time_to_live().map_or(0, |_| TEMPORARY_RESERVE);
         if last.checked_add(1) != Some(found) {
@@ -160,6 +154,7 @@ fn encode(changes: &LastBatches, table: &ProducerTable, out: &mut Vec<u8>) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::ids::StreamId;
 
     fn entry(producer: u8, first_seq: u64) -> ProducerEntry {
         let id = ProducerSequence {

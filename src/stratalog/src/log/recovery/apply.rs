@@ -338,6 +338,6 @@ fn rewrite_unsynced(
     }
     // If the header is damaged, a repair needs a second frame to confirm the salt that it derives from the first.
     let witness = FrameHeader::witness(header.durable_upto + 1, header.created_micros);
-    writer.write_frame(&witness, [].into_iter(), &[])?;
+    writer.write_empty(&witness)?;
     writer.finish()
 }

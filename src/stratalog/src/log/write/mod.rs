@@ -20,7 +20,6 @@ use std::task::{Context, Poll};
 
 use crate::batch::{AppendOptions, Batch};
 use crate::error::{Error, Result};
-use crate::format::RECORD_ENTRY_BYTES;
 use crate::format::control::PRODUCER_SEQUENCE_BYTES;
 use crate::ids::{LogOffset, SeqId, StreamName};
 use crate::log::deferred::in_waker;
@@ -42,8 +41,7 @@ pub(crate) struct Append<'a> {
 impl Append<'_> {
     /// Returns the number of bytes that the batch occupies in the queue.
     fn queued_bytes(&self) -> u64 {
-        let trailer = self.options.producer.map_or(0, |_| RECORD_ENTRY_BYTES + PRODUCER_SEQUENCE_BYTES);
-        (self.batch.frame_bytes() + trailer) as u64
+        (self.batch.frame_bytes() + self.options.producer.map_or(0, |_| PRODUCER_SEQUENCE_BYTES)) as u64
     }
 }
 

@@ -11,10 +11,8 @@ use std::time::Duration;
 use crate::batch::{AppendOptions, Batch, Condition};
 use crate::error::{Error, Resource, Result};
 use crate::format::checkpoint::StreamState;
-use crate::format::control::{
-    Control, Fork, PRODUCER_SEQUENCE_BYTES, Point, ProducerEntry, ProducerSequence,
-};
-use crate::format::frame::{self, FrameHeader, Kind, RecordEntry, SkipCause};
+use crate::format::control::{Control, Fork, Point, ProducerEntry, ProducerSequence};
+use crate::format::frame::{self, FrameHeader, Kind, SkipCause};
 use crate::format::{DATA_START, FRAME_HEADER_BYTES, MIN_SEGMENT_BYTES};
 use crate::ids::{LogOffset, ProducerId, SeqId, StreamId};
 use crate::log::files::allocator::{self, CapacityPlan};
@@ -177,19 +175,13 @@ impl WriteState {
         let count = batch.len() as u64;
         let previous = self.sequencer.streams.find(&stream);
         let mut header = self.sequencer.batch_header(stream, batch, previous, stamp)?;
-        if options.producer.is_some() {
-            header.has_producer = true;
-            header.body_bytes += PRODUCER_SEQUENCE_BYTES as u32;
-        }
+        header.has_producer = options.producer.is_some();
         self.end_pause(stamp);
         let FrameHeader { first_seq, first_log_offset, .. } = header;
         let seed = self.reserve_frame(header.frame_bytes(), stamp, new_salt);
         let id = producer_sequence(batch, options);
-        let trailer = id.map(|id| id.encode());
-        let entry = trailer.map(|bytes| RecordEntry::new(&bytes));
-        header.encode_into(batch.table().iter().copied().chain(entry), seed, &mut self.group.bytes);
+        header.encode_into(batch.table().iter().copied(), id, seed, &mut self.group.bytes);
         self.group.bytes.extend_from_slice(batch.body());
-        self.group.bytes.extend_from_slice(trailer.as_ref().map_or(&[], |bytes| bytes.as_slice()));
 
         let producer = id.map(|id| {
             let count = header.count;
@@ -255,7 +247,7 @@ impl WriteState {
             unix_micros: self.sequencer.next_timestamp(stamp.now_micros),
         };
         let seed = self.reserve_frame(header.frame_bytes(), stamp, new_salt);
-        header.encode_into(batch.table().iter().copied(), seed, &mut self.group.bytes);
+        header.encode_into(batch.table().iter().copied(), None, seed, &mut self.group.bytes);
         self.group.bytes.extend_from_slice(batch.body());
         self.group.controls.extend((first_seq..).zip(controls));
         self.sequencer.next_seq += batch.len() as u64;
@@ -272,7 +264,12 @@ impl WriteState {
         else {
             return false;
         };
-        header.encode_into([].into_iter(), frame::seed(tail.salt, tail.position), &mut self.group.bytes);
+        header.encode_into(
+            [].into_iter(),
+            None,
+            frame::seed(tail.salt, tail.position),
+            &mut self.group.bytes,
+        );
         tail.position += len;
         self.queued_bytes += len;
         self.group.next_seq = next_seq;
@@ -322,7 +319,7 @@ impl WriteState {
             control_only,
         });
         if let Some(skip) = skip {
-            skip.encode_into([].into_iter(), frame::seed(salt, DATA_START), &mut self.group.bytes);
+            skip.encode_into([].into_iter(), None, frame::seed(salt, DATA_START), &mut self.group.bytes);
             self.group.controls.push(Control::from_skip_frame(&skip));
             self.queued_bytes += skip.frame_bytes();
         }
@@ -389,7 +386,7 @@ impl WriteState {
     pub(crate) fn check_conditions(&self, append: &Append<'_>, max_producers: u64) -> Result<()> {
         let Append { stream, batch, options, .. } = *append;
         if let Some(id) = producer_sequence(batch, options) {
-            self.sequencer.producers.check_next(stream.id(), id, max_producers)?;
+            self.sequencer.producers.check_next(id, max_producers)?;
         }
         match options.condition {
             None => Ok(()),
@@ -426,7 +423,7 @@ impl WriteState {
         let header = self.sequencer.batch_header(stream, batch, previous, stamp)?;
         self.header_buffer.clear();
         let seed = frame::seed(tail.salt, tail.position);
-        header.encode_into(batch.table().iter().copied(), seed, &mut self.header_buffer);
+        header.encode_into(batch.table().iter().copied(), None, seed, &mut self.header_buffer);
         tail.position += len;
         let undo = UndoEntry { first_seq: header.first_seq, stream, previous, producer: None };
         self.sequencer.uncommitted.push_back(undo);

@@ -136,8 +136,7 @@ impl Copier<'_> {
             // Preserve gaps left by a repair, so that readers still report those records as lost.
             let lost_from = if header.compacted { frame.header.lost_from() } else { expected_seq };
             writer.record_loss(lost_from, first_seq, *last_micros)?;
-            let keeps =
-                |index: u32| filter.keeps(&frame.header, u64::from(index.min(frame.header.count - 1)));
+            let keeps = |index: u32| filter.keeps(&frame.header, u64::from(index));
             match (frame.header.kind, filter) {
                 (Kind::Batch, _) | (Kind::Control | Kind::Skip, RecordFilter::All) => {
                     let content = cursor.scanner.frame_content(position, &frame.header)?;

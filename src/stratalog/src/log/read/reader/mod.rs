@@ -1039,7 +1039,7 @@ struct PurgeCache {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::format::frame::{FrameHeader, entries};
+    use crate::format::frame::FrameHeader;
     use crate::log::Log;
     use crate::log::files::segment_writer::SegmentWriter;
     use crate::options::ReadMode;
@@ -1062,12 +1062,11 @@ mod tests {
         let mut scanner = Scanner::new(file.as_ref(), old.name(), old.salt()).unwrap();
         let mut writer = SegmentWriter::create(storage, &header, 0).unwrap();
         for _ in 0..3 {
-            writer.write_frame(&FrameHeader::witness(segment.base(), 0), [].into_iter(), &[]).unwrap();
+            writer.write_empty(&FrameHeader::witness(segment.base(), 0)).unwrap();
         }
         let mut position = DATA_START;
         while let Ok(frame) = scanner.frame_at(position).unwrap() {
-            let (table, body) = frame.split(scanner.frame_content(position, &frame).unwrap());
-            writer.write_frame(&frame, entries(table), body).unwrap();
+            writer.copy_frame(&frame, scanner.frame_content(position, &frame).unwrap()).unwrap();
             position += frame.frame_bytes();
         }
         writer.finish().unwrap();
