@@ -46,7 +46,6 @@ pub(super) fn run(state: &HubState, subscription: &Subscription, target: Option<
     let Some(mut task) = subscription.take_task() else {
         return state.retire(subscription, None, Termination::Closed);
     };
-    task.reader.resume(&subscription.cache);
     let started = Instant::now();
     let mut records = Records::default();
     loop {
@@ -55,8 +54,11 @@ pub(super) fn run(state: &HubState, subscription: &Subscription, target: Option<
             subscription.record_failed_attempt(describe_panic("the hub", payload));
             Outcome::Terminated(Termination::Stopped)
         });
-        // Records pin their segment's memory map, so release them before going idle.
+        // Records and readers pin their segment's memory map, so release them before going idle.
         records.clear();
+        if !matches!(outcome, Outcome::Preempted) {
+            task.reader.rewind();
+        }
         match finish(state, subscription, task, outcome) {
             Some(resumed) => task = resumed,
             None => return,
@@ -101,7 +103,6 @@ fn deliver_batches(
         }
         if !has_lingered && let Some(linger) = start_linger(state, subscription, task, records) {
             task.linger = Some(linger);
-            task.reader.rewind();
             return Outcome::Lingering(linger.deadline);
         }
         let (count, last) = match invoke_callback(subscription, task, records) {
@@ -113,7 +114,6 @@ fn deliver_batches(
             }
             Err(outcome) => {
                 task.retry_end = Some(batch_end);
-                task.reader.rewind();
                 return outcome;
             }
         };

@@ -51,9 +51,8 @@ mod lock_order {
     /// The holder may read the log's watermarks but must not otherwise call into the log.
     pub(super) const SCHEDULER: Rank = Rank::new(Layer::Hub, 3, "hub: scheduler");
     pub(super) const TASK: Rank = Rank::new(Layer::Hub, 4, "hub: task");
-    pub(super) const READER_CACHE: Rank = Rank::new(Layer::Hub, 5, "hub: reader cache");
-    pub(super) const PROGRESS: Rank = Rank::new(Layer::Hub, 6, "hub: progress");
-    pub(super) const WAKER: Rank = Rank::new(Layer::Hub, 7, "hub: waker");
+    pub(super) const PROGRESS: Rank = Rank::new(Layer::Hub, 5, "hub: progress");
+    pub(super) const WAKER: Rank = Rank::new(Layer::Hub, 6, "hub: waker");
 }
 
 impl Log {

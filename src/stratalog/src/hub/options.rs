@@ -60,8 +60,8 @@ pub enum Delivery {
     #[default]
     Threaded,
     /// Runs the callback before [`append`](crate::Stream::append) returns, so producers can read their own
-    /// writes. A failed callback does not fail the append. Retries and [submitted](crate::Stream::submit)
-    /// batches are delivered by a worker.
+    /// writes. A failed callback does not fail the append. Retries and the batches of
+    /// [`Stream::submit`](crate::Stream::submit) are delivered by a worker.
     ///
     /// The inline callbacks of a stream run sequentially, so one that blocks delays the rest. An append from
     /// a callback does not wait for those that are already running.
@@ -124,7 +124,7 @@ impl SubscribeOptions {
         self
     }
 
-    /// Sets the delivery mode. Defaults to [`Delivery::Threaded`], unless the ingest options override it.
+    /// Sets the delivery mode. Defaults to [`Delivery::Threaded`], unless the ingest options set another default.
     #[must_use]
     pub fn delivery(mut self, delivery: Delivery) -> Self {
         self.delivery = Some(delivery);

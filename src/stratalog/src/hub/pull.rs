@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use super::lock_order;
 use super::options::{BatchLimits, PullOptions};
-use super::reader::{BatchReader, ReaderCache, Records};
+use super::reader::{BatchReader, Records};
 use super::state::SharedHub;
 use crate::error::{Error, Result};
 use crate::ids::{SeqId, StreamName};
@@ -43,7 +43,6 @@ pub struct Pull {
     /// Why `readable` could not wait. The next read returns it.
     wait_error: Option<Error>,
     reader: BatchReader,
-    cache: Arc<ReaderCache>,
     waker: Arc<PullWaker>,
     _lease: Option<Lease>,
 }
@@ -65,7 +64,6 @@ impl Pull {
             is_caught_up: false,
             wait_error: None,
             reader: BatchReader::new(stream, start, end, allow_unsynced),
-            cache: Arc::default(),
             waker: Arc::new(PullWaker::new(state.next_key())),
             _lease: lease,
             state,
@@ -82,8 +80,8 @@ impl Pull {
     ///
     /// # Errors
     /// Returns [`Error::Closed`] if the log is closed. A read error, such as
-    /// corruption, is reported after the records that precede it, and the next call continues past it. If
-    /// the records cannot be synced, the log is poisoned and every further call fails.
+    /// corruption, is reported after the records that precede it. On a local log, the next call continues past
+    /// it. If the records cannot be synced, the log is poisoned and every further call fails.
     pub fn next_batch(&mut self, timeout: Option<Duration>) -> Result<Vec<Record>> {
         self.wait_error.take().map_or(Ok(()), Err)?;
         let deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
@@ -149,7 +147,6 @@ impl Pull {
             return None;
         }
         self.waker.reset();
-        self.reader.resume(&self.cache);
         let mut records = Records::default();
         self.reader.read_shared(feed, self.limits, false, &mut records)?;
         if self.reader.needs_sync(feed, &records) {
@@ -167,7 +164,6 @@ impl Pull {
             return Ok(Some(Vec::new()));
         }
         self.state.check_open()?;
-        self.reader.resume(&self.cache);
         let feed = self.state.feed.as_ref();
         let mut records = Records::default();
         self.reader.read_batch(feed, self.limits, None, &mut records)?;
@@ -191,8 +187,8 @@ impl Pull {
 
     /// Prepares to wait for a commit. Returns `false` if the caller should read again instead.
     fn prepare_wait(&mut self) -> Result<bool> {
-        let feed = self.state.feed.as_ref();
-        self.state.scheduler().suspend_pull(feed, self.end, &self.waker, &mut self.reader, &self.cache)
+        self.reader.rewind();
+        self.state.scheduler().suspend_pull(self.state.feed.as_ref(), self.end, &self.waker)
     }
 }
 

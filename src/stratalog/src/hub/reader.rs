@@ -5,11 +5,10 @@ use std::sync::Arc;
 
 use super::options::BatchLimits;
 use super::shared::{Request, SharedBatch, SharedReader};
-use super::{Feed, FeedReader, lock_order};
+use super::{Feed, FeedReader};
 use crate::error::{Error, Result};
 use crate::ids::{SeqId, StreamId};
 use crate::log::Record;
-use crate::sync::{Instant, OrderedMutex};
 
 /// The records of a batch, which are either owned or shared with other consumers.
 #[derive(Default)]
@@ -279,78 +278,20 @@ impl BatchReader {
         self.position
     }
 
+    /// Moves past the SeqIds through `upto`, which may be those of other streams.
+    pub(super) fn pass(&mut self, upto: SeqId) {
+        self.position = self.position.max(upto);
+    }
+
     /// Marks the records through `upto` as consumed.
     pub(super) fn advance(&mut self, upto: SeqId) {
-        self.position = self.position.max(upto);
+        self.pass(upto);
         self.consumed = upto;
     }
 
-    /// Rewinds to the consumed position, so that unconsumed records are read again.
+    /// Rewinds to the consumed position, so that unconsumed records are read again. This also releases the
+    /// segment's memory map, so a consumer calls it before it waits.
     pub(super) fn rewind(&mut self) {
         (self.reader, self.lookahead, self.error) = (None, None, None);
-    }
-
-    /// Moves the underlying reader to `cache`. A reader that has read ahead is dropped instead.
-    pub(super) fn suspend(&mut self, cache: &ReaderCache) {
-        if self.lookahead.is_some() {
-            self.rewind();
-        }
-        cache.put(self.reader.take());
-    }
-
-    /// Takes the underlying reader back from `cache`, unless it has expired.
-    pub(super) fn resume(&mut self, cache: &ReaderCache) {
-        if self.reader.is_none() {
-            self.reader = cache.take();
-        }
-    }
-}
-
-/// Holds the reader of an idle consumer. A reader pins a segment's memory map, so the timer expires it.
-pub(super) struct ReaderCache {
-    entry: OrderedMutex<CacheEntry>,
-}
-
-#[derive(Default)]
-struct CacheEntry {
-    reader: Option<Box<dyn FeedReader>>,
-    idle_since: Option<Instant>,
-    expiry_scheduled: bool,
-}
-
-impl Default for ReaderCache {
-    fn default() -> Self {
-        ReaderCache { entry: OrderedMutex::new(lock_order::READER_CACHE, CacheEntry::default()) }
-    }
-}
-
-impl ReaderCache {
-    fn put(&self, reader: Option<Box<dyn FeedReader>>) {
-        let mut entry = self.entry.lock();
-        entry.reader = reader;
-        entry.idle_since = Some(Instant::now());
-    }
-
-    pub(super) fn take(&self) -> Option<Box<dyn FeedReader>> {
-        self.entry.lock().reader.take()
-    }
-
-    /// Returns `true` if a reader is cached and the caller must schedule its expiry.
-    pub(super) fn mark_for_expiry(&self) -> bool {
-        let mut entry = self.entry.lock();
-        entry.reader.is_some() && !std::mem::replace(&mut entry.expiry_scheduled, true)
-    }
-
-    /// Moves the reader to `expired` if it has been idle since `cutoff`, or else returns when it became idle.
-    ///
-    /// The caller must drop `expired` outside any lock, because that may unmap a segment.
-    pub(super) fn expire(&self, cutoff: Instant, expired: &mut Vec<Box<dyn FeedReader>>) -> Option<Instant> {
-        let mut entry = self.entry.lock();
-        let recent = entry.idle_since.filter(|idle_since| entry.reader.is_some() && *idle_since > cutoff);
-        if recent.is_none() {
-            entry.expiry_scheduled = false;
-            expired.extend(entry.reader.take());
-        }
-        recent
     }
 }

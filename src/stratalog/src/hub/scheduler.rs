@@ -18,11 +18,10 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use super::pull::PullWaker;
-use super::reader::{BatchReader, ReaderCache};
 use super::shared::Window;
 use super::subscription::{Subscription, SubscriptionId, Task};
 use super::threads::{Role, STALL_TIMEOUT, TimerState, Workers};
-use super::{Feed, FeedReader, delivery, lock_order};
+use super::{Feed, delivery, lock_order};
 use crate::error::{Error, Result};
 use crate::ids::{SeqId, StreamId};
 use crate::pool::{self, Pool};
@@ -232,7 +231,7 @@ impl Scheduler {
         &self,
         feed: &dyn Feed,
         subscription: &Subscription,
-        mut task: Box<Task>,
+        task: Box<Task>,
         next: Yield,
     ) -> Suspend {
         let key = subscription.key;
@@ -250,7 +249,6 @@ impl Scheduler {
                 return Suspend::Notified(task);
             }
         }
-        let uncached = self.cache_reader(&mut state, &mut task.reader, &subscription.cache);
         *subscription.task.lock() = Some(task);
         match next {
             Yield::Idle => state.set_phase(key, Phase::Idle),
@@ -271,7 +269,6 @@ impl Scheduler {
             }
         }
         drop(state);
-        drop(uncached);
         self.changed.notify_all();
         Suspend::Done
     }
@@ -282,8 +279,6 @@ impl Scheduler {
         feed: &dyn Feed,
         end: Option<SeqId>,
         waker: &Arc<PullWaker>,
-        reader: &mut BatchReader,
-        cache: &Arc<ReaderCache>,
     ) -> Result<bool> {
         let mut state = self.state.lock();
         if feed.is_read_only() || end.is_some() {
@@ -291,33 +286,8 @@ impl Scheduler {
             self.start_timer(&mut state)?;
             self.timer.check()?;
         }
-        if let Some(end) = end
-            && !self.add_end_waiter(&mut state, feed, end, waker.key, EndWaiter::Pull(Arc::clone(waker)))
-        {
-            return Ok(false);
-        }
-        let uncached = self.cache_reader(&mut state, reader, cache);
-        drop(state);
-        drop(uncached);
-        Ok(true)
-    }
-
-    /// Caches an idle reader. If no timer is running to expire it, returns it to be dropped after unlocking.
-    fn cache_reader(
-        &self,
-        state: &mut State,
-        reader: &mut BatchReader,
-        cache: &Arc<ReaderCache>,
-    ) -> Option<Box<dyn FeedReader>> {
-        reader.suspend(cache);
-        if state.pool.is_none() || self.is_closed() {
-            return cache.take();
-        }
-        if cache.mark_for_expiry() {
-            let deadline = state.timer.schedule_expiry(cache);
-            self.wake_timer(state, deadline);
-        }
-        None
+        let waiter = || EndWaiter::Pull(Arc::clone(waker));
+        Ok(end.is_none_or(|end| self.add_end_waiter(&mut state, feed, end, waker.key, waiter())))
     }
 
     /// Keeps a window alive for a short time. Does nothing if there is no timer to drop it afterwards.
@@ -646,9 +616,9 @@ impl Scheduler {
             state.timer.end_check = None;
             pulls = self.wake_end_waiters(&mut state, feed);
         }
-        let expired = (state.timer.take_expired_readers(now), state.timer.take_expired_windows(now));
+        let expired = state.timer.take_expired_windows(now);
         drop(state);
-        // Wakers run user code and dropping a reader may unmap a segment, so both happen after unlocking.
+        // Wakers run user code and dropping a window may unmap a segment, so both happen after unlocking.
         pulls.iter().for_each(|pull| pull.wake());
         drop(expired);
         true
@@ -670,14 +640,10 @@ impl Scheduler {
         }
     }
 
-    /// Stops the timer of a closed hub, and drops the cached readers, which would otherwise never expire.
+    /// Stops the timer of a closed hub.
     pub(super) fn stop_timer(&self) {
         self.timer.join();
-        let mut state = self.state.lock();
-        let _pool = state.pool.take();
-        let expiries = std::mem::take(&mut state.timer.reader_expiries);
-        drop(state);
-        expiries.iter().filter_map(|(_, cache)| cache.upgrade()?.take()).for_each(drop);
+        let _pool = self.state.lock().pool.take();
     }
 }
 

@@ -273,7 +273,6 @@ impl HubState {
         drop_catching_panic(task);
         drop(scope);
         self.scheduler().retire(subscription, reason, || self.dispatcher.remove(subscription));
-        drop_catching_panic(subscription.cache.take());
     }
 
     pub(crate) fn close(&self) {

@@ -4,7 +4,7 @@ use std::fmt;
 use std::sync::{Arc, OnceLock};
 
 use super::options::{BatchLimits, DeadLetterHook, Delivery, Start, SubscribeOptions};
-use super::reader::{BatchReader, ReaderCache};
+use super::reader::BatchReader;
 use super::scheduler::{Phase, Termination};
 use super::shared::SharedReader;
 use super::{Feed, lock_order};
@@ -15,7 +15,7 @@ use crate::log::metadata::claims::Lease;
 use crate::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use crate::sync::{Instant, OrderedMutex};
 
-/// Identifies a subscription within its hub.
+/// Identifies a subscription within its log.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SubscriptionId(Arc<str>);
 
@@ -84,7 +84,7 @@ pub enum SubscriptionState {
     Ended,
     /// The callback failed permanently or too often, or a record is corrupt or missing.
     Stopped,
-    /// The hub or the log was closed.
+    /// The log was closed.
     Closed,
 }
 
@@ -140,7 +140,6 @@ pub(super) struct Subscription {
     progress: OrderedMutex<Progress>,
     /// `None` during delivery and after termination. Only the thread in [`Phase::Running`] may take it.
     pub(super) task: OrderedMutex<Option<Box<Task>>>,
-    pub(super) cache: Arc<ReaderCache>,
 }
 
 /// The state owned by the thread that is running a subscription.
@@ -233,7 +232,6 @@ impl Subscription {
             awaited: AtomicU64::new(0),
             progress: OrderedMutex::new(lock_order::PROGRESS, Progress::default()),
             task: OrderedMutex::new(lock_order::TASK, Some(task)),
-            cache: Arc::default(),
         }
     }
 
@@ -287,7 +285,7 @@ impl Subscription {
     /// Must be called by the subscribing thread before the first read.
     pub(super) fn start_at_tail(&self, last: LogOffset, committed: SeqId) {
         if let Some(task) = self.task.lock().as_mut() {
-            task.reader.advance(committed);
+            task.reader.pass(committed);
         }
         self.mark_caught_up(committed);
         self.progress.lock().log_offset = Some(last);

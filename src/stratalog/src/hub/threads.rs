@@ -2,17 +2,16 @@
 //!
 //! Workers run callbacks. A worker that takes a job starts another if more jobs are queued, and finishes when
 //! the queue is empty. The timer adds workers when the queue stalls, schedules retries, detects the end of
-//! bounded ranges, expires cached readers and shared windows, and polls read-only logs.
+//! bounded ranges, expires shared windows, and polls read-only logs.
 
 use std::collections::{BTreeSet, VecDeque};
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
-use super::reader::ReaderCache;
+use super::delivery;
 use super::scheduler::Termination;
 use super::shared::Window;
 use super::state::HubState;
-use super::{FeedReader, delivery};
 use crate::error::Error;
 use crate::ids::SeqId;
 use crate::sync::{Instant, OrderedMutex};
@@ -27,9 +26,6 @@ const MAX_QUEUE_DELAY: Duration = Duration::from_millis(4);
 
 /// For this long after a worker has finished, it is replaced without waiting for a stall.
 const WORKER_TTL: Duration = Duration::from_secs(5);
-
-/// How long an idle consumer keeps its reader.
-const READER_TTL: Duration = Duration::from_secs(1);
 
 /// How long a shared window exists. All windows together hold only what has been read within this time.
 const WINDOW_TTL: Duration = Duration::from_millis(100);
@@ -129,7 +125,6 @@ pub(super) struct TimerState {
     pub(super) end_check: Option<Instant>,
     /// The earliest time to add another worker because of a stall.
     pub(super) next_spawn: Option<Instant>,
-    pub(super) reader_expiries: VecDeque<(Instant, Weak<ReaderCache>)>,
     pub(super) windows: VecDeque<(Instant, Arc<OrderedMutex<Window>>)>,
 }
 
@@ -138,26 +133,6 @@ impl TimerState {
     pub(super) fn pop_retry(&mut self, now: Instant) -> Option<(Instant, u64)> {
         self.retries.first().filter(|(deadline, _)| *deadline <= now)?;
         self.retries.pop_first()
-    }
-
-    /// Schedules the expiry of a cached reader and returns its deadline.
-    pub(super) fn schedule_expiry(&mut self, cache: &Arc<ReaderCache>) -> Instant {
-        let deadline = Instant::now() + READER_TTL;
-        self.reader_expiries.push_back((deadline, Arc::downgrade(cache)));
-        deadline
-    }
-
-    pub(super) fn take_expired_readers(&mut self, now: Instant) -> Vec<Box<dyn FeedReader>> {
-        let mut expired = Vec::new();
-        while let Some((_, cache)) = self.reader_expiries.pop_front_if(|(deadline, _)| *deadline <= now) {
-            let Some(entry) = cache.upgrade() else { continue };
-            // The subtraction can underflow shortly after boot.
-            let cutoff = now.checked_sub(READER_TTL).unwrap_or(now);
-            if let Some(since) = entry.expire(cutoff, &mut expired) {
-                self.reader_expiries.push_back((since + READER_TTL, cache));
-            }
-        }
-        expired
     }
 
     /// Takes ownership of a window and returns when it expires.
@@ -174,9 +149,8 @@ impl TimerState {
 
     pub(super) fn next_deadline(&self) -> Option<Instant> {
         let retry = self.retries.first().map(|(deadline, _)| *deadline);
-        let expiry = self.reader_expiries.front().map(|(deadline, _)| *deadline);
         let window = self.windows.front().map(|(deadline, _)| *deadline);
-        [retry, self.end_check, expiry, window].into_iter().flatten().min()
+        [retry, self.end_check, window].into_iter().flatten().min()
     }
 }
 

@@ -115,9 +115,7 @@ fn repeated_purge_does_not_stop_caught_up_subscription() {
     log.stream(stream(1)).append(batch(0, 3, 20)).unwrap();
     recv_seq_ids(&rx, 3);
     log.stream(stream(2)).append(batch(3, 6, 20)).unwrap();
-    // The second iteration waits for the cached reader to expire, so that it has to be reopened.
-    for delay in [Duration::ZERO, Duration::from_millis(1500)] {
-        thread::sleep(delay);
+    for _ in 0..2 {
         for _ in 0..2 {
             log.stream(stream(1)).purge(log.committed()).unwrap();
         }
