@@ -159,12 +159,6 @@ impl RemoteBackend {
         let request = v1::LocateRequest { collection: id.to_string(), at: Some(at) };
         Ok(call!(self.rpc, ReadOnly, locate(request))?.position)
     }
-
-    /// An empty `collection` selects all collections.
-    fn list_backlogs(&self, name: &str, min_records: u64, collection: String) -> Result<Vec<Backlog>> {
-        let request = v1::ListBacklogsRequest { cursor: name.to_owned(), min_records, collection };
-        call!(self.rpc, ReadOnly, list_backlogs(request))?.backlogs.iter().map(decode_backlog).collect()
-    }
 }
 
 impl Backend for RemoteBackend {
@@ -305,12 +299,11 @@ impl Backend for RemoteBackend {
         state?.try_into()
     }
 
-    fn set_attribute(&self, ids: &[StreamId], key: &str, value: Option<&[u8]>) -> Result<()> {
-        ids.iter().try_for_each(|id| {
-            let (key, value) = (key.to_owned(), value.map(Bytes::copy_from_slice));
-            let request = v1::SetAttributeRequest { collection: id.to_string(), key, value };
-            call!(self.rpc, NonIdempotent, set_attribute(request)).map(drop)
-        })
+    fn set_attribute(&self, id: StreamId, key: &str, value: Option<&[u8]>) -> Result<()> {
+        self.barrier(id)?;
+        let (key, value) = (key.to_owned(), value.map(Bytes::copy_from_slice));
+        let request = v1::SetAttributeRequest { collection: id.to_string(), key, value };
+        call!(self.rpc, NonIdempotent, set_attribute(request)).map(drop)
     }
 
     fn attributes(&self, id: StreamId) -> Result<Attributes> {
@@ -319,12 +312,9 @@ impl Backend for RemoteBackend {
         Ok(attributes.into_iter().map(|attribute| (attribute.key, attribute.value.into())).collect())
     }
 
-    fn backlog(&self, id: StreamId, name: &str) -> Result<u64> {
-        Ok(self.list_backlogs(name, 1, id.to_string())?.first().map_or(0, |backlog| backlog.records))
-    }
-
     fn backlogs(&self, name: &str, min_records: u64) -> Result<Vec<Backlog>> {
-        self.list_backlogs(name, min_records, String::new())
+        let request = v1::ListBacklogsRequest { cursor: name.to_owned(), min_records };
+        call!(self.rpc, ReadOnly, list_backlogs(request))?.backlogs.iter().map(decode_backlog).collect()
     }
 
     fn purge(&self, id: StreamId, upto: Option<SeqId>) -> Result<Option<PurgePoint>> {

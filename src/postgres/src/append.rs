@@ -189,7 +189,8 @@ impl AppendQueue {
             _ => None,
         });
         if let Some((seq_id, offset)) = ends.max() {
-            *self.store.last_append.lock() = (id, seq_id);
+            // A repeated batch has its original position, which may precede the known one.
+            *self.store.last_append.lock() = (id, if known.0 == id { seq_id.max(known.1) } else { seq_id });
             self.store.publish(id, &CollectionStatus::ending_at(seq_id, offset));
         }
         Ok(outcomes)

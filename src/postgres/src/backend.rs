@@ -12,10 +12,11 @@ use stratalog::backend::{
 use stratalog::ingest::{
     Cancellation, CollectionInfo, CollectionStatus, Ingest, IngestStatus, PendingSubmit, Result,
 };
+use stratalog::stats::CompactReport;
 use stratalog::telemetry::report_background_error;
 use stratalog::{
-    Appended, Backlog, Batch, Condition, Cursor, Error as LogError, LogOffset, ProducerId, PurgePoint,
-    Record, Resource, Retention, SeqId, StreamId,
+    Appended, Backlog, Batch, CompactOptions, Condition, Cursor, Error as LogError, LogOffset, ProducerId,
+    PurgePoint, Record, Resource, Retention, SeqId, StreamId,
 };
 use stratalog_runtime::{InFlightLimit, Runtime, Writer};
 use tokio::sync::oneshot;
@@ -97,10 +98,6 @@ const BACKLOGS: &str = "
     ) positions
     where next_offset - 1 - consumed >= $2 order by id";
 
-const BACKLOG: &str = "
-    select greatest(next_offset - 1 - greatest(purged_offset, log_offset), 0)
-    from collections left join cursors on collection = id and cursors.name = $2 where id = $1";
-
 struct PostgresBackend {
     info: BackendInfo,
     log_id: String,
@@ -135,7 +132,7 @@ pub(crate) fn connect(address: &str, options: &PostgresOptions) -> Result<Ingest
         in_flight: InFlightLimit::new(&info, writer, MAX_IN_FLIGHT_BATCHES, MAX_IN_FLIGHT_BYTES),
         info,
     };
-    if let Some(message) = backend.peek_attributes(INCOMPLETE.0)?.get(INCOMPLETE.1) {
+    if let Some(message) = backend.peek(INCOMPLETE.0, "")?.attributes.get(INCOMPLETE.1) {
         return Err(invalid(format!("{}: {}", backend.info.address, String::from_utf8_lossy(message))));
     }
     watch::spawn(&store);
@@ -372,18 +369,15 @@ impl Backend for PostgresBackend {
         Err(error.into())
     }
 
-    fn set_attribute(&self, ids: &[StreamId], key: &str, value: Option<&[u8]>) -> Result<()> {
+    fn set_attribute(&self, id: StreamId, key: &str, value: Option<&[u8]>) -> Result<()> {
+        self.wait_for_batches(id)?;
         let limit = MAX_STREAM_ATTRIBUTES as u64;
-        for chunk in ids.chunks(ROWS_PER_STATEMENT) {
-            let ids: Vec<_> = chunk.iter().copied().map(uuid).collect();
-            let params = params![ids, key.as_bytes().to_vec(), value.map(Vec::from), to_bigint(limit)];
-            let response =
-                self.call_idempotent(versioned!("set_attribute($1, $2, $3, $4, $5, $6)"), params)?;
-            if response.outcome()? == Outcome::TooManyAttributes {
-                return Err(
-                    LogError::Limit { resource: Resource::StreamAttributes, size: limit + 1, limit }.into()
-                );
-            }
+        let params = params![uuid(id), key.as_bytes().to_vec(), value.map(Vec::from), to_bigint(limit)];
+        let response = self.call_idempotent(versioned!("set_attribute($1, $2, $3, $4, $5, $6)"), params)?;
+        if response.outcome()? == Outcome::TooManyAttributes {
+            return Err(
+                LogError::Limit { resource: Resource::StreamAttributes, size: limit + 1, limit }.into()
+            );
         }
         Ok(())
     }
@@ -391,15 +385,6 @@ impl Backend for PostgresBackend {
     fn attributes(&self, id: StreamId) -> Result<Attributes> {
         let response = self.store.read_durable(Query::read(ATTRIBUTES, params![uuid(id)]))?;
         response.rows.iter().map(decode_attribute).collect()
-    }
-
-    fn peek_attributes(&self, id: StreamId) -> Result<Attributes> {
-        self.store
-            .call(Query::read(ATTRIBUTES, params![uuid(id)]))?
-            .rows
-            .iter()
-            .map(decode_attribute)
-            .collect()
     }
 
     fn peek(&self, id: StreamId, cursor: &str) -> Result<Peek> {
@@ -432,12 +417,6 @@ impl Backend for PostgresBackend {
 
     fn clock_micros(&self) -> Result<u64> {
         self.store.call(Query::maintenance(versioned!("current_log_micros()"), params![]))?.scalar()
-    }
-
-    fn backlog(&self, id: StreamId, name: &str) -> Result<u64> {
-        // This runs before every push and exposes no records, so it skips the replication barrier.
-        let query = Query::read(BACKLOG, params![uuid(id), name.as_bytes().to_vec()]);
-        self.store.call(query)?.scalar()
     }
 
     fn backlogs(&self, name: &str, min_records: u64) -> Result<Vec<Backlog>> {
@@ -481,8 +460,14 @@ impl Backend for PostgresBackend {
         }
     }
 
-    fn reclaim(&self) -> Result<()> {
-        self.store.run(|store| async move { store.reclaim_all().await })
+    fn compact(&self, options: &CompactOptions) -> Result<CompactReport> {
+        if *options != CompactOptions::new() {
+            let address = &self.info.address;
+            return Err(invalid(format!(
+                "{address} does not support compaction options, because it has no segment files"
+            )));
+        }
+        self.store.run(|store| async move { store.reclaim_all().await }).map(|()| CompactReport::default())
     }
 
     fn apply_retention(&self, retention: &Retention, collection: Option<StreamId>) -> Result<u64> {
@@ -554,7 +539,7 @@ impl Backend for PostgresBackend {
 
     fn delete(&self, id: StreamId) -> Result<()> {
         self.wait_for_batches(id)?;
-        check_deletable(id, &self.peek_attributes(id)?)?;
+        check_deletable(id, &self.peek(id, "")?.attributes)?;
         self.call_idempotent(DELETE, params![uuid(id)])?;
         self.refresh(id);
         self.spawn_reclaim(Some(id));

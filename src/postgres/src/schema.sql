@@ -228,7 +228,7 @@ $$;
 -- Starts a span after log offset `base` of a locked collection, and returns its `base_seq`. Of the spans that
 -- start before the purge point, the newest 1,000 are kept.
 --
--- An import fills `spans` within one statement, so a plan for a small table would take quadratic time.
+-- A migration fills `spans` within one statement, so a plan for a small table would take quadratic time.
 create function start_span(state collections, base bigint)
 returns bigint language plpgsql set enable_seqscan = off as $$
 declare
@@ -555,28 +555,25 @@ create function name_collection(target uuid, new_name bytea) returns void langua
     on conflict (id) do update set name = new_name
 $$;
 
--- Sets an attribute of each of `targets`, or removes it if `new_value` is null.
+-- Sets an attribute of a collection, or removes it if `new_value` is null.
 create function set_attribute(
-    targets uuid[], caller_id uuid, request bigint, attribute_key bytea, new_value bytea, max_attributes bigint
+    target uuid, caller_id uuid, request bigint, attribute_key bytea, new_value bytea, max_attributes bigint
 ) returns bigint[] language plpgsql as $$
 declare
     results bigint[];
 begin
-    perform lock_collection(id) from (select id from unnest(targets) ids (id) order by id) sorted;
+    perform lock_collection(target);
     results := load_results(caller_id, request);
     if results is not null then
         return results;
     end if;
     results := array[0, 0, 0];
     if new_value is null then
-        delete from attributes where collection = any(targets) and key = attribute_key;
-    elsif exists (
-        select from attributes where collection = any(targets) and key <> attribute_key
-        group by collection having count(*) >= max_attributes
-    ) then
+        delete from attributes where collection = target and key = attribute_key;
+    elsif (select count(*) from attributes where collection = target and key <> attribute_key) >= max_attributes then
         results := array[11, 0, 0];
     else
-        insert into attributes select distinct id, attribute_key, new_value from unnest(targets) ids (id)
+        insert into attributes values (target, attribute_key, new_value)
         on conflict (collection, key) do update set value = new_value;
     end if;
     return store_results(caller_id, request, results);
@@ -948,7 +945,7 @@ begin
         perform append_batches(id, id, 1, repeat('x', size)::bytea, array[size], '{1}', '{}', '{}', '{}', '{}',
             array[size], '{1}', null, 0);
         perform advance_cursor(id, id, 2, 'check', 0, 0);
-        perform set_attribute(array[id], id, 3, 'check', '', 1);
+        perform set_attribute(id, id, 3, 'check', '', 1);
         perform check_epochs(array[id], '{1}');
         raise sqlstate 'SL005';
     exception when sqlstate 'SL005' then

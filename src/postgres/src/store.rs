@@ -2,8 +2,6 @@
 //!
 //! The status cache holds only replicated state, so a failover never invalidates it.
 
-use std::collections::HashMap;
-use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -23,10 +21,8 @@ use crate::payload;
 use crate::query::{Query, Response, get, get_id, get_name, get_u64, params, to_bigint, uuid};
 use crate::schema::versioned;
 
-/// `xmin` identifies the transaction that last wrote the row.
-/// Returns a collection's cursors, and also its attributes if `$2` is set. Only the latter have a value.
 const CURSORS: &str = "
-    select collection, name, log_offset, seq_at(collection, log_offset), xmin::text
+    select collection, name, log_offset, seq_at(collection, log_offset)
     from cursors where collection = $1 order by name";
 
 /// Builds a query for the [status](decode_status) of collections, which continues with more columns.
@@ -72,8 +68,6 @@ const RECLAIMABLE: &str = "
         select from batches
         where collection = id and first_offset <= purged_offset
             and first_offset + record_count - 1 <= purged_offset)";
-/// The number of collections for which the replicated state of the cursors is remembered.
-const MAX_CURSOR_DIGESTS: usize = 100_000;
 /// The maximum number of rows deleted in one transaction.
 const MAX_RECLAIM_ROWS: i32 = 1_000;
 
@@ -100,8 +94,6 @@ pub(crate) struct Store {
     pub(crate) cache: Arc<StatusCache>,
     /// The last record that this handle has appended. A database that has lost any of them has lost this one.
     pub(crate) last_append: Mutex<(StreamId, SeqId)>,
-    /// A hash of each collection's cursors when they were last known to be replicated.
-    cursor_digests: Mutex<HashMap<StreamId, u64>>,
     timeout: Duration,
 }
 
@@ -112,7 +104,6 @@ impl Store {
             database,
             cache: Arc::default(),
             last_append: Mutex::new((StreamId::from_u128(0), SeqId(0))),
-            cursor_digests: Mutex::default(),
             timeout,
         }
     }
@@ -285,28 +276,8 @@ impl Store {
 
     /// Returns the cursors of a collection once they have been replicated.
     pub(crate) async fn cursors(&self, id: StreamId) -> Result<Vec<Cursor>> {
-        let (database, deadline, query) =
-            (&self.database, self.deadline(), Query::read(CURSORS, params![uuid(id)]));
-        loop {
-            let response = database.call(&query, deadline).await?;
-            let mut hasher = DefaultHasher::new();
-            let mut cursors = Vec::new();
-            for row in &response.rows {
-                cursors.push(decode_cursor(row)?);
-                (get::<&[u8]>(row, 1)?, get_u64(row, 2)?, get::<&str>(row, 4)?).hash(&mut hasher);
-            }
-            let is_unchanged = self.cursor_digests.lock().get(&id) == Some(&hasher.finish());
-            if is_unchanged && database.is_recently_confirmed(&response)
-                || database.barrier(deadline).await? == response.timeline
-            {
-                let mut digests = self.cursor_digests.lock();
-                if digests.len() >= MAX_CURSOR_DIGESTS {
-                    digests.clear();
-                }
-                digests.insert(id, hasher.finish());
-                return Ok(cursors);
-            }
-        }
+        let query = Query::read(CURSORS, params![uuid(id)]);
+        self.database.read_durable(&query, self.deadline()).await?.rows.iter().map(decode_cursor).collect()
     }
 
     /// Deletes the rows of the given collections whose records have all been purged.

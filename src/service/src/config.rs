@@ -64,7 +64,7 @@ pub struct Config {
     pub trace_endpoint: Option<SecretUrl>,
     /// Resource limits and backpressure thresholds.
     pub limits: Limits,
-    /// How long records and producers are kept.
+    /// How long records are kept.
     pub retention: Retention,
     /// Settings of the PostgreSQL backend.
     pub postgres: Postgres,
@@ -136,7 +136,7 @@ pub struct Limits {
     pub compact_after_seconds: u64,
 }
 
-/// How long records and producers are kept.
+/// How long records are kept.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 #[non_exhaustive]
@@ -323,7 +323,6 @@ impl Config {
             ("limits.compact_after_seconds", limits.compact_after_seconds, 0, 1 << 32),
             ("retention.compacted_seconds", self.retention.compacted_seconds, 0, 1 << 32),
             ("retention.deleted_seconds", self.retention.deleted_seconds, 0, 1 << 32),
-            // The minimum outlasts the retries of a client with the default deadline.
             (
                 "retention.up_to_cursors.max_age_seconds",
                 self.retention.up_to_cursors.max_age_seconds,

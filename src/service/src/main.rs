@@ -12,7 +12,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Parser;
-use clap::error::{ContextKind, ContextValue, ErrorKind};
+use clap::error::{ContextKind, ContextValue};
 use stratalog::backend::INCOMPLETE;
 use stratalog::ingest::{self, Ingest, IngestOptions};
 use stratalog::{Durability, Options, ReadMode, SeqId};
@@ -79,22 +79,8 @@ fn redact(mut error: clap::Error) -> clap::Error {
     error
 }
 
-/// Tells a user who looks for a further option of `migrate` that there is none.
-fn explain(mut error: clap::Error) -> clap::Error {
-    let is_option = error.get(ContextKind::InvalidArg).is_some_and(|arg| arg.to_string().starts_with("--"));
-    if error.kind() == ErrorKind::UnknownArgument
-        && is_option
-        && std::env::args_os().nth(1).is_some_and(|arg| arg == "migrate")
-    {
-        let tip = "migrate always copies the whole log and keeps the source; afterwards, remove unwanted collections \
-                   with `stratalog delete`";
-        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
-    }
-    error
-}
-
 fn main() -> ExitCode {
-    let cli = Cli::try_parse().unwrap_or_else(|error| explain(redact(error)).exit());
+    let cli = Cli::try_parse().unwrap_or_else(|error| redact(error).exit());
     let result = match &cli.command {
         Some(command) => command.run(),
         None => run_daemon(&cli),

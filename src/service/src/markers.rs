@@ -113,7 +113,7 @@ pub(crate) struct Markers {
 
 impl Markers {
     pub(crate) fn read(ingest: &Ingest, id: StreamId) -> Result<Markers> {
-        Ok(Markers { id, attributes: ingest.admin().peek_attributes(id)? })
+        View::read(ingest, id).map(|view| view.markers)
     }
 
     /// Returns the collections of the first `limit` timers that started within `times`, with only those timers.

@@ -48,23 +48,11 @@ pub fn open(location: &str, allow_single_node: bool) -> Result<Ingest> {
     open_with(location, allow_single_node, true)
 }
 
-/// Like [`open`], but never creates a log.
-///
-/// # Errors
-/// Also fails if there is no log at `location`.
-pub fn open_existing(location: &str, allow_single_node: bool) -> Result<Ingest> {
-    open_with(location, allow_single_node, false)
-}
-
+/// Like [`open`], but creates a log in a database only if `create` is set.
 #[cfg_attr(not(feature = "postgres"), expect(unused_variables))]
 fn open_with(location: &str, allow_single_node: bool, create: bool) -> Result<Ingest> {
     match Location::parse(location)? {
-        Location::Directory(path) => {
-            if !create {
-                open_read_only(path)?;
-            }
-            Ok(Ingest::open(path)?)
-        }
+        Location::Directory(path) => Ok(Ingest::open(path)?),
         #[cfg(feature = "postgres")]
         Location::Postgres(address) => {
             let options = stratalog_postgres::PostgresOptions::new().allow_single_node(allow_single_node);
@@ -120,7 +108,7 @@ pub fn run(
         collections.values().map(|collection| collection.offsets.end.0 - collection.offsets.start.0).sum();
     copy(&source, &target, &collections, |done| on_progress(done, total))
         .map_err(|error| invalid(format!("{error}; {START_AGAIN}")))?;
-    if markers::is_restored(&source.ingest)? {
+    if source.is_restored {
         target.collection(RESTORED.0).set_attribute(RESTORED.1, "")?;
     }
     marked.remove_attribute(key)?;
@@ -145,7 +133,7 @@ fn is_inside(path: &Path, directory: &Path) -> bool {
 fn create_target(location: &str, allow_single_node: bool) -> Result<Ingest> {
     let exists = match Location::parse(location)? {
         Location::Directory(directory) => open_read_only(directory).is_ok(),
-        _ => match open_existing(location, allow_single_node) {
+        _ => match open_with(location, allow_single_node, false) {
             Err(error) if error.kind() != ErrorKind::InvalidArgument => return Err(error),
             result => result.is_ok(),
         },
@@ -199,6 +187,7 @@ fn copy(
 /// The log that is being copied.
 struct Source {
     ingest: Ingest,
+    is_restored: bool,
     /// The number of readiness checks that a database had counted when it was opened.
     readiness_checks: Option<f64>,
     _locks: Vec<SharedLock>,
@@ -208,9 +197,11 @@ struct Source {
 impl Source {
     fn open(location: &str, allow_single_node: bool) -> Result<Source> {
         let Location::Directory(directory) = Location::parse(location)? else {
-            let ingest = open_existing(location, allow_single_node)?;
-            let readiness_checks = readiness_checks(&ingest)?;
-            let source = Source { ingest, readiness_checks, _locks: Vec::new(), _snapshot: None };
+            let ingest = open_with(location, allow_single_node, false)?;
+            let (is_restored, readiness_checks) =
+                (markers::is_restored(&ingest)?, readiness_checks(&ingest)?);
+            let source =
+                Source { ingest, is_restored, readiness_checks, _locks: Vec::new(), _snapshot: None };
             if readiness_checks > Some(0.0) {
                 for _ in 0..WATCH_SECONDS {
                     thread::sleep(Duration::from_secs(1));
@@ -230,6 +221,9 @@ impl Source {
             )));
         }
         let (mut log, mut snapshot) = (open_read_only(directory)?, None);
+        // The snapshot below would always count as restored.
+        let original = IngestOptions::new().wrap(log.clone())?;
+        let is_restored = markers::is_restored(&original)?;
         // A read-only log hides the last commit of a writer that was killed, but its snapshots include it.
         if log.admin().unconfirmed_records()? > 0 {
             let failed = |error: &dyn Display| {
@@ -241,6 +235,7 @@ impl Source {
         }
         Ok(Source {
             ingest: IngestOptions::new().wrap(log)?,
+            is_restored,
             readiness_checks: None,
             _locks: locks,
             _snapshot: snapshot,

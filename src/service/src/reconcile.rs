@@ -187,7 +187,8 @@ pub(crate) fn skip(state: &State, view: &View, position: LogOffset) -> RpcResult
                 format!("Let the consumer of cursor {:?} catch up, or drop that cursor", cursor.name);
             return Err(refuse(state, view, status::behind(id, position, &advice)));
         }
-        let name = format!("{id} before {position}");
+        // A client of the other API may append before the skip is complete, and its records need another fork.
+        let name = format!("{id} offsets {} to {last}", view.offsets.start);
         save(state, id, &name, view.offsets.start)?;
         purger::delete_later(state, StreamId::named(&name), last)?;
         markers::purge(ingest, id, last)?;

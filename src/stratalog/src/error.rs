@@ -266,7 +266,7 @@ pub enum Error {
     /// A purge would remove records that a cursor has not consumed. Nothing was purged.
     #[error(
         "cannot purge stream {stream} up to SeqId {requested}: blocked by cursor {cursor:?} at {current}; \
-         advance or drop the cursor, or purge fewer records"
+         advance or remove the cursor, or purge fewer records"
     )]
     BlockedByCursor {
         /// The cursor's stream.
@@ -291,7 +291,9 @@ pub enum Error {
         cursor: String,
     },
     /// The cursor does not exist.
-    #[error("stream {stream} has no cursor {name:?}; a cursor is created when it is first advanced")]
+    #[error(
+        "stream {stream} has no cursor {name:?}; a cursor is created when it is first opened or advanced"
+    )]
     CursorNotFound {
         /// The requested stream.
         stream: StreamName,
@@ -355,7 +357,7 @@ pub enum Error {
         /// A description of its contents.
         found: String,
     },
-    /// The destination of a snapshot or restore is not a new or empty directory. Nothing was changed.
+    /// The destination of a snapshot, restore or repair is not a new or empty directory. Nothing was changed.
     #[error("cannot copy the log to {directory}: expected {expected}, found {found}; use another directory")]
     InvalidDestination {
         /// The destination directory.

@@ -333,9 +333,7 @@ impl Options {
             ("max_producers", self.max_producers, 1, 16 << 20),
         ];
         for (name, value, min, max) in ranges {
-            if !(min..=max).contains(&value) {
-                return Err(Error::out_of_range(name, format_args!("{min} to {max}"), value));
-            }
+            check_range(name, value, min, max)?;
         }
         check_callback_threads(self.max_callback_threads)?;
         self.retention_up_to_cursors.validate()?;
@@ -488,7 +486,7 @@ impl Retention {
 
     /// Sets the maximum age of a record, measured from when it was appended.
     ///
-    /// When a log first has an age limit, its records are dated by their timestamps. From then on, time counts
+    /// Ages are saved with the log, and a record without a saved age counts as new. Time counts
     /// only as far as the machine's uptime confirms it, so a wrong clock purges nothing early. To count the time
     /// that a reboot has hidden, call [`reset_time`](crate::Admin::reset_time).
     #[must_use]

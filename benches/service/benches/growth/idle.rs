@@ -30,19 +30,22 @@ fn fill(location: &str, count: u64) {
     let (retained, purged) = ids.split_at(ids.len() / 10);
     let start = CollectionStart { next: LogOffset(100), cursor: Some(COMPACTION_CURSOR.to_owned()) };
     log.admin().continue_logs(purged.iter().map(|id| (*id, start.clone())).collect()).unwrap();
-    let compact = |id: &_| {
-        let seq_id = log.submit_embedding(*id, &OperationRecord::delete("id")).unwrap();
-        log.collection(*id).cursor(COMPACTION_CURSOR).advance(seq_id).unwrap();
-    };
-    std::thread::scope(|scope| {
-        for ids in retained.chunks(retained.len().div_ceil(16)) {
-            scope.spawn(|| ids.iter().for_each(compact));
-        }
-    });
     // These are the marks that the service would have left.
     let timer = format!("stratalog.chroma.compacted.{:020}", log.admin().clock_micros().unwrap());
-    log.admin().set_attribute_of_all(retained, &timer, Some(b"1")).unwrap();
-    log.admin().set_attribute_of_all(&ids, CHROMA_OWNER, Some(b"")).unwrap();
+    let prepare = |id: &_| {
+        let collection = log.collection(*id);
+        if retained.last() >= Some(id) {
+            let seq_id = log.submit_embedding(*id, &OperationRecord::delete("id")).unwrap();
+            collection.cursor(COMPACTION_CURSOR).advance(seq_id).unwrap();
+            collection.set_attribute(&timer, "1").unwrap();
+        }
+        collection.set_attribute(CHROMA_OWNER, "").unwrap();
+    };
+    std::thread::scope(|scope| {
+        for ids in ids.chunks(ids.len().div_ceil(16)) {
+            scope.spawn(|| ids.iter().for_each(prepare));
+        }
+    });
     log.close().unwrap();
 }
 

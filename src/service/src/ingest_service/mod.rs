@@ -273,8 +273,11 @@ impl ingest_server::Ingest for IngestService {
             require_admin(&request, "attribute", key)?;
         }
         self.handle_once(request, |state, SetAttributeRequest { collection, key, value }| {
-            let id = touch_collection(state, collection)?;
-            state.ingest.admin().set_attribute_of_all(&[id], key, value.as_deref())?;
+            let collection = state.ingest.collection(touch_collection(state, collection)?);
+            match value {
+                Some(value) => collection.set_attribute(key, value)?,
+                None => collection.remove_attribute(key)?,
+            }
             Ok(SetAttributeResponse {})
         })
         .await
@@ -282,25 +285,14 @@ impl ingest_server::Ingest for IngestService {
 
     async fn list_backlogs(&self, request: Request<ListBacklogsRequest>) -> Reply<ListBacklogsResponse> {
         self.handle(request, |state, request| {
-            if request.collection.is_empty() {
-                let backlogs = state.ingest.backlogs(&request.cursor, request.min_records)?;
-                let backlogs = backlogs.into_iter().map(|backlog| Backlog {
-                    collection: backlog.stream.to_string(),
-                    records: backlog.records,
-                    first_log_offset: backlog.first_log_offset.0,
-                    first_unix_micros: backlog.first_unix_micros,
-                });
-                return Ok(ListBacklogsResponse { backlogs: backlogs.collect() });
-            }
-            let id = parse_collection(&request.collection)?;
-            let records = state.ingest.collection(id).cursor(&request.cursor).backlog()?;
-            if records < request.min_records.max(1) {
-                return Ok(ListBacklogsResponse::default());
-            }
-            let first_log_offset = state.ingest.collection(id).log_offsets()?.end.0.saturating_sub(records);
-            let backlog =
-                Backlog { collection: id.to_string(), records, first_log_offset, first_unix_micros: 0 };
-            Ok(ListBacklogsResponse { backlogs: vec![backlog] })
+            let backlogs = state.ingest.backlogs(&request.cursor, request.min_records)?;
+            let backlogs = backlogs.into_iter().map(|backlog| Backlog {
+                collection: backlog.stream.to_string(),
+                records: backlog.records,
+                first_log_offset: backlog.first_log_offset.0,
+                first_unix_micros: backlog.first_unix_micros,
+            });
+            Ok(ListBacklogsResponse { backlogs: backlogs.collect() })
         })
         .await
     }

@@ -25,7 +25,7 @@ use super::peers::{Capacity, Peers, Registration};
 use crate::auth::Credentials;
 use crate::config::{Config, ConfigError};
 use crate::state::State;
-use crate::telemetry::metrics::Instrumented;
+use crate::telemetry::metrics::instrument;
 use crate::telemetry::traces::TraceExporter;
 use crate::throttle::Throttle;
 
@@ -94,12 +94,10 @@ impl Listener {
                 }
             }
         }));
-        let metrics = state.metrics.clone();
-        let instrument =
-            move |inner| Instrumented { inner, metrics: metrics.clone(), traces: traces.clone() };
         let router = routes
             .into_axum_router()
             .layer(from_fn_with_state(admission, admission::handle))
+            .layer(from_fn_with_state((state.metrics.clone(), traces), instrument))
             .with_state::<()>(());
         let streams = state.config.limits.max_concurrent_requests;
         transport::Server::builder()
@@ -109,7 +107,6 @@ impl Listener {
             .max_concurrent_streams(streams)
             .initial_stream_window_size(state.budget.stream_window())
             .initial_connection_window_size(state.budget.connection_window(streams))
-            .layer(tower_layer::layer_fn(instrument))
             .serve_with_incoming_shutdown(
                 router,
                 UnboundedReceiverStream::new(rx),

@@ -1,17 +1,16 @@
 //! Prometheus metrics, and the middleware that records them for each request.
 
 use std::collections::BTreeMap;
-use std::pin::Pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
-use axum::http::{Request, Response};
+use axum::extract::{Request, State};
+use axum::middleware::Next;
+use axum::response::Response;
 use metrics::{counter, describe_counter, describe_histogram, histogram, with_local_recorder};
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle, PrometheusRecorder};
 use tonic::{Code, Status};
-use tower_service::Service;
 
 use super::traces::TraceExporter;
 
@@ -180,47 +179,27 @@ impl Drop for GaugeGuard {
 }
 
 /// Middleware that records metrics and a span for each request, and logs server-side failures.
-#[derive(Clone)]
-pub(crate) struct Instrumented<S> {
-    pub(crate) inner: S,
-    pub(crate) metrics: Arc<Metrics>,
-    pub(crate) traces: Option<Arc<TraceExporter>>,
-}
-
-impl<S, B, R> Service<Request<B>> for Instrumented<S>
-where
-    S: Service<Request<B>, Response = Response<R>>,
-    S::Future: Send + 'static,
-{
-    type Response = S::Response;
-    type Error = S::Error;
-    type Future = Pin<Box<dyn Future<Output = Result<Self::Response, Self::Error>> + Send>>;
-
-    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
-        self.inner.poll_ready(cx)
+pub(crate) async fn instrument(
+    State((metrics, traces)): State<(Arc<Metrics>, Option<Arc<TraceExporter>>)>,
+    request: Request,
+    next: Next,
+) -> Response {
+    let (start, path) = (Instant::now(), request.uri().path().to_owned());
+    let span = traces.map(|traces| (traces, TraceExporter::start_span(request.headers())));
+    let response = next.run(request).await;
+    // A failed call has its status in the headers. A successful one sends it in the trailers.
+    let status = Status::from_header_map(response.headers());
+    let code = status.as_ref().map_or(Code::Ok, Status::code);
+    // Tonic also uses `Internal` for malformed requests, which are the client's fault.
+    if let Some(status) = &status
+        && matches!(code, Code::Internal | Code::DataLoss)
+        && !status.message().starts_with("failed to decode")
+    {
+        tracing::error!("{path}: {}", status.message());
     }
-
-    fn call(&mut self, request: Request<B>) -> Self::Future {
-        let (start, path) = (Instant::now(), request.uri().path().to_owned());
-        let span = self.traces.clone().map(|traces| (traces, TraceExporter::start_span(request.headers())));
-        let (future, metrics) = (self.inner.call(request), Arc::clone(&self.metrics));
-        Box::pin(async move {
-            let response = future.await?;
-            // A failed call has its status in the headers. A successful one sends it in the trailers.
-            let status = Status::from_header_map(response.headers());
-            let code = status.as_ref().map_or(Code::Ok, Status::code);
-            // Tonic also uses `Internal` for malformed requests, which are the client's fault.
-            if let Some(status) = &status
-                && matches!(code, Code::Internal | Code::DataLoss)
-                && !status.message().starts_with("failed to decode")
-            {
-                tracing::error!("{path}: {}", status.message());
-            }
-            metrics.record_response(&path, code, start);
-            if let Some((traces, span)) = span {
-                traces.finish_span(&path, &span, code);
-            }
-            Ok(response)
-        })
+    metrics.record_response(&path, code, start);
+    if let Some((traces, span)) = span {
+        traces.finish_span(&path, &span, code);
     }
+    response
 }

@@ -432,8 +432,7 @@ impl<'a> Call<'a> {
                 reply!(self.ingest.set_attribute(SetAttributeRequest { collection, key, value }))
             }
             "ListBacklogs" => {
-                let request =
-                    ListBacklogsRequest { cursor: self.cursor(), min_records: count, collection: one_or_all };
+                let request = ListBacklogsRequest { cursor: self.cursor(), min_records: count };
                 reply!(self.ingest.list_backlogs(request))
             }
             "Purge" => reply!(self.ingest.purge(PurgeRequest { collection, upto_seq_id: self.seq_id() })),

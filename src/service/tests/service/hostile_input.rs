@@ -215,7 +215,7 @@ async fn extreme_values_in_stratalog_requests_are_harmless() {
             assert_handled(client.advance_cursor(cursor.clone()).await);
             assert_handled(client.rollback_cursor(cursor).await);
         }
-        let backlogs = v1::ListBacklogsRequest { cursor: "c".into(), min_records: n, ..Default::default() };
+        let backlogs = v1::ListBacklogsRequest { cursor: "c".into(), min_records: n };
         assert_handled(client.list_backlogs(backlogs).await);
         assert_handled(client.purge(v1::PurgeRequest { collection: id.clone(), upto_seq_id: n }).await);
         let fork = v1::ForkRequest { source: id.clone(), target: new_id(), from_log_offset: n };

@@ -54,8 +54,8 @@ fn offsets(ingest: &Ingest, id: StreamId) -> (u64, u64) {
     (range.start.0, range.end.0)
 }
 
-fn seq_id(ingest: &Ingest, id: StreamId, offset: u64) -> SeqId {
-    ingest.collection(id).seq_id_at(LogOffset(offset)).unwrap().unwrap()
+fn assert_no_log(source: &str) {
+    assert_fails(migrate::run(source, &location(&TestLog::directory_only()), true, |_, _| ()), "source:");
 }
 
 /// Describes the log's listing, and the collections numbered 1 to 9.
@@ -195,17 +195,6 @@ fn target_inside_the_source_is_rejected() {
 }
 
 #[test]
-fn partial_migration_is_rejected() {
-    let (from, to) = (filled(TestLog::directory_only()), TestLog::directory_only());
-    for arguments in [&["--keep-source"][..], &["--collection", "a"], &["--collection=a"]] {
-        let output = run_command(&from, &to, arguments);
-        assert_eq!(output.status.code(), Some(2));
-        assert!(format!("{output:?}").contains("copies the whole log and keeps the source"), "{output:?}");
-    }
-    assert!(!to.directory().exists());
-}
-
-#[test]
 fn source_directory_excludes_writers() {
     let (from, to) = (filled(TestLog::directory_only()), TestLog::directory_only());
     let writer = from.open();
@@ -233,6 +222,8 @@ fn last_commit_of_a_killed_writer_is_copied() {
         run(&from, &to, |_, _| ()).unwrap();
         assert!(files(&from) == before, "the source's files changed");
         assert_eq!(contents(&to), contents(&running));
+        let marks = to.open().admin().find_attributes("stratalog.local.restored", None, 1).unwrap();
+        assert!(marks.is_empty(), "the copy counts as restored, so it would refuse Chroma's pushes");
     }
 }
 
@@ -310,7 +301,7 @@ fn mistyped_locations_create_nothing() {
         assert!(!output.status.success() && !format!("{output:?}").contains("hunter2"), "{output:?}");
         assert_eq!(directory.path().read_dir().unwrap().count(), 0, "{to}");
     }
-    migrate::open_existing(&absent, true).unwrap_err();
+    assert_no_log(&absent);
     assert_eq!(offsets(&log.open(), A), (1, 4));
 }
 
@@ -326,7 +317,7 @@ fn overrun_cursor_is_rejected_until_it_is_advanced() {
     let last = seq_id(&source, A, 3);
     source.close().unwrap();
     assert_fails(run(&from, &to, |_, _| ()), &format!("advance it to SeqId {last} "));
-    migrate::open_existing(&location(&to), true).unwrap_err();
+    assert_no_log(&location(&to));
 
     let source = from.open();
     source.collection(A).cursor("index").advance(last).unwrap();

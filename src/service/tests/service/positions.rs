@@ -151,7 +151,7 @@ async fn restored_rolled_back_or_new_log_continues_after_the_position() {
         Writers::start(&clients, &id, true).check(&chroma, &clients, &id).await;
         assert_eq!(offsets(&services[0], &id).start, 101);
         assert!(services.iter().any(|service| corrections(service, "skipped") > Some(0)));
-        let saved = || format!("{id} before 100");
+        let saved = || format!("{id} offsets 1 to 60");
         let end = services[0].ingest.collection(saved()).log_offsets().unwrap().end;
         assert_eq!(end, LogOffset(if has_records { 61 } else { 1 }));
         shut_down(services).await;
@@ -418,7 +418,7 @@ async fn interrupted_skip_is_finished_after_a_restart() {
         let mut second = serve(options.open_storage(Arc::new(memory)).unwrap()).await;
         let first_offset = second.push(&id, 1).await.unwrap().first_inserted_record_offset.unwrap();
         assert!((101 + i64::from(is_complete)..=102).contains(&first_offset), "call {failing_call}");
-        let saved = second.ingest.collection(format!("{id} before 100"));
+        let saved = second.ingest.collection(format!("{id} offsets 1 to 2"));
         assert_eq!(saved.log_offsets().unwrap(), LogOffset(1)..LogOffset(3), "call {failing_call}");
         second.shutdown().await;
         if is_complete {
@@ -426,6 +426,21 @@ async fn interrupted_skip_is_finished_after_a_restart() {
             break;
         }
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn records_that_follow_an_interrupted_skip_are_saved_too() {
+    let (log, chroma) = (TestLog::new(), Chroma::start());
+    let (mut service, id) = (serve(&log, &chroma).await, chroma.create());
+    let (ingest, record) = (service.ingest.clone(), [ingest::OperationRecord::delete("a")]);
+    let (collection, saved) = (ingest.collection(parse_id(&id)), |last| format!("{id} offsets 1 to {last}"));
+    collection.append(&record).unwrap();
+    collection.fork(saved(1), LogOffset(1)).unwrap();
+    collection.append(&record).unwrap();
+    chroma.set_position(&id, 100);
+    service.push(&id, 1).await.unwrap();
+    assert_eq!(ingest.collection(saved(2)).log_offsets().unwrap(), LogOffset(1)..LogOffset(3));
+    service.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

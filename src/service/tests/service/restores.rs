@@ -6,7 +6,8 @@ use std::sync::mpsc;
 
 use stratalog::ingest::{Consumer as _, Error, Ingest, LogRecord, OperationRecord, Producer as _};
 use stratalog::{
-    Error as LogError, LogOffset, SeqId, Start, StreamId, SubscribeOptions, SubscriptionId, SubscriptionState,
+    Error as LogError, LogOffset, ProducerId, SeqId, Start, StreamId, SubscribeOptions, SubscriptionId,
+    SubscriptionState,
 };
 use stratalog_service::v1::{ReadRequest, SubmitRequest};
 use testkit::{TIMEOUT, wait_until};
@@ -206,6 +207,23 @@ fn empty_volume_fails_lost_positions() {
 }
 
 #[test]
+fn repeated_batch_does_not_hide_the_loss_of_a_later_one() {
+    let (log, copy) = (TestLog::new(), TestLog::new());
+    let (records, options) =
+        ([OperationRecord::delete("a")], testkit::idempotent(ProducerId::from_u128(1), 1));
+    let ingest = log.open();
+    ingest.collection(A).append((&records, &options)).unwrap();
+    ingest.close().unwrap();
+    log.copy_to(&copy);
+    let mut deployment = Deployment::new(&log);
+    let producer = deployment.connect();
+    let lost = write(&producer, A, 1);
+    producer.collection(A).append((&records, &options)).unwrap();
+    deployment.serve(&copy);
+    assert_eq!(divergence(producer.collection(A).append(&records)).0, lost);
+}
+
+#[test]
 fn idle_subscriber_skips_nothing_after_rollback() {
     let (log, copy) = log_and_copy();
     let mut deployment = Deployment::new(&log);
@@ -214,9 +232,12 @@ fn idle_subscriber_skips_nothing_after_rollback() {
     // In a directory, the subscriber passes these SeqIds, but it depends on none of them.
     write(deployment.ingest(), B, 20);
     subscriber.client.admin().deliver(A).unwrap();
+    // Nor does this one, which starts at the cursor and has nothing to read.
+    let resumed = Subscriber::new(&deployment.connect());
     write_offline(&copy, A, 100);
     deployment.serve(&copy);
     subscriber.receive(11, 110);
+    resumed.receive(11, 110);
 }
 
 #[test]

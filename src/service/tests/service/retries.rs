@@ -416,6 +416,22 @@ async fn appends_keep_their_order_if_a_restarted_log_has_forgotten_the_client() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn other_writes_do_not_overtake_async_appends() {
+    let service = TestServer::start().await;
+    let client = connect(service.address);
+    let start = |name| {
+        let (collection, records) = (client.collection(name), [OperationRecord::delete("a")]);
+        (Vec::from_iter((0..50).map(|_| collection.append_async(&records))), collection)
+    };
+    let (_appends, skipped) = start("skipped");
+    skipped.continue_at(LogOffset(1_000)).unwrap_err();
+    let (_appends, marked) = start("marked");
+    marked.set_attribute("loaded", "").unwrap();
+    assert_eq!(marked.log_offsets().unwrap().end, LogOffset(51));
+    service.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn forgotten_producer_is_told_how_to_continue() {
     let service = TestServer::with_log(&TestLog::directory_only(), |_| ()).await;
     let (notes, records) = (connect(service.address).collection(COLLECTION), [OperationRecord::delete("a")]);

@@ -95,9 +95,13 @@ impl Backend for LocalBackend {
             }
         };
         let (mut records, mut bytes) = (Vec::new(), 0);
-        while records.len() < max_records
-            && let Some(record) = reader.next_record()?
-        {
+        while records.len() < max_records {
+            let record = match reader.next_record() {
+                Ok(Some(record)) => record,
+                Err(error) if records.is_empty() => return Err(error.into()),
+                // The next page starts with the error.
+                Ok(None) | Err(_) => break,
+            };
             bytes += record.payload.len() as u64;
             if bytes > max_bytes && !records.is_empty() {
                 break;
@@ -182,8 +186,8 @@ impl Backend for LocalBackend {
         Ok(self.engine().cursors.update(id, name, update, generation)?)
     }
 
-    fn set_attribute(&self, ids: &[StreamId], key: &str, value: Option<&[u8]>) -> Result<()> {
-        Ok(self.engine().attributes.set(ids, key, value)?)
+    fn set_attribute(&self, id: StreamId, key: &str, value: Option<&[u8]>) -> Result<()> {
+        Ok(self.engine().attributes.set(id, key, value)?)
     }
 
     fn attributes(&self, id: StreamId) -> Result<Attributes> {
@@ -211,10 +215,6 @@ impl Backend for LocalBackend {
 
     fn clock_micros(&self) -> Result<u64> {
         Ok(self.engine().retention.ages.now()?.max(0).unsigned_abs())
-    }
-
-    fn backlog(&self, id: StreamId, name: &str) -> Result<u64> {
-        Ok(self.log.stream(id).cursor(name).backlog())
     }
 
     fn backlogs(&self, name: &str, min_records: u64) -> Result<Vec<Backlog>> {

@@ -151,7 +151,7 @@ pub trait Backend: Send + Sync {
     fn append(&self, id: StreamId, batch: &Batch, options: &AppendOptions) -> Result<Appended>;
 
     /// Reads committed records up to both limits. The first record is returned even if it exceeds
-    /// `max_bytes`.
+    /// `max_bytes`. The result may stop before a record that cannot be read.
     fn read(&self, id: StreamId, from: ReadFrom, max_records: usize, max_bytes: u64) -> Result<Vec<Record>>;
 
     /// Reads as many records as is efficient for a scan. The page is empty only at the end of the collection.
@@ -177,19 +177,13 @@ pub trait Backend: Send + Sync {
     fn list_collections(&self, after: Option<StreamId>, limit: usize) -> Result<Vec<CollectionInfo>>;
 
     /// Returns the stored size of each collection's unpurged records, in bytes.
-    fn collection_sizes(&self) -> Result<BTreeMap<StreamId, u64>> {
-        Err(self.info().unsupported("collection sizes"))
-    }
+    fn collection_sizes(&self) -> Result<BTreeMap<StreamId, u64>>;
 
     /// Stores the name of the collection [`StreamId::named(name)`](StreamId::named). The name is valid.
-    fn name_collection(&self, _name: &str) -> Result<()> {
-        Err(self.info().unsupported("collection names"))
-    }
+    fn name_collection(&self, name: &str) -> Result<()>;
 
     /// Returns the sequence number and input position of a producer's last batch.
-    fn last_batch(&self, _producer: ProducerId) -> Result<Option<(u64, u64)>> {
-        Err(self.info().unsupported("looking up producers"))
-    }
+    fn last_batch(&self, producer: ProducerId) -> Result<Option<(u64, u64)>>;
 
     /// Returns the offset of the first unpurged record at or after a time. The default is a binary search.
     fn first_log_offset_since(&self, id: StreamId, unix_micros: i64) -> Result<LogOffset> {
@@ -226,24 +220,20 @@ pub trait Backend: Send + Sync {
         generation: u64,
     ) -> Result<CursorState>;
 
-    /// Durably sets an attribute of each collection in `ids`, or removes it if `value` is `None`.
+    /// Durably sets an attribute of a collection, or removes it if `value` is `None`. The value may describe
+    /// the collection's earlier batches, so it must not overtake them.
     ///
     /// The key and value are valid, but the backend must enforce [`MAX_STREAM_ATTRIBUTES`].
-    fn set_attribute(&self, ids: &[StreamId], key: &str, value: Option<&[u8]>) -> Result<()>;
+    fn set_attribute(&self, id: StreamId, key: &str, value: Option<&[u8]>) -> Result<()>;
 
     /// Returns the attributes of a collection.
     fn attributes(&self, id: StreamId) -> Result<Attributes>;
-
-    /// Returns the attributes of a collection, without waiting for replication.
-    fn peek_attributes(&self, id: StreamId) -> Result<Attributes> {
-        self.attributes(id)
-    }
 
     /// Returns the state of a collection and one of its cursors, without waiting for replication.
     fn peek(&self, id: StreamId, cursor: &str) -> Result<Peek> {
         let cursor = self.cursor_state(id, cursor)?.cursor.map(|cursor| cursor.log_offset);
         let log_offsets = self.collection(id)?.log_offsets;
-        let attributes = self.peek_attributes(id)?;
+        let attributes = self.attributes(id)?;
         Ok(Peek { log_offsets, cursor, attributes, history: None, is_restored: self.is_restored() })
     }
 
@@ -268,9 +258,6 @@ pub trait Backend: Send + Sync {
         Err(self.info().unsupported("reading the log's clock"))
     }
 
-    /// Counts the records after a cursor.
-    fn backlog(&self, id: StreamId, name: &str) -> Result<u64>;
-
     /// Lists the collections with at least `min_records` records after the named cursor.
     fn backlogs(&self, name: &str, min_records: u64) -> Result<Vec<Backlog>>;
 
@@ -283,23 +270,11 @@ pub trait Backend: Send + Sync {
     /// Purges through `upto`, or through the slowest cursor if it is `None`. Returns the purge point.
     fn purge(&self, id: StreamId, upto: Option<SeqId>) -> Result<Option<PurgePoint>>;
 
-    /// Completes any deferred removal of purged records.
-    fn reclaim(&self) -> Result<()> {
-        Ok(())
-    }
-
     /// Applies a valid retention policy once, without passing a cursor. Returns the number of records purged.
-    fn apply_retention(&self, _retention: &Retention, _id: Option<StreamId>) -> Result<u64> {
-        Err(self.info().unsupported("purging by age or size"))
-    }
+    fn apply_retention(&self, retention: &Retention, id: Option<StreamId>) -> Result<u64>;
 
-    /// Erases purged records from storage. The default suits backends that have no segment files.
-    fn compact(&self, options: &CompactOptions) -> Result<CompactReport> {
-        if *options != CompactOptions::new() {
-            return Err(self.info().unsupported("compaction options, because it has no segment files"));
-        }
-        self.reclaim().map(|()| CompactReport::default())
-    }
+    /// Erases purged records from storage.
+    fn compact(&self, options: &CompactOptions) -> Result<CompactReport>;
 
     /// Creates `target` from the records of `source` starting at `from`. Returns the last shared log offset.
     fn fork(&self, source: StreamId, target: StreamId, from: LogOffset) -> Result<LogOffset>;
@@ -310,7 +285,7 @@ pub trait Backend: Send + Sync {
     /// Sets the next log offset of each empty collection in `starts`, and returns the non-empty ones.
     /// Unsupported by default.
     fn continue_all(&self, _starts: &BTreeMap<StreamId, CollectionStart>) -> Result<Vec<StreamId>> {
-        Err(self.info().unsupported("importing positions"))
+        Err(self.info().unsupported("continuing many collections at once"))
     }
 
     /// Deletes a collection's records, cursors, attributes and name.

@@ -22,6 +22,7 @@ use bytes::Bytes;
 
 use super::control::{Control, PRODUCER_ENTRY_BYTES, Point, ProducerEntry};
 use super::field::Field;
+use super::frame::FrameHeader;
 use super::{
     ALIGNMENT, CHECKPOINT_MAGIC, DATA_START, FormatError, HeaderError, HeaderLogId, MAX_NEXT, check_header,
     new_header, update_checksum,
@@ -82,6 +83,12 @@ impl StreamState {
             1 => later,
             _ => StreamState { first_seq: self.first_seq, ..later },
         }
+    }
+
+    /// Returns the state of a stream that consists of one batch.
+    pub(crate) fn of_batch(header: &FrameHeader) -> StreamState {
+        let (first_seq, last_seq) = (header.first_seq, header.next_seq() - 1);
+        StreamState { next_log_offset: header.next_log_offset(), first_seq, last_seq }
     }
 
     /// Checks that the stream has at least one record and that each can have its own SeqId below `next_seq`.

@@ -5,7 +5,6 @@ use std::sync::Weak;
 
 use super::{CollectionInfo, Ingest, OperationRecord, PendingSubmit, Result};
 use crate::backend::{Attributes, CollectionStart, CursorState, CursorUpdate, Peek};
-use crate::log::metadata::attributes::check_attribute;
 use crate::log::metadata::cursors::check_cursor_name;
 use crate::{Backlog, CommitObserver, Error as LogError, LogOffset, ProducerId, SeqId, StreamId};
 
@@ -107,20 +106,6 @@ impl Admin<'_> {
     /// Returns one page of [`Ingest::collections`]: the first `limit` whose IDs follow `after`.
     pub fn list_collections(&self, after: Option<StreamId>, limit: usize) -> Result<Vec<CollectionInfo>> {
         self.0.backend()?.list_collections(after, limit)
-    }
-
-    /// Sets the same attribute of many collections, or removes it if `value` is `None`, at a far lower cost
-    /// per collection. After an error, only some of them may have changed.
-    pub fn set_attribute_of_all(&self, ids: &[StreamId], key: &str, value: Option<&[u8]>) -> Result<()> {
-        let backend = self.0.backend()?;
-        check_attribute(key, value)?;
-        backend.set_attribute(ids, key, value)
-    }
-
-    /// Like [`Collection::attributes`](super::Collection::attributes), but faster, because it does not wait
-    /// for replication. A failover may undo a change that this has returned.
-    pub fn peek_attributes(&self, collection: StreamId) -> Result<Attributes> {
-        self.0.backend()?.peek_attributes(collection)
     }
 
     /// Returns the state of a collection and one of its cursors in one round trip. A failover may undo it.

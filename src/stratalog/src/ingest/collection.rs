@@ -10,6 +10,7 @@ use super::{
     Result, condition,
 };
 use crate::backend::{AppendOptions, ConditionSupport, ReadFrom};
+use crate::log::metadata::attributes::check_attribute;
 use crate::log::read::reader::bounds;
 use crate::log::write::staging::check_sequence;
 use crate::{
@@ -245,7 +246,7 @@ impl Collection {
     /// Reads up to `max_records` committed records with up to `max_bytes` of payload, starting at `from`.
     ///
     /// The first record is returned even if it exceeds `max_bytes`. The result is empty at the end of the
-    /// collection, and stops before a record that cannot be decoded.
+    /// collection, and stops before a record that cannot be read or decoded.
     ///
     /// # Errors
     /// Returns the errors of [`read`](Self::read), and [`Error::NotARecord`] if the first record cannot be
@@ -319,12 +320,19 @@ impl Collection {
     /// forks, and are deleted with their collection.
     pub fn set_attribute(&self, key: &str, value: impl AsRef<[u8]>) -> Result<()> {
         self.store_name()?;
-        self.ingest.admin().set_attribute_of_all(&[self.id], key, Some(value.as_ref()))
+        self.write_attribute(key, Some(value.as_ref()))
     }
 
     /// Durably removes an attribute, if it exists.
     pub fn remove_attribute(&self, key: &str) -> Result<()> {
-        self.ingest.admin().set_attribute_of_all(&[self.id], key, None)
+        self.write_attribute(key, None)
+    }
+
+    fn write_attribute(&self, key: &str, value: Option<&[u8]>) -> Result<()> {
+        let backend = self.ingest.backend()?;
+        check_attribute(key, value)?;
+        self.ingest.await_async_appends()?;
+        backend.set_attribute(self.id, key, value)
     }
 
     /// Returns the value of an [attribute](Self::set_attribute), if it exists.
@@ -436,6 +444,7 @@ impl Collection {
     /// [`LogOffset::MAX_START`] (2^48 + 1 through the log service), and [`Invalid`](crate::Error::Invalid) if
     /// the collection holds records.
     pub fn continue_at(&self, next: LogOffset) -> Result<()> {
+        self.ingest.await_async_appends()?;
         self.store_name()?;
         self.ingest.backend()?.continue_at(self.id, next).map_err(|error| error.named(&self.name))
     }

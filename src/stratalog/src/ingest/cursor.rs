@@ -1,6 +1,7 @@
 //! The handle to a collection's cursor.
 
 use super::{Collection, LogRecords, Result};
+use crate::backend::Peek;
 use crate::log::metadata::claims::{ClaimedCursor, LeaseSlot};
 use crate::{Cursor, SeqId};
 
@@ -89,7 +90,9 @@ impl CollectionCursor {
 
     /// Counts the records after the cursor, or all unpurged records if it does not exist.
     pub fn backlog(&self) -> Result<u64> {
-        self.collection.ingest.backend()?.backlog(self.collection.id(), &self.name)
+        let Peek { log_offsets, cursor, .. } =
+            self.collection.ingest.admin().peek(self.collection.id(), &self.name)?;
+        Ok(log_offsets.end.0.saturating_sub(log_offsets.start.max(cursor.unwrap_or_default().next()).0))
     }
 
     fn claim(&self) -> Result<ClaimedCursor<'_>> {

@@ -284,7 +284,7 @@ impl Ingest {
     ///
     /// # Errors
     /// Returns the error that prevented a clean shutdown, or that of a failed batch whose future has not
-    /// returned it. The backend is closed regardless.
+    /// returned it. The backend is closed in both cases.
     pub fn close(&self) -> Result<()> {
         crate::log::deferred::check_not_in_waker()?;
         self.await_async_appends()?;

@@ -45,9 +45,7 @@ impl LogRecord {
 
 /// A record whose payload is not an operation record.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error(
-    "SeqId {seq_id} (log offset {log_offset} of stream {stream}): {source}; to skip it, subscribe after it"
-)]
+#[error("SeqId {seq_id} (log offset {log_offset} of stream {stream}): {source}; to skip it, start after it")]
 #[non_exhaustive]
 pub struct NotARecord {
     /// The collection.

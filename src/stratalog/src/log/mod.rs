@@ -407,7 +407,7 @@ impl Log {
     /// Returns statistics for every stream that has had a record and is not deleted, sorted by ID.
     #[must_use]
     pub fn streams(&self) -> Vec<StreamStats> {
-        self.engine.source.all_stream_stats()
+        self.engine.source.stream_stats_after(None).collect()
     }
 
     /// Returns the [names](crate::Stream#names) of the streams by ID.

@@ -33,16 +33,11 @@ pub trait CommitObserver: Send + Sync {
 }
 
 /// A list of weakly referenced observers.
+#[derive(Default)]
 pub(crate) struct Observers {
     has_observers: AtomicBool,
     /// Copied on write, so that observers are never called under the lock.
     list: RwLock<Arc<[Weak<dyn CommitObserver>]>>,
-}
-
-impl Default for Observers {
-    fn default() -> Self {
-        Observers { has_observers: AtomicBool::new(false), list: RwLock::new(Arc::new([])) }
-    }
 }
 
 impl fmt::Debug for Observers {

@@ -14,7 +14,7 @@ use crate::log::recovery::rule::ScanMode;
 use crate::log::recovery::scan::{Scan, ScanStart};
 use crate::segment::Segment;
 use crate::segment::names::{self, FileKind};
-use crate::storage::{self, Access, Space, Storage, file_ops};
+use crate::storage::{self, Space, Storage, file_ops};
 
 pub use crate::log::maintenance::compaction::{CompactReport, CompactionStats};
 pub use crate::log::maintenance::retention::{OverrunCursor, RetentionStats};
@@ -302,13 +302,8 @@ fn scan_tail(
 
 /// Returns `None` if the file does not exist, since a running writer may remove it at any time.
 fn file_stats(storage: &dyn Storage, name: &str) -> Result<Option<FileStats>> {
-    let file = match storage.open(name, Access::Read) {
-        Ok(file) => file,
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
-        Err(error) => return Err(Error::io("open", name, error)),
-    };
-    let bytes = file.size().map_err(|e| Error::io("stat", name, e))?;
-    Ok(Some(FileStats { name: name.to_owned(), bytes }))
+    let Some(file) = file_ops::find(storage, name)? else { return Ok(None) };
+    Ok(Some(FileStats { name: name.to_owned(), bytes: file_ops::size(file.as_ref(), name)? }))
 }
 
 fn all_segment_stats(

@@ -448,7 +448,7 @@ impl Stream {
     /// ```
     pub fn set_attribute(&self, key: &str, value: impl AsRef<[u8]>) -> Result<()> {
         self.store_name()?;
-        self.engine().attributes.set(&[self.id], key, Some(value.as_ref()))
+        self.engine().attributes.set(self.id, key, Some(value.as_ref()))
     }
 
     /// Like [`set_attribute`](Self::set_attribute), but waits on a thread pool. Requires the `async` feature.
@@ -474,7 +474,7 @@ impl Stream {
     ///
     /// Returns the same errors as [`set_attribute`](Self::set_attribute).
     pub fn remove_attribute(&self, key: &str) -> Result<()> {
-        self.engine().attributes.set(&[self.id], key, None)
+        self.engine().attributes.set(self.id, key, None)
     }
 
     /// Returns the value of an [attribute](Self::set_attribute), if it exists.

@@ -73,6 +73,20 @@ fn undecodable_record_stops_subscription() {
 }
 
 #[test]
+fn corrupt_record_does_not_hide_the_earlier_ones_of_its_page() {
+    let storage = MemoryStorage::new();
+    let collection =
+        IngestOptions::new().open_storage(Arc::new(storage.clone())).unwrap().collection(COLLECTION);
+    collection.append(&records(3)).unwrap();
+    let name = testkit::segment_names(&storage).remove(0);
+    let position = testkit::read_file(&storage, &name).windows(4).position(|bytes| bytes == b"id 2").unwrap();
+    storage.open(&name, stratalog::storage::Access::Write).unwrap().write_at(b"?", position as u64).unwrap();
+    let mut read = collection.read(..).unwrap();
+    assert_eq!(read.by_ref().take(2).map(|record| record.unwrap().log_offset.0).collect::<Vec<_>>(), [1, 2]);
+    assert!(matches!(read.next(), Some(Err(Error::Log(LogError::Corrupt(_))))));
+}
+
+#[test]
 fn direct_log_appends_are_delivered() {
     let ingest = in_memory();
     let (_, threaded) = subscribe(&ingest, SubscribeOptions::new()).unwrap();

@@ -74,7 +74,7 @@ pub(super) fn attributes_are_independent_of_records(ingest: &Client) -> TestResu
 pub(super) fn attributes_are_deleted_with_their_collection(backend: &mut dyn Backend) -> TestResult {
     let ingest = Client::new(backend);
     let ids = [1, 2, 3].map(collection);
-    ingest.admin().set_attribute_of_all(&ids, "old", Some(b""))?;
+    ids.iter().try_for_each(|id| ingest.collection(*id).set_attribute("old", ""))?;
     ingest.submit(1, 0..1)?;
     ingest.delete_log(ids[0])?;
     ingest.delete_log(ids[1])?;

@@ -20,8 +20,8 @@ pub(crate) struct AttributeWriter {
 }
 
 impl AttributeWriter {
-    /// Durably sets an attribute of each of `streams`, or removes it if `value` is `None`.
-    pub(crate) fn set(&self, streams: &[StreamId], key: &str, value: Option<&[u8]>) -> Result<()> {
+    /// Durably sets an attribute of a stream, or removes it if `value` is `None`.
+    pub(crate) fn set(&self, stream: StreamId, key: &str, value: Option<&[u8]>) -> Result<()> {
         check_attribute(key, value)?;
         // The value may describe earlier batches, so it must not become durable without them.
         self.appender.await_waiting()?;
@@ -29,7 +29,7 @@ impl AttributeWriter {
         let guard = self.metadata.lock_purges();
         // Under the lock, so that a cancelled call cannot overwrite the value of a later one.
         Cancellation::check_current()?;
-        self.commit(streams, key, value)?;
+        self.commit(stream, key, value)?;
         drop(guard);
         self.reclaimer.free_control_segments();
         // Even an unchanged value may have been committed by another call that has yet to sync it.
@@ -47,15 +47,15 @@ impl AttributeWriter {
                 // Every rejected append can bring a new name, so names may not use the reserved disk space.
                 drop(full_volume::resume_appends(&self.appender, 0)?);
             }
-            self.commit(&[stream], NAME_KEY, Some(name.as_bytes()))?;
+            self.commit(stream, NAME_KEY, Some(name.as_bytes()))?;
             self.reclaimer.free_control_segments();
         }
         Ok(stream)
     }
 
-    /// Commits a change to each stream whose attribute has another value.
-    fn commit(&self, streams: &[StreamId], key: &str, value: Option<&[u8]>) -> Result<()> {
-        let controls = self.metadata.read().attributes().plan(streams, key, value)?;
-        if controls.is_empty() { Ok(()) } else { self.appender.commit_controls(&controls, false).map(drop) }
+    /// Commits a change, unless the attribute already has this value.
+    fn commit(&self, stream: StreamId, key: &str, value: Option<&[u8]>) -> Result<()> {
+        let control = self.metadata.read().attributes().plan(stream, key, value)?;
+        control.map_or(Ok(()), |control| self.appender.commit_control(control).map(drop))
     }
 }

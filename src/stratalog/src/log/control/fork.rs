@@ -9,7 +9,7 @@ use crate::error::{Error, Resource, Result};
 use crate::format::control::{Control, Fork, Point};
 use crate::ids::{LogOffset, StreamId};
 use crate::log::metadata::Metadata;
-use crate::log::metadata::cursors::check_cursor_count;
+use crate::log::metadata::cursors::MAX_CURSORS;
 use crate::log::read::reader::Reader;
 use crate::log::read::source::RecordSource;
 use crate::log::write::full_volume;
@@ -74,9 +74,10 @@ fn fork_records(
     target: StreamId,
     start: Point,
 ) -> Result<Vec<Control>> {
-    check_cursor_count(metadata)?;
     let state = metadata.read();
-    Resource::StreamCursors.check(state.stream_cursors(&source).count(), MAX_CURSORS_PER_FRAME)?;
+    let copied = state.stream_cursors(&source).count();
+    Resource::StreamCursors.check(copied, MAX_CURSORS_PER_FRAME)?;
+    Resource::Cursors.check(state.cursor_count() + copied, MAX_CURSORS)?;
     let parts = state.forks().parts(&source);
     Resource::ForkDepth.check(parts.len() + 1, MAX_FORK_DEPTH)?;
     let stream = target;

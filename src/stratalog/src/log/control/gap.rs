@@ -80,8 +80,8 @@ impl GapWriter<'_> {
         })
     }
 
-    /// Implements [`Log::continue_streams`](crate::Log::continue_streams). All streams share one gap, and
-    /// therefore one checkpoint.
+    /// Implements [`Backend::continue_all`](crate::backend::Backend::continue_all). All streams share one
+    /// gap, and therefore one checkpoint.
     pub(crate) fn continue_streams(
         &self,
         starts: &BTreeMap<StreamId, CollectionStart>,

@@ -156,7 +156,7 @@ impl Checkpointer {
         let _guard = deferred::lock(&self.write_lock);
         let timer = Timer::start();
         for _ in 0..MAX_ATTEMPTS {
-            let Some(pending) = self.capture(clean)? else { return Ok(()) };
+            let pending = self.capture(clean)?;
             let (next_seq, appended_bytes, rollbacks) =
                 (pending.header.next_seq, pending.appended_bytes, pending.rollbacks);
             let result = self.write_pending(pending);
@@ -247,10 +247,10 @@ impl Checkpointer {
         if clean { self.appender.commit_unassisted(barrier) } else { self.appender.wait(barrier) }
     }
 
-    /// Captures the current state. Returns `None` if another checkpoint is in progress.
-    fn capture(&self, clean: bool) -> Result<Option<PendingCheckpoint>> {
+    /// Captures the current state. The caller must hold the checkpoint lock.
+    fn capture(&self, clean: bool) -> Result<PendingCheckpoint> {
         let mut state = self.lock_for_barrier(clean)?;
-        let Some((dirty_streams, table)) = state.sequencer.streams.freeze() else { return Ok(None) };
+        let (dirty_streams, table) = state.sequencer.streams.freeze();
         let next = state.target.position.map(|next| (next.base, next.position));
         let (scan_base, scan_position) = next.unwrap_or_else(|| self.store.segments.end());
         let header = CheckpointHeader {
@@ -271,14 +271,6 @@ impl Checkpointer {
         let appended_bytes = self.appender.signals.checkpoint.begin();
         let producers = state.sequencer.producers.freeze();
         let (rollbacks, barrier) = (state.sequencer.rollbacks, state.stage_barrier());
-        Ok(Some(PendingCheckpoint {
-            header,
-            rollbacks,
-            dirty_streams,
-            table,
-            producers,
-            barrier,
-            appended_bytes,
-        }))
+        Ok(PendingCheckpoint { header, rollbacks, dirty_streams, table, producers, barrier, appended_bytes })
     }
 }

@@ -95,26 +95,22 @@ impl Attributes {
         names.map(|(stream, _, name)| (stream, String::from_utf8_lossy(name).into_owned())).collect()
     }
 
-    /// Returns the control records that give the attribute of each of `streams` this value, unless it already
-    /// has it. Fails if they would exceed the limit of a stream or of the log.
-    pub(crate) fn plan(&self, streams: &[StreamId], key: &str, value: Option<&[u8]>) -> Result<Vec<Control>> {
+    /// Returns the control record that gives an attribute this value, unless it already has it. Fails if that
+    /// would exceed the limit of the stream or of the log.
+    pub(crate) fn plan(&self, stream: StreamId, key: &str, value: Option<&[u8]>) -> Result<Option<Control>> {
         let size = |value: Option<&[u8]>| value.map_or(0, |value| attribute_bytes(key, value));
-        let (mut controls, mut total_bytes) = (Vec::new(), self.encoded_bytes);
-        for &stream in streams {
-            let previous = self.get(stream, key);
-            if previous == value {
-                continue;
-            }
-            if previous.is_none() && key != NAME_KEY {
-                Resource::StreamAttributes.check(self.of(stream).count() + 1, MAX_STREAM_ATTRIBUTES)?;
-            }
-            if size(value) > size(previous) {
-                total_bytes += size(value) - size(previous);
-                Resource::AttributeBytes.check(total_bytes, MAX_TOTAL_BYTES)?;
-            }
-            controls.push(Control::Attribute { stream, key: key.to_owned(), value: value.map(Box::from) });
+        let previous = self.get(stream, key);
+        if previous == value {
+            return Ok(None);
         }
-        Ok(controls)
+        if previous.is_none() && key != NAME_KEY {
+            Resource::StreamAttributes.check(self.of(stream).count() + 1, MAX_STREAM_ATTRIBUTES)?;
+        }
+        if size(value) > size(previous) {
+            Resource::AttributeBytes
+                .check(self.encoded_bytes + size(value) - size(previous), MAX_TOTAL_BYTES)?;
+        }
+        Ok(Some(Control::Attribute { stream, key: key.to_owned(), value: value.map(Box::from) }))
     }
 
     /// Appends the control records that recreate the attributes.
@@ -150,10 +146,10 @@ mod tests {
         let (mut attributes, stream) = (Attributes::default(), StreamId::from_u128(1));
         attributes.encoded_bytes = MAX_TOTAL_BYTES - attribute_bytes("a", &[1; 16]);
         attributes.set(stream, "a", Some(&[1; 16]));
-        attributes.plan(&[stream], "a", Some(&[2; 16])).unwrap();
-        attributes.plan(&[stream], "a", Some(&[2; 17])).unwrap_err();
-        attributes.plan(&[stream], NAME_KEY, Some(b"b")).unwrap_err();
+        attributes.plan(stream, "a", Some(&[2; 16])).unwrap();
+        attributes.plan(stream, "a", Some(&[2; 17])).unwrap_err();
+        attributes.plan(stream, NAME_KEY, Some(b"b")).unwrap_err();
         attributes.clear(stream);
-        attributes.plan(&[stream], "b", Some(&[2; 16])).unwrap();
+        attributes.plan(stream, "b", Some(&[2; 16])).unwrap();
     }
 }

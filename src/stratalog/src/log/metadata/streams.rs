@@ -54,38 +54,20 @@ impl Streams {
         self.find(stream).map_or(1, |state| state.next_log_offset)
     }
 
-    /// Adds `count` records to a stream, starting at `first_log_offset` and `first_seq`.
-    pub(crate) fn advance(&mut self, stream: &StreamId, first_log_offset: u64, first_seq: u64, count: u64) {
-        let previous = self.find(stream);
-        self.advance_from(previous, stream, first_log_offset, first_seq, count);
+    /// Adds the records that `later` describes to a stream.
+    pub(crate) fn extend(&mut self, stream: &StreamId, later: StreamState) {
+        self.extend_from(self.find(stream), stream, later);
     }
 
-    /// Like [`advance`](Self::advance), but takes the stream's previous state to save a lookup.
-    pub(crate) fn advance_from(
+    /// Like [`extend`](Self::extend), but takes the stream's previous state to save a lookup.
+    pub(crate) fn extend_from(
         &mut self,
         previous: Option<StreamState>,
         stream: &StreamId,
-        first_log_offset: u64,
-        first_seq: u64,
-        count: u64,
+        later: StreamState,
     ) {
-        let existing = previous.filter(|state| state.next_log_offset > 1);
         self.mark_dirty(stream);
-        self.set(
-            stream,
-            StreamState {
-                next_log_offset: first_log_offset + count,
-                first_seq: existing.map_or(first_seq, |state| state.first_seq),
-                last_seq: first_seq + count - 1,
-            },
-        );
-    }
-
-    /// Adds the records that `later` describes to a stream.
-    pub(crate) fn extend(&mut self, stream: &StreamId, later: StreamState) {
-        let state = self.find(stream).unwrap_or(StreamState::EMPTY).followed_by(later);
-        self.mark_dirty(stream);
-        self.set(stream, state);
+        self.set(stream, previous.unwrap_or(StreamState::EMPTY).followed_by(later));
     }
 
     /// Records that a backlog of the stream may have grown.
@@ -101,14 +83,6 @@ impl Streams {
         self.dirty.replace(HashSet::default())
     }
 
-    /// Skips ahead to `next_log_offset`, as if the stream's last record had the preceding offset and SeqId
-    /// `seq`.
-    pub(crate) fn continue_at(&mut self, stream: &StreamId, next_log_offset: u64, seq: u64) {
-        let existing = self.find(stream).filter(|state| state.next_log_offset > 1);
-        let first_seq = existing.map_or(seq, |state| state.first_seq);
-        self.set(stream, StreamState { next_log_offset, first_seq, last_seq: seq });
-    }
-
     /// Rolls a stream back to its previous state.
     pub(crate) fn restore(&mut self, stream: &StreamId, previous: Option<StreamState>) {
         // Insert an empty state instead of removing the entry, because the frozen layer may contain the
@@ -116,14 +90,11 @@ impl Streams {
         self.set(stream, previous.unwrap_or(StreamState::EMPTY));
     }
 
-    /// Freezes the current changes for a checkpoint. Returns `None` if a checkpoint is already in progress.
-    pub(crate) fn freeze(&mut self) -> Option<(Arc<StreamStates>, StreamTable)> {
-        if self.frozen.is_some() {
-            return None;
-        }
+    /// Freezes the current changes for a checkpoint. Call `install` or `thaw` before freezing again.
+    pub(crate) fn freeze(&mut self) -> (Arc<StreamStates>, StreamTable) {
         let frozen = Arc::new(std::mem::take(&mut self.live));
         self.frozen = Some(Arc::clone(&frozen));
-        Some((frozen, self.table.clone()))
+        (frozen, self.table.clone())
     }
 
     /// Replaces the frozen changes with the table of the completed checkpoint.
@@ -208,13 +179,17 @@ pub(crate) fn inherit(state: &mut Option<StreamState>, first_seq: u64, fork_poin
 mod tests {
     use super::*;
 
+    fn batch(first_log_offset: u64, first_seq: u64, count: u64) -> StreamState {
+        StreamState { next_log_offset: first_log_offset + count, first_seq, last_seq: first_seq + count - 1 }
+    }
+
     #[test]
     fn restore_overrides_frozen_changes() {
         let mut streams = Streams::default();
-        streams.advance(&StreamId([1; 16]), 1, 10, 2);
+        streams.extend(&StreamId([1; 16]), batch(1, 10, 2));
         let previous = streams.find(&StreamId([1; 16]));
-        streams.advance(&StreamId([1; 16]), 3, 12, 5);
-        streams.advance(&StreamId([2; 16]), 1, 17, 5);
+        streams.extend(&StreamId([1; 16]), batch(3, 12, 5));
+        streams.extend(&StreamId([2; 16]), batch(1, 17, 5));
         let _frozen = streams.freeze();
         streams.restore(&StreamId([2; 16]), None);
         streams.restore(&StreamId([1; 16]), previous);
@@ -229,10 +204,9 @@ mod tests {
     #[test]
     fn lookup_spans_live_and_frozen_layers() {
         let mut streams = Streams::default();
-        streams.advance(&StreamId([1; 16]), 1, 1, 2);
-        assert!(streams.freeze().is_some());
-        assert!(streams.freeze().is_none());
-        streams.advance(&StreamId([2; 16]), 1, 3, 1);
+        streams.extend(&StreamId([1; 16]), batch(1, 1, 2));
+        let _frozen = streams.freeze();
+        streams.extend(&StreamId([2; 16]), batch(1, 3, 1));
         assert_eq!(
             (streams.next_log_offset(&StreamId([1; 16])), streams.next_log_offset(&StreamId([2; 16]))),
             (3, 2)

@@ -2,7 +2,7 @@
 //!
 //! A follower remembers its *tail*: the segment, file position and SeqId up to which it has scanned. A
 //! refresh normally resumes there. The follower holds no file lock, however, so the writer may have freed,
-//! compacted or recovered that segment. The [`State`] machine then finds another starting point.
+//! compacted or recovered that segment. The scan then restarts at the newest checkpoint.
 //!
 //! A listing can miss a file that is being replaced, so it is checked against the checkpoint before it is
 //! used. A segment that is missing without having been freed or merged fails the attempt.
@@ -53,20 +53,6 @@ struct Restart {
     producers: Producers,
     control: ControlState,
     sealed: Vec<Arc<Segment>>,
-}
-
-/// The states of a refresh attempt.
-enum State {
-    /// The files up to the tail are unchanged, so the scan resumes there.
-    Tailing,
-    /// The scan did not reach the last segment. Its result is used unless there is a newer checkpoint.
-    Incomplete(Result<CompletedScan>),
-    /// The frames at or before the tail were freed, compacted or rewritten, so the scan must restart.
-    Replaced,
-    /// The scan starts at this checkpoint, or at SeqId 1 if there is none.
-    Restarting(Option<Box<Checkpoint>>),
-    /// The attempt has finished.
-    Done(Result<CompletedScan>),
 }
 
 /// The result of a refresh.
@@ -223,37 +209,27 @@ impl Follower {
         Ok(scanned)
     }
 
-    /// Runs the state machine to completion.
+    /// Scans from `tail`, or from the newest checkpoint if the files no longer allow that.
     fn scan_from(&self, tail: ScanStart, mode: ScanMode) -> Result<CompletedScan> {
         let listing = DirectoryListing::read(self.store.storage())?;
-        let mut state = if self.is_replaced(&listing, tail)? { State::Replaced } else { State::Tailing };
-        loop {
-            state = match state {
-                State::Tailing => {
-                    match Scan::run(self.store.context.files(), &listing.segments, None, mode, tail) {
-                        // A segment was freed or compacted after the listing, so there is a checkpoint past
-                        // it.
-                        Err(error) if error.is_not_found() => State::Replaced,
-                        replay => {
-                            let scanned =
-                                replay.map(|replay| CompletedScan { start: tail, replay, restart: None });
-                            state_after_scan(scanned, &listing)
-                        }
-                    }
-                }
-                State::Incomplete(scanned) => {
-                    let reached_seq =
-                        scanned.as_ref().map_or(tail.next_seq, |scanned| scanned.replay.end.next_seq);
-                    match self.checkpoint_after(&listing, reached_seq, tail)? {
-                        None => State::Done(scanned),
-                        newest => State::Restarting(newest),
-                    }
-                }
-                State::Replaced => State::Restarting(self.checkpoint_after(&listing, 0, tail)?),
-                State::Restarting(newest) => State::Done(self.restart(newest.as_deref(), mode)),
-                State::Done(scanned) => return scanned,
-            };
+        let restart = || self.restart(self.checkpoint_after(&listing, 0, tail)?.as_ref(), mode);
+        if self.is_replaced(&listing, tail)? {
+            return restart();
         }
+        let replay = Scan::run(self.store.context.files(), &listing.segments, None, mode, tail);
+        let stopped_at = match &replay {
+            // A segment was freed or compacted after the listing, so there is a checkpoint past it.
+            Err(error) if error.is_not_found() => return restart(),
+            Err(error) => error.is_corruption().then_some(tail.next_seq),
+            Ok(replay) => Some(replay.end.next_seq).filter(|end| listing.segments.last() > Some(end)),
+        };
+        // A scan that has not reached the last segment is used unless there is a newer checkpoint.
+        if let Some(stopped_at) = stopped_at
+            && let Some(newest) = self.checkpoint_after(&listing, stopped_at, tail)?
+        {
+            return self.restart(Some(&newest), mode);
+        }
+        replay.map(|replay| CompletedScan { start: tail, replay, restart: None })
     }
 
     /// Returns whether frames up to the tail are no longer in the files in which they were scanned.
@@ -320,7 +296,7 @@ impl Follower {
         listing: &DirectoryListing,
         reached_seq: u64,
         tail: ScanStart,
-    ) -> Result<Option<Box<Checkpoint>>> {
+    ) -> Result<Option<Checkpoint>> {
         let loaded = checkpoints::load(self.store.storage(), self.store.context.read_mode, listing)?;
         let Some(newest) = loaded.newest else {
             return listing.check_present([1].into_iter()).map(|()| None);
@@ -330,7 +306,7 @@ impl Follower {
         let closed_before_tail = header.clean
             && (tail.durable + 1..tail.next_seq).contains(&header.next_seq)
             && listing.segments.last() == Some(&header.scan_base);
-        Ok((header.next_seq > reached_seq || closed_before_tail).then(|| Box::new(newest)))
+        Ok((header.next_seq > reached_seq || closed_before_tail).then_some(newest))
     }
 
     /// Scans from `newest`, or from SeqId 1 if there is no checkpoint.
@@ -403,15 +379,6 @@ fn check_history(storage: &dyn Storage, seq_id: SeqId) -> Option<Result<()>> {
     } else {
         state.control_state.skipped.check(seq_id)
     })
-}
-
-/// Returns the next state, depending on whether the scan reached the last segment.
-fn state_after_scan(scanned: Result<CompletedScan>, listing: &DirectoryListing) -> State {
-    let is_incomplete = match &scanned {
-        Ok(scanned) => listing.segments.last().is_some_and(|last| *last > scanned.replay.end.next_seq),
-        Err(error) => error.is_corruption(),
-    };
-    if is_incomplete { State::Incomplete(scanned) } else { State::Done(scanned) }
 }
 
 /// The end of the visible part of a scanned segment.

@@ -224,24 +224,10 @@ impl RecordSource {
         });
         pages.flatten().filter_map(|id| self.existing_stream_stats(id))
     }
-
-    /// Returns the statistics of every stream that is not deleted, sorted by ID.
-    pub(crate) fn all_stream_stats(&self) -> Vec<StreamStats> {
-        let mut states = self.appender.lock().sequencer.committed_streams(self.store.last_visible_seq());
-        let forks: Vec<_> = self.metadata.read().forks().fork_points().map(|(id, _)| id).collect();
-        for id in forks {
-            let entry = states.binary_search_by_key(&id, |(id, _)| *id).ok().and_then(|i| states.get_mut(i));
-            if let Some(((_, entry), state)) = entry.zip(self.committed_stream(id)) {
-                *entry = state;
-            }
-        }
-        let control = self.metadata.read();
-        states.retain(|(id, state)| !control.purged.is_deleted(id, *state));
-        states.into_iter().map(|(id, state)| StreamStats::from_state(id, state)).collect()
-    }
 }
 
-/// Statistics about a stream, returned by [`Log::stream`](crate::Log::stream).
+/// Statistics about a stream, returned by [`Stream::stats`](crate::Stream::stats) and
+/// [`Log::streams`](crate::Log::streams).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct StreamStats {

@@ -288,18 +288,16 @@ impl<'a> Scan<'a> {
 
     /// Updates the producer and stream state for a batch, and checks that its log offsets are contiguous.
     fn replay_batch(&mut self, current: &mut CurrentSegment<'_>, header: &FrameHeader) -> Result<()> {
-        let count = u64::from(header.count);
-        self.replay.records += count;
+        self.replay.records += u64::from(header.count);
         let producer = match header.has_producer {
             true => {
                 ProducerEntry::from_frame(header, current.scanner.frame_content(current.position, header)?)
             }
             false => None,
         };
+        let state = StreamState::of_batch(header);
         let Some(streams) = self.streams.as_deref_mut() else {
-            let (seq, next_log_offset) = (header.next_seq() - 1, header.next_log_offset());
-            let state = StreamState { next_log_offset, first_seq: header.first_seq, last_seq: seq };
-            self.replay.changes.push(Extent { seq, stream: header.stream, state, producer });
+            self.replay.changes.push(Extent { seq: state.last_seq, stream: header.stream, state, producer });
             return Ok(());
         };
         self.replay.last_batches.extend(producer.map(|last| (last.id.producer, Some(last))));
@@ -315,7 +313,7 @@ impl<'a> Scan<'a> {
                 actual,
             ));
         }
-        streams.advance(&header.stream, actual, header.first_seq, count);
+        streams.extend(&header.stream, state);
         Ok(())
     }
 

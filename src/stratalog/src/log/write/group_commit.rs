@@ -414,9 +414,9 @@ impl Appender {
         self.request_witness(state);
         let (stamp, new_salt) = (self.stamp(), || self.new_salt());
         if let Some(name) = name.filter(|_| !state.names_in_flight.contains_key(&stream)) {
-            let controls =
-                self.writer.metadata.read().attributes().plan(&[stream], NAME_KEY, Some(name.as_bytes()));
-            for control in controls? {
+            let control =
+                self.writer.metadata.read().attributes().plan(stream, NAME_KEY, Some(name.as_bytes()));
+            if let Some(control) = control? {
                 let (seq, _) = state.stage_control(control, stamp, new_salt)?;
                 state.names_in_flight.insert(stream, seq);
             }

@@ -197,10 +197,8 @@ impl WriteState {
 
     /// Advances the sequencer past the records described by `header`.
     pub(crate) fn advance(&mut self, previous: Option<StreamState>, stream: StreamId, header: &FrameHeader) {
-        let FrameHeader { first_seq, first_log_offset, count, .. } = *header;
-        let count = u64::from(count);
-        self.sequencer.streams.advance_from(previous, &stream, first_log_offset, first_seq, count);
-        self.sequencer.next_seq += count;
+        self.sequencer.streams.extend_from(previous, &stream, StreamState::of_batch(header));
+        self.sequencer.next_seq += u64::from(header.count);
     }
 
     /// Stages a control record and returns its SeqId. A deletion up to [`Point::MAX`] covers all records
@@ -647,7 +645,7 @@ impl Sequencer {
     pub(crate) fn continue_stream(&mut self, stream: StreamId, next_log_offset: u64, seq: u64) {
         let previous = self.streams.find(&stream);
         self.uncommitted.push_back(UndoEntry { first_seq: seq, stream, previous, producer: None });
-        self.streams.continue_at(&stream, next_log_offset, seq);
+        self.streams.extend(&stream, StreamState { next_log_offset, first_seq: seq, last_seq: seq });
     }
 
     /// Builds the frame header for the next batch, without consuming its SeqIds.
@@ -703,21 +701,6 @@ impl Sequencer {
             Some(undo) => undo.previous,
             None => self.streams.find(stream),
         }
-    }
-
-    /// Returns the state of every stream as of the SeqId `committed`, sorted by ID. Deleted streams may be
-    /// omitted.
-    pub(crate) fn committed_streams(&self, committed: u64) -> Vec<(StreamId, StreamState)> {
-        let mut states = self.streams.listed();
-        // Undo in reverse order, so that each stream ends up in the state before its oldest batch in flight.
-        for undo in self.uncommitted.iter().rev().take_while(|undo| undo.first_seq > committed) {
-            let index = states.binary_search_by_key(&undo.stream, |(stream, _)| *stream);
-            if let Some((_, state)) = index.ok().and_then(|i| states.get_mut(i)) {
-                *state = undo.previous.unwrap_or(StreamState::EMPTY);
-            }
-        }
-        states.retain(|(_, state)| state.next_log_offset > 1);
-        states
     }
 
     /// Undoes all assignments from `next_seq` onwards.
