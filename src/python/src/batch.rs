@@ -94,10 +94,6 @@ impl Batch {
             Ok(Batch(batch.into()))
         })
     }
-
-    fn __len__(&self) -> usize {
-        self.0.len()
-    }
 }
 
 pub(crate) fn push(batch: &mut stratalog::Batch, index: usize, record: &OperationRef<'_>) -> PyResult<()> {
@@ -140,7 +136,7 @@ impl<'a> Matrix<'a> {
         let memory = array
             .as_slice_ptr()
             .ok_or_else(|| unexpected_value("embeddings", "a C-contiguous array", "a strided array"))?;
-        // SAFETY: The buffer is borrowed for `'a`, and the pointer carries its length. `submit_columns`
+        // SAFETY: The buffer is borrowed for `'a`, and the pointer carries its length. `append_columns`
         // documents that other threads must not modify the array during the call.
         Ok(Matrix { values: unsafe { memory.as_ref() }, width })
     }

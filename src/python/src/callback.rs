@@ -15,7 +15,8 @@ thread_local! {
 }
 
 /// Returns whether the current thread is in a callback.
-pub(crate) fn is_running() -> bool {
+#[pyfunction]
+pub(crate) fn is_in_callback() -> bool {
     IS_RUNNING.get()
 }
 

@@ -20,25 +20,19 @@ pub(crate) struct ChromaCodec {
     operations: Vec<Py<PyAny>>,
     float32: Py<PyAny>,
     int32: Py<PyAny>,
-    sparse_vector: Py<PyAny>,
 }
 
 #[pymethods]
 impl ChromaCodec {
-    /// Creates a codec from Chroma's `Operation`, `ScalarEncoding` and `SparseVector` classes.
+    /// Creates a codec from Chroma's `Operation` and `ScalarEncoding` classes.
     #[new]
-    fn new(
-        operation: &Bound<'_, PyAny>,
-        encoding: &Bound<'_, PyAny>,
-        sparse_vector: Py<PyAny>,
-    ) -> PyResult<Self> {
+    fn new(operation: &Bound<'_, PyAny>, encoding: &Bound<'_, PyAny>) -> PyResult<Self> {
         let kinds = [Operation::Add, Operation::Update, Operation::Upsert, Operation::Delete];
         let operations = kinds.iter().map(|kind| Ok(operation.getattr(kind.name())?.unbind()));
         Ok(ChromaCodec {
             operations: operations.collect::<PyResult<_>>()?,
             float32: encoding.getattr(Encoding::Float32.name())?.unbind(),
             int32: encoding.getattr(Encoding::Int32.name())?.unbind(),
-            sparse_vector,
         })
     }
 
@@ -56,7 +50,9 @@ impl ChromaCodec {
     /// Converts records into Chroma `LogRecord`s.
     fn log_records<'py>(&self, py: Python<'py>, records: &Records) -> PyResult<Bound<'py, PyList>> {
         // Embeddings usually share a shape and type, and row views are cheaper than separate arrays.
-        let matrix = records.embeddings(py).ok();
+        // Rows for the records without one could make the matrix far larger than the batch.
+        let is_dense = records.0.iter().all(|entry| entry.record.embedding().is_some());
+        let matrix = is_dense.then(|| records.embeddings(py).ok()).flatten();
         let list = PyList::empty(py);
         for (row, entry) in records.0.iter().enumerate() {
             let embedding = match (&matrix, entry.record.embedding()) {
@@ -112,8 +108,7 @@ impl ChromaCodec {
         if metadata.is_none() && text_fields.iter().all(|(_, text)| text.is_none()) {
             return Ok(None);
         }
-        let sparse_vector = self.sparse_vector.bind(py);
-        let dict = metadata::to_dict(py, &metadata.unwrap_or_default(), Some(sparse_vector))?;
+        let dict = metadata::to_dict(py, &metadata.unwrap_or_default())?;
         for (key, text) in text_fields {
             if let Some(text) = text {
                 dict.set_item(key, text)?;

@@ -70,14 +70,6 @@ macro_rules! class {
 fn ingest_class(error: &Error, fields: &Bound<'_, PyDict>) -> PyResult<&'static str> {
     Ok(match error {
         Error::BatchSize { size, limit } => class!(fields, "BatchSizeError", "size" = size, "limit" = limit),
-        Error::IdConflict { stream, id, log_offset, seq_id } => class!(
-            fields,
-            "IdConflictError",
-            "stream" = Uuid(stream.id()),
-            "id" = id,
-            "log_offset" = log_offset.0,
-            "seq_id" = seq_id.0
-        ),
         Error::Record { index, id, .. } => class!(fields, "RecordError", "index" = index, "id" = id),
         Error::Unreachable { address, reason } => {
             class!(fields, "UnreachableError", "address" = address, "reason" = reason)
@@ -110,9 +102,6 @@ fn log_class(error: &LogError, fields: &Bound<'_, PyDict>) -> PyResult<&'static 
             "current" = current.0,
             "requested" = requested.0
         ),
-        QueueFull { queued_bytes, limit } => {
-            class!(fields, "QueueFullError", "queued_bytes" = queued_bytes, "limit" = limit)
-        }
         Conflict { stream, expected, next } => class!(
             fields,
             "OffsetConflictError",

@@ -1,13 +1,12 @@
 //! Selects the thread on which each call to a log runs.
 
 use std::collections::HashMap;
-use std::pin::pin;
-use std::sync::{Arc, Mutex, PoisonError, Weak, mpsc};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use pyo3::prelude::*;
 use stratalog::backend::AppendOptions;
-use stratalog::ingest::{self, Cancellation, Error, Ingest};
-use stratalog::{Appended, Error as LogError, StreamId};
+use stratalog::ingest::{self, Cancellation, Ingest, PendingSubmit};
+use stratalog::{Appended, StreamId};
 
 use crate::batch::Batch;
 use crate::callback::Interrupt;
@@ -16,33 +15,23 @@ use crate::pending::Pending;
 use crate::pool::{self, Pool};
 use crate::store::Stream;
 
-const MAX_POLL_THREADS: usize = 16;
+const MAX_READ_THREADS: usize = 16;
 
-/// A batch's first SeqId, first log offset and record count.
-pub(crate) type AppendedTuple = (u64, u64, u64);
+/// A batch's first SeqId and record count.
+pub(crate) type AppendedTuple = (u64, u64);
 
 /// An open log and the state that its calls share.
 pub(crate) struct Handle {
     pub(crate) ingest: Ingest,
-    /// A single thread that submits the asynchronous appends that may block, in the order of the calls.
-    pub(crate) queue: Pool,
-    /// Counts the appends in `queue`, each of which holds a clone.
-    queued: Arc<()>,
-    /// Polls the futures that may read from storage or run inline callbacks.
-    pub(crate) polls: Pool,
+    /// Runs the reads of asynchronous code.
+    pub(crate) reads: Pool,
     /// The streams with inline subscriptions. An entry expires when the last one ends.
     inline: Mutex<HashMap<StreamId, Weak<Interrupt>>>,
 }
 
 impl Handle {
     pub(crate) fn new(ingest: Ingest) -> PyResult<Arc<Self>> {
-        Ok(Arc::new(Handle {
-            ingest,
-            queue: Pool::new(1)?,
-            queued: Arc::default(),
-            polls: Pool::new(MAX_POLL_THREADS)?,
-            inline: Mutex::default(),
-        }))
+        Ok(Arc::new(Handle { ingest, reads: Pool::new(MAX_READ_THREADS)?, inline: Mutex::default() }))
     }
 
     /// Marks `stream` as having an inline subscription for as long as the result is alive.
@@ -98,68 +87,21 @@ impl Handle {
 
     /// Starts an append without blocking. It is written after those of all earlier calls.
     pub(crate) fn submit(
-        self: &Arc<Self>,
+        &self,
         py: Python<'_>,
         stream: Stream,
         batch: &Batch,
-        options: AppendOptions,
+        options: &AppendOptions,
     ) -> Pending {
-        let (id, this, batch) = (stream.0.id(), Arc::clone(self), Arc::clone(&batch.0));
-        let submit =
-            move |options: AppendOptions| this.ingest.collection(&stream.0).submit((&*batch, &options));
-        let is_first = self.ingest.admin().is_nonblocking() && Arc::strong_count(&self.queued) == 1;
-        match is_first.then(|| py.detach(|| submit(AppendOptions { fail_if_full: true, ..options.clone() })))
-        {
-            None | Some(Err(Error::Log(LogError::QueueFull { .. }))) => {
-                let (queued, token) = (Arc::clone(&self.queued), Cancellation::default());
-                let guard = CancelOnDrop { ingest: self.ingest.clone(), token: Some(token.clone()) };
-                let job = self.queue.run(move || {
-                    let _queued = queued;
-                    token.scope(|| submit(options))
-                });
-                self.complete(id, job, Some(guard))
-            }
-            Some(submitted) => self.complete(id, std::future::ready(Ok(submitted)), None),
-        }
-    }
-
-    /// Returns a function that blocks until the asynchronous appends started so far have reached the log's
-    /// own queue, where its barriers cover them.
-    pub(crate) fn queue_barrier(&self) -> impl FnOnce() + Send + use<> {
-        let (tx, rx) = mpsc::channel::<()>();
-        if Arc::strong_count(&self.queued) > 1 {
-            self.queue.spawn(move || drop(tx));
-        }
-        move || rx.recv().unwrap_or_default()
-    }
-
-    fn complete(
-        self: &Arc<Self>,
-        stream: StreamId,
-        submitted: impl Future<Output = PyResult<ingest::Result<ingest::PendingSubmit>>> + Send + 'static,
-        guard: Option<CancelOnDrop>,
-    ) -> Pending {
-        let (polls, interrupt) = (self.polls.clone(), self.inline(stream));
-        let commit = async move {
-            let pending = submitted.await?.map_err(exception)?;
-            let result = match interrupt {
-                Some(interrupt) => {
-                    let result = polls.drive(pending).await?;
-                    interrupt.check()?;
-                    result
-                }
-                None => pending.await,
-            };
-            result.map(appended_tuple).map_err(exception)
-        };
+        let (interrupt, token) = (self.inline(stream.0.id()), Cancellation::default());
+        let pending =
+            py.detach(|| token.scope(|| self.ingest.collection(stream.0).append_async((&*batch.0, options))));
+        let mut append = CancelOnDrop { ingest: self.ingest.clone(), token: Some(token), pending };
         Pending::new(async move {
-            // The guard is dropped first. Later writes would wait for a batch that is dropped but not
-            // cancelled.
-            let commit = pin!(commit);
-            let guard = guard;
-            let result = commit.await;
-            guard.into_iter().for_each(CancelOnDrop::disarm);
-            result
+            let result = (&mut append.pending).await;
+            append.token.take();
+            interrupt.map_or(Ok(()), |interrupt| interrupt.check())?;
+            result.map(appended_tuple).map_err(exception)
         })
     }
 }
@@ -167,13 +109,10 @@ impl Handle {
 /// Abandons an append whose future is dropped, so that it cannot be written after the caller's next write.
 struct CancelOnDrop {
     ingest: Ingest,
+    /// `None` once the append has ended.
     token: Option<Cancellation>,
-}
-
-impl CancelOnDrop {
-    fn disarm(mut self) {
-        self.token = None;
-    }
+    /// Dropped after the cancellation. Later writes would wait for a batch that is dropped but not cancelled.
+    pending: PendingSubmit,
 }
 
 impl Drop for CancelOnDrop {
@@ -186,5 +125,5 @@ impl Drop for CancelOnDrop {
 }
 
 pub(crate) fn appended_tuple(appended: Appended) -> AppendedTuple {
-    (appended.first_seq_id.0, appended.first_log_offset.0, appended.count.into())
+    (appended.first_seq_id.0, appended.count.into())
 }

@@ -32,6 +32,8 @@ mod native {
     #[pymodule_export]
     use super::batch::Batch;
     #[pymodule_export]
+    use super::callback::is_in_callback;
+    #[pymodule_export]
     use super::chroma::ChromaCodec;
     #[pymodule_export]
     use super::interpreter::{begin_exit, is_thread_abandoned, set_main_thread};

@@ -87,24 +87,16 @@ fn from_sparse(key: &str, value: &Bound<'_, PyAny>) -> PyResult<MetadataValue> {
         .map_err(|error| unexpected_value(&format!("metadata {key:?}"), "a sparse vector", error))
 }
 
-/// Converts metadata to a dict. `sparse_vector` overrides the default class, `stratalog.SparseVector`.
-pub(crate) fn to_dict<'py>(
-    py: Python<'py>,
-    metadata: &Metadata,
-    sparse_vector: Option<&Bound<'py, PyAny>>,
-) -> PyResult<Bound<'py, PyDict>> {
+/// Converts metadata to a dict.
+pub(crate) fn to_dict<'py>(py: Python<'py>, metadata: &Metadata) -> PyResult<Bound<'py, PyDict>> {
     let dict = PyDict::new(py);
     for (key, value) in metadata.iter() {
-        dict.set_item(key, to_value(py, value, sparse_vector)?)?;
+        dict.set_item(key, to_value(py, value)?)?;
     }
     Ok(dict)
 }
 
-fn to_value<'py>(
-    py: Python<'py>,
-    value: &MetadataValue,
-    sparse_vector: Option<&Bound<'py, PyAny>>,
-) -> PyResult<Bound<'py, PyAny>> {
+fn to_value<'py>(py: Python<'py>, value: &MetadataValue) -> PyResult<Bound<'py, PyAny>> {
     Ok(match value {
         MetadataValue::Str(text) => PyString::new(py, text).into_any(),
         MetadataValue::Int(number) => number.into_pyobject(py)?.into_any(),
@@ -117,10 +109,7 @@ fn to_value<'py>(
         MetadataValue::SparseVector(vector) => {
             let parts =
                 (vector.indices().to_vec(), vector.values().to_vec(), vector.tokens().map(<[_]>::to_vec));
-            match sparse_vector {
-                Some(class) => interpreter::call(class, parts)?,
-                None => interpreter::call(&py.import("stratalog.records")?.getattr("SparseVector")?, parts)?,
-            }
+            interpreter::call(&py.import("stratalog.records")?.getattr("SparseVector")?, parts)?
         }
         _ => py.None().into_bound(py),
     })

@@ -4,7 +4,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::Pin;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::sync::{Arc, Mutex, PoisonError};
-use std::task::{Context, Poll, Wake, Waker};
+use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use pyo3::exceptions::PyRuntimeError;
@@ -12,7 +12,6 @@ use pyo3::prelude::*;
 use stratalog::Error;
 use stratalog::ingest::Cancellation;
 use tokio::runtime::{Builder, Handle, Runtime};
-use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 
 use crate::errors::{exception, new_exception};
@@ -73,31 +72,6 @@ impl Pool {
             job.map(|job| job())
         };
         catch_unwind(AssertUnwindSafe(|| self.handle.spawn_blocking(run))).map_err(|_| job.take())
-    }
-
-    /// Awaits a future whose `poll` may block. It occupies a thread only while it is being polled.
-    pub(crate) async fn drive<T: Send + 'static>(
-        &self,
-        future: impl Future<Output = T> + Send + 'static,
-    ) -> PyResult<T> {
-        let (mut future, woken) = (Box::pin(future), Arc::new(Woken(Notify::new())));
-        loop {
-            let waker = Waker::from(Arc::clone(&woken));
-            let poll = move || (future.as_mut().poll(&mut Context::from_waker(&waker)), future);
-            match self.run(poll).await? {
-                (Poll::Ready(output), _) => return Ok(output),
-                (Poll::Pending, unfinished) => future = unfinished,
-            }
-            woken.0.notified().await;
-        }
-    }
-}
-
-struct Woken(Notify);
-
-impl Wake for Woken {
-    fn wake(self: Arc<Self>) {
-        self.0.notify_one();
     }
 }
 
@@ -165,7 +139,7 @@ pub(crate) fn with_timeout<T: Send + 'static>(
     static CALLS: StaticPool = StaticPool::new(512);
 
     // The hub avoids deadlocks by recognizing the threads that are in a callback.
-    if callback::is_running() || (timeout.is_none() && !interpreter::is_main_thread()) {
+    if callback::is_in_callback() || (timeout.is_none() && !interpreter::is_main_thread()) {
         return Ok(Some(py.detach(call)));
     }
     let (tx, rx) = mpsc::sync_channel(1);

@@ -28,8 +28,12 @@ struct ReaderState {
 }
 
 impl ReaderState {
-    fn has_buffered(&self) -> bool {
-        self.deferred_error.is_some() || self.buffer.len() > 0
+    /// Returns the next batch without waiting. The inner error is that of a record that cannot be decoded.
+    fn try_next(&mut self) -> ingest::Result<PyResult<Records>> {
+        if self.deferred_error.is_none() && self.buffer.len() == 0 {
+            self.buffer = self.pull.next_batch(Some(Duration::ZERO))?.into_iter();
+        }
+        Ok(self.decode())
     }
 
     fn decode(&mut self) -> PyResult<Records> {
@@ -76,16 +80,21 @@ impl Pull {
     }
 
     /// Opens a reader without blocking. If it reads only new records, it sees all later asynchronous appends.
-    pub(crate) fn open_async(py: Python<'_>, handle: Arc<Handle>, mut range: Range) -> Pending {
+    pub(crate) fn open_async(py: Python<'_>, handle: Arc<Handle>, mut range: Range) -> PyResult<Pending> {
         if range.start == Start::Now
             && let Some(log) = handle.ingest.log().filter(|_| handle.ingest.admin().is_nonblocking())
         {
             range.start = Start::After(py.detach(|| log.committed()));
         }
-        let is_now = range.start == Start::Now;
-        let (pool, opener) = (if is_now { &handle.queue } else { &handle.polls }, Arc::clone(&handle));
-        let job = pool.run(move || opener.refresh().and_then(|()| range.open(&opener)));
-        Pending::new(async move { Ok(Pull::new(job.await?.map_err(exception)?, handle)) })
+        let (is_now, opener) = (range.start == Start::Now, Arc::clone(&handle));
+        let open = move || opener.refresh().and_then(|()| range.open(&opener));
+        Ok(if is_now {
+            let opened = handle.ingest.admin().in_order(Box::new(open)).map_err(exception)?;
+            Pending::new(async move { Ok(Pull::new(opened.await.map_err(exception)?, handle)) })
+        } else {
+            let opened = handle.reads.run(open);
+            Pending::new(async move { Ok(Pull::new(opened.await?.map_err(exception)?, handle)) })
+        })
     }
 
     fn lock(&self) -> PyResult<(OwnedMutexGuard<ReaderState>, &Arc<Handle>)> {
@@ -100,25 +109,23 @@ impl Pull {
     /// Returns the next batch without waiting. It is empty if no records are available.
     fn try_next(&self, py: Python<'_>) -> PyResult<Records> {
         let (mut state, handle) = self.lock()?;
-        handle.run(py, move |_| {
-            if !state.has_buffered() {
-                state.buffer = state.pull.next_batch(Some(Duration::ZERO))?.into_iter();
-            }
-            Ok(state.decode())
-        })?
+        handle.run(py, move |_| state.try_next())?
     }
 
     /// Waits for the next batch. It is empty at the end of the range. Cancelling the result may lose a batch.
     fn next(&self) -> PyResult<Pending> {
         let (mut state, handle) = self.lock()?;
-        let polls = handle.polls.clone();
-        let read = async move {
-            while !state.has_buffered() && !state.pull.is_finished() {
+        let reads = handle.reads.clone();
+        Ok(Pending::new(async move {
+            loop {
+                let result;
+                (result, state) = reads.run(move || (state.try_next(), state)).await?;
+                let records = result.map_err(exception)??;
+                if !records.0.is_empty() || state.pull.is_finished() {
+                    return Ok(records);
+                }
                 state.pull.readable().await;
-                state.buffer = state.pull.next_batch(Some(Duration::ZERO)).map_err(exception)?.into_iter();
             }
-            state.decode()
-        };
-        Ok(Pending::new(async move { polls.drive(read).await? }))
+        }))
     }
 }

@@ -132,7 +132,7 @@ impl LogRecord {
         self.0.log_offset.0
     }
 
-    /// The submit time, in microseconds since the Unix epoch.
+    /// The append time, in microseconds since the Unix epoch.
     #[getter]
     fn unix_micros(&self) -> i64 {
         self.0.unix_micros
@@ -182,7 +182,7 @@ impl LogRecord {
     /// The metadata, as a new dict.
     #[getter]
     fn metadata<'py>(&self, py: Python<'py>) -> PyResult<Option<Bound<'py, PyDict>>> {
-        self.0.record.metadata().map(|entries| metadata::to_dict(py, &entries, None)).transpose()
+        self.0.record.metadata().map(|entries| metadata::to_dict(py, &entries)).transpose()
     }
 
     fn __repr__(&self) -> String {

@@ -1,7 +1,7 @@
 //! A batch of decoded records, with row and column access.
 
 use bytes::Bytes;
-use pyo3::exceptions::PyIndexError;
+use pyo3::exceptions::{PyIndexError, PyMemoryError};
 use pyo3::prelude::*;
 use pyo3::types::{PyIterator, PyList, PySlice, PyString, PyTuple};
 use stratalog::ingest::{self, Encoding};
@@ -16,7 +16,7 @@ pub(crate) struct Records(pub(crate) Vec<ingest::LogRecord>);
 
 #[pymethods]
 impl Records {
-    /// Collects `LogRecord`s, for example from `Ingest.read`.
+    /// Collects `LogRecord`s, for example from `Collection.read`.
     #[new]
     fn new(py: Python<'_>, records: &Bound<'_, PyAny>) -> PyResult<Self> {
         let records: Vec<Bound<'_, LogRecord>> =
@@ -87,7 +87,7 @@ impl Records {
         self.int_column(py, |record| record.log_offset.0 as i64)
     }
 
-    /// The submit times in microseconds since the Unix epoch, as an int64 array.
+    /// The append times in microseconds since the Unix epoch, as an int64 array.
     #[getter]
     fn unix_micros<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
         self.int_column(py, |record| record.unix_micros)
@@ -109,7 +109,8 @@ impl Records {
 
     /// The embeddings, as a float32 array of shape `(records, dimensions)`. Missing rows are filled with NaN.
     ///
-    /// Raises `InvalidArgumentError` if the dimensions differ or an embedding is int32.
+    /// Raises `InvalidArgumentError` if the dimensions differ or an embedding is int32, and `MemoryError` if
+    /// the array cannot be allocated.
     #[getter]
     pub(crate) fn embeddings<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
         let (bytes, width) = py.detach(|| self.matrix())?;
@@ -133,9 +134,7 @@ impl Records {
     fn metadatas<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyList>> {
         let list = PyList::empty(py);
         for entry in &self.0 {
-            list.append(
-                entry.record.metadata().map(|entries| metadata::to_dict(py, &entries, None)).transpose()?,
-            )?;
+            list.append(entry.record.metadata().map(|entries| metadata::to_dict(py, &entries)).transpose()?)?;
         }
         Ok(list)
     }
@@ -172,7 +171,12 @@ impl Records {
                 "cannot stack embeddings with {width} and {other} dimensions; read each record's embedding"
             )));
         }
-        let mut bytes = Vec::with_capacity(self.0.len() * width * 4);
+        let (mut bytes, rows) = (Vec::new(), self.0.len());
+        bytes.try_reserve_exact(rows.saturating_mul(width * 4)).map_err(|_| {
+            PyMemoryError::new_err(format!(
+                "cannot allocate {rows} rows of {width} dimensions; read each record's embedding"
+            ))
+        })?;
         for entry in &self.0 {
             match entry.record.embedding() {
                 Some(view) => bytes.extend_from_slice(view.as_bytes()),

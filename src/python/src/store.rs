@@ -67,7 +67,7 @@ impl Store {
         Store::new(py, move || options.connect(&address))
     }
 
-    /// Appends a batch and returns its first SeqId, first log offset and record count.
+    /// Appends a batch and returns its first SeqId and record count.
     #[pyo3(signature = (stream, batch, producer=None, next_offset=None))]
     fn append(
         &self,
@@ -93,7 +93,7 @@ impl Store {
         producer: Option<(u128, u64)>,
         next_offset: Option<u64>,
     ) -> PyResult<Pending> {
-        Ok(self.handle()?.submit(py, stream, batch.get(), options::for_submit(producer, next_offset)))
+        Ok(self.handle()?.submit(py, stream, batch.get(), &options::for_submit(producer, next_offset)))
     }
 
     /// Opens a reader for the raw records of one stream, or of all streams.
@@ -165,7 +165,7 @@ impl Store {
             max_records,
             allow_unsynced: false,
         };
-        Ok(Pull::open_async(py, Arc::clone(self.handle()?), range))
+        Pull::open_async(py, Arc::clone(self.handle()?), range)
     }
 
     /// Subscribes `function` to a collection and returns the subscription ID.
@@ -204,13 +204,6 @@ impl Store {
     fn wait_for(&self, py: Python<'_>, id: &str, seq_id: u64, seconds: f64) -> PyResult<bool> {
         let (id, timeout) = (SubscriptionId::from(id), options::duration("timeout", seconds)?);
         self.run(py, move |ingest| ingest.wait_for(&id, SeqId(seq_id), Some(timeout)))
-    }
-
-    /// Returns the SeqIds of the stream's purge point and newest record, and its next log offset.
-    fn positions(&self, py: Python<'_>, stream: Stream) -> PyResult<(u64, u64, u64)> {
-        let status = self.run(py, move |ingest| ingest.collection(stream.0).stats())?;
-        let purged = status.purged.map_or(0, |point| point.seq_id.0);
-        Ok((purged, status.newest_seq_id.0, status.log_offsets.end.0))
     }
 
     /// Ends a subscription, and returns whether its callback returned within `timeout` seconds.
@@ -305,18 +298,14 @@ impl Store {
     }
 
     fn delete(&self, py: Python<'_>, stream: Stream) -> PyResult<()> {
-        let wait_for_appends = self.handle()?.queue_barrier();
-        self.run(py, move |ingest| {
-            wait_for_appends();
-            ingest.collection(stream.0).delete()
-        })
+        self.run(py, move |ingest| ingest.collection(stream.0).delete())
     }
 
-    /// Returns the stream's newest SeqId, and its first and next log offsets.
-    fn stats(&self, py: Python<'_>, stream: Stream) -> PyResult<(u64, u64, u64)> {
+    /// Returns the SeqIds of the stream's purge point and newest record, and its first and next log offsets.
+    fn stats(&self, py: Python<'_>, stream: Stream) -> PyResult<(u64, u64, u64, u64)> {
         let status = self.run(py, move |ingest| ingest.collection(stream.0).stats())?;
-        let offsets = status.log_offsets;
-        Ok((status.newest_seq_id.0, offsets.start.0, offsets.end.0))
+        let (purged, offsets) = (status.purged.map_or(0, |point| point.seq_id.0), status.log_offsets);
+        Ok((purged, status.newest_seq_id.0, offsets.start.0, offsets.end.0))
     }
 
     /// Lists the streams that have held a record and are not deleted.
@@ -336,25 +325,16 @@ impl Store {
 
     /// Creates `target` with the records of `source`, without copying them.
     fn fork(&self, py: Python<'_>, source: Stream, target: Stream) -> PyResult<()> {
-        let wait_for_appends = self.handle()?.queue_barrier();
-        self.handle()?.run(py, move |handle| {
-            wait_for_appends();
-            handle.ingest.collection(source.0).fork(target.0, LogOffset(1)).map(drop)
-        })
+        self.run(py, move |ingest| ingest.collection(source.0).fork(target.0, LogOffset(1)).map(drop))
     }
 
     fn sync(&self, py: Python<'_>) -> PyResult<()> {
-        let (log, wait_for_appends) = (self.log()?, self.handle()?.queue_barrier());
-        py.detach(wait_for_appends);
+        let log = self.log()?;
         py.detach(|| log.sync()).map_err(exception)
     }
 
     fn reset(&self, py: Python<'_>) -> PyResult<()> {
-        let wait_for_appends = self.handle()?.queue_barrier();
-        self.run_slow(py, |ingest| {
-            wait_for_appends();
-            ingest.reset()
-        })
+        self.run_slow(py, Ingest::reset)
     }
 
     /// Closes the log, and returns whether its callbacks and requests finished within `timeout` seconds.

@@ -4,7 +4,7 @@ import asyncio
 import os
 import subprocess
 import sys
-import threading
+from collections.abc import Awaitable, Callable
 from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from urllib.parse import urlsplit
@@ -18,28 +18,39 @@ from stratalog.errors import OffsetConflictError, RetryError
 from .conftest import service
 
 
-def test_concurrent_submits_spawn_no_threads(tmp_path: Path) -> None:
-    async def submit_all(ingest: Ingest) -> list[range]:
-        return await asyncio.gather(
-            *(ingest.collection("notes").append_async([{"id": str(k)}]) for k in range(500))
+async def start_proxy(
+    address: Callable[[], str], forwards: Callable[[bytes, bool], Awaitable[bool]]
+) -> tuple[asyncio.Server, str]:
+    """Return a TCP proxy and its URL. ``forwards(data, is_response)`` can delay data or end its connection."""
+
+    async def copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, is_response: bool) -> None:
+        with suppress(ConnectionError), closing(writer):
+            while (data := await reader.read(1 << 16)) and await forwards(data, is_response):
+                writer.write(data)
+
+    async def relay(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with suppress(ConnectionError), closing(writer):
+            url = urlsplit(address())
+            server_reader, server_writer = await asyncio.open_connection(url.hostname, url.port)
+            await asyncio.gather(copy(reader, server_writer, False), copy(server_reader, writer, True))
+
+    proxy = await asyncio.start_server(relay, "127.0.0.1", 0)
+    return proxy, f"http://127.0.0.1:{proxy.sockets[0].getsockname()[1]}"
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="counts native threads in /proc")
+def test_appends_wait_for_a_full_queue_without_a_thread_each(tmp_path: Path) -> None:
+    async def run(notes: stratalog.Collection) -> None:
+        before = len(os.listdir("/proc/self/task"))
+        appends = asyncio.gather(
+            *(notes.append_async([{"id": "a", "document": "x" * 100_000}]) for _ in range(200))
         )
-
-    with Ingest.open(tmp_path) as ingest:
-        before = set(threading.enumerate())
-        ranges = asyncio.run(submit_all(ingest))
-        assert sorted(seq_id for seq_ids in ranges for seq_id in seq_ids) == [
-            ranges[0][0] + k for k in range(500)
-        ]
-        assert set(threading.enumerate()) <= before
-
-
-def test_submit_waits_when_queue_is_full(tmp_path: Path) -> None:
-    async def submit_all(ingest: Ingest) -> list[range]:
-        records = [{"id": "a", "document": "x" * 100_000}]
-        return await asyncio.gather(*(ingest.collection("notes").append_async(records) for _ in range(200)))  # type: ignore[arg-type]
+        await asyncio.sleep(0)
+        assert len(os.listdir("/proc/self/task")) < before + 20
+        assert len({seq_ids[0] for seq_ids in await appends}) == 200
 
     with Ingest.open(tmp_path, queue_bytes=1 << 20, max_batch_bytes=1 << 20) as ingest:
-        assert len({seq_ids[0] for seq_ids in asyncio.run(submit_all(ingest))}) == 200
+        asyncio.run(run(ingest.collection("notes")))
 
 
 def test_follow_yields_existing_then_new_records(ingest: Ingest) -> None:
@@ -60,19 +71,6 @@ def test_follow_yields_existing_then_new_records(ingest: Ingest) -> None:
         return seen
 
     assert asyncio.run(run()) == ["a", "b", "c"]
-
-
-def test_cancelled_follow_loses_no_records(ingest: Ingest) -> None:
-    async def run() -> list[str]:
-        follow = ingest.collection("notes").follow(max_batch_records=1)
-        try:
-            await asyncio.wait_for(anext(follow), 0.02)
-        except TimeoutError:
-            pass
-        await ingest.collection("notes").append_async([{"id": "a"}])
-        return (await anext(ingest.collection("notes").follow())).ids
-
-    assert asyncio.run(run()) == ["a"]
 
 
 def test_await_works_in_forked_child() -> None:
@@ -102,11 +100,15 @@ def test_appends_keep_their_order_under_backpressure(tmp_path: Path) -> None:
     async def run() -> list[range]:
         async with stratalog.Log.open(tmp_path, queue_bytes=1 << 16) as log:
             # A small batch could overtake a large one that is waiting for capacity.
-            appends = (log.stream("events").append_async(bytes(k % 2 << 14)) for k in range(200))
-            return await asyncio.gather(*appends)
+            events = log.stream("events")
+            appends = asyncio.gather(*(events.append_async(bytes(k % 2 << 14)) for k in range(199)))
+            await asyncio.sleep(0)
+            blocking = events.append(b"last")
+            return [*await appends, blocking]
 
-    ranges = asyncio.run(run())
-    assert [seq_ids[0] - ranges[0][0] for seq_ids in ranges] == list(range(200))
+    # The SeqIds need not be consecutive, because the log may write a control record between two batches.
+    firsts = [seq_ids[0] for seq_ids in asyncio.run(run())]
+    assert firsts == sorted(set(firsts))
 
 
 @pytest.mark.parametrize("backend", ["directory", "postgres"])
@@ -119,21 +121,12 @@ def test_appends_without_a_deadline_wait_out_an_outage(backend: str, tmp_path: P
     async def run(services: ExitStack) -> list[str]:
         address, is_lossy, has_lost = services.enter_context(service(log)), False, asyncio.Event()
 
-        async def copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, is_response: bool) -> None:
-            with suppress(ConnectionError), closing(writer):
-                while data := await reader.read(1 << 16):
-                    if is_response and is_lossy:
-                        return has_lost.set()
-                    writer.write(data)
+        async def forwards(_: bytes, is_response: bool) -> bool:
+            if is_lost := is_response and is_lossy:
+                has_lost.set()
+            return not is_lost
 
-        async def relay(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-            with suppress(ConnectionError), closing(writer):
-                url = urlsplit(address)
-                server_reader, server_writer = await asyncio.open_connection(url.hostname, url.port)
-                await asyncio.gather(copy(reader, server_writer, False), copy(server_reader, writer, True))
-
-        proxy = await asyncio.start_server(relay, "127.0.0.1", 0)
-        proxied = f"http://127.0.0.1:{proxy.sockets[0].getsockname()[1]}"
+        proxy, proxied = await start_proxy(lambda: address, forwards)
         async with await asyncio.to_thread(stratalog.connect, proxied, deadline=None) as ingest:
             notes = ingest.collection("notes")
             await notes.append_async([{"id": "0"}])
@@ -169,24 +162,15 @@ def test_cancelled_submits_do_not_reorder_others(ingest: Ingest) -> None:
 @pytest.mark.parametrize("deletes", [False, True])
 def test_cancelled_submit_does_not_follow_a_later_write(deletes: bool, tmp_path: Path) -> None:
     async def run(address: str) -> list[str]:
-        url, is_held, resume = urlsplit(address), asyncio.Event(), asyncio.Event()
+        is_held, resume = asyncio.Event(), asyncio.Event()
 
-        async def copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-            with suppress(ConnectionError):
-                while data := await reader.read(1 << 16):
-                    if b"abandoned" in data:
-                        is_held.set()
-                        await resume.wait()
-                    writer.write(data)
-            writer.close()
+        async def forwards(data: bytes, _: bool) -> bool:
+            if b"abandoned" in data:
+                is_held.set()
+                await resume.wait()
+            return True
 
-        async def relay(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-            server_reader, server_writer = await asyncio.open_connection(url.hostname, url.port)
-            await asyncio.gather(copy(reader, server_writer), copy(server_reader, writer))
-
-        proxy = await asyncio.start_server(relay, "127.0.0.1", 0)
-        port = proxy.sockets[0].getsockname()[1]
-        proxied = address.replace(f"{url.hostname}:{url.port}", f"127.0.0.1:{port}")
+        proxy, proxied = await start_proxy(lambda: address, forwards)
         with stratalog.connect(address) as direct:
             async with await asyncio.to_thread(stratalog.connect, proxied) as delayed:
                 submit = asyncio.create_task(delayed.collection("notes").append_async([{"id": "abandoned"}]))

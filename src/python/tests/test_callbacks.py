@@ -1,6 +1,5 @@
 """A callback that defers its work must not acknowledge records."""
 
-import time
 from concurrent.futures import Future
 from functools import partial
 from typing import Any
@@ -8,6 +7,8 @@ from typing import Any
 import pytest
 from stratalog import Ingest
 from stratalog.errors import InvalidArgumentError
+
+from .conftest import wait_until
 
 pytestmark = pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
 
@@ -67,10 +68,9 @@ def test_deferred_result_stops_subscription_without_advancing_cursor(ingest: Ing
             callback, "index", advance_cursor=True, inline=inline
         ) as subscription:
             ingest.collection("notes").append([{"id": "a"}])
-            deadline = time.monotonic() + 60
-            while (status := subscription.status)["state"] != "stopped":
-                assert status["delivered"] == 0 and time.monotonic() < deadline
-                time.sleep(0.005)
+            wait_until(lambda: subscription.status["state"] == "stopped")
+            status = subscription.status
+        assert status["delivered"] == 0
         assert "before it returns" in status["last_error"]
         assert ingest.collection("notes").cursor("index").backlog() == count
 

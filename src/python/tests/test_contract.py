@@ -1,7 +1,6 @@
 """Tests that arguments, results and errors are converted. Rust's conformance suite tests the guarantees."""
 
 import asyncio
-import time
 from collections.abc import Callable
 from uuid import UUID
 
@@ -9,12 +8,7 @@ import pytest
 import stratalog
 from stratalog import PermanentError, Ingest, Records, errors
 
-
-def wait_until(condition: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + 30
-    while not condition():
-        assert time.monotonic() < deadline, "timed out after 30 s"
-        time.sleep(0.002)
+from .conftest import wait_until
 
 
 def ids(*names: str) -> list[stratalog.OperationRecord]:

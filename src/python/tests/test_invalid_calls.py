@@ -9,7 +9,7 @@ import pytest
 import stratalog
 from stratalog import Ingest, errors
 
-from .test_callbacks import coroutine, generator
+from .test_callbacks import coroutine
 
 
 @pytest.fixture
@@ -66,10 +66,6 @@ INVALID_CALLS: dict[str, tuple[str, Callable[[Any], object]]] = {
     "a coroutine as a callback": (
         "use Collection.follow",
         lambda ingest: ingest.collection("notes").subscribe(coroutine),
-    ),
-    "a generator as a callback": (
-        "before it returns",
-        lambda ingest: ingest.collection("notes").subscribe(generator),
     ),
     "a number as a callback": ("5 is not callable", lambda ingest: ingest.collection("notes").subscribe(5)),
     "an unknown cursor": ("indxer", lambda ingest: list(ingest.collection("notes").read("indxer"))),

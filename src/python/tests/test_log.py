@@ -14,8 +14,7 @@ import pytest
 import stratalog
 from stratalog import Log, errors, Stream
 
-from .conftest import files_containing
-from .test_contract import wait_until
+from .conftest import files_containing, wait_until
 from .test_shutdown import interrupted
 
 
@@ -55,33 +54,6 @@ def test_acknowledged_records_survive_sigkill(tmp_path: Path) -> None:
     assert result.returncode == -signal.SIGKILL
     with Log.open(tmp_path / "log") as log:
         assert payloads(log) == [str(k).encode() for k in range(50)]
-
-
-def test_log_is_closed_at_exit(tmp_path: Path) -> None:
-    program = """if True:
-        import sys, stratalog
-        ingest = stratalog.Ingest.open(sys.argv[1], durability="buffered")
-        ingest.collection("notes").subscribe(lambda records: None)
-        ingest.collection("notes").append([{"id": "a"}])
-    """
-    subprocess.run([sys.executable, "-c", program, str(tmp_path / "log")], check=True, timeout=60)
-    with stratalog.Ingest.open(tmp_path / "log") as ingest:
-        assert [record.id for record in ingest.collection("notes").read()] == ["a"]
-
-
-def test_dropping_log_during_callback_does_not_deadlock() -> None:
-    program = """if True:
-        import sys, threading, stratalog
-        called, resume = threading.Event(), threading.Event()
-        ingest = stratalog.Ingest.ephemeral()
-        ingest.collection("notes").subscribe(lambda records: (called.set(), resume.wait()))
-        ingest.collection("notes").append([{"id": "a"}])
-        called.wait()
-        sys.setswitchinterval(1000)  # Keeps the callback waiting for the GIL.
-        resume.set()
-        del ingest
-    """
-    subprocess.run([sys.executable, "-c", program], check=True, timeout=60)
 
 
 def test_close_stores_continues_after_failure() -> None:

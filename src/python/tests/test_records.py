@@ -1,6 +1,8 @@
 """Tests for record conversion and zero-copy access."""
 
 import math
+import subprocess
+import sys
 import tracemalloc
 from pathlib import Path
 from typing import Any
@@ -164,7 +166,7 @@ def test_mismatched_column_lengths_are_rejected() -> None:
         assert ingest.newest_seq_id == 0
 
 
-def test_submit_columns_does_not_copy_array() -> None:
+def test_append_columns_does_not_copy_array() -> None:
     vectors = np.random.default_rng(7).random((2000, 1536), dtype=np.float32)
     ids = [str(k) for k in range(len(vectors))]
     with Ingest.ephemeral() as ingest:
@@ -174,6 +176,20 @@ def test_submit_columns_does_not_copy_array() -> None:
         _, peak = tracemalloc.get_traced_memory()
         tracemalloc.stop()
         assert peak < vectors.nbytes / 20
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="RLIMIT_AS is enforced only on Linux")
+def test_embeddings_that_do_not_fit_in_memory_raise() -> None:
+    program = """if True:
+        import resource, numpy, stratalog
+        notes = stratalog.Ingest.ephemeral().collection("notes")
+        notes.append([{"id": "wide", "embedding": numpy.ones(1 << 20)}, {"id": "bare"}])
+        wide, bare = notes.read()
+        resource.setrlimit(resource.RLIMIT_AS, (64 << 30, 64 << 30))
+        stratalog.Records([wide] + [bare] * 100_000).embeddings
+    """
+    result = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=300)
+    assert "MemoryError: cannot allocate 100001 rows" in result.stderr, result.stderr
 
 
 def test_embedding_view_outlives_log() -> None:

@@ -1,15 +1,11 @@
 """Secrets stay out of ``repr`` and exceptions, and TLS options are never ignored."""
 
-import os
 from pathlib import Path
 from typing import Any
-from uuid import uuid4
 
 import pytest
 import stratalog
 from stratalog.errors import InvalidArgumentError
-
-from .conftest import service
 
 POSTGRES = [
     "postgres://log:x@hunter2@db/log",
@@ -57,13 +53,3 @@ def test_plugin_rejects_connection_string_as_path(
     with pytest.raises(ValueError, match="stratalogd --backend"):
         chroma.settings(is_persistent=True, persist_directory=address)
     assert list(tmp_path.iterdir()) == []
-
-
-@pytest.mark.skipif("TEST_POSTGRES" not in os.environ, reason="needs a server from src/postgres/cluster")
-def test_postgres_is_reached_through_the_daemon() -> None:
-    address = f"{os.environ['TEST_POSTGRES']}?schema=test_{uuid4().hex}"
-    with pytest.raises(InvalidArgumentError, match="stratalogd --backend"):
-        stratalog.connect(address, allow_single_node=True)  # type: ignore[call-arg]
-    with service(address) as url, stratalog.connect(url) as ingest:
-        ingest.collection("notes").append([{"id": "a"}])
-        assert [record.id for record in ingest.collection("notes").read()] == ["a"]

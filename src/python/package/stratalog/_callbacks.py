@@ -7,7 +7,7 @@ from collections.abc import AsyncGenerator, Callable, Generator
 from concurrent.futures import Future
 from functools import partial
 from inspect import isasyncgenfunction, isawaitable, iscoroutinefunction, isgeneratorfunction
-from threading import get_ident, local, main_thread
+from threading import get_ident, main_thread
 from typing import ParamSpec
 
 from ._native import is_thread_abandoned
@@ -19,16 +19,9 @@ P = ParamSpec("P")
 
 _ADVICE = "a callback must handle its records before it returns; use Collection.follow in asynchronous code"
 
-_THREAD = local()
-
-
-def is_in_callback() -> bool:
-    return getattr(_THREAD, "in_callback", False)
-
 
 def invoke(callback: Callable[..., object], args: tuple[object, ...]) -> tuple[str, bool] | None:
     """Run a callback for the extension. If it fails, return the reason and whether it is permanent."""
-    outer, _THREAD.in_callback = is_in_callback(), True
     try:
         callback(*args)
     except BaseException as error:
@@ -38,8 +31,6 @@ def invoke(callback: Callable[..., object], args: tuple[object, ...]) -> tuple[s
         if is_interrupt:
             raise
         return f"{type(error).__name__}: {error}", isinstance(error, PermanentError)
-    finally:
-        _THREAD.in_callback = outer
     return None
 
 

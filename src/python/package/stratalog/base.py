@@ -18,7 +18,6 @@ from typing_extensions import Self, Unpack
 from . import _native
 from ._appends import IN_FLIGHT, Append, in_flight, settle
 from ._asyncio import resolve
-from ._callbacks import is_in_callback
 from .errors import ConflictError, WrongProcessError
 
 logger = logging.getLogger("stratalog")
@@ -52,7 +51,7 @@ class Compaction(TypedDict, total=False):
     min_garbage_bytes: int
     """The amount of purged data below which a segment is skipped."""
     remove_quarantined: bool
-    """Whether ``compact`` also deletes the files that recovery and repair have quarantined."""
+    """Whether ``compact`` also deletes the files that recovery has quarantined."""
 
 
 class CommonOptions(TypedDict, total=False):
@@ -176,7 +175,7 @@ class BaseStream:
 
     def stats(self) -> StreamStats:
         """Return the stream's current extent. A stream that has never been written is empty."""
-        newest, first, end = self._store.stats(self.name)
+        _, newest, first, end = self._store.stats(self.name)
         return StreamStats(newest, range(first, end))
 
     def cursor(self, name: str) -> StreamCursor:
@@ -227,7 +226,7 @@ class BaseStream:
         self._store.fork(self.name, target)
 
     def _append(self, batch: _native.Batch, producer: Producer | None, next_offset: int | None) -> range:
-        first, _, count = self._store.append(self.name, batch, _native_producer(producer), next_offset)
+        first, count = self._store.append(self.name, batch, _native_producer(producer), next_offset)
         return range(first, first + count)
 
     async def _append_async(
@@ -235,7 +234,7 @@ class BaseStream:
     ) -> range:
         pending = self._store.submit(self.name, batch, _native_producer(producer), next_offset)
         with Append(self._store, pending) as append:
-            first, _, count = await resolve(append)
+            first, count = await resolve(append)
         return range(first, first + count)
 
 
@@ -347,7 +346,11 @@ class BaseLog:
         return {stream.id: stream.name for stream in self.streams() if stream.name is not None}
 
     def last_sequence(self, producer: int | UUID) -> int | None:
-        """Return the sequence number of a producer's last batch, or ``None`` if it is unknown or expired."""
+        """Return the sequence number of a producer's last batch, or ``None`` if it is unknown.
+
+        Raises:
+            SequenceGapError: A repair may have lost one of the producer's batches.
+        """
         return self._store.last_sequence(producer.int if isinstance(producer, UUID) else producer)
 
     def forget_producers(self, upto: int) -> int:
@@ -405,15 +408,17 @@ def _close(store: _native.Store, timeout: float | None) -> None:
     try:
         # An append can be waiting for the callback that is closing the log.
         with suppress(Exception):
-            settle(appends, _EXIT_TIMEOUT if is_in_callback() else timeout)
+            settle(appends, _EXIT_TIMEOUT if _native.is_in_callback() else timeout)
     finally:
         if not store.close(timeout):
             logger.warning("stopped waiting for the callbacks and requests of a log after %g s", timeout)
         _OPEN_STORES.pop(id(store), None)
         for append in appends:
             IN_FLIGHT.pop(append, None)
-    if not settle(appends, 0) and not is_in_callback():
-        raise ConflictError("the log was closed while an append was stalled; read it to see if that is stored")
+    if not settle(appends, 0) and not _native.is_in_callback():
+        raise ConflictError(
+            "the log was closed while an append was stalled; read it to see if that is stored"
+        )
 
 
 @atexit.register

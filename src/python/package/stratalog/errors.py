@@ -154,15 +154,6 @@ class OffsetConflictError(ConflictError):
     next: int
 
 
-class IdConflictError(ConflictError):
-    """A conditional write failed because one of its IDs was modified concurrently. Nothing was written."""
-
-    stream: UUID
-    id: str
-    log_offset: int
-    seq_id: int
-
-
 class StreamExistsError(ConflictError):
     """The target of a fork has, or once had, records or cursors. Nothing was written."""
 
@@ -239,13 +230,6 @@ class UnreachableError(RetryError):
 
     address: str
     reason: str
-
-
-class QueueFullError(RetryError):
-    """The write queue is full. Nothing was written."""
-
-    queued_bytes: int
-    limit: int
 
 
 class LockedError(RetryError):

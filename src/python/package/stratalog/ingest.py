@@ -199,7 +199,7 @@ class Collection(BaseStream):
     ) -> Iterator[_native.Records]:
         """Yield the same records as ``read``, in batches that provide column access."""
         if start is None:
-            start, _, _ = self._store.positions(self.name)
+            start, *_ = self._store.stats(self.name)
         elif isinstance(start, str):
             self._store.cursor(self.name, start)  # Raises if it is missing, whereas pull would create it.
         pull = self._store.pull(self.name, start, end, max_batch_records)
@@ -253,9 +253,9 @@ class Collection(BaseStream):
                 advances the ``start`` cursor after each successful call, and ``purge=True`` then purges
                 what all cursors have consumed. ``allow_unsynced=True`` skips the sync that otherwise precedes
                 a delivery under buffered ``durability``; use it only if the consumer can undo its work.
-                The others are ``id``,
-                ``max_batch_records``, ``max_batch_bytes``, ``max_attempts``, and ``initial_backoff`` and
-                ``max_backoff`` in seconds. ``linger`` is how many seconds a partial batch waits to fill.
+                The others are ``id``, ``max_batch_records``, ``max_batch_bytes``, ``max_attempts``, and
+                ``initial_backoff`` and ``max_backoff`` in seconds. ``linger`` is how many seconds a partial
+                batch waits to fill.
 
         Raises:
             InvalidArgumentError: ``consume`` is a coroutine or generator function.

@@ -15,6 +15,7 @@ from stratalog import _native
 from stratalog.chroma import StrataLog
 from stratalog.errors import InvalidArgumentError, RecordError
 
+from ..conftest import wait_until
 from ..test_callbacks import ASYNC_CALLBACKS, DEFERRING_CALLBACKS
 from .conftest import open_client
 
@@ -128,10 +129,7 @@ def test_failed_callback_loses_no_records(log: StrataLog) -> None:
     log.subscribe(collection, fail_once, start=0)
     log.submit_embedding(collection, record("a"))
     log.submit_embedding(collection, record("b"))
-    deadline = time.monotonic() + 30
-    while seen.ids != ["a", "b"]:
-        assert time.monotonic() < deadline, seen.ids
-        time.sleep(0.01)
+    wait_until(lambda: seen.ids == ["a", "b"])
 
 
 def test_records_submitted_during_backfill_are_delivered(log: StrataLog) -> None:

@@ -16,8 +16,9 @@ import psutil
 import pytest
 from stratalog.chroma.cli import main
 
+from ..conftest import wait_until
 from ..store import conftest as store
-from ..store.conftest import TIMEOUT, wait_until
+from ..store.conftest import TIMEOUT
 
 data, exported, run, spawn = store.data, store.exported, store.run, store.spawn
 

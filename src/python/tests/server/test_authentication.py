@@ -15,7 +15,8 @@ from chromadb.errors import AuthorizationError
 from stratalog.chroma.cli import main
 from stratalog.chroma.store.child import Child
 
-from ..store.conftest import PROCESSES, TIMEOUT, wait_until
+from ..conftest import wait_until
+from ..store.conftest import PROCESSES, TIMEOUT
 from .conftest import COLLECTIONS
 
 

@@ -15,7 +15,8 @@ from chromadb.errors import ChromaError, NotFoundError
 from stratalog.chroma.store import child
 from stratalog.chroma.store.child import Child
 
-from ..store.conftest import PROCESSES, TIMEOUT, connect, kill, refilled, wait_until
+from ..conftest import wait_until
+from ..store.conftest import PROCESSES, TIMEOUT, connect, kill, refilled
 from ..store.workload import FULL_SIZE, contents, execute, operations, predict
 from .conftest import COLLECTIONS
 

@@ -20,7 +20,8 @@ from stratalog.chroma.store.child import Child
 from stratalog.chroma.store.engine import Engine
 from stratalog.chroma.store.files import INDEX_FILES
 
-from ..store.conftest import PROCESSES, TIMEOUT, connect, kill, refilled, wait_until
+from ..conftest import wait_until
+from ..store.conftest import PROCESSES, TIMEOUT, connect, kill, refilled
 from ..store.test_repair import CASES, IDS, VECTORS, check, damage, populate
 from ..store.workload import FULL_SIZE, predict
 from .test_failures import CLIENTS, workload

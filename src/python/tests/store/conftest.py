@@ -3,7 +3,6 @@
 import multiprocessing
 import os
 import signal
-import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
@@ -21,9 +20,9 @@ from stratalog.chroma.cli import main
 from stratalog.chroma.store.applier import Applier
 from stratalog.chroma.store.store import Store
 
+from ..conftest import TIMEOUT
 from .workload import contents
 
-TIMEOUT = 300
 RESETTABLE = chromadb.Settings(allow_reset=True)
 
 # Writes stay in the backlog until a test waits for them.
@@ -83,14 +82,6 @@ def fail(
 
     monkeypatch.setattr(owner, method, call)
     return failed
-
-
-def wait_until(condition: Callable[[], Any]) -> Any:
-    deadline = time.monotonic() + TIMEOUT
-    while not (result := condition()):
-        assert time.monotonic() < deadline
-        time.sleep(0.02)
-    return result
 
 
 def persistent(path: Path) -> Any:

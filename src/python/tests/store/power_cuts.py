@@ -21,8 +21,9 @@ import psutil
 import pytest
 from stratalog.chroma import PersistentClient
 
+from ..conftest import wait_until
 from ..server import conftest as server
-from .conftest import PROCESSES, TIMEOUT, connect, kill, wait_until
+from .conftest import PROCESSES, TIMEOUT, connect, kill
 from .workload import FULL_SIZE
 
 serve = server.serve

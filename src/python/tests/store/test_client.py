@@ -24,8 +24,9 @@ from stratalog.chroma.store.engine import Engine
 from stratalog.chroma.store.locks import FairLock
 from stratalog.errors import ClosedError, ConflictError, InvalidArgumentError, LockedError, RetryError
 
+from ..conftest import wait_until
 from ..test_secrets import POSTGRES
-from .conftest import TIMEOUT, connect, persistent, refilled, store_of, unapplied, wait_until
+from .conftest import TIMEOUT, connect, persistent, refilled, store_of, unapplied
 from .workload import FULL_SIZE, contents, execute, operations, predict
 
 

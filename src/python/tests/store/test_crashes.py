@@ -13,7 +13,8 @@ from stratalog.chroma.store.cache import Cache
 from stratalog.chroma.store.engine import Engine
 from stratalog.chroma.store.state import State
 
-from .conftest import PROCESSES, TIMEOUT, connect, die, persistent, refilled, store_of, unapplied, wait_until
+from ..conftest import wait_until
+from .conftest import PROCESSES, TIMEOUT, connect, die, persistent, refilled, store_of, unapplied
 from .workload import FULL_SIZE, contents, execute, operations, predict
 
 SAVES_OFTEN = {"hnsw": {"sync_threshold": 7}}

@@ -10,7 +10,8 @@ from stratalog.chroma.store import files, validation
 from stratalog.chroma.store.engine import Engine
 from stratalog.errors import ConflictError, RetryError
 
-from .conftest import connect, fail, refilled, slot_of, store_of, unapplied, wait_until
+from ..conftest import wait_until
+from .conftest import connect, fail, refilled, slot_of, store_of, unapplied
 from .workload import contents
 
 pytestmark = pytest.mark.usefixtures("no_delays")

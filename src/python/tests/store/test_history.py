@@ -15,8 +15,8 @@ from stratalog.base import BaseLog, BaseStream
 from stratalog.chroma.store import folder, history, survivors
 from stratalog.chroma.store.streams import Stream
 
-from ..conftest import files_containing
-from .conftest import TIMEOUT, connect, fail, refilled, size, store_of, unapplied, wait_until
+from ..conftest import files_containing, wait_until
+from .conftest import TIMEOUT, connect, fail, refilled, size, store_of, unapplied
 from .test_crashes import die_after
 from .workload import FULL_SIZE, contents, execute, operations, predict
 

@@ -10,7 +10,8 @@ from stratalog.chroma.store import applier
 from stratalog.chroma.store.engine import Engine
 from stratalog.chroma.store.pace import MIN_RECORDS, Pace
 
-from .conftest import TIMEOUT, connect, store_of, wait_until
+from ..conftest import wait_until
+from .conftest import TIMEOUT, connect, store_of
 
 
 @pytest.fixture(autouse=True)

@@ -19,7 +19,8 @@ from stratalog.chroma.store.engine import Engine
 from stratalog.chroma.store.replica import Replica
 from stratalog.errors import RetryError
 
-from .conftest import TIMEOUT, connect, persistent, size, slot_of, store_of, wait_until
+from ..conftest import wait_until
+from .conftest import TIMEOUT, connect, persistent, size, slot_of, store_of, unapplied
 from .workload import FULL_SIZE, contents, execute, operations, predict
 
 IDS = list(map(str, range(300)))
@@ -412,3 +413,19 @@ def test_each_cache_with_the_only_copy_of_a_collection_is_kept(data, monkeypatch
         os.utime(data / "cache/chroma.sqlite3")
         connect(data).close()
         assert text in (data / f"cache/kept/{number}/chroma.sqlite3").read_bytes()
+
+
+def test_cache_that_is_ahead_of_the_log_is_kept_until_the_history_is_read(data, monkeypatch, caplog):
+    with connect(data) as client:
+        (main := client.create_collection("main")).add("a", [1])
+        assert main.count() == 1
+        with (cache := store_of(client).cache).locked():
+            old = slot_of(client, main)
+            cache.save({str(main.id): old._replace(position=old.position + 1)})
+    with monkeypatch.context() as patch:
+        patch.setattr(filler.Filler, "run", lambda _: None)
+        with unapplied(data) as client:
+            assert slot_of(client, main).name == old.name and not store_of(client).cache.garbage
+    assert "the log has lost writes to collection 'main'" in caplog.text
+    with connect(data) as client:
+        assert client.get_collection("main").count() == 1 and slot_of(client, main).name != old.name

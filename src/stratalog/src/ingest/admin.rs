@@ -41,6 +41,15 @@ impl Admin<'_> {
         self.0.0.backend.fence();
     }
 
+    /// Runs `call` on a thread pool, after earlier async appends have reached the backend and before later ones.
+    #[cfg(feature = "async")]
+    pub fn in_order<T: Send + 'static>(
+        &self,
+        call: Box<dyn FnOnce() -> T + Send>,
+    ) -> Result<impl Future<Output = T> + Send + use<T>> {
+        Ok(self.0.0.async_appends.run(call)?)
+    }
+
     /// Notifies `observer` of commits until it is dropped.
     pub fn observe(&self, observer: Weak<dyn CommitObserver>) -> Result<()> {
         self.0.0.backend.check_open()?;

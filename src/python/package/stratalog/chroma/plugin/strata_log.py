@@ -12,7 +12,6 @@ from typing import Any
 from uuid import UUID, uuid4
 
 from chromadb.api.shared_system_client import SharedSystemClient
-from chromadb.base_types import SparseVector
 from chromadb.config import System, get_class
 from chromadb.db.impl.sqlite import SqliteDB
 from chromadb.errors import BatchSizeExceededError
@@ -39,7 +38,7 @@ from .watermarks import Watermarks
 logger = logging.getLogger("stratalog")
 
 MAX_BATCH_RECORDS = 100_000
-CODEC = _native.ChromaCodec(Operation, ScalarEncoding, SparseVector)
+CODEC = _native.ChromaCodec(Operation, ScalarEncoding)
 
 
 class StrataLog(Producer, Consumer):
@@ -112,7 +111,7 @@ class StrataLog(Producer, Consumer):
         batch = CODEC.batch(embeddings)
         self._check_no_lists(collection_id, embeddings)
         try:
-            first, _, count = store.append(_stream(collection_id), batch)
+            first, count = store.append(_stream(collection_id), batch)
         except BatchSizeError as error:
             raise BatchSizeExceededError(str(error)) from error
         self._check_segments(collection_id, "this write was stored but may not be visible")

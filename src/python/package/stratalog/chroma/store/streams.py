@@ -46,7 +46,8 @@ class Stream:
         self.collection = log.collection(name)
 
     def positions(self) -> Positions:
-        return Positions(*self.log._store.positions(self.name))
+        purged, newest, _, next_offset = self.log._store.stats(self.name)
+        return Positions(purged, newest, next_offset)
 
     def append(self, records: Iterable[OperationRecord]) -> int:
         """Append a non-empty batch and return its last SeqId."""
