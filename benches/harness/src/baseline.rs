@@ -79,7 +79,7 @@ fn open(dir: &Path, config: Config, zero_fill: bool) -> Result<Box<dyn Engine>> 
     }
     file.sync_all()?;
     if config.durable {
-        let ring = RingFile { file, capacity, position: 0, syncs: 0 };
+        let ring = RingFile { file, capacity, position: 0 };
         return Ok(Box::new(Durable(GroupCommit::new(ring, |ring, group| ring.commit(&group.bytes)))));
     }
     #[allow(unsafe_code)]
@@ -104,17 +104,12 @@ impl Engine for Durable {
     fn scan(&mut self, _visit: Visitor<'_>) -> Result<()> {
         bail!("the durable baseline is write-only")
     }
-
-    fn syncs(&self) -> u64 {
-        self.0.writer().syncs
-    }
 }
 
 struct RingFile {
     file: File,
     capacity: u64,
     position: u64,
-    syncs: u64,
 }
 
 impl RingFile {
@@ -124,7 +119,6 @@ impl RingFile {
         }
         self.file.write_all_at(bytes, self.position)?;
         self.file.sync_data()?;
-        self.syncs += 1;
         self.position += bytes.len() as u64;
         Ok(())
     }

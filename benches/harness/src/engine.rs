@@ -103,11 +103,6 @@ pub trait Engine: Sync {
         false
     }
 
-    /// Returns the number of syncs since the engine was opened, or zero if it does not count them.
-    fn syncs(&self) -> u64 {
-        0
-    }
-
     /// Returns the underlying log if this is stratalog, the only engine with non-blocking appends.
     fn as_log(&self) -> Option<&Log> {
         None

@@ -171,10 +171,6 @@ impl Engine for LogEngine {
         self.retained_records.is_some()
     }
 
-    fn syncs(&self) -> u64 {
-        self.log.stats().commits.syncs
-    }
-
     fn as_log(&self) -> Option<&Log> {
         Some(&self.log)
     }

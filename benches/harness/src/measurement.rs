@@ -26,11 +26,10 @@ pub(crate) struct Measurement {
     start: Instant,
     start_cpu_seconds: f64,
     elapsed: Duration,
-    busy_cores: f64,
+    cpu_seconds: f64,
     /// Number of records appended or read, or number of opens.
     count: usize,
     latency_nanos: Histogram<u64>,
-    pub(crate) syncs: u64,
     /// The server's usage before and after the loop.
     server: Option<(ServerUsage, ServerUsage)>,
     /// The dataset indexes that each producer appended.
@@ -44,9 +43,8 @@ impl Measurement {
             start_cpu_seconds: cpu_seconds(),
             start: Instant::now(),
             elapsed: Duration::ZERO,
-            busy_cores: 0.0,
+            cpu_seconds: 0.0,
             count: 0,
-            syncs: 0,
             server: None,
             appended: Vec::new(),
         })
@@ -58,7 +56,7 @@ impl Measurement {
 
     fn finish(mut self) -> Self {
         self.elapsed = self.start.elapsed();
-        self.busy_cores = (cpu_seconds() - self.start_cpu_seconds) / self.elapsed.as_secs_f64();
+        self.cpu_seconds = cpu_seconds() - self.start_cpu_seconds;
         self
     }
 
@@ -68,19 +66,13 @@ impl Measurement {
     }
 
     pub(crate) fn metrics(&self) -> Vec<(Metric, f64)> {
-        let cores = thread::available_parallelism().map_or(1, usize::from);
-        let mut metrics =
-            vec![(Metric::Rate, self.rate()), (Metric::CpuFraction, self.busy_cores / cores as f64)];
+        let mut metrics = vec![(Metric::Rate, self.rate())];
         if !self.latency_nanos.is_empty() {
             let micros = |quantile| self.latency_nanos.value_at_quantile(quantile) as f64 / 1e3;
             metrics.extend(Metric::LATENCIES.map(|(metric, _, quantile)| (metric, micros(quantile))));
         }
-        if self.syncs > 0 {
-            metrics.push((Metric::RecordsPerSync, self.count as f64 / self.syncs as f64));
-        }
         if let Some((before, after)) = self.server {
-            let cpu_micros = self.busy_cores * self.elapsed.as_secs_f64() * 1e6;
-            metrics.push((Metric::ClientCpuMicros, cpu_micros / self.count as f64));
+            metrics.push((Metric::ClientCpuMicros, self.cpu_seconds * 1e6 / self.count as f64));
             metrics.extend(after.metrics(before, self.count));
         }
         metrics

@@ -26,10 +26,6 @@ pub enum Metric {
     P999Micros,
     /// Highest sampled latency.
     MaxMicros,
-    /// CPU usage as a fraction of all cores.
-    CpuFraction,
-    /// Mean size of a group commit.
-    RecordsPerSync,
     /// CPU time per record in the benchmark's process, for an engine that has a server.
     ClientCpuMicros,
     /// CPU time per record in the server.

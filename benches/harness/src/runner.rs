@@ -196,16 +196,12 @@ impl Runner<'_> {
         // Let background work caused by the warm-up finish.
         std::thread::sleep(measurement_time.min(Duration::from_secs(1)) / 3);
 
-        let syncs_before = engine.syncs();
         let mut measurement = match engine.as_log() {
             Some(log) if in_flight > 1 => timed_loop.append_pipelined(log, batch, in_flight)?,
             _ => Measurement::with_server(engine.server_pid(), || {
                 timed_loop.append(&*engine, producers, batch * in_flight)
             })?,
         };
-        if durable {
-            measurement.syncs = engine.syncs() - syncs_before;
-        }
         engine.close()?;
 
         if verify && info.can_reopen {

@@ -10,7 +10,7 @@ use stratalog::ingest::{Consumer as _, IngestOptions};
 use stratalog::{Delivery, Log, Options, SeqId, Start, SubscribeOptions};
 
 use crate::append::append_concurrently;
-use crate::fixture::{DURABILITIES, TempLog, batch, buffered, iter_timed, scaled, stream, time};
+use crate::fixture::{DURABILITIES, TempLog, batch, buffered, iter_timed, scaled, stream};
 
 const SUBSCRIBERS: [u64; 4] = [1, 10, 100, 1_000];
 const RECORD_BYTES: usize = 512;
@@ -18,9 +18,7 @@ const RECORD_BYTES: usize = 512;
 pub(crate) fn benches(c: &mut Criterion) {
     latency(c);
     throughput(c);
-    fan_out(c);
     producer_overhead(c);
-    subscribe_to_empty_stream(c);
 }
 
 /// Returns options with which a buffered log measures the hub rather than the disk.
@@ -107,29 +105,6 @@ fn throughput(c: &mut Criterion) {
     }
 }
 
-/// Measures durable batches of one producer, until every subscriber of its stream has received them.
-fn fan_out(c: &mut Criterion) {
-    let mut group = c.benchmark_group("fan_out");
-    let batch = batch(100, 2048);
-    group.throughput(Throughput::Elements(batch.len() as u64));
-    for subscribers in [0].into_iter().chain(SUBSCRIBERS) {
-        let log = LazyCell::new(|| TempLog::warm(&Options::new()));
-        group.bench_function(format!("subscribers={subscribers}"), |b| {
-            b.iter_custom(|iterations| {
-                let rx = subscribe(&log, subscribers, log.committed(), iterations * batch.len() as u64);
-                let elapsed = time(|| {
-                    log.fill(&batch, iterations, 1);
-                    // Without subscribers, the channel is already closed.
-                    assert_eq!(rx.recv().is_ok(), subscribers > 0);
-                });
-                unsubscribe_all(&log);
-                log.stream(stream(0)).purge(log.committed()).unwrap();
-                elapsed
-            });
-        });
-    }
-}
-
 fn producer_overhead(c: &mut Criterion) {
     const PRODUCERS: u64 = 4;
     let mut group = c.benchmark_group("subscription_overhead");
@@ -172,18 +147,4 @@ fn producer_overhead(c: &mut Criterion) {
             unsubscribe_all(&log);
         });
     }
-}
-
-/// The cost of subscribing should not depend on the records in other streams.
-fn subscribe_to_empty_stream(c: &mut Criterion) {
-    let log = LazyCell::new(|| TempLog::with_size(64, &batch(1_000, 64), 1));
-    c.bench_function("subscribe_to_empty_stream", |b| {
-        let mut index = 0;
-        iter_timed(b, || {
-            index += 1;
-            let options = unsynced().start(Start::After(SeqId(0)));
-            time(|| log.stream(stream(index)).subscribe(options, |_| Ok(())).unwrap().detach())
-        });
-        unsubscribe_all(&log);
-    });
 }

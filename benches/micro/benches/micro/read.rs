@@ -62,13 +62,6 @@ fn single_stream(c: &mut Criterion) {
                 b.iter(|| drain(log.stream(stream).read(..).unwrap(), RECORDS));
             });
         }
-        group.throughput(Throughput::Elements(1));
-        group.bench_function(format!("seek/streams={streams}"), |b| {
-            let log = &*log;
-            b.iter(|| {
-                log.stream(source).read_offsets(LogOffset(RECORDS / 2)..).unwrap().next().unwrap().unwrap()
-            });
-        });
     }
 }
 
@@ -81,20 +74,6 @@ fn random(c: &mut Criterion) {
         group.bench_function(format!("seq_id/{mib}MiB/{bytes}B"), |b| {
             let seq_ids = log.first_seq_id_since(0).unwrap().0..=log.committed().0;
             b.iter(|| log.record(SeqId(rng.u64(seq_ids.clone()))).unwrap().unwrap());
-        });
-        group.bench_function(format!("log_offset/{mib}MiB/{bytes}B"), |b| {
-            let records = log.stats().commits.records / STREAMS;
-            b.iter(|| {
-                log.stream(stream(rng.u64(..STREAMS)))
-                    .record(LogOffset(rng.u64(1..=records)))
-                    .unwrap()
-                    .unwrap()
-            });
-        });
-        group.bench_function(format!("timestamp/{mib}MiB/{bytes}B"), |b| {
-            let [first, last] = [log.first_seq_id_since(0).unwrap(), log.committed()]
-                .map(|seq_id| log.record(seq_id).unwrap().unwrap().unix_micros);
-            b.iter(|| log.first_seq_id_since(rng.i64(first..=last)).unwrap());
         });
     }
 }

@@ -2,15 +2,12 @@
 //! the transport impose. It keeps one page of records in memory for the read workload.
 
 use std::future::ready;
-use std::path::Path;
-use std::process::Command;
 
 use anyhow::Result;
 use axum::extract::Request;
 use axum::routing::{MethodRouter, post};
 use parking_lot::Mutex;
 use prost::Message;
-use stratalog_bench::engine::Visitor;
 use stratalog_proto::v1::submit_outcome::Outcome;
 use stratalog_proto::v1::{
     GetStatusRequest, GetStatusResponse, ReadRequest, ReadResponse, Record, SubmitOutcome, SubmitRequest,
@@ -22,32 +19,9 @@ use tonic::transport::server::{Server, TcpIncoming};
 use tonic::{Response, Status, Streaming};
 use tonic_prost::ProstCodec;
 
-use crate::native::Native;
-use crate::server::{Client, PAGE_RECORDS, Process};
+use crate::server::PAGE_RECORDS;
 
 static PAGE: Mutex<Vec<Record>> = Mutex::new(Vec::new());
-
-pub(crate) struct Empty(Native);
-
-impl Client for Empty {
-    const IS_DURABLE: bool = false;
-
-    fn start_server(dir: &Path) -> Result<(Process, String)> {
-        Process::start(Command::new(std::env::current_exe()?).arg("--serve-empty"), dir, "listening on ")
-    }
-
-    fn connect(address: &str) -> Result<Self> {
-        Native::connect(address).map(Empty)
-    }
-
-    fn append(&self, records: &[&[u8]]) -> Result<()> {
-        self.0.append(records)
-    }
-
-    fn scan(&self, visit: Visitor<'_>) -> Result<()> {
-        self.0.scan(visit)
-    }
-}
 
 #[tokio::main]
 pub(crate) async fn serve() -> Result<()> {

@@ -7,7 +7,6 @@
 //! `docs/benchmarks/method.md` describes the workloads and the configuration of each server.
 
 mod chroma;
-mod connection;
 mod empty;
 mod native;
 #[path = "../../../../src/service/src/process.rs"]
@@ -116,7 +115,7 @@ fn main() -> Result<()> {
             engine::<chroma::Chroma>("stratalog-chroma", clients),
             // Its producers share a pool of connections. Redis is slower with all producers pipelined on one.
             engine::<redis::Redis>("redis", Clients::PerProducer),
-            engine::<empty::Empty>("empty", clients),
+            engine::<native::Native<true>>("empty", clients),
         ];
         engines.retain(|engine| args.engines.iter().any(|name| name == engine.name));
         eprintln!("Running {name}");

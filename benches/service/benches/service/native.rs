@@ -14,12 +14,18 @@ use crate::server::{Client, PAGE_RECORDS, Process, TIMEOUT};
 
 pub(crate) const COLLECTION: StreamId = StreamId::from_u128(1);
 
-pub(crate) struct Native(Ingest);
+/// The client of the real service, or of the [empty](crate::empty) one.
+pub(crate) struct Native<const IS_EMPTY: bool = false>(Ingest);
 
-impl Client for Native {
+impl<const IS_EMPTY: bool> Client for Native<IS_EMPTY> {
+    const IS_DURABLE: bool = !IS_EMPTY;
+
     fn start_server(dir: &Path) -> Result<(Process, String)> {
         let mut command = Command::new(std::env::current_exe()?);
-        command.arg("--serve").arg(dir.join("log"));
+        match IS_EMPTY {
+            true => command.arg("--serve-empty"),
+            false => command.arg("--serve").arg(dir.join("log")),
+        };
         Process::start(&mut command, dir, "listening on ")
     }
 

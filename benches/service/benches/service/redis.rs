@@ -1,17 +1,34 @@
 //! Redis Streams with `appendfsync always`. See <https://redis.io/docs/latest/develop/reference/protocol-spec>.
+//!
+//! This client does less work than Redis's libraries: a call is one write and a read on the same thread.
 
-use std::io::{self, Write as _};
-use std::net::TcpListener;
+use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
+use std::net::{TcpListener, TcpStream};
 use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
+use parking_lot::Mutex;
 use stratalog_bench::engine::Visitor;
 
-use crate::connection::{Connection, Reader};
-use crate::server::{Client, PAGE_RECORDS, Process};
+use crate::server::{Client, PAGE_RECORDS, Process, TIMEOUT};
 
-pub(crate) struct Redis(Connection);
+pub(crate) struct Redis(Mutex<Reader>);
+
+impl Redis {
+    /// Sends the commands that `encode` writes, and passes their responses to `decode`.
+    fn call<T>(
+        &self,
+        encode: impl FnOnce(&mut Vec<u8>) -> io::Result<()>,
+        decode: impl FnOnce(&mut Reader) -> Result<T>,
+    ) -> Result<T> {
+        let reader = &mut *self.0.lock();
+        reader.buffer.clear();
+        encode(&mut reader.buffer)?;
+        reader.input.get_mut().write_all(&reader.buffer)?;
+        decode(reader)
+    }
+}
 
 impl Client for Redis {
     fn start_server(dir: &Path) -> Result<(Process, String)> {
@@ -26,20 +43,24 @@ impl Client for Redis {
     }
 
     fn connect(address: &str) -> Result<Self> {
-        Connection::open(address).map(Redis)
+        let socket = TcpStream::connect(address)?;
+        socket.set_nodelay(true)?;
+        socket.set_read_timeout(Some(TIMEOUT))?;
+        let input = BufReader::with_capacity(64 << 10, socket);
+        Ok(Redis(Mutex::new(Reader { input, buffer: Vec::new() })))
     }
 
     fn append(&self, records: &[&[u8]]) -> Result<()> {
         let add = |out: &mut Vec<u8>, record| command(out, &[b"XADD", b"log", b"*", b"id", record]);
         if let [record] = records {
-            return self.0.call(|out| add(out, record), |reader| string(reader).map(drop));
+            return self.call(|out| add(out, record), |reader| string(reader).map(drop));
         }
         let encode = |out: &mut Vec<u8>| {
             command(out, &[b"MULTI"])?;
             records.iter().try_for_each(|record| add(out, record))?;
             command(out, &[b"EXEC"])
         };
-        self.0.call(encode, |reader| {
+        self.call(encode, |reader| {
             for _ in 0..=records.len() {
                 let line = reader.line()?;
                 ensure!(line.starts_with('+'), "Redis responded with {line:?}");
@@ -54,7 +75,7 @@ impl Client for Redis {
             let start = [b"(", &last_id[..]].concat();
             let encode =
                 |out: &mut _| command(out, &[b"XRANGE", b"log", &start, b"+", b"COUNT", limit.as_bytes()]);
-            let count = self.0.call(encode, |reader| {
+            let count = self.call(encode, |reader| {
                 let count = length(reader, '*')?;
                 // Each entry is `[ID, [field, value]]`.
                 for _ in 0..count {
@@ -70,6 +91,28 @@ impl Client for Redis {
                 return Ok(());
             }
         }
+    }
+}
+
+struct Reader {
+    input: BufReader<TcpStream>,
+    buffer: Vec<u8>,
+}
+
+impl Reader {
+    /// Reads a line, and strips its CRLF.
+    fn line(&mut self) -> Result<&str> {
+        self.buffer.clear();
+        self.input.read_until(b'\n', &mut self.buffer)?;
+        Ok(str::from_utf8(self.buffer.strip_suffix(b"\r\n").context("the server disconnected")?)?)
+    }
+
+    /// Reads `len` bytes and the CRLF after them.
+    fn bytes(&mut self, len: usize) -> Result<&[u8]> {
+        self.buffer.clear();
+        (&mut self.input).take(len as u64 + 2).read_to_end(&mut self.buffer)?;
+        ensure!(self.buffer.len() == len + 2, "the server disconnected");
+        Ok(&self.buffer[..len])
     }
 }
 
