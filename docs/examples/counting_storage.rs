@@ -4,12 +4,16 @@
 //! call. This one forwards to `DiskStorage`. Its output shows the effect of group commit: concurrent
 //! producers share a sync.
 //!
+//! It keeps the defaults of the optional methods for snapshots, read-only logs and faster I/O. A wrapper for
+//! production should forward those too.
+//!
 //! ```sh
 //! cargo run --release --example counting_storage
 //! ```
 
 use std::error::Error;
 use std::io;
+use std::panic::resume_unwind;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
@@ -42,7 +46,9 @@ fn main() -> Result<(), Box<dyn Error + Send + Sync>> {
             };
             let threads: Vec<_> =
                 (0..producers).map(|producer| scope.spawn(move || produce(producer as u128))).collect();
-            threads.into_iter().try_for_each(|thread| thread.join().unwrap_or(Ok(())))
+            threads
+                .into_iter()
+                .try_for_each(|thread| thread.join().unwrap_or_else(|panic| resume_unwind(panic)))
         })?;
         let (syncs, bytes) = (counts.load().0 - before.0, counts.load().1 - before.1);
         let batches = batches_per_producer * producers;
@@ -111,6 +117,11 @@ impl Storage for CountingStorage {
 
     fn sync_directory(&self) -> io::Result<()> {
         self.inner.sync_directory()
+    }
+
+    // The default would let the log open an incomplete copy of a directory.
+    fn has_lock_file(&self) -> bool {
+        self.inner.has_lock_file()
     }
 
     fn space(&self) -> Option<Space> {

@@ -17,9 +17,8 @@ use std::fs::{self, File};
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{self, Command};
-use std::sync::mpsc;
 
-use stratalog::ingest::{Consumer, Ingest, LogRecord, Operation, OperationRecord, Producer};
+use stratalog::ingest::{Ingest, LogRecord, Operation, OperationRecord, Producer};
 use stratalog::storage::{DiskStorage, Storage};
 use stratalog::{SeqId, StreamId, SubscribeOptions};
 
@@ -78,38 +77,26 @@ fn consume(directory: &Path, mut crash_after: Option<u64>) -> Result<()> {
         .end(newest)
         .max_batch_records(100)
         .max_batch_bytes(1 << 20);
-    let (directory, (tx, rx)) = (directory.to_owned(), mpsc::channel());
-    let id = ingest.subscribe(
-        COLLECTION,
-        options,
-        Box::new(move |records: &[LogRecord]| {
-            // Update a copy: if saving fails, the batch is redelivered and must see the old state.
-            let mut next = state.clone();
-            for record in records {
-                next.apply(record);
-                if let Some(remaining) = &mut crash_after {
-                    *remaining -= 1;
-                    if *remaining == 0 {
-                        // Simulate a crash by exiting without saving the state or closing the log.
-                        process::exit(137);
-                    }
+    let directory = directory.to_owned();
+    let subscription = ingest.collection(COLLECTION).subscribe(options, move |records| {
+        // Update a copy: if saving fails, the batch is redelivered and must see the old state.
+        let mut next = state.clone();
+        for record in records {
+            next.apply(record);
+            if let Some(remaining) = &mut crash_after {
+                *remaining -= 1;
+                if *remaining == 0 {
+                    // Simulate a crash by exiting without saving the state or closing the log.
+                    process::exit(137);
                 }
             }
-            next.save(&directory)?;
-            state = next;
-            tx.send(state.seq_id)?;
-            Ok(())
-        }),
-    )?;
-    let mut position = SeqId(0);
-    while position < newest {
-        // The channel closes if the subscription fails, and its status holds the reason.
-        let stopped = |_| {
-            ingest.subscription(&id).ok().flatten().and_then(|status| status.last_error).unwrap_or_default()
-        };
-        position = rx.recv().map_err(stopped)?;
-        cursor.advance(position)?;
-    }
+        }
+        next.save(&directory)?;
+        state = next;
+        Ok(())
+    })?;
+    subscription.wait_for(newest, None)?;
+    cursor.advance(newest)?;
     Ok(ingest.close()?)
 }
 
@@ -162,26 +149,15 @@ impl State {
 
     fn load(directory: &Path) -> Result<State> {
         let Ok(text) = fs::read_to_string(State::file(directory)) else { return Ok(State::default()) };
-        let mut lines = text.lines();
-        let mut number =
-            || -> Result<u64> { Ok(lines.next().ok_or("the state file is truncated")?.parse()?) };
-        let mut state = State { seq_id: SeqId(number()?), changes: number()?, ..State::default() };
-        for line in lines {
-            let (bits, id) = line.split_once(' ').ok_or("malformed entry in the state file")?;
-            state.values.insert(id.to_owned(), f32::from_bits(bits.parse()?));
-        }
-        Ok(state)
+        let (seq_id, changes, values) = serde_json::from_str(&text)?;
+        Ok(State { seq_id: SeqId(seq_id), changes, values })
     }
 
     /// Replaces the state file atomically and durably.
     fn save(&self, directory: &Path) -> Result<()> {
-        let (temp_path, mut text) =
-            (directory.join("state.tmp"), format!("{}\n{}\n", self.seq_id, self.changes));
-        for (id, value) in &self.values {
-            text.push_str(&format!("{} {id}\n", value.to_bits()));
-        }
+        let temp_path = directory.join("state.tmp");
         let mut file = File::create(&temp_path)?;
-        file.write_all(text.as_bytes())?;
+        file.write_all(&serde_json::to_vec(&(self.seq_id.0, self.changes, &self.values))?)?;
         file.sync_all()?;
         fs::rename(&temp_path, State::file(directory))?;
         Ok(DiskStorage::existing(directory)?.sync_directory()?)
