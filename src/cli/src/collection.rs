@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use stratalog::ingest::{CollectionInfo, CollectionStatus, Ingest};
-use stratalog::{LogOffset, StreamId, StreamName};
+use stratalog::backend::CHROMA_OWNER;
+use stratalog::ingest::{self, CollectionInfo, CollectionStatus, Ingest};
+use stratalog::{Error, LogOffset, StreamId, StreamName};
 
 use crate::error::{CliError, log_argument};
 use crate::output;
@@ -77,6 +78,22 @@ pub(crate) fn check_spelling(log: &Ingest, name: &StreamName) -> Result<(), CliE
         return Err(CliError::failed(message).suggest("stat --streams", "lists the collections"));
     }
     Ok(())
+}
+
+/// Refuses to advance or drop a cursor with which Chroma protects records that exist nowhere else.
+pub(crate) fn check_not_chromas(log: &Ingest, name: &StreamName, cursor: &str) -> ingest::Result<()> {
+    let message = match cursor {
+        "compaction" if log.collection(name).attribute(CHROMA_OWNER)?.is_some() => {
+            "the cursor protects records that Chroma has not compacted; it advances when Chroma compacts them, or \
+             when the service finds in its chroma_sysdb that Chroma already has"
+        }
+        "keep" if exists(&log.collection("chroma/catalog").stats()?) => {
+            "the cursor protects the only copy of a Chroma database's records; delete them through Chroma, or use \
+             another cursor to read them"
+        }
+        _ => return Ok(()),
+    };
+    Err(Error::Invalid(message.to_owned()).into())
 }
 
 /// Returns the status of a collection, or fails if it does not exist.

@@ -190,7 +190,8 @@ impl From<Error> for CliError {
                 with_exit(Exit::Usage).suggest("stat", "shows the state of the log")
             }
             Error::Limit { .. } => {
-                with_exit(Exit::Failed).help("raise max_producers, or call Admin::forget_producers")
+                with_exit(Exit::Failed).help("the program that opens the log can raise max_producers, or call Admin::forget_producers \
+                 for producers that have finished and will never retry")
             }
             Error::BlockedByCursor { .. } => with_exit(Exit::Failed)
                 .help("nothing was purged")

@@ -36,7 +36,7 @@ Exit codes:
   4  the log is corrupt
   5  the log is open for writing in another process
   6  not a log, or a newer format version; nothing was changed
-  130  ingest, export or demo was interrupted by Ctrl-C or SIGTERM; committed records are kept";
+  130  ingest, export, repair or demo was interrupted by Ctrl-C or SIGTERM; committed records are kept";
 
 /// Write, read and maintain stratalog write-ahead logs.
 #[derive(Debug, Parser)]

@@ -169,12 +169,30 @@ mod tests {
 
     #[test]
     fn durations_are_exact_or_rejected() {
-        for (text, millis) in
-            [("30m", 1_800_000), ("7d", 604_800_000), ("1w", 604_800_000), ("4294967296ms", 1 << 32)]
-        {
+        for (text, millis) in [
+            ("1ms", 1),
+            ("30m", 1_800_000),
+            ("7d", 604_800_000),
+            ("1w", 604_800_000),
+            ("4294967296ms", 1 << 32),
+        ] {
             assert_eq!(duration(text), Ok(Duration::from_millis(millis)), "{text}");
         }
-        for text in ["1,000s", "1M", "1mo", "1y", "12:00:00", "18446744073709551617s"] {
+        for text in [
+            "",
+            "1",
+            "s",
+            "0ms",
+            "-1s",
+            "1.5s",
+            "1 s",
+            "1,000s",
+            "1M",
+            "1mo",
+            "1y",
+            "12:00:00",
+            "18446744073709551617s",
+        ] {
             assert_eq!(duration(text), Err(ParseError::Duration), "{text}");
         }
     }

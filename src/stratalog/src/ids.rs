@@ -22,6 +22,7 @@ use uuid::fmt::{Hyphenated, Simple};
 /// assert!("-1".parse::<stratalog::LogOffset>().is_err());
 /// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+#[cfg_attr(feature = "json", derive(serde::Serialize))]
 pub struct SeqId(pub u64);
 
 impl SeqId {
@@ -36,6 +37,7 @@ impl SeqId {
 ///
 /// As a bound, 0 means "before the first record".
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+#[cfg_attr(feature = "json", derive(serde::Serialize))]
 pub struct LogOffset(pub u64);
 
 impl LogOffset {

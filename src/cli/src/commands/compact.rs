@@ -7,7 +7,7 @@ use stratalog::CompactOptions;
 
 use crate::error::{CliError, Exit};
 use crate::formatting::{bytes, count, quantity};
-use crate::log_directory::{FreedSpace, usage_change};
+use crate::log_directory::usage_change;
 use crate::output::Output;
 use crate::target::ReportArgs;
 
@@ -35,8 +35,10 @@ struct Summary {
     rewritten_segments: u64,
     /// The number of rewritten segments that were merged into their predecessor.
     merged_segments: u64,
-    #[serde(flatten)]
-    usage: Usage,
+    freed_segments: u64,
+    /// Disk usage, which PostgreSQL reports as zero.
+    bytes_before: u64,
+    bytes_after: u64,
     /// Errors for segments that were skipped because they are corrupt.
     corrupt: Vec<String>,
     /// Remaining `.aside` files, which may still contain dead records.
@@ -44,45 +46,19 @@ struct Summary {
     removed_quarantined: Vec<String>,
 }
 
-/// Disk usage before and after the compaction.
-#[derive(Debug, Serialize)]
-#[serde(untagged)]
-enum Usage {
-    Measured(FreedSpace),
-    /// The usage that a remote backend reports. PostgreSQL reports zeros.
-    Reported {
-        freed_segments: u64,
-        bytes_before: u64,
-        bytes_after: u64,
-    },
-}
-
-impl Usage {
-    fn bytes(&self) -> (u64, u64) {
-        let (Usage::Measured(FreedSpace { bytes_before, bytes_after, .. })
-        | Usage::Reported { bytes_before, bytes_after, .. }) = *self;
-        (bytes_before, bytes_after)
-    }
-}
-
 pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
     let options = CompactOptions::new()
         .min_garbage_ratio(args.min_garbage_ratio)
         .remove_quarantined(args.remove_quarantined);
-    let (report, freed) = args.log.target().remove_records(|log| Ok(log.compact(&options)?))?;
+    let (report, _) = args.log.target().remove_records(|log| Ok(log.compact(&options)?))?;
     let exit = if report.corrupt_segments.is_empty() { Exit::Success } else { Exit::Corrupt };
-    let reported = Usage::Reported {
+    let summary = Summary {
+        freed_bytes: report.bytes_before.saturating_sub(report.bytes_after),
+        rewritten_segments: report.rewritten,
+        merged_segments: report.merged,
         freed_segments: report.freed,
         bytes_before: report.bytes_before,
         bytes_after: report.bytes_after,
-    };
-    let usage = freed.map_or(reported, Usage::Measured);
-    let (before, after) = usage.bytes();
-    let summary = Summary {
-        freed_bytes: before.saturating_sub(after),
-        rewritten_segments: report.rewritten,
-        merged_segments: report.merged,
-        usage,
         corrupt: report.corrupt_segments,
         quarantined: report.quarantined,
         removed_quarantined: report.removed_quarantined,
@@ -93,10 +69,10 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
 
 impl fmt::Display for Summary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if let Usage::Reported { bytes_before: 0, .. } = self.usage {
+        if self.bytes_before == 0 {
             return writeln!(f, "deleted the rows of purged records; the database reuses their space");
         }
-        let (before, after) = self.usage.bytes();
+        let (before, after) = (self.bytes_before, self.bytes_after);
         match self.freed_bytes {
             // Concurrent appends can outweigh what was freed.
             0 => writeln!(f, "freed    nothing; disk usage is {}", bytes(after))?,

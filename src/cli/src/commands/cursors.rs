@@ -4,7 +4,6 @@ use std::fmt;
 
 use serde::Serialize;
 use serde_json::json;
-use stratalog::backend::CHROMA_OWNER;
 use stratalog::ingest::{self, Ingest};
 use stratalog::{Cursor, Error, SeqId, StreamName};
 
@@ -68,7 +67,7 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
     match (stream, &args.advance, &args.rollback, &args.drop) {
         (Some(stream), Some(name), _, _) => {
             move_cursor(args, out, stream, |log| {
-                check_not_chromas(log, stream, name)?;
+                collection::check_not_chromas(log, stream, name)?;
                 let cursor = log.collection(stream).cursor(name);
                 // The operator's position takes precedence over an earlier rollback.
                 if cursor.get()?.is_some() {
@@ -84,16 +83,6 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
         (stream, ..) => list(args, out, stream),
     }?;
     Ok(Exit::Success)
-}
-
-/// Refuses to give up the protection of the records that a Chroma cluster has yet to compact.
-fn check_not_chromas(log: &Ingest, stream: &StreamName, name: &str) -> ingest::Result<()> {
-    if name != "compaction" || log.collection(stream).attribute(CHROMA_OWNER)?.is_none() {
-        return Ok(());
-    }
-    let message = "the cursor protects records that Chroma has not compacted; repair Chroma's compactor, or set \
-                   the service's chroma_sysdb if Chroma is already past them";
-    Err(Error::Invalid(message.to_owned()).into())
 }
 
 fn list(args: &Args, out: &mut Output, stream: Option<&StreamName>) -> Result<(), CliError> {
@@ -141,7 +130,7 @@ fn move_cursor(
 fn drop_cursor(args: &Args, out: &mut Output, stream: &StreamName, name: &str) -> Result<(), CliError> {
     let log = args.log.target().open_writable()?;
     collection::check_spelling(&log, stream)?;
-    check_not_chromas(&log, stream, name)?;
+    collection::check_not_chromas(&log, stream, name)?;
     let existed = log.collection(stream).cursor(name).remove()?;
     log.close()?;
     if !existed {

@@ -1,18 +1,18 @@
 //! The `demo` command, which kills a writer and a consumer to show that both resume without data loss.
 
 use std::fs;
-use std::io::Write;
+use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::mpsc;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use flate2::read::GzDecoder;
+use stratalog::ingest::parse_line;
 use stratalog::storage::DiskStorage;
-use stratalog::{Log, SeqId, check};
+use stratalog::{Log, SeqId, StreamId, check};
 
-use super::ingest::encoder::Encoder;
-use super::ingest::input::Lines;
 use crate::error::{CliError, Exit};
 use crate::formatting::{bytes, count, quantity};
 use crate::log_directory::{self, FreedSpace};
@@ -26,7 +26,6 @@ const CURSOR: &str = "demo-consumer";
 /// Limits the reruns of a consumer that finishes before it can be killed, as it may on a busy machine.
 const MAX_ATTEMPTS: u32 = 10;
 const BATCH: u64 = 10;
-const MIN_RECORDS: usize = 100;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Demonstrate that acknowledged records survive kill -9.
@@ -35,9 +34,6 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// consumer, and finally purges and verifies the log.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// JSON Lines file to use instead of the built-in sample
-    #[arg(long, value_name = "FILE")]
-    records: Option<PathBuf>,
     /// Keep the log in this directory instead of a temporary one
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
@@ -45,30 +41,20 @@ pub(crate) struct Args {
 
 pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
     let stop = StopSignal::install()?;
-    // Validate the input first so that an invalid file leaves no directory behind.
-    let custom_input = args.records.as_deref().map(read_lines).transpose()?;
+    let mut sample = Vec::new();
+    GzDecoder::new(SAMPLE).read_to_end(&mut sample).map_err(invalid_sample)?;
+    let input = sample.split_inclusive(|byte| *byte == b'\n').map(<[u8]>::to_vec).collect();
     let dir = args.dir.clone().map_or_else(temporary_directory, Ok)?;
     crate::log_directory::check_is_path(&dir)?;
     check_empty(&dir)?;
-    let [log, acks, output_file, sample] =
-        ["log", "acks", "consumed", "sample.jsonl.gz"].map(|name| dir.join(name));
-    let result = (|| {
-        let (input_path, input) = match (&args.records, custom_input) {
-            (Some(records), Some(input)) => (records.clone(), input),
-            _ => {
-                fs::write(&sample, SAMPLE).map_err(CliError::io("write", &sample))?;
-                let input = read_lines(&sample)?;
-                (sample, input)
-            }
-        };
-        let demo = Demo { log: log.clone(), acks, output_file, input_path, input, stop: stop.clone() };
-        demo.run(out).map_err(|error| error.in_log(&demo.log))
-    })();
-    let stopped = stop.received();
+    let [log, acks, output_file] = ["log", "acks", "consumed"].map(|name| dir.join(name));
+    let demo = Demo { log, acks, output_file, input, stop };
+    let result = demo.run(out).map_err(|error| error.in_log(&demo.log));
+    let stopped = demo.stop.received();
     match (&result, &args.dir) {
         (Ok(()) | Err(CliError::OutputClosed), None) => drop(fs::remove_dir_all(&dir)),
         (_, None) if stopped => drop(fs::remove_dir_all(&dir)),
-        _ => writeln!(out, "the log is in {}", log.display())?,
+        _ => writeln!(out, "the log is in {}", demo.log.display())?,
     }
     result.map(|()| Exit::Success)
 }
@@ -77,32 +63,13 @@ struct Demo {
     log: PathBuf,
     acks: PathBuf,
     output_file: PathBuf,
-    input_path: PathBuf,
-    /// The lines of the input file.
+    /// The lines of the sample.
     input: Vec<Vec<u8>>,
     stop: StopSignal,
 }
 
-fn read_lines(file: &Path) -> Result<Vec<Vec<u8>>, CliError> {
-    let mut input = Vec::new();
-    let mut lines = Lines::new(&[file.into()], Default::default());
-    loop {
-        let mut line = Vec::new();
-        if lines.next_line(&mut line)?.is_none() {
-            break;
-        }
-        if !line.ends_with(b"\n") {
-            line.push(b'\n');
-        }
-        input.push(line);
-    }
-    if input.len() < MIN_RECORDS {
-        let message =
-            format!("expected at least {MIN_RECORDS} records in {}, found {}", file.display(), input.len());
-        return Err(CliError::new(Exit::BadInput, message)
-            .help("use a larger file so that the writer is still running when it is killed"));
-    }
-    Ok(input)
+fn invalid_sample(error: impl std::fmt::Display) -> CliError {
+    CliError::failed(format!("the built-in sample is invalid: {error}"))
 }
 
 impl Demo {
@@ -308,18 +275,20 @@ impl Demo {
 
     /// Checks that the log is a prefix of the input, and returns its number of records.
     fn compare(&self, log: &Log) -> Result<u64, CliError> {
-        let mut lines = Lines::new(&[self.input_path.clone().into()], Default::default());
-        let mut encoder = Encoder::new(Some(&COLLECTION.into()));
         let mut records = 0;
         for record in log.reader(..)? {
-            let (record, mut text, mut payload) = (record?, Vec::new(), Vec::new());
-            let Some(location) = lines.next_line(&mut text)? else {
+            let (record, mut payload) = (record?, Vec::new());
+            let Some(line) = self.input.get(records as usize) else {
                 return Err(CliError::failed("the log has more records than the input"));
             };
-            let stream = encoder.encode_line(&text, &location, &mut payload)?;
-            let is_equal = stream == record.stream && payload == record.payload;
-            ensure(is_equal, format!("{location}: record differs from SeqId {}", record.seq_id))?;
+            parse_line(line)
+                .map_err(invalid_sample)?
+                .record
+                .encode_into(&mut payload)
+                .map_err(invalid_sample)?;
             records += 1;
+            let is_equal = record.stream == StreamId::named(COLLECTION) && payload == record.payload;
+            ensure(is_equal, format!("record {records} differs from SeqId {}", record.seq_id))?;
         }
         Ok(records)
     }

@@ -2,8 +2,7 @@
 
 use std::fmt;
 
-use serde::{Serialize, Serializer};
-use serde_json::json;
+use serde::Serialize;
 use stratalog::stats::RecoveryReport;
 
 use crate::error::{CliError, Exit};
@@ -35,26 +34,8 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
 }
 
 /// Formats a recovery report as text or JSON.
+#[derive(Serialize)]
 pub(crate) struct RecoverySummary<'a>(pub(crate) &'a RecoveryReport);
-
-impl Serialize for RecoverySummary<'_> {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let report = self.0;
-        let torn = report.torn_tail.as_ref().map(|torn| {
-            json!({
-                "file": torn.file, "position": torn.position, "bytes": torn.bytes,
-                "copied_to": torn.copied_to,
-            })
-        });
-        let object = json!({
-            "clean": report.clean, "last_seq_id": report.last_seq_id.0, "scanned_bytes": report.scanned_bytes,
-            "scanned_records": report.scanned_records, "rewritten_records": report.rewritten_records,
-            "torn_tail": torn, "corrupt_checkpoints": report.corrupt_checkpoints,
-            "removed_files": report.removed_files,
-        });
-        object.serialize(serializer)
-    }
-}
 
 impl fmt::Display for RecoverySummary<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

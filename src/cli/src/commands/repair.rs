@@ -1,17 +1,14 @@
 //! The `repair` command.
 
 use std::fmt;
-use std::ops::RangeInclusive;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
-use serde::{Serialize, Serializer};
-use serde_json::json;
+use serde::Serialize;
 use stratalog::check::{self, RepairReport, Severity, StreamLoss};
 use stratalog::ingest::Cancellation;
-use stratalog::{Error, LogOffset, StreamName};
+use stratalog::{Error, StreamName};
 
 use super::ingest::is_load;
-use super::verify;
 use crate::error::{CliError, Exit};
 use crate::formatting::{escape_control, quantity};
 use crate::log_directory::{self, LogArgs};
@@ -49,10 +46,11 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
     });
     drop(bar);
     let report = result.map_err(explain)?;
+    let (directory, warning) = (args.to.display().to_string(), report.warning());
+    let summary = Summary { directory, lost_records: report.lost_records(), warning, report };
     // The warning comes last, and is printed even if nobody reads the report.
-    let printed =
-        out.result(args.log.json, &Summary { report: &report, to: &args.to }).and_then(|()| out.flush());
-    report.warning().into_iter().for_each(output::warning);
+    let printed = out.result(args.log.json, &summary).and_then(|()| out.flush());
+    warning.into_iter().for_each(output::warning);
     printed.map(|()| Exit::Success)
 }
 
@@ -71,42 +69,18 @@ fn explain(error: Error) -> CliError {
     CliError::new(exit, error.to_string()).help(help)
 }
 
-struct Summary<'a> {
-    report: &'a RepairReport,
-    to: &'a Path,
+#[derive(Serialize)]
+struct Summary {
+    directory: String,
+    lost_records: u64,
+    warning: Option<&'static str>,
+    #[serde(flatten)]
+    report: RepairReport,
 }
 
-impl Serialize for Summary<'_> {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let report = self.report;
-        let range =
-            |lost: &RangeInclusive<LogOffset>| json!({ "first": lost.start().0, "last": lost.end().0 });
-        let ranges = |lost: &[_]| lost.iter().map(range).collect::<Vec<_>>();
-        let streams = report.streams.iter().map(|stream| {
-            let cursors = stream.reset_cursors.iter();
-            let cursors = cursors
-                .map(|cursor| json!({ "name": cursor.name, "from": cursor.from.0, "to": cursor.to.0 }));
-            json!({
-                "id": stream.id, "name": stream.name, "lost_offsets": ranges(&stream.lost_offsets),
-                "previously_lost_offsets": ranges(&stream.previously_lost_offsets),
-                "possibly_lost_from": stream.possibly_lost_from.map(|offset| offset.0),
-                "reset_cursors": cursors.collect::<Vec<_>>(), "change_lost": stream.change_lost,
-                "name_lost": stream.name_lost, "fork_lost": stream.fork_lost,
-            })
-        });
-        let object = json!({
-            "directory": self.to.display().to_string(), "last_seq_id": report.last_seq_id.0,
-            "lost_records": report.lost_records(), "has_unknown_loss": report.has_unknown_loss,
-            "warning": report.warning(), "streams": streams.collect::<Vec<_>>(),
-            "incomplete_producers": report.incomplete_producers, "findings": verify::findings(&report.findings),
-        });
-        object.serialize(serializer)
-    }
-}
-
-impl fmt::Display for Summary<'_> {
+impl fmt::Display for Summary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let report = self.report;
+        let report = &self.report;
         for finding in report.findings.iter().filter(|finding| finding.severity > Severity::Note) {
             let position = finding.position.map(|position| format!(" at position {position}"));
             writeln!(f, "damaged: {}{}", finding.file, position.unwrap_or_default())?;
@@ -117,9 +91,9 @@ impl fmt::Display for Summary<'_> {
             let kind = if is_load(*producer) { " (an `ingest` load)" } else { "" };
             writeln!(f, "producer {producer}{kind} may have lost a batch, and cannot resume")?;
         }
-        let (directory, last) = (self.to.display(), report.last_seq_id);
+        let (directory, last) = (&self.directory, report.last_seq_id);
         writeln!(f, "wrote {directory}, which has the log's history up to SeqId {last}")?;
-        match (report.lost_records(), report.has_unknown_loss) {
+        match (self.lost_records, report.has_unknown_loss) {
             (0, false) => writeln!(f, "no records were lost"),
             (lost, false) => writeln!(f, "lost {}", quantity(lost, "record")),
             (0, true) => writeln!(f, "an unknown number of records, or whole collections, may be lost"),

@@ -3,8 +3,7 @@
 use std::fmt;
 use std::path::{Path, PathBuf};
 
-use serde::{Serialize, Serializer};
-use serde_json::json;
+use serde::Serialize;
 use stratalog::stats::SnapshotReport;
 
 use crate::error::{CliError, Exit};
@@ -12,9 +11,6 @@ use crate::formatting::{bytes, quantity};
 use crate::log_directory;
 use crate::output::Output;
 use crate::target::LogFlag;
-
-/// The size of a snapshot's `ORIGIN` file, which its report counts as present but not as written.
-const ORIGIN_FILE_BYTES: u64 = 128;
 
 /// Take a consistent snapshot of a log, even while it is being written.
 ///
@@ -45,20 +41,11 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
 }
 
 /// The result of a snapshot or restore.
+#[derive(Serialize)]
 pub(super) struct CopySummary<'a> {
     pub(super) directory: &'a Path,
+    #[serde(flatten)]
     pub(super) report: SnapshotReport,
-}
-
-impl Serialize for CopySummary<'_> {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let report = &self.report;
-        let object = json!({
-            "directory": self.directory, "seq_id": report.seq_id.0, "segments": report.segments,
-            "bytes": report.bytes, "written_bytes": report.written_bytes,
-        });
-        object.serialize(serializer)
-    }
 }
 
 impl fmt::Display for CopySummary<'_> {
@@ -67,7 +54,7 @@ impl fmt::Display for CopySummary<'_> {
         let (seq_id, segments) = (report.seq_id, quantity(report.segments, "segment"));
         writeln!(f, "copied   everything up to SeqId {seq_id} to {}", self.directory.display())?;
         let (total, written) = (bytes(report.bytes), bytes(report.written_bytes));
-        let is_shared = report.written_bytes + ORIGIN_FILE_BYTES < report.bytes;
+        let is_shared = report.written_bytes < report.bytes;
         let rest = if is_shared { ", the rest shared with the source" } else { "" };
         writeln!(f, "size     {total} in {segments} ({written} written{rest})")
     }

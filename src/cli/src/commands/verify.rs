@@ -2,9 +2,8 @@
 
 use std::fmt;
 
-use serde::{Serialize, Serializer};
-use serde_json::{Value, json};
-use stratalog::check::{self, Finding, Severity, VerifyReport};
+use serde::Serialize;
+use stratalog::check::{self, Severity, VerifyReport};
 use stratalog::storage::DiskStorage;
 use stratalog::{Error, Log};
 
@@ -41,7 +40,7 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
     {
         return Err(CliError::failed(reason).help("no file is corrupt, but the log cannot be opened"));
     }
-    out.result(args.log.json, &Summary(&report))?;
+    out.result(args.log.json, &Summary { clean: report.is_clean(), report: &report })?;
     if report.is_clean() {
         return Ok(Exit::Success);
     }
@@ -54,24 +53,16 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
     Err(CliError::new(Exit::Corrupt, message).suggest("repair --to NEW", "copies what is intact to NEW"))
 }
 
-struct Summary<'a>(&'a VerifyReport);
-
-impl Serialize for Summary<'_> {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let report = self.0;
-        let value = json!({
-            "clean": report.is_clean(), "files": report.files, "bytes": report.bytes,
-            "segments": report.segments, "frames": report.frames, "records": report.records,
-            "last_seq_id": report.last_seq_id.0, "durable": report.durable.0,
-            "findings": findings(&report.findings),
-        });
-        value.serialize(serializer)
-    }
+#[derive(Serialize)]
+struct Summary<'a> {
+    clean: bool,
+    #[serde(flatten)]
+    report: &'a VerifyReport,
 }
 
 impl fmt::Display for Summary<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let report = self.0;
+        let report = self.report;
         let files = quantity(report.files, "file");
         let segments = quantity(report.segments, "segment");
         let (frames, records) = (quantity(report.frames, "frame"), quantity(report.records, "record"));
@@ -82,20 +73,6 @@ impl fmt::Display for Summary<'_> {
             .findings
             .iter()
             .try_for_each(|finding| writeln!(f, "{}", escape_control(&finding.to_string())))?;
-        if report.is_clean() { writeln!(f, "no corruption found") } else { Ok(()) }
+        if self.clean { writeln!(f, "no corruption found") } else { Ok(()) }
     }
-}
-
-/// Converts findings to JSON.
-pub(super) fn findings(findings: &[Finding]) -> Vec<Value> {
-    let value = |finding: &Finding| {
-        let ids = finding.seq_ids.as_ref();
-        json!({
-            "severity": finding.severity.as_str(), "file": finding.file, "position": finding.position,
-            "expected": finding.expected, "found": finding.found,
-            "first_seq_id": ids.map(|ids| ids.start().0), "last_seq_id": ids.map(|ids| ids.end().0),
-            "remedy": finding.remedy,
-        })
-    };
-    findings.iter().map(value).collect()
 }

@@ -12,7 +12,7 @@ pub(crate) mod read;
 pub(crate) mod write;
 
 use std::fs::File;
-use std::io::{Read, Seek, SeekFrom};
+use std::io::Read;
 
 /// The first bytes of a Parquet file.
 pub(crate) const MAGIC: &[u8; 4] = b"PAR1";
@@ -39,13 +39,8 @@ pub(crate) struct ColumnArgs {
     exclude_columns: Vec<String>,
 }
 
-/// Returns whether `file` is a regular file in the Parquet format. Does not move its position.
+/// Returns whether a file that has just been opened is in the Parquet format.
 pub(crate) fn is_parquet(mut file: &File) -> bool {
-    if !file.metadata().is_ok_and(|metadata| metadata.is_file()) {
-        return false;
-    }
-    let Ok(position) = file.stream_position() else { return false };
     let mut magic = [0; 4];
-    let result = file.rewind().and_then(|()| file.read_exact(&mut magic));
-    file.seek(SeekFrom::Start(position)).is_ok() && result.is_ok() && magic == *MAGIC
+    file.read_exact(&mut magic).is_ok() && magic == *MAGIC
 }

@@ -71,12 +71,12 @@ fn follower_survives_writer_crashes() {
     let mut tail = tail.spawn().unwrap();
     let follower_output = || std::fs::read(tmp.path("followed")).unwrap();
     // Wait before appending more, or the follower would start at a later record.
-    eventually("the follower prints the existing records", || line_count(&follower_output()) == 10);
+    wait_until("the follower prints the existing records", || line_count(&follower_output()) == 10);
     for round in 0..5 {
         let _ = std::fs::remove_file(tmp.path("acks"));
         let load = format!("ingest --dir {dir} --load-id {round}");
         let mut ingest = start(&format!("{load} {input} --batch 7 --acks {}", tmp.arg("acks")));
-        eventually("an acknowledgement", || acknowledged(&tmp) > 0);
+        wait_until("an acknowledgement", || acknowledged(&tmp) > 0);
         std::thread::sleep(Duration::from_millis(2 * round));
         let _ = ingest.kill();
         ingest.wait().unwrap();
@@ -84,7 +84,7 @@ fn follower_survives_writer_crashes() {
         run_with(&format!("ingest --dir {dir} --batch 1"), &numbered(0..20)).success();
     }
     let all = run(&format!("cat --dir {dir}")).success();
-    eventually("the follower catches up", || follower_output().len() >= all.len());
+    wait_until("the follower catches up", || follower_output().len() >= all.len());
     tail.kill().unwrap();
     tail.wait().unwrap();
     assert!(follower_output() == all, "the follower's output differs from the log");
@@ -107,7 +107,7 @@ fn log_is_usable_before_first_batch() {
     let dir = tmp.arg("log");
     let mut ingest = start(&format!("ingest - --dir {dir}"));
     let is_created = || std::fs::metadata(tmp.path("log/LOCK")).is_ok_and(|lock| lock.len() > 0);
-    eventually("the log is created", is_created);
+    wait_until("the log is created", is_created);
     for command in ["cat", "tail", "stat", "cursors", "verify"] {
         run(&format!("{command} --dir {dir}")).success();
     }

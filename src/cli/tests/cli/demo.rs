@@ -34,7 +34,7 @@ fn interrupted_demo_cleans_up() {
         demo.arg("demo").env("TMPDIR", &temp_dir);
         let demo =
             demo.stdout(std::process::Stdio::piped()).stderr(std::process::Stdio::piped()).spawn().unwrap();
-        eventually("the demo starts", || entry_count() > 0);
+        wait_until("the demo starts", || entry_count() > 0);
         signal(&demo, name);
         let output: CliOutput = demo.wait_with_output().unwrap().into();
         // The demo may finish before the signal arrives.

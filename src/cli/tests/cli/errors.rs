@@ -194,51 +194,6 @@ fn directory_can_be_positional() {
     run(&format!("delete {dir} --collection b")).success();
 }
 
-#[test]
-fn duration_requires_integer_and_unit() {
-    let tmp = TestDir::new();
-    let subscribe = |time: &str| {
-        let (dir, time) = (tmp.arg("missing"), format!("--until-idle={time}"));
-        let output =
-            stratalog().args(["subscribe", "--dir", &dir, "--collection", "a", &time]).output().unwrap();
-        CliOutput::from(output)
-    };
-    for invalid in ["", "1", "s", "0ms", "-1s", "1.5s", "1 s", "18446744073709551617ms", "1y"] {
-        let output = subscribe(invalid);
-        assert_eq!(output.code, Some(2), "{invalid}");
-        assert!(output.stderr.contains("expected a positive duration"), "{invalid}: {}", output.stderr);
-    }
-    for valid in ["1ms", "200ms", "4294967295s", "30m", "2h", "7d"] {
-        subscribe(valid).failure(6);
-    }
-}
-
-#[test]
-fn connection_string_is_rejected_without_leaking_password() {
-    let directory = tempfile::tempdir().unwrap();
-    run_with(&format!("ingest --dir {}/log", directory.path().display()), &numbered(0..1)).success();
-    let run = |arguments: &[&str]| stratalog().current_dir(&directory).args(arguments).output().unwrap();
-    assert!(run(&["snapshot", "--dir", "log", "backup"]).status.success());
-    for address in ["postgres://log:hunter2@db/log", "host=db password=hunter2"] {
-        for arguments in [
-            &["stat", address][..],
-            &["verify", address],
-            &["ingest", "--collection", "a", "--dir", address],
-            &["ingest", "--dir", "log", address],
-            &["snapshot", "--dir", "log", address],
-            &["restore", "backup", "--dir", address],
-            &["restore", address, "--dir", "restored"],
-        ] {
-            let error = String::from_utf8(run(arguments).stderr).unwrap();
-            assert!(
-                error.contains("connection string") && !error.contains("hunter2"),
-                "{arguments:?}: {error}"
-            );
-            assert_eq!(directory.path().read_dir().unwrap().count(), 2, "{arguments:?}");
-        }
-    }
-}
-
 /// `tests/test_parquet.py` tests a build that has the feature.
 #[test]
 #[cfg(not(feature = "parquet"))]

@@ -73,12 +73,14 @@ fn multiple_inputs_are_read_in_order() {
 }
 
 #[test]
-fn parallel_producers_preserve_input_order() {
+fn failure_is_reported_while_the_pipe_is_quiet() {
     let tmp = TestDir::new();
-    let dir = tmp.arg("log");
-    let file = tmp.file("input", &numbered(0..2000));
-    run(&format!("ingest {file} --dir {dir} --producers 4 --batch 3 --durability buffered")).success();
-    assert_eq!(log_ids(&dir), numbered_ids(0..2000));
+    let mut child = start(&format!("ingest --dir {} --batch 1", tmp.arg("log")));
+    let mut stdin = child.stdin.take().unwrap();
+    stdin.write_all(&[&numbered(0..2)[..], b"invalid\n"].concat()).unwrap();
+    wait_until("ingest exits", || child.try_wait().unwrap().is_some());
+    CliOutput::from(child.wait_with_output().unwrap()).fails_with(3, "standard input:3");
+    assert_eq!(log_ids(&tmp.arg("log")), numbered_ids(0..2));
 }
 
 #[test]
@@ -331,7 +333,7 @@ fn partial_batch_from_pipe_commits_after_linger() {
             // Send a second member so that the decoder finishes the first.
             stdin.write_all(&part(3)).unwrap();
         }
-        eventually("three records are visible", || {
+        wait_until("three records are visible", || {
             let output = run(&format!("cat --dir {dir}"));
             output.code == Some(0) && ids(&output.stdout).len() >= 3
         });

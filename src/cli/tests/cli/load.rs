@@ -137,7 +137,7 @@ fn signal_commits_lines_read_from_pipe() {
         let mut stdin = ingest.stdin.take().unwrap();
         // The input ends with a partial line.
         stdin.write_all(&[numbered(0..250), b"{\"id\":\"r250".to_vec()].concat()).unwrap();
-        eventually("two batches are committed", || {
+        wait_until("two batches are committed", || {
             let output = run(&format!("stat --dir {dir} --json"));
             output.code == Some(0) && output.json()["committed"].as_u64().unwrap() >= 200
         });

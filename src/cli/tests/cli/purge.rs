@@ -48,7 +48,7 @@ fn only_read_only_commands_run_alongside_writer() {
     for _ in 0..3 {
         log.stream(stream).append(stratalog::Batch::one(b"x")).unwrap();
     }
-    eventually("the last commit becomes visible", || cursor(&dir, "c") == (6, 2, 31));
+    wait_until("the last commit becomes visible", || cursor(&dir, "c") == (6, 2, 31));
     for change in ["--advance c --to 9", "--rollback c --to 3", "--drop c"] {
         run(&format!("cursors --dir {dir} --collection b {change}")).failure(5);
     }
@@ -292,13 +292,20 @@ fn delete_removes_records_and_cursors_but_keeps_numbering() {
 fn chromas_cursor_cannot_be_advanced_or_dropped() {
     let tmp = TestDir::new();
     let log = stratalog::Log::open(tmp.path("log")).unwrap();
-    let stream = log.stream("a");
-    stream.cursor("compaction").open().unwrap();
-    stream.set_attribute(stratalog::backend::CHROMA_OWNER, "").unwrap();
-    let last = stream.append(["uncompacted"]).unwrap().first_seq_id;
+    log.stream("a").set_attribute(stratalog::backend::CHROMA_OWNER, "").unwrap();
+    let cases = [("a", "compaction", "not compacted"), ("chroma/catalog", "keep", "only copy")];
+    for (collection, cursor, _) in cases {
+        log.stream(collection).cursor(cursor).open().unwrap();
+        log.stream(collection).append(["protected"]).unwrap();
+    }
+    let last = log.committed();
     log.close().unwrap();
-    for change in [format!("--advance compaction --to {last}"), "--drop compaction".to_owned()] {
-        run(&format!("cursors --dir {} --collection a {change}", tmp.arg("log")))
-            .fails_with(2, "not compacted");
+    for (collection, cursor, message) in cases {
+        for command in
+            [&format!("cursors --to {last} --advance"), "cursors --drop", "subscribe --raw --cursor"]
+        {
+            run(&format!("{command} {cursor} --dir {} --collection {collection}", tmp.arg("log")))
+                .fails_with(2, message);
+        }
     }
 }

@@ -148,7 +148,7 @@ fn stat_is_accurate_with_and_without_writer() {
     for n in 0..50 {
         log.stream(stratalog::StreamId::from_u128(n % 5)).append(&batch).unwrap();
     }
-    eventually("the last commit becomes visible", || {
+    wait_until("the last commit becomes visible", || {
         run(&format!("stat --dir {dir} --json")).json()["committed"] == log.committed().0
     });
     let stat = run(&format!("stat --dir {dir} --streams --json")).json();
@@ -171,7 +171,7 @@ fn unconfirmed_records_appear_after_recovery() {
     let mut ingest = start(&format!("ingest --dir {dir} --batch 1 --acks {acks}"));
     let mut stdin = ingest.stdin.take().unwrap();
     stdin.write_all(&numbered(0..50)).unwrap();
-    eventually("an acknowledgement", || std::fs::read(&acks).is_ok_and(|acks| !acks.is_empty()));
+    wait_until("an acknowledgement", || std::fs::read(&acks).is_ok_and(|acks| !acks.is_empty()));
     ingest.kill().unwrap();
     ingest.wait().unwrap();
     let acked = std::fs::read_to_string(&acks).unwrap().lines().count();

@@ -150,7 +150,7 @@ fn rollback_stops_a_subscriber(log: &str) {
     ingest(0..5);
     let subscribe = format!("subscribe --log {log} --collection c --cursor reader");
     let subscriber = start(&format!("{subscribe} --until-idle 60s"));
-    eventually("the subscriber has caught up", || position() == 5);
+    wait_until("the subscriber has caught up", || position() == 5);
     cursors("--rollback reader --to 0");
     ingest(5..6);
     CliOutput::from(subscriber.wait_with_output().unwrap()).fails_with(1, "rolled back");
@@ -220,7 +220,7 @@ fn start_load(log: &str) -> Child {
     run(&format!("ingest --log {log}")).success();
     let mut load = start(&format!("ingest --log {log} --load-id a --linger 1ms"));
     load.stdin.as_mut().unwrap().write_all(&numbered(0..1)).unwrap();
-    eventually("the first record is written", || !log_ids(log).is_empty());
+    wait_until("the first record is written", || !log_ids(log).is_empty());
     load
 }
 
@@ -367,6 +367,8 @@ fn postgres_is_reached_through_the_service() {
     for address in ["postgres://log:hunter2@db/log", "host=db password=hunter2"] {
         for command in [
             "ingest --acks acks --log",
+            "ingest --log log",
+            "stat",
             "stat --log",
             "cat --log",
             "compact --log",
@@ -374,6 +376,8 @@ fn postgres_is_reached_through_the_service() {
             "verify",
             "recover --dir",
             "restore backup --dir",
+            "restore --dir restored",
+            "snapshot --log log",
             "inspect",
             "demo --dir",
         ] {

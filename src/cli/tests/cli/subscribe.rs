@@ -143,7 +143,7 @@ fn signal_exits_cleanly_with_output_flushed() {
     for name in ["INT", "TERM"] {
         let _ = std::fs::remove_file(&file);
         let mut child = start(&format!("subscribe --dir {dir} --collection b --output {file}"));
-        eventually("all records are written", || {
+        wait_until("all records are written", || {
             std::fs::read(&file).is_ok_and(|text| text.ends_with(b"\n") && ids(&text).len() == 30)
         });
         signal(&child, name);
@@ -299,7 +299,7 @@ fn two_subscribers_do_not_share_a_file() {
     let dir = two_collections(&tmp, 90);
     let file = tmp.arg("out");
     let mut first = start(&format!("subscribe --dir {dir} --collection b --output {file}"));
-    eventually("the first subscriber writes", || std::fs::read(&file).is_ok_and(|text| !text.is_empty()));
+    wait_until("the first subscriber writes", || std::fs::read(&file).is_ok_and(|text| !text.is_empty()));
     run(&format!("subscribe --dir {dir} --collection b --output {file}")).fails_with(1, "another process");
     first.kill().unwrap();
     first.wait().unwrap();

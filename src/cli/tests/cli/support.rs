@@ -4,10 +4,10 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::sync::mpsc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use stratalog::ingest::{Ingest, IngestOptions, parse_line};
-pub(crate) use testkit::files;
+pub(crate) use testkit::{files, wait_until};
 
 pub(crate) const SAMPLE: &str =
     concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/data/debian-packages-minilm-1000.jsonl.gz");
@@ -194,16 +194,6 @@ pub(crate) fn numbered_ids(range: std::ops::Range<u32>) -> Vec<String> {
 
 /// A generous timeout that only a hung test should reach.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(120);
-
-/// Polls until `condition` holds, panicking after [`TIMEOUT`].
-#[track_caller]
-pub(crate) fn eventually(description: &str, mut condition: impl FnMut() -> bool) {
-    let started = Instant::now();
-    while !condition() {
-        assert!(started.elapsed() < TIMEOUT, "timed out waiting for: {description}");
-        std::thread::sleep(Duration::from_millis(2));
-    }
-}
 
 /// Creates a log whose SeqIds start at 1, so that a test can spell them out.
 pub(crate) fn log_from_one(dir: &str) -> Ingest {

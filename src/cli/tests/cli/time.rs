@@ -7,7 +7,7 @@ use std::time::Duration;
 use stratalog::storage::DiskStorage;
 use stratalog::{Batch, Maintenance, Options, Retention, SeqId, StreamId};
 use testkit::clock::Clock;
-use testkit::wrapped::{Hooks, WrappedStorage};
+use testkit::wrapped::WrappedStorage;
 
 use crate::support::*;
 
@@ -136,20 +136,14 @@ fn stat_reports_cursors_overrun_by_retention() {
     assert!(!run(&format!("stat --dir {dir}")).text().contains("LOST"));
 }
 
-struct FutureClock;
-
-impl Hooks for FutureClock {
-    fn unix_micros(&self) -> Option<i64> {
-        Some(4_700_000_000_000_000)
-    }
-}
-
 #[test]
 fn future_timestamps_are_reported_and_can_be_reset() {
     let tmp = TestDir::new();
     let dir = tmp.arg("log");
     let disk = Arc::new(DiskStorage::create(&tmp.path("log")).unwrap());
-    let log = Options::new().open_storage(Arc::new(WrappedStorage::new(disk, FutureClock))).unwrap();
+    let storage = WrappedStorage::new(disk, Clock::default());
+    storage.set(4_700_000_000_000_000);
+    let log = Options::new().open_storage(Arc::new(storage)).unwrap();
     log.stream(StreamId::from_u128(1)).append(["x"]).unwrap();
     log.close().unwrap();
     let timestamp = |n: usize| {

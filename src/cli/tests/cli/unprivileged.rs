@@ -71,7 +71,7 @@ fn read_only_snapshot_keeps_mode_and_restores_as_writable() {
 fn demo_runs_in_root_of_empty_volume() {
     let sandbox = sandbox(0o111);
     fs::create_dir(sandbox.path("log/lost+found")).unwrap();
-    run_in(&sandbox, "demo --dir log --records work/input").success();
+    run_in(&sandbox, "demo --dir log").success();
 }
 
 #[test]

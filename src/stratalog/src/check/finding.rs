@@ -9,6 +9,7 @@ use crate::ids::SeqId;
 
 /// The severity of a [`Finding`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[cfg_attr(feature = "json", derive(serde::Serialize), serde(rename_all = "lowercase"))]
 #[non_exhaustive]
 pub enum Severity {
     /// A harmless trace of a crash or an earlier repair.
@@ -19,26 +20,19 @@ pub enum Severity {
     Corruption,
 }
 
-impl Severity {
-    /// Returns the severity as a lowercase word.
-    #[must_use]
-    pub fn as_str(self) -> &'static str {
-        match self {
+impl fmt::Display for Severity {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
             Severity::Note => "note",
             Severity::Rebuildable => "rebuildable",
             Severity::Corruption => "corruption",
-        }
-    }
-}
-
-impl fmt::Display for Severity {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.as_str())
+        })
     }
 }
 
 /// A problem or observation concerning one file.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[cfg_attr(feature = "json", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct Finding {
     /// The severity of the finding.
@@ -52,9 +46,19 @@ pub struct Finding {
     /// A description of the actual contents.
     pub found: String,
     /// The records that are unreadable as a result.
+    #[cfg_attr(feature = "json", serde(flatten, serialize_with = "serialize_seq_ids"))]
     pub seq_ids: Option<RangeInclusive<SeqId>>,
     /// The recommended action.
     pub remedy: String,
+}
+
+#[cfg(feature = "json")]
+fn serialize_seq_ids<S: serde::Serializer>(
+    ids: &Option<RangeInclusive<SeqId>>,
+    out: S,
+) -> std::result::Result<S::Ok, S::Error> {
+    let (first, last) = ids.clone().map(RangeInclusive::into_inner).unzip();
+    out.collect_map([("first_seq_id", first), ("last_seq_id", last)])
 }
 
 const RESTORE_OR_REPAIR: &str = "restore a backup, or run a repair to continue without the affected records";
@@ -153,6 +157,7 @@ impl fmt::Display for Finding {
 
 /// The result of [`verify`](super::verify).
 #[derive(Debug, Clone, Default)]
+#[cfg_attr(feature = "json", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct VerifyReport {
     /// The number of files that belong to the log.

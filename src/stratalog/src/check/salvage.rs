@@ -12,6 +12,7 @@ use crate::ids::{LogOffset, ProducerId, SeqId, StreamId};
 
 /// The result of [`repair`](super::repair()).
 #[derive(Debug, Clone, Default)]
+#[cfg_attr(feature = "json", derive(serde::Serialize))]
 #[non_exhaustive]
 #[must_use = "a repair can undo deletions and purges; check `warning`"]
 pub struct RepairReport {
@@ -50,6 +51,7 @@ impl RepairReport {
 
 /// What one stream has lost.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[cfg_attr(feature = "json", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct StreamLoss {
     /// The stream's ID.
@@ -58,8 +60,10 @@ pub struct StreamLoss {
     pub name: Option<String>,
     /// The log offsets that are neither readable nor purged, in ascending order. Reading them fails with
     /// [`Error::Gone`](crate::Error::Gone).
+    #[cfg_attr(feature = "json", serde(serialize_with = "serialize_ranges"))]
     pub lost_offsets: Vec<RangeInclusive<LogOffset>>,
     /// Like `lost_offsets`, for the records that an earlier repair removed. Those next to new damage count as new.
+    #[cfg_attr(feature = "json", serde(serialize_with = "serialize_ranges"))]
     pub previously_lost_offsets: Vec<RangeInclusive<LogOffset>>,
     /// Set if an unknown number of records may have followed the stream's last one. The new log assigns the log
     /// offsets from here on again.
@@ -74,8 +78,19 @@ pub struct StreamLoss {
     pub fork_lost: bool,
 }
 
+#[cfg(feature = "json")]
+fn serialize_ranges<S: serde::Serializer>(
+    ranges: &[RangeInclusive<LogOffset>],
+    out: S,
+) -> std::result::Result<S::Ok, S::Error> {
+    out.collect_seq(
+        ranges.iter().map(|range| serde_json::json!({ "first": range.start(), "last": range.end() })),
+    )
+}
+
 /// A cursor that a repair has moved.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[cfg_attr(feature = "json", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct ResetCursor {
     /// The cursor's name.

@@ -186,8 +186,6 @@ pub struct SegmentStats {
     pub any_purged: bool,
     /// Whether the segment was produced by compaction or by merging segments.
     pub compacted: bool,
-    /// Whether compaction or a repair has rewritten the segment.
-    pub rewritten: bool,
     /// The number of streams with unpurged records in the segment.
     pub live_streams: u64,
     /// A stream that prevents the segment from being freed. If there is none, the next purge frees the
@@ -347,7 +345,6 @@ fn segment_stats(store: &SegmentStore, metadata: &Metadata, segment: &Segment) -
         live_bytes: usage.live_bytes,
         dead_bytes: usage.dead_bytes,
         compacted: open.header.compacted,
-        rewritten: open.header.rewritten,
         live_streams: usage.live_streams,
         any_purged: usage.any_dead,
         pinned_by,

@@ -109,20 +109,24 @@ impl Chunks {
     }
 
     /// Returns the next chunk, or `None` once the input has ended or was interrupted by a signal.
+    /// Stops waiting and returns `None` once `has_failed` holds.
     ///
     /// # Errors
     /// Propagates errors from [`Lines::next_line`], discarding the partial chunk.
-    pub(super) fn next_chunk(&mut self) -> Result<Option<Chunk>, CliError> {
+    pub(super) fn next_chunk(&mut self, has_failed: impl Fn() -> bool) -> Result<Option<Chunk>, CliError> {
         if let Some(chunk) = self.unread.take() {
             return Ok(Some(chunk));
         }
         let shared = &self.shared;
         let mut pending = shared.pending.lock();
         loop {
+            if has_failed() {
+                return Ok(None);
+            }
             let stopped = shared.control.stopped();
             // If the chunk is full, the error belongs to a later line, so return the chunk first.
-            let has_failed = !pending.full && pending.end.as_ref().is_some_and(Result::is_err);
-            if has_failed && !shared.control.is_interrupted() {
+            let is_unreadable = !pending.full && pending.end.as_ref().is_some_and(Result::is_err);
+            if is_unreadable && !shared.control.is_interrupted() {
                 return pending.end.take().unwrap_or(Ok(())).map(|()| None);
             }
             let expired =

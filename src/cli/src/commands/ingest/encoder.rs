@@ -14,7 +14,7 @@ use crate::error::CliError;
 use crate::{collection, parse};
 
 /// The largest record that `ingest` appends.
-pub(crate) const MAX_RECORD_BYTES: usize = 64 << 20;
+pub(super) const MAX_RECORD_BYTES: usize = 64 << 20;
 
 /// Consecutive records of one collection, which commit together.
 #[derive(Debug)]
@@ -30,7 +30,7 @@ pub(super) struct StreamBatch {
 
 /// Converts input lines to the payloads stored in the log.
 #[derive(Debug, Clone)]
-pub(crate) struct Encoder {
+pub(super) struct Encoder {
     /// Whether `--collection` overrides the collection named by each line.
     fixed_collection: bool,
     /// The most recent collection, as spelled and as parsed.
@@ -40,7 +40,7 @@ pub(crate) struct Encoder {
 }
 
 impl Encoder {
-    pub(crate) fn new(collection: Option<&StreamName>) -> Self {
+    pub(super) fn new(collection: Option<&StreamName>) -> Self {
         let first = collection.cloned().unwrap_or_else(|| collection::DEFAULT.into());
         let last = (collection::spell(&first), first);
         Encoder { fixed_collection: collection.is_some(), last, saw_assigned_fields: Arc::default() }
@@ -52,7 +52,7 @@ impl Encoder {
     }
 
     /// Appends the encoded record to `payload` and returns its stream. Fails if the line is invalid.
-    pub(crate) fn encode_line(
+    pub(super) fn encode_line(
         &mut self,
         line: &[u8],
         location: &Location,

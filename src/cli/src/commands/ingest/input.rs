@@ -41,20 +41,20 @@ const UNSUPPORTED_FORMATS: [(&[u8], &str, &str); 5] = [
 ];
 
 /// State shared between the reader thread and the rest of the ingest.
-#[derive(Debug, Default)]
-pub(crate) struct ReadControl {
+#[derive(Debug)]
+pub(super) struct ReadControl {
     /// Bytes read so far, before decompression.
     read_bytes: AtomicU64,
     /// Set during a read that may block. All earlier lines have been delivered by then.
     waiting: AtomicBool,
-    stop: Option<StopSignal>,
+    stop: StopSignal,
     /// Set once a stop signal has caused a read to report end of file.
     interrupted: AtomicBool,
 }
 
 impl ReadControl {
-    pub(super) fn new(stop: StopSignal) -> Self {
-        ReadControl { stop: Some(stop), ..ReadControl::default() }
+    fn new(stop: StopSignal) -> Self {
+        ReadControl { read_bytes: 0.into(), waiting: false.into(), stop, interrupted: false.into() }
     }
 
     pub(super) fn read_bytes(&self) -> u64 {
@@ -71,7 +71,7 @@ impl ReadControl {
     }
 
     pub(super) fn stopped(&self) -> bool {
-        self.stop.as_ref().is_some_and(StopSignal::received)
+        self.stop.received()
     }
 
     pub(super) fn is_waiting(&self) -> bool {
@@ -164,7 +164,7 @@ fn decompress(mut raw: impl Read + Send + 'static) -> io::Result<(&'static str, 
     let mut magic = Vec::with_capacity(4);
     raw.by_ref().take(4).read_to_end(&mut magic)?;
     if magic == parquet::MAGIC {
-        return Err(invalid("Parquet can be read only by `ingest`, and not from a pipe".to_owned()));
+        return Err(invalid("Parquet cannot be read from a pipe".to_owned()));
     }
     for (prefix, format, command) in UNSUPPORTED_FORMATS {
         if magic.starts_with(prefix) {
@@ -216,11 +216,11 @@ impl<R: Read> Read for InterruptibleReader<R> {
 }
 
 /// Reads the lines of several inputs in sequence.
-pub(crate) struct Lines {
+pub(super) struct Lines {
     names: VecDeque<OsString>,
     control: Arc<ReadControl>,
-    /// The options for Parquet files, if they are accepted.
-    columns: Option<ColumnArgs>,
+    /// The options for Parquet files, whose lines are binary and only an `Encoder` can interpret.
+    columns: ColumnArgs,
     current: Option<Source>,
 }
 
@@ -231,7 +231,7 @@ enum Source {
 
 /// The location of an input line.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Location {
+pub(super) struct Location {
     pub(super) file: Arc<str>,
     /// The line number, starting at 1.
     pub(super) line: u64,
@@ -255,13 +255,9 @@ impl std::fmt::Display for Location {
 }
 
 impl Lines {
-    pub(crate) fn new(names: &[OsString], control: Arc<ReadControl>) -> Self {
-        Lines { names: names.iter().cloned().collect(), control, columns: None, current: None }
-    }
-
-    /// Also accepts Parquet files. Their lines are binary, and only an `Encoder` can interpret them.
-    pub(super) fn with_parquet(self, columns: &ColumnArgs) -> Self {
-        Lines { columns: Some(columns.clone()), ..self }
+    pub(super) fn new(names: &[OsString], columns: ColumnArgs, stop: StopSignal) -> Self {
+        let control = Arc::new(ReadControl::new(stop));
+        Lines { names: names.iter().cloned().collect(), control, columns, current: None }
     }
 
     pub(super) fn control(&self) -> Arc<ReadControl> {
@@ -269,9 +265,7 @@ impl Lines {
     }
 
     fn open(&self, name: &OsStr) -> Result<Source, CliError> {
-        if let Some(columns) = &self.columns
-            && let Some(rows) = Rows::open(name, columns)?
-        {
+        if let Some(rows) = Rows::open(name, &self.columns)? {
             return Ok(Source::Parquet(Box::new(rows)));
         }
         Input::open(name, Arc::clone(&self.control)).map(Source::Text)
@@ -282,7 +276,7 @@ impl Lines {
     ///
     /// # Errors
     /// Fails if an input cannot be read or decompressed, or if the line is too long.
-    pub(crate) fn next_line(&mut self, text: &mut Vec<u8>) -> Result<Option<Location>, CliError> {
+    pub(super) fn next_line(&mut self, text: &mut Vec<u8>) -> Result<Option<Location>, CliError> {
         let start = text.len();
         loop {
             let input = match &mut self.current {

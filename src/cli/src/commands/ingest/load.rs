@@ -85,7 +85,7 @@ impl<'a> Load<'a> {
         let stored = InputPosition::record_count(end);
         let (mut payload, mut last_stream) = (Vec::new(), StreamId::from_u128(0));
         while position.records() < stored {
-            let Some(chunk) = chunks.next_chunk()? else {
+            let Some(chunk) = chunks.next_chunk(|| false)? else {
                 if chunks.is_interrupted() {
                     return Err(CliError::new(
                         Exit::Interrupted,

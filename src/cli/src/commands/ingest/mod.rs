@@ -4,8 +4,8 @@
 //! [`load`] skips any records that an earlier run has already written.
 
 mod chunks;
-pub(super) mod encoder;
-pub(super) mod input;
+mod encoder;
+mod input;
 mod load;
 mod pipeline;
 mod position;
@@ -16,7 +16,6 @@ use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::fs::File;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use stratalog::ingest::{Ingest, IngestOptions};
@@ -33,7 +32,7 @@ use crate::target::LogFlag;
 use crate::{log_directory, parse, progress};
 use chunks::Chunks;
 use encoder::Encoder;
-use input::{Lines, ReadControl, STDIN};
+use input::{Lines, STDIN};
 use load::Load;
 pub(super) use load::is_load;
 use pipeline::Pipeline;
@@ -133,7 +132,7 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
     };
     let progress = progress::start(template, total_bytes);
     let linger = args.linger.or(total_bytes.is_none().then_some(PIPE_LINGER));
-    let lines = Lines::new(&names, Arc::new(ReadControl::new(stop))).with_parquet(&args.columns);
+    let lines = Lines::new(&names, args.columns.clone(), stop);
     let mut chunks = Chunks::start(lines, args.batch as usize, linger)?;
     let start = load.skip(&mut chunks, encoder.clone(), &progress)?;
     let skipped = start.records();

@@ -6,8 +6,6 @@
 
 use std::fs::File;
 use std::io::Write;
-use std::sync::Arc;
-use std::sync::mpsc::{Receiver, sync_channel};
 use std::thread;
 use std::time::Instant;
 
@@ -44,12 +42,6 @@ struct SubmitOrder {
     last_sequence: u64,
     /// The ticket and error of the earliest chunk that failed.
     failure: Option<(u64, CliError)>,
-}
-
-/// A chunk that is waiting for a producer thread.
-struct Job {
-    ticket: u64,
-    chunk: Chunk,
 }
 
 /// Stats for acknowledged batches.
@@ -98,45 +90,34 @@ impl<'a> Pipeline<'a> {
         encoder: &Encoder,
         producers: usize,
     ) -> (AckStats, Result<(), CliError>) {
-        let (tx, rx) = sync_channel::<Job>(producers);
-        let rx = Arc::new(Mutex::new(rx));
+        let source = Mutex::new((chunks, 0));
         thread::scope(|scope| {
             for _ in 0..producers {
-                let (rx, encoder) = (Arc::clone(&rx), encoder.clone());
-                let handle = thread::Builder::new().spawn_scoped(scope, || self.produce(rx, encoder));
+                let handle =
+                    thread::Builder::new().spawn_scoped(scope, || self.produce(&source, encoder.clone()));
                 if let Err(error) = handle {
                     let error = CliError::failed(format!("failed to start a producer thread: {error}"));
                     self.fail(0, error.help("use fewer --producers"));
                     break;
                 }
             }
-            // Drop this handle so that sending fails once all producers have exited.
-            drop(rx);
-            for ticket in 0.. {
-                match chunks.next_chunk() {
-                    Ok(Some(chunk)) => {
-                        if tx.send(Job { ticket, chunk }).is_err() {
-                            break;
-                        }
-                    }
-                    Ok(None) => break,
-                    Err(error) => {
-                        self.fail(ticket, error);
-                        break;
-                    }
-                }
-                self.progress.set_position(chunks.read_bytes());
-            }
-            drop(tx);
         });
         let failure = self.order.into_inner().failure;
         (self.stats.into_inner(), failure.map_or(Ok(()), |(_, error)| Err(error)))
     }
 
-    fn produce(&self, rx: Arc<Mutex<Receiver<Job>>>, mut encoder: Encoder) {
-        loop {
-            let message = rx.lock().recv();
-            let Ok(Job { ticket, chunk }) = message else { return };
+    /// Takes the next chunk and its ticket. Returns `None` at the end of the input, and after any failure.
+    fn take(&self, source: &Mutex<(&mut Chunks, u64)>) -> Option<(Chunk, u64)> {
+        let (chunks, next_ticket) = &mut *source.lock();
+        let result = chunks.next_chunk(|| self.order.lock().failure.is_some());
+        let chunk = result.map_err(|error| self.fail(*next_ticket, error)).ok()??;
+        self.progress.set_position(chunks.read_bytes());
+        *next_ticket += 1;
+        Some((chunk, *next_ticket - 1))
+    }
+
+    fn produce(&self, source: &Mutex<(&mut Chunks, u64)>, mut encoder: Encoder) {
+        while let Some((chunk, ticket)) = self.take(source) {
             let guard = PanicGuard { pipeline: self, ticket };
             let result = encoder.encode_chunk(&chunk).and_then(|batches| {
                 drop(chunk);

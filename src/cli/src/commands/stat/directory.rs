@@ -33,10 +33,6 @@ impl<'a> DirectoryReport<'a> {
         watermarks.appended.0.saturating_sub(watermarks.committed.0)
     }
 
-    pub(super) fn any_rewritten(&self) -> bool {
-        self.stats.segments.iter().any(|segment| segment.rewritten)
-    }
-
     fn reserve_bytes(&self) -> u64 {
         self.stats.reserve.as_ref().map_or(0, |file| file.bytes)
     }

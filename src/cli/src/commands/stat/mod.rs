@@ -8,7 +8,7 @@ use std::fmt;
 use serde::{Serialize, Serializer};
 use serde_json::json;
 use stratalog::ingest::{CollectionInfo, Ingest, IngestStatus};
-use stratalog::{Cursor, Error, Stream, StreamId};
+use stratalog::{Cursor, StreamId};
 
 use crate::collection::{self, Names};
 use crate::error::{CliError, Exit};
@@ -25,7 +25,7 @@ use directory::DirectoryReport;
 pub(crate) struct Args {
     #[command(flatten)]
     pub(crate) log: ReportArgs,
-    /// List each stream, with the size of its live records. In a repaired log, this reads them all
+    /// List each stream, with the size of its live records. Their count includes any lost in a repair
     #[arg(long)]
     streams: bool,
     /// List each segment, with its live and dead bytes and the collection that pins it
@@ -43,8 +43,6 @@ struct Report<'a> {
     /// The SeqId of each collection's first record, which only a local log reports.
     first_seq_ids: BTreeMap<StreamId, u64>,
     sizes: BTreeMap<StreamId, u64>,
-    /// The number of readable records in each collection, if a repair may have removed some.
-    readable: BTreeMap<StreamId, u64>,
 }
 
 /// A cursor whose unconsumed records were purged by retention.
@@ -75,16 +73,7 @@ impl<'a> Report<'a> {
         let streams = log.log().filter(|_| args.streams).map(stratalog::Log::streams);
         // Cursors are read after purge points, so that one that has just advanced does not look overrun.
         let status = log.status()?;
-        let mut readable = BTreeMap::new();
-        let may_be_repaired =
-            status.copy_of.is_some() && directory.as_ref().is_some_and(DirectoryReport::any_rewritten);
-        if let Some(local) = log.log().filter(|_| args.streams && may_be_repaired) {
-            for entry in &collections {
-                readable.insert(entry.id, count_readable(&local.stream(entry.id))?);
-            }
-        }
         Ok(Report {
-            readable,
             args,
             location: target.describe(log),
             status,
@@ -124,7 +113,6 @@ impl<'a> Report<'a> {
     /// Returns a collection's total and live record counts, and its first and last SeqId.
     fn numbers(&self, CollectionInfo { id, status, .. }: &CollectionInfo) -> [Option<u64>; 4] {
         let (total, live) = (status.log_offsets.end.previous().0, collection::live_records(status));
-        let live = self.readable.get(id).map_or(live, |readable| live.min(*readable));
         [Some(total), Some(live), self.first_seq_ids.get(id).copied(), Some(status.newest_seq_id.0)]
     }
 }
@@ -218,15 +206,6 @@ impl fmt::Display for Report<'_> {
         }
         Ok(())
     }
-}
-
-/// Reads a stream to count its records, since the log does not store how many it has lost.
-fn count_readable(stream: &Stream) -> stratalog::Result<u64> {
-    stream.read(..)?.try_fold(0, |count, record| match record {
-        Ok(_) => Ok(count + 1),
-        Err(Error::Gone { .. } | Error::Purged { .. } | Error::Corrupt(_)) => Ok(count),
-        Err(error) => Err(error),
-    })
 }
 
 fn row(f: &mut fmt::Formatter<'_>, name: &str, value: impl AsRef<str>) -> fmt::Result {

@@ -11,13 +11,14 @@ use crate::error::{CliError, Exit};
 use crate::reader::Start;
 use crate::{collection, log_directory, output};
 
-/// Returns the named cursor, or an unsaved one at the purge point if it does not exist.
+/// Returns the named cursor, or an unsaved one at the purge point if it does not exist. Refuses Chroma's.
 pub(super) fn load_cursor(
     log: &Ingest,
     stream: StreamId,
     status: &CollectionStatus,
     name: &str,
 ) -> Result<Cursor, CliError> {
+    collection::check_not_chromas(log, &stream.into(), name)?;
     let (seq_id, log_offset) = purge_point(status);
     let stored = log.collection(stream).cursors()?.into_iter().find(|cursor| cursor.name == name);
     Ok(stored.unwrap_or_else(|| Cursor::new(stream, name, seq_id, log_offset)))

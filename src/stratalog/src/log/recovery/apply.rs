@@ -41,6 +41,7 @@ use crate::telemetry::{self, event};
 
 /// A summary of the recovery performed when the log was opened.
 #[derive(Debug, Clone, Default)]
+#[cfg_attr(feature = "json", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct RecoveryReport {
     /// Whether the log was new or had been closed cleanly, so that there was nothing to recover.
@@ -102,6 +103,7 @@ impl RecoveryReport {
 /// Nothing proves that it was synced. Usually a crash has interrupted it, but damage to the last commit before
 /// a crash looks the same.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[cfg_attr(feature = "json", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct TornTail {
     /// The name of the segment file.

@@ -21,7 +21,7 @@ use std::sync::{Arc, OnceLock};
 use crate::error::{Error, Result};
 use crate::format::checkpoint::{self, Checkpoint, CheckpointHeader};
 use crate::format::control::Point;
-use crate::format::origin::OriginFile;
+use crate::format::origin::{ORIGIN_BYTES, OriginFile};
 use crate::format::{DATA_START, SEGMENT_HEADER_BYTES};
 use crate::ids::{LogId, SeqId};
 use crate::log::recovery::checkpoints::load;
@@ -123,7 +123,7 @@ impl<'a> SnapshotBuilder<'a> {
             seq_id: SeqId(next_seq - 1),
             segments: state.segments.len() as u64,
             bytes,
-            written_bytes: self.transfer.written_bytes,
+            written_bytes: self.transfer.written_bytes + ORIGIN_BYTES as u64,
         })
     }
 

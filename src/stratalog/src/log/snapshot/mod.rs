@@ -48,6 +48,7 @@ impl SnapshotSource<'_> {
 
 /// A summary of a completed snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[cfg_attr(feature = "json", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct SnapshotReport {
     /// The last SeqId in the snapshot, or 0 if it is empty.
