@@ -1,11 +1,10 @@
 //! An in-memory disk, served over FUSE, that records every write and flush.
 //!
-//! The file `disk` backs a loop device, and the workload logs its operations to the file `history`. One
-//! thread serves both files, so disk I/O and acknowledgements are recorded in a single total order.
+//! The file `disk` backs a loop device, and the workload logs its operations to the write-only file
+//! `history`. One thread serves both files, so disk I/O and acknowledgements are recorded in a single total order.
 
 use std::ffi::OsStr;
 use std::io;
-use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
@@ -13,8 +12,8 @@ use std::time::{Duration, UNIX_EPOCH};
 use anyhow::{Context, Result};
 use fuser::{
     BackgroundSession, Config, Errno, FileAttr, FileHandle, FileType, Filesystem, FopenFlags, Generation,
-    INodeNo, LockOwner, MountOption, OpenFlags, ReplyAttr, ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry,
-    ReplyOpen, ReplyWrite, Request, WriteFlags,
+    INodeNo, LockOwner, MountOption, OpenFlags, ReplyAttr, ReplyData, ReplyEmpty, ReplyEntry, ReplyOpen,
+    ReplyWrite, Request, WriteFlags,
 };
 use parking_lot::Mutex;
 
@@ -35,20 +34,14 @@ pub(crate) struct Fault {
     /// The number of writes and flushes that succeed first.
     pub(crate) after: u64,
     pub(crate) seed: u64,
-    /// Whether a failed flush permanently loses each unflushed data write with probability 1/2. Reads still
-    /// return the lost data until the power is cut.
-    pub(crate) lossy_flush: bool,
 }
 
 #[derive(Debug)]
 struct State {
     content: Blocks,
     recording: Option<Recording>,
-    history: Vec<u8>,
     line_buffer: Vec<u8>,
     fault: Option<Fault>,
-    /// The byte ranges that hold file system metadata.
-    metadata: Vec<Range<u64>>,
     /// A description of the failed I/O and its event index, once the fault has triggered.
     triggered_fault: Option<(String, usize)>,
     parse_error: Option<String>,
@@ -68,10 +61,8 @@ impl Device {
         let state = Arc::new(Mutex::new(State {
             content: Blocks::new(bytes),
             recording: None,
-            history: Vec::new(),
             line_buffer: Vec::new(),
             fault: None,
-            metadata: Vec::new(),
             triggered_fault: None,
             parse_error: None,
         }));
@@ -113,11 +104,6 @@ impl Device {
         state.triggered_fault = None;
     }
 
-    /// Sets the byte ranges that a failed flush never loses.
-    pub(crate) fn protect(&self, metadata: Vec<Range<u64>>) {
-        self.state.lock().metadata = metadata;
-    }
-
     /// Waits for the fault to trigger and returns its description and event index.
     pub(crate) fn wait_for_fault(&self, timeout: Duration) -> Result<(String, usize)> {
         poll_until("the injected fault", timeout, || Ok(self.state.lock().triggered_fault.clone()))
@@ -125,7 +111,7 @@ impl Device {
 
     /// Returns how many times a workload has opened the log.
     pub(crate) fn open_count(&self) -> usize {
-        self.count_messages(|message| matches!(message, Message::Open { .. }))
+        self.count_messages(|message| matches!(message, Message::Open))
     }
 
     /// Returns the last error that a workload reported.
@@ -207,32 +193,14 @@ impl State {
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        if let Some(fault) = self.take_fault(|| "flush".into()) {
-            if fault.lossy_flush {
-                self.drop_unflushed(&mut fastrand::Rng::with_seed(fault.seed));
-            }
+        if self.take_fault(|| "flush".into()).is_some() {
             return Err(io::ErrorKind::Other.into());
         }
         self.record(Event::Flush);
         Ok(())
     }
 
-    fn drop_unflushed(&mut self, rng: &mut fastrand::Rng) {
-        let metadata = &self.metadata;
-        let events = self.recording.iter_mut().flat_map(|recording| recording.events.iter_mut().rev());
-        for event in events.take_while(|event| !matches!(event, Event::Flush)) {
-            if let Event::Write { position, bytes } = event {
-                let is_metadata = metadata.iter().any(|range| range.contains(position))
-                    || bytes.windows(11).any(|name| name == b"checkpoint-");
-                if !is_metadata && rng.bool() {
-                    *bytes = Vec::new().into();
-                }
-            }
-        }
-    }
-
     fn append_history(&mut self, bytes: &[u8]) {
-        self.history.extend_from_slice(bytes);
         self.line_buffer.extend_from_slice(bytes);
         while let Some(end) = self.line_buffer.iter().position(|byte| *byte == b'\n') {
             let line: Vec<u8> = self.line_buffer.drain(..=end).collect();
@@ -255,7 +223,7 @@ impl FuseServer {
         let (kind, size) = match inode {
             INodeNo::ROOT => (FileType::Directory, 0),
             DISK => (FileType::RegularFile, state.content.bytes()),
-            HISTORY => (FileType::RegularFile, state.history.len() as u64),
+            HISTORY => (FileType::RegularFile, 0),
             _ => return None,
         };
         Some(FileAttr {
@@ -276,10 +244,6 @@ impl FuseServer {
             flags: 0,
         })
     }
-
-    fn ttl(inode: INodeNo) -> Duration {
-        if inode == HISTORY { Duration::ZERO } else { ATTRIBUTE_TTL }
-    }
 }
 
 impl Filesystem for FuseServer {
@@ -290,14 +254,14 @@ impl Filesystem for FuseServer {
             _ => return reply.error(Errno::ENOENT),
         };
         match self.attributes(inode) {
-            Some(attributes) => reply.entry(&Self::ttl(inode), &attributes, Generation(0)),
+            Some(attributes) => reply.entry(&ATTRIBUTE_TTL, &attributes, Generation(0)),
             None => reply.error(Errno::ENOENT),
         }
     }
 
     fn getattr(&self, _: &Request, inode: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
         match self.attributes(inode) {
-            Some(attributes) => reply.attr(&Self::ttl(inode), &attributes),
+            Some(attributes) => reply.attr(&ATTRIBUTE_TTL, &attributes),
             None => reply.error(Errno::ENOENT),
         }
     }
@@ -319,15 +283,9 @@ impl Filesystem for FuseServer {
         _: Option<LockOwner>,
         reply: ReplyData,
     ) {
-        let state = self.state.lock();
-        if inode == DISK {
-            let bytes = state.content.read(position, size as usize);
-            drop(state);
-            return reply.data(&bytes);
-        }
-        let start = state.history.len().min(position as usize);
-        let end = state.history.len().min(start + size as usize);
-        reply.data(&state.history[start..end]);
+        let bytes =
+            if inode == DISK { self.state.lock().content.read(position, size as usize) } else { Vec::new() };
+        reply.data(&bytes);
     }
 
     fn write(
@@ -360,17 +318,6 @@ impl Filesystem for FuseServer {
     }
 
     fn flush(&self, _: &Request, _: INodeNo, _: FileHandle, _: LockOwner, reply: ReplyEmpty) {
-        reply.ok();
-    }
-
-    fn readdir(&self, _: &Request, _: INodeNo, _: FileHandle, skip: u64, mut reply: ReplyDirectory) {
-        for (index, (inode, name)) in
-            [(DISK, "disk"), (HISTORY, "history")].into_iter().enumerate().skip(skip as usize)
-        {
-            if reply.add(inode, index as u64 + 1, FileType::RegularFile, name) {
-                break;
-            }
-        }
         reply.ok();
     }
 }

@@ -1,20 +1,17 @@
 //! Fails one disk write or flush, reopens the log without rebooting, appends to it, then cuts the power.
 
-use std::ffi::OsStr;
-use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 
-use crate::blocks::BLOCK_SIZE;
 use crate::child::{UNTIL_STOPPED_MILLIS, WorkloadProcess};
 use crate::derive_rng;
 use crate::device::{Device, Fault};
 use crate::history::Message;
 use crate::image::{ImageChecker, Totals};
 use crate::recording::{Cut, Event, Recording, Survives};
-use crate::system::{self, FileSystem, LoopDevice, Mount, TIMEOUT};
+use crate::system::{FileSystem, LoopDevice, Mount, TIMEOUT};
 use crate::workload::WorkloadOptions;
 
 #[derive(Debug, Clone, clap::Args)]
@@ -37,9 +34,6 @@ pub(crate) struct Eio {
     /// Number of images to check in parallel
     #[arg(long, default_value_t = 2, value_parser = crate::positive::<usize>())]
     jobs: usize,
-    /// Make a failed flush permanently lose unflushed data (ext4 only; losses are expected, see the README)
-    #[arg(long)]
-    lossy_flush: bool,
     /// Save failing images and their histories in this directory
     #[arg(long)]
     save: Option<PathBuf>,
@@ -69,7 +63,6 @@ struct FaultRun {
 }
 
 pub(crate) fn run(options: &Eio, work_dir: &Path) -> Result<bool> {
-    ensure!(!options.lossy_flush || options.fs == FileSystem::Ext4, "--lossy-flush requires --fs ext4");
     let (from, to) = (options.from, options.to);
     ensure!(from <= to, "--from ({from}) must not exceed --to ({to})");
     let started = Instant::now();
@@ -140,40 +133,11 @@ fn cuts(options: &Eio, fault_run: &FaultRun, seed: u64) -> Vec<Cut> {
     cuts
 }
 
-/// Returns the byte ranges of the journal, superblock and inode tables. Directory blocks are not included
-/// because the device recognizes them by their contents.
-fn ext4_metadata(disk: &Path) -> Result<Vec<Range<u64>>> {
-    let block = |n: u64| n * BLOCK_SIZE as u64;
-    let mut ranges = Vec::new();
-    let arguments = [OsStr::new("-R"), OsStr::new("blocks <8>"), disk.as_os_str()];
-    for journal in system::run("debugfs", arguments)?.split_whitespace() {
-        let n: u64 = journal.parse().with_context(|| format!("invalid journal block {journal:?}"))?;
-        ranges.push(block(n)..block(n + 1));
-    }
-    let tables = system::run("dumpe2fs", [disk])?;
-    let tables = tables.lines().filter_map(|line| line.trim().strip_prefix("Inode table at "));
-    for table in tables {
-        let range = table.split([' ', ',']).next().and_then(|range| range.split_once('-'));
-        let (_, last) = range.with_context(|| format!("invalid inode table location {table:?}"))?;
-        // Superblock, descriptors and bitmaps come before the tables of the first group.
-        ranges.push(0..block(last.parse::<u64>()? + 1));
-    }
-    ensure!(
-        ranges.len() > 100,
-        "failed to locate the ext4 journal: only {} metadata ranges found",
-        ranges.len()
-    );
-    Ok(ranges)
-}
-
 fn run_with_fault(options: &Eio, n: u64, phase: Phase, seed: u64, work_dir: &Path) -> Result<FaultRun> {
     let mut rng = derive_rng(seed, 3);
     let device = Device::mount(&work_dir.join("device"), FileSystem::DISK_BYTES)?;
     let disk = LoopDevice::attach(&device.disk())?;
     options.fs.mkfs(disk.path())?;
-    if options.lossy_flush {
-        device.protect(ext4_metadata(disk.path())?);
-    }
     let mount = || Mount::new(disk.path(), &work_dir.join("disk"), options.fs.name(), "defaults");
     let mut mounted = mount()?;
     device.start_recording();
@@ -187,13 +151,13 @@ fn run_with_fault(options: &Eio, n: u64, phase: Phase, seed: u64, work_dir: &Pat
         ..WorkloadOptions::default()
     };
     if phase == Phase::Startup {
-        device.inject(Fault { after: n - 1, seed: rng.u64(..), lossy_flush: options.lossy_flush });
+        device.inject(Fault { after: n - 1, seed: rng.u64(..) });
     }
     let mut child = WorkloadProcess::start(&workload)?;
     if phase == Phase::Running {
         device.wait_for_message(|message| matches!(message, Message::Appended { .. }), TIMEOUT)?;
         std::thread::sleep(Duration::from_millis(rng.u64(0..=150)));
-        device.inject(Fault { after: n - 1, seed: rng.u64(..), lossy_flush: options.lossy_flush });
+        device.inject(Fault { after: n - 1, seed: rng.u64(..) });
     }
     let (fault, event_index) = device.wait_for_fault(TIMEOUT)?;
     std::thread::sleep(Duration::from_millis(rng.u64(50..=300)));

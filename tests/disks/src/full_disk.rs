@@ -105,7 +105,7 @@ fn fill(tmpfs: bool, mut rng: fastrand::Rng, work_dir: &Path) -> Result<RoundSta
         messages.iter().any(|message| matches!(message, Message::Error { poisoned: true, .. }))
     };
     let never_opened =
-        |messages: &[Message]| !messages.iter().any(|message| matches!(message, Message::Open { .. }));
+        |messages: &[Message]| !messages.iter().any(|message| matches!(message, Message::Open));
     poll_until("the log to resume or report that it is poisoned", TIMEOUT, || {
         let messages = read_history()?;
         Ok((resumed_batches(&messages) > 20 || is_poisoned(&messages) || never_opened(&messages))

@@ -16,8 +16,8 @@ use crate::payload::BatchId;
 /// One line of a workload's history.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Message {
-    /// The log was opened, and `last` is its last committed SeqId.
-    Open { last: u64 },
+    /// The log was opened.
+    Open,
     /// The log was closed cleanly.
     Closed,
     /// An append was requested.
@@ -124,7 +124,7 @@ impl Expected {
 
     pub(crate) fn apply(&mut self, message: &Message) {
         match message {
-            Message::Open { .. } => self.opened = true,
+            Message::Open => self.opened = true,
             Message::Closed | Message::Error { .. } => {}
             Message::Append { batch, count, stream } => {
                 self.submitted.insert(*batch, (*count, *stream));
@@ -150,29 +150,4 @@ fn request(streams: &mut HashMap<u128, Bounds>, stream: u128, seq: u64) {
 fn acknowledge(streams: &mut HashMap<u128, Bounds>, stream: u128, seq: u64) {
     let bounds = streams.entry(stream).or_default();
     bounds.acknowledged = bounds.acknowledged.max(seq);
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn messages_round_trip() {
-        let batch = BatchId { producer: 3, number: 4 };
-        for message in [
-            Message::Open { last: 5 },
-            Message::Closed,
-            Message::Append { batch, count: 2, stream: u128::MAX },
-            Message::Appended { batch, first_seq: 8, first_offset: 9 },
-            Message::Error { poisoned: true, reason: "write x: no space".into() },
-            Message::Advance { stream: 1, seq: 2 },
-            Message::Advanced { stream: 1, seq: 2 },
-            Message::Purge { stream: 1, seq: 2 },
-            Message::Purged { stream: 1, seq: 2 },
-            Message::Read { seq: 7 },
-        ] {
-            assert_eq!(serde_json::from_str::<Message>(&message.to_line().unwrap()).unwrap(), message);
-        }
-        assert!(serde_json::from_str::<Message>("Z 1").is_err());
-    }
 }

@@ -20,9 +20,6 @@ pub(crate) struct Kill9 {
     /// Number of times to start and kill an ingest
     #[arg(long, default_value_t = 100, value_parser = crate::positive::<u64>())]
     rounds: u64,
-    /// Directory for the logs [default: the work directory]
-    #[arg(long)]
-    dir: Option<PathBuf>,
     /// Random seed
     #[arg(long, default_value_t = 1)]
     seed: u64,
@@ -42,18 +39,7 @@ struct Fixture {
     acks: PathBuf,
 }
 
-pub(crate) fn run_rounds(options: &Kill9, work_dir: &Path) -> Result<bool> {
-    let base = match &options.dir {
-        Some(dir) => dir.join(format!("stratalog-kill9-{}", std::process::id())),
-        None => work_dir.join("kill9"),
-    };
-    fs::create_dir_all(&base).with_context(|| format!("failed to create {}", base.display()))?;
-    let result = rounds(options, &base);
-    fs::remove_dir_all(&base)?;
-    result
-}
-
-fn rounds(options: &Kill9, base: &Path) -> Result<bool> {
+pub(crate) fn run_rounds(options: &Kill9, base: &Path) -> Result<bool> {
     let started = Instant::now();
     let mut rng = derive_rng(options.seed, 9);
     let fixture = Fixture {

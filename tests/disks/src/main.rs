@@ -44,9 +44,6 @@ struct Arguments {
     /// Parent of the temporary work directory [default: /dev/shm]
     #[arg(long, global = true)]
     work: Option<PathBuf>,
-    /// Keep the work directory after the run
-    #[arg(long, global = true)]
-    keep_work: bool,
 }
 
 #[derive(Debug, Subcommand)]
@@ -149,10 +146,7 @@ fn main() -> ExitCode {
         None => {
             let missing = system::missing(&arguments.command.requirements());
             if missing.is_empty() {
-                supervisor::supervise(
-                    &arguments.work.clone().unwrap_or_else(supervisor::default_base),
-                    arguments.keep_work,
-                )
+                supervisor::supervise(&arguments.work.clone().unwrap_or_else(supervisor::default_base))
             } else {
                 println!("SKIPPED: {}", missing.join(", "));
                 Ok(exit_code(!arguments.require))

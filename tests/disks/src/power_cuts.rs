@@ -33,9 +33,6 @@ pub(crate) struct PowerCuts {
     /// Maximum duration of a session, in milliseconds
     #[arg(long, default_value_t = 1200, value_parser = crate::millis())]
     millis: u64,
-    /// Mount options for the file system
-    #[arg(long, default_value = "")]
-    mount_options: String,
     /// Disable syncs, and pass only if data loss is detected
     #[arg(long)]
     without_sync: bool,
@@ -112,8 +109,7 @@ fn record(options: &PowerCuts, seed: u64, work_dir: &Path) -> Result<Recording> 
     let disk = LoopDevice::attach(&device.disk())?;
     options.fs.mkfs(disk.path())?;
     device.start_recording();
-    let mount_options = if options.mount_options.is_empty() { "defaults" } else { &options.mount_options };
-    let mounted = Mount::new(disk.path(), &work_dir.join("disk"), options.fs.name(), mount_options)?;
+    let mounted = Mount::new(disk.path(), &work_dir.join("disk"), options.fs.name(), "defaults")?;
     let mut rng = derive_rng(seed, 2);
     // Without syncs the workload writes much faster, so shorten it.
     let max_millis = if options.without_sync { options.millis / 4 } else { options.millis };

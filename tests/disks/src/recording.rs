@@ -90,7 +90,7 @@ impl Recording {
 
     /// Returns the index of the event at which the log was first opened.
     pub(crate) fn first_open(&self) -> Option<usize> {
-        self.events.iter().position(|event| matches!(event, Event::Message(Message::Open { .. })))
+        self.events.iter().position(|event| matches!(event, Event::Message(Message::Open)))
     }
 
     pub(crate) fn written_bytes(&self) -> u64 {

@@ -26,7 +26,7 @@ pub(crate) fn child_work_dir() -> Option<PathBuf> {
 }
 
 /// Runs this program again with the same arguments, in a fresh directory.
-pub(crate) fn supervise(base: &Path, keep: bool) -> Result<ExitCode> {
+pub(crate) fn supervise(base: &Path) -> Result<ExitCode> {
     let stop = Arc::new(AtomicBool::new(false));
     for signal in [SIGINT, SIGTERM, SIGHUP] {
         signal_hook::flag::register(signal, Arc::clone(&stop))?;
@@ -54,12 +54,7 @@ pub(crate) fn supervise(base: &Path, keep: bool) -> Result<ExitCode> {
         }
         std::thread::sleep(Duration::from_millis(20));
     };
-    if keep {
-        unmount_all(&directory);
-        eprintln!("kept the work directory {}", directory.display());
-    } else {
-        remove(&directory);
-    }
+    remove(&directory);
     if let Some(signal) = status.signal() {
         eprintln!("the test process was killed by signal {signal}");
     }

@@ -207,7 +207,7 @@ fn run_with_fault(
     );
     if !status.success() {
         stats.exited += 1;
-        let opened = new_messages.iter().any(|message| matches!(message, Message::Open { .. }));
+        let opened = new_messages.iter().any(|message| matches!(message, Message::Open));
         let stderr = fs::read_to_string(&stderr).unwrap_or_default();
         ensure!(!opened || out_of_memory(status, calls), "the workload failed with {status}: {stderr}");
     }

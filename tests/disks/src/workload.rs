@@ -88,7 +88,7 @@ pub(crate) fn run(options: WorkloadOptions) -> Result<()> {
         Ok(log) => log,
         Err(error) => return history.write(&Message::from(&error)),
     };
-    history.write(&Message::Open { last: log.committed().0 })?;
+    history.write(&Message::Open)?;
     let workload = Arc::new(Workload {
         log,
         history,

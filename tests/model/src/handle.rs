@@ -70,7 +70,7 @@ impl Handle {
         }
     }
 
-    /// Returns `None` for a plain log, which does not support pull consumers.
+    /// Returns `None` for `Layer::Log`, whose sessions do not pull.
     pub(crate) fn pull(&self, stream: u64, options: PullOptions) -> Option<Result<Pull>> {
         match self {
             Handle::Log(_) => None,

@@ -83,7 +83,7 @@ pub struct Limits {
 pub enum Layer {
     /// The log itself.
     Log,
-    /// A hub, with an inline subscription to the first stream.
+    /// The log, with an inline subscription to the first stream.
     Hub,
     /// The ingest layer.
     Ingest,

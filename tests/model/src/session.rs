@@ -597,7 +597,7 @@ impl<'a> SessionRunner<'a> {
     }
 
     fn submit(&mut self, run: &mut Run<'_>, stream: u64, count: u64, len: u32) -> CheckResult {
-        // A batch that bypasses the hub would reach the inline subscription asynchronously.
+        // A submitted batch would reach the inline subscription asynchronously.
         let stream = if matches!(self.handle, Some(Handle::Hub(..))) { stream.max(1) } else { stream };
         let ids = self.new_ids(run, count, len);
         let batch = run.codec.batch(&ids);

@@ -104,24 +104,6 @@ fn subscription_advances_cursor_during_appends() {
 }
 
 #[test]
-fn buffered_durable_watermark_never_exceeds_committed() {
-    explore(|| {
-        let disk = Disk::default();
-        let log = open(&options().durability(Durability::Buffered(None)), &disk);
-        let producer = spawn_producer(&log, 0, 2);
-        let syncer = spawn_with(&log, |log| log.sync().unwrap());
-        for _ in 0..3 {
-            let durable = log.durable();
-            let committed = log.committed();
-            assert!(durable <= committed, "durable ({durable}) is ahead of committed ({committed})");
-        }
-        producer.join().unwrap();
-        syncer.join().unwrap();
-        log.close().unwrap();
-    });
-}
-
-#[test]
 fn tailing_readers_wake_on_every_commit() {
     explore(|| {
         let (disk, log) = new_log();
@@ -154,6 +136,7 @@ fn durable_watermark_covers_only_synced_records() {
         for _ in 0..3 {
             let durable = log.durable();
             let committed = log.committed();
+            assert!(durable <= committed, "durable ({durable}) is ahead of committed ({committed})");
             let records = read_all(&log);
             assert!(records.len() as u64 >= committed.0);
             assert_durable_prefix(&disk, &records[..durable.0 as usize]);

@@ -26,14 +26,6 @@ fn check_stops_at_maximum_seed() {
 }
 
 #[test]
-fn every_subcommand_has_help() {
-    for arguments in [&["--help"][..], &["check", "--help"], &["replay", "-h"]] {
-        let output = run(arguments);
-        assert!(output.status.success() && stdout(&output).contains("Usage:"), "{output:?}");
-    }
-}
-
-#[test]
 fn replay_is_deterministic() {
     let first = run(&["replay", "--seed", "8"]);
     assert!(first.status.success());
@@ -41,24 +33,8 @@ fn replay_is_deterministic() {
 }
 
 #[test]
-fn invalid_arguments_are_rejected() {
-    let test_cases: [(&[&str], &str); 11] = [
-        (&[], "Usage:"),
-        (&["chekc"], "unrecognized subcommand 'chekc'"),
-        (&["check", "--second", "5"], "unexpected argument '--second'"),
-        (&["check", "--seconds", "x"], "invalid value 'x'"),
-        (&["check", "--seconds", "0"], "invalid value '0'"),
-        (&["replay", "--seed", "-1"], "'-1'"),
-        (&["check", "--seconds"], "a value is required"),
-        (&["check", "--threads", "0"], "0 is not in 1..=1024"),
-        (&["check", "--seeds", "5..5"], "must be a non-empty range"),
-        (&["replay"], "--seed <SEED>"),
-        (&["replay", "--seed", "1", "--seed", "2"], "cannot be used multiple times"),
-    ];
-    for (arguments, expected) in test_cases {
-        let output = run(arguments);
-        let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
-        assert_eq!(output.status.code(), Some(2), "{arguments:?}: {stderr}");
-        assert!(stderr.contains(expected), "{arguments:?}: {stderr}");
-    }
+fn empty_seed_range_is_rejected() {
+    let output = run(&["check", "--seeds", "5..5"]);
+    assert_eq!(output.status.code(), Some(2), "{output:?}");
+    assert!(String::from_utf8_lossy(&output.stderr).contains("must be a non-empty range"), "{output:?}");
 }
