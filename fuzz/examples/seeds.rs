@@ -48,8 +48,8 @@ fn main() -> std::io::Result<()> {
                 continue;
             }
             "index" => ("index", tagged(3, &bytes)),
-            "ages" => continue,
-            _ => ("checkpoint", tagged(2, &bytes)),
+            "checkpoint-0" | "checkpoint-1" => ("checkpoint", tagged(2, &bytes)),
+            _ => continue,
         };
         write_seed("frame_decode", seed.0, &seed.1)?;
     }
@@ -71,9 +71,8 @@ fn main() -> std::io::Result<()> {
 
     for (name, storage) in [("closed", closed), ("crashed", crashed(small))] {
         for (kind, mode) in [("unmodified", 0), ("checksummed", 1)] {
-            if let Some(input) = directory::encode(&without_background_files(&storage), mode) {
-                write_seed("open_directory", &format!("{name}_{kind}"), &tagged(0, &input))?;
-            }
+            let input = encode(&storage, mode);
+            write_seed("open_directory", &format!("{name}_{kind}"), &tagged(0, &input))?;
         }
     }
     write_seed("open_directory", "recovered", &tagged(1, &recovered(small)))?;
@@ -90,10 +89,9 @@ fn main() -> std::io::Result<()> {
     }
     write_seed("frame_decode", "controls", &tagged(4, &controls))?;
     for (name, crash) in [("consumed_closed", false), ("consumed_crashed", true)] {
-        let storage = without_background_files(&history::build(&options(0), &CONSUMED_SMALL, crash).0);
-        if let Some(input) = directory::encode(&storage, 0) {
-            write_seed("open_directory", name, &tagged(0, &input))?;
-        }
+        let storage = history::build(&options(0), &CONSUMED_SMALL, crash).0;
+        let input = encode(&storage, 0);
+        write_seed("open_directory", name, &tagged(0, &input))?;
     }
 
     for (target, name, flags, operations, mutations) in [
@@ -153,7 +151,7 @@ fn segments(storage: &MemoryStorage) -> Vec<SegmentHeader> {
 fn recovered(operations: &[u8]) -> Vec<u8> {
     let operations = [operations, &[7, 0]].concat();
     let (storage, _) = history::build(&options(1), &operations, true);
-    directory::encode(&without_background_files(&storage), 0).unwrap_or_default()
+    encode(&storage, 0)
 }
 
 /// Returns a segment from which a repair removed a record, without a checkpoint.
@@ -164,7 +162,7 @@ fn repaired() -> Vec<u8> {
         stratalog_fuzz::write_file(&storage, &name, &bytes);
     }
     let _ = testkit::repair(&storage);
-    directory::encode(&segments_only(&storage), 0).unwrap_or_default()
+    encode(&segments_only(&storage), 0)
 }
 
 /// Returns a log whose first segment is duplicated with base SeqId 0.
@@ -173,16 +171,17 @@ fn segment_zero(operations: &[u8]) -> Vec<u8> {
     if let Some((_, bytes)) = files(&storage).into_iter().next() {
         stratalog_fuzz::write_file(&storage, &format!("{:020}.segment", 0), &bytes);
     }
-    directory::encode(&storage, 0).unwrap_or_default()
+    encode(&storage, 0)
 }
 
 fn segments_only(storage: &MemoryStorage) -> MemoryStorage {
     copy_files(storage, |name| name.ends_with(".segment"))
 }
 
-/// Omits files whose existence depends on the timing of background threads.
-fn without_background_files(storage: &MemoryStorage) -> MemoryStorage {
-    copy_files(storage, |name| name != "spare" && !name.ends_with(".tmp"))
+/// Omits the files that `open_directory` cannot name, and those whose existence depends on timing.
+fn encode(storage: &MemoryStorage, mode: u8) -> Vec<u8> {
+    let include = |name: &str| name != "spare" && !name.ends_with(".tmp") && !name.starts_with("stratalog.");
+    directory::encode(&copy_files(storage, include), mode).expect("every file should fit in a seed")
 }
 
 fn copy_files(storage: &MemoryStorage, include: impl Fn(&str) -> bool) -> MemoryStorage {

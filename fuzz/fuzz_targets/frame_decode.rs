@@ -7,6 +7,7 @@
 use libfuzzer_sys::fuzz_target;
 use stratalog::fuzzing;
 use stratalog_fuzz as _; // Limits allocations.
+use testkit::forge;
 
 const SALT: u32 = 0x5eed_cafe;
 const POSITION: u64 = 4096;
@@ -16,9 +17,9 @@ fuzz_target!(|data: &[u8]| {
     let mut bytes = data.to_vec();
     if kind & 0x80 != 0 {
         match kind & 7 {
-            0 => drop(fuzzing::update_frame_checksums(&mut bytes, SALT, POSITION)),
-            1 => fuzzing::update_file_checksum(bytes.get_mut(..128).unwrap_or_default()),
-            _ => fuzzing::update_file_checksum(&mut bytes),
+            0 => forge::seal_frame(&mut bytes, SALT, POSITION),
+            1 => forge::update_checksum(bytes.get_mut(..128).unwrap_or_default()),
+            _ => forge::update_checksum(&mut bytes),
         }
     }
     match kind & 7 {

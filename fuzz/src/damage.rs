@@ -1,6 +1,5 @@
 //! Works out which records corruption may cost, by comparing a log's files before and after it.
 
-use std::collections::BTreeMap;
 use std::ops::Range;
 
 use stratalog::SeqId;
@@ -21,7 +20,7 @@ pub struct Damage {
 
 impl Damage {
     pub fn between(intact: &MemoryStorage, corrupted: &MemoryStorage) -> Damage {
-        let corrupted: BTreeMap<String, Vec<u8>> = crate::files(corrupted).into_iter().collect();
+        let corrupted = crate::files(corrupted);
         let mut damage = Damage::default();
         for (name, before) in crate::files(intact) {
             if name.ends_with(".segment") || name.starts_with("checkpoint") {

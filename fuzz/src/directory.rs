@@ -6,8 +6,8 @@
 //!
 //! A segment's content omits the padding between its 128-byte header and the first frame at position 4096.
 
-use stratalog::fuzzing;
 use stratalog::storage::MemoryStorage;
+use testkit::forge;
 
 const HEADER_BYTES: usize = 128;
 const DATA_START: usize = 4096;
@@ -58,8 +58,8 @@ pub fn populate(storage: &MemoryStorage, mut data: &[u8]) -> bool {
         if mode & RESEAL != 0 {
             forged = true;
             match kind % 12 {
-                0 | 7 => fuzzing::update_segment_checksums(&mut bytes),
-                _ => fuzzing::update_file_checksum(&mut bytes),
+                0 | 7 => forge::update_segment_checksums(&mut bytes),
+                _ => forge::update_checksum(&mut bytes),
             }
         }
         crate::write_file(storage, &file_name(kind, base), &bytes);
@@ -84,7 +84,8 @@ pub fn encode(storage: &MemoryStorage, mode: u8) -> Option<Vec<u8>> {
         let base = file.get(..20).and_then(|digits| digits.parse::<u8>().ok()).unwrap_or(0);
         let kind = (0..12).find(|kind| file_name(*kind, base) == file)?;
         let used = crate::used_len(&bytes).next_multiple_of(8);
-        let used = bytes.get(..used).unwrap_or(&bytes);
+        // Only a segment's trailing zeros are unused. Those of other files are covered by their checksums.
+        let used = bytes.get(..used).filter(|_| matches!(kind, 0 | 4 | 7)).unwrap_or(&bytes);
         let content = match kind {
             0 | 4 | 7 if used.len() > HEADER_BYTES => {
                 [used.get(..HEADER_BYTES)?, used.get(DATA_START..).unwrap_or_default()].concat()

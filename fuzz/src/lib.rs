@@ -10,10 +10,10 @@ use std::alloc::System;
 use std::sync::Arc;
 
 use cap::Cap;
-use stratalog::check::{self, InspectItem};
-use stratalog::storage::{Access, MemoryStorage, Storage};
+use stratalog::storage::{MemoryStorage, Storage};
 use stratalog::{Durability, Error, Log, Maintenance, Options, ReadMode, Record, SeqId};
-use testkit::{faults, forge};
+use testkit::{faults, file_size, forge};
+pub use testkit::{inspect, read_file, read_files as files, write_file};
 
 /// Aborts a run that allocates too much, which libFuzzer can detect only under a sanitizer.
 #[global_allocator]
@@ -51,15 +51,9 @@ fn file_names(storage: &MemoryStorage) -> Vec<String> {
     names
 }
 
-/// Returns the name and contents of every file, sorted by name.
-pub fn files(storage: &MemoryStorage) -> Vec<(String, Vec<u8>)> {
-    file_names(storage).into_iter().map(|name| (name.clone(), read_file(storage, &name))).collect()
-}
-
 /// Returns the total size of the files.
 pub fn total_bytes(storage: &MemoryStorage) -> usize {
-    let size = |name: &String| storage.open(name, Access::Read).unwrap().size().unwrap() as usize;
-    file_names(storage).iter().map(size).sum()
+    file_names(storage).iter().map(|name| file_size(storage, name) as usize).sum()
 }
 
 /// Returns the length of `bytes` without its trailing zeros.
@@ -69,29 +63,6 @@ fn used_len(mut bytes: &[u8]) -> usize {
         bytes = rest;
     }
     bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1)
-}
-
-pub fn read_file(storage: &MemoryStorage, name: &str) -> Vec<u8> {
-    let file = storage.open(name, Access::Read).unwrap();
-    let mut bytes = vec![0; file.size().unwrap() as usize];
-    file.read_at(&mut bytes, 0).unwrap();
-    bytes
-}
-
-/// Returns the decoded structure of a file.
-pub fn inspect(storage: &MemoryStorage, name: &str) -> Vec<InspectItem> {
-    let mut items = Vec::new();
-    let mut collect = |item| {
-        items.push(item);
-        Ok(())
-    };
-    check::inspect(storage, name, &mut collect).unwrap();
-    items
-}
-
-pub fn write_file(storage: &MemoryStorage, name: &str, bytes: &[u8]) {
-    let file = storage.create(name, bytes.len() as u64).unwrap();
-    file.write_at(bytes, 0).unwrap();
 }
 
 /// Returns all readable records and the number of errors.

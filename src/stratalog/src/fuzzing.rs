@@ -1,6 +1,5 @@
 //! Decoder entry points for the fuzz targets. This module is not part of the public API.
 
-use byteorder::{ByteOrder, LittleEndian};
 use bytes::Bytes;
 
 use crate::format::checkpoint::{self, Checkpoint};
@@ -8,8 +7,7 @@ use crate::format::control::Control;
 use crate::format::frame::{self, FrameHeader};
 use crate::format::index::Index;
 use crate::format::origin::OriginFile;
-use crate::format::segment_header::{self, SegmentHeader};
-use crate::format::{self, DATA_START, FRAME_HEADER_BYTES, RECORD_ENTRY_BYTES, SEGMENT_HEADER_BYTES};
+use crate::format::segment_header::SegmentHeader;
 
 /// Decodes and re-encodes the frame at the start of `bytes`. Returns `None` if it is invalid.
 #[must_use]
@@ -69,52 +67,13 @@ pub fn controls(bytes: &[u8]) -> Option<Vec<u8>> {
 #[must_use]
 pub fn index(bytes: &[u8]) -> Option<Vec<u64>> {
     let decoded = Index::decode(&Bytes::copy_from_slice(bytes)).ok()?;
+    let runs = decoded.runs_from(0).filter_map(|run| decoded.run(&run.stream));
     let mut positions = Vec::new();
-    for delta in [0, 1, 1 << 16, u64::MAX] {
-        let entries = decoded.entry_at(delta);
-        positions.extend(entries.map(|(entry, _)| entry.position()));
-        positions.extend(entries.and_then(|(_, next)| next).map(|next| next.position()));
-    }
-    for (stream, run) in decoded.runs() {
-        let _ = decoded.run(&stream);
-        let matches =
-            run.frame_containing(run.first_log_offset).into_iter().chain(run.frame_containing(u64::MAX));
-        positions
-            .extend(matches.chain([run.len()]).filter_map(|i| run.frame(i)).map(|entry| entry.position()));
+    for entries in runs.map(|run| run.frames).chain([decoded.entries()]) {
+        for (entry, next) in [0, 1, 1 << 16, u64::MAX].into_iter().filter_map(|delta| entries.search(delta)) {
+            positions.push(entry.position());
+            positions.extend(next.map(|next| next.position()));
+        }
     }
     Some(positions)
-}
-
-/// Recomputes the checksum of an index or checkpoint.
-pub fn update_file_checksum(bytes: &mut [u8]) {
-    format::update_checksum(bytes);
-}
-
-/// Recomputes the checksums of a segment, up to the first malformed frame.
-pub fn update_segment_checksums(bytes: &mut [u8]) {
-    let Some(header) = bytes.first_chunk_mut::<SEGMENT_HEADER_BYTES>() else { return };
-    format::update_checksum(header);
-    let salt = segment_header::unchecked_salt(header);
-    let mut position = DATA_START;
-    while let Some(rest) = bytes.get_mut(position as usize..) {
-        let Some(frame_bytes) = update_frame_checksums(rest, salt, position) else { return };
-        position += frame_bytes;
-    }
-}
-
-/// Recomputes the checksums of the frame at the start of `bytes` and returns its length.
-pub fn update_frame_checksums(bytes: &mut [u8], salt: u32, position: u64) -> Option<u64> {
-    let header = FrameHeader::peek(bytes, bytes.len() as u64).ok()?;
-    let (prefix, body) = bytes.split_at_mut_checked(header.body_offset())?;
-    let mut rest: &[u8] = body;
-    let table = prefix.get_mut(FRAME_HEADER_BYTES..frame::frame_len(header.count as usize, 0))?;
-    for entry in table.as_chunks_mut::<RECORD_ENTRY_BYTES>().0 {
-        let (len, checksum) = entry.split_at_mut_checked(4)?;
-        let len = frame::padded(LittleEndian::read_u32(len) as usize);
-        let record = rest.split_off(..len.min(rest.len()))?;
-        LittleEndian::write_u32(checksum, crc32fast::hash(record));
-    }
-    let (checksum, covered) = prefix.split_at_mut_checked(frame::CHECKSUM_BYTES)?;
-    LittleEndian::write_u32(checksum, frame::checksum(frame::seed(salt, position), covered));
-    Some(header.frame_bytes())
 }

@@ -15,9 +15,11 @@ use stratalog::ingest::{Encoding, Operation, OperationRecord, RecordView};
 use stratalog::storage::MemoryStorage;
 use stratalog::{CompactOptions, Durability, Error, Log, LogOffset, ProducerId, Retention, SeqId};
 use testkit::clock::ClockedStorage;
-use testkit::{batch, forge, manual_options, open, open_follower, read_files, segment_names, stream};
+use testkit::{
+    batch, forge, in_memory, manual_options, open, open_follower, read_files, segment_names, stream,
+};
 
-use crate::golden::{Files, directory, golden, in_memory};
+use crate::golden::{Files, directory, golden};
 
 type Writer = fn() -> Files;
 
@@ -165,11 +167,7 @@ fn golden_logs_use_every_code() {
     for files in all_logs().into_values() {
         let storage = in_memory(&files);
         for (name, bytes) in &files {
-            let mut visit = |item| {
-                used.add_item(bytes, item);
-                Ok(())
-            };
-            check::inspect(&storage, name, &mut visit).unwrap();
+            testkit::inspect(&storage, name).into_iter().for_each(|item| used.add_item(bytes, item));
         }
     }
     let flags = |file| codes(source(file).lines().filter(|line| line.contains("const FLAG_")));

@@ -5,19 +5,20 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use stratalog::backend::AppendOptions;
-use stratalog::ingest::{self, Metadata, MetadataValue, OperationRecord, RecordView, SparseVector};
-use stratalog::storage::{Access, MemoryStorage, Storage};
+use stratalog::ingest::{self, RecordView};
+use stratalog::storage::MemoryStorage;
 use stratalog::{
     Batch, CompactOptions, Cursor, Log, LogOffset, Maintenance, Options, ProducerId, Record, SeqId, StreamId,
     check,
 };
+use testkit::records::complete_record;
 use testkit::wrapped::{Hooks, WrappedStorage};
-use testkit::{idempotent, with_options};
+use testkit::{idempotent, in_memory, read_all, read_files, with_options};
 
 pub(crate) type Files = BTreeMap<String, Vec<u8>>;
 
@@ -233,7 +234,8 @@ fn documented_operation_record_matches_encoding() {
     }
 }
 
-/// Run this only when adding a format version.
+/// Overwrites the files in [`directory`], so never run this for a released version. For a new one, first point
+/// that function at a new directory.
 #[test]
 #[ignore = "overwrites the golden files"]
 fn regenerate_golden_files() {
@@ -313,32 +315,15 @@ fn open_at(options: &Options, storage: &MemoryStorage, unix_micros: u64) -> Log 
     log
 }
 
-fn read_all(log: &Log) -> Vec<Record> {
-    log.reader(..).unwrap().map(|record| record.unwrap()).collect()
-}
-
 /// Returns all files, omitting the spare (which may not exist yet) and preallocated zeros in segments.
 fn files(storage: &MemoryStorage) -> Files {
-    let mut files = Files::new();
-    for entry in storage.list().unwrap().into_iter().filter(|entry| !entry.name.starts_with("spare")) {
-        let file = storage.open(&entry.name, Access::Read).unwrap();
-        let mut bytes = vec![0; file.size().unwrap() as usize];
-        file.read_at(&mut bytes, 0).unwrap();
-        if entry.name.ends_with(".segment") {
-            let used = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
-            bytes.truncate(used.next_multiple_of(8));
-        }
-        files.insert(entry.name, bytes);
+    let mut files = read_files(storage);
+    files.retain(|name, _| !name.starts_with("spare"));
+    for (_, bytes) in files.iter_mut().filter(|(name, _)| name.ends_with(".segment")) {
+        let used = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
+        bytes.truncate(used.next_multiple_of(8));
     }
     files
-}
-
-pub(crate) fn in_memory(files: &Files) -> MemoryStorage {
-    let storage = MemoryStorage::new();
-    for (name, bytes) in files {
-        storage.create(name, bytes.len() as u64).unwrap().write_at(bytes, 0).unwrap();
-    }
-    storage
 }
 
 pub(crate) fn directory(name: &str) -> PathBuf {
@@ -346,37 +331,5 @@ pub(crate) fn directory(name: &str) -> PathBuf {
 }
 
 pub(crate) fn golden(name: &str) -> Files {
-    read(&directory(name))
-}
-
-fn read(directory: &Path) -> Files {
-    let entries = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
-    entries
-        .map(|path| (path.file_name().unwrap().to_str().unwrap().to_owned(), fs::read(&path).unwrap()))
-        .collect()
-}
-
-/// Returns a record that uses every field and value type.
-pub(crate) fn complete_record() -> OperationRecord {
-    let sparse = SparseVector::new(vec![0, 7, u32::MAX], vec![0.5, -0.0, 2.0]).unwrap();
-    let tokens = vec!["a".to_owned(), "ß".to_owned()];
-    let with_tokens = SparseVector::with_tokens(vec![3, 9], vec![1.0, 2.0], tokens).unwrap();
-    let mut metadata = Metadata::new();
-    metadata
-        .set("null", MetadataValue::Null)
-        .set("str", "é\0")
-        .set("int", i64::MIN)
-        .set("float", -0.0)
-        .set("bool", true)
-        .set("strs", vec!["x".to_owned(), String::new()])
-        .set("ints", vec![1i64, -2])
-        .set("floats", vec![0.5, -2.25])
-        .set("bools", vec![false, true])
-        .set("sparse", sparse)
-        .set("tokens", with_tokens);
-    OperationRecord::upsert("id-1")
-        .embedding([1.0f32, -2.5, 0.0])
-        .document("text")
-        .uri("file:///x")
-        .metadata(metadata)
+    testkit::files(&directory(name))
 }

@@ -8,7 +8,7 @@ use super::wrapped::{Hooks, WrappedStorage};
 use parking_lot::Mutex;
 use stratalog::storage::{DirectoryEntry, MemoryStorage};
 
-/// Hooks that inject I/O errors. A failed write still writes half of its bytes.
+/// Hooks that count calls and inject I/O errors. A failed write still writes half of its bytes.
 #[derive(Debug, Default)]
 pub struct Faults {
     /// The operation that always fails, and its error.
@@ -20,6 +20,7 @@ pub struct Faults {
     offline: AtomicBool,
     permanent: AtomicBool,
     syncs: AtomicU64,
+    bytes_read: AtomicU64,
     /// The size of the largest file that can be created, or 0 for no limit.
     max_file_bytes: AtomicU64,
     special_files: Mutex<Vec<String>>,
@@ -73,12 +74,16 @@ impl Faults {
     pub fn syncs(&self) -> u64 {
         self.syncs.load(Ordering::SeqCst)
     }
+
+    pub fn bytes_read(&self) -> u64 {
+        self.bytes_read.load(Ordering::SeqCst)
+    }
 }
 
 impl Hooks for Faults {
     fn before(&self, operation: &str, file: &str) -> io::Result<()> {
         let n = self.calls.fetch_add(1, Ordering::SeqCst) + 1;
-        if operation == "sync" {
+        if operation.starts_with("sync") {
             self.syncs.fetch_add(1, Ordering::SeqCst);
         }
         if self.offline.load(Ordering::SeqCst) {
@@ -100,7 +105,8 @@ impl Hooks for Faults {
             _ => Ok(()),
         }
     }
-    fn read(&self, _bytes: usize) -> io::Result<()> {
+    fn read(&self, bytes: usize) -> io::Result<()> {
+        self.bytes_read.fetch_add(bytes as u64, Ordering::SeqCst);
         self.before("read", "")
     }
     fn after_list(&self, entries: &mut [DirectoryEntry]) {

@@ -19,8 +19,11 @@ pub fn put(bytes: &mut [u8], offset: usize, value: u64) {
     bytes[offset..offset + 8].copy_from_slice(&value.to_le_bytes());
 }
 
-/// Recomputes the checksum of a checkpoint, an index or a 128-byte segment header.
+/// Recomputes the checksum of a checkpoint, an index or a 128-byte segment header, if it has room for one.
 pub fn update_checksum(bytes: &mut [u8]) {
+    if bytes.len() < CHECKSUM + 4 {
+        return;
+    }
     // The initial value depends on the format version.
     let mut checksum = crc32fast::Hasher::new_with_initial(u32_at(bytes, VERSION).wrapping_sub(1));
     checksum.update(&bytes[CHECKSUM + 4..]);
@@ -202,7 +205,7 @@ impl Index {
 fn frame_bytes(bytes: &[u8]) -> Option<usize> {
     let header = bytes.get(..FRAME_HEADER)?;
     let len = body(header, 0) + u32_at(header, 12) as usize;
-    ((1..=3).contains(&header[4]) && len <= bytes.len()).then_some(len)
+    ((1..=4).contains(&header[4]) && len <= bytes.len()).then_some(len)
 }
 
 /// Returns the byte offset of each frame in a segment.
@@ -227,11 +230,22 @@ pub fn body(segment: &[u8], offset: usize) -> usize {
     offset + FRAME_HEADER + 8 * u32_at(header, 8) as usize + 40 * usize::from(header[5] >> 1 & 1)
 }
 
+/// Recomputes the checksums of a segment, up to the first implausible frame.
+pub fn update_segment_checksums(segment: &mut [u8]) {
+    update_checksum(segment.get_mut(..128).unwrap_or_default());
+    frames(segment).into_iter().for_each(|offset| update_frame_checksums(segment, offset));
+}
+
 /// Recomputes all checksums of the frame at `offset`. Does nothing if its header is implausible.
 pub fn update_frame_checksums(segment: &mut [u8], offset: usize) {
     let salt = u32_at(segment, SALT);
-    let Some(len) = segment.get(offset..).and_then(frame_bytes) else { return };
-    let frame = &mut segment[offset..offset + len];
+    seal_frame(&mut segment[offset..], salt, offset as u64);
+}
+
+/// Like [`update_frame_checksums`], for the frame at the start of `bytes`.
+pub fn seal_frame(bytes: &mut [u8], salt: u32, position: u64) {
+    let Some(len) = frame_bytes(bytes) else { return };
+    let frame = &mut bytes[..len];
     let (header, count) = (body(frame, 0), u32_at(frame, 8) as usize);
     let (header, mut rest) = frame.split_at_mut(header);
     for entry in header[FRAME_HEADER..].chunks_exact_mut(8).take(count) {
@@ -240,7 +254,7 @@ pub fn update_frame_checksums(segment: &mut [u8], offset: usize) {
         entry[4..].copy_from_slice(&crc32fast::hash(record).to_le_bytes());
         rest = after;
     }
-    let mut checksum = crc32fast::Hasher::new_with_initial(salt ^ (offset / 8) as u32);
+    let mut checksum = crc32fast::Hasher::new_with_initial(salt ^ (position / 8) as u32);
     checksum.update(&header[4..]);
     header[..4].copy_from_slice(&checksum.finalize().to_le_bytes());
 }

@@ -9,6 +9,7 @@ pub mod footprint;
 pub mod forge;
 pub mod many_segments;
 pub mod pull;
+pub mod records;
 #[cfg(unix)]
 pub mod unprivileged;
 pub mod wrapped;
@@ -16,6 +17,7 @@ pub mod wrapped;
 use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, mpsc};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
@@ -87,6 +89,15 @@ pub fn run_threads(count: u64, task: impl Fn(u64) + Sync) {
     thread::scope(|scope| (0..count).for_each(|index| drop(scope.spawn(move || task(index)))));
 }
 
+/// Sets a flag when dropped, so that a test's threads stop even after a panic.
+pub struct StopOnDrop<'a>(pub &'a AtomicBool);
+
+impl Drop for StopOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+}
+
 /// Returns the paths under `path` that this process has open. Linux only.
 pub fn open_files(path: &Path) -> Vec<String> {
     let descriptors = std::fs::read_dir("/proc/self/fd").unwrap();
@@ -130,6 +141,39 @@ pub fn read_files(storage: &dyn Storage) -> BTreeMap<String, Vec<u8>> {
             result => return result.unwrap(),
         }
     }
+}
+
+pub fn write_file(storage: &dyn Storage, name: &str, bytes: &[u8]) {
+    storage.create(name, bytes.len() as u64).unwrap().write_at(bytes, 0).unwrap();
+}
+
+/// The inverse of [`read_files`].
+pub fn in_memory(files: &BTreeMap<String, Vec<u8>>) -> MemoryStorage {
+    let storage = MemoryStorage::new();
+    files.iter().for_each(|(name, bytes)| write_file(&storage, name, bytes));
+    storage
+}
+
+/// Returns the decoded structure of a file.
+pub fn inspect(storage: &dyn Storage, name: &str) -> Vec<check::InspectItem> {
+    let mut items = Vec::new();
+    let mut collect = |item| {
+        items.push(item);
+        Ok(())
+    };
+    check::inspect(storage, name, &mut collect).unwrap();
+    items
+}
+
+/// Returns the frames of a segment.
+pub fn segment_frames(storage: &dyn Storage, name: &str) -> Vec<check::Frame> {
+    let as_frame = |item| if let check::InspectItem::Frame(frame) = item { Some(frame) } else { None };
+    inspect(storage, name).into_iter().filter_map(as_frame).collect()
+}
+
+/// Returns whether the header of a segment marks its file as recycled.
+pub fn is_recycled(storage: &dyn Storage, name: &str) -> bool {
+    matches!(inspect(storage, name).first(), Some(check::InspectItem::Segment(header)) if header.recycled)
 }
 
 /// Returns the names of the segment files, oldest first.
@@ -269,7 +313,7 @@ pub fn repair(storage: &dyn Storage) -> stratalog::Result<check::RepairReport> {
     if result.is_ok() {
         before.keys().for_each(|name| storage.remove(name).unwrap());
         for (name, bytes) in read_files(&repaired) {
-            storage.create(&name, bytes.len() as u64).unwrap().write_at(&bytes, 0).unwrap();
+            write_file(storage, &name, &bytes);
         }
     } else {
         assert_eq!(repaired.list().unwrap(), [], "a failed repair left files behind");

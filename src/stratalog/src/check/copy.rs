@@ -1,14 +1,10 @@
 //! Verification of a snapshot, restored log or repaired log that is still marked as incomplete.
 
-use std::io;
-use std::sync::Arc;
-
 use crate::check::Severity;
 use crate::check::scan::{self, OnProgress};
 use crate::error::{Error, Result};
 use crate::segment::names;
-use crate::storage::atomic_file::temporary;
-use crate::storage::{Access, DirectoryEntry, Storage, StorageFile, StorageLock, file_ops};
+use crate::storage::{Storage, file_ops};
 
 /// Runs the checks of [`verify`](super::verify) on an incomplete copy. Corrupt indexes are removed, since
 /// they can be rebuilt from their segments.
@@ -16,7 +12,7 @@ use crate::storage::{Access, DirectoryEntry, Storage, StorageFile, StorageLock, 
 /// # Errors
 /// Returns `Corrupt` for any other corruption, and `Io` if a file cannot be read.
 pub(crate) fn verify_copy(storage: &dyn Storage, progress: OnProgress<'_>) -> Result<()> {
-    let result = scan::scan_stopped(&WithoutMarker(storage), progress)?;
+    let result = scan::scan_copy(storage, progress)?;
     if let Some(error) = result.fatal_error {
         return Err(error);
     }
@@ -27,52 +23,5 @@ pub(crate) fn verify_copy(storage: &dyn Storage, progress: OnProgress<'_>) -> Re
             Err(Error::corrupt(finding.file, finding.position.unwrap_or(0), finding.expected, finding.found))
         }
         None => bad_indexes.iter().try_for_each(|name| file_ops::remove(storage, name)),
-    }
-}
-
-/// Hides `ORIGIN.tmp`, the marker that makes every reader reject an incomplete copy.
-#[derive(Debug)]
-struct WithoutMarker<'a>(&'a dyn Storage);
-
-impl Storage for WithoutMarker<'_> {
-    fn list(&self) -> io::Result<Vec<DirectoryEntry>> {
-        let marker = temporary(names::ORIGIN);
-        Ok(self.0.list()?.into_iter().filter(|entry| entry.name != marker).collect())
-    }
-
-    fn name(&self) -> String {
-        self.0.name()
-    }
-
-    fn lock(&self) -> Result<Box<dyn StorageLock>> {
-        self.0.lock()
-    }
-
-    fn create(&self, name: &str, len: u64) -> io::Result<Arc<dyn StorageFile>> {
-        self.0.create(name, len)
-    }
-
-    fn open(&self, name: &str, access: Access) -> io::Result<Arc<dyn StorageFile>> {
-        self.0.open(name, access)
-    }
-
-    fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        self.0.rename(from, to)
-    }
-
-    fn remove(&self, name: &str) -> io::Result<()> {
-        self.0.remove(name)
-    }
-
-    fn sync_directory(&self) -> io::Result<()> {
-        self.0.sync_directory()
-    }
-
-    fn unix_micros(&self) -> i64 {
-        self.0.unix_micros()
-    }
-
-    fn random(&self) -> u64 {
-        self.0.random()
     }
 }

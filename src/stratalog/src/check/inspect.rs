@@ -6,7 +6,7 @@ use crate::error::{Error, Result};
 use crate::format::checkpoint::{Checkpoint, CheckpointHeader, StreamState};
 use crate::format::control::{Control, ProducerSequence};
 use crate::format::frame::{self, FrameHeader, Kind};
-use crate::format::index::{Identity, Index, IndexEntry};
+use crate::format::index::{Identity, Index, IndexEntry, Run};
 use crate::format::segment_header::SegmentHeader;
 use crate::format::{
     ALIGNMENT, CHECKPOINT_MAGIC, DATA_START, INDEX_MAGIC, Mismatch, SEGMENT_HEADER_BYTES, SEGMENT_MAGIC,
@@ -206,9 +206,9 @@ fn inspect_frame(cursor: &mut FrameCursor<'_>, frame: CheckedFrame, visitor: Vis
 
 fn inspect_index(index: &Index, visitor: Visitor<'_>) -> Result<()> {
     visitor(InspectItem::Index(index.identity))?;
-    index.runs().try_for_each(|(stream, run)| {
-        let frames = run.entries(0).map(IndexEntry::position).collect();
-        visitor(InspectItem::IndexStream { stream, first_log_offset: run.first_log_offset, frames })
+    index.runs_from(0).try_for_each(|Run { stream, first_log_offset, frames }| {
+        let frames = frames.iter_from(0).map(IndexEntry::position).collect();
+        visitor(InspectItem::IndexStream { stream, first_log_offset, frames })
     })
 }
 

@@ -172,7 +172,9 @@ fn transfer_segments(
         }
         bases.push(state.base);
     }
-    transfer.link_or_copy_named(names::AGES)?;
+    if !scan.report.findings.iter().any(|finding| finding.file == names::AGES) {
+        transfer.link_or_copy_named(names::AGES)?;
+    }
     Ok(bases)
 }
 

@@ -145,16 +145,16 @@ pub(crate) struct Checkpoint {
 impl Checkpoint {
     pub(crate) fn decode(bytes: &Bytes) -> Result<Checkpoint, HeaderError> {
         let (header, body) = check_header::<HEADER_BYTES>(bytes, CHECKPOINT_MAGIC)?;
-        let Some([segments, tombstones, streams, _]) =
+        let Some([segments, streams, tombstones, _]) =
             section_ends(header).filter(|[.., end]| *end == bytes.len() as u64)
         else {
             let found = format!("{} bytes", body.len());
             return Err(FormatError::new(Segments::AT as u64, "counts that fit the file", found).into());
         };
-        let [segments, tombstones, streams] = [segments, tombstones, streams].map(|offset| offset as usize);
-        let rest = bytes.slice(streams..);
+        let [segments, streams, tombstones] = [segments, streams, tombstones].map(|offset| offset as usize);
+        let rest = bytes.slice(tombstones..);
         let (controls, tail) = Control::decode_while(&rest, |rest| !ProducerEntry::is_next_in(rest))
-            .map_err(|error| error.offset_by(streams as u64))?;
+            .map_err(|error| error.offset_by(tombstones as u64))?;
         let producers = bytes.len() - tail.len();
         let producers = ProducerTable::decode(bytes.slice(producers..))
             .map_err(|error| error.offset_by(producers as u64))?;
@@ -171,8 +171,8 @@ impl Checkpoint {
             },
             segments: bytes.slice(HEADER_BYTES..segments),
             streams: StreamTable {
-                existing: StreamEntries(bytes.slice(segments..tombstones)),
-                tombstones: StreamEntries(bytes.slice(tombstones..streams)),
+                existing: StreamEntries(bytes.slice(segments..streams)),
+                tombstones: StreamEntries(bytes.slice(streams..tombstones)),
             },
             controls,
             producers,
@@ -261,10 +261,6 @@ impl Checkpoint {
             },
         )?;
         let point = match control {
-            Control::Advance { to: point, .. }
-            | Control::Purge { upto: point, .. }
-            | Control::Delete { upto: point, .. } => *point,
-            Control::Fork(fork) => fork.upto,
             Control::Freed { .. }
             | Control::Skipped { .. }
             | Control::Produced(_)
@@ -276,6 +272,7 @@ impl Checkpoint {
                     "an advance, an attribute, a purge, a deletion, freed SeqIds, a producer or a fork";
                 return Err(FormatError::new(0, expected, "another control record"));
             }
+            _ => control.point(),
         };
         let stream = control.source_stream();
         let last_offset = self.streams.find(&stream).map_or(0, |state| state.next_log_offset - 1);

@@ -4,7 +4,7 @@
 //!   0  kind         u8
 //!   1  0            u8
 //!   2  name bytes   u16
-//!   4  count        u32   a generation, or the length of a producer's batch or an attribute's value
+//!   4  count        u32   a generation, a skip's cause, or the length of a producer's batch or an attribute's value
 //!   8  SeqId        u64
 //!  16  log_offset   u64
 //!  24  stream       16 bytes
@@ -327,7 +327,7 @@ impl Control {
             FormatError::new(offset as u64, expected, format!("{:02x?}", &header[..Stream::AT]))
         };
         if point.seq > MAX_NEXT || point.log_offset > MAX_NEXT {
-            return Err(field_error(Seq::AT, "numbers below 2^63"));
+            return Err(field_error(Seq::AT, "numbers of at most 2^63"));
         }
         let Some(kind) = ControlKind::from_byte(KindByte::get(header)) else {
             let found = format!("{}, which a newer version may have written", KindByte::get(header));
@@ -411,17 +411,12 @@ impl Control {
     /// Returns the highest SeqId that this record refers to.
     pub(crate) fn newest_seq(&self) -> u64 {
         match self {
-            Control::Advance { to: point, .. }
-            | Control::Rollback { to: point, .. }
-            | Control::Purge { upto: point, .. }
-            | Control::Delete { upto: point, .. } => point.seq,
-            Control::Drop { .. } | Control::Attribute { .. } => 0,
             Control::Freed { end, .. } => end.saturating_sub(1),
             Control::Skipped { end, .. } => *end,
             Control::Produced(entry) => {
                 entry.first_seq.saturating_add(u64::from(entry.count)).saturating_sub(1)
             }
-            Control::Fork(fork) => fork.upto.seq,
+            _ => self.point().seq,
         }
     }
 

@@ -27,13 +27,16 @@ type Base = Field<u64, { HeaderLogId::END }>;
 type End = Field<u64, { Base::END }>;
 type DataEnd = Field<u64, { End::END }>;
 type Salt = Field<u32, { DataEnd::END }>;
-type Entries = Field<u32, { Salt::END }>;
-type Streams = Field<u32, { Entries::END }>;
+type EntryCount = Field<u32, { Salt::END }>;
+type Streams = Field<u32, { EntryCount::END }>;
 type Frames = Field<u32, { Streams::END }>;
 
 type EntryDelta = Field<u64, 0>;
 type EntrySlot = Field<u32, { EntryDelta::END }>;
 const ENTRY_BYTES: usize = EntrySlot::END;
+
+/// An encoded [`IndexEntry`].
+pub(crate) type RawEntry = [u8; ENTRY_BYTES];
 
 type RunStream = Field<StreamId, 0>;
 type RunLogOffset = Field<u64, { RunStream::END }>;
@@ -59,29 +62,100 @@ impl IndexEntry {
         u64::from(self.slot) * ALIGNMENT
     }
 
-    fn encode_into(self, out: &mut Vec<u8>) {
+    pub(crate) fn encode(self) -> RawEntry {
         let mut raw = [0; ENTRY_BYTES];
         EntryDelta::set(&mut raw, self.delta);
         EntrySlot::set(&mut raw, self.slot);
-        out.extend_from_slice(&raw);
+        raw
     }
 
-    fn read(raw: &[u8; ENTRY_BYTES]) -> IndexEntry {
+    fn read(raw: &RawEntry) -> IndexEntry {
         IndexEntry { delta: EntryDelta::get(raw), slot: EntrySlot::get(raw) }
-    }
-
-    /// Returns entry `i` of an encoded list.
-    fn nth(list: &[u8], i: usize) -> Option<IndexEntry> {
-        list.get(i * ENTRY_BYTES..)?.first_chunk().map(IndexEntry::read)
     }
 }
 
-/// The frames of one stream within one segment.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Run {
+/// The number of interpolation steps before falling back to binary search.
+const MAX_INTERPOLATION_STEPS: u32 = 6;
+
+/// A list of encoded entries in ascending order.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Entries<'a>(pub(crate) &'a [RawEntry]);
+
+impl Entries<'_> {
+    pub(crate) fn len(self) -> usize {
+        self.0.len()
+    }
+
+    pub(crate) fn get(self, i: usize) -> Option<IndexEntry> {
+        self.0.get(i).map(IndexEntry::read)
+    }
+
+    pub(crate) fn last(self) -> Option<IndexEntry> {
+        self.0.last().map(IndexEntry::read)
+    }
+
+    /// Returns the entries starting at index `first`.
+    pub(crate) fn iter_from(self, first: usize) -> impl Iterator<Item = IndexEntry> + Clone {
+        self.0.get(first..).unwrap_or_default().iter().map(IndexEntry::read)
+    }
+
+    /// Returns the number of leading entries that satisfy `predicate`.
+    pub(crate) fn partition_point(self, predicate: impl Fn(IndexEntry) -> bool) -> usize {
+        self.0.partition_point(|raw| predicate(IndexEntry::read(raw)))
+    }
+
+    /// Returns the last entry at or before `delta`, and its successor.
+    ///
+    /// Frames tend to be similar in size, so interpolation search needs far fewer probes than binary search,
+    /// and each probe is a likely cache miss.
+    #[inline]
+    pub(crate) fn search(self, delta: u64) -> Option<(IndexEntry, Option<IndexEntry>)> {
+        let mut low = self.get(0).filter(|first| first.delta <= delta)?;
+        let mut high = self.last()?;
+        if high.delta <= delta {
+            return Some((high, None));
+        }
+        // Invariant: `low.delta <= delta < high.delta`, where `low` is at index `first` and `high` at `end`.
+        let (mut first, mut end) = (0, self.len() - 1);
+        let mut steps = 0;
+        while end - first > 1 {
+            let middle = if steps < MAX_INTERPOLATION_STEPS {
+                let (distance, span) = (delta - low.delta, high.delta - low.delta);
+                first + (distance.saturating_mul((end - first) as u64) / span) as usize
+            } else {
+                first + (end - first) / 2
+            };
+            steps += 1;
+            let middle = middle.clamp(first + 1, end - 1);
+            let entry = self.get(middle)?;
+            if entry.delta <= delta {
+                (first, low) = (middle, entry);
+            } else {
+                (end, high) = (middle, entry);
+            }
+        }
+        Some((low, Some(high)))
+    }
+
+    /// Returns `true` if both the deltas and the positions are strictly ascending.
+    fn is_ascending(self) -> bool {
+        self.iter_from(0).is_sorted_by(|a, b| a.delta < b.delta && a.slot < b.slot)
+    }
+}
+
+/// The frames of one stream within one segment. `F` is the representation of their entries.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Run<F = Vec<IndexEntry>> {
     pub(crate) stream: StreamId,
     pub(crate) first_log_offset: u64,
-    pub(crate) frames: Vec<IndexEntry>,
+    pub(crate) frames: F,
+}
+
+impl<F> Run<F> {
+    /// Returns the same run with another representation of its entries.
+    pub(crate) fn with_frames<G>(&self, frames: G) -> Run<G> {
+        Run { stream: self.stream, first_log_offset: self.first_log_offset, frames }
+    }
 }
 
 /// The fields that must match between an index and its segment.
@@ -95,14 +169,14 @@ pub struct Identity {
     pub salt: u32,
 }
 
-pub(crate) fn encode(identity: &Identity, entries: &[IndexEntry], runs: &[Run]) -> Vec<u8> {
+pub(crate) fn encode(identity: &Identity, entries: Entries<'_>, runs: &[Run<Entries<'_>>]) -> Vec<u8> {
     let frames: usize = runs.iter().map(|run| run.frames.len()).sum();
     let mut header = new_header::<HEADER_BYTES>(INDEX_MAGIC, identity.log_id);
     Base::set(&mut header, identity.base);
     End::set(&mut header, identity.end);
     DataEnd::set(&mut header, identity.data_end);
     Salt::set(&mut header, identity.salt);
-    Entries::set(&mut header, entries.len() as u32);
+    EntryCount::set(&mut header, entries.len() as u32);
     Streams::set(&mut header, runs.len() as u32);
     Frames::set(&mut header, frames as u32);
 
@@ -110,9 +184,7 @@ pub(crate) fn encode(identity: &Identity, entries: &[IndexEntry], runs: &[Run]) 
         HEADER_BYTES + entries.len() * ENTRY_BYTES + runs.len() * RUN_BYTES + frames * ENTRY_BYTES,
     );
     out.extend_from_slice(&header);
-    for entry in entries {
-        entry.encode_into(&mut out);
-    }
+    out.extend_from_slice(entries.0.as_flattened());
     let mut first_frame = 0u32;
     for run in runs {
         let mut raw = [0; RUN_BYTES];
@@ -123,8 +195,8 @@ pub(crate) fn encode(identity: &Identity, entries: &[IndexEntry], runs: &[Run]) 
         out.extend_from_slice(&raw);
         first_frame += run.frames.len() as u32;
     }
-    for entry in runs.iter().flat_map(|run| &run.frames) {
-        entry.encode_into(&mut out);
+    for run in runs {
+        out.extend_from_slice(run.frames.0.as_flattened());
     }
     update_checksum(&mut out);
     out
@@ -142,7 +214,7 @@ pub(crate) struct Index {
 /// Returns the file size declared by the header.
 pub(super) fn declared_file_size(header: &[u8]) -> Option<u64> {
     let (entries, streams, frames) =
-        (Entries::try_get(header)?, Streams::try_get(header)?, Frames::try_get(header)?);
+        (EntryCount::try_get(header)?, Streams::try_get(header)?, Frames::try_get(header)?);
     let tables =
         (u64::from(entries) + u64::from(frames)) * ENTRY_BYTES as u64 + u64::from(streams) * RUN_BYTES as u64;
     Some(HEADER_BYTES as u64 + tables)
@@ -159,13 +231,13 @@ impl Index {
             salt: Salt::get(header),
         };
         let (entries, streams, frames) = (
-            Entries::get(header) as usize * ENTRY_BYTES,
+            EntryCount::get(header) as usize * ENTRY_BYTES,
             Streams::get(header) as usize * RUN_BYTES,
             Frames::get(header) as usize * ENTRY_BYTES,
         );
         if entries + streams + frames != body.len() {
             let expected = format!("{} bytes of entries", entries + streams + frames);
-            return Err(FormatError::new(Entries::AT as u64, expected, body.len().to_string()).into());
+            return Err(FormatError::new(EntryCount::AT as u64, expected, body.len().to_string()).into());
         }
         let index = Index {
             identity,
@@ -183,19 +255,19 @@ impl Index {
         let fail = |offset: usize, expected: &str| {
             Err(FormatError::new((HEADER_BYTES + offset) as u64, expected, "inconsistent entries"))
         };
-        if !is_ascending(&self.entries) {
+        if !self.entries().is_ascending() {
             return fail(0, "ascending index entries");
         }
         let (mut last, mut frames) = (None, 0);
         for (i, raw) in self.stream_entries().iter().enumerate() {
             let offset = self.entries.len() + i * RUN_BYTES;
             let id = RunStream::get(raw);
-            let run = self.decode_run(raw).filter(|run| last < Some(id) && is_ascending(&run.frames));
+            let run = self.decode_run(raw).filter(|run| last < Some(id) && run.frames.is_ascending());
             let Some(run) = run else { return fail(offset, "ascending streams and frames") };
-            if RunFirstFrame::get(raw) != frames || run.len() == 0 {
+            if RunFirstFrame::get(raw) != frames || run.frames.len() == 0 {
                 return fail(offset + RunFirstFrame::AT, "the index of the stream's first frame");
             }
-            (last, frames) = (Some(id), frames + run.len() as u32);
+            (last, frames) = (Some(id), frames + run.frames.len() as u32);
         }
         if frames as usize * ENTRY_BYTES == self.frames.len() {
             Ok(())
@@ -204,142 +276,32 @@ impl Index {
         }
     }
 
-    /// Returns the first and last entries of the SeqId index.
-    pub(crate) fn bounds(&self) -> Option<(IndexEntry, IndexEntry)> {
-        let (first, last) =
-            (self.entries.first_chunk::<ENTRY_BYTES>()?, self.entries.last_chunk::<ENTRY_BYTES>()?);
-        Some((IndexEntry::read(first), IndexEntry::read(last)))
-    }
-
-    /// Returns the last entry of the SeqId index at or before `delta`, and its successor.
-    pub(crate) fn entry_at(&self, delta: u64) -> Option<(IndexEntry, Option<IndexEntry>)> {
-        search_entries(self.entries.len() / ENTRY_BYTES, delta, |i| IndexEntry::nth(&self.entries, i))
-    }
-
-    pub(crate) fn entry_count(&self) -> usize {
-        self.entries.len() / ENTRY_BYTES
-    }
-
-    /// Returns entry `i` of the SeqId index.
-    pub(crate) fn entry(&self, i: usize) -> Option<IndexEntry> {
-        IndexEntry::nth(&self.entries, i)
+    /// Returns the SeqId index.
+    pub(crate) fn entries(&self) -> Entries<'_> {
+        Entries(self.entries.as_chunks().0)
     }
 
     /// Returns the frames of `stream`.
-    pub(crate) fn run(&self, stream: &StreamId) -> Option<StoredRun> {
+    pub(crate) fn run(&self, stream: &StreamId) -> Option<Run<Entries<'_>>> {
         let entries = self.stream_entries();
         let i = entries.partition_point(|raw| RunStream::get(raw) < *stream);
         self.decode_run(entries.get(i).filter(|raw| RunStream::get(raw) == *stream)?)
     }
 
-    /// Returns all runs, sorted by stream.
-    pub(crate) fn runs(&self) -> impl Iterator<Item = (StreamId, StoredRun)> + '_ {
-        self.runs_from(0)
-    }
-
-    /// Like [`runs`](Self::runs), but skips the first `skip` runs.
-    pub(crate) fn runs_from(&self, skip: usize) -> impl Iterator<Item = (StreamId, StoredRun)> + '_ {
-        let entries = self.stream_entries().iter().skip(skip);
-        entries.filter_map(|raw| Some((RunStream::get(raw), self.decode_run(raw)?)))
+    /// Returns the runs, sorted by stream, starting at index `first`.
+    pub(crate) fn runs_from(&self, first: usize) -> impl Iterator<Item = Run<Entries<'_>>> {
+        self.stream_entries().iter().skip(first).filter_map(|raw| self.decode_run(raw))
     }
 
     fn stream_entries(&self) -> &[[u8; RUN_BYTES]] {
         self.streams.as_chunks().0
     }
 
-    fn decode_run(&self, raw: &[u8; RUN_BYTES]) -> Option<StoredRun> {
-        let start = (RunFirstFrame::get(raw) as usize).checked_mul(ENTRY_BYTES)?;
-        let end = start.checked_add((RunFrames::get(raw) as usize).checked_mul(ENTRY_BYTES)?)?;
-        let frames = (end <= self.frames.len()).then(|| self.frames.slice(start..end))?;
-        Some(StoredRun { first_log_offset: RunLogOffset::get(raw), frames })
+    fn decode_run(&self, raw: &[u8; RUN_BYTES]) -> Option<Run<Entries<'_>>> {
+        let frames = self.frames.as_chunks().0.get(RunFirstFrame::get(raw) as usize..)?;
+        let frames = Entries(frames.get(..RunFrames::get(raw) as usize)?);
+        Some(Run { stream: RunStream::get(raw), first_log_offset: RunLogOffset::get(raw), frames })
     }
-}
-
-/// A [`Run`] backed by the bytes of an index file.
-#[derive(Debug, Clone)]
-pub(crate) struct StoredRun {
-    pub(crate) first_log_offset: u64,
-    frames: Bytes,
-}
-
-impl StoredRun {
-    pub(crate) fn len(&self) -> usize {
-        self.frames.len() / ENTRY_BYTES
-    }
-
-    pub(crate) fn frame(&self, i: usize) -> Option<IndexEntry> {
-        IndexEntry::nth(&self.frames, i)
-    }
-
-    /// Returns the entries starting at index `first`.
-    pub(crate) fn entries(&self, first: usize) -> impl Iterator<Item = IndexEntry> + Clone {
-        self.frames.as_chunks().0.iter().skip(first).map(IndexEntry::read)
-    }
-
-    /// Returns the number of leading entries that satisfy `predicate`.
-    pub(crate) fn partition_point(&self, predicate: impl Fn(IndexEntry) -> bool) -> usize {
-        self.frames.as_chunks().0.partition_point(|raw| predicate(IndexEntry::read(raw)))
-    }
-
-    /// Decodes all entries into a [`Run`].
-    pub(crate) fn to_run(&self, stream: StreamId) -> Run {
-        Run { stream, first_log_offset: self.first_log_offset, frames: self.entries(0).collect() }
-    }
-
-    /// Returns the index of the last frame that starts at or before `log_offset`.
-    pub(crate) fn frame_containing(&self, log_offset: u64) -> Option<usize> {
-        let delta = log_offset.checked_sub(self.first_log_offset)?;
-        self.partition_point(|entry| entry.delta <= delta).checked_sub(1)
-    }
-}
-
-/// The number of interpolation steps before falling back to binary search.
-const MAX_INTERPOLATION_STEPS: u32 = 6;
-
-/// Returns the last of `len` ascending entries at or before `delta`, and its successor.
-///
-/// Frames tend to be similar in size, so interpolation search needs far fewer probes than binary search, and
-/// each probe is a likely cache miss.
-pub(crate) fn search_entries(
-    len: usize,
-    delta: u64,
-    get: impl Fn(usize) -> Option<IndexEntry>,
-) -> Option<(IndexEntry, Option<IndexEntry>)> {
-    let mut low = get(0).filter(|first| first.delta <= delta)?;
-    let mut high = get(len.checked_sub(1)?)?;
-    if high.delta <= delta {
-        return Some((high, None));
-    }
-    // Invariant: `low.delta <= delta < high.delta`, where `low` is at index `first` and `high` at `end`.
-    let (mut first, mut end) = (0, len - 1);
-    let mut steps = 0;
-    while end - first > 1 {
-        let middle = if steps < MAX_INTERPOLATION_STEPS {
-            let (distance, span) = (delta - low.delta, high.delta - low.delta);
-            first + (distance.saturating_mul((end - first) as u64) / span) as usize
-        } else {
-            first + (end - first) / 2
-        };
-        steps += 1;
-        let middle = middle.clamp(first + 1, end - 1);
-        let entry = get(middle)?;
-        if entry.delta <= delta {
-            (first, low) = (middle, entry);
-        } else {
-            (end, high) = (middle, entry);
-        }
-    }
-    Some((low, Some(high)))
-}
-
-/// Returns `true` if both the deltas and the positions are strictly ascending.
-fn is_ascending(entries: &[u8]) -> bool {
-    entries
-        .as_chunks()
-        .0
-        .iter()
-        .map(IndexEntry::read)
-        .is_sorted_by(|a, b| a.delta < b.delta && a.slot < b.slot)
 }
 
 #[cfg(test)]
@@ -349,30 +311,25 @@ mod tests {
 
     fn sample() -> Vec<u8> {
         let identity = Identity { log_id: LogId([1; 16]), base: 100, end: 140, data_end: 9000, salt: 5 };
-        let entries = [IndexEntry::new(0, 4096), IndexEntry::new(20, 8192)];
+        let entry = |delta, position| IndexEntry::new(delta, position).encode();
+        let (first, second) = ([entry(0, 4096), entry(5, 6000)], [entry(0, 8192)]);
         let runs = [
-            Run {
-                stream: StreamId([1; 16]),
-                first_log_offset: 7,
-                frames: vec![IndexEntry::new(0, 4096), IndexEntry::new(5, 6000)],
-            },
-            Run { stream: StreamId([9; 16]), first_log_offset: 1, frames: vec![IndexEntry::new(0, 8192)] },
+            Run { stream: StreamId([1; 16]), first_log_offset: 7, frames: Entries(&first) },
+            Run { stream: StreamId([9; 16]), first_log_offset: 1, frames: Entries(&second) },
         ];
-        encode(&identity, &entries, &runs)
+        encode(&identity, Entries(&[entry(0, 4096), entry(20, 8192)]), &runs)
     }
 
     #[test]
     fn finds_frames_by_seq_id_and_stream() {
         let index = Index::decode(&Bytes::from(sample())).unwrap();
-        assert_eq!(index.entry_at(19).unwrap().0.position(), 4096);
-        assert_eq!(index.entry_at(20).unwrap().0.position(), 8192);
+        assert_eq!(index.entries().search(19).unwrap().0.position(), 4096);
+        assert_eq!(index.entries().search(20).unwrap().0.position(), 8192);
         let run = index.run(&StreamId([1; 16])).unwrap();
-        assert_eq!((run.len(), run.first_log_offset), (2, 7));
-        assert_eq!(run.frame_containing(11), Some(0));
-        assert_eq!(run.frame_containing(12), Some(1));
-        assert_eq!(run.frame_containing(6), None);
+        assert_eq!((run.frames.len(), run.first_log_offset), (2, 7));
+        assert_eq!([4, 5].map(|delta| run.frames.search(delta).unwrap().0.position()), [4096, 6000]);
         assert!(index.run(&StreamId([2; 16])).is_none());
-        assert_eq!(index.runs().count(), 2);
+        assert_eq!(index.runs_from(0).count(), 2);
     }
 
     #[test]

@@ -2,7 +2,8 @@
 //!
 //! A log is a directory of segments. Each starts with a [`segment_header`], which is followed by checksummed
 //! [`frame`]s. A frame holds one batch of records, or [`control`] records such as purges and cursor updates.
-//! Segments are the source of truth, and the other files serve them:
+//! The other files serve the segments. A checkpoint is required once segments have been freed, compacted or
+//! repaired.
 //!
 //! | File | Purpose |
 //! |---|---|

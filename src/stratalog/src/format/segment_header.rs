@@ -110,7 +110,11 @@ impl SegmentHeader {
     fn validate(&self) -> Result<(), FormatError> {
         if !(1..=MAX_NEXT).contains(&self.base) || self.durable_upto > SeqId::MAX.0 {
             let found = format!("{} and {}", self.base, self.durable_upto);
-            return Err(FormatError::new(Base::AT as u64, "base and durable_upto below 2^63", found));
+            return Err(FormatError::new(
+                Base::AT as u64,
+                "a base from 1 to 2^63 and durable_upto below 2^63",
+                found,
+            ));
         }
         let end_ok = match (self.rewritten, self.compacted) {
             (true, _) => (self.base..=MAX_NEXT).contains(&self.end),

@@ -112,32 +112,18 @@ fn salt_of_first_frame(file: &dyn StorageFile, name: &str) -> Result<Option<(u32
     Ok(Some((salt, DATA_START + FrameHeader::frame_bytes(&header))))
 }
 
-/// Returns the seed that gives `bytes` the checksum `sum`.
-///
-/// A CRC is an invertible affine function of its seed, so this is Gaussian elimination over GF(2).
+/// Returns the seed that gives `bytes` the checksum `sum`, by running the CRC backwards.
 fn solve_seed(bytes: &[u8], sum: u32) -> u32 {
-    let sum_with = |seed| frame::checksum(seed, bytes);
-    let zero = sum_with(0);
-    // Each row pairs a change in the checksum with the seed bits that cause it, in echelon form.
-    let mut rows = [(0u32, 0u32); 32];
-    for bit in 0..32 {
-        let (mut change, mut seed) = (sum_with(1 << bit) ^ zero, 1u32 << bit);
-        while change != 0 {
-            let Some(row) = rows.get_mut(change.leading_zeros() as usize) else { break };
-            if row.0 == 0 {
-                *row = (change, seed);
-                break;
-            }
-            (change, seed) = (change ^ row.0, seed ^ row.1);
+    const POLYNOMIAL: u32 = 0xEDB8_8320;
+    let mut state = !sum;
+    for byte in bytes.iter().rev() {
+        for _ in 0..8 {
+            // Only a step that applied the polynomial leaves the top bit set.
+            state = if state >> 31 == 1 { (state ^ POLYNOMIAL) << 1 | 1 } else { state << 1 };
         }
+        state ^= u32::from(*byte);
     }
-    let (mut remainder, mut seed) = (sum ^ zero, 0);
-    for (change, bits) in rows {
-        if change != 0 && remainder & (1 << (31 - change.leading_zeros())) != 0 {
-            (remainder, seed) = (remainder ^ change, seed ^ bits);
-        }
-    }
-    seed
+    !state
 }
 
 #[cfg(test)]

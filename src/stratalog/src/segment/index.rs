@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use crate::error::Result;
 use crate::format::DATA_START;
 use crate::format::frame::{FrameHeader, Kind};
-use crate::format::index::{Index, IndexEntry, Run, search_entries};
+use crate::format::index::{Entries, Index, IndexEntry, RawEntry, Run};
 use crate::ids::StreamId;
 
 /// The minimum distance in bytes between entries of the sparse SeqId index.
@@ -23,50 +23,40 @@ pub(crate) enum SegmentIndex {
 }
 
 impl SegmentIndex {
-    /// Returns the first and last entries of the SeqId index.
-    pub(super) fn bounds(&self) -> Option<(IndexEntry, IndexEntry)> {
+    /// Returns the SeqId index.
+    #[inline]
+    pub(super) fn entries(&self) -> Entries<'_> {
         match self {
-            SegmentIndex::Unloaded => None,
-            SegmentIndex::Stored(index) => index.bounds(),
-            SegmentIndex::Built(index) => Some((*index.entries().first()?, *index.entries().last()?)),
+            SegmentIndex::Unloaded => Entries::default(),
+            SegmentIndex::Stored(index) => index.entries(),
+            SegmentIndex::Built(index) => index.entries(),
         }
     }
 
-    /// Returns the last entry at or before SeqId `base + delta`, and its successor.
-    pub(super) fn entry_at(&self, delta: u64) -> Option<(IndexEntry, Option<IndexEntry>)> {
+    /// Returns the frames of `stream`.
+    #[inline]
+    pub(super) fn run(&self, stream: &StreamId) -> Option<Run<Entries<'_>>> {
         match self {
             SegmentIndex::Unloaded => None,
-            SegmentIndex::Stored(index) => index.entry_at(delta),
-            SegmentIndex::Built(index) => index.entry_at(delta),
+            SegmentIndex::Stored(index) => index.run(stream),
+            SegmentIndex::Built(index) => index.runs.get(stream).map(borrow_run),
         }
     }
 
-    /// Returns the length of the SeqId index and its entry `i`.
-    pub(super) fn entry(&self, i: usize) -> (usize, Option<IndexEntry>) {
+    /// Returns a page of `page_len` runs, sorted by stream, starting at index `first`. An index in memory has a
+    /// single page, because its runs have to be sorted for each.
+    pub(super) fn runs(&self, first: usize, page_len: usize) -> Vec<Run<Entries<'_>>> {
         match self {
-            SegmentIndex::Unloaded => (0, None),
-            SegmentIndex::Stored(index) => (index.entry_count(), index.entry(i)),
-            SegmentIndex::Built(index) => (index.entries().len(), index.entries().get(i).copied()),
+            SegmentIndex::Unloaded => Vec::new(),
+            SegmentIndex::Stored(index) => index.runs_from(first).take(page_len).collect(),
+            SegmentIndex::Built(index) => index.sorted_runs().into_iter().skip(first).collect(),
         }
     }
 
     /// Returns the position of the first entry of the SeqId index after `position`.
     pub(super) fn position_after(&self, position: u64) -> Option<u64> {
-        let is_after = |i| Ok(self.entry(i).1.map(|entry| entry.position() > position));
-        self.entry(search_first(self.entry(0).0, is_after).ok()?).1.map(IndexEntry::position)
-    }
-
-    /// Returns the number of batches of `stream` and the entry for batch `i`.
-    pub(super) fn stream_entry(&self, stream: &StreamId, i: usize) -> (usize, Option<IndexEntry>) {
-        match self {
-            SegmentIndex::Unloaded => (0, None),
-            SegmentIndex::Stored(index) => {
-                index.run(stream).map_or((0, None), |run| (run.len(), run.frame(i)))
-            }
-            SegmentIndex::Built(index) => {
-                index.run(stream).map_or((0, None), |(_, frames)| (frames.len(), frames.get(i).copied()))
-            }
-        }
+        let entries = self.entries();
+        entries.get(entries.partition_point(|entry| entry.position() <= position)).map(IndexEntry::position)
     }
 }
 
@@ -84,8 +74,8 @@ pub(crate) struct MemoryIndex {
     pub(crate) next_seq: u64,
     /// Whether corrupt frames were skipped, in which case the index is incomplete.
     pub(crate) corrupt: bool,
-    entries: Vec<IndexEntry>,
-    runs: HashMap<StreamId, Run, foldhash::fast::RandomState>,
+    entries: Vec<RawEntry>,
+    runs: HashMap<StreamId, Run<Vec<RawEntry>>, foldhash::fast::RandomState>,
 }
 
 impl MemoryIndex {
@@ -107,8 +97,8 @@ impl MemoryIndex {
         if header.kind != Kind::Batch {
             return;
         }
-        if self.entries.last().is_none_or(|last| position >= last.position() + INDEX_INTERVAL) {
-            self.entries.push(IndexEntry::new(header.first_seq - self.base, position));
+        if self.entries().last().is_none_or(|last| position >= last.position() + INDEX_INTERVAL) {
+            self.entries.push(IndexEntry::new(header.first_seq - self.base, position).encode());
         }
         let first = header.first_log_offset;
         let run = self.runs.entry(header.stream).or_insert_with(|| Run {
@@ -116,27 +106,22 @@ impl MemoryIndex {
             first_log_offset: first,
             frames: Vec::with_capacity(1),
         });
-        run.frames.push(IndexEntry::new(first.saturating_sub(run.first_log_offset), position));
+        run.frames.push(IndexEntry::new(first.saturating_sub(run.first_log_offset), position).encode());
     }
 
-    pub(crate) fn entry_at(&self, delta: u64) -> Option<(IndexEntry, Option<IndexEntry>)> {
-        search_entries(self.entries.len(), delta, |i| self.entries.get(i).copied())
+    pub(crate) fn entries(&self) -> Entries<'_> {
+        Entries(&self.entries)
     }
 
-    /// Returns the first log offset and the frames of `stream` in this segment.
-    pub(crate) fn run(&self, stream: &StreamId) -> Option<(u64, &[IndexEntry])> {
-        self.runs.get(stream).map(|run| (run.first_log_offset, run.frames.as_slice()))
-    }
-
-    pub(crate) fn entries(&self) -> &[IndexEntry] {
-        &self.entries
-    }
-
-    pub(crate) fn sorted_runs(&self) -> Vec<Run> {
-        let mut runs: Vec<Run> = self.runs.values().cloned().collect();
+    pub(crate) fn sorted_runs(&self) -> Vec<Run<Entries<'_>>> {
+        let mut runs: Vec<_> = self.runs.values().map(borrow_run).collect();
         runs.sort_unstable_by_key(|run| run.stream);
         runs
     }
+}
+
+fn borrow_run(run: &Run<Vec<RawEntry>>) -> Run<Entries<'_>> {
+    run.with_frames(Entries(&run.frames))
 }
 
 /// Binary searches `0..len` for the first index at which `predicate` becomes true.

@@ -13,7 +13,7 @@ use super::{LogContext, MemoryIndex, SegmentIndex, StreamFrames, View, check_ide
 use crate::error::{Error, Result};
 use crate::format::control::Point;
 use crate::format::frame::{self, FrameHeader, Kind};
-use crate::format::index::{self, Identity, Index, IndexEntry, Run};
+use crate::format::index::{self, Entries, Identity, Index, IndexEntry, Run};
 use crate::format::segment_header::SegmentHeader;
 use crate::format::{ALIGNMENT, DATA_START, FRAME_HEADER_BYTES, FormatError, RECORD_ENTRY_BYTES};
 use crate::ids::{SeqId, StreamId};
@@ -450,10 +450,11 @@ impl OpenSegment {
         let delta = seq.saturating_sub(self.base());
         self.fill_header(view, DATA_START)?;
         let entries = self.with_index(|index| {
-            if let Some((first, last)) = index.bounds() {
+            let entries = index.entries();
+            if let Some((first, last)) = entries.get(0).zip(entries.last()) {
                 view.prefetch_estimate(first, last, delta);
             }
-            index.entry_at(delta)
+            entries.search(delta)
         })?;
         let position = entries.map_or(DATA_START, |(entry, _)| entry.position());
         if self.should_request(1, 0) {
@@ -547,18 +548,8 @@ impl OpenSegment {
     /// The outer `None` means that the segment has no batch of the stream.
     #[inline]
     pub(crate) fn batch_position(&self, stream: &StreamId, log_offset: u64) -> Result<Option<Option<u64>>> {
-        let found = self.with_index(|index| match index {
-            SegmentIndex::Unloaded => None,
-            SegmentIndex::Stored(index) => index.run(stream).map(|run| {
-                index::search_entries(run.len(), log_offset.checked_sub(run.first_log_offset)?, |i| {
-                    run.frame(i)
-                })
-            }),
-            SegmentIndex::Built(index) => index.run(stream).map(|(first, frames)| {
-                index::search_entries(frames.len(), log_offset.checked_sub(first)?, |i| {
-                    frames.get(i).copied()
-                })
-            }),
+        let found = self.with_index(|index| {
+            index.run(stream).map(|run| run.frames.search(log_offset.checked_sub(run.first_log_offset)?))
         })?;
         Ok(found.map(|entries| entries.map(|(entry, _)| entry.position())))
     }
@@ -571,22 +562,14 @@ impl OpenSegment {
         log_offsets: Range<u64>,
         after: u64,
     ) -> Result<StreamFrames> {
-        let log_offset = log_offsets.start;
-        self.with_index(|index| match index {
-            SegmentIndex::Unloaded => StreamFrames::new(),
-            SegmentIndex::Stored(index) => index.run(stream).map_or_else(StreamFrames::new, |run| {
-                let first = run.frame_containing(log_offset).unwrap_or(0);
-                let first = first.max(run.partition_point(|entry| entry.position() <= after));
-                page(run.entries(first), log_offsets.end.saturating_sub(run.first_log_offset))
-            }),
-            SegmentIndex::Built(index) => {
-                index.run(stream).map_or_else(StreamFrames::new, |(base, frames)| {
-                    let delta = log_offset.saturating_sub(base);
-                    let first = frames.partition_point(|entry| entry.delta <= delta).saturating_sub(1);
-                    let first = first.max(frames.partition_point(|entry| entry.position() <= after));
-                    page(frames.iter().skip(first).copied(), log_offsets.end.saturating_sub(base))
-                })
-            }
+        self.with_index(|index| {
+            let Some(Run { first_log_offset, frames, .. }) = index.run(stream) else {
+                return StreamFrames::new();
+            };
+            let delta = log_offsets.start.saturating_sub(first_log_offset);
+            let first = frames.partition_point(|entry| entry.delta <= delta).saturating_sub(1);
+            let first = first.max(frames.partition_point(|entry| entry.position() <= after));
+            page(frames.iter_from(first), log_offsets.end.saturating_sub(first_log_offset))
         })
     }
 
@@ -603,7 +586,7 @@ impl OpenSegment {
         mut accept: impl FnMut(&FrameHeader) -> bool,
     ) -> Result<Option<Frame>> {
         let mut view = View::random_access();
-        let previous = self.last_entry_before(&mut view, unix_micros, SegmentIndex::entry)?;
+        let previous = self.last_entry_before(&mut view, unix_micros, SegmentIndex::entries)?;
         let (mut position, mut expected_seq) =
             (previous.map_or(DATA_START, IndexEntry::position), self.base());
         while expected_seq < self.end_seq() {
@@ -629,8 +612,9 @@ impl OpenSegment {
         after: u64,
     ) -> Result<Option<u64>> {
         let mut view = View::random_access();
-        let previous =
-            self.last_entry_before(&mut view, unix_micros, |index, i| index.stream_entry(stream, i))?;
+        let previous = self.last_entry_before(&mut view, unix_micros, |index| {
+            index.run(stream).map(|run| run.frames).unwrap_or_default()
+        })?;
         let mut previous = previous.map_or(0, IndexEntry::position);
         loop {
             let positions = self.stream_frames(stream, after + 1..u64::MAX, previous)?;
@@ -654,41 +638,24 @@ impl OpenSegment {
         &self,
         view: &mut View,
         unix_micros: i64,
-        lookup: impl Fn(&SegmentIndex, usize) -> (usize, Option<IndexEntry>),
+        lookup: impl Fn(&SegmentIndex) -> Entries<'_>,
     ) -> Result<Option<IndexEntry>> {
-        let get = |i| self.with_index(|index| lookup(index, i));
-        let end = search_first(get(0)?.0, |i| {
-            let Some(entry) = get(i)?.1 else { return Ok(None) };
+        let get = |i| self.with_index(|index| lookup(index).get(i));
+        let end = search_first(self.with_index(|index| lookup(index).len())?, |i| {
+            let Some(entry) = get(i)? else { return Ok(None) };
             self.request_frames(&[entry.position()]);
             let frame = self.frame_at(view, entry.position())?.ok();
             Ok(frame.map(|frame| frame.header.unix_micros >= unix_micros))
         })?;
-        Ok(end.checked_sub(1).map(get).transpose()?.and_then(|(_, entry)| entry))
+        Ok(end.checked_sub(1).map(get).transpose()?.flatten())
     }
 
-    /// Returns the extents of one page of runs, starting at index `skip`. An index in memory has a single
-    /// page, because its runs have to be sorted for each.
+    /// Returns the extents of one page of runs, starting at index `skip`.
     pub(super) fn run_extents(&self, skip: usize) -> Result<Vec<RunExtent>> {
-        self.with_index(|index| match index {
-            SegmentIndex::Unloaded => Vec::new(),
-            SegmentIndex::Stored(index) => index
-                .runs_from(skip)
-                .take(RUNS_PER_PAGE)
-                .filter_map(|(stream, run)| {
-                    let last = run.frame(run.len().checked_sub(1)?)?;
-                    Some(RunExtent::new(stream, run.first_log_offset, last.position()))
-                })
-                .collect(),
-            SegmentIndex::Built(index) => index
-                .sorted_runs()
-                .into_iter()
-                .skip(skip)
-                .filter_map(|run| {
-                    let last = run.frames.last()?;
-                    Some(RunExtent::new(run.stream, run.first_log_offset, last.position()))
-                })
-                .collect(),
-        })
+        let extent = |run: Run<Entries<'_>>| {
+            Some(RunExtent::new(run.stream, run.first_log_offset, run.frames.last()?.position()))
+        };
+        self.with_index(|index| index.runs(skip, RUNS_PER_PAGE).into_iter().filter_map(extent).collect())
     }
 
     /// Measures the live and dead data. This reads the entire index and the last frame of each stream.
@@ -697,9 +664,9 @@ impl OpenSegment {
         let mut usage = SegmentUsage::default();
         // After the first batch, SeqIds that no stream uses belong to control records. Only a compacted
         // segment has others, because a skip starts a segment.
-        let first = self.with_index(SegmentIndex::bounds)?.filter(|_| !self.header.compacted);
+        let first = self.with_index(|index| index.entries().get(0))?.filter(|_| !self.header.compacted);
         let mut controls =
-            first.map_or(0, |(first, _)| (self.end_seq() - self.base()).saturating_sub(first.delta));
+            first.map_or(0, |first| (self.end_seq() - self.base()).saturating_sub(first.delta));
         for run in self.all_runs()? {
             let ranges = live_ranges(&run.stream);
             let (mut any_live, mut last) = (false, 0);
@@ -742,20 +709,13 @@ impl OpenSegment {
     }
 
     fn all_runs(&self) -> Result<Vec<Run>> {
-        self.with_index(|index| match index {
-            SegmentIndex::Unloaded => Vec::new(),
-            SegmentIndex::Stored(index) => index.runs().map(|(stream, run)| run.to_run(stream)).collect(),
-            SegmentIndex::Built(index) => index.sorted_runs(),
-        })
+        let decode = |run: Run<Entries<'_>>| run.with_frames(run.frames.iter_from(0).collect());
+        self.with_index(|index| index.runs(0, usize::MAX).into_iter().map(decode).collect())
     }
 
     pub(crate) fn batch_sizes(&self) -> Result<BatchSizes> {
         let runs = self.all_runs()?;
-        let entries = self.with_index(|index| match index {
-            SegmentIndex::Unloaded => Vec::new(),
-            SegmentIndex::Stored(index) => (0..index.entry_count()).filter_map(|i| index.entry(i)).collect(),
-            SegmentIndex::Built(index) => index.entries().to_vec(),
-        })?;
+        let entries = self.with_index(|index| index.entries().iter_from(0).collect())?;
         Ok(BatchSizes { runs, entries })
     }
 

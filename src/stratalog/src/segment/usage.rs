@@ -3,7 +3,7 @@
 //! A record is *live* until its stream and every fork that inherited it have been purged past it, and *dead*
 //! afterwards. [`LiveRanges`] is the only implementation of this rule.
 
-use super::{Frame, Segment, SegmentIndex, View};
+use super::{Frame, Segment, View};
 use crate::error::Result;
 use crate::format::FormatError;
 use crate::format::control::Point;
@@ -160,8 +160,7 @@ impl LivenessCheck {
         loop {
             let runs = open.run_extents(self.dead_runs)?;
             if runs.is_empty() {
-                return open
-                    .with_index(|index| !matches!(index, SegmentIndex::Built(built) if built.corrupt));
+                return Ok(!open.has_unindexed_frames()?);
             }
             for mut run in runs {
                 run.last = last_record(open.frame_at(&mut View::random_access(), run.position)?, &run.stream);

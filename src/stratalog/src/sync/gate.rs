@@ -3,7 +3,12 @@
 //! A thread that [`Condvar`](super::Condvar) wakes takes two locks. The sooner the waiters of a group commit
 //! resume, the more of them share the next sync.
 
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::PoisonError;
+#[cfg(not(shuttle))]
+use std::sync::{Condvar, Mutex, MutexGuard};
+
+#[cfg(shuttle)]
+use shuttle::sync::{Condvar, Mutex, MutexGuard};
 
 #[derive(Debug, Default)]
 pub(crate) struct Gate<T> {

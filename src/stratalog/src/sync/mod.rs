@@ -6,12 +6,12 @@
 
 #[cfg(not(shuttle))]
 mod fork_safe;
-#[cfg(not(shuttle))]
 mod gate;
 mod ordered;
 #[cfg(shuttle)]
 mod scheduled;
 
+pub(crate) use gate::Gate;
 pub(crate) use ordered::{Layer, OrderedMutex, OrderedMutexGuard, OrderedRwLock, Rank};
 
 #[cfg(not(shuttle))]
@@ -19,13 +19,11 @@ pub(crate) use fork_safe::{
     Condvar, Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard, claim_parking_table,
 };
 #[cfg(not(shuttle))]
-pub(crate) use gate::Gate;
-#[cfg(not(shuttle))]
 pub(crate) use std::{sync::atomic, thread, thread_local, time::Instant};
 
 #[cfg(shuttle)]
 pub(crate) use scheduled::{
-    Condvar, Gate, Instant, Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard, thread,
+    Condvar, Instant, Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard, thread,
 };
 #[cfg(shuttle)]
 pub(crate) use shuttle::{sync::atomic, thread_local};

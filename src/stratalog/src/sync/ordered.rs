@@ -1,6 +1,5 @@
-//! Ranked locks, which detect lock order violations in debug and shuttle builds and add no cost in others.
+//! Ranked locks, which detect lock order violations in debug and shuttle builds.
 
-#[cfg(any(debug_assertions, shuttle))]
 use std::cell::RefCell;
 use std::fmt;
 use std::ops::{Deref, DerefMut};
@@ -8,8 +7,10 @@ use std::time::Duration;
 
 use super::{Condvar, Instant, Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
+/// In other builds, the checks compile to nothing.
+const CHECKED: bool = cfg!(any(debug_assertions, shuttle));
+
 /// The maximum number of locks tracked per thread. Additional locks are not checked.
-#[cfg(any(debug_assertions, shuttle))]
 const MAX_HELD: usize = 16;
 
 /// The layers that have locks, outermost first.
@@ -22,27 +23,21 @@ pub(crate) enum Layer {
 /// A position in the lock order. A thread must acquire locks in strictly ascending order of rank.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Rank {
-    #[cfg(any(debug_assertions, shuttle))]
     level: (Layer, u8),
-    #[cfg(any(debug_assertions, shuttle))]
     name: &'static str,
 }
 
 impl Rank {
     /// Creates a rank. `level` orders the locks within a layer, outermost first.
-    #[cfg(any(debug_assertions, shuttle))]
     pub(crate) const fn new(layer: Layer, level: u8, name: &'static str) -> Self {
         Rank { level: (layer, level), name }
     }
 
-    #[cfg(not(any(debug_assertions, shuttle)))]
-    pub(crate) const fn new(_layer: Layer, _level: u8, _name: &'static str) -> Self {
-        Rank {}
-    }
-
     /// Asserts that the current thread may block on a lock of this rank.
     fn check(self) {
-        #[cfg(any(debug_assertions, shuttle))]
+        if !CHECKED {
+            return;
+        }
         let _ = HELD.try_with(|held| {
             if let Some(held) = held.borrow().find_conflict(self) {
                 // An unwinding thread must not panic a second time.
@@ -58,41 +53,36 @@ impl Rank {
 
     /// Records that the current thread holds a lock of this rank.
     fn hold(self) -> RankGuard {
-        #[cfg(any(debug_assertions, shuttle))]
-        let _ = HELD.try_with(|held| held.borrow_mut().push(self));
-        RankGuard {
-            #[cfg(any(debug_assertions, shuttle))]
-            rank: self,
+        if CHECKED {
+            let _ = HELD.try_with(|held| held.borrow_mut().push(self));
         }
+        RankGuard { rank: self }
     }
 }
 
 /// Removes a rank from the current thread's held set when dropped.
 #[derive(Debug)]
 struct RankGuard {
-    #[cfg(any(debug_assertions, shuttle))]
     rank: Rank,
 }
 
-#[cfg(any(debug_assertions, shuttle))]
 impl Drop for RankGuard {
     fn drop(&mut self) {
-        let _ = HELD.try_with(|held| held.borrow_mut().remove(self.rank));
+        if CHECKED {
+            let _ = HELD.try_with(|held| held.borrow_mut().remove(self.rank));
+        }
     }
 }
 
-#[cfg(any(debug_assertions, shuttle))]
 super::thread_local! {
     static HELD: RefCell<HeldRanks> = const { RefCell::new(HeldRanks { ranks: [None; MAX_HELD] }) };
 }
 
 /// The ranks held by a thread. This is an array so that it does not affect tests that count allocations.
-#[cfg(any(debug_assertions, shuttle))]
 struct HeldRanks {
     ranks: [Option<Rank>; MAX_HELD],
 }
 
-#[cfg(any(debug_assertions, shuttle))]
 impl HeldRanks {
     fn find_conflict(&self, rank: Rank) -> Option<Rank> {
         let held = self.ranks.iter().flatten().max_by_key(|held| held.level)?;

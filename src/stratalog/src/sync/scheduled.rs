@@ -181,29 +181,3 @@ impl Condvar {
         f(&mut self.waiters.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }
-
-/// A mutex and condition variable that wake all waiters simultaneously.
-#[derive(Debug, Default)]
-pub(crate) struct Gate<T> {
-    state: Mutex<T>,
-    condvar: Condvar,
-}
-
-impl<T> Gate<T> {
-    pub(crate) fn lock(&self) -> MutexGuard<'_, T> {
-        self.state.lock()
-    }
-
-    pub(crate) fn get_mut(&mut self) -> &mut T {
-        self.state.get_mut()
-    }
-
-    pub(crate) fn wait<'a>(&self, mut guard: MutexGuard<'a, T>) -> MutexGuard<'a, T> {
-        self.condvar.wait(&mut guard);
-        guard
-    }
-
-    pub(crate) fn notify_all(&self) {
-        self.condvar.notify_all();
-    }
-}

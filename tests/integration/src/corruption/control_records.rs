@@ -5,15 +5,15 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use stratalog::backend::CollectionStart;
-use stratalog::check::{self, Frame, FrameKind, InspectItem, Severity};
+use stratalog::check::{Frame, FrameKind, InspectItem, Severity};
 use stratalog::ingest::IngestOptions;
 use stratalog::storage::{MemoryStorage, Storage};
 use stratalog::{Batch, Cursor, Log, LogOffset, ProducerId, PurgePoint, Record, SeqId, StreamId};
-use testkit::{idempotent, with_options, with_timeout};
+use testkit::{idempotent, inspect, segment_frames, with_options, with_timeout};
 
 use super::support::{
-    ScanResult, Sweep, append, append_records, assert_clean, file_names, fill, flip_bit, frames, open,
-    read_file, remove_checkpoints, repair, segment_base, segments, stream, verify, write,
+    ScanResult, Sweep, append, append_records, assert_clean, copy_with_flip, file_names, fill, flip_bit,
+    frames, open, read_file, remove_checkpoints, repair, segment_base, segments, stream, verify, write,
 };
 
 const PRODUCER: ProducerId = ProducerId::from_u128(0x77);
@@ -117,51 +117,25 @@ fn log_with_stale_checkpoints() -> MemoryStorage {
     log.close().unwrap();
     let storage = storage.copy().unwrap();
     for name in ["checkpoint-0", "checkpoint-1"] {
-        copy_from(&old, &storage, name);
+        write(&storage, name, &read_file(&old, name));
     }
     storage
 }
 
-fn copy_from(from: &MemoryStorage, to: &MemoryStorage, name: &str) {
-    write(to, name, &read_file(from, name));
-}
-
-fn with_flipped<T>(storage: &MemoryStorage, name: &str, bit: u64, f: impl FnOnce() -> T) -> T {
-    flip_bit(storage, name, bit);
-    let result = f();
-    flip_bit(storage, name, bit);
-    result
-}
-
 /// Returns the next SeqId recorded in the newest checkpoint.
 fn checkpoint_seq_id(storage: &MemoryStorage) -> SeqId {
-    let mut next = SeqId(0);
-    for name in ["checkpoint-0", "checkpoint-1"] {
-        check::inspect(storage, name, &mut |item| {
-            if let InspectItem::Checkpoint(info) = item {
-                next = next.max(SeqId(info.next_seq));
-            }
-            Ok(())
-        })
-        .unwrap();
-    }
-    next
+    let items = ["checkpoint-0", "checkpoint-1"].into_iter().flat_map(|name| inspect(storage, name));
+    let next_seq = |item| if let InspectItem::Checkpoint(info) = item { Some(info.next_seq) } else { None };
+    SeqId(items.filter_map(next_seq).max().unwrap())
 }
 
 /// Returns the frames that contain control records or a producer sequence, with their file names.
 fn control_frames(storage: &MemoryStorage) -> Vec<(String, Frame)> {
     let mut frames = Vec::new();
     for file in segments(storage) {
-        check::inspect(storage, &file, &mut |item| {
-            if let InspectItem::Frame(info) = item
-                && (info.header.kind == FrameKind::Control || info.producer.is_some())
-            {
-                frames.push((file.clone(), info));
-            }
-            Ok(())
-        })
-        .unwrap();
+        frames.extend(segment_frames(storage, &file).into_iter().map(|info| (file.clone(), info)));
     }
+    frames.retain(|(_, info)| info.header.kind == FrameKind::Control || info.producer.is_some());
     frames
 }
 
@@ -180,7 +154,7 @@ fn corrupt_control_record_never_advances_state(sweep: &Sweep) {
             for bit in sweep.sample(bits.step_by(7)) {
                 let context =
                     format!("bit {bit} of {file}, after a checkpoint {after_checkpoint}, {:?}", info.header);
-                let corrupt = with_flipped(&storage, file, bit, || storage.copy().unwrap());
+                let corrupt = copy_with_flip(&storage, file, bit);
                 if after_checkpoint {
                     assert!(open(&corrupt).is_err_and(|error| error.is_corruption()), "{context}");
                 } else {
@@ -267,7 +241,7 @@ fn leftover_freed_segment_is_removed_on_open() {
     let crashed = storage.copy().unwrap();
     let before = read_state(&crashed.copy().unwrap());
     for name in &freed {
-        copy_from(&full, &crashed, name);
+        write(&crashed, name, &read_file(&full, name));
     }
     let report = verify(&crashed);
     assert!(report.is_clean(), "{:#?}", report.findings);
@@ -327,11 +301,15 @@ fn repair_rebuilds_metadata_without_checkpoints() {
     let storage = closed_log_with_holes();
     let before = read_state(&storage.copy().unwrap());
     remove_checkpoints(&storage);
+    assert_ne!(segment_base(&segments(&storage)[0]), 1, "the first segment was not freed");
+    let message = open(&storage).unwrap_err().to_string();
+    assert!(message.contains("checkpoint") && message.contains("repair"), "{message}");
     assert!(!verify(&storage).is_clean());
     let report = repair(&storage).unwrap();
     assert_clean(&storage, "repaired");
     let current = read_state(&storage);
     assert_safe(&current, &before, &(0..0), "without checkpoints");
+    assert!(current.records == before.records, "purged records reappeared");
     assert_eq!(
         current.cursors.iter().map(|cursor| &cursor.name).collect::<Vec<_>>(),
         ["reader", "slow"],

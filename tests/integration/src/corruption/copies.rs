@@ -151,7 +151,7 @@ fn sparse_file_is_allocated_when_recycled() {
     assert_eq!(&bytes, b"kept");
 }
 
-/// Recovery and repair write to existing files, so the storage itself must check for links.
+/// Recovery writes to existing files, so the storage itself must check for links.
 #[test]
 fn hard_linked_file_is_never_modified() {
     let dir = tempfile::tempdir().unwrap();

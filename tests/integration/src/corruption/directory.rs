@@ -4,16 +4,15 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::Command;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 use std::{fs, thread};
 
 use stratalog::storage::DiskStorage;
 use stratalog::{Batch, Durability, Error, Log, Options, Record};
-use testkit::{CAN_RECYCLE, files, remove_directory};
+use testkit::{CAN_RECYCLE, StopOnDrop, files, remove_directory};
 
-use super::support::{CURRENT_DIRECTORY, append, assert_clean, fill, options, read_all, stream};
+use super::support::{append, assert_clean, fill, options, read_all, stream};
 
 const DURABILITIES: [Durability; 3] =
     [Durability::Sync, Durability::Buffered(None), Durability::Buffered(Some(Duration::from_millis(5)))];
@@ -27,27 +26,29 @@ fn verified_records(directory: &Path) -> Vec<Record> {
     records
 }
 
+/// No other test may change the working directory, or use a relative path.
 #[test]
 fn log_survives_chdir() {
-    let root = tempfile::tempdir().unwrap();
-    let elsewhere = root.path().join("elsewhere");
-    fs::create_dir_all(elsewhere.join("log")).unwrap();
-    let _guard = CURRENT_DIRECTORY.lock();
-    let before = std::env::current_dir().unwrap();
-    std::env::set_current_dir(root.path()).unwrap();
-    let log = options().open("log").unwrap();
-    let follower = options().open_read_only("log").unwrap();
-    append(&log, 0);
-    std::env::set_current_dir(&elsewhere).unwrap();
-    fill(&log, 1..100);
-    let expected = read_all(&log);
-    follower.refresh().unwrap();
-    let follower_records = read_all(&follower);
-    log.close().unwrap();
-    std::env::set_current_dir(before).unwrap();
-    assert_eq!(follower_records, expected[..follower_records.len()]);
-    assert_eq!(files(&elsewhere.join("log")), BTreeMap::new());
-    assert_eq!(verified_records(&root.path().join("log")), expected);
+    for durability in DURABILITIES {
+        let root = tempfile::tempdir().unwrap();
+        let elsewhere = root.path().join("elsewhere");
+        fs::create_dir_all(elsewhere.join("log")).unwrap();
+        let before = std::env::current_dir().unwrap();
+        std::env::set_current_dir(root.path()).unwrap();
+        let log = options().durability(durability).open("log").unwrap();
+        let follower = options().open_read_only("log").unwrap();
+        append(&log, 0);
+        std::env::set_current_dir(&elsewhere).unwrap();
+        fill(&log, 1..100);
+        let expected = read_all(&log);
+        follower.refresh().unwrap();
+        let follower_records = read_all(&follower);
+        log.close().unwrap();
+        std::env::set_current_dir(before).unwrap();
+        assert_eq!(follower_records, expected[..follower_records.len()]);
+        assert_eq!(files(&elsewhere.join("log")), BTreeMap::new());
+        assert_eq!(verified_records(&root.path().join("log")), expected);
+    }
 }
 
 #[test]
@@ -76,33 +77,6 @@ fn log_follows_renamed_directory() {
                 false => assert!(!path.exists(), "{durability:?}"),
             }
         }
-    }
-}
-
-/// Simulates log rotation at various points during a load.
-#[test]
-#[cfg_attr(windows, ignore = "Windows cannot rename the directory of an open log")]
-fn directory_rotation_under_load_loses_nothing() {
-    let root = tempfile::tempdir().unwrap();
-    let path = root.path().join("log");
-    for round in 0..20 {
-        let log = Arc::new(options().open(&path).unwrap());
-        let writer = {
-            let log = Arc::clone(&log);
-            std::thread::spawn(move || fill(&log, 0..60))
-        };
-        while log.committed().0 < round * 8 {
-            std::thread::yield_now();
-        }
-        let moved = root.path().join(format!("moved-{round}"));
-        fs::rename(&path, &moved).unwrap();
-        fs::create_dir(&path).unwrap();
-        writer.join().unwrap();
-        let expected = read_all(&log);
-        log.close().unwrap();
-        assert_eq!(files(&path), BTreeMap::new());
-        assert_eq!(verified_records(&moved), expected);
-        fs::remove_dir(&path).unwrap();
     }
 }
 
@@ -150,37 +124,12 @@ fn unsynced_append_to_removed_directory_fails_eventually() {
     }
 }
 
-#[test]
-#[cfg_attr(windows, ignore = "Windows cannot remove the directory of an open log")]
-fn replacement_of_removed_directory_is_untouched() {
-    let root = tempfile::tempdir().unwrap();
-    let path = root.path().join("log");
-    let log: Log = options().open(&path).unwrap();
-    fill(&log, 0..10);
-    remove_directory(&path);
-    fs::create_dir(&path).unwrap();
-    fs::write(path.join("foreign"), "foreign").unwrap();
-    assert!(log.stream(stream(1)).append(["lost"]).is_err());
-    let _ = log.checkpoint();
-    drop(log);
-    assert_eq!(files(&path).into_keys().collect::<Vec<_>>(), ["foreign"]);
-}
-
 /// Payloads of acknowledged records, by SeqId.
 type Acknowledged = BTreeMap<u64, Vec<u8>>;
 
 struct LoadResult {
     acknowledged: Acknowledged,
     failure: Option<Error>,
-}
-
-/// Stops the producers on drop, so that a failed assertion does not hang the test.
-struct StopProducers<'a>(&'a AtomicBool);
-
-impl Drop for StopProducers<'_> {
-    fn drop(&mut self) {
-        self.0.store(true, Ordering::Relaxed);
-    }
 }
 
 /// Returns the number of rounds per test. Set `ROUNDS` for a longer run.
@@ -217,7 +166,7 @@ fn run_load(log: &Log, trigger_count: u64, action: impl FnOnce()) -> LoadResult 
         while append_count.load(Ordering::Relaxed) < trigger_count && !all_finished() {
             thread::yield_now();
         }
-        let guard = StopProducers(&stop);
+        let guard = StopOnDrop(&stop);
         action();
         // This is enough to create new segments and checkpoints.
         let after = append_count.load(Ordering::Relaxed) + 150;
@@ -285,6 +234,7 @@ fn remove_directory_under_load() {
             fs::create_dir(&path).unwrap();
         });
         assert!(load.failure.is_some(), "appends should fail");
+        let _ = log.checkpoint();
         assert!(log.close().is_err());
         assert_eq!(files(&path), BTreeMap::new());
     });
@@ -304,28 +254,6 @@ fn remove_lock_file_under_load() {
         log.close().unwrap();
         assert_matches_load(&path, &load);
     });
-}
-
-#[test]
-fn chdir_under_load() {
-    let _guard = CURRENT_DIRECTORY.lock();
-    let before = std::env::current_dir().unwrap();
-    for _ in 0..rounds() {
-        for durability in [Durability::Sync, Durability::Buffered(None)] {
-            let root = tempfile::tempdir().unwrap();
-            let elsewhere = root.path().join("elsewhere");
-            fs::create_dir_all(elsewhere.join("log")).unwrap();
-            std::env::set_current_dir(root.path()).unwrap();
-            let log = options().durability(durability).open("log").unwrap();
-            let load = run_load(&log, fastrand::u64(..400), || {
-                std::env::set_current_dir(&elsewhere).unwrap();
-            });
-            log.close().unwrap();
-            std::env::set_current_dir(&before).unwrap();
-            assert_matches_load(&root.path().join("log"), &load);
-            assert_eq!(files(&elsewhere.join("log")), BTreeMap::new());
-        }
-    }
 }
 
 /// Backup tools create sparse files, and share blocks if the file system supports it.

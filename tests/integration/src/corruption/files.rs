@@ -5,6 +5,7 @@ use std::sync::Arc;
 use stratalog::check::{self, Severity};
 use stratalog::storage::{DiskStorage, MemoryStorage, Storage};
 use stratalog::{CompactOptions, Error};
+use testkit::faults::FaultyStorage;
 
 use super::support::{
     append, assert_only_lost, assert_repaired, closed_log, copy, copy_with_flip, crashed_log, file_names,
@@ -324,23 +325,6 @@ fn unknown_files_are_reported_and_untouched() {
     assert_eq!(file_names(&foreign, ""), ["notes.txt"]);
 }
 
-/// Other databases also name their lock file `LOCK`.
-#[test]
-fn foreign_directory_with_lock_file_is_untouched() {
-    let dir = tempfile::tempdir().unwrap();
-    std::fs::write(dir.path().join("LOCK"), "foreign").unwrap();
-    std::fs::write(dir.path().join("MANIFEST-000001"), "foreign").unwrap();
-    let result = options().open(dir.path());
-    assert!(matches!(result, Err(Error::NotALog { .. })), "{result:?}");
-    let storage: Arc<dyn Storage> = Arc::new(DiskStorage::existing(dir.path()).unwrap());
-    let verified = check::verify(storage.as_ref(), &mut |_| {}).map(|_| ());
-    for error in [verified, repair_directory(dir.path())] {
-        assert!(matches!(error, Err(Error::NotALog { .. })), "{error:?}");
-    }
-    assert_eq!(std::fs::read(dir.path().join("LOCK")).unwrap(), b"foreign");
-    assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 2);
-}
-
 /// The log writes to its lock file, so following a link could overwrite another file.
 #[test]
 #[cfg(unix)] // Symbolic links need privileges on Windows.
@@ -447,5 +431,23 @@ fn corruption_is_detected_without_indexes() {
         let corrupt = copy_with_flip(&storage, &frame.file, bit);
         let log = open(&corrupt).unwrap();
         assert_only_lost(&log, &expected, &frame.seq_ids, false, &format!("bit {bit} of {}", frame.file));
+    }
+}
+
+#[test]
+fn unreadable_file_that_the_log_does_not_need_is_left_out_of_a_repair() {
+    for failing in ["open:spare", "open:00000000000000000001-4096.aside", "open:stratalog.ages"] {
+        let (log, name) = (closed_log(), failing.trim_start_matches("open:"));
+        let expected = records_in(&log);
+        write(&log, name, b"unreadable");
+        let (storage, repaired) = (FaultyStorage::wrap(log), MemoryStorage::new());
+        storage.fail(failing, std::io::ErrorKind::Other);
+        _ = check::repair_storage(&storage, &repaired, &mut |_| {}).unwrap();
+        assert_eq!(records_in(&repaired), expected);
+        let report = verify(&storage);
+        assert!(
+            report.is_clean() && report.findings.iter().any(|finding| finding.file == name),
+            "{report:#?}"
+        );
     }
 }

@@ -98,6 +98,8 @@ fn live_segments_marked_as_freed_are_not_removed() {
         forge_checkpoints(&storage, |checkpoint| checkpoint.controls.push(Control::freed(first, end)));
         let context = format!("freed {first} to {end}");
         assert_rejected(&storage, &context);
+        let findings = format!("{:?}", verify(&storage).findings);
+        assert!(!findings.contains("no records will be lost"), "{context}: {findings}");
         assert_eq!(repair(&storage).unwrap().lost_records(), end - first, "{context}");
     }
 }

@@ -1,14 +1,13 @@
 //! The witness file reveals the loss of the end of the last segment.
 
-use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use stratalog::storage::{MemoryStorage, Storage};
 use stratalog::{Durability, Error, Log, Options, SeqId};
 use testkit::clock::ClockedStorage;
-use testkit::wrapped::{Hooks, WrappedStorage};
+use testkit::faults::Faults;
+use testkit::wrapped::WrappedStorage;
 use testkit::{batch, forge, manual_options, wait_until};
 
 use super::support::{
@@ -103,21 +102,10 @@ fn only_durable_records_are_witnessed() {
     assert_eq!(segments(&storage).len(), 1);
 }
 
-/// Counts the storage calls.
-#[derive(Default)]
-struct Calls(AtomicU64);
-
-impl Hooks for Calls {
-    fn before(&self, _operation: &str, _file: &str) -> io::Result<()> {
-        self.0.fetch_add(1, Ordering::SeqCst);
-        Ok(())
-    }
-}
-
 #[test]
 fn witness_file_is_written_only_when_it_is_behind_and_not_too_often() {
     let clocked = ClockedStorage::at(0);
-    let storage = WrappedStorage::new(Arc::new(clocked.clone()), Calls::default());
+    let storage = WrappedStorage::new(Arc::new(clocked.clone()), Faults::default());
     let log = testkit::open(&manual_options(), &storage);
     let append_and_wait = |micros| {
         log.stream(stream(0)).append(["record"]).unwrap();
@@ -130,10 +118,10 @@ fn witness_file_is_written_only_when_it_is_behind_and_not_too_often() {
     assert_eq!(witnessed(&storage), first);
     assert_eq!(append_and_wait(TEN_SECONDS), witnessed(&storage));
 
-    let calls = storage.0.load(Ordering::SeqCst);
+    let calls = storage.calls();
     clocked.advance(TEN_SECONDS);
     log.run_maintenance().unwrap();
-    assert_eq!(storage.0.load(Ordering::SeqCst), calls, "an idle log did I/O");
+    assert_eq!(storage.calls(), calls, "an idle log did I/O");
 }
 
 #[test]

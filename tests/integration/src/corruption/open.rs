@@ -212,7 +212,7 @@ fn removed_lock_file_is_recreated_and_excludes_writers() {
     assert_intact(dir.path(), &options(), &expected);
 }
 
-/// This can happen with a build that locks only the file, or on a file system without directory locks.
+/// This can happen on a file system without directory locks.
 #[test]
 #[cfg_attr(windows, ignore = "Windows cannot remove or replace LOCK while it is held")]
 fn replaced_lock_file_blocks_segments_and_checkpoints() {

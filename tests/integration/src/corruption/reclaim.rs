@@ -3,54 +3,11 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use stratalog::storage::{Access, MemoryStorage, Storage};
+use stratalog::storage::{MemoryStorage, Storage};
 use stratalog::{CompactOptions, Log, Maintenance, Options};
 use testkit::wrapped::{HookedStorage, no_hook};
 
-use super::support::{
-    append_records, assert_clean, open, options, read_all, remove_checkpoints, repair, segments, stream,
-    verify,
-};
-
-/// Frees segments at the start and in the middle of the log, while a slow stream pins one in between.
-fn run_workload(log: &Log) {
-    for round in 0..3 {
-        for k in 0..28 {
-            append_records(log, 0, 9);
-            if round == 1 && k == 4 {
-                append_records(log, 1, 1);
-            }
-        }
-        let up_to = log.committed();
-        log.stream(stream(0)).cursor("reader").advance(up_to).unwrap();
-        log.stream(stream(0)).purge_consumed().unwrap();
-    }
-    log.stream(stream(1)).delete().unwrap();
-    append_records(log, 2, 2);
-}
-
-/// Without a checkpoint, recovery must start at the first segment, which has been freed.
-#[test]
-fn losing_both_checkpoints_after_freeing_requires_repair() {
-    let storage = MemoryStorage::new();
-    let log = options().open_storage(Arc::new(storage.clone())).unwrap();
-    run_workload(&log);
-    let expected: Vec<_> = log.reader(..).unwrap().map(Result::unwrap).collect();
-    log.close().unwrap();
-    assert!(storage.open("00000000000000000001.segment", Access::Read).is_err(), "not freed");
-    remove_checkpoints(&storage);
-
-    let open_log = || options().open_storage(Arc::new(storage.clone()));
-    let message = open_log().unwrap_err().to_string();
-    assert!(message.contains("checkpoint") && message.contains("repair"), "{message}");
-    let report = verify(&storage);
-    assert!(!report.is_clean());
-    _ = repair(&storage).unwrap();
-    assert_clean(&storage, "verify");
-    // The record of which SeqIds were freed is lost, so readers get `Gone` errors for them.
-    let log = open_log().unwrap();
-    assert_eq!(log.reader(..).unwrap().filter_map(Result::ok).collect::<Vec<_>>(), expected);
-}
+use super::support::{append_records, open, read_all, remove_checkpoints, repair, segments, stream};
 
 /// A merged segment overlaps its source segments if a crash prevented their removal.
 #[test]

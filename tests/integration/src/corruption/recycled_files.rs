@@ -2,9 +2,10 @@
 
 use std::sync::Arc;
 
-use stratalog::check::{InspectItem, inspect};
+use stratalog::check::InspectItem;
 use stratalog::storage::{MemoryStorage, Storage};
 use stratalog::{Batch, Log, Maintenance, Options, Record, SeqId, StreamId};
+use testkit::{inspect, is_recycled};
 
 use super::support::{
     FrameSpan, Sweep, copy_with_flip, file_names, flip_bit, frames, read_all, read_file, repair, scan_log,
@@ -43,15 +44,6 @@ fn recycled_log(len: impl Fn(u64) -> usize) -> (MemoryStorage, Vec<Record>) {
     unreachable!()
 }
 
-fn is_recycled(storage: &MemoryStorage, name: &str) -> bool {
-    let mut recycled = false;
-    let result = inspect(storage, name, &mut |item| {
-        recycled |= matches!(item, InspectItem::Segment(info) if info.recycled);
-        Ok(())
-    });
-    result.is_ok() && recycled
-}
-
 fn frames_in(storage: &MemoryStorage, name: &str) -> Vec<FrameSpan> {
     frames(storage).into_iter().filter(|frame| frame.file == name).collect()
 }
@@ -65,11 +57,9 @@ fn previous_contents_are_ignored() {
         assert!(read_file(&storage, &last)[end..].iter().filter(|byte| **byte != 0).count() > 20_000);
         let report = verify(&storage);
         assert!(report.is_clean() && report.findings.is_empty(), "{:?}", report.findings);
-        inspect(&storage, &last, &mut |item| {
+        for item in inspect(&storage, &last) {
             assert!(!matches!(item, InspectItem::Corruption { .. }), "{item:?}");
-            Ok(())
-        })
-        .unwrap();
+        }
         let log = open(&storage).unwrap();
         assert!(read_all(&log) == records);
         assert!(log.recovery().torn_tail.is_none());

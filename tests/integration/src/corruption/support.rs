@@ -5,11 +5,13 @@ use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 
-use stratalog::check::{self, FrameKind, InspectItem, Severity, VerifyReport};
+use stratalog::check::{self, FrameKind, Severity, VerifyReport};
 use stratalog::storage::{Access, DiskStorage, MemoryStorage, Storage};
 use stratalog::{Batch, Error, Log, LogOffset, Options, Record, SeqId, StreamId};
+use testkit::segment_frames;
 pub(super) use testkit::{
-    file_size as size, read_all, read_file, read_files as image, repair, segment_names as segments,
+    assert_clean_with as assert_clean, file_size as size, read_all, read_file, read_files as image, repair,
+    segment_names as segments, small_options as options, write_file as write,
 };
 
 /// Selects the cases that a slow test runs. See `sweep_tests!`.
@@ -40,13 +42,6 @@ pub(super) fn seed_count(default: u64) -> u64 {
     std::env::var("CORRUPTION_SEEDS").map_or(default, |seeds| seeds.parse().unwrap())
 }
 
-/// Serializes the tests that change the working directory. All other tests use absolute paths.
-pub(super) static CURRENT_DIRECTORY: parking_lot::Mutex<()> = parking_lot::Mutex::new(());
-
-pub(super) fn options() -> Options {
-    Options::new().segment_bytes(64 << 10).checkpoint_bytes(64 << 10)
-}
-
 pub(super) fn stream(n: u64) -> StreamId {
     StreamId::from_u128(u128::from(n) + 1)
 }
@@ -57,12 +52,6 @@ pub(super) fn open(storage: &MemoryStorage) -> stratalog::Result<Log> {
 
 pub(super) fn verify(storage: &dyn Storage) -> VerifyReport {
     check::verify(storage, &mut |_| {}).unwrap()
-}
-
-#[track_caller]
-pub(super) fn assert_clean(storage: &dyn Storage, context: &str) {
-    let report = verify(storage);
-    assert!(report.is_clean(), "{context}: {:#?}\n{:?}", report.findings, file_names(storage, ""));
 }
 
 /// Asserts that the log in `directory` passes verification and contains exactly `expected`.
@@ -144,10 +133,6 @@ pub(super) fn remove_checkpoints(storage: &dyn Storage) {
     }
 }
 
-pub(super) fn write(storage: &dyn Storage, name: &str, bytes: &[u8]) {
-    storage.create(name, bytes.len() as u64).unwrap().write_at(bytes, 0).unwrap();
-}
-
 pub(super) fn copy(storage: &dyn Storage, from: &str, to: &str) {
     write(storage, to, &read_file(storage, from));
 }
@@ -204,31 +189,26 @@ impl FrameSpan {
 pub(super) fn frames(storage: &dyn Storage) -> Vec<FrameSpan> {
     let mut frames = Vec::new();
     for file in segments(storage) {
-        check::inspect(storage, &file, &mut |item| {
-            if let InspectItem::Frame(info) = item {
-                let count = info.record_bytes.len() as u64;
-                assert_eq!(matches!(info.header.kind, FrameKind::Witness | FrameKind::Skip), count == 0);
-                let mut position =
-                    info.position + info.header.frame_bytes() - u64::from(info.header.body_bytes);
-                let records = info.record_bytes.iter().map(|len| {
-                    let start = position;
-                    position += u64::from(*len).next_multiple_of(8);
-                    start..position
-                });
-                let (start, first) = (info.position, info.header.first_seq);
-                let records = records.collect();
-                let seq_ids = first..first + count;
-                frames.push(FrameSpan {
-                    file: file.clone(),
-                    start,
-                    end: start + info.header.frame_bytes(),
-                    seq_ids,
-                    records,
-                });
-            }
-            Ok(())
-        })
-        .unwrap();
+        for info in segment_frames(storage, &file) {
+            let count = info.record_bytes.len() as u64;
+            assert_eq!(matches!(info.header.kind, FrameKind::Witness | FrameKind::Skip), count == 0);
+            let mut position = info.position + info.header.frame_bytes() - u64::from(info.header.body_bytes);
+            let records = info.record_bytes.iter().map(|len| {
+                let start = position;
+                position += u64::from(*len).next_multiple_of(8);
+                start..position
+            });
+            let (start, first) = (info.position, info.header.first_seq);
+            let records = records.collect();
+            let seq_ids = first..first + count;
+            frames.push(FrameSpan {
+                file: file.clone(),
+                start,
+                end: start + info.header.frame_bytes(),
+                seq_ids,
+                records,
+            });
+        }
     }
     frames
 }

@@ -9,16 +9,16 @@ use std::ops::Range;
 use std::time::Duration;
 
 use stratalog::backend::AppendOptions;
-use stratalog::check::{Finding, FrameKind, InspectItem, Severity, VerifyReport};
+use stratalog::check::{Finding, FrameKind, Severity, VerifyReport};
 use stratalog::storage::MemoryStorage;
 use stratalog::{
     Batch, Cursor, Durability, Error, Log, LogOffset, Options, ProducerId, PurgePoint, Record, SeqId, check,
 };
-use testkit::{idempotent, with_options};
+use testkit::{idempotent, in_memory, segment_frames, with_options};
 
 use super::support::{
     FrameSpan, ScanResult, Sweep, assert_clean, frames, has_finding, image, repair, scan_log, segment_base,
-    segments, stream, verify, write,
+    segments, stream, verify,
 };
 
 const SEGMENT_HEADER_BYTES: u64 = 128;
@@ -102,12 +102,6 @@ fn crashed_fixture() -> MemoryStorage {
 /// File contents by name, so that every case starts from the same bytes.
 type Image = BTreeMap<String, Vec<u8>>;
 
-fn load_image(image: &Image) -> MemoryStorage {
-    let storage = MemoryStorage::new();
-    image.iter().for_each(|(name, bytes)| write(&storage, name, bytes));
-    storage
-}
-
 /// The state of a log as seen through its public API.
 #[derive(Debug, PartialEq, Clone)]
 struct LogState {
@@ -183,10 +177,10 @@ impl Case<'_> {
 
     /// Verifies, opens and reads the corrupt image, and panics if a guarantee is violated.
     fn classify(&self, corrupt: &Image) -> Effect {
-        let storage = load_image(corrupt);
+        let storage = in_memory(corrupt);
         let report = check::verify(&storage, &mut |_| ()).expect(&self.context);
         let detected = self.is_reported(&report);
-        self.check_repair(&load_image(corrupt), &report);
+        self.check_repair(&in_memory(corrupt), &report);
         let log = match open(&storage) {
             Err(error) => {
                 assert!(self.points_to(&error), "{}: {error}", self.context);
@@ -356,19 +350,9 @@ impl Case<'_> {
 
 /// Asserts that the log contains every kind of frame and file.
 fn assert_complete(storage: &MemoryStorage, image: &Image) {
-    let mut kinds = BTreeMap::new();
-    let mut producer_frames = 0;
-    for file in segments(storage) {
-        check::inspect(storage, &file, &mut |item| {
-            if let InspectItem::Frame(info) = item {
-                *kinds.entry(format!("{:?}", info.header.kind)).or_insert(0) += 1;
-                producer_frames += u64::from(info.producer.is_some());
-            }
-            Ok(())
-        })
-        .unwrap();
-    }
-    let count = |kind: FrameKind| kinds.get(&format!("{kind:?}")).copied().unwrap_or(0);
+    let frames: Vec<_> = segments(storage).iter().flat_map(|file| segment_frames(storage, file)).collect();
+    let count = |kind: FrameKind| frames.iter().filter(|frame| frame.header.kind == kind).count();
+    let producer_frames = frames.iter().filter(|frame| frame.producer.is_some()).count();
     let counts =
         [count(FrameKind::Batch), count(FrameKind::Control), count(FrameKind::Witness), producer_frames];
     assert!(counts.iter().zip([50, 20, 3, 8]).all(|(count, min)| *count >= min), "{counts:?}");
@@ -384,14 +368,13 @@ fn stride(default: usize) -> usize {
 
 fn for_each_image(check: impl Fn(&str, &Image, &LogState, &[FrameSpan]) -> BTreeMap<Effect, u64>) {
     for (name, storage) in [("closed", closed_fixture()), ("killed", crashed_fixture())] {
-        let image: Image =
-            image(&storage).into_iter().filter(|(file, _)| file != "lock" && file != "spare").collect();
+        let image: Image = image(&storage).into_iter().filter(|(file, _)| file != "spare").collect();
         assert_complete(&storage, &image);
-        let log = open(&load_image(&image)).unwrap();
+        let log = open(&in_memory(&image)).unwrap();
         let (before, errors) = read_state(&log);
         assert!(errors.is_empty() && log.recovery().torn_tail.is_none());
-        assert!(verify(&load_image(&image)).is_clean());
-        let frames = live_frames(&load_image(&image));
+        assert!(verify(&in_memory(&image)).is_clean());
+        let frames = live_frames(&in_memory(&image));
         let effects = check(name, &image, &before, &frames);
         let bytes: usize = image.values().map(Vec::len).sum();
         println!("{name}: {} frames, {} files, {bytes} bytes: {effects:?}", frames.len(), image.len());

@@ -1,27 +1,16 @@
 //! The work of opening a crashed log depends on neither its size nor its preallocated space.
 
-use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use stratalog::storage::{DiskStorage, SimulatedStorage, Storage};
 use stratalog::{Durability, Maintenance, Options};
-use testkit::wrapped::{Hooks, WrappedStorage};
+use testkit::faults::Faults;
+use testkit::wrapped::WrappedStorage;
 use testkit::{batch, open, stream, wait_until};
 
 const CHECKPOINT_BYTES: usize = 64 << 10;
 const RECORD_BYTES: usize = 2 << 10;
-
-#[derive(Default)]
-struct ReadCounter(AtomicUsize);
-
-impl Hooks for ReadCounter {
-    fn read(&self, bytes: usize) -> io::Result<()> {
-        self.0.fetch_add(bytes, Ordering::Relaxed);
-        Ok(())
-    }
-}
 
 fn buffered_options() -> Options {
     let options =
@@ -79,10 +68,10 @@ fn recovery_does_not_read_preallocated_space() {
     let segments = log.admin().directory_stats().unwrap().segments;
     assert_eq!(segments.last().unwrap().file_bytes, 16 << 20);
 
-    let counted = WrappedStorage::new(Arc::new(storage.after_kill()), ReadCounter::default());
+    let counted = WrappedStorage::new(Arc::new(storage.after_kill()), Faults::default());
     let recovered = options.open_storage(Arc::new(counted.clone())).unwrap();
     assert_eq!((recovered.committed().0, recovered.recovery().scanned_records), (5, 1));
-    let bytes = counted.hooks.0.load(Ordering::Relaxed);
+    let bytes = counted.bytes_read();
     assert!(bytes < 2 << 20, "recovery read {bytes} bytes");
 }
 

@@ -145,7 +145,7 @@ fn cross_stream_appends_from_callbacks_do_not_deadlock() {
         .map(|n| {
             let log = log.clone();
             thread::spawn(move || {
-                with_timeout("append", move || log.stream(stream(n)).append(batch(0, 1, 20)).unwrap())
+                with_timeout(move || log.stream(stream(n)).append(batch(0, 1, 20)).unwrap())
             })
         })
         .into();

@@ -37,7 +37,7 @@ fn close_stops_and_drops_all_callbacks() {
         }
         wait_until("callbacks have run", || calls.load(Ordering::SeqCst) > 10);
         let retained = (!dropped).then(|| log.clone());
-        with_timeout("shutdown", move || if dropped { drop(log) } else { log.close().unwrap() });
+        with_timeout(move || if dropped { drop(log) } else { log.close().unwrap() });
         let seen = calls.load(Ordering::SeqCst);
         assert_eq!(seen % 2, 0, "a callback is still running");
         assert_eq!(Arc::strong_count(&calls), 1, "a callback was not dropped");
@@ -81,11 +81,11 @@ fn close_from_callback_does_not_deadlock() {
         }
         drop(tx);
         let producer = log.clone();
-        with_timeout("append", move || producer.stream(stream(1)).append(batch(0, 1, 20)).unwrap());
+        with_timeout(move || producer.stream(stream(1)).append(batch(0, 1, 20)).unwrap());
         rx.recv_timeout(TIMEOUT).unwrap();
         // Outside a callback, `close` waits until all callbacks have been dropped.
         let handle = log.clone();
-        with_timeout("close", move || handle.close().unwrap());
+        with_timeout(move || handle.close().unwrap());
         while rx.try_recv().is_ok() {}
         assert_eq!(rx.try_recv(), Err(mpsc::TryRecvError::Disconnected));
     }
@@ -157,14 +157,14 @@ fn closing_log_closes_subscriptions() {
         wait_for_state(subscription, SubscriptionState::Closed);
     }
     release_tx.send(()).unwrap();
-    with_timeout("closing the log", move || closing.join().unwrap());
+    with_timeout(move || closing.join().unwrap());
     assert_eq!(running.status().state, SubscriptionState::Closed);
     assert!(finished.load(Ordering::SeqCst));
     assert_eq!(running.status().delivered, 1);
     assert!(matches!(log.stream(stream(1)).append(batch(0, 1, 20)), Err(Error::Closed)));
     let result = log.stream(stream(1)).subscribe(SubscribeOptions::new(), |_| Ok(()));
     assert!(matches!(result, Err(Error::Closed)));
-    with_timeout("close", move || log.close().unwrap());
+    with_timeout(move || log.close().unwrap());
 }
 
 #[test]
@@ -198,6 +198,6 @@ fn unsubscribe_does_not_wait_for_backoff() {
     let options = from_start().initial_backoff(backoff).max_backoff(backoff);
     let subscription = log.stream(stream(1)).subscribe(options, |_| Err("injected".into())).unwrap();
     wait_until("the callback fails", || subscription.status().failures == 1);
-    with_timeout("unsubscribe", move || drop(subscription));
+    with_timeout(move || drop(subscription));
     assert!(statuses(&log).is_empty());
 }

@@ -169,10 +169,10 @@ fn read_only_log_is_polled() {
     let waiter = thread::spawn(move || seq_ids(&pull.next_batch(Some(TIMEOUT)).unwrap()));
     writer.stream(stream(1)).append(batch(2, 1, 20)).unwrap();
     assert_eq!((recv_seq_ids(&rx, 1), recv_seq_ids(&inline, 1)), (vec![n + 2], vec![n + 2]));
-    assert_eq!(with_timeout("a pull", move || waiter.join().unwrap()), [n + 2]);
+    assert_eq!(with_timeout(move || waiter.join().unwrap()), [n + 2]);
     writer.stream(stream(2)).append(batch(0, 2, 20)).unwrap();
     wait_for_state(&bounded, SubscriptionState::Ended);
-    with_timeout("close", move || follower.close().unwrap());
+    with_timeout(move || follower.close().unwrap());
 }
 
 #[test]

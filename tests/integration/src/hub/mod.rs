@@ -21,7 +21,6 @@ mod workers;
 
 use std::sync::mpsc::Receiver;
 use std::sync::{Arc, mpsc};
-use std::thread;
 
 use stratalog::ingest::{Ingest, IngestOptions};
 use stratalog::storage::MemoryStorage;
@@ -29,7 +28,7 @@ use stratalog::{
     ConsumeError, Delivery, Durability, Log, Record, SeqId, Start, StreamId, SubscribeOptions, Subscription,
     SubscriptionState, SubscriptionStatus,
 };
-use testkit::{TIMEOUT, buffered_options, open, quiet_options, wait_until};
+use testkit::{TIMEOUT, buffered_options, open, quiet_options, wait_until, with_timeout};
 
 const DELIVERY_MODES: [Delivery; 2] = [Delivery::Threaded, Delivery::Inline];
 
@@ -94,20 +93,4 @@ fn recv_seq_ids(rx: &Receiver<Vec<Record>>, n: usize) -> Vec<u64> {
 
 fn wait_for_state(subscription: &Subscription, state: SubscriptionState) {
     wait_until(&format!("{state:?}"), || subscription.status().state == state);
-}
-
-/// Runs `run` on another thread and panics if it does not finish in time.
-fn with_timeout<T: Send + 'static>(description: &str, run: impl FnOnce() -> T + Send + 'static) -> T {
-    let (tx, rx) = mpsc::channel();
-    let thread = thread::spawn(move || drop(tx.send(run())));
-    match rx.recv_timeout(TIMEOUT) {
-        Ok(value) => {
-            thread.join().unwrap();
-            value
-        }
-        Err(mpsc::RecvTimeoutError::Timeout) => panic!("{description} timed out"),
-        Err(mpsc::RecvTimeoutError::Disconnected) => {
-            std::panic::resume_unwind(thread.join().unwrap_err());
-        }
-    }
 }

@@ -135,7 +135,7 @@ fn extreme_backoffs_do_not_block_append_or_close() {
             assert_eq!(recv_seq_ids(&rx, 3), [4, 5, 6], "backoff of {first:?} to {max:?}");
             wait_for_state(&subscription, SubscriptionState::Retrying);
             assert!(subscription.status().last_error.is_some());
-            with_timeout("close", move || log.close().unwrap());
+            with_timeout(move || log.close().unwrap());
         }
     }
 }
@@ -182,7 +182,7 @@ fn pull_timeout_boundaries() {
         }
         let waiter = thread::spawn(move || pull.next_batch(Some(timeout)).map(|batch| batch.len()));
         log.stream(stream(1)).append(batch(3, 1, 20)).unwrap();
-        let consumed = with_timeout("the pull", move || waiter.join().unwrap().unwrap());
+        let consumed = with_timeout(move || waiter.join().unwrap().unwrap());
         assert!(consumed == 1 || timeout < Duration::from_secs(1), "{timeout:?}: {consumed}");
         log.close().unwrap();
     }

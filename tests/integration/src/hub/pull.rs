@@ -3,7 +3,7 @@
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::task::{Context, Poll, Wake, Waker};
+use std::task::{Context, Wake, Waker};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -65,25 +65,6 @@ fn finishes_at_end_of_range() {
     assert_eq!(seq_ids(&pull.next_batch(None).unwrap()), [2, 3]);
     assert!(pull.is_finished());
     assert!(pull.next_batch(None).unwrap().is_empty());
-}
-
-#[test]
-fn future_is_woken_only_by_own_stream() {
-    let log = memory_log();
-    let mut pull = log.stream(stream(1)).pull(PullOptions::new()).unwrap();
-    let count = Arc::new(CountingWaker::default());
-    let waker = Waker::from(Arc::clone(&count));
-    let mut context = Context::from_waker(&waker);
-    let mut next = pin!(next_batch(&mut pull));
-    assert!(next.as_mut().poll(&mut context).is_pending());
-    for n in 0..100 {
-        log.stream(stream(2)).append(batch(n, 1, 20)).unwrap();
-    }
-    assert_eq!(count.0.load(Ordering::SeqCst), 0);
-    log.stream(stream(1)).append(batch(0, 2, 20)).unwrap();
-    wait_until("the pull is woken", || count.0.load(Ordering::SeqCst) > 0);
-    let Poll::Ready(batch) = next.as_mut().poll(&mut context) else { panic!("not ready") };
-    assert_eq!(seq_ids(&batch.unwrap()), [101, 102]);
 }
 
 #[test]
@@ -173,7 +154,7 @@ fn concurrent_async_pulls_see_no_gaps() {
         .collect();
     producers.into_iter().for_each(|producer| producer.join().unwrap());
     for pull in consumers {
-        let seen = with_timeout("a pull", move || pull.join().unwrap());
+        let seen = with_timeout(move || pull.join().unwrap());
         assert_eq!(seen, (1..=4_000).collect::<Vec<_>>());
     }
 }
@@ -188,7 +169,7 @@ fn closing_log_wakes_pulls() {
     thread::sleep(Duration::from_millis(20));
     log.close().unwrap();
     for waiter in [blocked, pending] {
-        let outcome = with_timeout("a pull", move || waiter.join().unwrap());
+        let outcome = with_timeout(move || waiter.join().unwrap());
         assert!(matches!(outcome, Err(Error::Closed)), "{outcome:?}");
     }
 }

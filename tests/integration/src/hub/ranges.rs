@@ -1,11 +1,9 @@
 //! Start and end positions of subscriptions.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 
-use stratalog::storage::MemoryStorage;
 use stratalog::{Maintenance, ReadMode, SeqId, SubscribeOptions, SubscriptionState};
-use testkit::wrapped::{Hooks, WrappedStorage};
+use testkit::faults::FaultyStorage;
 use testkit::{batch, buffered_options, stream};
 
 use super::{from_start, memory_log, subscribe_channel, wait_for_state};
@@ -33,31 +31,20 @@ fn successive_ends_are_each_detected() {
     }
 }
 
-/// Counts the bytes that are read.
-#[derive(Default)]
-struct ReadCounter(AtomicU64);
-
-impl Hooks for ReadCounter {
-    fn read(&self, bytes: usize) -> std::io::Result<()> {
-        self.0.fetch_add(bytes as u64, Ordering::Relaxed);
-        Ok(())
-    }
-}
-
 #[test]
 fn subscribing_to_empty_stream_does_not_scan_log() {
-    let storage = WrappedStorage::new(Arc::new(MemoryStorage::new()), ReadCounter::default());
+    let storage = FaultyStorage::default();
     // Disable background threads, whose reads would also be counted.
     let options = buffered_options().read_mode(ReadMode::Positioned).maintenance(Maintenance::Caller);
     let log = options.open_storage(Arc::new(storage.clone())).unwrap();
     for n in 0..200 {
         log.stream(stream(1)).append(batch(n * 1000, 1000, 8)).unwrap();
     }
-    let before = storage.0.load(Ordering::Relaxed);
+    let before = storage.bytes_read();
     for n in 0..100 {
         let (subscription, _rx) = subscribe_channel(&log, stream(100 + n), from_start());
         assert_eq!(subscription.status().state, SubscriptionState::Tailing);
     }
-    let read = storage.0.load(Ordering::Relaxed) - before;
+    let read = storage.bytes_read() - before;
     assert!(read < 100 << 10, "{read} bytes");
 }

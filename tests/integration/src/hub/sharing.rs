@@ -4,7 +4,6 @@ use std::collections::HashSet;
 use std::fs::{self, File};
 use std::io::{Seek, SeekFrom, Write};
 use std::path::Path;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, mpsc};
 use std::thread;
 use std::time::Duration;
@@ -14,7 +13,7 @@ use stratalog::storage::MemoryStorage;
 use stratalog::{
     CompactOptions, Error, Log, LogOffset, Pull, PullOptions, ReadMode, Record, Result, SeqId, Start,
 };
-use testkit::wrapped::{Hooks, WrappedStorage};
+use testkit::faults::FaultyStorage;
 use testkit::{TIMEOUT, batch, buffered_options, open, payload, read_stream, stream, wait_until};
 
 use super::{
@@ -69,14 +68,7 @@ fn records_are_read_once_and_released_although_a_consumer_stalls() {
 
 #[test]
 fn small_batches_do_not_read_far_ahead() {
-    struct BytesRead(AtomicUsize);
-    impl Hooks for BytesRead {
-        fn read(&self, bytes: usize) -> std::io::Result<()> {
-            self.0.fetch_add(bytes, Ordering::Relaxed);
-            Ok(())
-        }
-    }
-    let storage = Arc::new(WrappedStorage::new(Arc::new(MemoryStorage::new()), BytesRead(0.into())));
+    let storage = Arc::new(FaultyStorage::default());
     let options = buffered_options().segment_bytes(8 << 20).checkpoint_bytes(8 << 20);
     let log = options.read_mode(ReadMode::Positioned).open_storage(storage.clone()).unwrap();
     let _others = caught_up_pulls(&log, CONSUMERS);
@@ -86,9 +78,9 @@ fn small_batches_do_not_read_far_ahead() {
     (0..500).for_each(|n| _ = log.stream(stream(1)).append(batch(n, 1, 4_096)).unwrap());
     // This builds the index.
     read_stream(&log, stream(1));
-    let before = storage.hooks.0.load(Ordering::Relaxed);
+    let before = storage.bytes_read();
     assert_eq!(seq_ids(&poll(&mut pull).unwrap()), [2, 3]);
-    let bytes = storage.hooks.0.load(Ordering::Relaxed) - before;
+    let bytes = storage.bytes_read() - before;
     assert!(bytes < 256 << 10, "{bytes}");
 }
 
@@ -238,7 +230,7 @@ fn consumer_with_an_end_reports_a_corrupt_last_frame() {
 fn all_kinds_of_consumers_receive_every_record_in_order() {
     const BATCHES: u64 = 100;
     const RECORDS: usize = 10 * BATCHES as usize;
-    with_timeout("delivery", || {
+    with_timeout(|| {
         let log = memory_log();
         let subscribe = |n: usize| {
             let options = from_start().delivery(DELIVERY_MODES[n % 2]).max_batch_records(5 + n);

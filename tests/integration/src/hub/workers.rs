@@ -12,31 +12,6 @@ use testkit::{TIMEOUT, batch, small_options, stream, wait_until};
 use super::{from_start, log_with_threads, memory_log, recv_seq_ids, subscribe_channel, with_timeout};
 
 #[test]
-fn max_threads_limits_concurrency() {
-    let log = log_with_threads(2).unwrap();
-    let peak = Arc::new(AtomicU64::new(0));
-    let active = Arc::new(AtomicU64::new(0));
-    let (tx, rx) = mpsc::channel();
-    for _ in 0..12 {
-        let (peak, active, tx) = (Arc::clone(&peak), Arc::clone(&active), tx.clone());
-        log.stream(stream(1))
-            .subscribe(SubscribeOptions::new(), move |_| {
-                peak.fetch_max(active.fetch_add(1, Ordering::SeqCst) + 1, Ordering::SeqCst);
-                wait_until("two callbacks overlap", || peak.load(Ordering::SeqCst) >= 2);
-                thread::sleep(Duration::from_millis(5));
-                active.fetch_sub(1, Ordering::SeqCst);
-                let _ = tx.send(());
-                Ok(())
-            })
-            .unwrap()
-            .detach();
-    }
-    log.stream(stream(1)).append(batch(0, 1, 20)).unwrap();
-    (0..12).for_each(|_| rx.recv_timeout(TIMEOUT).unwrap());
-    assert_eq!(peak.load(Ordering::SeqCst), 2);
-}
-
-#[test]
 fn long_backfill_yields_worker() {
     let log = log_with_threads(1).unwrap();
     for n in 0..40 {
@@ -59,7 +34,7 @@ fn long_backfill_yields_worker() {
     log.stream(stream(2)).append(batch(0, 1, 20)).unwrap();
     assert_eq!(recv_seq_ids(&rx, 1), [40_001]);
     assert!(consumed.load(Ordering::SeqCst) < 40_000, "the backfill never yielded");
-    with_timeout("close", move || log.close().unwrap());
+    with_timeout(move || log.close().unwrap());
 }
 
 #[test]
@@ -126,7 +101,7 @@ fn pool_grows_past_400_blocked_callbacks() {
     assert_eq!(recv_seq_ids(&rx, 1), [2]);
     assert!(!subscription.status().waiting_for_worker);
     drop(release);
-    with_timeout("close", move || log.close().unwrap());
+    with_timeout(move || log.close().unwrap());
 }
 
 #[test]

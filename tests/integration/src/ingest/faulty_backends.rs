@@ -51,8 +51,8 @@ enum Fault {
 /// Each fault, with a test case that must detect it.
 const FAULTS: [(Fault, &str); 26] = [
     (Fault::SeqIdsById, "duplicate_ids_get_distinct_seq_ids"),
-    (Fault::Int32AsFloats, "int32_embeddings_round_trip"),
-    (Fault::EmptyMetadataLost, "empty_and_absent_metadata_are_distinct"),
+    (Fault::Int32AsFloats, "edge_cases_round_trip"),
+    (Fault::EmptyMetadataLost, "edge_cases_round_trip"),
     (Fault::BatchSplit, "invalid_record_rejects_whole_batch"),
     (Fault::LimitIgnored, "oversized_batch_is_rejected"),
     (Fault::StartZeroIgnored, "start_at_zero_delivers_all_records"),

@@ -55,24 +55,6 @@ fn wait_until_stopped(ingest: &Ingest, id: &SubscriptionId) -> SubscriptionStatu
 }
 
 #[test]
-fn undecodable_record_stops_subscription() {
-    for delivery in [Delivery::Threaded, Delivery::Inline] {
-        let ingest = log_with_undecodable_record();
-        // With unlimited attempts, the subscription stops only if the error is permanent.
-        let options = SubscribeOptions::new().start(SeqId(0)).delivery(delivery).max_attempts(None);
-        let (id, rx) = subscribe(&ingest, options).unwrap();
-        let status = wait_until_stopped(&ingest, &id);
-        let error = status.last_error.unwrap();
-        assert!(error.contains("SeqId 4") && error.contains("operation record"), "{error}");
-        assert_eq!(status.failures, 1);
-        assert_eq!(rx.try_iter().collect::<Vec<_>>(), [1, 2, 3]);
-        // The error recommends resubscribing after the record.
-        let (_, rx) = subscribe(&ingest, SubscribeOptions::new().start(SeqId(4))).unwrap();
-        assert_eq!(take(&rx, 2), [5, 6]);
-    }
-}
-
-#[test]
 fn direct_log_appends_are_delivered() {
     let ingest = in_memory();
     let (_, threaded) = subscribe(&ingest, SubscribeOptions::new()).unwrap();
@@ -81,19 +63,6 @@ fn direct_log_appends_are_delivered() {
     batch.try_push_with(|bytes| record(1).encode_into(bytes)).unwrap();
     ingest.log().unwrap().stream(COLLECTION).append(&batch).unwrap();
     assert_eq!((take(&threaded, 1), take(&inline, 1)), (vec![1], vec![1]));
-}
-
-#[test]
-fn deliver_waits_for_direct_log_appends() {
-    let ingest = in_memory();
-    let (_, rx) = subscribe(&ingest, SubscribeOptions::new().delivery(Delivery::Inline)).unwrap();
-    let mut payload = Vec::new();
-    record(1).encode_into(&mut payload).unwrap();
-    for n in 1..=200 {
-        ingest.log().unwrap().stream(COLLECTION).append(Batch::one(&payload)).unwrap();
-        ingest.admin().deliver(COLLECTION).unwrap();
-        assert_eq!(rx.try_iter().last(), Some(n));
-    }
 }
 
 #[test]
@@ -252,10 +221,14 @@ fn progress_before_undecodable_record_is_kept() {
         assert_eq!(rx.try_iter().collect::<Vec<_>>(), [1, 2, 3]);
         assert_eq!((status.seq_id, status.log_offset), (SeqId(3), LogOffset(3)));
         assert_eq!((status.delivered, status.lag_records, status.failures), (3, 3, 1));
-        assert!(status.last_error.unwrap().contains("SeqId 4"));
+        let error = status.last_error.unwrap();
+        assert!(error.contains("SeqId 4") && error.contains("operation record"), "{error}");
         assert_eq!(ingest.collection(COLLECTION).cursors().unwrap()[0].seq_id, SeqId(3));
         assert_eq!(ingest.collection(COLLECTION).cursor("c").backlog().unwrap(), 3);
         assert_eq!(ingest.status().unwrap().subscriptions[0].delivered, 3);
+        // The error recommends resubscribing after the record.
+        let (_, rx) = subscribe(&ingest, SubscribeOptions::new().start(SeqId(4))).unwrap();
+        assert_eq!(take(&rx, 2), [5, 6]);
     }
 }
 

@@ -2,23 +2,15 @@
 
 use std::io;
 
-use stratalog::{Batch, Log, LogOffset, ProducerId, SeqId};
+use stratalog::{LogOffset, ProducerId, SeqId};
 use testkit::faults::FaultyStorage;
-use testkit::{idempotent, open, payload, read_stream, small_options, stream, with_options};
-
-fn try_fill(log: &Log, n: u128, count: u64) -> stratalog::Result<SeqId> {
-    let mut last = SeqId(0);
-    for k in 0..count {
-        last = log.stream(stream(n)).append(Batch::one(&payload(k, 9_000)))?.first_seq_id;
-    }
-    Ok(last)
-}
+use testkit::{fill, idempotent, open, read_stream, small_options, stream, with_options};
 
 #[test]
 fn batch_in_flight_is_not_reported_as_stored() {
     let storage = FaultyStorage::default();
     let log = open(&testkit::manual_options(), &storage);
-    try_fill(&log, 1, 3).unwrap();
+    fill(&log, stream(1), 3);
     let submit = |n| log.stream(stream(1)).submit(with_options(["a"], &idempotent(ProducerId::default(), n)));
     let pending = [1, 2, 1].map(|n| submit(n).unwrap());
     storage.fail("write", io::ErrorKind::StorageFull);
@@ -36,7 +28,7 @@ fn batch_in_flight_is_not_reported_as_stored() {
 fn failed_append_does_not_consume_sequence() {
     let storage = FaultyStorage::default();
     let log = open(&small_options(), &storage);
-    try_fill(&log, 1, 3).unwrap();
+    fill(&log, stream(1), 3);
     let append_options = |sequence| idempotent(ProducerId::from_u128(1), sequence);
     log.stream(stream(1)).append(with_options(["one"], &append_options(1))).unwrap();
     for (sequence, record) in [(1, "one"), (2, "again")] {
@@ -56,7 +48,7 @@ fn failed_append_does_not_consume_sequence() {
 fn failed_updates_leave_cursor_and_purge_point_unchanged() {
     let storage = FaultyStorage::default();
     let log = open(&small_options(), &storage);
-    try_fill(&log, 1, 3).unwrap();
+    fill(&log, stream(1), 3);
     log.stream(stream(1)).cursor("a").advance(SeqId(1)).unwrap();
     storage.fail("write", io::ErrorKind::StorageFull);
     assert!(log.stream(stream(1)).cursor("a").advance(SeqId(3)).is_err());

@@ -1,13 +1,15 @@
 //! A log gives back the space that it does not need, and accounts for the space that it occupies.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, Ordering};
 
 use stratalog::stats::DiskUsage;
-use stratalog::storage::{Access, DiskStorage, MemoryStorage, SimulatedStorage, Storage, Survives};
+use stratalog::storage::{DiskStorage, SimulatedStorage, Storage, Survives};
 use stratalog::{CompactOptions, Durability, Error, Log, Maintenance, Options};
-use testkit::wrapped::{Hooks, WrappedStorage};
-use testkit::{assert_clean, batch, open, payload, read_stream, run_threads, stream, wait_until};
+use testkit::clock::ClockedStorage;
+use testkit::{
+    assert_clean, batch, file_size, open, payload, read_stream, run_threads, segment_names, stream,
+    wait_until,
+};
 
 const MIB: u64 = 1 << 20;
 const RECORD_BYTES: usize = 100_000;
@@ -85,28 +87,17 @@ fn preallocation_follows_the_write_rate_and_loses_no_record() {
 
 #[test]
 fn in_memory_log_is_readable_after_releasing_space() {
-    struct Uptime(AtomicI64);
-    impl Hooks for Uptime {
-        fn uptime_micros(&self) -> Option<i64> {
-            Some(self.0.load(Ordering::Relaxed))
-        }
-    }
-
-    let storage = WrappedStorage::new(Arc::new(MemoryStorage::new()), Uptime(AtomicI64::new(0)));
+    let storage = ClockedStorage::at(0);
     let log =
         Options::new().maintenance(Maintenance::Caller).open_storage(Arc::new(storage.clone())).unwrap();
     append(&log, 0..20, 1);
     // Reading maps the active segment.
     assert_eq!(read_stream(&log, stream(0)).len(), 20);
-    let active = || {
-        let names = storage.list().unwrap().into_iter().map(|entry| entry.name);
-        let name = names.filter(|name| name.ends_with(".segment")).max().unwrap();
-        storage.open(&name, Access::Read).unwrap().size().unwrap()
-    };
+    let active = || file_size(&storage, segment_names(&storage).last().unwrap());
     let capacity = active();
     for _ in 0..4 {
         log.run_maintenance().unwrap();
-        storage.0.fetch_add(10_000_000, Ordering::Relaxed);
+        storage.advance(10_000_000);
     }
     assert!(active() < capacity);
 

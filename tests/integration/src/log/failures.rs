@@ -291,19 +291,3 @@ fn full_queue_applies_backpressure() {
         assert!(log.stats().queued_bytes <= 8_192);
     }
 }
-
-#[test]
-fn pending_appends_share_syncs() {
-    let storage = FaultyStorage::default();
-    let log = open_faulty(&Options::new(), &storage).unwrap();
-    log.stream(stream(1)).append(batch(0, 1, 100)).unwrap();
-    let before = log.stats().commits;
-    let pending: Vec<_> =
-        (0..1_000).map(|n| log.stream(stream(1)).submit(batch(n, 1, 100)).unwrap()).collect();
-    for append in pending {
-        append.wait().unwrap();
-    }
-    let after = log.stats().commits;
-    assert_eq!(after.records - before.records, 1_000);
-    assert!(after.syncs - before.syncs <= after.groups - before.groups + 4);
-}

@@ -1,14 +1,12 @@
 //! Tests that concurrent appends share syncs and are all acknowledged.
 
-use std::fs::File;
-use std::io::{self, Write};
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
 use std::thread;
 
 use stratalog::storage::MemoryStorage;
 use stratalog::{Log, Options};
-use testkit::wrapped::{Gate, Hooks, WrappedStorage};
+use testkit::faults::FaultyStorage;
+use testkit::wrapped::Gate;
 use testkit::{
     TIMEOUT, assert_well_formed, batch, manual_options, quiet_options, read_all, run_threads, spawn_with,
     stream, wait_until,
@@ -22,14 +20,10 @@ fn concurrent_appends_are_durable_when_acknowledged() {
     let dir = tempfile::tempdir_in(std::env::current_exe().unwrap().parent().unwrap()).unwrap();
     let log = Options::new().open(dir.path()).unwrap();
     run_threads(THREADS, |id| {
-        // A marker after each acknowledgement lets a system call trace confirm that the sync came first.
-        let mut trace =
-            File::options().write(true).open(if cfg!(windows) { "NUL" } else { "/dev/null" }).unwrap();
         for n in 0..APPENDS_PER_THREAD {
             let appended =
                 log.stream(stream(id.into())).append(batch(id * APPENDS_PER_THREAD + n, 1, 2048)).unwrap();
             assert!(log.durable() >= appended.first_seq_id);
-            trace.write_all(format!("ack {}\n", appended.first_seq_id).as_bytes()).unwrap();
         }
     });
     let records = read_all(&log);
@@ -56,27 +50,17 @@ fn appends_that_arrive_during_a_sync_share_the_next() {
     }
 }
 
-#[derive(Default)]
-struct SyncCounter(AtomicU64);
-
-impl Hooks for SyncCounter {
-    fn before(&self, operation: &str, _file: &str) -> io::Result<()> {
-        self.0.fetch_add(operation.starts_with("sync").into(), Ordering::Relaxed);
-        Ok(())
-    }
-}
-
 #[test]
 fn group_takes_one_sync() {
-    let storage = WrappedStorage::new(Arc::new(MemoryStorage::new()), SyncCounter::default());
+    let storage = FaultyStorage::default();
     let log = manual_options().open_storage(Arc::new(storage.clone())).unwrap();
     log.stream(stream(0)).append(["creates the segment"]).unwrap();
     for batches in [1, 2, 50] {
-        let before = storage.0.load(Ordering::Relaxed);
+        let before = storage.syncs();
         // Without background threads, nothing is committed until the first wait.
         let pending: Vec<_> = (0..batches).map(|id| log.stream(stream(id)).submit(["a"]).unwrap()).collect();
         pending.into_iter().for_each(|append| _ = append.wait().unwrap());
-        assert_eq!(storage.0.load(Ordering::Relaxed) - before, 1, "{batches} batches");
+        assert_eq!(storage.syncs() - before, 1, "{batches} batches");
     }
 }
 

@@ -1,7 +1,6 @@
 //! Tests for the `Log` API.
 
 mod append_and_read;
-mod append_options;
 mod async_calls;
 mod attributes;
 mod background_compaction;

@@ -32,15 +32,12 @@ fn extreme_durations() {
     for maintenance in [Maintenance::Threads, Maintenance::Caller] {
         for duration in durations {
             let base = Options::new().maintenance(maintenance);
-            for (options, is_valid) in
-                [(base.clone().durability(Durability::Buffered(Some(duration))), duration > Duration::ZERO)]
-            {
-                if is_valid {
-                    with_timeout(move || smoke_test(&options));
-                } else {
-                    let result = options.open_storage(Arc::new(MemoryStorage::new()));
-                    assert!(matches!(result, Err(Error::OutOfRange { .. })), "{result:?}");
-                }
+            let options = base.clone().durability(Durability::Buffered(Some(duration)));
+            if duration > Duration::ZERO {
+                with_timeout(move || smoke_test(&options));
+            } else {
+                let result = options.open_storage(Arc::new(MemoryStorage::new()));
+                assert!(matches!(result, Err(Error::OutOfRange { .. })), "{result:?}");
             }
         }
     }

@@ -102,9 +102,9 @@ fn live_record_pins_only_its_segment() {
     let log = open(&small_options(), &storage);
     assert_eq!(read_all(&log), expected);
     // Deleting the stream unpins the segment.
+    let pinned = segment_names(&storage).remove(0);
     log.stream(stream(2)).delete().unwrap();
-    fill(&log, stream(3), 20);
-    log.stream(stream(3)).purge(SeqId(survivor.0 + 61)).ok();
+    wait_until("the segment is removed", || !segment_names(&storage).contains(&pinned));
     assert_eq!(read_stream(&log, stream(2)), []);
 }
 
@@ -329,21 +329,6 @@ fn repeated_purge_or_deletion_is_a_no_op() {
 }
 
 #[test]
-fn follower_lookup_of_freed_record_fails_cleanly() {
-    let storage = MemoryStorage::new();
-    let log = open(&quiet_options(), &storage);
-    fill(&log, stream(1), 60);
-    log.sync().unwrap();
-    fill(&log, stream(1), 1);
-    let follower = open_follower(&quiet_options(), &storage);
-    let last = fill(&log, stream(1), 3);
-    log.stream(stream(1)).purge(last).unwrap();
-    fill(&log, stream(1), 2);
-    let result = follower.record(SeqId(3));
-    assert!(matches!(result, Err(Error::Gone { .. } | Error::Purged { .. })), "{result:?}");
-}
-
-#[test]
 fn follower_readers_tolerate_freed_segments() {
     let storage = MemoryStorage::new();
     let log = open(&quiet_options(), &storage);
@@ -351,6 +336,7 @@ fn follower_readers_tolerate_freed_segments() {
     log.sync().unwrap();
     fill(&log, stream(1), 1);
     let follower = open_follower(&quiet_options(), &storage);
+    let lookup_follower = open_follower(&quiet_options(), &storage);
     let last = fill(&log, stream(1), 3);
     log.stream(stream(1)).purge(last).unwrap();
     let mut reader = follower.stream(stream(1)).read(..).unwrap();
@@ -359,20 +345,16 @@ fn follower_readers_tolerate_freed_segments() {
     let mut reader = follower.reader(..).unwrap();
     let result = reader.next_record();
     assert!(matches!(result, Ok(_) | Err(Error::Gone { .. } | Error::Purged { .. })), "{result:?}");
+    fill(&log, stream(1), 2);
+    let result = lookup_follower.record(SeqId(3));
+    assert!(matches!(result, Err(Error::Gone { .. } | Error::Purged { .. })), "{result:?}");
 }
 
 #[test]
 fn delete_racing_with_advance_leaves_valid_cursors() {
     let memory = MemoryStorage::new();
     let gate = Gate::default();
-    let hook_gate = gate.clone();
-    let before: Hook = Arc::new(move |operation, name| {
-        if operation == "write" && (name.contains("spare") || name.ends_with(".segment")) {
-            hook_gate.pass();
-        }
-        Ok(())
-    });
-    let log = open(&quiet_options(), &HookedStorage::around(Arc::new(memory.clone()), before, no_hook()));
+    let log = quiet_options().open_storage(gate.before("write", &memory)).unwrap();
     fill(&log, stream(1), 10);
     log.stream(stream(1)).cursor("c").advance(SeqId(2)).unwrap();
     gate.close();

@@ -6,11 +6,10 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use stratalog::check::{InspectItem, inspect};
 use stratalog::storage::{DiskStorage, MemoryStorage, SimulatedStorage, Storage, Survives};
 use stratalog::{Durability, Error, Log, LogOffset, Maintenance, Options, Record, SeqId};
 use testkit::{
-    assert_clean, assert_clean_with, batch, open, payload, read_all, read_stream, segment_names,
+    assert_clean, assert_clean_with, batch, is_recycled, open, payload, read_all, read_stream, segment_names,
     small_options, stream,
 };
 
@@ -45,15 +44,7 @@ fn pool_size(log: &Log) -> usize {
 
 /// Counts the segments whose header marks the file as recycled.
 fn reused_segments(storage: &dyn Storage) -> usize {
-    let mut count = 0;
-    for name in segment_names(storage) {
-        inspect(storage, &name, &mut |item| {
-            count += usize::from(matches!(item, InspectItem::Segment(info) if info.recycled));
-            Ok(())
-        })
-        .unwrap();
-    }
-    count
+    segment_names(storage).iter().filter(|name| is_recycled(storage, name)).count()
 }
 
 fn assert_files_are_reused(storage: impl Storage + Clone + 'static) {

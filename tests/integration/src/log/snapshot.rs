@@ -11,8 +11,8 @@ use stratalog::storage::{DiskStorage, MemoryStorage, Storage};
 use stratalog::{Error, Log, LogOffset, Options, ProducerId, Record, SeqId, StreamId, check};
 use testkit::wrapped::{HookedStorage, no_hook};
 use testkit::{
-    CAN_RECYCLE, batch, buffered_options, idempotent, manual_options, open, read_all, read_stream,
-    small_options, stream, with_options,
+    CAN_RECYCLE, StopOnDrop, batch, buffered_options, idempotent, manual_options, open, read_all,
+    read_stream, small_options, stream, with_options,
 };
 
 #[track_caller]
@@ -95,15 +95,6 @@ fn captures_cursors_purge_points_and_producers() {
     assert!(retry.first_seq_id <= report.seq_id && retry.first_log_offset == LogOffset(1));
     let next = copy.stream(stream(0)).append(["next"]).unwrap();
     assert!(next.first_seq_id > report.seq_id && next.first_log_offset == LogOffset(51), "{next:?}");
-}
-
-/// Stops the test's threads when dropped, even after a panic.
-struct StopOnDrop<'a>(&'a AtomicBool);
-
-impl Drop for StopOnDrop<'_> {
-    fn drop(&mut self) {
-        self.0.store(true, Ordering::Relaxed);
-    }
 }
 
 /// Takes snapshots while other threads append, advance cursors and purge.

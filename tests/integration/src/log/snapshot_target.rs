@@ -2,25 +2,12 @@
 
 #[cfg(unix)]
 use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::{fs, thread};
 
 use stratalog::storage::DiskStorage;
 use stratalog::{Error, Log, Maintenance, check};
-use testkit::{batch, files, quiet_options, read_all, small_options, stream};
-
-fn append_records(log: &Log, from: u64, count: u64) {
-    for n in from..from + count {
-        log.stream(stream(1)).append(batch(n, 1, 4_000)).unwrap();
-    }
-}
-
-fn names(directory: &Path) -> Vec<String> {
-    let entries = fs::read_dir(directory).unwrap();
-    let mut names: Vec<_> = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
-    names.sort();
-    names
-}
+use testkit::{files, fill, quiet_options, read_all, small_options, stream};
 
 #[track_caller]
 fn rejection_reason(result: stratalog::Result<impl std::fmt::Debug>) -> String {
@@ -36,7 +23,7 @@ fn setup() -> (tempfile::TempDir, Log, PathBuf) {
     // The log must not write anything in the background between two snapshots.
     let options = quiet_options().maintenance(Maintenance::Caller);
     let log = options.open(dir.path().join("log")).unwrap();
-    append_records(&log, 0, 60);
+    fill(&log, stream(1), 60);
     let target = dir.path().join("copy");
     (dir, log, target)
 }
@@ -46,7 +33,7 @@ fn occupied_destination_is_rejected_and_untouched() {
     let (dir, log, target) = setup();
     log.snapshot(&target).unwrap();
     let before = files(&target);
-    append_records(&log, 60, 5);
+    fill(&log, stream(1), 5);
     let error = log.snapshot(&target).unwrap_err().to_string();
     assert!(error.contains("expected a new or empty directory, found a copy of a log"), "{error}");
     assert!(files(&target) == before);
@@ -59,7 +46,7 @@ fn occupied_destination_is_rejected_and_untouched() {
     let error = log.snapshot(unrelated.join("notes")).unwrap_err();
     assert!(error.to_string().contains("a file"), "{error}");
     assert!(matches!(log.snapshot("/"), Err(Error::InvalidDestination { .. })));
-    assert_eq!(names(dir.path()), ["copy", "log", "unrelated"]);
+    assert_eq!(files(dir.path()).into_keys().collect::<Vec<_>>(), ["copy", "log", "unrelated"]);
 }
 
 #[test]
@@ -160,7 +147,7 @@ fn restore_creates_log_and_never_overwrites() {
     }
     let restored_log = small_options().open(&restored).unwrap();
     assert!(read_all(&restored_log) == read_all(&log));
-    append_records(&restored_log, 100, 60);
+    fill(&restored_log, stream(1), 60);
     restored_log.stream(stream(1)).purge(testkit::seq_at(&restored_log, stream(1), 80)).unwrap();
     restored_log.close().unwrap();
     assert!(files(&target) == before, "the snapshot changed");

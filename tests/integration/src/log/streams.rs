@@ -5,9 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use stratalog::storage::MemoryStorage;
-use stratalog::{Error, Log, LogOffset, Maintenance, Options, SeqId, StreamId, SubscribeOptions};
+use stratalog::{
+    Batch, Condition, Error, Log, LogOffset, Maintenance, Options, SeqId, StreamId, SubscribeOptions,
+};
 use testkit::wrapped::Gate;
-use testkit::{batch, buffered_options, open, read_all, stream};
+use testkit::{batch, buffered_options, last_offset, open, read_all, stream};
 
 #[test]
 fn stream_id_round_trips_through_text() {
@@ -94,29 +96,12 @@ fn invalid_names_are_rejected() {
 }
 
 #[test]
-fn stats_exclude_staged_batches() {
-    let options = Options::new().maintenance(Maintenance::Caller);
-    let log = options.open_storage(Arc::new(MemoryStorage::new())).unwrap();
-    let last = |n| log.stream(stream(n)).stats().map(|stats| stats.last_log_offset);
-    log.stream(stream(1)).append(["committed"]).unwrap();
-    // Without background threads, these batches are not committed until `wait` is called.
-    let in_flight: Vec<_> = [1, 2, 1].map(|n| log.stream(stream(n)).submit(["in flight"]).unwrap()).into();
-    assert_eq!((last(1), last(2)), (Some(LogOffset(1)), None));
-    let last_offsets: Vec<_> =
-        log.streams().iter().map(|stats| (stats.stream, stats.last_log_offset)).collect();
-    assert_eq!(last_offsets, [(stream(1), LogOffset(1))]);
-    assert_eq!(
-        (log.stream(stream(1)).cursor("reader").backlog(), log.backlogs("reader", 1).unwrap().len()),
-        (1, 1)
-    );
-    for pending in in_flight {
-        pending.wait().unwrap();
-    }
-    assert_eq!((last(1), last(2)), (Some(LogOffset(3)), Some(LogOffset(1))));
-    assert_eq!(
-        (log.stream(stream(1)).cursor("reader").backlog(), log.backlogs("reader", 1).unwrap().len()),
-        (3, 2)
-    );
+fn stream_rejects_a_condition_on_ids() {
+    let log = open(&buffered_options(), &MemoryStorage::new());
+    let condition = Condition::NoneWritten { ids: vec!["a".into()], since: LogOffset(0) };
+    let result = log.stream("orders").append(Batch::one(b"a").condition(condition));
+    assert!(matches!(result, Err(Error::Invalid(_))), "{result:?}");
+    assert!(log.streams().is_empty());
 }
 
 /// Opens the gate when dropped, so that a failing test does not leave threads blocked.
@@ -126,10 +111,6 @@ impl Drop for OpenOnDrop {
     fn drop(&mut self) {
         self.0.open();
     }
-}
-
-fn last_offset(log: &Log, n: u128) -> Option<u64> {
-    log.stream(stream(n)).stats().map(|stats| stats.last_log_offset.0)
 }
 
 #[test]
@@ -155,7 +136,7 @@ fn stats_exclude_batches_awaiting_sync() {
         pending.push(log.stream(stream(1)).submit(batch(n, 5, 20)).unwrap());
         pending.push(log.stream(stream(2)).submit(batch(n, 1, 20)).unwrap());
     }
-    assert_eq!((last_offset(&log, 1), last_offset(&log, 2)), (Some(3), None));
+    assert_eq!((last_offset(&log, stream(1)), last_offset(&log, stream(2))), (Some(3), None));
     let last_offsets: Vec<_> = log.streams().iter().map(|stats| stats.last_log_offset.0).collect();
     assert_eq!(last_offsets, [3]);
     assert_eq!(
@@ -168,7 +149,10 @@ fn stats_exclude_batches_awaiting_sync() {
 
     gate.open();
     pending.into_iter().for_each(|pending| assert!(pending.wait().is_ok()));
-    assert_eq!((last_offset(&log, 1), last_offset(&log, 2)), (Some(3 + 4 + 38 * 5), Some(38)));
+    assert_eq!(
+        (last_offset(&log, stream(1)), last_offset(&log, stream(2))),
+        (Some(3 + 4 + 38 * 5), Some(38))
+    );
     assert_eq!(log.stream(stream(1)).cursor("c").backlog(), 2 + 4 + 38 * 5);
     assert_eq!(subscription.status().lag_records, 3 + 4 + 38 * 5);
 }

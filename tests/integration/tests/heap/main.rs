@@ -4,9 +4,7 @@
 mod allocator;
 
 use std::fs;
-use std::io;
 use std::path::Path;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
@@ -14,21 +12,11 @@ use stratalog::storage::DiskStorage;
 use stratalog::{
     Batch, Durability, LogOffset, Maintenance, Options, ReadMode, SeqId, Start, SubscribeOptions,
 };
-use testkit::wrapped::{Hooks, WrappedStorage};
+use testkit::faults::Faults;
+use testkit::wrapped::WrappedStorage;
 use testkit::{TIMEOUT, payload, sampled_tests, stream, wait_until};
 
 use crate::allocator::{allocations, heap_bytes, serialize};
-
-/// Counts the bytes that are read.
-#[derive(Default)]
-struct ReadCounter(AtomicU64);
-
-impl Hooks for ReadCounter {
-    fn read(&self, bytes: usize) -> io::Result<()> {
-        self.0.fetch_add(bytes as u64, Ordering::Relaxed);
-        Ok(())
-    }
-}
 
 const STREAMS: u64 = 10_000;
 const RECORD_BYTES: usize = 512;
@@ -55,15 +43,15 @@ fn many_streams_use_little_heap_and_io(rounds: u64) {
     drop(log);
 
     let disk = DiskStorage::existing(dir.path()).unwrap();
-    let storage = WrappedStorage::new(Arc::new(disk), ReadCounter::default());
+    let storage = WrappedStorage::new(Arc::new(disk), Faults::default());
     let counter = Arc::clone(&storage.hooks);
     let log = options.clone().read_mode(ReadMode::Positioned).open_storage(Arc::new(storage)).unwrap();
     let mut warm_up = log.stream(stream(77)).read(..).unwrap();
     assert_eq!(warm_up.by_ref().count() as u64, rounds);
-    let start = counter.0.load(Ordering::Relaxed);
+    let start = counter.bytes_read();
     let records: Vec<_> =
         log.stream(stream(4_321)).read(..).unwrap().map(|record| record.unwrap().payload).collect();
-    let bytes_read = counter.0.load(Ordering::Relaxed) - start;
+    let bytes_read = counter.bytes_read() - start;
     assert_eq!(records.len() as u64, rounds);
     assert!(
         records

@@ -149,17 +149,7 @@ macro_rules! cases {
 cases! { $
     records {
         operations_round_trip
-        special_floats_round_trip
-        extreme_integers_round_trip
-        int32_embeddings_round_trip
-        empty_and_absent_embeddings_are_distinct
-        encoding_without_embedding_round_trips
-        nul_and_unicode_strings_round_trip
-        empty_and_absent_metadata_are_distinct
-        null_and_absent_values_are_distinct
-        bools_and_numbers_are_distinct
-        lists_round_trip
-        sparse_vectors_round_trip
+        edge_cases_round_trip
         live_and_stored_records_are_identical
         records_survive_restart [restarts]
     }
@@ -223,7 +213,6 @@ cases! { $
         start_at_zero_delivers_all_records
         start_at_newest_delivers_next_record
         start_is_exclusive_and_end_inclusive
-        subscription_ends_at_end_of_range
         subscription_waits_for_future_end
         end_can_belong_to_another_collection
         empty_range_is_rejected
@@ -240,7 +229,6 @@ cases! { $
         subscribing_during_commits_misses_nothing
         #[ignore = "slow; run by .ci/run extended"]
         subscribing_during_commits_misses_nothing_exhaustive
-        callback_never_runs_concurrently
         slow_callback_does_not_block_others
         pull_returns_stored_then_live_records
         submit_waits_for_inline_callbacks

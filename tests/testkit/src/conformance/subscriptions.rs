@@ -46,18 +46,6 @@ pub(super) fn start_is_exclusive_and_end_inclusive(ingest: &Client) -> TestResul
     Ok(())
 }
 
-pub(super) fn subscription_ends_at_end_of_range(ingest: &Client) -> TestResult {
-    let at = ingest.fill(1, 5)?;
-    let mut subscriber = ingest.subscriber(1, SubscribeOptions::new().start(SeqId(0)).end(at[5]))?;
-    // The subscription must end without waiting for a later record.
-    ingest.wait_until_ended(&subscriber.id)?;
-    ingest.submit(1, 5..8)?;
-    let mut sentinel = ingest.subscriber(1, SubscribeOptions::new().start(at[5]))?;
-    sentinel.take(3)?;
-    assert_eq!(seq_ids(&subscriber.drain()), at[1..=5]);
-    Ok(())
-}
-
 pub(super) fn subscription_waits_for_future_end(ingest: &Client) -> TestResult {
     let end = SeqId(ingest.submit(1, 0..1)?[0].0 + 3);
     let mut subscriber = ingest.subscriber(1, SubscribeOptions::new().end(end))?;

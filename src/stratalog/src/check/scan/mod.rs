@@ -71,7 +71,7 @@ pub(super) fn scan_log(storage: &dyn Storage, progress: OnProgress<'_>) -> Resul
 /// Scans the log, starting over a few times if its files are inconsistent.
 fn scan_once(storage: &dyn Storage, progress: OnProgress<'_>) -> Result<ScanResult> {
     for _ in 0..MAX_RESTARTS {
-        if let Some(result) = LogScan::new(storage, progress)?.run(true)? {
+        if let Some(result) = LogScan::new(storage, list_log_files, progress)?.run(true)? {
             return Ok(result);
         }
     }
@@ -80,8 +80,15 @@ fn scan_once(storage: &dyn Storage, progress: OnProgress<'_>) -> Result<ScanResu
 
 /// Like [`scan_log`], for a log that has no writer.
 pub(super) fn scan_stopped(storage: &dyn Storage, progress: OnProgress<'_>) -> Result<ScanResult> {
-    Ok(LogScan::new(storage, progress)?.run(false)?.unwrap_or_default())
+    Ok(LogScan::new(storage, list_log_files, progress)?.run(false)?.unwrap_or_default())
 }
+
+/// Like [`scan_stopped`], for a copy that is still marked as incomplete.
+pub(super) fn scan_copy(storage: &dyn Storage, progress: OnProgress<'_>) -> Result<ScanResult> {
+    Ok(LogScan::new(storage, listing::list_copy, progress)?.run(false)?.unwrap_or_default())
+}
+
+type ListFiles = fn(&dyn Storage) -> Result<Vec<ListedFile>>;
 
 /// Lists the directory, and fails with `NotALog` if it contains no log files.
 fn list_log_files(storage: &dyn Storage) -> Result<Vec<ListedFile>> {
@@ -109,6 +116,7 @@ type OpenResult = Result<Option<Arc<dyn StorageFile>>>;
 
 struct LogScan<'a> {
     storage: &'a dyn Storage,
+    list: ListFiles,
     on_progress: OnProgress<'a>,
     progress: Progress,
     files: Vec<ListedFile>,
@@ -119,14 +127,14 @@ struct LogScan<'a> {
 }
 
 impl<'a> LogScan<'a> {
-    fn new(storage: &'a dyn Storage, on_progress: OnProgress<'a>) -> Result<Self> {
+    fn new(storage: &'a dyn Storage, list: ListFiles, on_progress: OnProgress<'a>) -> Result<Self> {
         // Read the checkpoints before listing segments, so that the listing has every segment they refer to.
         let mut result = ScanResult::default();
-        result.load_checkpoints(storage, &list_log_files(storage)?);
+        result.load_checkpoints(storage, &list(storage)?);
         // The same goes for the witness file. If it is unreadable, that is reported with the other files.
         let witness = read_witness(storage).ok().flatten();
         let mut sizes = HashMap::new();
-        let mut files = list_log_files(storage)?;
+        let mut files = list(storage)?;
         // A concurrent writer may remove files. Other failures to open a file are reported later.
         files.retain(|file| {
             if !file.is_file || matches!(file.kind, FileKind::Foreign | FileKind::Reserve) {
@@ -139,7 +147,7 @@ impl<'a> LogScan<'a> {
             !removed
         });
         let progress = Progress { done: 0, total: sizes.values().sum() };
-        Ok(LogScan { storage, on_progress, progress, files, sizes, witness, result })
+        Ok(LogScan { storage, list, on_progress, progress, files, sizes, witness, result })
     }
 
     /// Runs the scan. Returns `None` if `can_restart` is set and the directory may have changed concurrently.
@@ -321,7 +329,7 @@ impl<'a> LogScan<'a> {
         let mut order = SegmentOrder::default();
         // The segment that holds a `Freed` record may itself be freed concurrently.
         for _ in 0..MAX_RESTARTS {
-            let files = list_log_files(self.storage)?;
+            let files = (self.list)(self.storage)?;
             let mut latest = ScanResult::default();
             latest.load_checkpoints(self.storage, &files);
             order = segment_order(self.storage, &files, &latest.checkpoints)?;
@@ -434,7 +442,7 @@ impl<'a> LogScan<'a> {
     fn recovery_error(&self, file: &CheckpointFile) -> Option<Error> {
         let log_id = OnceLock::from(self.result.order.log_id);
         let files = LogFiles::new(self.storage, &log_id);
-        let mut listing = DirectoryListing::read(self.storage).ok()?;
+        let mut listing = (self.list)(self.storage).and_then(DirectoryListing::new).ok()?;
         let result = recover_state(files, &mut listing, Some(&file.checkpoint), 0, ScanMode::Follow)
             .and_then(|state| file.check_recovered(&state, self.result.end.durable));
         let error = result.err().filter(Error::is_corruption)?;
@@ -509,8 +517,12 @@ impl<'a> LogScan<'a> {
             let Some(handle) = file_ops::find(self.storage, &file.name)? else { return Ok(()) };
             file_ops::read_chunks(handle.as_ref(), &file.name, 0, bytes, |_, _| Ok(()))
         };
-        if let Err(error) = read() {
+        let Err(error) = read() else { return };
+        if matches!(file.kind, FileKind::Checkpoint | FileKind::Witness) {
             self.result.add_fatal(Finding::from_error(Severity::Corruption, &file.name, &error), error);
+        } else {
+            let remedy = "the log does not need this file; remove it while no writer is running";
+            self.result.add(Finding::from_error(Severity::Note, &file.name, &error).remedy(remedy));
         }
     }
 }

@@ -343,7 +343,8 @@ impl ScanResult {
     /// Reports invalid checkpoints, given as `(file name, expected, found)`.
     pub(super) fn reject_checkpoints(&mut self, mismatches: Vec<(String, String, String)>) {
         for (name, expected, found) in mismatches {
-            self.add(Finding::corruption(&name, expected, found).remedy(LOSSLESS_REPAIR));
+            // A repair still applies the purges and freed ranges of this checkpoint, so it may lose records.
+            self.add(Finding::corruption(&name, expected, found));
             if !self.bad_checkpoints.contains(&name) {
                 self.bad_checkpoints.push(name);
             }

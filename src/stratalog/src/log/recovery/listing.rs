@@ -69,6 +69,17 @@ pub(crate) struct ListedFile {
 /// Returns [`Error::NotALog`] if the directory holds an incomplete snapshot, and
 /// [`Error::Invalid`] if it was copied from Windows while a file was being replaced.
 pub(crate) fn list_files(storage: &dyn Storage) -> Result<Vec<ListedFile>> {
+    let files = list_copy(storage)?;
+    if is_incomplete_snapshot(files.iter().map(|file| file.name.as_str())) {
+        let found =
+            "an unfinished copy of a log; remove its files and repeat the snapshot, restore or repair";
+        return Err(Error::NotALog { directory: storage.name(), found: found.into() });
+    }
+    Ok(files)
+}
+
+/// Like [`list_files`], but accepts an incomplete snapshot.
+pub(crate) fn list_copy(storage: &dyn Storage) -> Result<Vec<ListedFile>> {
     let entries = file_ops::list(storage)?.into_iter();
     let classify = |entry: DirectoryEntry| {
         let kind = names::parse(&entry.name);
@@ -87,11 +98,6 @@ pub(crate) fn list_files(storage: &dyn Storage) -> Result<Vec<ListedFile>> {
                 storage.name()
             )));
         }
-    }
-    if is_incomplete_snapshot(files.iter().map(|file| file.name.as_str())) {
-        let found =
-            "an unfinished copy of a log; remove its files and repeat the snapshot, restore or repair";
-        return Err(Error::NotALog { directory: storage.name(), found: found.into() });
     }
     Ok(files)
 }
@@ -114,8 +120,12 @@ pub(crate) fn not_a_file(name: &str) -> Error {
 impl DirectoryListing {
     /// Lists the directory. Fails if [`list_files`] does, or if a log file is not a regular file.
     pub(crate) fn read(storage: &dyn Storage) -> Result<DirectoryListing> {
+        Self::new(list_files(storage)?)
+    }
+
+    pub(crate) fn new(files: Vec<ListedFile>) -> Result<DirectoryListing> {
         let mut listing = DirectoryListing::default();
-        for ListedFile { name, kind, is_file } in list_files(storage)? {
+        for ListedFile { name, kind, is_file } in files {
             if !is_file && kind != FileKind::Foreign {
                 return Err(not_a_file(&name));
             }

@@ -1,18 +1,20 @@
-//! Locking an entire directory, for snapshots.
+//! Locking an entire directory, for snapshots, restores and repairs.
 
 use std::fs::{self, File, TryLockError};
+use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use super::directory::Directory;
 use super::{DiskStorage, Permissions};
 use crate::error::{Error, Result};
+use crate::storage::lock_file::NAME;
 
 /// A directory that is locked against other snapshots and writers.
 #[derive(Debug)]
 pub(crate) struct LockedDirectory {
     pub(crate) storage: DiskStorage,
-    /// `None` if the file system cannot lock directories.
+    /// The directory, or `LOCK` if the file system cannot lock directories. `None` if neither can be locked.
     lock: Option<File>,
     /// Whether [`create`](Self::create) has created the directory.
     pub(crate) is_new: bool,
@@ -34,7 +36,7 @@ impl LockedDirectory {
             && fs::symlink_metadata(path).is_ok_and(|metadata| (metadata.dev(), metadata.ino()) == identity);
         let lock = match handle.try_lock() {
             Ok(()) => Some(handle),
-            Err(TryLockError::Error(_)) => None,
+            Err(TryLockError::Error(_)) => share_lock_file(&directory)?,
             Err(TryLockError::WouldBlock) => return Err(Error::Locked { directory: name, pid: None }),
         };
         Ok(LockedDirectory { storage: DiskStorage::new(directory), lock, is_new })
@@ -72,5 +74,38 @@ impl Drop for LockedDirectory {
         if let Some(lock) = &self.lock {
             let _ = lock.unlock();
         }
+    }
+}
+
+/// Excludes writers by taking a shared lock on `LOCK`, if it exists.
+fn share_lock_file(directory: &Directory) -> Result<Option<File>> {
+    let name = directory.display_path();
+    let file = match directory.open_file(NAME, false) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        result => result.map_err(|e| Error::io("open", format!("{name}/{NAME}"), e))?,
+    };
+    match file.try_lock_shared() {
+        Ok(()) => Ok(Some(file)),
+        // No writer can run on a file system without locks.
+        Err(TryLockError::Error(_)) => Ok(None),
+        Err(TryLockError::WouldBlock) => Err(Error::Locked { directory: name.to_owned(), pid: None }),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::storage::Storage;
+
+    #[test]
+    fn shared_lock_file_and_writer_exclude_each_other() {
+        let dir = tempfile::tempdir().unwrap();
+        let directory = Directory::open(dir.path()).unwrap();
+        let lock = || DiskStorage::existing(dir.path()).unwrap().lock();
+        let writer = lock().unwrap();
+        assert!(matches!(share_lock_file(&directory), Err(Error::Locked { .. })));
+        drop(writer);
+        let _shared = share_lock_file(&directory).unwrap();
+        assert!(matches!(lock(), Err(Error::Locked { .. })));
     }
 }

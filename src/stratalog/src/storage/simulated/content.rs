@@ -173,30 +173,14 @@ impl Content {
 
     /// Simulates a power cut, in which each dirty block is persisted, lost or torn.
     pub(super) fn power_cut(&mut self, survives: &mut impl FnMut() -> bool) {
-        if survives() {
-            self.durable.set_len(self.cached.len);
-        }
-        for (block, sectors) in std::mem::take(&mut self.dirty) {
-            let torn = survives();
-            if !torn && survives() {
-                self.durable.copy_sectors(&self.cached, block, sectors);
-            } else if torn {
-                let mask =
-                    (0..SECTORS_PER_BLOCK).filter(|_| survives()).fold(0, |mask, sector| mask | 1 << sector);
-                if sectors & mask != 0 {
-                    self.durable.copy_sectors(&self.cached, block, sectors & mask);
-                }
+        // Whether the current block persists, or `None` if it is torn.
+        let mut block = None;
+        self.power_cut_keeping(survives(), |sector| {
+            if sector.is_multiple_of(SECTORS_PER_BLOCK) {
+                block = (!survives()).then(&mut *survives);
             }
-        }
-        self.discard_cache();
-    }
-
-    fn discard_cache(&mut self) {
-        // Discard blocks beyond the durable length.
-        let len = self.durable.len;
-        self.durable.len = len.max(self.durable.blocks.len() * BLOCK_BYTES);
-        self.durable.set_len(len);
-        self.cached = self.durable.clone();
+            block.unwrap_or_else(&mut *survives)
+        });
     }
 
     pub(super) fn has_unsynced_length(&self) -> bool {
@@ -213,7 +197,7 @@ impl Content {
     }
 
     /// Simulates a power cut that keeps the selected sectors, and the new length if `keep_length` is set.
-    pub(super) fn power_cut_keeping(&mut self, keep_length: bool, survives: impl Fn(usize) -> bool) {
+    pub(super) fn power_cut_keeping(&mut self, keep_length: bool, mut survives: impl FnMut(usize) -> bool) {
         if keep_length {
             self.durable.set_len(self.cached.len);
         }
@@ -225,6 +209,10 @@ impl Content {
                 self.durable.copy_sectors(&self.cached, block, mask);
             }
         }
-        self.discard_cache();
+        // Discard blocks beyond the durable length.
+        let len = self.durable.len;
+        self.durable.len = len.max(self.durable.blocks.len() * BLOCK_BYTES);
+        self.durable.set_len(len);
+        self.cached = self.durable.clone();
     }
 }

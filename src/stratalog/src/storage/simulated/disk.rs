@@ -174,7 +174,7 @@ impl Disk {
         self.files.iter_mut().for_each(|file| file.power_cut(survives));
     }
 
-    /// Lists the unsynced changes. Call this on a [`fork`](Self::fork), which excludes unreachable files.
+    /// Lists the unsynced changes. Call this on a [`duplicate`](Self::duplicate), which excludes unreachable files.
     pub(super) fn unsynced(&self) -> Vec<Unsynced> {
         let mut items: Vec<Unsynced> = (0..self.name_changes.len()).map(Unsynced::Name).collect();
         for (i, file) in self.files.iter().enumerate() {

@@ -3,11 +3,12 @@
 use arbtest::arbtest;
 use bytes::Bytes;
 
-use crate::ingest::records::{arbitrary, complete_record, edge_cases, f32s};
+use crate::ingest::records::arbitrary;
 use stratalog::ingest::{
     EncodeError, Encoding, MAX_ID_BYTES, MAX_KEY_BYTES, MAX_METADATA_ENTRIES, MAX_PAYLOAD_BYTES, Metadata,
     MetadataValue, Operation, OperationRecord, RecordView,
 };
+use testkit::records::{complete_record, edge_cases, f32s};
 
 fn encode(record: &OperationRecord) -> Bytes {
     let mut out = Vec::new();

@@ -3,8 +3,9 @@
 use arbtest::arbtest;
 use bytes::Bytes;
 
-use crate::ingest::records::{arbitrary, complete_record, edge_cases};
+use crate::ingest::records::arbitrary;
 use stratalog::ingest::{DecodeError, MetadataValue, OperationRecord, RecordView};
+use testkit::records::{complete_record, edge_cases};
 
 fn encode(record: &OperationRecord) -> Vec<u8> {
     let mut out = Vec::new();

@@ -2,10 +2,11 @@
 
 use arbtest::arbtest;
 
-use crate::ingest::records::{arbitrary, complete_record, edge_cases};
+use crate::ingest::records::arbitrary;
 use stratalog::ingest::{
     Embedding, Encoding, Envelope, JsonLine, MetadataValue, OperationRecord, parse_line, write_line,
 };
+use testkit::records::{complete_record, edge_cases};
 
 fn write(envelope: Envelope<'_>, record: &OperationRecord) -> String {
     let mut out = Vec::new();

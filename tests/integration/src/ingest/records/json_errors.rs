@@ -2,8 +2,9 @@
 
 use arbtest::arbtest;
 
-use crate::ingest::records::{arbitrary, complete_record};
+use crate::ingest::records::arbitrary;
 use stratalog::ingest::{Envelope, parse_line, write_line};
+use testkit::records::complete_record;
 
 fn parse_error(line: &[u8]) -> (Option<usize>, String) {
     let error = parse_line(line).expect_err(&String::from_utf8_lossy(line));
