@@ -19,7 +19,7 @@ const REPORTED: &str = "stratalog.chroma.reported";
 const CHECKED: &str = "stratalog.chroma.checked";
 /// Holds the first offset that Chroma has passed without reading it, until those records are appended again.
 const MISSED: &str = "stratalog.chroma.missed";
-/// Holds the collection's last offset at its latest rollback. A report up to there may predate that rollback.
+/// Holds the position of the latest rollback, and the collection's last offset at that time.
 const ROLLED_BACK: &str = "stratalog.chroma.rolled_back";
 /// Holds the reason why pushes are refused.
 const REFUSED: &str = "stratalog.chroma.refused";
@@ -189,13 +189,19 @@ impl Markers {
         ingest.collection(self.id).set_attribute(MISSED, first.to_string())
     }
 
-    /// Returns whether a report of `position` may have been sent before a rollback.
-    pub(crate) fn may_predate_rollback(&self, position: LogOffset) -> bool {
-        self.numbers(ROLLED_BACK).is_some_and(|[last]| position.0 <= last)
+    /// Returns the position of the latest rollback if a report of `reported` may have been sent before it.
+    pub(crate) fn rollback_after(&self, reported: LogOffset) -> Option<LogOffset> {
+        self.numbers(ROLLED_BACK)
+            .and_then(|[position, last]| (reported.0 <= last).then_some(LogOffset(position)))
     }
 
-    pub(crate) fn set_rolled_back(&self, ingest: &Ingest, last: LogOffset) -> Result<()> {
-        ingest.collection(self.id).set_attribute(ROLLED_BACK, last.to_string())
+    pub(crate) fn set_rolled_back(
+        &self,
+        ingest: &Ingest,
+        position: LogOffset,
+        last: LogOffset,
+    ) -> Result<()> {
+        ingest.collection(self.id).set_attribute(ROLLED_BACK, format!("{position} {last}"))
     }
 
     pub(crate) fn is_saved(&self) -> bool {
@@ -354,7 +360,7 @@ mod tests {
         markers().set_deletion(&ingest, deletion).unwrap();
         markers().refuse(&ingest, "reason").unwrap();
         markers().set_missed(&ingest, LogOffset(6)).unwrap();
-        markers().set_rolled_back(&ingest, LogOffset(7)).unwrap();
+        markers().set_rolled_back(&ingest, LogOffset(7), LogOffset(8)).unwrap();
         markers().set_saved(&ingest).unwrap();
         View::read(&ingest, id).unwrap().set_checked(&ingest, "history").unwrap();
         let expected = [
@@ -364,7 +370,7 @@ mod tests {
             "stratalog.chroma.missed=6",
             "stratalog.chroma.owner=",
             "stratalog.chroma.refused=reason",
-            "stratalog.chroma.rolled_back=7",
+            "stratalog.chroma.rolled_back=7 8",
             "stratalog.chroma.saved=",
             "compaction",
         ];

@@ -120,7 +120,7 @@ pub(crate) async fn purge_expired(state: &Arc<State>, ids: &[StreamId], age: Dur
 
 /// Purges up to a collection's slowest cursor. `position` is `None` if the collection is not registered.
 ///
-/// Returns `false`, and purges nothing, if the position has gone back, or may have.
+/// Returns `false`, and purges nothing, if the position has gone back.
 fn purge_confirmed(state: &State, id: StreamId, age: Duration, position: Option<LogOffset>) -> Result<bool> {
     let (ingest, collection) = (&state.ingest, state.ingest.collection(id));
     let (markers, now) = (Markers::read(ingest, id)?, ingest.admin().clock_micros()?);
@@ -138,8 +138,9 @@ fn purge_confirmed(state: &State, id: StreamId, age: Duration, position: Option<
     }
     let upto = collection.cursors()?.iter().map(|cursor| cursor.log_offset).fold(last, LogOffset::min);
     // Without the system database, only the report of a newer record shows that a rollback has been made up for.
-    let is_confirmed =
-        position >= Some(upto) && (state.sysdb.is_some() || !markers.may_predate_rollback(last));
+    let rollback = markers.rollback_after(last).filter(|_| state.sysdb.is_none());
+    let upto = rollback.map_or(upto, |position| upto.min(position));
+    let is_confirmed = position >= Some(upto);
     if is_confirmed
         && markers.is_owned()
         && let Some(seq_id) = collection.seq_id_at(upto)?

@@ -221,15 +221,18 @@ fn replay(state: &State, view: &View, written: Range<LogOffset>, position: LogOf
     let (mut batch, mut filler) = (Batch::new(), Vec::new());
     OperationRecord::delete(FILLER_ID).encode_into(&mut filler).map_err(crate::error::internal)?;
     let room = MAX_REPLAY_BYTES.checked_sub(gap * (filler.len() as u64 + 16));
-    let Some(room) = room.filter(|_| gap + count <= state.ingest.max_batch_size() as u64) else {
+    let Some(mut room) = room.filter(|_| gap + count <= state.ingest.max_batch_size() as u64) else {
         return Err(refuse_missed(state, view, written, position)?);
     };
-    let records = collection.read_page(written.start, count as usize, room)?;
-    if records.len() as u64 != count {
-        return Err(refuse_missed(state, view, written, position)?);
-    }
     (0..gap).for_each(|_| batch.push(&filler));
-    records.iter().for_each(|record| batch.push(record.record.payload()));
+    for entry in collection.read_offsets(written.clone())? {
+        let record = entry?.record;
+        let Some(rest) = room.checked_sub(record.payload().len() as u64) else {
+            return Err(refuse_missed(state, view, written, position)?);
+        };
+        room = rest;
+        batch.push(record.payload());
+    }
     collection.append(batch.condition(Condition::NextOffset(written.end)))?;
     state.metrics.record_correction("replayed");
     warn!(
@@ -249,10 +252,16 @@ fn refuse_missed(
     let offsets = format!("missed offsets {} to {}", missed.start, missed.end.previous());
     let name = format!("{} {offsets}", view.id);
     save(state, view.id, &name, missed.start)?;
-    let advice = format!(
-        "Check chroma_sysdb. If it is right, Chroma has {offsets}, which are saved in the collection {name:?}: run \
-         `stratalog delete --force` on the refused collection, and write the saved records to Chroma again"
-    );
+    let remedy = if state.ingest.collection(&*name).log_offsets()? == missed {
+        format!(
+            "They are saved in the collection {name:?}: run `stratalog delete --force` on the refused collection, \
+             and write the saved records to Chroma again"
+        )
+    } else {
+        "Their saved copy has been removed, so make another with `stratalog fork` before deleting anything"
+            .into()
+    };
+    let advice = format!("Check chroma_sysdb. If it is right, Chroma has {offsets}. {remedy}");
     Ok(refuse(state, view, status::behind(view.id, position, &advice)))
 }
 

@@ -87,7 +87,7 @@ pub(super) fn roll_back_offset(state: &State, request: &UpdateCollectionLogOffse
         return Err(refuse_behind(state, &view, position));
     };
     if view.cursor >= Some(position) {
-        view.markers.set_rolled_back(ingest, view.offsets.end.previous())?;
+        view.markers.set_rolled_back(ingest, position, view.offsets.end.previous())?;
     }
     collection.cursor(COMPACTION_CURSOR).rollback(seq_id)?;
     Ok(purger::restart(ingest, id, position)?)

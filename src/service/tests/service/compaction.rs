@@ -51,7 +51,7 @@ async fn rolled_back_records_are_kept_until_newer_ones_are_compacted() {
     first.rollback(&id, 3).await.unwrap();
     second.update(&id, 10).await.unwrap();
     second.collect_garbage(&id).await;
-    assert_eq!(second.pull(&id, 4, 7).await.unwrap().len(), 7);
+    assert_eq!(second.ingest.collection(parse_id(&id)).log_offsets().unwrap(), LogOffset(4)..LogOffset(11));
     assert_eq!(second.scout(&id).await, (11, 11));
 
     second.push(&id, 2).await.unwrap();

@@ -313,6 +313,8 @@ async fn position_that_no_compaction_could_reach_loses_nothing() {
     chroma.set_position(&id, 1 << 48);
     assert_eq!(service.dirty(1).await, []);
     assert_rejected(service.push(&id, 1).await, Code::FailedPrecondition, "missed offsets 1 to 5");
+    service.ingest.collection(format!("{id} missed offsets 1 to 5")).delete().unwrap();
+    assert_rejected(service.push(&id, 1).await, Code::FailedPrecondition, "copy has been removed");
     chroma.set_position(&id, 0);
     service.push(&id, 1).await.unwrap();
     assert_eq!(offsets(&service, &id), 1..7);

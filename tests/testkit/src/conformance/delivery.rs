@@ -2,7 +2,7 @@
 
 use std::panic::resume_unwind;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 
 use stratalog::backend::AppendOptions;
@@ -57,6 +57,31 @@ fn check_subscribe_under_load(ingest: &Client, batches: u64) -> TestResult {
     for (start, mut subscriber) in subscribers {
         let expected: Vec<_> = stored.iter().copied().filter(|seq_id| *seq_id > start).collect();
         assert_eq!(seq_ids(&subscriber.take(expected.len())?), expected);
+    }
+    Ok(())
+}
+
+pub(super) fn callback_never_runs_concurrently(ingest: &Client) -> TestResult {
+    for delivery in [Delivery::Threaded, Delivery::Inline] {
+        let (running, overlapped) = (AtomicBool::new(false), Arc::new(AtomicBool::new(false)));
+        let flag = Arc::clone(&overlapped);
+        let mut subscriber =
+            ingest.subscriber_with(1, SubscribeOptions::new().delivery(delivery), move |_| {
+                if running.swap(true, Ordering::SeqCst) {
+                    flag.store(true, Ordering::SeqCst);
+                }
+                thread::yield_now();
+                running.store(false, Ordering::SeqCst);
+                Ok(())
+            })?;
+        let producers = ingest.spawn_threads(4, |ingest, _| {
+            (0..50).try_for_each(|n| ingest.submit_embedding(collection(1), &record(n)).map(drop))
+        });
+        producers.join()?.into_iter().collect::<Result<()>>()?;
+        let actual = seq_ids(&subscriber.take(200)?);
+        assert!(actual.is_sorted_by(|a, b| a < b), "{actual:?}");
+        assert!(!overlapped.load(Ordering::SeqCst), "{delivery:?}");
+        ingest.unsubscribe(&subscriber.id)?;
     }
     Ok(())
 }

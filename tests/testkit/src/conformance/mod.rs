@@ -229,6 +229,7 @@ cases! { $
         subscribing_during_commits_misses_nothing
         #[ignore = "slow; run by .ci/run extended"]
         subscribing_during_commits_misses_nothing_exhaustive
+        callback_never_runs_concurrently
         slow_callback_does_not_block_others
         pull_returns_stored_then_live_records
         submit_waits_for_inline_callbacks

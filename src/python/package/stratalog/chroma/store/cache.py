@@ -384,9 +384,10 @@ class Cache:
         if self._clearings > MAX_CLEARINGS:
             raise RetryError(f"the cache keeps being damaged ({reason}); check the disk, and restart")
         if (directory := self.engine.directory).joinpath(files.SQLITE).exists():
-            keys = list(self._catalog.entries)
-            if (directory / files.KEPT).exists():  # Keep another only for a collection that was filled since.
-                keys = [key for key in keys if self.slot(key).name]
+            keys, slots = list(self._catalog.entries), self._state.slots
+            if any(directory.glob(f"{files.KEPT}/*/{files.SQLITE}")):
+                # A collection that has not been filled since is no reason to keep another.
+                keys = [key for key in keys if key not in slots or slots[key].name]
             if not all(History(self._log, key).is_readable() for key in keys):
                 logger.error("the log is damaged too, so the old cache is kept in %s", files.keep(directory))
         self.clear(reason if self._state.slots else None)
