@@ -11,6 +11,7 @@ mod disk;
 mod harness;
 mod maintenance;
 // The rest of `testkit` uses real threads.
+#[allow(unreachable_pub, reason = "testkit exports it")]
 #[path = "../../testkit/src/pull.rs"]
 mod pull;
 mod read;

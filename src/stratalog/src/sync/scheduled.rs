@@ -51,10 +51,6 @@ impl Instant {
     pub(crate) fn checked_add(self, duration: Duration) -> Option<Self> {
         self.0.checked_add(duration).map(Instant)
     }
-
-    pub(crate) fn checked_sub(self, duration: Duration) -> Option<Self> {
-        self.0.checked_sub(duration).map(Instant)
-    }
 }
 
 impl Add<Duration> for Instant {
