@@ -347,7 +347,20 @@ impl Collection {
     /// Copies one batch that starts at `first`, and compares it byte for byte. Returns its number of records.
     fn copy_batch(&self, from: &Ingest, to: &Ingest, first: LogOffset) -> Result<u64> {
         let (from, limit) = (from.collection(self.id), BATCH_RECORDS.min(to.max_batch_size()) as u64);
-        let records = from.read_page(first, limit.min(self.offsets.end.0 - first.0) as usize, BATCH_BYTES)?;
+        let records = match from.read_page(
+            first,
+            limit.min(self.offsets.end.0 - first.0) as usize,
+            BATCH_BYTES,
+        ) {
+            Err(Error::Log(LogError::Gone { next, .. })) => {
+                return Err(self.error(&format!(
+                    "a repair has removed offset {first}, and a new log cannot have a gap. Once the earlier records \
+                     are consumed or saved elsewhere, purge them with `stratalog purge --to {}`",
+                    next.previous()
+                )));
+            }
+            result => result?,
+        };
         let mut batch = Batch::new();
         records.iter().for_each(|record| batch.push(record.record.payload()));
         let to = to.collection(self.id);

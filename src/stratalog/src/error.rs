@@ -399,14 +399,14 @@ pub enum Error {
         /// [`Options::retention_past_cursors`](crate::Options::retention_past_cursors).
         past_cursor: bool,
     },
-    /// A range of SeqIds was removed by a purge or repair.
+    /// A purge or repair has removed records. The range can also include SeqIds that were not asked for.
     #[error("a purge or repair removed {}; resume reading at SeqId {next}", if first.next() == *next {
         format!("SeqId {first}")
     } else {
-        format!("SeqIds {first} to {}", next.previous())
+        format!("records among SeqIds {first} to {}", next.previous())
     })]
     Gone {
-        /// The first removed SeqId.
+        /// The first SeqId that may have been removed.
         first: SeqId,
         /// The first SeqId after the removed range.
         next: SeqId,

@@ -327,6 +327,27 @@ fn overrun_cursor_is_rejected_until_it_is_advanced() {
 }
 
 #[test]
+fn gap_of_a_repair_is_rejected_until_it_is_purged() {
+    let (damaged, from) = (filled(TestLog::directory_only()), TestLog::directory_only());
+    let id = format!("{A} 1");
+    for (path, mut bytes) in files(&damaged) {
+        if let Some(position) = bytes.windows(id.len()).position(|window| window == id.as_bytes()) {
+            bytes[position] ^= 1;
+            fs::write(path, bytes).unwrap();
+        }
+    }
+    _ = stratalog::check::repair(damaged.directory(), from.directory(), &mut |_| ()).unwrap();
+    let error = run(&from, &TestLog::new(), |_, _| ()).unwrap_err().to_string();
+    let upto = error.split("--to ").nth(1).and_then(|rest| rest.split('`').next()).expect(&error);
+
+    let (source, to) = (from.open(), TestLog::new());
+    source.collection(A).purge(upto.parse().unwrap()).unwrap();
+    source.close().unwrap();
+    assert_eq!(run(&from, &to, |_, _| ()).unwrap().records, 4);
+    assert_eq!(offsets(&to.open(), A), (3, 4));
+}
+
+#[test]
 fn only_empty_collections_are_continued() {
     let log = TestLog::new();
     let ingest = log.open();
