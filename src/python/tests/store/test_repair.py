@@ -13,9 +13,11 @@ from shutil import copy2, copyfile, copytree, rmtree
 import chromadb
 import numpy as np
 import pytest
+import stratalog
 from stratalog.chroma.store import directory, engine, files, filler, survivors, tasks
 from stratalog.chroma.store.cache import Read
 from stratalog.chroma.store.engine import Engine
+from stratalog.chroma.store.history import WRITES
 from stratalog.chroma.store.replica import Replica
 from stratalog.errors import RetryError
 
@@ -415,17 +417,29 @@ def test_each_cache_with_the_only_copy_of_a_collection_is_kept(data, monkeypatch
         assert text in (data / f"cache/kept/{number}/chroma.sqlite3").read_bytes()
 
 
-def test_cache_that_is_ahead_of_the_log_is_kept_until_the_history_is_read(data, monkeypatch, caplog):
+@pytest.mark.filterwarnings("ignore:a deletion or purge may have been lost")
+@pytest.mark.parametrize("is_tail", [True, False])
+def test_cache_outlives_writes_that_a_repair_of_the_log_has_lost(is_tail, data):
+    copy = data.with_name("copy")
     with connect(data) as client:
-        (main := client.create_collection("main")).add("a", [1])
-        assert main.count() == 1
-        with (cache := store_of(client).cache).locked():
-            old = slot_of(client, main)
-            cache.save({str(main.id): old._replace(position=old.position + 1)})
-    with monkeypatch.context() as patch:
-        patch.setattr(filler.Filler, "run", lambda _: None)
-        with unapplied(data) as client:
-            assert slot_of(client, main).name == old.name and not store_of(client).cache.garbage
-    assert "the log has lost writes to collection 'main'" in caplog.text
-    with connect(data) as client:
-        assert client.get_collection("main").count() == 1 and slot_of(client, main).name != old.name
+        main = client.create_collection("main")
+        for number in range(2):
+            main.add(str(number), [number], documents=f"<write {number}>")
+            assert main.count() == number + 1
+        copytree(data, copy)  # Like a crash, this leaves no checkpoint.
+    (segment,) = (path for path in copy.glob("log/*.segment") if b"<write 1>" in path.read_bytes())
+    contents = bytearray(segment.read_bytes())
+    start = contents.rindex(stream_id(data, WRITES + str(main.id)).bytes, 0, contents.index(b"<write 1>"))
+    end = len(contents) if is_tail else start + 8
+    segment.write_bytes(contents[:start] + bytes(end - start) + contents[end:])
+    stratalog.repair((copy / "log").rename(data.with_name("damaged")), copy / "log")
+    for _ in range(2):
+        with connect(copy) as client:
+            assert client.get_collection("main").get()["ids"] == ["0"]
+    (kept,) = copy.glob("cache/kept/*/chroma.sqlite3")
+    assert b"<write 1>" in kept.read_bytes()
+
+
+def stream_id(data, name):
+    with stratalog.Ingest.open(data / "log", read_only=True) as log:
+        return next(stream.id for stream in log.streams() if stream.name == name)

@@ -383,14 +383,19 @@ class Cache:
         self._clearings += 1
         if self._clearings > MAX_CLEARINGS:
             raise RetryError(f"the cache keeps being damaged ({reason}); check the disk, and restart")
-        if (directory := self.engine.directory).joinpath(files.SQLITE).exists():
-            keys, slots = list(self._catalog.entries), self._state.slots
-            if any(directory.glob(f"{files.KEPT}/*/{files.SQLITE}")):
-                # A collection that has not been filled since is no reason to keep another.
-                keys = [key for key in keys if key not in slots or slots[key].name]
-            if not all(History(self._log, key).is_readable() for key in keys):
-                logger.error("the log is damaged too, so the old cache is kept in %s", files.keep(directory))
+        if (directory := self.engine.directory).joinpath(files.SQLITE).exists() and self._may_be_only_copy():
+            logger.error("the log has lost data, so the old cache is kept in %s", files.keep(directory))
         self.clear(reason if self._state.slots else None)
+
+    def _may_be_only_copy(self) -> bool:
+        """Return whether the log has gone back since the cache was written, or cannot fill it again."""
+        if self._state.seal.marker < self._read_marker() != self._state.seq_id:
+            return True
+        keys, slots = list(self._catalog.entries), self._state.slots
+        if any(self.engine.directory.glob(f"{files.KEPT}/*/{files.SQLITE}")):
+            # A collection that has not been filled since is no reason to keep another.
+            keys = [key for key in keys if key not in slots or slots[key].name]
+        return not all(History(self._log, key).is_readable() for key in keys)
 
     def _inspect(self, check: bool) -> set[str]:
         """Return the names of Chroma's collections, or raise if the directory is not the sealed one."""
@@ -399,10 +404,7 @@ class Cache:
             raise DamageError("it is missing")
         if seal.chroma != chromadb.__version__:
             raise DamageError(f"it was written by Chroma {seal.chroma}")
-        marker = 0
-        with suppress(FileNotFoundError, ValueError):
-            marker = int((directory / MARKER).read_bytes())
-        if marker not in (seal.marker, self._state.seq_id):
+        if (marker := self._read_marker()) not in (seal.marker, self._state.seq_id):
             raise DamageError("it does not belong to this state of the log")
         self._state.seal = seal._replace(marker=marker)
         was_writing = self._has_journal()
@@ -420,6 +422,11 @@ class Cache:
         if not (found.follows(seal.sqlite) or (was_writing and found.commits == seal.sqlite.commits)):
             raise DamageError(f"{files.SQLITE} was changed")
         return names
+
+    def _read_marker(self) -> int:
+        with suppress(FileNotFoundError, ValueError):
+            return int((self.engine.directory / MARKER).read_bytes())
+        return 0
 
     def _open_sqlite(self) -> None:
         self._sqlite = os.open(self.engine.directory / files.SQLITE, os.O_RDONLY)

@@ -68,10 +68,10 @@ class Store:
             self.cache = cache = Cache(engine, log, state := State(log), catalog)
             self.applier = Applier(log, catalog, cache, self.dead_letters, options)
             for key, entry in catalog.entries.items():
-                # Only a repair of the log leaves the cache ahead of it.
-                if (slot := cache.slot(key)).position > self.applier.queue(key).newest:
-                    logger.warning("the log has lost writes to %s, which will be filled again", entry.label)
-                    state.save({key: slot.emptied()._replace(position=0, offset=0)}, state.seal)
+                # Only a repair of the log leaves the cache ahead of it. Without a marker, the cache is set aside.
+                if cache.slot(key).position > self.applier.queue(key).newest:
+                    logger.warning("the log has lost writes to %s", entry.label)
+                    state.save({key: Slot()}, state.seal._replace(marker=0))
             resources.callback(cache.close)
             cache.open(retry_failed)
             self.filler = Filler(catalog, cache, self.applier, self.dead_letters, directory.tasks)

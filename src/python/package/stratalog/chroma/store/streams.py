@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from typing import Any, NamedTuple
 
 from ..._native import LogRecord, Records
-from ...errors import BatchSizeError, LimitError, PurgedError, UnsupportedVersionError
+from ...errors import BatchSizeError, GoneError, LimitError, PurgedError, UnsupportedVersionError
 from ...ingest import Ingest
 from ...records import OperationRecord
 
@@ -81,13 +82,17 @@ class Stream:
 
     def batches(self, after: int, last: int, size: int = 1024) -> Iterator[Records]:
         """Yield all records after SeqId ``after``, through the record ``last``, or raise."""
-        for batch in (
-            self.collection.read_batches(after, last, max_batch_records=size) if after < last else ()
-        ):
-            after = batch[-1].seq_id
-            yield batch
+        if after >= last:
+            return
+        with suppress(GoneError):
+            for batch in self.collection.read_batches(after, last, max_batch_records=size):
+                after = batch[-1].seq_id
+                yield batch
         if after < last:
-            raise PurgedError(f"stream {self.name} lacks the records after SeqId {after}; restore a backup")
+            raise PurgedError(
+                f"stream {self.name} lacks the records after SeqId {after}; restore a backup, or copy what the "
+                "cache has to a new directory with `stratalog-chroma import`"
+            )
 
     def protect(self) -> None:
         """Keep ``stratalog purge`` from removing the stream's records."""
