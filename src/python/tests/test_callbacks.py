@@ -79,3 +79,13 @@ def test_other_return_values_are_ignored(ingest: Ingest) -> None:
     with ingest.collection("notes").subscribe(lambda records: records.ids, inline=True) as subscription:
         ingest.collection("notes").append([{"id": "a"}])
         assert subscription.status["delivered"] == 1
+
+
+def test_callback_can_recurse_as_deeply_as_on_a_python_thread(ingest: Ingest) -> None:
+    def recurse(depth: int) -> object:
+        return depth and sorted([depth - 1], key=recurse)  # Each level also has frames in C.
+
+    notes, results = ingest.collection("notes"), []
+    with notes.subscribe(lambda _: results.append(recurse(450))):
+        notes.append([{"id": "a", "operation": "delete"}])
+        wait_until(lambda: results)

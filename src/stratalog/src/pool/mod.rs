@@ -31,6 +31,8 @@ use crate::telemetry;
 pub(crate) use unblock::unblock;
 
 const THREAD_NAME: &str = "stratalog";
+/// Callbacks may run an interpreter such as Python, which expects the usual stack size of a POSIX thread.
+const STACK_BYTES: usize = 8 << 20;
 
 /// How long a thread waits for a job before it exits.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -392,8 +394,8 @@ impl Threads {
     fn start_thread(self: &Arc<Self>, state: &mut State, main: fn(&Arc<Self>)) -> Result<ThreadId> {
         storage::check_thread_memory().map_err(start_error)?;
         let threads = Arc::clone(self);
-        let handle = Builder::new().name(THREAD_NAME.to_owned()).spawn(move || main(&threads));
-        let handle = handle.map_err(start_error)?;
+        let builder = Builder::new().name(THREAD_NAME.to_owned()).stack_size(STACK_BYTES);
+        let handle = builder.spawn(move || main(&threads)).map_err(start_error)?;
         let thread = handle.thread().id();
         state.handles.push(handle);
         Ok(thread)

@@ -195,7 +195,7 @@ fn lack_of_address_space_does_not_abort() {
             pollster::block_on(log.stream(stream(1)).submit(["record"])?)?;
             log.close()
         };
-        for free_kib in (1_900..16_000).step_by(4) {
+        for free_kib in (8_000..40_000).step_by(4) {
             limit_address_space(free_kib);
             match submit() {
                 Ok(()) => return,

@@ -13,8 +13,8 @@ pub(crate) use crate::storage::platform::{minimize_timer_slack, pid, pinned_byte
 /// Mappings may use up to `RLIMIT_AS` divided by this value, leaving the rest for the heap and stacks.
 const ADDRESS_SPACE_DIVISOR: u64 = 4;
 
-/// The bytes that must be free to start a thread: its 2 MiB stack, and room for its first allocations.
-const THREAD_ADDRESS_SPACE: u64 = 6 << 20;
+/// The bytes that must be free to start a thread: its 8 MiB stack, and room for its first allocations.
+const THREAD_ADDRESS_SPACE: u64 = 12 << 20;
 
 /// The errors that a simulated disk chooses from. The first is a generic I/O error.
 #[cfg(feature = "test-util")]
