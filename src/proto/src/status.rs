@@ -159,6 +159,7 @@ reasons! {
         "CURSOR_RESET" => CursorReset { stream, cursor },
         "CURSOR_NOT_FOUND" => CursorNotFound { stream, name },
         "PURGED" => Purged { stream, seq_id, log_offset, past_cursor },
+        "GONE" => Gone { first, next },
     }
 }
 
@@ -284,6 +285,7 @@ mod tests {
             LogError::CursorNotFound { stream: stream.into(), name: cursor },
             LogError::Purged { stream: stream.into(), seq_id: current, log_offset, past_cursor: false },
             LogError::Purged { stream: stream.into(), seq_id: current, log_offset, past_cursor: true },
+            LogError::Gone { first: current, next: current.next() },
         ];
         let ingest_errors = [
             Error::BatchSize { size: 9, limit: 5 },

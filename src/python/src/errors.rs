@@ -173,7 +173,7 @@ fn log_class(error: &LogError, fields: &Bound<'_, PyDict>) -> PyResult<&'static 
             "log_offset" = log_offset.0,
             "past_cursor" = past_cursor
         ),
-        Gone { first, next } => class!(fields, "GoneError", "first" = first.0, "next" = next.0),
+        Gone { first, next } => class!(fields, "GoneError", "first" = first.0, "seq_id" = next.previous().0),
         Io { operation, file, source } => {
             let name = if error.kind() == ErrorKind::Retry { "IoError" } else { "PathError" };
             class!(fields, name, "operation" = operation, "file" = file, "errno" = source.raw_os_error())

@@ -14,7 +14,7 @@ import pytest
 import stratalog
 from stratalog import Log, errors, Stream
 
-from .conftest import files_containing, wait_until
+from .conftest import files_containing, service, wait_until
 from .test_shutdown import interrupted
 
 
@@ -148,6 +148,19 @@ def test_repair_reports_lost_offsets_and_progress(tmp_path: Path) -> None:
     assert [(s["name"], s["lost_offsets"]) for s in report["streams"]] == [("events", [range(2, 3)])]
     with Log.open(tmp_path / "new") as log:
         assert [record.payload for record in log.stream("events").read_offsets(3)] == [b"third"]
+
+
+def test_reader_resumes_after_a_repaired_record_with_the_position_in_the_error(tmp_path: Path) -> None:
+    with stratalog.Ingest(tmp_path / "log") as log:
+        log.collection("a").append([{"id": id, "operation": "delete"} for id in ("first", "second", "third")])
+    damage(tmp_path / "log", b"second")
+    stratalog.repair(tmp_path / "log", tmp_path / "new")
+    with service(tmp_path / "new") as address:
+        for log in (stratalog.connect(address), stratalog.Ingest.open(tmp_path / "new", read_only=True)):
+            with log:
+                with pytest.raises(errors.GoneError) as gone:
+                    list(log.collection("a").read())
+                assert [record.id for record in log.collection("a").read(gone.value.seq_id)] == ["third"]
 
 
 def test_repair_names_producers_as_the_api_does(tmp_path: Path) -> None:

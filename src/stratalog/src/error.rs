@@ -400,11 +400,11 @@ pub enum Error {
         past_cursor: bool,
     },
     /// A purge or repair has removed records. The range can also include SeqIds that were not asked for.
-    #[error("a purge or repair removed {}; resume reading at SeqId {next}", if first.next() == *next {
+    #[error("a purge or repair removed {}; resume reading after SeqId {}", if first.next() == *next {
         format!("SeqId {first}")
     } else {
         format!("records among SeqIds {first} to {}", next.previous())
-    })]
+    }, next.previous())]
     Gone {
         /// The first SeqId that may have been removed.
         first: SeqId,

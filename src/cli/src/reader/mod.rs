@@ -5,7 +5,7 @@ mod merge;
 use std::ops::Bound;
 
 use stratalog::ingest::Ingest;
-use stratalog::{Error, ErrorKind, Log, LogOffset, Reader, Record, SeqId, StreamName, WithForks};
+use stratalog::{Error, Log, LogOffset, Reader, Record, SeqId, StreamName, WithForks};
 
 use crate::collection::check_spelling;
 use crate::error::CliError;
@@ -132,7 +132,7 @@ impl RecordReader {
 
 /// Returns whether `error` reports records that are missing but were not purged, as after a repair.
 pub(crate) fn is_lost(error: &Error) -> bool {
-    matches!(error, Error::Gone { .. } | Error::Backend { kind: ErrorKind::Skip, .. })
+    matches!(error, Error::Gone { .. })
 }
 
 /// Finds a suffix of the log with at least `lines` records, or the whole log, and returns its first SeqId

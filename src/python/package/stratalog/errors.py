@@ -283,7 +283,7 @@ class PurgedError(SkipError):
 
 
 class GoneError(SkipError):
-    """A range of SeqIds was removed by a purge or repair."""
+    """A purge or repair has removed records among the SeqIds from ``first`` through ``seq_id``."""
 
     first: int
-    next: int
+    seq_id: int
