@@ -154,9 +154,8 @@ def empty(directory: Path, keep: str = "") -> None:
 def keep(directory: Path) -> Path:
     """Move the contents of a directory into the next numbered subdirectory of ``KEPT``, and return that."""
     candidates = (directory / KEPT / str(number) for number in itertools.count(1))
-    (kept := next(path for path in candidates if not (path / SQLITE).exists())).mkdir(
-        parents=True, exist_ok=True
-    )
+    kept = next(path for path in candidates if not (path / SQLITE).exists())
+    kept.mkdir(parents=True, exist_ok=True)
     # SQLite's file is moved last, so that an interrupted move is continued.
     for path in sorted(directory.iterdir(), key=lambda path: path.name == SQLITE):
         if path.name not in (KEPT, "lost+found"):
