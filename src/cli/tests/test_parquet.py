@@ -269,7 +269,7 @@ def test_page_checksums_are_verified():
 
 def test_pipe_is_rejected():
     write({"id": [1]})
-    assert "not from a pipe" in run("ingest --log log", 3, input=Path("in.parquet").read_bytes())
+    assert "cannot be read from a pipe" in run("ingest --log log", 3, input=Path("in.parquet").read_bytes())
 
 
 def test_export_selects_live_records():

@@ -26,7 +26,7 @@ pub(crate) struct Chroma {
 
 impl Client for Chroma {
     fn start_server(dir: &Path) -> Result<(Process, String)> {
-        Native::start_server(dir)
+        <Native>::start_server(dir)
     }
 
     fn connect(address: &str) -> Result<Self> {

@@ -280,7 +280,7 @@ fn repeated_batches_are_detected_as_on_a_directory() {
         };
         assert_eq!(offsets, [1, 2, 4, 3, 1, 5, 6, 7, 8, 3, 9]);
         assert_eq!(wait(submit("e", i64::MAX)), 10);
-        log.collection(collection(n)).purge(seq_id(&log, collection(n), 9)).unwrap();
+        log.collection(collection(n)).purge(seq_id(log, collection(n), 9)).unwrap();
         assert_eq!(wait(submit("ee", 0)), 11);
     }
 }
