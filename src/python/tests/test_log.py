@@ -297,11 +297,10 @@ def test_read_from_a_position_never_skips_records(stream: str | None) -> None:
     with Log.ephemeral() as log:
         a, b, c = log.stream("events").append([b"a", b"b", b"c"])
         source = log if stream is None else log.stream(stream)
-        with pytest.raises(errors.DivergedError) as unused:
-            payloads(source, c + 1)
-        with pytest.raises(errors.DivergedError) as lost:
-            payloads(source, a - 1_000_000)
-        assert (unused.value.skipped, lost.value.skipped) == (False, True)
+        for start, previous in [(c + 1, c), (a - 1_000_000, 0)]:
+            with pytest.raises(errors.DivergedError) as caught:
+                payloads(source, start)
+            assert caught.value.previous == previous
         log.stream("events").purge(b)
         for start in (0, a):
             with pytest.raises(errors.PurgedError):

@@ -9,4 +9,6 @@ mod guides {
     mod rust {}
     #[doc = include_str!("../../../docs/guide/ingest.md")]
     mod ingest {}
+    #[doc = include_str!("../../../docs/guide/backup-and-recovery.md")]
+    mod backup_and_recovery {}
 }

@@ -32,19 +32,21 @@ impl Positions {
 
     /// Notes which positions `log` has lost in its recovery.
     pub(crate) fn recover(&mut self, log: &Log) {
-        let shared = log.recovery().last_seq_id.0;
-        self.lost.extend(self.surviving.split_off(&(shared + 1)).into_iter().map(|seq| (seq, shared)));
+        let previous = log.recovery().last_seq_id.0;
+        self.lost.extend(self.surviving.split_off(&(previous + 1)).into_iter().map(|seq| (seq, previous)));
     }
 
     /// Checks that reads accept the surviving positions and reject the lost ones.
     pub(crate) fn check(&self, log: &Log) -> CheckResult {
         let surviving = self.surviving.iter().map(|seq| (*seq, None));
-        for (seq, expected) in surviving.chain(self.lost.iter().map(|(seq, shared)| (*seq, Some(*shared)))) {
+        for (seq, expected) in
+            surviving.chain(self.lost.iter().map(|(seq, previous)| (*seq, Some(*previous))))
+        {
             match log.stream(stream_id(0)).read(SeqId(seq + 1)..) {
                 Ok(_) if expected.is_none() => {}
-                Err(Error::Diverged { shared, .. }) if expected == Some(shared.0) => {}
+                Err(Error::Diverged { previous, .. }) if expected == Some(previous.0) => {}
                 other => {
-                    let expected = format!("the history of SeqId {seq} to part after {expected:?}");
+                    let expected = format!("SeqId {seq} to be rejected in favor of {expected:?}");
                     return Err(Violation::new("P4", expected, format!("{other:?}")));
                 }
             }

@@ -270,7 +270,7 @@ pub fn last_offset(log: &Log, stream: StreamId) -> Option<u64> {
 /// Returns the last valid position at or before `seq`.
 pub fn position_before(log: &Log, seq: u64) -> SeqId {
     match log.check_position(SeqId(seq)) {
-        Err(stratalog::Error::Diverged { shared, .. }) => shared,
+        Err(stratalog::Error::Diverged { previous, .. }) => previous,
         _ => SeqId(seq),
     }
 }

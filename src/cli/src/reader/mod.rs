@@ -142,8 +142,8 @@ fn last_records(log: &Log, lines: u64) -> Result<(SeqId, u64), CliError> {
     while records < lines && before > SeqId(0) {
         let last = before;
         before = SeqId(last.0.saturating_sub(window));
-        if let Err(Error::Diverged { shared, .. }) = log.check_position(before) {
-            before = shared;
+        if let Err(Error::Diverged { previous, .. }) = log.check_position(before) {
+            before = previous;
         } else {
             window = window.saturating_mul(2);
         }

@@ -84,8 +84,8 @@ fn invalid_arguments_change_nothing() {
     run(&format!("cursors --dir {dir} --collection b --advance c --to 30")).success();
     let long = "n".repeat(256);
     for (line, code) in [
-        ("cursors --collection b --advance c --to 92", 2),
-        ("cursors --collection b --advance c --to 9000000000000000", 2),
+        ("cursors --collection b --advance c --to 92", 1),
+        ("cursors --collection b --advance c --to 9000000000000000", 1),
         ("cursors --collection b --advance c --to 29", 2),
         ("cursors --collection b --rollback c --to 31", 2),
         ("cursors --collection b --rollback unknown --to 3", 1),
@@ -98,8 +98,8 @@ fn invalid_arguments_change_nothing() {
         (&format!("cursors --collection b --advance {long} --to 31"), 2),
         ("purge --collection b", 2),
         ("purge --collection b --to 3 --consumed", 2),
-        ("purge --collection b --to 93", 2),
-        ("purge --collection b --to 9000000000000000", 2),
+        ("purge --collection b --to 93", 1),
+        ("purge --collection b --to 9000000000000000", 1),
         ("purge --collection unknown --to 3", 1),
         ("delete --collection unknown --yes", 1),
         ("delete --yes", 2),

@@ -271,7 +271,7 @@ fn follower_fails_when_log_is_replaced() {
         // The exit code is 6 if the follower checked while the directory was missing.
         let code = output.code.filter(|code| [1, 6].contains(code)).unwrap();
         let stderr = output.failure(code);
-        let is_explained = ["the histories part after SeqId 0", "was removed or replaced"]
+        let is_explained = ["undo any records after SeqId 0", "was removed or replaced"]
             .iter()
             .any(|text| stderr.contains(text));
         assert!(is_explained, "{command}: {stderr}");

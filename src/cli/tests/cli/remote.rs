@@ -90,17 +90,11 @@ fn commands_work(log: &str) {
     expect(&format!("cat --collection a --from {} --to {}", seq_id(3), seq_id(6)), 3..7);
     expect("cat --collection b --offset 3 --limit 2", 152..154);
     expect(&format!("cat --since {} --until {}", time(150), time(160)), 150..160);
-    cli("cat --from 9000000000000000").fails_with(2, "beyond the end of the log");
-    cli("cat --collection b --from 9000000000000000").fails_with(2, "beyond the end of the log");
-    for command in [
-        "cat --from",
-        "cat --to",
-        "subscribe --from",
-        "subscribe --to",
-        "purge --to",
-        "cursors --advance c --to",
-    ] {
-        cli(&format!("{command} 1000 --collection b")).fails_with(1, "the histories part after SeqId 0");
+    cli("cat --from 9000000000000000").fails_with(1, "not in the history");
+    cli("cat --collection b --from 9000000000000000").fails_with(1, "not in the history");
+    expect("cat --collection b --to 1000", 0..0);
+    for command in ["cat --from", "subscribe --from", "purge --to", "cursors --advance c --to"] {
+        cli(&format!("{command} 1000 --collection b")).fails_with(1, "undo any records after SeqId 0");
     }
     cli("cat --collection b --offset 12").fails_with(2, "at most 11");
     expect("cat --since 9999-12-31T00:00:00Z", 0..0);
@@ -184,7 +178,7 @@ fn followers_continue_after_a_restore_only_from_shared_records() {
             |name, range| run_with(&format!("ingest --dir {}", tmp.arg(name)), &numbered(range)).success();
         ingest("log", 0..50);
         copy_dir(&tmp.path("log"), &tmp.path("copy"));
-        let shared = seq_ids(&run(&format!("cat {}", tmp.arg("log"))).success())[49];
+        let previous = seq_ids(&run(&format!("cat {}", tmp.arg("log"))).success())[49];
         ingest("log", 50..50 + lost);
         ingest("copy", 100..100 + added);
 
@@ -209,7 +203,7 @@ fn followers_continue_after_a_restore_only_from_shared_records() {
             } else {
                 assert_eq!(lines.recv_timeout(TIMEOUT), Err(RecvTimeoutError::Disconnected));
                 CliOutput::from(follower.wait_with_output().unwrap())
-                    .fails_with(1, &format!("the histories part after SeqId {shared}"));
+                    .fails_with(1, &format!("undo any records after SeqId {previous}"));
             }
         }
     }

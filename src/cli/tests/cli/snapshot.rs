@@ -4,8 +4,10 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use stratalog::ingest::{self, Ingest};
 use stratalog::storage::DiskStorage;
 use stratalog::{Batch, Error, Log, Options, Record, SeqId, StreamId, check};
+use testkit::conformance::{self, Backend};
 use testkit::remove_directory;
 
 use crate::support::*;
@@ -140,7 +142,46 @@ fn output_resumes_from_restored_log_unless_diverged() {
     subscribe(&restored, &old).success();
     subscribe(&dir, &old).failure(1);
     subscribe(&restored, &new)
-        .fails_with(1, &format!("the histories part after SeqId {}", seq_ids(&lines)[19]));
+        .fails_with(1, &format!("undo any records after SeqId {}", seq_ids(&lines)[19]));
+}
+
+/// A log that is read, backed up and restored with the CLI.
+struct ThroughCli(Ingest, TestDir);
+
+impl Backend for ThroughCli {
+    fn ingest(&self) -> Ingest {
+        self.0.clone()
+    }
+
+    fn lose(&mut self, write: &mut dyn FnMut(&dyn Backend)) -> bool {
+        let tmp = TestDir::new();
+        run(&format!("snapshot --dir {} {}", self.1.arg("log"), tmp.arg("backup"))).success();
+        write(self);
+        run(&format!("restore {} --dir {}", tmp.arg("backup"), tmp.arg("log"))).success();
+        *self = ThroughCli(Ingest::open(tmp.path("log")).unwrap(), tmp);
+        true
+    }
+
+    fn read_after(&self, id: StreamId, seq_id: SeqId) -> ingest::Result<Vec<SeqId>> {
+        // Another process sees the last commit once it has a witness.
+        let (dir, committed) = (self.1.arg("log"), self.0.log().unwrap().committed());
+        wait_until("the commit is visible", || Log::open_read_only(&dir).unwrap().committed() >= committed);
+        let output = run(&format!("cat {dir} --collection id:{id} --from {}", seq_id.next()));
+        if output.code == Some(0) {
+            return Ok(seq_ids(&output.stdout).into_iter().map(SeqId).collect());
+        }
+        let message = output.failure(1);
+        let (previous, _) =
+            message.split_once("records after SeqId ").expect(&message).1.split_once(',').unwrap();
+        Err(Error::Diverged { seq_id, previous: previous.parse().unwrap() }.into())
+    }
+}
+
+#[test]
+fn consumer_undoes_only_lost_records() {
+    let tmp = TestDir::new();
+    let backend = ThroughCli(Ingest::open(tmp.path("log")).unwrap(), tmp);
+    conformance::check("consumer_undoes_only_lost_records", backend).unwrap();
 }
 
 #[test]

@@ -280,7 +280,7 @@ fn unrelated_output_file_is_not_modified() {
         ("a", "b", "a record of collection"),
         ("notes", "b", "unrecognized data at position 0"),
         ("word", "b", "unrecognized data at position 0"),
-        ("longer", "default", "the histories part after"),
+        ("longer", "default", "undo any records after"),
     ] {
         let before = std::fs::read(tmp.path(file)).unwrap();
         run_with(&format!("ingest --dir {dir} --collection default"), &numbered(0..1)).success();
@@ -420,7 +420,7 @@ fn output_from_recreated_log_is_rejected() {
     std::fs::remove_dir_all(&dir).unwrap();
     run_with(&format!("ingest --dir {dir}"), &numbered(1000..1300)).success();
     for flags in ["", "--cursor c", "--from 50"] {
-        subscribe(flags).fails_with(1, "the histories part after");
+        subscribe(flags).fails_with(1, "undo any records after");
     }
     assert_eq!(std::fs::read(&out).unwrap(), before);
     // A new output file receives every record.
@@ -440,11 +440,11 @@ fn output_from_diverged_copy_is_rejected() {
     run_with(&format!("ingest --dir {dir}"), &numbered(100..200)).success();
     subscribe().success();
     copy_dir(&tmp.path("copy"), &tmp.path("log"));
-    subscribe().fails_with(1, "beyond the end of the log");
+    subscribe().fails_with(1, "not in the history");
     run_with(&format!("ingest --dir {dir}"), &numbered(500..800)).success();
     subscribe().fails_with(
         1,
-        &format!("the histories part after SeqId {}", seq_ids(&std::fs::read(&out).unwrap())[99]),
+        &format!("undo any records after SeqId {}", seq_ids(&std::fs::read(&out).unwrap())[99]),
     );
 }
 

@@ -1,4 +1,4 @@
-//! However a database goes back in time, lost positions fail and shared ones stay valid.
+//! However a database goes back in time, lost positions fail and the others stay valid.
 
 use std::fmt::Debug;
 use std::sync::mpsc::RecvTimeoutError;
@@ -25,16 +25,15 @@ fn is_restored(log: &Ingest) -> bool {
 #[track_caller]
 fn divergence<T: Debug>(result: Result<T, impl Into<Error>>) -> (SeqId, SeqId) {
     match result.map_err(Into::into) {
-        Err(Error::Log(LogError::Diverged { seq_id, shared, .. })) => (seq_id, shared),
+        Err(Error::Log(LogError::Diverged { seq_id, previous })) => (seq_id, previous),
         other => panic!("expected Diverged, found {other:?}"),
     }
 }
 
-fn assert_lost(log: &Ingest, lost: SeqId, shared: SeqId) {
+fn assert_lost(log: &Ingest, lost: SeqId, previous: SeqId) {
     let collection = log.collection(A);
     for result in [
         collection.read(lost.next()..).map(drop),
-        collection.read(..=lost).map(drop),
         collection.pull(Start::After(lost)).map(drop),
         collection.subscribe(Start::After(lost), |_| Ok(())).map(drop),
         collection.log_offset_at(lost).map(drop),
@@ -42,7 +41,7 @@ fn assert_lost(log: &Ingest, lost: SeqId, shared: SeqId) {
         collection.cursor("c").rollback(lost).map(drop),
         collection.purge(lost).map(drop),
     ] {
-        assert_eq!(divergence(result), (lost, shared));
+        assert_eq!(divergence(result), (lost, previous));
     }
 }
 
@@ -50,13 +49,13 @@ fn assert_lost(log: &Ingest, lost: SeqId, shared: SeqId) {
 fn check_restore(url: &str, is_copy: bool, back_up: impl FnOnce(), restore: impl FnOnce()) {
     let connect = || options("log").connect(url).unwrap();
     let (writer, reader) = (connect(), connect());
-    let shared = write(&writer, 50);
+    let previous = write(&writer, 50);
     back_up();
     let lost = write(&writer, 50);
     let idle = subscribe(&reader, A);
     (1..=100).for_each(|offset| assert_eq!(idle.recv_timeout(TIMEOUT).unwrap().0, offset));
     let [mut behind, mut ahead] =
-        [shared, lost].map(|start| reader.collection(A).pull(Start::After(start)).unwrap());
+        [previous, lost].map(|start| reader.collection(A).pull(Start::After(start)).unwrap());
     assert!(!is_restored(&writer));
     let history = |log: &Ingest| log.admin().peek(B, "c").unwrap().history.unwrap();
     let before = history(&writer);
@@ -64,22 +63,22 @@ fn check_restore(url: &str, is_copy: bool, back_up: impl FnOnce(), restore: impl
     restore();
 
     assert_eq!(idle.recv_timeout(TIMEOUT), Err(RecvTimeoutError::Disconnected));
-    assert_eq!(divergence(ahead.next_batch(Some(TIMEOUT))), (lost, shared));
+    assert_eq!(divergence(ahead.next_batch(Some(TIMEOUT))), (lost, previous));
     let restarted = connect();
-    assert_lost(&restarted, lost, shared);
+    assert_lost(&restarted, lost, previous);
     assert_eq!(is_restored(&restarted), is_copy);
     assert_ne!(history(&restarted), before);
     let newest = write(&restarted, 80);
     assert!(lost < newest && newest.0 < 1 << 53, "{newest}");
     for log in [&writer, &reader, &restarted] {
-        assert_lost(log, lost, shared);
-        let records = log.collection(A).read(shared.next()..).unwrap();
+        assert_lost(log, lost, previous);
+        let records = log.collection(A).read(previous.next()..).unwrap();
         assert!(records.map(|entry| entry.unwrap().log_offset.0).eq(51..=130));
     }
     let batch = behind.next_batch(Some(TIMEOUT)).unwrap();
     assert!(batch.iter().map(|record| record.seq_id.0).eq(newest.0 - 79..=newest.0));
 
-    assert_eq!(divergence(writer.submit_embedding(B, &record("b"))), (lost, shared));
+    assert_eq!(divergence(writer.submit_embedding(B, &record("b"))), (lost, previous));
     assert!(is_restored(&restarted));
     assert_eq!(write(&writer, 1), newest.next());
 }
@@ -251,17 +250,17 @@ fn restarts_and_vacuum_lose_no_position() {
 #[test]
 fn fork_and_deletion_keep_the_history() {
     let log = open(&schema());
-    let shared = write(&log, 5);
+    let previous = write(&log, 5);
     log.collection(A).fork(B, LogOffset(1)).unwrap();
     let (foreign, fork) = (write(&log, 5), log.collection(B));
     fork.append(&vec![record("b"); 10]).unwrap();
-    assert_eq!(fork.read(shared..).unwrap().count(), 11);
-    assert_eq!(divergence(fork.purge(foreign)), (foreign, shared));
+    assert_eq!(fork.read(previous..).unwrap().count(), 11);
+    assert_eq!(divergence(fork.purge(foreign)), (foreign, previous));
     fork.delete().unwrap();
     fork.continue_at(LogOffset::MAX_START).unwrap();
     assert!(fork.append(&[record("b")]).unwrap().first_seq_id.0 < 1 << 53);
     assert_eq!(fork.read(..).unwrap().count(), 1);
-    assert_eq!(divergence(fork.purge(foreign)), (foreign, shared));
+    assert_eq!(divergence(fork.purge(foreign)), (foreign, previous));
 }
 
 #[test]

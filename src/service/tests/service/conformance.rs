@@ -71,6 +71,16 @@ impl Backend for Remote {
         *self = Remote::start(self.log.clone(), self.storage.clone());
         Ok(Some(self.ingest()))
     }
+
+    fn lose(&mut self, write: &mut dyn FnMut(&dyn Backend)) -> bool {
+        let (log, storage) = (TestLog::new(), self.storage.copy().unwrap());
+        if is_postgres() {
+            self.log.copy_to(&log);
+        }
+        write(self);
+        *self = Remote::start(log, storage);
+        true
+    }
 }
 
 impl Drop for Remote {

@@ -1,4 +1,4 @@
-//! When the log behind a service goes back in time, lost positions fail and shared ones stay valid.
+//! When the log behind a service goes back in time, lost positions fail and the others stay valid.
 
 use std::fmt::Debug;
 use std::net::SocketAddr;
@@ -94,7 +94,7 @@ fn log_and_copy() -> (TestLog, TestLog) {
 #[track_caller]
 fn divergence<T: Debug>(result: Result<T, impl Into<Error>>) -> (SeqId, SeqId) {
     match result.map_err(Into::into) {
-        Err(Error::Log(LogError::Diverged { seq_id, shared, .. })) => (seq_id, shared),
+        Err(Error::Log(LogError::Diverged { seq_id, previous })) => (seq_id, previous),
         other => panic!("expected Diverged, found {other:?}"),
     }
 }
@@ -136,7 +136,7 @@ impl Subscriber {
         assert_eq!(self.offsets.recv_timeout(TIMEOUT), Err(mpsc::RecvTimeoutError::Disconnected));
         let status = || self.client.subscription(&self.id).unwrap().unwrap();
         wait_until("the subscription stops", || status().state == SubscriptionState::Stopped);
-        assert!(status().last_error.unwrap().contains("histories part"), "{:?}", status());
+        assert!(status().last_error.unwrap().contains("not in the history"), "{:?}", status());
     }
 }
 
@@ -149,18 +149,18 @@ fn check_rollback(kept: u64, back_up: fn(&TestLog, &TestLog)) {
         back_up(&log, &copy);
         let mut deployment = Deployment::new(&log);
         let (producer, consumer) = (deployment.connect(), deployment.connect());
-        let (shared, lost) = (seq_id(&consumer, A, kept), write(&producer, A, 50));
+        let (previous, lost) = (seq_id(&consumer, A, kept), write(&producer, A, 50));
         let subscriber = Subscriber::new(&consumer);
         subscriber.receive(1, 100);
         // This subscriber starts at the cursor, so it has not received any record.
         let resumed = Subscriber::new(&deployment.connect());
         let [mut behind, mut ahead] =
-            [shared, lost].map(|start| consumer.collection(A).pull(Start::After(start)).unwrap());
+            [previous, lost].map(|start| consumer.collection(A).pull(Start::After(start)).unwrap());
         deployment.serve_after(&copy, |ingest| _ = write(ingest, A, early));
 
         subscriber.assert_stops();
         resumed.assert_stops();
-        assert_eq!(divergence(ahead.next_batch(Some(TIMEOUT))), (lost, shared));
+        assert_eq!(divergence(ahead.next_batch(Some(TIMEOUT))), (lost, previous));
         write(&consumer, A, 80 - early);
         for result in [
             producer.submit_embedding(A, &OperationRecord::delete("a")).map(drop),
@@ -170,7 +170,7 @@ fn check_rollback(kept: u64, back_up: fn(&TestLog, &TestLog)) {
             producer.delete_log(A),
             producer.reset(),
         ] {
-            assert_eq!(divergence(result), (lost, shared));
+            assert_eq!(divergence(result), (lost, previous));
         }
         for client in [&producer, &consumer, &deployment.connect()] {
             let collection = client.collection(A);
@@ -182,9 +182,9 @@ fn check_rollback(kept: u64, back_up: fn(&TestLog, &TestLog)) {
                 collection.cursor("other").rollback(lost).map(drop),
                 collection.purge(lost).map(drop),
             ] {
-                assert_eq!(divergence(result), (lost, shared));
+                assert_eq!(divergence(result), (lost, previous));
             }
-            assert_eq!(collection.read(shared.next()..).unwrap().count(), 80);
+            assert_eq!(collection.read(previous.next()..).unwrap().count(), 80);
         }
         let batch = behind.next_batch(Some(TIMEOUT)).unwrap();
         assert!(batch.iter().map(|record| record.log_offset.0).eq(kept + 1..=kept + 80));
@@ -263,7 +263,11 @@ fn database_can_be_restored_under_a_running_service() {
 
         copy.copy_to(&log);
         subscriber.assert_stops();
-        assert_rejected(runtime.block_on(pages.message()), tonic::Code::FailedPrecondition, "histories part");
+        assert_rejected(
+            runtime.block_on(pages.message()),
+            tonic::Code::FailedPrecondition,
+            "not in the history",
+        );
         assert_rejected(
             runtime.block_on(service.push(&A.to_string(), 1)),
             tonic::Code::FailedPrecondition,

@@ -68,7 +68,7 @@ fn lost_tail_is_corruption_and_its_positions_are_rejected_after_a_repair() {
             for position in [last, last.next()] {
                 let result = log.check_position(position);
                 assert!(
-                    matches!(result, Err(Error::Diverged { shared, .. }) if shared == report.last_seq_id)
+                    matches!(result, Err(Error::Diverged { previous, .. }) if previous == report.last_seq_id)
                 );
             }
         }

@@ -153,7 +153,7 @@ fn diverges_after_seeing_a_failed_write() {
     log.close().unwrap();
     for _ in 0..2 {
         let result = follower.refresh();
-        assert!(matches!(result, Err(stratalog::Error::Diverged { shared: SeqId(3), .. })), "{result:?}");
+        assert!(matches!(result, Err(stratalog::Error::Diverged { previous: SeqId(3), .. })), "{result:?}");
         open(&buffered_options(), &memory).stream(stream(1)).append(batch(10, 2, 50)).unwrap();
     }
     assert_eq!(read_all(&open_follower(&buffered_options(), &memory)).len(), 7);

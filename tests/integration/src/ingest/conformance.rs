@@ -27,6 +27,14 @@ impl Backend for Local {
         self.ingest = options().open(directory.path())?;
         Ok(Some(self.ingest()))
     }
+
+    fn lose(&mut self, write: &mut dyn FnMut(&dyn Backend)) -> bool {
+        let backup = tempfile::tempdir().unwrap();
+        self.ingest.log().unwrap().snapshot(backup.path()).unwrap();
+        write(self);
+        *self = Local { ingest: options().open(backup.path()).unwrap(), directory: Some(backup) };
+        true
+    }
 }
 
 impl Drop for Local {

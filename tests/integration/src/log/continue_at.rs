@@ -79,7 +79,7 @@ fn existing_records_are_kept() {
                 read_stream(log, stream(1)).iter().map(|record| record.log_offset.0).collect();
             assert_eq!(offsets, (1..=12).collect::<Vec<_>>(), "{context}");
             let error = log.record(SeqId(5_000)).unwrap_err();
-            assert!(matches!(error, Error::Diverged { shared: SeqId(3_999), .. }), "{context}: {error}");
+            assert!(matches!(error, Error::Diverged { previous: SeqId(3_999), .. }), "{context}: {error}");
         });
         assert_eq!(reader.next_record().unwrap().unwrap().seq_id, SeqId(3_000));
     }

@@ -45,7 +45,7 @@ fn read_from_a_position_lost_in_a_power_cut_fails() {
                 log.stream(stream(1)).read(SeqId(first)..),
             ];
             for error in readers.map(Result::unwrap_err) {
-                assert!(matches!(error, Error::Diverged { shared: SeqId(50), .. }), "{error}");
+                assert!(matches!(error, Error::Diverged { previous: SeqId(50), .. }), "{error}");
             }
             let error = log.stream(stream(1)).read_offsets(LogOffset(first)..).unwrap_err();
             assert!(matches!(error, Error::OutOfRange { .. }) && error.to_string().contains("51"), "{error}");

@@ -43,6 +43,7 @@ mod cursors;
 mod delivery;
 mod lifecycle;
 mod offsets;
+mod positions;
 mod purges;
 mod records;
 mod subscriptions;
@@ -55,6 +56,7 @@ use std::thread;
 use std::time::Duration;
 
 use stratalog::ingest::{self, Ingest};
+use stratalog::{SeqId, StreamId};
 use support::Client;
 pub use support::Interceptor;
 
@@ -71,6 +73,16 @@ pub trait Backend: Send {
     /// Closes and reopens the backend. Returns `None`, the default, if the backend is not persistent.
     fn restart(&mut self) -> ingest::Result<Option<Ingest>> {
         Ok(None)
+    }
+
+    /// Backs up the log, calls `write`, and restores the backup. Returns `false`, the default, if it cannot.
+    fn lose(&mut self, _write: &mut dyn FnMut(&dyn Backend)) -> bool {
+        false
+    }
+
+    /// Returns the SeqIds of a collection's records after `position`.
+    fn read_after(&self, id: StreamId, position: SeqId) -> ingest::Result<Vec<SeqId>> {
+        self.ingest().collection(id).read(position.next()..)?.map(|record| Ok(record?.seq_id)).collect()
     }
 
     /// Returns whether all collections share one SeqId sequence.
@@ -207,6 +219,9 @@ cases! { $
         backlog_reports_first_offset
         fork_shares_records_then_diverges
         continue_log_sets_next_offset
+    }
+    positions {
+        consumer_undoes_only_lost_records [restarts]
     }
     subscriptions {
         default_start_delivers_only_new_records
