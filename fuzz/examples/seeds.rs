@@ -27,6 +27,9 @@ const RECYCLED: [u8; 38] = [
     253, 0, 9, 1, 30, 0, 2, 1, 5,
 ];
 
+/// Three sessions, of which the second is freed, and a compaction that merges the others across it.
+const MERGED: [u8; 22] = [0, 9, 1, 30, 6, 0, 1, 5, 6, 0, 0, 2, 6, 0, 12, 1, 17, 0, 0, 7, 5, 0];
+
 fn main() -> std::io::Result<()> {
     let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("corpus");
     let write_seed = |target: &str, name: &str, bytes: &[u8]| {
@@ -112,6 +115,7 @@ fn main() -> std::io::Result<()> {
 
     for (name, flags, operations, is_covered) in [
         ("forked", 0, &FORKED[..], (|segment| segment.compacted) as fn(&SegmentHeader) -> bool),
+        ("merged", 0, &MERGED, |segment| segment.compacted),
         ("recycled", 16, &RECYCLED, |segment| segment.recycled),
     ] {
         let storage = history::build(&options(flags), operations, true).0;

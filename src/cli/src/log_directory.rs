@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 use stratalog::ingest::Ingest;
-use stratalog::{Location, Log, Options};
+use stratalog::{Location, Log, Options, ReadMode};
 
 use crate::error::{CliError, Exit};
 use crate::formatting::{bytes, quantity};
@@ -108,16 +108,21 @@ fn no_log(message: String) -> CliError {
     CliError::new(Exit::NotALog, message).help("check the path; `stratalog ingest` creates a log")
 }
 
+/// Returns the options of every command. With memory maps, a bad block would end it with `SIGBUS`.
+pub(crate) fn options() -> Options {
+    Options::new().read_mode(ReadMode::Positioned)
+}
+
 /// Opens an existing log read-only. A writer may have it open concurrently.
 pub(crate) fn open_read_only(dir: &Path) -> Result<Log, CliError> {
     check_exists(dir)?;
-    Ok(Options::new().open_read_only(dir)?)
+    Ok(options().open_read_only(dir)?)
 }
 
 /// Opens an existing log for writing, recovering it if necessary.
 pub(crate) fn open_writable(dir: &Path) -> Result<Log, CliError> {
     check_exists(dir)?;
-    Ok(Options::new().open(dir)?)
+    Ok(options().open(dir)?)
 }
 
 /// Fails if `dir` exists but is not a directory.

@@ -222,7 +222,7 @@ impl Default for Config {
             durability: Durability::Sync,
             checkpoint_bytes: 32 << 20,
             recycle: false,
-            read_mode: ReadMode::Mapped,
+            read_mode: ReadMode::Positioned,
             verbose: false,
             log_format: LogFormat::Text,
             drain_ms: 1_000,

@@ -140,7 +140,7 @@ fn apply_flags(mut config: Config, cli: &Cli) -> Result<Config, ConfigError> {
         "recycle requires a log directory with durability = \"sync\""
     } else if config.backend.is_some() && config.durability != config::Durability::Sync {
         "durability requires a log directory"
-    } else if config.backend.is_some() && config.read_mode != config::ReadMode::Mapped {
+    } else if config.backend.is_some() && config.read_mode != config::ReadMode::Positioned {
         "read_mode requires a log directory"
     } else if config.backend.is_some() && config.checkpoint_bytes != Config::default().checkpoint_bytes {
         "checkpoint_bytes requires a log directory"

@@ -275,7 +275,7 @@ impl Options {
     /// records remain on disk until then; use [`Log::compact`](crate::Log::compact) to remove them on demand.
     ///
     /// Background compaction starts one second after the log is opened and is throttled to protect append
-    /// latency. It skips a segment in which a purge point has moved during the last minute, because further
+    /// latency. It waits up to a minute for a segment in which a purge point has just moved, because further
     /// purges usually free the segment without copying. When the volume is nearly full, segments with at
     /// least 10% garbage are compacted immediately.
     ///
@@ -445,8 +445,9 @@ pub(crate) fn check_range(name: &'static str, value: u64, min: u64, max: u64) ->
 /// while a cursor protects it may be purged as soon as the cursor moves, even if the log has shrunk since.
 ///
 /// A local log measures ages with the machine's uptime, so a wrong system clock neither purges young records
-/// nor keeps old ones. Time during which the machine is off does not count. Records keep their ages in a
-/// snapshot and after a restore.
+/// nor keeps old ones. Only the system clock shows how long the machine was off. Each time that the log is opened,
+/// that can add at most a quarter of `max_age` to the age of a record. Records keep their ages in a snapshot and after a
+/// restore.
 ///
 /// Sizes are checked about once a second, and ages 64 times per `max_age`. Files are removed after a sync, so
 /// a log that is written faster than the disk can keep up may exceed its limits by ten seconds' worth of
@@ -486,9 +487,8 @@ impl Retention {
 
     /// Sets the maximum age of a record, measured from when it was appended.
     ///
-    /// Ages are saved with the log, and a record without a saved age counts as new. Time counts
-    /// only as far as the machine's uptime confirms it, so a wrong clock purges nothing early. To count the time
-    /// that a reboot has hidden, call [`reset_time`](crate::Admin::reset_time).
+    /// Ages are saved with the log, and a record without a saved age counts as new. To date all records by the
+    /// system clock instead, as after a long time in storage, call [`reset_time`](crate::Admin::reset_time).
     #[must_use]
     pub fn max_age(mut self, age: impl Into<Option<Duration>>) -> Self {
         self.max_age = age.into();

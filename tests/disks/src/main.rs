@@ -2,6 +2,7 @@
 //!
 //! See `README.md` in this crate for a description of each test.
 
+mod bad_blocks;
 mod blocks;
 mod checker;
 mod child;
@@ -58,6 +59,8 @@ enum Command {
     Kill9(kill9::Kill9),
     /// Fill small file systems during a workload
     FullDisk(full_disk::FullDisk),
+    /// Make one block of each kind of file unreadable on btrfs
+    BadBlocks,
     /// Clone the files of an open log on XFS, then fill the volume
     ClonedFiles,
     /// Purge, delete and move cursors on full file systems, as an unprivileged user
@@ -107,6 +110,7 @@ impl Command {
             Command::FullDisk(_) | Command::Reserve(_) => {
                 vec![Root, Program("losetup"), LoopDevice, Program("mkfs.ext4")]
             }
+            Command::BadBlocks => vec![Root, Program("losetup"), LoopDevice, Program("mkfs.btrfs")],
             Command::ClonedFiles => vec![Root, Program("losetup"), LoopDevice, Program("mkfs.xfs")],
             Command::Syscalls(_) => vec![Program("strace")],
             Command::Kill9(_) | Command::Workload { .. } | Command::Check { .. } => Vec::new(),
@@ -121,6 +125,7 @@ impl Command {
             Command::LateSync(options) => late_sync::run(options, work),
             Command::Kill9(options) => kill9::run_rounds(options, work),
             Command::FullDisk(options) => full_disk::run(options, work),
+            Command::BadBlocks => bad_blocks::run(work),
             Command::ClonedFiles => cloned_files::run(work),
             Command::Reserve(options) => reserve::run(options, work),
             Command::Syscalls(options) => syscalls::run(options, work),

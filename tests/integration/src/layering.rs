@@ -45,6 +45,7 @@ const LOG_PARTS: &[&str] = &[
     "lock_order",
     "cancellation",
     "deferred",
+    "in_order",
     "notify",
     "observers",
     "files",

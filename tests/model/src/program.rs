@@ -479,7 +479,9 @@ impl Op {
     fn generate_recycling(source: &mut Source<'_>) -> Op {
         let len = [300, 3_000, 9_000, 9_000, 15_000][source.below(5) as usize];
         let (stream, count) = (0, 1 + source.below(4));
-        match source.below(24) {
+        match source.below(25) {
+            // This keeps one segment among those that are freed, so that compaction merges across them.
+            24 => Op::Append { stream: 1, count: 1, len: 100, mode: AppendMode::Unconditional },
             0..=11 => Op::Append { stream, count, len, mode: AppendMode::Unconditional },
             12 => Op::Submit { stream, count, len },
             13..=16 => Op::Purge { stream, to: 100 + source.below(156) as u8 },

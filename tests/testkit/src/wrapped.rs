@@ -31,6 +31,10 @@ pub trait Hooks: Send + Sync {
     fn read(&self, _bytes: usize) -> io::Result<()> {
         Ok(())
     }
+    /// Returns the position of a block of 4 KiB in `file` that cannot be read.
+    fn bad_block(&self, _file: &str) -> Option<u64> {
+        None
+    }
     fn after_list(&self, _entries: &mut [DirectoryEntry]) {}
     fn before_create(&self, _len: u64) -> io::Result<()> {
         Ok(())
@@ -184,6 +188,11 @@ impl<H: Hooks + 'static> StorageFile for WrappedFile<H> {
     fn read_at(&self, buffer: &mut [u8], position: u64) -> io::Result<usize> {
         let bytes = self.file.read_at(buffer, position)?;
         self.hooks.read(bytes)?;
+        let end = position + bytes as u64;
+        if self.hooks.bad_block(&self.name).is_some_and(|block| block < end && position < block + 4096) {
+            // These are `ERROR_CRC` and `EIO`.
+            return Err(io::Error::from_raw_os_error(if cfg!(windows) { 23 } else { 5 }));
+        }
         Ok(bytes)
     }
     fn write_at(&self, bytes: &[u8], position: u64) -> io::Result<()> {

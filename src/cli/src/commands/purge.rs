@@ -20,7 +20,7 @@ use crate::{collection, parse};
 /// Without --collection, applies to all collections. A purge never passes a cursor.
 /// A segment is freed once it has no live records; `stat --segments` shows what pins each one.
 ///
-/// In case the clock is wrong, a directory counts only the time that the machine's uptime confirms.
+/// In case the clock is wrong, each time that the machine was off counts for at most 1/4 of --older-than.
 /// `recover --reset-time` dates the existing records by the clock instead.
 ///
 /// On a directory, this command takes the write lock.

@@ -3,9 +3,9 @@
 use std::fmt;
 
 use serde::Serialize;
+use stratalog::Error;
 use stratalog::check::{self, Severity, VerifyReport};
 use stratalog::storage::DiskStorage;
-use stratalog::{Error, Log};
 
 use crate::error::{CliError, Exit};
 use crate::formatting::{bytes, escape_control, quantity};
@@ -36,7 +36,7 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
     let report = result?;
     // The target of an unfinished migration has intact files, but refuses to open.
     if report.is_clean()
-        && let Err(Error::Invalid(reason)) = Log::open_read_only(&*args.log.dir)
+        && let Err(Error::Invalid(reason)) = log_directory::options().open_read_only(&*args.log.dir)
     {
         return Err(CliError::failed(reason).help("no file is corrupt, but the log cannot be opened"));
     }

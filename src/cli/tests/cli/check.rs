@@ -110,8 +110,12 @@ fn corruption_is_located_and_repaired_into_a_new_directory() {
     let mut remaining = numbered_ids(0..60);
     remaining.remove((seq_id - seq_ids(&run(&format!("cat {dir} --limit 1")).success())[0]) as usize);
     assert_eq!(log_ids(&dir), remaining);
-    let stream = &run(&format!("stat {dir} --streams --json")).json()["stream_list"][0];
-    assert_eq!((&stream["records"], &stream["live_records"]), (&60.into(), &60.into()));
+    let service = crate::remote::Service::start(&tmp.path("new"));
+    for log in [&dir, &service.url] {
+        let stream = &run(&format!("stat {log} --streams --json")).json()["stream_list"][0];
+        assert_eq!((&stream["records"], &stream["live_records"]), (&60.into(), &59.into()));
+    }
+    drop(service);
 
     let text = run(&format!("repair {dir} --to {}", tmp.arg("again"))).text();
     assert!(

@@ -89,7 +89,7 @@ fn invalid_settings_are_explained() {
         ("status_listen = \"127.0.0.1\"", "expected an IP address and a port"),
         ("directory = \"\"", "directory must not be empty"),
         ("recycle = true\ndurability = \"buffered\"", "recycle requires"),
-        ("read_mode = \"positioned\"\nbackend = \"postgres://db/log\"", "read_mode requires"),
+        ("read_mode = \"mapped\"\nbackend = \"postgres://db/log\"", "read_mode requires"),
         ("durability = \"buffered\"\nbackend = \"postgres://db/log\"", "durability requires"),
         ("checkpoint_bytes = 1", "expected 65536 to"),
         ("checkpoint_bytes = 65536\nbackend = \"postgres://db/log\"", "checkpoint_bytes requires"),

@@ -85,10 +85,11 @@ fn output_beyond_the_file_size_limit_is_counted() {
 
 #[test]
 #[cfg(target_os = "linux")]
-fn positioned_read_mode_maps_no_segment() {
+fn segments_are_mapped_only_on_request() {
     let (log, id) = (TestLog::directory_only(), testkit::stream(1));
-    for (mode, is_mapped) in [("mapped", true), ("positioned", false)] {
-        let (daemon, address) = Daemon::spawn(Daemon::command(&log).env("STRATALOG_READ_MODE", mode));
+    for (mode, is_mapped) in [(Some("mapped"), true), (Some("positioned"), false), (None, false)] {
+        let (daemon, address) =
+            Daemon::spawn(Daemon::command(&log).envs(mode.map(|mode| ("STRATALOG_READ_MODE", mode))));
         let client = connect(address);
         client.submit_embedding(id, &OperationRecord::delete("a")).unwrap();
         client.collection(id).read_page(LogOffset(1), 10, 1 << 20).unwrap();

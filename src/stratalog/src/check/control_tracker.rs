@@ -100,8 +100,10 @@ impl ControlTracker {
     /// Describes the first purge, fork or freed range that is in the frames but not in `checkpoint`.
     pub(super) fn find_missing_from(&self, checkpoint: &Checkpoint) -> Option<String> {
         let stored = ControlState::from_checkpoint(checkpoint);
+        // A range that no segment follows has been merged into one, and may be forgotten.
         let freed = self.observed.freed_ranges().find(|(first, end)| {
             stored.freed_range_at(*first).is_none_or(|(_, stored_end)| stored_end < *end)
+                && checkpoint.segments().any(|base| base == *end)
         });
         if let Some((first, end)) = freed {
             return Some(format!("SeqIds {first} to {} to be freed", end - 1));

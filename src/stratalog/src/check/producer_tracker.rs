@@ -2,9 +2,10 @@
 //!
 //! The log remembers only a producer's last batch, and takes it as proof that all earlier ones are stored. A
 //! producer with a hole in its sequence must therefore be marked as incomplete, or its retries would be
-//! acknowledged. If it were forgotten instead, it would start again and duplicate the batches that survived.
+//! acknowledged. If it were forgotten instead, it would start again and duplicate the batches that survived. Records that
+//! had already been purged are no loss.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
 
 use crate::format::checkpoint::Checkpoint;
@@ -16,7 +17,8 @@ pub(super) struct ProducerTracker {
     last_batches: BTreeMap<ProducerId, ProducerEntry>,
     /// The lost SeqIds whose producer is unknown, in ascending order.
     lost: Vec<Range<u64>>,
-    incomplete: HashSet<ProducerId>,
+    /// The damaged SeqIds among which each producer may have had records.
+    holes: HashMap<ProducerId, Vec<Range<u64>>>,
 }
 
 impl ProducerTracker {
@@ -31,19 +33,26 @@ impl ProducerTracker {
         let (last_sequence, last_seq) = previous.map_or((0, 0), |last| (last.id.sequence, last.first_seq));
         if sequence == 1 && entry.first_seq > last_seq {
             // The producer was forgotten and has started again.
-            self.incomplete.remove(&producer);
+            self.holes.remove(&producer);
         }
         // Purged batches leave holes too, so one counts only if it coincides with a loss.
         let has_hole = sequence > 1 && sequence.wrapping_sub(last_sequence) > 1;
         let first = if has_hole { last_seq } else { entry.first_seq };
-        let next_loss = self.lost.get(self.lost.partition_point(|lost| lost.end <= first));
-        if damaged || next_loss.is_some_and(|lost| lost.start < entry.first_seq + u64::from(entry.count)) {
-            self.incomplete.insert(producer);
+        let end = entry.first_seq + u64::from(entry.count);
+        let lost = self.lost.iter().skip(self.lost.partition_point(|lost| lost.end <= first));
+        let lost = lost.take_while(|lost| lost.start < end).cloned();
+        for hole in lost.chain(damaged.then_some(entry.first_seq..end)) {
+            self.holes.entry(producer).or_default().push(hole);
         }
     }
 
-    /// Returns the last batches of all producers, sorted by ID, and marks the incomplete ones.
-    pub(super) fn finish(mut self, checkpoint: Option<&Checkpoint>) -> Vec<ProducerEntry> {
+    /// Returns the last batches of all producers, sorted by ID, and marks the incomplete ones. Live records may have
+    /// been lost only among the SeqIds in `losses`.
+    pub(super) fn finish(
+        mut self,
+        checkpoint: Option<&Checkpoint>,
+        losses: &[Range<u64>],
+    ) -> Vec<ProducerEntry> {
         // Earlier frames may belong to producers that have been forgotten.
         let checkpoint_end = checkpoint.map_or(0, |checkpoint| checkpoint.header.next_seq);
         let mut current = self.last_batches.clone();
@@ -54,8 +63,10 @@ impl ProducerTracker {
                 entry
             });
         }
+        let is_loss =
+            |hole: &Range<u64>| losses.iter().any(|loss| loss.start < hole.end && hole.start < loss.end);
         for entry in current.values_mut() {
-            if self.incomplete.contains(&entry.id.producer) {
+            if self.holes.get(&entry.id.producer).is_some_and(|holes| holes.iter().any(is_loss)) {
                 entry.id.sequence = ProducerSequence::INCOMPLETE;
             }
         }

@@ -115,7 +115,9 @@ pub(super) fn salvage_metadata(mut scan: ScanResult, end: u64, is_copy: bool) ->
         scan.streams.extend_to(stream, point);
     }
     let unknown_end = if scan.may_have_lost_tail() { u64::MAX } else { scan.controls.unknown_end };
-    let producers = std::mem::take(&mut scan.producers).finish(checkpoint.as_ref());
+    let mut losses = scan.streams.live_losses(&scan.controls.state);
+    losses.extend((unknown_end > 0).then_some(scan.controls.checkpoint_end..u64::MAX));
+    let producers = std::mem::take(&mut scan.producers).finish(checkpoint.as_ref(), &losses);
     let streams = stream_losses(&mut scan, &table, unknown_end, is_copy);
 
     let mut contents = scan.controls.state.encode(scan.streams.all());

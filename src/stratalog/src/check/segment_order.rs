@@ -34,6 +34,18 @@ impl PartialEq for Slot {
 }
 
 impl Slot {
+    /// Returns the SeqId at which the segment must end, unless it is the last one.
+    pub(super) fn end(&self, next: Option<&Slot>, freed: &ControlState) -> Option<u64> {
+        // The segment after a freed range may be missing. Only a rewritten segment can span such a range.
+        let next_freed = match &self.content {
+            SlotContent::Segment(header) | SlotContent::CorruptHeader(_, Some(header)) => {
+                freed.next_freed(self.base.max(header.end.saturating_sub(1)))
+            }
+            _ => None,
+        };
+        next.map(|next| freed.segment_end(self.base, next.base)).into_iter().chain(next_freed).min()
+    }
+
     /// Returns whether this is a compacted segment that contains `seq` after its base.
     pub(super) fn spans(&self, seq: u64) -> bool {
         matches!(&self.content, SlotContent::Segment(header)

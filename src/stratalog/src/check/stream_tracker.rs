@@ -30,6 +30,15 @@ pub(super) enum Loss {
     Earlier,
 }
 
+/// Consecutive records of a stream that no intact frame has.
+#[derive(Debug)]
+pub(super) struct Missing {
+    pub(super) offsets: Range<u64>,
+    /// The SeqIds among which they were.
+    pub(super) seq_ids: Range<u64>,
+    pub(super) loss: Loss,
+}
+
 #[derive(Debug, Default)]
 pub(super) struct StreamTracker {
     streams: HashMap<StreamId, StreamState>,
@@ -38,7 +47,7 @@ pub(super) struct StreamTracker {
     /// The ranges whose contents the files no longer explain, unlike those that an earlier repair removed.
     damaged: Vec<Gap>,
     /// The log offsets for which a stream has no intact frame, in ascending order. They may be purged or inherited.
-    missing: HashMap<StreamId, Vec<(Range<u64>, Loss)>>,
+    missing: HashMap<StreamId, Vec<Missing>>,
     /// Ranges that were purged and reclaimed, in ascending order.
     freed: Vec<Gap>,
     /// The log offset up to which each stream needs no frames, because of a purge or fork.
@@ -56,16 +65,17 @@ impl StreamTracker {
         self.damaged.push(Gap { first, end });
     }
 
-    /// Returns why a stream lacks records that were among the SeqIds `after + 1..=upto`.
-    fn loss_between(&self, after: u64, upto: u64) -> Loss {
+    /// Records that `stream` has no frames for `offsets`, which were among the SeqIds `after + 1..=upto`.
+    fn mark_missing_between(&mut self, stream: StreamId, offsets: Range<u64>, after: u64, upto: u64) {
         let next = self.damaged.get(self.damaged.partition_point(|gap| gap.end <= after + 1));
-        if next.is_some_and(|gap| gap.first <= upto) { Loss::Frame } else { Loss::Earlier }
+        let loss = if next.is_some_and(|gap| gap.first <= upto) { Loss::Frame } else { Loss::Earlier };
+        self.mark_missing(stream, Missing { offsets, seq_ids: after + 1..upto + 1, loss });
     }
 
-    /// Records that `stream` has no intact frame for `offsets`, which may be empty.
-    pub(super) fn mark_missing(&mut self, stream: StreamId, offsets: Range<u64>, loss: Loss) {
-        if !offsets.is_empty() {
-            self.missing.entry(stream).or_default().push((offsets, loss));
+    /// Records that `stream` lacks records, unless their range is empty.
+    pub(super) fn mark_missing(&mut self, stream: StreamId, missing: Missing) {
+        if !missing.offsets.is_empty() {
+            self.missing.entry(stream).or_default().push(missing);
         }
     }
 
@@ -132,7 +142,7 @@ impl StreamTracker {
         if offset != expected && !(missing && (lost || freed)) {
             return Err(expected);
         }
-        self.mark_missing(header.stream, expected..offset, self.loss_between(last_seq, header.first_seq));
+        self.mark_missing_between(header.stream, expected..offset, last_seq, header.first_seq);
         let lost_first = self.lost.first().filter(|_| offset > 1).map_or(header.first_seq, |lost| lost.first);
         let state = StreamState {
             next_log_offset: offset.saturating_add(u64::from(header.count)),
@@ -187,8 +197,8 @@ impl StreamTracker {
     pub(super) fn merge(&mut self, table: &StreamTable) {
         for (stream, stored) in table.iter() {
             let seen = self.find(&stream).unwrap_or(StreamState::EMPTY);
-            let loss = self.loss_between(seen.last_seq, stored.last_seq);
-            self.mark_missing(stream, seen.next_log_offset..stored.next_log_offset, loss);
+            let offsets = seen.next_log_offset..stored.next_log_offset;
+            self.mark_missing_between(stream, offsets, seen.last_seq, stored.last_seq);
             let state = self.streams.entry(stream).or_insert(stored);
             state.next_log_offset = state.next_log_offset.max(stored.next_log_offset);
             state.first_seq = state.first_seq.min(stored.first_seq);
@@ -212,7 +222,8 @@ impl StreamTracker {
         };
         let first_seq = previous.map_or(first.first, |state| state.first_seq);
         self.streams.insert(stream, StreamState { next_log_offset: offsets.end, first_seq, last_seq });
-        self.mark_missing(stream, offsets, Loss::Frame);
+        let seq_ids = previous.map_or(0, |state| state.last_seq)..u64::MAX;
+        self.mark_missing(stream, Missing { offsets, seq_ids, loss: Loss::Frame });
     }
 
     /// Returns the log offsets that `stream` has lost in a `selected` way, including inherited ones but not purged ones.
@@ -227,8 +238,9 @@ impl StreamTracker {
         for part in state.forks().parts(&stream).iter().chain([&StreamPart::tail(stream)]) {
             let end = part.upto.log_offset.saturating_add(1);
             let missing =
-                self.missing.get(&part.stream).into_iter().flatten().filter(|(_, loss)| selected(*loss));
-            let missing = missing.map(|(offsets, _)| offsets.start.max(first)..offsets.end.min(end));
+                self.missing.get(&part.stream).into_iter().flatten().filter(|missing| selected(missing.loss));
+            let missing =
+                missing.map(|Missing { offsets, .. }| offsets.start.max(first)..offsets.end.min(end));
             for offsets in missing.filter(|offsets| !offsets.is_empty()) {
                 let adjacent = lost.pop_if(|last| last.end == offsets.start);
                 lost.push(adjacent.map_or(offsets.start, |last| last.start)..offsets.end);
@@ -238,10 +250,24 @@ impl StreamTracker {
         lost.into_iter().map(|offsets| LogOffset(offsets.start)..=LogOffset(offsets.end - 1)).collect()
     }
 
+    /// Returns ranges of SeqIds that include every missing record which a stream or one of its forks could still read.
+    pub(super) fn live_losses(&self, state: &ControlState) -> Vec<Range<u64>> {
+        let mut losses = Vec::new();
+        for (stream, missing) in &self.missing {
+            let live = state.live_ranges(stream);
+            let inherited = state.forks().fork_point(stream).map_or(0, |last| last.log_offset);
+            let is_live = |Missing { offsets, .. }: &&Missing| {
+                live.first_live(offsets.start.max(inherited + 1)) < offsets.end
+            };
+            losses.extend(missing.iter().filter(is_live).map(|missing| missing.seq_ids.clone()));
+        }
+        losses
+    }
+
     /// Returns whether no frame has the first record of `stream`.
     pub(super) fn lacks_start(&self, stream: &StreamId) -> bool {
         let first_missing = self.missing.get(stream).and_then(|missing| missing.first());
-        first_missing.map_or(!self.streams.contains_key(stream), |(offsets, loss)| {
+        first_missing.map_or(!self.streams.contains_key(stream), |Missing { offsets, loss, .. }| {
             offsets.start == 1 && *loss != Loss::Record
         })
     }

@@ -2,8 +2,8 @@
 //!
 //! ```text
 //!   0  common header               56  zeros up to 64
-//!  32  elapsed, us    i64          64  intervals, 32 bytes each:
-//!  40  uptime, us     i64                last SeqId u64, start i64, end i64, clock offset i64
+//!  32  elapsed, us    i64          64  intervals, 40 bytes each:
+//!  40  uptime, us     i64                last SeqId u64, start i64, end i64, clock offset i64, downtime i64
 //!  48  time, unix us  i64
 //! ```
 
@@ -12,7 +12,7 @@ use super::{AGES_MAGIC, HeaderLogId, check_header, new_header, update_checksum};
 use crate::ids::LogId;
 
 const HEADER_BYTES: usize = 64;
-const INTERVAL_BYTES: usize = 32;
+const INTERVAL_BYTES: usize = 40;
 pub(crate) const MAX_INTERVALS: usize = 256;
 pub(crate) const MAX_AGES_BYTES: usize = HEADER_BYTES + MAX_INTERVALS * INTERVAL_BYTES;
 
@@ -24,6 +24,7 @@ type LastSeq = Field<u64, 0>;
 type Start = Field<i64, { LastSeq::END }>;
 type End = Field<i64, { Start::END }>;
 type ClockOffset = Field<i64, { End::END }>;
+type Downtime = Field<i64, { ClockOffset::END }>;
 
 /// The contents of the file. All times are in microseconds.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -44,6 +45,8 @@ pub(crate) struct Interval {
     pub(crate) end: i64,
     /// The lowest difference between the system clock and `elapsed` that was observed.
     pub(crate) clock_offset: i64,
+    /// The time since the previous interval that passed only according to the system clock, while the log was closed.
+    pub(crate) downtime: i64,
 }
 
 impl Ages {
@@ -59,6 +62,7 @@ impl Ages {
             Start::set(&mut entry, interval.start);
             End::set(&mut entry, interval.end);
             ClockOffset::set(&mut entry, interval.clock_offset);
+            Downtime::set(&mut entry, interval.downtime);
             bytes.extend_from_slice(&entry);
         }
         update_checksum(&mut bytes);
@@ -74,6 +78,7 @@ impl Ages {
             start: Start::get(entry),
             end: End::get(entry),
             clock_offset: ClockOffset::get(entry),
+            downtime: Downtime::get(entry),
         });
         (HeaderLogId::get(header) == log_id).then(|| Ages {
             elapsed: Elapsed::get(header),
@@ -91,7 +96,7 @@ mod tests {
 
     #[test]
     fn round_trips_and_detects_corruption() {
-        let interval = Interval { last_seq: 9, start: -1, end: 2, clock_offset: -3 };
+        let interval = Interval { last_seq: 9, start: -1, end: 2, clock_offset: -3, downtime: 8 };
         let ages = Ages { elapsed: 4, uptime: 5, unix_micros: 6, intervals: vec![interval; 2] };
         let (id, other) = (LogId([7; 16]), LogId([8; 16]));
         assert_eq!(Ages::decode(&ages.encode(id), other), None);

@@ -68,9 +68,9 @@ pub(super) struct Inner {
     pub(super) delivery: Delivery,
     /// The remote collections that this handle has named.
     named: Mutex<HashSet<StreamId>>,
-    /// The async appends that need a thread to reach the backend's queue.
+    /// The async appends that need a thread to reach the backend's queue. A local log waits for them when it syncs.
     #[cfg(feature = "async")]
-    pub(super) async_appends: Arc<super::in_order::InOrder>,
+    pub(super) async_appends: Arc<crate::log::in_order::InOrder>,
 }
 
 /// The source of records for subscriptions.
@@ -125,13 +125,16 @@ impl Ingest {
 
     fn assemble(hub: SharedHub, backend: Arc<dyn Backend>, source: Source, delivery: Delivery) -> Self {
         Ingest(Arc::new(Inner {
+            #[cfg(feature = "async")]
+            async_appends: match &source {
+                Source::Local(log) => Arc::clone(&log.async_appends),
+                Source::Remote(_) => Arc::default(),
+            },
             hub,
             backend,
             source,
             delivery,
             named: Mutex::default(),
-            #[cfg(feature = "async")]
-            async_appends: Arc::default(),
         }))
     }
 
@@ -317,10 +320,7 @@ impl Ingest {
     pub(super) fn await_async_appends(&self) -> Result<()> {
         self.feed().check_process()?;
         #[cfg(feature = "async")]
-        if self.has_async_appends()? {
-            crate::log::deferred::check_not_in_waker()?;
-            self.0.async_appends.wait();
-        }
+        self.0.async_appends.wait()?;
         Ok(())
     }
 

@@ -34,8 +34,6 @@ mod condition;
 mod cursor;
 mod error;
 mod handle;
-#[cfg(feature = "async")]
-mod in_order;
 #[cfg(feature = "json")]
 mod json;
 mod log_record;

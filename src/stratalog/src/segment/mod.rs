@@ -134,6 +134,8 @@ pub(crate) struct Segment {
     slot: Arc<Slot>,
     /// Set once the segment is fully purged and its file may have been removed.
     freed: AtomicBool,
+    /// Set when a purge may have affected the segment, and cleared when compaction takes note.
+    pub(crate) has_new_garbage: AtomicBool,
     /// Whether another segment has taken over the file names. The lock also serializes writing the index with
     /// removing the files.
     replaced: Mutex<bool>,
@@ -153,6 +155,7 @@ impl Segment {
             end_seq: AtomicU64::new(end_seq),
             slot: Arc::default(),
             freed: AtomicBool::new(false),
+            has_new_garbage: AtomicBool::new(false),
             replaced: Mutex::default(),
             liveness: Mutex::default(),
             first_timestamp: OnceLock::new(),

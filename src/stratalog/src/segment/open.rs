@@ -18,7 +18,7 @@ use crate::format::segment_header::SegmentHeader;
 use crate::format::{ALIGNMENT, DATA_START, FRAME_HEADER_BYTES, FormatError, RECORD_ENTRY_BYTES};
 use crate::ids::{SeqId, StreamId};
 use crate::options::ReadMode;
-use crate::storage::{MappedFile, Mapping, StorageFile, atomic_file, file_ops, paging, read_full};
+use crate::storage::{MappedFile, Mapping, StorageFile, atomic_file, file_ops, paging};
 use crate::sync::RwLock;
 use crate::sync::atomic::{AtomicU64, Ordering};
 
@@ -183,8 +183,7 @@ impl OpenSegment {
         } else {
             let end = end.max(start + view.read_ahead).min(limit);
             let mut bytes = vec![0; end.saturating_sub(start) as usize];
-            let n = read_full(self.file.as_ref(), &mut bytes, start)
-                .map_err(|e| Error::io("read", self.name(), e))?;
+            let n = file_ops::read(self.file.as_ref(), self.name(), &mut bytes, start)?;
             bytes.truncate(n);
             (start, bytes.into())
         };

@@ -3,6 +3,7 @@
 //! Scans use positioned reads so that a bad sector causes an error. With a memory map it would raise
 //! `SIGBUS`.
 
+use std::collections::BTreeSet;
 use std::io::ErrorKind;
 use std::ops::Range;
 
@@ -21,7 +22,7 @@ use crate::storage::{StorageFile, file_ops};
 
 const READ_AHEAD_BYTES: u64 = 256 << 10;
 /// The granularity at which zero-filled regions are skipped.
-const PAGE_BYTES: u64 = 4096;
+const PAGE_BYTES: u64 = file_ops::PAGE_BYTES as u64;
 
 /// The distance between cached checksums. A shorter header and table are cheap to verify directly.
 const CHECKSUM_INTERVAL: u64 = 4096;
@@ -29,7 +30,7 @@ const CHECKSUM_INTERVAL: u64 = 4096;
 /// Reads and validates the header of a segment.
 pub(crate) fn read_header(file: &dyn StorageFile, name: &str) -> Result<SegmentHeader> {
     let mut bytes = [0u8; SEGMENT_HEADER_BYTES];
-    let n = file_ops::read(file, name, &mut bytes, 0)?;
+    let n = file_ops::read_around(file, name, &mut bytes, 0, |block| Err(file_ops::unreadable(name, block)))?;
     SegmentHeader::decode(bytes.get(..n).unwrap_or_default()).map_err(|e| e.in_file(name))
 }
 
@@ -42,7 +43,9 @@ pub(crate) fn read_table(file: &dyn StorageFile, name: &str, mode: ReadMode) -> 
     let n = read(&mut raw_header)?;
     let declared_len = declared_file_size(raw_header.get(..n).unwrap_or_default());
     let size = file_ops::size(file, name)?.min(declared_len.saturating_add(1));
+    // The caller verifies every page, which would raise `SIGBUS` if it were unreadable.
     if mode == ReadMode::Mapped
+        && file_ops::read_chunks(file, name, 0, size, |_, _| Ok(())).is_ok()
         && let Ok(Some(mapping)) = file.map(size)
     {
         return Ok(mapping.window(0, mapping.len()));
@@ -68,12 +71,27 @@ pub(crate) struct Scanner<'a> {
     /// The part of `memory` that holds the file's bytes from `start` on.
     buffered: Range<usize>,
     start: u64,
+    /// The positions of the blocks that have been replaced with zeros.
+    unreadable: BTreeSet<u64>,
 }
 
 impl<'a> Scanner<'a> {
     pub(crate) fn new(file: &'a dyn StorageFile, name: &'a str, salt: u32) -> Result<Self> {
         let size = file_ops::size(file, name)?;
-        Ok(Scanner { file, name, salt, size, data_end: None, memory: Vec::new(), buffered: 0..0, start: 0 })
+        let (memory, unreadable) = Default::default();
+        Ok(Scanner { file, name, salt, size, data_end: None, memory, buffered: 0..0, start: 0, unreadable })
+    }
+
+    /// Discards what has been read, because a writer may have added to the file.
+    pub(crate) fn reload(&mut self) -> Result<()> {
+        (self.size, self.data_end, self.buffered) = (file_ops::size(self.file, self.name)?, None, 0..0);
+        Ok(())
+    }
+
+    /// Returns the error for the first block in `range` that the scan has found unreadable.
+    pub(crate) fn find_unreadable(&self, range: Range<u64>) -> Option<Error> {
+        let mut blocks = self.unreadable.range(range.start - range.start % PAGE_BYTES..range.end);
+        blocks.next().map(|block| file_ops::unreadable(self.name, *block))
     }
 
     /// Treats `limit` as the end of the file.
@@ -106,7 +124,10 @@ impl<'a> Scanner<'a> {
             let range = file_ops::aligned_range(&mut self.memory, position, read_len);
             (self.start, self.buffered) = (position, range.start..range.start);
             let buffer = self.memory.get_mut(range).unwrap_or_default();
-            self.buffered.end += file_ops::read(self.file, self.name, buffer, position)?;
+            self.buffered.end += file_ops::read_around(self.file, self.name, buffer, position, |block| {
+                self.unreadable.insert(block);
+                Ok(())
+            })?;
         }
         let from = self.buffered.start + (position - self.start) as usize;
         let to = self.buffered.end.min(from + len as usize);

@@ -4,12 +4,14 @@ use std::io::{self, ErrorKind};
 use std::ops::Range;
 use std::sync::Arc;
 
+use super::os::is_bad_block;
 use super::{Access, DirectoryEntry, Storage, StorageFile, read_full};
 use crate::error::{Error, Result};
 
 /// The buffer size of [`read_chunks`].
 const CHUNK_BYTES: u64 = 1 << 20;
-const PAGE_BYTES: usize = 4 << 10;
+/// The unit in which the operating system caches a file, and in which a bad sector makes it unreadable.
+pub(crate) const PAGE_BYTES: usize = 4 << 10;
 
 /// Returns a function that adds context to an I/O error.
 fn error_context(
@@ -48,8 +50,51 @@ pub(crate) fn size_by_name(storage: &dyn Storage, name: &str) -> Result<u64> {
 }
 
 /// Reads until `buffer` is full or the file ends, and returns the number of bytes read.
+///
+/// An unreadable block yields zeros, which the checksums then expose like any other corruption. A caller that copies
+/// the bytes unchecked, or to which zeros mean the end of the log, must use [`read_around`].
 pub(crate) fn read(file: &dyn StorageFile, name: &str, buffer: &mut [u8], position: u64) -> Result<usize> {
-    read_full(file, buffer, position).map_err(|e| Error::io("read", name, e))
+    read_around(file, name, buffer, position, |_| Ok(()))
+}
+
+/// Like [`read`], but calls `on_unreadable` with the position of each unreadable block.
+pub(crate) fn read_around(
+    file: &dyn StorageFile,
+    name: &str,
+    buffer: &mut [u8],
+    position: u64,
+    mut on_unreadable: impl FnMut(u64) -> Result<()>,
+) -> Result<usize> {
+    let to_error = |error| Error::io("read", name, error);
+    match read_full(file, buffer, position) {
+        Err(error) if is_bad_block(&error) => {}
+        result => return result.map_err(to_error),
+    }
+    // This fails if the whole file system has shut down.
+    let len = size(file, name)?.saturating_sub(position).min(buffer.len() as u64) as usize;
+    let mut filled = 0;
+    while filled < len {
+        let start = position + filled as u64;
+        let offset = start % PAGE_BYTES as u64;
+        let end = len.min(filled + PAGE_BYTES - offset as usize);
+        let block = buffer.get_mut(filled..end).unwrap_or_default();
+        match read_full(file, block, start) {
+            Ok(n) if n < block.len() => return Ok(filled + n),
+            Ok(_) => {}
+            Err(error) if is_bad_block(&error) => {
+                on_unreadable(start - offset)?;
+                block.fill(0);
+            }
+            Err(error) => return Err(to_error(error)),
+        }
+        filled = end;
+    }
+    Ok(len)
+}
+
+/// Returns the error for the unreadable block at `position`.
+pub(crate) fn unreadable(name: &str, position: u64) -> Error {
+    Error::corrupt(name, position, "a readable block", "an I/O error; check the disk")
 }
 
 /// Grows `memory` as necessary, and returns a range of `len` bytes in it for reading a file at `position`.
@@ -63,6 +108,8 @@ pub(crate) fn aligned_range(memory: &mut Vec<u8>, position: u64, len: usize) -> 
 }
 
 /// Calls `visit` with each chunk of `start..end` and its position, stopping early at the end of the file.
+///
+/// Fails with [`Error::Corrupt`] at an unreadable block.
 pub(crate) fn read_chunks(
     file: &dyn StorageFile,
     name: &str,
@@ -74,7 +121,7 @@ pub(crate) fn read_chunks(
     while offset < end {
         let range = aligned_range(&mut memory, offset, CHUNK_BYTES.min(end - offset) as usize);
         let Some(buffer) = memory.get_mut(range) else { break };
-        let n = read(file, name, buffer, offset)?;
+        let n = read_around(file, name, buffer, offset, |block| Err(unreadable(name, block)))?;
         if n == 0 {
             break;
         }

@@ -125,6 +125,26 @@ const FORKS: &[Step] = &[
     Step::Append(1, 1, 10),
 ];
 
+/// Merges three segments across two freed ranges, and then frees the result.
+const MERGES: &[Step] = &[
+    Step::Append(0, 1, 60),
+    Step::Append(1, 1, 60),
+    Step::Close,
+    Step::Append(1, 1, 700),
+    Step::Close,
+    Step::Append(0, 1, 40),
+    Step::Kill,
+    Step::Append(1, 2, 30),
+    Step::Close,
+    Step::Append(0, 1, 600),
+    Step::Purge(1, 4),
+    Step::Compact,
+    Step::Append(0, 1, 10),
+    Step::Kill,
+    Step::Checkpoint,
+    Step::Purge(0, 3),
+];
+
 const FIRST_SEGMENT: &str = "00000000000000000001.segment";
 
 /// The observable state of a log.
@@ -411,6 +431,11 @@ fn fork_is_atomic_and_survives_source_purge(stride: usize) {
     check_program(FORKS, stride, [100, 1_000, 500]);
 }
 sampled_tests!(fork_is_atomic_and_survives_source_purge, sample = 13, exhaustive = 1);
+
+fn merge_across_freed_ranges_is_atomic(stride: usize) {
+    check_program(MERGES, stride, [100, 1_000, 500]);
+}
+sampled_tests!(merge_across_freed_ranges_is_atomic, sample = 13, exhaustive = 1);
 
 /// Cuts the power at one in `stride` calls. A full sweep must exceed `min_coverage`: the number of crash
 /// points, distinct disk images and interrupted recoveries.

@@ -305,3 +305,21 @@ fn collection_appends_keep_their_order_without_blocking() {
         ingest.close_async().await.unwrap();
     });
 }
+
+#[test]
+fn barriers_cover_conditional_appends_that_nobody_awaits() {
+    let barriers: [fn(&Log) -> stratalog::Result<()>; 3] = [Log::sync, Log::checkpoint, Log::close];
+    for (barrier, mode) in barriers.into_iter().flat_map(|barrier| MODES.map(|mode| (barrier, mode))) {
+        let storage = SimulatedStorage::new(1);
+        let log = open(&quiet_options().durability(mode), &storage);
+        let collection = IngestOptions::new().wrap(log.clone()).unwrap().collection(stream(1));
+        let append = |n: u64| {
+            let condition = Condition::NoneWritten { ids: vec![n.to_string()], since: LogOffset(0) };
+            collection.append_async((&[OperationRecord::delete(n.to_string())], &conditional(condition)))
+        };
+        let _pending: Vec<_> = (0..50).map(append).collect();
+        barrier(&log).unwrap();
+        let recovered = open(&quiet_options(), &storage.after_power_cut(Survives::Nothing, 0));
+        assert_eq!(read_stream(&recovered, stream(1)).len(), 50, "{mode:?}");
+    }
+}

@@ -47,7 +47,8 @@ fn deleted_collections_are_erased() {
     for recycle in [false, testkit::CAN_RECYCLE] {
         let dir = tempfile::tempdir().unwrap();
         let segment_bytes = 256 << 10;
-        let options = Options::new().segment_bytes(segment_bytes).recycle(recycle);
+        let options =
+            Options::new().segment_bytes(segment_bytes).recycle(recycle).compact_in_background(None);
         let log = options.open(dir.path()).unwrap();
         append_interleaved(&log, 100, 24);
         let expected = read_stream(&log, stream(7));

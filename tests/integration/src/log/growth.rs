@@ -1,12 +1,17 @@
 //! Tests that common calls touch few segments, however many the log has.
 
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
 use stratalog::storage::{Access, DiskStorage, MemoryStorage, Storage};
-use stratalog::{Durability, Error, Log, LogOffset, Maintenance, Options, ReadMode, SeqId, Stream, StreamId};
+use stratalog::{
+    CompactOptions, Durability, Error, Log, LogOffset, Maintenance, Options, ReadMode, SeqId, Stream,
+    StreamId,
+};
+use testkit::clock::ClockedStorage;
 use testkit::wrapped::{HookedStorage, no_hook};
-use testkit::{batch, manual_options, open, segment_names, wait_until};
+use testkit::{batch, manual_options, open, segment_names, stream, wait_until};
 
 const SEGMENTS: u64 = 128;
 
@@ -151,7 +156,10 @@ fn file_that_shrinks_before_it_is_mapped_can_be_read() {
 #[test]
 fn size_falls_after_a_purge_without_a_call_to_compact() {
     for (quota, kept) in [(16 << 20, 0), (100 << 10, 0), (16 << 20, 1)] {
-        let options = Options::new().maintenance(Maintenance::Caller);
+        let mut options = Options::new().maintenance(Maintenance::Caller);
+        if quota < 1 << 20 {
+            options = options.compact_in_background(CompactOptions::new().min_garbage_bytes(8 << 10));
+        }
         let log = open(&options, &MemoryStorage::new());
         let queue = log.stream("queue");
         for round in 0..3 {
@@ -179,6 +187,63 @@ fn size_of_an_idle_log_falls_by_itself() {
         queue.purge(SeqId(log.committed().0 - kept)).unwrap();
         wait_until("the space is reclaimed", || log.size_bytes().unwrap() < 16 << 10);
     }
+}
+
+#[test]
+fn size_falls_after_a_partial_purge() {
+    for (purged, seconds) in [(920, 15), (720, 60)] {
+        let storage = ClockedStorage::at(0);
+        let log = open(&Options::new().maintenance(Maintenance::Caller), &storage);
+        (0..1_024).for_each(|_| _ = log.stream("queue").append(batch(0, 1, 16 << 10)).unwrap());
+        log.stream("queue").purge(SeqId(purged)).unwrap();
+        for _ in 0..seconds {
+            log.run_maintenance().unwrap();
+            storage.advance(1_000_000);
+        }
+        let (size, live) = (log.size_bytes().unwrap(), (1_024 - purged) * (16 << 10));
+        assert!((live..live + (64 << 10)).contains(&size), "{size} bytes are left for {live}");
+    }
+}
+
+/// Appends 10 KB to a queue, purges it, and lets a second pass.
+fn run_slow_queue(log: &Log, clock: &ClockedStorage) {
+    let queue = log.stream("queue");
+    queue.purge(queue.append(batch(0, 10, 1_000)).unwrap().last_seq_id().unwrap()).unwrap();
+    clock.advance(1_000_000);
+    log.run_maintenance().unwrap();
+}
+
+#[test]
+fn slow_queue_starts_a_segment_per_mebibyte() {
+    let storage = ClockedStorage::at(0);
+    let (log, mut names) =
+        (open(&Options::new().maintenance(Maintenance::Caller), &storage), BTreeSet::new());
+    for _ in 0..300 {
+        run_slow_queue(&log, &storage);
+        names.extend(segment_names(&storage));
+        assert!(log.size_bytes().unwrap() < (1 << 20) + (16 << 10));
+    }
+    assert!(names.len() <= 8, "{names:?}");
+}
+
+#[test]
+fn purge_examines_only_the_segments_that_it_affects() {
+    let opens = [(20, Durability::Sync), (200, Durability::Sync), (200, Durability::Buffered(None))].map(
+        |(segments, durability)| {
+            let storage = ClockedStorage::at(0);
+            let log = open(&manual_options().durability(durability), &storage);
+            (0..segments).for_each(|_| _ = log.stream("archive").append(batch(0, 1, 50_000)).unwrap());
+            (0..10).for_each(|_| run_slow_queue(&log, &storage));
+            storage.take_open_count();
+            for n in 0..30 {
+                run_slow_queue(&log, &storage);
+                log.stream(stream(n)).append(["short-lived"]).unwrap();
+                log.stream(stream(n)).delete().unwrap();
+            }
+            storage.take_open_count()
+        },
+    );
+    assert!(opens.iter().all(|count| *count < opens[0] + 100), "{opens:?}");
 }
 
 #[test]

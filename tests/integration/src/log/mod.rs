@@ -27,6 +27,7 @@ mod idle_fill;
 mod in_memory;
 mod live_reads;
 mod manual_maintenance;
+mod merges;
 mod options;
 mod partial_listings;
 #[cfg(unix)] // Windows has no owner and mode bits.

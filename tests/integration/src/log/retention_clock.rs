@@ -48,10 +48,13 @@ fn check_ages(restart: Restart, error: impl Fn(i64) -> i64) {
         log.stream(stream(1)).append(["record"]).unwrap();
         log.run_maintenance().unwrap();
         let remaining = log_offsets(&log, stream(1)).len() as i64;
-        // An hour in which the clock went back does not count, nor do some of those that include a reboot.
-        let limit = if let Restart::Reboot = restart { 25 } else { 13 };
+        // A clock that jumps ahead while the log is closed adds up to a quarter of the limit, until it goes back.
+        let has_jumped = (hour - 10..hour).any(|earlier| earlier >= 0 && error(earlier) < error(hour));
+        let least = if has_jumped && !matches!(restart, Restart::Never) { 8 } else { 10 };
+        // An hour in which the clock went back does not count, and that also takes back earlier downtime.
+        let most = if let Restart::Reboot = restart { 25 } else { 13 };
         assert!(
-            (hour.min(10)..=limit).contains(&remaining),
+            (hour.min(least)..=most).contains(&remaining),
             "{restart:?}: {remaining} records in hour {hour}"
         );
     }
@@ -87,8 +90,43 @@ fn repeated_one_off_retention_survives_a_clock_that_jumps_ahead() {
             let log = open(&manual_options(), &clock);
             log.apply_retention(&max_age_hours(10), None).unwrap();
             let remaining = log_offsets(&log, stream(1)).len() as i64;
-            let limit = if reboots { 20 } else { 11 };
-            assert!((hour.min(9)..=limit).contains(&remaining), "{remaining} records in hour {hour}");
+            let least = if hour >= 15 { 7 } else { 9 };
+            assert!((hour.min(least)..=11).contains(&remaining), "{remaining} records in hour {hour}");
+        }
+    }
+}
+
+/// Runs a program with a limit of seven days on a machine that has just started. Returns the number of records left.
+fn run_after_boot(clock: &mut ClockedStorage, unix_micros: i64, appends: u64, is_killed: bool) -> usize {
+    clock.reboot();
+    clock.advance(30_000_000);
+    clock.set(unix_micros);
+    let log = open(&manual_options().retention_up_to_cursors(max_age_hours(7 * 24)), clock);
+    log.stream(stream(1)).append(testkit::batch(0, appends, 8)).unwrap();
+    log.run_maintenance().unwrap();
+    if is_killed {
+        clock.inner = Arc::new(clock.inner.copy().unwrap());
+    }
+    log_offsets(&log, stream(1)).len()
+}
+
+#[test]
+fn records_expire_on_a_machine_that_runs_once_a_day() {
+    const DAY: i64 = 24 * HOUR + 1;
+    for is_killed in [false, true] {
+        let clock = &mut ClockedStorage::at(START);
+        // This is more than the number of intervals that the log keeps.
+        for day in 1..=300 {
+            assert_eq!(
+                run_after_boot(clock, START + day * DAY, 1, is_killed) as i64,
+                day.min(7),
+                "day {day}"
+            );
+        }
+        // One boot with a wrong clock adds 42 hours, and the next takes them back.
+        assert_eq!(run_after_boot(clock, START + DECADE, 0, is_killed), 6);
+        for (day, remaining) in [(301, 6), (302, 5), (303, 4), (304, 3), (305, 2), (306, 1), (307, 0)] {
+            assert_eq!(run_after_boot(clock, START + day * DAY, 0, is_killed), remaining, "day {day}");
         }
     }
 }

@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod allocator;
+mod long_life;
 
 use std::fs;
 use std::path::Path;

@@ -19,7 +19,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use stratalog::ingest::{Ingest, IngestOptions};
-use stratalog::{Durability, Log, LogOffset, Options, StreamName};
+use stratalog::{Durability, Log, LogOffset, StreamName};
 
 use super::recover::RecoverySummary;
 use crate::collection::check_spelling;
@@ -221,7 +221,7 @@ fn connect(args: &Args) -> Result<Ingest, CliError> {
 
 fn open(args: &Args, dir: &Path) -> Result<Ingest, CliError> {
     log_directory::check_not_file(dir)?;
-    let options = Options::new()
+    let options = log_directory::options()
         .durability(args.durability.unwrap_or(Durability::Sync))
         .max_record_bytes(encoder::MAX_RECORD_BYTES as u64)
         .max_batch_bytes(256 << 20)

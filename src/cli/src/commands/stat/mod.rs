@@ -8,12 +8,14 @@ use std::fmt;
 use serde::{Serialize, Serializer};
 use serde_json::json;
 use stratalog::ingest::{CollectionInfo, Ingest, IngestStatus};
-use stratalog::{Cursor, StreamId};
+use stratalog::{Cursor, ErrorKind, StreamId};
 
 use crate::collection::{self, Names};
 use crate::error::{CliError, Exit};
 use crate::formatting::{bytes, count, escape_control, quantity, table};
 use crate::output::Output;
+use crate::progress;
+use crate::reader::{RecordReader, Start};
 use crate::target::ReportArgs;
 use directory::DirectoryReport;
 
@@ -25,7 +27,7 @@ use directory::DirectoryReport;
 pub(crate) struct Args {
     #[command(flatten)]
     pub(crate) log: ReportArgs,
-    /// List each stream, with the size of its live records. Their count includes any lost in a repair
+    /// List each stream, with the size of its live records. In a repaired or restored log, this reads them all
     #[arg(long)]
     streams: bool,
     /// List each segment, with its live and dead bytes and the collection that pins it
@@ -43,6 +45,8 @@ struct Report<'a> {
     /// The SeqId of each collection's first record, which only a local log reports.
     first_seq_ids: BTreeMap<StreamId, u64>,
     sizes: BTreeMap<StreamId, u64>,
+    /// The number of readable records in each collection, if a repair may have removed some.
+    readable: BTreeMap<StreamId, u64>,
 }
 
 /// A cursor whose unconsumed records were purged by retention.
@@ -66,15 +70,17 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
 }
 
 impl<'a> Report<'a> {
-    fn read(args: &'a Args, log: &Ingest) -> stratalog::Result<Self> {
+    fn read(args: &'a Args, log: &Ingest) -> Result<Self, CliError> {
         let target = args.log.target();
         let directory = log.log().map(|local| DirectoryReport::read(local, target.location)).transpose()?;
         let collections = log.collections()?;
         let streams = log.log().filter(|_| args.streams).map(stratalog::Log::streams);
         // Cursors are read after purge points, so that one that has just advanced does not look overrun.
         let status = log.status()?;
+        let may_have_gaps = args.streams && status.copy_of.is_some();
         Ok(Report {
             args,
+            readable: if may_have_gaps { count_readable(log, &collections)? } else { BTreeMap::new() },
             location: target.describe(log),
             status,
             names: Names::of(&collections),
@@ -113,6 +119,7 @@ impl<'a> Report<'a> {
     /// Returns a collection's total and live record counts, and its first and last SeqId.
     fn numbers(&self, CollectionInfo { id, status, .. }: &CollectionInfo) -> [Option<u64>; 4] {
         let (total, live) = (status.log_offsets.end.previous().0, collection::live_records(status));
+        let live = self.readable.get(id).map_or(live, |readable| live.min(*readable));
         [Some(total), Some(live), self.first_seq_ids.get(id).copied(), Some(status.newest_seq_id.0)]
     }
 }
@@ -206,6 +213,26 @@ impl fmt::Display for Report<'_> {
         }
         Ok(())
     }
+}
+
+/// Reads the collections to count their records, since the log does not store how many it has lost.
+fn count_readable(log: &Ingest, collections: &[CollectionInfo]) -> Result<BTreeMap<StreamId, u64>, CliError> {
+    let total = collections.iter().map(|entry| collection::live_records(&entry.status)).sum();
+    let (bar, mut counts) =
+        (progress::start("{bar:10} counting records, {eta} left", Some(total)), BTreeMap::new());
+    for entry in collections {
+        let mut reader = RecordReader::open(log, Some(&entry.id.into()), Start::Oldest, None)?;
+        let count = counts.entry(entry.id).or_default();
+        while let Some(result) = reader.next_record().transpose() {
+            match result {
+                Ok(_) => *count += 1,
+                Err(error) if error.kind() == ErrorKind::Skip => {}
+                Err(error) => return Err(error.into()),
+            }
+            bar.inc(1);
+        }
+    }
+    Ok(counts)
 }
 
 fn row(f: &mut fmt::Formatter<'_>, name: &str, value: impl AsRef<str>) -> fmt::Result {

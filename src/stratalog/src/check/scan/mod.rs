@@ -285,15 +285,14 @@ impl<'a> LogScan<'a> {
                 return Ok(false);
             }
             while expected_seq < slot.base {
-                let end = freed.segment_end(expected_seq, slot.base);
+                let end = freed.next_freed(expected_seq).map_or(slot.base, |start| start.min(slot.base));
                 self.report_missing(expected_seq, end, slot);
                 expected_seq = self.skip_freed(freed, end);
             }
             if slot.base < expected_seq && !slot.spans(expected_seq) {
                 self.report_overlap(expected_seq, slot);
             }
-            let next_base = later.first().map_or(u64::MAX, |next| next.base);
-            let next_base = Some(freed.segment_end(slot.base, next_base)).filter(|next| *next < u64::MAX);
+            let next_base = slot.end(later.first(), freed);
             let from = if slot.spans(expected_seq) { expected_seq } else { slot.base };
             match self.scan_slot(slot, later, next_base, file, from)? {
                 SegmentEnd::Next(next) => expected_seq = next,
@@ -518,9 +517,9 @@ impl<'a> LogScan<'a> {
             file_ops::read_chunks(handle.as_ref(), &file.name, 0, bytes, |_, _| Ok(()))
         };
         let Err(error) = read() else { return };
-        if matches!(file.kind, FileKind::Checkpoint | FileKind::Witness) {
+        if matches!(file.kind, FileKind::Checkpoint | FileKind::Witness) && !error.is_corruption() {
             self.result.add_fatal(Finding::from_error(Severity::Corruption, &file.name, &error), error);
-        } else {
+        } else if file.kind != FileKind::Checkpoint {
             let remedy = "the log does not need this file; remove it while no writer is running";
             self.result.add(Finding::from_error(Severity::Note, &file.name, &error).remedy(remedy));
         }
@@ -557,9 +556,9 @@ fn has_changed(slot: &Slot, file: &OpenResult) -> Result<bool> {
 /// Returns the index of the slot at which to resume: the one starting at `expected_seq`, or else a compacted
 /// segment that contains it.
 fn resume_index(slots: &[Slot], freed: &ControlState, expected_seq: u64) -> usize {
+    let expected_seq = freed.freed_range_at(expected_seq).map_or(expected_seq, |(_, end)| end);
     let next = slots.partition_point(|slot| slot.base < expected_seq);
-    let starts_here =
-        slots.get(next).is_some_and(|slot| slot.base == expected_seq) || freed.is_freed(expected_seq);
+    let starts_here = slots.get(next).is_some_and(|slot| slot.base == expected_seq);
     let previous = next.checked_sub(1).filter(|k| slots.get(*k).is_some_and(|slot| slot.spans(expected_seq)));
     previous.filter(|_| !starts_here).unwrap_or(next)
 }

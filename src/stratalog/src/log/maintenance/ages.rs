@@ -5,9 +5,10 @@
 //! previous one, and timestamps only locate a record within such an interval. Records that no saved
 //! interval covers count as new unless the owner vouches for the clock.
 //!
-//! The intervals are saved in a file, which snapshots include. While the log is closed, time counts as far as
-//! both clocks confirm it: a wrong system clock does not affect the uptime, and a reboot can only make the
-//! uptime advance too little.
+//! The intervals are saved in a file, which snapshots include. While the log is closed, time counts in full as far as
+//! both clocks confirm it. The rest is *downtime*: the machine was off, or its clock is wrong. Each opening's
+//! downtime counts for at most a quarter of an age limit, so records expire on a machine that runs once a day, and a
+//! clock that is years ahead leaves the recent ones alone.
 
 use std::sync::Arc;
 
@@ -63,17 +64,19 @@ impl Reading {
     /// Starts tracking. The existing records count as committed between the elapsed times `start` and 0.
     fn first_ages(self, start: i64) -> Ages {
         let Reading { committed, uptime, unix_micros } = self;
-        let existing = Interval { last_seq: committed, start, end: 0, clock_offset: unix_micros };
+        let existing =
+            Interval { last_seq: committed, start, end: 0, clock_offset: unix_micros, downtime: 0 };
         Ages { elapsed: 0, uptime, unix_micros, intervals: vec![existing] }
     }
 
-    /// Adds this reading to `ages`, given that at least `micros` have passed since the previous one.
-    fn add_to(self, ages: &mut Ages, micros: i64) {
+    /// Adds this reading to `ages`, given that at least `micros` have passed since the previous one, and perhaps
+    /// `downtime` more.
+    fn add_to(self, ages: &mut Ages, micros: i64, downtime: i64) {
         let (start, end) = (ages.elapsed, ages.elapsed.saturating_add(micros.max(0)));
         let clock_offset = ages.unix_micros.saturating_sub(start).min(self.unix_micros.saturating_sub(end));
         (ages.elapsed, ages.uptime, ages.unix_micros) = (end, self.uptime, self.unix_micros);
-        if ages.intervals.last().is_none_or(|last| last.last_seq < self.committed) {
-            ages.intervals.push(Interval { last_seq: self.committed, start, end, clock_offset });
+        if downtime > 0 || ages.intervals.last().is_none_or(|last| last.last_seq < self.committed) {
+            ages.intervals.push(Interval { last_seq: self.committed, start, end, clock_offset, downtime });
         }
         if ages.intervals.len() > MAX_INTERVALS {
             merge_intervals(&mut ages.intervals, end);
@@ -83,13 +86,16 @@ impl Reading {
 
 /// Merges the two adjacent intervals that are shortest in relation to their age.
 fn merge_intervals(intervals: &mut Vec<Interval>, now: i64) {
-    let cost = |index: &usize| {
-        let (start, end) = (intervals[*index].start as f64, intervals[index + 1].end as f64);
-        (end - start) / (now as f64 - end + 1.0)
-    };
-    if let Some(index) = (0..intervals.len() - 1).min_by(|a, b| cost(a).total_cmp(&cost(b))) {
+    let mut later_downtime = 0.0;
+    let costs = intervals.array_windows().enumerate().rev().map(|(index, [older, newer])| {
+        let age = now as f64 - newer.end as f64 + later_downtime;
+        later_downtime += newer.downtime as f64;
+        (index, (newer.end as f64 - older.start as f64 + newer.downtime as f64) / (age + 1.0))
+    });
+    if let Some((index, _)) = costs.min_by(|a, b| a.1.total_cmp(&b.1)) {
         let (older, newer) = (intervals.remove(index), &mut intervals[index]);
         (newer.start, newer.clock_offset) = (older.start, newer.clock_offset.min(older.clock_offset));
+        newer.downtime = newer.downtime.saturating_add(older.downtime);
     }
 }
 
@@ -103,10 +109,20 @@ impl AgeTracker {
     pub(crate) fn expired_end(&self, source: &RecordSource, age_micros: i64) -> Result<u64> {
         let mut state = self.state.lock();
         let ages = &self.update(&mut state)?.ages;
-        let cutoff = ages.elapsed.saturating_sub(age_micros);
-        let (expired, rest) = ages.intervals.split_at(ages.intervals.partition_point(|i| i.end < cutoff));
-        let first = expired.last().map_or(0, |interval| interval.last_seq) + 1;
-        let Some(interval) = rest.first().filter(|interval| interval.start < cutoff).copied() else {
+        let (mut first, mut downtime, mut oldest) = (1, 0i64, None);
+        let clock_offset = ages.unix_micros.saturating_sub(ages.elapsed);
+        for interval in ages.intervals.iter().rev() {
+            // Downtime no longer counts once the clock has been set back again.
+            let counted = downtime.min(clock_offset.saturating_sub(interval.clock_offset)).max(0);
+            let cutoff = ages.elapsed.saturating_sub(age_micros).saturating_add(counted);
+            if interval.end < cutoff {
+                first = interval.last_seq + 1;
+                break;
+            }
+            oldest = Some((*interval, cutoff));
+            downtime = downtime.saturating_add(interval.downtime.min(age_micros / 4));
+        }
+        let Some((interval, cutoff)) = oldest.filter(|(interval, cutoff)| interval.start < *cutoff) else {
             return Ok(first);
         };
         drop(state);
@@ -155,7 +171,7 @@ impl AgeTracker {
         let state = slot.take().map_or_else(|| self.load(), Ok)?;
         let (state, now) = (slot.insert(state), Reading::now(&self.store));
         let micros = now.uptime.saturating_sub(state.ages.uptime);
-        now.add_to(&mut state.ages, micros);
+        now.add_to(&mut state.ages, micros, 0);
         Ok(state)
     }
 
@@ -175,8 +191,9 @@ impl AgeTracker {
         // The log may have been restored to an earlier state.
         ages.intervals.iter_mut().for_each(|interval| interval.last_seq = interval.last_seq.min(committed));
         let by_uptime = if uptime < ages.uptime { uptime } else { uptime.saturating_sub(ages.uptime) };
-        let micros = by_uptime.min(unix_micros.saturating_sub(ages.unix_micros));
-        opened.add_to(&mut ages, micros);
+        let by_clock = unix_micros.saturating_sub(ages.unix_micros);
+        let micros = by_uptime.min(by_clock);
+        opened.add_to(&mut ages, micros, by_clock.saturating_sub(micros));
         Ok(State { ages, saved_at: None })
     }
 }

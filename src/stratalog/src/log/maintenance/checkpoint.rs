@@ -202,6 +202,8 @@ impl Checkpointer {
         self.commit(&barrier, header.clean)?;
         // Encode before syncing, so that the checkpoint never refers to records that are not yet durable.
         let streams = merge(&dirty_streams, &table);
+        let segments = self.store.segments();
+        self.metadata.write().forget_spanned(&segments);
         let mut contents = self.metadata.read().encode(streams);
         producers.encode_into(&mut contents.controls);
         if !self.appender.syncs_each_group() {

@@ -12,7 +12,7 @@
 //! After a crash before step 3, the segment remains in the log until the next purge or segment roll. After a
 //! later crash, recovery sees the `Freed` record and deletes the file.
 
-use std::ops::Range;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -117,15 +117,17 @@ impl Reclaimer {
         self.deferred_purges.load(Ordering::SeqCst) > 0
     }
 
-    /// Returns whether a segment may be dead after a purge across `seq_ids`, without examining all of them.
-    pub(crate) fn may_free(&self, seq_ids: Range<u64>) -> bool {
+    /// Returns whether a segment may be dead after a purge of `seq_ids`, without examining all of them. A buffered
+    /// log reads none, because its purges must not wait for the disk.
+    pub(crate) fn may_free(&self, seq_ids: RangeInclusive<u64>) -> bool {
         let segments = self.store.segments();
         let Some((last, sealed)) = segments.split_last() else { return false };
         let affected =
-            sealed.iter().skip(sealed.partition_point(|segment| segment.end_seq() <= seq_ids.start));
-        let mut affected = affected.take_while(|segment| segment.base() <= seq_ids.end);
+            sealed.iter().skip(sealed.partition_point(|segment| segment.end_seq() <= *seq_ids.start()));
+        let mut affected = affected.take_while(|segment| segment.base() <= *seq_ids.end());
         self.complete_at.load(Ordering::SeqCst) != last.base()
-            || affected.any(|segment| self.is_dead(segment).unwrap_or(true))
+            || affected
+                .any(|segment| !self.appender.syncs_each_group() || self.is_dead(segment).unwrap_or(true))
     }
 
     /// Frees every sealed segment that has no live records.

@@ -374,7 +374,7 @@ impl RetentionRound<'_> {
 
     /// Purges the marked records, oldest first. Returns `false` if another round is needed.
     fn purge(&mut self) -> Result<bool> {
-        let metadata = &self.enforcer.metadata;
+        let RetentionEnforcer { metadata, appender, source, compactor, .. } = self.enforcer;
         self.expired
             .purge_points
             .retain(|stream, upto| upto.log_offset > metadata.purge_point(*stream).log_offset);
@@ -397,7 +397,11 @@ impl RetentionRound<'_> {
             for (stream, upto) in group {
                 controls.extend(self.prepare_purge(*stream, *upto, &mut dropped)?);
             }
-            self.enforcer.appender.commit_controls(&controls, false)?;
+            let purged =
+                controls.iter().map(|purge| source.first_unpurged(purge.stream())..=purge.point().seq);
+            let purged: Vec<_> = purged.collect();
+            appender.commit_controls(&controls, false)?;
+            purged.into_iter().for_each(|seq_ids| compactor.note_purge(seq_ids));
             self.dropped = dropped;
             drop(guard);
         }

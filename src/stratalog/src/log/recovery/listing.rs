@@ -346,15 +346,15 @@ impl CompactedRanges {
         }
     }
 
-    /// Returns `true` if an earlier compacted segment has all the live records of the segment at `base`. A
-    /// freed range between the two rules this out, because it ends the earlier segment.
+    /// Returns `true` if an earlier compacted segment, which has not been freed, has all the live records of the
+    /// segment at `base`.
     pub(crate) fn supersedes(&self, base: u64, state: &ControlState) -> bool {
         // The segment may itself have been merged with later ones, so its entire range must be covered.
         let compacted_end = self.0.iter().find(|range| range.0 == base).map(|range| range.1);
         let covers = |(first, last): &(u64, u64)| {
             *first < base && compacted_end.map_or(base < *last, |end| end <= *last)
         };
-        self.0.iter().any(|range| covers(range) && !state.any_freed_in(range.0, base))
+        self.0.iter().any(|range| covers(range) && !state.is_freed(range.0))
     }
 }
 

@@ -118,11 +118,15 @@ fn is_blank(file: &dyn StorageFile, name: &str, signature: &[u8]) -> Result<bool
     file_ops::read(file, name, &mut start, 0)?;
     let mut is_blank = start.iter().zip(signature).all(|(byte, expected)| byte == expected || *byte == 0);
     let skip_frame = DATA_START..DATA_START + FRAME_HEADER_BYTES as u64;
-    file_ops::read_chunks(file, name, signature.len() as u64, size, |bytes, position| {
+    let result = file_ops::read_chunks(file, name, signature.len() as u64, size, |bytes, position| {
         is_blank &= bytes.iter().zip(position..).all(|(byte, at)| *byte == 0 || skip_frame.contains(&at));
         Ok(())
-    })?;
-    Ok(is_blank)
+    });
+    match result {
+        // An unreadable block may hold anything.
+        Err(Error::Corrupt(_)) => Ok(false),
+        result => result.map(|()| is_blank),
+    }
 }
 
 #[cfg(test)]

@@ -85,7 +85,7 @@ pub(crate) enum Witness {
         file: String,
         position: u64,
     },
-    /// An unreadable segment, which is conservatively assumed to contain a witness.
+    /// A segment that is unreadable in whole or in part, which is conservatively assumed to contain a witness.
     Unreadable {
         file: String,
     },

@@ -351,7 +351,8 @@ impl<'a> Scan<'a> {
             return Ok(());
         }
         if let Decision::Corrupt(witness) = decision {
-            return Err(corrupt_frame_error(current, point.expected_seq, frame_error, &witness));
+            let error = || corrupt_frame_error(current, point.expected_seq, frame_error, &witness);
+            return Err(current.scanner.find_unreadable(current.position..u64::MAX).unwrap_or_else(error));
         }
         if self.mode == ScanMode::Recover {
             if let Decision::Torn { bytes } = decision {
@@ -374,11 +375,11 @@ impl<'a> Scan<'a> {
 /// Returns `true` if the data at the scan position could be the start of a frame.
 fn has_partial_frame(current: &mut CurrentSegment<'_>, expected_seq: u64) -> Result<bool> {
     let raw_header = current.scanner.bytes(current.position, FRAME_HEADER_BYTES as u64)?;
-    if raw_header.iter().all(|byte| *byte == 0) {
-        return Ok(false);
-    }
-    Ok(!current.header.recycled
-        || current.scanner.partial_frame_bytes(current.position, expected_seq, &current.header)? > 0)
+    let is_partial = raw_header.iter().any(|byte| *byte != 0)
+        && (!current.header.recycled
+            || current.scanner.partial_frame_bytes(current.position, expected_seq, &current.header)? > 0);
+    let header = current.position..current.position + FRAME_HEADER_BYTES as u64;
+    Ok(is_partial || current.scanner.find_unreadable(header).is_some())
 }
 
 /// A segment that follows the one being scanned.
@@ -397,10 +398,16 @@ pub(crate) fn look_ahead(
     header: &SegmentHeader,
     later: impl Iterator<Item = Result<LaterSegment>>,
 ) -> Result<Lookahead> {
-    let is_witness = |frame: &FrameHeader| frame.durable_upto >= expected_seq;
-    let mut witness = scanner
-        .next_frame(position + ALIGNMENT, is_witness)?
-        .map(|(position, _)| Witness::Frame { position });
+    let find_witness = |scanner: &mut Scanner<'_>, from| {
+        let frame = scanner.next_frame(from, |frame| frame.durable_upto >= expected_seq)?;
+        Ok::<_, Error>(frame.map(|(position, _)| position))
+    };
+    let unreadable = |scanner: &Scanner<'_>, from| match scanner.find_unreadable(from..u64::MAX) {
+        Some(Error::Corrupt(corruption)) => Some(Witness::Unreadable { file: corruption.file }),
+        _ => None,
+    };
+    let frame = find_witness(scanner, position + ALIGNMENT)?.map(|position| Witness::Frame { position });
+    let mut witness = frame.or_else(|| unreadable(scanner, position));
     let written_bytes =
         if witness.is_none() { scanner.torn_tail_bytes(position, expected_seq, header)? } else { 0 };
     for segment in later {
@@ -415,8 +422,9 @@ pub(crate) fn look_ahead(
                 if header.witnessed() >= expected_seq {
                     Some(Witness::LaterHeader { file: name.clone() })
                 } else {
-                    let frame = scanner.next_frame(DATA_START, is_witness)?;
-                    frame.map(|(position, _)| Witness::LaterFrame { file: name.clone(), position })
+                    let frame = find_witness(&mut scanner, DATA_START)?;
+                    let frame = frame.map(|position| Witness::LaterFrame { file: name.clone(), position });
+                    frame.or_else(|| unreadable(&scanner, DATA_START))
                 }
             }
         };

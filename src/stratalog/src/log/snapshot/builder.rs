@@ -101,7 +101,11 @@ impl<'a> SnapshotBuilder<'a> {
         snapshot::check_reaches(next_seq, required_seq)?;
         // The source's index of a partly copied segment may cover frames that the snapshot lacks.
         for base in state.segments.iter().filter(|base| Some(**base) != self.partial_segment) {
-            self.transfer.link_or_copy_named(&names::index(*base))?;
+            match self.transfer.link_or_copy_named(&names::index(*base)) {
+                // The index can be rebuilt.
+                Err(Error::Corrupt(_)) => {}
+                result => result?,
+            }
         }
         self.write_checkpoints(&mut state).map_err(target_error)?;
         if let Some(ages) = self.log.ages.encode()? {

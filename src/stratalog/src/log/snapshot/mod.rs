@@ -26,7 +26,7 @@ use crate::log::recovery::random_log_id;
 use crate::log::write::group_commit::Appender;
 use crate::segment::names::{self, ORIGIN};
 use crate::storage::atomic_file::{self, temporary};
-use crate::storage::{Access, Storage, file_ops, read_full};
+use crate::storage::{Access, Storage, file_ops};
 
 /// The log that a snapshot copies.
 #[derive(Clone, Copy)]
@@ -85,7 +85,7 @@ impl SnapshotOrigin {
 pub(crate) fn read_origin(storage: &dyn Storage) -> Result<Option<OriginFile>> {
     let Some(file) = file_ops::find(storage, ORIGIN)? else { return Ok(None) };
     let mut bytes = [0; ORIGIN_BYTES + 1];
-    let len = read_full(file.as_ref(), &mut bytes, 0).map_err(|e| Error::io("read", ORIGIN, e))?;
+    let len = file_ops::read(file.as_ref(), ORIGIN, &mut bytes, 0)?;
     OriginFile::decode(bytes.get(..len).unwrap_or_default()).map(Some).map_err(|e| e.in_file(ORIGIN))
 }
 

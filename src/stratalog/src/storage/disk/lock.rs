@@ -13,6 +13,7 @@ use super::directory::Directory;
 use super::permissions::Permissions;
 use crate::error::{Error, Result};
 use crate::storage::lock_file::{self, BYTES, CHECKPOINTS, NAME};
+use crate::storage::os::is_bad_block;
 use crate::storage::platform::pid_namespace;
 use crate::storage::{ProcessGuard, StorageLock};
 use crate::sync::Mutex;
@@ -199,7 +200,11 @@ impl FileLock {
     /// Records this process as the holder. In a new log, the record is synced before any other file is
     /// created.
     fn write_holder(&self, directory: &Directory) -> io::Result<()> {
-        let previous = read_content(&self.file)?;
+        let previous = match read_content(&self.file) {
+            // Overwriting a part of the block would have to read it.
+            Err(error) if is_bad_block(&error) => self.file.set_len(0).map(|()| Vec::new())?,
+            result => result?,
+        };
         let text = lock_file::content(self.process.pid(), &pid_namespace());
         self.file.write_all_at(text.as_bytes(), 0)?;
         self.file.set_len(text.len() as u64)?;

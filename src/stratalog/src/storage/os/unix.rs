@@ -96,6 +96,11 @@ pub(crate) fn is_out_of_descriptors(error: &io::Error) -> bool {
     matches!(Errno::from_io_error(error), Some(Errno::MFILE | Errno::NFILE))
 }
 
+/// Returns `true` if a read has failed as it does on a bad sector, or if the file system's checksum does not match.
+pub(crate) fn is_bad_block(error: &io::Error) -> bool {
+    matches!(Errno::from_io_error(error), Some(Errno::IO | Errno::BADMSG))
+}
+
 /// Returns the operating system's error for a full volume.
 pub(crate) fn no_space() -> io::Error {
     Errno::NOSPC.into()

@@ -36,6 +36,12 @@ pub(crate) fn is_out_of_descriptors(error: &io::Error) -> bool {
     error.raw_os_error() == Some(win32::ERROR_TOO_MANY_OPEN_FILES as i32)
 }
 
+pub(crate) fn is_bad_block(error: &io::Error) -> bool {
+    use win32::{ERROR_CRC, ERROR_DATA_CHECKSUM_ERROR, ERROR_DEVICE_HARDWARE_ERROR, ERROR_IO_DEVICE};
+    let codes = [ERROR_CRC, ERROR_DATA_CHECKSUM_ERROR, ERROR_DEVICE_HARDWARE_ERROR, ERROR_IO_DEVICE];
+    error.raw_os_error().is_some_and(|code| codes.contains(&(code as u32)))
+}
+
 pub(crate) fn no_space() -> io::Error {
     io::Error::from_raw_os_error(win32::ERROR_DISK_FULL as i32)
 }

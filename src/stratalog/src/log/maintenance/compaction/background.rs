@@ -18,23 +18,20 @@ use crate::log::maintenance::report_error;
 use crate::options::CompactOptions;
 use crate::pool::{Pool, Task};
 use crate::segment::Segment;
-use crate::storage::file_ops;
+use crate::storage::{Storage, file_ops};
 use crate::sync::atomic::{AtomicBool, Ordering};
 use crate::sync::{Condvar, Instant, OrderedMutex};
 
 /// Time spent analyzing segments between pauses.
 const SCAN_TIME_BUDGET: Duration = Duration::from_millis(1);
 
-/// A segment is *draining* if upcoming purges are expected to free most of its live records. It becomes
-/// eligible for compaction once its live size has not changed for this long.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
+/// A segment is *draining* if upcoming purges are expected to free most of its live records. It becomes eligible
+/// for compaction once its live size has not changed for this long, or for a shorter time if little is left to copy.
+const DRAIN_TIMEOUT_MICROS: i64 = 60_000_000;
 
 /// A draining segment is cheap to copy if it has this many dead bytes for each live one. It is then eligible as soon
 /// as one pass finds it unchanged.
 const CHEAP_COPY_RATIO: u64 = 16;
-
-/// An active segment without live records needs no copying, so this much garbage justifies sealing it.
-const MIN_FREED_BYTES: u64 = 8 << 10;
 
 /// The pause after a chunk, as a multiple of the time that the chunk took.
 const PAUSE_FACTOR: u32 = 32;
@@ -60,8 +57,10 @@ impl Compactor {
         }
     }
 
-    pub(crate) fn request_pass(&self) {
-        if !self.schedule.requested.swap(true, Ordering::Relaxed) {
+    /// Requests a pass, which examines only the active segment unless `with_sealed` is set.
+    pub(super) fn request_pass(&self, with_sealed: bool) {
+        self.schedule.with_sealed.fetch_or(with_sealed, Ordering::SeqCst);
+        if !self.schedule.requested.swap(true, Ordering::SeqCst) {
             self.schedule.notify_if_requested();
         }
     }
@@ -77,7 +76,10 @@ impl Compactor {
         if !schedule.take_request() {
             return Ok(());
         }
-        let policy = Background { compactor: self, sleep, resumed_at: Instant::now(), committed: 0 };
+        let with_sealed =
+            schedule.with_sealed.swap(false, Ordering::SeqCst) && self.metadata.read().any_purged();
+        let policy =
+            Background { compactor: self, with_sealed, sleep, resumed_at: Instant::now(), committed: 0 };
         let mut pass = Pass::new(self, options, policy);
         pass.corrupt = schedule.state.lock().corrupt.clone();
         let result = pass.plan().and_then(|plan| pass.execute(&plan));
@@ -99,6 +101,7 @@ impl Compactor {
 /// Rewrites the segments that are worth it, slowly, and gives way to every other compaction.
 struct Background<'a> {
     compactor: &'a Compactor,
+    with_sealed: bool,
     sleep: &'a dyn Fn(Duration),
     /// The end of the previous pause.
     resumed_at: Instant,
@@ -111,10 +114,13 @@ impl Policy for Background<'_> {
 
     fn should_seal(&self, active: &Candidate, options: &CompactOptions) -> bool {
         let Compactor { store, appender, .. } = self.compactor;
-        let is_dead = active.has_purged && active.live_bytes == 0 && active.dead_bytes >= MIN_FREED_BYTES;
-        (is_dead || active.should_seal(options))
+        active.should_seal(options)
             && appender.signals.checkpoint.is_worthwhile(active.dead_bytes)
             && !store.reserve.is_low()
+    }
+
+    fn should_examine_sealed(&self) -> bool {
+        self.with_sealed
     }
 
     fn pick(&mut self, candidates: &[Candidate], options: &CompactOptions) -> Vec<Vec<Candidate>> {
@@ -122,7 +128,7 @@ impl Policy for Background<'_> {
         let eligible = {
             let mut state = compactor.schedule.state.lock();
             state.stats.dead_bytes = candidates.iter().map(Candidate::wasted_bytes).sum();
-            exclude_draining(candidates, &mut state.draining)
+            exclude_draining(candidates, &mut state.draining, compactor.store.storage())
         };
         if compactor.store.reserve.is_low() {
             return Vec::new();
@@ -131,8 +137,8 @@ impl Policy for Background<'_> {
         let is_deferred = |candidate: &Candidate| {
             eligible.binary_search_by_key(&candidate.range.base, |other| other.range.base).is_err()
         };
-        if candidates.iter().any(|candidate| is_cheap(candidate) && is_deferred(candidate)) {
-            compactor.request_pass();
+        if candidates.iter().any(|candidate| candidate.should_rewrite(options) && is_deferred(candidate)) {
+            compactor.request_pass(true);
         }
         let mut groups = pick_groups(&eligible, options, compactor.options.segment_bytes);
         // Rewriting the newest segments takes extra checkpoints, which the savings must justify.
@@ -176,8 +182,13 @@ impl Policy for Background<'_> {
     }
 }
 
-fn is_cheap(candidate: &Candidate) -> bool {
-    candidate.live_bytes <= candidate.dead_bytes / CHEAP_COPY_RATIO
+/// Returns how long a draining segment must stay unchanged before it is rewritten.
+fn drain_timeout_micros(candidate: &Candidate) -> i64 {
+    if candidate.live_bytes <= candidate.dead_bytes / CHEAP_COPY_RATIO {
+        return 0;
+    }
+    let cost = candidate.live_bytes as f64 / candidate.dead_bytes.max(candidate.live_bytes) as f64;
+    (DRAIN_TIMEOUT_MICROS as f64 * cost) as i64
 }
 
 /// Filters out draining segments, unless they have stalled.
@@ -186,9 +197,10 @@ fn is_cheap(candidate: &Candidate) -> bool {
 /// whose consumers purge as they go.
 fn exclude_draining(
     candidates: &[Candidate],
-    draining: &mut BTreeMap<u64, (u64, Instant)>,
+    draining: &mut BTreeMap<u64, (u64, i64)>,
+    clock: &dyn Storage,
 ) -> Vec<Candidate> {
-    let now = Instant::now();
+    let now = clock.uptime_micros();
     let previous = std::mem::take(draining);
     let (mut eligible, deferred) =
         candidates.iter().copied().partition::<Vec<_>, _>(|candidate| !candidate.is_draining());
@@ -197,9 +209,7 @@ fn exclude_draining(
             previous.get(&candidate.range.base).filter(|(live_bytes, _)| *live_bytes == candidate.live_bytes);
         let since = unchanged.map_or(now, |(_, since)| *since);
         draining.insert(candidate.range.base, (candidate.live_bytes, since));
-        if now.saturating_duration_since(since) >= DRAIN_TIMEOUT
-            || unchanged.is_some() && is_cheap(&candidate)
-        {
+        if unchanged.is_some() && now.saturating_sub(since) >= drain_timeout_micros(&candidate) {
             eligible.push(candidate);
         }
     }
@@ -212,6 +222,8 @@ fn exclude_draining(
 pub(crate) struct Schedule {
     /// Set when a stream is purged or a segment is sealed.
     requested: AtomicBool,
+    /// Set if the request may concern a sealed segment.
+    with_sealed: AtomicBool,
     task: Task,
     pause_ended: Condvar,
     state: OrderedMutex<ScheduleState>,
@@ -220,8 +232,8 @@ pub(crate) struct Schedule {
 #[derive(Debug)]
 struct ScheduleState {
     next_pass: Instant,
-    /// The live size of each draining segment and the time it last changed, keyed by base.
-    draining: BTreeMap<u64, (u64, Instant)>,
+    /// The live size of each draining segment and the uptime when it last changed, keyed by base.
+    draining: BTreeMap<u64, (u64, i64)>,
     /// Corrupt segments, keyed by base. Later passes do not read them again.
     corrupt: BTreeMap<u64, Error>,
     stats: CompactionStats,
@@ -244,6 +256,7 @@ impl Schedule {
         };
         Schedule {
             requested: AtomicBool::new(requested),
+            with_sealed: AtomicBool::new(requested),
             task: Task::default(),
             pause_ended: Condvar::new(),
             state: OrderedMutex::new(lock_order::COMPACTION_SCHEDULE, state),
@@ -283,11 +296,12 @@ impl Schedule {
 
     /// Clears the pending request and returns whether there was one.
     fn take_request(&self) -> bool {
-        self.requested.swap(false, Ordering::Relaxed)
+        self.requested.swap(false, Ordering::SeqCst)
     }
 
     /// Records the result of a pass and schedules the next one. Cancellation is not an error.
     fn finish_pass(&self, result: Result<()>, corrupt: BTreeMap<u64, Error>) -> Result<()> {
+        self.with_sealed.fetch_or(result.is_err(), Ordering::SeqCst);
         self.requested.fetch_or(result.is_err(), Ordering::Relaxed);
         let (error, delay) = match &result {
             Ok(()) => (corrupt.values().next().cloned(), PASS_INTERVAL),
@@ -526,14 +540,10 @@ mod tests {
         log.stream(KEPT).purge(crate::SeqId(400)).unwrap(); // Purges half of a segment.
         log.run_maintenance().unwrap();
         assert_eq!(log.stats().compaction.rewritten, 0);
-        let expired = Instant::now().checked_sub(DRAIN_TIMEOUT).unwrap();
         let mut state = log.engine.compactor.schedule.state.lock();
         assert_eq!(state.draining.len(), 1);
-        state.draining.values_mut().for_each(|(_, since)| *since = expired);
+        state.draining.values_mut().for_each(|(_, since)| *since -= DRAIN_TIMEOUT_MICROS);
         drop(state);
-        // Purging another stream triggers a new pass.
-        log.stream(DELETED).append(Batch::one(b"a")).unwrap();
-        log.stream(DELETED).delete().unwrap();
         log.run_maintenance().unwrap();
         assert!(log.stats().compaction.rewritten > 0);
         assert_eq!(read_all(log.stream(KEPT).read(..).unwrap()).len(), 500);

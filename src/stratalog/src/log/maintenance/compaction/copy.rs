@@ -52,7 +52,7 @@ pub(crate) struct SegmentRange {
     pub(crate) end: u64,
 }
 
-/// Copies `sources`, which must be adjacent and in order, into a synced temporary file.
+/// Copies `sources`, which must be in order and have only freed ranges between them, into a synced temporary file.
 ///
 /// `after_chunk` is called after each sync with the number of bytes read since the previous one. Any error,
 /// such as [`Error::Corrupt`] for a corrupt source, removes the temporary file and leaves the log unchanged.

@@ -1,7 +1,7 @@
 //! Compaction rewrites segments without their purged records and merges small segments.
 //!
-//! [`picker`] selects groups of adjacent sealed segments, and [`copy`] writes each group to a new file. This
-//! module installs the result. Manual, [low-space](low_space) and [`background`] compaction all run the same
+//! [`picker`] selects groups of consecutive sealed segments, and [`copy`] writes each group to a new file, which also spans
+//! the freed ranges between them. This module installs the result. Manual, [low-space](low_space) and [`background`] compaction all run the same
 //! [`Pass`], each with its own [`Policy`].
 //!
 //! # Crash safety
@@ -30,7 +30,7 @@ mod low_space;
 pub(crate) mod picker;
 
 use std::collections::{BTreeMap, HashMap};
-use std::hash::BuildHasher as _;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use crate::error::{Error, Result};
@@ -77,10 +77,7 @@ pub(crate) struct Compactor {
 pub(crate) struct CompactorState {
     /// Files that have yet to be deleted, in order. They may contain purged records.
     obsolete_files: Vec<String>,
-    /// A digest of the live ranges that `analyzed` was computed from. They have an entry for every tombstone,
-    /// so they are not kept.
-    live_ranges_digest: u64,
-    /// The segments that have been analyzed, keyed by base.
+    /// The segments that have been analyzed since the last purge that affected them, keyed by base.
     analyzed: BTreeMap<u64, Candidate>,
 }
 
@@ -101,6 +98,10 @@ impl Compactor {
         checkpointer: &Arc<Checkpointer>,
         reclaimer: &Arc<Reclaimer>,
     ) -> Self {
+        let any_purged = metadata.read().any_purged();
+        if let Some(last) = store.segments().last() {
+            last.has_new_garbage.store(any_purged, Ordering::SeqCst);
+        }
         Compactor {
             options: options.clone(),
             store: Arc::clone(store),
@@ -110,7 +111,7 @@ impl Compactor {
             reclaimer: Arc::clone(reclaimer),
             state: OrderedMutex::new(lock_order::COMPACTION, CompactorState::default()),
             waiters: AtomicUsize::new(0),
-            schedule: Schedule::new(metadata.read().any_purged()),
+            schedule: Schedule::new(any_purged),
         }
     }
 
@@ -145,12 +146,21 @@ impl Compactor {
         self.merge_small_run(&mut state, may_checkpoint)
     }
 
+    /// Makes background compaction examine the segments among `seq_ids`, in which records have just been purged.
+    pub(crate) fn note_purge(&self, seq_ids: RangeInclusive<u64>) {
+        let segments = self.store.segments();
+        let first = segments.partition_point(|segment| segment.base() <= *seq_ids.start()).saturating_sub(1);
+        let affected = segments.iter().skip(first).take_while(|segment| segment.base() <= *seq_ids.end());
+        affected.for_each(|segment| segment.has_new_garbage.store(true, Ordering::SeqCst));
+        self.request_pass(first + 1 < segments.len());
+    }
+
     /// Reclaims disk space after a purge, a stream deletion, a retention round or a segment roll.
     ///
     /// Segments without live records are freed immediately. Partly dead segments are left to background
     /// compaction unless the volume is nearly full.
     pub(crate) fn reclaim_space(&self) -> Result<()> {
-        self.request_pass();
+        self.request_pass(true);
         let before = self.store.segments().len();
         self.reclaimer.free_dead_segments()?;
         if self.reclaimer.is_urgent() {
@@ -205,10 +215,6 @@ impl Compactor {
         Ok(report)
     }
 
-    fn live_ranges(&self) -> LiveRangesByStream {
-        self.metadata.read().all_live_ranges().collect()
-    }
-
     /// Returns the segment that covers exactly `range`, or `None` if it has been freed or merged.
     fn find_segment(&self, range: SegmentRange) -> Option<Arc<Segment>> {
         let segments = self.store.segments();
@@ -244,32 +250,32 @@ impl Compactor {
     /// Returns the suffix of `sealed` that is worth merging, if any.
     fn find_small_run<'s>(&self, sealed: &'s [Arc<Segment>]) -> Result<Option<&'s [Arc<Segment>]>> {
         let size = |index: usize| sealed.get(index).map_or(Ok(u64::MAX), |segment| self.file_bytes(segment));
-        match picker::pick_small_segments(&segment_ranges(sealed), self.options.segment_bytes, size) {
+        match picker::pick_small_segments(sealed.len(), self.options.segment_bytes, size) {
             // A segment was freed concurrently. Sealing the next segment triggers another attempt.
             Err(error) if error.is_not_found() => Ok(None),
             result => Ok(result?.and_then(|run| sealed.get(run))),
         }
     }
 
-    /// Rolls over to a new segment if the last one has enough garbage. The last segment cannot be freed or
-    /// rewritten, because it receives appends and recovery has to scan it.
-    fn seal_last<P: Policy>(&self, policy: &P, options: &CompactOptions) -> Result<()> {
+    /// Rolls over to a new segment if the last one has enough garbage, and returns whether it did. The last segment
+    /// cannot be freed or rewritten, because it receives appends and recovery has to scan it.
+    fn seal_last<P: Policy>(&self, policy: &P, options: &CompactOptions) -> Result<bool> {
         let segments = self.store.segments();
-        let live_ranges = self.live_ranges();
-        let Some(last) = segments.last().filter(|last| !last.is_empty() && !live_ranges.is_empty()) else {
-            return Ok(());
+        let Some(last) = segments.last().filter(|last| !last.is_empty() && self.metadata.read().any_purged())
+        else {
+            return Ok(false);
         };
         // Analyzing the segment after every purge of older ones would be wasted work.
-        if !P::IS_FOREGROUND && live_ranges.values().all(|ranges| ranges.purged.seq < last.base()) {
-            return Ok(());
+        if !P::IS_FOREGROUND && !last.has_new_garbage.load(Ordering::SeqCst) {
+            return Ok(false);
         }
-        match Candidate::analyze(self.store.storage(), last, &live_ranges) {
+        match Candidate::analyze(self.store.storage(), last, &self.metadata) {
             Ok(candidate) if policy.should_seal(&candidate, options) => {
-                self.appender.commit_controls(&[Control::noop()], true).map(drop)
+                self.appender.commit_controls(&[Control::noop()], true).map(|_| true)
             }
-            Ok(_) | Err(Error::Corrupt(_)) => Ok(()),
+            Ok(_) | Err(Error::Corrupt(_)) => Ok(false),
             // The segment was freed concurrently, so it is no longer the last one.
-            Err(error) if error.is_not_found() => Ok(()),
+            Err(error) if error.is_not_found() => Ok(false),
             Err(error) => Err(error),
         }
     }
@@ -291,7 +297,7 @@ impl Compactor {
         Ok(before.iter().filter(|segment| segment.is_freed()).count() as u64)
     }
 
-    /// Replaces adjacent segments with one new segment (steps 2 to 4) and returns it. Returns `None` if they
+    /// Replaces consecutive segments with one new segment (steps 2 to 4) and returns it. Returns `None` if they
     /// have changed or recovery may still need to scan them.
     fn merge(
         &self,
@@ -365,9 +371,6 @@ impl Compactor {
     }
 }
 
-/// The live ranges of every stream that has been purged.
-type LiveRangesByStream = HashMap<StreamId, LiveRanges>;
-
 /// Decides which segments a [`Pass`] rewrites, and at what pace.
 trait Policy {
     /// Whether a caller is waiting for the result. Only such a pass waits for other compactions and borrows
@@ -379,7 +382,12 @@ trait Policy {
         active.should_seal(options)
     }
 
-    /// Returns groups of adjacent segments, in the order in which to rewrite them.
+    /// Returns `false` if the sealed segments need not be examined, unless the pass seals another.
+    fn should_examine_sealed(&self) -> bool {
+        true
+    }
+
+    /// Returns groups of consecutive segments, in the order in which to rewrite them.
     fn pick(&mut self, candidates: &[Candidate], options: &CompactOptions) -> Vec<Vec<Candidate>>;
 
     /// Returns `false` to end the pass instead of rewriting `group`.
@@ -412,9 +420,11 @@ impl Policy for Manual {
 }
 
 /// The groups of segments to rewrite and the records to keep.
+#[derive(Default)]
 struct Plan {
     groups: Vec<Vec<Candidate>>,
-    live_ranges: LiveRangesByStream,
+    /// The live ranges of every stream that has been purged.
+    live_ranges: HashMap<StreamId, LiveRanges>,
 }
 
 /// One pass over the log, which removes purged records from the segments that its policy picks.
@@ -455,37 +465,35 @@ impl<'a, P: Policy> Pass<'a, P> {
         {
             let mut state = self.lock()?;
             state.remove_obsolete_files(compactor.store.storage())?;
-            if !P::IS_FOREGROUND && !compactor.metadata.read().any_purged() {
-                return Ok(Plan { groups: Vec::new(), live_ranges: HashMap::new() });
+            if !compactor.seal_last(&self.policy, &self.options)? && !self.policy.should_examine_sealed() {
+                return Ok(Plan::default());
             }
-            compactor.seal_last(&self.policy, &self.options)?;
             self.report.freed += compactor.free_dead_segments()?;
         }
         let mut state = self.lock()?;
-        let live_ranges = compactor.live_ranges();
-        let candidates = self.analyze(&mut state, &live_ranges)?;
+        let candidates = self.analyze(&mut state)?;
         let groups = self.policy.pick(&candidates, &self.options);
-        if !groups.is_empty() {
-            compactor.publish_purges()?;
+        if groups.is_empty() {
+            return Ok(Plan::default());
         }
+        let live_ranges = compactor.metadata.read().all_live_ranges().collect();
+        compactor.publish_purges()?;
         Ok(Plan { groups, live_ranges })
     }
 
-    /// Returns the space usage of the intact sealed segments. A background pass reuses earlier results until
-    /// the next purge.
-    fn analyze(
-        &mut self,
-        state: &mut CompactorState,
-        live_ranges: &LiveRangesByStream,
-    ) -> Result<Vec<Candidate>> {
+    /// Returns the space usage of the intact sealed segments. A background pass reads only those that are new, or
+    /// that a purge has affected.
+    fn analyze(&mut self, state: &mut CompactorState) -> Result<Vec<Candidate>> {
         let compactor = self.compactor;
-        let hasher = foldhash::quality::FixedState::default();
-        let digest = live_ranges.iter().fold(0, |digest, entry| digest ^ hasher.hash_one(entry));
-        if P::IS_FOREGROUND || digest != state.live_ranges_digest {
-            state.analyzed.clear();
-            state.live_ranges_digest = digest;
+        let segments = compactor.store.segments();
+        for segment in segments.iter().rev().skip(1) {
+            if segment.has_new_garbage.swap(false, Ordering::SeqCst) || P::IS_FOREGROUND {
+                state.analyzed.remove(&segment.base());
+            }
         }
-        let ranges = segment_ranges(&compactor.store.segments());
+        let ranges = segment_ranges(&segments);
+        // Holding on to the segments during a pause would keep freed ones from being recycled.
+        drop(segments);
         let sealed = ranges.split_last().map_or(&[][..], |(_, sealed)| sealed);
         let find = |base: u64| sealed.get(sealed.binary_search_by_key(&base, |range| range.base).ok()?);
         self.corrupt.retain(|base, _| find(*base).is_some());
@@ -494,9 +502,8 @@ impl<'a, P: Policy> Pass<'a, P> {
             if self.corrupt.contains_key(&range.base) || state.analyzed.contains_key(&range.base) {
                 continue;
             }
-            // Holding on to the segments during a pause would keep freed ones from being recycled.
             let Some(segment) = compactor.find_segment(*range) else { continue };
-            match Candidate::analyze(compactor.store.storage(), &segment, live_ranges) {
+            match Candidate::analyze(compactor.store.storage(), &segment, &compactor.metadata) {
                 Ok(candidate) => drop(state.analyzed.insert(range.base, candidate)),
                 // The segment was freed concurrently.
                 Err(error) if error.is_not_found() => {}
@@ -505,8 +512,13 @@ impl<'a, P: Policy> Pass<'a, P> {
             }
             self.after_chunk(0)?;
         }
-        let is_intact = |candidate: &Candidate| !self.corrupt.contains_key(&candidate.range.base);
-        Ok(state.analyzed.values().copied().filter(is_intact).collect())
+        let intact = ranges.array_windows().filter(|[range, _]| !self.corrupt.contains_key(&range.base));
+        let candidate = |[range, next]: &[SegmentRange; 2]| {
+            let mut candidate = *state.analyzed.get(&range.base)?;
+            candidate.next_base = next.base;
+            Some(candidate)
+        };
+        Ok(intact.filter_map(candidate).collect())
     }
 
     /// Executes `plan`. Returns `false` if segments have changed and a new plan is needed.

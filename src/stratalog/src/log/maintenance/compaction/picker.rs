@@ -3,17 +3,16 @@
 //! [`pick_groups`] selects segments by their amount of garbage. [`pick_small_segments`] limits the number of
 //! files, which would otherwise grow with every session because each one starts a new segment.
 
-use std::collections::HashMap;
 use std::ops::Range;
 
 use crate::error::Result;
 use crate::format::DATA_START;
 use crate::format::frame::Kind;
-use crate::ids::StreamId;
 use crate::log::maintenance::compaction::copy::SegmentRange;
+use crate::log::metadata::Metadata;
 use crate::options::CompactOptions;
+use crate::segment::Segment;
 use crate::segment::scan::Scanner;
-use crate::segment::{LiveRanges, Segment};
 use crate::storage::{Storage, file_ops};
 
 /// A segment with at most this many live bytes is cheap to merge into a neighbor that is being rewritten.
@@ -33,6 +32,8 @@ const FIRST_LEVEL_BYTES: u64 = 1 << 20;
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Candidate {
     pub(crate) range: SegmentRange,
+    /// The base of the next segment. It is after the end of `range` if the SeqIds between were freed.
+    pub(crate) next_base: u64,
     /// Whether the file may contain data from purged records.
     pub(crate) has_purged: bool,
     pub(crate) live_bytes: u64,
@@ -47,10 +48,10 @@ impl Candidate {
     pub(crate) fn analyze(
         storage: &dyn Storage,
         segment: &Segment,
-        live_ranges: &HashMap<StreamId, LiveRanges>,
+        metadata: &Metadata,
     ) -> Result<Candidate> {
         let open = segment.open_uncached()?;
-        let usage = open.usage(|stream| live_ranges.get(stream).cloned().unwrap_or_default())?;
+        let usage = open.usage(|stream| metadata.read().live_ranges(stream))?;
         let live_bytes = usage.live_bytes.saturating_sub(usage.control_bytes);
         let file = file_ops::open(storage, segment.name())?;
         let has_purged = if usage.any_dead {
@@ -65,6 +66,7 @@ impl Candidate {
         let used_bytes = open.data_end()?;
         Ok(Candidate {
             range: SegmentRange { base: segment.base(), end: segment.end_seq() },
+            next_base: segment.end_seq(),
             has_purged,
             live_bytes,
             draining_bytes: usage.draining_bytes,
@@ -79,10 +81,11 @@ impl Candidate {
     }
 
     pub(crate) fn should_rewrite(&self, options: &CompactOptions) -> bool {
-        let dead_bytes = self.wasted_bytes();
-        let has_garbage =
-            self.has_purged || exceeds_threshold(&CONTROL_GARBAGE_THRESHOLD, dead_bytes, self.live_bytes);
-        has_garbage && exceeds_threshold(options, dead_bytes, self.live_bytes)
+        self.has_garbage() && exceeds_threshold(options, self.wasted_bytes(), self.live_bytes)
+    }
+
+    fn has_garbage(&self) -> bool {
+        self.has_purged || exceeds_threshold(&CONTROL_GARBAGE_THRESHOLD, self.wasted_bytes(), self.live_bytes)
     }
 
     /// Returns `true` if upcoming purges are expected to free most of the remaining records.
@@ -119,7 +122,7 @@ pub(crate) fn pick_groups(
             continue;
         }
         let fits = groups.last().and_then(|group| group.last()).is_some_and(|last| {
-            last.range.end == next.range.base && bytes.saturating_add(next.live_bytes) <= max_bytes
+            last.next_base == next.range.base && bytes.saturating_add(next.live_bytes) <= max_bytes
         });
         match groups.last_mut().filter(|_| fits) {
             Some(group) => group.push(*next),
@@ -130,7 +133,13 @@ pub(crate) fn pick_groups(
         }
         bytes += next.live_bytes;
     }
-    groups.retain(|group| group.iter().any(|segment| segment.should_rewrite(options)));
+    groups.retain(|group| {
+        // Segments that are each too small to reach the threshold could otherwise accumulate forever.
+        let garbage = group.iter().filter(|segment| segment.has_garbage()).map(Candidate::wasted_bytes).sum();
+        let live_bytes = group.iter().map(|segment| segment.live_bytes).sum();
+        group.iter().any(|segment| segment.should_rewrite(options))
+            || garbage > 0 && exceeds_threshold(options, garbage, live_bytes)
+    });
     groups
 }
 
@@ -143,30 +152,25 @@ fn has_trailing_data(mut scanner: Scanner<'_>, mut end: u64) -> Result<bool> {
     Ok(scanner.written_bytes(end)? > 0)
 }
 
-/// Returns the indexes of the newest `segments` that should be merged into one of at most `max_bytes`.
+/// Returns the indexes of the newest of `count` segments that should be merged into one of at most `max_bytes`.
 ///
 /// The policy is size-tiered: segments are assigned to levels by size, and a level is merged once it has
 /// [`MERGE_FANOUT`] segments. Each byte is therefore copied only a few times, and most sessions copy nothing.
 ///
 /// `size` returns the file size for an index. It is called lazily, starting with the newest segment.
 pub(crate) fn pick_small_segments<E>(
-    segments: &[SegmentRange],
+    count: usize,
     max_bytes: u64,
     mut size: impl FnMut(usize) -> Result<u64, E>,
 ) -> Result<Option<Range<usize>>, E> {
     let (mut level_max, mut level_min) = (FIRST_LEVEL_BYTES.min(max_bytes), 0);
     let (mut bytes, mut level_count) = (0u64, 0);
-    let mut first = segments.len();
+    let mut first = count;
     while let Some(next) = first.checked_sub(1) {
-        let Some(source) = segments.get(next) else { break };
-        let is_adjacent = segments.get(first).is_none_or(|newer| source.end == newer.base);
-        if !is_adjacent {
-            break;
-        }
         let file_bytes = size(next)?;
         while file_bytes > level_max {
             if level_count >= MERGE_FANOUT {
-                return Ok(Some(first..segments.len()));
+                return Ok(Some(first..count));
             }
             if level_max >= max_bytes {
                 return Ok(None);
@@ -180,7 +184,7 @@ pub(crate) fn pick_small_segments<E>(
         (bytes, first) = (bytes + file_bytes, next);
         level_count += usize::from(file_bytes > level_min);
     }
-    Ok((level_count >= MERGE_FANOUT).then_some(first..segments.len()))
+    Ok((level_count >= MERGE_FANOUT).then_some(first..count))
 }
 
 #[cfg(test)]
@@ -191,21 +195,20 @@ mod tests {
 
     /// Simulates sessions that each write `bytes`. Returns the final segment count and the bytes copied.
     fn simulate(sessions: u64, bytes: u64) -> (usize, u64) {
-        let (mut segments, mut copied) = (Vec::<(SegmentRange, u64)>::new(), 0);
-        for session in 1..=sessions {
-            segments.push((SegmentRange { base: session, end: session + 1 }, bytes));
-            let sources: Vec<SegmentRange> = segments.iter().map(|(source, _)| *source).collect();
-            let range = pick_small_segments(&sources, MAX_BYTES, |i| Ok::<_, ()>(segments[i].1)).unwrap();
-            if let Some(range) = range {
-                let run: Vec<_> = segments.drain(range).collect();
-                let size = run.iter().map(|(_, size)| size).sum();
+        let (mut sizes, mut copied) = (Vec::new(), 0);
+        for _ in 0..sessions {
+            sizes.push(bytes);
+            if let Some(range) =
+                pick_small_segments(sizes.len(), MAX_BYTES, |i| Ok::<_, ()>(sizes[i])).unwrap()
+            {
+                assert_eq!(range.end, sizes.len());
+                let size = sizes.drain(range).sum();
                 assert!(size <= MAX_BYTES);
                 copied += size;
-                segments.push((SegmentRange { base: run[0].0.base, end: session + 1 }, size));
+                sizes.push(size);
             }
         }
-        assert!(segments.iter().zip(&segments[1..]).all(|(a, b)| a.0.end == b.0.base));
-        (segments.len(), copied)
+        (sizes.len(), copied)
     }
 
     #[test]
@@ -228,22 +231,11 @@ mod tests {
 
     #[test]
     fn search_stops_at_first_large_segment() {
-        let sources: Vec<SegmentRange> = (1..100).map(|base| SegmentRange { base, end: base + 1 }).collect();
         let mut calls = 0;
-        let result = pick_small_segments(&sources, MAX_BYTES, |_| {
+        let result = pick_small_segments(99, MAX_BYTES, |_| {
             calls += 1;
             Ok::<_, ()>(MAX_BYTES + 1)
         });
         assert_eq!((result, calls), (Ok(None), 1));
-    }
-
-    #[test]
-    fn segments_are_not_merged_across_gap() {
-        let source = |i: u64| SegmentRange { base: i * 10, end: i * 10 + if i == 92 { 9 } else { 10 } };
-        let sources: Vec<SegmentRange> = (1..100).map(source).collect();
-        let pick =
-            |count: usize| pick_small_segments(&sources[..count], MAX_BYTES, |_| Ok::<_, ()>(5_000)).unwrap();
-        assert_eq!(pick(99), None, "only seven segments follow the gap");
-        assert_eq!(pick(92), Some(0..92));
     }
 }

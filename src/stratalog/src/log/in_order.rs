@@ -6,12 +6,13 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Arc;
 use std::task::{Poll, Waker};
 
-use crate::log::deferred::wake;
+use crate::error::Result;
+use crate::log::deferred::{check_not_in_waker, wake};
 use crate::sync::{Condvar, Mutex};
 
 /// A queue of calls. It occupies at most one thread, however many of them are waiting.
 #[derive(Default)]
-pub(super) struct InOrder {
+pub(crate) struct InOrder {
     state: Mutex<State>,
     call_finished: Condvar,
 }
@@ -28,10 +29,10 @@ impl InOrder {
     /// Queues `call` and returns a future for its result. Dropping that withdraws a call that has not started.
     ///
     /// Fails if no thread can be started.
-    pub(super) fn run<T: Send + 'static>(
+    pub(crate) fn run<T: Send + 'static>(
         self: &Arc<Self>,
         call: Box<dyn FnOnce() -> T + Send>,
-    ) -> crate::Result<impl Future<Output = T> + Send + use<T>> {
+    ) -> Result<impl Future<Output = T> + Send + use<T>> {
         let slot = Arc::new(Mutex::new((None, None::<Waker>)));
         let sender = Arc::clone(&slot);
         let call = move || {
@@ -69,17 +70,19 @@ impl InOrder {
         }
     }
 
-    pub(super) fn is_idle(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         self.state.lock().running.is_none()
     }
 
-    /// Blocks until the calls queued so far have finished.
-    pub(super) fn wait(&self) {
+    /// Blocks until the calls queued so far have finished. Fails instead of blocking a waker.
+    pub(crate) fn wait(&self) -> Result<()> {
         let mut state = self.state.lock();
         let end = state.next_key;
         while state.running.is_some_and(|key| key < end) {
+            check_not_in_waker()?;
             self.call_finished.wait(&mut state);
         }
+        Ok(())
     }
 }
 
