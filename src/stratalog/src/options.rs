@@ -277,7 +277,7 @@ impl Options {
     /// Background compaction starts one second after the log is opened and is throttled to protect append
     /// latency. It waits up to a minute for a segment in which a purge point has just moved, because further
     /// purges usually free the segment without copying. When the volume is nearly full, segments with at
-    /// least 10% garbage are compacted immediately.
+    /// least 10% garbage are compacted immediately. Closing the log compacts up to 64 MiB around its latest purges.
     ///
     /// Compacting a segment needs enough free space for a copy of its live records. Failures are reported in
     /// [`LogStats::background_error`](crate::stats::LogStats::background_error) and retried after a minute.
@@ -444,10 +444,9 @@ pub(crate) fn check_range(name: &'static str, value: u64, min: u64, max: u64) ->
 /// newest batch it covers, and the limit per stream is accurate to about 1/32. A record that exceeds a limit
 /// while a cursor protects it may be purged as soon as the cursor moves, even if the log has shrunk since.
 ///
-/// A local log measures ages with the machine's uptime, so a wrong system clock neither purges young records
-/// nor keeps old ones. Only the system clock shows how long the machine was off. Each time that the log is opened,
-/// that can add at most a quarter of `max_age` to the age of a record. Records keep their ages in a snapshot and after a
-/// restore.
+/// A local log measures ages with the machine's uptime, because the system clock can be wrong. Only that clock shows
+/// how long the machine was off, so each time that the log is opened, it can add at most a quarter of `max_age` to
+/// the age of a record. Records keep their ages in a snapshot and after a restore.
 ///
 /// Sizes are checked about once a second, and ages 64 times per `max_age`. Files are removed after a sync, so
 /// a log that is written faster than the disk can keep up may exceed its limits by ten seconds' worth of

@@ -43,12 +43,13 @@ fn compaction_erases_deleted_collections() {
     let dir = tmp.arg("log");
     run_with(&format!("ingest --dir {dir} --durability buffered"), &documents(0..100, 30)).success();
     let expected = cat(&dir, 7);
-    let log = stratalog::Options::new().durability(stratalog::Durability::Buffered(None)).open(&dir).unwrap();
+    run(&format!("delete --dir {dir} --collection c8 --yes")).success();
+    let options = stratalog::Options::new().durability(stratalog::Durability::Buffered(None));
+    let log = options.compact_in_background(None).open(&dir).unwrap();
     for collection in (0..100).filter(|collection| ![7, 8].contains(collection)) {
         log.stream(stratalog::StreamId::named(&format!("c{collection}"))).delete().unwrap();
     }
     log.close().unwrap();
-    run(&format!("delete --dir {dir} --collection c8 --yes")).success();
     let before = disk_usage(&dir);
     assert!(!files_with(&dir, 8).is_empty());
     let summary = run(&format!("compact --dir {dir} --json")).json();

@@ -41,6 +41,8 @@ impl Admin<'_> {
     }
 
     /// Runs `call` on a thread pool, after earlier async appends have reached the backend and before later ones.
+    ///
+    /// `call` must not append, sync or close the log, because each of those would wait for it.
     #[cfg(feature = "async")]
     pub fn in_order<T: Send + 'static>(
         &self,

@@ -184,14 +184,20 @@ impl Engine {
         self.appender.check_process()?;
         deferred::check_not_in_waker()?;
         let _closing = self.closing.lock();
-        if self.reclaimer.has_deferred() && self.appender.check_running().is_ok() {
+        let should_compact = self.compactor.has_work_before_close();
+        if (should_compact || self.reclaimer.has_deferred()) && self.appender.check_running().is_ok() {
             // The committer cannot wait for itself. Other threads need it while the log accepts appends, because
             // without it a leader commits groups for as long as they keep coming.
             if self.appender.committer.is_running_here() {
                 committer::stop(&self.appender);
             }
-            // Short sessions would otherwise never free a segment. The next one retries after an error.
-            let _ = self.reclaimer.free_dead_segments();
+            // Short sessions would otherwise never reclaim space. The next one retries after an error.
+            if self.reclaimer.has_deferred() {
+                let _ = self.reclaimer.free_dead_segments();
+            }
+            if should_compact {
+                let _ = self.compactor.compact_before_close();
+            }
         }
         let flushed = (!self.source.is_read_only()).then(|| self.appender.begin_close()).flatten();
         self.appender.signals.maintenance.stop();

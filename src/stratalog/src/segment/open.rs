@@ -379,6 +379,23 @@ impl OpenSegment {
         self.with_index(|index| matches!(index, SegmentIndex::Built(built) if built.corrupt))
     }
 
+    /// Returns whether a repair may have removed records from the segment.
+    pub(crate) fn has_losses(&self) -> Result<bool> {
+        if !self.header.compacted {
+            return Ok(self.header.rewritten);
+        }
+        let (mut view, mut position) = (View::sequential(), DATA_START);
+        while let Ok(Frame { header, .. }) = self.frame_at(&mut view, position)?
+            && header.lost_from() == header.first_seq
+        {
+            if header.first_seq >= self.end_seq() {
+                return Ok(false);
+            }
+            position += header.frame_bytes();
+        }
+        Ok(true)
+    }
+
     /// Returns the position after the last record. A witness frame may follow it.
     pub(crate) fn data_end(&self) -> Result<u64> {
         self.with_index(|index| match index {

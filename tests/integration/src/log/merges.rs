@@ -68,6 +68,50 @@ fn files_and_freed_ranges_follow_the_live_data() {
 }
 
 #[test]
+fn short_sessions_beside_a_lagging_consumer_stay_small() {
+    for (lag, batches, has_own_session, has_passes) in [
+        (1, 22, true, false),
+        (3, 22, true, true),
+        (1, 6, false, false),
+        (4, 6, true, false),
+        (12, 1, false, false),
+    ] {
+        let (storage, mut ends) = (MemoryStorage::new(), Vec::new());
+        let session = |work: &mut dyn FnMut(&Log)| {
+            let log = open(&Options::new().maintenance(Maintenance::Caller), &storage);
+            work(&log);
+            (0..2 * u8::from(has_passes)).for_each(|_| log.run_maintenance().unwrap());
+            log.size_bytes().and_then(|bytes| log.close().map(|()| bytes)).unwrap()
+        };
+        for round in 0..60_usize {
+            let append_rare = |log: &Log| _ = log.stream(stream(RARE)).append(["rare"]).unwrap();
+            session(&mut |log| {
+                if has_own_session {
+                    append_rare(log)
+                }
+            });
+            session(&mut |log| {
+                if !has_own_session {
+                    append_rare(log);
+                }
+                ends.extend(
+                    log.stream(stream(QUEUE)).append(batch(0, batches, 50_000)).unwrap().last_seq_id(),
+                );
+            });
+            let consumed = round.checked_sub(lag).map_or(SeqId(0), |round| ends[round]);
+            session(&mut |log| _ = log.stream(stream(QUEUE)).purge(consumed).unwrap());
+            let (segments, bytes) = (segment_names(&storage).len(), session(&mut |_| ()));
+            let live = lag as u64 * batches * 50_000;
+            assert!(
+                segments < 26 && bytes < 2 * live + (4 << 20),
+                "lag {lag}, round {round}: {segments}, {bytes}"
+            );
+        }
+        assert_clean(&storage);
+    }
+}
+
+#[test]
 fn readers_and_followers_continue_across_a_merge() {
     let (storage, records) = log_with_freed_ranges();
     let logs = [open(&manual_options(), &storage), open_follower(&manual_options(), &storage)];
@@ -121,7 +165,7 @@ fn leftover_segments_do_not_change_the_log() {
 }
 
 #[test]
-fn loss_in_a_freed_range_is_still_reported_after_a_merge() {
+fn loss_in_a_dead_segment_is_still_reported_after_a_merge() {
     let (storage, records) = log_with_freed_ranges();
     let name = &segment_names(&storage)[1];
     let start = read_file(&storage, name).windows(100).position(|bytes| bytes == records[1].payload).unwrap();
@@ -134,6 +178,8 @@ fn loss_in_a_freed_range_is_still_reported_after_a_merge() {
         let results: Vec<_> = log.stream(stream(RARE)).read(start..).unwrap().collect();
         assert!(matches!(results[..], [.., Err(Error::Gone { .. }), Ok(_), Ok(_)]), "{results:?}");
     }
+    let after_loss = log.stream(stream(RARE)).read(records[1].seq_id.next()..).unwrap();
+    assert_eq!(after_loss.map(Result::unwrap).collect::<Vec<_>>(), records[2..]);
     assert_clean(&storage);
 }
 

@@ -132,6 +132,16 @@ fn records_expire_on_a_machine_that_runs_once_a_day() {
 }
 
 #[test]
+fn clock_that_flaps_between_sessions_purges_nothing() {
+    for error in [DECADE, -DECADE] {
+        let clock = &mut ClockedStorage::at(START);
+        for run in 1..=40 {
+            assert_eq!(run_after_boot(clock, START + run * HOUR + run % 2 * error, 1, false) as i64, run);
+        }
+    }
+}
+
+#[test]
 fn first_age_limit_does_not_trust_the_clock() {
     let clock = ClockedStorage::at(START);
     let log = open(&manual_options(), &clock);

@@ -13,7 +13,7 @@ use stratalog::{Cursor, ErrorKind, StreamId};
 use crate::collection::{self, Names};
 use crate::error::{CliError, Exit};
 use crate::formatting::{bytes, count, escape_control, quantity, table};
-use crate::output::Output;
+use crate::output::{self, Output};
 use crate::progress;
 use crate::reader::{RecordReader, Start};
 use crate::target::ReportArgs;
@@ -227,6 +227,12 @@ fn count_readable(log: &Ingest, collections: &[CollectionInfo]) -> Result<BTreeM
             match result {
                 Ok(_) => *count += 1,
                 Err(error) if error.kind() == ErrorKind::Skip => {}
+                // The rest of the report is most needed when the log is damaged.
+                Err(error) if error.is_corruption() => {
+                    output::note(format_args!("the count of live records includes unreadable ones: {error}"));
+                    counts.remove(&entry.id);
+                    break;
+                }
                 Err(error) => return Err(error.into()),
             }
             bar.inc(1);

@@ -111,8 +111,9 @@ impl AgeTracker {
         let ages = &self.update(&mut state)?.ages;
         let (mut first, mut downtime, mut oldest) = (1, 0i64, None);
         let clock_offset = ages.unix_micros.saturating_sub(ages.elapsed);
+        let mut lowest_offset = clock_offset;
         for interval in ages.intervals.iter().rev() {
-            // Downtime no longer counts once the clock has been set back again.
+            // No record is older than the system clock says.
             let counted = downtime.min(clock_offset.saturating_sub(interval.clock_offset)).max(0);
             let cutoff = ages.elapsed.saturating_sub(age_micros).saturating_add(counted);
             if interval.end < cutoff {
@@ -120,7 +121,10 @@ impl AgeTracker {
                 break;
             }
             oldest = Some((*interval, cutoff));
-            downtime = downtime.saturating_add(interval.downtime.min(age_micros / 4));
+            // Downtime counts only as far as the clock has never gone back since, so a flapping one adds it once.
+            let lasting = interval.downtime.min(lowest_offset.saturating_sub(interval.clock_offset));
+            downtime = downtime.saturating_add(lasting.min(age_micros / 4).max(0));
+            lowest_offset = lowest_offset.min(interval.clock_offset);
         }
         let Some((interval, cutoff)) = oldest.filter(|(interval, cutoff)| interval.start < *cutoff) else {
             return Ok(first);

@@ -181,9 +181,12 @@ impl Reclaimer {
     fn dead_segments(&self) -> Result<Vec<Arc<Segment>>> {
         let segments = self.store.segments();
         let mut dead = Vec::new();
-        for (segment, next) in segments.iter().zip(segments.iter().skip(1)) {
-            // The last segment is excluded, because it receives appends and recovery has to scan it.
-            if self.is_dead(segment)? && segment.end_seq() <= next.base() {
+        // The last segment is excluded, because it receives appends and recovery has to scan it.
+        for (index, [segment, next]) in segments.array_windows().enumerate() {
+            // A merge across a freed range would leave no trace of the records that a repair has removed from it.
+            let can_forget =
+                || Ok::<_, Error>(dead.len() == index || !segment.open_uncached()?.has_losses()?);
+            if self.is_dead(segment)? && segment.end_seq() <= next.base() && can_forget()? {
                 dead.push(Arc::clone(segment));
             }
         }

@@ -1,8 +1,8 @@
 //! Compaction rewrites segments without their purged records and merges small segments.
 //!
 //! [`picker`] selects groups of consecutive sealed segments, and [`copy`] writes each group to a new file, which also spans
-//! the freed ranges between them. This module installs the result. Manual, [low-space](low_space) and [`background`] compaction all run the same
-//! [`Pass`], each with its own [`Policy`].
+//! the freed ranges between them. This module installs the result. Manual, [low-space](low_space),
+//! [`background`] and [`closing`] compaction all run the same [`Pass`], each with its own [`Policy`].
 //!
 //! # Crash safety
 //!
@@ -25,6 +25,7 @@
 //! up its position again in the current segment list.
 
 pub(crate) mod background;
+mod closing;
 pub(crate) mod copy;
 mod low_space;
 pub(crate) mod picker;
@@ -54,7 +55,7 @@ use crate::segment::{LiveRanges, Segment};
 use crate::storage::atomic_file::AtomicFile;
 use crate::storage::{Storage, file_ops};
 use crate::sync::OrderedMutex;
-use crate::sync::atomic::{AtomicUsize, Ordering};
+use crate::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use crate::telemetry::{self, event};
 
 /// Serializes compactions and owns their shared state.
@@ -69,6 +70,8 @@ pub(crate) struct Compactor {
     state: OrderedMutex<CompactorState>,
     /// The number of threads that are waiting for `state`. Background compaction gives way to them.
     waiters: AtomicUsize,
+    /// Whether this session has purged anything.
+    has_purged: AtomicBool,
     pub(crate) schedule: Schedule,
 }
 
@@ -111,6 +114,7 @@ impl Compactor {
             reclaimer: Arc::clone(reclaimer),
             state: OrderedMutex::new(lock_order::COMPACTION, CompactorState::default()),
             waiters: AtomicUsize::new(0),
+            has_purged: AtomicBool::new(false),
             schedule: Schedule::new(any_purged),
         }
     }
@@ -152,6 +156,7 @@ impl Compactor {
         let first = segments.partition_point(|segment| segment.base() <= *seq_ids.start()).saturating_sub(1);
         let affected = segments.iter().skip(first).take_while(|segment| segment.base() <= *seq_ids.end());
         affected.for_each(|segment| segment.has_new_garbage.store(true, Ordering::SeqCst));
+        self.has_purged.store(true, Ordering::Relaxed);
         self.request_pass(first + 1 < segments.len());
     }
 
@@ -387,6 +392,11 @@ trait Policy {
         true
     }
 
+    /// Returns whether to analyze the sealed segment at `base`.
+    fn includes(&self, _base: u64) -> bool {
+        true
+    }
+
     /// Returns groups of consecutive segments, in the order in which to rewrite them.
     fn pick(&mut self, candidates: &[Candidate], options: &CompactOptions) -> Vec<Vec<Candidate>>;
 
@@ -499,7 +509,8 @@ impl<'a, P: Policy> Pass<'a, P> {
         self.corrupt.retain(|base, _| find(*base).is_some());
         state.analyzed.retain(|base, candidate| find(*base) == Some(&candidate.range));
         for range in sealed {
-            if self.corrupt.contains_key(&range.base) || state.analyzed.contains_key(&range.base) {
+            let is_known = self.corrupt.contains_key(&range.base) || state.analyzed.contains_key(&range.base);
+            if is_known || !self.policy.includes(range.base) {
                 continue;
             }
             let Some(segment) = compactor.find_segment(*range) else { continue };

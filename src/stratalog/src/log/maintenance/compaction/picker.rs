@@ -135,6 +135,9 @@ pub(crate) fn pick_groups(
     }
     groups.retain(|group| {
         // Segments that are each too small to reach the threshold could otherwise accumulate forever.
+        if group.len() >= MERGE_FANOUT {
+            return true;
+        }
         let garbage = group.iter().filter(|segment| segment.has_garbage()).map(Candidate::wasted_bytes).sum();
         let live_bytes = group.iter().map(|segment| segment.live_bytes).sum();
         group.iter().any(|segment| segment.should_rewrite(options))

@@ -10,7 +10,6 @@ use crate::format::frame::FrameHeader;
 use crate::ids::{LogOffset, SeqId, StreamId};
 use crate::log::metadata::Metadata;
 use crate::log::read::source::RecordSource;
-use crate::segment::Segment;
 
 /// The signs that a stream reader may have passed lost records.
 #[derive(Default)]
@@ -159,14 +158,7 @@ fn is_loss_beyond(source: &Arc<RecordSource>, stream: StreamId, passed: Range<u6
 
 /// Returns whether `stream` may have had records with these SeqIds. This does not rely on its index entries.
 fn may_hide_records(source: &Arc<RecordSource>, stream: StreamId, seq_ids: Range<u64>) -> bool {
-    // A freed range keeps no trace of a repair's losses, and a compacted segment may have absorbed one.
-    let may_span_freed = |segment: &Arc<Segment>| {
-        segment.base() < seq_ids.end
-            && seq_ids.start < segment.end_seq()
-            && segment.open_uncached().map_or(true, |open| open.header.compacted)
-    };
-    let is_freed = source.metadata.read().any_freed_in(seq_ids.start, seq_ids.end);
-    let is_freed = !seq_ids.is_empty() && (is_freed || source.store.segments().iter().any(may_span_freed));
+    let is_freed = !seq_ids.is_empty() && source.metadata.read().any_freed_in(seq_ids.start, seq_ids.end);
     let reader = Reader::for_log(Arc::clone(source), &(SeqId(seq_ids.start)..SeqId(seq_ids.end)));
     is_freed
         || !reader.skip_purged().with_forks().all(|record| record.is_ok_and(|record| record.stream != stream))
