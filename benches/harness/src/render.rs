@@ -51,7 +51,7 @@ pub(crate) fn chart(report: &Report) -> Result<String> {
     let root = SVGBackend::with_string(&mut svg, (2 * PANEL_WIDTH, height)).into_drawing_area();
     root.fill(&WHITE)?;
     for (area, (workload, bars)) in root.split_evenly((grid_rows, 2)).into_iter().zip(panels) {
-        let heading = format!("{} ({})", title(workload), rate_unit(workload));
+        let heading = format!("{} ({})", plain_title(&workload.name), rate_unit(workload));
         area.draw_text(&heading, &("sans-serif", 16, FontStyle::Bold).into(), (10, 12))?;
         let scale = MAX_BAR_WIDTH / bars.iter().map(|(_, summary)| summary.max).fold(0.0, f64::max);
         let x = |value: f64| LABEL_WIDTH + (value * scale) as i32;
@@ -79,6 +79,20 @@ fn bars(workload: &WorkloadStats) -> Vec<(&str, Summary)> {
 
 fn title(workload: &WorkloadStats) -> String {
     format!("{}, {} B", workload.name, workload.record_bytes)
+}
+
+fn plain_title(workload: &str) -> &str {
+    match workload {
+        "durable-1-producer" => "One durable producer",
+        "durable-16-producers" => "16 durable producers",
+        "durable-64-producers" => "64 durable producers",
+        "durable-batches" => "Durable batches of 100",
+        "buffered" => "Buffered appends",
+        "buffered-batches" => "Buffered batches of 100",
+        "sequential-read" => "Replay from the page cache",
+        "random-read" => "Random reads from the page cache",
+        other => other,
+    }
 }
 
 fn rate_unit(workload: &WorkloadStats) -> &'static str {

@@ -56,6 +56,24 @@ def test_acknowledged_records_survive_sigkill(tmp_path: Path) -> None:
         assert payloads(log) == [str(k).encode() for k in range(50)]
 
 
+@pytest.mark.parametrize("drop", ["logs.clear()", "called.set(), resume.wait()"])
+def test_dropping_log_during_callback_does_not_deadlock(drop: str) -> None:
+    """The last reference is dropped by the callback itself, or by another thread while the callback runs."""
+    program = f"""if True:
+        import sys, threading, stratalog
+        appended, called, resume = threading.Event(), threading.Event(), threading.Event()
+        logs = [stratalog.Ingest.ephemeral()]
+        logs[0].collection("notes").subscribe(lambda records: (appended.wait(), {drop}, called.set()))
+        logs[0].collection("notes").append([{{"id": "a"}}])
+        appended.set()
+        called.wait()
+        sys.setswitchinterval(1000)  # Keeps the callback waiting for the GIL.
+        resume.set()
+        logs.clear()
+    """
+    subprocess.run([sys.executable, "-c", program], check=True, timeout=60)
+
+
 def test_close_stores_continues_after_failure() -> None:
     class FailingStore:
         def close(self, timeout: float) -> None:

@@ -30,7 +30,7 @@ impl SeqId {
     pub const MAX: SeqId = SeqId(i64::MAX as u64);
 }
 
-/// The position of a record within its stream.
+/// The number of a record within its stream.
 ///
 /// Log offsets start at 1, are consecutive in commit order, and survive purges. A log that has lost its last
 /// records assigns their offsets again, so save a [`SeqId`] in order to resume.
@@ -44,7 +44,7 @@ impl LogOffset {
     /// The largest log offset: `i64::MAX - 1`, so that its successor also fits in an `i64`.
     pub const MAX: LogOffset = LogOffset(i64::MAX as u64 - 1);
 
-    /// The largest value that a stream or log may skip ahead to: 2^62. Offsets are never reused, so the upper
+    /// The largest value that a stream or log may skip ahead to: 2^62. The upper
     /// half of the range is reserved for appends.
     pub const MAX_START: LogOffset = LogOffset(1 << 62);
 }

@@ -82,6 +82,21 @@ impl Log {
     /// * [`Error::Corrupt`] if the snapshot is corrupt or incomplete.
     /// * [`Error::NotALog`] if the snapshot directory is empty, or has only segments.
     /// * Any error of [`open_read_only`](Log::open_read_only) or [`snapshot`](Log::snapshot).
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use stratalog::Log;
+    /// # let dir = tempfile::tempdir()?;
+    /// # let [backup, restored] = ["backup", "restored"].map(|name| dir.path().join(name));
+    /// # let log = Log::open(dir.path().join("log"))?;
+    /// log.stream("orders").append(["created"])?;
+    /// log.snapshot(&backup)?;
+    ///
+    /// Log::restore(&backup, &restored)?;
+    /// assert_eq!(Log::open(&restored)?.stream("orders").read(..)?.count(), 1);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
     pub fn restore(snapshot: impl AsRef<Path>, directory: impl AsRef<Path>) -> Result<SnapshotReport> {
         let source = Options::new().read_mode(ReadMode::Positioned).open_read_only(&snapshot)?;
         if source.id().is_none() && source.admin().origin().is_none() {

@@ -393,6 +393,33 @@ async fn appends_without_a_deadline_wait_out_an_outage() {
     client.close_async().await.unwrap();
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn batches_in_flight_keep_their_order_across_a_restart() {
+    let (log, discard) = (TestLog::new(), Arc::new(AtomicBool::new(false)));
+    let service = TestServer::with_log(&log, |_| ()).await;
+    let upstream =
+        Arc::new(parking_lot::Mutex::new(Some(proxy::lossy(service.address, Arc::clone(&discard)).await)));
+    let notes = connect(proxy::switchable(Arc::clone(&upstream)).await).collection(COLLECTION);
+    let append = |n: u64| notes.append_async(&[OperationRecord::delete(n.to_string())]);
+    append(1).await.unwrap();
+    // Some batches are stored but never acknowledged, and the others cannot be sent before the restart.
+    discard.store(true, Ordering::SeqCst);
+    let mut appends: Vec<_> = (2..=50).map(append).collect();
+    let stored = service.ingest.collection(COLLECTION);
+    wait_until("a batch is stored", || stored.log_offsets().unwrap().end > LogOffset(2));
+    *upstream.lock() = None;
+    service.shutdown().await;
+    appends.extend((51..=100).map(append));
+    let service = TestServer::with_log(&log, |_| ()).await;
+    *upstream.lock() = Some(service.address);
+    for (append, offset) in appends.into_iter().zip(2..) {
+        assert_eq!(append.await.unwrap().first_log_offset.0, offset);
+    }
+    let ids = notes.read(..).unwrap().map(|entry| entry.unwrap().record.id().parse::<u64>().unwrap());
+    assert!(ids.eq(1..=100));
+    service.shutdown().await;
+}
+
 /// A repair or restore can make the log forget the client's producers while the service is stopped.
 #[tokio::test(flavor = "multi_thread")]
 async fn appends_keep_their_order_if_a_restarted_log_has_forgotten_the_client() {

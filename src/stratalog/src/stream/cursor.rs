@@ -91,6 +91,23 @@ impl StreamCursor {
     /// * [`Error::Purged`] if `to` is before the purge point.
     /// * [`Error::OutOfRange`] if the name is empty, or [`Error::Limit`] if it exceeds 255 bytes.
     /// * Any error of [`Stream::append`].
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # let dir = tempfile::tempdir()?;
+    /// # let orders = stratalog::Log::open(dir.path())?.stream("orders");
+    /// orders.append(["created", "paid"])?;
+    ///
+    /// let billing = orders.cursor("billing");
+    /// for record in billing.read()? {
+    ///     let record = record?;
+    ///     // Save the work first. After a crash, the consumer receives whatever follows the cursor.
+    ///     billing.advance(record.seq_id)?;
+    /// }
+    /// assert_eq!(billing.backlog(), 0);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
     pub fn advance(&self, to: SeqId) -> Result<Cursor> {
         self.claim()?.advance(to).map_err(|error| error.named(&self.stream.name))
     }

@@ -4,8 +4,8 @@
 //! [position](super::position) in the input. The log thus records the progress atomically with each batch.
 //!
 //! A log can forget a producer, and then the load looks like one that was killed before its first batch. To tell
-//! them apart, a load has an *origin*: a hash of where its collections ended when it started. Log offsets are never
-//! reused, so if they still end there, the load has stored nothing. A generated ID contains its origin, so an
+//! them apart, a load has an *origin*: a hash of where its collections ended when it started. Every record
+//! moves the end of its collection, so if they still end there, the log has none of the load's. A generated ID contains its origin, so an
 //! ordinary load leaves only its producer behind. For any other ID, the origin is stored before the first batch.
 
 use std::collections::BTreeMap;
