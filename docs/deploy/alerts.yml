@@ -67,7 +67,7 @@ groups:
           summary: Retention has purged records that a consumer had not processed.
 
       - alert: StratalogConsumerBehind
-        expr: stratalog_cursor_lag_records > 100000
+        expr: stratalog_cursor_lag_records{name!="stratalog.chroma.retention"} > 100000
         for: 15m
         labels:
           severity: warning
@@ -114,13 +114,6 @@ groups:
           severity: warning
         annotations:
           summary: The log and Chroma's positions disagreed. If nobody restored or migrated either, find out why.
-
-      - alert: StratalogNeedsSysDb
-        expr: stratalog_needs_sysdb == 1
-        labels:
-          severity: critical
-        annotations:
-          summary: The log was restored, and refuses Chroma's pushes. Set chroma_sysdb.
 
       - alert: StratalogManyProducers
         expr: stratalog_producers > 800000 and stratalog_segments

@@ -49,7 +49,7 @@ async fn measure(replicas: &[Replica], collections: usize, batch: usize, duratio
 }
 
 async fn run(location: &str, rounds: usize, duration: Duration) {
-    let (sysdb, mut replicas) = (start_sysdb(), Vec::new());
+    let (sysdb, mut replicas) = (start_sysdb().unwrap(), Vec::new());
     for _ in 0..4 {
         replicas.push(Replica::start(location, sysdb).await);
         // This opens its connections, and checks the collections.

@@ -32,8 +32,8 @@ spec:
       ports:
         - port: 9464
 ---
-# The service asks Chroma's system database for positions, and trusts its answers. This policy admits the service and
-# the other pods of Chroma's chart. If your cluster denies egress by default, also allow the service to reach it.
+# The service trusts the positions in Chroma's system database, and raises versions there. This policy admits the service
+# and the other pods of Chroma's chart. If your cluster denies egress by default, also allow the service to reach it.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:

@@ -24,9 +24,13 @@ rustLogService:
     # Chroma's API, without authentication. The chart fixes this port.
     - name: STRATALOG_CHROMA_LISTEN
       value: 0.0.0.0:50051
-    # Chroma's system database, in the same namespace. The service asks it how far collections are compacted.
+    # Chroma's system database, in the same namespace. Chroma's API is not served without it.
     - name: STRATALOG_CHROMA_SYSDB
       value: sysdb:50051
+    # Keep compacted records for 30 hours, so that a nightly backup of the system database can be restored. The log
+    # then needs space for 33 hours of writes.
+    - name: STRATALOG_RETENTION__COMPACTED_SECONDS
+      value: "108000"
     # The full API, for `kubectl exec` and `kubectl port-forward`.
     - name: STRATALOG_LISTEN
       value: 127.0.0.1:50052

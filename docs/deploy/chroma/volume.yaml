@@ -8,4 +8,5 @@ spec:
   accessModes: [ReadWriteOnce]
   resources:
     requests:
+      # Enough for 33 hours of writes; see docs/guide/chroma-cluster.md.
       storage: 50Gi

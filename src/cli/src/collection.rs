@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use stratalog::backend::CHROMA_OWNER;
+use stratalog::backend::{CHROMA_OWNER, CHROMA_RETENTION_CURSOR};
 use stratalog::ingest::{self, CollectionInfo, CollectionStatus, Ingest};
 use stratalog::{Error, LogOffset, StreamId, StreamName};
 
@@ -86,6 +86,10 @@ pub(crate) fn check_not_chromas(log: &Ingest, name: &StreamName, cursor: &str) -
         "compaction" if log.collection(name).attribute(CHROMA_OWNER)?.is_some() => {
             "the cursor protects records that Chroma has not compacted; it advances when Chroma compacts them, or \
              when the service finds in its chroma_sysdb that Chroma already has"
+        }
+        CHROMA_RETENTION_CURSOR if log.collection(name).attribute(CHROMA_OWNER)?.is_some() => {
+            "the cursor protects records that Chroma needs if its system database is restored; the service advances \
+             it after retention.compacted_seconds"
         }
         "keep" if exists(&log.collection("chroma/catalog").stats()?) => {
             "the cursor protects the only copy of a Chroma database's records; delete them through Chroma, or use \

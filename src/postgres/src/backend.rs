@@ -60,11 +60,10 @@ const TOMBSTONES: &str =
 const SIZES: &str = "select id, stored_bytes from collections where has_records";
 const LAST_BATCH: &str =
     "select number, input_position from requests where caller = $1 and collection is not null";
-const DELETE: &str = versioned!("delete_collections($1, $2, $3)");
-const ADVANCE_CURSOR: &str = versioned!("advance_cursor($1, $2, $3, $4, $5, $6) result, seq_ids($1, result)");
-const ROLLBACK_CURSOR: &str =
-    versioned!("rollback_cursor($1, $2, $3, $4, $5, $6) result, seq_ids($1, result)");
-const DELETE_CURSOR: &str = versioned!("delete_cursor($1, $2, $3, $4, $5) result, seq_ids($1, result)");
+const DELETE: &str = versioned!("report(null, delete_collections($1, $2, $3))");
+const ADVANCE_CURSOR: &str = versioned!("report($1, advance_cursor($1, $2, $3, $4, $5, $6))");
+const ROLLBACK_CURSOR: &str = versioned!("report($1, rollback_cursor($1, $2, $3, $4, $5, $6))");
+const DELETE_CURSOR: &str = versioned!("report($1, delete_cursor($1, $2, $3, $4, $5))");
 const CURSOR_STATE: &str = "
     select id, $2, log_offset, seq_at(id, log_offset), coalesce(generation, cursor_generation)
     from collections left join cursors on collection = id and cursors.name = $2 where id = $1";
@@ -73,8 +72,7 @@ const ATTRIBUTES: &str = "select key, value from attributes where collection = $
 const PEEK: &str = "
     select coalesce(purged_offset, 0) + 1, coalesce(next_offset, 1),
         (select log_offset from cursors where collection = $1 and cursors.name = $2),
-        extract(epoch from pg_postmaster_start_time()) || ' ' || row_origin(metadata.xmin),
-        origin <> row_origin(metadata.xmin), keys, contents
+        extract(epoch from pg_postmaster_start_time()) || ' ' || row_origin(metadata.xmin), keys, contents
     from metadata left join collections on id = $1,
         (select array_agg(key) keys, array_agg(value) contents from attributes where collection = $1) found";
 const FIND_ATTRIBUTES: &str =
@@ -347,9 +345,8 @@ impl Backend for PostgresBackend {
             params.extend(params![to_bigint(position.0)]);
         }
         let (cursor, requested) = (name.to_owned(), position.unwrap_or_default());
-        let response = self.call_idempotent(sql, params)?;
-        let seq_id = response.seq_ids()?.pop().unwrap_or_default();
-        let error = match response.outcome()? {
+        let (outcome, seq_id) = self.call_idempotent(sql, params)?.outcome()?;
+        let error = match outcome {
             Outcome::Done(offset, generation) => {
                 let cursor = Some(Cursor::new(stream, name, seq_id, LogOffset(offset)));
                 return Ok(CursorState { cursor, generation });
@@ -373,8 +370,9 @@ impl Backend for PostgresBackend {
         self.wait_for_batches(id)?;
         let limit = MAX_STREAM_ATTRIBUTES as u64;
         let params = params![uuid(id), key.as_bytes().to_vec(), value.map(Vec::from), to_bigint(limit)];
-        let response = self.call_idempotent(versioned!("set_attribute($1, $2, $3, $4, $5, $6)"), params)?;
-        if response.outcome()? == Outcome::TooManyAttributes {
+        let response =
+            self.call_idempotent(versioned!("report(null, set_attribute($1, $2, $3, $4, $5, $6))"), params)?;
+        if response.outcome()?.0 == Outcome::TooManyAttributes {
             return Err(
                 LogError::Limit { resource: Resource::StreamAttributes, size: limit + 1, limit }.into()
             );
@@ -394,8 +392,7 @@ impl Backend for PostgresBackend {
             log_offsets: LogOffset(get_u64(row, 0)?)..LogOffset(get_u64(row, 1)?),
             cursor: get::<Option<i64>>(row, 2)?.map(|offset| LogOffset(offset.cast_unsigned())),
             history: Some(get(row, 3)?),
-            is_restored: get(row, 4)?,
-            attributes: decode_attributes(row, 5)?,
+            attributes: decode_attributes(row, 4)?,
         })
     }
 
@@ -442,17 +439,17 @@ impl Backend for PostgresBackend {
 
     fn purge(&self, id: StreamId, upto: Option<SeqId>) -> Result<Option<PurgePoint>> {
         let params = params![uuid(id), upto.map(|upto| to_bigint(upto.0))];
-        let query = Query::write(versioned!("purge_collection($1, $2), seq_ids($1, result)"), params);
-        let response = self.store.call(query)?;
-        let (requested, seq_id) = (upto.unwrap_or_default(), response.seq_ids()?.pop().unwrap_or_default());
-        match (response.outcome()?, response.rows.first()) {
-            (Outcome::Done(_, 0), _) if upto.is_none() => Ok(None),
-            (Outcome::Done(purged, _), _) => {
+        let sql = versioned!("blocking_cursor, report.*", "purge_collection($1, $2), report($1, results)");
+        let response = self.store.call(Query::write(sql, params))?;
+        let (requested, (outcome, seq_id)) = (upto.unwrap_or_default(), response.outcome()?);
+        match outcome {
+            Outcome::Done(_, 0) if upto.is_none() => Ok(None),
+            Outcome::Done(purged, _) => {
                 self.spawn_reclaim(Some(id));
                 Ok(Some(PurgePoint::new(seq_id, LogOffset(purged))))
             }
-            (Outcome::CursorAt(_), Some(row)) => {
-                let cursor = get_name(row, 1)?;
+            Outcome::CursorAt(_) => {
+                let cursor = get_name(response.row()?, 0)?;
                 Err(LogError::BlockedByCursor { stream: id.into(), cursor, current: seq_id, requested }
                     .into())
             }
@@ -485,13 +482,13 @@ impl Backend for PostgresBackend {
         }
         let query = move |caller, number| {
             let params = params![uuid(source), uuid(target), caller, number, to_bigint(from.0.max(1))];
-            let sql = versioned!("fork_collection($1, $2, $3, $4, $5)");
+            let sql = versioned!("report(null, fork_collection($1, $2, $3, $4, $5))");
             Query { overtime: FORK_TIMEOUT, ..Query::write(sql, params) }
         };
         let response = self
             .store
             .run(|store| async move { store.database.call_idempotent(query, store.deadline()).await })?;
-        match response.outcome()? {
+        match response.outcome()?.0 {
             Outcome::Done(last, _) => {
                 self.refresh(target);
                 Ok(LogOffset(last))
@@ -510,9 +507,11 @@ impl Backend for PostgresBackend {
         if next > LogOffset::MAX_START && next != self.collection(id)?.log_offsets.end {
             return out_of_range(format!("a log offset up to {}", LogOffset::MAX_START));
         }
-        let query =
-            Query::write(versioned!("continue_collection($1, $2)"), params![uuid(id), to_bigint(next.0)]);
-        match self.store.call(query)?.outcome()? {
+        let query = Query::write(
+            versioned!("report(null, continue_collection($1, $2))"),
+            params![uuid(id), to_bigint(next.0)],
+        );
+        match self.store.call(query)?.outcome()?.0 {
             Outcome::Done(..) => {
                 self.refresh(id);
                 Ok(())
@@ -548,14 +547,20 @@ impl Backend for PostgresBackend {
 
     fn delete_if_empty(&self, id: StreamId) -> Result<bool> {
         self.wait_for_batches(id)?;
-        let sql = versioned!("delete_if_empty($1, $2, $3)");
-        let outcome = self.call_idempotent(sql, params![uuid(id)])?.outcome()?;
+        let sql = versioned!("report(null, delete_if_empty($1, $2, $3))");
+        let (outcome, _) = self.call_idempotent(sql, params![uuid(id)])?.outcome()?;
         Ok(matches!(outcome, Outcome::Done(..)))
     }
 
     fn tombstones(&self) -> Result<BTreeMap<StreamId, LogOffset>> {
         let decode = |row: &_| Ok((get_id(row, 0)?, LogOffset(get_u64(row, 1)?)));
         self.store.read_durable(Query::read(TOMBSTONES, params![]))?.rows.iter().map(decode).collect()
+    }
+
+    fn set_migrated(&self, is_migrated: bool) -> Result<bool> {
+        // This write must not call `check_version`, which fails once the log is marked.
+        let query = Query::write("select set_migrated($1)", params![is_migrated]);
+        get(self.store.call(query)?.row()?, 0)
     }
 
     fn reset(&self, on_accept: &dyn Fn()) -> Result<()> {

@@ -91,22 +91,22 @@ pub(crate) struct Response {
 }
 
 impl Response {
-    /// Decodes the result array of a stored function, with one outcome per operation.
-    pub(crate) fn outcomes(&self) -> Result<Vec<Outcome>> {
-        let values = self.rows.first().and_then(|row| row.try_get::<_, Vec<i64>>(0).ok());
-        let values = values.ok_or_else(|| decode_error("a result array"))?;
-        values.as_chunks().0.iter().copied().map(Outcome::decode).collect()
+    /// Decodes the columns of `report`: the outcome of each operation, and the SeqId of its log offset.
+    pub(crate) fn outcomes(&self) -> Result<Vec<(Outcome, SeqId)>> {
+        let row = self.row()?;
+        let column = |name| row.try_get::<_, Vec<i64>>(name).map_err(|_| decode_error("results"));
+        let statuses: Vec<&str> = row.try_get("statuses").map_err(|_| decode_error("results"))?;
+        let values = column("log_offsets")?.into_iter().zip(column("numbers")?).zip(column("seq_ids")?);
+        let decode = |(status, ((log_offset, number), seq_id)): (_, ((i64, i64), i64))| {
+            let outcome = Outcome::decode(status, log_offset.unsigned_abs(), number.unsigned_abs())?;
+            Ok((outcome, SeqId(seq_id.unsigned_abs())))
+        };
+        statuses.into_iter().zip(values).map(decode).collect()
     }
 
-    /// Decodes the result of a stored function that performs a single operation.
-    pub(crate) fn outcome(&self) -> Result<Outcome> {
+    /// Like [`outcomes`](Self::outcomes), for a function that performs a single operation.
+    pub(crate) fn outcome(&self) -> Result<(Outcome, SeqId)> {
         self.outcomes()?.first().copied().ok_or_else(|| decode_error("a result"))
-    }
-
-    /// Returns the SeqId of the log offset in each outcome. The query must have called `seq_ids`.
-    pub(crate) fn seq_ids(&self) -> Result<Vec<SeqId>> {
-        let values: Vec<i64> = self.row()?.try_get("seq_ids").map_err(|_| decode_error("SeqIds"))?;
-        Ok(values.into_iter().map(|value| SeqId(value.unsigned_abs())).collect())
     }
 
     /// Returns the row of a query that always has one.
@@ -143,11 +143,13 @@ pub(crate) fn uuid(id: StreamId) -> Uuid {
     Uuid::from_bytes(*id.as_bytes())
 }
 
-/// The result of one operation in a stored function. `schema.sql` lists the status codes.
+/// The result of one operation in a stored function. See the type `status` in `schema.sql`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Outcome {
-    /// Success, with two operation-specific values. For an append, the first log offset and record count.
+    /// Success, with a log offset and a number. For an append, the first log offset and the record count.
     Done(u64, u64),
+    /// The batch had already been appended. Contains its first log offset and record count.
+    Repeated(u64, u64),
     /// The requested log offset is not allowed. Contains the collection's next log offset.
     OffsetMismatch(u64),
     /// The batch is neither its producer's next nor its last. Contains the last sequence number.
@@ -171,21 +173,21 @@ pub(crate) enum Outcome {
 }
 
 impl Outcome {
-    fn decode([status, first, second]: [i64; 3]) -> Result<Outcome> {
-        let unsigned = |value| u64::try_from(value).unwrap_or(0);
+    fn decode(status: &str, log_offset: u64, number: u64) -> Result<Outcome> {
         Ok(match status {
-            0 => Outcome::Done(unsigned(first), unsigned(second)),
-            1 => Outcome::OffsetMismatch(unsigned(first)),
-            2 => Outcome::OutOfSequence(unsigned(first)),
-            4 => Outcome::Purged(unsigned(first)),
-            5 => Outcome::CursorAt(unsigned(first)),
-            6 => Outcome::CursorNotFound(unsigned(second)),
-            7 => Outcome::Exists,
-            8 => Outcome::SequenceReused,
-            9 => Outcome::RecordsLost(unsigned(first)),
-            11 => Outcome::TooManyAttributes,
-            20 => Outcome::CursorReset,
-            _ => return Err(decode_error(&format!("status code {status}"))),
+            "done" => Outcome::Done(log_offset, number),
+            "repeated" => Outcome::Repeated(log_offset, number),
+            "offset_mismatch" => Outcome::OffsetMismatch(log_offset),
+            "out_of_sequence" => Outcome::OutOfSequence(number),
+            "sequence_reused" => Outcome::SequenceReused,
+            "records_lost" => Outcome::RecordsLost(number),
+            "purged" => Outcome::Purged(log_offset),
+            "blocked_by_cursor" => Outcome::CursorAt(log_offset),
+            "cursor_not_found" => Outcome::CursorNotFound(number),
+            "cursor_reset" => Outcome::CursorReset,
+            "not_empty" => Outcome::Exists,
+            "too_many_attributes" => Outcome::TooManyAttributes,
+            _ => return Err(decode_error(&format!("status {status:?}"))),
         })
     }
 }
@@ -200,8 +202,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn unknown_status_code_is_not_a_success() {
-        assert!(matches!(Outcome::decode([0, 1, 2]), Ok(Outcome::Done(1, 2))));
-        assert!(Outcome::decode([10, 1, 2]).is_err() && Outcome::decode([-1, 1, 2]).is_err());
+    fn unknown_status_is_not_a_success() {
+        assert!(matches!(Outcome::decode("done", 1, 2), Ok(Outcome::Done(1, 2))));
+        assert!(Outcome::decode("pending", 1, 2).is_err() && Outcome::decode("", 1, 2).is_err());
     }
 }

@@ -150,9 +150,9 @@ impl Policy {
             let (ids, offsets): (Vec<_>, Vec<_>) = points.collect::<Result<_>>()?;
             let purge = |caller, number| {
                 let params = params![ids.clone(), caller, number, offsets, self.only_cursor()];
-                Query::write(versioned!("purge_expired($1, $2, $3, $4, $5)"), params)
+                Query::write(versioned!("report(null, purge_expired($1, $2, $3, $4, $5))"), params)
             };
-            let Outcome::Done(records, _) =
+            let (Outcome::Done(_, records), _) =
                 store.database.call_idempotent(purge, store.deadline()).await?.outcome()?
             else {
                 return Err(decode_error("a record count"));

@@ -20,10 +20,21 @@ macro_rules! version {
 }
 
 /// Builds a statement that checks the schema version and then calls a stored function. Every transaction that
-/// changes data starts with one.
+/// changes data starts with one. It returns `$columns`, or else all of them.
 macro_rules! versioned {
     ($call:literal) => {
-        concat!("select * from ", $call, " where (select check_version(", $crate::schema::version!(), "))")
+        versioned!("*", $call)
+    };
+    ($columns:literal, $call:literal) => {
+        concat!(
+            "select ",
+            $columns,
+            " from ",
+            $call,
+            " where (select check_version(",
+            $crate::schema::version!(),
+            "))"
+        )
     };
 }
 pub(crate) use {version, versioned};
@@ -42,7 +53,7 @@ pub(crate) const INSPECT: &str = "
     select has_schema_privilege(n.oid, 'usage'),
         exists (select from pg_class where relnamespace = n.oid and relname = 'metadata')
     from pg_namespace n where nspname = $1::text";
-const INSERT: &str = "insert into metadata values ($1, $2, row_origin(pg_current_xact_id()::xid))";
+const INSERT: &str = "insert into metadata values ($1, $2)";
 
 /// Checks that PostgreSQL accepts `name` as a schema name without changing its meaning.
 pub(crate) fn check_name(name: &str) -> Result<()> {

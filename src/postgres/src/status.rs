@@ -14,7 +14,7 @@ use crate::store::{Store, decode_cursor};
 const CURSORS: &str = "select collection, name, log_offset, seq_at(collection, log_offset) from cursors order by collection, name";
 const TOTALS: &str = "
     select coalesce(max(newest_seq), 0), coalesce(sum(stored_bytes), 0)::bigint,
-        (select count(collection) from requests), (select readiness_checks from clock)
+        (select count(collection) from requests)
     from collections";
 
 pub(crate) async fn collect(store: Arc<Store>) -> Result<IngestStatus> {
@@ -27,7 +27,6 @@ pub(crate) async fn collect(store: Arc<Store>) -> Result<IngestStatus> {
     let metrics = [
         ("log_bytes", get_u64(totals.row()?, 1)?),
         ("producers", get_u64(totals.row()?, 2)?),
-        ("readiness_checks", get_u64(totals.row()?, 3)?),
         ("timeline", stats.timeline.into()),
         ("standbys", standbys.scalar()?),
         ("connections_in_use", stats.in_use as u64),

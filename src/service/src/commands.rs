@@ -23,8 +23,8 @@ pub(crate) enum Command {
     Create(CreateArgs),
     /// Copy a stopped log into a new one, preserving offsets, cursors, attributes and names
     ///
-    /// The source is never changed. If the command is interrupted, remove the target's directory or drop its
-    /// schema, and start again.
+    /// The source stays readable, but accepts no more writes. If the command is interrupted, remove the target's
+    /// directory or drop its schema, and start again.
     Migrate(MigrateArgs),
     /// Print a shell completion script
     Completions {

@@ -27,7 +27,7 @@ pub struct Config {
     /// TLS, which Chroma's clients do not support. Disabled by default.
     pub chroma_listen: Option<SocketAddr>,
     /// The gRPC address of Chroma's system database, such as `sysdb:50051`. The service asks it how far collections
-    /// have been compacted, so that either side can be restored. Without it, a restored log refuses Chroma's pushes.
+    /// have been compacted, so that either side can be restored. Chroma's API is served only if this is set.
     pub chroma_sysdb: Option<String>,
     /// The HTTP address of the status page and metrics, which are unauthenticated. Disabled by default.
     pub status_listen: Option<SocketAddr>,
@@ -141,15 +141,16 @@ pub struct Limits {
 #[serde(deny_unknown_fields, default)]
 #[non_exhaustive]
 pub struct Retention {
-    /// The time to keep compacted records, which query nodes may still be reading. A directory purges them
-    /// sooner if its volume runs low. Defaults to one hour.
+    /// The time to keep compacted records, which query nodes or a restored system database may need. They are
+    /// purged sooner only if the volume runs low. Defaults to one hour.
     pub compacted_seconds: u64,
     /// The time to keep collections that Chroma has deleted, or 0 for forever. Defaults to seven days.
     pub deleted_seconds: u64,
-    /// Limits that purge a record only once all cursors of its collection, if any, have passed it.
+    /// Limits that purge a record only once all cursors of its collection, if any, have passed it. They do not apply
+    /// to Chroma's collections.
     pub up_to_cursors: RetentionLimits,
-    /// Limits that ignore cursors, so slow consumers lose records. Chroma is the exception: its pushes are
-    /// rejected while its uncompacted records exceed a size limit.
+    /// Limits that ignore cursors, so slow consumers lose records. Chroma's collections are not purged: its pushes
+    /// are rejected while its uncompacted records exceed a size limit.
     pub past_cursors: RetentionLimits,
 }
 
@@ -173,8 +174,8 @@ impl From<RetentionLimits> for stratalog::Retention {
             .max_age(limit(limits.max_age_seconds).map(std::time::Duration::from_secs))
             .max_stream_bytes(limit(limits.max_collection_bytes))
             .max_log_bytes(limit(limits.max_log_bytes))
-            // Chroma can never again read a collection that has lost uncompacted records.
-            .protected_cursor(crate::COMPACTION_CURSOR)
+            // Chroma can never again read a collection that has lost records after its position.
+            .protected_cursor(stratalog::backend::CHROMA_RETENTION_CURSOR)
     }
 }
 

@@ -20,9 +20,10 @@
 //! # Differences from Chroma's log service
 //!
 //! * The compactor's progress is the cursor [`COMPACTION_CURSOR`]. Compacted records are purged according to
-//!   [`config::Retention`], but only in collections that Chroma uses.
-//! * The service asks Chroma's system database, at [`Config::chroma_sysdb`], how far a collection has been compacted.
-//!   It refuses pushes to a collection that is not registered there.
+//!   [`config::Retention`], but only in collections that Chroma uses. A second cursor keeps others from purging them.
+//! * The service requires Chroma's system database, at [`Config::chroma_sysdb`], and refuses pushes to a collection
+//!   that is not registered there. It asks how far a collection has been compacted, and raises its version whenever
+//!   the log may have gone back.
 //! * `ScoutLogFragments`, `SealLog` and `MigrateLog` are not supported, `PurgeFromCache` does nothing, and
 //!   `ScrubLog` computes no setsum.
 //! * Chroma's Python client sends no idempotency key. If it resends a collection's newest records within a

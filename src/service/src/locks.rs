@@ -1,8 +1,4 @@
-//! Per-collection locks that keep conditional pushes from starving.
-//!
-//! A backend evaluates a condition optimistically and retries if another batch arrives first, which on a busy
-//! collection is nearly always. A conditional push therefore holds its collection's lock exclusively, while
-//! other pushes share it. The locks only ensure progress: the backend still enforces the condition.
+//! Per-collection locks, which only avoid wasted work. Other replicas do not see them.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -12,9 +8,9 @@ use stratalog::StreamId;
 use tokio::sync::RwLock;
 
 #[derive(Default)]
-pub(crate) struct PushLocks(Mutex<HashMap<StreamId, Weak<RwLock<()>>>>);
+pub(crate) struct CollectionLocks(Mutex<HashMap<StreamId, Weak<RwLock<()>>>>);
 
-impl PushLocks {
+impl CollectionLocks {
     /// Locks a collection until the returned guard is dropped. Waiters are served in order.
     pub(crate) async fn acquire(&self, id: StreamId, exclusive: bool) -> impl Send {
         let lock = self.get(id);

@@ -111,9 +111,7 @@ fn run_daemon(cli: &Cli) -> Result<()> {
         warn!("STRATALOG_TOKEN applies only to clients; set token_file to require a token");
     }
     if config.chroma_listen.is_some() && config.chroma_sysdb.is_none() {
-        warn!(
-            "set chroma_sysdb, or Chroma can lose writes after either the log or its system database is restored"
-        );
+        warn!("chroma_listen rejects every request until chroma_sysdb is set");
     }
     stratalog_service::install_metrics_recorder();
     let runtime = tokio::runtime::Runtime::new()?;

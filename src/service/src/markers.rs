@@ -6,21 +6,19 @@
 
 use std::ops::Range;
 
-use stratalog::backend::{Attributes, CHROMA_OWNER, CursorState, CursorUpdate, INCOMPLETE, Peek};
+use stratalog::backend::{
+    Attributes, CHROMA_OWNER, CHROMA_RETENTION_CURSOR, CursorState, CursorUpdate, Peek,
+};
 use stratalog::ingest::{Error, Ingest, Result};
 use stratalog::{Error as LogError, LogOffset, SeqId, StreamId};
 
 /// The name of the cursor that tracks how far Chroma has compacted a collection.
 pub const COMPACTION_CURSOR: &str = "compaction";
+/// The cursors that the service keeps in each of Chroma's collections.
+pub(crate) const CHROMA_CURSORS: [&str; 2] = [CHROMA_RETENTION_CURSOR, COMPACTION_CURSOR];
 
-/// Present if Chroma has reported progress on a collection that it does not own yet.
-const REPORTED: &str = "stratalog.chroma.reported";
-/// Holds the collection's next offset when it was first [checked](crate::reconcile) in a history, and that history.
-const CHECKED: &str = "stratalog.chroma.checked";
-/// Holds the first offset that Chroma has passed without reading it, until those records are appended again.
-const MISSED: &str = "stratalog.chroma.missed";
-/// Holds the position of the latest rollback, and the collection's last offset at that time.
-const ROLLED_BACK: &str = "stratalog.chroma.rolled_back";
+/// Holds the collection's next offset when it was last [fenced](crate::reconcile), and the history at that time.
+const FENCED: &str = "stratalog.chroma.fenced";
 /// Holds the reason why pushes are refused.
 const REFUSED: &str = "stratalog.chroma.refused";
 /// Present if the collection holds the records that another has [skipped](crate::reconcile::skip).
@@ -29,8 +27,6 @@ const SAVED: &str = "stratalog.chroma.saved";
 const DELETED: &str = "stratalog.chroma.deleted";
 /// The key of a [`Timer`] continues with its time, so that those that are due can be found without reading others.
 const TIMER_PREFIX: &str = "stratalog.chroma.compacted.";
-/// The collection and key of the attribute that marks a log as migrated from a restored one.
-pub(crate) const RESTORED: (StreamId, &str) = (INCOMPLETE.0, "stratalog.local.restored");
 
 /// Keeps the timers well below the number of attributes that a collection may have.
 const MAX_TIMERS: usize = 64;
@@ -69,14 +65,13 @@ pub(crate) struct View {
     pub(crate) markers: Markers,
     /// See [`Peek::history`].
     pub(crate) history: Option<String>,
-    pub(crate) is_restored: bool,
 }
 
 impl View {
     pub(crate) fn read(ingest: &Ingest, id: StreamId) -> Result<View> {
-        let Peek { log_offsets: offsets, cursor, attributes, history, is_restored } =
+        let Peek { log_offsets: offsets, cursor, attributes, history } =
             ingest.admin().peek(id, COMPACTION_CURSOR)?;
-        Ok(View { id, offsets, cursor, markers: Markers { id, attributes }, history, is_restored })
+        Ok(View { id, offsets, cursor, markers: Markers { id, attributes }, history })
     }
 
     /// Returns the offset of the last record that is compacted or purged.
@@ -91,17 +86,18 @@ impl View {
         self.cursor.map_or(without_cursor, LogOffset::next)..self.offsets.start
     }
 
-    /// Returns the first offset that was written in the current history, if the collection has been checked in it.
+    /// Returns whether the collection has been fenced since the log may last have gone back.
     ///
     /// A directory may be rolled back whenever it is closed, so its history is the `instance` of the service.
-    pub(crate) fn checked_from(&self, instance: &str) -> Option<LogOffset> {
-        let (first, history) = self.markers.text(CHECKED)?.split_once(' ')?;
-        first.parse().ok().map(LogOffset).filter(|_| history == self.history.as_deref().unwrap_or(instance))
+    pub(crate) fn is_fenced(&self, instance: &str) -> bool {
+        self.markers
+            .fence()
+            .is_some_and(|(_, history)| history == self.history.as_deref().unwrap_or(instance))
     }
 
-    pub(crate) fn set_checked(&self, ingest: &Ingest, instance: &str) -> Result<()> {
+    pub(crate) fn set_fenced(&self, ingest: &Ingest, instance: &str) -> Result<()> {
         let value = format!("{} {}", self.offsets.end, self.history.as_deref().unwrap_or(instance));
-        ingest.collection(self.id).set_attribute(CHECKED, value)
+        ingest.collection(self.id).set_attribute(FENCED, value)
     }
 }
 
@@ -125,7 +121,11 @@ impl Markers {
 
     /// Returns up to `limit` collections that refuse pushes.
     pub(crate) fn find_refused(ingest: &Ingest, limit: usize) -> Result<Vec<StreamId>> {
-        find(ingest, REFUSED, limit)
+        Ok(ingest
+            .admin()
+            .find_attributes(REFUSED, Some(&format!("{REFUSED}\0")), limit)?
+            .into_keys()
+            .collect())
     }
 
     /// Returns whether the collection is Chroma's. The service purges and deletes only those.
@@ -133,40 +133,30 @@ impl Markers {
         self.attributes.contains_key(CHROMA_OWNER)
     }
 
-    /// Returns whether Chroma owns the collection or has reported progress on it.
-    pub(crate) fn is_known(&self) -> bool {
-        self.is_owned() || self.attributes.contains_key(REPORTED)
-    }
-
-    /// Marks the collection as Chroma's, and creates its compaction cursor.
+    /// Marks the collection as Chroma's, and creates its cursors.
     pub(crate) fn claim(&self, ingest: &Ingest) -> Result<()> {
         if self.is_owned() {
             return Ok(());
         }
-        if ingest.admin().cursor_state(self.id, COMPACTION_CURSOR)?.cursor.is_none() {
-            advance_to(ingest, self.id, COMPACTION_CURSOR, LogOffset(0))?;
+        for name in CHROMA_CURSORS {
+            advance_to(ingest, self.id, name, LogOffset(0))?;
         }
-        ingest.collection(self.id).set_attribute(CHROMA_OWNER, "")?;
-        self.remove(ingest, REPORTED)
+        ingest.collection(self.id).set_attribute(CHROMA_OWNER, "")
     }
 
-    /// Records that Chroma has compacted more of the collection, and claims it if that has happened before.
-    /// One report is not enough to allow purging records that another program may have written.
-    pub(crate) fn note_progress(&self, ingest: &Ingest) -> Result<()> {
-        if self.is_known() {
-            self.claim(ingest)
-        } else {
-            ingest.collection(self.id).set_attribute(REPORTED, "")
-        }
+    /// Returns the first offset that followed the latest fence, and the history to which that belongs.
+    pub(crate) fn fence(&self) -> Option<(LogOffset, &str)> {
+        let (first, history) = self.text(FENCED)?.split_once(' ')?;
+        Some((LogOffset(first.parse().ok()?), history))
     }
 
     /// Returns the reason why the collection refuses pushes, if it does.
-    pub(crate) fn refusal(&self) -> Option<String> {
-        self.text(REFUSED).map(str::to_owned)
+    pub(crate) fn refusal(&self) -> Option<&str> {
+        self.text(REFUSED)
     }
 
     pub(crate) fn refuse(&self, ingest: &Ingest, reason: &str) -> Result<()> {
-        if self.text(REFUSED) == Some(reason) {
+        if self.refusal() == Some(reason) {
             return Ok(());
         }
         ingest.collection(self.id).set_attribute(REFUSED, reason)
@@ -174,34 +164,7 @@ impl Markers {
 
     /// Ends a refusal, if there was one when the markers were read.
     pub(crate) fn accept(&self, ingest: &Ingest) -> Result<()> {
-        self.remove(ingest, MISSED)?;
         self.remove(ingest, REFUSED)
-    }
-
-    pub(crate) fn missed(&self) -> Option<LogOffset> {
-        self.numbers(MISSED).map(|[first]| LogOffset(first))
-    }
-
-    pub(crate) fn set_missed(&self, ingest: &Ingest, first: LogOffset) -> Result<()> {
-        if self.missed() == Some(first) {
-            return Ok(());
-        }
-        ingest.collection(self.id).set_attribute(MISSED, first.to_string())
-    }
-
-    /// Returns the position of the latest rollback if a report of `reported` may have been sent before it.
-    pub(crate) fn rollback_after(&self, reported: LogOffset) -> Option<LogOffset> {
-        self.numbers(ROLLED_BACK)
-            .and_then(|[position, last]| (reported.0 <= last).then_some(LogOffset(position)))
-    }
-
-    pub(crate) fn set_rolled_back(
-        &self,
-        ingest: &Ingest,
-        position: LogOffset,
-        last: LogOffset,
-    ) -> Result<()> {
-        ingest.collection(self.id).set_attribute(ROLLED_BACK, format!("{position} {last}"))
     }
 
     pub(crate) fn is_saved(&self) -> bool {
@@ -273,26 +236,21 @@ impl Markers {
     }
 }
 
-/// Returns up to `limit` collections that have the attribute `key`.
-pub(crate) fn find(ingest: &Ingest, key: &str, limit: usize) -> Result<Vec<StreamId>> {
-    Ok(ingest.admin().find_attributes(key, Some(&format!("{key}\0")), limit)?.into_keys().collect())
-}
-
 /// Returns whether an attribute holds a time, which has no meaning in another log.
 pub(crate) fn is_timed(key: &str) -> bool {
     key == DELETED || key.starts_with(TIMER_PREFIX)
-}
-
-/// Returns whether the log, or one from which it was migrated, is known to have been restored.
-pub(crate) fn is_restored(ingest: &Ingest) -> Result<bool> {
-    let view = View::read(ingest, RESTORED.0)?;
-    Ok(view.is_restored || view.markers.attributes.contains_key(RESTORED.1))
 }
 
 /// Purges the records up to `last`, whether or not Chroma has compacted them.
 pub(crate) fn purge(ingest: &Ingest, id: StreamId, last: LogOffset) -> Result<()> {
     let seq_id = ingest.collection(id).seq_id_at(last)?.unwrap_or_default();
     advance_cursor(ingest, id, COMPACTION_CURSOR, seq_id)?;
+    purge_compacted(ingest, id, seq_id)
+}
+
+/// Purges the records up to `seq_id`, which every other cursor must have passed.
+pub(crate) fn purge_compacted(ingest: &Ingest, id: StreamId, seq_id: SeqId) -> Result<()> {
+    advance_cursor(ingest, id, CHROMA_RETENTION_CURSOR, seq_id)?;
     ingest.collection(id).purge(seq_id).map(drop)
 }
 
@@ -350,29 +308,23 @@ mod tests {
             let attributes = attributes.map(|(key, value)| format!("{key}={}", value.escape_ascii()));
             attributes.chain(cursors.into_iter().map(|cursor| cursor.name)).collect::<Vec<_>>()
         };
-        markers().note_progress(&ingest).unwrap();
-        assert_eq!(stored(), ["stratalog.chroma.reported="]);
-
         let timer = Timer { micros: 1_000, offset: LogOffset(2) };
         let deletion = Deletion { end: LogOffset(3), first_reported: 4_000, last_reported: 5_000 };
         markers().claim(&ingest).unwrap();
         markers().add_timer(&ingest, timer, |_| false).unwrap();
         markers().set_deletion(&ingest, deletion).unwrap();
         markers().refuse(&ingest, "reason").unwrap();
-        markers().set_missed(&ingest, LogOffset(6)).unwrap();
-        markers().set_rolled_back(&ingest, LogOffset(7), LogOffset(8)).unwrap();
         markers().set_saved(&ingest).unwrap();
-        View::read(&ingest, id).unwrap().set_checked(&ingest, "history").unwrap();
+        View::read(&ingest, id).unwrap().set_fenced(&ingest, "history").unwrap();
         let expected = [
-            "stratalog.chroma.checked=1 history",
             "stratalog.chroma.compacted.00000000000000001000=2",
             "stratalog.chroma.deleted=3 4000 5000",
-            "stratalog.chroma.missed=6",
+            "stratalog.chroma.fenced=1 history",
             "stratalog.chroma.owner=",
             "stratalog.chroma.refused=reason",
-            "stratalog.chroma.rolled_back=7 8",
             "stratalog.chroma.saved=",
             "compaction",
+            "stratalog.chroma.retention",
         ];
         assert_eq!(stored(), expected);
         assert!(markers().is_owned() && markers().timers().eq([timer]));

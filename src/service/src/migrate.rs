@@ -1,30 +1,26 @@
 //! Copies a stopped log into a new one, for example from a directory to PostgreSQL.
 //!
-//! Log offsets, tombstones, cursors, attributes and names are preserved, and the source is only read. The
-//! target is marked as [`INCOMPLETE`] until the copy has been verified, so an interrupted one cannot be opened.
+//! Log offsets, tombstones, cursors, attributes and names are preserved. At most one of the two logs accepts writes:
+//! the source is marked as migrated before it is copied, and the target as [`INCOMPLETE`] until it has been verified.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
-use std::fs::{File, TryLockError};
+use std::fs::{self, File, TryLockError};
+use std::io;
 use std::ops::Range;
-use std::path::Path;
-use std::thread;
-use std::time::Duration;
+use std::path::{Path, PathBuf};
 
-use stratalog::backend::{Attributes, CollectionStart, INCOMPLETE};
+use stratalog::backend::{Attributes, CollectionStart, INCOMPLETE, MIGRATED};
 use stratalog::ingest::{Error, Ingest, IngestOptions, LogRecord, Producer as _, Result};
 use stratalog::{Batch, Condition, Cursor, Error as LogError, ErrorKind, Location, Log, LogOffset, StreamId};
 use tempfile::TempDir;
 
-use crate::markers::{self, Markers, RESTORED};
+use crate::markers::{self, Markers};
 use crate::purger;
 
 /// Limits on each batch of copied records.
 const BATCH_RECORDS: usize = 10_000;
 const BATCH_BYTES: u64 = 4 << 20;
-
-/// The time for which to watch a database for a service, which checks its readiness every five seconds.
-const WATCH_SECONDS: u32 = 15;
 
 /// The prefix of the attributes that describe one particular log, and are therefore not copied.
 const LOCAL_PREFIX: &str = "stratalog.local.";
@@ -74,51 +70,66 @@ fn open_read_only(directory: &Path) -> Result<Log> {
     Ok(log)
 }
 
-/// Copies the log at `from` to `to`, where it creates a new log.
+/// Copies the log at `from` to `to`, where it creates a new log. The source stays readable, but accepts no more writes.
 ///
 /// `on_progress` is called after each batch with the number of records verified so far and the total.
 ///
 /// # Errors
-/// Fails without copying anything if the source is missing, empty or in use, if retention
-/// has overrun one of its cursors, or if `to` already has a log or is inside the source. After any later error,
-/// which includes a change to either log, the target cannot be opened and must be removed.
+/// Fails without copying anything if the source is missing, empty, read-only or a directory that is in use, if
+/// retention has overrun one of its cursors, or if `to` already has a log or is inside the source. After any later
+/// error, the target cannot be opened and must be removed. The source then accepts writes again if it did before.
 pub fn run(
     from: &str,
     to: &str,
     allow_single_node: bool,
-    mut on_progress: impl FnMut(u64, u64),
+    on_progress: impl FnMut(u64, u64),
 ) -> Result<MigrationStats> {
-    let source =
-        Source::open(from, allow_single_node).map_err(|error| invalid(format!("source: {error}")))?;
+    let in_source = |error| invalid(format!("source: {error}"));
+    let source = Source::open(from, allow_single_node).map_err(in_source)?;
+    if is_inside(Path::new(to), Path::new(from)) && matches!(Location::parse(to)?, Location::Directory(_)) {
+        return Err(invalid("target: it is inside the source; migrate to a new directory elsewhere"));
+    }
+    let was_migrated = source.set_migrated(true).map_err(in_source)?;
+    let (target, stats) = match fill_target(&source, to, allow_single_node, on_progress) {
+        Err(error) if !was_migrated => {
+            let still_marked = |cause| invalid(format!("{error}. The source still rejects writes: {cause}"));
+            return Err(source.set_migrated(false).map_or_else(still_marked, |_| error.clone()));
+        }
+        result => result?,
+    };
+    // Another migration may have failed meanwhile.
+    source.set_migrated(true).map_err(in_source)?;
+    target.collection(INCOMPLETE.0).remove_attribute(INCOMPLETE.1)?;
+    target.close()?;
+    source.ingest.close()?;
+    Ok(stats)
+}
+
+/// Creates a verified copy of `source`, which is still marked as incomplete.
+fn fill_target(
+    source: &Source,
+    to: &str,
+    allow_single_node: bool,
+    mut on_progress: impl FnMut(u64, u64),
+) -> Result<(Ingest, MigrationStats)> {
     let collections = source.list()?;
     if collections.is_empty() {
         return Err(invalid("the source has no collections; check its location"));
     }
-    if is_inside(Path::new(to), Path::new(from)) && matches!(Location::parse(to)?, Location::Directory(_)) {
-        return Err(invalid("target: it is inside the source; migrate to a new directory elsewhere"));
-    }
     let target = create_target(to, allow_single_node).map_err(|error| invalid(format!("target: {error}")))?;
-    let (marked, key) = (target.collection(INCOMPLETE.0), INCOMPLETE.1);
-    marked.set_attribute(
-        key,
+    target.collection(INCOMPLETE.0).set_attribute(
+        INCOMPLETE.1,
         format!("the log is the target of an unfinished migration; if that has stopped, {START_AGAIN}"),
     )?;
-
     let total =
         collections.values().map(|collection| collection.offsets.end.0 - collection.offsets.start.0).sum();
-    copy(&source, &target, &collections, |done| on_progress(done, total))
+    copy(source, &target, &collections, |done| on_progress(done, total))
         .map_err(|error| invalid(format!("{error}; {START_AGAIN}")))?;
-    if source.is_restored {
-        target.collection(RESTORED.0).set_attribute(RESTORED.1, "")?;
-    }
-    marked.remove_attribute(key)?;
-    target.close()?;
-    source.ingest.close()?;
     let count = collections
         .values()
         .filter(|collection| !collection.is_deleted && collection.offsets.end > LogOffset(1))
         .count();
-    Ok(MigrationStats { collections: count as u64, records: total })
+    Ok((target, MigrationStats { collections: count as u64, records: total }))
 }
 
 /// Returns whether `path` would be created in `directory` or below it.
@@ -181,15 +192,13 @@ fn copy(
             )));
         }
     }
-    source.check_not_served()
+    Ok(())
 }
 
 /// The log that is being copied.
 struct Source {
     ingest: Ingest,
-    is_restored: bool,
-    /// The number of readiness checks that a database had counted when it was opened.
-    readiness_checks: Option<f64>,
+    directory: Option<PathBuf>,
     _locks: Vec<SharedLock>,
     _snapshot: Option<TempDir>,
 }
@@ -198,17 +207,7 @@ impl Source {
     fn open(location: &str, allow_single_node: bool) -> Result<Source> {
         let Location::Directory(directory) = Location::parse(location)? else {
             let ingest = open_with(location, allow_single_node, false)?;
-            let (is_restored, readiness_checks) =
-                (markers::is_restored(&ingest)?, readiness_checks(&ingest)?);
-            let source =
-                Source { ingest, is_restored, readiness_checks, _locks: Vec::new(), _snapshot: None };
-            if readiness_checks > Some(0.0) {
-                for _ in 0..WATCH_SECONDS {
-                    thread::sleep(Duration::from_secs(1));
-                    source.check_not_served()?;
-                }
-            }
-            return Ok(source);
+            return Ok(Source { ingest, directory: None, _locks: Vec::new(), _snapshot: None });
         };
         // A writer locks both of these. Shared locks exclude it without the changes that opening the log for
         // writing would make. Where locking is not possible, the final comparison still detects a writer.
@@ -221,9 +220,6 @@ impl Source {
             )));
         }
         let (mut log, mut snapshot) = (open_read_only(directory)?, None);
-        // The snapshot below would always count as restored.
-        let original = IngestOptions::new().wrap(log.clone())?;
-        let is_restored = markers::is_restored(&original)?;
         // A read-only log hides the last commit of a writer that was killed, but its snapshots include it.
         if log.admin().unconfirmed_records()? > 0 {
             let failed = |error: &dyn Display| {
@@ -235,19 +231,32 @@ impl Source {
         }
         Ok(Source {
             ingest: IngestOptions::new().wrap(log)?,
-            is_restored,
-            readiness_checks: None,
+            directory: Some(directory.to_owned()),
             _locks: locks,
             _snapshot: snapshot,
         })
     }
 
-    /// Fails if a service has been running, because it would accept writes that the copy lacks.
-    fn check_not_served(&self) -> Result<()> {
-        if readiness_checks(&self.ingest)? != self.readiness_checks {
-            return Err(invalid(format!("{} is in use; stop its service", self.ingest.address())));
-        }
-        Ok(())
+    /// Makes the log reject writes, or accept them again. Returns the previous setting.
+    fn set_migrated(&self, is_migrated: bool) -> Result<bool> {
+        let Some(directory) = &self.directory else { return self.ingest.admin().set_migrated(is_migrated) };
+        let marker = directory.join(MIGRATED);
+        let update = || -> io::Result<bool> {
+            let previous = marker.try_exists()?;
+            match (previous, is_migrated) {
+                (false, true) => File::create(&marker)?.sync_all()?,
+                (true, false) => fs::remove_file(&marker)?,
+                _ => {}
+            }
+            File::open(directory)?.sync_all().map(|()| previous)
+        };
+        update().map_err(|error| {
+            invalid(format!(
+                "cannot write {}, which keeps writers out of a migrated log: {error}. Run the command as the \
+                 directory's owner, or restore a backup before migrating it",
+                marker.display()
+            ))
+        })
     }
 
     /// Lists the collections, and fails if a copy would hide a loss of records.
@@ -271,11 +280,6 @@ impl Source {
         }
         Ok(collections)
     }
-}
-
-fn readiness_checks(ingest: &Ingest) -> Result<Option<f64>> {
-    let metrics = ingest.status()?.metrics;
-    Ok(metrics.into_iter().find_map(|(name, value)| (name == "readiness_checks").then_some(value)))
 }
 
 struct SharedLock(File);
@@ -352,11 +356,13 @@ impl Collection {
             limit.min(self.offsets.end.0 - first.0) as usize,
             BATCH_BYTES,
         ) {
-            Err(Error::Log(LogError::Gone { next, .. })) => {
+            Err(Error::Log(LogError::Gone { .. })) => {
                 return Err(self.error(&format!(
-                    "a repair has removed offset {first}, and a new log cannot have a gap. Once the earlier records \
-                     are consumed or saved elsewhere, purge them with `stratalog purge --to {}`",
-                    next.previous()
+                    "a repair has removed offset {first}, and a new log cannot have a gap. Wait until its consumers \
+                     have purged the gap, or else give the intact records new offsets with `stratalog cat --log \
+                     SOURCE --collection id:{} | stratalog ingest --log SOURCE --collection NEW` and delete the \
+                     original",
+                    self.id
                 )));
             }
             result => result?,

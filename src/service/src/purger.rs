@@ -2,22 +2,24 @@
 //!
 //! Query nodes read from the position of the collection version they have loaded, which may predate the
 //! latest compaction. Compacted records are therefore kept for a retention period, unless
-//! [space](crate::space) runs low.
+//! [space](crate::space) runs low. A restored system database needs them too, so a cursor at the purge point keeps
+//! everyone else from purging them.
 //!
 //! The timers are [markers](crate::markers), so they survive restarts and any replica can act on them.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use stratalog::backend::CHROMA_RETENTION_CURSOR;
 use stratalog::ingest::{Cancellation, Ingest, Result};
 use stratalog::{LogOffset, StreamId};
 use tracing::info;
 
 use crate::error::RpcResult;
-use crate::markers::{self, COMPACTION_CURSOR, Deletion, Markers, Timer, View};
+use crate::markers::{self, CHROMA_CURSORS, Deletion, Markers, Timer, View};
 use crate::reconcile;
 use crate::state::State;
-use crate::sysdb::{IDS_PER_CALL, SysDb};
+use crate::sysdb::IDS_PER_CALL;
 
 /// Bounds the memory and the duration of a round of purges.
 const MAX_TIMERS_PER_ROUND: usize = 10_000;
@@ -71,7 +73,7 @@ pub(crate) async fn purge_all_expired(state: &Arc<State>, age: Duration) -> RpcR
     let mut result = Ok(());
     for ids in ids.chunks(IDS_PER_CALL) {
         // Its absence has been reported, and waiting for it would hold up the writers that need space.
-        if state.sysdb.as_ref().is_none_or(SysDb::is_available) {
+        if state.is_sysdb_available() {
             result = result.and(purge_expired(state, ids, age).await);
         }
     }
@@ -100,14 +102,10 @@ fn find_expired(state: &State, age: Duration) -> Result<Vec<StreamId>> {
 
 /// Purges the records that were compacted at least `age` ago, if the system database confirms that they still are.
 pub(crate) async fn purge_expired(state: &Arc<State>, ids: &[StreamId], age: Duration) -> RpcResult<()> {
-    let progress = match &state.sysdb {
-        Some(sysdb) => Some(sysdb.ask(ids).await?),
-        None => None,
-    };
+    let known = state.sysdb()?.ask(ids).await?;
     let mut result = Ok(());
     for &id in ids {
-        let confirmed =
-            progress.as_ref().map_or(Some(LogOffset(u64::MAX)), |all| Some(all.get(&id)?.position));
+        let confirmed = known.get(&id).map(|(progress, _)| progress.position);
         let purge = move |state: &State| Ok(purge_confirmed(state, id, age, confirmed)?);
         match state.blocking_with(Cancellation::default(), purge).await {
             // The timers have been started again, so a failed check is repeated in time.
@@ -136,16 +134,14 @@ fn purge_confirmed(state: &State, id: StreamId, age: Duration, position: Option<
     if markers.is_saved() {
         return collection.delete().map(|()| true);
     }
-    let upto = collection.cursors()?.iter().map(|cursor| cursor.log_offset).fold(last, LogOffset::min);
-    // Without the system database, only the report of a newer record shows that a rollback has been made up for.
-    let rollback = markers.rollback_after(last).filter(|_| state.sysdb.is_none());
-    let upto = rollback.map_or(upto, |position| upto.min(position));
+    let cursors = collection.cursors()?.into_iter().filter(|cursor| cursor.name != CHROMA_RETENTION_CURSOR);
+    let upto = cursors.map(|cursor| cursor.log_offset).fold(last, LogOffset::min);
     let is_confirmed = position >= Some(upto);
     if is_confirmed
         && markers.is_owned()
         && let Some(seq_id) = collection.seq_id_at(upto)?
     {
-        collection.purge(seq_id)?;
+        markers::purge_compacted(ingest, id, seq_id)?;
     }
     // The timers go last, so that a failed purge is retried.
     if markers.is_owned() && last >= collection.log_offsets()?.start {
@@ -162,13 +158,14 @@ fn purge_confirmed(state: &State, id: StreamId, age: Duration, position: Option<
 /// Handles Chroma's report that a collection does not exist.
 ///
 /// The collection may merely not be registered yet, so the report must be repeated throughout the retention
-/// period. Only then are the records purged, and only if the collection is marked as Chroma's.
+/// period. Only then are the records purged.
 pub(crate) fn report_deleted(state: &State, id: StreamId) -> Result<()> {
     let ingest = &state.ingest;
     let View { offsets: range, markers, .. } = View::read(ingest, id)?;
     // A collection with other cursors is still in use outside Chroma.
-    let is_shared = ingest.collection(id).cursors()?.iter().any(|cursor| cursor.name != COMPACTION_CURSOR);
-    if range.is_empty() || !markers.is_known() || is_shared {
+    let is_shared =
+        ingest.collection(id).cursors()?.iter().any(|cursor| !CHROMA_CURSORS.contains(&&*cursor.name));
+    if range.is_empty() || !markers.is_owned() || is_shared {
         return Ok(());
     }
     let (now, last) = (ingest.admin().clock_micros()?, range.end.previous());
@@ -178,8 +175,7 @@ pub(crate) fn report_deleted(state: &State, id: StreamId) -> Result<()> {
         markers.deletion(range.end).filter(|deletion| is_within(deletion.last_reported, timeout, now));
     let first_reported = pending.map_or(now, |deletion| deletion.first_reported);
     let period = Duration::from_secs(state.config.retention.deleted_seconds);
-    let can_purge =
-        !period.is_zero() && markers.is_owned() && state.sysdb.as_ref().is_none_or(SysDb::is_available);
+    let can_purge = !period.is_zero() && state.is_sysdb_available();
     if can_purge && Duration::from_micros(now.saturating_sub(first_reported)) >= period {
         markers::purge(ingest, id, last)?;
         info!("purged collection {id} up to offset {last}, because Chroma has deleted it");

@@ -5,9 +5,13 @@
 //!
 //! | The position is | The log |
 //! |---|---|
-//! | Past the end | Skips ahead |
+//! | Past the end | Skips ahead, or refuses pushes if that would pass new writes |
 //! | Before the cursor | Moves the cursor back |
 //! | Before the purge point | Refuses pushes |
+//!
+//! A running compaction may have read records that the log has since lost, and would move the position past the new
+//! ones at the same offsets. Chroma accepts a compaction only for the version of the collection from which it began,
+//! so a *fence* raises that version before a push is acknowledged.
 //!
 //! Any number of replicas may do this at once, while others push. Each write therefore either can be repeated or
 //! depends on the state that was read, and a check starts again if that has changed.
@@ -19,23 +23,27 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use stratalog::backend::{CollectionStart, CursorState, CursorUpdate};
-use stratalog::ingest::{Cancellation, Error, OperationRecord, Producer as _, Result};
-use stratalog::{Batch, Condition, Error as LogError, LogOffset, StreamId};
+use stratalog::ingest::{Cancellation, Error, Result};
+use stratalog::{Error as LogError, LogOffset, StreamId};
+use tokio::time;
+use tonic::{Code, Status};
 use tracing::{error, warn};
 
+use crate::chroma::Collection;
 use crate::error::{RpcError, RpcResult};
+use crate::locks::CollectionLocks;
 use crate::log_service::status;
-use crate::markers::{self, COMPACTION_CURSOR, Markers, View};
-use crate::purger;
+use crate::markers::{self, CHROMA_CURSORS, COMPACTION_CURSOR, Markers, View};
 use crate::state::State;
+use crate::sysdb::Progress;
+use crate::throttle::Throttle;
+use crate::{purger, sysdb};
 
 const MAX_ATTEMPTS: usize = 8;
 /// A collection without pushes or queries for this long may have to be checked again.
 const IDLE_TIME: Duration = Duration::from_hours(1);
-/// The limit on the records that are appended again, which must fit in one batch.
-const MAX_REPLAY_BYTES: u64 = 60 << 20;
-/// Deleting this ID, which no application is likely to use, fills an offset without any effect.
-const FILLER_ID: &str = "stratalog:skipped";
+/// The start of the reason for a refusal that only deleting the collection, or taking the position back, can end.
+const MISSED: &str = "Chroma has missed";
 
 /// The collections that this process has checked, with the time of their last use.
 #[derive(Default)]
@@ -51,7 +59,7 @@ impl Checked {
         self.0.lock().remove(&id);
     }
 
-    fn insert(&self, id: StreamId) {
+    pub(crate) fn insert(&self, id: StreamId) {
         let mut checked = self.0.lock();
         // Pruning follows a check, so nothing is forgotten while the system database is down.
         if checked.len() == checked.capacity() {
@@ -61,21 +69,82 @@ impl Checked {
     }
 }
 
-/// Returns whether a push to the collection needs no [`check`].
-pub(crate) fn is_checked(state: &State, view: &View) -> bool {
-    state.sysdb.is_none()
-        || state.checked.touch(view.id)
-            && view.checked_from(&state.instance).is_some()
-            && view.markers.refusal().is_none()
-            && view.lost().is_empty()
+/// The fences that this process has begun.
+#[derive(Default)]
+pub(crate) struct Fences {
+    locks: CollectionLocks,
+    /// The history and the version at which each unfinished fence began. Any later version completes it, so pushes
+    /// that keep failing cannot keep raising the version, and thereby fail every compaction.
+    unfinished: Mutex<HashMap<StreamId, (Option<String>, i32)>>,
+    warnings: Throttle,
+}
+
+impl Fences {
+    /// Returns the first version that was seen in the history of `view`, which is `current` unless a fence has begun.
+    fn begin(&self, view: &View, current: i32) -> i32 {
+        let mut unfinished = self.unfinished.lock();
+        let earlier = unfinished.remove(&view.id).filter(|(history, _)| *history == view.history);
+        unfinished.entry(view.id).or_insert(earlier.unwrap_or((view.history.clone(), current))).1
+    }
+}
+
+/// Returns whether Chroma will read a push to the collection, without a call to [`prepare`].
+pub(crate) fn is_prepared(state: &State, view: &View) -> bool {
+    state.checked.touch(view.id)
+        && view.is_fenced(&state.instance)
+        && view.markers.is_owned()
+        && view.markers.refusal().is_none()
+        && view.lost().is_empty()
+}
+
+/// Checks a collection, and fences it unless that has been done in the history of `before`.
+///
+/// The collection must be read again afterwards, because the log may have gone back meanwhile.
+pub(crate) async fn prepare(state: &Arc<State>, before: View) -> RpcResult<()> {
+    let id = before.id;
+    let (_, collection) = check(state, id).await?.ok_or_else(|| status::unregistered(id))?;
+    let guard = time::timeout(sysdb::TIMEOUT, state.fences.locks.acquire(id, true)).await;
+    let _guard = guard.map_err(|_| status::try_again("another push is waiting for chroma_sysdb"))?;
+    let read = move |state: &State| Ok(View::read(&state.ingest, id)?);
+    let is_needed = |view: &View| view.history == before.history && !view.is_fenced(&state.instance);
+    if is_needed(&state.lookup(read).await?) {
+        if collection.version <= state.fences.begin(&before, collection.version) {
+            raise_version(state, id, collection).await?;
+        }
+        // The collection has a new end if a compaction has won the race.
+        let view = state.lookup(read).await?;
+        if is_needed(&view) {
+            state.blocking(move |state| Ok(view.set_fenced(&state.ingest, &state.instance)?)).await?;
+        }
+    }
+    state.fences.unfinished.lock().remove(&id);
+    Ok(())
+}
+
+/// Makes the compactions fail that began at the version of `collection`, or before.
+async fn raise_version(state: &Arc<State>, id: StreamId, collection: Collection) -> RpcResult<()> {
+    let version = collection.version;
+    let Err(error) = state.sysdb()?.raise_version(collection).await else { return Ok(()) };
+    if error.code() == Code::FailedPrecondition {
+        return Err(status::unregistered(id).into());
+    }
+    // A compaction that has won the race has raised the version too, but may have moved the position.
+    if check(state, id).await?.is_some_and(|(_, newer)| newer.version > version) {
+        return Ok(());
+    }
+    let message = format!("cannot fence collection {id} at chroma_sysdb: {}", sysdb::describe(&error));
+    if let Some(suppressed) = state.fences.warnings.admit() {
+        warn!(suppressed, "{message}. It rejects pushes until the system database can register a compaction");
+    }
+    Err(status::try_again(message).into())
 }
 
 /// Asks for the position of a collection, and makes the log agree with it.
 ///
-/// Returns the position, or `None` if the collection is not registered or no system database is configured. Fails
-/// with `FAILED_PRECONDITION` if the collection must refuse pushes.
-pub(crate) async fn check(state: &Arc<State>, id: StreamId) -> RpcResult<Option<LogOffset>> {
-    let Some(sysdb) = &state.sysdb else { return Ok(None) };
+/// Returns the answer, or `None` if the collection is not registered. Fails with `FAILED_PRECONDITION` if the
+/// collection must refuse pushes.
+pub(crate) async fn check(state: &Arc<State>, id: StreamId) -> RpcResult<Option<(Progress, Collection)>> {
+    let sysdb = state.sysdb()?;
     for _ in 0..MAX_ATTEMPTS {
         // Chroma registers a compaction before it reports it. Without a restore, the answer is therefore neither
         // behind the state that precedes the question, nor ahead of the state that follows it.
@@ -83,7 +152,7 @@ pub(crate) async fn check(state: &Arc<State>, id: StreamId) -> RpcResult<Option<
             Ok((state.ingest.admin().cursor_state(id, COMPACTION_CURSOR)?, View::read(&state.ingest, id)?))
         };
         let (cursor, before) = state.lookup(read).await?;
-        let Some(progress) = sysdb.ask(&[id]).await?.remove(&id) else {
+        let Some((progress, collection)) = sysdb.ask(&[id]).await?.remove(&id) else {
             state.checked.remove(id);
             return state
                 .blocking(move |state| Ok(before.markers.accept(&state.ingest).map(|()| None)?))
@@ -94,7 +163,7 @@ pub(crate) async fn check(state: &Arc<State>, id: StreamId) -> RpcResult<Option<
             state.durably(|| reconcile(state, &before, cursor, progress.position))
         });
         match step.await {
-            Ok(true) => return Ok(Some(progress.position)),
+            Ok(true) => return Ok(Some((progress, collection))),
             Ok(false) => {}
             Err(RpcError::Backend(Error::Log(
                 LogError::Conflict { .. }
@@ -116,17 +185,11 @@ fn reconcile(state: &State, before: &View, cursor: CursorState, position: LogOff
     if view.history != before.history {
         return Ok(false);
     }
+    if let Some(missed) = find_missed(state, &view, position) {
+        return Err(refuse_missed(state, &view, missed, position)?);
+    }
     if position >= view.offsets.end {
-        let written = view
-            .markers
-            .missed()
-            .or(view.checked_from(&state.instance))
-            .map_or(view.offsets.end, |first| first.max(view.compacted().next()));
-        return if written < view.offsets.end {
-            replay(state, &view, written..view.offsets.end, position).map(|()| false)
-        } else {
-            skip(state, &view, position).map(|()| false)
-        };
+        return skip(state, &view, position).map(|()| false);
     }
     if position.next() < before.offsets.start {
         return Err(refuse(
@@ -159,33 +222,28 @@ fn reconcile(state: &State, before: &View, cursor: CursorState, position: LogOff
         }
         _ => {}
     }
-    mark_checked(state, &view)?;
+    view.markers.accept(ingest)?;
+    state.checked.insert(id);
     Ok(true)
-}
-
-/// Lets a collection that agrees with its position accept pushes.
-pub(crate) fn mark_checked(state: &State, view: &View) -> Result<()> {
-    if view.checked_from(&state.instance).is_none() {
-        view.set_checked(&state.ingest, &state.instance)?;
-    }
-    view.markers.accept(&state.ingest)?;
-    state.checked.insert(view.id);
-    Ok(())
 }
 
 /// Continues a collection after `position`. Its records predate the restore, so Chroma has already compacted them.
 /// They are saved in a fork nevertheless, in case the position is wrong.
-pub(crate) fn skip(state: &State, view: &View, position: LogOffset) -> RpcResult<()> {
+fn skip(state: &State, view: &View, position: LogOffset) -> RpcResult<()> {
     let (ingest, id, last) = (&state.ingest, view.id, view.offsets.end.previous());
     let mut saved = String::new();
     if !view.offsets.is_empty() {
         let mut cursors = ingest.collection(id).cursors()?.into_iter();
         if let Some(cursor) =
-            cursors.find(|cursor| cursor.log_offset < last && cursor.name != COMPACTION_CURSOR)
+            cursors.find(|cursor| cursor.log_offset < last && !CHROMA_CURSORS.contains(&&*cursor.name))
         {
-            let advice =
-                format!("Let the consumer of cursor {:?} catch up, or drop that cursor", cursor.name);
-            return Err(refuse(state, view, status::behind(id, position, &advice)));
+            let reason = format!(
+                "collection {id} ends before Chroma's position {position}, probably because of a restore. Pushes are \
+                 refused because Chroma would never read them. Let the consumer of cursor {:?} catch up, or drop that \
+                 cursor",
+                cursor.name
+            );
+            return Err(refuse(state, view, reason));
         }
         // A client of the other API may append before the skip is complete, and its records need another fork.
         let name = format!("{id} offsets {} to {last}", view.offsets.start);
@@ -204,65 +262,43 @@ pub(crate) fn skip(state: &State, view: &View, position: LogOffset) -> RpcResult
     Ok(())
 }
 
-/// Appends the records at `written` again, after `position`.
-///
-/// They were acknowledged after a restore, but then a compaction that had begun before it moved the position past
-/// them. One conditional batch fills the gap and holds the copies, so no crash or push can come between the two.
-fn replay(state: &State, view: &View, written: Range<LogOffset>, position: LogOffset) -> RpcResult<()> {
-    let (id, collection) = (view.id, state.ingest.collection(view.id));
-    let (count, gap) = (written.end.0 - written.start.0, position.next().0 - written.end.0);
-    // After a restart, nothing else would tell these records from those that predate the restore.
-    view.markers.set_missed(&state.ingest, written.start)?;
-    // Further pushes would make the condition fail.
-    if view.markers.refusal().is_none() {
-        view.markers
-            .refuse(&state.ingest, &status::behind(id, position, "Its new records are being moved"))?;
-    }
-    let (mut batch, mut filler) = (Batch::new(), Vec::new());
-    OperationRecord::delete(FILLER_ID).encode_into(&mut filler).map_err(crate::error::internal)?;
-    let room = MAX_REPLAY_BYTES.checked_sub(gap * (filler.len() as u64 + 16));
-    let Some(mut room) = room.filter(|_| gap + count <= state.ingest.max_batch_size() as u64) else {
-        return Err(refuse_missed(state, view, written, position)?);
+/// Returns the offsets of the records that followed the fence, if `position` has passed them without reading them.
+/// That happens if the system database is restored to a later state.
+fn find_missed(state: &State, view: &View, position: LogOffset) -> Option<Range<LogOffset>> {
+    let records = view.markers.fence()?.0.max(view.compacted().next())..view.offsets.end;
+    // After a restart, only the refusal tells these records from those that predate a restore of the log.
+    let is_missed = match view.markers.refusal() {
+        Some(reason) if reason.starts_with(MISSED) => position >= records.start,
+        _ => position >= records.end && view.is_fenced(&state.instance),
     };
-    (0..gap).for_each(|_| batch.push(&filler));
-    for entry in collection.read_offsets(written.clone())? {
-        let record = entry?.record;
-        let Some(rest) = room.checked_sub(record.payload().len() as u64) else {
-            return Err(refuse_missed(state, view, written, position)?);
-        };
-        room = rest;
-        batch.push(record.payload());
-    }
-    collection.append(batch.condition(Condition::NextOffset(written.end)))?;
-    state.metrics.record_correction("replayed");
-    warn!(
-        "Chroma's position {position} passed {count} new records of collection {id}, so they were appended again"
-    );
-    Ok(())
+    (is_missed && !records.is_empty()).then_some(records)
 }
 
-/// Refuses a collection whose `missed` records are too many to append again. Only deleting it ends that, so they are
-/// first saved in a fork that never expires.
+/// Refuses a collection with `missed` records. The remedy deletes it, so they are first saved in a fork that never
+/// expires.
 fn refuse_missed(
     state: &State,
     view: &View,
     missed: Range<LogOffset>,
     position: LogOffset,
 ) -> Result<RpcError> {
-    let offsets = format!("missed offsets {} to {}", missed.start, missed.end.previous());
-    let name = format!("{} {offsets}", view.id);
-    save(state, view.id, &name, missed.start)?;
+    let (id, offsets) = (view.id, format!("offsets {} to {}", missed.start, missed.end.previous()));
+    let name = format!("{id} missed {offsets}");
+    save(state, id, &name, missed.start)?;
     let remedy = if state.ingest.collection(&*name).log_offsets()? == missed {
         format!(
             "They are saved in the collection {name:?}: run `stratalog delete --force` on the refused collection, \
-             and write the saved records to Chroma again"
+             write the saved records to Chroma again, and then delete them"
         )
     } else {
         "Their saved copy has been removed, so make another with `stratalog fork` before deleting anything"
             .into()
     };
-    let advice = format!("Check chroma_sysdb. If it is right, Chroma has {offsets}. {remedy}");
-    Ok(refuse(state, view, status::behind(view.id, position, &advice)))
+    let reason = format!(
+        "{MISSED} {offsets} of collection {id}, because its position jumped to {position}, unless chroma_sysdb is \
+         wrong. Pushes are refused. {remedy}"
+    );
+    Ok(refuse(state, view, reason))
 }
 
 /// Forks the records of a collection from offset `first` on, unless an earlier attempt has.
@@ -274,14 +310,14 @@ fn save(state: &State, id: StreamId, name: &str, first: LogOffset) -> Result<()>
 }
 
 /// Makes every replica refuse the collection's pushes, until a check succeeds. Returns the error for them.
-pub(crate) fn refuse(state: &State, view: &View, reason: String) -> RpcError {
+fn refuse(state: &State, view: &View, reason: String) -> RpcError {
     state.checked.remove(view.id);
-    if view.markers.refusal().as_ref() != Some(&reason) {
+    if view.markers.refusal() != Some(&reason) {
         error!("{reason}");
     }
     // The mark is needed even if the request that revealed the problem is cancelled.
     match Cancellation::default().scope(|| view.markers.refuse(&state.ingest, &reason)) {
-        Ok(()) => tonic::Status::failed_precondition(reason).into(),
+        Ok(()) => Status::failed_precondition(reason).into(),
         Err(error) => error.into(),
     }
 }

@@ -16,10 +16,9 @@ use crate::config::Config;
 use crate::epochs::Epochs;
 use crate::error::{RpcResult, internal};
 use crate::limits::{Budget, CallResources};
-use crate::locks::PushLocks;
+use crate::locks::CollectionLocks;
 use crate::log_service::backoff::Backoff;
-use crate::markers;
-use crate::reconcile::Checked;
+use crate::reconcile::{Checked, Fences};
 use crate::space::Space;
 use crate::sysdb::SysDb;
 use crate::telemetry::metrics::Metrics;
@@ -34,15 +33,16 @@ pub(crate) struct State {
     /// Identifies this process.
     pub(crate) instance: String,
     pub(crate) commits: Arc<CommitNotifier>,
-    pub(crate) push_locks: PushLocks,
+    /// A backend evaluates a condition optimistically and retries if another batch arrives first, which on a busy
+    /// collection is nearly always. A conditional push therefore takes an exclusive lock, while others share it.
+    pub(crate) push_locks: CollectionLocks,
     pub(crate) space: Space,
     epochs: Epochs,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) sysdb: Option<SysDb>,
     pub(crate) checked: Checked,
+    pub(crate) fences: Fences,
     pub(crate) backoff: Mutex<Backoff>,
-    /// Whether the log was known to have been restored when the service started.
-    pub(crate) is_restored: bool,
     pub(crate) readiness: Mutex<Readiness>,
     /// Notified when the log can no longer accept writes.
     pub(crate) log_failed: Notify,
@@ -57,20 +57,33 @@ impl State {
             budget: Budget::new(&config.limits, shutdown.clone()),
             instance: uuid::Uuid::new_v4().simple().to_string(),
             commits: CommitNotifier::register(&ingest)?,
-            push_locks: PushLocks::default(),
+            push_locks: CollectionLocks::default(),
             space: Space::default(),
             epochs: Epochs::default(),
             metrics: Arc::new(Metrics::new()),
             sysdb,
             checked: Checked::default(),
+            fences: Fences::default(),
             backoff: Mutex::default(),
-            is_restored: markers::is_restored(&ingest)?,
             readiness: Mutex::new(Readiness::Starting),
             log_failed: Notify::new(),
             shutdown,
             ingest,
             config,
         })
+    }
+
+    /// Returns the system database, without which Chroma's API is not served.
+    pub(crate) fn sysdb(&self) -> Result<&SysDb, Status> {
+        self.sysdb.as_ref().ok_or_else(|| {
+            Status::failed_precondition(
+                "Chroma's API is disabled; set chroma_sysdb to the address of Chroma's system database",
+            )
+        })
+    }
+
+    pub(crate) fn is_sysdb_available(&self) -> bool {
+        self.sysdb.as_ref().is_some_and(SysDb::is_available)
     }
 
     /// Starts a shutdown if `error` means that the log must be reopened, and notes a full database.

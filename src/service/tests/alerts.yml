@@ -8,13 +8,13 @@ tests:
       - {series: 'up{job="stratalog"}', values: 1+0x20}
       - {series: 'stratalog_ready', values: 1+0x20}
       - {series: 'stratalog_volume_full', values: 0+0x20}
-      - {series: 'stratalog_needs_sysdb', values: 0+0x20}
       - {series: 'stratalog_volume_bytes', values: 100+0x20}
       - {series: 'stratalog_volume_available_bytes', values: 50+0x20}
       - {series: 'stratalog_background_errors_total', values: 3+0x20}
       - {series: 'stratalog_requests_total{code="Internal"}', values: 3+0x20}
       - {series: 'stratalog_retention_unconsumed_records_total', values: 3+0x20}
       - {series: 'stratalog_cursor_lag_records{name="a"}', values: 10+0x20}
+      - {series: 'stratalog_cursor_lag_records{name="stratalog.chroma.retention"}', values: 200000+0x20}
       - {series: 'stratalog_uncompacted_age_seconds', values: 100+0x20}
       - {series: 'stratalog_abandoned_collections', values: 0+0x20}
       - {series: 'stratalog_sysdb_available', values: 1+0x20}
@@ -45,7 +45,6 @@ tests:
       - {series: 'up{job="stratalog"}', values: 0+0x20}
       - {series: 'stratalog_ready', values: 0+0x20}
       - {series: 'stratalog_volume_full', values: 1+0x20}
-      - {series: 'stratalog_needs_sysdb', values: 1+0x20}
       - {series: 'stratalog_volume_bytes', values: 100+0x20}
       - {series: 'stratalog_volume_available_bytes', values: 5+0x20}
       - {series: 'stratalog_background_errors_total', values: 0+1x20}
@@ -74,7 +73,6 @@ tests:
           - {labels: '{alertname="StratalogRecordsDropped"}', value: 1}
           - {labels: '{alertname="StratalogConsumerBehind"}', value: 1}
           - {labels: '{alertname="StratalogCompactionStalled"}', value: 1}
-          - {labels: '{alertname="StratalogNeedsSysDb"}', value: 1}
           - {labels: '{alertname="StratalogCollectionNotCompacted"}', value: 1}
           - {labels: '{alertname="StratalogCollectionRefused"}', value: 1}
           - {labels: '{alertname="StratalogSysDbUnavailable"}', value: 1}

@@ -101,6 +101,7 @@ class Workers:
         self.collections: dict[str, dict[str, Any]] = {}
         self.compacted: dict[str, dict[str, Any]] = {}
         self.failures: Counter[str] = Counter()
+        self.versions: Counter[str] = Counter()
         self.dead: set[str] = set()
         # By default, gRPC cancels a call that a busy interpreter does not accept within 30 seconds.
         options = [("grpc.server_max_unrequested_time_in_server", TIMEOUT)]
@@ -170,11 +171,11 @@ class Workers:
             repairs = []
             for id in self.schedule():
                 try:
-                    self.compacted[id], position = self.replay(id)
+                    version, (records, position) = self.versions[id], self.replay(id)
                     if position == self.position(id):
                         repairs.append(id)
                         continue
-                    self.collections[id]["collection"]["log_position"], self.failures[id] = position, 0
+                    assert self.flush(id, version, records, position)
                     self.report(id)
                 except grpc.RpcError:
                     self.failures[id] += 1
@@ -182,6 +183,14 @@ class Workers:
             with suppress(grpc.RpcError):
                 for id, host in product(repairs, self.members):
                     self.report(id, host)
+
+    def flush(self, id: str, version: int, records: dict[str, Any], position: int) -> bool:
+        """Register a compaction, unless the collection's version has changed since it began."""
+        if version != self.versions[id]:
+            return False
+        self.compacted[id], self.collections[id]["collection"]["log_position"] = records, position
+        self.versions[id], self.failures[id] = version + 1, 0
+        return True
 
     def report(self, id: str, host: str | None = None) -> None:
         self.call_log("UpdateCollectionLogOffset", host, collection_id=id, log_offset=self.position(id))
@@ -201,8 +210,12 @@ class Workers:
 
     def GetCollections(self, request: Any) -> dict[str, Any]:
         ids = (id for id in request.ids_filter.ids if id in self.collections)
-        rows = ({"id": id, "log_position": self.position(id)} for id in ids)
+        rows = ({"id": id, "log_position": self.position(id), "version": self.versions[id]} for id in ids)
         return {"collections": [row | {"compaction_failure_count": self.failures[row["id"]]} for row in rows]}
+
+    def FlushCollectionCompaction(self, request: Any) -> dict[str, Any]:
+        assert self.flush(request.id, request.version, self.compacted[request.id], request.log_position)
+        return {}
 
     def GetCollectionWithSegments(self, request: Any) -> dict[str, Any]:
         return self.collections[request.value]
@@ -551,20 +564,27 @@ def test_compaction_survives_a_dead_member(
     assert [workers.position(id) for id in ids] == [10] * len(ids)
 
 
-def test_add_is_readable_after_a_volume_rollback(cluster: Cluster, sample: list[Any]) -> None:
-    packages, earlier = CheckedCollection(cluster), cluster.location
+@pytest.mark.parametrize("is_running", [False, True])
+def test_add_is_readable_after_a_volume_rollback(cluster: Cluster, sample: list[Any], is_running: bool) -> None:
+    packages, earlier, workers = CheckedCollection(cluster), cluster.location, cluster.workers
+    id = str(packages.collection.id)
     cluster.kill_daemons()
     cluster.use_new_log()
     cluster.start_daemons()
     packages.write("add", sample[:60])
-    cluster.workers.compact()
+    job = (id, workers.versions[id], *workers.replay(id))
+    if is_running:
+        packages.expected, packages.operations = {}, 0
+    else:
+        workers.compact()
     # Like a rolled back volume, the earlier log has fewer records and no sign of a restore.
     cluster.kill_daemons()
     cluster.location = earlier
     cluster.start_daemons()
     packages.write("add", sample[60:160])
+    workers.flush(*job)
     packages.check()
-    cluster.workers.compact()
+    workers.compact()
     packages.check()
 
 

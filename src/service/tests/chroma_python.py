@@ -14,11 +14,13 @@ import threading
 import types
 import uuid
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 
 import chromadb
 import chromadb.proto
+import grpc
 import pytest
 from chromadb.config import Settings
 from grpc_tools import protoc
@@ -30,7 +32,7 @@ DATA, HEADERS = 0, 1
 @pytest.fixture(scope="session")
 def grpc_stubs(tmp_path_factory: pytest.TempPathFactory) -> None:
     out = tmp_path_factory.mktemp("stubs")
-    files = [f"chromadb/proto/{name}.proto" for name in ("chroma", "logservice")]
+    files = [f"chromadb/proto/{name}.proto" for name in ("chroma", "coordinator", "logservice")]
     assert (
         protoc.main(["protoc", f"-I{PROTO}", f"--python_out={out}", f"--grpc_python_out={out}", *files]) == 0
     )
@@ -85,9 +87,30 @@ class Proxy:
 
 
 @pytest.fixture
-def proxy(grpc_stubs: None, tmp_path: Path) -> Iterator[Proxy]:
+def sysdb(grpc_stubs: None) -> Iterator[str]:
+    """Yield the address of a system database that knows every collection, and has compacted none."""
+    from chromadb.proto import coordinator_pb2 as messages
+    from chromadb.proto.coordinator_pb2_grpc import add_SysDBServicer_to_server
+
+    servicer = types.SimpleNamespace(
+        GetCollections=lambda request, _: messages.GetCollectionsResponse(
+            collections=[{"id": id} for id in request.ids_filter.ids]
+        ),
+        FlushCollectionCompaction=lambda *_: messages.FlushCollectionCompactionResponse(),
+    )
+    server = grpc.server(ThreadPoolExecutor(2))
+    add_SysDBServicer_to_server(servicer, server)
+    port = server.add_insecure_port("127.0.0.1:0")
+    server.start()
+    yield f"127.0.0.1:{port}"
+    server.stop(None)
+
+
+@pytest.fixture
+def proxy(sysdb: str, tmp_path: Path) -> Iterator[Proxy]:
     command = [os.environ["STRATALOGD"], "--listen", "127.0.0.1:0", "--dir", str(tmp_path / "log")]
-    server = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
+    env = os.environ | {"STRATALOG_CHROMA_SYSDB": sysdb}
+    server = subprocess.Popen(command, env=env, stdout=subprocess.PIPE, text=True)
     assert server.stdout is not None
     port = int(server.stdout.readline().split("127.0.0.1:")[1].split(",")[0])
     yield Proxy(port)

@@ -103,7 +103,7 @@ pub(crate) async fn run(is_bench: bool) {
         (&[10][..], 1, Duration::ZERO)
     };
     let (dir, sysdb, mut cases) =
-        (tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap(), start_sysdb(), Vec::new());
+        (tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap(), start_sysdb().unwrap(), Vec::new());
     for (backend, size) in
         ["Directory", "PostgreSQL"].into_iter().flat_map(|name| sizes.iter().map(move |size| (name, *size)))
     {

@@ -112,6 +112,7 @@ impl Fixture {
 
         let (runtime, mut config) = (Runtime::new().unwrap(), Config::default());
         (config.listen, config.directory) = (([127, 0, 0, 1], 0).into(), dir.path().into());
+        config.chroma_sysdb = Some(runtime.block_on(async { support::start_sysdb() }).unwrap().to_string());
         let server =
             runtime.block_on(Server::bind(IngestOptions::new().wrap(log.clone()).unwrap(), config)).unwrap();
         let url = format!("http://{}", server.address());

@@ -13,6 +13,8 @@ mod native;
 mod process;
 mod redis;
 mod server;
+#[path = "../support/sysdb.rs"]
+mod sysdb;
 
 use std::fs;
 use std::io::{Write as _, stdout};

@@ -65,6 +65,7 @@ pub(crate) fn serve(dir: &Path) -> Result<()> {
     config.listen.set_port(0);
     let ingest = Ingest::open(dir)?;
     tokio::runtime::Runtime::new()?.block_on(async {
+        config.chroma_sysdb = Some(crate::sysdb::start_sysdb()?.to_string());
         let server = Server::bind(ingest, config).await.map_err(anyhow::Error::from_boxed)?;
         println!("listening on {}", server.address());
         server.run(std::future::pending()).await.map_err(anyhow::Error::from_boxed)

@@ -1,5 +1,7 @@
 //! Replicas of the service in their own processes, and a stand-in for Chroma's system database.
 
+mod sysdb;
+
 use std::io::{BufRead as _, BufReader, Lines, Write as _};
 use std::net::SocketAddr;
 use std::process::{Child, ChildStdout, Command, Stdio};
@@ -9,36 +11,10 @@ use rustix::time::{ClockId, clock_gettime};
 use stratalog::ingest::Ingest;
 use stratalog_postgres::PostgresOptions;
 use stratalog_proto::chroma::log_service_client::LogServiceClient;
-use stratalog_proto::chroma::sys_db_server::{SysDb, SysDbServer};
-use stratalog_proto::chroma::{Collection, GetCollectionsRequest, GetCollectionsResponse};
 use stratalog_service::{Config, Server};
 use tonic::transport::Channel;
-use tonic::transport::server::TcpIncoming;
-use tonic::{Request, Response, Status};
 
-/// Knows every collection, and has compacted none.
-struct EmptySysDb;
-
-#[tonic::async_trait]
-impl SysDb for EmptySysDb {
-    async fn get_collections(
-        &self,
-        request: Request<GetCollectionsRequest>,
-    ) -> Result<Response<GetCollectionsResponse>, Status> {
-        let ids = request.into_inner().ids_filter.unwrap_or_default().ids.into_iter();
-        let collections = ids.map(|id| Collection { id, ..Collection::default() }).collect();
-        Ok(Response::new(GetCollectionsResponse { collections }))
-    }
-}
-
-pub(crate) fn start_sysdb() -> SocketAddr {
-    let incoming = TcpIncoming::bind(([127, 0, 0, 1], 0).into()).unwrap().with_nodelay(Some(true));
-    let address = incoming.local_addr().unwrap();
-    tokio::spawn(
-        tonic::transport::Server::builder().serve_with_incoming(SysDbServer::new(EmptySysDb), incoming),
-    );
-    address
-}
+pub(crate) use self::sysdb::start_sysdb;
 
 /// Returns the address of a log in the database that `src/postgres/cluster` provides.
 pub(crate) fn postgres_log(schema: &str) -> Option<String> {

@@ -5,8 +5,9 @@ use std::fmt;
 use std::time::Duration;
 
 use serde::Serialize;
+use stratalog::backend::CHROMA_RETENTION_CURSOR;
 use stratalog::ingest::{Ingest, Producer as _};
-use stratalog::{Retention, SeqId, StreamId, StreamName};
+use stratalog::{Cursor, Retention, SeqId, StreamId, StreamName};
 
 use crate::error::{CliError, Exit};
 use crate::formatting::{count, escape_control, quantity};
@@ -17,7 +18,8 @@ use crate::{collection, parse};
 
 /// Remove old records and free empty segments.
 ///
-/// Without --collection, applies to all collections. A purge never passes a cursor.
+/// Without --collection, applies to all collections. A purge never passes a cursor, and only the service
+/// purges the collections of a Chroma cluster.
 /// A segment is freed once it has no live records; `stat --segments` shows what pins each one.
 ///
 /// In case the clock is wrong, a directory counts only the time that the machine's uptime confirms.
@@ -36,7 +38,7 @@ pub(crate) struct Args {
     #[arg(long, value_name = "SEQ", group = "upto", requires = "collection")]
     #[arg(value_parser = parse::number, allow_negative_numbers = true)]
     to: Option<u64>,
-    /// Purge records that every cursor has passed or Chroma has compacted; skips collections without cursors
+    /// Purge records that every cursor has passed; skips collections without cursors
     #[arg(long, group = "upto")]
     consumed: bool,
     /// Purge records older than this, such as 30d
@@ -84,7 +86,9 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
     let stream = name.id();
     let ((before, point), freed) = args.log.target().remove_records(|log| {
         let before = collection::check_exists(log, name)?.log_offsets.start.previous().0;
-        if args.consumed && log.collection(stream).cursors()?.is_empty() {
+        let cursors = log.collection(stream).cursors()?;
+        note_chromas(&cursors);
+        if args.consumed && cursors.is_empty() {
             output::note(format_args!("collection {name} has no cursor, so --consumed purges nothing"));
         }
         match args.to {
@@ -122,10 +126,21 @@ fn apply_retention(log: &Ingest, retention: &Retention, stream: Option<StreamId>
     Ok(records)
 }
 
+/// Explains why the records of a Chroma cluster remain, if `cursors` show that there are any.
+fn note_chromas(cursors: &[Cursor]) {
+    if cursors.iter().any(|cursor| cursor.name == CHROMA_RETENTION_CURSOR) {
+        output::note(
+            "Chroma's records are kept, because a restored system database would need them; to free them sooner, \
+             lower the service's retention.compacted_seconds",
+        );
+    }
+}
+
 /// Purges every collection up to its slowest cursor, and returns the number of records.
 fn purge_all_consumed(log: &Ingest) -> Result<u64, CliError> {
-    let mut slowest = BTreeMap::new();
-    for cursor in log.status()?.cursors {
+    let (mut slowest, cursors) = (BTreeMap::new(), log.status()?.cursors);
+    note_chromas(&cursors);
+    for cursor in cursors {
         let offset = slowest.entry(cursor.stream).or_insert(cursor.log_offset);
         *offset = cursor.log_offset.min(*offset);
     }

@@ -69,6 +69,24 @@ fn repair_that_could_undo_a_deletion_warns() {
 }
 
 #[test]
+fn advice_for_migrating_a_gap_keeps_every_intact_record() {
+    let tmp = TestDir::new();
+    let ((dir, segment), repaired) = (create_log(&tmp), tmp.arg("repaired"));
+    corrupt_record(&segment);
+    run(&format!("repair {dir} --to {repaired}"));
+    let intact = log_ids(&repaired);
+    assert_eq!(intact.len(), 59);
+    let migrate = |to| stratalog_service::migrate::run(&repaired, &tmp.arg(to), false, |_, _| ());
+    let error = migrate("failed").unwrap_err().to_string().replace("SOURCE", &repaired);
+    let commands = error.split('`').nth(1).unwrap().replace("stratalog ", "");
+    let (cat, ingest) = commands.split_once(" | ").unwrap();
+    run_with(ingest, &run(cat).success()).success();
+    run(&format!("delete --dir {repaired} --collection default --yes")).success();
+    migrate("migrated").unwrap();
+    assert_eq!(log_ids(&tmp.arg("migrated")), intact);
+}
+
+#[test]
 fn corruption_is_located_and_repaired_into_a_new_directory() {
     let tmp = TestDir::new();
     let (dir, segment) = create_log(&tmp);

@@ -1,5 +1,7 @@
 //! The `cursors`, `purge` and `delete` commands, and their effect on reads.
 
+use stratalog::backend::CHROMA_RETENTION_CURSOR;
+
 use crate::support::*;
 
 /// Ingests 1,000 records into "x" and then "y", filling several segments each. The records of "x" have
@@ -293,7 +295,11 @@ fn chromas_cursor_cannot_be_advanced_or_dropped() {
     let tmp = TestDir::new();
     let log = stratalog::Log::open(tmp.path("log")).unwrap();
     log.stream("a").set_attribute(stratalog::backend::CHROMA_OWNER, "").unwrap();
-    let cases = [("a", "compaction", "not compacted"), ("chroma/catalog", "keep", "only copy")];
+    let cases = [
+        ("a", "compaction", "not compacted"),
+        ("a", CHROMA_RETENTION_CURSOR, "is restored"),
+        ("chroma/catalog", "keep", "only copy"),
+    ];
     for (collection, cursor, _) in cases {
         log.stream(collection).cursor(cursor).open().unwrap();
         log.stream(collection).append(["protected"]).unwrap();
@@ -307,5 +313,20 @@ fn chromas_cursor_cannot_be_advanced_or_dropped() {
             run(&format!("{command} {cursor} --dir {} --collection {collection}", tmp.arg("log")))
                 .fails_with(2, message);
         }
+    }
+}
+
+#[test]
+fn records_that_chroma_has_compacted_are_not_consumed() {
+    let tmp = TestDir::new();
+    let (log, dir) = (stratalog::Log::open(tmp.path("log")).unwrap(), tmp.arg("log"));
+    log.stream("a").cursor(CHROMA_RETENTION_CURSOR).open().unwrap();
+    let compacted = log.stream("a").append(["needed"]).unwrap().first_seq_id;
+    log.stream("a").cursor("compaction").advance(compacted).unwrap();
+    log.close().unwrap();
+    for scope in ["", " --collection a"] {
+        let output = run(&format!("purge --dir {dir} --consumed --json{scope}"));
+        assert!(output.stderr.contains("retention.compacted_seconds"), "{}", output.stderr);
+        assert_eq!(output.json()["purged_records"], 0);
     }
 }

@@ -3,10 +3,35 @@
 use stratalog::StreamId;
 use stratalog::ingest::Ingest;
 use stratalog_service::chroma::log_service_client::LogServiceClient;
+use stratalog_service::chroma::sys_db_server::{SysDb, SysDbServer};
 use stratalog_service::chroma::*;
 use stratalog_service::{Config, Server};
 use tokio::runtime::Runtime;
+use tonic::transport::server::TcpIncoming;
 use tonic::transport::{Channel, Endpoint};
+use tonic::{Request, Response, Status};
+
+/// Knows every collection, and has compacted none.
+struct EmptySysDb;
+
+#[tonic::async_trait]
+impl SysDb for EmptySysDb {
+    async fn get_collections(
+        &self,
+        request: Request<GetCollectionsRequest>,
+    ) -> Result<Response<GetCollectionsResponse>, Status> {
+        let ids = request.into_inner().ids_filter.unwrap_or_default().ids.into_iter();
+        let collections = ids.map(|id| Collection { id, ..Collection::default() }).collect();
+        Ok(Response::new(GetCollectionsResponse { collections }))
+    }
+
+    async fn flush_collection_compaction(
+        &self,
+        _: Request<FlushCollectionCompactionRequest>,
+    ) -> Result<Response<FlushCollectionCompactionResponse>, Status> {
+        Ok(Response::new(FlushCollectionCompactionResponse {}))
+    }
+}
 
 pub(crate) struct Daemon {
     pub(crate) url: String,
@@ -20,6 +45,11 @@ impl Daemon {
         let (runtime, mut config) = (Runtime::new().unwrap(), Config::default());
         config.listen.set_port(0);
         config.backend = Some(ingest.address().to_owned().into());
+        let incoming = runtime.block_on(async { TcpIncoming::bind(config.listen) }).unwrap();
+        config.chroma_sysdb = Some(incoming.local_addr().unwrap().to_string());
+        runtime.spawn(
+            tonic::transport::Server::builder().serve_with_incoming(SysDbServer::new(EmptySysDb), incoming),
+        );
         let server = runtime.block_on(Server::bind(ingest.clone(), config)).unwrap();
         let url = format!("http://{}", server.address());
         let endpoint = Endpoint::try_from(url.clone()).unwrap();

@@ -18,10 +18,6 @@ fn write(log: &Ingest, count: usize) -> SeqId {
     log.submit_embeddings(A, &vec![record("a"); count]).unwrap()[count - 1]
 }
 
-fn is_restored(log: &Ingest) -> bool {
-    log.admin().peek(B, "c").unwrap().is_restored
-}
-
 #[track_caller]
 fn divergence<T: Debug>(result: Result<T, impl Into<Error>>) -> (SeqId, SeqId) {
     match result.map_err(Into::into) {
@@ -46,8 +42,8 @@ fn assert_lost(log: &Ingest, lost: SeqId, shared: SeqId) {
     }
 }
 
-/// Goes back from 100 records to 50, and appends 80. `is_copy` says whether the restore rewrites the rows.
-fn check_restore(url: &str, is_copy: bool, back_up: impl FnOnce(), restore: impl FnOnce()) {
+/// Goes back from 100 records to 50, and appends 80.
+fn check_restore(url: &str, back_up: impl FnOnce(), restore: impl FnOnce()) {
     let connect = || options("log").connect(url).unwrap();
     let (writer, reader) = (connect(), connect());
     let shared = write(&writer, 50);
@@ -57,7 +53,6 @@ fn check_restore(url: &str, is_copy: bool, back_up: impl FnOnce(), restore: impl
     (1..=100).for_each(|offset| assert_eq!(idle.recv_timeout(TIMEOUT).unwrap().0, offset));
     let [mut behind, mut ahead] =
         [shared, lost].map(|start| reader.collection(A).pull(Start::After(start)).unwrap());
-    assert!(!is_restored(&writer));
     let history = |log: &Ingest| log.admin().peek(B, "c").unwrap().history.unwrap();
     let before = history(&writer);
     assert_eq!(history(&reader), before);
@@ -67,7 +62,6 @@ fn check_restore(url: &str, is_copy: bool, back_up: impl FnOnce(), restore: impl
     assert_eq!(divergence(ahead.next_batch(Some(TIMEOUT))), (lost, shared));
     let restarted = connect();
     assert_lost(&restarted, lost, shared);
-    assert_eq!(is_restored(&restarted), is_copy);
     assert_ne!(history(&restarted), before);
     let newest = write(&restarted, 80);
     assert!(lost < newest && newest.0 < 1 << 53, "{newest}");
@@ -80,7 +74,6 @@ fn check_restore(url: &str, is_copy: bool, back_up: impl FnOnce(), restore: impl
     assert!(batch.iter().map(|record| record.seq_id.0).eq(newest.0 - 79..=newest.0));
 
     assert_eq!(divergence(writer.submit_embedding(B, &record("b"))), (lost, shared));
-    assert!(is_restored(&restarted));
     assert_eq!(write(&writer, 1), newest.next());
 }
 
@@ -93,7 +86,7 @@ fn recreate_database(name: &str, template: &str) {
 fn check_dump(flag: &str, prepare: impl FnOnce(&str) -> String) {
     let ((name, url), directory) = (create_database(), ServerDirectory::new());
     let dump = || run(directory.command("pg_dump").args([flag, "-f", "dump", &url]));
-    check_restore(&url, true, dump, || {
+    check_restore(&url, dump, || {
         let args = ["-X1", "-vON_ERROR_STOP=on", "-c", &prepare(&name), "-f", "dump", &url];
         run(directory.command("psql").args(args));
     });
@@ -127,7 +120,25 @@ fn database_from_a_template() {
         sql(&direct_address(), &disconnect);
         sql(&direct_address(), &format!("create database {template} template {name}"));
     };
-    check_restore(&url, true, back_up, || recreate_database(&name, &template));
+    check_restore(&url, back_up, || recreate_database(&name, &template));
+}
+
+#[test]
+fn repeated_batch_in_another_collection_does_not_hide_a_loss() {
+    let ((name, url), template) = (create_database(), schema());
+    let log = options("log").connect(&url).unwrap();
+    let first = testkit::idempotent(stratalog::ProducerId::from_u128(1), 1);
+    let repeat = || log.collection(B).append((&[record("b")], &first)).unwrap();
+    repeat();
+    sql(
+        &direct_address(),
+        &format!("select pg_terminate_backend(pid) from pg_stat_activity where datname = '{name}'"),
+    );
+    sql(&direct_address(), &format!("create database {template} template {name}"));
+    let lost = write(&log, 1);
+    repeat();
+    recreate_database(&name, &template);
+    assert_eq!(divergence(log.submit_embedding(B, &record("b"))).0, lost);
 }
 
 #[test]
@@ -183,7 +194,6 @@ fn base_backup() {
     let mut copy = None;
     check_restore(
         &servers.address(),
-        false,
         || servers.back_up(&[]),
         || {
             servers.0.control("stop", 1);
@@ -202,7 +212,7 @@ fn point_in_time_recovery() {
     let fetch = format!("--restore_command=cp {}/pg_wal/%f %p", servers.0.sql("show data_directory"));
     let mark = || drop(servers.0.sql("select pg_create_restore_point('half')"));
     let mut copy = None;
-    check_restore(&servers.address(), false, mark, || {
+    check_restore(&servers.address(), mark, || {
         servers.0.control("stop", 1);
         copy = Some(servers.start_copy(&[
             &fetch,
@@ -223,7 +233,7 @@ fn promotion_of_a_lagging_standby() {
         sql(&servers.1.address(), "alter system set primary_conninfo = ''");
         servers.wait_for_copy("select pg_reload_conf() and not exists (select from pg_stat_wal_receiver)");
     };
-    check_restore(&servers.address(), false, disconnect, || {
+    check_restore(&servers.address(), disconnect, || {
         servers.0.control("stop", 1);
         servers.wait_for_copy("select pg_promote()");
     });
@@ -245,7 +255,6 @@ fn restarts_and_vacuum_lose_no_position() {
     let page = log.collection(A).read_page(LogOffset(1), 10, u64::MAX).unwrap();
     assert!(page.iter().map(|entry| entry.seq_id).eq([first, first.next(), third]));
     (1..=3).for_each(|offset| assert_eq!(delivered.recv_timeout(TIMEOUT).unwrap().0, offset));
-    assert!(!is_restored(&log));
 }
 
 #[test]

@@ -71,10 +71,9 @@ fn pg_upgrade_after_a_failover() {
     let ((old, new, address), directory) = (start_servers(), ServerDirectory::new());
     let [from, to] = [&old, &new].map(|server| server.sql("show data_directory"));
     new.control("stop", 1);
-    let log = check_move(&address, || {
+    check_move(&address, || {
         old.control("stop", 1);
         run(directory.command("pg_upgrade").args(["-b", &old.bin, "-d", &from, "-D", &to]));
         new.control("start", 1);
     });
-    assert!(!log.admin().peek(A, "c").unwrap().is_restored);
 }

@@ -24,7 +24,7 @@ use self::idempotency::IdempotencyCache;
 use crate::auth::{RESERVED_PREFIX, Role};
 use crate::error::{RpcError, RpcResult, invalid_argument};
 use crate::limits::CallResources;
-use crate::markers::{COMPACTION_CURSOR, MAX_POSITION, Markers};
+use crate::markers::{CHROMA_CURSORS, MAX_POSITION, Markers};
 use crate::messages::{Messages, send_page, send_pages};
 use crate::state::State;
 use crate::v1::locate_request::At;
@@ -424,9 +424,9 @@ fn update_cursor(
     Ok(state.ingest.admin().update_cursor(id, name, update, generation)?.into())
 }
 
-/// Reserves Chroma's cursor for admins, because it triggers purges.
+/// Reserves Chroma's cursors for admins, because they allow purges.
 fn authorize_cursor<T>(request: &Request<T>, name: &str) -> Result<(), Status> {
-    if name == COMPACTION_CURSOR { require_admin(request, "cursor", name) } else { Ok(()) }
+    if CHROMA_CURSORS.contains(&name) { require_admin(request, "cursor", name) } else { Ok(()) }
 }
 
 fn require_admin<T>(request: &Request<T>, kind: &str, name: &str) -> Result<(), Status> {

@@ -30,9 +30,10 @@ struct Wait {
 }
 
 impl Backoff {
-    /// Records the failure counts of all collections that have a backlog.
-    pub(crate) fn update(&mut self, counts: impl Iterator<Item = (StreamId, u32)>) {
+    /// Records the failure counts of all collections that have a backlog. `None` keeps the previous count.
+    pub(crate) fn update(&mut self, counts: impl Iterator<Item = (StreamId, Option<u32>)>) {
         let waits = counts.filter_map(|(id, failures)| {
+            let failures = failures.or_else(|| Some(self.waits.get(&id)?.failures))?;
             let wait = WAITS.get(failures.min(LAST_CHANCE).checked_sub(2)? as usize)?;
             // A replica that has just started may be the one that was missing.
             let wait = if self.has_updated || failures >= LAST_CHANCE { *wait } else { Duration::ZERO };

@@ -5,15 +5,15 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use stratalog::{Backlog, LogOffset, StreamId};
-use tonic::Code;
+use tonic::Status;
 
-use super::{check_database, parse_collection, status};
+use super::{check_database, parse_collection};
 use crate::chroma::{
     CollectionInfo, GetAllCollectionInfoToCompactRequest, GetAllCollectionInfoToCompactResponse,
     PurgeDirtyForCollectionRequest, UpdateCollectionLogOffsetRequest,
 };
 use crate::error::{RpcError, RpcResult, invalid_argument};
-use crate::markers::{self, COMPACTION_CURSOR, MAX_POSITION, Markers, View};
+use crate::markers::{COMPACTION_CURSOR, MAX_POSITION, Markers};
 use crate::state::{State, now_micros};
 use crate::{purger, reconcile};
 
@@ -22,82 +22,30 @@ const CHECK_TIME: Duration = Duration::from_secs(1);
 
 /// Handles the report that a collection is compacted up to an offset.
 ///
-/// A position that does not fit the log is not an error, because the compactor reports positions in batches, and
-/// abandons a batch at the first error.
+/// The report may have been delayed past a restore, so only the system database's answer counts.
 pub(super) async fn update_offset(
     state: &Arc<State>,
     request: UpdateCollectionLogOffsetRequest,
 ) -> RpcResult<()> {
-    let (id, position) = parse_position(&request)?;
-    // The report may have been delayed past a restore, so it counts only if the system database does not answer.
+    let (id, _) = parse_position(&request)?;
     match reconcile::check(state, id).await {
-        Ok(Some(_)) => {
+        // The compactor abandons a batch of reports at the first error, and its next poll repeats the check.
+        Ok(_) | Err(RpcError::Status(_)) => {
             state
                 .blocking(move |state| Ok(Markers::read(&state.ingest, id)?.cancel_deletion(&state.ingest)?))
                 .await
-        }
-        Err(RpcError::Status(status)) if status.code() == Code::FailedPrecondition => Ok(()),
-        Ok(None) | Err(RpcError::Status(_)) => {
-            state.blocking(move |state| state.durably(|| apply_report(state, id, position))).await
         }
         Err(error) => Err(error),
     }
 }
 
-/// Moves the cursor forward to `position`.
-fn apply_report(state: &State, id: StreamId, position: LogOffset) -> RpcResult<()> {
-    let ingest = &state.ingest;
-    // Chroma's request has no generation. Reading it first keeps a slow handler from undoing a rollback.
-    let cursor = ingest.admin().cursor_state(id, COMPACTION_CURSOR)?;
-    let view = View::read(ingest, id)?;
-    view.markers.cancel_deletion(ingest)?;
-    if position >= view.offsets.end && view.offsets.is_empty() && state.sysdb.is_none() {
-        reconcile::skip(state, &view, position)?;
-        view.markers.note_progress(ingest)?;
-        // A push may have arrived first.
-        if ingest.collection(id).log_offsets()?.start > position {
-            return Ok(view.markers.accept(ingest)?);
-        }
-    }
-    if position >= view.offsets.end {
-        return match refuse_behind(state, &view, position) {
-            RpcError::Status(_) => Ok(()),
-            error => Err(error),
-        };
-    }
-    // A new cursor cannot precede the purge point, so it would hide a gap after the position.
-    if position.next() < view.offsets.start || view.cursor >= Some(position) {
-        return Ok(());
-    }
-    let seq_id = ingest.collection(id).seq_id_at(position)?.unwrap_or_default();
-    purger::schedule(state, id, position)?;
-    markers::advance_cursor_from(ingest, id, COMPACTION_CURSOR, seq_id, cursor)?;
-    if !view.markers.is_owned() {
-        view.markers.note_progress(ingest)?;
-        purger::schedule(state, id, position)?;
-    }
-    Ok(())
-}
-
+/// Moves the cursor back, until the next check finds the system database ahead of it.
 pub(super) fn roll_back_offset(state: &State, request: &UpdateCollectionLogOffsetRequest) -> RpcResult<()> {
     let (id, position) = parse_position(request)?;
-    let (ingest, collection) = (&state.ingest, state.ingest.collection(id));
-    let view = View::read(ingest, id)?;
-    let Some(seq_id) = collection.seq_id_at(position)? else {
-        return Err(refuse_behind(state, &view, position));
-    };
-    if view.cursor >= Some(position) {
-        view.markers.set_rolled_back(ingest, position, view.offsets.end.previous())?;
-    }
-    collection.cursor(COMPACTION_CURSOR).rollback(seq_id)?;
-    Ok(purger::restart(ingest, id, position)?)
-}
-
-/// Refuses the pushes of a collection that ends before a position which the system database has not confirmed.
-fn refuse_behind(state: &State, view: &View, position: LogOffset) -> RpcError {
-    let advice =
-        if state.sysdb.is_some() { "This ends once the system database answers" } else { status::SET_SYSDB };
-    reconcile::refuse(state, view, status::behind(view.id, position, advice))
+    let collection = state.ingest.collection(id);
+    let past_end = || Status::failed_precondition(format!("collection {id} ends before position {position}"));
+    collection.cursor(COMPACTION_CURSOR).rollback(collection.seq_id_at(position)?.ok_or_else(past_end)?)?;
+    Ok(purger::restart(&state.ingest, id, position)?)
 }
 
 fn parse_position(request: &UpdateCollectionLogOffsetRequest) -> RpcResult<(StreamId, LogOffset)> {
@@ -115,15 +63,14 @@ pub(super) async fn list_candidates(
 ) -> RpcResult<GetAllCollectionInfoToCompactResponse> {
     let list = |state: &State| state.durably(|| backlogs(state));
     let mut all = state.blocking(list).await?;
-    let ids: Vec<_> = all.iter().map(|(backlog, _)| backlog.stream).collect();
     // The compactor may be able to reach the system database even if the service cannot.
-    if let Some(sysdb) = &state.sysdb
-        && let Ok(progress) = sysdb.ask(&ids).await
-    {
-        state.backoff.lock().update(progress.iter().map(|(id, progress)| (*id, progress.failures)));
+    if let Ok(answers) = state.sysdb()?.survey(all.iter().map(|(_, markers)| markers.id).collect()).await {
+        let failures = |id| answers.get(&id).map(|known| known.map_or(0, |known| known.failures));
+        state.backoff.lock().update(all.iter().map(|(_, markers)| (markers.id, failures(markers.id))));
         let (start, mut has_checked) = (Instant::now(), false);
         for (backlog, markers) in all.iter().filter(|(_, markers)| markers.refusal().is_none()) {
-            match progress.get(&markers.id) {
+            let Some(answer) = answers.get(&markers.id) else { continue };
+            match answer {
                 Some(known) if known.position.next() == backlog.first_log_offset => {}
                 Some(_) if start.elapsed() > CHECK_TIME => {}
                 // One collection's failure must not keep the others from being compacted.
@@ -165,10 +112,8 @@ pub(super) async fn report_deleted(
     }
     let ids = request.collection_ids.iter().map(|id| parse_collection(id));
     let ids = ids.collect::<Result<HashSet<_>, _>>()?;
-    if let Some(sysdb) = &state.sysdb {
-        // Nothing is purged unless it answers.
-        sysdb.ask(&[StreamId::from_u128(0)]).await?;
-    }
+    // Nothing is purged unless it answers.
+    state.sysdb()?.ask(&[StreamId::from_u128(0)]).await?;
     state
         .blocking(|state| {
             state.durably(|| Ok(ids.into_iter().try_for_each(|id| purger::report_deleted(state, id))?))
@@ -180,7 +125,7 @@ pub(super) async fn report_deleted(
 pub(crate) fn backlogs(state: &State) -> RpcResult<Vec<(Backlog, Markers)>> {
     let lagging = state.ingest.admin().lagging(COMPACTION_CURSOR)?.into_iter();
     let all = lagging.map(|(backlog, attributes)| (backlog, Markers { id: backlog.stream, attributes }));
-    let mut all: Vec<_> = all.filter(|(_, markers)| markers.is_known()).collect();
+    let mut all: Vec<_> = all.filter(|(_, markers)| markers.is_owned()).collect();
     if all.iter().any(|(backlog, markers)| markers.deletion(end_of(backlog)).is_some()) {
         let now = state.ingest.admin().clock_micros()?;
         all.retain(|(backlog, markers)| !purger::is_recently_deleted(markers, end_of(backlog), now));

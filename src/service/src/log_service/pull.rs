@@ -2,19 +2,18 @@
 
 use std::sync::Arc;
 
-use stratalog::ingest::{CollectionStatus, LogRecord};
-use stratalog::{LogOffset, SeqId, StreamId};
+use stratalog::ingest::{CollectionStatus, Error, LogRecord};
+use stratalog::{Error as LogError, LogOffset, SeqId, StreamId};
 use stratalog_proto::response::ResponseFormat;
-use tonic::Status;
+use tonic::{Code, Status};
 
 use super::{check_database, parse_collection, status};
 use crate::chroma::{PullLogsRequest, ScoutLogsRequest, ScoutLogsResponse};
-use crate::error::{RpcResult, invalid_argument};
+use crate::error::{RpcError, RpcResult, invalid_argument};
 use crate::limits::{Page, PageSize, Queue};
 use crate::markers::{Markers, View};
 use crate::reconcile;
 use crate::state::State;
-use crate::sysdb::SysDb;
 
 /// The protobuf overhead allowed for each record, in addition to its stored size.
 const RECORD_OVERHEAD_BYTES: u64 = 64;
@@ -26,7 +25,7 @@ pub(super) async fn scout(state: &Arc<State>, request: &ScoutLogsRequest) -> Rpc
     check_database(&request.database_name)?;
     // Chroma also derives its indexing status and its conditions from the end of the log. Queries must not depend on
     // the outcome.
-    if state.sysdb.as_ref().is_some_and(SysDb::is_available) && !state.checked.touch(id) {
+    if state.is_sysdb_available() && !state.checked.touch(id) {
         let _ = reconcile::check(state, id).await;
     }
     state.backoff.lock().note_served(id);
@@ -59,7 +58,7 @@ pub(super) async fn pull(state: &Arc<State>, request: PullLogsRequest) -> RpcRes
     check_database(&request.database_name)?;
     let records = usize::try_from(request.batch_size)
         .map_err(|_| invalid_argument("batch_size must not be negative"))?;
-    let (budget, request) = (&state.budget, Arc::new(request));
+    let (budget, start, request) = (&state.budget, request.start_from_offset, Arc::new(request));
     let largest = PageSize { records, bytes: state.config.limits.max_message_bytes }.within_share(budget);
     let mut size = PageSize { bytes: largest.bytes.min(records as u64 * EXPECTED_RECORD_BYTES), ..largest };
     loop {
@@ -72,10 +71,29 @@ pub(super) async fn pull(state: &Arc<State>, request: PullLogsRequest) -> RpcRes
             Pulled::TooLarge(status) if size == largest => Err(status.into()),
             Pulled::TooLarge(_) => Ok(None),
         });
-        match attempt.await? {
-            Some(page) => return Ok(page),
-            None => size = largest,
+        match attempt.await {
+            Ok(Some(page)) => return Ok(page),
+            Ok(None) => size = largest,
+            Err(error) => return Err(explain_missing(state, id, start, error).await),
         }
+    }
+}
+
+/// Replaces the error for missing records from `start` on, if Chroma's current position cannot do without them.
+///
+/// Chroma takes `NOT_FOUND` to mean that its copy of the position is stale, and keeps retrying.
+async fn explain_missing(state: &Arc<State>, id: StreamId, start: i64, error: RpcError) -> RpcError {
+    let is_lost = matches!(error, RpcError::Backend(Error::Log(LogError::Gone { .. })));
+    let is_purged = matches!(&error, RpcError::Status(status) if status.code() == Code::NotFound);
+    if !(is_lost || is_purged) || !state.is_sysdb_available() {
+        return error;
+    }
+    match reconcile::check(state, id).await {
+        Err(RpcError::Status(status)) if status.code() == Code::FailedPrecondition => status.into(),
+        Ok(Some((_, collection))) if is_lost && collection.log_position < start => {
+            Status::failed_precondition(error.to_string()).into()
+        }
+        _ => error,
     }
 }
 

@@ -25,16 +25,14 @@ pub(super) async fn push(state: &Arc<State>, request: PushLogsRequest) -> RpcRes
     let count = request.records.len();
     let guard = CancelOnDrop::default();
     space::make_room(state).await;
-    let view = read_checked(state, id).await?;
-    let history = view.history.clone().filter(|_| state.sysdb.is_some());
+    let view = read_prepared(state, id).await?;
+    let history = view.history.clone();
     let lock = state.push_locks.acquire(id, request.condition.is_some()).await;
-    // Conditions and deduplication read from the log, and a collection's first push writes its ownership
-    // marker. All of these can block.
+    // Conditions and deduplication read from the log, which can block.
     let can_run_inline = request.condition.is_none()
         && !request.database_name.is_empty()
         && count <= MAX_INLINE_RECORDS
-        && state.ingest.admin().is_nonblocking()
-        && view.markers.is_owned();
+        && state.ingest.admin().is_nonblocking();
     let pending = if can_run_inline {
         submit(state, &view, request)?
     } else {
@@ -54,21 +52,16 @@ pub(super) async fn push(state: &Arc<State>, request: PushLogsRequest) -> RpcRes
     })
 }
 
-/// Reads the state of a collection, once it agrees with Chroma's position.
-async fn read_checked(state: &Arc<State>, id: StreamId) -> RpcResult<View> {
+/// Reads the state of a collection, once it agrees with Chroma's position and has been fenced.
+async fn read_prepared(state: &Arc<State>, id: StreamId) -> RpcResult<View> {
     state.backoff.lock().note_served(id);
     let read = move |state: &State| View::read(&state.ingest, id).map_err(|error| push_error(state, &error));
     let mut view = state.lookup(read).await?;
     for _ in 0..MAX_CHECKS {
-        if reconcile::is_checked(state, &view) {
+        if reconcile::is_prepared(state, &view) {
             return Ok(view);
         }
-        if reconcile::check(state, id).await?.is_none() {
-            let message = format!(
-                "collection {id} is not in the system database at chroma_sysdb, so Chroma would never read its records"
-            );
-            return Err(Status::not_found(message).into());
-        }
+        reconcile::prepare(state, view).await?;
         view = state.lookup(read).await?;
     }
     Err(status::try_again("the collection keeps changing while its position is checked").into())
@@ -76,14 +69,15 @@ async fn read_checked(state: &Arc<State>, id: StreamId) -> RpcResult<View> {
 
 /// Fails if Chroma may never read a batch, because the database was restored after the collection had been checked.
 ///
-/// An append outlasts an outage of the database, and only a check tells a restore from a failover.
+/// An append outlasts an outage of the database, and a compaction can pass it until the collection is fenced again.
 async fn confirm(state: &Arc<State>, id: StreamId, batch: Appended, history: String) -> RpcResult<()> {
     if state.lookup(move |state| Ok(View::read(&state.ingest, id)?.history)).await? == Some(history) {
         return Ok(());
     }
-    let (position, first) = (reconcile::check(state, id).await?, batch.first_log_offset);
+    read_prepared(state, id).await?;
+    let (answer, first) = (reconcile::check(state, id).await?, batch.first_log_offset);
     let stored = state.lookup(move |state| Ok(state.ingest.collection(id).seq_id_at(first)?)).await?;
-    if position.is_some_and(|position| position < first) && stored == Some(batch.first_seq_id) {
+    if answer.is_some_and(|(progress, _)| progress.position < first) && stored == Some(batch.first_seq_id) {
         return Ok(());
     }
     Err(Status::aborted("the database may have been restored meanwhile").into())
@@ -109,7 +103,6 @@ fn submit(state: &State, view: &View, request: PushLogsRequest) -> RpcResult<Pen
     for (index, record) in request.records.into_iter().enumerate() {
         records.push(from_wire(record).map_err(|error| invalid_record(index, error))?);
     }
-    view.markers.claim(&state.ingest).map_err(|error| push_error(state, &error))?;
     let pending = if is_legacy && dedup::is_idempotent(&records) {
         state.ingest.admin().submit_unless_repeated(id, &records, dedup::window_start())
     } else {
@@ -126,7 +119,7 @@ pub(super) async fn fork(state: &Arc<State>, request: ForkLogsRequest) -> RpcRes
     check_no_cmek(request.cmek.as_ref())?;
     // The fork must start no later than the current position. A failure matters only if the source is unchecked.
     let _ = reconcile::check(state, source).await;
-    let view = read_checked(state, source).await?;
+    let view = read_prepared(state, source).await?;
     state.blocking(move |state| state.durably(|| create_fork(state, &view, target))).await
 }
 
@@ -138,44 +131,26 @@ fn create_fork(state: &State, source: &View, target: StreamId) -> RpcResult<Fork
     if last > LogOffset(0) {
         let view = View::read(ingest, target)?;
         view.markers.claim(ingest)?;
-        // Chroma registers the target only after this call, with the position of the source.
-        if state.sysdb.is_some() && view.history == source.history {
-            reconcile::mark_checked(state, &view)?;
+        // Chroma registers the target only after this call, with the position of the source and no compaction.
+        if view.history == source.history {
+            view.set_fenced(ingest, &state.instance)?;
+            state.checked.insert(target);
         }
     }
     Ok(ForkLogsResponse { compaction_offset: compacted.0, enumeration_offset: last.0 })
 }
 
-/// Checks that Chroma will read a collection's new records, and that its compactor is not too far behind.
+/// Checks that Chroma's compactor is not too far behind.
 fn admit(state: &State, view: &View) -> RpcResult<()> {
-    if state.sysdb.is_none() {
-        check_unreconciled(state, view)?;
-    }
     if let Some(setting) = state.space.exceeded_limit(view.id) {
         return Err(status::over_size_limit(setting).into());
     }
     let backlog = view.offsets.end.0.saturating_sub(view.compacted().next().0);
     let limit = state.config.limits.max_uncompacted_records;
     if backlog >= limit {
-        // The compactor must learn about the collection even if no push has marked it yet.
-        view.markers.claim(&state.ingest)?;
         return Err(status::needs_compaction(backlog, limit).into());
     }
     view.markers.cancel_deletion(&state.ingest).map_err(|error| push_error(state, &error))
-}
-
-/// Fails on any sign that the collection disagrees with Chroma's position, for which the service cannot ask.
-fn check_unreconciled(state: &State, view: &View) -> Result<(), Status> {
-    let (lost, advice) = (view.lost(), status::SET_SYSDB);
-    Err(Status::failed_precondition(if view.is_restored || state.is_restored {
-        format!("the log was restored. Pushes are refused because Chroma may never read them. {advice}")
-    } else if let Some(reason) = view.markers.refusal() {
-        reason
-    } else if !lost.is_empty() {
-        format!("{}. {advice}", status::purged_too_early(view.id, lost.start.previous(), lost.end.previous()))
-    } else {
-        return Ok(());
-    }))
 }
 
 /// Converts a write error into a status, and starts a shutdown if the log must be reopened.

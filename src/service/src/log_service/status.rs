@@ -13,9 +13,6 @@ use crate::space;
 
 const PULL_LOGS_REASON: &str = "pull-logs-reason";
 
-/// The advice for a problem that the service resolves by itself if it can ask for positions.
-pub(super) const SET_SYSDB: &str = "Set chroma_sysdb to the address of Chroma's system database";
-
 /// Tells the client to repeat a request that has written nothing.
 pub(crate) fn try_again(message: impl Into<String>) -> Status {
     with_backoff(Status::unavailable(message), "unavailable")
@@ -51,12 +48,12 @@ pub(super) fn purged(detail: &str) -> Status {
     status
 }
 
-/// Explains that Chroma's position is past the end of the collection.
-pub(crate) fn behind(id: StreamId, position: LogOffset, advice: &str) -> String {
-    format!(
-        "collection {id} ends before Chroma's position {position}, probably because of a restore. Pushes are \
-         refused because Chroma would never read them. {advice}"
-    )
+/// Reports that Chroma does not know a collection.
+pub(crate) fn unregistered(id: StreamId) -> Status {
+    Status::not_found(format!(
+        "collection {id} is not in the system database at chroma_sysdb, or has been deleted, so Chroma would never \
+         read its records"
+    ))
 }
 
 pub(super) fn from_error(error: &Error) -> Status {

@@ -23,6 +23,7 @@ use stratalog::ingest::{Error, Ingest};
 use tokio::task::JoinSet;
 use tokio::{task, time};
 use tonic::service::Routes;
+use tonic::service::interceptor::InterceptedService;
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 
@@ -133,6 +134,10 @@ impl Server {
         let _shutdown_guard = state.shutdown.clone().drop_guard();
         let limit = usize::try_from(state.config.limits.max_message_bytes).unwrap_or(usize::MAX);
         let chroma = LogServiceServer::new(ChromaService(state.clone())).max_decoding_message_size(limit);
+        let chroma = InterceptedService::new(chroma, {
+            let state = state.clone();
+            move |request| state.sysdb().map(|_| request)
+        });
         let ingest = IngestServer::new(IngestService::new(state.clone())).max_decoding_message_size(limit);
         let reflection = tonic_reflection::server::Builder::configure()
             .register_encoded_file_descriptor_set(stratalog_proto::DESCRIPTORS)

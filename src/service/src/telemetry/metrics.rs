@@ -77,7 +77,7 @@ impl Metrics {
             describe_counter!("stratalog_requests_total", "Completed requests and streamed batches");
             describe_histogram!("stratalog_request_seconds", "Latency of requests and streamed batches");
             describe_counter!(CORRECTIONS, "Collections that were made to agree with Chroma's position");
-            for kind in ["skipped", "replayed", "rewound"] {
+            for kind in ["skipped", "rewound"] {
                 counter!(CORRECTIONS, "kind" => kind).increment(0);
             }
         });

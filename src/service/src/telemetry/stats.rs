@@ -10,7 +10,6 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 use metrics::{gauge, with_local_recorder};
 use parking_lot::Mutex;
 use serde::Serialize;
-use stratalog::backend::CHROMA_OWNER;
 use stratalog::ingest::Error;
 use stratalog::telemetry::report_background_error;
 use stratalog::{Cursor, LogOffset, StreamId};
@@ -19,7 +18,7 @@ use super::metrics::new_recorder;
 use crate::auth::Credentials;
 use crate::error::RpcResult;
 use crate::log_service::compaction;
-use crate::markers::{self, Markers};
+use crate::markers::Markers;
 use crate::state::{Readiness, State, now_micros};
 use crate::sysdb::SysDb;
 
@@ -62,7 +61,6 @@ pub(super) struct Stats {
     uncompacted_seconds: f64,
     abandoned_collections: u64,
     refused_collections: u64,
-    needs_sysdb: bool,
     sysdb_available: Option<bool>,
     /// The largest compaction backlogs.
     backlogs: Vec<BacklogStats>,
@@ -171,9 +169,6 @@ impl Stats {
                 .map(|(backlog, _)| age(backlog.first_unix_micros))
                 .fold(0.0, f64::max),
             refused_collections: Markers::find_refused(&state.ingest, usize::MAX)?.len() as u64,
-            needs_sysdb: state.sysdb.is_none()
-                && markers::is_restored(&state.ingest)?
-                && !markers::find(&state.ingest, CHROMA_OWNER, 1)?.is_empty(),
             backlogs: largest.collect(),
             ..totals
         };
@@ -228,11 +223,6 @@ impl Stats {
             "refused_collections",
             "Collections that cannot agree with Chroma's position",
             self.refused_collections,
-        );
-        set(
-            "needs_sysdb",
-            "Whether a restored log refuses pushes for lack of chroma_sysdb",
-            u64::from(self.needs_sysdb),
         );
         set(
             "sysdb_available",

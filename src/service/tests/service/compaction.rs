@@ -14,7 +14,7 @@ use testkit::clock::ClockedStorage;
 use testkit::faults::FaultyStorage;
 use tonic::Code;
 
-use crate::chroma::Chroma;
+use crate::chroma::{Chroma, SHARED};
 use crate::support::*;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -31,37 +31,14 @@ async fn collection_is_dirty_from_min_size_until_compacted() {
     service.update(&id, 10).await.unwrap();
     service.update(&small, 9).await.unwrap();
     assert_eq!(service.dirty(0).await, []);
+    SHARED.set_position(&id, 3);
     service.rollback(&id, 3).await.unwrap();
     assert_eq!((service.scout(&id).await, service.dirty(1).await), ((11, 4), vec![(id, 4)]));
     service.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn rolled_back_records_are_kept_until_newer_ones_are_compacted() {
-    let (log, id) = (TestLog::new(), new_id());
-    let ingest = log.open();
-    let replica = || {
-        TestServer::with_ingest(ingest.clone(), |config| {
-            (config.backend, config.retention.compacted_seconds) = (Some("shared".into()), 0);
-        })
-    };
-    let (mut first, mut second) = (replica().await, replica().await);
-    first.push(&id, 10).await.unwrap();
-    first.update(&id, 3).await.unwrap();
-    first.rollback(&id, 3).await.unwrap();
-    second.update(&id, 10).await.unwrap();
-    second.collect_garbage(&id).await;
-    assert_eq!(second.ingest.collection(parse_id(&id)).log_offsets().unwrap(), LogOffset(4)..LogOffset(11));
-    assert_eq!(second.scout(&id).await, (11, 11));
-
-    second.push(&id, 2).await.unwrap();
-    first.update(&id, 11).await.unwrap();
-    first.collect_garbage(&id).await;
-    assert_rejected(first.pull(&id, 11, 1).await, Code::NotFound, "purged");
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn interrupted_rollback_has_no_effect_or_keeps_its_records() {
+async fn interrupted_rollback_keeps_its_records() {
     let options = IngestOptions::new().log(testkit::quiet_options());
     let configure = |config: &mut Config| config.retention.compacted_seconds = 0;
     for failing_call in 1.. {
@@ -71,17 +48,16 @@ async fn interrupted_rollback_has_no_effect_or_keeps_its_records() {
             TestServer::with_ingest(options.open_storage(Arc::new(storage.clone())).unwrap(), |_| ()).await;
         first.push(&id, 10).await.unwrap();
         first.update(&id, 8).await.unwrap();
+        SHARED.set_position(&id, 3);
         storage.fail_nth(storage.calls() + failing_call, true);
         let is_complete = first.rollback(&id, 3).await.is_ok();
         first.stop().await.ok();
 
         let mut second =
             TestServer::with_ingest(options.open_storage(Arc::new(memory)).unwrap(), configure).await;
-        if second.scout(&id).await != (11, 9) || is_complete {
-            second.update(&id, 8).await.unwrap();
-            second.collect_garbage(&id).await;
-            assert_eq!(second.pull(&id, 4, 7).await.unwrap().len(), 7);
-        }
+        second.report(&id, 8).await.unwrap();
+        second.collect_garbage(&id).await;
+        assert_eq!(second.pull(&id, 4, 7).await.unwrap().len(), 7);
         second.shutdown().await;
         if is_complete {
             break;
@@ -186,8 +162,8 @@ async fn compaction_offset_is_monotonic_and_bounded() {
         service.update(&id, position).await.unwrap();
         assert_eq!(service.scout(&id).await, (11, compacted));
     }
-    service.update(&id, 11).await.unwrap();
-    assert_rejected(service.push(&id, 1).await, Code::FailedPrecondition, "position 11");
+    service.report(&id, 11).await.unwrap();
+    assert_eq!(service.scout(&id).await, (11, 11));
     assert_rejected(service.update(&id, -1).await, Code::InvalidArgument, "found -1");
     assert_rejected(service.rollback(&id, 11).await, Code::FailedPrecondition, "position 11");
     assert_rejected(service.rollback(&new_id(), 0).await, Code::NotFound, "compaction");
@@ -235,7 +211,7 @@ async fn confirmed_deletion_purges_only_unused_collections() {
     tokio::time::sleep(Duration::from_millis(1_100)).await;
     service.scout(&active).await;
     service.report_deleted(&[&id, &active]).await;
-    assert_rejected(service.pull(&id, 1, 5).await, Code::NotFound, "purged");
+    assert_eq!(record_count(&service, &id), 0);
     assert_eq!(service.pull(&active, 1, 5).await.unwrap().len(), 5);
     service.shutdown().await;
 }
@@ -363,6 +339,7 @@ async fn ownership_survives_migration() {
     service.push(pushed, 5).await.unwrap();
     service.update(pushed, 2).await.unwrap();
     service.fork(pushed, chroma_fork).await.unwrap();
+    SHARED.set_position(chroma_fork, 2);
     let mut stub = service.ingest_client().await;
     let operations = (0..5).map(record).collect();
     stub.submit(v1::SubmitRequest { collection: submitted.clone(), operations, ..Default::default() })
@@ -377,8 +354,7 @@ async fn ownership_survives_migration() {
     migrate::run(&from, &to, true, |_, _| ()).unwrap();
     let mut service = TestServer::with_log(&target, purge_promptly).await;
     assert_eq!(dirty_ids(&mut service).await, ids[..2]);
-    for id in &ids {
-        service.scout(id).await;
+    for id in &ids[..2] {
         service.update(id, 3).await.unwrap();
     }
     purge_compacted(&mut service, &ids, &[2, 2, 5, 5, 5]).await;
@@ -396,8 +372,8 @@ async fn chroma_owns_its_forks_without_a_push() {
     let (mut service, ids) = (TestServer::with_config(purge_promptly).await, [new_id(), new_id()]);
     write(&service.ingest, &ids[0], None);
     service.fork(&ids[0], &ids[1]).await.unwrap();
-    assert_eq!(dirty_ids(&mut service).await, ids[1..]);
-    confirm_deleted(&mut service, &ids).await;
+    assert_eq!(dirty_ids(&mut service).await, ids);
+    confirm_deleted(&mut service, &ids[1..]).await;
     assert_eq!(ids.map(|id| record_count(&service, &id)), [5, 0]);
     service.shutdown().await;
 }
@@ -424,23 +400,11 @@ async fn collections_of_other_writers_are_compacted_once_chroma_uses_them() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn second_report_claims_a_collection_without_a_system_database() {
-    let (mut service, ids) = (TestServer::with_config(purge_promptly).await, [new_id()]);
-    write(&service.ingest, &ids[0], None);
-    assert_eq!(service.dirty(1).await, []);
-    for (position, remaining) in [(2, 5), (4, 1)] {
-        service.update(&ids[0], position).await.unwrap();
-        assert_eq!(dirty_ids(&mut service).await, ids);
-        purge_compacted(&mut service, &ids, &[remaining]).await;
-    }
-    service.shutdown().await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn collection_that_chroma_read_before_its_deletion_is_not_offered() {
     let (mut service, id) = (TestServer::start().await, new_id());
     write(&service.ingest, &id, None);
     service.scout(&id).await;
+    service.ingest.collection(parse_id(&id)).remove_attribute(stratalog::backend::CHROMA_OWNER).unwrap();
     service.ingest.delete_log(parse_id(&id)).unwrap();
     write(&service.ingest, &id, None);
     assert_eq!(service.dirty(1).await, []);
@@ -531,6 +495,7 @@ async fn size_limits_slow_chroma_down_instead_of_dropping_its_records() {
             LogOffset(1)..LogOffset(pushed + 1)
         );
 
+        SHARED.advance(&id, pushed as i64);
         chroma.update_collection_log_offset(offset_request(&id, pushed as i64)).await.unwrap();
         let deadline = Instant::now() + TIMEOUT;
         while chroma.push_logs(request.clone()).await.is_err() {
@@ -540,6 +505,37 @@ async fn size_limits_slow_chroma_down_instead_of_dropping_its_records() {
         drop((client, chroma));
         daemon.terminate();
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_the_service_purges_what_a_restored_system_database_needs() {
+    let (log, id, other) = (TestLog::new(), new_id(), testkit::stream(1));
+    let mut command = Daemon::command(&log);
+    for policy in ["UP_TO_CURSORS", "PAST_CURSORS"] {
+        command.env(format!("STRATALOG_RETENTION__{policy}__MAX_AGE_SECONDS"), "1");
+    }
+    let (daemon, address) = Daemon::spawn(&mut command);
+    let (mut chroma, client) =
+        (log_service_client::LogServiceClient::new(channel(address)), connect(address));
+    let request = PushLogsRequest { records: (0..50).map(record).collect(), ..push_request(&id) };
+    chroma.push_logs(request.clone()).await.unwrap();
+    SHARED.advance(&id, 50);
+    chroma.update_collection_log_offset(offset_request(&id, 50)).await.unwrap();
+
+    // Once retention has purged a newer record, it has also considered Chroma's.
+    client.submit_embedding(other, &ingest::OperationRecord::delete("a")).unwrap();
+    testkit::wait_until("retention runs", || client.collection(other).log_offsets().unwrap().is_empty());
+    let collection = client.collection(parse_id(&id));
+    client.purge_log(collection.id()).unwrap();
+    client.apply_retention(&stratalog::Retention::new().max_log_bytes(1), None).unwrap();
+    collection.purge(seq_id(&client, collection.id(), 50)).unwrap_err();
+    assert_eq!(collection.log_offsets().unwrap(), LogOffset(1)..LogOffset(51));
+
+    SHARED.set_position(&id, 0);
+    SHARED.register(SHARED.begin_job(chroma, &id).await.unwrap());
+    assert_eq!(SHARED.get(&id).records.len(), 50);
+    drop((collection, client));
+    daemon.terminate();
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -20,6 +20,7 @@ use tokio_stream::StreamExt as _;
 use tonic::Status;
 use tonic::transport::Channel;
 
+use crate::chroma::Chroma;
 use crate::support::*;
 
 const CALLS_PER_SEQUENCE: usize = 250;
@@ -88,13 +89,15 @@ struct Deployment {
     replicas: Vec<(TestServer, IngestClient<Channel>)>,
     /// A separate handle, so that choosing arguments does not refresh a replica's cache.
     observer: Ingest,
+    sysdb: Chroma,
 }
 
 impl Deployment {
     async fn start(open: impl Fn() -> Ingest) -> Deployment {
-        let (observer, mut replicas) = (open(), Vec::new());
+        let (observer, sysdb, mut replicas) = (open(), Chroma::start_permissive(), Vec::new());
         let configure = |config: &mut Config| {
             config.backend = observer.log().is_none().then(|| "shared".into());
+            sysdb.configure(config);
             config.allow_reset = true;
             config.limits.max_uncompacted_records = 12;
             config.limits.compact_after_seconds = 86_400;
@@ -104,7 +107,7 @@ impl Deployment {
             let client = server.ingest_client().await;
             replicas.push((server, client));
         }
-        Deployment { replicas, observer }
+        Deployment { replicas, observer, sysdb }
     }
 }
 
@@ -116,6 +119,7 @@ struct Call<'a> {
     peer: LogServiceClient<Channel>,
     ingest: IngestClient<Channel>,
     observer: &'a Ingest,
+    sysdb: &'a Chroma,
     name: String,
     id: StreamId,
     /// The target of a fork.
@@ -153,6 +157,7 @@ impl<'a> Call<'a> {
             peer: peer.client.clone(),
             ingest,
             observer,
+            sysdb: &deployment.sysdb,
             name,
             id,
             target,
@@ -307,6 +312,7 @@ impl<'a> Call<'a> {
                 describe(send!(self.chroma.get_all_collection_info_to_compact(request)).all_collection_info)
             }
             "UpdateCollectionLogOffset" => {
+                self.sysdb.advance(&collection_id, offset);
                 let request = offset_request(&collection_id, offset);
                 send!(self.chroma.update_collection_log_offset(request.clone()));
                 reply!(self.peer.update_collection_log_offset(request))

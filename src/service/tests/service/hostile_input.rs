@@ -244,7 +244,7 @@ async fn extreme_values_in_chroma_requests_are_harmless() {
             };
             assert_handled(client.pull_logs(pull).await);
         }
-        assert_handled(service.update(id, signed).await);
+        assert_handled(service.report(id, signed).await);
         assert_handled(service.rollback(id, signed).await);
         service.dirty(n).await;
         let log_to_scrub = Some(chroma::scrub_log_request::LogToScrub::CollectionId(id.clone()));

@@ -76,7 +76,8 @@ async fn pull_is_truncated_only_at_end_of_log() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn pull_returns_available_records_before_timestamp() {
-    let (mut service, id) = (TestServer::start().await, new_id());
+    let (mut service, id) =
+        (TestServer::with_config(|config| config.retention.compacted_seconds = 0).await, new_id());
     let pull = |start, end_timestamp| PullLogsRequest {
         collection_id: id.clone(),
         start_from_offset: start,
@@ -93,7 +94,7 @@ async fn pull_returns_available_records_before_timestamp() {
         assert_eq!(response.records.len(), count, "from {start} until {until}");
     }
     service.update(&id, 2).await.unwrap();
-    service.ingest.purge_log(id.parse().unwrap()).unwrap();
+    service.collect_garbage(&id).await;
     assert_rejected(service.client.pull_logs(pull(1, now())).await, Code::NotFound, "purged");
     service.shutdown().await;
 }

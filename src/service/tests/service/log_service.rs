@@ -265,7 +265,9 @@ async fn invalid_condition_is_rejected() {
     assert_rejected(push_if(&mut service, &id, 0, &[], 9).await, Code::FailedPrecondition, "found 0");
     service.update(&id, 3).await.unwrap();
     let third = service.ingest.collection(parse_id(&id)).seq_id_at(LogOffset(3)).unwrap().unwrap();
-    service.ingest.collection(parse_id(&id)).purge(third).unwrap();
+    let collection = service.ingest.collection(parse_id(&id));
+    collection.cursor(stratalog::backend::CHROMA_RETENTION_CURSOR).advance(third).unwrap();
+    collection.purge(third).unwrap();
     assert_rejected(push_if(&mut service, &id, 2, &[], 9).await, Code::FailedPrecondition, "purged");
     assert_eq!(service.scout(&id).await.0, 6);
     service.shutdown().await;
@@ -277,6 +279,7 @@ async fn fork_starts_at_compaction_offset() {
     service.push(&source, 10).await.unwrap();
     service.update(&source, 4).await.unwrap();
     assert_eq!(service.fork(&source, &target).await.unwrap(), (4, 10));
+    crate::chroma::SHARED.set_position(&target, 4);
     assert_eq!(service.scout(&target).await, (11, 5));
     assert_eq!(service.pull(&target, 5, 6).await.unwrap(), service.pull(&source, 5, 6).await.unwrap());
     assert_rejected(service.pull(&target, 4, 1).await, Code::NotFound, "purged");

@@ -7,8 +7,10 @@ use std::path::PathBuf;
 use std::process::{Command, Output};
 use std::time::Duration;
 
-use stratalog::ingest::{Error, Ingest, OperationRecord, Producer as _, Result};
+use stratalog::backend::MIGRATED;
+use stratalog::ingest::{Error, Ingest, IngestOptions, OperationRecord, Producer as _, Result};
 use stratalog::{Error as LogError, Log, LogOffset, Options, ProducerId, Retention, SeqId, StreamId};
+use stratalog_service::chroma::PushLogsRequest;
 use stratalog_service::migrate::{self, MigrationStats};
 use testkit::{idempotent, wait_until};
 
@@ -60,7 +62,10 @@ fn assert_no_log(source: &str) {
 
 /// Describes the log's listing, and the collections numbered 1 to 9.
 fn contents(log: &TestLog) -> Vec<String> {
-    let ingest = log.open();
+    let ingest = match log.schema {
+        Some(_) => log.open(),
+        None => IngestOptions::new().wrap(Log::open_read_only(log.directory()).unwrap()).unwrap(),
+    };
     let describe = |id| {
         let collection = ingest.collection(id);
         let offsets = collection.log_offsets().unwrap();
@@ -77,9 +82,13 @@ fn contents(log: &TestLog) -> Vec<String> {
     contents
 }
 
+/// Returns the files of a directory, apart from the mark of a migration.
 fn files(log: &TestLog) -> BTreeMap<PathBuf, Vec<u8>> {
     let paths = fs::read_dir(log.directory()).into_iter().flatten().map(|entry| entry.unwrap().path());
-    paths.map(|path| (path.clone(), fs::read(path).unwrap())).collect()
+    paths
+        .filter(|path| !path.ends_with(MIGRATED))
+        .map(|path| (path.clone(), fs::read(path).unwrap()))
+        .collect()
 }
 
 #[test]
@@ -222,14 +231,11 @@ fn last_commit_of_a_killed_writer_is_copied() {
         run(&from, &to, |_, _| ()).unwrap();
         assert!(files(&from) == before, "the source's files changed");
         assert_eq!(contents(&to), contents(&running));
-        let marks = to.open().admin().find_attributes("stratalog.local.restored", None, 1).unwrap();
-        assert!(marks.is_empty(), "the copy counts as restored, so it would refuse Chroma's pushes");
     }
 }
 
-/// Unlike a directory, a database cannot be locked against other programs.
 #[test]
-fn change_to_a_source_database_is_detected() {
+fn change_to_a_source_whose_mark_is_removed_is_detected() {
     if !is_postgres() {
         return;
     }
@@ -244,6 +250,7 @@ fn change_to_a_source_database_is_detected() {
         let other = logs[0].open();
         let result = run(&logs[0], &logs[1], |done, total| {
             if done == total {
+                other.admin().set_migrated(false).unwrap();
                 change(&other)
             }
         });
@@ -253,13 +260,49 @@ fn change_to_a_source_database_is_detected() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn source_with_an_idle_service_is_rejected() {
-    let (from, to) = (filled(TestLog::new()), TestLog::directory_only());
+async fn service_that_nobody_stopped_acknowledges_only_what_is_copied() {
+    if !is_postgres() {
+        return;
+    }
+    let (from, to, id) = (TestLog::new(), TestLog::directory_only(), new_id());
     let mut service = TestServer::with_log(&from, |_| ()).await;
-    service.dirty(1).await;
-    assert_fails(run(&from, &to, |_, _| ()), "is in use");
-    assert!(!to.directory().exists());
+    service.push(&id, 1).await.unwrap();
+    let writers = [(); 4].map(|()| {
+        let (mut client, id) = (service.client.clone(), id.clone());
+        tokio::spawn(async move {
+            let request = PushLogsRequest { records: vec![record(0)], ..push_request(&id) };
+            for count in 0.. {
+                if let Err(status) = client.push_logs(request.clone()).await {
+                    assert!(status.message().contains("has been migrated"), "{status}");
+                    return count;
+                }
+            }
+            unreachable!()
+        })
+    });
+    wait_until("the writers run", || offsets(&service.ingest, parse_id(&id)).1 > 20);
+    let copied = run(&from, &to, |_, _| ()).unwrap().records;
+    let counts: Vec<u64> = futures_util::future::try_join_all(writers).await.unwrap();
+    assert_eq!(copied, 1 + counts.iter().sum::<u64>());
     service.shutdown().await;
+}
+
+#[test]
+fn source_accepts_no_writes_unless_the_migration_fails_or_is_undone() {
+    let (from, used) = (filled(TestLog::new()), filled(TestLog::directory_only()));
+    let write = || migrate::open(&location(&from), true)?.submit_embedding(A, &OperationRecord::delete("a"));
+    assert_fails(run(&from, &used, |_, _| ()), "already has a log");
+    write().unwrap();
+    run(&from, &TestLog::directory_only(), |_, _| ()).unwrap();
+    assert_fails(write(), "has been migrated");
+    assert_fails(run(&from, &used, |_, _| ()), "already has a log");
+
+    let error = write().unwrap_err().to_string();
+    match from.schema {
+        Some(_) => assert!(psql(error.split('`').nth(1).unwrap()).unwrap().success()),
+        None => fs::remove_file(from.directory().join(MIGRATED)).unwrap(),
+    }
+    write().unwrap();
 }
 
 /// The target does not know the source's producers, so it must not take a retry for a new batch.
@@ -329,19 +372,11 @@ fn overrun_cursor_is_rejected_until_it_is_advanced() {
 #[test]
 fn gap_of_a_repair_is_rejected_until_it_is_purged() {
     let (damaged, from) = (filled(TestLog::directory_only()), TestLog::directory_only());
-    let id = format!("{A} 1");
-    for (path, mut bytes) in files(&damaged) {
-        if let Some(position) = bytes.windows(id.len()).position(|window| window == id.as_bytes()) {
-            bytes[position] ^= 1;
-            fs::write(path, bytes).unwrap();
-        }
-    }
-    _ = stratalog::check::repair(damaged.directory(), from.directory(), &mut |_| ()).unwrap();
-    let error = run(&from, &TestLog::new(), |_, _| ()).unwrap_err().to_string();
-    let upto = error.split("--to ").nth(1).and_then(|rest| rest.split('`').next()).expect(&error);
+    damaged.repair_without(&format!("{A} 1"), &from);
+    assert_fails(run(&from, &TestLog::new(), |_, _| ()), "a repair has removed offset 2");
 
     let (source, to) = (from.open(), TestLog::new());
-    source.collection(A).purge(upto.parse().unwrap()).unwrap();
+    source.collection(A).purge(seq_id(&source, A, 3).previous()).unwrap();
     source.close().unwrap();
     assert_eq!(run(&from, &to, |_, _| ()).unwrap().records, 4);
     assert_eq!(offsets(&to.open(), A), (3, 4));

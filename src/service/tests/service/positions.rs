@@ -257,9 +257,9 @@ async fn delayed_report_does_not_undo_a_rollback() {
     let (mut service, id) = (serve_with(&log, &chroma, purge_promptly).await, chroma.create());
     service.push(&id, 10).await.unwrap();
     chroma.set_position(&id, 3);
-    service.update(&id, 3).await.unwrap();
+    service.report(&id, 3).await.unwrap();
     service.rollback(&id, 3).await.unwrap();
-    service.update(&id, 10).await.unwrap();
+    service.report(&id, 10).await.unwrap();
     service.collect_garbage(&id).await;
     assert_eq!(service.pull(&id, 4, 7).await.unwrap().len(), 7);
     assert_eq!(service.dirty(1).await, [(id, 4)]);
@@ -275,7 +275,10 @@ async fn position_before_the_purge_point_refuses_pushes_until_it_is_put_right() 
     chroma.compact(&[service.client.clone()], 1).await;
     service.collect_garbage(&id).await;
     service.push(&id, 1).await.unwrap();
+    // Chroma retries after this error, which helps only if it has used an outdated position.
+    assert_rejected(service.pull(&id, 101, 51).await, Code::NotFound, "purged");
     chroma.set_position(&id, 100);
+    assert_rejected(service.pull(&id, 101, 51).await, Code::FailedPrecondition, "offsets 101 to 150");
     assert_eq!(service.dirty(1).await, []);
     assert_rejected(service.push(&id, 1).await, Code::FailedPrecondition, "offsets 101 to 150");
     assert_rejected(service.fork(&id, &new_id()).await, Code::FailedPrecondition, "log_position to 150");
@@ -288,21 +291,163 @@ async fn position_before_the_purge_point_refuses_pushes_until_it_is_put_right() 
     service.shutdown().await;
 }
 
+fn numbered(prefix: &str, range: std::ops::Range<u64>) -> Vec<String> {
+    range.map(|n| format!("{prefix} {n}")).collect()
+}
+
+async fn push_ids(mut client: Client, id: &str, ids: &[String]) {
+    let records = ids.iter().map(|id| OperationRecord { id: id.clone(), ..record(0) }).collect();
+    client.push_logs(PushLogsRequest { records, ..push_request(id) }).await.unwrap();
+}
+
+/// When a job that has read lost records is registered.
+#[derive(Debug, Clone, Copy, PartialEq)]
+enum Registered {
+    BeforeTheCheck,
+    BeforeTheFence,
+    AfterTheWrites,
+}
+
+/// The log goes back from 100 records to 40: beneath running replicas on PostgreSQL, or while a directory is closed.
 #[tokio::test(flavor = "multi_thread")]
-async fn writes_that_a_compaction_from_before_the_restore_passes_are_appended_again() {
-    let chroma = Chroma::start();
-    let id = chroma.create();
-    let [_, backup] = log_and_backup(&chroma, &id, 60, TestLog::copy_to).await;
-    chroma.set_position(&id, 10);
-    let (mut services, clients) = serve_replicas(&backup, &chroma).await;
-    let writers = Writers::start(&clients, &id, true);
-    writers.wait_for_writes();
-    chroma.set_position(&id, 50_000);
-    services[0].update(&id, 50_000).await.unwrap();
-    writers.check(&chroma, &clients, &id).await;
-    assert_eq!(services.iter().filter_map(|service| corrections(service, "replayed")).sum::<u64>(), 1);
-    assert!(chroma.get(&id).records[100..].iter().all(|record| record.starts_with("c011")));
+async fn writes_are_read_although_a_running_compaction_has_read_lost_records() {
+    let times = [Registered::BeforeTheCheck, Registered::BeforeTheFence, Registered::AfterTheWrites];
+    for (registered, count) in times.into_iter().flat_map(|time| [(time, 20), (time, 100)]) {
+        let (chroma, log, backup) = (Chroma::start(), TestLog::new(), TestLog::new());
+        let (id, old, new) = (chroma.create(), numbered("old", 0..100), numbered("new", 0..count));
+        let service = serve(&log, &chroma).await;
+        push_ids(service.client.clone(), &id, &old[..40]).await;
+        service.shutdown().await;
+        log.copy_to(&backup);
+        let (mut services, mut clients) = serve_replicas(&log, &chroma).await;
+        push_ids(clients[0].clone(), &id, &old[40..]).await;
+        let job = chroma.begin_job(clients[0].clone(), &id).await.unwrap();
+        if is_postgres() {
+            backup.copy_to(&log);
+            // The replica that has lost a write reports that once.
+            assert_rejected(services[0].push(&chroma.create(), 1).await, Code::Unavailable, "restored");
+        } else {
+            shut_down(services).await;
+            backup.copy_to(&log);
+            (services, clients) = serve_replicas(&log, &chroma).await;
+        }
+
+        match registered {
+            Registered::BeforeTheCheck => assert!(chroma.register(job.clone())),
+            Registered::BeforeTheFence => *chroma.fault.lock() = Fault::Overtaken(job.clone()),
+            Registered::AfterTheWrites => {}
+        }
+        for (ids, client) in new.chunks(10).zip(clients.iter().cycle()) {
+            push_ids(client.clone(), &id, ids).await;
+        }
+        chroma.register(job);
+        chroma.compact(&clients, 1).await;
+        let kept = if registered == Registered::AfterTheWrites { 40 } else { 100 };
+        assert_eq!(chroma.get(&id).records, [&old[..kept], &new].concat(), "{registered:?}");
+        shut_down(services).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn collection_is_fenced_once_before_the_first_push_of_a_history() {
+    let (log, chroma) = (TestLog::new(), Chroma::start());
+    let (mut service, id) = (serve(&log, &chroma).await, chroma.create());
+    service.scout(&id).await;
+    assert_eq!(chroma.get(&id).fences, 0);
+    let ids = numbered("id", 0..16);
+    futures_util::future::join_all(ids.chunks(1).map(|ids| push_ids(service.client.clone(), &id, ids))).await;
+    assert_eq!((chroma.get(&id).fences, chroma.get(&id).version), (1, 1));
+    chroma.compact(&[service.client.clone()], 1).await;
+    service.shutdown().await;
+
+    let (mut services, _) = serve_replicas(&log, &chroma).await;
+    for service in &mut services {
+        service.push(&id, 1).await.unwrap();
+    }
+    let stored = chroma.get(&id);
+    assert_eq!((stored.fences, stored.position), (if is_postgres() { 1 } else { 2 }, 16));
     shut_down(services).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn push_is_rejected_until_the_fence_succeeds() {
+    let (log, chroma) = (TestLog::new(), Chroma::start());
+    let (mut service, [fenced, id, deleted]) =
+        (serve(&log, &chroma).await, [(); 3].map(|()| chroma.create()));
+    service.push(&fenced, 1).await.unwrap();
+    *chroma.fault.lock() = Fault::NoFlushes;
+    for attempts in 1..=3 {
+        assert_rejected(service.push(&id, 1).await, Code::Unavailable, "cannot write the version file");
+        assert_eq!((chroma.get(&id).fences, service.scout(&id).await), (attempts, (1, 1)));
+        service.push(&fenced, 1).await.unwrap();
+    }
+    *chroma.fault.lock() = Fault::None;
+    assert_eq!(service.push(&id, 1).await.unwrap().first_inserted_record_offset, Some(1));
+    chroma.collections.lock().get_mut(&deleted).unwrap().is_soft_deleted = true;
+    assert_rejected(service.push(&deleted, 1).await, Code::NotFound, "has been deleted");
+    assert_eq!(metric(service.status_address.unwrap(), "sysdb_available"), Some(1));
+    service.shutdown().await;
+}
+
+/// Otherwise, the retries would fail the very compactions that can free a full database.
+#[tokio::test(flavor = "multi_thread")]
+async fn fence_that_cannot_be_stored_is_not_repeated() {
+    let (log, chroma) = (TestLog::new(), Chroma::start());
+    let Some(schema) = &log.schema else { return };
+    let (mut service, id) = (serve(&log, &chroma).await, chroma.create());
+    service.scout(&id).await;
+    let fail = format!(
+        "create function {schema}.fail() returns trigger language plpgsql as 'begin raise disk_full; end';
+        create trigger fail before insert on {schema}.attributes execute function {schema}.fail()"
+    );
+    assert!(psql(&fail).unwrap().success());
+    for _ in 0..3 {
+        assert_rejected(service.push(&id, 1).await, Code::ResourceExhausted, "disk is full");
+    }
+    assert!(psql(&format!("drop trigger fail on {schema}.attributes")).unwrap().success());
+    service.push(&id, 1).await.unwrap();
+    assert_eq!(chroma.get(&id).fences, 1);
+    service.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn first_use_of_a_collection_writes_no_checkpoint_and_starts_no_segment() {
+    let (log, chroma) = (TestLog::directory_only(), Chroma::start());
+    let mut service = serve(&log, &chroma).await;
+    let mut files = Vec::new();
+    for position in (1..=50).map(|n| 1_000_000 * n) {
+        let id = new_id();
+        chroma.set_position(&id, position);
+        assert_eq!(service.push(&id, 1).await.unwrap().first_inserted_record_offset, Some(position + 1));
+        let segments = service.ingest.log().unwrap().admin().directory_stats().unwrap().segments.len();
+        let checkpoints = [0, 1].map(|n| std::fs::read(log.directory().join(format!("checkpoint-{n}"))).ok());
+        files.push((segments, checkpoints));
+    }
+    assert!(files.iter().all(|state| *state == files[0]));
+    service.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn long_poll_leaves_a_healthy_system_database_available() {
+    let (log, chroma) = (TestLog::directory_only(), Chroma::start());
+    let ingest = log.open_with(testkit::buffered_options().durability(stratalog::Durability::Buffered(None)));
+    let ids = Vec::from_iter((0..1_700).map(|_| chroma.create()));
+    for id in &ids {
+        ingest.submit_embedding(parse_id(id), &ingest::OperationRecord::delete("a")).unwrap();
+        let collection = ingest.collection(parse_id(id));
+        collection.cursor(stratalog_service::COMPACTION_CURSOR).advance(SeqId(0)).unwrap();
+        collection.set_attribute(stratalog::backend::CHROMA_OWNER, "").unwrap();
+    }
+    let mut service = TestServer::with_ingest(ingest, |config| {
+        chroma.configure(config);
+        enable_status(config);
+    })
+    .await;
+    // Asking about all of them would take longer than the limit on one call.
+    *chroma.fault.lock() = Fault::Slow(Duration::from_millis(700));
+    assert_eq!(service.dirty(1).await.len(), ids.len());
+    assert_eq!(metric(service.status_address.unwrap(), "sysdb_available"), Some(1));
+    service.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -322,12 +467,12 @@ async fn position_that_no_compaction_could_reach_loses_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn missed_records_outlast_a_restart_until_they_are_appended_again_or_deleted() {
+async fn missed_records_outlast_a_restart_until_the_position_goes_back_or_they_are_deleted() {
     let (log, chroma) = (TestLog::new(), Chroma::start());
     let (mut service, ids) = (serve(&log, &chroma).await, [chroma.create(), chroma.create()]);
     for id in &ids {
         service.push(id, 5).await.unwrap();
-        chroma.set_position(id, 10_000_000);
+        chroma.set_position(id, 20);
     }
     assert_eq!(service.dirty(1).await, []);
     service.shutdown().await;
@@ -345,8 +490,10 @@ async fn missed_records_outlast_a_restart_until_they_are_appended_again_or_delet
     deleted.delete().unwrap();
     let saved = service.ingest.collection(format!("{} missed offsets 1 to 5", ids[1]));
     assert_eq!(saved.read_page(LogOffset(1), 10, u64::MAX).unwrap().len(), 5);
-    chroma.set_position(&ids[0], 20);
-    for (id, offset) in ids.iter().zip([26, 10_000_001]) {
+    chroma.set_position(&ids[0], 3);
+    assert_rejected(service.push(&ids[0], 1).await, Code::FailedPrecondition, "missed offsets 1 to 5");
+    chroma.set_position(&ids[0], 0);
+    for (id, offset) in ids.iter().zip([6, 21]) {
         assert_eq!(service.push(id, 1).await.unwrap().first_inserted_record_offset, Some(offset));
     }
     service.shutdown().await;
@@ -451,8 +598,7 @@ async fn without_an_answer_only_checked_collections_accept_pushes_and_nothing_is
     let mut service = serve_with(&log, &chroma, purge_promptly).await;
     let (status, checked, unchecked) = (service.status_address.unwrap(), chroma.create(), chroma.create());
     service.push(&checked, 10).await.unwrap();
-    let entry =
-        |id: &str, log_position| Collection { id: id.into(), log_position, compaction_failure_count: 0 };
+    let entry = |id: &str, log_position| Collection { id: id.into(), log_position, ..Collection::default() };
     let faults = [
         Fault::Down,
         Fault::Reply(vec![entry(&unchecked, -1)]),
@@ -471,8 +617,8 @@ async fn without_an_answer_only_checked_collections_accept_pushes_and_nothing_is
         wait_for_metric(status, "sysdb_available", 0);
     }
     chroma.set_position(&checked, 10);
-    service.update(&checked, 10).await.unwrap();
-    assert_eq!(service.dirty(1).await, [(checked.clone(), 11)]);
+    service.report(&checked, 10).await.unwrap();
+    assert_eq!(service.dirty(1).await, [(checked.clone(), 1)]);
     let log_to_collect = Some(garbage_collect_phase2_request::LogToCollect::CollectionId(checked.clone()));
     let request = GarbageCollectPhase2Request { log_to_collect, database_name: "default".into() };
     assert_rejected(service.client.garbage_collect_phase2(request).await, Code::Unavailable, "chroma_sysdb");
@@ -487,6 +633,7 @@ async fn without_an_answer_only_checked_collections_accept_pushes_and_nothing_is
 
     *chroma.fault.lock() = Fault::None;
     service.push(&unchecked, 1).await.unwrap();
+    assert_eq!(service.dirty(1).await, [(checked.clone(), 11), (unchecked.clone(), 1)]);
     service.collect_garbage(&checked).await;
     assert_eq!(offsets(&service, &checked), 11..19);
     wait_for_metric(status, "sysdb_available", 1);
@@ -517,48 +664,49 @@ async fn unregistered_collection_refuses_pushes_and_keeps_its_records() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn restored_log_refuses_pushes_without_the_setting() {
-    let chroma = Chroma::start();
-    let id = chroma.create();
-    let [_, restored] = log_and_backup(&chroma, &id, 60, TestLog::restore_to).await;
-    // A directory is the quicker source, because a database would be watched for a running service.
-    let mut logs = vec![restored.clone()];
-    if !is_postgres() {
-        logs.push(TestLog::new());
-        stratalog_service::migrate::run(&restored.arguments()[1], &logs[1].arguments()[1], true, |_, _| ())
-            .unwrap();
+async fn chromas_api_is_not_served_and_nothing_is_purged_without_the_setting() {
+    let (log, id) = (TestLog::new(), new_id());
+    let mut service = TestServer::with_log(&log, |_| ()).await;
+    service.push(&id, 10).await.unwrap();
+    service.update(&id, 10).await.unwrap();
+    service.shutdown().await;
+
+    let mut service = TestServer::with_log(&log, |config| {
+        config.chroma_sysdb = None;
+        purge_promptly(config);
+    })
+    .await;
+    let log_to_collect = Some(garbage_collect_phase2_request::LogToCollect::CollectionId(id.clone()));
+    let collect = GarbageCollectPhase2Request { log_to_collect, database_name: "default".into() };
+    for result in [
+        service.push(&id, 1).await.map(drop),
+        service.pull(&id, 1, 1).await.map(drop),
+        service.fork(&id, &new_id()).await.map(drop),
+        service.rollback(&id, 1).await,
+        service.client.scout_logs(ScoutLogsRequest::default()).await.map(drop),
+        service.client.garbage_collect_phase2(collect).await.map(drop),
+    ] {
+        assert_rejected(result, Code::FailedPrecondition, "set chroma_sysdb");
     }
-    for log in logs {
-        let mut service = TestServer::with_log(&log, enable_status).await;
-        wait_for_metric(service.status_address.unwrap(), "needs_sysdb", 1);
-        for id in [&id, &new_id()] {
-            assert_rejected(service.push(id, 80).await, Code::FailedPrecondition, "chroma_sysdb");
-            assert_rejected(service.fork(id, &new_id()).await, Code::FailedPrecondition, "chroma_sysdb");
-        }
-        let record = ingest::OperationRecord::delete("not Chroma's");
-        connect(service.address).submit_embedding(testkit::stream(1), &record).unwrap();
-        service.shutdown().await;
-    }
+    let record = ingest::OperationRecord::delete("not Chroma's");
+    connect(service.address).submit_embedding(testkit::stream(1), &record).unwrap();
+    assert_eq!(offsets(&service, &id), 1..11);
+    service.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn report_past_the_end_refuses_pushes_until_the_setting_is_made() {
-    let (log, chroma, id) = (TestLog::new(), Chroma::start(), new_id());
-    let mut service = TestServer::with_log(&log, |_| ()).await;
-    service.push(&id, 10).await.unwrap();
-    // Reading past the end proves nothing.
-    service.pull(&id, 101, 1).await.unwrap_err();
-    service.push(&id, 1).await.unwrap();
-    service.update(&id, 100).await.unwrap();
+async fn read_that_needs_records_which_a_repair_has_lost_is_not_retried() {
+    let (chroma, [damaged, log]) = (Chroma::start(), [(); 2].map(|()| TestLog::directory_only()));
+    let (service, id) = (serve(&damaged, &chroma).await, chroma.create());
+    for ids in numbered("precious", 1..4).chunks(1) {
+        push_ids(service.client.clone(), &id, ids).await;
+    }
     service.shutdown().await;
-    let mut service = TestServer::with_log(&log, |_| ()).await;
-    assert_rejected(service.push(&id, 1).await, Code::FailedPrecondition, "chroma_sysdb");
-    assert_eq!(service.dirty(1).await, []);
-    service.shutdown().await;
-
-    chroma.set_position(&id, 100);
+    damaged.repair_without("precious 2", &log);
     let mut service = serve(&log, &chroma).await;
-    assert_eq!(service.push(&id, 1).await.unwrap().first_inserted_record_offset, Some(101));
+    assert_rejected(service.pull(&id, 1, 3).await, Code::FailedPrecondition, "repair");
+    chroma.set_position(&id, 2);
+    assert_rejected(service.pull(&id, 1, 3).await, Code::NotFound, "purged");
     service.shutdown().await;
 }
 

@@ -21,6 +21,8 @@ use tokio::sync::oneshot;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
+use crate::chroma::SHARED;
+
 /// The lowest batch limit that the conformance suite allows.
 pub(crate) const MAX_BATCH_RECORDS: u64 = 100_000;
 
@@ -106,6 +108,18 @@ impl TestLog {
         stratalog::Log::open_read_only(self.directory()).unwrap().snapshot(target.directory()).unwrap();
     }
 
+    /// Corrupts the record that contains `text`, and repairs the directory into `target`.
+    pub(crate) fn repair_without(&self, text: &str, target: &TestLog) {
+        for path in std::fs::read_dir(self.directory()).unwrap().map(|entry| entry.unwrap().path()) {
+            let mut bytes = std::fs::read(&path).unwrap();
+            if let Some(position) = bytes.windows(text.len()).position(|window| window == text.as_bytes()) {
+                bytes[position] ^= 1;
+                std::fs::write(path, bytes).unwrap();
+            }
+        }
+        _ = stratalog::check::repair(self.directory(), target.directory(), &mut |_| ()).unwrap();
+    }
+
     /// Points a service's configuration at this log.
     pub(crate) fn configure(&self, config: &mut Config) {
         config.directory = self.directory();
@@ -170,6 +184,7 @@ impl TestServer {
         let mut config = Config::default();
         config.listen.set_port(0);
         config.drain_ms = 0;
+        SHARED.configure(&mut config);
         configure(&mut config);
         Self::spawn(Server::bind(ingest.clone(), config).await.unwrap(), ingest)
     }
@@ -231,7 +246,13 @@ impl TestServer {
         (response.first_uninserted_record_offset, response.first_uncompacted_record_offset)
     }
 
+    /// Registers a compaction in the shared system database, and reports it.
     pub(crate) async fn update(&mut self, id: &str, log_offset: i64) -> Result<(), Status> {
+        SHARED.advance(id, log_offset);
+        self.report(id, log_offset).await
+    }
+
+    pub(crate) async fn report(&mut self, id: &str, log_offset: i64) -> Result<(), Status> {
         self.client.update_collection_log_offset(offset_request(id, log_offset)).await.map(drop)
     }
 
@@ -285,6 +306,7 @@ impl Daemon {
     pub(crate) fn command(log: &TestLog) -> Command {
         let mut command = Command::new(STRATALOGD);
         command.args(["--listen", "127.0.0.1:0"]).args(log.arguments());
+        command.env("STRATALOG_CHROMA_SYSDB", SHARED.address.to_string());
         command
     }
 

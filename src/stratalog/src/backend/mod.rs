@@ -27,6 +27,7 @@ pub use crate::log::cancellation::Epoch;
 pub use crate::log::metadata::attributes::{INCOMPLETE, MAX_STREAM_ATTRIBUTES};
 use crate::log::stats::CompactReport;
 pub use crate::log::{CursorState, CursorUpdate};
+pub use crate::segment::names::MIGRATED;
 use crate::{
     Appended, Backlog, Batch, CompactOptions, Cursor, Error as LogError, LogOffset, ProducerId, PurgePoint,
     Record, Retention, SeqId, StreamId,
@@ -42,6 +43,9 @@ pub type Attributes = BTreeMap<String, Vec<u8>>;
 
 /// The attribute in which the log service records that a Chroma cluster uses a collection.
 pub const CHROMA_OWNER: &str = "stratalog.chroma.owner";
+/// The cursor with which the log service keeps everyone else from purging such a collection. Chroma needs even its
+/// compacted records again if its system database is restored.
+pub const CHROMA_RETENTION_CURSOR: &str = "stratalog.chroma.retention";
 
 /// The state of a collection, which a failover may undo. See [`Backend::peek`].
 #[derive(Debug, Clone)]
@@ -54,8 +58,6 @@ pub struct Peek {
     pub attributes: Attributes,
     /// A value that changes whenever the log may have lost writes, or `None` if that cannot happen while it is open.
     pub history: Option<String>,
-    /// Whether the log is known to have been restored at some time.
-    pub is_restored: bool,
 }
 
 /// Fails if the collection belongs to a Chroma cluster. A backend that stores collections itself must call
@@ -234,12 +236,7 @@ pub trait Backend: Send + Sync {
         let cursor = self.cursor_state(id, cursor)?.cursor.map(|cursor| cursor.log_offset);
         let log_offsets = self.collection(id)?.log_offsets;
         let attributes = self.attributes(id)?;
-        Ok(Peek { log_offsets, cursor, attributes, history: None, is_restored: self.is_restored() })
-    }
-
-    /// Returns [`Peek::is_restored`] for the default implementation of [`peek`](Self::peek).
-    fn is_restored(&self) -> bool {
-        false
+        Ok(Peek { log_offsets, cursor, attributes, history: None })
     }
 
     /// Returns the first `limit` attributes whose keys are at least `start` and less than `end`, by collection. The
@@ -300,6 +297,12 @@ pub trait Backend: Send + Sync {
     /// Returns the next log offset of each deleted collection. Unsupported by default.
     fn tombstones(&self) -> Result<BTreeMap<StreamId, LogOffset>> {
         Err(self.info().unsupported("listing tombstones"))
+    }
+
+    /// Makes the writes of every process fail, or lets them succeed again, and returns the previous setting. No
+    /// write commits after the log has been marked. Unsupported by default.
+    fn set_migrated(&self, _is_migrated: bool) -> Result<bool> {
+        Err(self.info().unsupported("being marked as migrated"))
     }
 
     /// Deletes all collections.

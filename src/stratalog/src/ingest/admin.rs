@@ -222,6 +222,15 @@ impl Admin<'_> {
         self.0.backend()?.tombstones()
     }
 
+    /// Makes the writes of every process fail, or lets them succeed again. Returns the previous setting.
+    ///
+    /// # Errors
+    /// Only a database supports this method. A directory is marked with the file
+    /// [`MIGRATED`](crate::backend::MIGRATED).
+    pub fn set_migrated(&self, is_migrated: bool) -> Result<bool> {
+        self.0.backend()?.set_migrated(is_migrated)
+    }
+
     /// Checks, without writing a record, that the backend can commit.
     ///
     /// # Errors

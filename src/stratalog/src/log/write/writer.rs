@@ -204,9 +204,10 @@ impl GroupWriter {
             // the inherited ones.
             self.store.watermarks.note_fork(next_seq - 1);
             self.metadata.apply(controls);
-        } else if let Some(skip) = controls.iter().rposition(|(_, c)| matches!(c, Control::Skipped { .. })) {
+        } else {
             // A skipped SeqId must never look committed.
-            self.metadata.apply(&controls[skip..=skip]);
+            let skips = controls.iter().filter(|(_, control)| matches!(control, Control::Skipped { .. }));
+            skips.for_each(|skip| self.metadata.apply(std::slice::from_ref(skip)));
         }
         self.publish(active, next_seq)?;
         Ok(sync_time)
