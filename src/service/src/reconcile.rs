@@ -286,6 +286,15 @@ fn refuse_missed(
     let name = format!("{id} missed {offsets}");
     save(state, id, &name, missed.start)?;
     let remedy = if state.ingest.collection(&*name).log_offsets()? == missed {
+        // The other API can still append, and its records must not leave one more copy with every check.
+        let earlier =
+            view.markers.refusal().and_then(|reason| reason.strip_prefix(MISSED)?.split_once(" of "));
+        if let Some(earlier) = earlier.map(|(offsets, _)| format!("{id} missed{offsets}"))
+            && earlier != name
+            && state.ingest.collection(&*earlier).log_offsets()?.start == missed.start
+        {
+            state.ingest.collection(&*earlier).delete()?;
+        }
         format!(
             "They are saved in the collection {name:?}: run `stratalog delete --force` on the refused collection, \
              write the saved records to Chroma again, and then delete them"

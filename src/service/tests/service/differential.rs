@@ -312,7 +312,11 @@ impl<'a> Call<'a> {
                 describe(send!(self.chroma.get_all_collection_info_to_compact(request)).all_collection_info)
             }
             "UpdateCollectionLogOffset" => {
-                self.sysdb.advance(&collection_id, offset);
+                // A position that passes records would refuse the collection, and start checks in the background.
+                let stored = self.observer.collection(self.id).log_offsets().unwrap();
+                if stored.is_empty() || offset < stored.end.0 as i64 {
+                    self.sysdb.advance(&collection_id, offset.min(1_000));
+                }
                 let request = offset_request(&collection_id, offset);
                 send!(self.chroma.update_collection_log_offset(request.clone()));
                 reply!(self.peer.update_collection_log_offset(request))
@@ -432,7 +436,14 @@ impl<'a> Call<'a> {
             "GetCursor" => {
                 reply!(self.ingest.get_cursor(GetCursorRequest { collection, name: self.cursor() }))
             }
-            "GetAttributes" => reply!(self.ingest.get_attributes(GetAttributesRequest { collection })),
+            "GetAttributes" => {
+                let mut reply = send!(self.ingest.get_attributes(GetAttributesRequest { collection }));
+                // These name the log's history, or a time on its clock.
+                let varies =
+                    ["stratalog.chroma.fenced", "stratalog.chroma.compacted", "stratalog.chroma.deleted"];
+                reply.attributes.retain(|attribute| !varies.iter().any(|key| attribute.key.starts_with(key)));
+                describe(reply)
+            }
             "SetAttribute" => {
                 let (key, value) = (self.cursor(), (count > 0).then(|| vec![1; count as usize - 1].into()));
                 reply!(self.ingest.set_attribute(SetAttributeRequest { collection, key, value }))

@@ -2,7 +2,6 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use stratalog::ingest::Producer as _;
 use stratalog_service::chroma::*;
 use tonic::Code;
 

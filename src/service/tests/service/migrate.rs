@@ -283,7 +283,10 @@ async fn service_that_nobody_stopped_acknowledges_only_what_is_copied() {
     wait_until("the writers run", || offsets(&service.ingest, parse_id(&id)).1 > 20);
     let copied = run(&from, &to, |_, _| ()).unwrap().records;
     let counts: Vec<u64> = futures_util::future::try_join_all(writers).await.unwrap();
-    assert_eq!(copied, 1 + counts.iter().sum::<u64>());
+    // The outcome of each writer's last push is unknown.
+    let acknowledged = 1 + counts.iter().sum::<u64>();
+    assert!((acknowledged..=acknowledged + 4).contains(&copied), "{copied} of {acknowledged}");
+    assert_eq!(offsets(&service.ingest, parse_id(&id)).1, copied + 1);
     service.shutdown().await;
 }
 

@@ -458,11 +458,15 @@ async fn position_that_no_compaction_could_reach_loses_nothing() {
     chroma.set_position(&id, 1 << 48);
     assert_eq!(service.dirty(1).await, []);
     assert_rejected(service.push(&id, 1).await, Code::FailedPrecondition, "missed offsets 1 to 5");
-    service.ingest.collection(format!("{id} missed offsets 1 to 5")).delete().unwrap();
+    service.ingest.submit_embedding(parse_id(&id), &ingest::OperationRecord::delete("a")).unwrap();
+    assert_rejected(service.push(&id, 1).await, Code::FailedPrecondition, "missed offsets 1 to 6");
+    let saved = |last: u64| service.ingest.collection(format!("{id} missed offsets 1 to {last}"));
+    assert_eq!([5, 6].map(|last| saved(last).log_offsets().unwrap().is_empty()), [true, false]);
+    saved(6).delete().unwrap();
     assert_rejected(service.push(&id, 1).await, Code::FailedPrecondition, "copy has been removed");
     chroma.set_position(&id, 0);
     service.push(&id, 1).await.unwrap();
-    assert_eq!(offsets(&service, &id), 1..7);
+    assert_eq!(offsets(&service, &id), 1..8);
     service.shutdown().await;
 }
 

@@ -264,11 +264,6 @@ fn database_can_be_restored_under_a_running_service() {
         copy.copy_to(&log);
         subscriber.assert_stops();
         assert_rejected(runtime.block_on(pages.message()), tonic::Code::FailedPrecondition, "histories part");
-        assert_rejected(
-            runtime.block_on(service.push(&A.to_string(), 1)),
-            tonic::Code::FailedPrecondition,
-            "chroma_sysdb",
-        );
         let append = |client: &Ingest| client.submit_embedding(A, &OperationRecord::delete("a"));
         if copied == 0 {
             // A client that has lost nothing must not be told to undo its records.

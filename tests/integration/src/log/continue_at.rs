@@ -144,6 +144,31 @@ fn continuing_one_stream_does_not_affect_others() {
 }
 
 #[test]
+fn offsets_below_the_seq_ids_are_skipped_within_a_segment() {
+    for options in [small_options(), buffered_options()] {
+        let storage = MemoryStorage::new();
+        let log = open(&options, &storage);
+        log.stream(stream(1)).append(batch(0, 3, 9)).unwrap();
+        log.stream(stream(1)).purge(log.committed()).unwrap();
+        log.admin().continue_at(SeqId(1 << 40)).unwrap();
+        let segments = log.admin().directory_stats().unwrap().segments.len();
+        for n in 1..=20 {
+            log.stream(stream(n.into())).continue_at(LogOffset(100 * n)).unwrap();
+            log.stream(stream(n.into())).append(batch(n, 2, 9)).unwrap();
+        }
+        assert_eq!(log.admin().directory_stats().unwrap().segments.len(), segments);
+        check_all_views(&options, &storage, log, |log, context| {
+            for n in 1..=20 {
+                let offsets =
+                    read_stream(log, stream(n.into())).into_iter().map(|record| record.log_offset.0);
+                assert!(offsets.eq([100 * n, 100 * n + 1]), "{context}: stream {n}");
+            }
+            assert!(matches!(log.reader(SeqId(1 << 30)..), Err(Error::Diverged { .. })), "{context}");
+        });
+    }
+}
+
+#[test]
 fn deleted_stream_never_reuses_offsets() {
     let storage = MemoryStorage::new();
     let mut log = open(&small_options(), &storage);
