@@ -26,8 +26,7 @@ use crate::log::SnapshotReport;
 pub use crate::log::cancellation::Epoch;
 pub use crate::log::metadata::attributes::{INCOMPLETE, MAX_STREAM_ATTRIBUTES};
 use crate::log::stats::CompactReport;
-pub use crate::log::{CursorState, CursorUpdate};
-pub use crate::segment::names::MIGRATED;
+pub use crate::log::{CursorState, CursorUpdate, MIGRATED};
 use crate::{
     Appended, Backlog, Batch, CompactOptions, Cursor, Error as LogError, LogOffset, ProducerId, PurgePoint,
     Record, Retention, SeqId, StreamId,

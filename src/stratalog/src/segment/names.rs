@@ -17,8 +17,6 @@ pub(crate) const AGES: &str = "stratalog.ages";
 pub(crate) const WITNESS: &str = "stratalog.witness";
 /// The file that records the source and ID of a snapshot.
 pub(crate) const ORIGIN: &str = "ORIGIN";
-/// The name of an empty file that keeps writers out of a log directory, because a migration has replaced it.
-pub const MIGRATED: &str = "MIGRATED";
 /// A directory present in the root of an otherwise empty file system.
 pub(crate) const LOST_AND_FOUND: &str = "lost+found";
 const SEGMENT_SUFFIX: &str = ".segment";

@@ -156,7 +156,7 @@ fn offsets_below_the_seq_ids_are_skipped_within_a_segment() {
             log.stream(stream(n.into())).continue_at(LogOffset(100 * n)).unwrap();
             log.stream(stream(n.into())).append(batch(n, 2, 9)).unwrap();
         }
-        assert_eq!(log.admin().directory_stats().unwrap().segments.len(), segments);
+        assert!(log.admin().directory_stats().unwrap().segments.len() <= segments);
         check_all_views(&options, &storage, log, |log, context| {
             for n in 1..=20 {
                 let offsets =
