@@ -565,7 +565,9 @@ def test_compaction_survives_a_dead_member(
 
 
 @pytest.mark.parametrize("is_running", [False, True])
-def test_add_is_readable_after_a_volume_rollback(cluster: Cluster, sample: list[Any], is_running: bool) -> None:
+def test_add_is_readable_after_a_volume_rollback(
+    cluster: Cluster, sample: list[Any], is_running: bool
+) -> None:
     packages, earlier, workers = CheckedCollection(cluster), cluster.location, cluster.workers
     id = str(packages.collection.id)
     cluster.kill_daemons()
