@@ -20,6 +20,7 @@ use tokio_stream::StreamExt as _;
 use tonic::Status;
 use tonic::transport::Channel;
 
+use crate::chroma::Chroma;
 use crate::support::*;
 
 const CALLS_PER_SEQUENCE: usize = 250;
@@ -88,13 +89,15 @@ struct Deployment {
     replicas: Vec<(TestServer, IngestClient<Channel>)>,
     /// A separate handle, so that choosing arguments does not refresh a replica's cache.
     observer: Ingest,
+    sysdb: Chroma,
 }
 
 impl Deployment {
     async fn start(open: impl Fn() -> Ingest) -> Deployment {
-        let (observer, mut replicas) = (open(), Vec::new());
+        let (observer, sysdb, mut replicas) = (open(), Chroma::start_permissive(), Vec::new());
         let configure = |config: &mut Config| {
             config.backend = observer.log().is_none().then(|| "shared".into());
+            sysdb.configure(config);
             config.allow_reset = true;
             config.limits.max_uncompacted_records = 12;
             config.limits.compact_after_seconds = 86_400;
@@ -104,7 +107,7 @@ impl Deployment {
             let client = server.ingest_client().await;
             replicas.push((server, client));
         }
-        Deployment { replicas, observer }
+        Deployment { replicas, observer, sysdb }
     }
 }
 
@@ -116,6 +119,7 @@ struct Call<'a> {
     peer: LogServiceClient<Channel>,
     ingest: IngestClient<Channel>,
     observer: &'a Ingest,
+    sysdb: &'a Chroma,
     name: String,
     id: StreamId,
     /// The target of a fork.
@@ -153,6 +157,7 @@ impl<'a> Call<'a> {
             peer: peer.client.clone(),
             ingest,
             observer,
+            sysdb: &deployment.sysdb,
             name,
             id,
             target,
@@ -307,6 +312,11 @@ impl<'a> Call<'a> {
                 describe(send!(self.chroma.get_all_collection_info_to_compact(request)).all_collection_info)
             }
             "UpdateCollectionLogOffset" => {
+                // A position that passes records would refuse the collection, and start checks in the background.
+                let stored = self.observer.collection(self.id).log_offsets().unwrap();
+                if stored.is_empty() || offset < stored.end.0 as i64 {
+                    self.sysdb.advance(&collection_id, offset.min(1_000));
+                }
                 let request = offset_request(&collection_id, offset);
                 send!(self.chroma.update_collection_log_offset(request.clone()));
                 reply!(self.peer.update_collection_log_offset(request))
@@ -426,7 +436,14 @@ impl<'a> Call<'a> {
             "GetCursor" => {
                 reply!(self.ingest.get_cursor(GetCursorRequest { collection, name: self.cursor() }))
             }
-            "GetAttributes" => reply!(self.ingest.get_attributes(GetAttributesRequest { collection })),
+            "GetAttributes" => {
+                let mut reply = send!(self.ingest.get_attributes(GetAttributesRequest { collection }));
+                // These name the log's history, or a time on its clock.
+                let varies =
+                    ["stratalog.chroma.fenced", "stratalog.chroma.compacted", "stratalog.chroma.deleted"];
+                reply.attributes.retain(|attribute| !varies.iter().any(|key| attribute.key.starts_with(key)));
+                describe(reply)
+            }
             "SetAttribute" => {
                 let (key, value) = (self.cursor(), (count > 0).then(|| vec![1; count as usize - 1].into()));
                 reply!(self.ingest.set_attribute(SetAttributeRequest { collection, key, value }))
