@@ -98,6 +98,19 @@ impl RpcClient {
         self.first_status.get_or_init(|| GetStatusResponse { cursors: Vec::new(), ..status })
     }
 
+    /// Returns whether several processes share the log, which then has no order of SeqIds across collections.
+    fn is_shared(&self) -> bool {
+        self.first_status.get().is_some_and(|status| status.service.is_empty())
+    }
+
+    /// Records an acknowledged batch. A repeated one has its original position, which may precede the known one.
+    pub(crate) fn record_append(&self, id: StreamId, last: SeqId) {
+        let mut known = self.last_append.lock();
+        if !known.is_some_and(|known| (known.0 == id || !self.is_shared()) && known.1 > last) {
+            *known = Some((id, last));
+        }
+    }
+
     fn request<T>(&self, message: T, timeout: Duration) -> Request<T> {
         let mut request = self.streaming_request(message);
         request.set_timeout(timeout);
@@ -267,9 +280,8 @@ impl RpcClient {
         if !instances.iter().any(|listed| listed == instance) {
             // This precedes the instance's first response, so no consumer can skip to the end of a restored log.
             self.cache.invalidate();
-            let is_shared = self.first_status.get().is_some_and(|status| status.service.is_empty());
             instances.insert(0, instance.to_owned());
-            instances.truncate(if is_shared { MAX_INSTANCES } else { 1 });
+            instances.truncate(if self.is_shared() { MAX_INSTANCES } else { 1 });
         }
         true
     }

@@ -422,11 +422,10 @@ impl SubmitStream {
             return false;
         }
         let Some(batch) = self.pop_oldest() else { return false };
-        if let (Ok(appended), Ok(id)) = (&result, batch.request.collection.parse()) {
-            // A repeated batch is acknowledged with its original position, which may precede the known one.
-            let (mut known, last) =
-                (self.rpc.last_append.lock(), appended.last_seq_id().map(|last| (id, last)));
-            *known = last.max(known.filter(|known| known.0 == id));
+        if let (Ok(appended), Ok(id)) = (&result, batch.request.collection.parse())
+            && let Some(last) = appended.last_seq_id()
+        {
+            self.rpc.record_append(id, last);
         }
         if !is_reported {
             self.rpc.writer().end(self.epoch);

@@ -63,7 +63,8 @@ fn open_with(location: &str, allow_single_node: bool, create: bool) -> Result<In
 }
 
 fn open_read_only(directory: &Path) -> Result<Log> {
-    let log = Log::open_read_only(directory)?;
+    let log =
+        stratalog::Options::new().read_mode(stratalog::ReadMode::Positioned).open_read_only(directory)?;
     if log.id().is_none() {
         return Err(invalid(format!("no log found in {}: the directory is empty", directory.display())));
     }

@@ -171,8 +171,12 @@ impl Backend for ThroughCli {
             return Ok(seq_ids(&output.stdout).into_iter().map(SeqId).collect());
         }
         let message = output.failure(1);
-        let (previous, _) =
-            message.split_once("records after SeqId ").expect(&message).1.split_once(',').unwrap();
+        let (previous, _) = message
+            .split_once("records after SeqId ")
+            .unwrap_or_else(|| panic!("{message}"))
+            .1
+            .split_once(',')
+            .unwrap();
         Err(Error::Diverged { seq_id, previous: previous.parse().unwrap() }.into())
     }
 }

@@ -208,6 +208,13 @@ fn empty_volume_fails_lost_positions() {
 
 #[test]
 fn repeated_batch_does_not_hide_the_loss_of_a_later_one() {
+    check_loss_before_repeated_batch(A);
+    if !is_postgres() {
+        check_loss_before_repeated_batch(B);
+    }
+}
+
+fn check_loss_before_repeated_batch(collection: StreamId) {
     let (log, copy) = (TestLog::new(), TestLog::new());
     let (records, options) =
         ([OperationRecord::delete("a")], testkit::idempotent(ProducerId::from_u128(1), 1));
@@ -217,7 +224,7 @@ fn repeated_batch_does_not_hide_the_loss_of_a_later_one() {
     log.copy_to(&copy);
     let mut deployment = Deployment::new(&log);
     let producer = deployment.connect();
-    let lost = write(&producer, A, 1);
+    let lost = write(&producer, collection, 1);
     producer.collection(A).append((&records, &options)).unwrap();
     deployment.serve(&copy);
     assert_eq!(divergence(producer.collection(A).append(&records)).0, lost);
