@@ -10,7 +10,7 @@ use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
-use stratalog::backend::{Attributes, CollectionStart, INCOMPLETE, MIGRATED};
+use stratalog::backend::{Attributes, CHROMA_OWNER, CollectionStart, INCOMPLETE, MIGRATED};
 use stratalog::ingest::{Error, Ingest, IngestOptions, LogRecord, Producer as _, Result};
 use stratalog::{Batch, Condition, Cursor, Error as LogError, ErrorKind, Location, Log, LogOffset, StreamId};
 use tempfile::TempDir;
@@ -24,6 +24,7 @@ const BATCH_BYTES: u64 = 4 << 20;
 
 /// The prefix of the attributes that describe one particular log, and are therefore not copied.
 const LOCAL_PREFIX: &str = "stratalog.local.";
+const HAS_LOG: &str = "it already has a log; migrate to a new directory or schema";
 const START_AGAIN: &str = "remove the target's directory or drop its schema, and migrate again";
 
 /// The totals of a migration.
@@ -76,9 +77,9 @@ fn open_read_only(directory: &Path) -> Result<Log> {
 /// `on_progress` is called after each batch with the number of records verified so far and the total.
 ///
 /// # Errors
-/// Fails without copying anything if the source is missing, empty, read-only or a directory that is in use, if
-/// retention has overrun one of its cursors, or if `to` already has a log or is inside the source. After any later
-/// error, the target cannot be opened and must be removed. The source then accepts writes again if it did before.
+/// Fails without copying anything if the source is missing, empty, read-only, already migrated or a directory that is
+/// in use, if retention has overrun one of its cursors, or if `to` already has a log or is inside the source. After
+/// any later error, the target cannot be opened and must be removed, and the source accepts writes again.
 pub fn run(
     from: &str,
     to: &str,
@@ -90,15 +91,20 @@ pub fn run(
     if is_inside(Path::new(to), Path::new(from)) && matches!(Location::parse(to)?, Location::Directory(_)) {
         return Err(invalid("target: it is inside the source; migrate to a new directory elsewhere"));
     }
-    let was_migrated = source.set_migrated(true).map_err(in_source)?;
-    let (target, stats) = match fill_target(&source, to, allow_single_node, on_progress) {
-        Err(error) if !was_migrated => {
-            let still_marked = |cause| invalid(format!("{error}. The source still rejects writes: {cause}"));
-            return Err(source.set_migrated(false).map_or_else(still_marked, |_| error.clone()));
-        }
-        result => result?,
-    };
-    // Another migration may have failed meanwhile.
+    // A mistyped target must not interrupt the source's writers.
+    check_target(to, allow_single_node).map_err(in_target)?;
+    if source.set_migrated(true).map_err(in_source)? {
+        return Err(invalid(format!(
+            "the source has been migrated before, so the new log may have later writes; migrate that log instead. \
+             If the migration was interrupted or its target was never used, remove that target, and then delete the \
+             file {MIGRATED} in the source's directory or set is_migrated to false in its table `metadata`"
+        )));
+    }
+    let (target, stats) = fill_target(&source, to, allow_single_node, on_progress).map_err(|error| {
+        let still_marked = |cause| invalid(format!("{error}. The source still rejects writes: {cause}"));
+        source.set_migrated(false).map_or_else(still_marked, |_| error.clone())
+    })?;
+    // The mark may have been removed meanwhile.
     source.set_migrated(true).map_err(in_source)?;
     target.collection(INCOMPLETE.0).remove_attribute(INCOMPLETE.1)?;
     target.close()?;
@@ -117,7 +123,11 @@ fn fill_target(
     if collections.is_empty() {
         return Err(invalid("the source has no collections; check its location"));
     }
-    let target = create_target(to, allow_single_node).map_err(|error| invalid(format!("target: {error}")))?;
+    let target = open(to, allow_single_node).map_err(in_target)?;
+    // Another process may have created the log since it was checked.
+    if !Collection::list(&target)?.is_empty() {
+        return Err(in_target(invalid(HAS_LOG)));
+    }
     target.collection(INCOMPLETE.0).set_attribute(
         INCOMPLETE.1,
         format!("the log is the target of an unfinished migration; if that has stopped, {START_AGAIN}"),
@@ -139,10 +149,10 @@ fn is_inside(path: &Path, directory: &Path) -> bool {
     parent.zip(directory.canonicalize().ok()).is_some_and(|(parent, directory)| parent.starts_with(directory))
 }
 
-/// Creates the target's log, or fails without changing an existing one.
+/// Fails if the target is unreachable or has a log.
 ///
 /// Even an empty log is refused, because a service that has it open would serve the unfinished copy.
-fn create_target(location: &str, allow_single_node: bool) -> Result<Ingest> {
+fn check_target(location: &str, allow_single_node: bool) -> Result<()> {
     let exists = match Location::parse(location)? {
         Location::Directory(directory) => open_read_only(directory).is_ok(),
         _ => match open_with(location, allow_single_node, false) {
@@ -150,14 +160,11 @@ fn create_target(location: &str, allow_single_node: bool) -> Result<Ingest> {
             result => result.is_ok(),
         },
     };
-    if !exists {
-        let target = open(location, allow_single_node)?;
-        // Another process may have created the log since.
-        if Collection::list(&target)?.is_empty() {
-            return Ok(target);
-        }
-    }
-    Err(invalid("it already has a log; migrate to a new directory or schema"))
+    if exists { Err(invalid(HAS_LOG)) } else { Ok(()) }
+}
+
+fn in_target(error: Error) -> Error {
+    invalid(format!("target: {error}"))
 }
 
 /// Copies `collections`, and verifies that both logs then hold exactly those.
@@ -357,6 +364,16 @@ impl Collection {
             limit.min(self.offsets.end.0 - first.0) as usize,
             BATCH_BYTES,
         ) {
+            Err(Error::Log(LogError::Gone { .. })) if self.attributes.contains_key(CHROMA_OWNER) => {
+                return Err(self.error(&format!(
+                    "a repair has removed offset {first}, and a new log cannot have a gap. Save the intact records \
+                     with `stratalog cat --log SOURCE --collection id:{}`. If Chroma has not compacted past the gap, \
+                     set its log_position to {} and write those after the old position to Chroma again. Migrate once \
+                     the service has purged the gap",
+                    self.id,
+                    self.offsets.end.previous()
+                )));
+            }
             Err(Error::Log(LogError::Gone { .. })) => {
                 return Err(self.error(&format!(
                     "a repair has removed offset {first}, and a new log cannot have a gap. Wait until its consumers \

@@ -303,10 +303,19 @@ fn refuse_missed(
         "Their saved copy has been removed, so make another with `stratalog fork` before deleting anything"
             .into()
     };
-    let reason = format!(
+    let mut reason = format!(
         "{MISSED} {offsets} of collection {id}, because its position jumped to {position}, unless chroma_sysdb is \
          wrong. Pushes are refused. {remedy}"
     );
+    // These may predate a restore of the log, in which case writing them again would undo later changes.
+    let first = view.compacted().next();
+    if first < missed.start {
+        let (last, name) = (missed.start.previous(), format!("{id} unconfirmed before {}", missed.start));
+        save(state, id, &name, first)?;
+        reason += &format!(
+            ". Check whether Chroma also lacks offsets {first} to {last}, with which {name:?} begins"
+        );
+    }
     Ok(refuse(state, view, reason))
 }
 

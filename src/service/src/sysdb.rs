@@ -47,6 +47,8 @@ pub(crate) struct Progress {
     pub(crate) failures: u32,
 }
 
+type Answers = HashMap<StreamId, (Progress, Collection)>;
+
 pub(crate) struct SysDb {
     endpoint: Endpoint,
     channel: Mutex<Channel>,
@@ -67,24 +69,31 @@ impl SysDb {
         self.is_available.load(Ordering::Relaxed)
     }
 
-    /// Returns the progress and the entry of those collections that are registered, even if they have been soft-deleted. Takes up
-    /// to [`IDS_PER_CALL`] IDs.
+    /// Returns the progress and the entry of those collections that are registered, even if they have been
+    /// soft-deleted. Takes up to [`IDS_PER_CALL`] IDs.
     ///
     /// The error tells Chroma's clients to retry.
-    pub(crate) async fn ask(
-        &self,
-        ids: &[StreamId],
-    ) -> Result<HashMap<StreamId, (Progress, Collection)>, Status> {
+    pub(crate) async fn ask(&self, ids: &[StreamId]) -> Result<Answers, Status> {
+        self.get_collections(ids, true).await
+    }
+
+    /// Like [`ask`](Self::ask), but omits soft-deleted collections.
+    pub(crate) async fn ask_live(&self, ids: &[StreamId]) -> Result<Answers, Status> {
+        self.get_collections(ids, false).await
+    }
+
+    async fn get_collections(&self, ids: &[StreamId], include_soft_deleted: bool) -> Result<Answers, Status> {
         let request = GetCollectionsRequest {
             ids_filter: Some(CollectionIdsFilter { ids: ids.iter().map(ToString::to_string).collect() }),
-            include_soft_deleted: Some(true),
+            include_soft_deleted: Some(include_soft_deleted),
         };
         let reply = match self.call::<_, Reply>("/chroma.SysDB/GetCollections", request).await? {
             // The reply is too large.
             Err(status) if status.code() == Code::OutOfRange && ids.len() > 1 => {
                 let (first, second) = ids.split_at(ids.len() / 2);
-                let first = Box::pin(self.ask(first)).await?;
-                return Ok(first.into_iter().chain(Box::pin(self.ask(second)).await?).collect());
+                let first = Box::pin(self.get_collections(first, include_soft_deleted)).await?;
+                let second = Box::pin(self.get_collections(second, include_soft_deleted)).await?;
+                return Ok(first.into_iter().chain(second).collect());
             }
             reply => reply.map_err(|status| describe(&status)),
         };
@@ -181,7 +190,7 @@ pub(crate) fn parse_address(address: &str) -> Result<Endpoint, ConfigError> {
 struct Reply(Vec<Collection>);
 
 impl Reply {
-    fn validate(self, ids: &[StreamId]) -> Result<HashMap<StreamId, (Progress, Collection)>, String> {
+    fn validate(self, ids: &[StreamId]) -> Result<Answers, String> {
         let mut all = HashMap::new();
         for collection in self.0 {
             let Collection { log_position, compaction_failure_count, .. } = collection;

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 use clap::Parser;
 use rustix::time::{ClockId, clock_gettime};
-use stratalog::{Log, Options};
+use stratalog::Options;
 
 /// What the queue receives each second.
 const BATCH: [[u8; 1_000]; 10] = [[7; 1_000]; 10];
@@ -54,11 +54,12 @@ fn measure(args: &Args, name: &str, mut step: impl FnMut() -> Result<()>) -> Res
 
 fn measure_log(args: &Args, name: &str, segments: u32, purges: bool) -> Result<()> {
     let dir = tempfile::tempdir_in(&args.dir)?;
-    // Segments of this size are too large to be merged.
-    let log = Options::new().segment_bytes(64 << 10).open(&dir)?;
+    // Each archived record gets its own segment, and no two of those fit in one.
+    let options = if segments > 0 { Options::new().segment_bytes(2 << 20) } else { Options::new() };
+    let log = options.open(&dir)?;
     (0..segments).try_for_each(|_| log.stream("archive").append([vec![1; 1_100_000]]).map(drop))?;
-    log.close()?;
-    let queue = Log::open(&dir)?.stream("queue");
+    log.checkpoint()?;
+    let queue = log.stream("queue");
     measure(args, name, || {
         let appended = queue.append(BATCH)?;
         appended.last_seq_id().filter(|_| purges).map(|last| queue.purge(last)).transpose()?;

@@ -111,9 +111,11 @@ pub(super) async fn report_deleted(
         return Err(invalid_argument("topology_name is not supported"));
     }
     let ids = request.collection_ids.iter().map(|id| parse_collection(id));
-    let ids = ids.collect::<Result<HashSet<_>, _>>()?;
-    // Nothing is purged unless it answers.
-    state.sysdb()?.ask(&[StreamId::from_u128(0)]).await?;
+    let (sysdb, mut ids) = (state.sysdb()?, ids.collect::<Result<HashSet<_>, _>>()?);
+    // A report alone must not purge a collection that is still in use.
+    for chunk in Vec::from_iter(ids.iter().copied()).chunks(crate::sysdb::IDS_PER_CALL) {
+        sysdb.ask_live(chunk).await?.keys().for_each(|id| _ = ids.remove(id));
+    }
     state
         .blocking(|state| {
             state.durably(|| Ok(ids.into_iter().try_for_each(|id| purger::report_deleted(state, id))?))

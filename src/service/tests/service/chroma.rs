@@ -83,7 +83,7 @@ pub(crate) enum Fault {
 #[derive(Clone)]
 pub(crate) struct Chroma {
     pub(crate) address: SocketAddr,
-    /// Whether every collection counts as registered.
+    /// Whether every collection counts as registered, and any report of a deletion as true.
     is_permissive: bool,
     pub(crate) collections: Arc<Mutex<BTreeMap<String, Stored>>>,
     pub(crate) fault: Arc<Mutex<Fault>>,
@@ -97,13 +97,17 @@ impl SysDb for Chroma {
     ) -> Result<Response<GetCollectionsResponse>, Status> {
         let (request, fault) = (request.into_inner(), self.fault.lock().clone());
         let ids = request.ids_filter.unwrap().ids;
-        assert!(!ids.is_empty() && request.include_soft_deleted == Some(true));
+        assert!(!ids.is_empty());
         let find = |id: String| {
             let mut collections = self.collections.lock();
             if self.is_permissive {
                 collections.entry(id.clone()).or_default();
             }
-            Some(collections.get(&id)?.to_message(id))
+            let is_live = |stored: &Stored| !stored.is_soft_deleted && !self.is_permissive;
+            let stored = collections
+                .get(&id)
+                .filter(|stored| request.include_soft_deleted.unwrap() || is_live(stored));
+            Some(stored?.to_message(id))
         };
         if let Fault::Slow(delay) = fault {
             tokio::time::sleep(delay).await;

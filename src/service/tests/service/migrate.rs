@@ -135,6 +135,8 @@ fn interrupted_target_is_not_served() {
     let daemon =
         Command::new(STRATALOGD).args(to.arguments()).args(["--listen", "192.0.2.1:1"]).output().unwrap();
     assert!(!daemon.status.success() && format!("{daemon:?}").contains("unfinished migration"), "{daemon:?}");
+    assert_fails(run(&from, &TestLog::new(), |_, _| ()), "If the migration was interrupted");
+    fs::remove_file(from.directory().join(MIGRATED)).unwrap();
     assert_fails(run(&from, &to, |_, _| ()), "remove the target's directory or drop its schema");
     assert_fails(run(&to, &TestLog::new(), |_, _| ()), "unfinished migration");
 
@@ -298,7 +300,7 @@ fn source_accepts_no_writes_unless_the_migration_fails_or_is_undone() {
     write().unwrap();
     run(&from, &TestLog::directory_only(), |_, _| ()).unwrap();
     assert_fails(write(), "has been migrated");
-    assert_fails(run(&from, &used, |_, _| ()), "already has a log");
+    assert_fails(run(&from, &TestLog::directory_only(), |_, _| ()), "has been migrated before");
 
     let error = write().unwrap_err().to_string();
     match from.schema {

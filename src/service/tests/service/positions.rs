@@ -471,6 +471,37 @@ async fn position_that_no_compaction_could_reach_loses_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn uncompacted_records_from_before_the_fence_are_saved_with_missed_ones() {
+    let (log, chroma) = (TestLog::directory_only(), Chroma::start());
+    let (mut service, id) = (serve(&log, &chroma).await, chroma.create());
+    service.push(&id, 10).await.unwrap();
+    service.shutdown().await;
+    let mut service = serve(&log, &chroma).await;
+    service.push(&id, 5).await.unwrap();
+    chroma.set_position(&id, 100);
+    assert_eq!(service.dirty(1).await, []);
+    assert_rejected(service.push(&id, 1).await, Code::FailedPrecondition, "also lacks offsets 1 to 10");
+    for (name, first) in [("missed offsets 11 to 15", 11), ("unconfirmed before 11", 1)] {
+        let saved = service.ingest.collection(format!("{id} {name}"));
+        assert_eq!(saved.log_offsets().unwrap(), LogOffset(first)..LogOffset(16));
+    }
+    service.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn report_of_a_deletion_is_ignored_while_the_collection_is_live() {
+    let (log, chroma) = (TestLog::new(), Chroma::start());
+    let (mut service, id) = (serve(&log, &chroma).await, chroma.create());
+    service.push(&id, 5).await.unwrap();
+    service.report_deleted(&[&id]).await;
+    assert_eq!(service.dirty(1).await, [(id.clone(), 1)]);
+    chroma.collections.lock().get_mut(&id).unwrap().is_soft_deleted = true;
+    service.report_deleted(&[&id]).await;
+    assert_eq!(service.dirty(1).await, []);
+    service.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn missed_records_outlast_a_restart_until_the_position_goes_back_or_they_are_deleted() {
     let (log, chroma) = (TestLog::new(), Chroma::start());
     let (mut service, ids) = (serve(&log, &chroma).await, [chroma.create(), chroma.create()]);

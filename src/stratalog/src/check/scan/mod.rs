@@ -529,6 +529,9 @@ impl<'a> LogScan<'a> {
 /// Returns a note for a file that the log does not use.
 fn unused_file_note(file: &ListedFile, bytes: u64) -> Option<Finding> {
     let (expected, found, remedy) = match file.kind {
+        FileKind::Foreign if file.name == crate::log::MIGRATED => {
+            ("a writable log", "the source of a migration".to_owned(), "write to the new log")
+        }
         FileKind::Foreign => ("a log file", "an unrelated file".to_owned(), "the file is ignored"),
         FileKind::Temporary => {
             ("a complete file", "a temporary file".to_owned(), "opening the log for writing removes it")
