@@ -66,7 +66,7 @@ class Front:
 
     def chroma(self) -> psutil.Process:
         def find() -> psutil.Process | None:
-            with suppress(psutil.Error):  # The other children run a query each.
+            with suppress(psutil.Error):
                 children = psutil.Process(self.process.pid).children()
                 return next((child for child in children if "chromadb" in str(child.cmdline())), None)
 

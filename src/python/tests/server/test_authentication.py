@@ -26,7 +26,7 @@ def token(tmp_path):
     return path
 
 
-def test_token(serve, token, run):
+def test_token(serve, token, run, capsys):
     front = serve(token_file=token)
     for header in ("Authorization", "X-Chroma-Token"):
         settings = Settings(
@@ -46,8 +46,10 @@ def test_token(serve, token, run):
                 body = {"ids": ["refused"], "embeddings": [[1]]}
                 assert front.http.request(method, path, headers=headers, json=body).status_code == 401
     assert notes.count() == 2
-    assert "pass --token-file" in run("repair", "notes", status=1)
-    assert run("repair", "notes", "--token-file", token) == "Repaired notes.\n"
+    remote = ["repair", "notes", "--url", str(front.http.base_url)]
+    assert main(remote) == 1 and "pass --token-file" in capsys.readouterr().err
+    assert main([*remote, "--token-file", str(token)]) == 0
+    assert run("repair", "notes") == "Repaired notes.\n"
 
 
 def with_witness(forwarded, command, arguments):

@@ -98,6 +98,17 @@ def test_child_process(serve, run, data):
         assert client.get_collection("notes").get()["ids"] == ["a", "b", "c"]
 
 
+def test_embedded_client_uses_the_server_and_outlives_it(serve, data):
+    front = serve()
+    with connect(data) as client:
+        (notes := client.create_collection("notes", configuration={"hnsw": {"space": "ip"}})).add("a", [1])
+        notes.modify(metadata={"k": 1}, configuration={"hnsw": {"ef_search": 7}})
+        front.client().get_collection("notes").add("b", [2])
+        assert notes.query([1])["ids"] == [["b", "a"]] and notes.peek(1)["ids"] == ["a"]
+        assert front.stop() == 0
+        assert notes.delete("a") == {"deleted": 1} and notes.count() == 1
+
+
 def with_short_patience(command, arguments):
     child.HANG_SECONDS = 2
     command(arguments)

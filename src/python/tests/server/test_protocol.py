@@ -100,7 +100,7 @@ def test_writes_match_stock(serve, stock_port, operation):
             http.post(f"{COLLECTIONS}/{path}/{operation}", json=one(), headers=headers) for http in paths
         )
         assert (found.status_code, found.json()) == (expected.status_code, expected.json())
-    counts = ("backlog", "dead_letters", "filling", "failed", "repairs", "repair_failures")
+    counts = ("backlog", "dead_letters", "filling", "failing", "failed", "repairs", "repair_failures")
     assert front.status() == {"chroma_up": True, **dict.fromkeys(counts, 0)}
 
 

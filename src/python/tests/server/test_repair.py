@@ -15,7 +15,7 @@ import psutil
 import pytest
 from chromadb.errors import InternalError
 from stratalog.chroma.cli import main
-from stratalog.chroma.store import cache, survivors
+from stratalog.chroma.store import cache, child, survivors
 from stratalog.chroma.store.child import Child
 from stratalog.chroma.store.engine import Engine
 from stratalog.chroma.store.files import INDEX_FILES
@@ -106,9 +106,9 @@ def with_kills(countdown, victims, delay, command, arguments):
     """Run a server that kills Chroma (1), itself (2) or both, ``delay`` after a number of steps of a fill."""
 
     def strike():
-        for child in psutil.Process().children() if victims.value & 1 else ():
+        for chroma in psutil.Process().children() if victims.value & 1 else ():
             with suppress(psutil.NoSuchProcess):
-                child.kill()
+                chroma.kill()
         is_victim, victims.value = victims.value & 2, 0
         if is_victim:
             os.kill(os.getpid(), signal.SIGKILL)
@@ -213,7 +213,7 @@ def test_handles_outlive_repairs(serve, run):
 
 
 def with_blind_trust(command, arguments):
-    Engine.is_intact = lambda *_: True
+    Engine.is_intact, child.HANG_SECONDS = lambda *_: True, 5
     command(arguments)
 
 

@@ -46,7 +46,7 @@ def unapplied(data: Path, **options: Any) -> Iterator[Any]:
 
 
 def store_of(client: Any) -> Store:
-    return client._adapter.store
+    return client._link.owner.store
 
 
 def slot_of(client: Any, collection: Any) -> Any:

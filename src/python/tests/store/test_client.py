@@ -182,11 +182,12 @@ def test_call_larger_than_chromas_limit_is_split_or_stores_nothing(data):
         assert collection.get(include=[])["ids"] == ids
 
 
-def test_exit_applies_the_backlog_and_plugin_is_not_needed(run, tmp_path):
+def test_exit_applies_the_backlog_and_neither_plugin_nor_subprocess_is_needed(run, tmp_path):
     script = """if True:
         import sys
         sys.modules["hnswlib"] = sys.modules["stratalog.chroma.plugin"] = None
-        import stratalog.chroma
+        import stratalog.chroma, subprocess
+        subprocess.Popen = None  # Under uWSGI, `sys.executable` is not Python.
         client = stratalog.chroma.PersistentClient("data", linger=3600, timeout=300)
         client.create_collection("main").add("a", [1, 2])
     """
@@ -274,19 +275,6 @@ def test_clients_of_one_process_share_the_directory(data, monkeypatch):
         collection.add("b", [2])
     assert not any(thread.name.startswith("stratalog-") for thread in threading.enumerate())
     connect(data, linger=0).close()
-
-
-def expect_refusal(data):
-    stratalog.chroma.client.ORPHAN_SECONDS = 0
-    with pytest.raises(LockedError, match="stratalog-chroma serve"):
-        connect(data)
-
-
-def test_second_process_is_refused(data, spawn):
-    with connect(data) as client:
-        (second := spawn(expect_refusal, data)).join(TIMEOUT)
-        assert second.exitcode == 0
-        client.create_collection("main").add("a", [1])
 
 
 def lock_directory(path):

@@ -8,9 +8,11 @@ from random import Random
 import numpy as np
 import pytest
 from chromadb.errors import InternalError
-from stratalog.chroma.store import survivors
+from stratalog.chroma.store import files, survivors
 from stratalog.chroma.store.cache import Cache
+from stratalog.chroma.store.directory import Directory
 from stratalog.chroma.store.engine import Engine
+from stratalog.chroma.store.files import stamp_index
 from stratalog.chroma.store.state import State
 
 from ..conftest import wait_until
@@ -86,18 +88,40 @@ def test_replay_ignores_update_that_preceded_insert(insert, data, spawn):
 
 
 @pytest.mark.parametrize(("records", "repairs"), [(6, 0), (7, 1)])
-def test_kill_distrusts_only_an_index_that_was_due(records, repairs, data, spawn, monkeypatch):
+def test_power_cut_distrusts_only_an_index_that_was_due(records, repairs, data, spawn, monkeypatch):
     with connect(data) as client:
         for name in ("main", "other"):
             client.create_collection(name, configuration=SAVES_OFTEN).add(list("abcdefg"), np.eye(7))
     with unapplied(data) as client:
         client.get_collection("main").upsert(list("abcdefg")[:records], -np.eye(7)[:records])
     # After a power cut, the files of an index can have changed although their times have not.
-    monkeypatch.setattr(Engine, "is_intact", lambda *_: True)
     spawn(recover_until_killed, data, 1).join(TIMEOUT)
+    with Directory(data).read_log() as log:
+        stamps = {slot.directory: slot.files for slot in State(log).slots.values()}
+    monkeypatch.setattr(
+        files, "stamp_index", lambda index: stamps.pop(index.name, None) or stamp_index(index)
+    )
+    monkeypatch.setattr(files, "mount", lambda _: "after a reboot")
     with connect(data) as client:
         assert contents(client)["main"]["a"][0][0] == -1
         assert store_of(client).filler.totals["repairs"] == repairs
+
+
+def die_before_the_save(data):
+    Engine._send = lambda *_: die()
+    connect(data).flush()
+
+
+def test_kill_keeps_an_index_that_was_only_due(data, spawn):
+    with connect(data) as client:
+        client.create_collection("main", configuration=SAVES_OFTEN).add(list("abcdefg"), np.eye(7))
+    if not files.mount(data):
+        pytest.skip("telling a kill from a power cut needs Linux 6.8")
+    with unapplied(data) as client:
+        client.get_collection("main").upsert(list("abcdefg"), -np.eye(7))
+    spawn(die_before_the_save, data).join(TIMEOUT)
+    with connect(data) as client:
+        assert contents(client)["main"]["a"][0][0] == -1 and not store_of(client).filler.totals["repairs"]
 
 
 def repair_until_killed(data, name, calls):

@@ -13,16 +13,14 @@ from shutil import copy2, copyfile, copytree, rmtree
 import chromadb
 import numpy as np
 import pytest
-import stratalog
-from stratalog.chroma.store import directory, engine, files, filler, survivors, tasks
+from stratalog.chroma.store import files, filler, survivors, tasks
 from stratalog.chroma.store.cache import Read
 from stratalog.chroma.store.engine import Engine
-from stratalog.chroma.store.history import WRITES
 from stratalog.chroma.store.replica import Replica
-from stratalog.errors import RetryError
+from stratalog.errors import RepairError, RetryError
 
 from ..conftest import wait_until
-from .conftest import TIMEOUT, connect, persistent, size, slot_of, store_of, unapplied
+from .conftest import TIMEOUT, connect, persistent, size, slot_of, store_of
 from .workload import FULL_SIZE, contents, execute, operations, predict
 
 IDS = list(map(str, range(300)))
@@ -171,8 +169,57 @@ def test_cache_from_another_time_is_not_used(part, data, monkeypatch):
     else:
         rmtree(target := data / part.split()[-1])
         copytree(data / "../old", target)
+    if "log" in part:  # The cache has the only copy of the later write.
+        with pytest.raises(RepairError, match="newer than the log.*stratalog-chroma import"):
+            connect(data)
+        rmtree(data / "cache")
     with connect(data) as client:
         assert contents(client) == (older if "log" in part else newer) and repairs(client) == 1
+
+
+COPIES = {
+    "cp": "cp -r data copy",
+    "tar": "mkdir copy && tar -c data | tar -x -C copy --strip-components 1",
+    "zip": f"{sys.executable} -m zipfile -c zip data/* && {sys.executable} -m zipfile -e zip copy",
+}
+
+
+@pytest.mark.parametrize("command", COPIES.values(), ids=COPIES)
+def test_copy_of_a_closed_database_keeps_its_cache(command, data):
+    with connect(data) as client:
+        expected = populate(client, data)
+    subprocess.run(command, shell=True, cwd=data.parent, check=True)
+    for path in (copy := data.with_name("copy"), data.with_name("copy of the copy")):
+        with connect(path if path == copy else copytree(copy, path)) as client:
+            check(client, expected)
+            assert not repairs(client)
+
+
+@pytest.mark.parametrize("is_closed", [False, True])
+@pytest.mark.parametrize("file", ["data_level0.bin", "chroma.sqlite3"])
+def test_copy_that_mixes_two_saves_is_not_used(file, is_closed, data):
+    """The sizes and times are right, as when `cp -a` reads a file while Chroma overwrites it."""
+    with connect(data) as client:
+        expected = populate(client, data)
+        client.close() if is_closed else None
+        copytree(data, copy := data.with_name("copy"))
+    path = max(copy.glob(f"cache/**/{file}"), key=lambda path: path.with_name(files.LABELS).exists())
+    old = (data.with_name("old") / path.relative_to(copy / "cache")).read_bytes()
+    hide(path, lambda new: new[:4096] + old[4096 : len(new)] + new[len(old) :])
+    with connect(copy) as client:
+        check(client, expected)
+        assert repairs(client)
+
+
+def test_damaged_text_index_is_not_an_outage(data, no_delays):
+    with connect(data) as client:
+        expected = populate(client, data)
+        with store_of(client).cache.locked(), files.connect(data / "cache") as database, database:
+            database.execute("update embedding_fulltext_search_data set block = x'ffffffffffffffffffff'")
+            database.execute("create table changes_the_schema (a)")
+        (main := client.get_collection("main")).upsert(IDS[5:], VECTORS[1][5:], documents=IDS[5:])
+        assert main.get(where_document={"$contains": "299"})["ids"] == ["299"]
+        check(client, expected)
 
 
 def test_saves_are_predicted_and_restarts_fill_nothing(data, monkeypatch):
@@ -347,16 +394,19 @@ def test_repair_by_another_user_is_refused(data, run, monkeypatch):
 
 
 def test_repairs_give_their_space_back(data, run, tmp_path):
+    def chromas_size():
+        return size(data / "cache") - size(data / "cache", "*.mirror")
+
     with persistent(tmp_path / "chroma") as stock:
         main = stock.create_collection("main", configuration=CONFIGURATION)
         main.add(IDS, np.random.default_rng(0).random((len(IDS), 256)), documents=[id * 200 for id in IDS])
     run("import", tmp_path / "chroma")
-    fresh = size(data / "cache")
+    fresh = chromas_size()
     for _ in range(3):
         run("repair", "main")
-    assert size(data / "cache") < 1.2 * fresh
+    assert chromas_size() < 1.2 * fresh
     run("repair", "--all")
-    assert size(data / "cache") == pytest.approx(fresh, rel=0.03)
+    assert chromas_size() == pytest.approx(fresh, rel=0.03)
 
 
 def test_repairs_that_do_not_last_are_stopped(data, no_delays, monkeypatch):
@@ -370,76 +420,3 @@ def test_repairs_that_do_not_last_are_stopped(data, no_delays, monkeypatch):
 
         with pytest.raises(chromadb.errors.InternalError, match="damaged 2 times within an hour"):
             store_of(client).read(str(main.id), Read(count))
-
-
-@pytest.mark.parametrize("file", ["header.bin", "chroma.sqlite3"])
-def test_cache_outlives_a_damaged_log(file, data, run, monkeypatch, no_delays, caplog):
-    """A copy that loses a file's time makes the cache untrusted, although it has the only good records."""
-    monkeypatch.setattr(directory, "LIMITS", {"segment_bytes": 1 << 20})
-    with connect(data) as client:
-        main = client.create_collection("main", configuration=CONFIGURATION)
-        for id, vector in zip(IDS, VECTORS[0]):
-            main.add(id, vector, documents=f"<{id}>" + " " * 5000)
-        client.create_collection("good").add("a", [1, 2])
-        expected = contents(client)
-    segment = min(data.glob("log/*.segment"))
-    hide(segment, lambda old: old.replace(b"<7>", b"<?>"))
-    for _ in range(2):
-        for path in data.glob(f"cache/**/{file}"):
-            os.utime(path)
-        with connect(data) as client:
-            with pytest.raises(chromadb.errors.InternalError, match="history could not be read"):
-                client.get_collection("main").count()
-            assert client.get_collection("good").count() == 1
-    kept = data / "cache" / ("kept/1" if file == "chroma.sqlite3" else "")
-    assert file != "chroma.sqlite3" or str(kept) in caplog.text
-    assert not (data / "cache/kept/2").exists()
-    run("import", kept, path=data.with_name("rescued"))
-    with connect(data.with_name("rescued")) as client:
-        (tenant,) = store_of(client).catalog.tenants.keys() - {chromadb.DEFAULT_TENANT}
-        client.set_tenant(tenant, engine.DATABASE)
-        assert expected["main"] in contents(client).values()
-
-
-def test_each_cache_with_the_only_copy_of_a_collection_is_kept(data, monkeypatch, no_delays):
-    monkeypatch.setattr(directory, "LIMITS", {"segment_bytes": 1 << 20})
-    for number in (1, 2):
-        with connect(data) as client:
-            collection = client.create_collection(f"main-{number}")
-            for id, vector in zip(IDS, VECTORS[0]):
-                collection.add(id, vector, documents=f"<{number} {id}>" + " " * 5000)
-            assert collection.count() == len(IDS)
-        text = f"<{number} 7>".encode()
-        (segment,) = (path for path in data.glob("log/*.segment") if text in path.read_bytes())
-        hide(segment, lambda old: old.replace(text, b"?" * len(text)))
-        os.utime(data / "cache/chroma.sqlite3")
-        connect(data).close()
-        assert text in (data / f"cache/kept/{number}/chroma.sqlite3").read_bytes()
-
-
-@pytest.mark.filterwarnings("ignore:a deletion or purge may have been lost")
-@pytest.mark.parametrize("is_tail", [True, False])
-def test_cache_outlives_writes_that_a_repair_of_the_log_has_lost(is_tail, data):
-    copy = data.with_name("copy")
-    with connect(data) as client:
-        main = client.create_collection("main")
-        for number in range(2):
-            main.add(str(number), [number], documents=f"<write {number}>")
-            assert main.count() == number + 1
-        copytree(data, copy)  # Like a crash, this leaves no checkpoint.
-    (segment,) = (path for path in copy.glob("log/*.segment") if b"<write 1>" in path.read_bytes())
-    contents = bytearray(segment.read_bytes())
-    start = contents.rindex(stream_id(data, WRITES + str(main.id)).bytes, 0, contents.index(b"<write 1>"))
-    end = len(contents) if is_tail else start + 8
-    segment.write_bytes(contents[:start] + bytes(end - start) + contents[end:])
-    stratalog.repair((copy / "log").rename(data.with_name("damaged")), copy / "log")
-    for _ in range(2):
-        with connect(copy) as client:
-            assert client.get_collection("main").get()["ids"] == ["0"]
-    (kept,) = copy.glob("cache/kept/*/chroma.sqlite3")
-    assert b"<write 1>" in kept.read_bytes()
-
-
-def stream_id(data, name):
-    with stratalog.Ingest.open(data / "log", read_only=True) as log:
-        return next(stream.id for stream in log.streams() if stream.name == name)

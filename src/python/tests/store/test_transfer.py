@@ -340,3 +340,6 @@ def test_missing_extra_is_named(run, monkeypatch):
     monkeypatch.setitem(sys.modules, "chromadb", None)
     with pytest.raises(ModuleNotFoundError, match=r"\[chroma\] extra"):
         importlib.reload(stratalog.chroma)
+    monkeypatch.setitem(sys.modules, "fcntl", None)
+    with pytest.raises(ImportError, match="does not support Windows"):
+        importlib.reload(stratalog.chroma)

@@ -11,6 +11,10 @@ from importlib import import_module
 from importlib.util import find_spec
 from typing import TYPE_CHECKING
 
+if find_spec("fcntl") is None:
+    raise ImportError(
+        "stratalog.chroma does not support Windows; use WSL, or a server on Linux and HttpClient"
+    )
 if find_spec("chromadb") is None:
     raise ModuleNotFoundError("Chroma is missing; install stratalog with its [chroma] extra", name="chromadb")
 

@@ -1,22 +1,25 @@
-"""Implements the ``ServerAPI`` that Chroma's ``Client`` and ``Collection`` call.
+"""Implements the ``ServerAPI`` that Chroma's ``Client`` and ``Collection`` call, in the directory's owner.
 
-Chroma's own code has normalized the arguments and run the embedding functions by then.
+Chroma's own code has normalized the arguments and run the embedding functions by then, and the client has
+reduced them to plain data. A method that changes the log returns what the store does.
 """
 
 from __future__ import annotations
 
+from datetime import timedelta
 from functools import partialmethod
 from typing import Any
 from uuid import UUID
 
-from chromadb.config import DEFAULT_DATABASE, DEFAULT_TENANT, Settings
-from chromadb.errors import AuthorizationError
+from chromadb.config import DEFAULT_TENANT
 from chromadb.types import Collection as Model
 
 from ..records import Operation
-from .store.applier import MAX_RECORDS
 from .store.cache import Read
 from .store.catalog import Scope, page
+from .store.dead_letters import DeadLetter
+from .store.engine import StoredSchema
+from .store.options import Options
 from .store.store import Store
 from .store.validation import to_records
 
@@ -35,34 +38,63 @@ FORWARDED = {
 """These involve no data, or an embedded Chroma refuses them."""
 
 
+class _StoredFunction:
+    """Stands in for an embedding function, of which only the caller's process has the code."""
+
+    def __init__(self, json: dict[str, Any]) -> None:
+        self.is_legacy, self.get_config = lambda: json["type"] == "legacy", lambda: json["config"]
+        self.validate_config, self.supported_spaces = lambda _: None, lambda: ["l2", "cosine", "ip"]
+        vars(self)["name"] = lambda: json["name"]
+
+    @staticmethod
+    def name() -> str:
+        """Chroma registers the class under this name, which must not replace that of a real function."""
+        return "stratalog"
+
+    @classmethod
+    def within(cls, configuration: dict[str, Any] | None) -> Any:
+        function = configuration and configuration.get("embedding_function")
+        return configuration and configuration | {"embedding_function": function and cls(function)}
+
+
 class Adapter:
     """Answers from the catalog, appends writes to the log, and sends reads to Chroma."""
 
-    def __init__(self, store: Store, settings: Settings) -> None:
-        self._opened = store
-        self._settings = settings
-
-    @property
-    def store(self) -> Store:
-        self._opened.check_open()
-        return self._opened
+    def __init__(self, store: Store, read_your_writes: bool) -> None:
+        self.store = store
+        self._read_your_writes = read_your_writes
 
     def __getattr__(self, name: str) -> Any:
         if name not in FORWARDED:
             raise AttributeError(name)
         return getattr(self.store.engine.server, name)
 
-    def get_settings(self) -> Settings:
-        return self._settings
-
-    def get_max_batch_size(self) -> int:
-        return MAX_RECORDS
-
-    def reset(self) -> bool:
-        if not self._settings.allow_reset:
-            raise AuthorizationError("Reset is disabled by config")
+    def reset(self) -> None:
         self.store.reset()
-        return True
+
+    # Chroma lacks these methods.
+
+    def attach(self, history: timedelta | None) -> Options:
+        self.store.catalog.set_window(history)
+        return self.store.options
+
+    def last_sequence(self, producer: int) -> int | None:
+        return self.store.log.last_sequence(producer)
+
+    def backlog(self) -> int:
+        return sum(self.store.applier.backlogs().values())
+
+    def flush(self, timeout: float | None) -> int:
+        seq_id = self.store.log.newest_seq_id
+        self.store.flush(timeout)
+        self.store.dead_letters.report()
+        return seq_id
+
+    def repair(self, scope: Scope, name: str | None) -> None:
+        self.store.repair(None if name is None else self.store.catalog.key(scope, name)).result()
+
+    def dead_letters(self, after: int) -> tuple[list[DeadLetter], int]:
+        return self.store.dead_letters.page(after)
 
     # These methods are also those of ``chromadb.AdminClient``.
 
@@ -89,30 +121,34 @@ class Adapter:
     # Collections.
 
     def create_collection(
-        self,
-        name: str,
-        tenant: str = DEFAULT_TENANT,
-        database: str = DEFAULT_DATABASE,
-        get_or_create: bool = False,
-        **description: Any,
+        self, scope: Scope, name: str, reuse: bool, schema: Any, configuration: Any, metadata: Any
     ) -> Model:
         def create(temporary: str) -> Model:
-            return engine.server.create_collection(temporary, **description, **engine.scope)
+            description: Any = (
+                schema and StoredSchema(schema),
+                _StoredFunction.within(configuration),
+                metadata,
+            )
+            return engine.server.create_collection(temporary, *description, **engine.scope)
 
         engine = self.store.engine
-        return self.store.create_collection(Scope(tenant, database), name, get_or_create, create)
-
-    get_or_create_collection = partialmethod(create_collection, get_or_create=True)
+        return self.store.create_collection(
+            scope, name, reuse, create, read_your_writes=self._read_your_writes
+        )
 
     def get_collection(self, name: str, **scope: str) -> Model:
-        return self.store.describe(self.store.catalog.by_name(Scope(**scope), name))[0]
+        return self.store.describe(self.store.catalog.by_name(Scope(**scope), name), self._read_your_writes)[
+            0
+        ]
 
     def get_collection_by_id(self, collection_id: UUID, **scope: str) -> Model:
-        return self.store.describe(self.store.catalog.by_id(Scope(**scope), str(collection_id)))[0]
+        return self.store.describe(
+            self.store.catalog.by_id(Scope(**scope), str(collection_id)), self._read_your_writes
+        )[0]
 
     def list_collections(self, limit: int | None, offset: int | None, **scope: str) -> list[Model]:
         entries = self.store.catalog.list_collections(Scope(**scope))
-        return self.store.describe(dict(page(entries.items(), limit, offset)))
+        return self.store.describe(dict(page(entries.items(), limit, offset)), self._read_your_writes)
 
     def count_collections(self, **scope: str) -> int:
         return len(self.store.catalog.list_collections(Scope(**scope)))
@@ -120,35 +156,35 @@ class Adapter:
     def delete_collection(self, name: str, **scope: str) -> None:
         self.store.delete_collection(Scope(**scope), name)
 
-    def _modify(self, id: UUID, new_name: str | None, tenant: str, database: str, **changes: Any) -> None:
+    def modify(self, id: UUID, name: str | None, metadata: Any, configuration: Any) -> None:
         def modify(target: str) -> None:
-            engine.server._modify(UUID(target), **changes, **engine.scope)
+            engine.server._modify(
+                UUID(target), None, metadata, _StoredFunction.within(configuration), **engine.scope
+            )
 
-        engine = self.store.engine
-        has_changes = any(change is not None for change in changes.values())
-        self.store.modify_collection(str(id), new_name, modify if has_changes else None)
+        engine, has_changes = self.store.engine, metadata is not None or configuration is not None
+        self.store.modify_collection(str(id), name, modify if has_changes else None)
 
     # Records. Like Chroma, these find a collection by its ID alone.
 
     def _write(
         self, operation: Operation, collection_id: UUID, tenant: str, database: str, **columns: Any
-    ) -> bool:
-        self.store.write(str(collection_id), to_records(False, operation, **columns))
-        return True
+    ) -> int:
+        return self.store.write(str(collection_id), to_records(False, operation, **columns))
 
     _add = partialmethod(_write, "add")
     _update = partialmethod(_write, "update")
     _upsert = partialmethod(_write, "upsert")
 
-    def _delete(self, collection_id: UUID, tenant: str, database: str, **selection: Any) -> dict[str, int]:
-        return {"deleted": self.store.delete(str(collection_id), **selection)}
+    def _delete(self, collection_id: UUID, tenant: str, database: str, **selection: Any) -> int:
+        return self.store.delete(str(collection_id), **selection)
 
     def _read(self, method: str, collection_id: UUID, tenant: str, database: str, **arguments: Any) -> Any:
         def call(id: str) -> Any:
             return getattr(engine.server, method)(**arguments, **engine.target(id))
 
-        engine = self.store.engine
-        return self.store.read(str(collection_id), Read(call, lambda: arguments.get("ids")))
+        engine, seq_id = self.store.engine, None if self._read_your_writes else 0
+        return self.store.read(str(collection_id), Read(call, lambda: arguments.get("ids")), seq_id=seq_id)
 
     _count = partialmethod(_read, "_count")
     _get = partialmethod(_read, "_get")

@@ -71,7 +71,7 @@ def _parser() -> argparse.ArgumentParser:
 
     server.add_options(add("serve", server.serve, "Serve Chroma's REST API."))
     option = add(
-        "import", transfer.import_, "Create a database from a directory of stock Chroma."
+        "import", transfer.import_, "Create a database from one of stock Chroma, or from a damaged one."
     ).add_argument
     option("source", metavar="SOURCE", help="the directory to read, which is not changed")
     option = add("export", transfer.export, "Write a directory that stock Chroma can serve.").add_argument
@@ -86,9 +86,9 @@ def _parser() -> argparse.ArgumentParser:
     option("--all", action="store_true", help="replace the whole cache; reads wait for their collections")
     option("--tenant", default=DEFAULT_TENANT, metavar="NAME", help="(default: %(default)s)")
     option("--database", default=DEFAULT_DATABASE, metavar="NAME", help="(default: %(default)s)")
-    option("--token-file", type=Path, metavar="FILE", help="the token of a running server")
+    option("--token-file", type=Path, metavar="FILE", help="the token of the server at --url")
     option = add(
-        "status", status.status, "Show the collections, the history and work in progress."
+        "status", status.status, "Check the log, and show the collections, the history and work in progress."
     ).add_argument
     option("--json", action="store_true", help="print a JSON object")
     add(

@@ -2,31 +2,35 @@
 
 from __future__ import annotations
 
-import atexit
 import logging
 import os
-import threading
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing, suppress
+from contextlib import closing, suppress
 from datetime import timedelta
-from functools import cached_property, wraps
-from pathlib import Path
+from functools import cached_property, partial, partialmethod, wraps
 from typing import Any, TypeVar, cast
+from uuid import UUID
 
 from chromadb import Collection
 from chromadb.api import AdminAPI, ServerAPI
 from chromadb.api.client import Client
+from chromadb.api.collection_configuration import (
+    create_collection_configuration_to_json,
+    update_collection_configuration_to_json,
+)
 from chromadb.config import DEFAULT_DATABASE, DEFAULT_TENANT, Settings
-from chromadb.errors import ChromaError
+from chromadb.errors import AuthorizationError, ChromaError
 from overrides import override
 
 from ..errors import InvalidArgumentError, RetryError
-from .adapter import Adapter
+from .adapter import FORWARDED, Adapter
+from .sharing import Link
+from .store.applier import MAX_RECORDS
 from .store.cache import REFILL_FAILURES, Read
 from .store.catalog import Scope
 from .store.child import Child
 from .store.dead_letters import DeadLetter
-from .store.directory import ORPHAN_SECONDS, Directory
+from .store.directory import Directory
 from .store.engine import Engine
 from .store.options import Options, check_number
 from .store.state import State
@@ -60,12 +64,60 @@ def _caching_schema(method: Method) -> Method:
     return cast(Method, wrapper)
 
 
+class _Server:
+    """The ``ServerAPI`` of a client. It passes calls to the ``Adapter``, which may be in another process."""
+
+    def __init__(self, link: Link, settings: Settings) -> None:
+        self._call = link.call
+        self._settings = settings
+
+    def __getattr__(self, name: str) -> Any:
+        if not (name in FORWARDED or (name in vars(Adapter) and not name.startswith("__"))):
+            raise AttributeError(name)
+        return partial(self._call, name)
+
+    def get_settings(self) -> Settings:
+        return self._settings
+
+    def get_max_batch_size(self) -> int:
+        return MAX_RECORDS
+
+    def reset(self) -> bool:
+        if not self._settings.allow_reset:
+            raise AuthorizationError("Reset is disabled by config")
+        self._call("reset")
+        return True
+
+    def create_collection(
+        self, name: str, schema: Any, configuration: Any, metadata: Any, get_or_create: bool, **scope: str
+    ) -> Any:
+        schema = schema.serialize_to_json() if schema else None
+        configuration = (
+            create_collection_configuration_to_json(configuration, metadata) if configuration else None
+        )
+        return self._call(
+            "create_collection", Scope(**scope), name, get_or_create, schema, configuration, metadata
+        )
+
+    get_or_create_collection = partialmethod(create_collection, get_or_create=True)
+
+    def _modify(self, id: UUID, new_name: Any, new_metadata: Any, new_configuration: Any, **_: str) -> None:
+        configuration = new_configuration and update_collection_configuration_to_json(new_configuration)
+        self._call("modify", id, new_name, new_metadata, configuration)
+
+    def _delete(self, **arguments: Any) -> dict[str, int]:
+        return {"deleted": self._call("_delete", **arguments)}
+
+
 class PersistentClient(Client):
     """Replaces ``chromadb.PersistentClient``. Writes return once they are durable in a log.
 
     A background thread applies the writes to Chroma in batches, and whatever Chroma loses is filled again
-    from the log. The client is thread-safe, and is closed at interpreter exit. A directory has one owning
-    process, whose clients share it.
+    from the log. The client is thread-safe, and is closed at interpreter exit.
+
+    Any number of one user's processes can open a directory, including forks that inherit a client. The first
+    one owns it and executes the calls of the others, one of which takes over when it ends. ``linger``,
+    ``max_backlog`` and ``max_lag`` are those of the current owner.
 
     Args:
         path: A new directory, or one that this class or ``stratalog-chroma`` has created.
@@ -80,11 +132,13 @@ class PersistentClient(Client):
             concurrent writer can exceed it by one batch.
         max_lag: Writes slow down when Chroma would need more than about this many seconds to apply the
             backlog, which is how long a read can wait.
-        timeout: A waiting call raises ``RetryError`` if nothing makes progress for this many seconds.
+        timeout: A waiting call raises ``RetryError`` if nothing makes progress for this many seconds of
+            the owner's setting, and ``LockedError`` if the owner does not answer for this many.
 
     Raises:
         InvalidArgumentError: ``path`` is a directory of stock Chroma, which has to be imported.
-        LockedError: Another process owns the directory.
+        LockedError: The owner is suspended, or belongs to another user or container.
+        RepairError: The log is damaged, and has to be imported.
     """
 
     create_collection = _caching_schema(Client.create_collection)
@@ -108,14 +162,17 @@ class PersistentClient(Client):
         options = Options(history, read_your_writes, linger, max_backlog, max_lag, timeout)
         directory, settings = Directory(path), _check_settings(settings)
         settings.persist_directory, settings.is_persistent = os.fspath(path), True
-        self._pid = os.getpid()
-        with _opening:
-            self._shared = _SHARED.get(directory.path) or _Shared(directory, settings, options)
-            options.check_compatible(self._shared.store.options)
-            self._shared.clients += 1
-        self._adapter = Adapter(self._shared.store, settings)
-        self._server, self._admin_client = cast(ServerAPI, self._adapter), self.admin
+        self._link = link = Link.acquire(
+            directory, options, partial(_open_store, directory, settings, options)
+        )
+        self._server = cast(ServerAPI, _Server(link, settings))
+        self._admin_client = self.admin
         try:
+            owners = link.call("attach", history)
+            link.directory.pin()
+            for name in ("linger", "max_backlog", "max_lag"):
+                if getattr(options, name) not in (value := getattr(owners, name), getattr(Options, name)):
+                    logger.warning("%s stays %r for as long as another process owns %s", name, value, path)
             self.set_tenant(str(tenant), str(database))
         except BaseException:
             self.close()
@@ -124,12 +181,12 @@ class PersistentClient(Client):
     @property
     def admin(self) -> AdminAPI:
         """Replaces ``chromadb.AdminClient``, for managing tenants and databases."""
-        return cast(AdminAPI, self._adapter)
+        return cast(AdminAPI, self._server)
 
     @property
     def backlog(self) -> int:
         """The number of acknowledged records that Chroma has not applied, in all databases."""
-        return sum(self._adapter.store.applier.backlogs().values())
+        return int(self._link.call("backlog"))
 
     def flush(self, timeout: float | None = None) -> int:
         """Wait until Chroma has applied every acknowledged write. They are durable without this.
@@ -143,10 +200,7 @@ class PersistentClient(Client):
         """
         if timeout is not None:
             check_number("timeout", timeout)
-        seq_id = (store := self._adapter.store).log.newest_seq_id
-        store.flush(timeout)
-        store.dead_letters.report()
-        return seq_id
+        return int(self._link.call("flush", timeout))
 
     def repair(self, name: str | None = None) -> None:
         """Fill a collection again from the log while it stays in use, or without a name the whole cache.
@@ -157,32 +211,30 @@ class PersistentClient(Client):
             RetryError: The disk lacks the room, or Chroma failed on the replacement.
             ConflictError: Chroma keeps failing on the collection.
         """
-        store = self._adapter.store
-        key = None if name is None else store.catalog.key(Scope(self.tenant, self.database), name)
-        store.repair(key).result()
+        self._link.call("repair", Scope(self.tenant, self.database), name)
 
     def dead_letters(self) -> Iterator[DeadLetter]:
         """Yield the writes that Chroma has rejected, in all databases, oldest first."""
-        return iter(self._adapter.store.dead_letters)
+        letters, after = self._link.call("dead_letters", 0)
+        while letters:
+            yield from letters
+            letters, after = self._link.call("dead_letters", after)
 
     @override
     def close(self, timeout: float | None = None) -> None:
-        """Release the directory, unless another client shares it. This is idempotent.
+        """Release the directory, unless another client of this process shares it. This is idempotent.
 
-        It first spends up to ``timeout`` seconds on the backlog and on a fold that is due. The next client
-        continues with whatever remains.
+        The owner first spends up to ``timeout`` seconds on the backlog, on a fold that is due and on the cache's
+        checksums, but stops once another process makes a call. The next owner continues with whatever remains.
 
         Raises:
             RejectedError: Chroma has rejected writes since the last report. The client is closed regardless.
         """
         if timeout is not None:
             check_number("timeout", timeout)
-        with _opening:
-            if not self._closed and self._pid == os.getpid():
-                self._closed = True
-                self._shared.clients -= 1
-                if not self._shared.clients:
-                    self._shared.close(timeout)
+        # This is atomic, so that concurrent calls release the link only once.
+        if vars(self).setdefault("_closed", token := object()) is token:
+            self._link.release(timeout)
 
 
 def _check_settings(settings: Settings | None) -> Settings:
@@ -197,25 +249,11 @@ def _check_settings(settings: Settings | None) -> Settings:
     return settings
 
 
-class _Shared:
-    """A directory that this process owns, and the number of clients that use it."""
-
-    def __init__(self, directory: Directory, settings: Settings, options: Options) -> None:
-        directory.check(create=True)
-        with ExitStack() as resources:
-            lock = resources.enter_context(directory.locked(ORPHAN_SECONDS))
-            directory.announce()
-            _try_suspects(directory, lock, options)
-            self.store = Store(directory, Engine(directory.cache, settings), options, retry_failed=False)
-            self._resources = resources.pop_all()
-        self.clients = 0
-        self._path = directory.path
-        _SHARED[self._path] = self
-
-    def close(self, timeout: float | None) -> None:
-        if _SHARED.pop(self._path, None):
-            with self._resources:
-                self.store.close(timeout, is_embedded=True)
+def _open_store(directory: Directory, settings: Settings, options: Options, lock: int) -> Store:
+    if Engine.host not in (None, os.getpid()):
+        return Store(directory, Child(directory.cache, lock, options.timeout), options, retry_failed=False)
+    _try_suspects(directory, lock, options)
+    return Store(directory, Engine(directory.cache, settings), options, retry_failed=False)
 
 
 def _try_suspects(directory: Directory, lock: int, options: Options) -> None:
@@ -231,25 +269,3 @@ def _try_suspects(directory: Directory, lock: int, options: Options) -> None:
             for key in suspects:
                 with suppress(ChromaError, RetryError):
                     store.read(key, Read(child.sample), seq_id=store.applier.queue(key).newest)
-
-
-_SHARED: dict[Path, _Shared] = {}
-_opening = threading.RLock()
-
-
-def _after_fork() -> None:
-    global _opening
-    _opening = threading.RLock()
-    _SHARED.clear()
-
-
-os.register_at_fork(after_in_child=_after_fork)
-
-
-@atexit.register
-def _close_all() -> None:
-    for shared in list(_SHARED.values()):
-        try:
-            shared.close(None)
-        except Exception as error:
-            logger.error("while closing the database: %s", error)

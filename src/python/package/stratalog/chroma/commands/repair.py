@@ -11,11 +11,12 @@ from json import JSONDecodeError
 
 import httpx
 
-from ...errors import ConflictError, InvalidArgumentError, LockedError
+from ...errors import ConflictError, InvalidArgumentError
 from ..server.command import read_token
+from ..sharing import Link
 from ..store.catalog import Scope
 from ..store.child import Child
-from ..store.directory import ORPHAN_SECONDS, Directory
+from ..store.directory import Directory
 from ..store.options import Options
 from ..store.store import Store
 from ..store.tasks import LOG_SECONDS
@@ -27,31 +28,23 @@ ROUTE = "/stratalog/repair"
 def repair(arguments: argparse.Namespace) -> None:
     if (arguments.collection is None) != arguments.all:
         raise InvalidArgumentError("name a collection, or pass --all to replace the whole cache")
-    if not (url := arguments.url):
-        (directory := Directory(arguments.path)).check()
-        url = (directory.owner() or {}).get("url")
-    _ask_server(url, arguments) if url else _repair_here(directory, arguments)
+    _ask_server(arguments.url, arguments) if arguments.url else _repair_here(arguments)
     print(f"Repaired {arguments.collection or 'the whole cache'}.")
 
 
-def _repair_here(directory: Directory, arguments: argparse.Namespace) -> None:
+def _repair_here(arguments: argparse.Namespace) -> None:
+    def open_store(lock: int) -> Store:
+        return Store(directory, Child(directory.cache, lock, Options.timeout), Options(), retry_failed=False)
+
+    if arguments.token_file:
+        raise InvalidArgumentError("--token-file is only for --url")
+    (directory := Directory(arguments.path)).check()
     if directory.log.stat().st_uid != os.geteuid():
         raise InvalidArgumentError(
             f"run this as the user who owns {directory.log}, and will use the new files"
         )
-    try:
-        with directory.locked(ORPHAN_SECONDS) as lock:
-            directory.announce()
-            chroma = Child(directory.cache, lock, Options.timeout)
-            with closing(Store(directory, chroma, Options(), retry_failed=False)) as store:
-                scope = Scope(arguments.tenant, arguments.database)
-                store.repair(
-                    None if arguments.all else store.catalog.key(scope, arguments.collection)
-                ).result()
-    except LockedError:
-        raise ConflictError(
-            f"a program other than a server is using {directory.path}; stop it, or have it call client.repair"
-        ) from None
+    with closing(Link(directory, Options(), open_store)) as link:
+        link.call("repair", Scope(arguments.tenant, arguments.database), arguments.collection)
 
 
 def _ask_server(url: str, arguments: argparse.Namespace) -> None:

@@ -25,7 +25,7 @@ from chromadb.config import Settings
 from ...errors import InvalidArgumentError, LockedError, RetryError
 from ...records import Operation
 from ..store import files
-from ..store.catalog import Entry, Scope
+from ..store.catalog import DEFAULT_WINDOW, Entry, Scope
 from ..store.engine import Engine
 from ..store.survivors import PAGE_BYTES, PAGE_RECORDS, Write
 from ..store.tasks import Task
@@ -59,10 +59,11 @@ VALUE = "coalesce(string_value, int_value, float_value), bool_value"
 class Source(ExitStack):
     """A stock directory. ``scratch`` receives a temporary copy of its SQLite file."""
 
+    window = DEFAULT_WINDOW
+
     def __init__(self, directory: Path, scratch: Path, task: Task) -> None:
         super().__init__()
         self._directory = directory
-        _check_unused(directory)
         self._stamps = self._stamp()
         originals = list(directory.glob(f"{files.SQLITE}*"))
         if (size := sum(path.stat().st_size for path in originals)) > files.free_bytes(scratch.parent):
@@ -279,7 +280,7 @@ def _number(value: int | bytes) -> int:
     return int.from_bytes(value, "big") if isinstance(value, bytes) else value
 
 
-def _check_unused(directory: Path) -> None:
+def check_unused(directory: Path) -> None:
     """Raise if a process that we may inspect has the database open for writing. Chroma takes no lock."""
     paths = [directory / files.SQLITE, *directory.glob("*/header.bin")]
     names = {path.name for path in paths}

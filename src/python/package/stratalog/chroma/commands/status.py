@@ -7,6 +7,7 @@ import json
 from datetime import timedelta
 from typing import Any
 
+from ..._native import verify
 from ...ingest import Ingest
 from ..store.catalog import Catalog, Entry
 from ..store.dead_letters import DeadLetters
@@ -14,6 +15,7 @@ from ..store.directory import UNFINISHED, Directory
 from ..store.files import free_bytes
 from ..store.history import History, earliest_point
 from ..store.state import Slot, State
+from ..store.streams import cure
 from ..store.tasks import running_tasks
 
 
@@ -29,12 +31,15 @@ def status(arguments: argparse.Namespace) -> None:
         ]
         start, letters, newest = earliest_point(log, catalog), len(DeadLetters(log)), log.newest_seq_id
     owner, usage = directory.owner(), directory.disk_usage() | {"free": free_bytes(directory.path)}
+    is_intact = all(item["state"] != "damaged" for item in collections) and verify(directory.log)["clean"]
+    health = "intact" if is_intact else f"damaged; {cure(directory.log)}"
     if arguments.json:
         history = {"window_seconds": catalog.window, "earliest_seq_id": start.seq_id, "newest_seq_id": newest}
         report = {"owner": owner, "bytes": usage, "history": history, "dead_letters": letters, "tasks": tasks}
-        return print(json.dumps(report | {"collections": collections}, indent=2))
+        return print(json.dumps(report | {"log": health, "collections": collections}, indent=2))
     address = f", at {owner['url']}" if owner and owner["url"] else ""
     print(f"Owner:        process {owner['pid'] or 'unknown'}{address}" if owner else "Owner:        none")
+    print(f"Log:          {health}")
     print("Disk:        ", ", ".join(f"{name} {size / 2**20:.1f} MiB" for name, size in usage.items()))
     print(
         f"History:      {timedelta(seconds=catalog.window)}, from {start if start.seq_id else 'the beginning'}"
@@ -55,12 +60,13 @@ def dead_letters(arguments: argparse.Namespace) -> None:
 
 
 def _describe(log: Ingest, key: str, entry: Entry, slot: Slot) -> dict[str, Any]:
+    history, state = History(log, key), "failed" if slot.error else "ready" if slot.id else "to be filled"
     return {
         "tenant": entry.tenant,
         "database": entry.database,
         "name": entry.name,
         "id": key,
-        "state": "failed" if slot.error else "ready" if slot.id else "to be filled",
+        "state": state if history.is_readable() else "damaged",
         "error": slot.error,
-        "backlog": max(History(log, key).writes.positions().next_offset - 1 - slot.offset, 0),
+        "backlog": max(history.writes.positions().next_offset - 1 - slot.offset, 0),
     }

@@ -7,8 +7,9 @@ import logging
 import shutil
 import sqlite3
 from collections import deque
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor, wait
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from datetime import datetime
 from pathlib import Path
 
@@ -19,16 +20,18 @@ from ...ingest import Ingest
 from ..store import files
 from ..store.catalog import Catalog, Change, Entry, Point
 from ..store.child import Child
-from ..store.dead_letters import DeadLetters
-from ..store.directory import Directory
+from ..store.dead_letters import DeadLetter, DeadLetters
+from ..store.directory import ORPHAN_SECONDS, Directory
 from ..store.engine import Engine
 from ..store.history import History, append_records, earliest_point
 from ..store.options import Options
 from ..store.replica import Replica
 from ..store.state import Slot, State
 from ..store.store import Store
+from ..store.streams import naming_cure
 from ..store.tasks import Task
-from .source import DEFAULT_INDEX, Source
+from .salvage import Salvage
+from .source import DEFAULT_INDEX, Source, check_unused
 
 logger = logging.getLogger("stratalog")
 
@@ -39,21 +42,26 @@ MAX_LISTED = 5
 
 
 def import_(arguments: argparse.Namespace) -> int:
-    original, target = Directory(arguments.source).path, Directory(arguments.path)
-    if not (original / files.SQLITE).is_file():
+    original, target, problems = Directory(arguments.source), Directory(arguments.path), list[str]()
+    if (original.path / files.MARKER).exists():
         raise InvalidArgumentError(
-            f"{original} is not a directory of stock Chroma: it has no file {files.SQLITE}"
+            f"{original.path} is only the cache of a database; import {original.path.parent}"
         )
-    _check_outside(target, original)
+    if not ((original.path / files.SQLITE).exists() or original.log.exists()):
+        raise InvalidArgumentError(
+            f"{original.path} is not a directory of stock Chroma or stratalog: it has no {files.SQLITE}"
+        )
+    _check_outside(target, original.path)
     with target.created() as lock, closing(Task(target.tasks)) as task:
-        with target.open_log() as log, Source(original, target.path / "original", task) as source:
-            catalog, problems, counts = target.open_catalog(log), list[str](), dict[str, int]()
-            task.begin(f"Reading {original}", sum(map(source.count, source.entries)))
+        with (
+            target.open_log() as log,
+            _open_source(original, target.path / "original", log, task, problems) as source,
+        ):
+            catalog, counts = target.open_catalog(log), dict[str, int]()
             for key in source.entries:
                 counts[key] = _import_collection(source, key, log, task, problems)
-            source.check_unchanged()
             changes: list[Change] = [("database", id, None) for id in catalog.databases]
-            changes += [("tenant", name, True) for name in source.tenants]
+            changes += [("window", "", source.window), *(("tenant", name, True) for name in source.tenants)]
             changes += [("database", id, scope) for id, scope in source.databases.items()]
             catalog.commit(
                 *changes, *(("collection", k, entry._asdict()) for k, entry in source.entries.items())
@@ -74,7 +82,25 @@ def import_(arguments: argparse.Namespace) -> int:
     return _report(f"Imported into {target.path}", source.entries, counts, problems)
 
 
-def _import_collection(source: Source, key: str, log: Ingest, task: Task, problems: list[str]) -> int:
+@contextmanager
+def _open_source(
+    original: Directory, scratch: Path, log: Ingest, task: Task, problems: list[str]
+) -> Iterator[Source | Salvage]:
+    if (original.path / files.SQLITE).is_file():
+        check_unused(original.path)
+        with Source(original.path, scratch, task) as source:
+            task.begin(f"Reading {original.path}", sum(map(source.count, source.entries)))
+            yield source
+            source.check_unchanged()
+    else:
+        original.check_finished()
+        with original.locked(ORPHAN_SECONDS), ExitStack() as resources:
+            yield Salvage(original, scratch, resources, DeadLetters(log), task, problems)
+
+
+def _import_collection(
+    source: Source | Salvage, key: str, log: Ingest, task: Task, problems: list[str]
+) -> int:
     """Append a collection's records to the log, and return their number."""
     entry, writes, count = source.entries[key], History(log, key).writes, 0
     missing, examples = 0, list[str]()
@@ -84,11 +110,14 @@ def _import_collection(source: Source, key: str, log: Ingest, task: Task, proble
             if complete := [record for record in page if record.embedding is not None]:
                 append_records(writes, complete)
             if lost := [record for record in page if record.embedding is None]:
-                DeadLetters(log).store(entry, lost, "the import did not find its embedding")
+                reason = "the import did not find its embedding"
+                DeadLetters(log).store(
+                    [DeadLetter(0, *entry[:3], reason, record.record()) for record in lost]
+                )
                 examples += [repr(record.id) for record in lost[: MAX_LISTED - len(examples)]]
             count, missing = count + len(complete), missing + len(lost)
             task.advance(len(page))
-        for write in source.unapplied(key):
+        for write in source.unapplied(key) if isinstance(source, Source) else ():
             writes.append([write.record()])
     except sqlite3.DatabaseError as error:
         if "full" in str(error):
@@ -224,7 +253,12 @@ def _find_end(log: Ingest, until: int | datetime | None) -> Point:
 def backup(arguments: argparse.Namespace) -> None:
     directory, target = Directory(arguments.path), Directory(arguments.target)
     _check_outside(target, directory.log, directory.cache)
-    with directory.read_log() as log, target.created(), closing(Task(directory.tasks)) as task:
+    with (
+        naming_cure(directory.log),
+        directory.read_log() as log,
+        target.created(),
+        closing(Task(directory.tasks)) as task,
+    ):
         task.begin(f"Backing up to {target.path}", sum(_sizes(directory.log).values()), "bytes")
         with ThreadPoolExecutor(1) as pool:
             snapshot = pool.submit(log.snapshot, target.log)
@@ -237,6 +271,7 @@ def backup(arguments: argparse.Namespace) -> None:
             copy.replace(path)
         files.sync_path(target.log)
         with target.open_log(read_only=True) as copied:
+            copied._location = log._location  # The advice in an error is for the original.
             histories = [History(copied, key) for key in Catalog(copied).entries]
             task.begin(f"Verifying {target.path}", sum(history.size() for history in histories))
             for history in histories:

@@ -64,6 +64,7 @@ METRICS = {
     "backlog": ("backlog_records", "Acknowledged records that Chroma has not applied."),
     "dead_letters": ("dead_letters", "Acknowledged records that Chroma rejected."),
     "filling": ("filling_collections", "Collections that are unreadable until they have been filled."),
+    "failing": ("failing_collections", "Collections on which Chroma's last attempt has failed."),
     "failed": ("failed_collections", "Collections on which Chroma keeps failing."),
     "repairs": ("repairs_total", "Collections that were filled from the log."),
     "repair_failures": ("repair_failures_total", "Attempts to do so that failed."),
@@ -169,6 +170,7 @@ class Api:
         try:
             if self._policy.token:
                 call.check_token(self._policy.token)
+            self._store.directory.check_in_place()
             async with asyncio.timeout(self._timeout), self._bodies.received(receive) as body:
                 return await self._route(call._replace(body=body))
         except Exception as error:
@@ -251,16 +253,17 @@ class Api:
             if lease := store.cache.lease(key):
                 url = self._chroma.url + self._path(f"/{lease[0]}/{route}")
                 try:
-                    async with self._session.request(
-                        method, url, data=call.body, headers=call.content_type
-                    ) as got:
-                        reply = Reply(got.status, await got.read())
+                    with self._chroma.watched():
+                        async with self._session.request(
+                            method, url, data=call.body, headers=call.content_type
+                        ) as got:
+                            reply = Reply(got.status, await got.read())
                     if (reply.status == 200 or _is_refusal(reply)) and store.cache.lease(key) == lease:
                         return reply
                 except aiohttp.ClientError:
                     pass
                 except asyncio.CancelledError:
-                    store.cache.revoke(key)  # Chroma may hang, which only a request of the store reveals.
+                    store.cache.revoke(key)  # Chroma may hang, and the store's own request waits to find out.
                     raise
             with suppress(Interrupted):
                 return await _run(self._waiters, store.read_alone, key, read, call.deadline)

@@ -15,11 +15,12 @@ from contextlib import ExitStack, closing, suppress
 from datetime import timedelta
 from ipaddress import ip_address
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import yaml  # type: ignore[import-untyped, unused-ignore]
 
 from ...errors import InvalidArgumentError, ReopenError
+from ..sharing import Owner
 from ..store.child import Child
 from ..store.directory import Directory
 from ..store.options import Options
@@ -66,7 +67,7 @@ def serve(arguments: argparse.Namespace) -> None:
     options = Options(arguments.history_window, **{name: getattr(arguments, name) for name in names})
     token = read_token(arguments.token_file) if arguments.token_file else None
     policy = Policy(token, arguments.max_body_bytes, *_read_config(arguments.chroma_config))
-    (directory := Directory(arguments.path)).check(create=True)
+    directory = Directory(arguments.path)
     with suppress(ValueError):  # Chroma inherits the limit, and keeps the files of each index open.
         resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
     _on_signal(_exit)  # uvicorn calls this after finishing its requests.
@@ -83,10 +84,12 @@ def serve(arguments: argparse.Namespace) -> None:
             logger.warning("listening beyond loopback without authentication; pass --token-file")
         host = f"[{arguments.host}]" if family == socket.AF_INET6 else arguments.host
         url = f"http://{host}:{listener.getsockname()[1]}"
-        lock = stack.enter_context(directory.locked(options.timeout))
-        directory.announce(url)
-        chroma = Child(directory.cache, lock, options.timeout, arguments.chroma_config)
-        store = stack.enter_context(closing(Store(directory, chroma, options, retry_failed=True)))
+
+        def open_store(lock: int) -> Store:
+            chroma = Child(directory.cache, lock, options.timeout, arguments.chroma_config)
+            return Store(directory, chroma, options, retry_failed=True)
+
+        store = stack.enter_context(closing(Owner(directory, options.timeout, open_store, url))).store
         failures: list[ReopenError] = []
 
         def fail(error: ReopenError) -> None:
@@ -94,7 +97,7 @@ def serve(arguments: argparse.Namespace) -> None:
             server.should_exit = True
 
         config = uvicorn.Config(
-            Api(store, chroma, policy, fail),
+            Api(store, cast(Child, store.engine), policy, fail),
             http=BoundedProtocol,
             lifespan="on",
             log_config=None,

@@ -10,16 +10,17 @@ import threading
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
 from typing import Generic, TypeVar
 
 import chromadb
 
-from ...errors import ClosedError, Error, RetryError
+from ...errors import ClosedError, Error, RepairError, RetryError
 from ...ingest import Ingest
 from . import files
 from .catalog import Catalog
+from .directory import Directory
 from .engine import (
     DamageError,
     Engine,
@@ -30,16 +31,17 @@ from .engine import (
     unused_name,
     was_not_sent,
 )
-from .files import Stamp
+from .files import MARKER, Stamp
 from .history import History
 from .locks import FairLock
 from .state import Seal, Slot, State
+from .streams import cure
+from .tasks import Task
 
 logger = logging.getLogger("stratalog")
 
 T = TypeVar("T")
 
-MARKER = "stratalog.marker"
 UNFILLED = Slot()
 MALFORMED = "database disk image is malformed"
 REFILL_FAILURES = 2
@@ -69,7 +71,7 @@ class Read(Generic[T]):
 class Cache:
     """Chroma's directory and the ``State`` that describes it. Changing either requires ``locked``."""
 
-    def __init__(self, engine: Engine, log: Ingest, state: State, catalog: Catalog) -> None:
+    def __init__(self, engine: Engine, directory: Directory, log: Ingest, catalog: Catalog) -> None:
         self.engine = engine
         self.lock = FairLock()
         self.stopping = threading.Event()
@@ -83,8 +85,11 @@ class Cache:
         """Keep a fold from removing what a fill reads."""
         self.troubles: dict[str, tuple[float, str]] = {}
         """The monotonic time of the next attempt on each failing collection, and why the last one failed."""
+        self.refusal: str | None = None
+        """Why the cache can neither be used nor replaced."""
+        self._directory = directory
         self._log = log
-        self._state = state
+        self._state = State(log)
         self._catalog = catalog
         self._loaded: dict[str, object] = {}
         """A unique value for each collection that has been read since Chroma started, by its ID in Chroma."""
@@ -105,6 +110,11 @@ class Cache:
                 delay = min(2.0 ** min(slot.failures - MAX_FAILURES, 10), MAX_DELAY_SECONDS)
                 reason = f"this process was killed during the last {slot.failures} attempts"
                 self.troubles[key] = time.monotonic() + delay, reason
+        for key, entry in self._catalog.entries.items():
+            if self.slot(key).position > History(self._log, key).writes.positions().newest:
+                self._check_replaceable(is_ahead=True)  # Only a repair of the log has this effect.
+                logger.warning("the log has lost writes to %s", entry.label)
+                changes[key] = Slot()
         self._state.slots |= changes
         self._start(is_first=True)
 
@@ -115,6 +125,38 @@ class Cache:
         if self._sqlite is not None:
             os.close(self._sqlite)
             self._sqlite = None
+
+    def seal(self, is_late: Callable[[], bool]) -> None:
+        """Stop Chroma, and store the checksums that let a copy of the cache be trusted, unless it gets late."""
+
+        def progress(count: int) -> None:
+            task.advance(count)
+            if is_late():
+                raise Interrupted
+
+        self.engine.stop()
+        stamp, directory = self._read_stamp(), self.engine.directory
+        if self._sqlite is None or not stamp.follows(self._stamp) or self._has_journal():
+            return
+        slots = {key: slot for key, slot in self._state.slots.items() if slot.files and slot.checksum is None}
+        with suppress(Interrupted, Error, OSError), closing(Task(self._directory.tasks)) as task:
+            task.begin(
+                "Closing the cache", stamp.size + sum(sum(s.files[::2]) for s in slots.values()), "bytes"
+            )
+            if not os.path.samestat(os.fstat(self._sqlite), (directory / files.SQLITE).stat()):
+                return
+            os.fsync(self._sqlite)
+            for key, slot in slots.items():
+                if self.engine.is_intact(slot):
+                    checksum = files.checksum(directory / slot.directory, files.INDEX_FILES, progress)
+                    slots[key] = slot._replace(checksum=checksum)
+            checksum = files.checksum(directory, (files.SQLITE,), progress)
+            self._state.save(slots, self._state.seal._replace(sqlite=stamp, checksum=checksum))
+
+    def mirror(self, is_enabled: bool = True) -> None:
+        """Start or stop keeping what an import needs to read the cache without the log."""
+        for stream in (self._catalog.stream, self._state.stream):
+            stream.mirror(self.engine.directory if is_enabled else None)
 
     def slot(self, key: str) -> Slot:
         return self._state.slots.get(key, UNFILLED)
@@ -172,14 +214,14 @@ class Cache:
         with self.changed:
             self.changed.notify_all()
 
-    def announce(self, writes: Mapping[str, float]) -> None:
+    def announce(self, writes: Mapping[str, int]) -> None:
         """Record attempts to send each collection up to a number of writes. Saving its slot ends an attempt.
 
-        If this process dies first, the attempt counts as failed, and an index that was due is distrusted.
+        If this process dies first, the attempt counts as failed, and an index that was due is in doubt.
         """
         slots = {key: self.slot(key) for key in writes}
         for key, slot in slots.items():
-            unsaved = int(min(slot.unsaved + writes[key], slot.threshold))
+            unsaved = min(slot.unsaved + writes[key], slot.threshold)
             slots[key] = slot._replace(failures=slot.failures + 1, unsaved=unsaved)
         self._state.announce(slots)
         # The marker shows if the log has been restored to a point before these changes.
@@ -187,6 +229,11 @@ class Cache:
             file.write(b"%20d" % self._state.seq_id)
             os.fsync(file)
         self._state.seal = self._state.seal._replace(marker=self._state.seq_id)
+
+    def announce_loss(self, key: str) -> None:
+        """Have a collection filled again if this process dies before it saves the slot."""
+        self.announce({})
+        self._state.announce({key: self.slot(key).emptied()})
 
     def succeeded(self, key: str, slot: Slot) -> Slot:
         """Return a slot without its failures."""
@@ -265,9 +312,14 @@ class Cache:
             if isinstance(error, Error | sqlite3.Error):
                 return Fault(f"its history could not be read ({error})", False)
             fault = Fault(f"Chroma reported {str(error)!r}", True)
-            if MALFORMED in str(error) or not engine.is_healthy():
-                if not self._was_healthy:
-                    return None
+            if not ((is_healthy := engine.is_healthy()) or self._was_healthy):
+                return None
+            # Filling a collection again would not cure damage to what all of them share.
+            if (
+                not is_healthy
+                or MALFORMED in str(error)
+                or (slot.id and slot.failures + 1 >= REFILL_FAILURES)
+            ):
                 self._was_healthy, tenant = False, engine.tenant
                 self._start(check=True)
                 if engine.tenant != tenant or not engine.is_healthy():
@@ -291,10 +343,9 @@ class Cache:
             self.engine.start_empty()
             files.sync_path(self.engine.directory.parent)
             self._open_sqlite()
+            self.mirror()
             self.announce({})
-            self._state.seal = self._state.seal._replace(
-                tenant=self.engine.tenant, chroma=chromadb.__version__
-            )
+            self._state.seal = self._new_seal()._replace(tenant=self.engine.tenant)
             self.save({})
         except BaseException:
             self.close()
@@ -348,7 +399,8 @@ class Cache:
         """Stop Chroma, drop whatever does not match the state, and start it. ``check`` reads all of SQLite."""
         self.close()
         try:
-            present = self._inspect(check)
+            with closing(Task(self._directory.tasks)) as task:
+                present = self._inspect(is_first, check, task)
         except DamageError as damage:
             return self._clear_damaged(str(damage))
         self.engine.tenant = self._state.seal.tenant
@@ -363,42 +415,42 @@ class Cache:
                 raise RetryError(f"{error}. To rebuild {self.engine.directory}, move it away") from error
             return self._start(is_first, check=True)
         self._open_sqlite()
-        lost: dict[str, Slot] = {}
-        for key, slot in self._state.slots.items():
-            # After a power cut, the stamp can be older than the contents. Only this process rules that out.
-            was_saving = is_first and slot.unsaved >= slot.threshold
-            if slot.id and (slot.name not in present or was_saving or not self.engine.is_intact(slot)):
-                lost[key] = slot.emptied()
-                if entry := self._catalog.entries.get(key):
-                    logger.warning(
-                        "the index of %s was changed, or may not have been saved whole", entry.label
-                    )
         if is_first:
             self.garbage = present - {slot.name for slot in self._state.slots.values()}
-        self.save(lost)
+            self.mirror()
+        self.save({})
         self.needs_work.set()
 
     def _clear_damaged(self, reason: str) -> None:
         self.close()
-        self._clearings += 1
-        if self._clearings > MAX_CLEARINGS:
+        if self._clearings >= MAX_CLEARINGS:
             raise RetryError(f"the cache keeps being damaged ({reason}); check the disk, and restart")
-        if (directory := self.engine.directory).joinpath(files.SQLITE).exists() and self._may_be_only_copy():
-            logger.error("the log has lost data, so the old cache is kept in %s", files.keep(directory))
+        self._check_replaceable(is_ahead=self._read_marker() > self._state.seq_id)
+        self._clearings += 1
         self.clear(reason if self._state.slots else None)
 
-    def _may_be_only_copy(self) -> bool:
-        """Return whether the log has gone back since the cache was written, or cannot fill it again."""
-        if self._state.seal.marker < self._read_marker() != self._state.seq_id:
-            return True
-        keys, slots = list(self._catalog.entries), self._state.slots
-        if any(self.engine.directory.glob(f"{files.KEPT}/*/{files.SQLITE}")):
-            # A collection that has not been filled since is no reason to keep another.
-            keys = [key for key in keys if key not in slots or slots[key].name]
-        return not all(History(self._log, key).is_readable() for key in keys)
+    def _check_replaceable(self, is_ahead: bool) -> None:
+        """Raise if the cache may have the only copy of some records."""
+        cache, log = self.engine.directory, self._directory.log
+        if not (cache / files.SQLITE).exists():
+            return
+        cached = (
+            key for key in self._catalog.entries.copy() if self.slot(key).name or key not in self._state.slots
+        )
+        if is_ahead:
+            self.refusal = (
+                f"{cache} is newer than the log, as after restoring only the log or copying a running database; "
+                f"{cure(log)}. To discard the later writes instead, remove {cache}"
+            )
+        elif not all(History(self._log, key).is_readable() for key in cached):
+            self.refusal = f"the log in {log} is damaged, so it cannot replace the cache; {cure(log)}"
+        self._check_open()
 
-    def _inspect(self, check: bool) -> set[str]:
-        """Return the names of Chroma's collections, or raise if the directory is not the sealed one."""
+    def _inspect(self, is_first: bool, check: bool, task: Task) -> set[str]:
+        """Drop the indexes that cannot be trusted, and return the names of Chroma's collections.
+
+        Raises ``DamageError`` if the directory as a whole is not the sealed one.
+        """
         seal, directory = self._state.seal, self.engine.directory
         if not (seal.tenant and (directory / files.SQLITE).exists()):
             raise DamageError("it is missing")
@@ -406,22 +458,67 @@ class Cache:
             raise DamageError(f"it was written by Chroma {seal.chroma}")
         if (marker := self._read_marker()) not in (seal.marker, self._state.seq_id):
             raise DamageError("it does not belong to this state of the log")
-        self._state.seal = seal._replace(marker=marker)
         was_writing = self._has_journal()
         try:
             with files.connect(directory) as database:  # This rolls back an interrupted transaction.
                 names = {name for (name,) in database.execute("select name from collections")}
-                if check and database.execute("pragma quick_check(1)").fetchone() != ("ok",):
+                if check and files.is_damaged(database):
                     raise DamageError(f"{files.SQLITE} is damaged")
         except sqlite3.DatabaseError as error:
             if getattr(error, "sqlite_errorname", "").startswith(_ENVIRONMENT_ERRORS):
                 raise RetryError(f"cannot open {directory / files.SQLITE}: {error}") from None
             raise DamageError(f"{files.SQLITE} is damaged") from None
         with (directory / files.SQLITE).open("rb") as file:
-            found = Stamp.of(file.fileno())
-        if not (found.follows(seal.sqlite) or (was_writing and found.commits == seal.sqlite.commits)):
-            raise DamageError(f"{files.SQLITE} was changed")
+            new = self._new_seal()._replace(marker=marker, sqlite=(found := Stamp.of(file.fileno())))
+        # A copy of a running database can preserve a file's time, and yet mix two versions of its contents.
+        is_copy = is_first and new.origin != seal.origin
+        was_in_use = found.follows(seal.sqlite) or (was_writing and found.commits == seal.sqlite.commits)
+        task.begin(
+            "Checking the cache",
+            found.size + sum(sum(s.files[::2]) for s in self._state.slots.values()),
+            "bytes",
+        )
+        if is_copy or not (was_in_use if seal.checksum is None else found == seal.sqlite):
+            if seal.checksum is None or seal.checksum != files.checksum(
+                directory, (files.SQLITE,), task.advance
+            ):
+                raise DamageError(f"{files.SQLITE} was changed, or copied while it was in use")
+            files.sync_path(directory / files.SQLITE)
+        may_have_lost_power = is_first and not (new.mount and new.mount == seal.mount)
+        changes: dict[str, Slot] = {}
+        for key, slot in self._state.slots.items():
+            if not slot.id:
+                continue
+            # After a power cut, the times of an index that was being saved can be older than its contents.
+            is_lost = slot.name not in names or (may_have_lost_power and slot.unsaved >= slot.threshold)
+            if is_lost or not (checked := self._check_index(slot, is_copy, task)):
+                changes[key] = slot.emptied()
+                if entry := self._catalog.entries.get(key):
+                    logger.warning(
+                        "the index of %s was changed, or may not have been saved whole", entry.label
+                    )
+            elif checked != slot:
+                changes[key] = checked
+        self._state.seal = new
+        self.save(changes)
         return names
+
+    def _check_index(self, slot: Slot, is_copy: bool, task: Task) -> Slot | None:
+        """Return the slot with the present times of its index, if that has not changed."""
+        index = self.engine.directory / slot.directory
+        if (stamp := files.stamp_index(index)) != slot.files or (is_copy and stamp):
+            if stamp[::2] != slot.files[::2] or slot.checksum is None:
+                return None
+            if slot.checksum != files.checksum(index, files.INDEX_FILES, task.advance):
+                return None
+            files.sync_index(index)
+        return slot._replace(files=stamp, unsaved=min(slot.unsaved, slot.threshold - 1))
+
+    def _new_seal(self) -> Seal:
+        origin, mount = files.origin(self.engine.directory), files.mount(self.engine.directory)
+        return self._state.seal._replace(
+            chroma=chromadb.__version__, origin=origin, mount=mount, checksum=None
+        )
 
     def _read_marker(self) -> int:
         with suppress(FileNotFoundError, ValueError):
@@ -441,8 +538,12 @@ class Cache:
         return (self.engine.directory / f"{files.SQLITE}-journal").exists()
 
     def _check_open(self) -> None:
+        if self._directory.is_displaced():
+            self.stopping.set()
         if self.stopping.is_set():
             raise ClosedError("the database was closed")
+        if self.refusal:
+            raise RepairError(self.refusal)
 
 
 _ENVIRONMENT_ERRORS = tuple(

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import math
 import threading
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from copy import deepcopy
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import Any, Literal, NamedTuple, TypeVar
 from uuid import UUID, uuid4
 
@@ -17,7 +17,7 @@ from chromadb.types import Collection as Model
 from ..._native import LogRecord
 from ...errors import PurgedError
 from ...ingest import Ingest
-from .streams import Stream
+from .streams import Events, claim, cure
 from .validation import check_name
 
 T = TypeVar("T")
@@ -103,9 +103,17 @@ class Entry(NamedTuple):
 
 
 class Catalog:
-    """The result of the catalog stream's events through ``until``. Errors are those of Chroma 1.5.9."""
+    """The result of the catalog stream's events through ``until``. Errors are those of Chroma 1.5.9.
 
-    def __init__(self, log: Ingest, until: Point = Point()) -> None:
+    An import passes the ``events`` that it has salvaged instead, among which any may be missing.
+    """
+
+    def __init__(
+        self,
+        log: Ingest,
+        until: Point = Point(),
+        events: Sequence[tuple[LogRecord | Point, Any]] | None = None,
+    ) -> None:
         self.tenants: dict[str, bool] = {}
         self.databases: dict[str, Scope] = {}
         """By ID."""
@@ -118,38 +126,43 @@ class Catalog:
         self.mentioned: set[str] = set()
         """The keys of all collections that have existed since ``start``."""
         self.lock = threading.RLock()
-        self._stream = Stream(log, "chroma/catalog")
+        self.stream = Events(log, "chroma/catalog")
         self._keys: dict[tuple[Scope, str], str] = {}
         self._database_ids: dict[Scope, str] = {}
-        events = self._stream.read_json()
+        if events is None:
+            events = stored = self.stream.read_json()
+            if stored and stored[0][0].log_offset > 1 and not any("start" in event for _, event in stored):
+                raise PurgedError(f"stream {self.stream.name} was purged; {cure(log._location)}")
         for _, event in [item for item in events if "start" in item[1]][-1:]:
             self.start = Point(*event["start"])
             self._apply(event["changes"])
-        if events and events[0][0].log_offset > 1 and not self.start.seq_id:
-            raise PurgedError(f"stream {self._stream.name} was purged; restore a backup")
         for record, event in events:
             if "start" not in event and not self.start.includes(record) and until.includes(record):
                 self._apply(event["changes"])
         self.is_new = not events
 
-    def commit(self, *changes: Change) -> None:
-        """Make changes atomically."""
+    def commit(self, *changes: Change, result: object = None, ends_call: bool = True) -> None:
+        """Make changes atomically. Normally that completes a client's call, which has ``result``."""
         with self.lock:
             if self.is_new:
-                self._stream.protect()
-            self._stream.append_json({"changes": changes})
+                self.stream.protect()
+            self.stream.append_json({"changes": changes}, claim.get()(result) if ends_call else None)
             self._apply(changes)
             self.is_new = False
 
+    def set_window(self, window: timedelta | None) -> None:
+        if window and window.total_seconds() != self.window:
+            self.commit(("window", "", window.total_seconds()))
+
     def fold(self, due: Point, through: Point) -> bool:
         """If an event is as old as ``due``, replace those up to ``through`` with their result."""
-        log, events = self._stream.log, self._stream.read_json()
+        log, events = self.stream.log, self.stream.read_json()
         old = [record for record, event in events if "start" not in event and through.includes(record)]
         if not (old and due.includes(old[0])):
             return False
         start = max(Point(old[-1].seq_id, old[-1].unix_micros), self.start)
-        self._stream.append_json({"start": start, "changes": Catalog(log, start)._all()})
-        self._stream.purge(int(start.seq_id))
+        self.stream.append_json({"start": start, "changes": Catalog(log, start)._all()})
+        self.stream.purge(int(start.seq_id))
         with self.lock:
             self.start, self.mentioned = start, Catalog(log).mentioned
         return True
@@ -244,7 +257,14 @@ class Catalog:
     def create_collection(self, key: str, entry: Entry) -> None:
         with self.lock:
             self.check_creation(entry.scope, entry.name)
-            self.commit(("collection", key, entry._asdict()))
+            self.commit(("collection", key, entry._asdict()), result=entry.model(key))
+
+    def set_dimension(self, key: str, dimension: int) -> None:
+        with self.lock:
+            if (entry := self.entry(key)).dimension is None:
+                self.commit(
+                    ("collection", key, entry._replace(dimension=dimension)._asdict()), ends_call=False
+                )
 
     def update_collection(self, key: str, change: Callable[[Entry], Entry]) -> None:
         with self.lock:
@@ -270,7 +290,7 @@ class Catalog:
                 _put(self.tenants, key, value)
             elif kind == "database":
                 if old_scope := self.databases.get(key):
-                    del self._database_ids[old_scope]
+                    self._database_ids.pop(old_scope, None)
                 _put(self.databases, key, value and Scope(*value))
                 if value:
                     self._database_ids[Scope(*value)] = key
@@ -282,7 +302,7 @@ class Catalog:
                 if new:
                     self._keys[new.scope, new.name] = key
                 if old and not (new and new.name == old.name):
-                    del self._keys[old.scope, old.name]
+                    self._keys.pop((old.scope, old.name), None)
 
 
 def page(items: Iterable[T], limit: int | None, offset: int | None) -> list[T]:
@@ -298,6 +318,6 @@ def _check_length(database: str) -> None:
 
 def _put(table: dict[str, T], key: str, value: T | None) -> None:
     if value is None:
-        del table[key]
+        table.pop(key, None)
     else:
         table[key] = value

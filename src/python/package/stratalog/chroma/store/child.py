@@ -11,18 +11,19 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future
-from contextlib import suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from pathlib import Path
 from typing import Any, cast
 
+import chromadb
 import httpx
 from chromadb.config import Settings
 
 from ...errors import RetryError
 from .engine import Engine, Fault, status_number
-from .files import SQLITE, longest_queue
+from .files import SQLITE
 from .locks import POLL_SECONDS
 
 logger = logging.getLogger("stratalog")
@@ -30,13 +31,10 @@ logger = logging.getLogger("stratalog")
 HEARTBEAT_SECONDS = 1.0
 EXIT_SECONDS = 5.0
 """How long after a lost connection Chroma may take to exit."""
-HANG_SECONDS = 10.0
-"""Chroma hangs if it leaves a request unanswered for this long, or for ``timeout``, without using the CPU."""
-IDLE_LOAD = 0.02
+HANG_SECONDS = 60.0
+"""Chroma hangs if a request is unanswered for this long, plus the time that a slow disk needs for its files."""
 READ_BYTES_PER_SECOND = 10_000_000
-INDEX_BYTES_PER_SECOND = 200_000
-"""A busy Chroma also gets the time that a slow machine needs to read its files and index its queue."""
-MAX_BUSY_SECONDS = 600.0
+MAX_PATIENCE = 16
 
 FIXED_SETTINGS = {"ALLOW_RESET": "false", "CORS_ALLOW_ORIGINS": "[]", "MAX_PAYLOAD_SIZE_BYTES": 2**31}
 """Only the store uses this server, and it must be able to send any record that the log has."""
@@ -44,12 +42,22 @@ FIXED_SETTINGS = {"ALLOW_RESET": "false", "CORS_ALLOW_ORIGINS": "[]", "MAX_PAYLO
 # PR_SET_PDEATHSIG (1) stops Chroma when the thread that started it dies. It is SIGTERM, because Chroma
 # overwrites its indexes in place.
 PROGRAM = """
-import ctypes, os, signal, sys, chromadb_rust_bindings
+import ctypes, os, signal, sys
+sys.path.append(sys.argv[3])
+import chromadb_rust_bindings
 if sys.platform == "linux":
     ctypes.CDLL(None).prctl(1, ctypes.c_ulong(signal.SIGTERM))
 if os.getppid() == int(sys.argv[1]):
     chromadb_rust_bindings.cli(["chroma", "run", sys.argv[2]])
 """
+
+
+def _command(config: Path | None) -> list[str]:
+    python = Path(sys.executable)
+    if not python.name.startswith("python"):  # A program such as uWSGI embeds the interpreter.
+        python = Path(sys.base_exec_prefix, "bin", "python{}.{}".format(*sys.version_info))
+    packages = Path(chromadb.__file__).parents[1]
+    return list(map(str, [python, "-P", "-c", PROGRAM, os.getpid(), config or os.devnull, packages]))
 
 
 def _relay(lines: Iterable[bytes]) -> None:
@@ -62,19 +70,17 @@ def _relay(lines: Iterable[bytes]) -> None:
 class _Http(httpx.Client):
     """Has no timeout, because only a restart ensures that a request has ended, and uses no proxy."""
 
-    def __init__(self, url: str, requests: dict[object, float]) -> None:
+    def __init__(self, url: str, watched: Callable[[], AbstractContextManager[None]]) -> None:
         headers = {"content-type": "application/json"}
         super().__init__(base_url=url, headers=headers, timeout=None, trust_env=False, verify=False)
-        self._requests = requests
+        self._watched = watched
 
     def send(self, request: httpx.Request, **options: Any) -> httpx.Response:
-        self._requests[token := object()] = time.monotonic()
         try:
-            return super().send(request, **options)
+            with self._watched():
+                return super().send(request, **options)
         except RuntimeError as error:  # The client is closed.
             raise httpx.ConnectError(str(error)) from None
-        finally:
-            del self._requests[token]
 
 
 class Child(Engine):
@@ -88,7 +94,7 @@ class Child(Engine):
     def __init__(self, directory: Path, lock: int, timeout: float, config: Path | None = None) -> None:
         super().__init__(directory, Settings(anonymized_telemetry=False))
         self.url = ""
-        self._command = [sys.executable, "-P", "-c", PROGRAM, str(os.getpid()), str(config or os.devnull)]
+        self._command = _command(config)
         self._lock = lock
         self._timeout = timeout
         self._process: subprocess.Popen[bytes] | None = None
@@ -96,11 +102,10 @@ class Child(Engine):
         self._stopping = threading.Event()
         self._ending: Future[Fault] = Future()
         self._ending.set_result(Fault("Chroma has not started", False))
-        self._hung_at = -math.inf
-        self._slowness = 1.0
-        """Doubles whenever a busy Chroma is restarted, in case its work was underestimated."""
-        self._requests: dict[object, float] = {}
-        """The monotonic time at which each unanswered request was sent."""
+        self._patience = 1
+        """Doubles with each hang, in case Chroma was only slow."""
+        self._requests: list[object] = []
+        """Those that are unanswered, oldest first."""
 
     def start(self) -> None:
         # A bound socket that does not listen keeps the port from being assigned to others.
@@ -108,13 +113,16 @@ class Child(Engine):
         reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         reservation.bind(("127.0.0.1", 0))
         self.url = "http://{}:{}".format(*reservation.getsockname())
-        self._http = _Http(self.url, self._requests)
+        self._http = _Http(self.url, self.watched)
         self._stopping, self._ending = threading.Event(), Future()
         threading.Thread(target=self._run, args=[reservation], name="stratalog-chroma", daemon=True).start()
-        while not self._answers():
-            if self._ending.done():
-                raise RetryError(f"{self._ending.result().reason} while starting; check its configuration")
-            time.sleep(POLL_SECONDS)
+        with self.watched():
+            while not self._answers():
+                if self._ending.done():
+                    raise RetryError(
+                        f"{self._ending.result().reason} while starting; check its configuration"
+                    )
+                time.sleep(POLL_SECONDS)
         super().start()
         cast(Any, self.server)._session = self._http
 
@@ -133,6 +141,15 @@ class Child(Engine):
             return self._ending.result(EXIT_SECONDS)
         self.stop()  # Chroma might still execute the request.
         return Fault("Chroma did not answer a request", True)
+
+    @contextmanager
+    def watched(self) -> Iterator[None]:
+        """Restart Chroma if the block, which waits for it, takes too long."""
+        self._requests.append(request := object())
+        try:
+            yield
+        finally:
+            self._requests.remove(request)
 
     def request(self, method: str, path: str, body: bytes, headers: dict[str, str]) -> httpx.Response:
         return self._http.request(method, path, content=body, headers=headers)
@@ -200,57 +217,23 @@ class Child(Engine):
 
     def _watch(self, process: subprocess.Popen[bytes]) -> None:
         """Return when Chroma exits or hangs, or has to stop."""
-        checked = answered = worked = time.monotonic()
-        used = waited = 0.0
+        oldest: list[object] = []
+        waited = 0.0  # Counting the polls leaves out any time for which this process was suspended too.
         while process.poll() is None and not self._stopping.wait(POLL_SECONDS):
-            if (now := time.monotonic()) < checked + HEARTBEAT_SECONDS:
-                continue
-            # Finding the collection that caused a hang repeats it, while the other collections wait.
-            is_repeat = now < self._hung_at + 2 * HANG_SECONDS
-            patience = max(0 if is_repeat else min(self._timeout, HANG_SECONDS), 2 * HEARTBEAT_SECONDS)
-            before, used = used, self._cpu_seconds()
-            # After a long gap, this process was suspended itself and has yet to read its replies.
-            if used - before > IDLE_LOAD * (now - checked) or now - checked > patience + HEARTBEAT_SECONDS:
-                worked = now
-            # Time in which Chroma waits for a core is not held against it.
-            waited += min(used - before, now - checked) if "R" in self._thread_states() else now - checked
-            checked = now
-            if self._answers():
-                answered = now
-            silence = now - min([answered, *self._requests.copy().values()])
-            waited, is_idle = min(waited, silence), now - worked > patience
-            if now - silence > self._hung_at + MAX_BUSY_SECONDS:
-                self._slowness = 1.0
-            if silence > patience and (is_idle or waited > self._busy_seconds()):
-                # A restart does not help with a slow disk, and could interrupt the saving of an index.
-                if "D" not in self._thread_states():
-                    self._hung_at = now
-                    self._slowness *= 1 if is_idle else 2
-                    return logger.error("Chroma has not answered for %.0f s", silence)
+            previous, oldest = oldest, self._requests[:1]
+            waited = waited + POLL_SECONDS if oldest and oldest == previous else 0
+            if waited > HANG_SECONDS and waited > self._patience * (HANG_SECONDS + self._reading_seconds()):
+                self._patience = min(2 * self._patience, MAX_PATIENCE)
+                return logger.error("Chroma has not answered for %.0f s", waited)
 
     def _answers(self) -> bool:
         with suppress(httpx.HTTPError):
             return self._http.get("/api/v2/heartbeat", timeout=HEARTBEAT_SECONDS).is_success
         return False
 
-    def _thread_states(self) -> set[str]:
-        """Return Linux's letters for the states of Chroma's threads: R is runnable, and D waits for a disk."""
-        with suppress(OSError):
-            paths = Path(f"/proc/{self._pid}/task").glob("*/stat")
-            return {path.read_text().rpartition(") ")[2][:1] for path in paths}
-        return set()
-
-    def _cpu_seconds(self) -> float:
-        try:
-            fields = Path(f"/proc/{self._pid}/stat").read_text().rpartition(")")[2].split()
-        except OSError:
-            return time.monotonic()  # Chroma counts as busy.
-        return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
-
-    def _busy_seconds(self) -> float:
+    def _reading_seconds(self) -> float:
         size = 0
         for path in (self.directory / SQLITE, *self.directory.glob("*/data_level0.bin")):
             with suppress(OSError):
                 size += path.stat().st_size
-        work = size / READ_BYTES_PER_SECOND + longest_queue(self.directory) / INDEX_BYTES_PER_SECOND
-        return min(HANG_SECONDS + work * self._slowness, max(MAX_BUSY_SECONDS, self._timeout))
+        return size / READ_BYTES_PER_SECOND

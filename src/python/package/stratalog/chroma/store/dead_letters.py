@@ -8,6 +8,7 @@ from functools import cached_property
 from itertools import islice
 from typing import Any, NamedTuple
 
+from ..._native import LogRecord
 from ...errors import Error
 from ...ingest import Ingest
 from ...records import OperationRecord
@@ -22,7 +23,7 @@ NOTES = ("#seq_id", "#tenant", "#database", "#collection", "#error")
 
 
 class DeadLetter(NamedTuple):
-    """A write that Chroma rejected or, if ``seq_id`` is 0, a record whose embedding an import did not find."""
+    """A write that Chroma rejected or, if ``seq_id`` is 0, a record that an import could not store."""
 
     seq_id: int
     tenant: str
@@ -30,6 +31,12 @@ class DeadLetter(NamedTuple):
     collection: str
     error: str
     record: OperationRecord
+
+    @classmethod
+    def of(cls, stored: LogRecord) -> DeadLetter:
+        metadata: dict[str, Any] = (write := Write.of(stored)).metadata or {}
+        seq_id, tenant, database, name, error = map(metadata.pop, NOTES)
+        return cls(seq_id, tenant, database, name, error, write._replace(metadata=metadata or None).record())
 
 
 class RejectedError(Error):
@@ -52,17 +59,19 @@ class DeadLetters:
 
     def add(self, entry: Entry, write: Write, error: BaseException) -> None:
         if write.seq_id not in self:
-            self.store(entry, [write], reason := f"{type(error).__name__}: {error}")
+            reason = f"{type(error).__name__}: {error}"
+            self.store([DeadLetter(write.seq_id, *entry[:3], reason, write.record())])
             self._seq_ids.add(write.seq_id)
             logger.error("Chroma rejected the write to %r in %s: %s", write.id, entry.label, reason)
 
-    def store(self, entry: Entry, writes: list[Write], reason: str) -> None:
-        def annotated(write: Write) -> OperationRecord:
-            notes = dict(zip(NOTES, (write.seq_id, entry.tenant, entry.database, entry.name, reason)))
-            return write._replace(metadata=(write.metadata or {}) | notes).record()
+    def store(self, letters: list[DeadLetter]) -> None:
+        def annotated(letter: DeadLetter) -> OperationRecord:
+            record = letter.record.copy()
+            record["metadata"] = {**(record["metadata"] or {}), **dict[str, Any](zip(NOTES, letter))}
+            return record
 
         self._stream.protect()
-        self._stream.append_in_parts(list(map(annotated, writes)))
+        self._stream.append_in_parts(list(map(annotated, letters)))
 
     def __contains__(self, seq_id: object) -> bool:
         return seq_id in self._seq_ids
@@ -73,6 +82,13 @@ class DeadLetters:
 
     def __len__(self) -> int:
         return self._stream.positions().next_offset - 1
+
+    def page(self, after: int) -> tuple[list[DeadLetter], int]:
+        """Return some of the letters after a SeqId of this stream, and the SeqId at which to continue."""
+        purged, newest, _ = self._stream.positions()
+        for batch in self._stream.batches(max(purged, after), newest):
+            return list(map(DeadLetter.of, batch)), batch[-1].seq_id
+        return [], after
 
     def report(self) -> None:
         """Raise ``RejectedError`` if there are dead letters that the caller has not been told about."""
@@ -93,8 +109,4 @@ class DeadLetters:
 
     def _read(self, after: int, last: int) -> Iterator[DeadLetter]:
         for batch in self._stream.batches(after, last):
-            for write in map(Write.of, batch):
-                metadata: dict[str, Any] = write.metadata or {}
-                seq_id, tenant, database, name, error = map(metadata.pop, NOTES)
-                record = write._replace(metadata=metadata or None).record()
-                yield DeadLetter(seq_id, tenant, database, name, error, record)
+            yield from map(DeadLetter.of, batch)

@@ -7,17 +7,19 @@ import json
 import logging
 import os
 import time
+import weakref
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
 from ..._native import check_path
-from ...errors import ConflictError, InvalidArgumentError, LockedError
+from ...errors import ConflictError, InvalidArgumentError, LockedError, ReopenError
 from ...ingest import Ingest
 from .catalog import Catalog
 from .files import SQLITE, empty, sync_path
 from .locks import POLL_SECONDS
+from .streams import cure, naming_cure
 
 logger = logging.getLogger("stratalog")
 
@@ -52,11 +54,11 @@ class Directory:
         # As a directory, this keeps stock Chroma from starting an empty database here.
         self._guard = self.path / SQLITE
         self._owner = self.path / "owner.json"
+        self._identity: os.stat_result | None = None
 
     def check(self, create: bool = False) -> None:
         """Raise unless this is a complete database or, with ``create``, may become one."""
-        if (self.path / UNFINISHED).exists():
-            raise ConflictError(f"the import, export or backup to {self.path} has not finished; run it again")
+        self.check_finished()
         if self._guard.is_file():
             raise InvalidArgumentError(
                 f"{self.path} is a directory of stock Chroma; copy its records to a new directory with "
@@ -70,51 +72,75 @@ class Directory:
         if not self._guard.exists() and _is_used(self.cache):
             raise InvalidArgumentError(f"{self.cache} belongs to something else; use a new directory")
 
+    def check_finished(self) -> None:
+        if (self.path / UNFINISHED).exists():
+            raise ConflictError(f"the import, export or backup to {self.path} has not finished; run it again")
+
+    def pin(self) -> None:
+        """Remember which database is at the path. An open descriptor keeps its inode from being reused."""
+        if not self._identity:
+            weakref.finalize(self, os.close, descriptor := os.open(self._guard, os.O_RDONLY))
+            self._identity = os.fstat(descriptor)
+
+    def is_displaced(self) -> bool:
+        """Return whether the pinned database was moved or removed, so that the path may lead to another."""
+        try:
+            return bool(self._identity and not os.path.samestat(self._identity, os.stat(self._guard)))
+        except (FileNotFoundError, NotADirectoryError):
+            return True
+
+    def check_in_place(self) -> None:
+        if self.is_displaced():
+            raise ReopenError(f"the database in {self.path} was moved or removed; open it again")
+
     @contextmanager
     def locked(self, timeout: float) -> Iterator[int]:
         """Become the owner. A Chroma that inherits the yielded descriptor holds the lock until it exits."""
         self.path.mkdir(parents=True, exist_ok=True)
-        descriptor, pid, started = os.open(self.path, os.O_RDONLY), os.getpid(), time.monotonic()
-        _LOCKS.add(descriptor)
+        descriptor, started = os.open(self.path, os.O_RDONLY), time.monotonic()
+        _LOCKS[descriptor] = self.log
         try:
             while not _try_lock(descriptor):
                 if time.monotonic() >= started + timeout:
-                    raise LockedError(
-                        f"another process is using {self.path}, which `fuser {self.path}` lists; to share a "
-                        "database between processes, run `stratalog-chroma serve` and connect them to it",
-                        {"directory": str(self.path), "pid": None},
-                    )
+                    raise self.refusal("; stop it first")
                 if started + 1 <= time.monotonic() < started + 1 + POLL_SECONDS:
                     logger.info("waiting for another process to release %s", self.path)
                 time.sleep(POLL_SECONDS)
             yield descriptor
         finally:
-            if (
-                os.getpid() == pid
-            ):  # A forked child has closed the descriptor, and may have reused its number.
-                _LOCKS.remove(descriptor)
-                os.close(descriptor)
+            _LOCKS.pop(descriptor, None)
+            os.close(descriptor)
 
-    def announce(self, url: str | None = None) -> None:
+    def refusal(self, rest: str) -> LockedError:
+        """Return an error that names the owner. ``rest`` continues the sentence."""
+        who = f"process {pid}" if (pid := self.announced().get("pid")) else "another process"
+        return LockedError(f"{who} is using {self.path}{rest}", {"directory": str(self.path), "pid": pid})
+
+    def announce(self, url: str | None, socket: str) -> None:
         """Tell other processes who the owner is, and where it listens."""
         with suppress(OSError):  # The disk may be full.
-            self._owner.write_text(json.dumps({"pid": os.getpid(), "url": url}))
+            self._owner.write_text(json.dumps({"pid": os.getpid(), "url": url, "socket": socket}))
+
+    def announced(self) -> dict[str, Any]:
+        """Return what the last owner has announced."""
+        with suppress(OSError, ValueError, TypeError):
+            return dict(json.loads(self._owner.read_text()))
+        return {}
 
     def owner(self) -> dict[str, Any] | None:
-        """Return what the owner has announced, or ``None`` if there is no owner."""
+        """Return the owner's process ID and URL, or ``None`` if there is no owner."""
         with ExitStack() as stack:
             stack.callback(os.close, descriptor := os.open(self.path, os.O_RDONLY))
             if _try_lock(descriptor):
                 return None
-        with suppress(OSError, ValueError):
-            return dict(json.loads(self._owner.read_text()))
-        return {"pid": None, "url": None}
+        return {name: self.announced().get(name) for name in ("pid", "url")}
 
     def open_log(self, read_only: bool = False) -> Ingest:
-        # Mapped reads would count the whole history as resident memory.
-        return Ingest.open(
-            self.log, read_only=read_only, read_mode="positioned", **({} if read_only else LIMITS)
-        )
+        with naming_cure(self.log):
+            # Mapped reads would count the whole history as resident memory.
+            return Ingest.open(
+                self.log, read_only=read_only, read_mode="positioned", **({} if read_only else LIMITS)
+            )
 
     def open_catalog(self, log: Ingest) -> Catalog:
         """Read the catalog, or create that of a new database."""
@@ -182,7 +208,7 @@ class Directory:
 
     def _missing_log(self) -> ConflictError:
         return ConflictError(
-            f"the log in {self.log} is missing or empty; mount its volume, or restore a backup"
+            f"the log in {self.log} is missing or empty; mount its volume, restore a backup, or {cure(self.log)}"
         )
 
 
@@ -198,12 +224,20 @@ def _try_lock(descriptor: int) -> bool:
     return True
 
 
-_LOCKS: set[int] = set()
+_LOCKS: dict[int, Path] = {}
+"""The log of each directory that this process has locked, by the descriptor of the lock."""
 
 
-def _drop_inherited_locks() -> None:
+def drop_inherited_locks() -> None:
+    """Keep a forked child from holding the locks of its parent. Their descriptors stay reserved."""
     while _LOCKS:
-        os.close(_LOCKS.pop())
+        descriptor, log = _LOCKS.popitem()
+        with open(os.devnull) as null:
+            os.dup2(null.fileno(), descriptor, inheritable=False)
+            for number in map(int, os.listdir("/dev/fd")):
+                with suppress(OSError):
+                    if any(os.path.samestat(os.fstat(number), path.stat()) for path in (log, log / "LOCK")):
+                        os.dup2(null.fileno(), number, inheritable=False)
 
 
-os.register_at_fork(after_in_child=_drop_inherited_locks)
+os.register_at_fork(after_in_child=drop_inherited_locks)

@@ -13,7 +13,7 @@ import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
-from typing import Any, NamedTuple, cast
+from typing import Any, ClassVar, NamedTuple, cast
 from uuid import UUID, uuid4
 
 import httpx
@@ -53,7 +53,7 @@ class DamageError(Exception):
     """A collection certainly differs from the log."""
 
 
-class _StoredSchema(NamedTuple):
+class StoredSchema(NamedTuple):
     """Stands in for ``Schema``, whose deserialization needs the embedding function's code and credentials."""
 
     json: dict[str, Any]
@@ -126,6 +126,8 @@ class Engine:
     """
 
     remote = False
+    host: ClassVar[int | None] = None
+    """The process in which Chroma has run. It hangs in a fork of that, which lacks its threads."""
 
     def __init__(self, directory: Path, settings: Settings) -> None:
         self.directory = directory
@@ -142,7 +144,7 @@ class Engine:
         system = System(self._connection_settings())
         self.server = system.instance(ServerAPI)  # type: ignore[type-abstract]
         if isinstance(self.server, RustBindingsAPI):
-            self.server.hnsw_cache_size = INDEX_CACHE_SIZE
+            self.server.hnsw_cache_size, Engine.host = INDEX_CACHE_SIZE, os.getpid()
         system.start()
         self._system, self._counted = system, set()
 
@@ -171,14 +173,15 @@ class Engine:
         """Replace whatever the directory has with a new database, and start on it."""
         self.stop()
         self.directory.mkdir(exist_ok=True)
-        files.empty(self.directory, keep=files.KEPT)
+        files.empty(self.directory)
         with closing(sqlite3.connect(self.directory / files.SQLITE)) as new:
             new.execute("pragma auto_vacuum = full")  # Replaced collections give their space back.
         self.start()
         self.tenant = unused_name()
         self.server.create_tenant(self.tenant)
         self.server.create_database(DATABASE, self.tenant)
-        files.execute(self.directory, files.CLEANUP_TRIGGER)
+        with files.connect(self.directory) as database:
+            database.execute(files.CLEANUP_TRIGGER)
 
     @property
     def scope(self) -> dict[str, Any]:
@@ -194,14 +197,18 @@ class Engine:
             model = self.server.create_collection(name, metadata=entry.metadata or None, **self.scope)
         else:
             # The schema includes the configuration, and cannot be passed together with `hnsw:*` metadata.
-            schema, configuration = cast(Schema, _StoredSchema(entry.schema)), CreateCollectionConfiguration()
+            schema, configuration = cast(Schema, StoredSchema(entry.schema)), CreateCollectionConfiguration()
             if (entry.configuration.get("embedding_function") or {}).get("name") == "default":
                 # Chroma replaces a schema that has only defaults, and then takes the function from here.
                 configuration["embedding_function"] = cast(Any, DefaultEmbeddingFunction())
             model = self.server.create_collection(name, schema, configuration, **self.scope)
             if entry.metadata:
                 self.server._modify(model.id, new_metadata=entry.metadata, **self.scope)
-        return Slot(name, str(model.id), threshold=sync_threshold(entry))
+        return self.new_slot(name, model.id, entry)
+
+    def new_slot(self, name: str, id: UUID, entry: Entry) -> Slot:
+        (directory,) = files.find_indexes(self.directory, name)
+        return Slot(name, str(id), directory=directory, threshold=sync_threshold(entry))
 
     def describe(self, name: str) -> Model:
         return self.server.get_collection(name, **self.scope)
@@ -215,7 +222,7 @@ class Engine:
 
     def is_intact(self, slot: Slot) -> bool:
         """Return whether the index files are as they were last synced. This does not read them."""
-        return not slot.directory or files.stamp_index(self.directory / slot.directory) == slot.files
+        return files.stamp_index(self.directory / slot.directory) == slot.files
 
     def load(self, slot: Slot) -> Slot:
         """Make Chroma load a collection, and raise unless it can search it."""
@@ -291,8 +298,6 @@ class Engine:
 
     def _track(self, slot: Slot, count: int, function: Callable[[], None]) -> Slot:
         """Call ``function``, which sends ``count`` writes. If Chroma saves the index, make that durable."""
-        if not slot.directory and 2 * (slot.unsaved + count) >= slot.threshold:
-            slot = slot._replace(directory=files.find_indexes(self.directory, slot.name)[0])
         if not self.is_intact(slot):
             raise DamageError("its index files were changed")
         if slot.id not in self._counted:
@@ -303,7 +308,7 @@ class Engine:
         if self.is_intact(slot):
             return slot._replace(unsaved=min(slot.unsaved + count, slot.threshold - 1))
         files.sync_index(index := self.directory / slot.directory)
-        return slot._replace(files=files.stamp_index(index), unsaved=0)
+        return slot._replace(files=files.stamp_index(index), unsaved=0, checksum=None)
 
     @convert_panics()
     def _send(self, id: str, records: Sequence[LogRecord | Write]) -> None:

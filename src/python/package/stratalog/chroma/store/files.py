@@ -2,36 +2,38 @@
 
 from __future__ import annotations
 
-import itertools
-import json
-import math
+import ctypes
 import os
 import shutil
 import sqlite3
 import stat
-import subprocess
-import sys
+import struct
+import zlib
+from collections.abc import Callable
 from contextlib import closing, suppress
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 from uuid import UUID
 
 from ...errors import RetryError
 from .tasks import Task
 
 SQLITE = "chroma.sqlite3"
-KEPT = "kept"
+MARKER = "stratalog.marker"
+ORIGIN = "stratalog.origin"
 LABELS = "index_metadata.pickle"
 INDEX_FILES = (LABELS, "header.bin", "data_level0.bin", "length.bin", "link_lists.bin")
 RESERVE_BYTES = 32 << 20
 """With less free space, no fill starts, and failures are attributed to the disk."""
-QUERY_SECONDS = 30.0
-CHUNK_BYTES = 4 << 20
+CHUNK_BYTES = 1 << 20
 CLEANUP_TRIGGER = """
     create trigger if not exists stratalog_cleanup after delete on embeddings
     begin delete from embedding_metadata_array where id = old.id; end
 """
 """Chroma keeps the metadata lists of a deleted collection, and would attach them to later records."""
+AT_FDCWD, STATX_MNT_ID_UNIQUE = -100, 0x4000
+STATX = struct.Struct("I140xQ104x")
+"""The fields ``stx_mask`` and ``stx_mnt_id`` of Linux's ``struct statx``."""
 
 
 class Stamp(NamedTuple):
@@ -66,6 +68,38 @@ def stamp_index(index: Path) -> list[int]:
     return stamp
 
 
+def checksum(directory: Path, names: tuple[str, ...], progress: Callable[[int], None]) -> int:
+    """Return the CRC-32 of those of the files that exist. ``progress`` receives the size of each chunk."""
+    crc = 0
+    for name in names:
+        with suppress(FileNotFoundError), (directory / name).open("rb") as file:
+            while chunk := file.read(CHUNK_BYTES):
+                crc = zlib.crc32(chunk, crc)
+                progress(len(chunk))
+    return crc
+
+
+def origin(directory: Path) -> str:
+    """Return a value that tells a cache from any copy of it, because no tool can preserve a file's ctime."""
+    if not (directory / ORIGIN).exists():
+        (directory / ORIGIN).touch()
+    return f"{(directory / ORIGIN).stat().st_ctime_ns} {(directory / SQLITE).stat().st_ino}"
+
+
+def mount(directory: Path) -> str:
+    """Identify the boot and the mount, which change if unsynced writes can have been lost.
+
+    The result is empty before Linux 6.8, which reuses the ID of a mount.
+    """
+    with suppress(OSError, AttributeError):
+        status = ctypes.create_string_buffer(STATX.size)
+        ctypes.CDLL(None).statx(AT_FDCWD, bytes(directory), 0, STATX_MNT_ID_UNIQUE, status)
+        mask, id = STATX.unpack(status)
+        if mask & STATX_MNT_ID_UNIQUE:
+            return f"{Path('/proc/sys/kernel/random/boot_id').read_text().strip()} {id}"
+    return ""
+
+
 def sync_index(index: Path) -> None:
     """Chroma syncs none of these files, and discards its other copy of the vectors once it has written them."""
     for path in (*index.iterdir(), index):
@@ -91,44 +125,34 @@ def find_indexes(directory: Path, name: str) -> list[str]:
         select segments.id from segments join collections on collection = collections.id
         where scope = 'VECTOR' and name = ?
     """
-    return [str(UUID(id)) for (id,) in execute(directory, query, name)]
-
-
-def longest_queue(directory: Path) -> float:
-    """Return the most bytes that Chroma may have to add to one index, or infinity if that is unknown."""
-    # The constant stands for the fixed cost of a record, which is highest among identical vectors.
-    sizes = "select total(length(vector)) + 3000 * count(*) size from embeddings_queue group by topic"
     try:
-        return float(execute(directory, f"select ifnull(max(size), 0) from ({sizes})")[0][0])
-    except RetryError:
-        return math.inf
+        with connect(directory, "ro") as database:
+            return [str(UUID(id)) for (id,) in database.execute(query, [name])]
+    except sqlite3.Error as error:
+        raise RetryError(f"could not read {directory / SQLITE}: {error}") from None
 
 
-def execute(directory: Path, statement: str, *parameters: str) -> list[Any]:
-    """Run SQL beside a running Chroma, and return the rows.
+def connect(directory: Path, mode: str = "rw") -> closing[sqlite3.Connection]:
+    """Open the SQLite file. Chroma must not be changing it.
 
-    This uses a child process, because closing the file here would release the locks of an embedded Chroma.
+    An embedded Chroma has its own copy of SQLite, whose locks do not exclude this one.
     """
-    program = (
-        "import json, sqlite3, sys; "
-        f"db = sqlite3.connect(sys.argv[1], {QUERY_SECONDS}, uri=True); "
-        "print(json.dumps(db.execute(sys.argv[2], sys.argv[3:]).fetchall()))"
-    )
-    command = [sys.executable, "-I", "-S", "-c", program, _uri(directory), statement, *parameters]
+    return closing(sqlite3.connect(f"{(directory / SQLITE).absolute().as_uri()}?mode={mode}", uri=True))
+
+
+def is_damaged(database: sqlite3.Connection) -> bool:
+    """Read the whole SQLite file, including the text index, which is opaque to the general check."""
+    if database.execute("pragma quick_check(1)").fetchone() != ("ok",):
+        return True
     try:
-        output = subprocess.check_output(command, stderr=subprocess.DEVNULL, timeout=QUERY_SECONDS)
-        return list(json.loads(output))
-    except (OSError, ValueError, subprocess.SubprocessError):
-        raise RetryError(f"could not read {SQLITE} in {directory}") from None
-
-
-def connect(directory: Path) -> closing[sqlite3.Connection]:
-    """Open the SQLite file of a Chroma that is not running."""
-    return closing(sqlite3.connect(_uri(directory), uri=True))
-
-
-def _uri(directory: Path) -> str:
-    return f"{(directory / SQLITE).absolute().as_uri()}?mode=rw"
+        database.execute(
+            "insert into embedding_fulltext_search (embedding_fulltext_search) values (?)",
+            ["integrity-check"],
+        )
+    except sqlite3.OperationalError as error:
+        if not str(error).startswith(("no such module", "no such tokenizer")):  # Python's SQLite is too old.
+            raise
+    return False
 
 
 def copy_file(source: Path, target: Path, task: Task) -> None:
@@ -149,20 +173,6 @@ def empty(directory: Path, keep: str = "") -> None:
     for path in directory.iterdir():
         if path.name not in (keep, "lost+found"):
             remove(path)
-
-
-def keep(directory: Path) -> Path:
-    """Move the contents of a directory into the next numbered subdirectory of ``KEPT``, and return that."""
-    candidates = (directory / KEPT / str(number) for number in itertools.count(1))
-    kept = next(path for path in candidates if not (path / SQLITE).exists())
-    kept.mkdir(parents=True, exist_ok=True)
-    # SQLite's file is moved last, so that an interrupted move is continued.
-    for path in sorted(directory.iterdir(), key=lambda path: path.name == SQLITE):
-        if path.name not in (KEPT, "lost+found"):
-            path.rename(kept / path.name)
-    sync_path(kept)
-    sync_path(kept.parent)
-    return kept
 
 
 def sync_path(path: Path) -> None:

@@ -9,7 +9,7 @@ import time
 from collections import Counter, defaultdict, deque
 from collections.abc import Generator, Iterator
 from concurrent.futures import Future
-from contextlib import ExitStack, closing
+from contextlib import closing, nullcontext, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -47,12 +47,20 @@ class _Job:
     """The number of records in the history."""
     result: Future[None] | None = None
     """Set if the fill was requested."""
-    steps: Generator[None, None, None] | None = None
+    steps: Generator[bool, None, None] | None = None
+    uses_chroma: bool = True
+    """Whether the next of the ``steps`` needs the cache to be locked, as the previous one has yielded."""
     replica: Replica | None = None
     task: Task | None = None
     needed: int = 0
     """The free space that the last attempt lacked."""
     wanted_at: float = -math.inf
+
+    def stop(self) -> None:
+        steps, self.steps, self.replica, self.task = self.steps, None, None, None
+        if steps:
+            with suppress(Exception):  # If the end of the attempt cannot be recorded, it counts as failed.
+                steps.close()
 
     def remaining(self) -> int:
         replica = self.replica
@@ -72,6 +80,8 @@ class Filler:
         self.totals = Counter(repairs=0, repair_failures=0)
         self.steps = 0
         """Increases while fills make progress."""
+        self.is_tidying = False
+        """Whether deleted collections are about to become garbage."""
         self._catalog = catalog
         self._cache = cache
         self._applier = applier
@@ -142,8 +152,10 @@ class Filler:
         """Do one step, and return how long to wait for a change before the next."""
         cache = self._cache
         if cache.needs_work.is_set():
+            self.is_tidying = True
             cache.needs_work.clear()
             cache.forget_deleted()
+            self.is_tidying = False
             self._applier.forget_deleted()
             self._update_jobs()
         if cache.garbage or not cache.engine.is_running():
@@ -197,17 +209,19 @@ class Filler:
             self._overall[0].reach(self._overall[1] - remaining)
 
     def _step(self, key: str, job: _Job) -> None:
-        job.steps = job.steps or self._fill(key, job)
+        if not job.steps:
+            job.steps, job.uses_chroma = self._fill(key, job), True
         try:
-            next(job.steps)
+            with self._cache.locked() if job.uses_chroma else nullcontext():
+                job.uses_chroma = next(job.steps)
             self.steps += 1
         except StopIteration:
             self._finish(key, None)
         except _Superseded:
-            job.steps = None
+            job.stop()
             self._cache.needs_work.set()
         except Exception as error:
-            job.steps = None
+            job.stop()
             self.totals["repair_failures"] += 1
             job.needed = error.needed if isinstance(error, NoRoomError) else 0
             if job.result and (self._cache.slot(key).id or job.needed):
@@ -219,66 +233,68 @@ class Filler:
     def _finish(self, key: str, error: Exception | None) -> None:
         with self._lock:
             job = self._jobs.pop(key)
-        if job.steps:
-            job.steps.close()
+        job.stop()
         if job.result:
             job.result.set_exception(error) if error else job.result.set_result(None)
 
-    def _fill(self, key: str, job: _Job) -> Generator[None, None, None]:
+    def _fill(self, key: str, job: _Job) -> Generator[bool, None, None]:
         cache, entry, started = self._cache, self._catalog.entry(key), time.monotonic()
         history, old = self._applier.queue(key).history, cache.slot(key)
-        with ExitStack() as stack:
-            if not (lock := cache.history_locks[key]).acquire(blocking=False):
-                raise _Superseded
-            stack.callback(lock.release)
-            job.task = task = stack.enter_context(closing(Task(self._tasks)))
-            replica = Replica(cache.engine, entry, history, old.position, self._dead_letters, task)
-            job.replica = stack.enter_context(closing(replica))
-            stack.callback(vars(job).update, task=None, replica=None)
-            if old.name and not old.id and history.is_readable():  # The fill may need the old one's room.
-                with cache.locked():
+        if not (lock := cache.history_locks[key]).acquire(blocking=False):
+            raise _Superseded
+        try:
+            if old.name and not old.id:  # The fill may need the old collection's room.
+                yield False
+                is_replaceable = history.is_readable()
+                yield True
+                if is_replaceable:
                     cache.save({key: cache.slot(key)._replace(name="")})
-                raise _Superseded
-            with cache.locked():
-                tenant, end = cache.engine.tenant, self._end(key)
-                self._check_rate(key)
-                if not old.id:
-                    cache.announce({key: 0})
-            if job.size:
-                logger.info("filling %s from %d records in the log", entry.label, job.size)
-            with ExitStack() as held:
-                try:
-                    yield from replica.read(Point(end[0]))
-                    steps = self._complete(key, replica, end, task)
-                    while True:
-                        held.enter_context(cache.locked())
-                        if cache.engine.tenant != tenant:
-                            raise _Superseded
-                        if not next(steps, False):
-                            break
-                        held.close()
-                        yield
-                except (Exception, GeneratorExit) as error:
-                    # If the lock is held, it is kept, so that no other thread restarts Chroma first.
-                    with cache.lock.held():
-                        self._handle(key, replica, error)
-                    raise
+                    raise _Superseded
+            with (
+                closing(Task(self._tasks)) as job.task,
+                closing(
+                    Replica(cache.engine, entry, history, old.position, self._dead_letters, job.task)
+                ) as job.replica,
+            ):
+                if job.size:
+                    logger.info("filling %s from %d records in the log", entry.label, job.size)
+                yield from self._attempt(key, job.replica, job.task)
+        finally:
+            lock.release()
         self._applier.refresh(key)
         if job.size:
             logger.info("filled %s in %.1f s", entry.label, time.monotonic() - started)
 
-    def _complete(self, key: str, replica: Replica, end: tuple[int, int], task: Task) -> Iterator[bool]:
+    def _attempt(self, key: str, replica: Replica, task: Task) -> Iterator[bool]:
+        cache = self._cache
+        tenant, end = cache.engine.tenant, self._end(key)
+        self._check_rate(key)
+        if not cache.slot(key).id:
+            cache.announce({key: 0})
+        try:
+            yield False
+            for _ in replica.read(Point(end[0])):
+                yield False
+            for _ in self._complete(key, replica, end, task):
+                yield True
+                if cache.engine.tenant != tenant:
+                    raise _Superseded
+        except (Exception, GeneratorExit) as error:
+            with cache.lock.held():
+                self._handle(key, replica, error)
+            raise
+
+    def _complete(self, key: str, replica: Replica, end: tuple[int, int], task: Task) -> Iterator[None]:
         """Write the replica and switch to it. The cache is locked between yields."""
         cache = self._cache
-        for _ in replica.write():
-            yield True
+        yield
+        yield from replica.write()
         for write, error in replica.rejected:
             self._dead_letters.add(replica.entry, write, error)
         for _ in range(MAX_ROUNDS):
             after, end = end, max(end, self._end(key))
             task.begin(f"Catching up on {replica.entry.label}", end[1] - after[1])
-            for _ in replica.catch_up(after[0], end[0]):
-                yield True
+            yield from replica.catch_up(after[0], end[0])
             if self._end(key)[1] - end[1] <= self._applier.pace.limit:
                 break
         # Reads must not go back in time. The applier handles any writes beyond the old collection's.

@@ -12,6 +12,7 @@ from .cache import Cache
 from .catalog import Catalog, Point
 from .dead_letters import DeadLetters
 from .history import COPIES, WRITES, History
+from .streams import PRODUCER_SECONDS, naming_cure
 
 logger = logging.getLogger("stratalog")
 
@@ -41,7 +42,9 @@ class Folder:
             self.idle.clear()
             started = time.monotonic()
             try:
-                self.fold(time.time())
+                self._forget_producers(time.time())
+                with naming_cure(self._log._location):
+                    self.fold(time.time())
             except Exception as error:
                 logger.warning("could not shorten the history yet: %s", error)
             self.idle.set()
@@ -78,6 +81,13 @@ class Folder:
                         return
             finally:
                 lock.release()
+
+    def _forget_producers(self, now: float) -> None:
+        """Keep the log's table of producers small. The previous pass has noted which ones are old by now."""
+        noted, seq_id = map(int, self._notes.attributes().get("producers", b"0 0").split())
+        if now > noted + 2 * PRODUCER_SECONDS and self._log.stat()["producers"]:
+            self._log.forget_producers(seq_id)
+            self._notes.set_attribute("producers", b"%d %d" % (now, self._log.newest_seq_id))
 
     def _note_purge(self) -> None:
         """Make sure that the log is compacted, even if this process is killed first."""

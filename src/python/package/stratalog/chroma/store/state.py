@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Mapping
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from ...ingest import Ingest
 from .files import Stamp
-from .streams import Stream
+from .streams import Events
 
 MIN_REWRITE_INTERVAL = 256
 """The number of records after which one has all slots, so that the earlier ones can be purged."""
@@ -25,7 +25,7 @@ class Slot(NamedTuple):
     offset: int = 0
     """The log offset of ``position``."""
     directory: str = ""
-    """That of the vector index, which is looked up well before it is first saved."""
+    """That of the vector index."""
     files: list[int] = []
     """The ``stamp_index`` from when the index was last synced."""
     unsaved: int = 0
@@ -35,6 +35,8 @@ class Slot(NamedTuple):
     """The number of attempts to use or fill the collection since the last one that succeeded."""
     error: str | None = None
     """Why no more attempts are made."""
+    checksum: int | None = None
+    """That of the index files, if the database has been closed since they were saved."""
 
     def emptied(self) -> Slot:
         """The name is kept, because the old collection may be the only good copy until the log is read."""
@@ -51,6 +53,11 @@ class Seal(NamedTuple):
     marker: int = 0
     """The contents of the cache's marker file, which is the SeqId of the last announcement."""
     sqlite: Stamp = Stamp()
+    origin: str = ""
+    mount: str = ""
+    """The results of ``files.origin`` and ``files.mount`` when Chroma was started."""
+    checksum: int | None = None
+    """That of the SQLite file, if the database is closed."""
 
 
 class State:
@@ -61,15 +68,22 @@ class State:
         self.seal = Seal()
         self.seq_id = 0
         """The SeqId of the newest record."""
-        self._stream = Stream(log, "chroma/cache")
+        self.stream = Events(log, "chroma/cache")
         self._announced: dict[str, Slot] = {}
         self._lock = threading.Lock()
         self._records = 0
-        for record, value in self._stream.read_json():
-            tenant, chroma, marker, sqlite = value["seal"]
-            self.seal, self.seq_id = Seal(tenant, chroma, marker, Stamp(*sqlite)), record.seq_id
-            self._apply({key: slot and Slot(**slot) for key, slot in value["slots"].items()})
+        for record, value in self.stream.read_json():
+            (self.seal, slots), self.seq_id = self.decode(value), record.seq_id
+            self._apply(slots)
             self._records += 1
+
+    @staticmethod
+    def decode(value: Any) -> tuple[Seal, dict[str, Slot | None]]:
+        seal, slots = (
+            Seal(*value["seal"]),
+            {key: slot and Slot(**slot) for key, slot in value["slots"].items()},
+        )
+        return seal._replace(sqlite=Stamp(*seal.sqlite)), slots
 
     def announce(self, slots: Mapping[str, Slot]) -> None:
         """Store what the slots will be if this process dies before it saves them."""
@@ -89,10 +103,10 @@ class State:
         if is_complete := self._records >= max(MIN_REWRITE_INTERVAL, len(self.slots)):
             slots = {**self.slots, **self._announced, **slots}
         values = {key: slot and slot._asdict() for key, slot in slots.items()}
-        self.seq_id = self._stream.append_json({"seal": seal, "slots": values})
+        self.seq_id = self.stream.append_json({"seal": seal, "slots": values})
         self._records = 0 if is_complete else self._records + 1
         if is_complete:
-            self._stream.purge(previous)
+            self.stream.purge(previous)
 
     def _apply(self, slots: Mapping[str, Slot | None]) -> None:
         for key, slot in slots.items():

@@ -15,7 +15,7 @@ from uuid import uuid4
 from chromadb import errors as chroma
 from chromadb.types import Collection as Model
 
-from ...errors import ClosedError, Error, RetryError
+from ...errors import ClosedError, ConflictError, Error, RepairError, RetryError
 from ...records import OperationRecord
 from .applier import STALL_SECONDS, Applier, Queue
 from .cache import Cache, Interrupted, Read
@@ -26,10 +26,11 @@ from .engine import Engine, convert_panics, is_rejection, sync_threshold
 from .filler import Filler
 from .folder import Folder
 from .history import History
-from .locks import POLL_SECONDS, seconds_until
+from .locks import POLL_SECONDS
 from .options import Options
 from .replica import Replica
-from .state import Slot, State
+from .state import Slot
+from .streams import claim
 from .tasks import Task
 from .validation import to_records
 
@@ -54,7 +55,7 @@ class Store:
     def __init__(self, directory: Directory, engine: Engine, options: Options, retry_failed: bool) -> None:
         self.engine = engine
         self.options = options
-        self._directory = directory
+        self.directory = directory
         self._closed = False
         self._seen_fields: set[int] = set()
         self._schemas: dict[str, tuple[tuple[str, int], dict[str, Any]]] = {}
@@ -62,16 +63,12 @@ class Store:
         with ExitStack() as resources:
             self.log = log = resources.enter_context(directory.open_log())
             self.catalog = catalog = directory.open_catalog(log)
-            if options.history and (window := options.history.total_seconds()) != catalog.window:
-                catalog.commit(("window", "", window))
+            directory.pin()
+            catalog.set_window(options.history)
             self.dead_letters = DeadLetters(log)
-            self.cache = cache = Cache(engine, log, state := State(log), catalog)
+            self.cache = cache = Cache(engine, directory, log, catalog)
             self.applier = Applier(log, catalog, cache, self.dead_letters, options)
-            for key, entry in catalog.entries.items():
-                # Only a repair of the log leaves the cache ahead of it. Without a marker, the cache is set aside.
-                if cache.slot(key).position > self.applier.queue(key).newest:
-                    logger.warning("the log has lost writes to %s", entry.label)
-                    state.save({key: Slot()}, state.seal._replace(marker=0))
+            resources.callback(cache.mirror, False)
             resources.callback(cache.close)
             cache.open(retry_failed)
             self.filler = Filler(catalog, cache, self.applier, self.dead_letters, directory.tasks)
@@ -87,20 +84,31 @@ class Store:
                 thread.start()
             self._resources = resources.pop_all()
 
-    def close(self, timeout: float | None = None, is_embedded: bool = False) -> None:
+    def close(
+        self,
+        timeout: float | None = None,
+        is_embedded: bool = False,
+        is_wanted: Callable[[], bool] = lambda: False,
+    ) -> None:
         """Apply what can be applied, and stop. The next start continues with any work that is left.
 
         A program that embeds the database may never run long enough for a fold, and has no other way to learn
         of dead letters. With ``is_embedded``, this therefore finishes the former and reports the latter.
+        Nothing is waited for once the directory ``is_wanted`` by its next owner.
         """
+
+        def is_late() -> bool:
+            return time.monotonic() > deadline or is_wanted() or self.directory.is_displaced()
+
         self._closed, cache = True, self.cache
         deadline = time.monotonic() + (math.inf if timeout is None else timeout)
         with self._resources:
             try:
                 with suppress(Error):
-                    self._wait(self._unfinished_work, deadline)
+                    self._wait(lambda: None if is_late() else self._unfinished_work(), deadline)
                 if is_embedded:
-                    self.folder.idle.wait(seconds_until(deadline))
+                    while not (is_late() or self.folder.idle.wait(POLL_SECONDS)):
+                        pass
                     self.dead_letters.report()
             finally:
                 cache.stopping.set()
@@ -114,7 +122,7 @@ class Store:
                 for thread in self._threads:
                     thread.join()
                 with cache.lock.held():  # A client's thread may still have it.
-                    pass
+                    cache.seal(is_late)
 
     def check_open(self) -> None:
         if self._closed:
@@ -123,7 +131,13 @@ class Store:
     # Collections.
 
     def create_collection(
-        self, scope: Scope, name: str, reuse: bool, create: Callable[[str], Model], deadline: float = math.inf
+        self,
+        scope: Scope,
+        name: str,
+        reuse: bool,
+        create: Callable[[str], Model],
+        deadline: float = math.inf,
+        read_your_writes: bool = True,
     ) -> Model:
         """Create a collection, or with ``reuse`` return an existing one.
 
@@ -135,8 +149,7 @@ class Store:
                 if not (reuse and (found := self.catalog.check_creation(scope, name, reuse))):
                     entry = Entry.of(model := create(temporary))
                     entry = entry._replace(tenant=scope.tenant, database=scope.database, name=name)
-                    slot = Slot(temporary, str(model.id), threshold=sync_threshold(entry))
-                    self.cache.save({(key := str(uuid4())): slot})
+                    self.cache.save({(key := str(uuid4())): self.engine.new_slot(temporary, model.id, entry)})
                     self.cache.garbage.discard(temporary)
                     try:
                         self.catalog.create_collection(key, entry)
@@ -144,7 +157,7 @@ class Store:
                         self.cache.needs_work.set()
                         raise
                     return entry.model(key)
-        return self.describe(found)[0]
+        return self.describe(found, read_your_writes)[0]
 
     def modify_collection(
         self, key: str, name: str | None, modify: Callable[[str], object] | None, deadline: float = math.inf
@@ -162,7 +175,7 @@ class Store:
             if new.index_settings() != old.index_settings():
                 engine.create(proof, new)  # Chroma accepts changes that would make every fill fail.
             changes |= {"metadata": new.metadata, "configuration": new.configuration, "schema": new.schema}
-            cache.announce({key: math.inf})  # After a crash, Chroma might lack the change.
+            cache.announce_loss(key)  # After a crash, Chroma might lack the change.
             slot = cache.slot(key)
             try:
                 self.catalog.update_collection(key, lambda entry: entry._replace(**changes))
@@ -188,9 +201,9 @@ class Store:
         self.catalog.reset()
         self.cache.needs_work.set()
 
-    def describe(self, entries: dict[str, Entry]) -> list[Model]:
+    def describe(self, entries: dict[str, Entry], read_your_writes: bool = True) -> list[Model]:
         """Return collections for a client. Writes add metadata keys to a schema, so Chroma is asked for those."""
-        if self.options.read_your_writes:
+        if read_your_writes:
             deadline = time.monotonic() + min(STALL_SECONDS, self.options.timeout / 2)
             for key in entries:
                 # A lookup often precedes each write, so it waits only for those that extend the schema.
@@ -213,29 +226,29 @@ class Store:
 
     # Records.
 
-    def write(self, key: str, records: list[OperationRecord], deadline: float = math.inf) -> None:
-        """Append validated records atomically. Nothing is appended after ``deadline``."""
+    def write(self, key: str, records: list[OperationRecord], deadline: float = math.inf) -> int:
+        """Append validated records atomically, and return their number. Nothing is appended after ``deadline``."""
         self._wait(lambda: self.write_obstacle(key, len(records)), deadline, key)
         if not records:
-            return
+            return 0
         if records[0]["operation"] != "delete":  # Deleting a record can remove the cause of a failure.
             self._check_usable(key)
         embeddings = (record.get("embedding") for record in records)
         if (embedding := next((vector for vector in embeddings if vector is not None), None)) is not None:
             self._check_dimension(key, len(embedding))
         with (queue := self.applier.queue(key)).gate.entered(deadline):
-            seq_id = self._append(key, records, deadline)
+            seq_id = self._append(key, records, deadline, len(records))
         self._note_fields(key, queue, records, seq_id)
         try:
             self.applier.keep_pace(key, len(records), deadline)
         finally:
             self._acknowledge(queue, seq_id)
+        return len(records)
 
     def delete(self, key: str, ids: list[str] | None, deadline: float = math.inf, **selection: Any) -> int:
         """Delete the records that match the arguments of ``Collection.delete``, and return their number."""
         if selection.get("where") is None and selection.get("where_document") is None:
-            self.write(key, records := to_records(self.engine.remote, "delete", ids or []), deadline)
-            return len(records)
+            return self.write(key, to_records(self.engine.remote, "delete", ids or []), deadline)
         queue = self.applier.queue(key)
         self._wait(lambda: self.read_obstacle(key, 0), deadline, key)
         # Only IDs are logged, so that replaying the history never depends on Chroma. Until they are, no other
@@ -249,8 +262,10 @@ class Store:
                 self.engine.remote, "delete", self.read(key, Read(select), deadline, queue.newest)
             )
             for start in range(0, len(records), MAX_DELETE_BATCH):
-                batch = records[start : start + MAX_DELETE_BATCH]
-                self._acknowledge(queue, self._append(key, batch, math.inf if start else deadline))
+                batch = records[start : (end := start + MAX_DELETE_BATCH)]
+                partial = ConflictError(f"the delete was interrupted after {end} of {len(records)} records")
+                result = partial if end < len(records) else len(records)
+                self._acknowledge(queue, self._append(key, batch, math.inf if start else deadline, result))
         return len(records)
 
     def read(self, key: str, read: Read[T], deadline: float = math.inf, seq_id: int | None = None) -> T:
@@ -280,7 +295,7 @@ class Store:
     def visible(self, key: str) -> int:
         """Return the SeqId of the last write that a read must see. This does not block."""
         self.catalog.entry(key)
-        return self.applier.queue(key).acknowledged if self.options.read_your_writes else 0
+        return self.applier.queue(key).acknowledged
 
     def read_obstacle(self, key: str, seq_id: int) -> str | None:
         """Return what a read has to wait for, or raise if that is in vain. This does not block."""
@@ -337,7 +352,8 @@ class Store:
             "backlog": sum(self.applier.backlogs().values()),
             "dead_letters": len(self.dead_letters),
             "filling": sum(not (slot.id or slot.error) for slot in slots),
-            "failed": sum(slot.error is not None for slot in slots),
+            "failing": len(self.cache.troubles),
+            "failed": sum(bool(slot.error or self.cache.refusal) for slot in slots),
             **self.filler.totals,
         }
 
@@ -361,8 +377,8 @@ class Store:
         if key:
             return self.filler.request(key).result()
         # The cache is deleted first, so the log must be known to have everything, and the disk the room.
-        credit = self._directory.disk_usage()["cache"]
-        with closing(Task(self._directory.tasks)) as task:
+        credit = self.directory.disk_usage()["cache"]
+        with closing(Task(self.directory.tasks)) as task:
             for key, entry in self.catalog.entries.copy().items():
                 replica = Replica(self.engine, entry, History(self.log, key), 0, self.dead_letters, task)
                 with closing(replica), self.cache.history_locks[key]:
@@ -395,6 +411,8 @@ class Store:
 
     def _check_usable(self, key: str) -> Entry:
         entry = self.catalog.entry(key)
+        if self.cache.refusal:
+            raise RepairError(self.cache.refusal)
         if error := self.cache.slot(key).error:
             raise chroma.InternalError(
                 f"The {entry.label} is unavailable: {error}. Remove the cause and run `stratalog-chroma repair` "
@@ -405,19 +423,17 @@ class Store:
     def _check_dimension(self, key: str, found: int) -> None:
         if self.catalog.entry(key).dimension is None:
             self.applier.queue(key).history.writes.protect()
-            self.catalog.update_collection(
-                key, lambda entry: entry._replace(dimension=entry.dimension or found)
-            )
+            self.catalog.set_dimension(key, found)
         if (expected := self.catalog.entry(key).dimension) != found:
             raise chroma.InvalidArgumentError(
                 f"Collection expecting embedding with dimension of {expected}, got {found}"
             )
 
-    def _append(self, key: str, records: list[OperationRecord], deadline: float) -> int:
+    def _append(self, key: str, records: list[OperationRecord], deadline: float, result: object) -> int:
         if time.monotonic() > deadline:
             raise RetryError("the request timed out, so this write was not stored")
         try:
-            return self.applier.queue(key).history.writes.append(records)
+            return self.applier.queue(key).history.writes.append(records, claim.get()(result))
         finally:
             with suppress(ClosedError):  # The next start applies the write.
                 self.applier.refresh(key)
@@ -441,7 +457,8 @@ class Store:
                     self._seen_fields.clear()
 
     def _unfinished_work(self) -> str | None:
-        is_tidy = not (self.cache.garbage or self.cache.needs_work.is_set()) or not self.engine.is_running()
+        has_garbage = self.cache.needs_work.is_set() or self.filler.is_tidying or self.cache.garbage
+        is_tidy = not (has_garbage and self.engine.is_running())
         return None if is_tidy and not self.applier.active_backlog() else "Chroma is still busy"
 
     def _wait(self, obstacle: Callable[[], str | None], deadline: float, key: str | None = None) -> None:

@@ -3,17 +3,51 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
+import threading
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from io import FileIO
+from pathlib import Path
 from typing import Any, NamedTuple
 
 from ..._native import LogRecord, Records
-from ...errors import BatchSizeError, GoneError, LimitError, PurgedError, UnsupportedVersionError
+from ...base import Producer
+from ...errors import (
+    BatchSizeError,
+    CorruptError,
+    GoneError,
+    LimitError,
+    PurgedError,
+    RepairError,
+    UnsupportedVersionError,
+)
 from ...ingest import Ingest
 from ...records import OperationRecord
 
 FORMAT_VERSION = 1
 """The version of everything that the store writes. Each JSON object carries it."""
+PRODUCER_SECONDS = 3600.0
+"""A producer ID is used for at most this long, and remembered for twice as long."""
+
+claim: ContextVar[Callable[[object], Producer | None]] = ContextVar("claim", default=lambda _: None)
+"""Receives the result of the current call before the append that commits it, and returns a producer for that."""
+
+
+def cure(log: Path | str) -> str:
+    """Return the advice for a damaged log."""
+    return f"save the records with `stratalog-chroma import {Path(log).parent} --path NEW`, and use that"
+
+
+@contextmanager
+def naming_cure(log: Path | str) -> Iterator[None]:
+    """Replace the library's advice to repair a damaged log, which would not use the cache."""
+    try:
+        yield
+    except RepairError as error:
+        place = f" ({error.file}, byte {error.position})" if isinstance(error, CorruptError) else ""
+        error.args = (f"the log in {log} is damaged{place}; {cure(log)}",)
+        raise
 
 
 def encode_json(value: Mapping[str, Any]) -> str:
@@ -50,9 +84,9 @@ class Stream:
         purged, newest, _, next_offset = self.log._store.stats(self.name)
         return Positions(purged, newest, next_offset)
 
-    def append(self, records: Iterable[OperationRecord]) -> int:
+    def append(self, records: Iterable[OperationRecord], producer: Producer | None = None) -> int:
         """Append a non-empty batch and return its last SeqId."""
-        return self.collection.append(records)[-1]
+        return self.collection.append(records, producer=producer)[-1]
 
     def append_in_parts(self, records: Sequence[OperationRecord]) -> int:
         """Like ``append``, but use several batches if the records exceed the log's limits for one."""
@@ -65,9 +99,49 @@ class Stream:
         self.append_in_parts(records[:half])
         return self.append_in_parts(records[half:])
 
-    def append_json(self, value: Mapping[str, Any]) -> int:
+    def batches(self, after: int, last: int, size: int = 1024) -> Iterator[Records]:
+        """Yield all records after SeqId ``after``, through the record ``last``, or raise."""
+        if after >= last:
+            return
+        with suppress(GoneError), naming_cure(self.log._location):
+            for batch in self.collection.read_batches(after, last, max_batch_records=size):
+                after = batch[-1].seq_id
+                yield batch
+        if after < last:
+            raise PurgedError(
+                f"stream {self.name} lacks the records after SeqId {after}; {cure(self.log._location)}"
+            )
+
+    def protect(self) -> None:
+        """Keep ``stratalog purge`` from removing the stream's records."""
+        self.collection.cursor("keep").open()
+
+    def purge(self, seq_id: int) -> None:
+        """Purge through ``seq_id``, or as far as the cursors of other consumers allow."""
+        if (cursor := self.collection.cursor("keep")).open().seq_id < seq_id:
+            cursor.advance(seq_id)
+        self.collection.purge_consumed()
+
+
+class Events(Stream):
+    """A stream of JSON objects, of which the cache has a copy in case the log is damaged.
+
+    Only an import reads that mirror, and copes without it. It is therefore not synced, and errors are ignored.
+    """
+
+    def __init__(self, log: Ingest, name: str) -> None:
+        super().__init__(log, name)
+        self._lock = threading.Lock()
+        self._mirror: FileIO | None = None
+
+    def append_json(self, value: Mapping[str, Any], producer: Producer | None = None) -> int:
         """Append ``value`` and return its SeqId."""
-        return self.append([OperationRecord(id="#", document=encode_json(value))])
+        with self._lock:
+            seq_id = self.append([OperationRecord(id="#", document=(text := encode_json(value)))], producer)
+            if self._mirror:
+                with suppress(OSError):
+                    self._mirror.write(f"{self.positions().next_offset - 1} {seq_id} {text}\n".encode())
+            return seq_id
 
     def read_json(self) -> list[tuple[LogRecord, Any]]:
         """Return the unpurged records from ``append_json``, with their values."""
@@ -80,26 +154,31 @@ class Stream:
                 if self.positions().purged == purged:
                     raise
 
-    def batches(self, after: int, last: int, size: int = 1024) -> Iterator[Records]:
-        """Yield all records after SeqId ``after``, through the record ``last``, or raise."""
-        if after >= last:
-            return
-        with suppress(GoneError):
-            for batch in self.collection.read_batches(after, last, max_batch_records=size):
-                after = batch[-1].seq_id
-                yield batch
-        if after < last:
-            raise PurgedError(
-                f"stream {self.name} lacks the records after SeqId {after}; restore a backup, or copy what the "
-                "cache has to a new directory with `stratalog-chroma import`"
-            )
-
-    def protect(self) -> None:
-        """Keep ``stratalog purge`` from removing the stream's records."""
-        self.collection.cursor("keep").open()
-
     def purge(self, seq_id: int) -> None:
-        """Purge through ``seq_id``, or as far as the cursors of other consumers allow."""
-        if (cursor := self.collection.cursor("keep")).open().seq_id < seq_id:
-            cursor.advance(seq_id)
-        self.collection.purge_consumed()
+        super().purge(seq_id)
+        if mirror := self._mirror:
+            self.mirror(Path(mirror.name).parent)
+
+    def mirror(self, cache: Path | None) -> None:
+        """Write the mirror in a directory and keep it up to date, or stop doing so."""
+        with self._lock, suppress(OSError):
+            if mirror := self._mirror:
+                self._mirror = None
+                mirror.close()
+            if cache:
+                lines = [f"{r.log_offset} {r.seq_id} {r.document}\n" for r, _ in self.read_json()]
+                (new := (path := self._path(cache)).with_suffix(".new")).write_text("".join(lines))
+                self._mirror = FileIO(new.replace(path), "a")
+
+    def read_mirror(self, cache: Path) -> dict[int, tuple[int, Any]]:
+        """Return the SeqIds and values that are intact in a mirror, by log offset."""
+        events = {}
+        with suppress(OSError), self._path(cache).open("rb") as file:
+            for line in file:
+                with suppress(ValueError, KeyError):
+                    offset, seq_id, text = line.split(b" ", 2)
+                    events[int(offset)] = int(seq_id), decode_json(text, self.name)
+        return events
+
+    def _path(self, cache: Path) -> Path:
+        return cache / f"{self.name.replace('/', '-')}.mirror"

@@ -112,6 +112,10 @@ class Survivors:
                 [write.id, pickle.dumps(record.merged(write))],
             )
 
+    def get(self, id: str) -> Write | None:
+        row = self._sql.execute("SELECT data FROM records WHERE id = ?", [id]).fetchone()
+        return pickle.loads(row[0]) if row else None
+
     def size(self) -> tuple[int, int]:
         """Return the number of records, and roughly that of their bytes."""
         count, size = self._sql.execute("SELECT count(*), total(length(data)) FROM records").fetchone()

@@ -1,0 +1,258 @@
+"""Reads a database whose log may be damaged, without changing it.
+
+The cache has a collection's records up to some position. If the log has lost writes, the records are those of
+the cache, changed by the intact writes after that position. Only gaps among the latter are losses.
+"""
+
+from __future__ import annotations
+
+import logging
+import shutil
+import sqlite3
+import warnings
+from collections.abc import Iterator
+from contextlib import ExitStack, closing
+from pathlib import Path
+from typing import Any
+from uuid import uuid4
+
+import numpy as np
+from chromadb.config import DEFAULT_DATABASE, DEFAULT_TENANT
+
+from ..._native import LogRecord, repair
+from ...errors import GoneError, InvalidArgumentError, NotALogError, RepairError
+from ...ingest import Ingest
+from ..store import files
+from ..store.catalog import Catalog, Entry, Point, Scope
+from ..store.dead_letters import DeadLetter, DeadLetters
+from ..store.directory import Directory
+from ..store.history import COPIES, WRITES, History
+from ..store.state import Slot, State
+from ..store.streams import Events, Stream, decode_json
+from ..store.survivors import Survivors, Write
+from ..store.tasks import Task
+from .source import DEFAULT_INDEX, Source
+
+logger = logging.getLogger("stratalog")
+
+DEFAULT = Scope(DEFAULT_TENANT, DEFAULT_DATABASE)
+
+
+class Salvage:
+    """Like ``Source``. It copies the dead letters to ``letters``, and adds each loss to ``problems``."""
+
+    def __init__(
+        self,
+        directory: Directory,
+        scratch: Path,
+        resources: ExitStack,
+        letters: DeadLetters,
+        task: Task,
+        problems: list[str],
+    ) -> None:
+        self._directory, self._task, self._problems = directory, task, problems
+        self._is_uncertain = True
+        """Whether the log may have lost writes without a trace."""
+        scratch.mkdir()
+        resources.callback(shutil.rmtree, scratch)
+        self._log = resources.enter_context(self._repair(scratch / "log"))
+        self._cached: dict[str, tuple[Source, str, Slot]] = {}
+        """The ID in Chroma and the slot of each collection that the cache has."""
+        try:
+            if (directory.cache / files.SQLITE).exists():
+                self._find_cached(resources.enter_context(Source(directory.cache, scratch / "cache", task)))
+        except InvalidArgumentError as error:
+            logger.warning("using only the log: %s", error)
+        self._read_catalog()
+        self._rejected: set[int] = set()
+        for letter in map(
+            DeadLetter.of,
+            self._read(Stream(self._log, "chroma/dead_letters"), "the list of dead letters", problems),
+        ):
+            self._rejected.add(letter.seq_id)
+            letters.store([letter._replace(seq_id=0)])
+        if self._is_uncertain:
+            problems.append(
+                "the log may have lost its last writes, which are missing unless the cache had them"
+            )
+
+    def pages(self, key: str) -> Iterator[list[Write]]:
+        history, gaps = self._histories[key], list[str]()
+        self._task.begin(f"Reading {self.entries[key].label}", 2 * history.size())
+        with closing(Survivors()) as logged, closing(Survivors()) as merged:
+            self._replay_copy(key, logged, gaps)
+            self._replay_writes(key, logged, Slot(), gaps)
+            if uses_cache := key in self._cached and (gaps or self._is_uncertain):
+                gaps = self._merge(key, logged, merged)
+            self._problems += gaps
+            for page in (merged if uses_cache else logged).pages():
+                sizes = (len(record.embedding) for record in page if record.embedding is not None)
+                entry = self.entries[key]
+                self.entries[key] = entry._replace(dimension=entry.dimension or next(sizes, None))
+                yield page
+
+    def _repair(self, target: Path) -> Ingest:
+        def progress(done: int, total: int) -> None:
+            if not self._task.done:
+                self._task.begin(f"Checking {self._directory.log}", total, "bytes")
+            self._task.reach(done)
+
+        try:
+            if self._directory.log.exists():
+                with warnings.catch_warnings(action="ignore"):
+                    self._is_uncertain = repair(self._directory.log, target, progress=progress)[
+                        "has_unknown_loss"
+                    ]
+                return Ingest.open(target, read_only=True, read_mode="positioned")
+        except (RepairError, NotALogError) as error:
+            logger.warning("using only the cache: %s", error)
+        return Ingest.ephemeral()
+
+    def _read(self, stream: Stream, label: str, gaps: list[str], after: Slot = Slot()) -> Iterator[LogRecord]:
+        """Yield the intact records after a slot's position, and describe the ``gaps`` among them."""
+        position, offsets = stream.positions().purged, stream.collection.stats().log_offsets
+        expected, previous = max(offsets.start, after.offset + 1), ""
+        while True:
+            try:
+                for record in stream.collection.read(position):
+                    self._task.advance(1)
+                    if record.seq_id > after.position:
+                        if (count := record.log_offset - expected) > 0:
+                            gaps.append(
+                                f"{label} lacks {count} write(s){previous} before one to {record.id!r}"
+                            )
+                        yield record
+                    expected, previous = (
+                        max(expected, record.log_offset + 1),
+                        f" after one to {record.id!r} and",
+                    )
+                break
+            except GoneError as gone:
+                position = gone.seq_id
+        if expected < offsets.stop:
+            gaps.append(f"{label} lacks {offsets.stop - expected} write(s){previous} at its end")
+
+    def _events(self, name: str) -> tuple[list[tuple[Point, Any]], bool]:
+        """Return the events that the log or the cache's mirror has, and whether that is all of them."""
+        events = (stream := Events(self._log, name)).read_mirror(self._directory.cache)
+        offsets = stream.collection.stats().log_offsets
+        self._is_uncertain |= max(events, default=0) >= offsets.stop
+        for record in self._read(stream, name, []):
+            events[record.log_offset] = record.seq_id, decode_json(record.document or "", name)
+        ordered = [(Point(seq_id, 0), event) for _, (seq_id, event) in sorted(events.items())]
+        return ordered, events.keys() >= set(offsets)
+
+    def _find_cached(self, cache: Source) -> None:
+        ids = {entry.name: id for id, entry in cache.entries.items()}
+        with (self._directory.cache / files.SQLITE).open("rb") as file:
+            commits = files.Stamp.of(file.fileno()).commits
+        for seal, slots in (State.decode(event) for _, event in self._events("chroma/cache")[0]):
+            for key, slot in slots.items():
+                if slot and slot.name in ids and seal.sqlite.commits <= commits:
+                    self._cached[key] = cache, ids[slot.name], slot
+                    self._is_uncertain |= slot.position > History(self._log, key).writes.positions().newest
+                elif slot and slot.name in ids:  # The cache is older than this, by an unknown amount.
+                    self._cached.setdefault(key, (cache, ids[slot.name], Slot()))
+
+    def _read_catalog(self) -> None:
+        events, is_complete = self._events("chroma/catalog")
+        catalog = Catalog(self._log, events=events)
+        self.window, self.entries = catalog.window, catalog.entries
+        self._histories = {key: History(self._log, key) for key in catalog.mentioned}
+        if not is_complete:
+            self._problems.append(
+                "the catalog lacks changes, so collections may have earlier names and settings, or be back after a deletion"
+            )
+        if self._is_uncertain or not is_complete:
+            self._find_orphans()
+        names: set[tuple[str, ...]] = set()
+        for key, entry in reversed(self.entries.items()):
+            if not entry.name or entry[:3] in names:
+                self.entries[key] = entry._replace(name=f"recovered-{key}")
+                self._problems.append(
+                    f"{self.entries[key].label} has lost its name, and perhaps its settings"
+                )
+            names.add(entry[:3])
+        ids = {scope: id for id, scope in catalog.databases.items()}
+        scopes = {
+            *ids,
+            *(entry.scope for entry in self.entries.values()),
+            *([] if is_complete and ids else [DEFAULT]),
+        }
+        self.databases = {ids.get(scope) or str(uuid4()): scope for scope in scopes}
+        self.tenants = list({*catalog.tenants, *(scope.tenant for scope in scopes)})
+
+    def _find_orphans(self) -> None:
+        """Add a nameless collection for each stream of writes that the catalog does not know."""
+        others = [Stream(self._log, f"chroma/{name}") for name in ("catalog", "cache", "dead_letters")]
+        for history in self._histories.values():
+            others += [history.writes, Stream(self._log, history.base().copy or history.writes.name)]
+        known = {stream.positions().newest for stream in others}
+        for stream in self._log.streams():
+            if stream.newest_seq_id not in known and (stream.name or WRITES).startswith(WRITES):
+                key = (stream.name or str(stream.id)).removeprefix(WRITES)
+                self.entries[key] = Entry(*DEFAULT, "", None, {"hnsw": DEFAULT_INDEX}, None, None)
+                self._histories[key] = History(self._log, key)
+                self._histories[key].writes.collection = self._log.collection(stream.id)
+
+    def _replay_copy(self, key: str, survivors: Survivors, gaps: list[str]) -> None:
+        history, label = self._histories[key], self.entries[key].label
+        copy = (base := history.base()).copy
+        if history.writes.positions().purged > base.position:  # The attribute is lost, or a purge was forced.
+            copies = [
+                stream for stream in self._log.streams() if (stream.name or "").startswith(COPIES + key)
+            ]
+            copy = max(copies, key=lambda stream: stream.newest_seq_id).name or "" if copies else ""
+            gaps.append(f"{label} may lack writes that were purged")
+        for record in self._read(Stream(self._log, copy), label, gaps) if copy else ():
+            survivors.apply(Write.of(record))
+
+    def _replay_writes(self, key: str, survivors: Survivors, after: Slot, gaps: list[str]) -> None:
+        history = self._histories[key]
+        after = after._replace(position=max(after.position, history.base().position))
+        for record in self._read(history.writes, self.entries[key].label, gaps, after):
+            if record.seq_id not in self._rejected:
+                survivors.apply(Write.of(record))
+
+    def _merge(self, key: str, logged: Survivors, merged: Survivors) -> list[str]:
+        """Combine the cache with the log, whose intact writes alone result in ``logged``. Return the losses."""
+        history, slot, gaps, doubts = self._histories[key], self._cached[key][2], list[str](), list[str]()
+        is_recent = slot.position >= max(history.base().position, history.writes.positions().purged)
+        if not (is_recent and self._add_cached(key, logged, merged, doubts)):
+            self._replay_copy(key, merged, gaps)
+            if gaps and not is_recent:
+                self._add_cached(key, logged, merged, doubts)
+            slot = Slot()
+        self._replay_writes(key, merged, slot, gaps)
+        return gaps + doubts
+
+    def _add_cached(self, key: str, logged: Survivors, merged: Survivors, doubts: list[str]) -> bool:
+        """Add the cache's records, and return whether all of them could be read."""
+        cache, id, slot = self._cached[key]
+        index, ids = self._directory.cache / slot.directory, list[str]()
+        is_trusted = bool(slot.directory) and (
+            slot.files == files.stamp_index(index)
+            if slot.checksum is None
+            else slot.checksum == files.checksum(index, files.INDEX_FILES, lambda _: None)
+        )
+        try:
+            for page in cache.pages(id):
+                for record in page:
+                    if (record.embedding is None or not is_trusted) and (known := logged.get(record.id)):
+                        if record.embedding is None or not np.allclose(record.embedding, known.embedding):
+                            ids.append(record.id)
+                        record = record._replace(embedding=known.embedding)
+                    merged.apply(record)
+                self._task.advance(len(page))
+            for write in cache.unapplied(id):
+                merged.apply(write)
+        except sqlite3.DatabaseError as error:
+            if "full" in str(error):
+                raise
+            return False
+        finally:
+            if ids:
+                doubts.append(
+                    f"{self.entries[key].label} may have earlier embeddings for {len(ids)} record(s), such as {ids[0]!r}"
+                )
+        return True

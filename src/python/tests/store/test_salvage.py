@@ -1,0 +1,201 @@
+"""A damaged log has one cure: importing its directory."""
+
+import json
+from shutil import copytree, rmtree
+
+import pytest
+import stratalog
+from chromadb.errors import InternalError
+from stratalog.chroma.cli import main
+from stratalog.chroma.store.history import WRITES
+from stratalog.errors import RepairError
+
+from .conftest import connect, refilled
+from .test_history import fold
+from .test_repair import hide
+from .test_transfer import files_in
+from .workload import FULL_SIZE, contents
+
+BLOCK = 4096
+CURE = "stratalog-chroma import {} --path NEW"
+
+
+@pytest.fixture(scope="module")
+def template(tmp_path_factory):
+    """Return a closed database, an earlier copy of its cache, and its contents at both times."""
+    root = tmp_path_factory.mktemp("template")
+
+    def add(numbers):
+        for number in numbers:
+            notes.add(str(number), [number, 1], documents=f"<{number}>" + " " * 1000)
+
+    with connect(root / "data") as client:
+        client.admin.create_database("other", "acme")
+        notes = client.create_collection("before", configuration={"hnsw": {"sync_threshold": 10}})
+        add(range(30))
+        fold(client)
+        add(range(30, 60))
+        client.create_collection("gone").add("a", [1], documents="<gone>")
+        earlier = contents(client)
+    copytree(root / "data/cache", root / "stale")
+    with connect(root / "data") as client:
+        (notes := client.get_collection("before")).modify("notes", {"k": "<renamed>"})
+        client.delete_collection("gone")
+        add(range(60, 75))
+        notes.update("31", [0, 31], documents="<updated>")
+        notes.delete("32")
+        add(range(75, 90))
+        client.create_collection("small").add("a", [1], documents="<small>")
+        return root, earlier, contents(client), {c.name: c.id for c in client.list_collections()}
+
+
+def zero(data, text):
+    """Zero the block of the log that has the first occurrence of some text."""
+    (path,) = (path for path in data.glob("log/*.segment") if text.encode() in path.read_bytes())
+    zero_block(path, path.read_bytes().index(text.encode()) // BLOCK)
+
+
+def zero_block(path, block):
+    hide(path, lambda old: (old[: block * BLOCK] + bytes(BLOCK) + old[(block + 1) * BLOCK :])[: len(old)])
+
+
+def prepare(template, data, cache):
+    copytree(template[0] / "data", data)
+    if cache != "good":
+        rmtree(data / "cache")
+    if cache == "stale":
+        copytree(template[0] / "stale", data / "cache")
+
+
+def rescue(data, capsys):
+    before, new = files_in(data), data.with_name("new")
+    status = main(["import", str(data), "--path", str(new)])
+    output = capsys.readouterr().out
+    assert files_in(data) == before and status == (3 if "Incomplete" in output else 0), output
+    with connect(new) as client:
+        return contents(client), {c.name: c.id for c in client.list_collections()}, status and output
+
+
+@pytest.mark.parametrize("text", ["<10>", "<renamed>", "<updated>"])
+def test_good_cache_makes_up_for_any_damage(text, template, data, capsys):
+    prepare(template, data, "good")
+    zero(data, text)
+    assert rescue(data, capsys) == (*template[2:], 0)
+
+
+@pytest.mark.parametrize(("cache", "text"), [("stale", "<45>"), ("stale", "<65>"), ("none", "<10>")])
+def test_losses_are_listed(cache, text, template, data, capsys):
+    prepare(template, data, cache)
+    zero(data, text)
+    found, ids, output = rescue(data, capsys)
+    missing = template[2]["notes"].keys() - found["notes"].keys()
+    assert ids == template[3] and found["small"] == template[2]["small"]
+    assert all(record == template[2]["notes"][id] for id, record in found["notes"].items())
+    if text == "<45>":
+        assert not (missing or output)
+    else:
+        assert 0 < len(missing) < 6 and f"'notes' lacks {len(missing)} write(s)" in output
+
+
+def test_cache_alone_has_the_names(template, data, run, capsys):
+    prepare(template, data, "good")
+    rmtree(data / "log")
+    assert f"import {data}" in run("import", data / "cache", path=data.with_name("new"), status=1)
+    found, ids, output = rescue(data, capsys)
+    assert (found, ids) == template[2:] and "may have lost its last writes" in output
+
+
+def test_collection_without_a_name_is_recovered(data, capsys):
+    with connect(data) as client:
+        notes = client.create_collection("notes", metadata={"k": "<created>"})
+        notes.add("a", [1], documents="<kept>")
+    rmtree(data / "cache")
+    for path in data.glob("log/*.segment"):
+        hide(path, lambda old: old.replace(b"<created>", b"<damaged>"))
+    found, ids, output = rescue(data, capsys)
+    assert ids == {(name := f"recovered-{notes.id}"): notes.id} and list(found[name]) == ["a"]
+    assert "has lost its name" in output
+
+
+@pytest.mark.skipif(not FULL_SIZE, reason="it imports the database once for each block")
+@pytest.mark.parametrize("cache", ["good", "stale", "none"])
+def test_every_block(cache, template, tmp_path, capsys):
+    root, earlier, expected, ids = template
+    for path in sorted(path for path in root.glob("data/log/*") if path.is_file()):
+        for block in range(-(-len(path.read_bytes().rstrip(b"\0")) // BLOCK)):
+            prepare(template, data := tmp_path / "case/data", cache)
+            zero_block(data / "log" / path.name, block)
+            found, found_ids, output = rescue(data, capsys)
+            assert output or (found, found_ids) == (expected, ids), (path, block)
+            assert cache != "good" or (found, found_ids) == (expected, ids), (path, block)
+            notes = next(found[name] for name, id in found_ids.items() if id == ids["notes"])
+            assert len(missing := expected["notes"].keys() - notes.keys()) < 6
+            assert cache == "none" or not missing & earlier["before"].keys()
+            rmtree(data.parent)
+
+
+def test_every_error_names_the_cure(template, data, run, tmp_path, no_delays):
+    prepare(template, data, "good")
+    assert json.loads(run("status", "--json"))["log"] == "intact"
+    zero(data, "<45>")
+    cure, status = CURE.format(data), run("status")
+    assert cure in status and "notes: damaged" in status and "small: ready" in status
+    for command in (["backup", tmp_path / "backup"], ["export", tmp_path / "export"], ["repair", "--all"]):
+        assert cure in run(*command, status=1)
+    for path in data.glob("cache/*/header.bin"):
+        path.write_bytes(bytes(100))
+    with connect(data) as client:
+        with pytest.raises(InternalError, match=cure):
+            client.get_collection("notes").count()
+        assert client.get_collection("small").count() == 1
+
+
+@pytest.mark.parametrize("is_running", [False, True])
+def test_cache_that_the_log_cannot_replace_is_left_alone(is_running, template, data, capsys):
+    def change():
+        with (data / "cache/chroma.sqlite3").open("ab") as file:
+            file.write(bytes(BLOCK))
+
+    prepare(template, data, "good")
+    zero(data, "<45>")
+    if is_running:
+        with connect(data) as client:
+            notes = client.get_collection("notes")
+            change()
+            for call in (notes.count, lambda: notes.add("refused", [1, 2])):
+                with pytest.raises(RepairError, match=CURE.format(data)):
+                    call()
+    else:
+        change()
+    before = files_in(data / "cache")
+    with pytest.raises(RepairError, match=CURE.format(data)):
+        connect(data)
+    assert files_in(data / "cache") == before and rescue(data, capsys) == (*template[2:], 0)
+
+
+@pytest.mark.filterwarnings("ignore:a deletion or purge may have been lost")
+@pytest.mark.parametrize("is_tail", [True, False])
+def test_cache_outlives_writes_that_a_repair_of_the_log_has_lost(is_tail, data, capsys):
+    copy = data.with_name("copy")
+    with connect(data) as client:
+        main = client.create_collection("main")
+        for number in range(2):
+            main.add(str(number), [number], documents=f"<write {number}>")
+            assert main.count() == number + 1
+        copytree(data, copy)  # Like a crash, this leaves no checkpoint.
+    (segment,) = (path for path in copy.glob("log/*.segment") if b"<write 1>" in path.read_bytes())
+    contents = bytearray(segment.read_bytes())
+    start = contents.rindex(stream_id(data, WRITES + str(main.id)).bytes, 0, contents.index(b"<write 1>"))
+    end = len(contents) if is_tail else start + 8
+    segment.write_bytes(contents[:start] + bytes(end - start) + contents[end:])
+    stratalog.repair((copy / "log").rename(data.with_name("damaged")), copy / "log")
+    for _ in range(2):
+        with pytest.raises(RepairError, match="newer than the log"):
+            connect(copy)
+    assert list(rescue(copy, capsys)[0]["main"]) == ["0", "1"]
+    assert list(refilled(copy)["main"]) == ["0"]
+
+
+def stream_id(data, name):
+    with stratalog.Ingest.open(data / "log", read_only=True) as log:
+        return next(stream.id for stream in log.streams() if stream.name == name)
