@@ -1,12 +1,13 @@
 """A failing write or collection must not block the others, and an outage must not discard writes."""
 
 import json
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
 from chromadb.errors import ChromaError, InternalError, InvalidArgumentError, RateLimitError
 from stratalog.chroma import RejectedError
-from stratalog.chroma.store import files, validation
+from stratalog.chroma.store import files, tasks, validation
 from stratalog.chroma.store.engine import Engine
 from stratalog.errors import ConflictError, RetryError
 
@@ -97,6 +98,21 @@ def test_outage_rejects_nothing(outage, data, monkeypatch):
                 client.flush(0)
         assert [collection.count() for collection in pair] == [2, 2]
         assert not store_of(client).filler.totals["repairs"]
+
+
+def test_unwritable_cache_is_reported_and_not_logged_for_each_attempt(data, monkeypatch, caplog):
+    with connect(data, linger=0) as client:
+        collection, store, attempts = client.create_collection("main"), store_of(client), []
+        with monkeypatch.context() as patch:
+            patch.setattr("os.access", lambda *call: attempts.append(call))
+            patch.setattr(tasks, "time", Mock(monotonic=lambda: 0))
+            patch.setattr("stratalog.chroma.store.applier.OUTAGE_SECONDS", 0.001)
+            with store.cache.locked():
+                store.engine.stop()
+            collection.add("a", [1])
+            wait_until(lambda: len(attempts) > 30 and store.totals()["failing"])
+        assert 0 < caplog.text.count("check its permissions") == len(caplog.records) <= 4
+        assert collection.count() == 1 and not store.totals()["failing"] + store.totals()["repairs"]
 
 
 def test_index_is_synced_before_it_is_trusted(data, monkeypatch):

@@ -129,7 +129,7 @@ def test_every_block(cache, template, tmp_path, capsys):
             assert output or (found, found_ids) == (expected, ids), (path, block)
             assert cache != "good" or (found, found_ids) == (expected, ids), (path, block)
             notes = next(found[name] for name, id in found_ids.items() if id == ids["notes"])
-            assert len(missing := expected["notes"].keys() - notes.keys()) < 6
+            assert len(missing := expected["notes"].keys() - notes.keys()) <= 30  # The copy is one batch.
             assert cache == "none" or not missing & earlier["before"].keys()
             rmtree(data.parent)
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import math
 import threading
 import time
@@ -23,8 +22,7 @@ from .options import Options
 from .pace import Pace
 from .state import Slot
 from .survivors import Write
-
-logger = logging.getLogger("stratalog")
+from .tasks import warn
 
 MAX_RECORDS = 5461
 """Chroma's limit for one request."""
@@ -173,7 +171,7 @@ class Applier:
                 except ClosedError:
                     return
                 except Exception as error:
-                    logger.warning("cannot apply writes to Chroma yet: %s", error)
+                    warn(f"cannot apply writes to Chroma yet: {error}")
                     for key in keys:
                         self._cache.troubles[key] = time.monotonic() + OUTAGE_SECONDS, str(error)
 

@@ -398,6 +398,9 @@ class Cache:
     def _start(self, is_first: bool = False, check: bool = False) -> None:
         """Stop Chroma, drop whatever does not match the state, and start it. ``check`` reads all of SQLite."""
         self.close()
+        for path in (self.engine.directory, self.engine.directory / files.SQLITE):
+            if path.exists() and not os.access(path, os.W_OK):
+                raise RetryError(f"cannot write to {path}; check its permissions and its volume")
         try:
             with closing(Task(self._directory.tasks)) as task:
                 present = self._inspect(is_first, check, task)

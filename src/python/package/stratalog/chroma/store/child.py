@@ -25,6 +25,7 @@ from ...errors import RetryError
 from .engine import Engine, Fault, status_number
 from .files import SQLITE
 from .locks import POLL_SECONDS
+from .tasks import warn
 
 logger = logging.getLogger("stratalog")
 
@@ -64,7 +65,7 @@ def _relay(lines: Iterable[bytes]) -> None:
     """Log Chroma's standard error, without the notice that it prints on every start."""
     for line in lines:
         if (text := line.decode(errors="replace").strip("=\n ")) not in ("", "No telemetry is configured."):
-            logger.warning("Chroma: %s", text)
+            warn(f"Chroma: {text}")
 
 
 class _Http(httpx.Client):

@@ -23,7 +23,7 @@ from .catalog import Catalog, Entry, Point
 from .dead_letters import DeadLetters
 from .locks import POLL_SECONDS
 from .replica import NoRoomError, Replica
-from .tasks import Task, running_tasks
+from .tasks import Task, running_tasks, warn
 
 logger = logging.getLogger("stratalog")
 
@@ -136,7 +136,7 @@ class Filler:
                 except ClosedError:
                     return
                 except Exception as error:
-                    logger.warning("cannot maintain the cache yet: %s", error)
+                    warn(f"cannot maintain the cache yet: {error}")
                     cache.stopping.wait(OUTAGE_SECONDS)
                     cache.needs_work.set()
                 else:

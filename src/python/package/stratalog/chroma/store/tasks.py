@@ -7,6 +7,7 @@ import logging
 import os
 import time
 from contextlib import suppress
+from functools import lru_cache
 from pathlib import Path
 from typing import ClassVar
 from uuid import uuid4
@@ -18,6 +19,16 @@ logger = logging.getLogger("stratalog")
 PUBLISH_SECONDS = 0.5
 LOG_SECONDS = 5.0
 FORMAT = "{desc}: {percentage:.0f}% ({n_fmt} of {total_fmt}{unit}), {remaining} left"
+
+
+def warn(text: str) -> None:
+    """Log a warning from a loop, at most once a minute."""
+    _warn_once(text, time.monotonic() // 60)
+
+
+@lru_cache(maxsize=256)
+def _warn_once(text: str, minute: float) -> None:
+    logger.warning("%s", text)
 
 
 class Task:
