@@ -3,14 +3,18 @@
 import json
 from shutil import copytree, rmtree
 
+import numpy as np
 import pytest
 import stratalog
 from chromadb.errors import InternalError
+from stratalog.chroma import RejectedError
 from stratalog.chroma.cli import main
+from stratalog.chroma.store.engine import Engine
 from stratalog.chroma.store.history import WRITES
 from stratalog.errors import RepairError
 
-from .conftest import connect, refilled
+from .conftest import connect, fail, refilled
+from .test_failures import has_bad
 from .test_history import fold
 from .test_repair import hide
 from .test_transfer import files_in
@@ -103,6 +107,25 @@ def test_cache_alone_has_the_names(template, data, run, capsys):
     assert f"import {data}" in run("import", data / "cache", path=data.with_name("new"), status=1)
     found, ids, output = rescue(data, capsys)
     assert (found, ids) == template[2:] and "may have lost its last writes" in output
+
+
+def test_dead_letters_are_kept(data, run, capsys, monkeypatch):
+    fail(monkeypatch, Engine, "_send", ValueError("no"), has_bad)
+    with pytest.raises(RejectedError), connect(data) as client:
+        client.create_collection("main").add(["a", "bad"], [[1], [2]])
+    monkeypatch.undo()
+    assert list(rescue(data, capsys)[0]["main"]) == ["a"]
+    assert json.loads(run("dead-letters", path=data.with_name("new")))["record"]["id"] == "bad"
+
+
+def test_log_makes_up_for_a_damaged_index(template, data, capsys):
+    prepare(template, data, "good")
+    zero(data, "<45>")
+    for path in data.glob("cache/*/data_level0.bin"):
+        old = path.read_bytes()
+        path.write_bytes(old.replace(np.float32([7, 1]).tobytes(), np.float32([0, 0]).tobytes()))
+    found, _, output = rescue(data, capsys)
+    assert found == template[2] and "embeddings for 1 record(s), such as '7'" in output
 
 
 def test_collection_without_a_name_is_recovered(data, capsys):

@@ -203,20 +203,25 @@ class Owner:
                 self._callers.add(guest)
 
     def _serve(self, guest: _Channel) -> None:
-        with suppress(_Lost), closing(guest):
+        try:
             guest.send(__version__)
             nonce = uuid4().int
             while True:
                 self._answer(guest, nonce)
-        self._callers.discard(guest)
-        self._guests.discard(guest)
+        except _Lost:
+            pass
+        finally:
+            guest.close()
+            self._callers.discard(guest)
+            self._guests.discard(guest)
 
     def _answer(self, guest: _Channel, nonce: int) -> None:
         try:
             call = guest.receive()
             self._callers.add(guest)
             self._opened.wait()
-            claim.set(partial(self._claim, guest, nonce ^ int(time.time() / PRODUCER_SECONDS)))
+            producer = nonce ^ int(time.time() / PRODUCER_SECONDS)  # One that is in use is never forgotten.
+            claim.set(partial(self._claim, guest, producer))
             outcome = ClosedError("the owner is closing") if self._closing.locked() else self.execute(call)
         except _Lost:
             raise
@@ -341,15 +346,16 @@ class Link:
                 channel.on_silence = partial(self._probe, channel, address)
                 return channel
             if time.monotonic() > deadline:
-                raise self.directory.refusal(
-                    " and takes no calls from here; wait for it to end. To share a database between containers, "
-                    "use `stratalog-chroma serve` and HttpClient"
+                raise LockedError(
+                    f"{self.directory.path} is locked by a command or from another container; wait for that to "
+                    "end, or share the database through `stratalog-chroma serve` and HttpClient",
+                    {"directory": str(self.directory.path), "pid": None},
                 )
             time.sleep(POLL_SECONDS / 5)
 
     def _dial(self, address: str, timeout: float) -> _Channel:
         def give_up() -> None:
-            raise self.directory.refusal(f" and has not answered for {self._timeout:g} s; resume or end it")
+            raise self._refusal(f" and has not answered for {self._timeout:g} s; resume or end it")
 
         with ExitStack() as stack:
             channel = stack.enter_context(closing(_Channel(socket.socket(socket.AF_UNIX), timeout)))
@@ -359,18 +365,20 @@ class Link:
             elif code:
                 raise _Lost
             if not channel.is_trusted():
-                raise self.directory.refusal(
-                    " as another user; run as that user, or use `stratalog-chroma serve`"
-                )
+                raise self._refusal(" as another user; run as that user, or use `stratalog-chroma serve`")
             if (version := channel.receive()) != __version__:
-                raise self.directory.refusal(f" with stratalog {version}; use the same version in both")
+                raise self._refusal(f" with stratalog {version}; use the same version in both")
             stack.pop_all()
         return channel
+
+    def _refusal(self, rest: str) -> LockedError:
+        path, pid = str(self.directory.path), self.directory.announced().get("pid")
+        return LockedError(f"process {pid} owns {path}{rest}", {"directory": path, "pid": pid})
 
     def _probe(self, channel: _Channel, address: str) -> None:
         """Make sure that a reply is only slow, and show what the owner is working on."""
         try:
-            self._dial(address, self._timeout / 2).close()
+            self._dial(address, max(self._timeout / 2, self._timeout - LOG_SECONDS)).close()
         except _Lost:
             channel.hang_up()
         for task in running_tasks(self.directory.tasks):

@@ -37,7 +37,7 @@ def _repair_here(arguments: argparse.Namespace) -> None:
         return Store(directory, Child(directory.cache, lock, Options.timeout), Options(), retry_failed=False)
 
     if arguments.token_file:
-        raise InvalidArgumentError("--token-file is only for --url")
+        raise InvalidArgumentError("--token-file is only for --url; --path needs no token")
     (directory := Directory(arguments.path)).check()
     if directory.log.stat().st_uid != os.geteuid():
         raise InvalidArgumentError(

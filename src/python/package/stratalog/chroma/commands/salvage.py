@@ -12,6 +12,7 @@ import sqlite3
 import warnings
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
+from itertools import islice
 from pathlib import Path
 from typing import Any
 from uuid import uuid4
@@ -29,7 +30,7 @@ from ..store.directory import Directory
 from ..store.history import COPIES, WRITES, History
 from ..store.state import Slot, State
 from ..store.streams import Events, Stream, decode_json
-from ..store.survivors import Survivors, Write
+from ..store.survivors import PAGE_RECORDS, Survivors, Write
 from ..store.tasks import Task
 from .source import DEFAULT_INDEX, Source
 
@@ -65,12 +66,10 @@ class Salvage:
             logger.warning("using only the log: %s", error)
         self._read_catalog()
         self._rejected: set[int] = set()
-        for letter in map(
-            DeadLetter.of,
-            self._read(Stream(self._log, "chroma/dead_letters"), "the list of dead letters", problems),
-        ):
-            self._rejected.add(letter.seq_id)
-            letters.store([letter._replace(seq_id=0)])
+        stored = self._read(Stream(self._log, "chroma/dead_letters"), "the list of dead letters", problems)
+        while page := list(map(DeadLetter.of, islice(stored, PAGE_RECORDS))):
+            self._rejected.update(letter.seq_id for letter in page)
+            letters.store([letter._replace(seq_id=0) for letter in page])
         if self._is_uncertain:
             problems.append(
                 "the log may have lost its last writes, which are missing unless the cache had them"
@@ -105,6 +104,8 @@ class Salvage:
                     ]
                 return Ingest.open(target, read_only=True, read_mode="positioned")
         except (RepairError, NotALogError) as error:
+            if not (self._directory.cache / files.SQLITE).exists():
+                raise
             logger.warning("using only the cache: %s", error)
         return Ingest.ephemeral()
 

@@ -140,9 +140,7 @@ class Cache:
             return
         slots = {key: slot for key, slot in self._state.slots.items() if slot.files and slot.checksum is None}
         with suppress(Interrupted, Error, OSError), closing(Task(self._directory.tasks)) as task:
-            task.begin(
-                "Closing the cache", stamp.size + sum(sum(s.files[::2]) for s in slots.values()), "bytes"
-            )
+            task.begin("Closing the cache", _size(stamp, slots), "bytes")
             if not os.path.samestat(os.fstat(self._sqlite), (directory / files.SQLITE).stat()):
                 return
             os.fsync(self._sqlite)
@@ -476,16 +474,12 @@ class Cache:
         # A copy of a running database can preserve a file's time, and yet mix two versions of its contents.
         is_copy = is_first and new.origin != seal.origin
         was_in_use = found.follows(seal.sqlite) or (was_writing and found.commits == seal.sqlite.commits)
-        task.begin(
-            "Checking the cache",
-            found.size + sum(sum(s.files[::2]) for s in self._state.slots.values()),
-            "bytes",
-        )
+        task.begin("Checking the cache", _size(found, self._state.slots), "bytes")
         if is_copy or not (was_in_use if seal.checksum is None else found == seal.sqlite):
-            if seal.checksum is None or seal.checksum != files.checksum(
-                directory, (files.SQLITE,), task.advance
-            ):
+            if seal.checksum is None:
                 raise DamageError(f"{files.SQLITE} was changed, or copied while it was in use")
+            if seal.checksum != files.checksum(directory, (files.SQLITE,), task.advance):
+                raise DamageError(f"{files.SQLITE} was changed")
             files.sync_path(directory / files.SQLITE)
         may_have_lost_power = is_first and not (new.mount and new.mount == seal.mount)
         changes: dict[str, Slot] = {}
@@ -547,6 +541,10 @@ class Cache:
             raise ClosedError("the database was closed")
         if self.refusal:
             raise RepairError(self.refusal)
+
+
+def _size(sqlite: Stamp, slots: Mapping[str, Slot]) -> int:
+    return sqlite.size + sum(sum(slot.files[::2]) for slot in slots.values())
 
 
 _ENVIRONMENT_ERRORS = tuple(

@@ -152,7 +152,7 @@ class Catalog:
 
     def set_window(self, window: timedelta | None) -> None:
         if window and window.total_seconds() != self.window:
-            self.commit(("window", "", window.total_seconds()))
+            self.commit(("window", "", window.total_seconds()), ends_call=False)
 
     def fold(self, due: Point, through: Point) -> bool:
         """If an event is as old as ``due``, replace those up to ``through`` with their result."""

@@ -102,7 +102,10 @@ class Directory:
         try:
             while not _try_lock(descriptor):
                 if time.monotonic() >= started + timeout:
-                    raise self.refusal("; stop it first")
+                    raise LockedError(
+                        f"another process is using {self.path}, which `fuser {self.path}` lists; stop it first",
+                        {"directory": str(self.path), "pid": None},
+                    )
                 if started + 1 <= time.monotonic() < started + 1 + POLL_SECONDS:
                     logger.info("waiting for another process to release %s", self.path)
                 time.sleep(POLL_SECONDS)
@@ -110,11 +113,6 @@ class Directory:
         finally:
             _LOCKS.pop(descriptor, None)
             os.close(descriptor)
-
-    def refusal(self, rest: str) -> LockedError:
-        """Return an error that names the owner. ``rest`` continues the sentence."""
-        who = f"process {pid}" if (pid := self.announced().get("pid")) else "another process"
-        return LockedError(f"{who} is using {self.path}{rest}", {"directory": str(self.path), "pid": pid})
 
     def announce(self, url: str | None, socket: str) -> None:
         """Tell other processes who the owner is, and where it listens."""
