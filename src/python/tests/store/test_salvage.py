@@ -118,14 +118,23 @@ def test_dead_letters_are_kept(data, run, capsys, monkeypatch):
     assert json.loads(run("dead-letters", path=data.with_name("new")))["record"]["id"] == "bad"
 
 
-def test_log_makes_up_for_a_damaged_index(template, data, capsys):
+def test_log_makes_up_for_a_damaged_index(template, data, run, capsys):
     prepare(template, data, "good")
     zero(data, "<45>")
     for path in data.glob("cache/*/data_level0.bin"):
         old = path.read_bytes()
         path.write_bytes(old.replace(np.float32([7, 1]).tobytes(), np.float32([0, 0]).tobytes()))
     found, _, output = rescue(data, capsys)
-    assert found == template[2] and "embeddings for 1 record(s), such as '7'" in output
+    assert found == template[2] and "embeddings for 1 record(s)" in output
+    assert json.loads(run("dead-letters", path=data.with_name("new")))["record"]["embedding"] == [0, 0]
+
+
+def test_lost_write_is_taken_from_an_index_that_is_in_doubt(template, data, capsys):
+    prepare(template, data, "good")
+    zero(data, "<updated>")
+    for path in data.glob("cache/*/link_lists.bin"):
+        path.write_bytes(b"damaged")
+    assert rescue(data, capsys)[0] == template[2]
 
 
 def test_collection_without_a_name_is_recovered(data, capsys):

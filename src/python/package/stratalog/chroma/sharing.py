@@ -228,11 +228,8 @@ class Owner:
         except Exception as error:
             outcome = error
         # Closing can cause any error, except for one that only this reply reports.
-        if (
-            self._closing.locked()
-            and isinstance(outcome, Exception)
-            and not isinstance(outcome, RejectedError)
-        ):
+        is_failure = isinstance(outcome, Exception) and not isinstance(outcome, RejectedError)
+        if is_failure and (self._closing.locked() or self._directory.is_displaced()):
             self._closed.wait()
             raise _Lost
         self._callers.discard(guest)

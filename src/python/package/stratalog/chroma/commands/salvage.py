@@ -51,7 +51,7 @@ class Salvage:
         task: Task,
         problems: list[str],
     ) -> None:
-        self._directory, self._task, self._problems = directory, task, problems
+        self._directory, self._letters, self._task, self._problems = directory, letters, task, problems
         self._is_uncertain = True
         """Whether the log may have lost writes without a trace."""
         scratch.mkdir()
@@ -230,7 +230,7 @@ class Salvage:
     def _add_cached(self, key: str, logged: Survivors, merged: Survivors, doubts: list[str]) -> bool:
         """Add the cache's records, and return whether all of them could be read."""
         cache, id, slot = self._cached[key]
-        index, ids = self._directory.cache / slot.directory, list[str]()
+        index, entry, count = self._directory.cache / slot.directory, self.entries[key], 0
         is_trusted = bool(slot.directory) and (
             slot.files == files.stamp_index(index)
             if slot.checksum is None
@@ -238,12 +238,17 @@ class Salvage:
         )
         try:
             for page in cache.pages(id):
-                for record in page:
-                    if (record.embedding is None or not is_trusted) and (known := logged.get(record.id)):
-                        if record.embedding is None or not np.allclose(record.embedding, known.embedding):
-                            ids.append(record.id)
-                        record = record._replace(embedding=known.embedding)
+                choices = [_choose(record, logged, is_trusted) for record in page]
+                for record, _ in choices:
                     merged.apply(record)
+                reason = (
+                    "the log and the cache had different embeddings, and the import kept the other version"
+                )
+                if others := [
+                    DeadLetter(0, *entry[:3], reason, other.record()) for _, other in choices if other
+                ]:
+                    self._letters.store(others)
+                    count += len(others)
                 self._task.advance(len(page))
             for write in cache.unapplied(id):
                 merged.apply(write)
@@ -252,8 +257,23 @@ class Salvage:
                 raise
             return False
         finally:
-            if ids:
+            if count:
                 doubts.append(
-                    f"{self.entries[key].label} may have earlier embeddings for {len(ids)} record(s), such as {ids[0]!r}"
+                    f"{entry.label} may have wrong embeddings for {count} record(s); `stratalog-chroma "
+                    "dead-letters` prints their other versions"
                 )
         return True
+
+
+def _choose(cached: Write, logged: Survivors, is_trusted: bool) -> tuple[Write, Write | None]:
+    """Return the version of a record to keep and, if its embedding is in doubt, the other one."""
+    if (is_trusted and cached.embedding is not None) or not (known := logged.get(cached.id)):
+        return cached, None
+    if cached.embedding is not None and np.allclose(cached.embedding, known.embedding):
+        return cached, None
+    if cached.embedding is not None and (cached.document, cached.metadata) != (
+        known.document,
+        known.metadata,
+    ):
+        return cached, known  # A lost write has changed the record.
+    return cached._replace(embedding=known.embedding), cached
