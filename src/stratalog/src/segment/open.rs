@@ -18,7 +18,7 @@ use crate::format::segment_header::SegmentHeader;
 use crate::format::{ALIGNMENT, DATA_START, FRAME_HEADER_BYTES, FormatError, RECORD_ENTRY_BYTES};
 use crate::ids::{SeqId, StreamId};
 use crate::options::ReadMode;
-use crate::storage::{MappedFile, Mapping, StorageFile, atomic_file, file_ops, paging, read_full};
+use crate::storage::{MappedFile, Mapping, StorageFile, atomic_file, file_ops, paging};
 use crate::sync::RwLock;
 use crate::sync::atomic::{AtomicU64, Ordering};
 
@@ -183,8 +183,7 @@ impl OpenSegment {
         } else {
             let end = end.max(start + view.read_ahead).min(limit);
             let mut bytes = vec![0; end.saturating_sub(start) as usize];
-            let n = read_full(self.file.as_ref(), &mut bytes, start)
-                .map_err(|e| Error::io("read", self.name(), e))?;
+            let n = file_ops::read(self.file.as_ref(), self.name(), &mut bytes, start)?;
             bytes.truncate(n);
             (start, bytes.into())
         };
@@ -378,6 +377,23 @@ impl OpenSegment {
     /// Returns whether the index lacks frames because they are corrupt. They may belong to any stream.
     pub(crate) fn has_unindexed_frames(&self) -> Result<bool> {
         self.with_index(|index| matches!(index, SegmentIndex::Built(built) if built.corrupt))
+    }
+
+    /// Returns whether a repair may have removed records from the segment.
+    pub(crate) fn has_losses(&self) -> Result<bool> {
+        if !self.header.compacted {
+            return Ok(self.header.rewritten);
+        }
+        let (mut view, mut position) = (View::sequential(), DATA_START);
+        while let Ok(Frame { header, .. }) = self.frame_at(&mut view, position)?
+            && header.lost_from() == header.first_seq
+        {
+            if header.first_seq >= self.end_seq() {
+                return Ok(false);
+            }
+            position += header.frame_bytes();
+        }
+        Ok(true)
     }
 
     /// Returns the position after the last record. A witness frame may follow it.
