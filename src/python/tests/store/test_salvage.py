@@ -50,7 +50,9 @@ def template(tmp_path_factory):
         notes.delete("32")
         add(range(75, 90))
         client.create_collection("small").add("a", [1], documents="<small>")
-        return root, earlier, contents(client), {c.name: c.id for c in client.list_collections()}
+        expected = contents(client)
+        copytree(root / "data", root / "killed")
+        return root, earlier, expected, {c.name: c.id for c in client.list_collections()}
 
 
 def zero(data, text):
@@ -64,8 +66,8 @@ def zero_block(path, block):
 
 
 def prepare(template, data, cache):
-    copytree(template[0] / "data", data)
-    if cache != "good":
+    copytree(template[0] / ("killed" if cache == "killed" else "data"), data)
+    if cache in ("stale", "none"):
         rmtree(data / "cache")
     if cache == "stale":
         copytree(template[0] / "stale", data / "cache")
@@ -150,16 +152,18 @@ def test_collection_without_a_name_is_recovered(data, capsys):
 
 
 @pytest.mark.skipif(not FULL_SIZE, reason="it imports the database once for each block")
-@pytest.mark.parametrize("cache", ["good", "stale", "none"])
+@pytest.mark.parametrize("cache", ["good", "killed", "stale", "none"])
 def test_every_block(cache, template, tmp_path, capsys):
     root, earlier, expected, ids = template
-    for path in sorted(path for path in root.glob("data/log/*") if path.is_file()):
+    for path in sorted(
+        path for path in root.glob("killed/log/*" if cache == "killed" else "data/log/*") if path.is_file()
+    ):
         for block in range(-(-len(path.read_bytes().rstrip(b"\0")) // BLOCK)):
             prepare(template, data := tmp_path / "case/data", cache)
             zero_block(data / "log" / path.name, block)
             found, found_ids, output = rescue(data, capsys)
             assert output or (found, found_ids) == (expected, ids), (path, block)
-            assert cache != "good" or (found, found_ids) == (expected, ids), (path, block)
+            assert cache in ("stale", "none") or (found, found_ids) == (expected, ids), (path, block)
             notes = next(found[name] for name, id in found_ids.items() if id == ids["notes"])
             assert len(missing := expected["notes"].keys() - notes.keys()) <= 30  # The copy is one batch.
             assert cache == "none" or not missing & earlier["before"].keys()

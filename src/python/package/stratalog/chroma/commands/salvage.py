@@ -99,9 +99,8 @@ class Salvage:
         try:
             if self._directory.log.exists():
                 with warnings.catch_warnings(action="ignore"):
-                    self._is_uncertain = repair(self._directory.log, target, progress=progress)[
-                        "has_unknown_loss"
-                    ]
+                    report = repair(self._directory.log, target, progress=progress)
+                self._is_uncertain = report["has_unknown_loss"]
                 return Ingest.open(target, read_only=True, read_mode="positioned")
         except (RepairError, NotALogError) as error:
             if not (self._directory.cache / files.SQLITE).exists():
@@ -123,10 +122,8 @@ class Salvage:
                                 f"{label} lacks {count} write(s){previous} before one to {record.id!r}"
                             )
                         yield record
-                    expected, previous = (
-                        max(expected, record.log_offset + 1),
-                        f" after one to {record.id!r} and",
-                    )
+                    expected = max(expected, record.log_offset + 1)
+                    previous = f" after one to {record.id!r} and"
                 break
             except GoneError as gone:
                 position = gone.seq_id
@@ -162,7 +159,7 @@ class Salvage:
         self._histories = {key: History(self._log, key) for key in catalog.mentioned}
         if not is_complete:
             self._problems.append(
-                "the catalog lacks changes, so collections may have earlier names and settings, or be back after a deletion"
+                "the catalog lacks changes, so a collection may have an old name or settings, or be undeleted"
             )
         if self._is_uncertain or not is_complete:
             self._find_orphans()
