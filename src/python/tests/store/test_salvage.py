@@ -139,6 +139,57 @@ def test_lost_write_is_taken_from_an_index_that_is_in_doubt(template, data, caps
     assert rescue(data, capsys)[0] == template[2]
 
 
+@pytest.mark.parametrize(
+    ("pattern", "old", "problem"),
+    [
+        ("*/data_level0.bin", np.float32([45, 1]).tobytes(), "wrong embeddings"),
+        ("*.sqlite3", b"<55>", "wrong records"),
+    ],
+)
+def test_cache_that_fails_its_checksum_is_reported(pattern, old, problem, template, data, capsys):
+    prepare(template, data, "good")
+    zero(data, "<45>")
+    for path in data.glob(f"cache/{pattern}"):
+        path.write_bytes(path.read_bytes().replace(old, b"0" * len(old)))
+    assert f"'notes' may have {problem}" in rescue(data, capsys)[2]
+
+
+@pytest.mark.parametrize("old", ["", "*.mirror", "*.marker"])
+def test_cache_that_is_ahead_is_neither_replaced_nor_ignored(old, data, run, capsys):
+    for id in "ab":
+        rmtree(earlier := data.with_name("earlier"), ignore_errors=True)
+        if data.exists():
+            copytree(data, earlier)
+        with connect(data) as client:
+            client.get_or_create_collection("main").add(id, [1])
+    rmtree(data / "log")
+    copytree(earlier / "log", data / "log")
+    for path in earlier.glob(f"cache/{old or 'none'}"):
+        (data / "cache" / path.name).write_bytes(path.read_bytes() if old == "*.mirror" else b"")
+    with pytest.raises(RepairError, match="newer than the log"):
+        connect(data)
+    if old != "*.marker":
+        for command in (
+            ["status"],
+            ["backup", data.with_name("backup")],
+            ["export", data.with_name("export")],
+        ):
+            assert "newer than the log" in run(*command, status=1)
+    assert list(rescue(data, capsys)[0]["main"]) == ["a", "b"]
+
+
+def test_status_does_not_hide_the_loss_of_the_last_commit(data, run, capsys):
+    with connect(data, linger=100, max_lag=1000) as client:
+        client.create_collection("main").add("a", [1], documents="<last>")
+        copytree(data, copy := data.with_name("copy"))
+    for path in copy.glob("log/*.segment"):
+        old = path.read_bytes()
+        path.write_bytes(old[: old.find(b"<last>")].ljust(len(old), b"\0") if b"<last>" in old else old)
+    (copy / "log/stratalog.witness").unlink(missing_ok=True)
+    run("status", path=copy)
+    assert "may have lost its last writes" in rescue(copy, capsys)[2]
+
+
 def test_collection_without_a_name_is_recovered(data, capsys):
     with connect(data) as client:
         notes = client.create_collection("notes", metadata={"k": "<created>"})

@@ -221,6 +221,14 @@ def test_other_users_are_refused(owner, data, monkeypatch):
         connect(data)
 
 
+def test_pickles_are_not_read_from_a_process_that_cannot_see_the_directory(owner, data):
+    owner()
+    with socket.socket(socket.AF_UNIX) as intruder:
+        intruder.connect(sharing._address(directory := Directory(data), directory.announced()["socket"]))
+        intruder.sendall(bytes(32))
+        assert intruder.recv(1) == b""
+
+
 FORKS = """if True:
     import os, sys, time, stratalog.chroma
     client = stratalog.chroma.PersistentClient("data", timeout=300)

@@ -12,6 +12,7 @@ from __future__ import annotations
 import atexit
 import ctypes
 import errno
+import hmac
 import io
 import logging
 import os
@@ -101,11 +102,23 @@ class _Channel:
         level, option = (socket.SOL_SOCKET, socket.SO_PEERCRED) if sys.platform == "linux" else (0, 1)
         return bool(struct.unpack_from("II", self.socket.getsockopt(level, option, 128))[1] == os.geteuid())
 
+    def prove(self, secret: str) -> None:
+        self._transfer(self._send, memoryview(secret.encode()))
+
+    def expect(self, secret: str) -> None:
+        """Require proof that the peer can read the directory. An abstract socket has no permissions."""
+        self._transfer(self.socket.recv_into, memoryview(found := bytearray(len(secret))))
+        if not hmac.compare_digest(found, secret.encode()):
+            raise _Lost
+
+    def _send(self, data: memoryview) -> int:
+        return self.socket.send(data, getattr(socket, "MSG_NOSIGNAL", 0))
+
     def send(self, value: object) -> None:
         (buffer := io.BytesIO()).seek(LENGTH.size)
         _Pickler(buffer, pickle.HIGHEST_PROTOCOL).dump(value)
         LENGTH.pack_into(data := buffer.getbuffer(), 0, len(data) - LENGTH.size)
-        self._transfer(lambda rest: self.socket.send(rest, getattr(socket, "MSG_NOSIGNAL", 0)), data)
+        self._transfer(self._send, data)
 
     def receive(self) -> Any:
         self._transfer(self.socket.recv_into, memoryview(length := bytearray(LENGTH.size)))
@@ -143,13 +156,15 @@ class Owner:
         self._callers: set[_Channel] = set()
         """The guests that are waiting for a reply."""
         self._directory = directory
+        self._name = name = uuid4().hex + uuid4().hex
+        """The address is a hash of this. A guest proves itself with one half, and the owner with the other."""
         with ExitStack() as resources:
             resources.callback(self._dismiss_guests)  # They find the directory unlocked by then.
             lock = resources.enter_context(directory.locked(timeout))
             directory.check(create=True)
             _SOCKETS.add(listener := resources.enter_context(socket.socket(socket.AF_UNIX)))
             listener.settimeout(WATCH_SECONDS)
-            listener.bind(_address(directory, name := uuid4().hex))
+            listener.bind(_address(directory, name))
             listener.listen(socket.SOMAXCONN)
             thread = threading.Thread(
                 target=self._accept, args=[listener], name="stratalog-owner", daemon=True
@@ -195,7 +210,9 @@ class Owner:
                 ).start()
             except TimeoutError:
                 with suppress(OSError, RuntimeError):
-                    if self._directory.is_displaced():
+                    # The store also stops if the directory is away only briefly.
+                    store = getattr(self, "store", None)
+                    if self._directory.is_displaced() or (store and store.cache.stopping.is_set()):
                         threading.Thread(target=self.close, daemon=True).start()
             except OSError:  # The listener is closed, or the process lacks descriptors.
                 time.sleep(POLL_SECONDS / 10)
@@ -204,6 +221,8 @@ class Owner:
 
     def _serve(self, guest: _Channel) -> None:
         try:
+            guest.expect(self._name[:32])
+            guest.prove(self._name[32:])
             guest.send(__version__)
             nonce = uuid4().int
             while True:
@@ -270,7 +289,9 @@ class Link:
         """Return the process's link to a directory. Each call needs one of ``release``."""
         _notice_fork()
         with _registry:
-            if (link := _LINKS.get(directory.path)) and link.directory.is_displaced():
+            if (link := _LINKS.get(directory.path)) and (
+                link.directory.is_displaced() or (link.owner and link.owner.store.cache.stopping.is_set())
+            ):
                 link.close(None, is_embedded=True)
             link = _LINKS.setdefault(directory.path, cls(directory, options, open_store))
             options.check_compatible(link.options)
@@ -293,11 +314,15 @@ class Link:
                 return route.execute(call)
             claims: list[_Claim] = []
             try:
-                outcome = self._exchange(route, call, claims)
-            except _Lost:
-                if not (stored := self._find_stored(claims)):
-                    continue
-                outcome = stored.outcome
+                try:
+                    outcome = self._exchange(route, call, claims)
+                except _Lost:
+                    if not (stored := self._find_stored(claims)):
+                        continue
+                    outcome = stored.outcome
+            except LockedError as error:
+                error.args = (f"{error}. A write may still take effect",)
+                raise
             if isinstance(outcome, Exception):
                 raise outcome
             return outcome
@@ -337,10 +362,11 @@ class Link:
                 self.owner = self.owner or Owner(self.directory, 0, self._open_store)
                 return self.owner
             with suppress(_Lost):
-                address = _address(self.directory, self.directory.announced().get("socket"))
-                channel = self._dial(address, max(deadline - time.monotonic(), POLL_SECONDS))
+                name = str(self.directory.announced().get("socket"))
+                address = _address(self.directory, name)
+                channel = self._dial(address, name, max(deadline - time.monotonic(), POLL_SECONDS))
                 channel.socket.settimeout(min(self._timeout / 2, LOG_SECONDS))
-                channel.on_silence = partial(self._probe, channel, address)
+                channel.on_silence = partial(self._probe, channel, address, name)
                 return channel
             if time.monotonic() > deadline:
                 raise LockedError(
@@ -350,7 +376,7 @@ class Link:
                 )
             time.sleep(POLL_SECONDS / 5)
 
-    def _dial(self, address: str, timeout: float) -> _Channel:
+    def _dial(self, address: str, name: str, timeout: float) -> _Channel:
         def give_up() -> None:
             raise self._refusal(f" and has not answered for {self._timeout:g} s; resume or end it")
 
@@ -363,6 +389,8 @@ class Link:
                 raise _Lost
             if not channel.is_trusted():
                 raise self._refusal(" as another user; run as that user, or use `stratalog-chroma serve`")
+            channel.prove(name[:32])
+            channel.expect(name[32:])
             if (version := channel.receive()) != __version__:
                 raise self._refusal(f" with stratalog {version}; use the same version in both")
             stack.pop_all()
@@ -372,10 +400,10 @@ class Link:
         path, pid = str(self.directory.path), self.directory.announced().get("pid")
         return LockedError(f"process {pid} owns {path}{rest}", {"directory": path, "pid": pid})
 
-    def _probe(self, channel: _Channel, address: str) -> None:
+    def _probe(self, channel: _Channel, address: str, name: str) -> None:
         """Make sure that a reply is only slow, and show what the owner is working on."""
         try:
-            self._dial(address, max(self._timeout / 2, self._timeout - LOG_SECONDS)).close()
+            self._dial(address, name, max(self._timeout / 2, self._timeout - LOG_SECONDS)).close()
         except _Lost:
             channel.hang_up()
         for task in running_tasks(self.directory.tasks):

@@ -10,8 +10,9 @@ import logging
 import shutil
 import sqlite3
 import warnings
+import zlib
 from collections.abc import Iterator
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from itertools import islice
 from pathlib import Path
 from typing import Any
@@ -59,6 +60,8 @@ class Salvage:
         self._log = resources.enter_context(self._repair(scratch / "log"))
         self._cached: dict[str, tuple[Source, str, Slot]] = {}
         """The ID in Chroma and the slot of each collection that the cache has."""
+        self._is_changed = False
+        """Whether the cache's SQLite file fails its checksum."""
         try:
             if (directory.cache / files.SQLITE).exists():
                 self._find_cached(resources.enter_context(Source(directory.cache, scratch / "cache", task)))
@@ -100,7 +103,8 @@ class Salvage:
             if self._directory.log.exists():
                 with warnings.catch_warnings(action="ignore"):
                     report = repair(self._directory.log, target, progress=progress)
-                self._is_uncertain = report["has_unknown_loss"]
+                # Recovery takes damage to the last commit for a torn write, and moves it aside.
+                self._is_uncertain = report["has_unknown_loss"] or any(self._directory.log.glob("*.aside"))
                 return Ingest.open(target, read_only=True, read_mode="positioned")
         except (RepairError, NotALogError) as error:
             if not (self._directory.cache / files.SQLITE).exists():
@@ -144,7 +148,15 @@ class Salvage:
         ids = {entry.name: id for id, entry in cache.entries.items()}
         with (self._directory.cache / files.SQLITE).open("rb") as file:
             commits = files.Stamp.of(file.fileno()).commits
-        for seal, slots in (State.decode(event) for _, event in self._events("chroma/cache")[0]):
+        states = [State.decode(event) for _, event in self._events("chroma/cache")[0]]
+        with suppress(OSError):  # The mirror can be older than the rest of the cache.
+            marker = files.read_marker(self._directory.cache)
+            self._is_uncertain |= marker > Stream(self._log, "chroma/cache").positions().newest
+        sealed = [s for s, _ in states if s.checksum is not None and s.sqlite.commits == commits]
+        for seal in [seal for seal in sealed if seal.tenant in cache.tenants][-1:]:
+            data = np.memmap(self._directory.cache / files.SQLITE, mode="r")[: seal.sqlite.size]
+            self._is_changed = zlib.crc32(data) != seal.checksum
+        for seal, slots in states:
             for key, slot in slots.items():
                 if slot and slot.name in ids and seal.sqlite.commits <= commits:
                     self._cached[key] = cache, ids[slot.name], slot
@@ -220,6 +232,10 @@ class Salvage:
             self._replay_copy(key, merged, gaps)
             if gaps and not is_recent:
                 self._add_cached(key, logged, merged, doubts)
+                doubts.append(
+                    f"{self.entries[key].label} was completed from an older cache, so it may have records that "
+                    "were deleted or changed since"
+                )
             slot = Slot()
         self._replay_writes(key, merged, slot, gaps)
         return gaps + doubts
@@ -233,6 +249,10 @@ class Salvage:
             if slot.checksum is None
             else slot.checksum == files.checksum(index, files.INDEX_FILES, lambda _: None)
         )
+        if not is_trusted:
+            doubts.append(f"{entry.label} may have wrong embeddings, because its cached index was changed")
+        if self._is_changed:
+            doubts.append(f"{entry.label} may have wrong records, because {files.SQLITE} was changed")
         try:
             for page in cache.pages(id):
                 choices = [_choose(record, logged, is_trusted) for record in page]

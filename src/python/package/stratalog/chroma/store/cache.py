@@ -426,7 +426,10 @@ class Cache:
         self.close()
         if self._clearings >= MAX_CLEARINGS:
             raise RetryError(f"the cache keeps being damaged ({reason}); check the disk, and restart")
-        self._check_replaceable(is_ahead=self._read_marker() > self._state.seq_id)
+        mirrored = [seq_id for seq_id, _ in self._state.stream.read_mirror(self.engine.directory).values()]
+        self._check_replaceable(
+            max([files.read_marker(self.engine.directory), *mirrored]) > self._state.seq_id
+        )
         self._clearings += 1
         self.clear(reason if self._state.slots else None)
 
@@ -439,10 +442,7 @@ class Cache:
             key for key in self._catalog.entries.copy() if self.slot(key).name or key not in self._state.slots
         )
         if is_ahead:
-            self.refusal = (
-                f"{cache} is newer than the log, as after restoring only the log or copying a running database; "
-                f"{cure(log)}. To discard the later writes instead, remove {cache}"
-            )
+            self.refusal = self._directory.describe_newer_cache()
         elif not all(History(self._log, key).is_readable() for key in cached):
             self.refusal = f"the log in {log} is damaged, so it cannot replace the cache; {cure(log)}"
         self._check_open()
@@ -457,7 +457,7 @@ class Cache:
             raise DamageError("it is missing")
         if seal.chroma != chromadb.__version__:
             raise DamageError(f"it was written by Chroma {seal.chroma}")
-        if (marker := self._read_marker()) not in (seal.marker, self._state.seq_id):
+        if (marker := files.read_marker(directory)) not in (seal.marker, self._state.seq_id):
             raise DamageError("it does not belong to this state of the log")
         was_writing = self._has_journal()
         try:
@@ -516,11 +516,6 @@ class Cache:
         return self._state.seal._replace(
             chroma=chromadb.__version__, origin=origin, mount=mount, checksum=None
         )
-
-    def _read_marker(self) -> int:
-        with suppress(FileNotFoundError, ValueError):
-            return int((self.engine.directory / MARKER).read_bytes())
-        return 0
 
     def _open_sqlite(self) -> None:
         self._sqlite = os.open(self.engine.directory / files.SQLITE, os.O_RDONLY)

@@ -14,12 +14,12 @@ from pathlib import Path
 from typing import Any
 
 from ..._native import check_path
-from ...errors import ConflictError, InvalidArgumentError, LockedError, ReopenError
+from ...errors import ConflictError, InvalidArgumentError, LockedError, ReopenError, RepairError
 from ...ingest import Ingest
 from .catalog import Catalog
-from .files import SQLITE, empty, sync_path
+from .files import SQLITE, empty, read_marker, sync_path
 from .locks import POLL_SECONDS
-from .streams import cure, naming_cure
+from .streams import Stream, cure, naming_cure
 
 logger = logging.getLogger("stratalog")
 
@@ -162,6 +162,9 @@ class Directory:
     def read_log(self) -> Ingest:
         """Open the log for reading, with every write that has been acknowledged, beside any owner."""
         self.check()
+        marker = 0
+        with suppress(PermissionError):
+            marker = read_marker(self.cache)  # An owner changes this after the log, so it is read first.
         try:
             # After a crash, readers see the last writes only once the log has been recovered.
             if (self.log / "LOCK").exists():  # A backup has none, and must stay as it is.
@@ -171,7 +174,18 @@ class Directory:
             time.sleep(VISIBILITY_SECONDS)
         except OSError as error:
             logger.warning("if the database's owner has crashed, its last writes may be missing: %s", error)
-        return self.open_log(read_only=True)
+            marker = 0
+        log = self.open_log(read_only=True)
+        if marker > Stream(log, "chroma/cache").positions().newest:
+            log.close()
+            raise RepairError(self.describe_newer_cache())
+        return log
+
+    def describe_newer_cache(self) -> str:
+        return (
+            f"{self.cache} is newer than the log, as after restoring only the log or copying a running database; "
+            f"{cure(self.log)}. To discard the later writes instead, remove {self.cache}"
+        )
 
     @contextmanager
     def created(self) -> Iterator[int]:

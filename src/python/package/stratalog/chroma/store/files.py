@@ -181,3 +181,10 @@ def sync_path(path: Path) -> None:
         os.fsync(descriptor)
     finally:
         os.close(descriptor)
+
+
+def read_marker(cache: Path) -> int:
+    """Return the SeqId of the state that a cache belongs to, or 0 if that is unknown."""
+    with suppress(FileNotFoundError, NotADirectoryError, ValueError):
+        return int((cache / MARKER).read_bytes())
+    return 0

@@ -64,13 +64,13 @@ class Store:
             self.log = log = resources.enter_context(directory.open_log())
             self.catalog = catalog = directory.open_catalog(log)
             directory.pin()
-            catalog.set_window(options.history)
             self.dead_letters = DeadLetters(log)
             self.cache = cache = Cache(engine, directory, log, catalog)
             self.applier = Applier(log, catalog, cache, self.dead_letters, options)
             resources.callback(cache.mirror, False)
             resources.callback(cache.close)
             cache.open(retry_failed)
+            catalog.set_window(options.history)  # A refusal must leave the log as it is.
             self.filler = Filler(catalog, cache, self.applier, self.dead_letters, directory.tasks)
             self.folder = Folder(log, catalog, cache, self.dead_letters)
             # Unlike an executor's, these threads keep working while clients close at interpreter exit.
