@@ -155,7 +155,7 @@ class Salvage:
         sealed = [s for s, _ in states if s.checksum is not None and s.sqlite.commits == commits]
         for seal in [seal for seal in sealed if seal.tenant in cache.tenants][-1:]:
             data = np.memmap(self._directory.cache / files.SQLITE, mode="r")[: seal.sqlite.size]
-            self._is_changed = zlib.crc32(data) != seal.checksum
+            self._is_changed = zlib.crc32(data.data) != seal.checksum
         for seal, slots in states:
             for key, slot in slots.items():
                 if slot and slot.name in ids and seal.sqlite.commits <= commits:

@@ -254,8 +254,8 @@ def backup(arguments: argparse.Namespace) -> None:
     directory, target = Directory(arguments.path), Directory(arguments.target)
     _check_outside(target, directory.log, directory.cache)
     with (
-        naming_cure(directory.log),
         directory.read_log() as log,
+        naming_cure(directory.log),
         target.created(),
         closing(Task(directory.tasks)) as task,
     ):
