@@ -104,9 +104,12 @@ impl RpcClient {
     }
 
     /// Records an acknowledged batch. A repeated one has its original position, which may precede the known one.
-    pub(crate) fn record_append(&self, id: StreamId, last: SeqId) {
+    pub(crate) fn record_append(&self, id: StreamId, last: SeqId, is_repeated: bool) {
         let mut known = self.last_append.lock();
-        if !known.is_some_and(|known| (known.0 == id || !self.is_shared()) && known.1 > last) {
+        let is_older = |known: (StreamId, SeqId)| {
+            if known.0 == id || !self.is_shared() { known.1 > last } else { is_repeated }
+        };
+        if !known.is_some_and(is_older) {
             *known = Some((id, last));
         }
     }

@@ -399,7 +399,9 @@ impl SubmitStream {
         let is_reported = outcome.outcome.is_some();
         let result = match outcome.outcome {
             Some(submit_outcome::Outcome::Submitted(ack)) => {
-                Ok(Appended::new(SeqId(ack.first_seq_id), LogOffset(ack.first_log_offset), ack.count))
+                let appended =
+                    Appended::new(SeqId(ack.first_seq_id), LogOffset(ack.first_log_offset), ack.count);
+                Ok(appended.repeated(ack.repeated))
             }
             Some(submit_outcome::Outcome::Error(error)) => {
                 let status = Status::from(error);
@@ -425,7 +427,8 @@ impl SubmitStream {
         if let (Ok(appended), Ok(id)) = (&result, batch.request.collection.parse())
             && let Some(last) = appended.last_seq_id()
         {
-            self.rpc.record_append(id, last);
+            // Only this client's retry can repeat a batch of a temporary producer.
+            self.rpc.record_append(id, last, appended.is_repeated && batch.producer.is_some());
         }
         if !is_reported {
             self.rpc.writer().end(self.epoch);

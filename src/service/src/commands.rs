@@ -23,8 +23,8 @@ pub(crate) enum Command {
     Create(CreateArgs),
     /// Copy a stopped log into a new one, preserving offsets, cursors, attributes and names
     ///
-    /// The source stays readable, but accepts no more writes. If the command is interrupted, remove the target's
-    /// directory or drop its schema, and start again.
+    /// The source stays readable, but accepts no more writes. If the command is interrupted, run it again, and
+    /// follow its advice: it says what to remove from the target and from the source.
     Migrate(MigrateArgs),
     /// Print a shell completion script
     Completions {

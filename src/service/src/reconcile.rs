@@ -245,7 +245,7 @@ fn skip(state: &State, view: &View, position: LogOffset) -> RpcResult<()> {
             );
             return Err(refuse(state, view, reason));
         }
-        // A client of the other API may append before the skip is complete, and its records need another fork.
+        // Another handle may append before the skip is complete, and its records need another fork.
         let name = format!("{id} offsets {} to {last}", view.offsets.start);
         save(state, id, &name, view.offsets.start)?;
         purger::delete_later(state, StreamId::named(&name), last)?;
@@ -286,7 +286,7 @@ fn refuse_missed(
     let name = format!("{id} missed {offsets}");
     save(state, id, &name, missed.start)?;
     let remedy = if state.ingest.collection(&*name).log_offsets()? == missed {
-        // The other API can still append, and its records must not leave one more copy with every check.
+        // A handle that bypasses the service can still append, and its records must not leave one more copy with every check.
         let earlier =
             view.markers.refusal().and_then(|reason| reason.strip_prefix(MISSED)?.split_once(" of "));
         if let Some(earlier) = earlier.map(|(offsets, _)| format!("{id} missed{offsets}"))

@@ -44,8 +44,12 @@ fn get_status(_: GetStatusRequest) -> GetStatusResponse {
 }
 
 fn submit(request: SubmitRequest) -> SubmitOutcome {
-    let response =
-        SubmitResponse { first_seq_id: 1, first_log_offset: 1, count: request.records.len() as u32 };
+    let response = SubmitResponse {
+        first_seq_id: 1,
+        first_log_offset: 1,
+        count: request.records.len() as u32,
+        repeated: false,
+    };
     let mut page = PAGE.lock();
     let room = PAGE_RECORDS - page.len();
     page.extend(request.records.into_iter().take(room).map(|record| Record { record, ..Default::default() }));

@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::stream;
 use stratalog::backend::AppendOptions;
 use stratalog::ingest::{Cancellation, Error, PendingSubmit, RecordView};
-use stratalog::{Appended, Batch, Condition, Error as LogError, LogOffset, ProducerId};
+use stratalog::{Appended, Batch, Condition, Error as LogError, ErrorKind, LogOffset, ProducerId, StreamId};
 use stratalog_proto::record::from_wire;
 use stratalog_proto::status;
 use tokio::sync::mpsc;
@@ -17,6 +17,8 @@ use tonic::{Code, Status};
 use super::{ResponseStream, parse_collection, shutting_down, to_status};
 use crate::error::{RpcError, RpcResult, internal, invalid_argument, invalid_record};
 use crate::limits::CallResources;
+use crate::log_service::push;
+use crate::markers::Markers;
 use crate::messages::Messages;
 use crate::space;
 use crate::state::{CancelOnDrop, MAX_INLINE_RECORDS, State};
@@ -125,30 +127,71 @@ async fn enqueue_all(
 }
 
 /// Enqueues a batch. Its order relative to later batches is fixed when this returns.
+///
+/// A batch for one of Chroma's collections gets the checks of a push, because Chroma might otherwise skip it.
 async fn enqueue(
     state: &Arc<State>,
+    request: SubmitRequest,
+    token: &Cancellation,
+) -> Result<PendingSubmit, Status> {
+    let id = parse_collection(&request.collection)?;
+    let history = prepare(state, id).await.map_err(|error| to_status(state, error))?;
+    let pending = enqueue_prepared(state, id, request, token).await?;
+    let Some(history) = history else { return Ok(pending) };
+    let state = Arc::clone(state);
+    Ok(PendingSubmit::new(async move {
+        let appended = pending.await?;
+        // The client would resend a batch after `OutcomeUnknown`, and be told that it is stored.
+        let unknown =
+            |status: Status| Error::Remote { kind: ErrorKind::Conflict, message: status.message().into() };
+        push::confirm(&state, id, appended, history).await.map(|()| appended).map_err(unknown)
+    }))
+}
+
+/// Fences the collection if it is Chroma's. Returns the history that must outlast the commit, if there is one.
+async fn prepare(state: &Arc<State>, id: StreamId) -> RpcResult<Option<String>> {
+    let is_owned = move |state: &State| Ok(Markers::read(&state.ingest, id)?.is_owned());
+    if state.sysdb.is_none() || !state.lookup(is_owned).await? {
+        return Ok(None);
+    }
+    match push::read_prepared(state, id).await {
+        Err(RpcError::Status(status)) if status.code() == Code::Unavailable => {
+            let (address, reason) = (format!("Chroma's collection {id}"), status.message().to_owned());
+            Err(Error::Unreachable { address, reason }.into())
+        }
+        result => Ok(result?.history),
+    }
+}
+
+async fn enqueue_prepared(
+    state: &Arc<State>,
+    id: StreamId,
     request: SubmitRequest,
     token: &Cancellation,
 ) -> Result<PendingSubmit, Status> {
     let reads_log = matches!(request.condition, Some(submit_request::Condition::NoneWritten(_)));
     let count = request.records.len() + request.operations.len();
     space::make_room(state).await;
-    let _lock = state.push_locks.acquire(parse_collection(&request.collection)?, reads_log).await;
+    let _lock = state.push_locks.acquire(id, reads_log).await;
     let to_status = |error| to_status(state, error);
     if state.ingest.admin().is_nonblocking() && !reads_log && count <= MAX_INLINE_RECORDS {
         let _admitted = state.admit(token).await.map_err(|error| to_status(error.into()))?;
-        match token.scope(|| submit_batch(state, &request, true)).map_err(to_status) {
+        match token.scope(|| submit_batch(state, id, &request, true)).map_err(to_status) {
             // Waiting for queue capacity would block this async worker, so retry on the blocking pool.
             Err(status) if status.code() == Code::ResourceExhausted && !request.fail_if_full => {}
             result => return result,
         }
     }
-    let call = move |state: &State| submit_batch(state, &request, request.fail_if_full);
+    let call = move |state: &State| submit_batch(state, id, &request, request.fail_if_full);
     state.blocking_with(token.clone(), call).await.map_err(to_status)
 }
 
-fn submit_batch(state: &State, request: &SubmitRequest, fail_if_full: bool) -> RpcResult<PendingSubmit> {
-    let id = parse_collection(&request.collection)?;
+fn submit_batch(
+    state: &State,
+    id: StreamId,
+    request: &SubmitRequest,
+    fail_if_full: bool,
+) -> RpcResult<PendingSubmit> {
     let options = submit_options(request, fail_if_full)?;
     if !request.records.is_empty() && !request.operations.is_empty() {
         return Err(invalid_argument("records and operations are mutually exclusive"));
@@ -226,5 +269,6 @@ fn to_response(appended: &Appended) -> SubmitResponse {
         first_seq_id: appended.first_seq_id.0,
         first_log_offset: appended.first_log_offset.0,
         count: appended.count,
+        repeated: appended.is_repeated,
     }
 }

@@ -5,7 +5,7 @@ pub(crate) mod compaction;
 mod dedup;
 mod inspect;
 mod pull;
-mod push;
+pub(crate) mod push;
 pub(crate) mod status;
 
 use std::sync::Arc;

@@ -41,9 +41,7 @@ pub(super) async fn push(state: &Arc<State>, request: PushLogsRequest) -> RpcRes
     drop(lock);
     let appended = pending.await.map_err(|error| push_error(state, &error))?;
     if let Some(history) = history {
-        confirm(state, id, appended, history)
-            .await
-            .map_err(|error| Status::internal(format!("the outcome of the push is unknown: {error}")))?;
+        confirm(state, id, appended, history).await?;
     }
     Ok(PushLogsResponse {
         record_count: i32::try_from(count).unwrap_or(i32::MAX),
@@ -53,7 +51,7 @@ pub(super) async fn push(state: &Arc<State>, request: PushLogsRequest) -> RpcRes
 }
 
 /// Reads the state of a collection, once it agrees with Chroma's position and has been fenced.
-async fn read_prepared(state: &Arc<State>, id: StreamId) -> RpcResult<View> {
+pub(crate) async fn read_prepared(state: &Arc<State>, id: StreamId) -> RpcResult<View> {
     state.backoff.lock().note_served(id);
     let read = move |state: &State| View::read(&state.ingest, id).map_err(|error| push_error(state, &error));
     let mut view = state.lookup(read).await?;
@@ -70,17 +68,28 @@ async fn read_prepared(state: &Arc<State>, id: StreamId) -> RpcResult<View> {
 /// Fails if Chroma may never read a batch, because the database was restored after the collection had been checked.
 ///
 /// An append outlasts an outage of the database, and a compaction can pass it until the collection is fenced again.
-async fn confirm(state: &Arc<State>, id: StreamId, batch: Appended, history: String) -> RpcResult<()> {
+pub(crate) async fn confirm(
+    state: &Arc<State>,
+    id: StreamId,
+    batch: Appended,
+    history: String,
+) -> Result<(), Status> {
+    let reason = match will_be_read(state, id, batch, history).await {
+        Ok(true) => return Ok(()),
+        Ok(false) => "the database may have been restored meanwhile".to_owned(),
+        Err(error) => error.to_string(),
+    };
+    Err(Status::internal(format!("the outcome of the push is unknown: {reason}")))
+}
+
+async fn will_be_read(state: &Arc<State>, id: StreamId, batch: Appended, history: String) -> RpcResult<bool> {
     if state.lookup(move |state| Ok(View::read(&state.ingest, id)?.history)).await? == Some(history) {
-        return Ok(());
+        return Ok(true);
     }
     read_prepared(state, id).await?;
     let (answer, first) = (reconcile::check(state, id).await?, batch.first_log_offset);
     let stored = state.lookup(move |state| Ok(state.ingest.collection(id).seq_id_at(first)?)).await?;
-    if answer.is_some_and(|(progress, _)| progress.position < first) && stored == Some(batch.first_seq_id) {
-        return Ok(());
-    }
-    Err(Status::aborted("the database may have been restored meanwhile").into())
+    Ok(answer.is_some_and(|(progress, _)| progress.position < first) && stored == Some(batch.first_seq_id))
 }
 
 fn submit(state: &State, view: &View, request: PushLogsRequest) -> RpcResult<PendingSubmit> {

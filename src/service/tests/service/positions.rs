@@ -312,7 +312,8 @@ enum Registered {
 #[tokio::test(flavor = "multi_thread")]
 async fn writes_are_read_although_a_running_compaction_has_read_lost_records() {
     let times = [Registered::BeforeTheCheck, Registered::BeforeTheFence, Registered::AfterTheWrites];
-    for (registered, count) in times.into_iter().flat_map(|time| [(time, 20), (time, 100)]) {
+    let cases = |time| [(time, 20, true), (time, 100, true), (time, 100, false)];
+    for (registered, count, uses_chromas_api) in times.into_iter().flat_map(cases) {
         let (chroma, log, backup) = (Chroma::start(), TestLog::new(), TestLog::new());
         let (id, old, new) = (chroma.create(), numbered("old", 0..100), numbered("new", 0..count));
         let service = serve(&log, &chroma).await;
@@ -337,8 +338,13 @@ async fn writes_are_read_although_a_running_compaction_has_read_lost_records() {
             Registered::BeforeTheFence => *chroma.fault.lock() = Fault::Overtaken(job.clone()),
             Registered::AfterTheWrites => {}
         }
-        for (ids, client) in new.chunks(10).zip(clients.iter().cycle()) {
-            push_ids(client.clone(), &id, ids).await;
+        for (ids, service) in new.chunks(10).zip(services.iter().cycle()) {
+            if uses_chromas_api {
+                push_ids(service.client.clone(), &id, ids).await;
+            } else {
+                let records: Vec<_> = ids.iter().map(ingest::OperationRecord::delete).collect();
+                connect(service.address).submit_embeddings(parse_id(&id), &records).unwrap();
+            }
         }
         chroma.register(job);
         chroma.compact(&clients, 1).await;
@@ -386,6 +392,22 @@ async fn push_is_rejected_until_the_fence_succeeds() {
     chroma.collections.lock().get_mut(&deleted).unwrap().is_soft_deleted = true;
     assert_rejected(service.push(&deleted, 1).await, Code::NotFound, "has been deleted");
     assert_eq!(metric(service.status_address.unwrap(), "sysdb_available"), Some(1));
+    service.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn append_to_a_collection_of_chroma_waits_for_the_fence() {
+    let (log, chroma) = (TestLog::new(), Chroma::start());
+    let (mut service, id) = (serve(&log, &chroma).await, chroma.create());
+    *chroma.fault.lock() = Fault::NoFlushes;
+    service.push(&id, 1).await.unwrap_err();
+    let (client, record) = (connect(service.address), [ingest::OperationRecord::delete("a")]);
+    client.collection("not Chroma's").append(&record).unwrap();
+    let pending = [(); 3].map(|()| client.collection(parse_id(&id)).submit(&record).unwrap());
+    wait_until("the append is retried", || chroma.get(&id).fences > 2);
+    assert_eq!(offsets(&service, &id), 1..1);
+    *chroma.fault.lock() = Fault::None;
+    assert_eq!(pending.map(|pending| pending.wait().unwrap().first_log_offset.0), [1, 2, 3]);
     service.shutdown().await;
 }
 

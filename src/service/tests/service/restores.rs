@@ -209,9 +209,7 @@ fn empty_volume_fails_lost_positions() {
 #[test]
 fn repeated_batch_does_not_hide_the_loss_of_a_later_one() {
     check_loss_before_repeated_batch(A);
-    if !is_postgres() {
-        check_loss_before_repeated_batch(B);
-    }
+    check_loss_before_repeated_batch(B);
 }
 
 fn check_loss_before_repeated_batch(collection: StreamId) {

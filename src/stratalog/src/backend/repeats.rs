@@ -78,5 +78,5 @@ fn find_original(
         let stored = page.next().filter(|stored| stored.unix_micros >= since && stored.payload == payload)?;
         first_seq_id.get_or_insert(stored.seq_id);
     }
-    Some(Appended::new(first_seq_id?, LogOffset(first), batch.len() as u32))
+    Some(Appended::new(first_seq_id?, LogOffset(first), batch.len() as u32).repeated(true))
 }

@@ -46,7 +46,7 @@ impl Append<'_> {
 }
 
 /// The consecutive SeqIds and log offsets assigned to the records of a batch.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, Copy, Eq, Default)]
 #[non_exhaustive]
 pub struct Appended {
     /// The SeqId of the first record.
@@ -55,6 +55,18 @@ pub struct Appended {
     pub first_log_offset: LogOffset,
     /// The number of records. If this is 0, the other fields are meaningless.
     pub count: u32,
+    /// Whether an earlier append had stored the batch. The service's clients need this to tell which of their
+    /// batches is the newest, where SeqIds have no order across streams.
+    #[doc(hidden)]
+    pub is_repeated: bool,
+}
+
+/// The result of a repeated batch equals that of the original.
+impl PartialEq for Appended {
+    fn eq(&self, other: &Self) -> bool {
+        (self.first_seq_id, self.first_log_offset, self.count)
+            == (other.first_seq_id, other.first_log_offset, other.count)
+    }
 }
 
 impl Appended {
@@ -64,7 +76,13 @@ impl Appended {
     /// Creates a value for a custom backend to return.
     #[must_use]
     pub const fn new(first_seq_id: SeqId, first_log_offset: LogOffset, count: u32) -> Self {
-        Appended { first_seq_id, first_log_offset, count }
+        Appended { first_seq_id, first_log_offset, count, is_repeated: false }
+    }
+
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn repeated(self, is_repeated: bool) -> Self {
+        Appended { is_repeated, ..self }
     }
 
     /// Returns the SeqIds of the records, in batch order.
@@ -257,7 +275,7 @@ mod tests {
     fn last_position_matches_iterator() {
         for count in [0, 1, 2, 100] {
             let (first_seq_id, first_log_offset) = (SeqId(7), LogOffset(3));
-            let appended = Appended { first_seq_id, first_log_offset, count };
+            let appended = Appended::new(first_seq_id, first_log_offset, count);
             assert_eq!(appended.last_seq_id(), appended.seq_ids().last(), "{count} records");
             assert_eq!(appended.last_log_offset(), appended.log_offsets().last(), "{count} records");
         }
