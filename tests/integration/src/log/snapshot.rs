@@ -45,7 +45,9 @@ fn includes_committed_records_and_opens_without_scan() {
         }
         let report = log.snapshot(&target).unwrap();
         assert_eq!(report.seq_id, log.committed());
-        assert!(report.segments > 3 && report.written_bytes < report.bytes, "{report:?}");
+        assert!(report.segments > 3, "{report:?}");
+        // Windows copies the sealed segments instead of linking them.
+        assert_eq!(report.written_bytes < report.bytes, cfg!(unix), "{report:?}");
         assert_dir_clean(&target);
         log.stream(stream(0)).append(["later"]).unwrap();
 
