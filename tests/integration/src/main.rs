@@ -7,6 +7,7 @@ mod compatibility;
 mod corruption;
 mod crash;
 mod docs;
+mod frozen;
 mod golden;
 mod hub;
 mod ingest;

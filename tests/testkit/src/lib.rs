@@ -7,6 +7,8 @@ pub mod faults;
 #[cfg(unix)]
 pub mod footprint;
 pub mod forge;
+#[cfg(feature = "json")]
+pub mod frozen;
 pub mod many_segments;
 pub mod pull;
 pub mod records;

@@ -5,7 +5,7 @@ use std::sync::mpsc::RecvTimeoutError;
 
 use stratalog::ingest::{Error, Ingest, Producer};
 use stratalog::{Error as LogError, LogOffset, SeqId, Start};
-use testkit::{TIMEOUT, wait_until};
+use testkit::{TIMEOUT, frozen, wait_until};
 
 use crate::servers::{PrivateServer, Process, ServerDirectory};
 use crate::support::{
@@ -97,6 +97,15 @@ fn dump_into_a_new_database() {
         recreate_database(name, "template0");
         String::new()
     });
+}
+
+#[test]
+fn frozen_dump_is_read_and_continued() {
+    let (_, url) = create_database();
+    run(psql(&url).args(["-1", "-vON_ERROR_STOP=on", "-f"]).arg(frozen::path("0.1.0/postgres.sql")));
+    let ingest = options("stratalog").connect(&url).unwrap();
+    frozen::assert_contents(&ingest, "0.1.0/postgres");
+    frozen::assert_continues(&ingest);
 }
 
 #[test]
