@@ -1,9 +1,11 @@
 """Kills the embedding process. The database must end up with exactly the acknowledged operations."""
 
+import os
 import signal
 import time
 from itertools import count, islice
 from random import Random
+from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -122,6 +124,53 @@ def test_kill_keeps_an_index_that_was_only_due(data, spawn):
     spawn(die_before_the_save, data).join(TIMEOUT)
     with connect(data) as client:
         assert contents(client)["main"]["a"][0][0] == -1 and not store_of(client).filler.totals["repairs"]
+
+
+def stop_the_clock(monkeypatch, data, then=lambda: None):
+    """Give every index file that Chroma writes the same time, like a file system with coarse timestamps."""
+
+    def send(*arguments, original=Engine._send):
+        before = {path: path.stat().st_mtime_ns for path in data.glob("cache/*/*")}
+        original(*arguments)
+        then()
+        for path in data.glob("cache/*/*"):
+            if path.stat().st_mtime_ns != before.get(path):
+                os.utime(path, (10**9, 10**9))
+
+    monkeypatch.setattr(Engine, "_send", send)
+
+
+def die_during_the_save(data):
+    def tear():
+        (path,) = data.glob("cache/*/data_level0.bin")
+        path.write_bytes(bytes(path.stat().st_size))
+
+    stop_the_clock(pytest.MonkeyPatch(), data, tear)
+    die_after(1, (Engine, "_send"))
+    (client := connect(data)).get_collection("main").upsert(list("abcdefg"), -np.eye(7))
+    client.flush()
+
+
+def test_kill_during_a_save_is_noticed_although_the_clock_has_not_advanced(data, spawn):
+    with pytest.MonkeyPatch.context() as monkeypatch, connect(data) as client:
+        stop_the_clock(monkeypatch, data)
+        client.create_collection("main", configuration=SAVES_OFTEN).add(list("abcdefg"), np.eye(7))
+    (child := spawn(die_during_the_save, data)).join(TIMEOUT)
+    with connect(data) as client:
+        assert child.exitcode == -signal.SIGKILL
+        vectors = [record[0] for record in contents(client)["main"].values()]
+        assert vectors == (-np.eye(7)).tolist()
+        assert store_of(client).filler.totals["repairs"] == 1
+
+
+def test_every_save_is_synced_although_the_clock_has_not_advanced(data, monkeypatch):
+    stop_the_clock(monkeypatch, data)
+    with connect(data) as client, patch.object(files, "sync_index", wraps=files.sync_index) as sync:
+        main = client.create_collection("main", configuration=SAVES_OFTEN)
+        for saves in range(1, 4):
+            main.upsert(list("abcdefg"), saves * np.eye(7))
+            client.flush()
+            assert sync.call_count == saves
 
 
 def repair_until_killed(data, name, calls):

@@ -508,7 +508,7 @@ class Cache:
                 return None
             if slot.checksum != files.checksum(index, files.INDEX_FILES, task.advance):
                 return None
-            files.sync_index(index)
+            stamp = files.sync_index(index)
         return slot._replace(files=stamp, unsaved=min(slot.unsaved, slot.threshold - 1))
 
     def _new_seal(self) -> Seal:

@@ -307,8 +307,9 @@ class Engine:
         function()
         if self.is_intact(slot):
             return slot._replace(unsaved=min(slot.unsaved + count, slot.threshold - 1))
-        files.sync_index(index := self.directory / slot.directory)
-        return slot._replace(files=files.stamp_index(index), unsaved=0, checksum=None)
+        return slot._replace(
+            files=files.sync_index(self.directory / slot.directory), unsaved=0, checksum=None
+        )
 
     @convert_panics()
     def _send(self, id: str, records: Sequence[LogRecord | Write]) -> None:

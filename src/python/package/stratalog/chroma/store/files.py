@@ -26,6 +26,8 @@ INDEX_FILES = (LABELS, "header.bin", "data_level0.bin", "length.bin", "link_list
 RESERVE_BYTES = 32 << 20
 """With less free space, no fill starts, and failures are attributed to the disk."""
 CHUNK_BYTES = 1 << 20
+TICK_NANOS = 2 * 10**9
+"""Two writes can get the same time if they are less than this apart. FAT has the coarsest timestamps."""
 CLEANUP_TRIGGER = """
     create trigger if not exists stratalog_cleanup after delete on embeddings
     begin delete from embedding_metadata_array where id = old.id; end
@@ -100,10 +102,16 @@ def mount(directory: Path) -> str:
     return ""
 
 
-def sync_index(index: Path) -> None:
-    """Chroma syncs none of these files, and discards its other copy of the vectors once it has written them."""
+def sync_index(index: Path) -> list[int]:
+    """Make an index durable, and return a stamp that any later write changes.
+
+    Chroma syncs none of these files, and discards its other copy of the vectors once it has written them.
+    """
     for path in (*index.iterdir(), index):
+        with suppress(PermissionError):  # Only a file's owner can set its time.
+            os.utime(path, ns=(path.stat().st_mtime_ns - TICK_NANOS,) * 2)
         sync_path(path)
+    return stamp_index(index)
 
 
 def remove(path: Path) -> None:
