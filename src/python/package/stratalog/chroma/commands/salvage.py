@@ -6,11 +6,11 @@ the cache, changed by the intact writes after that position. Only gaps among the
 
 from __future__ import annotations
 
+import errno
 import logging
 import shutil
 import sqlite3
 import warnings
-import zlib
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, suppress
 from itertools import islice
@@ -65,7 +65,9 @@ class Salvage:
         try:
             if (directory.cache / files.SQLITE).exists():
                 self._find_cached(resources.enter_context(Source(directory.cache, scratch / "cache", task)))
-        except InvalidArgumentError as error:
+        except (InvalidArgumentError, OSError) as error:
+            if not isinstance(error, InvalidArgumentError) and error.errno != errno.EIO:
+                raise
             logger.warning("using only the log: %s", error)
         self._read_catalog()
         self._rejected: set[int] = set()
@@ -154,8 +156,8 @@ class Salvage:
             self._is_uncertain |= marker > Stream(self._log, "chroma/cache").positions().newest
         sealed = [s for s, _ in states if s.checksum is not None and s.sqlite.commits == commits]
         for seal in [seal for seal in sealed if seal.tenant in cache.tenants][-1:]:
-            data = np.memmap(self._directory.cache / files.SQLITE, mode="r")[: seal.sqlite.size]
-            self._is_changed = zlib.crc32(data.data) != seal.checksum
+            found = files.checksum(self._directory.cache, (files.SQLITE,), lambda _: None, seal.sqlite.size)
+            self._is_changed = found != seal.checksum
         for seal, slots in states:
             for key, slot in slots.items():
                 if slot and slot.name in ids and seal.sqlite.commits <= commits:

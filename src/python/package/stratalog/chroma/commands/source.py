@@ -228,22 +228,26 @@ class _Index:
             _, _, _, count, size, label, vector = HEADER.unpack_from((directory / "header.bin").read_bytes())
             if (label, size) == (vector + 4 * dimension, label + 8) and vector < 1 << 20:
                 start, used = vector, count
-        layout = np.dtype([("links", "u1", (start,)), ("vector", "<f4", (dimension,)), ("label", "<u8")])
-        self._elements = _map(directory / "data_level0.bin", layout)
-        # The unused elements at the end are uninitialized memory, so a label's first place is the true one.
-        labels = self._elements["label"][:used].tolist()
-        self._places = dict(zip(reversed(labels), reversed(range(len(labels)))))
-        is_scaled = settings.get("space") == "cosine"
-        self._lengths = _map(directory / "length.bin", np.dtype("<f4")) if is_scaled else None
+        self._data, self._bytes = directory / "data_level0.bin", 4 * dimension
+        self._lengths = directory / "length.bin" if settings.get("space") == "cosine" else None
+        self._places: dict[int, tuple[int, int]] = {}
+        """The number of each label's element, and the offset of its vector."""
+        with suppress(OSError):
+            offsets = range(start, self._data.stat().st_size, start + self._bytes + 8)
+            for place, offset in enumerate(offsets[:used]):
+                # The unused elements at the end are uninitialized memory, so a label's first place is the true one.
+                for label in _read(self._data, offset + self._bytes, 8, "<u8").tolist():
+                    self._places.setdefault(label, (place, offset))
 
     def vector(self, id: str) -> Any:
-        if not (label := self.labels.get(id)) or (place := self._places.get(label)) is None:
+        if not (label := self.labels.get(id)) or label not in self._places:
             return None
-        vector = np.array(self._elements["vector"][place])
+        place, offset = self._places[label]
+        vector = _read(self._data, offset, self._bytes, "<f4")
         # A cosine index stores directions and lengths. Queries need only the former.
-        if self._lengths is not None and place < len(self._lengths) and 0 < self._lengths[place] < np.inf:
-            vector *= self._lengths[place]
-        return vector if np.isfinite(vector).all() else None
+        for length in _read(self._lengths, 4 * place, 4, "<f4") if self._lengths else ():
+            vector = vector * length if 0 < length < np.inf else vector
+        return vector if len(vector) and np.isfinite(vector).all() else None
 
     def _read_labels(self, path: Path) -> None:
         """Scan the pickle without executing it, which also recovers the start of a truncated one."""
@@ -269,11 +273,12 @@ class _Index:
                 self.labels.popitem()  # The damage may have begun within it.
 
 
-def _map(path: Path, layout: np.dtype[Any]) -> Any:
-    """Return the whole items in a file, or none if it is unreadable."""
-    with suppress(OSError, ValueError):
-        return np.memmap(path, layout, "r", shape=(path.stat().st_size // layout.itemsize,))
-    return np.zeros(0, layout)
+def _read(path: Path, offset: int, size: int, dtype: str) -> Any:
+    """Return the items in part of a file, or none if it is unreadable. A mapping would raise ``SIGBUS``."""
+    with suppress(OSError), path.open("rb", 0) as file:
+        if len(data := os.pread(file.fileno(), size, offset)) == size:
+            return np.frombuffer(data, dtype)
+    return np.zeros(0, dtype)
 
 
 def _number(value: int | bytes) -> int:

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import ctypes
+import errno
 import os
 import shutil
 import sqlite3
 import stat
 import struct
+import sys
 import zlib
 from collections.abc import Callable
 from contextlib import closing, suppress
@@ -70,14 +72,24 @@ def stamp_index(index: Path) -> list[int]:
     return stamp
 
 
-def checksum(directory: Path, names: tuple[str, ...], progress: Callable[[int], None]) -> int:
-    """Return the CRC-32 of those of the files that exist. ``progress`` receives the size of each chunk."""
+def checksum(
+    directory: Path, names: tuple[str, ...], progress: Callable[[int], None], limit: int = sys.maxsize
+) -> int | None:
+    """Return the CRC-32 of the first ``limit`` bytes of each file that exists, or ``None`` after a disk error.
+
+    ``progress`` receives the size of each chunk.
+    """
     crc = 0
-    for name in names:
-        with suppress(FileNotFoundError), (directory / name).open("rb") as file:
-            while chunk := file.read(CHUNK_BYTES):
-                crc = zlib.crc32(chunk, crc)
-                progress(len(chunk))
+    try:
+        for name in names:
+            with suppress(FileNotFoundError), (directory / name).open("rb") as file:
+                while chunk := file.read(min(CHUNK_BYTES, limit - file.tell())):
+                    crc = zlib.crc32(chunk, crc)
+                    progress(len(chunk))
+    except OSError as error:
+        if error.errno != errno.EIO:
+            raise
+        return None
     return crc
 
 
