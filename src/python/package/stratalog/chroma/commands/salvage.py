@@ -240,6 +240,9 @@ class Salvage:
                 )
             slot = Slot()
         self._replay_writes(key, merged, slot, gaps)
+        for page in logged.pages() if self._is_changed else ():  # The damage may have hidden records.
+            for record in page:
+                merged.apply(record)  # This is ignored if the record exists.
         return gaps + doubts
 
     def _add_cached(self, key: str, logged: Survivors, merged: Survivors, doubts: list[str]) -> bool:
@@ -255,14 +258,13 @@ class Salvage:
             doubts.append(f"{entry.label} may have wrong embeddings, because its cached index was changed")
         if self._is_changed:
             doubts.append(f"{entry.label} may have wrong records, because {files.SQLITE} was changed")
+            is_trusted = False  # That file has the newest embeddings too.
+        reason = "the log and the cache had different versions, and the import kept the other one"
         try:
             for page in cache.pages(id):
-                choices = [_choose(record, logged, is_trusted) for record in page]
+                choices = [_choose(record, logged, is_trusted, self._is_changed) for record in page]
                 for record, _ in choices:
                     merged.apply(record)
-                reason = (
-                    "the log and the cache had different embeddings, and the import kept the other version"
-                )
                 if others := [
                     DeadLetter(0, *entry[:3], reason, other.record()) for _, other in choices if other
                 ]:
@@ -271,28 +273,35 @@ class Salvage:
                 self._task.advance(len(page))
             for write in cache.unapplied(id):
                 merged.apply(write)
-        except sqlite3.DatabaseError as error:
+        except (sqlite3.DatabaseError, ValueError) as error:
             if "full" in str(error):
                 raise
             return False
         finally:
             if count:
                 doubts.append(
-                    f"{entry.label} may have wrong embeddings for {count} record(s); `stratalog-chroma "
-                    "dead-letters` prints their other versions"
+                    f"{entry.label} may have the wrong version of {count} record(s); `stratalog-chroma "
+                    "dead-letters` prints the other ones"
                 )
         return True
 
 
-def _choose(cached: Write, logged: Survivors, is_trusted: bool) -> tuple[Write, Write | None]:
-    """Return the version of a record to keep and, if its embedding is in doubt, the other one."""
+def _choose(
+    cached: Write, logged: Survivors, is_trusted: bool, is_changed: bool
+) -> tuple[Write, Write | None]:
+    """Return the version of a record to keep and, if that is in doubt, the other one.
+
+    ``is_trusted`` applies to the cached embedding, and ``is_changed`` to the other fields.
+    """
     if (is_trusted and cached.embedding is not None) or not (known := logged.get(cached.id)):
         return cached, None
-    if cached.embedding is not None and np.allclose(cached.embedding, known.embedding):
+    has_vector = np.shape(cached.embedding) == np.shape(known.embedding)
+    is_same_vector = has_vector and np.allclose(cached.embedding, known.embedding)
+    is_same_text = all(
+        getattr(cached, name) == getattr(known, name) for name in ("document", "uri", "metadata")
+    )
+    if is_same_vector and (is_same_text or not is_changed):
         return cached, None
-    if cached.embedding is not None and (cached.document, cached.metadata) != (
-        known.document,
-        known.metadata,
-    ):
-        return cached, known  # A lost write has changed the record.
-    return cached._replace(embedding=known.embedding), cached
+    if has_vector and not (is_same_vector or is_same_text):
+        return cached, known  # They are stored apart, so a lost write is likelier than damage to both.
+    return known if is_changed else cached._replace(embedding=known.embedding), cached
