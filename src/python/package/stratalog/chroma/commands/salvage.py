@@ -105,9 +105,10 @@ class Salvage:
             if self._directory.log.exists():
                 with warnings.catch_warnings(action="ignore"):
                     report = repair(self._directory.log, target, progress=progress)
+                log = Ingest.open(target, read_only=True, read_mode="positioned")
                 # Recovery takes damage to the last commit for a torn write, and moves it aside.
-                self._is_uncertain = report["has_unknown_loss"] or any(self._directory.log.glob("*.aside"))
-                return Ingest.open(target, read_only=True, read_mode="positioned")
+                self._is_uncertain = report["has_unknown_loss"] or self._directory.has_new_quarantine(log)
+                return log
         except (RepairError, NotALogError) as error:
             if not (self._directory.cache / files.SQLITE).exists():
                 raise

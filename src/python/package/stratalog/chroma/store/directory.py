@@ -8,6 +8,7 @@ import logging
 import os
 import time
 import weakref
+import zlib
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
@@ -181,6 +182,15 @@ class Directory:
             raise RepairError(self.describe_newer_cache())
         return log
 
+    def has_new_quarantine(self, log: Ingest) -> bool:
+        """Return whether recovery has removed a commit from the log since the database was last opened."""
+        return self._quarantine() not in (b"0", log.collection("chroma/cache").attributes().get("quarantine"))
+
+    def accept_quarantine(self, log: Ingest) -> None:
+        """Note that the database continues from what recovery has left, so that those files are no news."""
+        if self.has_new_quarantine(log):
+            log.collection("chroma/cache").set_attribute("quarantine", self._quarantine())
+
     def describe_newer_cache(self) -> str:
         return (
             f"{self.cache} is newer than the log, as after restoring only the log or copying a running database; "
@@ -217,6 +227,9 @@ class Directory:
                 with suppress(OSError):
                     usage[name] += path.stat().st_blocks * 512
         return usage
+
+    def _quarantine(self) -> bytes:
+        return b"%d" % zlib.crc32(" ".join(sorted(path.name for path in self.log.glob("*.aside"))).encode())
 
     def _missing_log(self) -> ConflictError:
         return ConflictError(

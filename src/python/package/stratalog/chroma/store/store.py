@@ -71,6 +71,7 @@ class Store:
             resources.callback(cache.close)
             cache.open(retry_failed)
             catalog.set_window(options.history)  # A refusal must leave the log as it is.
+            directory.accept_quarantine(log)
             self.filler = Filler(catalog, cache, self.applier, self.dead_letters, directory.tasks)
             self.folder = Folder(log, catalog, cache, self.dead_letters)
             # Unlike an executor's, these threads keep working while clients close at interpreter exit.
