@@ -1,7 +1,9 @@
 """A damaged log has one cure: importing its directory."""
 
 import json
-from shutil import copytree, rmtree
+import os
+import sys
+from shutil import copyfile, copytree, rmtree
 
 import numpy as np
 import pytest
@@ -9,11 +11,14 @@ import stratalog
 from chromadb.errors import InternalError
 from stratalog.chroma import RejectedError
 from stratalog.chroma.cli import main
+from stratalog.chroma.commands import source
+from stratalog.chroma.store import directory, files
+from stratalog.chroma.store.catalog import Catalog
 from stratalog.chroma.store.engine import Engine
 from stratalog.chroma.store.history import WRITES
 from stratalog.errors import RepairError
 
-from .conftest import connect, fail, refilled
+from .conftest import TIMEOUT, connect, fail, refilled
 from .test_failures import has_bad
 from .test_history import fold
 from .test_repair import hide
@@ -127,7 +132,7 @@ def test_log_makes_up_for_a_damaged_index(template, data, run, capsys):
         old = path.read_bytes()
         path.write_bytes(old.replace(np.float32([7, 1]).tobytes(), np.float32([0, 0]).tobytes()))
     found, _, output = rescue(data, capsys)
-    assert found == template[2] and "embeddings for 1 record(s)" in output
+    assert found == template[2] and "version of 1 record(s)" in output
     assert json.loads(run("dead-letters", path=data.with_name("new")))["record"]["embedding"] == [0, 0]
 
 
@@ -154,6 +159,83 @@ def test_cache_that_fails_its_checksum_is_reported(pattern, old, problem, templa
     assert f"'notes' may have {problem}" in rescue(data, capsys)[2]
 
 
+def letters(run, data):
+    lines = run("dead-letters", path=data.with_name("new")).splitlines()
+    return {record["id"]: record for record in (json.loads(line)["record"] for line in lines)}
+
+
+def change_cache(data, statement):
+    """Change SQLite's contents as a failing disk would, without counting a commit."""
+    header = (path := data / "cache/chroma.sqlite3").read_bytes()[:100]
+    with files.connect(path.parent) as database, database:
+        database.execute(statement)
+    path.write_bytes(path.read_bytes()[:24] + header[24:28] + path.read_bytes()[28:])
+
+
+def test_log_makes_up_for_damaged_text(template, data, run, capsys):
+    prepare(template, data, "good")
+    zero(data, "<updated>")
+    hide(data / "cache/chroma.sqlite3", lambda old: old.replace(b"<55>", b"<??>"))
+    found, others = rescue(data, capsys)[0]["notes"], letters(run, data)
+    assert found["55"] == template[2]["notes"]["55"] and others["55"]["document"].startswith("<??>")
+    # Both its text and its embedding differ, which shows that the lost write has changed this one.
+    assert found["31"] == template[2]["notes"]["31"] and others["31"]["document"].startswith("<31>")
+
+
+@pytest.mark.parametrize(
+    "statement",
+    [
+        "delete from embeddings where embedding_id = '55'",
+        "update embeddings set embedding_id = '??' where embedding_id = '55'",
+        "insert into embedding_metadata (id, key, int_value) select id, 'k', 1 from embeddings",
+        "update embeddings_queue set vector = zeroblob(8) where id = '89'",
+        "update embeddings_queue set vector = zeroblob(12) where id = '89'",
+        "update embeddings_queue set metadata = '?' where id = '89'",
+    ],
+)
+def test_damaged_sqlite_changes_no_logged_record(statement, data, capsys):
+    with connect(data) as client:
+        client.create_collection("main").add(["55", "89"], [[1, 2], [3, 4]], documents=["a", "b"])
+        expected = contents(client)
+    (data / "cache/stratalog.marker").write_text(str(2**62))  # The import therefore reads the cache.
+    change_cache(data, statement)
+    assert rescue(data, capsys)[0] == expected
+
+
+@pytest.mark.parametrize("pattern", ["chroma.sqlite3", "*/data_level0.bin", "*.marker", "*.mirror"])
+def test_read_error_is_damage_to_the_cache(pattern, template, data, run):
+    prepare(template, data, "good")
+    zero(data, "<45>")
+    for path in data.glob(f"cache/{pattern}"):
+        path.unlink()
+        path.symlink_to("/proc/self/mem")  # Reading its start fails with EIO.
+    is_needed = not pattern.startswith("*.")
+    output = run("import", data, path=data.with_name("new"), status=3 if is_needed else 0)
+    with connect(data.with_name("new")) as client:
+        found = contents(client)["notes"]
+    assert all(record == template[2]["notes"][id] for id, record in found.items())
+    assert len(found) > 80 and ("'notes' lacks" in output) == is_needed
+
+
+def import_while_files_shrink(data):
+    """Like a bad block, the lost end of a file raises ``SIGBUS`` if it is mapped."""
+
+    def vector(*arguments, original=source._Index.vector):
+        for path in data.glob("cache/*/*.bin"):
+            os.truncate(path, 0)
+        return original(*arguments)
+
+    source._Index.vector = vector
+    sys.exit(main(["import", str(data), "--path", str(data.with_name("new"))]))
+
+
+def test_import_maps_no_index(template, data, spawn):
+    prepare(template, data, "good")
+    zero(data, "<45>")
+    (child := spawn(import_while_files_shrink, data)).join(TIMEOUT)
+    assert child.exitcode == 3
+
+
 @pytest.mark.parametrize("old", ["", "*.mirror", "*.marker"])
 def test_cache_that_is_ahead_is_neither_replaced_nor_ignored(old, data, run, capsys):
     for id in "ab":
@@ -168,26 +250,50 @@ def test_cache_that_is_ahead_is_neither_replaced_nor_ignored(old, data, run, cap
         (data / "cache" / path.name).write_bytes(path.read_bytes() if old == "*.mirror" else b"")
     with pytest.raises(RepairError, match="newer than the log"):
         connect(data)
-    if old != "*.marker":
-        for command in (
-            ["status"],
-            ["backup", data.with_name("backup")],
-            ["export", data.with_name("export")],
-        ):
-            assert "newer than the log" in run(*command, status=1)
+    check_commands_refuse(data, run)
     assert list(rescue(data, capsys)[0]["main"]) == ["a", "b"]
 
 
-def test_status_does_not_hide_the_loss_of_the_last_commit(data, run, capsys):
+def check_commands_refuse(data, run):
+    for command in (["status"], ["backup", data.with_name("backup")], ["export", data.with_name("export")]):
+        assert "newer than the log" in run(*command, path=data, status=1)
+
+
+def test_reader_waits_for_what_a_running_owner_has_mirrored(data, monkeypatch):
+    monkeypatch.setattr(directory, "VISIBILITY_SECONDS", 0)
+    monkeypatch.setattr(directory, "ORPHAN_SECONDS", TIMEOUT)
+    with connect(data) as client:
+        for number in range(5):
+            client.admin.create_tenant(name := f"tenant-{number}")
+            with directory.Directory(data).read_log() as log:
+                assert name in Catalog(log).tenants
+
+
+def tear(data):
+    """Return a copy of a running database, whose last commit is incomplete."""
     with connect(data, linger=100, max_lag=1000) as client:
-        client.create_collection("main").add("a", [1], documents="<last>")
-        copytree(data, copy := data.with_name("copy"))
+        client.get_or_create_collection("main").add("a", [1], documents="<last>")
+        copytree(data, copy := data.with_name(f"{data.name}-copy"))
     for path in copy.glob("log/*.segment"):
         old = path.read_bytes()
         path.write_bytes(old[: old.find(b"<last>")].ljust(len(old), b"\0") if b"<last>" in old else old)
     (copy / "log/stratalog.witness").unlink(missing_ok=True)
-    run("status", path=copy)
-    assert "may have lost its last writes" in rescue(copy, capsys)[2]
+    return copy
+
+
+@pytest.mark.parametrize("tears", [1, 2])
+def test_status_does_not_hide_the_loss_of_the_last_commit(tears, data, run, capsys):
+    for _ in range(tears):
+        run("status", path=(data := tear(data)))
+    assert "may have lost its last writes" in rescue(data, capsys)[2]
+
+
+def test_torn_commit_is_no_loss_once_the_database_has_continued(data, capsys):
+    with connect(torn := tear(data)) as client:
+        client.get_collection("main").add("b", [2])
+    copytree(torn, copy := data.with_name("copy"), copy_function=copyfile)
+    found, _, output = rescue(copy, capsys)
+    assert list(copy.glob("log/*.aside")) and list(found["main"]) == ["b"] and not output
 
 
 def test_collection_without_a_name_is_recovered(data, capsys):
@@ -262,7 +368,7 @@ def test_cache_that_the_log_cannot_replace_is_left_alone(is_running, template, d
 
 @pytest.mark.filterwarnings("ignore:a deletion or purge may have been lost")
 @pytest.mark.parametrize("is_tail", [True, False])
-def test_cache_outlives_writes_that_a_repair_of_the_log_has_lost(is_tail, data, capsys):
+def test_cache_outlives_writes_that_a_repair_of_the_log_has_lost(is_tail, data, run, capsys):
     copy = data.with_name("copy")
     with connect(data) as client:
         main = client.create_collection("main")
@@ -279,6 +385,7 @@ def test_cache_outlives_writes_that_a_repair_of_the_log_has_lost(is_tail, data, 
     for _ in range(2):
         with pytest.raises(RepairError, match="newer than the log"):
             connect(copy)
+    check_commands_refuse(copy, run)
     assert list(rescue(copy, capsys)[0]["main"]) == ["0", "1"]
     assert list(refilled(copy)["main"]) == ["0"]
 

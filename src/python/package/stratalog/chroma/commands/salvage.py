@@ -12,7 +12,7 @@ import shutil
 import sqlite3
 import warnings
 from collections.abc import Iterator
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, closing
 from itertools import islice
 from pathlib import Path
 from typing import Any
@@ -69,6 +69,8 @@ class Salvage:
             if not isinstance(error, InvalidArgumentError) and error.errno != errno.EIO:
                 raise
             logger.warning("using only the log: %s", error)
+        slots = {key: slot for key, (_, _, slot) in self._cached.items()}
+        self._is_uncertain |= directory.is_cache_newer(self._log, slots)
         self._read_catalog()
         self._rejected: set[int] = set()
         stored = self._read(Stream(self._log, "chroma/dead_letters"), "the list of dead letters", problems)
@@ -141,7 +143,6 @@ class Salvage:
         """Return the events that the log or the cache's mirror has, and whether that is all of them."""
         events = (stream := Events(self._log, name)).read_mirror(self._directory.cache)
         offsets = stream.collection.stats().log_offsets
-        self._is_uncertain |= max(events, default=0) >= offsets.stop
         for record in self._read(stream, name, []):
             events[record.log_offset] = record.seq_id, decode_json(record.document or "", name)
         ordered = [(Point(seq_id, 0), event) for _, (seq_id, event) in sorted(events.items())]
@@ -152,9 +153,6 @@ class Salvage:
         with (self._directory.cache / files.SQLITE).open("rb") as file:
             commits = files.Stamp.of(file.fileno()).commits
         states = [State.decode(event) for _, event in self._events("chroma/cache")[0]]
-        with suppress(OSError):  # The mirror can be older than the rest of the cache.
-            marker = files.read_marker(self._directory.cache)
-            self._is_uncertain |= marker > Stream(self._log, "chroma/cache").positions().newest
         sealed = [s for s, _ in states if s.checksum is not None and s.sqlite.commits == commits]
         for seal in [seal for seal in sealed if seal.tenant in cache.tenants][-1:]:
             found = files.checksum(self._directory.cache, (files.SQLITE,), lambda _: None, seal.sqlite.size)
@@ -163,7 +161,6 @@ class Salvage:
             for key, slot in slots.items():
                 if slot and slot.name in ids and seal.sqlite.commits <= commits:
                     self._cached[key] = cache, ids[slot.name], slot
-                    self._is_uncertain |= slot.position > History(self._log, key).writes.positions().newest
                 elif slot and slot.name in ids:  # The cache is older than this, by an unknown amount.
                     self._cached.setdefault(key, (cache, ids[slot.name], Slot()))
 

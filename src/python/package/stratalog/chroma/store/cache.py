@@ -112,7 +112,7 @@ class Cache:
                 self.troubles[key] = time.monotonic() + delay, reason
         for key, entry in self._catalog.entries.items():
             if self.slot(key).position > History(self._log, key).writes.positions().newest:
-                self._check_replaceable(is_ahead=True)  # Only a repair of the log has this effect.
+                self._check_replaceable()  # Only a repair of the log has this effect.
                 logger.warning("the log has lost writes to %s", entry.label)
                 changes[key] = Slot()
         self._state.slots |= changes
@@ -152,7 +152,7 @@ class Cache:
             self._state.save(slots, self._state.seal._replace(sqlite=stamp, checksum=checksum))
 
     def mirror(self, is_enabled: bool = True) -> None:
-        """Start or stop keeping what an import needs to read the cache without the log."""
+        """Start or stop keeping the mirrors, which describe the cache even if the log is lost or older."""
         for stream in (self._catalog.stream, self._state.stream):
             stream.mirror(self.engine.directory if is_enabled else None)
 
@@ -426,22 +426,18 @@ class Cache:
         self.close()
         if self._clearings >= MAX_CLEARINGS:
             raise RetryError(f"the cache keeps being damaged ({reason}); check the disk, and restart")
-        mirrored = [seq_id for seq_id, _ in self._state.stream.read_mirror(self.engine.directory).values()]
-        self._check_replaceable(
-            max([files.read_marker(self.engine.directory), *mirrored]) > self._state.seq_id
-        )
+        self._check_replaceable()
         self._clearings += 1
         self.clear(reason if self._state.slots else None)
 
-    def _check_replaceable(self, is_ahead: bool) -> None:
+    def _check_replaceable(self) -> None:
         """Raise if the cache may have the only copy of some records."""
         cache, log = self.engine.directory, self._directory.log
         if not (cache / files.SQLITE).exists():
             return
-        cached = (
-            key for key in self._catalog.entries.copy() if self.slot(key).name or key not in self._state.slots
-        )
-        if is_ahead:
+        slots = {key: self.slot(key) for key in self._catalog.entries.copy()}
+        cached = (key for key, slot in slots.items() if slot.name or key not in self._state.slots)
+        if self._directory.is_cache_newer(self._log, slots):
             self.refusal = self._directory.describe_newer_cache()
         elif not all(History(self._log, key).is_readable() for key in cached):
             self.refusal = f"the log in {log} is damaged, so it cannot replace the cache; {cure(log)}"

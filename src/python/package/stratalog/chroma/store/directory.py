@@ -9,7 +9,7 @@ import os
 import time
 import weakref
 import zlib
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any
@@ -19,8 +19,10 @@ from ...errors import ConflictError, InvalidArgumentError, LockedError, ReopenEr
 from ...ingest import Ingest
 from .catalog import Catalog
 from .files import SQLITE, empty, read_marker, sync_path
+from .history import History
 from .locks import POLL_SECONDS
-from .streams import Stream, cure, naming_cure
+from .state import Slot, State
+from .streams import Events, Stream, cure, naming_cure
 
 logger = logging.getLogger("stratalog")
 
@@ -163,9 +165,6 @@ class Directory:
     def read_log(self) -> Ingest:
         """Open the log for reading, with every write that has been acknowledged, beside any owner."""
         self.check()
-        marker = 0
-        with suppress(PermissionError):
-            marker = read_marker(self.cache)  # An owner changes this after the log, so it is read first.
         try:
             # After a crash, readers see the last writes only once the log has been recovered.
             if (self.log / "LOCK").exists():  # A backup has none, and must stay as it is.
@@ -175,12 +174,37 @@ class Directory:
             time.sleep(VISIBILITY_SECONDS)
         except OSError as error:
             logger.warning("if the database's owner has crashed, its last writes may be missing: %s", error)
-            marker = 0
-        log = self.open_log(read_only=True)
-        if marker > Stream(log, "chroma/cache").positions().newest:
-            log.close()
-            raise RepairError(self.describe_newer_cache())
+            return self.open_log(read_only=True)
+        with ExitStack() as stack:
+            log = stack.enter_context(self.open_log(read_only=True))
+            slots = State(log).slots if (self.cache / SQLITE).exists() else {}
+            keys = slots.keys() & Catalog(log).entries.keys()
+            if self.is_cache_newer(
+                log, {key: slots[key] for key in keys}, ORPHAN_SECONDS if self.owner() else 0
+            ):
+                raise RepairError(self.describe_newer_cache())
+            stack.pop_all()
         return log
+
+    def is_cache_newer(self, log: Ingest, slots: Mapping[str, Slot], patience: float = 0) -> bool:
+        """Return whether the marker, a mirror or one of the cache's ``slots`` shows that the log lacks records.
+
+        An owner changes the cache after the log, but a reader can need ``patience`` seconds to see the latter.
+        """
+        ends = [(History(log, key).writes, slot.position, 0) for key, slot in slots.items()]
+        with suppress(OSError):
+            ends.append((Stream(log, "chroma/cache"), read_marker(self.cache), 0))
+        for stream in (Events(log, "chroma/catalog"), Events(log, "chroma/cache")):
+            ends += [
+                (stream, seq_id, offset) for offset, (seq_id, _) in stream.read_mirror(self.cache).items()
+            ]
+        deadline = time.monotonic() + patience
+        for stream, seq_id, offset in ends:
+            while seq_id > (found := stream.positions()).newest or offset >= found.next_offset:
+                if time.monotonic() >= deadline:
+                    return True
+                time.sleep(POLL_SECONDS)
+        return False
 
     def has_new_quarantine(self, log: Ingest) -> bool:
         """Return whether recovery has removed a commit from the log since the database was last opened."""
