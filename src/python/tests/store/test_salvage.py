@@ -271,8 +271,10 @@ def test_reader_waits_for_what_a_running_owner_has_mirrored(data, monkeypatch):
 
 def tear(data):
     """Return a copy of a running database, whose last commit is incomplete."""
+    with connect(data) as client:
+        client.get_or_create_collection("main").count()  # A fill would append to the log later.
     with connect(data, linger=100, max_lag=1000) as client:
-        client.get_or_create_collection("main").add("a", [1], documents="<last>")
+        client.get_collection("main").add("a", [1], documents="<last>")
         copytree(data, copy := data.with_name(f"{data.name}-copy"))
     for path in copy.glob("log/*.segment"):
         old = path.read_bytes()

@@ -165,6 +165,7 @@ class Directory:
     def read_log(self) -> Ingest:
         """Open the log for reading, with every write that has been acknowledged, beside any owner."""
         self.check()
+        patience = 0.0
         try:
             # After a crash, readers see the last writes only once the log has been recovered.
             if (self.log / "LOCK").exists():  # A backup has none, and must stay as it is.
@@ -172,16 +173,15 @@ class Directory:
                     pass
         except LockedError:
             time.sleep(VISIBILITY_SECONDS)
+            patience = ORPHAN_SECONDS
         except OSError as error:
             logger.warning("if the database's owner has crashed, its last writes may be missing: %s", error)
             return self.open_log(read_only=True)
         with ExitStack() as stack:
             log = stack.enter_context(self.open_log(read_only=True))
             slots = State(log).slots if (self.cache / SQLITE).exists() else {}
-            keys = slots.keys() & Catalog(log).entries.keys()
-            if self.is_cache_newer(
-                log, {key: slots[key] for key in keys}, ORPHAN_SECONDS if self.owner() else 0
-            ):
+            slots = {key: slots[key] for key in slots.keys() & Catalog(log).entries.keys()}
+            if self.is_cache_newer(log, slots, patience):
                 raise RepairError(self.describe_newer_cache())
             stack.pop_all()
         return log
@@ -194,10 +194,9 @@ class Directory:
         ends = [(History(log, key).writes, slot.position, 0) for key, slot in slots.items()]
         with suppress(OSError):
             ends.append((Stream(log, "chroma/cache"), read_marker(self.cache), 0))
-        for stream in (Events(log, "chroma/catalog"), Events(log, "chroma/cache")):
-            ends += [
-                (stream, seq_id, offset) for offset, (seq_id, _) in stream.read_mirror(self.cache).items()
-            ]
+        for events in (Events(log, "chroma/catalog"), Events(log, "chroma/cache")):
+            mirror = events.read_mirror(self.cache)
+            ends += [(events, seq_id, offset) for offset, (seq_id, _) in mirror.items()]
         deadline = time.monotonic() + patience
         for stream, seq_id, offset in ends:
             while seq_id > (found := stream.positions()).newest or offset >= found.next_offset:
