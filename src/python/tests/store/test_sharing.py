@@ -333,3 +333,26 @@ def test_starting_over(how, is_guest, data, owner):
     assert list(refilled(data)["main"]) == ["new"]
     if how == "rename":
         assert list(refilled(data.with_name("before"))["main"]) == ["old"]
+
+
+@pytest.mark.parametrize("is_other_process", [False, True])
+def test_directory_that_was_away_briefly_can_be_opened_again(is_other_process, data, spawn):
+    with connect(data) as old:
+        (stale := old.create_collection("main")).add("old", [1])
+        cache, away = store_of(old).cache, data.rename(data.with_name("away"))
+        with pytest.raises(ReopenError), cache.locked():  # The store notices before its owner does.
+            pass
+        away.rename(data)
+        if is_other_process:
+            wait_until(lambda: not Directory(data).owner())
+            spawn(add_new, data).join(TIMEOUT)
+        else:
+            add_new(data)
+        with pytest.raises(ReopenError):
+            stale.add("late", [1])
+    assert list(refilled(data)["main"]) == ["old", "new"]
+
+
+def add_new(data):
+    with connect(data) as client:
+        client.get_collection("main").add("new", [2])
