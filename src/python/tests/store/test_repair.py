@@ -56,9 +56,12 @@ def populate(client, data):
 
 
 def damage(data, file, how):
+    """Return whether the contents have changed. Some files are the same in both versions, or end in zeros."""
     (index,) = (path.parent.name for path in data.glob(f"cache/*/{files.LABELS}"))
     name = f"{index}/{file}" if file in files.INDEX_FILES else file
-    DAMAGE[how](data / "cache" / name, data.with_name("old") / name)
+    before = (path := data / "cache" / name).read_bytes()
+    DAMAGE[how](path, data.with_name("old") / name)
+    return not path.exists() or path.read_bytes() != before
 
 
 def check(client, expected):
@@ -98,10 +101,10 @@ CASES = list(product(FILES, DAMAGE))
 def test_damage_while_stopped(file, how, data):
     with connect(data) as client:
         expected = populate(client, data)
-    damage(data, file, how)
+    is_changed = damage(data, file, how)
     with connect(data) as client:
         check(client, expected)
-        assert repairs(client) == (1 if file in files.INDEX_FILES else 2)
+        assert repairs(client) == (0 if not is_changed else 1 if file in files.INDEX_FILES else 2)
     assert len(list(data.glob("cache/*/"))) == 2
 
 
