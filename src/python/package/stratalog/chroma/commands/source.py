@@ -235,7 +235,7 @@ class _Index:
         with suppress(OSError):
             offsets = range(start, self._data.stat().st_size, start + self._bytes + 8)
             for place, offset in enumerate(offsets[:used]):
-                # The unused elements at the end are uninitialized memory, so a label's first place is the true one.
+                # The unused elements at the end are uninitialized, so a label's first place is the true one.
                 for label in _read(self._data, offset + self._bytes, 8, "<u8").tolist():
                     self._places.setdefault(label, (place, offset))
 

@@ -187,9 +187,9 @@ class Directory:
         return log
 
     def is_cache_newer(self, log: Ingest, slots: Mapping[str, Slot], patience: float = 0) -> bool:
-        """Return whether the marker, a mirror or one of the cache's ``slots`` shows that the log lacks records.
+        """Return whether the marker, a mirror or one of the ``slots`` shows that the log lacks records.
 
-        An owner changes the cache after the log, but a reader can need ``patience`` seconds to see the latter.
+        An owner changes the cache after the log, but a reader may need ``patience`` seconds to see that.
         """
         ends = [(History(log, key).writes, slot.position, 0) for key, slot in slots.items()]
         with suppress(OSError):

@@ -75,7 +75,7 @@ def stamp_index(index: Path) -> list[int]:
 def checksum(
     directory: Path, names: tuple[str, ...], progress: Callable[[int], None], limit: int = sys.maxsize
 ) -> int | None:
-    """Return the CRC-32 of the first ``limit`` bytes of each file that exists, or ``None`` after a disk error.
+    """Return the CRC-32 of the first ``limit`` bytes of each existing file, or ``None`` on a disk error.
 
     ``progress`` receives the size of each chunk.
     """

@@ -126,8 +126,8 @@ class Stream:
 class Events(Stream):
     """A stream of JSON objects, of which the cache has a copy in case the log is damaged.
 
-    An import reads that mirror, and so does the check for a cache that is newer than the log. Both cope without
-    it, so it is not synced, and errors are ignored.
+    An import reads that mirror, and so does the check for a cache that is newer than the log. Both cope
+    without it, so it is not synced, and errors are ignored.
     """
 
     def __init__(self, log: Ingest, name: str) -> None:
