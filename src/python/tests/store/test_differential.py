@@ -174,6 +174,15 @@ TestLoggedAndStock.settings = settings(
     suppress_health_check=list(HealthCheck),
 )
 
+
+def test_empty_change_to_a_deleted_collection(stock, data):
+    with connect(data) as logged:
+        for client in (stock, logged):
+            main = client.create_collection("main")
+            client.delete_collection("main")
+            main.modify()
+
+
 EDGE_VALUES = [nan, -inf, None, 2**63, 2**70, 10**400, [1, 2**70], [1.0], [], [1, "a"], {}, "\ud800", "a\0b"]
 EDGE_CASES = [
     *({"metadatas": {"k": value}} for value in [*EDGE_VALUES, SparseVector([1], [1.0]), np.float64(1)]),

@@ -164,6 +164,8 @@ class Store:
         self, key: str, name: str | None, modify: Callable[[str], object] | None, deadline: float = math.inf
     ) -> None:
         """Rename a collection, and adopt the description that results if ``modify`` is applied to its ID."""
+        if name is None and not modify:
+            return  # Chroma accepts this even for a deleted collection.
         changes: dict[str, Any] = {} if name is None else {"name": name}
         if name is not None:
             self.catalog.check_rename(key, name)
