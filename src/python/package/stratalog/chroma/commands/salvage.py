@@ -6,13 +6,13 @@ the cache, changed by the intact writes after that position. Only gaps among the
 
 from __future__ import annotations
 
+import errno
 import logging
 import shutil
 import sqlite3
 import warnings
-import zlib
 from collections.abc import Iterator
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, closing
 from itertools import islice
 from pathlib import Path
 from typing import Any
@@ -65,8 +65,12 @@ class Salvage:
         try:
             if (directory.cache / files.SQLITE).exists():
                 self._find_cached(resources.enter_context(Source(directory.cache, scratch / "cache", task)))
-        except InvalidArgumentError as error:
+        except (InvalidArgumentError, OSError) as error:
+            if not isinstance(error, InvalidArgumentError) and error.errno != errno.EIO:
+                raise
             logger.warning("using only the log: %s", error)
+        slots = {key: slot for key, (_, _, slot) in self._cached.items()}
+        self._is_uncertain |= directory.is_cache_newer(self._log, slots)
         self._read_catalog()
         self._rejected: set[int] = set()
         stored = self._read(Stream(self._log, "chroma/dead_letters"), "the list of dead letters", problems)
@@ -103,9 +107,10 @@ class Salvage:
             if self._directory.log.exists():
                 with warnings.catch_warnings(action="ignore"):
                     report = repair(self._directory.log, target, progress=progress)
+                log = Ingest.open(target, read_only=True, read_mode="positioned")
                 # Recovery takes damage to the last commit for a torn write, and moves it aside.
-                self._is_uncertain = report["has_unknown_loss"] or any(self._directory.log.glob("*.aside"))
-                return Ingest.open(target, read_only=True, read_mode="positioned")
+                self._is_uncertain = report["has_unknown_loss"] or self._directory.has_new_quarantine(log)
+                return log
         except (RepairError, NotALogError) as error:
             if not (self._directory.cache / files.SQLITE).exists():
                 raise
@@ -138,7 +143,6 @@ class Salvage:
         """Return the events that the log or the cache's mirror has, and whether that is all of them."""
         events = (stream := Events(self._log, name)).read_mirror(self._directory.cache)
         offsets = stream.collection.stats().log_offsets
-        self._is_uncertain |= max(events, default=0) >= offsets.stop
         for record in self._read(stream, name, []):
             events[record.log_offset] = record.seq_id, decode_json(record.document or "", name)
         ordered = [(Point(seq_id, 0), event) for _, (seq_id, event) in sorted(events.items())]
@@ -149,18 +153,14 @@ class Salvage:
         with (self._directory.cache / files.SQLITE).open("rb") as file:
             commits = files.Stamp.of(file.fileno()).commits
         states = [State.decode(event) for _, event in self._events("chroma/cache")[0]]
-        with suppress(OSError):  # The mirror can be older than the rest of the cache.
-            marker = files.read_marker(self._directory.cache)
-            self._is_uncertain |= marker > Stream(self._log, "chroma/cache").positions().newest
         sealed = [s for s, _ in states if s.checksum is not None and s.sqlite.commits == commits]
         for seal in [seal for seal in sealed if seal.tenant in cache.tenants][-1:]:
-            data = np.memmap(self._directory.cache / files.SQLITE, mode="r")[: seal.sqlite.size]
-            self._is_changed = zlib.crc32(data.data) != seal.checksum
+            found = files.checksum(self._directory.cache, (files.SQLITE,), lambda _: None, seal.sqlite.size)
+            self._is_changed = found != seal.checksum
         for seal, slots in states:
             for key, slot in slots.items():
                 if slot and slot.name in ids and seal.sqlite.commits <= commits:
                     self._cached[key] = cache, ids[slot.name], slot
-                    self._is_uncertain |= slot.position > History(self._log, key).writes.positions().newest
                 elif slot and slot.name in ids:  # The cache is older than this, by an unknown amount.
                     self._cached.setdefault(key, (cache, ids[slot.name], Slot()))
 
@@ -238,6 +238,9 @@ class Salvage:
                 )
             slot = Slot()
         self._replay_writes(key, merged, slot, gaps)
+        for page in logged.pages() if self._is_changed else ():  # The damage may have hidden records.
+            for record in page:
+                merged.apply(record)  # This is ignored if the record exists.
         return gaps + doubts
 
     def _add_cached(self, key: str, logged: Survivors, merged: Survivors, doubts: list[str]) -> bool:
@@ -253,14 +256,13 @@ class Salvage:
             doubts.append(f"{entry.label} may have wrong embeddings, because its cached index was changed")
         if self._is_changed:
             doubts.append(f"{entry.label} may have wrong records, because {files.SQLITE} was changed")
+            is_trusted = False  # That file has the newest embeddings too.
+        reason = "the log and the cache had different versions, and the import kept the other one"
         try:
             for page in cache.pages(id):
-                choices = [_choose(record, logged, is_trusted) for record in page]
+                choices = [_choose(record, logged, is_trusted, self._is_changed) for record in page]
                 for record, _ in choices:
                     merged.apply(record)
-                reason = (
-                    "the log and the cache had different embeddings, and the import kept the other version"
-                )
                 if others := [
                     DeadLetter(0, *entry[:3], reason, other.record()) for _, other in choices if other
                 ]:
@@ -269,28 +271,35 @@ class Salvage:
                 self._task.advance(len(page))
             for write in cache.unapplied(id):
                 merged.apply(write)
-        except sqlite3.DatabaseError as error:
+        except (sqlite3.DatabaseError, ValueError) as error:
             if "full" in str(error):
                 raise
             return False
         finally:
             if count:
                 doubts.append(
-                    f"{entry.label} may have wrong embeddings for {count} record(s); `stratalog-chroma "
-                    "dead-letters` prints their other versions"
+                    f"{entry.label} may have the wrong version of {count} record(s); `stratalog-chroma "
+                    "dead-letters` prints the other ones"
                 )
         return True
 
 
-def _choose(cached: Write, logged: Survivors, is_trusted: bool) -> tuple[Write, Write | None]:
-    """Return the version of a record to keep and, if its embedding is in doubt, the other one."""
+def _choose(
+    cached: Write, logged: Survivors, is_trusted: bool, is_changed: bool
+) -> tuple[Write, Write | None]:
+    """Return the version of a record to keep and, if that is in doubt, the other one.
+
+    ``is_trusted`` applies to the cached embedding, and ``is_changed`` to the other fields.
+    """
     if (is_trusted and cached.embedding is not None) or not (known := logged.get(cached.id)):
         return cached, None
-    if cached.embedding is not None and np.allclose(cached.embedding, known.embedding):
+    has_vector = np.shape(cached.embedding) == np.shape(known.embedding)
+    is_same_vector = has_vector and np.allclose(cached.embedding, known.embedding)
+    is_same_text = all(
+        getattr(cached, name) == getattr(known, name) for name in ("document", "uri", "metadata")
+    )
+    if is_same_vector and (is_same_text or not is_changed):
         return cached, None
-    if cached.embedding is not None and (cached.document, cached.metadata) != (
-        known.document,
-        known.metadata,
-    ):
-        return cached, known  # A lost write has changed the record.
-    return cached._replace(embedding=known.embedding), cached
+    if has_vector and not (is_same_vector or is_same_text):
+        return cached, known  # They are stored apart, so a lost write is likelier than damage to both.
+    return known if is_changed else cached._replace(embedding=known.embedding), cached

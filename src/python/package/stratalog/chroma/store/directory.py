@@ -8,7 +8,8 @@ import logging
 import os
 import time
 import weakref
-from collections.abc import Iterator
+import zlib
+from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any
@@ -18,8 +19,10 @@ from ...errors import ConflictError, InvalidArgumentError, LockedError, ReopenEr
 from ...ingest import Ingest
 from .catalog import Catalog
 from .files import SQLITE, empty, read_marker, sync_path
+from .history import History
 from .locks import POLL_SECONDS
-from .streams import Stream, cure, naming_cure
+from .state import Slot, State
+from .streams import Events, Stream, cure, naming_cure
 
 logger = logging.getLogger("stratalog")
 
@@ -162,9 +165,7 @@ class Directory:
     def read_log(self) -> Ingest:
         """Open the log for reading, with every write that has been acknowledged, beside any owner."""
         self.check()
-        marker = 0
-        with suppress(PermissionError):
-            marker = read_marker(self.cache)  # An owner changes this after the log, so it is read first.
+        patience = 0.0
         try:
             # After a crash, readers see the last writes only once the log has been recovered.
             if (self.log / "LOCK").exists():  # A backup has none, and must stay as it is.
@@ -172,14 +173,46 @@ class Directory:
                     pass
         except LockedError:
             time.sleep(VISIBILITY_SECONDS)
+            patience = ORPHAN_SECONDS
         except OSError as error:
             logger.warning("if the database's owner has crashed, its last writes may be missing: %s", error)
-            marker = 0
-        log = self.open_log(read_only=True)
-        if marker > Stream(log, "chroma/cache").positions().newest:
-            log.close()
-            raise RepairError(self.describe_newer_cache())
+            return self.open_log(read_only=True)
+        with ExitStack() as stack:
+            log = stack.enter_context(self.open_log(read_only=True))
+            slots = State(log).slots if (self.cache / SQLITE).exists() else {}
+            slots = {key: slots[key] for key in slots.keys() & Catalog(log).entries.keys()}
+            if self.is_cache_newer(log, slots, patience):
+                raise RepairError(self.describe_newer_cache())
+            stack.pop_all()
         return log
+
+    def is_cache_newer(self, log: Ingest, slots: Mapping[str, Slot], patience: float = 0) -> bool:
+        """Return whether the marker, a mirror or one of the ``slots`` shows that the log lacks records.
+
+        An owner changes the cache after the log, but a reader may need ``patience`` seconds to see that.
+        """
+        ends = [(History(log, key).writes, slot.position, 0) for key, slot in slots.items()]
+        with suppress(OSError):
+            ends.append((Stream(log, "chroma/cache"), read_marker(self.cache), 0))
+        for events in (Events(log, "chroma/catalog"), Events(log, "chroma/cache")):
+            mirror = events.read_mirror(self.cache)
+            ends += [(events, seq_id, offset) for offset, (seq_id, _) in mirror.items()]
+        deadline = time.monotonic() + patience
+        for stream, seq_id, offset in ends:
+            while seq_id > (found := stream.positions()).newest or offset >= found.next_offset:
+                if time.monotonic() >= deadline:
+                    return True
+                time.sleep(POLL_SECONDS)
+        return False
+
+    def has_new_quarantine(self, log: Ingest) -> bool:
+        """Return whether recovery has removed a commit from the log since the database was last opened."""
+        return self._quarantine() not in (b"0", log.collection("chroma/cache").attributes().get("quarantine"))
+
+    def accept_quarantine(self, log: Ingest) -> None:
+        """Note that the database continues from what recovery has left, so that those files are no news."""
+        if self.has_new_quarantine(log):
+            log.collection("chroma/cache").set_attribute("quarantine", self._quarantine())
 
     def describe_newer_cache(self) -> str:
         return (
@@ -217,6 +250,9 @@ class Directory:
                 with suppress(OSError):
                     usage[name] += path.stat().st_blocks * 512
         return usage
+
+    def _quarantine(self) -> bytes:
+        return b"%d" % zlib.crc32(" ".join(sorted(path.name for path in self.log.glob("*.aside"))).encode())
 
     def _missing_log(self) -> ConflictError:
         return ConflictError(

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import ctypes
+import errno
 import os
 import shutil
 import sqlite3
 import stat
 import struct
+import sys
 import zlib
 from collections.abc import Callable
 from contextlib import closing, suppress
@@ -26,6 +28,8 @@ INDEX_FILES = (LABELS, "header.bin", "data_level0.bin", "length.bin", "link_list
 RESERVE_BYTES = 32 << 20
 """With less free space, no fill starts, and failures are attributed to the disk."""
 CHUNK_BYTES = 1 << 20
+TICK_NANOS = 2 * 10**9
+"""Two writes can get the same time if they are less than this apart. FAT has the coarsest timestamps."""
 CLEANUP_TRIGGER = """
     create trigger if not exists stratalog_cleanup after delete on embeddings
     begin delete from embedding_metadata_array where id = old.id; end
@@ -68,14 +72,24 @@ def stamp_index(index: Path) -> list[int]:
     return stamp
 
 
-def checksum(directory: Path, names: tuple[str, ...], progress: Callable[[int], None]) -> int:
-    """Return the CRC-32 of those of the files that exist. ``progress`` receives the size of each chunk."""
+def checksum(
+    directory: Path, names: tuple[str, ...], progress: Callable[[int], None], limit: int = sys.maxsize
+) -> int | None:
+    """Return the CRC-32 of the first ``limit`` bytes of each existing file, or ``None`` on a disk error.
+
+    ``progress`` receives the size of each chunk.
+    """
     crc = 0
-    for name in names:
-        with suppress(FileNotFoundError), (directory / name).open("rb") as file:
-            while chunk := file.read(CHUNK_BYTES):
-                crc = zlib.crc32(chunk, crc)
-                progress(len(chunk))
+    try:
+        for name in names:
+            with suppress(FileNotFoundError), (directory / name).open("rb") as file:
+                while chunk := file.read(min(CHUNK_BYTES, limit - file.tell())):
+                    crc = zlib.crc32(chunk, crc)
+                    progress(len(chunk))
+    except OSError as error:
+        if error.errno != errno.EIO:
+            raise
+        return None
     return crc
 
 
@@ -100,10 +114,16 @@ def mount(directory: Path) -> str:
     return ""
 
 
-def sync_index(index: Path) -> None:
-    """Chroma syncs none of these files, and discards its other copy of the vectors once it has written them."""
+def sync_index(index: Path) -> list[int]:
+    """Make an index durable, and return a stamp that any later write changes.
+
+    Chroma syncs none of these files, and discards its other copy of the vectors once it has written them.
+    """
     for path in (*index.iterdir(), index):
+        with suppress(PermissionError):  # Only a file's owner can set its time.
+            os.utime(path, ns=(path.stat().st_mtime_ns - TICK_NANOS,) * 2)
         sync_path(path)
+    return stamp_index(index)
 
 
 def remove(path: Path) -> None:

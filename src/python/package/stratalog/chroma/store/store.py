@@ -71,6 +71,7 @@ class Store:
             resources.callback(cache.close)
             cache.open(retry_failed)
             catalog.set_window(options.history)  # A refusal must leave the log as it is.
+            directory.accept_quarantine(log)
             self.filler = Filler(catalog, cache, self.applier, self.dead_letters, directory.tasks)
             self.folder = Folder(log, catalog, cache, self.dead_letters)
             # Unlike an executor's, these threads keep working while clients close at interpreter exit.
@@ -163,6 +164,8 @@ class Store:
         self, key: str, name: str | None, modify: Callable[[str], object] | None, deadline: float = math.inf
     ) -> None:
         """Rename a collection, and adopt the description that results if ``modify`` is applied to its ID."""
+        if name is None and not modify:
+            return  # Chroma accepts this even for a deleted collection.
         changes: dict[str, Any] = {} if name is None else {"name": name}
         if name is not None:
             self.catalog.check_rename(key, name)
