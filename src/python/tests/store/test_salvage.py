@@ -4,6 +4,7 @@ import json
 import os
 import sys
 from shutil import copyfile, copytree, rmtree
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -237,7 +238,7 @@ def test_import_maps_no_index(template, data, spawn):
 
 
 @pytest.mark.parametrize("old", ["", "*.mirror", "*.marker"])
-def test_cache_that_is_ahead_is_neither_replaced_nor_ignored(old, data, run, capsys):
+def test_cache_that_is_ahead_is_neither_replaced_nor_ignored(old, data, run, capsys, monkeypatch):
     for id in "ab":
         rmtree(earlier := data.with_name("earlier"), ignore_errors=True)
         if data.exists():
@@ -251,6 +252,11 @@ def test_cache_that_is_ahead_is_neither_replaced_nor_ignored(old, data, run, cap
     with pytest.raises(RepairError, match="newer than the log"):
         connect(data)
     check_commands_refuse(data, run)
+    with monkeypatch.context() as patch:
+        patch.setattr(directory, "ORPHAN_SECONDS", 0)
+        patch.setattr(directory.Directory, "locked", Mock(side_effect=PermissionError("read-only")))
+        with pytest.raises(RepairError, match="newer than the log"):
+            directory.Directory(data).read_log()
     assert list(rescue(data, capsys)[0]["main"]) == ["a", "b"]
 
 

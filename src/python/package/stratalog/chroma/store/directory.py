@@ -176,10 +176,10 @@ class Directory:
             patience = ORPHAN_SECONDS
         except OSError as error:
             logger.warning("if the database's owner has crashed, its last writes may be missing: %s", error)
-            return self.open_log(read_only=True)
+            patience = ORPHAN_SECONDS
         with ExitStack() as stack:
             log = stack.enter_context(self.open_log(read_only=True))
-            slots = State(log).slots if (self.cache / SQLITE).exists() else {}
+            slots = State(log).slots if os.path.exists(self.cache / SQLITE) else {}
             slots = {key: slots[key] for key in slots.keys() & Catalog(log).entries.keys()}
             if self.is_cache_newer(log, slots, patience):
                 raise RepairError(self.describe_newer_cache())
