@@ -95,11 +95,11 @@ def test_damage_in_a_crash_under_load(victim, file, how, before, serve, data):
         with suppress(psutil.NoSuchProcess):
             chroma.kill()
         wait_until(lambda: not chroma.is_running() or chroma.status() == psutil.STATUS_ZOMBIE)
-        damage(data, file, how)
+        is_changed = damage(data, file, how)
         front.start() if victim == "server" else psutil.Process(front.process.pid).resume()
         assert persist(lambda: front.client().get_collection("main").count()) >= len(before["main"])
     check(front.client(), predict(before, history))
-    assert front.status()["repairs"] >= (file in (*INDEX_FILES, "chroma.sqlite3"))
+    assert front.status()["repairs"] >= (is_changed and file in (*INDEX_FILES, "chroma.sqlite3"))
 
 
 def with_kills(countdown, victims, delay, command, arguments):
