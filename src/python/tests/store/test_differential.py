@@ -206,6 +206,12 @@ def compare_edge_cases(stock, client, is_remote=False):
             assert expected is chromadb.errors.ChromaError
             expected = chromadb.errors.InvalidArgumentError
         assert found == expected, (method, ascii(case)[:100])
+    for metadata in [{}, {"": 1}, {"#a": 1}, {"$a": 1}, {"a": 1}]:
+        expected, found = (
+            outcome(lambda: c.get_or_create_collection("main", metadata=metadata).metadata)
+            for c in (stock, client)
+        )
+        assert found == expected, metadata
     # This write would make a stock embedded collection unreadable.
     with pytest.raises(chromadb.errors.ChromaError):
         pair[1].add("a", [1, 2], {"k": [nan]})

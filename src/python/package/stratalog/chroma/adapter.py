@@ -21,7 +21,7 @@ from .store.dead_letters import DeadLetter
 from .store.engine import StoredSchema
 from .store.options import Options
 from .store.store import Store
-from .store.validation import to_records
+from .store.validation import check_collection_metadata, to_records
 
 FORWARDED = {
     *(
@@ -131,6 +131,8 @@ class Adapter:
             )
             return engine.server.create_collection(temporary, *description, **engine.scope)
 
+        if reuse:
+            check_collection_metadata(metadata)
         engine = self.store.engine
         return self.store.create_collection(
             scope, name, reuse, create, read_your_writes=self._read_your_writes

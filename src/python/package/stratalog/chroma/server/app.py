@@ -34,7 +34,7 @@ from ..store.child import Child
 from ..store.engine import DATABASE as CACHE
 from ..store.locks import POLL_SECONDS
 from ..store.store import Store
-from ..store.validation import check_name
+from ..store.validation import check_collection_metadata, check_name
 from .http import Bodies, Call, Message, Receive, RefusalError, Reply, ReplyError
 from .payloads import Delete, Modification, Named, Payload, PayloadError, Write, parse
 
@@ -312,6 +312,8 @@ class Api:
             return Model.from_json(orjson.loads(self._ask("POST", "", call._replace(body=body)).body))
 
         payload = parse(Named, call)
+        if payload.get_or_create:
+            check_collection_metadata((payload.model_extra or {}).get("metadata"))
         arguments = Scope(**scope), payload.name, payload.get_or_create, create, call.deadline
         return Reply.json(_fields(await _run(self._waiters, self._store.create_collection, *arguments)))
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import ipaddress
 import math
 import re
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 import numpy as np
@@ -54,15 +54,27 @@ def to_records(
         _check_size(record)
         _check_document(record)
     for metadata in metadatas or ():
-        for key in metadata or ():
-            if not is_valid_key(key):
-                raise InvalidArgumentError(f"Metadata key {key!r} must not be empty or start with # or $")
+        _check_keys(metadata or ())
     if embeddings is not None:
         for record, row in zip(records, _matrix(embeddings)):
             record["embedding"] = row
     if "" in ids:
         raise InvalidArgumentError("An ID must not be empty")
     return records
+
+
+def check_collection_metadata(metadata: object) -> None:
+    """Make the checks that precede the search for an existing collection, whose metadata is then kept."""
+    if metadata == {}:
+        raise InvalidArgumentError("Validation error: metadata: Metadata cannot be empty")
+    if isinstance(metadata, dict):
+        _check_keys(key for key in metadata if isinstance(key, str))
+
+
+def _check_keys(keys: Iterable[str]) -> None:
+    for key in keys:
+        if not is_valid_key(key):
+            raise InvalidArgumentError(f"Metadata key {key!r} must not be empty or start with # or $")
 
 
 def is_valid_key(key: str) -> bool:
