@@ -211,6 +211,7 @@ def test_routes_limits_and_cors(serve, tmp_path):
     for route in (f"{path}/functions/attach", f"{path}/add/", f"{path}/new", "/api/v1/reset"):
         assert front.http.post(route, json=one(ids=["y"])).status_code == 501
     assert front.http.get("/api/v1/heartbeat").status_code == 410
+    assert front.http.get("/api/v2").json()["nanosecond heartbeat"]  # AsyncHttpClient uses this path.
     assert front.http.get("/api/v2/healthcheck").status_code == 200
     assert front.http.get(f"{path}/count").json() == 1
 

@@ -124,7 +124,7 @@ class Api:
             ("POST", "/api/v2/tenants", self._create_tenant),
             ("GET", TENANT, self._get_tenant),
             ("POST", "/api/v2/reset", self._reset),
-            ("GET", "/api/v2/heartbeat", self._heartbeat),
+            ("GET", "/api/v2(?:/heartbeat)?", self._heartbeat),
             *(("GET", path, partial(_constant, Reply.json(value))) for path, value in CONSTANTS.items()),
             ("GET", "/healthz", self._health),
             ("GET", "/metrics", self._metrics),
