@@ -193,6 +193,8 @@ fn followers_continue_after_a_restore_only_from_shared_records() {
         lines.iter().for_each(|lines| expect(lines, 0..50 + lost));
         config.listen = service.url["http://".len()..].parse().unwrap();
         drop(service);
+        // A process that another test is starting has a copy of the listener until it calls `exec`.
+        wait_until("the port is closed", || std::net::TcpStream::connect(config.listen).is_err());
         let _service = Service::bind(Ingest::open(tmp.path("copy")).unwrap(), config);
 
         for (mut follower, lines) in followers.into_iter().zip(&lines) {
