@@ -45,7 +45,8 @@ fn logs_are_read_and_continued() {
 fn logs_are_repaired_without_loss() {
     for name in LOGS {
         let target = tempfile::tempdir().unwrap();
-        check::repair(copy(name).path(), target.path(), &mut |_| {}).unwrap();
+        let report = check::repair(copy(name).path(), target.path(), &mut |_| {}).unwrap();
+        assert!(!report.has_unknown_loss, "{name}: {report:?}");
         assert_contents(&Ingest::open(target.path()).unwrap(), name);
     }
 }
