@@ -203,6 +203,45 @@ def test_damaged_sqlite_changes_no_logged_record(statement, data, capsys):
     assert rescue(data, capsys)[0] == expected
 
 
+@pytest.mark.parametrize("loss", ["gap", "end"])
+def test_damaged_sqlite_revives_no_record_whose_delete_was_lost(loss, data, run, capsys):
+    with connect(data) as client:
+        client.create_collection("main").add(["kept", "<gone>"], [[1], [2]], documents=["<kept>", "text"])
+    copytree(data / "log", earlier := data.with_name("earlier"))
+    with connect(data) as client:
+        client.get_collection("main").delete("<gone>")
+        client.get_collection("main").add("later", [3])
+    if loss == "gap":
+        hide(max(data.glob("log/*.segment")), lambda old: b"<????>".join(old.rsplit(b"<gone>", 1)))
+    else:
+        rmtree(data / "log")
+        copytree(earlier, data / "log")
+    hide(data / "cache/chroma.sqlite3", lambda old: old.replace(b"<kept>", b"<????>"))
+    found, _, output = rescue(data, capsys)
+    assert list(found["main"]) == ["kept", "later"] and "lacks 1 record(s) that" in output
+    assert letters(run, data)["<gone>"]["document"] == "text"
+
+
+@pytest.mark.parametrize(("name", "problem"), [(files.SQLITE, "records"), (files.LABELS, "embeddings")])
+def test_read_error_while_closing_is_remembered(name, problem, data, capsys, caplog, monkeypatch):
+    def checksum(directory, names, *arguments, original=files.checksum):
+        return None if name in names else original(directory, names, *arguments)
+
+    with monkeypatch.context() as patch, connect(data) as client:
+        main = client.create_collection("main", configuration={"hnsw": {"sync_threshold": 2}})
+        main.add(["a", "b"], [[1], [2]])
+        expected = contents(client)
+        patch.setattr(files, "checksum", checksum)
+    assert "the disk failed to read" in caplog.text
+    marker = (path := data / "cache/stratalog.marker").read_text()
+    path.write_text(str(2**62))  # The import therefore reads the cache.
+    assert f"may have wrong {problem}" in rescue(data, capsys)[2]
+    path.write_text(marker)
+    indexes = set(data.glob("cache/*/header.bin"))
+    with connect(data) as client:
+        assert contents(client) == expected and set(data.glob("cache/*/header.bin")) - indexes
+
+
 @pytest.mark.parametrize("pattern", ["chroma.sqlite3", "*/data_level0.bin", "*.marker", "*.mirror"])
 def test_read_error_is_damage_to_the_cache(pattern, template, data, run):
     prepare(template, data, "good")

@@ -89,7 +89,11 @@ class Salvage:
             self._replay_copy(key, logged, gaps)
             self._replay_writes(key, logged, Slot(), gaps)
             if uses_cache := key in self._cached and (gaps or self._is_uncertain):
+                _, _, slot = self._cached[key]
+                has_lost_writes = bool(gaps) or slot.position > history.writes.positions().newest
                 gaps = self._merge(key, logged, merged)
+                if self._is_changed:
+                    gaps += self._add_hidden(self.entries[key], logged, merged, has_lost_writes)
             self._problems += gaps
             for page in (merged if uses_cache else logged).pages():
                 sizes = (len(record.embedding) for record in page if record.embedding is not None)
@@ -238,10 +242,27 @@ class Salvage:
                 )
             slot = Slot()
         self._replay_writes(key, merged, slot, gaps)
-        for page in logged.pages() if self._is_changed else ():  # The damage may have hidden records.
-            for record in page:
-                merged.apply(record)  # This is ignored if the record exists.
         return gaps + doubts
+
+    def _add_hidden(
+        self, entry: Entry, logged: Survivors, merged: Survivors, has_lost_writes: bool
+    ) -> list[str]:
+        """Add the records that damage may have hidden in the cache, and return the doubts.
+
+        If a lost write may have deleted them instead, they become dead letters.
+        """
+        reason = "the damaged cache lacked it, and a write that the log has lost may have deleted it"
+        count = 0
+        for page in logged.pages():
+            hidden = [record for record in page if not merged.get(record.id)]
+            if not has_lost_writes:
+                for record in hidden:
+                    merged.apply(record)
+            elif hidden:
+                self._letters.store([DeadLetter(0, *entry[:3], reason, record.record()) for record in hidden])
+                count += len(hidden)
+        doubt = f"{entry.label} lacks {count} record(s) that a lost write may have deleted"
+        return [f"{doubt}; `stratalog-chroma dead-letters` prints them"] if count else []
 
     def _add_cached(self, key: str, logged: Survivors, merged: Survivors, doubts: list[str]) -> bool:
         """Add the cache's records, and return whether all of them could be read."""

@@ -12,6 +12,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Generic, TypeVar
 
 import chromadb
@@ -134,6 +135,11 @@ class Cache:
             if is_late():
                 raise Interrupted
 
+        def read(path: Path, names: tuple[str, ...]) -> int | None:
+            if (checksum := files.checksum(path, names, progress)) is None:
+                logger.warning("the disk failed to read a file in %s; the log will replace it", path)
+            return checksum
+
         self.engine.stop()
         stamp, directory = self._read_stamp(), self.engine.directory
         if self._sqlite is None or not stamp.follows(self._stamp) or self._has_journal():
@@ -146,9 +152,10 @@ class Cache:
             os.fsync(self._sqlite)
             for key, slot in slots.items():
                 if self.engine.is_intact(slot):
-                    checksum = files.checksum(directory / slot.directory, files.INDEX_FILES, progress)
-                    slots[key] = slot._replace(checksum=checksum)
-            checksum = files.checksum(directory, (files.SQLITE,), progress)
+                    checksum = read(directory / slot.directory, files.INDEX_FILES)
+                    slots[key] = slot.emptied() if checksum is None else slot._replace(checksum=checksum)
+            if (checksum := read(directory, (files.SQLITE,))) is None:
+                stamp, checksum = stamp._replace(mtime=0), -1  # No file matches these.
             self._state.save(slots, self._state.seal._replace(sqlite=stamp, checksum=checksum))
 
     def mirror(self, is_enabled: bool = True) -> None:
