@@ -179,8 +179,70 @@ def test_log_makes_up_for_damaged_text(template, data, run, capsys):
     hide(data / "cache/chroma.sqlite3", lambda old: old.replace(b"<55>", b"<??>"))
     found, others = rescue(data, capsys)[0]["notes"], letters(run, data)
     assert found["55"] == template[2]["notes"]["55"] and others["55"]["document"].startswith("<??>")
-    # Both its text and its embedding differ, which shows that the lost write has changed this one.
-    assert found["31"] == template[2]["notes"]["31"] and others["31"]["document"].startswith("<31>")
+    # The lost write has changed this one, but so could the damage have.
+    assert found["31"] == template[1]["before"]["31"] and others["31"]["document"] == "<updated>"
+
+
+def zero_root_page(data, name):
+    with files.connect(data / "cache", "ro") as database:
+        ((page,),) = database.execute("select rootpage from sqlite_master where name = ?", [name])
+    zero_block(data / "cache/chroma.sqlite3", page - 1)
+
+
+@pytest.mark.parametrize(
+    "statement",
+    [
+        "delete from embeddings where embedding_id = '55'",
+        "update embedding_metadata set string_value = '?' where string_value like '<55>%'",
+    ],
+)
+def test_cache_without_a_checksum_is_compared_with_the_log(statement, template, data, run, capsys):
+    prepare(template, data, "killed")
+    zero(data, "<45>")
+    change_cache(data, statement)
+    assert "dead-letters" in rescue(data, capsys)[2]
+    assert list(others := letters(run, data)) == ["55"] and others["55"]["document"].startswith("<55>")
+
+
+def test_malformed_cache_without_a_checksum_overrides_no_logged_record(template, data, capsys):
+    prepare(template, data, "killed")
+    zero(data, "<45>")
+    hide(data / "cache/chroma.sqlite3", lambda old: old.replace(b"<55>", b"<??>"))
+    zero_root_page(data, "embedding_metadata_int_value")
+    found, _, output = rescue(data, capsys)
+    assert found == template[2] and "'notes' may have wrong records" in output
+
+
+@pytest.mark.parametrize("table", ["embeddings_queue", "embedding_metadata", "collections"])
+def test_unreadable_cache_is_reported(table, template, data, run, capsys):
+    prepare(template, data, "good")
+    zero(data, "<updated>")
+    zero_root_page(data, table)
+    found, _, output = rescue(data, capsys)
+    assert "could not be read" in output
+    assert table != "embeddings_queue" or ("32" not in found["notes"] and "32" in letters(run, data))
+
+
+@pytest.mark.parametrize(("old", "new"), [(b'"threshold"', b'"tireshold"'), (b" {", b"9 {")])
+def test_damaged_line_of_a_mirror_is_ignored(old, new, template, data, run, capsys):
+    prepare(template, data, "good")
+    lines = (path := data / "cache/chroma-cache.mirror").read_bytes().splitlines(keepends=True)
+    path.write_bytes(b"".join([*lines, next(line for line in lines if old in line).replace(old, new)]))
+    assert "intact" in run("status")
+    rmtree(data / "log")
+    assert rescue(data, capsys)[0] == template[2]
+
+
+def test_older_log_revives_no_collection_that_the_cache_knows_to_be_deleted(data, capsys):
+    with connect(data) as client:
+        client.create_collection("gone").add("a", [1])
+    copytree(data / "log", earlier := data.with_name("earlier"))
+    with connect(data) as client:
+        client.delete_collection("gone")
+        fold(client)
+    rmtree(data / "log")
+    copytree(earlier, data / "log")
+    assert rescue(data, capsys)[0] == {}
 
 
 @pytest.mark.parametrize(
@@ -333,6 +395,14 @@ def test_status_does_not_hide_the_loss_of_the_last_commit(tears, data, run, caps
     for _ in range(tears):
         run("status", path=(data := tear(data)))
     assert "may have lost its last writes" in rescue(data, capsys)[2]
+
+
+def test_removal_of_the_last_commit_is_reported_until_the_database_has_continued(data, run, caplog):
+    torn = tear(data)
+    run("status", path=torn)
+    for expected in (1, 2, 2):
+        assert caplog.text.count("recovery has removed the last commit") == expected
+        connect(torn).close()
 
 
 def test_torn_commit_is_no_loss_once_the_database_has_continued(data, capsys):

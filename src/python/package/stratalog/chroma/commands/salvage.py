@@ -1,7 +1,8 @@
 """Reads a database whose log may be damaged, without changing it.
 
 The cache has a collection's records up to some position. If the log has lost writes, the records are those of
-the cache, changed by the intact writes after that position. Only gaps among the latter are losses.
+the cache, changed by the intact writes after that position. Only gaps among the latter are losses. Unless
+the cache passes its checksums, the result is then compared with the log's, so that no intact record is dropped.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ import sqlite3
 import warnings
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
+from enum import Enum, auto
 from itertools import islice
 from pathlib import Path
 from typing import Any
@@ -40,6 +42,15 @@ logger = logging.getLogger("stratalog")
 DEFAULT = Scope(DEFAULT_TENANT, DEFAULT_DATABASE)
 
 
+class Trust(Enum):
+    """What is known about a file of the cache."""
+
+    VERIFIED = auto()
+    UNKNOWN = auto()
+    """It has no checksum, because the database was not closed."""
+    DAMAGED = auto()
+
+
 class Salvage:
     """Like ``Source``. It copies the dead letters to ``letters``, and adds each loss to ``problems``."""
 
@@ -60,8 +71,8 @@ class Salvage:
         self._log = resources.enter_context(self._repair(scratch / "log"))
         self._cached: dict[str, tuple[Source, str, Slot]] = {}
         """The ID in Chroma and the slot of each collection that the cache has."""
-        self._is_changed = False
-        """Whether the cache's SQLite file fails its checksum."""
+        self._sqlite = Trust.UNKNOWN
+        self._cache_error: Exception | None = None
         try:
             if (directory.cache / files.SQLITE).exists():
                 self._find_cached(resources.enter_context(Source(directory.cache, scratch / "cache", task)))
@@ -69,6 +80,7 @@ class Salvage:
             if not isinstance(error, InvalidArgumentError) and error.errno != errno.EIO:
                 raise
             logger.warning("using only the log: %s", error)
+            self._cache_error = error
         slots = {key: slot for key, (_, _, slot) in self._cached.items()}
         self._is_uncertain |= directory.is_cache_newer(self._log, slots)
         self._read_catalog()
@@ -88,14 +100,18 @@ class Salvage:
         with closing(Survivors()) as logged, closing(Survivors()) as merged:
             self._replay_copy(key, logged, gaps)
             self._replay_writes(key, logged, Slot(), gaps)
-            if uses_cache := key in self._cached and (gaps or self._is_uncertain):
-                _, _, slot = self._cached[key]
-                has_lost_writes = bool(gaps) or slot.position > history.writes.positions().newest
-                gaps = self._merge(key, logged, merged)
-                if self._is_changed:
-                    gaps += self._add_hidden(self.entries[key], logged, merged, has_lost_writes)
-            self._problems += gaps
-            for page in (merged if uses_cache else logged).pages():
+            pages = logged.pages()
+            if key in self._cached and (gaps or self._is_uncertain):
+                has_lost_writes = (
+                    bool(gaps) or self._cached[key][2].position > history.writes.positions().newest
+                )
+                sqlite, index = self._merge(key, merged)
+                pages = self._compare(self.entries[key], merged, logged, sqlite, index, has_lost_writes)
+            else:
+                self._problems += gaps
+                if self._cache_error and (gaps or self._is_uncertain):
+                    self._problems.append(_unreadable(self.entries[key], self._cache_error))
+            for page in pages:
                 sizes = (len(record.embedding) for record in page if record.embedding is not None)
                 entry = self.entries[key]
                 self.entries[key] = entry._replace(dimension=entry.dimension or next(sizes, None))
@@ -158,9 +174,11 @@ class Salvage:
             commits = files.Stamp.of(file.fileno()).commits
         states = [State.decode(event) for _, event in self._events("chroma/cache")[0]]
         sealed = [s for s, _ in states if s.checksum is not None and s.sqlite.commits == commits]
-        for seal in [seal for seal in sealed if seal.tenant in cache.tenants][-1:]:
+        if seal := next((seal for seal in reversed(sealed) if seal.tenant in cache.tenants), None):
             found = files.checksum(self._directory.cache, (files.SQLITE,), lambda _: None, seal.sqlite.size)
-            self._is_changed = found != seal.checksum
+            self._sqlite = Trust.VERIFIED if found == seal.checksum else Trust.DAMAGED
+        elif cache.is_malformed():
+            self._sqlite = Trust.DAMAGED
         for seal, slots in states:
             for key, slot in slots.items():
                 if slot and slot.name in ids and seal.sqlite.commits <= commits:
@@ -172,7 +190,9 @@ class Salvage:
         events, is_complete = self._events("chroma/catalog")
         catalog = Catalog(self._log, events=events)
         self.window, self.entries = catalog.window, catalog.entries
-        self._histories = {key: History(self._log, key) for key in catalog.mentioned}
+        # An older log can still have a collection that the mirror's later events have deleted and forgotten.
+        created = {key for _, event in events for kind, key, _ in event["changes"] if kind == "collection"}
+        self._histories = {key: History(self._log, key) for key in created}
         if not is_complete:
             self._problems.append(
                 "the catalog lacks changes, so a collection may have an old name or settings, or be undeleted"
@@ -228,99 +248,119 @@ class Salvage:
             if record.seq_id not in self._rejected:
                 survivors.apply(Write.of(record))
 
-    def _merge(self, key: str, logged: Survivors, merged: Survivors) -> list[str]:
-        """Combine the cache with the log, whose intact writes alone result in ``logged``. Return the losses."""
-        history, slot, gaps, doubts = self._histories[key], self._cached[key][2], list[str](), list[str]()
+    def _merge(self, key: str, merged: Survivors) -> tuple[Trust, Trust]:
+        """Combine the cache with the log's later writes. Return the trust in SQLite and in the index."""
+        history, slot, gaps = self._histories[key], self._cached[key][2], list[str]()
         is_recent = slot.position >= max(history.base().position, history.writes.positions().purged)
-        if not (is_recent and self._add_cached(key, logged, merged, doubts)):
+        trust = self._add_cached(key, merged) if is_recent else None
+        if not trust:
             self._replay_copy(key, merged, gaps)
             if gaps and not is_recent:
-                self._add_cached(key, logged, merged, doubts)
-                doubts.append(
+                trust = self._add_cached(key, merged)
+                gaps.append(
                     f"{self.entries[key].label} was completed from an older cache, so it may have records that "
                     "were deleted or changed since"
                 )
             slot = Slot()
         self._replay_writes(key, merged, slot, gaps)
-        return gaps + doubts
+        self._problems += gaps
+        return trust or (Trust.DAMAGED, Trust.DAMAGED)
 
-    def _add_hidden(
-        self, entry: Entry, logged: Survivors, merged: Survivors, has_lost_writes: bool
-    ) -> list[str]:
-        """Add the records that damage may have hidden in the cache, and return the doubts.
-
-        If a lost write may have deleted them instead, they become dead letters.
-        """
-        reason = "the damaged cache lacked it, and a write that the log has lost may have deleted it"
-        count = 0
-        for page in logged.pages():
-            hidden = [record for record in page if not merged.get(record.id)]
-            if not has_lost_writes:
-                for record in hidden:
-                    merged.apply(record)
-            elif hidden:
-                self._letters.store([DeadLetter(0, *entry[:3], reason, record.record()) for record in hidden])
-                count += len(hidden)
-        doubt = f"{entry.label} lacks {count} record(s) that a lost write may have deleted"
-        return [f"{doubt}; `stratalog-chroma dead-letters` prints them"] if count else []
-
-    def _add_cached(self, key: str, logged: Survivors, merged: Survivors, doubts: list[str]) -> bool:
-        """Add the cache's records, and return whether all of them could be read."""
-        cache, id, slot = self._cached[key]
-        index, entry, count = self._directory.cache / slot.directory, self.entries[key], 0
-        is_trusted = bool(slot.directory) and (
-            slot.files == files.stamp_index(index)
-            if slot.checksum is None
-            else slot.checksum == files.checksum(index, files.INDEX_FILES, lambda _: None)
-        )
-        if not is_trusted:
-            doubts.append(f"{entry.label} may have wrong embeddings, because its cached index was changed")
-        if self._is_changed:
-            doubts.append(f"{entry.label} may have wrong records, because {files.SQLITE} was changed")
-            is_trusted = False  # That file has the newest embeddings too.
-        reason = "the log and the cache had different versions, and the import kept the other one"
+    def _add_cached(
+        self, key: str, merged: Survivors, reads_queue: bool = True
+    ) -> tuple[Trust, Trust] | None:
+        """Add the cache's records. Return the trust in SQLite and in the index, unless some were unreadable."""
+        (cache, id, slot), entry = self._cached[key], self.entries[key]
         try:
-            for page in cache.pages(id):
-                choices = [_choose(record, logged, is_trusted, self._is_changed) for record in page]
-                for record, _ in choices:
+            for page in cache.pages(id, reads_queue):
+                for record in page:
                     merged.apply(record)
-                if others := [
-                    DeadLetter(0, *entry[:3], reason, other.record()) for _, other in choices if other
-                ]:
-                    self._letters.store(others)
-                    count += len(others)
                 self._task.advance(len(page))
-            for write in cache.unapplied(id):
+            for write in cache.unapplied(id) if reads_queue else ():
                 merged.apply(write)
         except (sqlite3.DatabaseError, ValueError) as error:
             if "full" in str(error):
                 raise
-            return False
-        finally:
-            if count:
-                doubts.append(
-                    f"{entry.label} may have the wrong version of {count} record(s); `stratalog-chroma "
-                    "dead-letters` prints the other ones"
-                )
-        return True
+            if not reads_queue:
+                return None
+            self._problems.append(_unreadable(entry, error))
+            return self._add_cached(key, merged, reads_queue=False)
+        index, sqlite = self._check_index(slot), self._sqlite if reads_queue else Trust.DAMAGED
+        if index is Trust.DAMAGED:
+            self._problems.append(
+                f"{entry.label} may have wrong embeddings, because its cached index was changed"
+            )
+        if self._sqlite is Trust.DAMAGED:
+            self._problems.append(f"{entry.label} may have wrong records, because {files.SQLITE} was changed")
+        return sqlite, index
+
+    def _check_index(self, slot: Slot) -> Trust:
+        index = self._directory.cache / slot.directory
+        if slot.checksum is not None:
+            is_same = slot.checksum == files.checksum(index, files.INDEX_FILES, lambda _: None)
+            return Trust.VERIFIED if is_same else Trust.DAMAGED
+        if not slot.directory or slot.files != files.stamp_index(index):
+            return Trust.DAMAGED
+        return (
+            Trust.UNKNOWN if slot.files else Trust.VERIFIED
+        )  # Until its first save, SQLite has every vector.
+
+    def _compare(
+        self,
+        entry: Entry,
+        merged: Survivors,
+        logged: Survivors,
+        sqlite: Trust,
+        index: Trust,
+        has_lost_writes: bool,
+    ) -> Iterator[list[Write]]:
+        """Yield the records to keep. Where the cache is in doubt and the log differs, store a dead letter."""
+        differing = omitted = 0
+        for page in merged.pages():
+            choices = [_choose(record, logged.get(record.id), sqlite, index) for record in page]
+            reason = "the log and the cache had different versions, and the import kept the other one"
+            differing += self._set_aside(entry, [other for _, other in choices if other], reason)
+            yield [record for record, _ in choices]
+        for page in logged.pages() if sqlite is not Trust.VERIFIED else ():
+            # Damage has hidden these records in the cache, or a write that the log has lost has deleted them.
+            hidden = [record for record in page if not merged.get(record.id)]
+            if has_lost_writes or sqlite is Trust.UNKNOWN:
+                omitted += self._set_aside(entry, hidden, "the cache lacked it, so it may have been deleted")
+            else:
+                yield hidden
+        advice = "`stratalog-chroma dead-letters` prints"
+        if differing:
+            self._problems.append(
+                f"{entry.label} may have the wrong version of {differing} record(s); {advice} the other ones"
+            )
+        if omitted:
+            self._problems.append(
+                f"{entry.label} lacks {omitted} record(s) that a lost write may have deleted; {advice} them"
+            )
+
+    def _set_aside(self, entry: Entry, records: list[Write], reason: str) -> int:
+        if records:
+            self._letters.store([DeadLetter(0, *entry[:3], reason, record.record()) for record in records])
+        return len(records)
 
 
-def _choose(
-    cached: Write, logged: Survivors, is_trusted: bool, is_changed: bool
-) -> tuple[Write, Write | None]:
-    """Return the version of a record to keep and, if that is in doubt, the other one.
+def _unreadable(entry: Entry, error: Exception) -> str:
+    return f"{entry.label} may lack writes and deletions that only the cache had, which could not be read: {error}"
 
-    ``is_trusted`` applies to the cached embedding, and ``is_changed`` to the other fields.
-    """
-    if (is_trusted and cached.embedding is not None) or not (known := logged.get(cached.id)):
+
+def _choose(cached: Write, logged: Write | None, sqlite: Trust, index: Trust) -> tuple[Write, Write | None]:
+    """Return the version of a record to keep and, if that is in doubt, the other one."""
+    if not logged or (sqlite is index is Trust.VERIFIED and cached.embedding is not None):
         return cached, None
-    has_vector = np.shape(cached.embedding) == np.shape(known.embedding)
-    is_same_vector = has_vector and np.allclose(cached.embedding, known.embedding)
+    has_vector = np.shape(cached.embedding) == np.shape(logged.embedding)
+    is_same_vector = has_vector and np.allclose(cached.embedding, logged.embedding)
     is_same_text = all(
-        getattr(cached, name) == getattr(known, name) for name in ("document", "uri", "metadata")
+        getattr(cached, name) == getattr(logged, name) for name in ("document", "uri", "metadata")
     )
-    if is_same_vector and (is_same_text or not is_changed):
+    if is_same_vector and (is_same_text or sqlite is Trust.VERIFIED):
         return cached, None
-    if has_vector and not (is_same_vector or is_same_text):
-        return cached, known  # They are stored apart, so a lost write is likelier than damage to both.
-    return known if is_changed else cached._replace(embedding=known.embedding), cached
+    if sqlite is Trust.DAMAGED:  # That file has the newest embeddings too.
+        return logged, cached
+    if has_vector and (index is not Trust.DAMAGED or not is_same_text):
+        return cached, logged
+    return cached._replace(embedding=logged.embedding), cached

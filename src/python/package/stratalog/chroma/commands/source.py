@@ -11,6 +11,7 @@ import json
 import os
 import pickletools
 import shutil
+import sqlite3
 import stat
 import struct
 from collections.abc import Iterator
@@ -91,11 +92,20 @@ class Source(ExitStack):
         query = "select count(*) from embeddings where segment_id = ?"
         return int(self._sql.execute(query, [self._segment(key, "METADATA")]).fetchone()[0])
 
-    def pages(self, key: str) -> Iterator[list[Write]]:
-        """Yield a collection's records in the order of their insertion. A lost embedding is ``None``."""
+    def is_malformed(self) -> bool:
+        """Return whether SQLite finds damage to the structure of its file. It has no checksums for values."""
+        with suppress(sqlite3.DatabaseError):
+            return bool(self._sql.execute("pragma integrity_check(1)").fetchone() != ("ok",))
+        return True
+
+    def pages(self, key: str, reads_queue: bool = True) -> Iterator[list[Write]]:
+        """Yield a collection's records in the order of their insertion. A lost embedding is ``None``.
+
+        Without ``reads_queue``, the embeddings are those from when the index was last saved.
+        """
         segment = self._segment(key, "METADATA")
         index = _Index(self._directory / str(UUID(self._segment(key, "VECTOR"))), self.entries[key])
-        recent = self._recent_vectors(key, index)
+        recent = self._recent_vectors(key, index) if reads_queue else {}
         page: list[Write] = []
         size = 0
         query = "select id, embedding_id from embeddings where segment_id = ? order by id"

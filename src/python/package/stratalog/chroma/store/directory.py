@@ -183,6 +183,7 @@ class Directory:
             slots = {key: slots[key] for key in slots.keys() & Catalog(log).entries.keys()}
             if self.is_cache_newer(log, slots, patience):
                 raise RepairError(self.describe_newer_cache())
+            self._report_quarantine(log)
             stack.pop_all()
         return log
 
@@ -211,8 +212,17 @@ class Directory:
 
     def accept_quarantine(self, log: Ingest) -> None:
         """Note that the database continues from what recovery has left, so that those files are no news."""
-        if self.has_new_quarantine(log):
+        if self._report_quarantine(log):
             log.collection("chroma/cache").set_attribute("quarantine", self._quarantine())
+
+    def _report_quarantine(self, log: Ingest) -> bool:
+        if is_new := self.has_new_quarantine(log):
+            logger.warning(
+                "recovery has removed the last commit from %s, and kept it in an .aside file. That is normal after "
+                "a crash during a write; if the disk damaged the commit instead, repeat the last writes",
+                self.log,
+            )
+        return is_new
 
     def describe_newer_cache(self) -> str:
         return (

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import threading
+import zlib
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
@@ -141,7 +142,7 @@ class Events(Stream):
             seq_id = self.append([OperationRecord(id="#", document=(text := encode_json(value)))], producer)
             if self._mirror:
                 with suppress(OSError):
-                    self._mirror.write(f"{self.positions().next_offset - 1} {seq_id} {text}\n".encode())
+                    self._mirror.write(_mirror_line(self.positions().next_offset - 1, seq_id, text))
             return seq_id
 
     def read_json(self) -> list[tuple[LogRecord, Any]]:
@@ -167,8 +168,8 @@ class Events(Stream):
                 self._mirror = None
                 mirror.close()
             if cache:
-                lines = [f"{r.log_offset} {r.seq_id} {r.document}\n" for r, _ in self.read_json()]
-                (new := (path := self._path(cache)).with_suffix(".new")).write_text("".join(lines))
+                lines = [_mirror_line(r.log_offset, r.seq_id, r.document or "") for r, _ in self.read_json()]
+                (new := (path := self._path(cache)).with_suffix(".new")).write_bytes(b"".join(lines))
                 self._mirror = FileIO(new.replace(path), "a")
 
     def read_mirror(self, cache: Path) -> dict[int, tuple[int, Any]]:
@@ -177,9 +178,17 @@ class Events(Stream):
         with suppress(OSError), self._path(cache).open("rb") as file:
             for line in file:
                 with suppress(ValueError, KeyError):
-                    offset, seq_id, text = line.split(b" ", 2)
-                    events[int(offset)] = int(seq_id), decode_json(text, self.name)
+                    fields, has_crc, _ = line.partition(b"\t")  # The format makes it optional.
+                    offset, seq_id, text = fields.decode().split(" ", 2)
+                    if not has_crc or line == _mirror_line(int(offset), int(seq_id), text):
+                        events[int(offset)] = int(seq_id), decode_json(text, self.name)
         return events
 
     def _path(self, cache: Path) -> Path:
         return cache / f"{self.name.replace('/', '-')}.mirror"
+
+
+def _mirror_line(offset: int, seq_id: int, text: str) -> bytes:
+    """Return a line that ends with a tab and the CRC-32 of what precedes that."""
+    fields = f"{offset} {seq_id} {text}".encode()
+    return b"%s\t%08x\n" % (fields, zlib.crc32(fields))
