@@ -187,6 +187,26 @@ fn unconfirmed_records_appear_after_recovery() {
 }
 
 #[test]
+fn stat_does_not_count_skipped_seq_ids_as_unconfirmed_records() {
+    let tmp = TestDir::new();
+    two_collections(&tmp, 9);
+    let log = stratalog::Log::open(tmp.path("log")).unwrap();
+    log.stream("text").append(["first", "<last>"]).unwrap();
+    // Leave what a crash right after the commit would.
+    std::fs::create_dir(tmp.path("killed")).unwrap();
+    for name in std::fs::read_dir(tmp.path("log")).unwrap().map(|entry| entry.unwrap().file_name()) {
+        let Ok(mut bytes) = std::fs::read(tmp.path("log").join(&name)) else { continue };
+        if let Some(start) = bytes.windows(6).position(|window| window == b"<last>") {
+            bytes[start + 6..].fill(0);
+        }
+        if name != "stratalog.witness" {
+            std::fs::write(tmp.path("killed").join(&name), bytes).unwrap();
+        }
+    }
+    assert_eq!(run(&format!("stat --dir {} --json", tmp.arg("killed"))).json()["unconfirmed_records"], 2);
+}
+
+#[test]
 fn output_fields_can_be_selected() {
     let tmp = TestDir::new();
     let dir = two_collections(&tmp, 9);

@@ -20,17 +20,19 @@ pub(super) struct DirectoryReport<'a> {
     log: Log,
     path: &'a Path,
     stats: DirectoryStats,
+    /// The number of complete records that the writer has not yet confirmed as durable.
+    unconfirmed_records: u64,
 }
 
 impl<'a> DirectoryReport<'a> {
     pub(super) fn read(log: &Log, path: &'a Path) -> stratalog::Result<Self> {
-        Ok(DirectoryReport { log: log.clone(), path, stats: log.admin().directory_stats()? })
-    }
-
-    /// Returns the number of complete records that the writer has not yet confirmed as durable.
-    fn unconfirmed_records(&self) -> u64 {
-        let watermarks = self.stats.watermarks;
-        watermarks.appended.0.saturating_sub(watermarks.committed.0)
+        let unconfirmed_records = log.admin().unconfirmed_records()?;
+        Ok(DirectoryReport {
+            log: log.clone(),
+            path,
+            stats: log.admin().directory_stats()?,
+            unconfirmed_records,
+        })
     }
 
     fn reserve_bytes(&self) -> u64 {
@@ -81,7 +83,7 @@ impl<'a> DirectoryReport<'a> {
         let quarantined =
             directory.quarantined.iter().map(|file| json!({ "file": file.name, "bytes": file.bytes }));
         json!({
-            "durable": directory.watermarks.durable.0, "unconfirmed_records": self.unconfirmed_records(),
+            "durable": directory.watermarks.durable.0, "unconfirmed_records": self.unconfirmed_records,
             "segments": list_segments(&self.log, directory, names), "segment_bytes": segment_bytes,
             "live_bytes": live_bytes, "dead_bytes": dead_bytes, "checkpoint": checkpoint,
             "corrupt_checkpoints": directory.corrupt_checkpoints,
@@ -97,8 +99,8 @@ impl<'a> DirectoryReport<'a> {
     pub(super) fn write_watermarks(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Watermarks { committed, durable, .. } = self.stats.watermarks;
         row(f, "watermarks", format!("committed {committed}, durable {durable}"))?;
-        if self.unconfirmed_records() > 0 {
-            let hidden = quantity(self.unconfirmed_records(), "more record");
+        if self.unconfirmed_records > 0 {
+            let hidden = quantity(self.unconfirmed_records, "more record");
             row(f, "", format!("{hidden} not yet confirmed; run `recover` if the writer crashed"))?;
         }
         Ok(())
