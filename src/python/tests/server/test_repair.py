@@ -13,8 +13,9 @@ from random import Random
 import httpx
 import psutil
 import pytest
-from chromadb.errors import InternalError
+from chromadb.errors import ChromaError, InternalError
 from stratalog.chroma.cli import main
+from stratalog.chroma.server.app import Api
 from stratalog.chroma.store import cache, child, survivors
 from stratalog.chroma.store.child import Child
 from stratalog.chroma.store.engine import Engine
@@ -193,6 +194,30 @@ def test_failing_collection_does_not_hurt_the_others(cause, before, serve, run):
         is_short_of_memory.value = 0
         front.start()
         assert bad.count() == len(before["main"]) + 3 and not front.status()["repairs"]
+
+
+def with_fatal_reads(remaining, command, arguments):
+    """Run a server whose Chroma dies during a number of the reads that are made under the lock."""
+
+    def ask(self, *others, original=Api._ask):
+        if remaining.value:
+            remaining.value -= 1
+            os.kill(self._chroma._pid, signal.SIGKILL)
+            raise httpx.RemoteProtocolError("disconnected")
+        return original(self, *others)
+
+    Api._ask = ask
+    command(arguments)
+
+
+def test_read_is_blamed_only_for_a_crash_that_recurs(before, serve):
+    remaining = PROCESSES.RawValue("q", 1)
+    client = serve(through=[with_fatal_reads, remaining]).client()
+    assert client.get_collection("good").count() == 1 and remaining.value == 0
+    remaining.value = 100
+    with pytest.raises(ChromaError, match="did not respond"):
+        client.get_collection("main").count()
+    assert remaining.value == 98
 
 
 def test_handles_outlive_repairs(serve, run):

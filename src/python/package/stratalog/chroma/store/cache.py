@@ -67,6 +67,8 @@ class Read(Generic[T]):
     function: Callable[[str], T]
     query_ids: Callable[[], list[str] | None] = lambda: None
     """The IDs to which a query is limited. Chroma reports one that does not exist like a lost vector."""
+    crashes: int = 0
+    """How often Chroma has ended while this was its only request. Once can be a coincidence."""
 
 
 class Cache:
@@ -383,12 +385,15 @@ class Cache:
                 self.save({})
 
     def _examine(self, key: str, read: Read[T], error: Exception) -> None:
-        """Raise ``Interrupted`` if a failed read is due to its collection, and not to the request."""
+        """Raise ``Interrupted`` unless a failed read is due to the request itself."""
         ids = read.query_ids() if lacks_records(error) else None
         if ids or not (lacks_records(error) or MALFORMED in str(error)):
-            if self.engine.crash(error):
+            if has_crashed := bool(self.engine.crash(error)):
                 self._start()
             if not (slot := self.slot(key)).id or was_not_sent(error):
+                raise Interrupted from error
+            read.crashes += has_crashed
+            if has_crashed and read.crashes == 1:
                 raise Interrupted from error
             try:
                 if ids:
