@@ -191,7 +191,7 @@ fn stat_does_not_count_skipped_seq_ids_as_unconfirmed_records() {
     let tmp = TestDir::new();
     two_collections(&tmp, 9);
     let log = stratalog::Log::open(tmp.path("log")).unwrap();
-    log.stream("text").append(["first", "<last>"]).unwrap();
+    log.stream(stratalog::StreamId::from_u128(1)).append(["first", "<last>"]).unwrap();
     // Leave what a crash right after the commit would.
     std::fs::create_dir(tmp.path("killed")).unwrap();
     for name in std::fs::read_dir(tmp.path("log")).unwrap().map(|entry| entry.unwrap().file_name()) {
