@@ -96,7 +96,7 @@ pub fn run(
     if source.set_migrated(true).map_err(in_source)? {
         return Err(invalid(format!(
             "the source has been migrated before, so the new log may have later writes; migrate that log instead. \
-             If the migration was interrupted or its target was never used, remove that target, and then delete the \
+             If nothing has used the earlier target, as after an interruption, remove it, and then delete the \
              file {MIGRATED} in the source's directory or set is_migrated to false in its table `metadata`"
         )));
     }

@@ -219,7 +219,8 @@ class Directory:
         if is_new := self.has_new_quarantine(log):
             logger.warning(
                 "recovery has removed the last commit from %s, and kept it in an .aside file. That is normal after "
-                "a crash during a write; if the disk damaged the commit instead, repeat the last writes",
+                "a crash during a write. If the disk damaged it instead, write the current state of the records "
+                "that you changed last",
                 self.log,
             )
         return is_new
