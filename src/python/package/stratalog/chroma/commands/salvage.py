@@ -102,11 +102,7 @@ class Salvage:
             self._replay_writes(key, logged, Slot(), gaps)
             pages = logged.pages()
             if key in self._cached and (gaps or self._is_uncertain):
-                has_lost_writes = (
-                    bool(gaps) or self._cached[key][2].position > history.writes.positions().newest
-                )
-                sqlite, index = self._merge(key, merged)
-                pages = self._compare(self.entries[key], merged, logged, sqlite, index, has_lost_writes)
+                pages = self._compare(key, merged, logged, has_gaps=bool(gaps))
             else:
                 self._problems += gaps
                 if self._cache_error and (gaps or self._is_uncertain):
@@ -175,10 +171,12 @@ class Salvage:
         states = [State.decode(event) for _, event in self._events("chroma/cache")[0]]
         sealed = [s for s, _ in states if s.checksum is not None and s.sqlite.commits == commits]
         if seal := next((seal for seal in reversed(sealed) if seal.tenant in cache.tenants), None):
-            found = files.checksum(self._directory.cache, (files.SQLITE,), lambda _: None, seal.sqlite.size)
+            self._task.begin(f"Checking {files.SQLITE}", size := seal.sqlite.size, "bytes")
+            found = files.checksum(self._directory.cache, (files.SQLITE,), self._task.advance, size)
             self._sqlite = Trust.VERIFIED if found == seal.checksum else Trust.DAMAGED
-        elif cache.is_malformed():
-            self._sqlite = Trust.DAMAGED
+        else:
+            logger.info("checking the structure of %s, because the database was not closed", files.SQLITE)
+            self._sqlite = Trust.DAMAGED if cache.is_malformed() else Trust.UNKNOWN
         for seal, slots in states:
             for key, slot in slots.items():
                 if slot and slot.name in ids and seal.sqlite.commits <= commits:
@@ -301,20 +299,15 @@ class Salvage:
             return Trust.VERIFIED if is_same else Trust.DAMAGED
         if not slot.directory or slot.files != files.stamp_index(index):
             return Trust.DAMAGED
-        return (
-            Trust.UNKNOWN if slot.files else Trust.VERIFIED
-        )  # Until its first save, SQLite has every vector.
+        # Until the index is first saved, SQLite has every vector.
+        return Trust.UNKNOWN if slot.files else Trust.VERIFIED
 
     def _compare(
-        self,
-        entry: Entry,
-        merged: Survivors,
-        logged: Survivors,
-        sqlite: Trust,
-        index: Trust,
-        has_lost_writes: bool,
+        self, key: str, merged: Survivors, logged: Survivors, has_gaps: bool
     ) -> Iterator[list[Write]]:
         """Yield the records to keep. Where the cache is in doubt and the log differs, store a dead letter."""
+        entry, (sqlite, index) = self.entries[key], self._merge(key, merged)
+        is_cache_ahead = self._cached[key][2].position > self._histories[key].writes.positions().newest
         differing = omitted = 0
         for page in merged.pages():
             choices = [_choose(record, logged.get(record.id), sqlite, index) for record in page]
@@ -324,7 +317,7 @@ class Salvage:
         for page in logged.pages() if sqlite is not Trust.VERIFIED else ():
             # Damage has hidden these records in the cache, or a write that the log has lost has deleted them.
             hidden = [record for record in page if not merged.get(record.id)]
-            if has_lost_writes or sqlite is Trust.UNKNOWN:
+            if has_gaps or is_cache_ahead or sqlite is Trust.UNKNOWN:
                 omitted += self._set_aside(entry, hidden, "the cache lacked it, so it may have been deleted")
             else:
                 yield hidden
