@@ -606,6 +606,9 @@ def test_compactor_and_writers_share_the_memory(unmodified_cluster: Cluster) -> 
     with ThreadPoolExecutor(4) as pool:
         list(pool.map(lambda key: call_log("PushLogs", records=records, **key), keys * windows))
     collections = [cluster.client.create_collection("load", embedding_function=None) for _ in range(writers)]
+    # A first push asks the system database, which cannot answer in time once the jobs occupy this interpreter.
+    for collection in collections:
+        collection.upsert(ids, vectors)
     latencies: dict[str, list[float]] = {"pull": [], "push": []}
     done, peak = threading.Event(), 0
 
@@ -624,8 +627,8 @@ def test_compactor_and_writers_share_the_memory(unmodified_cluster: Cluster) -> 
         call_log("UpdateCollectionLogOffset", log_offset=end - 1, **key)
 
     def write(collection: Any) -> None:
-        total = 0
-        while total == 0 or not done.is_set():
+        total = batch
+        while total == batch or not done.is_set():
             started = time.monotonic()
             collection.upsert(ids, vectors)
             latencies["push"].append(time.monotonic() - started)
