@@ -10,6 +10,7 @@ use std::collections::BTreeSet;
 use std::fmt::Debug;
 
 use fastrand::Rng;
+use stratalog::backend::CHROMA_OWNER;
 use stratalog::ingest::{Error, Ingest};
 use stratalog::{Error as LogError, LogOffset, StreamId};
 use stratalog_postgres::PostgresOptions;
@@ -169,13 +170,37 @@ impl<'a> Call<'a> {
     /// Returns the response and the resulting state of the collection.
     async fn run(&mut self, method: &str) -> (String, String) {
         let is_chroma = methods(CHROMA_PROTO).any(|name| name == method);
+        let before = [self.id, self.target].map(|id| (id, self.is_owned(id)));
         let result = if is_chroma { self.call_chroma(method).await } else { self.call_ingest(method).await };
         let response = result.unwrap_or_else(|status| describe_error(&status));
+        for (id, was_owned) in before {
+            self.align_replicas(id, was_owned).await;
+        }
         let id = if method.starts_with("Fork") { self.target } else { self.id };
         let status = self.observer.collection(id).stats().unwrap();
         let cursors = self.observer.collection(id).cursors().unwrap();
         let cursors: Vec<_> = cursors.iter().map(|cursor| (&cursor.name, cursor.log_offset.0)).collect();
         (response, describe((status.log_offsets, cursors)))
+    }
+
+    fn is_owned(&self, id: StreamId) -> bool {
+        self.observer.collection(id).attributes().unwrap().contains_key(CHROMA_OWNER)
+    }
+
+    /// Makes two replicas act like one. Each checks a collection against the system database when it first uses it,
+    /// which can move the cursors, so both must do that at the same point.
+    async fn align_replicas(&mut self, id: StreamId, was_owned: bool) {
+        // A position outside the log would refuse the collection, and start checks in the background.
+        let (offsets, collection_id) = (self.observer.collection(id).log_offsets().unwrap(), id.to_string());
+        let [min, max] = [offsets.start, offsets.end].map(|offset| offset.previous().0 as i64);
+        let position = self.sysdb.collections.lock().get(&collection_id).map_or(0, |stored| stored.position);
+        self.sysdb.set_position(&collection_id, position.clamp(min, max));
+        if !was_owned && self.is_owned(id) {
+            let request = chroma::ScoutLogsRequest { collection_id, ..Default::default() };
+            for replica in [&mut self.chroma, &mut self.peer] {
+                replica.scout_logs(request.clone()).await.unwrap();
+            }
+        }
     }
 
     /// Returns a log offset in or near the collection.
