@@ -78,8 +78,9 @@ fn open_read_only(directory: &Path) -> Result<Log> {
 ///
 /// # Errors
 /// Fails without copying anything if the source is missing, empty, read-only, already migrated or a directory that is
-/// in use, if retention has overrun one of its cursors, or if `to` already has a log or is inside the source. After
-/// any later error, the target cannot be opened and must be removed, and the source accepts writes again.
+/// in use, if it belongs to a `stratalog.chroma` database, if retention has overrun one of its cursors, or if `to`
+/// already has a log or is inside the source. After any later error, the target cannot be opened and must be removed,
+/// and the source accepts writes again.
 pub fn run(
     from: &str,
     to: &str,
@@ -90,6 +91,10 @@ pub fn run(
     let source = Source::open(from, allow_single_node).map_err(in_source)?;
     if is_inside(Path::new(to), Path::new(from)) && matches!(Location::parse(to)?, Location::Directory(_)) {
         return Err(invalid("target: it is inside the source; migrate to a new directory elsewhere"));
+    }
+    // Such a database stores SeqIds in its records and attributes, and the copy would have other ones.
+    if source.ingest.collection("chroma/catalog").log_offsets().map_err(in_source)?.end > LogOffset(1) {
+        return Err(invalid("source: it is a Chroma database's log; copy it with `stratalog-chroma backup`"));
     }
     // A mistyped target must not interrupt the source's writers.
     check_target(to, allow_single_node).map_err(in_target)?;

@@ -206,6 +206,17 @@ fn target_inside_the_source_is_rejected() {
 }
 
 #[test]
+fn log_of_a_chroma_database_is_rejected() {
+    let (from, to) = (TestLog::directory_only(), TestLog::directory_only());
+    let ingest = from.open();
+    append(&ingest, StreamId::named("chroma/catalog"), 1);
+    ingest.close().unwrap();
+    let before = files(&from);
+    assert_fails(run(&from, &to, |_, _| ()), "stratalog-chroma backup");
+    assert!(files(&from) == before && !to.directory().exists());
+}
+
+#[test]
 fn source_directory_excludes_writers() {
     let (from, to) = (filled(TestLog::directory_only()), TestLog::directory_only());
     let writer = from.open();
