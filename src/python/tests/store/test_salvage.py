@@ -117,6 +117,17 @@ def test_cache_alone_has_the_names(template, data, run, capsys):
     assert (found, ids) == template[2:] and "may have lost its last writes" in output
 
 
+@pytest.mark.parametrize("pattern", ["*-catalog.mirror", "*-cache.mirror", "*.mirror"])
+def test_cache_without_a_mirror_has_the_records(pattern, template, data, capsys):
+    prepare(template, data, "good")
+    rmtree(data / "log")
+    for path in data.glob(f"cache/{pattern}"):
+        path.write_bytes(b"")
+    found, _, output = rescue(data, capsys)
+    recovered = [records for name, records in found.items() if name.startswith("recovered-")]
+    assert sorted(recovered, key=len) == sorted(template[2].values(), key=len) and "lost its name" in output
+
+
 def test_dead_letters_are_kept(data, run, capsys, monkeypatch):
     fail(monkeypatch, Engine, "_send", ValueError("no"), has_bad)
     with pytest.raises(RejectedError), connect(data) as client:
@@ -221,6 +232,26 @@ def test_unreadable_cache_is_reported(table, template, data, run, capsys):
     found, _, output = rescue(data, capsys)
     assert "could not be read" in output
     assert table != "embeddings_queue" or ("32" not in found["notes"] and "32" in letters(run, data))
+
+
+@pytest.mark.parametrize(
+    "statement",
+    [
+        "update collections set schema_str = replace(schema_str, 'hnsw', cast(x'68ee7377' as text))",
+        "update embeddings set embedding_id = cast(embedding_id as blob)",
+        "update embedding_metadata set key = cast(key as blob)",
+        "update embedding_metadata set string_value = cast(string_value as blob)",
+        "update embedding_metadata set string_value = null, int_value = 1",
+        "update embeddings_queue set operation = 'x'",
+        "update embeddings_queue set operation = 9",
+    ],
+)
+def test_malformed_row_of_the_cache_is_reported(statement, template, data, capsys):
+    prepare(template, data, "good")
+    zero(data, "<45>")
+    change_cache(data, statement)
+    found, _, output = rescue(data, capsys)
+    assert "could not be read" in output and found["small"] == template[2]["small"]
 
 
 @pytest.mark.parametrize(("old", "new"), [(b'"threshold"', b'"tireshold"'), (b" {", b"9 {")])

@@ -183,6 +183,8 @@ class Salvage:
                     self._cached[key] = cache, ids[slot.name], slot
                 elif slot and slot.name in ids:  # The cache is older than this, by an unknown amount.
                     self._cached.setdefault(key, (cache, ids[slot.name], Slot()))
+        known = {slot.name for _, slots in states for slot in slots.values() if slot}
+        self._cached |= {id: (cache, id, Slot()) for name, id in ids.items() if name not in known}
 
     def _read_catalog(self) -> None:
         events, is_complete = self._events("chroma/catalog")
@@ -215,7 +217,7 @@ class Salvage:
         self.tenants = list({*catalog.tenants, *(scope.tenant for scope in scopes)})
 
     def _find_orphans(self) -> None:
-        """Add a nameless collection for each stream of writes that the catalog does not know."""
+        """Add a nameless collection for whatever the log or the cache has, but the catalog does not know."""
         others = [Stream(self._log, f"chroma/{name}") for name in ("catalog", "cache", "dead_letters")]
         for history in self._histories.values():
             others += [history.writes, Stream(self._log, history.base().copy or history.writes.name)]
@@ -226,6 +228,10 @@ class Salvage:
                 self.entries[key] = Entry(*DEFAULT, "", None, {"hnsw": DEFAULT_INDEX}, None, None)
                 self._histories[key] = History(self._log, key)
                 self._histories[key].writes.collection = self._log.collection(stream.id)
+        for key, (cache, id, _) in self._cached.items():
+            if self._is_uncertain and key not in self._histories:
+                self.entries[key] = Entry(*DEFAULT, "", *cache.entries[id][3:])
+                self._histories[key] = History(self._log, key)
 
     def _replay_copy(self, key: str, survivors: Survivors, gaps: list[str]) -> None:
         history, label = self._histories[key], self.entries[key].label

@@ -15,7 +15,7 @@ import sqlite3
 import stat
 import struct
 from collections.abc import Iterator
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any, cast
 from uuid import UUID
@@ -27,8 +27,8 @@ from ...errors import InvalidArgumentError, LockedError, RetryError
 from ...records import Operation
 from ..store import files
 from ..store.catalog import DEFAULT_WINDOW, Entry, Scope
-from ..store.engine import Engine
-from ..store.survivors import PAGE_BYTES, PAGE_RECORDS, Write
+from ..store.engine import Engine, convert_panics
+from ..store.survivors import DOCUMENT_KEY, PAGE_BYTES, PAGE_RECORDS, Write
 from ..store.tasks import Task
 
 OPERATIONS: list[Operation] = ["add", "update", "upsert", "delete"]
@@ -75,7 +75,8 @@ class Source(ExitStack):
         for path in originals:
             files.copy_file(path, scratch / path.name, task)
         try:
-            self._describe(scratch)
+            with convert_panics():
+                self._describe(scratch)
         except InvalidArgumentError:
             raise
         except Exception as error:
@@ -103,27 +104,29 @@ class Source(ExitStack):
 
         Without ``reads_queue``, the embeddings are those from when the index was last saved.
         """
-        segment = self._segment(key, "METADATA")
-        index = _Index(self._directory / str(UUID(self._segment(key, "VECTOR"))), self.entries[key])
-        recent = self._recent_vectors(key, index) if reads_queue else {}
         page: list[Write] = []
         size = 0
-        query = "select id, embedding_id from embeddings where segment_id = ? order by id"
-        for row, id in self._sql.execute(query, [segment]):
-            vector = recent[id] if id in recent else index.vector(id)
-            values = self._metadata(row)
-            page.append(Write(0, id, "add").merged(Write(0, id, "add", vector, metadata=values)))
-            size += sum(len(value) for value in values.values() if isinstance(value, str))
-            if len(page) == PAGE_RECORDS or size > PAGE_BYTES:
-                yield page
-                page, size = [], 0
+        with _decoding():
+            segment = self._segment(key, "METADATA")
+            index = _Index(self._directory / str(UUID(self._segment(key, "VECTOR"))), self.entries[key])
+            recent = self._recent_vectors(key, index) if reads_queue else {}
+            query = "select id, embedding_id from embeddings where segment_id = ? order by id"
+            for row, id in self._sql.execute(query, [segment]):
+                vector = recent[id] if id in recent else index.vector(id)
+                values = self._metadata(row)
+                page.append(_normalize(Write(0, id, "add", vector, metadata=values), "add"))
+                size += sum(len(value) for value in values.values() if isinstance(value, str))
+                if len(page) == PAGE_RECORDS or size > PAGE_BYTES:
+                    yield page
+                    page, size = [], 0
         if page:
             yield page
 
     def unapplied(self, key: str) -> Iterator[Write]:
         """Yield the writes that Chroma has queued, and would apply when it next loads the collection."""
-        for _, _, write in self._queue(key, self._position(self._segment(key, "METADATA"))):
-            yield Write(0, write.id, "update").merged(write)._replace(operation=write.operation)
+        with _decoding():
+            for _, _, write in self._queue(key, self._position(self._segment(key, "METADATA"))):
+                yield _normalize(write, "update")._replace(operation=write.operation)
 
     def _describe(self, scratch: Path) -> None:
         with files.connect(scratch) as database:
@@ -281,6 +284,25 @@ class _Index:
         except (OSError, ValueError, MemoryError):
             if self.labels and field == "id_to_label":
                 self.labels.popitem()  # The damage may have begun within it.
+
+
+@contextmanager
+def _decoding() -> Iterator[None]:
+    """Report a row that cannot be decoded like the damage that SQLite notices, which excludes its values."""
+    try:
+        yield
+    except (AttributeError, LookupError, TypeError, ValueError) as error:
+        raise sqlite3.DatabaseError("a row is malformed") from error
+
+
+def _normalize(write: Write, operation: Operation) -> Write:
+    """Move the document and the URI out of the metadata. Raises ``TypeError`` if Chroma cannot have stored it."""
+    values = write.metadata or {}
+    texts = write.id, values.get(DOCUMENT_KEY) or "", *values
+    items = (item for value in values.values() for item in (value if isinstance(value, list) else [value]))
+    if not all(isinstance(text, str) for text in texts) or any(isinstance(item, bytes) for item in items):
+        raise TypeError(write.id)
+    return Write(0, write.id, operation).merged(write)
 
 
 def _read(path: Path, offset: int, size: int, dtype: str) -> Any:
