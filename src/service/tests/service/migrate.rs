@@ -135,7 +135,7 @@ fn interrupted_target_is_not_served() {
     let daemon =
         Command::new(STRATALOGD).args(to.arguments()).args(["--listen", "192.0.2.1:1"]).output().unwrap();
     assert!(!daemon.status.success() && format!("{daemon:?}").contains("unfinished migration"), "{daemon:?}");
-    assert_fails(run(&from, &TestLog::new(), |_, _| ()), "If the migration was interrupted");
+    assert_fails(run(&from, &TestLog::new(), |_, _| ()), "If nothing has used the earlier target");
     fs::remove_file(from.directory().join(MIGRATED)).unwrap();
     assert_fails(run(&from, &to, |_, _| ()), "remove the target's directory or drop its schema");
     assert_fails(run(&to, &TestLog::new(), |_, _| ()), "unfinished migration");
