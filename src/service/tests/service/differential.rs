@@ -171,10 +171,14 @@ impl<'a> Call<'a> {
     async fn run(&mut self, method: &str) -> (String, String) {
         let is_chroma = methods(CHROMA_PROTO).any(|name| name == method);
         let before = [self.id, self.target].map(|id| (id, self.is_owned(id)));
+        self.clamp_positions();
         let result = if is_chroma { self.call_chroma(method).await } else { self.call_ingest(method).await };
         let response = result.unwrap_or_else(|status| describe_error(&status));
+        self.clamp_positions();
         for (id, was_owned) in before {
-            self.align_replicas(id, was_owned).await;
+            if self.is_owned(id) && !was_owned {
+                self.check_on_both_replicas(id).await;
+            }
         }
         let id = if method.starts_with("Fork") { self.target } else { self.id };
         let status = self.observer.collection(id).stats().unwrap();
@@ -184,22 +188,28 @@ impl<'a> Call<'a> {
     }
 
     fn is_owned(&self, id: StreamId) -> bool {
-        self.observer.collection(id).attributes().unwrap().contains_key(CHROMA_OWNER)
+        let attributes = self.observer.collection(id).attributes().unwrap();
+        assert!(!attributes.contains_key("stratalog.chroma.refused"), "{attributes:?}");
+        attributes.contains_key(CHROMA_OWNER)
     }
 
-    /// Makes two replicas act like one. Each checks a collection against the system database when it first uses it,
-    /// which can move the cursors, so both must do that at the same point.
-    async fn align_replicas(&mut self, id: StreamId, was_owned: bool) {
-        // A position outside the log would refuse the collection, and start checks in the background.
-        let (offsets, collection_id) = (self.observer.collection(id).log_offsets().unwrap(), id.to_string());
-        let [min, max] = [offsets.start, offsets.end].map(|offset| offset.previous().0 as i64);
-        let position = self.sysdb.collections.lock().get(&collection_id).map_or(0, |stored| stored.position);
-        self.sysdb.set_position(&collection_id, position.clamp(min, max));
-        if !was_owned && self.is_owned(id) {
-            let request = chroma::ScoutLogsRequest { collection_id, ..Default::default() };
-            for replica in [&mut self.chroma, &mut self.peer] {
-                replica.scout_logs(request.clone()).await.unwrap();
-            }
+    /// Keeps Chroma's positions within the log. A refusal would start checks in the background.
+    fn clamp_positions(&self) {
+        for id in [self.id, self.target] {
+            let offsets = self.observer.collection(id).log_offsets().unwrap();
+            let [min, max] = [offsets.start, offsets.end].map(|offset| offset.previous().0 as i64);
+            let mut collections = self.sysdb.collections.lock();
+            let stored = collections.entry(id.to_string()).or_default();
+            stored.position = stored.position.clamp(min, max);
+        }
+    }
+
+    /// A replica checks a collection against the system database when it first uses it, which can move the cursors.
+    /// Two replicas act like one only if both do that at the same point.
+    async fn check_on_both_replicas(&mut self, id: StreamId) {
+        let request = chroma::ScoutLogsRequest { collection_id: id.to_string(), ..Default::default() };
+        for replica in [&mut self.chroma, &mut self.peer] {
+            replica.scout_logs(request.clone()).await.unwrap();
         }
     }
 
