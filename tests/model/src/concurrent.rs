@@ -416,7 +416,9 @@ fn consume(log: &Log, codec: Codec, stream: u64, history: &SharedHistory) {
     }
     let Some((seq, offset)) = last else { return };
     history.lock().requested_cursors.entry((stream, 0)).or_default().push(offset);
-    match log.stream(stream_id(stream)).cursor(cursor_name(0)).advance(seq) {
+    // A cursor that an earlier session has rolled back must be opened first.
+    let cursor = log.stream(stream_id(stream)).cursor(cursor_name(0));
+    match cursor.get().map(|_| cursor.open()).transpose().and_then(|_| cursor.advance(seq)) {
         Ok(_) => {
             let mut history = history.lock();
             let max_offset = history.acked_cursors.entry((stream, 0)).or_default();

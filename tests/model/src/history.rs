@@ -4,6 +4,7 @@
 //! died, and at least the durable steps after a power cut. Failed steps may also take effect, atomically
 //! and in order, provided that no step that superseded them survives.
 
+use crate::payload::RecordId;
 use crate::state::{State, Step};
 use crate::violation::Violation;
 
@@ -35,6 +36,14 @@ impl History {
         if !steps.is_empty() {
             self.branches.push((self.steps.len(), steps));
         }
+    }
+
+    /// Returns whether a batch with the record has failed since the last committed step.
+    pub(crate) fn has_just_failed(&self, record: RecordId) -> bool {
+        let last = self.branches.iter().filter(|(position, _)| *position == self.steps.len());
+        last.flat_map(|(_, steps)| steps).any(|step| {
+            matches!(step, Step::Batch { records, .. } if records.iter().any(|entry| entry.id == record))
+        })
     }
 
     pub(crate) fn mark_all_durable(&mut self) {
@@ -141,7 +150,6 @@ impl History {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::payload::RecordId;
     use crate::state::Entry;
 
     fn batch(stream: u64, first: u64, count: u64) -> Step {

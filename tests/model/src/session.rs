@@ -773,6 +773,15 @@ impl<'a> SessionRunner<'a> {
         Ok(())
     }
 
+    /// In the buffered mode, a follower reads a failed write until it is truncated. If that fails, the log is poisoned.
+    fn may_show_failed_write(&self) -> bool {
+        self.session.durability != SyncMode::Always
+            && matches!(
+                self.with_handle(|handle| handle.log().admin().check_writable()),
+                Err(Error::Poisoned(_))
+            )
+    }
+
     /// Refreshes or opens the follower and reads every stream. Drops the follower on error.
     fn check_follower(&mut self, run: &Run<'_>) -> Result<(), ObserveError> {
         let follower = match self.follower.take() {
@@ -788,6 +797,9 @@ impl<'a> SessionRunner<'a> {
             for record in follower.stream(stream_id(n)).read(..)? {
                 let record = record?;
                 let (owner, entry) = identify(run.codec, &record)?;
+                if run.history.has_just_failed(entry.id) && self.may_show_failed_write() {
+                    return Ok(());
+                }
                 check_committed(live, owner, record.log_offset, entry)?;
                 if next_offset.is_some_and(|next_offset| next_offset != record.log_offset.0) {
                     let actual = format!("log offset {} of stream {n}", record.log_offset);

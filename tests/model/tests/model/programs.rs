@@ -18,6 +18,14 @@ fn runs_are_deterministic() {
 }
 
 #[test]
+fn rare_programs_pass() {
+    // A concurrent consumer follows a rollback, and a follower reads a write whose truncation has failed.
+    for seed in [5_083_399_593_132_406, 12_726_963_273_728_774] {
+        run(&Program::from_seed(seed), &passthrough).1.unwrap();
+    }
+}
+
+#[test]
 fn arbitrary_bytes_decode_to_a_program() {
     run_bytes(&[]);
     for seed in 0..100 {
