@@ -230,7 +230,7 @@ class Salvage:
                 self._histories[key].writes.collection = self._log.collection(stream.id)
         for key, (cache, id, _) in self._cached.items():
             if self._is_uncertain and key not in self._histories:
-                self.entries[key] = Entry(*DEFAULT, "", *cache.entries[id][3:])
+                self.entries[key] = cache.entries[id]._replace(**DEFAULT._asdict(), name="")
                 self._histories[key] = History(self._log, key)
 
     def _replay_copy(self, key: str, survivors: Survivors, gaps: list[str]) -> None:
