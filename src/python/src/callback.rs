@@ -8,7 +8,7 @@ use pyo3::prelude::*;
 use pyo3::types::PyTuple;
 use stratalog::{ConsumeError, PermanentError};
 
-use crate::interpreter;
+use crate::interpreter::{self, Function};
 
 thread_local! {
     static IS_RUNNING: Cell<bool> = const { Cell::new(false) };
@@ -22,7 +22,7 @@ pub(crate) fn is_in_callback() -> bool {
 
 /// A Python function that a subscription calls.
 pub(crate) struct Callback {
-    pub(crate) function: Py<PyAny>,
+    pub(crate) function: Function,
     /// Set if the subscription is inline.
     pub(crate) interrupt: Option<Arc<Interrupt>>,
 }
@@ -37,7 +37,7 @@ impl Callback {
         let result = Python::try_attach(|py| {
             let invoke = || -> PyResult<Option<(String, bool)>> {
                 let invoke = py.import("stratalog._callbacks")?.getattr("invoke")?;
-                interpreter::call(&invoke, (&self.function, args))?.extract()
+                interpreter::call(&invoke, (&self.function.0, args))?.extract()
             };
             match invoke() {
                 Ok(None) => Ok(()),

@@ -68,6 +68,18 @@ pub(crate) fn call<'py>(
     unsafe { Bound::from_owned_ptr_or_err(function.py(), result) }
 }
 
+/// A Python function for another thread, which waits for the GIL to drop it.
+///
+/// Without the GIL, PyO3 queues the object under a global lock. A child that is forked at that moment would inherit
+/// the lock, and hang.
+pub(crate) struct Function(pub(crate) Option<Py<PyAny>>);
+
+impl Drop for Function {
+    fn drop(&mut self) {
+        Python::try_attach(|_| self.0 = None);
+    }
+}
+
 struct ParkOnUnwind;
 
 impl Drop for ParkOnUnwind {

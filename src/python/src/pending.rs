@@ -1,7 +1,7 @@
 //! Lets an asyncio event loop poll Rust futures.
 
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::task::{Context, Poll, Wake, Waker};
 
 use pyo3::IntoPyObjectExt;
@@ -16,16 +16,20 @@ type BoxFuture = Pin<Box<dyn Future<Output = PyResult<Py<PyAny>>> + Send>>;
 
 /// A Rust future that resolves to a Python object. Polling it must not block.
 #[pyclass(frozen, module = "stratalog._native")]
-pub(crate) struct Pending(ProcessLocal<Mutex<Option<BoxFuture>>>);
+pub(crate) struct Pending {
+    future: ProcessLocal<Mutex<Option<BoxFuture>>>,
+    listener: Arc<Listener>,
+}
 
 impl Pending {
     pub(crate) fn new<T: for<'py> IntoPyObject<'py>>(
         future: impl Future<Output = PyResult<T>> + Send + 'static,
     ) -> Self {
-        Pending(ProcessLocal::new(Mutex::new(Some(Box::pin(async move {
+        let future: BoxFuture = Box::pin(async move {
             let output = future.await?;
             interpreter::attach(|py| output.into_py_any(py))
-        })))))
+        });
+        Pending { future: ProcessLocal::new(Mutex::new(Some(future))), listener: Arc::default() }
     }
 }
 
@@ -35,9 +39,10 @@ impl Pending {
     fn poll(&self, py: Python<'_>, wake: Py<PyAny>) -> PyResult<Option<Py<PyAny>>> {
         static WAKEUPS: StaticPool = StaticPool::new(1);
 
-        let slot = self.0.get()?;
-        let waker = Waker::from(Arc::new(PythonWaker { function: wake, pool: WAKEUPS.get(py)? }));
-        py.detach(|| {
+        let (slot, listener) = (self.future.get()?, Arc::downgrade(&self.listener));
+        let waker = Waker::from(Arc::new(PythonWaker { listener, pool: WAKEUPS.get(py)? }));
+        self.listener.replace(py, Some(wake));
+        let result = py.detach(|| {
             let mut slot = slot.lock().unwrap_or_else(PoisonError::into_inner);
             let mut future =
                 slot.take().ok_or_else(|| PyRuntimeError::new_err("the future has completed"))?;
@@ -46,28 +51,50 @@ impl Pending {
             }
             *slot = Some(future);
             Ok(None)
-        })
+        });
+        if !matches!(result, Ok(None)) {
+            self.listener.replace(py, None);
+        }
+        result
     }
 
     /// Drops the future, which abandons its work.
     fn cancel(&self, py: Python<'_>) -> PyResult<()> {
-        let slot = self.0.get()?;
+        let slot = self.future.get()?;
+        self.listener.replace(py, None);
         py.detach(|| *slot.lock().unwrap_or_else(PoisonError::into_inner) = None);
         Ok(())
     }
 }
 
-/// A waker that calls a Python function on a pool, because a committing thread must not wait for the GIL.
+/// The function to call when a future can make progress. Wakers do not own it, because threads without the GIL drop
+/// them; see [`Function`](interpreter::Function).
+#[derive(Default)]
+struct Listener(Mutex<Option<Py<PyAny>>>);
+
+impl Listener {
+    fn replace(&self, _: Python<'_>, function: Option<Py<PyAny>>) -> Option<Py<PyAny>> {
+        std::mem::replace(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner), function)
+    }
+}
+
+/// A waker that calls its listener on a pool, because a committing thread must not wait for the GIL.
 struct PythonWaker {
-    function: Py<PyAny>,
+    listener: Weak<Listener>,
     pool: Pool,
 }
 
 impl Wake for PythonWaker {
     fn wake(self: Arc<Self>) {
         self.pool.clone().spawn(move || {
-            // The call fails only if the event loop or the interpreter has stopped.
-            Python::try_attach(|py| drop(interpreter::call(self.function.bind(py), ())));
+            Python::try_attach(|py| {
+                if let Some(function) =
+                    self.listener.upgrade().and_then(|listener| listener.replace(py, None))
+                {
+                    // The call fails only if the event loop or the interpreter has stopped.
+                    drop(interpreter::call(function.bind(py), ()));
+                }
+            });
         });
     }
 }

@@ -136,11 +136,13 @@ pub(crate) fn repair(
     target: Directory,
     progress: Option<Py<PyAny>>,
 ) -> PyResult<Bound<'_, PyDict>> {
+    let progress = interpreter::Function(progress);
     let repair = move || {
+        let progress = &progress;
         // An exception in the callback cancels the repair, and is raised once that has cleaned up.
         let (cancellation, mut raised) = (Cancellation::current(), None);
         let mut report_progress = |current: check::Progress| {
-            let Some(progress) = progress.as_ref().filter(|_| raised.is_none()) else { return };
+            let Some(progress) = progress.0.as_ref().filter(|_| raised.is_none()) else { return };
             let args = (current.done, current.total);
             raised = interpreter::attach(|py| interpreter::call(progress.bind(py), args).map(drop)).err();
             raised.iter().for_each(|_| cancellation.cancel());

@@ -179,7 +179,10 @@ impl Store {
         let handle = self.handle()?;
         let is_inline = kwargs.get_item("inline")?.map_or(Ok(false), |inline| inline.extract())?;
         let interrupt = is_inline.then(|| handle.add_inline(stream.0.id()));
-        let callback = |function| Callback { function, interrupt: interrupt.clone() };
+        let callback = |function| Callback {
+            function: interpreter::Function(Some(function)),
+            interrupt: interrupt.clone(),
+        };
         let (options, consume) = (options::for_subscription(kwargs, &callback)?, callback(function));
         let consume = move |records: &[LogRecord]| consume.call((Records(records.to_vec()),));
         let interrupt = interrupt.clone();

@@ -5,6 +5,7 @@ import signal
 import subprocess
 import sys
 import threading
+import weakref
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -13,7 +14,7 @@ import pytest
 import stratalog
 from stratalog import Ingest
 
-from .conftest import service
+from .conftest import TIMEOUT, service
 
 BUSY_DAEMONS = """if True:
     import asyncio, os, sys, threading, time, numpy, stratalog
@@ -137,6 +138,31 @@ def interrupted() -> Iterator[None]:
 def test_append_without_threads_is_stored_or_fails() -> None:
     result = run(NO_THREADS)
     assert result.stdout == "101\n", result.stderr
+
+
+@pytest.mark.parametrize("role", ["waker", "callback"])
+def test_background_thread_releases_a_function_under_the_gil(role: str) -> None:
+    """Otherwise the next native call does, and a forked child can inherit the lock of the queue for that."""
+    may_return, released = threading.Event(), threading.Event()
+
+    def function(*_: object) -> None:
+        may_return.wait(TIMEOUT)
+
+    weakref.finalize(function, released.set)
+    with Ingest.ephemeral() as ingest:
+        notes = ingest.collection("notes")
+        end = notes.append_columns(["a"])[-1]
+        if role == "callback":
+            notes.subscribe(function, end=end)
+        else:
+            follower = notes.follow()
+            asyncio.run(anext(follower))
+            pending = follower._pull.next()
+            assert pending.poll(function) is None
+            notes.append_columns(["b"])
+        del function
+        may_return.set()
+        assert released.wait(TIMEOUT)
 
 
 def test_daemon_threads_end_silently_at_exit(tmp_path: Path) -> None:
