@@ -207,6 +207,8 @@ testkit::sampled_tests!(large_push_is_not_starved, sample = 1_000, exhaustive = 
 #[tokio::main]
 async fn large_push_is_not_starved(size: u64) {
     let (mut service, id) = (TestServer::start().await, new_id());
+    // Pushes that wait too long for the first one to fence the collection are told to try again.
+    service.push(&id, 1).await.unwrap();
     let (stop, mut writers) = (Arc::new(AtomicBool::new(false)), JoinSet::new());
     for writer in 0..32 {
         let (mut client, id, stop) = (service.client.clone(), id.clone(), Arc::clone(&stop));
@@ -236,6 +238,6 @@ async fn large_push_is_not_starved(size: u64) {
     }
     stop.store(true, Ordering::Relaxed);
     let small_pushes: i64 = writers.join_all().await.iter().sum();
-    assert_eq!(service.scout(&id).await.0, 1 + 2 * size as i64 + small_pushes);
+    assert_eq!(service.scout(&id).await.0, 2 + 2 * size as i64 + small_pushes);
     service.shutdown().await;
 }
