@@ -138,6 +138,7 @@ pub(crate) fn repair(
 ) -> PyResult<Bound<'_, PyDict>> {
     let progress = interpreter::Function(progress);
     let repair = move || {
+        // Capture the whole `Function`, and not just its field, so that it is dropped under the GIL.
         let progress = &progress;
         // An exception in the callback cancels the repair, and is raised once that has cleaned up.
         let (cancellation, mut raised) = (Cancellation::current(), None);

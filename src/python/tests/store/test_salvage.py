@@ -125,7 +125,8 @@ def test_cache_without_a_mirror_has_the_records(pattern, template, data, capsys)
         path.write_bytes(b"")
     found, _, output = rescue(data, capsys)
     recovered = [records for name, records in found.items() if name.startswith("recovered-")]
-    assert sorted(recovered, key=len) == sorted(template[2].values(), key=len) and "lost its name" in output
+    assert sorted(recovered, key=len) == sorted(template[2].values(), key=len)
+    assert "lost its name" in output and "may be a deleted collection" in output
 
 
 def test_dead_letters_are_kept(data, run, capsys, monkeypatch):
@@ -252,6 +253,15 @@ def test_malformed_row_of_the_cache_is_reported(statement, template, data, capsy
     change_cache(data, statement)
     found, _, output = rescue(data, capsys)
     assert "could not be read" in output and found["small"] == template[2]["small"]
+
+
+def test_malformed_row_revives_no_record_whose_delete_was_lost(template, data, capsys):
+    prepare(template, data, "good")
+    zero(data, "<updated>")  # The block has the next write too, which deletes a record.
+    change_cache(data, "update embedding_metadata set key = x'ff' where string_value like '<55>%'")
+    found, _, output = rescue(data, capsys)
+    assert found["notes"].keys() == template[2]["notes"].keys() and "'55'" in output
+    assert found["notes"]["55"] == template[2]["notes"]["55"]
 
 
 @pytest.mark.parametrize(("old", "new"), [(b'"threshold"', b'"tireshold"'), (b" {", b"9 {")])

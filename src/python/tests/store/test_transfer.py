@@ -97,6 +97,31 @@ def test_round_trip(original, data, run, exported):
     assert exported(observe=use) == expected
 
 
+@pytest.mark.parametrize(
+    "statement",
+    [
+        "update embedding_metadata set string_value = x'62' where string_value = 'b'",
+        "update embedding_metadata set string_value = cast(x'ff' as text) where string_value = 'b'",
+        "update embeddings set embedding_id = cast(x'ff' as text) where embedding_id = 'b'",
+        "update embeddings_queue set operation = -1 where id = 'b'",
+        "update embeddings_queue set metadata = '[1]' where id = 'b'",
+        "update embeddings_queue set metadata = '?' where id = 'b'",
+        "update embeddings_queue set vector = x'00' where id = 'b'",
+        "update embeddings_queue set vector = 'text' where id = 'b'",
+    ],
+)
+def test_malformed_row_costs_only_its_record(statement, original, data, run):
+    with persistent(original) as stock:
+        stock.create_collection("main").add(list("abc"), [[1], [2], [3]], documents=list("abc"))
+        expected = contents(stock)
+    with files.connect(original) as database, database:
+        database.execute(statement)
+    assert "could not be read" in run("import", original, status=3)
+    del expected["main"]["b"]
+    with connect(data) as client:
+        assert contents(client) == expected
+
+
 @pytest.mark.parametrize("seed", range(20 if FULL_SIZE else 2))
 def test_import_reads_what_chroma_does(seed, original, data, run):
     random = Random(seed)

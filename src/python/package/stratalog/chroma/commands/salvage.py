@@ -10,12 +10,11 @@ from __future__ import annotations
 import errno
 import logging
 import shutil
-import sqlite3
 import warnings
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
 from enum import Enum, auto
-from itertools import islice
+from itertools import chain, islice
 from pathlib import Path
 from typing import Any
 from uuid import uuid4
@@ -35,7 +34,7 @@ from ..store.state import Slot, State
 from ..store.streams import Events, Stream, decode_json
 from ..store.survivors import PAGE_RECORDS, Survivors, Write
 from ..store.tasks import Task
-from .source import DEFAULT_INDEX, Source
+from .source import DEFAULT_INDEX, Damage, Source
 
 logger = logging.getLogger("stratalog")
 
@@ -204,7 +203,8 @@ class Salvage:
             if not entry.name or entry[:3] in names:
                 self.entries[key] = entry._replace(name=f"recovered-{key}")
                 self._problems.append(
-                    f"{self.entries[key].label} has lost its name, and perhaps its settings"
+                    f"{self.entries[key].label} has lost its name, and perhaps its settings. Check it before use, "
+                    "because it may be a deleted collection, or a partial copy of another one"
                 )
             names.add(entry[:3])
         ids = {scope: id for id, scope in catalog.databases.items()}
@@ -252,15 +252,15 @@ class Salvage:
             if record.seq_id not in self._rejected:
                 survivors.apply(Write.of(record))
 
-    def _merge(self, key: str, merged: Survivors) -> tuple[Trust, Trust]:
+    def _merge(self, key: str, merged: Survivors, logged: Survivors) -> tuple[Trust, Trust]:
         """Combine the cache with the log's later writes. Return the trust in SQLite and in the index."""
         history, slot, gaps = self._histories[key], self._cached[key][2], list[str]()
         is_recent = slot.position >= max(history.base().position, history.writes.positions().purged)
-        trust = self._add_cached(key, merged) if is_recent else None
+        trust = self._add_cached(key, merged, logged) if is_recent else None
         if not trust:
             self._replay_copy(key, merged, gaps)
             if gaps and not is_recent:
-                trust = self._add_cached(key, merged)
+                trust = self._add_cached(key, merged, logged)
                 gaps.append(
                     f"{self.entries[key].label} was completed from an older cache, so it may have records that "
                     "were deleted or changed since"
@@ -270,26 +270,20 @@ class Salvage:
         self._problems += gaps
         return trust or (Trust.DAMAGED, Trust.DAMAGED)
 
-    def _add_cached(
-        self, key: str, merged: Survivors, reads_queue: bool = True
-    ) -> tuple[Trust, Trust] | None:
-        """Add the cache's records. Return the trust in SQLite and in the index, unless some were unreadable."""
-        (cache, id, slot), entry = self._cached[key], self.entries[key]
-        try:
-            for page in cache.pages(id, reads_queue):
-                for record in page:
-                    merged.apply(record)
-                self._task.advance(len(page))
-            for write in cache.unapplied(id) if reads_queue else ():
-                merged.apply(write)
-        except (sqlite3.DatabaseError, ValueError) as error:
-            if "full" in str(error):
-                raise
-            if not reads_queue:
-                return None
-            self._problems.append(_unreadable(entry, error))
-            return self._add_cached(key, merged, reads_queue=False)
-        index, sqlite = self._check_index(slot), self._sqlite if reads_queue else Trust.DAMAGED
+    def _add_cached(self, key: str, merged: Survivors, logged: Survivors) -> tuple[Trust, Trust] | None:
+        """Add the cache's records. Return the trust in SQLite and in the index, unless IDs were unreadable."""
+        (cache, id, slot), entry, damage = self._cached[key], self.entries[key], Damage()
+        for page in cache.pages(id, damage):
+            for record in page:
+                merged.apply(record)
+            self._task.advance(len(page))
+        for write in chain(filter(None, map(logged.get, damage.records)), cache.unapplied(id, damage)):
+            merged.apply(write)
+        if damage.error:
+            self._problems.append(_unreadable(entry, damage))
+        if not damage.has_all_ids:
+            return None
+        index, sqlite = self._check_index(slot), Trust.DAMAGED if damage.error else self._sqlite
         if index is Trust.DAMAGED:
             self._problems.append(
                 f"{entry.label} may have wrong embeddings, because its cached index was changed"
@@ -312,7 +306,7 @@ class Salvage:
         self, key: str, merged: Survivors, logged: Survivors, has_gaps: bool
     ) -> Iterator[list[Write]]:
         """Yield the records to keep. Where the cache is in doubt and the log differs, store a dead letter."""
-        entry, (sqlite, index) = self.entries[key], self._merge(key, merged)
+        entry, (sqlite, index) = self.entries[key], self._merge(key, merged, logged)
         is_cache_ahead = self._cached[key][2].position > self._histories[key].writes.positions().newest
         differing = omitted = 0
         for page in merged.pages():
@@ -343,7 +337,7 @@ class Salvage:
         return len(records)
 
 
-def _unreadable(entry: Entry, error: Exception) -> str:
+def _unreadable(entry: Entry, error: Exception | Damage) -> str:
     return f"{entry.label} may lack writes and deletions that only the cache had, which could not be read: {error}"
 
 

@@ -55,6 +55,37 @@ HEADER = struct.Struct("<I6Q")
 """The start of hnswlib's header: a version, and then the offset of level 0, the capacity, the number of
 elements, the size of one, and the offsets of its label and of its vector."""
 VALUE = "coalesce(string_value, int_value, float_value), bool_value"
+MALFORMED = "a row is malformed"
+MAX_LISTED = 5
+
+
+class Damage:
+    """What SQLite's file has lost of one collection."""
+
+    def __init__(self) -> None:
+        self.error: Exception | None = None
+        self.records: list[Any] = []
+        """The IDs of the records that were left out."""
+        self.writes: list[Any] = []
+        """The IDs in the writes of Chroma's queue that were left out."""
+        self.has_all_ids = False
+        """Whether every record was either read or is in ``records``."""
+
+    @contextmanager
+    def tolerated(self, ids: list[Any] | None = None, id: Any = None) -> Iterator[None]:
+        """Note an error from reading instead of raising it, and add ``id`` to ``ids``."""
+        try:
+            yield
+        except sqlite3.DatabaseError as error:
+            if "full" in str(error):
+                raise
+            self.error = error
+            if ids is not None:
+                ids.append(id)
+
+    def __str__(self) -> str:
+        examples = ", ".join(map(repr, list(dict.fromkeys(self.records + self.writes))[:MAX_LISTED]))
+        return f"{self.error} (for IDs such as {examples})" if examples else str(self.error)
 
 
 class Source(ExitStack):
@@ -99,34 +130,33 @@ class Source(ExitStack):
             return bool(self._sql.execute("pragma integrity_check(1)").fetchone() != ("ok",))
         return True
 
-    def pages(self, key: str, reads_queue: bool = True) -> Iterator[list[Write]]:
-        """Yield a collection's records in the order of their insertion. A lost embedding is ``None``.
-
-        Without ``reads_queue``, the embeddings are those from when the index was last saved.
-        """
+    def pages(self, key: str, damage: Damage) -> Iterator[list[Write]]:
+        """Yield a collection's records in the order of their insertion. A lost embedding is ``None``."""
         page: list[Write] = []
         size = 0
-        with _decoding():
+        with damage.tolerated():
             segment = self._segment(key, "METADATA")
-            index = _Index(self._directory / str(UUID(self._segment(key, "VECTOR"))), self.entries[key])
-            recent = self._recent_vectors(key, index) if reads_queue else {}
+            index = _Index(self._directory / self._index_name(key), self.entries[key])
+            recent = self._recent_vectors(key, index, damage)
             query = "select id, embedding_id from embeddings where segment_id = ? order by id"
             for row, id in self._sql.execute(query, [segment]):
-                vector = recent[id] if id in recent else index.vector(id)
-                values = self._metadata(row)
-                page.append(_normalize(Write(0, id, "add", vector, metadata=values), "add"))
-                size += sum(len(value) for value in values.values() if isinstance(value, str))
+                with damage.tolerated(damage.records, id):
+                    vector = recent[id] if id in recent else index.vector(id)
+                    values = self._metadata(row)
+                    page.append(_normalize(Write(0, id, "add", vector, metadata=values), "add"))
+                    size += sum(len(value) for value in values.values() if isinstance(value, str))
                 if len(page) == PAGE_RECORDS or size > PAGE_BYTES:
                     yield page
                     page, size = [], 0
+            damage.has_all_ids = True
         if page:
             yield page
 
-    def unapplied(self, key: str) -> Iterator[Write]:
+    def unapplied(self, key: str, damage: Damage) -> Iterator[Write]:
         """Yield the writes that Chroma has queued, and would apply when it next loads the collection."""
-        with _decoding():
-            for _, _, write in self._queue(key, self._position(self._segment(key, "METADATA"))):
-                yield _normalize(write, "update")._replace(operation=write.operation)
+        with damage.tolerated():
+            for _, _, write in self._queue(key, self._position(self._segment(key, "METADATA")), damage):
+                yield write
 
     def _describe(self, scratch: Path) -> None:
         with files.connect(scratch) as database:
@@ -148,6 +178,7 @@ class Source(ExitStack):
             engine.stop()
         self._sql = self.enter_context(files.connect(scratch))
         self.entries = {key: self._effective(key, entry) for key, entry in reported.items()}
+        self._sql.text_factory = _decode_text
 
     def _effective(self, key: str, entry: Entry) -> Entry:
         """Return an entry with the settings that its index really uses."""
@@ -164,22 +195,27 @@ class Source(ExitStack):
         query = "select id from segments where collection = ? and scope = ?"
         return str((self._sql.execute(query, [key, scope]).fetchone() or [UUID(int=0)])[0])
 
+    def _index_name(self, key: str) -> str:
+        try:
+            return str(UUID(self._segment(key, "VECTOR")))
+        except ValueError:
+            raise sqlite3.DataError(MALFORMED) from None
+
     def _position(self, segment: str) -> int:
         """Return the last write in Chroma's queue that a segment has stored, or 0."""
         row = self._sql.execute("select seq_id from max_seq_id where segment_id = ?", [segment]).fetchone()
         return _number(row[0]) if row else 0
 
-    def _queue(self, key: str, after: int) -> Iterator[tuple[int, str, Write]]:
+    def _queue(self, key: str, after: int, damage: Damage) -> Iterator[tuple[int, str, Write]]:
         query = """
             select seq_id, created_at, id, operation, vector, encoding, metadata from embeddings_queue
             where seq_id > ? and substr(topic, -36) = ? order by seq_id
         """
-        for seq_id, created, id, code, data, encoding, text in self._sql.execute(query, [after, key]):
-            vector = data and np.frombuffer(data, "<i4" if encoding == "INT32" else "<f4").astype(np.float32)
-            values = json.loads(text or "null")
-            yield seq_id, created, Write(0, id, OPERATIONS[code], vector if data else None, metadata=values)
+        for seq_id, created, id, *fields in self._sql.execute(query, [after, key]):
+            with damage.tolerated(damage.writes, id):
+                yield seq_id, created, _decode_write(id, *fields)
 
-    def _recent_vectors(self, key: str, index: _Index) -> dict[str, Any]:
+    def _recent_vectors(self, key: str, index: _Index, damage: Damage) -> dict[str, Any]:
         """Return the vectors that have changed since the index was saved. ``None`` is a deletion."""
         segment, recent = self._segment(key, "METADATA"), dict[str, Any]()
         saved, applied = (
@@ -191,20 +227,23 @@ class Source(ExitStack):
             "select seq_id from embeddings where segment_id = ? and embedding_id = ? and created_at >= ?"
         )
         certain: set[str] = set()
-        for seq_id, created, (_, id, operation, vector, *_) in self._queue(key, saved):
-            if seq_id > applied:
-                break
-            if is_known or id in certain or id in index.labels:
-                exists = recent[id] is not None if id in recent else id in index.labels
-            elif operation == "add":  # It was ignored if the record is older.
-                row = self._sql.execute(inserted, [segment, id, created]).fetchone()
-                exists = not (row and _number(row[0]) >= seq_id)
-            else:
-                exists = True
-            if operation == "delete" or (vector is not None and operation != ("add" if exists else "update")):
-                recent[id] = vector
-                if operation != "update":
-                    certain.add(id)
+        with damage.tolerated():
+            for seq_id, created, (_, id, operation, vector, *_) in self._queue(key, saved, damage):
+                if seq_id > applied:
+                    break
+                if is_known or id in certain or id in index.labels:
+                    exists = recent[id] is not None if id in recent else id in index.labels
+                elif operation == "add":  # It was ignored if the record is older.
+                    row = self._sql.execute(inserted, [segment, id, created]).fetchone()
+                    exists = not (row and _number(row[0]) >= seq_id)
+                else:
+                    exists = True
+                if operation == "delete" or (
+                    vector is not None and operation != ("add" if exists else "update")
+                ):
+                    recent[id] = vector
+                    if operation != "update":
+                        certain.add(id)
         return recent
 
     def _metadata(self, row: int) -> dict[str, Any]:
@@ -286,22 +325,34 @@ class _Index:
                 self.labels.popitem()  # The damage may have begun within it.
 
 
-@contextmanager
-def _decoding() -> Iterator[None]:
-    """Report a row that cannot be decoded like the damage that SQLite notices, which excludes its values."""
+def _decode_text(data: bytes) -> str | bytes:
+    """Leave invalid UTF-8 to the checks of its row. The default, an exception, would end the query."""
     try:
-        yield
-    except (AttributeError, LookupError, TypeError, ValueError) as error:
-        raise sqlite3.DatabaseError("a row is malformed") from error
+        return data.decode()
+    except UnicodeDecodeError:
+        return data
+
+
+def _decode_write(id: Any, code: Any, data: Any, encoding: Any, text: Any) -> Write:
+    """Decode a row of Chroma's queue. Raises ``sqlite3.DataError`` if Chroma cannot have stored it."""
+    try:
+        vector = np.frombuffer(data or b"", "<i4" if encoding == "INT32" else "<f4").astype(np.float32)
+        values = json.loads(text or "null")
+    except (TypeError, ValueError):
+        raise sqlite3.DataError(MALFORMED) from None
+    if code not in range(len(OPERATIONS)) or not isinstance(values, dict | None):
+        raise sqlite3.DataError(MALFORMED)
+    write = _normalize(Write(0, id, "update", vector if data else None, metadata=values), "update")
+    return write._replace(operation=OPERATIONS[code])
 
 
 def _normalize(write: Write, operation: Operation) -> Write:
-    """Move the document and the URI out of the metadata. Raises ``TypeError`` if Chroma cannot have stored it."""
+    """Move the document and the URI out of the metadata. Raises like ``_decode_write``."""
     values = write.metadata or {}
     texts = write.id, values.get(DOCUMENT_KEY) or "", *values
     items = (item for value in values.values() for item in (value if isinstance(value, list) else [value]))
     if not all(isinstance(text, str) for text in texts) or any(isinstance(item, bytes) for item in items):
-        raise TypeError(write.id)
+        raise sqlite3.DataError(MALFORMED)
     return Write(0, write.id, operation).merged(write)
 
 
@@ -313,7 +364,9 @@ def _read(path: Path, offset: int, size: int, dtype: str) -> Any:
     return np.zeros(0, dtype)
 
 
-def _number(value: int | bytes) -> int:
+def _number(value: object) -> int:
+    if not isinstance(value, int | bytes):
+        raise sqlite3.DataError(MALFORMED)
     return int.from_bytes(value, "big") if isinstance(value, bytes) else value
 
 

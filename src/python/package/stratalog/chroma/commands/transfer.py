@@ -5,7 +5,6 @@ from __future__ import annotations
 import argparse
 import logging
 import shutil
-import sqlite3
 from collections import deque
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor, wait
@@ -31,14 +30,13 @@ from ..store.store import Store
 from ..store.streams import naming_cure
 from ..store.tasks import Task
 from .salvage import Salvage
-from .source import DEFAULT_INDEX, Source, check_unused
+from .source import DEFAULT_INDEX, MAX_LISTED, Damage, Source, check_unused
 
 logger = logging.getLogger("stratalog")
 
 INCOMPLETE = 3
 """The exit status if the new directory is usable, but lacks something."""
 READ_ATTEMPTS = 3
-MAX_LISTED = 5
 
 
 def import_(arguments: argparse.Namespace) -> int:
@@ -103,26 +101,21 @@ def _import_collection(
 ) -> int:
     """Append a collection's records to the log, and return their number."""
     entry, writes, count = source.entries[key], History(log, key).writes, 0
-    missing, examples = 0, list[str]()
+    missing, examples, damage = 0, list[str](), Damage()
     writes.protect()
-    try:
-        for page in source.pages(key):
-            if complete := [record for record in page if record.embedding is not None]:
-                append_records(writes, complete)
-            if lost := [record for record in page if record.embedding is None]:
-                reason = "the import did not find its embedding"
-                DeadLetters(log).store(
-                    [DeadLetter(0, *entry[:3], reason, record.record()) for record in lost]
-                )
-                examples += [repr(record.id) for record in lost[: MAX_LISTED - len(examples)]]
-            count, missing = count + len(complete), missing + len(lost)
-            task.advance(len(page))
-        for write in source.unapplied(key) if isinstance(source, Source) else ():
-            writes.append([write.record()])
-    except sqlite3.DatabaseError as error:
-        if "full" in str(error):
-            raise
-        problems.append(f"{entry.label} lacks an unknown number of records, because SQLite reported: {error}")
+    for page in source.pages(key, damage) if isinstance(source, Source) else source.pages(key):
+        if complete := [record for record in page if record.embedding is not None]:
+            append_records(writes, complete)
+        if lost := [record for record in page if record.embedding is None]:
+            reason = "the import did not find its embedding"
+            DeadLetters(log).store([DeadLetter(0, *entry[:3], reason, record.record()) for record in lost])
+            examples += [repr(record.id) for record in lost[: MAX_LISTED - len(examples)]]
+        count, missing = count + len(complete), missing + len(lost)
+        task.advance(len(page))
+    for write in source.unapplied(key, damage) if isinstance(source, Source) else ():
+        writes.append([write.record()])
+    if damage.error:
+        problems.append(f"{entry.label} lacks records, writes or deletions that could not be read: {damage}")
     if missing:
         problems.append(
             f"{entry.label} lacks {missing} of {count + missing} records, such as {', '.join(examples)}, because "
