@@ -255,12 +255,19 @@ def test_malformed_row_of_the_cache_is_reported(statement, template, data, capsy
     assert "could not be read" in output and found["small"] == template[2]["small"]
 
 
-def test_malformed_row_revives_no_record_whose_delete_was_lost(template, data, capsys):
+@pytest.mark.parametrize(
+    "statement",
+    [
+        "update embedding_metadata set key = x'ff' where string_value like '<55>%'",
+        "update max_seq_id set seq_id = 'x'",
+    ],
+)
+def test_malformed_row_revives_no_record_whose_delete_was_lost(statement, template, data, capsys):
     prepare(template, data, "good")
     zero(data, "<updated>")  # The block has the next write too, which deletes a record.
-    change_cache(data, "update embedding_metadata set key = x'ff' where string_value like '<55>%'")
+    change_cache(data, statement)
     found, _, output = rescue(data, capsys)
-    assert found["notes"].keys() == template[2]["notes"].keys() and "'55'" in output
+    assert found["notes"].keys() == template[2]["notes"].keys() and "could not be read" in output
     assert found["notes"]["55"] == template[2]["notes"]["55"]
 
 

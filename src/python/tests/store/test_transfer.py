@@ -97,29 +97,75 @@ def test_round_trip(original, data, run, exported):
     assert exported(observe=use) == expected
 
 
+def damaged(original, *statements):
+    """Write three records with stock Chroma, change its SQLite file, and return the earlier contents."""
+    with persistent(original) as stock:
+        main = stock.create_collection("main", configuration={"hnsw": {"sync_threshold": 2}})
+        for number, id in enumerate("acb"):  # Only the queue has the last embedding.
+            main.add(id, [number], {"list": [number, 9]}, id)
+        expected = contents(stock)
+    with files.connect(original) as database, database:
+        for statement in statements:
+            database.execute(statement)
+    return expected
+
+
 @pytest.mark.parametrize(
     "statement",
     [
         "update embedding_metadata set string_value = x'62' where string_value = 'b'",
         "update embedding_metadata set string_value = cast(x'ff' as text) where string_value = 'b'",
+        "update embedding_metadata_array set int_value = 'x' where int_value = 2",
         "update embeddings set embedding_id = cast(x'ff' as text) where embedding_id = 'b'",
         "update embeddings_queue set operation = -1 where id = 'b'",
-        "update embeddings_queue set metadata = '[1]' where id = 'b'",
-        "update embeddings_queue set metadata = '?' where id = 'b'",
         "update embeddings_queue set vector = x'00' where id = 'b'",
         "update embeddings_queue set vector = 'text' where id = 'b'",
+        "update max_seq_id set seq_id = 'x'",
+        "update max_seq_id set seq_id = x'ffffffffffffffff'",
     ],
 )
 def test_malformed_row_costs_only_its_record(statement, original, data, run):
-    with persistent(original) as stock:
-        stock.create_collection("main").add(list("abc"), [[1], [2], [3]], documents=list("abc"))
-        expected = contents(stock)
-    with files.connect(original) as database, database:
-        database.execute(statement)
+    del (expected := damaged(original, statement))["main"]["b"]
     assert "could not be read" in run("import", original, status=3)
+    with connect(data) as client:
+        assert contents(client) == expected
+
+
+@pytest.mark.parametrize("metadata", ["?", "[1]", '{"k": {}}', '{"k": [1, "a"]}', f'{{"k": {2**64}}}'])
+def test_malformed_metadata_in_the_queue_costs_only_its_write(metadata, original, data, run):
+    queue = "insert into embeddings_queue (operation, topic, id, metadata) select {}, max(topic), '{}', '{}' from embeddings_queue"
+    expected = damaged(original, queue.format(1, "a", metadata), queue.format(3, "b", metadata))
+    assert "such as 'a')" in run("import", original, status=3)
     del expected["main"]["b"]
     with connect(data) as client:
         assert contents(client) == expected
+
+
+@pytest.mark.parametrize(
+    ("statement", "status", "text"),
+    [
+        ("update segments set scope = '?' where scope = 'METADATA'", 3, "'main' lacks records"),
+        ("update segments set id = '?' where scope = 'VECTOR'", 3, "their embeddings are lost"),
+        ("update databases set id = cast(id as blob)", 1, "import a backup"),
+        ("update tenants set id = cast(id as blob)", 1, "import a backup"),
+    ],
+)
+def test_malformed_description_is_reported(statement, status, text, original, run):
+    damaged(original, statement)
+    assert text in run("import", original, status=status)
+
+
+@pytest.mark.parametrize("table", ["embeddings", "embedding_metadata", "collections"])
+@pytest.mark.parametrize("start", [0, 3], ids=["unreadable", "empty"])
+def test_damaged_index_of_sqlite_is_reported(table, start, original, data, capsys):
+    damaged(original)
+    with files.connect(original) as database:
+        query = "select max(rootpage) from sqlite_master where name like 'sqlite_auto%' and tbl_name = ?"
+        ((page,),), ((size,),) = database.execute(query, [table]), database.execute("pragma page_size")
+    with (original / files.SQLITE).open("r+b") as file:
+        os.pwrite(file.fileno(), bytes(2), (page - 1) * size + start)  # Its type, or its number of cells.
+    assert main(["import", str(original), "--path", str(data)]) in (1, 3)
+    assert "`.recover`" in "".join(capsys.readouterr())
 
 
 @pytest.mark.parametrize("seed", range(20 if FULL_SIZE else 2))

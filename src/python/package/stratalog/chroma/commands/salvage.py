@@ -174,8 +174,7 @@ class Salvage:
             found = files.checksum(self._directory.cache, (files.SQLITE,), self._task.advance, size)
             self._sqlite = Trust.VERIFIED if found == seal.checksum else Trust.DAMAGED
         else:
-            logger.info("checking the structure of %s, because the database was not closed", files.SQLITE)
-            self._sqlite = Trust.DAMAGED if cache.is_malformed() else Trust.UNKNOWN
+            self._sqlite = Trust.DAMAGED if cache.is_malformed(self._task) else Trust.UNKNOWN
         for seal, slots in states:
             for key, slot in slots.items():
                 if slot and slot.name in ids and seal.sqlite.commits <= commits:

@@ -16,6 +16,7 @@ import stat
 import struct
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from itertools import chain
 from pathlib import Path
 from typing import Any, cast
 from uuid import UUID
@@ -23,8 +24,9 @@ from uuid import UUID
 import numpy as np
 from chromadb.config import Settings
 
+from ..._native import Batch
 from ...errors import InvalidArgumentError, LockedError, RetryError
-from ...records import Operation
+from ...records import Operation, OperationRecord
 from ..store import files
 from ..store.catalog import DEFAULT_WINDOW, Entry, Scope
 from ..store.engine import Engine, convert_panics
@@ -55,8 +57,10 @@ HEADER = struct.Struct("<I6Q")
 """The start of hnswlib's header: a version, and then the offset of level 0, the capacity, the number of
 elements, the size of one, and the offsets of its label and of its vector."""
 VALUE = "coalesce(string_value, int_value, float_value), bool_value"
+NO_SEGMENT = str(UUID(int=0))
 MALFORMED = "a row is malformed"
 MAX_LISTED = 5
+ADVICE = "import a backup, or a copy that SQLite's `.recover` command has written"
 
 
 class Damage:
@@ -112,22 +116,32 @@ class Source(ExitStack):
             raise
         except Exception as error:
             raise InvalidArgumentError(
-                f"Chroma cannot read {directory / files.SQLITE} ({error}); import a backup, or a copy that "
-                "SQLite's `.recover` command has written"
+                f"Chroma cannot read {directory / files.SQLITE} ({error}); {ADVICE}"
             ) from None
 
     def check_unchanged(self) -> None:
         if self._stamp() != self._stamps:
             raise RetryError(f"{self._directory} was changed during the import; stop whatever uses it")
 
-    def count(self, key: str) -> int:
-        query = "select count(*) from embeddings where segment_id = ?"
-        return int(self._sql.execute(query, [self._segment(key, "METADATA")]).fetchone()[0])
-
-    def is_malformed(self) -> bool:
-        """Return whether SQLite finds damage to the structure of its file. It has no checksums for values."""
+    def count(self) -> int:
+        """Return the number of records in all collections, or 0 if it cannot be read."""
         with suppress(sqlite3.DatabaseError):
-            return bool(self._sql.execute("pragma integrity_check(1)").fetchone() != ("ok",))
+            return int(self._sql.execute("select count(*) from embeddings").fetchone()[0])
+        return 0
+
+    def is_malformed(self, task: Task) -> bool:
+        """Return whether SQLite finds damage to a table or its indexes. It has no checksums for values."""
+        with suppress(sqlite3.DatabaseError):
+            # The import builds a new full-text index.
+            query = "select name from sqlite_master where type = 'table' and name not like '%fulltext%'"
+            task.begin(
+                f"Checking {files.SQLITE}", len(tables := self._sql.execute(query).fetchall()), "tables"
+            )
+            for table in tables:
+                if self._sql.execute("select * from pragma_integrity_check(?)", table).fetchone() != ("ok",):
+                    return True
+                task.advance(1)
+            return False
         return True
 
     def pages(self, key: str, damage: Damage) -> Iterator[list[Write]]:
@@ -135,15 +149,18 @@ class Source(ExitStack):
         page: list[Write] = []
         size = 0
         with damage.tolerated():
-            segment = self._segment(key, "METADATA")
-            index = _Index(self._directory / self._index_name(key), self.entries[key])
-            recent = self._recent_vectors(key, index, damage)
+            if (segment := self._segment(key, "METADATA")) == NO_SEGMENT:
+                raise sqlite3.DataError("the collection has no metadata segment")
+            index = _Index(self._directory / self._segment(key, "VECTOR"), self.entries[key])
+            recent: dict[str, Any] = {}
+            with damage.tolerated():
+                self._read_recent_vectors(key, index, recent, damage)
             query = "select id, embedding_id from embeddings where segment_id = ? order by id"
             for row, id in self._sql.execute(query, [segment]):
                 with damage.tolerated(damage.records, id):
                     vector = recent[id] if id in recent else index.vector(id)
                     values = self._metadata(row)
-                    page.append(_normalize(Write(0, id, "add", vector, metadata=values), "add"))
+                    page.append(_normalize(Write(0, id, "add", vector, metadata=values)))
                     size += sum(len(value) for value in values.values() if isinstance(value, str))
                 if len(page) == PAGE_RECORDS or size > PAGE_BYTES:
                     yield page
@@ -155,8 +172,10 @@ class Source(ExitStack):
     def unapplied(self, key: str, damage: Damage) -> Iterator[Write]:
         """Yield the writes that Chroma has queued, and would apply when it next loads the collection."""
         with damage.tolerated():
-            for _, _, write in self._queue(key, self._position(self._segment(key, "METADATA")), damage):
-                yield write
+            position = self._position(self._segment(key, "METADATA"))
+            for _, _, write, text in self._queue(key, position, damage):
+                with damage.tolerated(damage.writes, write.id):
+                    yield _normalize(write._replace(metadata=_decode_metadata(text)))
 
     def _describe(self, scratch: Path) -> None:
         with files.connect(scratch) as database:
@@ -170,6 +189,9 @@ class Source(ExitStack):
             self.tenants: list[str] = [name for (name,) in database.execute("select id from tenants")]
             rows = database.execute("select id, tenant_id, name from databases")
             self.databases = {id: Scope(tenant, name) for id, tenant, name in rows}
+        names = [*self.tenants, *self.databases, *chain(*self.databases.values())]
+        if not all(isinstance(name, str) for name in names):
+            raise sqlite3.DataError(MALFORMED)
         (engine := Engine(scratch, Settings(anonymized_telemetry=False))).start()
         try:
             lists = (engine.server.list_collections(None, None, *scope) for scope in self.databases.values())
@@ -193,31 +215,30 @@ class Source(ExitStack):
 
     def _segment(self, key: str, scope: str) -> str:
         query = "select id from segments where collection = ? and scope = ?"
-        return str((self._sql.execute(query, [key, scope]).fetchone() or [UUID(int=0)])[0])
-
-    def _index_name(self, key: str) -> str:
-        try:
-            return str(UUID(self._segment(key, "VECTOR")))
-        except ValueError:
-            raise sqlite3.DataError(MALFORMED) from None
+        row = self._sql.execute(query, [key, scope]).fetchone()
+        with suppress(ValueError):
+            return str(UUID(str(row and row[0])))
+        return NO_SEGMENT
 
     def _position(self, segment: str) -> int:
         """Return the last write in Chroma's queue that a segment has stored, or 0."""
         row = self._sql.execute("select seq_id from max_seq_id where segment_id = ?", [segment]).fetchone()
         return _number(row[0]) if row else 0
 
-    def _queue(self, key: str, after: int, damage: Damage) -> Iterator[tuple[int, str, Write]]:
+    def _queue(self, key: str, after: int, damage: Damage) -> Iterator[tuple[int, str, Write, Any]]:
+        """Yield each write's position and time, the write without its metadata, and the JSON of that."""
         query = """
-            select seq_id, created_at, id, operation, vector, encoding, metadata from embeddings_queue
+            select seq_id, created_at, id, metadata, operation, vector, encoding from embeddings_queue
             where seq_id > ? and substr(topic, -36) = ? order by seq_id
         """
-        for seq_id, created, id, *fields in self._sql.execute(query, [after, key]):
+        for seq_id, created, id, text, *fields in self._sql.execute(query, [after, key]):
             with damage.tolerated(damage.writes, id):
-                yield seq_id, created, _decode_write(id, *fields)
+                write = _decode_write(id, *fields)
+                yield seq_id, created, write, None if write.operation == "delete" else text
 
-    def _recent_vectors(self, key: str, index: _Index, damage: Damage) -> dict[str, Any]:
-        """Return the vectors that have changed since the index was saved. ``None`` is a deletion."""
-        segment, recent = self._segment(key, "METADATA"), dict[str, Any]()
+    def _read_recent_vectors(self, key: str, index: _Index, recent: dict[str, Any], damage: Damage) -> None:
+        """Add to ``recent`` the vectors that have changed since the index was saved. ``None`` is a deletion."""
+        segment = self._segment(key, "METADATA")
         saved, applied = (
             self._position(self._segment(key, "VECTOR")) or index.position,
             self._position(segment),
@@ -227,24 +248,20 @@ class Source(ExitStack):
             "select seq_id from embeddings where segment_id = ? and embedding_id = ? and created_at >= ?"
         )
         certain: set[str] = set()
-        with damage.tolerated():
-            for seq_id, created, (_, id, operation, vector, *_) in self._queue(key, saved, damage):
-                if seq_id > applied:
-                    break
-                if is_known or id in certain or id in index.labels:
-                    exists = recent[id] is not None if id in recent else id in index.labels
-                elif operation == "add":  # It was ignored if the record is older.
-                    row = self._sql.execute(inserted, [segment, id, created]).fetchone()
-                    exists = not (row and _number(row[0]) >= seq_id)
-                else:
-                    exists = True
-                if operation == "delete" or (
-                    vector is not None and operation != ("add" if exists else "update")
-                ):
-                    recent[id] = vector
-                    if operation != "update":
-                        certain.add(id)
-        return recent
+        for seq_id, created, (_, id, operation, vector, *_), _ in self._queue(key, saved, damage):
+            if seq_id > applied:
+                break
+            if is_known or id in certain or id in index.labels:
+                exists = recent[id] is not None if id in recent else id in index.labels
+            elif operation == "add":  # It was ignored if the record is older.
+                row = self._sql.execute(inserted, [segment, id, created]).fetchone()
+                exists = not (row and _number(row[0]) >= seq_id)
+            else:
+                exists = True
+            if operation == "delete" or (vector is not None and operation != ("add" if exists else "update")):
+                recent[id] = vector
+                if operation != "update":
+                    certain.add(id)
 
     def _metadata(self, row: int) -> dict[str, Any]:
         values: dict[str, Any] = {}
@@ -333,27 +350,37 @@ def _decode_text(data: bytes) -> str | bytes:
         return data
 
 
-def _decode_write(id: Any, code: Any, data: Any, encoding: Any, text: Any) -> Write:
-    """Decode a row of Chroma's queue. Raises ``sqlite3.DataError`` if Chroma cannot have stored it."""
-    try:
-        vector = np.frombuffer(data or b"", "<i4" if encoding == "INT32" else "<f4").astype(np.float32)
-        values = json.loads(text or "null")
-    except (TypeError, ValueError):
-        raise sqlite3.DataError(MALFORMED) from None
-    if code not in range(len(OPERATIONS)) or not isinstance(values, dict | None):
+def _decode_write(id: Any, code: Any, data: Any, encoding: Any) -> Write:
+    if code not in range(len(OPERATIONS)):
         raise sqlite3.DataError(MALFORMED)
-    write = _normalize(Write(0, id, "update", vector if data else None, metadata=values), "update")
-    return write._replace(operation=OPERATIONS[code])
+    if (operation := OPERATIONS[code]) == "delete" or not data:
+        return Write(0, id, operation)
+    if not isinstance(data, bytes) or len(data) % 4:
+        raise sqlite3.DataError(MALFORMED)
+    vector = np.frombuffer(data, "<i4" if encoding == "INT32" else "<f4")
+    return Write(0, id, operation, vector.astype(np.float32))
 
 
-def _normalize(write: Write, operation: Operation) -> Write:
-    """Move the document and the URI out of the metadata. Raises like ``_decode_write``."""
+def _decode_metadata(text: Any) -> dict[str, Any] | None:
+    with suppress(TypeError, ValueError):
+        if isinstance(values := json.loads(text or "null"), dict | None):
+            return values
+    raise sqlite3.DataError(MALFORMED)
+
+
+def _normalize(write: Write) -> Write:
+    """Move the document and the URI out of the metadata. Raises ``sqlite3.DataError`` for an invalid value."""
     values = write.metadata or {}
-    texts = write.id, values.get(DOCUMENT_KEY) or "", *values
-    items = (item for value in values.values() for item in (value if isinstance(value, list) else [value]))
-    if not all(isinstance(text, str) for text in texts) or any(isinstance(item, bytes) for item in items):
+    # The log's limits apply to each part, because `append_records` can split a record.
+    parts = [{key: value} for key, value in values.items()] or [{}]
+    try:
+        Batch.from_dicts([OperationRecord(id=write.id, operation="update", metadata=part) for part in parts])
+    except ValueError:
+        raise sqlite3.DataError(MALFORMED) from None
+    if not isinstance(values.get(DOCUMENT_KEY), str | None):
         raise sqlite3.DataError(MALFORMED)
-    return Write(0, write.id, operation).merged(write)
+    # Merging into an `add` would drop the `None` with which an `upsert` removes a key.
+    return Write(0, write.id, "update").merged(write)._replace(operation=write.operation)
 
 
 def _read(path: Path, offset: int, size: int, dtype: str) -> Any:
@@ -365,9 +392,10 @@ def _read(path: Path, offset: int, size: int, dtype: str) -> Any:
 
 
 def _number(value: object) -> int:
-    if not isinstance(value, int | bytes):
+    number = int.from_bytes(value, "big") if isinstance(value, bytes) else value
+    if not isinstance(number, int) or number >= 1 << 63:
         raise sqlite3.DataError(MALFORMED)
-    return int.from_bytes(value, "big") if isinstance(value, bytes) else value
+    return number
 
 
 def check_unused(directory: Path) -> None:

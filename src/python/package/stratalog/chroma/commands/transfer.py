@@ -30,7 +30,7 @@ from ..store.store import Store
 from ..store.streams import naming_cure
 from ..store.tasks import Task
 from .salvage import Salvage
-from .source import DEFAULT_INDEX, MAX_LISTED, Damage, Source, check_unused
+from .source import ADVICE, DEFAULT_INDEX, MAX_LISTED, Damage, Source, check_unused
 
 logger = logging.getLogger("stratalog")
 
@@ -87,7 +87,9 @@ def _open_source(
     if (original.path / files.SQLITE).is_file():
         check_unused(original.path)
         with Source(original.path, scratch, task) as source:
-            task.begin(f"Reading {original.path}", sum(map(source.count, source.entries)))
+            if source.is_malformed(task):
+                problems.append(f"{files.SQLITE} is damaged, so any record may be missing or wrong; {ADVICE}")
+            task.begin(f"Reading {original.path}", source.count())
             yield source
             source.check_unchanged()
     else:
