@@ -102,7 +102,8 @@ fn service_user_can_use_administrator_backups() {
 
 #[test]
 fn maintenance_by_an_administrator_does_not_lock_out_the_service_user() {
-    let sandbox = sandbox(0o555);
+    // The administrator writes to the parent, and is an ordinary user unless the tests run as root.
+    let sandbox = sandbox(0o755);
     run_in(&sandbox, "ingest work/input --dir log").success();
     run_in(&sandbox, "restore log --dir restored").success();
     let owner = |name: &str| sandbox.path(name).metadata().map(|file| (file.uid(), file.gid())).unwrap();
