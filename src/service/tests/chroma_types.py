@@ -5,8 +5,7 @@
 Requires ``grpcio-tools`` and downloads the crate from crates.io.
 """
 
-import io
-import tarfile
+import subprocess
 import urllib.request
 from pathlib import Path
 from typing import Any
@@ -27,11 +26,11 @@ def upstream(tmp_path: Path) -> Path:
     url = f"https://static.crates.io/crates/chroma-types/{CRATE}.crate"
     try:
         with urllib.request.urlopen(url, timeout=60) as response:
-            crate = io.BytesIO(response.read())
+            crate = response.read()
     except OSError as error:
         pytest.skip(f"failed to download {url}: {error}")
-    with tarfile.open(fileobj=crate) as files:
-        files.extractall(tmp_path, filter="data")
+    # `tarfile` cannot confine an archive to its directory before Python 3.11.4, and Debian 12 has 3.11.2.
+    subprocess.run(["tar", "-xzf", "-"], input=crate, cwd=tmp_path, check=True)
     return tmp_path / CRATE / "idl"
 
 

@@ -8,7 +8,7 @@ import json
 import tarfile
 from datetime import timedelta
 from pathlib import Path
-from shutil import rmtree
+from shutil import rmtree, unpack_archive
 from tempfile import TemporaryDirectory
 
 import chromadb
@@ -56,8 +56,7 @@ def write_golden(data: Path, patch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def golden(data: Path) -> None:
-    with tarfile.open(DATA / "format-1.tar.xz") as archive:
-        archive.extractall(data, filter="data")
+    unpack_archive(DATA / "format-1.tar.xz", data)
 
 
 def test_log_is_read(golden, data):
@@ -90,8 +89,7 @@ def test_newer_version_is_refused(name, golden, data):
 @pytest.fixture
 def frozen(data):
     """Unpack the frozen database, and return what was written to it."""
-    with tarfile.open(FROZEN / "chroma.tar.xz") as archive:
-        archive.extractall(data, filter="data")
+    unpack_archive(FROZEN / "chroma.tar.xz", data)
     return json.loads((FROZEN / "chroma.json").read_bytes())
 
 

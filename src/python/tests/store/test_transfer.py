@@ -7,13 +7,12 @@ import pickle
 import signal
 import sqlite3
 import sys
-import tarfile
 from contextlib import closing
 from datetime import datetime
 from itertools import count
 from pathlib import Path
 from random import Random
-from shutil import copytree
+from shutil import copytree, unpack_archive
 from unittest.mock import patch
 
 import chromadb
@@ -275,8 +274,8 @@ def distances(client):
 
 
 def test_legacy_collections_keep_their_behavior(original, data, run, exported):
-    with tarfile.open(Path(__file__).parent / "data/chroma-0.6.3.tar.xz") as archive:
-        archive.extractall(original, filter="data")  # `data/chroma_0_6_3.py` created this.
+    # `data/chroma_0_6_3.py` created this.
+    unpack_archive(Path(__file__).parent / "data/chroma-0.6.3.tar.xz", original)
     run("import", original)
     with persistent(original) as legacy, connect(data) as client:
         assert contents(client) == contents(legacy)
