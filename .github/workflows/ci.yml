@@ -87,3 +87,28 @@ jobs:
           path: |
             target/explore
             target/fuzz/output/*/*-*
+
+  long:
+    if: github.event_name == 'schedule'
+    runs-on: ubuntu-24.04
+    strategy:
+      fail-fast: false
+      matrix:
+        command:
+          - .ci/run mutants
+          - .ci/run disks soak scale
+          - .ci/run extended portable cross wine
+          - .ci/run browser parquet compare package release
+          - ROUNDS=50 SEED=$RANDOM .ci/run examples
+          - FULL_SIZE=1 .ci/run miri
+          - FULL_SIZE=1 .ci/run python chroma
+          - SANITIZER=address fuzz/run 60
+          - ALL_FAULTS=1 ROUNDS=10 .ci/run failover
+          - TEST_SERVER=system OUTAGE_SECONDS=120 .ci/run postgres
+          - TEST_SERVER=18 OUTAGE_SECONDS=120 .ci/run postgres
+          - TEST_SERVER=pgbouncer OUTAGE_SECONDS=120 .ci/run postgres
+    steps:
+      - uses: actions/checkout@v4
+      - run: rustup default 1.95.0
+      # Several suites mount file systems or create network namespaces.
+      - run: sudo --preserve-env env "PATH=$PATH" ${{ matrix.command }}
