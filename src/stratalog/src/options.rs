@@ -274,13 +274,15 @@ impl Options {
     /// By default, a sealed segment is compacted once garbage makes up half of it and at least 1 MiB. Purged
     /// records remain on disk until then; use [`Log::compact`](crate::Log::compact) to remove them on demand.
     ///
-    /// Background compaction starts one second after the log is opened and is throttled to protect append
-    /// latency. It waits up to a minute for a segment in which a purge point has just moved, because further
-    /// purges usually free the segment without copying. When the volume is nearly full, segments with at
-    /// least 10% garbage are compacted immediately. Closing the log compacts up to 64 MiB around its latest purges.
+    /// A pass runs within a second of a purge, or after 32 MiB of appends, and when the log is closed. It copies
+    /// about one segment, or as much as it takes to keep up with the appends. A segment that is being purged from its
+    /// start is left until the purges pause with four fifths of it gone, because they usually free all of it. When
+    /// the volume is nearly full, segments with at least 10% garbage are compacted immediately. Runs of small segments
+    /// are merged even if `options` is `None`.
     ///
     /// Compacting a segment needs enough free space for a copy of its live records. Failures are reported in
-    /// [`LogStats::background_error`](crate::stats::LogStats::background_error) and retried after a minute.
+    /// [`LogStats::background_error`](crate::stats::LogStats::background_error), and retried after a delay that grows
+    /// from a second to a minute.
     #[must_use]
     pub fn compact_in_background(mut self, options: impl Into<Option<CompactOptions>>) -> Self {
         self.compaction = options.into();

@@ -1,43 +1,24 @@
 //! The compatibility policy: the golden logs use every part of version 1 and stay readable, and files of a
 //! newer version are left alone.
 //!
-//! Unlike the logs in `golden`, the ones written here are only read, so the writer may change how it arranges
+//! Unlike the logs in `golden`, these are only read, so the writer may change how it arranges
 //! its files.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::fs;
 use std::sync::Arc;
-use std::time::Duration;
 
 use stratalog::check::{self, Control, FrameKind, InspectItem};
-use stratalog::ingest::{Encoding, Operation, OperationRecord, RecordView};
-use stratalog::storage::MemoryStorage;
-use stratalog::{CompactOptions, Durability, Error, Log, LogOffset, ProducerId, Retention, SeqId};
-use testkit::clock::ClockedStorage;
-use testkit::{
-    batch, forge, in_memory, manual_options, open, open_follower, read_files, segment_names, stream,
-};
+use stratalog::ingest::{Operation, OperationRecord, RecordView};
+use stratalog::{CompactOptions, Error, Log};
+use testkit::{forge, in_memory, manual_options, open, open_follower, read_files, segment_names, stream};
 
 use crate::golden::{Files, directory, golden};
 
-type Writer = fn() -> Files;
-
 /// Each of these logs has a file `NAME.txt` that lists its contents.
-const LOGS: [(&str, Writer); 8] = [
-    ("streams", write_streams),
-    ("snapshot", write_snapshot),
-    ("repaired", write_repaired),
-    ("lossy", write_lossy),
-    ("recycled", write_recycled),
-    ("leftovers", write_leftovers),
-    ("killed", write_killed),
-    ("salvaged", write_salvaged),
-];
-
-fn files(storage: &MemoryStorage) -> Files {
-    read_files(storage).into_iter().filter(|(name, _)| name != "spare").collect()
-}
+const LOGS: [&str; 8] =
+    ["streams", "snapshot", "repaired", "lossy", "recycled", "leftovers", "killed", "salvaged"];
 
 fn all_logs() -> BTreeMap<String, Files> {
     let entries = fs::read_dir(directory("")).unwrap().map(|entry| entry.unwrap());
@@ -77,7 +58,7 @@ fn describe(log: &Log) -> String {
 
 #[test]
 fn golden_logs_keep_their_contents() {
-    for (name, _) in LOGS {
+    for name in LOGS {
         let expected = fs::read_to_string(directory(name).with_extension("txt")).unwrap();
         let storage = in_memory(&golden(name));
         assert!(check::verify(&storage, &mut |_| {}).unwrap().is_clean(), "{name}");
@@ -239,7 +220,7 @@ fn newer_files_are_refused_and_left_unchanged() {
                 assert!(is_newer, "{context}: {error}");
                 assert!(read_files(storage.as_ref()) == before, "{context}: the log was modified");
             };
-            assert!(!check::verify(storage.as_ref(), &mut |_| {}).unwrap().is_clean(), "{context}");
+            assert_refused(check::verify(storage.as_ref(), &mut |_| {}).expect_err(&context));
             assert_refused(testkit::repair(storage.as_ref()).expect_err(&context));
             match manual_options().open_storage(storage.clone()) {
                 Err(error) => assert_refused(error),
@@ -256,136 +237,4 @@ fn newer_files_are_refused_and_left_unchanged() {
             }
         }
     }
-}
-
-/// Writes the logs that do not exist yet. A released one must never be replaced.
-#[test]
-#[ignore = "writes golden files"]
-fn add_golden_logs() {
-    for (name, write) in LOGS.into_iter().filter(|(name, _)| !directory(name).exists()) {
-        let files = write();
-        fs::create_dir(directory(name)).unwrap();
-        files.iter().for_each(|(file, bytes)| fs::write(directory(name).join(file), bytes).unwrap());
-        let contents = describe(&open_follower(&manual_options(), &in_memory(&files)));
-        fs::write(directory(name).with_extension("txt"), contents).unwrap();
-    }
-}
-
-/// Writes a deleted stream, a fork, every operation, skipped SeqIds and the ages.
-fn write_streams() -> Files {
-    let storage = MemoryStorage::new();
-    let retention = Retention::new().max_age(Duration::from_secs(3600));
-    let options = manual_options().durability(Durability::Buffered(None)).retention_up_to_cursors(retention);
-    let log = open(&options, &storage);
-    log.stream(stream(2)).append(["deleted"]).unwrap();
-    log.stream(stream(2)).delete().unwrap();
-    let source = log.stream(stream(3));
-    for operation in Operation::ALL {
-        let mut record = OperationRecord::new(operation, "id");
-        if operation == Operation::Add {
-            record = record.embedding(vec![1i32, -2]).encoding(Encoding::Int32);
-        }
-        let mut payload = Vec::new();
-        record.encode_into(&mut payload).unwrap();
-        source.append([payload]).unwrap();
-    }
-    source.cursor("reader").advance(source.seq_id_at(LogOffset(4)).unwrap().unwrap()).unwrap();
-    source.cursor("reader").rollback(source.seq_id_at(LogOffset(2)).unwrap().unwrap()).unwrap();
-    source.set_attribute("key", "value").unwrap();
-    source.fork(stream(4), LogOffset(2)).unwrap();
-    log.admin().continue_at(SeqId(1000)).unwrap();
-    log.stream(stream(4)).append(["in the fork"]).unwrap();
-    log.run_maintenance().unwrap();
-    log.close().unwrap();
-    files(&storage)
-}
-
-fn write_snapshot() -> Files {
-    let snapshot = MemoryStorage::new();
-    open(&manual_options(), &in_memory(&golden("closed"))).snapshot_to(&snapshot).unwrap();
-    files(&snapshot)
-}
-
-/// Returns the closed golden log with a corrupt record in its first segment.
-fn corrupt_log() -> MemoryStorage {
-    let mut files = golden("closed");
-    let segment = files.get_mut("00000000000000000001.segment").unwrap();
-    let position = segment.windows(5).position(|bytes| bytes == b"third").unwrap();
-    segment[position] ^= 1;
-    in_memory(&files)
-}
-
-fn write_repaired() -> Files {
-    let storage = corrupt_log();
-    assert_eq!(testkit::repair(&storage).unwrap().lost_records(), 1);
-    files(&storage)
-}
-
-/// Writes a repaired log that has lost a frame of an unknown stream, and the end of a producer's batch.
-fn write_salvaged() -> Files {
-    let storage = MemoryStorage::new();
-    let log = open(&manual_options(), &storage);
-    log.stream(stream(1)).append(batch(0, 2, 8).producer(ProducerId::from_u128(1), 1)).unwrap();
-    for n in [2, 1] {
-        log.stream(stream(n)).append(["record"]).unwrap();
-    }
-    let (mut damaged, name) = (files(&storage), segment_names(&storage).remove(0));
-    let bytes = damaged.get_mut(&name).unwrap();
-    let second = forge::frames(bytes)[1];
-    bytes[second - 8..second + 64].fill(0);
-    let storage = in_memory(&damaged);
-    assert!(testkit::repair(&storage).unwrap().has_unknown_loss);
-    files(&storage)
-}
-
-/// Writes a compacted segment with a loss marker.
-fn write_lossy() -> Files {
-    let storage = in_memory(&write_repaired());
-    let log = open(&manual_options(), &storage);
-    log.compact(&CompactOptions::new()).unwrap();
-    log.close().unwrap();
-    files(&storage)
-}
-
-/// Writes a log whose last segment ends in the frames of the file's earlier use.
-fn write_recycled() -> Files {
-    let storage = MemoryStorage::new();
-    let log = open(&manual_options().recycle(true), &storage);
-    let is_recycled = |name: &String| testkit::read_file(&storage, name)[60] == 2;
-    for n in 0..100 {
-        let appended = log.stream(stream(1)).append(batch(n, 1, 10_000)).unwrap();
-        if segment_names(&storage).last().is_some_and(is_recycled) {
-            break;
-        }
-        // The pool holds fewer files than the log has segments.
-        log.stream(stream(1)).purge(SeqId(appended.first_seq_id.0.saturating_sub(16))).unwrap();
-        log.run_maintenance().unwrap();
-    }
-    log.close().unwrap();
-    files(&storage)
-}
-
-/// Writes a log that has a witness file, and no checkpoint.
-fn write_killed() -> Files {
-    let storage = ClockedStorage::at(0);
-    let log = open(&manual_options(), &storage);
-    log.stream(stream(1)).append(["witnessed"]).unwrap();
-    storage.advance(10_000_000);
-    log.run_maintenance().unwrap();
-    let mut files = files(&storage.inner);
-    files.values_mut().for_each(|bytes| bytes.truncate(4_608));
-    files
-}
-
-/// Adds the files whose contents mean nothing to the closed golden log.
-fn write_leftovers() -> Files {
-    let mut files = golden("closed");
-    let lock = format!("{:63}\n", "stratalog, process 7 in pid:[4026531836]");
-    files.insert("LOCK".into(), lock.into_bytes());
-    files.insert("00000000000000000002.free".into(), files["00000000000000000005.segment"].clone());
-    for name in ["spare", "stratalog.reserve", "checkpoint-0.tmp", "00000000000000000001-9000.aside", "notes"]
-    {
-        files.insert(name.into(), vec![0; 64]);
-    }
-    files
 }

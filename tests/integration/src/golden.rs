@@ -1,6 +1,6 @@
 //! Format compatibility: stored logs must stay readable, and the same operations must write the same bytes.
 //!
-//! A failure here affects existing logs. Do not regenerate the golden files: add a new format version with
+//! A failure here affects existing logs. The golden files are frozen: add a new format version with
 //! its own files, and keep reading the old ones.
 
 use std::collections::BTreeMap;
@@ -231,26 +231,6 @@ fn documented_operation_record_matches_encoding() {
         ("MAX_PAYLOAD_BYTES", ingest::MAX_PAYLOAD_BYTES),
     ] {
         assert!(text.contains(&format!("| `{name}` | {value} |")), "{name}");
-    }
-}
-
-/// Overwrites the files in [`directory`], so never run this for a released version. For a new one, first point
-/// that function at a new directory.
-#[test]
-#[ignore = "overwrites the golden files"]
-fn regenerate_golden_files() {
-    let (crashed, closed) = write_golden_log();
-    let directories = [
-        (directory("crashed"), crashed),
-        (directory("closed"), closed),
-        (directory("attributes"), write_attributes()),
-    ];
-    for (directory, files) in directories.into_iter().chain([(directory("compacted"), write_compacted_log())])
-    {
-        fs::create_dir_all(&directory).unwrap();
-        for (file, bytes) in files {
-            fs::write(directory.join(file), bytes).unwrap();
-        }
     }
 }
 

@@ -8,6 +8,20 @@ use super::wrapped::{Hooks, WrappedStorage};
 use parking_lot::Mutex;
 use stratalog::storage::{DirectoryEntry, MemoryStorage};
 
+/// Returns the error of a read that the device has failed: `EIO`, or `ERROR_CRC` on Windows.
+pub fn device_error() -> io::Error {
+    io::Error::from_raw_os_error(if cfg!(windows) { 23 } else { 5 })
+}
+
+/// Hooks that make one block unreadable, given its file and position.
+pub struct BadBlock(pub String, pub u64);
+
+impl Hooks for BadBlock {
+    fn bad_block(&self, file: &str) -> Option<u64> {
+        (file == self.0).then_some(self.1)
+    }
+}
+
 /// Hooks that count calls and inject I/O errors. A failed write still writes half of its bytes.
 #[derive(Debug, Default)]
 pub struct Faults {

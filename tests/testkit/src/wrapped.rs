@@ -190,8 +190,7 @@ impl<H: Hooks + 'static> StorageFile for WrappedFile<H> {
         self.hooks.read(bytes)?;
         let end = position + bytes as u64;
         if self.hooks.bad_block(&self.name).is_some_and(|block| block < end && position < block + 4096) {
-            // These are `ERROR_CRC` and `EIO`.
-            return Err(io::Error::from_raw_os_error(if cfg!(windows) { 23 } else { 5 }));
+            return Err(crate::faults::device_error());
         }
         Ok(bytes)
     }

@@ -22,8 +22,8 @@ use crate::{collection, parse};
 /// purges the collections of a Chroma cluster.
 /// A segment is freed once it has no live records; `stat --segments` shows what pins each one.
 ///
-/// In case the clock is wrong, each time that the machine was off counts for at most 1/4 of --older-than.
-/// `recover --reset-time` dates the existing records by the clock instead.
+/// --older-than trusts the system clock of the machine that has the log. If that clock is ahead, it purges
+/// newer records too.
 ///
 /// On a directory, this command takes the write lock.
 #[derive(Debug, clap::Args)]
@@ -117,11 +117,8 @@ fn apply_retention(log: &Ingest, retention: &Retention, stream: Option<StreamId>
         let cutoff = jiff::Timestamp::now().as_microsecond().saturating_sub_unsigned(age.as_micros() as u64);
         let mut reader = stream.map_or_else(|| local.reader(..), |stream| local.stream(stream).read(..))?;
         if matches!(reader.next_record(), Ok(Some(oldest)) if oldest.unix_micros < cutoff) {
-            output::note(
-                "older records remain, because a cursor needs them or the log has not measured their age; if \
-                 the system clock is right, run `stratalog recover --reset-time` and purge again",
-            );
-        }
+            output::note("older records remain, because a cursor needs them; `stratalog cursors` lists the cursors");
+}
     }
     Ok(records)
 }

@@ -13,7 +13,7 @@ use crate::format::{
 };
 use crate::ids::StreamId;
 use crate::options::ReadMode;
-use crate::segment::scan::{CheckedFrame, FrameCursor, raw_records};
+use crate::segment::scan::{BadBlocks, CheckedFrame, FrameCursor, raw_records};
 use crate::segment::{header_recovery, scan};
 use crate::storage::{Storage, StorageFile, file_ops};
 
@@ -130,7 +130,7 @@ fn inspect_segment(
     header: &SegmentHeader,
     visitor: Visitor<'_>,
 ) -> Result<()> {
-    let mut cursor = FrameCursor::new(file, name, header.salt)?;
+    let mut cursor = FrameCursor::new(file, name, header.salt, BadBlocks::Corrupt)?;
     let size = cursor.scanner.size();
     visitor(InspectItem::Segment(*header))?;
     // A compacted segment ends with a copy of its header.
@@ -139,7 +139,8 @@ fn inspect_segment(
     let mut expected_seq = header.base;
     // A concurrent writer may have completed a frame since the scanner buffered it.
     let reread = |cursor: &mut _, position| -> Result<bool> {
-        let mut current = FrameCursor { position, ..FrameCursor::new(file, name, header.salt)? };
+        let mut current =
+            FrameCursor { position, ..FrameCursor::new(file, name, header.salt, BadBlocks::Corrupt)? };
         let is_complete = current.scanner.frame_at(position)?.is_ok();
         if is_complete {
             *cursor = current;

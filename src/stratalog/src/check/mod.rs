@@ -24,7 +24,7 @@ pub use inspect::{Frame, InspectItem, inspect};
 pub use repair::{repair, repair_storage};
 pub use salvage::{RepairReport, ResetCursor, StreamLoss};
 
-use crate::error::Result;
+use crate::error::{Error, Result};
 #[doc(hidden)]
 pub use crate::format::{control::Control, frame::Kind as FrameKind, segment_header::SegmentHeader};
 use crate::storage::Storage;
@@ -48,12 +48,16 @@ use crate::storage::Storage;
 /// ```
 ///
 /// # Errors
-/// Returns [`Error::NotALog`](crate::Error::NotALog) if `storage` holds no log, and an I/O error if the
-/// directory cannot be listed. Corrupt and unreadable files are reported as findings rather than errors.
+/// Returns [`Error::NotALog`] if `storage` holds no log, [`Error::UnsupportedVersion`] if a file has a newer format,
+/// and an I/O error if the directory cannot be listed. Corrupt and unreadable files are reported as findings.
 pub fn verify(storage: &dyn Storage, progress: &mut dyn FnMut(Progress)) -> Result<VerifyReport> {
     let mut report_progress = |current| {
         progress(current);
         Ok(())
     };
-    scan::scan_log(storage, &mut report_progress).map(|result| result.report)
+    let result = scan::scan_log(storage, &mut report_progress)?;
+    match result.fatal_error {
+        Some(error @ Error::UnsupportedVersion { .. }) => Err(error),
+        _ => Ok(result.report),
+    }
 }

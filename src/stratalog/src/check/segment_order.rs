@@ -9,7 +9,7 @@ use crate::format::segment_header::SegmentHeader;
 use crate::ids::LogId;
 use crate::log::metadata::control_state::ControlState;
 use crate::log::recovery::listing::{CompactedRanges, matches_checkpoint};
-use crate::segment::scan::FrameCursor;
+use crate::segment::scan::{BadBlocks, FrameCursor};
 use crate::segment::{header_recovery, names, scan};
 use crate::storage::{Storage, file_ops};
 
@@ -104,7 +104,8 @@ impl SegmentOrder {
             let name = names::segment(base);
             match file_ops::find(storage, &name) {
                 Ok(Some(file)) => {
-                    let header = scan::read_header(file.as_ref(), &name);
+                    let header =
+                        scan::read_header(file.as_ref(), &name).map_err(Error::unreadable_as_corrupt);
                     files.push(SegmentFile { base, header, reconstructed: None });
                 }
                 Ok(None) => order.incomplete = true,
@@ -283,7 +284,7 @@ fn find_freed_ranges(
         expected_seq = header.base;
         // If the file has vanished, it was freed, and a later segment records that.
         let Some(file) = file_ops::find(storage, name).ok().flatten() else { continue };
-        let mut cursor = FrameCursor::new(file.as_ref(), name, header.salt)?;
+        let mut cursor = FrameCursor::new(file.as_ref(), name, header.salt, BadBlocks::Corrupt)?;
         loop {
             let start = cursor.position;
             let frame_header = cursor.seek(|frame_header| {

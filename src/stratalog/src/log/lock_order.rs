@@ -16,6 +16,8 @@ pub(crate) const CURSORS: Rank = Rank::new(Layer::Log, 0, "cursors");
 pub(crate) const PURGE: Rank = Rank::new(Layer::Log, 1, "purge");
 /// Protects the commit times that retention by age tracks.
 pub(crate) const AGES: Rank = Rank::new(Layer::Log, 1, "ages");
+/// Makes purges wait for the first compaction after a crash.
+pub(crate) const CATCH_UP: Rank = Rank::new(Layer::Log, 1, "catch-up");
 /// Serializes compactions.
 pub(crate) const COMPACTION: Rank = Rank::new(Layer::Log, 2, "compaction");
 /// Serializes freeing segments and replacing their files.
@@ -46,7 +48,7 @@ pub(crate) const UNINDEXED: Rank = Rank::new(Layer::Log, 12, "unindexed");
 pub(crate) const HINTS: Rank = Rank::new(Layer::Log, 13, "hints");
 /// Protects the last maintenance error.
 pub(crate) const BACKGROUND_ERROR: Rank = Rank::new(Layer::Log, 14, "background error");
-/// Protects the schedule and statistics of background compaction.
+/// Protects the schedule of background compaction.
 pub(crate) const COMPACTION_SCHEDULE: Rank = Rank::new(Layer::Log, 15, "compaction schedule");
 /// Protects the queue of unsynced files.
 pub(crate) const UNSYNCED: Rank = Rank::new(Layer::Log, 16, "unsynced files");

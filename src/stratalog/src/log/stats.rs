@@ -14,6 +14,7 @@ use crate::log::recovery::rule::ScanMode;
 use crate::log::recovery::scan::{Scan, ScanStart};
 use crate::segment::Segment;
 use crate::segment::names::{self, FileKind};
+use crate::segment::scan::BadBlocks;
 use crate::storage::{self, Space, Storage, file_ops};
 
 pub use crate::log::maintenance::compaction::{CompactReport, CompactionStats};
@@ -239,7 +240,7 @@ pub(crate) fn directory_stats(
 ) -> Result<Option<DirectoryStats>> {
     let storage = store.storage();
     let listing = DirectoryListing::read(storage)?;
-    let checkpoints = checkpoints::load(storage, store.context.read_mode, &listing)?;
+    let checkpoints = checkpoints::load(storage, store.context.read_mode, &listing, BadBlocks::Fail)?;
     let (watermarks, bytes_since_checkpoint) = if source.is_read_only() {
         scan_tail(store, checkpoints.newest.as_ref(), &listing)?
     } else {

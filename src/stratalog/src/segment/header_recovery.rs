@@ -6,7 +6,7 @@
 use byteorder::{ByteOrder, LittleEndian};
 
 use super::names;
-use super::scan::{Scanner, read_table};
+use super::scan::{BadBlocks, Scanner, read_table};
 use crate::error::Result;
 use crate::format::frame::{self, FrameHeader};
 use crate::format::index::{Identity, Index};
@@ -25,7 +25,7 @@ pub(crate) fn reconstruct(
     base: u64,
 ) -> Result<Option<SegmentHeader>> {
     let mut bytes = [0u8; SEGMENT_HEADER_BYTES];
-    if file_ops::read(file, name, &mut bytes, 0)? < SEGMENT_HEADER_BYTES {
+    if file_ops::read_or_zeros(file, name, &mut bytes, 0)? < SEGMENT_HEADER_BYTES {
         return Ok(None);
     }
     if let Some(header) =
@@ -56,7 +56,7 @@ pub(crate) fn reconstruct(
         Some(segment_header::unchecked_salt(&bytes)).filter(|salt| ![0, u32::MAX].contains(salt));
     for salt in index_salt.into_iter().chain(header_salt) {
         // Any valid frame confirms the salt. The first frames may be corrupt as well.
-        if Scanner::new(file, name, salt)?
+        if Scanner::new(file, name, salt, BadBlocks::Corrupt)?
             .next_header(DATA_START, |header| header.first_seq >= base)?
             .is_some()
         {
@@ -65,7 +65,7 @@ pub(crate) fn reconstruct(
     }
     let Some((salt, next)) = salt_of_first_frame(file, name)? else { return Ok(None) };
     // A derived salt always matches the frame it came from, so a second frame must confirm it.
-    let mut scanner = Scanner::new(file, name, salt)?;
+    let mut scanner = Scanner::new(file, name, salt, BadBlocks::Corrupt)?;
     let first = scanner.header_at(DATA_START)?.is_ok_and(|header| header.first_seq == base);
     Ok((first && scanner.header_at(next)?.is_ok()).then(|| with_salt(salt)))
 }
@@ -83,7 +83,7 @@ pub(crate) fn index_identity(storage: &dyn Storage, log_id: LogId, base: u64) ->
 pub(crate) fn read_footer(file: &dyn StorageFile, name: &str) -> Result<Option<SegmentHeader>> {
     let mut bytes = [0u8; SEGMENT_HEADER_BYTES];
     let Some(offset) = file_ops::size(file, name)?.checked_sub(bytes.len() as u64) else { return Ok(None) };
-    file_ops::read(file, name, &mut bytes, offset)?;
+    file_ops::read_or_zeros(file, name, &mut bytes, offset)?;
     Ok(SegmentHeader::decode(&bytes).ok().filter(|header| header.compacted))
 }
 
@@ -99,7 +99,7 @@ fn correct_bit_flip(bytes: &[u8; SEGMENT_HEADER_BYTES]) -> Option<SegmentHeader>
 
 /// Derives the salt from the first frame's checksum and returns it with the position of the second frame.
 fn salt_of_first_frame(file: &dyn StorageFile, name: &str) -> Result<Option<(u32, u64)>> {
-    let mut scanner = Scanner::new(file, name, 0)?;
+    let mut scanner = Scanner::new(file, name, 0, BadBlocks::Corrupt)?;
     let Ok(header) = scanner.peek_header(DATA_START)? else { return Ok(None) };
     let prefix = scanner.bytes(DATA_START, header.body_offset() as u64)?;
     let Some((stored, covered)) =

@@ -3,7 +3,7 @@
 //! Scans use positioned reads so that a bad sector causes an error. With a memory map it would raise
 //! `SIGBUS`.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::ops::Range;
 
@@ -27,10 +27,29 @@ const PAGE_BYTES: u64 = file_ops::PAGE_BYTES as u64;
 /// The distance between cached checksums. A shorter header and table are cheap to verify directly.
 const CHECKSUM_INTERVAL: u64 = 4096;
 
+/// What a scan does when the device fails to read a block.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum BadBlocks {
+    /// The scan returns the I/O error, which may be temporary.
+    Fail,
+    /// The block counts as corrupt. Only recovery, verification and repair may decide that.
+    Corrupt,
+}
+
+impl BadBlocks {
+    /// Applies this choice to the error of a read.
+    pub(crate) fn classify(self, error: Error) -> Error {
+        match self {
+            BadBlocks::Fail => error,
+            BadBlocks::Corrupt => error.unreadable_as_corrupt(),
+        }
+    }
+}
+
 /// Reads and validates the header of a segment.
 pub(crate) fn read_header(file: &dyn StorageFile, name: &str) -> Result<SegmentHeader> {
     let mut bytes = [0u8; SEGMENT_HEADER_BYTES];
-    let n = file_ops::read_around(file, name, &mut bytes, 0, |block| Err(file_ops::unreadable(name, block)))?;
+    let n = file_ops::read(file, name, &mut bytes, 0)?;
     SegmentHeader::decode(bytes.get(..n).unwrap_or_default()).map_err(|e| e.in_file(name))
 }
 
@@ -71,15 +90,47 @@ pub(crate) struct Scanner<'a> {
     /// The part of `memory` that holds the file's bytes from `start` on.
     buffered: Range<usize>,
     start: u64,
-    /// The positions of the blocks that have been replaced with zeros.
-    unreadable: BTreeSet<u64>,
+    /// The position at which reading ahead stops.
+    read_ahead_end: u64,
+    bad_blocks: BadBlocks,
+    /// The errors of the blocks that have been replaced with zeros, by position.
+    unreadable: BTreeMap<u64, Error>,
 }
 
 impl<'a> Scanner<'a> {
-    pub(crate) fn new(file: &'a dyn StorageFile, name: &'a str, salt: u32) -> Result<Self> {
-        let size = file_ops::size(file, name)?;
-        let (memory, unreadable) = Default::default();
-        Ok(Scanner { file, name, salt, size, data_end: None, memory, buffered: 0..0, start: 0, unreadable })
+    pub(crate) fn new(
+        file: &'a dyn StorageFile,
+        name: &'a str,
+        salt: u32,
+        bad_blocks: BadBlocks,
+    ) -> Result<Self> {
+        Ok(Scanner {
+            file,
+            name,
+            salt,
+            size: file_ops::size(file, name)?,
+            data_end: None,
+            memory: Vec::new(),
+            buffered: 0..0,
+            start: 0,
+            read_ahead_end: u64::MAX,
+            bad_blocks,
+            unreadable: BTreeMap::new(),
+        })
+    }
+
+    pub(crate) fn bad_blocks(&self) -> BadBlocks {
+        self.bad_blocks
+    }
+
+    /// Returns the I/O errors of the blocks that the scan has replaced with zeros, by position.
+    pub(crate) fn unreadable(&self) -> &BTreeMap<u64, Error> {
+        &self.unreadable
+    }
+
+    /// Reads the bytes from `end` on only when they are asked for.
+    pub(crate) fn limit_read_ahead(&mut self, end: u64) {
+        self.read_ahead_end = end;
     }
 
     /// Discards what has been read, because a writer may have added to the file.
@@ -91,7 +142,7 @@ impl<'a> Scanner<'a> {
     /// Returns the error for the first block in `range` that the scan has found unreadable.
     pub(crate) fn find_unreadable(&self, range: Range<u64>) -> Option<Error> {
         let mut blocks = self.unreadable.range(range.start - range.start % PAGE_BYTES..range.end);
-        blocks.next().map(|block| file_ops::unreadable(self.name, *block))
+        blocks.next().map(|(_, error)| error.clone().unreadable_as_corrupt())
     }
 
     /// Treats `limit` as the end of the file.
@@ -117,21 +168,40 @@ impl<'a> Scanner<'a> {
         let len = len.min(self.size.saturating_sub(position));
         let buffer_end = self.start + self.buffered.len() as u64;
         if position < self.start || position + len > buffer_end {
-            // A frame that is only partly buffered is read again. Frames tend to be similar in size, so stop
-            // just after the header that follows a whole number of them.
-            let read_len = len.max(READ_AHEAD_BYTES - READ_AHEAD_BYTES % len.max(1)) + PAGE_BYTES;
-            let read_len = read_len.min(self.size.saturating_sub(position)) as usize;
-            let range = file_ops::aligned_range(&mut self.memory, position, read_len);
-            (self.start, self.buffered) = (position, range.start..range.start);
-            let buffer = self.memory.get_mut(range).unwrap_or_default();
-            self.buffered.end += file_ops::read_around(self.file, self.name, buffer, position, |block| {
-                self.unreadable.insert(block);
-                Ok(())
-            })?;
+            self.refill(position, len)?;
         }
         let from = self.buffered.start + (position - self.start) as usize;
         let to = self.buffered.end.min(from + len as usize);
         Ok(self.memory.get(from..to).unwrap_or_default())
+    }
+
+    /// Buffers at least `len` bytes at `position`.
+    ///
+    /// Those that are buffered already are kept. The caller may have verified them, and a second read could return
+    /// something else.
+    fn refill(&mut self, position: u64, len: u64) -> Result<()> {
+        // Frames tend to be similar in size, so stop just after the header that follows a whole number of them.
+        let wanted = len.max(READ_AHEAD_BYTES - READ_AHEAD_BYTES % len.max(1)) + PAGE_BYTES;
+        let wanted = wanted.min(self.size.min(self.read_ahead_end).saturating_sub(position)).max(len);
+        let buffer_end = self.start + self.buffered.len() as u64;
+        let kept = if position < self.start { 0 } else { buffer_end.saturating_sub(position) as usize };
+        let range = file_ops::aligned_range(&mut self.memory, position, wanted as usize);
+        self.memory.copy_within(self.buffered.end - kept..self.buffered.end, range.start);
+        self.start = position;
+        self.buffered = range.start..range.start + kept;
+
+        let buffer = self.memory.get_mut(self.buffered.end..range.end).unwrap_or_default();
+        let from = position + kept as u64;
+        self.buffered.end += match self.bad_blocks {
+            BadBlocks::Fail => file_ops::read_ahead(self.file, self.name, buffer, from, len as usize - kept)?,
+            BadBlocks::Corrupt => {
+                file_ops::read_around(self.file, self.name, buffer, from, |block, error| {
+                    self.unreadable.insert(block, error);
+                    Ok(())
+                })?
+            }
+        };
+        Ok(())
     }
 
     /// Parses the header at `position` without verifying its checksum.
@@ -268,7 +338,8 @@ impl<'a> Scanner<'a> {
             if FrameHeader::is_plausible(bytes)
                 && let Ok(header) = FrameHeader::peek(bytes, remaining)
                 && accept(&header)
-                && checksums.may_be_valid(position, &header)?
+                // After a failed read, the full check decides.
+&& checksums.may_be_valid(position, &header).unwrap_or(true)
                 && let Ok(header) = check(self, position)?
             {
                 return Ok(Some((position, header)));
@@ -351,8 +422,13 @@ pub(crate) struct FrameCursor<'a> {
 }
 
 impl<'a> FrameCursor<'a> {
-    pub(crate) fn new(file: &'a dyn StorageFile, name: &'a str, salt: u32) -> Result<Self> {
-        Ok(FrameCursor { scanner: Scanner::new(file, name, salt)?, position: DATA_START })
+    pub(crate) fn new(
+        file: &'a dyn StorageFile,
+        name: &'a str,
+        salt: u32,
+        bad_blocks: BadBlocks,
+    ) -> Result<Self> {
+        Ok(FrameCursor { scanner: Scanner::new(file, name, salt, bad_blocks)?, position: DATA_START })
     }
 
     /// Reads the frame at the current position. The inner error means that there is no valid header.

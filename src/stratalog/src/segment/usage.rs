@@ -3,9 +3,10 @@
 //! A record is *live* until its stream and every fork that inherited it have been purged past it, and *dead*
 //! afterwards. [`LiveRanges`] is the only implementation of this rule.
 
-use super::{Frame, Segment, View};
+use std::ops::Range;
+
+use super::Segment;
 use crate::error::Result;
-use crate::format::FormatError;
 use crate::format::control::Point;
 use crate::format::frame::FrameHeader;
 use crate::format::index::{IndexEntry, Run};
@@ -119,6 +120,8 @@ pub(crate) struct LiveBatch {
 pub(crate) struct SegmentUsage {
     /// Bytes of frames with at least one live record.
     pub(crate) live_bytes: u64,
+    /// The file positions of those frames, in ascending order.
+    pub(crate) live_extents: Vec<Range<u64>>,
     /// Bytes of all other frames.
     pub(crate) dead_bytes: u64,
     pub(crate) live_streams: u64,
@@ -163,7 +166,7 @@ impl LivenessCheck {
                 return Ok(!open.has_unindexed_frames()?);
             }
             for mut run in runs {
-                run.last = last_record(open.frame_at(&mut View::random_access(), run.position)?, &run.stream);
+                run.last = open.end_of_run(&run.stream, run.last_batch, &live_ranges(&run.stream))?;
                 if run.is_live(&live_ranges) {
                     self.pinned_by = Some(run);
                     return Ok(false);
@@ -179,25 +182,18 @@ impl LivenessCheck {
 pub(super) struct RunExtent {
     stream: StreamId,
     first_log_offset: u64,
-    position: u64,
+    last_batch: IndexEntry,
     last: Point,
 }
 
 impl RunExtent {
-    pub(super) fn new(stream: StreamId, first_log_offset: u64, position: u64) -> Self {
-        RunExtent { stream, first_log_offset, position, last: Point::default() }
+    pub(super) fn new(stream: StreamId, first_log_offset: u64, last_batch: IndexEntry) -> Self {
+        RunExtent { stream, first_log_offset, last_batch, last: Point::default() }
     }
 
     fn is_live(&self, live_ranges: &impl Fn(&StreamId) -> LiveRanges) -> bool {
         live_ranges(&self.stream).overlaps(self.first_log_offset, self.last)
     }
-}
-
-/// Returns the last record of a batch. Returns [`Point::MAX`], which keeps the batch live, if the frame is
-/// corrupt or does not belong to `stream`.
-pub(super) fn last_record(frame: Result<Frame, FormatError>, stream: &StreamId) -> Point {
-    let batch = frame.ok().filter(|frame| frame.header.is_batch_of(stream));
-    batch.map_or(Point::MAX, |frame| Point::end_of(&frame.header))
 }
 
 #[cfg(test)]

@@ -13,6 +13,9 @@ const SEQUENTIAL_READ_BYTES: u64 = 64 << 10;
 /// The read-ahead for random access, and the limit on each CPU prefetch.
 const RANDOM_READ_BYTES: u64 = 1 << 10;
 
+/// Copying a frame of this size from the page cache costs about as much as another read.
+const MIN_SKIPPED_FRAME_BYTES: u64 = 8 << 10;
+
 /// The minimum record size for which sequential readers prefetch. The hardware prefetcher stops at page
 /// boundaries, but keeps up with the verification of smaller records.
 const MIN_PREFETCH_RECORD_BYTES: usize = 512;
@@ -45,6 +48,12 @@ impl View {
     /// Creates a view for sequential access.
     pub(crate) fn sequential() -> Self {
         View { read_ahead: SEQUENTIAL_READ_BYTES, ..View::random_access() }
+    }
+
+    /// Adapts the read-ahead of a scan that needs only headers to frames like this one.
+    pub(super) fn skip_records_of(&mut self, header: &FrameHeader) {
+        let is_large = header.frame_bytes() > MIN_SKIPPED_FRAME_BYTES;
+        self.read_ahead = if is_large { RANDOM_READ_BYTES } else { SEQUENTIAL_READ_BYTES };
     }
 
     #[inline]

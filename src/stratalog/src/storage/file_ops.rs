@@ -3,6 +3,7 @@
 use std::io::{self, ErrorKind};
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::{Duration, UNIX_EPOCH};
 
 use super::os::is_bad_block;
 use super::{Access, DirectoryEntry, Storage, StorageFile, read_full};
@@ -24,6 +25,11 @@ fn error_context(
 
 pub(crate) fn list(storage: &dyn Storage) -> Result<Vec<DirectoryEntry>> {
     storage.list().map_err(|e| Error::io("list", storage.name(), e))
+}
+
+/// Returns when an entry of the directory last changed, as the time since the Unix epoch, if that is known.
+pub(crate) fn directory_modified(storage: &dyn Storage) -> Option<Duration> {
+    storage.os_directory()?.metadata().ok()?.modified().ok()?.duration_since(UNIX_EPOCH).ok()
 }
 
 /// Opens a file for reading.
@@ -51,19 +57,56 @@ pub(crate) fn size_by_name(storage: &dyn Storage, name: &str) -> Result<u64> {
 
 /// Reads until `buffer` is full or the file ends, and returns the number of bytes read.
 ///
-/// An unreadable block yields zeros, which the checksums then expose like any other corruption. A caller that copies
-/// the bytes unchecked, or to which zeros mean the end of the log, must use [`read_around`].
+/// The error for an unreadable block has its position.
 pub(crate) fn read(file: &dyn StorageFile, name: &str, buffer: &mut [u8], position: u64) -> Result<usize> {
-    read_around(file, name, buffer, position, |_| Ok(()))
+    read_around(file, name, buffer, position, |_, error| Err(error))
 }
 
-/// Like [`read`], but calls `on_unreadable` with the position of each unreadable block.
+/// Reads the start of a file that the log can do without. Returns `None` if it is missing or unreadable.
+pub(crate) fn read_optional(storage: &dyn Storage, name: &str, buffer: &mut [u8]) -> Result<Option<usize>> {
+    let Some(file) = find(storage, name)? else { return Ok(None) };
+    match read(file.as_ref(), name, buffer, 0) {
+        Err(error) if error.is_unreadable() => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+/// Like [`read`], but fails only if one of the first `needed` bytes is unreadable.
+pub(crate) fn read_ahead(
+    file: &dyn StorageFile,
+    name: &str,
+    buffer: &mut [u8],
+    position: u64,
+    needed: usize,
+) -> Result<usize> {
+    match read_full(file, buffer, position) {
+        Err(error) if is_bad_block(&error) => {
+            let needed = needed.min(buffer.len());
+            read(file, name, &mut buffer[..needed], position)
+        }
+        result => result.map_err(|error| Error::io("read", name, error)),
+    }
+}
+
+/// Like [`read`], but an unreadable block yields zeros, which the checksums then expose like any other corruption.
+///
+/// This is only for verification and repair. A reader must not take an outage for corruption.
+pub(crate) fn read_or_zeros(
+    file: &dyn StorageFile,
+    name: &str,
+    buffer: &mut [u8],
+    position: u64,
+) -> Result<usize> {
+    read_around(file, name, buffer, position, |_, _| Ok(()))
+}
+
+/// Like [`read_or_zeros`], but first calls `on_unreadable` with the position and error of each unreadable block.
 pub(crate) fn read_around(
     file: &dyn StorageFile,
     name: &str,
     buffer: &mut [u8],
     position: u64,
-    mut on_unreadable: impl FnMut(u64) -> Result<()>,
+    mut on_unreadable: impl FnMut(u64, Error) -> Result<()>,
 ) -> Result<usize> {
     let to_error = |error| Error::io("read", name, error);
     match read_full(file, buffer, position) {
@@ -82,7 +125,7 @@ pub(crate) fn read_around(
             Ok(n) if n < block.len() => return Ok(filled + n),
             Ok(_) => {}
             Err(error) if is_bad_block(&error) => {
-                on_unreadable(start - offset)?;
+                on_unreadable(start - offset, Error::unreadable(name, start - offset, error))?;
                 block.fill(0);
             }
             Err(error) => return Err(to_error(error)),
@@ -90,11 +133,6 @@ pub(crate) fn read_around(
         filled = end;
     }
     Ok(len)
-}
-
-/// Returns the error for the unreadable block at `position`.
-pub(crate) fn unreadable(name: &str, position: u64) -> Error {
-    Error::corrupt(name, position, "a readable block", "an I/O error; check the disk")
 }
 
 /// Grows `memory` as necessary, and returns a range of `len` bytes in it for reading a file at `position`.
@@ -108,8 +146,6 @@ pub(crate) fn aligned_range(memory: &mut Vec<u8>, position: u64, len: usize) -> 
 }
 
 /// Calls `visit` with each chunk of `start..end` and its position, stopping early at the end of the file.
-///
-/// Fails with [`Error::Corrupt`] at an unreadable block.
 pub(crate) fn read_chunks(
     file: &dyn StorageFile,
     name: &str,
@@ -121,7 +157,7 @@ pub(crate) fn read_chunks(
     while offset < end {
         let range = aligned_range(&mut memory, offset, CHUNK_BYTES.min(end - offset) as usize);
         let Some(buffer) = memory.get_mut(range) else { break };
-        let n = read_around(file, name, buffer, offset, |block| Err(unreadable(name, block)))?;
+        let n = read(file, name, buffer, offset)?;
         if n == 0 {
             break;
         }

@@ -222,7 +222,7 @@ pub trait StorageFile: Send + Sync + fmt::Debug {
     /// Reads into `buffer` and returns the number of bytes read, which is short only at the end of the file or
     /// before an error.
     ///
-    /// A block of 4 KiB that fails repeatedly with `EIO` is corrupt. Report an outage with another error.
+    /// Recovery, verification and repair treat a block of 4 KiB that fails twice with `EIO` as corrupt.
     fn read_at(&self, buffer: &mut [u8], position: u64) -> io::Result<usize>;
 
     /// Writes all of `bytes`. On return, they are visible to all readers and mappings and will survive a

@@ -114,10 +114,6 @@ impl<T> RwLock<T> {
     pub(crate) fn write(&self) -> RwLockWriteGuard<'_, T> {
         self.0.try_write().unwrap_or_else(|| lock_contended(|| self.0.write(), || self.0.try_write()))
     }
-
-    pub(crate) fn get_mut(&mut self) -> &mut T {
-        self.0.get_mut()
-    }
 }
 
 /// The standard library's condition variable, adapted to [`Mutex`]. It may wake a thread spuriously.

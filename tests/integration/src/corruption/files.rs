@@ -227,17 +227,19 @@ fn foreign_checkpoint_is_reported() {
 }
 
 #[test]
-fn repair_rejects_newer_segment_version() {
+fn verify_and_repair_reject_newer_segment_version() {
     let storage = closed_log();
     for name in segments(&storage) {
         let corrupt = storage.copy().unwrap();
         flip_bit(&corrupt, &name, 8 * 8 + 1);
         // Change the checksum too, or the new version would be recognized as a flipped bit.
         flip_bit(&corrupt, &name, 12 * 8);
-        assert_reported(&corrupt, &[&name], &name);
         let before = image(&corrupt);
-        let error = repair(&corrupt).unwrap_err();
-        assert!(matches!(&error, Error::UnsupportedVersion { file, .. } if *file == name), "{error}");
+        for error in
+            [stratalog::check::verify(&corrupt, &mut |_| {}).unwrap_err(), repair(&corrupt).unwrap_err()]
+        {
+            assert!(matches!(&error, Error::UnsupportedVersion { file, .. } if *file == name), "{error}");
+        }
         assert_eq!(image(&corrupt), before);
     }
 }

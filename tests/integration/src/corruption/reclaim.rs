@@ -15,8 +15,10 @@ fn freed_merged_segment_does_not_supersede_its_sources() {
     let (disk, failed_removals) = (Arc::new(MemoryStorage::new()), Arc::new(AtomicU64::new(0)));
     let open_log = || {
         let failed_removals = Arc::clone(&failed_removals);
+        let earlier_failures = failed_removals.load(Ordering::SeqCst);
         let before = move |operation: &str, file: &str| {
-            if operation != "remove" || !file.ends_with(".segment") {
+            let has_failed = failed_removals.load(Ordering::SeqCst) > earlier_failures;
+            if !has_failed && (operation != "remove" || !file.ends_with(".segment")) {
                 return Ok(());
             }
             failed_removals.fetch_add(1, Ordering::SeqCst);
@@ -29,8 +31,7 @@ fn freed_merged_segment_does_not_supersede_its_sources() {
     for session in 0.. {
         let log = open_log();
         append_records(&log, u64::from(session > 0), 3);
-        log.close().unwrap();
-        if failed_removals.load(Ordering::SeqCst) > 0 {
+        if log.close().is_err() {
             break;
         }
     }

@@ -169,17 +169,34 @@ fn disk_full_is_reported_and_retried() {
     assert_eq!(read_stream(&log, stream(2)).len(), 200);
 }
 
-#[test]
-fn corrupt_segment_is_skipped_and_reported() {
+/// Damages a record of stream `id` in the third segment, and then deletes streams 0 and 1.
+fn damaged_log(id: u128) -> (MemoryStorage, Log) {
     let storage = MemoryStorage::new();
     let log = open(&without_threads(eager_options()), &storage);
     fill_three_streams(&log);
+    let payload = read_stream(&log, stream(id)).remove(30).payload;
     log.close().unwrap();
-    let names = segment_names(&storage);
-    let file = storage.open(&names[2], Access::Write).unwrap();
-    file.write_at(b"!", 9_000).unwrap();
+    let name = &segment_names(&storage)[2];
+    let position =
+        testkit::read_file(&storage, name).windows(payload.len()).position(|bytes| bytes == payload);
+    storage.open(name, Access::Write).unwrap().write_at(b"!", position.unwrap() as u64).unwrap();
     let log = open(&without_threads(eager_options()), &storage);
     (0..2).for_each(|id| log.stream(stream(id)).delete().unwrap());
+    (storage, log)
+}
+
+#[test]
+fn damage_to_a_purged_record_disappears_with_it() {
+    let (storage, log) = damaged_log(1);
+    log.run_maintenance().unwrap();
+    assert_eq!((log.stats().background_error, read_all(&log).len()), (None, 100));
+    assert_clean(&storage);
+}
+
+#[test]
+fn corrupt_segment_is_skipped_and_reported() {
+    let (storage, log) = damaged_log(2);
+    let names = segment_names(&storage);
     for _ in 0..2 {
         log.run_maintenance().unwrap();
         assert!(log.stats().compaction.rewritten > 2, "{:?}", log.stats());

@@ -190,18 +190,15 @@ fn size_of_an_idle_log_falls_by_itself() {
 }
 
 #[test]
-fn size_falls_after_a_partial_purge() {
-    for (purged, seconds) in [(920, 15), (720, 60)] {
-        let storage = ClockedStorage::at(0);
-        let log = open(&Options::new().maintenance(Maintenance::Caller), &storage);
+fn size_falls_after_a_partial_purge_unless_much_is_left_to_copy() {
+    for (purged, is_rewritten) in [(920, true), (720, false)] {
+        let log = open(&Options::new().maintenance(Maintenance::Caller), &MemoryStorage::new());
         (0..1_024).for_each(|_| _ = log.stream("queue").append(batch(0, 1, 16 << 10)).unwrap());
         log.stream("queue").purge(SeqId(purged)).unwrap();
-        for _ in 0..seconds {
-            log.run_maintenance().unwrap();
-            storage.advance(1_000_000);
-        }
-        let (size, live) = (log.size_bytes().unwrap(), (1_024 - purged) * (16 << 10));
-        assert!((live..live + (64 << 10)).contains(&size), "{size} bytes are left for {live}");
+        (0..2).for_each(|_| log.run_maintenance().unwrap());
+        let size = log.size_bytes().unwrap();
+        let live = (1_024 - purged) * (16 << 10);
+        assert_eq!(size < live + (64 << 10), is_rewritten, "{size} bytes are left for {live}");
     }
 }
 

@@ -73,9 +73,15 @@ fn wrong_clock_neither_purges_young_records_nor_keeps_old_ones() {
     }
 }
 
-/// This is how a scheduled `stratalog purge --older-than` uses a log.
+/// Enforces a policy of ten hours, and returns the number of records that policies have purged in this session.
+fn enforce_age_limit(log: &Log) -> u64 {
+    log.set_retention_up_to_cursors(max_age_hours(10)).unwrap();
+    log.run_maintenance().unwrap();
+    log.stats().retention.purged_records
+}
+
 #[test]
-fn repeated_one_off_retention_survives_a_clock_that_jumps_ahead() {
+fn policy_in_some_sessions_survives_a_clock_that_jumps_ahead() {
     for reboots in [false, true] {
         let clock = ClockedStorage::at(START);
         for hour in 1..=20 {
@@ -88,7 +94,7 @@ fn repeated_one_off_retention_survives_a_clock_that_jumps_ahead() {
             clock.advance(HOUR - hour % 2);
             clock.set(START + hour * HOUR + if hour >= 15 { DECADE } else { 0 });
             let log = open(&manual_options(), &clock);
-            log.apply_retention(&max_age_hours(10), None).unwrap();
+            enforce_age_limit(&log);
             let remaining = log_offsets(&log, stream(1)).len() as i64;
             let least = if hour >= 15 { 7 } else { 9 };
             assert!((hour.min(least)..=11).contains(&remaining), "{remaining} records in hour {hour}");
@@ -142,6 +148,20 @@ fn clock_that_flaps_between_sessions_purges_nothing() {
 }
 
 #[test]
+fn one_off_retention_trusts_the_clock() {
+    let clock = ClockedStorage::at(START);
+    let log = open(&manual_options(), &clock);
+    log.stream(stream(1)).append(testkit::batch(0, 100, 10)).unwrap();
+    log.close().unwrap();
+    clock.advance(365 * 24 * HOUR);
+    clock.reboot();
+    let log = open(&manual_options(), &clock);
+    log.stream(stream(1)).append(["young"]).unwrap();
+    assert_eq!(log.apply_retention(&max_age_hours(30 * 24), None).unwrap(), 100);
+    assert_eq!(log_offsets(&log, stream(1)), [101]);
+}
+
+#[test]
 fn first_age_limit_does_not_trust_the_clock() {
     let clock = ClockedStorage::at(START);
     let log = open(&manual_options(), &clock);
@@ -150,7 +170,7 @@ fn first_age_limit_does_not_trust_the_clock() {
     clock.set(START + DECADE);
     for expected in [0, 0, 1] {
         let log = open(&manual_options(), &clock);
-        assert_eq!(log.apply_retention(&max_age_hours(10), None).unwrap(), expected);
+        assert_eq!(enforce_age_limit(&log), expected);
         log.close().unwrap();
         clock.advance(6 * HOUR);
     }
@@ -166,7 +186,7 @@ fn first_age_limit_counts_the_time_since_earlier_sessions() {
         clock.advance(6 * HOUR);
     }
     let log = open(&manual_options(), &clock);
-    assert_eq!(log.apply_retention(&max_age_hours(10), None).unwrap(), 2);
+    assert_eq!(enforce_age_limit(&log), 2);
 }
 
 #[test]
@@ -208,9 +228,9 @@ fn reset_time_counts_the_time_that_the_machine_was_off() {
     clock.advance(20 * HOUR);
     clock.reboot();
     let log = open(&options, &clock);
-    assert_eq!(log.apply_retention(&max_age_hours(10), None).unwrap(), 0);
+    assert_eq!(enforce_age_limit(&log), 0);
     log.admin().reset_time().unwrap();
-    assert_eq!(log.apply_retention(&max_age_hours(10), None).unwrap(), 1);
+    assert_eq!(enforce_age_limit(&log), 1);
 }
 
 fn append_hourly(log: &Log, clock: &ClockedStorage, records: u64) {

@@ -43,8 +43,8 @@ pub(super) fn check(
     let bytes = match super::read_if_exists(storage, &name) {
         Ok(Some(bytes)) => bytes,
         Ok(None) => return Ok(None),
-        Err(error @ Error::Io { .. }) => {
-            return Ok(Some(Finding::from_error(Severity::Rebuildable, &name, &error)));
+        Err(error @ (Error::Io { .. } | Error::Corrupt(_))) => {
+            return Ok(Some(Finding::from_error(Severity::Rebuildable, &name, &error).remedy(REMOVE_INDEX)));
         }
         Err(error) => return Err(error),
     };

@@ -108,7 +108,10 @@ fn list_log_files(storage: &dyn Storage) -> Result<Vec<ListedFile>> {
 
 fn read_if_exists(storage: &dyn Storage, name: &str) -> Result<Option<Bytes>> {
     let file = file_ops::find(storage, name)?;
-    file.map(|file| read_table(file.as_ref(), name, ReadMode::Positioned)).transpose()
+    file.map(|file| {
+        read_table(file.as_ref(), name, ReadMode::Positioned).map_err(Error::unreadable_as_corrupt)
+    })
+    .transpose()
 }
 
 /// The result of opening a file that may no longer exist.
@@ -440,7 +443,7 @@ impl<'a> LogScan<'a> {
 
     fn recovery_error(&self, file: &CheckpointFile) -> Option<Error> {
         let log_id = OnceLock::from(self.result.order.log_id);
-        let files = LogFiles::new(self.storage, &log_id);
+        let files = LogFiles::new(self.storage, &log_id).for_recovery();
         let mut listing = (self.list)(self.storage).and_then(DirectoryListing::new).ok()?;
         let result = recover_state(files, &mut listing, Some(&file.checkpoint), 0, ScanMode::Follow)
             .and_then(|state| file.check_recovered(&state, self.result.end.durable));
@@ -498,7 +501,7 @@ impl<'a> LogScan<'a> {
 
     /// Checks the `ORIGIN` file, which records the ID and source of a copied log.
     fn check_origin(&mut self, name: &str) {
-        match read_origin(self.storage) {
+        match read_origin(self.storage).map_err(Error::unreadable_as_corrupt) {
             Ok(_) => {}
             Err(error @ Error::Corrupt(_)) => {
                 let remedy = "the next writer will rewrite it with a new log ID";
@@ -516,7 +519,7 @@ impl<'a> LogScan<'a> {
             let Some(handle) = file_ops::find(self.storage, &file.name)? else { return Ok(()) };
             file_ops::read_chunks(handle.as_ref(), &file.name, 0, bytes, |_, _| Ok(()))
         };
-        let Err(error) = read() else { return };
+        let Err(error) = read().map_err(Error::unreadable_as_corrupt) else { return };
         if matches!(file.kind, FileKind::Checkpoint | FileKind::Witness) && !error.is_corruption() {
             self.result.add_fatal(Finding::from_error(Severity::Corruption, &file.name, &error), error);
         } else if file.kind != FileKind::Checkpoint {

@@ -7,7 +7,7 @@ pub(crate) mod unsynced;
 
 use std::sync::{Arc, Weak};
 
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::format::DATA_START;
 use crate::log::files::allocator::{SegmentAllocator, SpareFile, SpareSlot};
 use crate::log::files::reserve::SpaceReserve;
@@ -15,7 +15,7 @@ use crate::log::files::unsynced::UnsyncedFiles;
 use crate::log::lock_order;
 use crate::log::notify::AtomicWatermarks;
 use crate::segment::{LogContext, Segment};
-use crate::storage::Storage;
+use crate::storage::{Storage, no_space};
 use crate::sync::{Mutex, OrderedMutex, OrderedRwLock};
 
 /// Large writes start their writeback in aligned chunks of this size, so that the disk works while the rest
@@ -68,6 +68,19 @@ impl SegmentStore {
     /// that a caller who has read a record can immediately pass its SeqId to another method.
     pub(crate) fn last_visible_seq(&self) -> u64 {
         self.segments.end_seq().saturating_sub(1).max(self.watermarks.committed())
+    }
+
+    /// Checks that a copy of `bytes` fits on the volume, after deleting the preallocated files if necessary.
+    pub(crate) fn make_room_for_copy(&self, bytes: u64) -> Result<()> {
+        if self.reserve.can_copy(bytes) {
+            return Ok(());
+        }
+        self.allocator.discard(&mut self.allocator.lock_spare(), self.storage());
+        if self.reserve.can_copy(bytes) {
+            Ok(())
+        } else {
+            Err(Error::io("compact", self.storage().name(), no_space()))
+        }
     }
 
     /// Returns a file of `capacity` bytes for the next segment, unless it would use reserved space.

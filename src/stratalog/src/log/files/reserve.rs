@@ -264,7 +264,12 @@ impl SpaceReserve {
 
     /// Returns whether the volume is nearly full, so that garbage should be reclaimed immediately.
     pub(crate) fn is_low(&self) -> bool {
-        self.available() < LOW_SPACE_SEGMENTS * self.segment_bytes
+        self.available() < self.low_space_bytes()
+    }
+
+    /// Returns the free space below which the volume counts as nearly full.
+    pub(crate) fn low_space_bytes(&self) -> u64 {
+        LOW_SPACE_SEGMENTS * self.segment_bytes
     }
 
     /// Returns whether a copy of `bytes` fits and still leaves space for concurrent control records.

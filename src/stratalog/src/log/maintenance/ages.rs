@@ -130,7 +130,11 @@ impl AgeTracker {
             return Ok(first);
         };
         drop(state);
-        let by_timestamp = first_batch_since(source, cutoff.saturating_add(interval.clock_offset))?;
+        let by_timestamp = match first_batch_since(source, cutoff.saturating_add(interval.clock_offset)) {
+            // The records expire at the latest when their whole interval does.
+            Err(error) if error.is_unreadable() => return Ok(first),
+            result => result?,
+        };
         Ok(by_timestamp.unwrap_or(u64::MAX).min(interval.last_seq + 1).max(first))
     }
 
@@ -181,8 +185,7 @@ impl AgeTracker {
 
     fn load(&self) -> Result<State> {
         let mut bytes = vec![0; MAX_AGES_BYTES];
-        let file = file_ops::find(self.store.storage(), AGES)?;
-        let len = file.map_or(Ok(0), |file| file_ops::read(file.as_ref(), AGES, &mut bytes, 0))?;
+        let len = file_ops::read_optional(self.store.storage(), AGES, &mut bytes)?.unwrap_or(0);
         bytes.truncate(len);
         // A read-only log takes its first reading before it has scanned the records after the checkpoint.
         let opened = if self.is_read_only { Reading::now(&self.store) } else { self.opened };

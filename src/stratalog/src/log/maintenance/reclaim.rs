@@ -16,7 +16,7 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::error::{Error, Result};
+use crate::error::Result;
 use crate::format::control::Control;
 use crate::log::deferred::{self, DeferMutexGuard};
 use crate::log::files::SegmentStore;
@@ -130,12 +130,12 @@ impl Reclaimer {
                 .any(|segment| !self.appender.syncs_each_group() || self.is_dead(segment).unwrap_or(true))
     }
 
-    /// Frees every sealed segment that has no live records.
-    pub(crate) fn free_dead_segments(&self) -> Result<()> {
+    /// Frees every sealed segment that has no live records, and returns their number.
+    pub(crate) fn free_dead_segments(&self) -> Result<u64> {
         // Cursor updates leave dead segments even if nothing was ever purged.
         let is_urgent = self.is_urgent();
         if !is_urgent && !self.metadata.read().any_purged() {
-            return Ok(());
+            return Ok(0);
         }
         let mut pending = deferred::lock(&self.pending_removals);
         let (purges, (last_base, _)) =
@@ -153,6 +153,7 @@ impl Reclaimer {
         let scan_base = self.checkpointer.min_scan_base();
         let is_complete = dead.last().is_none_or(|last| last.base() < scan_base);
         dead.retain(|segment| segment.base() < scan_base);
+        let count = dead.len() as u64;
         for run in dead.chunk_by(|a, b| a.end_seq() == b.base()) {
             if let (Some(first), Some(last)) = (run.first(), run.last()) {
                 self.appender.commit_control(Control::Freed { first: first.base(), end: last.end_seq() })?;
@@ -174,7 +175,7 @@ impl Reclaimer {
         self.remove_files(&mut pending)?;
         self.deferred_purges.fetch_sub(purges, Ordering::SeqCst);
         self.complete_at.store(if is_complete { last_base } else { 0 }, Ordering::SeqCst);
-        Ok(())
+        Ok(count)
     }
 
     /// Returns the sealed segments that have no live records.
@@ -184,9 +185,12 @@ impl Reclaimer {
         // The last segment is excluded, because it receives appends and recovery has to scan it.
         for (index, [segment, next]) in segments.array_windows().enumerate() {
             // A merge across a freed range would leave no trace of the records that a repair has removed from it.
-            let can_forget =
-                || Ok::<_, Error>(dead.len() == index || !segment.open_uncached()?.has_losses()?);
-            if self.is_dead(segment)? && segment.end_seq() <= next.base() && can_forget()? {
+            let is_complete =
+                || unless_damaged(segment.open_uncached().and_then(|open| Ok(!open.has_losses()?)));
+            if self.is_dead(segment)?
+                && segment.end_seq() <= next.base()
+                && (dead.len() == index || is_complete()?)
+            {
                 dead.push(Arc::clone(segment));
             }
         }
@@ -194,11 +198,7 @@ impl Reclaimer {
     }
 
     fn is_dead(&self, segment: &Segment) -> Result<bool> {
-        match segment.is_dead(|stream| self.metadata.read().live_ranges(stream)) {
-            // The unreadable records may belong to a live stream.
-            Err(Error::Corrupt(_)) => Ok(false),
-            other => other,
-        }
+        unless_damaged(segment.is_dead(|stream| self.metadata.read().live_ranges(stream)))
     }
 
     /// Deletes or recycles the files of freed segments. Segments that fail stay in `pending`.
@@ -224,6 +224,15 @@ impl Reclaimer {
         });
         recycled.truncate(self.store.storage(), recycle_limit(self.store.segments().len()));
         result
+    }
+}
+
+/// Keeps a segment that is corrupt or unreadable, because the affected records may be live. Other segments must still
+/// be freed, and compaction reports the error.
+fn unless_damaged(can_free: Result<bool>) -> Result<bool> {
+    match can_free {
+        Err(error) if error.is_corruption() || error.is_unreadable() => Ok(false),
+        other => other,
     }
 }
 

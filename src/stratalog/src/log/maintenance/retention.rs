@@ -18,7 +18,7 @@ use crate::log::metadata::Metadata;
 use crate::log::metadata::PurgePoint;
 use crate::log::metadata::control_state::{ControlState, StreamPart};
 use crate::log::metadata::cursors::Cursor;
-use crate::log::read::lookup::purge_record;
+use crate::log::read::lookup::{first_batch_since, purge_record};
 use crate::log::read::source::RecordSource;
 use crate::log::write::group_commit::Appender;
 use crate::log::{deferred, lock_order};
@@ -74,6 +74,14 @@ struct RetentionState {
     next_round: Option<Instant>,
 }
 
+impl RetentionState {
+    fn read_error(&self) -> Option<Error> {
+        [&self.up_to_cursors, &self.past_cursors]
+            .iter()
+            .find_map(|expired| expired.skipped.read_error.clone())
+    }
+}
+
 /// The policies that are applied continuously.
 #[derive(Debug, Default, Clone, Copy)]
 pub(crate) struct Policies {
@@ -110,7 +118,7 @@ impl RetentionEnforcer {
             store: Arc::clone(store),
             metadata: Arc::clone(metadata),
             appender: Arc::clone(appender),
-            source: Arc::clone(source),
+            source: Arc::new(source.without_maps()),
             compactor: Arc::clone(compactor),
             state: OrderedMutex::new(
                 lock_order::RETENTION,
@@ -165,17 +173,20 @@ impl RetentionEnforcer {
             should_yield: &|| false,
             dropped: PurgeCounts::default(),
         };
-        round.apply(retention, Some(&mut StreamSizes::new(&[*retention])))?;
+        if let Some(age) = retention.max_age {
+            // The caller asks for this purge now, and so vouches for the clock.
+            let end = self.source.committed().next().0;
+            let cutoff = self.store.storage().unix_micros().saturating_sub(micros(age));
+            round.mark_before(first_batch_since(&self.source, cutoff)?.unwrap_or(end))?;
+        }
+        round.apply(&retention.max_age(None), Some(&mut StreamSizes::new(&[*retention])))?;
         let dropped = round.dropped.records;
         // An earlier purge may have been interrupted before it freed its space.
         if dropped > 0 || self.store.reserve.is_low() {
             self.compactor.reclaim_space()?;
+            self.compactor.catch_up();
         }
-        if retention.max_age.is_some() {
-            // Without saved ages, the next session would count the records as new again.
-            self.ages.save(false)?;
-        }
-        Ok(dropped)
+        round.expired.skipped.read_error.take().map_or(Ok(dropped), Err)
     }
 
     pub(crate) fn stats(&self) -> RetentionStats {
@@ -183,6 +194,13 @@ impl RetentionEnforcer {
             purged_records: self.dropped.load(Ordering::Relaxed),
             unconsumed_records: self.unconsumed.load(Ordering::Relaxed),
         }
+    }
+
+    /// Purges all that is overdue, which a short session has had no time for.
+    pub(crate) fn finish(&self) -> Result<()> {
+        // The first round may only complete a scan that began before the latest appends.
+        self.run(false)?;
+        if self.state.lock().committed.is_none() { self.run(false) } else { Ok(()) }
     }
 
     /// Returns the time until the next round, or `None` if no limits are configured.
@@ -249,6 +267,12 @@ impl RetentionEnforcer {
             any_purged |= round.dropped.records > 0;
             complete = complete.and_then(|complete| Ok(result? && complete));
         }
+        if matches!(complete, Ok(true))
+            && let Some(error) = state.read_error()
+        {
+            *state = RetentionState { policies: current, ..RetentionState::default() };
+            complete = Err(error);
+        }
         state.committed = matches!(complete, Ok(true)).then_some(committed);
         let backoff = start.elapsed() * PAUSE_FACTOR;
         state.next_round =
@@ -260,6 +284,10 @@ impl RetentionEnforcer {
         let save_result = if current.has_age_limit() { self.ages.save(false) } else { Ok(()) };
         complete.and(reclaim_result).and(save_result)
     }
+}
+
+fn micros(duration: Duration) -> i64 {
+    i64::try_from(duration.as_micros()).unwrap_or(i64::MAX)
 }
 
 /// A cursor whose unconsumed records were purged by retention. See
@@ -298,6 +326,25 @@ struct ExpiredRecords {
     /// The last expired record of each stream. A cursor or the time budget may delay its purge.
     purge_points: HashMap<StreamId, Point>,
     log_size: LogSize,
+    skipped: SkippedSegments,
+}
+
+/// Lets retention pass over a damaged segment, which can only make it keep more.
+#[derive(Debug, Default)]
+struct SkippedSegments {
+    /// The last failed read. It may succeed later, so the segments have to be examined again.
+    read_error: Option<Error>,
+}
+
+impl SkippedSegments {
+    /// Returns the result of reading `segment`, or `None` if it is skipped.
+    fn check<T>(&mut self, source: &RecordSource, segment: &Segment, result: Result<T>) -> Result<Option<T>> {
+        if result.as_ref().is_err_and(Error::is_unreadable) {
+            self.read_error = result.err();
+            return Ok(None);
+        }
+        source.skip_unreadable(segment, result.map(Some))
+    }
 }
 
 /// The number of records purged in a round.
@@ -327,9 +374,8 @@ impl RetentionRound<'_> {
     /// Marks everything but the newest `limit` live bytes for purging. Returns `false` if another round is
     /// needed.
     fn mark_by_log_size(&mut self, limit: u64) -> Result<bool> {
-        let ExpiredRecords { purge_points, log_size, .. } = &mut *self.expired;
-        let RetentionEnforcer { store, metadata, source, .. } = self.enforcer;
-        let is_current = log_size.update(store, metadata, source, limit, purge_points, self.should_yield)?;
+        let ExpiredRecords { purge_points, log_size, skipped, .. } = &mut *self.expired;
+        let is_current = log_size.update(self.enforcer, limit, purge_points, skipped, self.should_yield)?;
         let cutoff = log_size.cutoff;
         Ok((cutoff <= self.expired.marked_end || self.mark_before(cutoff)?) && is_current)
     }
@@ -367,7 +413,7 @@ impl RetentionRound<'_> {
                 forks.into_iter().for_each(|(fork, last)| self.mark(fork, point.min(last)));
             })
         });
-        self.enforcer.source.skip_unreadable(segment, result.map(Some))?;
+        self.expired.skipped.check(&self.enforcer.source, segment, result)?;
         self.expired.marked_end = self.expired.marked_end.max(end);
         Ok(())
     }
@@ -451,8 +497,7 @@ impl RetentionRound<'_> {
         }
         let mut complete = true;
         if let Some(age) = retention.max_age {
-            let age = i64::try_from(age.as_micros()).unwrap_or(i64::MAX);
-            let end = self.enforcer.ages.expired_end(&self.enforcer.source, age)?;
+            let end = self.enforcer.ages.expired_end(&self.enforcer.source, micros(age))?;
             complete = self.mark_before(end)?;
         }
         if let Some(sizes) = sizes {
@@ -469,7 +514,7 @@ impl RetentionRound<'_> {
     }
 
     /// Brings `sizes` up to date. Returns `false` if the round ended first, which leaves the sizes too low.
-    fn update_sizes(&self, sizes: &mut StreamSizes) -> Result<bool> {
+    fn update_sizes(&mut self, sizes: &mut StreamSizes) -> Result<bool> {
         let first_live = |stream: &StreamId| self.enforcer.metadata.read().live_ranges(stream).first_live(1);
         let segments = self.enforcer.store.segments();
         let mut complete = true;
@@ -478,7 +523,7 @@ impl RetentionRound<'_> {
                 continue;
             }
             let result = segment.open_uncached().and_then(|open| sizes.count(&open, first_live));
-            self.enforcer.source.skip_unreadable(segment, result.map(Some))?;
+            self.expired.skipped.check(&self.enforcer.source, segment, result)?;
             if (self.should_yield)() {
                 complete = false;
                 break;
@@ -505,14 +550,14 @@ impl RetentionRound<'_> {
     }
 
     /// Returns the size of the batch that contains SeqId `seq`, from `log_offset` on.
-    fn tail_bytes(&self, seq: u64, log_offset: u64) -> Result<u64> {
+    fn tail_bytes(&mut self, seq: u64, log_offset: u64) -> Result<u64> {
         let segments = self.enforcer.store.segments();
         let Some(segment) = segments.iter().find(|segment| segment.base() <= seq && seq < segment.end_seq())
         else {
             return Ok(0);
         };
         let bytes = segment.open_uncached().and_then(|open| open.batch_tail_bytes(seq, log_offset));
-        Ok(self.enforcer.source.skip_unreadable(segment, bytes.map(Some))?.unwrap_or(0))
+        Ok(self.expired.skipped.check(&self.enforcer.source, segment, bytes)?.unwrap_or(0))
     }
 }
 
@@ -555,11 +600,10 @@ impl LogSize {
     /// the cutoff is not up to date yet and another call is needed.
     fn update(
         &mut self,
-        store: &SegmentStore,
-        metadata: &Metadata,
-        source: &RecordSource,
+        RetentionEnforcer { store, metadata, source, .. }: &RetentionEnforcer,
         limit: u64,
         expired: &HashMap<StreamId, Point>,
+        skipped: &mut SkippedSegments,
         should_yield: &dyn Fn() -> bool,
     ) -> Result<bool> {
         let committed = store.watermarks.committed();
@@ -586,13 +630,12 @@ impl LogSize {
                 continue;
             }
 
-            let result =
-                segment.open_uncached().and_then(|open| Ok(Some((open.live_batches(live_ranges)?, open))));
+            let result = segment.open_uncached().and_then(|open| Ok((open.live_batches(live_ranges)?, open)));
             // After a compaction, the file may also hold batches that have already been counted.
             if source.is_replaced(segment)? {
                 continue;
             }
-            let Some((batches, open)) = source.skip_unreadable(segment, result)? else { continue };
+            let Some((batches, open)) = skipped.check(source, segment, result)? else { continue };
             let live_bytes = batches.iter().map(|batch| batch.bytes).sum();
             self.evict(base, end - 1);
             self.segments.insert(end, SegmentSize { base, live_bytes });
@@ -736,7 +779,7 @@ impl StreamSizes {
         parts: &[StreamPart],
         purged: u64,
         limit: u64,
-        tail_bytes: impl Fn(u64) -> Result<u64>,
+        mut tail_bytes: impl FnMut(u64) -> Result<u64>,
     ) -> Result<Option<Point>> {
         let newest_first = parts.iter().rev().flat_map(|part| {
             let chunks = self.streams.get(&part.stream).into_iter().flatten().rev();

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::ids::StreamId;
 use crate::log::read::source::RecordSource;
 use crate::segment::{Frame, OpenSegment, Segment, View, search_first};
@@ -43,7 +43,8 @@ pub(super) fn locate(source: &RecordSource, stream: StreamId, log_offset: u64) -
     }
     loop {
         let segments = source.store.segments();
-        let search = Search { source, stream: part.stream, log_offset, best: None, misses: 0 };
+        let search =
+            Search { source, stream: part.stream, log_offset, best: None, misses: 0, read_error: None };
         match search.run(&segments, purged.seq) {
             // Compaction merged one of the segments, so retry with the current list.
             Err(error) if error.is_not_found() && source.any_replaced(&segments)? => {}
@@ -61,6 +62,8 @@ struct Search<'a> {
     best: Option<(Arc<OpenSegment>, u64)>,
     /// The number of segments so far that had no record of the stream.
     misses: usize,
+    /// The error of a segment that could not be read. It matters only if no other segment has the record.
+    read_error: Option<Error>,
 }
 
 impl Search<'_> {
@@ -89,16 +92,20 @@ impl Search<'_> {
             }
             remembered.insert(key, located.seq());
         }
-        Ok(located)
+        self.read_error.filter(|_| located.is_none()).map_or(Ok(located), Err)
     }
 
     /// Returns whether the stream's records in `segment` start after the log offset, or `None` if it has none.
     #[inline]
     fn starts_later(&mut self, segment: Option<&Arc<Segment>>) -> Result<Option<bool>> {
         let Some(segment) = segment.filter(|segment| !segment.is_empty()) else { return Ok(None) };
-        let batch = segment.open().and_then(|open| {
+        let batch = self.source.open(segment).and_then(|open| {
             Ok(open.batch_position(&self.stream, self.log_offset)?.map(|position| (open, position)))
         });
+        if batch.as_ref().is_err_and(Error::is_unreadable) {
+            self.read_error = batch.err();
+            return Ok(None);
+        }
         Ok(match self.source.skip_unreadable(segment, batch)? {
             Some((open, Some(position))) => {
                 self.best = Some((open, position));

@@ -29,7 +29,7 @@ pub(crate) fn read_record(source: &RecordSource, seq_id: SeqId) -> Result<Option
     if segment.is_freed() {
         return Err(Error::Gone { first: seq_id, next: SeqId(segment.end_seq()) });
     }
-    let open = match segment.open() {
+    let open = match source.open(segment) {
         Err(error) if error.is_not_found() && source.is_freed(segment)? => {
             return Err(Error::Gone { first: seq_id, next: SeqId(segment.end_seq()) });
         }

@@ -2,6 +2,7 @@
 
 pub(crate) mod backlog;
 mod follower;
+mod listing_cache;
 mod locate;
 pub(crate) mod lookup;
 pub(crate) mod reader;

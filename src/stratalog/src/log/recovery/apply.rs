@@ -33,7 +33,7 @@ use crate::log::files::segment_writer::SegmentWriter;
 use crate::log::metadata::control_state::ControlState;
 use crate::log::recovery::listing::DirectoryListing;
 use crate::log::recovery::scan::{Replay, ScanStart, ScannedSegment, Truncation, UnsyncedFrame};
-use crate::segment::scan::Scanner;
+use crate::segment::scan::{BadBlocks, Scanner};
 use crate::segment::{FileEnd, LogContext, Segment, names};
 use crate::storage::atomic_file::back_up_range;
 use crate::storage::{Access, Storage, StorageFile, file_ops};
@@ -219,7 +219,7 @@ fn rewrite(context: &LogContext, reserve: &SpaceReserve, replay: &mut Replay) ->
             end: 0,
         };
         let file = file_ops::open(storage, &name)?;
-        let mut scanner = Scanner::new(file.as_ref(), &name, source.salt)?;
+        let mut scanner = Scanner::new(file.as_ref(), &name, source.salt, BadBlocks::Fail)?;
         let end_position =
             reserve.with_fallback(|| rewrite_unsynced(storage, &mut scanner, &name, run, &header))?;
         let (base, salt, end_seq) = (header.base, header.salt, last.next_seq);
@@ -280,7 +280,7 @@ fn trim(context: &LogContext, replay: &Replay, rewritten: &[ScannedSegment]) {
 /// This includes frames that were copied to a later segment, because a follower may still have them mapped.
 fn valid_frames_end(scanned: &ScannedSegment, file: &dyn StorageFile, name: &str) -> u64 {
     let mut end = scanned.end_position;
-    let Ok(mut scanner) = Scanner::new(file, name, scanned.salt) else { return u64::MAX };
+    let Ok(mut scanner) = Scanner::new(file, name, scanned.salt, BadBlocks::Fail) else { return u64::MAX };
     loop {
         match scanner.frame_at(end) {
             Ok(Ok(frame)) => end += frame.frame_bytes(),

@@ -8,7 +8,7 @@ use crate::format::witness::{WITNESS_BYTES, WitnessFile};
 use crate::log::recovery::listing::DirectoryListing;
 use crate::options::ReadMode;
 use crate::segment::names;
-use crate::segment::scan::read_table;
+use crate::segment::scan::{BadBlocks, read_table};
 use crate::storage::{Storage, file_ops};
 
 /// The result of reading both checkpoint files.
@@ -23,19 +23,22 @@ pub(crate) struct LoadedCheckpoints {
 
 /// Loads the checkpoints in `listing`.
 ///
-/// A corrupt file is skipped, which only lengthens the scan. An I/O error or unsupported version is fatal.
+/// A corrupt file is skipped, which only lengthens the scan. So is an unreadable file, if the other one is
+/// valid. Any other error is fatal.
 pub(crate) fn load(
     storage: &dyn Storage,
     mode: ReadMode,
     listing: &DirectoryListing,
+    bad_blocks: BadBlocks,
 ) -> Result<LoadedCheckpoints> {
+    let mut read_error = None;
     let mut loaded = LoadedCheckpoints::default();
     for (name, scan_base) in names::CHECKPOINTS.into_iter().zip(&mut loaded.scan_bases) {
         if !listing.checkpoints.iter().any(|listed| listed == name) {
             continue;
         }
-        let bytes = read_file(storage, mode, name)?;
-        match Checkpoint::decode(&bytes).map_err(|e| e.in_file(name)) {
+        let bytes = read_file(storage, mode, name).map_err(|error| bad_blocks.classify(error));
+        match bytes.and_then(|bytes| Checkpoint::decode(&bytes).map_err(|e| e.in_file(name))) {
             Ok(checkpoint) => {
                 *scan_base = checkpoint.header.scan_base;
                 let is_older = |other: &Checkpoint| other.header.generation < checkpoint.header.generation;
@@ -44,10 +47,20 @@ pub(crate) fn load(
                 }
             }
             Err(error) if error.is_corruption() => loaded.corrupt.push(error),
+            Err(error) if error.is_unreadable() => read_error = Some(error),
             Err(error) => return Err(error),
         }
     }
-    Ok(loaded)
+    read_error.filter(|_| loaded.newest.is_none()).map_or(Ok(loaded), Err)
+}
+
+/// Loads the newest valid checkpoint in `listing` for a reader.
+pub(crate) fn load_newest(
+    storage: &dyn Storage,
+    mode: ReadMode,
+    listing: &DirectoryListing,
+) -> Result<Option<Checkpoint>> {
+    Ok(load(storage, mode, listing, BadBlocks::Fail)?.newest)
 }
 
 /// Returns the highest SeqId that a checkpoint proves durable, if it is greater than `known_durable`.
@@ -60,14 +73,11 @@ pub(crate) fn durable_after(
 ) -> Result<Option<u64>> {
     let mut durable = None;
     for name in names::CHECKPOINTS {
-        let Some(file) = file_ops::find(storage, name)? else { continue };
-        let mut header = [0; checkpoint::HEADER_BYTES];
-        file_ops::read(file.as_ref(), name, &mut header, 0)?;
-        if checkpoint::unchecked_position(&header).1.saturating_sub(1) <= known_durable {
+        if peek(storage, name)?.is_none_or(|(_, next_seq)| next_seq.saturating_sub(1) <= known_durable) {
             continue;
         }
         // A checkpoint that cannot be decoded proves nothing.
-        let decoded = Checkpoint::decode(&read_table(file.as_ref(), name, mode)?);
+        let decoded = Checkpoint::decode(&read_file(storage, mode, name)?);
         durable = durable.max(decoded.ok().map(|checkpoint| checkpoint.header.next_seq - 1));
     }
     Ok(durable)
@@ -75,22 +85,21 @@ pub(crate) fn durable_after(
 
 /// Returns the generation and the next SeqId that the newest checkpoint claims, reading only the headers.
 pub(crate) fn peek_newest(storage: &dyn Storage) -> Result<(u64, u64)> {
-    let mut newest = (0, 0);
-    for name in names::CHECKPOINTS {
-        let Some(file) = file_ops::find(storage, name)? else { continue };
-        let mut header = [0; checkpoint::HEADER_BYTES];
-        file_ops::read(file.as_ref(), name, &mut header, 0)?;
-        newest = newest.max(checkpoint::unchecked_position(&header));
-    }
-    Ok(newest)
+    let [first, second] = names::CHECKPOINTS.map(|name| peek(storage, name));
+    Ok(first?.max(second?).unwrap_or_default())
 }
 
-/// Reads the witness file. Returns `None` if it is missing or invalid.
+/// Returns the generation and the next SeqId that the checkpoint `name` claims.
+fn peek(storage: &dyn Storage, name: &str) -> Result<Option<(u64, u64)>> {
+    let mut header = [0; checkpoint::HEADER_BYTES];
+    Ok(file_ops::read_optional(storage, name, &mut header)?.map(|_| checkpoint::unchecked_position(&header)))
+}
+
+/// Reads the witness file. Returns `None` if it is missing, unreadable or invalid.
 pub(crate) fn read_witness(storage: &dyn Storage) -> Result<Option<WitnessFile>> {
-    let Some(file) = file_ops::find(storage, names::WITNESS)? else { return Ok(None) };
     let mut bytes = [0; WITNESS_BYTES];
-    file_ops::read(file.as_ref(), names::WITNESS, &mut bytes, 0)?;
-    Ok(WitnessFile::decode(&bytes))
+    Ok(file_ops::read_optional(storage, names::WITNESS, &mut bytes)?
+        .and_then(|_| WitnessFile::decode(&bytes)))
 }
 
 /// Reads an entire file, memory-mapping it if `mode` and the storage allow.

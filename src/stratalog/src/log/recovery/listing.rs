@@ -267,14 +267,14 @@ enum FreedContents {
 fn inspect_freed_segment(files: LogFiles<'_>, base: u64, state: &ControlState) -> Result<FreedContents> {
     let name = names::segment(base);
     let Some(file) = file_ops::find(files.storage, &name)? else { return Ok(FreedContents::Purged) };
-    let header = match read_header(file.as_ref(), &name) {
+    let header = match read_header(file.as_ref(), &name).map_err(|error| files.bad_blocks.classify(error)) {
         Ok(header) if (header.log_id, header.base) == (files.log_id(header.log_id), base) => header,
         Ok(_) | Err(Error::Corrupt(_)) => return Ok(FreedContents::Unknown),
         Err(error) => return Err(error),
     };
     // Frames beyond the freed range were copied to a later segment.
     let end = state.freed_range_at(base).map_or(base, |(_, end)| end);
-    let mut scanner = Scanner::new(file.as_ref(), &name, header.salt)?;
+    let mut scanner = Scanner::new(file.as_ref(), &name, header.salt, files.bad_blocks)?;
     let (mut expected_seq, mut position, mut is_contiguous) = (base, DATA_START, true);
     while expected_seq < end {
         let next = scanner
@@ -319,7 +319,7 @@ impl CompactedRanges {
         for base in bases {
             let name = names::segment(*base);
             let Some(file) = file_ops::find(files.storage, &name)? else { continue };
-            match read_header(file.as_ref(), &name) {
+            match read_header(file.as_ref(), &name).map_err(|error| files.bad_blocks.classify(error)) {
                 Ok(header) if (header.log_id, header.base) == (files.log_id(header.log_id), *base) => {
                     ranges.add(files.storage, &header);
                 }

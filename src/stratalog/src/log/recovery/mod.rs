@@ -37,7 +37,7 @@ use crate::log::recovery::listing::DirectoryListing;
 use crate::log::recovery::rule::ScanMode;
 use crate::log::recovery::scan::{Replay, Scan, ScanStart};
 use crate::options::{Options, ReadMode};
-use crate::segment::scan::read_header;
+use crate::segment::scan::{BadBlocks, read_header};
 use crate::segment::{LogContext, LogFiles, names};
 use crate::storage::{Storage, file_ops};
 
@@ -68,13 +68,18 @@ pub(crate) fn discover(
     mode: OpenMode,
 ) -> Result<DiscoveredLog> {
     let mut listing = DirectoryListing::read(storage.as_ref())?;
-    let checkpoints = checkpoints::load(storage.as_ref(), options.read_mode, &listing)?;
+    let bad_blocks = match mode {
+        OpenMode::Write => BadBlocks::Corrupt,
+        OpenMode::ReadOnly => BadBlocks::Fail,
+    };
+    let checkpoints = checkpoints::load(storage.as_ref(), options.read_mode, &listing, bad_blocks)?;
     let witness = checkpoints::read_witness(storage.as_ref())?;
     let log_id = match (&checkpoints.newest, listing.segments.first()) {
         (Some(newest), _) => Some(newest.header.log_id),
         (None, Some(base)) => {
             let name = names::segment(*base);
-            Some(read_header(file_ops::open(storage.as_ref(), &name)?.as_ref(), &name)?.log_id)
+            let header = read_header(file_ops::open(storage.as_ref(), &name)?.as_ref(), &name);
+            Some(header.map_err(|error| bad_blocks.classify(error))?.log_id)
         }
         (None, None) => witness.map(|witness| witness.log_id),
     };
@@ -188,7 +193,7 @@ pub(crate) fn recover_state(
 
 /// Scans from the newest checkpoint to the last complete frame, while a writer may be active.
 pub(crate) fn scan_tail(files: LogFiles<'_>, mode: ReadMode) -> Result<RecoveredState> {
-    let newest = checkpoints::load(files.storage, mode, &DirectoryListing::read(files.storage)?)?.newest;
+    let newest = checkpoints::load_newest(files.storage, mode, &DirectoryListing::read(files.storage)?)?;
     // List again, because the checkpoint may be newer than the first listing.
     recover_state(files, &mut DirectoryListing::read(files.storage)?, newest.as_ref(), 0, ScanMode::Follow)
 }

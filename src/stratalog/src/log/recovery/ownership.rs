@@ -40,14 +40,18 @@ pub(crate) fn check(storage: &dyn Storage) -> Result<()> {
         return Ok(());
     }
     let mut first_foreign = None;
+    let mut read_error = None;
     let files = list_files(storage)?;
     for file in &files {
-        match examine(storage, file)? {
-            Evidence::Log => return check_has_end(storage, &files),
-            Evidence::Blank => {}
-            Evidence::Foreign => _ = first_foreign.get_or_insert(&file.name),
+        match examine(storage, file) {
+            Ok(Evidence::Log) => return check_has_end(storage, &files),
+            Ok(Evidence::Blank) => {}
+            Ok(Evidence::Foreign) => _ = first_foreign.get_or_insert(&file.name),
+            Err(error) if error.is_unreadable() => read_error = Some(error),
+            Err(error) => return Err(error),
         }
     }
+    read_error.map_or(Ok(()), Err)?;
     match first_foreign {
         None => Ok(()),
         Some(name) => Err(Error::NotALog { directory: storage.name(), found: format!("{name:?}") }),
@@ -118,15 +122,11 @@ fn is_blank(file: &dyn StorageFile, name: &str, signature: &[u8]) -> Result<bool
     file_ops::read(file, name, &mut start, 0)?;
     let mut is_blank = start.iter().zip(signature).all(|(byte, expected)| byte == expected || *byte == 0);
     let skip_frame = DATA_START..DATA_START + FRAME_HEADER_BYTES as u64;
-    let result = file_ops::read_chunks(file, name, signature.len() as u64, size, |bytes, position| {
+    file_ops::read_chunks(file, name, signature.len() as u64, size, |bytes, position| {
         is_blank &= bytes.iter().zip(position..).all(|(byte, at)| *byte == 0 || skip_frame.contains(&at));
         Ok(())
-    });
-    match result {
-        // An unreadable block may hold anything.
-        Err(Error::Corrupt(_)) => Ok(false),
-        result => result.map(|()| is_blank),
-    }
+    })?;
+    Ok(is_blank)
 }
 
 #[cfg(test)]

@@ -158,10 +158,11 @@ impl<'a> Scan<'a> {
             }
             let file = file_ops::open(self.files.storage, &name)?;
             // A header is synced before its file is renamed into place, so it is never partly written.
-            let header = read_header(file.as_ref(), &name)?;
+            let header =
+                read_header(file.as_ref(), &name).map_err(|error| self.files.bad_blocks.classify(error))?;
             check_identity(&header, self.files.log_id(header.log_id), base, &name)?;
             self.replay.end.durable = self.replay.end.durable.max(header.witnessed());
-            let scanner = Scanner::new(file.as_ref(), &name, header.salt)?;
+            let scanner = Scanner::new(file.as_ref(), &name, header.salt, self.files.bad_blocks)?;
             let position = if index == first { start.position } else { DATA_START };
             let is_closed = start.clean && index == first;
             let mut current =
@@ -368,18 +369,18 @@ impl<'a> Scan<'a> {
     fn is_now_complete(&self, file: &dyn StorageFile, current: &CurrentSegment<'_>) -> Result<bool> {
         Ok(self.mode != ScanMode::Recover
             && !current.is_closed
-            && Scanner::new(file, current.name, current.header.salt)?.frame_at(current.position)?.is_ok())
+            && Scanner::new(file, current.name, current.header.salt, self.files.bad_blocks)?
+                .frame_at(current.position)?
+                .is_ok())
     }
 }
 
 /// Returns `true` if the data at the scan position could be the start of a frame.
 fn has_partial_frame(current: &mut CurrentSegment<'_>, expected_seq: u64) -> Result<bool> {
     let raw_header = current.scanner.bytes(current.position, FRAME_HEADER_BYTES as u64)?;
-    let is_partial = raw_header.iter().any(|byte| *byte != 0)
+    Ok(raw_header.iter().any(|byte| *byte != 0)
         && (!current.header.recycled
-            || current.scanner.partial_frame_bytes(current.position, expected_seq, &current.header)? > 0);
-    let header = current.position..current.position + FRAME_HEADER_BYTES as u64;
-    Ok(is_partial || current.scanner.find_unreadable(header).is_some())
+            || current.scanner.partial_frame_bytes(current.position, expected_seq, &current.header)? > 0))
 }
 
 /// A segment that follows the one being scanned.
@@ -410,6 +411,7 @@ pub(crate) fn look_ahead(
     let mut witness = frame.or_else(|| unreadable(scanner, position));
     let written_bytes =
         if witness.is_none() { scanner.torn_tail_bytes(position, expected_seq, header)? } else { 0 };
+    let bad_blocks = scanner.bad_blocks();
     for segment in later {
         if witness.is_some() {
             break;
@@ -417,8 +419,8 @@ pub(crate) fn look_ahead(
         witness = match segment? {
             LaterSegment::Unreadable(file) => Some(Witness::Unreadable { file }),
             LaterSegment::File(name, file) => {
-                let header = read_header(file.as_ref(), &name)?;
-                let mut scanner = Scanner::new(file.as_ref(), &name, header.salt)?;
+                let header = read_header(file.as_ref(), &name).map_err(|error| bad_blocks.classify(error))?;
+                let mut scanner = Scanner::new(file.as_ref(), &name, header.salt, bad_blocks)?;
                 if header.witnessed() >= expected_seq {
                     Some(Witness::LaterHeader { file: name.clone() })
                 } else {

@@ -24,7 +24,7 @@ use crate::format::control::Point;
 use crate::format::origin::{ORIGIN_BYTES, OriginFile};
 use crate::format::{DATA_START, SEGMENT_HEADER_BYTES};
 use crate::ids::{LogId, SeqId};
-use crate::log::recovery::checkpoints::load;
+use crate::log::recovery::checkpoints;
 use crate::log::recovery::listing::DirectoryListing;
 use crate::log::recovery::rule::ScanMode;
 use crate::log::recovery::{RecoveredState, random_log_id, recover_state, retry_conflicts, scan_tail};
@@ -142,8 +142,7 @@ impl<'a> SnapshotBuilder<'a> {
             self.transfer.link_or_copy_named(&names::segment(*base))?;
         }
 
-        let load_newest =
-            || Ok::<_, Error>(load(source, read_mode, &DirectoryListing::read(source)?)?.newest);
+        let load_newest = || checkpoints::load_newest(source, read_mode, &DirectoryListing::read(source)?);
         let newest = load_newest()?;
         let scan_base = newest.as_ref().map_or(0, |newest| newest.header.scan_base);
         let mut segments = SourceSegments::default();

@@ -338,7 +338,7 @@ impl GroupWriter {
         storage.sync_directory().map_err(|e| fatal("sync directory", &storage.name(), e))?;
         self.counters.record_syncs(2);
 
-        let (segment, open) = Segment::open_active(&store.context, roll.base).map_err(recoverable)?;
+        let (segment, open) = Segment::open_active(&store.context, roll.base, &file).map_err(recoverable)?;
         let segment = Arc::new(segment);
         if !self.syncs_each_group {
             store.unsynced.push(Arc::clone(&segment), Arc::clone(&file));

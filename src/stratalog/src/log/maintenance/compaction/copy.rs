@@ -1,24 +1,31 @@
 //! Copies the records of adjacent sealed segments into one new segment.
 //!
-//! SeqIds, log offsets, timestamps, payloads and record checksums are preserved. Every frame is verified
-//! during the copy, and corruption aborts it, because rewriting a corrupt segment would hide the loss.
+//! SeqIds, log offsets, timestamps, payloads and record checksums are preserved. The index leads to the live
+//! frames, so the cost of a copy follows the live bytes. Each of them is verified, and corruption aborts the copy,
+//! because rewriting a corrupt segment would hide the loss.
 
 use std::collections::HashMap;
+use std::ops::Range;
+use std::sync::Arc;
 
 use crate::error::{Error, Result};
+use crate::format::DATA_START;
 use crate::format::control::Point;
 use crate::format::frame::{FrameHeader, Kind};
 use crate::format::segment_header::SegmentHeader;
 use crate::ids::StreamId;
 use crate::log::files::segment_writer::SegmentWriter;
 use crate::log::recovery::scan::out_of_order;
-use crate::segment::scan::{FrameCursor, read_header};
-use crate::segment::{LiveRanges, LogFiles, check_identity, names};
+use crate::segment::scan::{BadBlocks, FrameCursor, read_header};
+use crate::segment::{LiveRanges, LogFiles, Segment, check_identity};
 use crate::storage::atomic_file::AtomicFile;
 use crate::storage::file_ops;
 
 /// Bytes read between syncs. One sync of a whole segment would stall appends, and so would many small ones.
 const CHUNK_BYTES: u64 = 2 << 20;
+
+/// Reading past this many dead bytes costs about as much as another read.
+const MAX_GAP_BYTES: u64 = 8 << 10;
 
 /// Selects the records to copy.
 #[derive(Debug, Clone, Copy)]
@@ -31,6 +38,17 @@ pub(crate) enum RecordFilter<'a> {
 }
 
 impl RecordFilter<'_> {
+    /// Returns the parts of a segment's file that have frames to copy, or `None` if its index cannot tell.
+    fn extents(&self, segment: &Segment) -> Result<Option<Vec<Range<u64>>>> {
+        let RecordFilter::Live(live_ranges) = self else { return Ok(None) };
+        let open = segment.open_uncached()?;
+        // The index does not list the losses that a rewritten segment records.
+        if open.header.rewritten || open.has_unindexed_frames()? {
+            return Ok(None);
+        }
+        Ok(Some(open.usage(|stream| live_ranges.get(stream).cloned().unwrap_or_default())?.live_extents))
+    }
+
     /// Returns `true` if the frame's record at `index` should be copied.
     fn keeps(&self, header: &FrameHeader, index: u64) -> bool {
         match self {
@@ -46,10 +64,21 @@ impl RecordFilter<'_> {
 }
 
 /// The SeqIds `base..end` of a sealed segment.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct SegmentRange {
     pub(crate) base: u64,
     pub(crate) end: u64,
+}
+
+impl SegmentRange {
+    pub(crate) fn of(segment: &Segment) -> Self {
+        SegmentRange { base: segment.base(), end: segment.end_seq() }
+    }
+
+    /// Returns the index of the segment with exactly this range, or `None` if it has been freed or merged.
+    pub(crate) fn position_in(self, segments: &[Arc<Segment>]) -> Option<usize> {
+        segments.binary_search_by_key(&self, |segment| SegmentRange::of(segment)).ok()
+    }
 }
 
 /// Copies `sources`, which must be in order and have only freed ranges between them, into a synced temporary file.
@@ -58,37 +87,37 @@ pub(crate) struct SegmentRange {
 /// such as [`Error::Corrupt`] for a corrupt source, removes the temporary file and leaves the log unchanged.
 pub(crate) fn copy_segments<'a>(
     files: LogFiles<'a>,
-    sources: &[SegmentRange],
+    sources: &[Arc<Segment>],
     filter: RecordFilter<'_>,
     after_chunk: &mut dyn FnMut(u64) -> Result<()>,
 ) -> Result<AtomicFile<'a>> {
     let (Some(first), Some(last)) = (sources.first(), sources.last()) else {
         return Err(Error::Internal("compaction has no source segments"));
     };
-    let name = names::segment(first.base);
-    let old_header = read_header(file_ops::open(files.storage, &name)?.as_ref(), &name)?;
+    let old_header = read_header(file_ops::open(files.storage, first.name())?.as_ref(), first.name())?;
     let header = SegmentHeader {
-        durable_upto: last.end - 1,
+        durable_upto: last.end_seq() - 1,
         salt: files.storage.random() as u32,
         rewritten: true,
         compacted: true,
         recycled: false,
-        end: last.end,
+        end: last.end_seq(),
         ..old_header
     };
     let writer = SegmentWriter::create(files.storage, &header, 0)?;
-    let mut copier = Copier { files, writer, last_micros: old_header.created_micros, chunk_bytes: 0 };
-    for source in sources {
-        copier.copy(*source, filter, after_chunk)?;
-    }
+    let mut copier =
+        Copier { files, filter, after_chunk, writer, last_micros: old_header.created_micros, chunk_bytes: 0 };
+    sources.iter().try_for_each(|source| copier.copy_segment(source))?;
     let file = copier.writer.close_uncommitted(copier.last_micros)?;
-    after_chunk(copier.chunk_bytes)?;
+    (copier.after_chunk)(copier.chunk_bytes)?;
     Ok(file)
 }
 
 /// Appends the frames of source segments to a new segment.
-struct Copier<'a> {
+struct Copier<'a, 'b> {
     files: LogFiles<'a>,
+    filter: RecordFilter<'b>,
+    after_chunk: &'b mut dyn FnMut(u64) -> Result<()>,
     writer: SegmentWriter<'a>,
     /// The latest timestamp read so far.
     last_micros: i64,
@@ -96,57 +125,78 @@ struct Copier<'a> {
     chunk_bytes: u64,
 }
 
-impl Copier<'_> {
-    fn copy(
-        &mut self,
-        source: SegmentRange,
-        filter: RecordFilter<'_>,
-        after_chunk: &mut dyn FnMut(u64) -> Result<()>,
-    ) -> Result<()> {
-        let Copier { files, writer, last_micros, chunk_bytes } = self;
-        let name = names::segment(source.base);
-        let file = file_ops::open(files.storage, &name)?;
-        let header = read_header(file.as_ref(), &name)?;
-        check_identity(&header, files.log_id(header.log_id), source.base, &name)?;
-        *last_micros = (*last_micros).max(header.created_micros);
-        let mut cursor = FrameCursor::new(file.as_ref(), &name, header.salt)?;
-        let mut expected_seq = source.base;
-        while expected_seq < source.end {
-            if *chunk_bytes >= CHUNK_BYTES {
-                writer.sync_chunk()?;
-                after_chunk(std::mem::take(chunk_bytes))?;
+/// A segment that is being copied.
+struct Source<'a> {
+    segment: &'a Segment,
+    header: SegmentHeader,
+    cursor: FrameCursor<'a>,
+    /// The SeqId after the last frame that has been read.
+    next_seq: u64,
+}
+
+impl Copier<'_, '_> {
+    fn copy_segment(&mut self, segment: &Segment) -> Result<()> {
+        let name = segment.name();
+        let file = file_ops::open(self.files.storage, name)?;
+        let header = read_header(file.as_ref(), name)?;
+        check_identity(&header, self.files.log_id(header.log_id), segment.base(), name)?;
+        self.last_micros = self.last_micros.max(header.created_micros);
+        let cursor = FrameCursor::new(file.as_ref(), name, header.salt, BadBlocks::Fail)?;
+        let mut source = Source { segment, header, cursor, next_seq: segment.base() };
+
+        let Some(extents) = self.filter.extents(segment)? else {
+            return self.copy_frames(&mut source, DATA_START..u64::MAX);
+        };
+        for nearby in extents.chunk_by(|a, b| b.start <= a.end + MAX_GAP_BYTES) {
+            source.cursor.scanner.limit_read_ahead(nearby.last().map_or(0, |last| last.end));
+            nearby.iter().try_for_each(|extent| self.copy_frames(&mut source, extent.clone()))?;
+        }
+        Ok(())
+    }
+
+    /// Copies the frames at the file positions `extent`. Any that are skipped to get there must be dead.
+    fn copy_frames(&mut self, source: &mut Source<'_>, extent: Range<u64>) -> Result<()> {
+        let Source { segment, header, cursor, next_seq } = source;
+        let mut follows_dead_frames = extent.start > cursor.position;
+        cursor.position = extent.start;
+        while cursor.position < extent.end && *next_seq < segment.end_seq() {
+            if self.chunk_bytes >= CHUNK_BYTES {
+                self.writer.sync_chunk()?;
+                (self.after_chunk)(std::mem::take(&mut self.chunk_bytes))?;
             }
             let position = cursor.position;
-            let frame = cursor.frame()?.map_err(|error| error.in_file(&name, position))?;
-            let FrameHeader { first_seq, unix_micros, .. } = frame.header;
-            if let Some(record) = frame.corrupt_records.into_iter().next() {
-                return Err(record.error.in_file(&name, position));
+            let mut frame = cursor.frame()?.map_err(|error| error.in_file(segment.name(), position))?;
+            if let Some(record) = frame.corrupt_records.drain(..).next() {
+                return Err(record.error.in_file(segment.name(), position));
             }
-            if header.compacted && first_seq >= source.end {
+            let first_seq = frame.header.first_seq;
+            if header.compacted && first_seq >= segment.end_seq() {
                 // An interrupted merge left this file overlapping the next segment.
                 break;
             }
-            let next = frame.header.next_seq();
-            if next > source.end
-                || first_seq < expected_seq
-                || (first_seq > expected_seq && !header.rewritten)
+            if std::mem::take(&mut follows_dead_frames) {
+                *next_seq = first_seq.max(*next_seq);
+            }
+            if frame.header.next_seq() > segment.end_seq()
+                || first_seq < *next_seq
+                || (first_seq > *next_seq && !header.rewritten)
             {
-                return Err(out_of_order(expected_seq, first_seq).in_file(&name, position));
+                return Err(out_of_order(*next_seq, first_seq).in_file(segment.name(), position));
             }
             // Preserve gaps left by a repair, so that readers still report those records as lost.
-            let lost_from = if header.compacted { frame.header.lost_from() } else { expected_seq };
-            writer.record_loss(lost_from, first_seq, *last_micros)?;
-            let keeps = |index: u32| filter.keeps(&frame.header, u64::from(index));
-            match (frame.header.kind, filter) {
+            let lost_from = if header.compacted { frame.header.lost_from() } else { *next_seq };
+            self.writer.record_loss(lost_from, first_seq, self.last_micros)?;
+            let keeps = |index: u32| self.filter.keeps(&frame.header, u64::from(index));
+            match (frame.header.kind, self.filter) {
                 (Kind::Batch, _) | (Kind::Control | Kind::Skip, RecordFilter::All) => {
-                    let content = cursor.scanner.frame_content(position, &frame.header)?;
-                    writer.copy_records(&frame.header, content, keeps, false)?;
+                    self.writer.copy_records(&frame.header, cursor.content(&frame)?, keeps, false)?;
                 }
                 (Kind::Control | Kind::Skip, RecordFilter::Live(_)) | (Kind::Witness, _) => {}
             }
-            (expected_seq, *last_micros) = (next, (*last_micros).max(unix_micros));
-            cursor.position = position + frame.header.frame_bytes();
-            *chunk_bytes += frame.header.frame_bytes();
+            cursor.advance_past(&frame);
+            *next_seq = frame.header.next_seq();
+            self.last_micros = self.last_micros.max(frame.header.unix_micros);
+            self.chunk_bytes += frame.header.frame_bytes();
         }
         Ok(())
     }
@@ -154,12 +204,13 @@ impl Copier<'_> {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::{Arc, OnceLock};
+    use std::sync::OnceLock;
 
     use super::*;
     use crate::log::Log;
+    use crate::segment::{LogContext, names};
     use crate::storage::{MemoryStorage, Storage};
-    use crate::{Batch, Maintenance, Options, Record, StreamId, check};
+    use crate::{Batch, Maintenance, Options, ReadMode, Record, StreamId, check};
 
     const STREAMS: [StreamId; 3] = [StreamId::from_u128(1), StreamId::from_u128(2), StreamId::from_u128(3)];
 
@@ -169,7 +220,7 @@ mod tests {
     }
 
     /// Writes a log in eight sessions and returns it with the segments that precede both checkpoints.
-    fn build_log(purged: bool) -> (MemoryStorage, Vec<SegmentRange>) {
+    fn build_log(purged: bool) -> (MemoryStorage, Vec<Arc<Segment>>) {
         let storage = MemoryStorage::new();
         for session in 0..8 {
             let log = open(&storage);
@@ -190,8 +241,10 @@ mod tests {
         let mut bases: Vec<u64> =
             storage.list().unwrap().iter().filter_map(|entry| parse_base(&entry.name)).collect();
         bases.sort_unstable();
-        let ends = bases.iter().zip(&bases[1..]).map(|(base, end)| SegmentRange { base: *base, end: *end });
-        (storage, ends.take(5).collect())
+        let context = LogContext::new(Arc::new(storage.clone()), None, ReadMode::Positioned);
+        let sealed =
+            bases.array_windows().map(|[base, end]| Arc::new(Segment::sealed(&context, *base, *end)));
+        (storage, sealed.take(5).collect())
     }
 
     fn parse_base(name: &str) -> Option<u64> {
@@ -232,7 +285,7 @@ mod tests {
             for leftovers in 0..1u32 << remaining.len() {
                 let crashed = storage.copy().unwrap();
                 let removed = remaining.iter().enumerate().filter(|(index, _)| leftovers & (1 << index) == 0);
-                removed.for_each(|(_, source)| crashed.remove(&names::segment(source.base)).unwrap());
+                removed.for_each(|(_, source)| crashed.remove(source.name()).unwrap());
                 let context = format!("purged: {with_purge}, leftovers: {leftovers:04b}");
                 assert_clean(&crashed, &context);
                 let reader = Options::new().open_storage_read_only(Arc::new(crashed.clone())).unwrap();
@@ -249,8 +302,7 @@ mod tests {
     #[test]
     fn corrupt_segment_is_not_rewritten() {
         let (storage, sources) = build_log(false);
-        let name = names::segment(sources[1].base);
-        let file = storage.open(&name, crate::storage::Access::Write).unwrap();
+        let file = storage.open(sources[1].name(), crate::storage::Access::Write).unwrap();
         file.write_at(b"!", file.size().unwrap() - 80).unwrap();
         let log_id = OnceLock::new();
         let result =

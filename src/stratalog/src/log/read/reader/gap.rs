@@ -119,7 +119,7 @@ impl Gap {
                 return Ok(Cause::Purged);
             }
         }
-        Ok(if is_loss_beyond(source, id, self.passed.clone(), end_seq) {
+        Ok(if is_loss_beyond(source, id, self.passed.clone(), end_seq)? {
             Cause::LostBeyondRange
         } else {
             Cause::Lost
@@ -146,20 +146,33 @@ fn is_lost(
         Err(error @ Error::Io { .. }) => return Err(error),
         _ => return Ok(false),
     }
-    Ok(may_hide_records(source, stream, seq_ids))
+    may_hide_records(source, stream, seq_ids)
 }
 
 /// Returns whether the records that a stream reader has missed among `passed` all come at or after `end_seq`.
-fn is_loss_beyond(source: &Arc<RecordSource>, stream: StreamId, passed: Range<u64>, end_seq: u64) -> bool {
-    end_seq < passed.end
-        && !may_hide_records(source, stream, passed.start..end_seq)
-        && may_hide_records(source, stream, end_seq..passed.end)
+fn is_loss_beyond(
+    source: &Arc<RecordSource>,
+    stream: StreamId,
+    passed: Range<u64>,
+    end_seq: u64,
+) -> Result<bool> {
+    Ok(end_seq < passed.end
+        && !may_hide_records(source, stream, passed.start..end_seq)?
+        && may_hide_records(source, stream, end_seq..passed.end)?)
 }
 
 /// Returns whether `stream` may have had records with these SeqIds. This does not rely on its index entries.
-fn may_hide_records(source: &Arc<RecordSource>, stream: StreamId, seq_ids: Range<u64>) -> bool {
-    let is_freed = !seq_ids.is_empty() && source.metadata.read().any_freed_in(seq_ids.start, seq_ids.end);
+fn may_hide_records(source: &Arc<RecordSource>, stream: StreamId, seq_ids: Range<u64>) -> Result<bool> {
+    if !seq_ids.is_empty() && source.metadata.read().any_freed_in(seq_ids.start, seq_ids.end) {
+        return Ok(true);
+    }
     let reader = Reader::for_log(Arc::clone(source), &(SeqId(seq_ids.start)..SeqId(seq_ids.end)));
-    is_freed
-        || !reader.skip_purged().with_forks().all(|record| record.is_ok_and(|record| record.stream != stream))
+    for result in reader.skip_purged().with_forks() {
+        match result {
+            Ok(record) if record.stream != stream => {}
+            Err(error @ Error::Io { .. }) => return Err(error),
+            _ => return Ok(true),
+        }
+    }
+    Ok(false)
 }

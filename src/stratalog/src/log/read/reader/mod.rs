@@ -493,7 +493,7 @@ impl Reader {
         }
     }
 
-    /// Seeks to the frame that contains `expected_seq`. On failure, moves to the next valid frame instead.
+    /// Seeks to the frame that contains `expected_seq`. If it is damaged, moves to the next valid frame instead.
     #[cold]
     fn seek(&mut self, expected_seq: u64) -> Result<()> {
         let Some(SegmentPosition { open: Some(open), view, position, .. }) = &mut self.location else {
@@ -501,6 +501,7 @@ impl Reader {
         };
         match open.seek_frame(view, expected_seq) {
             Ok(frame) => *position = Some(frame.position),
+            Err(error @ Error::Io { .. }) => return Err(error),
             Err(error) => {
                 let next_valid = open.next_valid_frame(view, DATA_START, expected_seq + 1)?;
                 self.next_seq = next_valid.as_ref().map_or(open.end_seq(), |frame| frame.header.first_seq);
@@ -584,8 +585,10 @@ impl Reader {
         let (Scope::Stream(stream), Some(location)) = (&mut self.scope, &mut self.location) else {
             return Ok(false);
         };
-        let (position, corruption) = (location.unload_stream_frame(), stream.evidence.corruption.take());
-        match cause? {
+        let position = location.unload_stream_frame();
+        let cause = cause?;
+        let corruption = stream.evidence.corruption.take();
+        match cause {
             Cause::NothingMissing | Cause::Purged => self.pass_purge_point().map_or(Ok(true), Err),
             Cause::LostBeyondRange => {
                 self.finished = true;
@@ -669,7 +672,7 @@ impl Reader {
         if !location.segment.has_records_from(first) {
             return Ok(true);
         }
-        let open = location.open.take().map_or_else(|| location.segment.open(), Ok);
+        let open = location.open.take().map_or_else(|| self.source.open(&location.segment), Ok);
         match open {
             Ok(open) => {
                 if let Scope::Stream(stream) = &mut self.scope {
@@ -721,9 +724,9 @@ impl Reader {
                 Gap::unbounded(self.next_seq, visible).classify(&self.source, stream, self.end_seq)
             }
             None => Ok(Cause::NothingMissing),
-        };
+        }?;
         let corruption = stream.evidence.corruption.take();
-        match cause? {
+        match cause {
             Cause::NothingMissing => return Ok(()),
             Cause::Purged => return self.pass_purge_point().map_or(Ok(()), Err),
             Cause::LostBeyondRange => {
@@ -742,11 +745,15 @@ impl Reader {
         let newest = LogOffset(state.next_log_offset - 1);
         let inherited = self.source.metadata.inherited(id).filter(|(_, last)| last.log_offset == newest.0);
         let result = read_record(&self.source, SeqId(inherited.map_or(state.last_seq, |(_, last)| last.seq)));
-        if let Err(Error::Gone { first, .. }) = result {
+        match result {
             // Of the lost SeqIds, only the stream's own end is a position in it.
-            return Err(Error::Gone { first, next: SeqId(state.last_seq + 1) });
+            Err(Error::Gone { first, .. }) => {
+                return Err(Error::Gone { first, next: SeqId(state.last_seq + 1) });
+            }
+            // The reader has passed the lost records, so an error that invites a retry would hide them.
+            Ok(_) | Err(Error::Io { .. }) => {}
+            Err(error) => return Err(error),
         }
-        result?;
         let last = self.segments.last().map_or_else(String::new, |segment| segment.name().to_owned());
         let expected =
             format!("log offset {first_missing} of stream {id}, which ends at log offset {newest}");
@@ -786,7 +793,7 @@ impl Reader {
                 location.position = None;
                 if let Scope::Stream(StreamScope { offset_known: false, .. }) = self.scope
                     && segment.has_records_from(next_seq)
-                    && let Ok(open) = segment.open()
+                    && let Ok(open) = self.source.open(segment)
                 {
                     if let Ok(frame) = open.seek_frame(&mut location.view, next_seq) {
                         location.visited_upto = frame.position - 1;
@@ -1043,7 +1050,7 @@ mod tests {
     use crate::log::Log;
     use crate::log::files::segment_writer::SegmentWriter;
     use crate::options::ReadMode;
-    use crate::segment::scan::Scanner;
+    use crate::segment::scan::{BadBlocks, Scanner};
     use crate::storage::{MemoryStorage, file_ops};
     use crate::{Batch, Options};
 
@@ -1059,7 +1066,7 @@ mod tests {
         let header = crate::format::segment_header::SegmentHeader { salt: old.salt() ^ 1, ..old.header };
         let storage = log.engine.store.storage();
         let file = file_ops::open(storage, old.name()).unwrap();
-        let mut scanner = Scanner::new(file.as_ref(), old.name(), old.salt()).unwrap();
+        let mut scanner = Scanner::new(file.as_ref(), old.name(), old.salt(), BadBlocks::Fail).unwrap();
         let mut writer = SegmentWriter::create(storage, &header, 0).unwrap();
         for _ in 0..3 {
             writer.write_empty(&FrameHeader::witness(segment.base(), 0)).unwrap();

@@ -1,0 +1,385 @@
+//! One pass over the log, which rewrites groups of segments, cheapest first.
+
+use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
+
+use crate::error::{Error, Result};
+use crate::format::control::Control;
+use crate::ids::StreamId;
+use crate::log::deferred::DeferMutexGuard;
+use crate::log::maintenance::compaction::copy::{RecordFilter, SegmentRange};
+use crate::log::maintenance::compaction::picker::{
+    self, Candidate, MERGE_FANOUT, SMALL_SEGMENT_BYTES, file_bytes, live_bytes, wasted_bytes,
+};
+use crate::log::maintenance::compaction::{CompactReport, Compactor, CompactorState};
+use crate::options::CompactOptions;
+use crate::segment::{LiveRanges, Segment, names};
+use crate::sync::atomic::Ordering;
+
+/// A pass starts no further group once it has copied this many bytes and met its [goal](Pass::goal_bytes).
+pub(super) const PASS_BYTES: u64 = 32 << 20;
+
+/// The number of segments that a pass examines besides those that a purge has affected. It keeps the cost of a short
+/// session from depending on the size of the log.
+const MAX_UNAFFECTED: usize = 32;
+
+/// The segments that a pass examines. Each scope includes the ones before it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Scope {
+    /// The active segment, unless the pass seals it.
+    Active,
+    /// The sealed segments that are new, or that a purge has affected.
+    Sealed,
+    /// The segments that an earlier pass could not read.
+    Unreadable,
+    /// All segments, because a caller needs the space now. The pass postpones nothing, and may use reserved space.
+    Forced,
+}
+
+/// The groups of segments to rewrite and the records to keep.
+#[derive(Default)]
+struct Plan {
+    groups: Vec<Vec<Candidate>>,
+    /// The live ranges of every stream that has been purged, or `None` to keep everything.
+    live_ranges: Option<HashMap<StreamId, LiveRanges>>,
+}
+
+/// One pass over the log.
+///
+/// It holds the compaction lock for one step at a time. Another pass therefore waits for at most one group, and the
+/// commit callbacks that the lock defers run before the next copy.
+pub(super) struct Pass<'a> {
+    compactor: &'a Compactor,
+    /// The garbage that makes a segment worth a rewrite. With `None`, the pass only merges the newest small segments.
+    thresholds: Option<CompactOptions>,
+    scope: Scope,
+    /// The number of bytes to free, however many have to be copied for that.
+    goal_bytes: u64,
+    /// The segments that a purge has affected since the previous pass.
+    changed: BTreeSet<SegmentRange>,
+    pub(super) report: CompactReport,
+    /// Whether the last run has left work for another.
+    pub(super) is_unfinished: bool,
+}
+
+impl<'a> Pass<'a> {
+    pub(super) fn new(
+        compactor: &'a Compactor,
+        thresholds: Option<CompactOptions>,
+        scope: Scope,
+        goal_bytes: u64,
+    ) -> Self {
+        Pass {
+            compactor,
+            thresholds,
+            scope,
+            goal_bytes,
+            changed: BTreeSet::new(),
+            report: CompactReport::default(),
+            is_unfinished: false,
+        }
+    }
+
+    fn is_forced(&self) -> bool {
+        self.scope == Scope::Forced
+    }
+
+    /// Acquires the compaction lock, which also keeps the log from closing.
+    fn lock(&self) -> Result<DeferMutexGuard<'a, CompactorState>> {
+        let state = self.compactor.lock();
+        self.compactor.appender.check_open().map(|()| state)
+    }
+
+    /// Runs the pass, including on the active segment.
+    pub(super) fn run(&mut self) -> Result<()> {
+        self.seal_active()?;
+        self.run_on_sealed()
+    }
+
+    /// Runs the pass on the segments that are sealed already.
+    pub(super) fn run_on_sealed(&mut self) -> Result<()> {
+        self.is_unfinished = false;
+        self.lock()?.remove_obsolete_files(self.compactor.store.storage())?;
+        if self.scope == Scope::Active {
+            return Ok(());
+        }
+        if self.thresholds.is_some() {
+            self.free_dead_segments()?;
+        }
+        let plan = self.plan()?;
+        let filter = plan.live_ranges.as_ref().map_or(RecordFilter::All, RecordFilter::Live);
+        plan.groups.iter().try_for_each(|group| self.rewrite(group, filter))
+    }
+
+    /// Starts a new segment if the active one has enough garbage. The last segment cannot be freed or rewritten,
+    /// because it receives appends and recovery has to scan it.
+    fn seal_active(&mut self) -> Result<()> {
+        let Compactor { store, metadata, appender, .. } = self.compactor;
+        let Some(thresholds) = self.thresholds.filter(|_| metadata.read().any_purged()) else {
+            return Ok(());
+        };
+        let _guard = self.lock()?;
+        let Some(active) = store.segments().last().cloned() else { return Ok(()) };
+        if active.is_empty() || !self.is_forced() && !active.has_new_garbage.load(Ordering::SeqCst) {
+            return Ok(());
+        }
+        let candidate = match Candidate::analyze(store.storage(), &active, metadata) {
+            Err(error) if is_damage(&error) || error.is_not_found() => return Ok(()),
+            candidate => candidate?,
+        };
+        if candidate.should_seal(&thresholds) && self.is_worth_checkpoints(candidate.dead_bytes) {
+            appender.commit_controls(&[Control::noop()], true)?;
+            self.scope = self.scope.max(Scope::Sealed);
+        }
+        Ok(())
+    }
+
+    fn is_worth_checkpoints(&self, freed_bytes: u64) -> bool {
+        self.is_forced() || self.compactor.appender.signals.checkpoint.is_worthwhile(freed_bytes)
+    }
+
+    /// Frees the segments that have no live records.
+    pub(super) fn free_dead_segments(&mut self) -> Result<()> {
+        let _guard = self.lock()?;
+        self.report.freed += self.compactor.reclaimer.free_dead_segments()?;
+        Ok(())
+    }
+
+    /// Picks the groups to rewrite, and performs step 1 of the [protocol](super#crash-safety).
+    fn plan(&mut self) -> Result<Plan> {
+        let Compactor { metadata, appender, checkpointer, .. } = self.compactor;
+        let mut state = self.lock()?;
+        let candidates = self.examine(&mut state)?;
+        let groups = self.pick(candidates);
+        let Some(last_base) = groups.iter().flatten().map(|segment| segment.range.base).max() else {
+            return Ok(Plan::default());
+        };
+        if self.thresholds.is_none() {
+            checkpointer.advance_past(last_base)?;
+            return Ok(Plan { groups, live_ranges: None });
+        }
+        let live_ranges = Some(metadata.read().all_live_ranges().collect());
+        // These purges must be durable, and visible to followers, before their records disappear.
+        names::CHECKPOINTS.iter().try_for_each(|_| checkpointer.write(false))?;
+        if appender.syncs_each_group() {
+            // Followers only apply a control record once a later frame proves that it is durable.
+            appender.commit_control(Control::noop())?;
+        }
+        appender.check_running()?;
+        Ok(Plan { groups, live_ranges })
+    }
+
+    /// Returns the space usage of the sealed segments that are intact and have been examined, in order.
+    fn examine(&mut self, state: &mut CompactorState) -> Result<Vec<Candidate>> {
+        let segments = self.compactor.store.segments();
+        let Some((_, sealed)) = segments.split_last() else { return Ok(Vec::new()) };
+        let is_valid = |range: &SegmentRange| !self.is_forced() && range.position_in(sealed).is_some();
+        state.analyzed.retain(|range, _| is_valid(range));
+        state.damaged.retain(|range, error| {
+            is_valid(range) && !(error.is_unreadable() && self.scope == Scope::Unreadable)
+        });
+
+        let first = if self.thresholds.is_some() {
+            self.analyze(state, sealed)?;
+            0
+        } else {
+            sealed.len().saturating_sub(MAX_UNAFFECTED)
+        };
+        let mut candidates = Vec::new();
+        for [segment, next] in segments.array_windows().skip(first) {
+            let range = SegmentRange::of(segment);
+            let candidate = match self.thresholds {
+                _ if state.damaged.contains_key(&range) => None,
+                Some(_) => state.analyzed.get(&range).copied(),
+                None => Some(Candidate::without_garbage(range, segment.used_bytes()?)),
+            };
+            candidates.extend(candidate.map(|candidate| candidate.followed_by(next)));
+        }
+        Ok(candidates)
+    }
+
+    /// Measures the garbage of the segments that a purge has affected, and of the nearest ones that are not known yet.
+    fn analyze(&mut self, state: &mut CompactorState, sealed: &[Arc<Segment>]) -> Result<()> {
+        let Compactor { store, metadata, appender, .. } = self.compactor;
+        let mut affected = Vec::new();
+        let mut unknown = Vec::new();
+        for (index, segment) in sealed.iter().enumerate() {
+            let range = SegmentRange::of(segment);
+            if state.damaged.contains_key(&range) {
+                continue;
+            }
+            if segment.has_new_garbage.swap(false, Ordering::SeqCst) || self.is_forced() {
+                state.analyzed.remove(&range);
+                self.changed.insert(range);
+                affected.push(index);
+            } else if !state.analyzed.contains_key(&range) {
+                unknown.push(index);
+            }
+        }
+        // What earlier sessions have left is usually next to this session's purges, or at the end of the log.
+        unknown.sort_by_cached_key(|index| {
+            let (before, after) = affected.split_at(affected.partition_point(|other| other < index));
+            let to_next = after.first().unwrap_or(&sealed.len()) - index;
+            before.last().map_or(to_next, |previous| to_next.min(index - previous))
+        });
+        self.is_unfinished |= unknown.len() > MAX_UNAFFECTED;
+        unknown.truncate(MAX_UNAFFECTED);
+
+        for segment in affected.into_iter().chain(unknown).filter_map(|index| sealed.get(index)) {
+            match Candidate::analyze(store.storage(), segment, metadata) {
+                Ok(candidate) => _ = state.analyzed.insert(candidate.range, candidate),
+                // The segment was freed concurrently.
+                Err(error) if error.is_not_found() => {}
+                Err(error) if is_damage(&error) => _ = state.damaged.insert(SegmentRange::of(segment), error),
+                Err(error) => return Err(error),
+            }
+            appender.check_open()?;
+        }
+        self.compactor.stats.lock().dead_bytes = state.analyzed.values().map(Candidate::wasted_bytes).sum();
+        Ok(())
+    }
+
+    /// Returns the groups to rewrite, in order.
+    fn pick(&mut self, mut candidates: Vec<Candidate>) -> Vec<Vec<Candidate>> {
+        let Compactor { options, appender, reclaimer, .. } = self.compactor;
+        candidates.retain(|segment| !self.postpone(segment));
+        // If space is short, each copy has to make room for the next.
+        let max_bytes = if appender.is_volume_full() {
+            0
+        } else if reclaimer.is_urgent() {
+            options.segment_bytes.min(SMALL_SEGMENT_BYTES)
+        } else {
+            options.segment_bytes
+        };
+        let mut groups = picker::pick_groups(&candidates, self.thresholds.as_ref(), max_bytes);
+        // Any rewrite takes two checkpoints. If those are large, they must save much space or many files.
+        let saves_files = |group: &Vec<_>| {
+            group.len() >= MERGE_FANOUT && live_bytes(group) + wasted_bytes(group) <= options.segment_bytes
+        };
+        let savings = groups.iter().map(|group| wasted_bytes(group)).sum();
+        if !self.is_worth_checkpoints(savings) && !groups.iter().any(saves_files) {
+            return Vec::new();
+        }
+
+        let mut copied = 0;
+        let mut freed = 0;
+        groups.retain(|group| {
+            let is_needed = copied < PASS_BYTES || freed < self.goal_bytes;
+            self.is_unfinished |= !is_needed;
+            copied += live_bytes(group);
+            freed += wasted_bytes(group);
+            is_needed
+        });
+        groups
+    }
+
+    /// Returns whether to leave a segment to the purges that are draining it, so that a queue does not write its records
+    /// twice. It is rewritten only if they have paused and little is left to copy.
+    fn postpone(&mut self, segment: &Candidate) -> bool {
+        if self.is_forced() || !segment.is_draining() {
+            return false;
+        }
+        let has_changed = self.changed.contains(&segment.range);
+        // No further purge may come to request the pass that finds it unchanged.
+        self.is_unfinished |= has_changed && segment.is_cheap();
+        has_changed || !segment.is_cheap()
+    }
+
+    /// Replaces `group` with one segment.
+    fn rewrite(&mut self, group: &[Candidate], filter: RecordFilter<'_>) -> Result<()> {
+        let compactor = self.compactor;
+        let mut state = self.lock()?;
+        let Some(segments) = self.find_segments(group) else { return Ok(()) };
+        compactor.store.make_room_for_copy(live_bytes(group))?;
+        let mut merge = || compactor.merge(&mut state, &segments, filter);
+        let result = if self.is_forced() { compactor.store.reserve.with_fallback(merge) } else { merge() };
+        match result {
+            Ok(Some(merged)) => self.count_rewrite(group, segments.len() as u64, &merged),
+            Ok(None) => self.is_unfinished = true,
+            Err(error) => {
+                let is_cause =
+                    |segment: &Candidate| error.file() == Some(&names::segment(segment.range.base));
+                let Some(damaged) = group.iter().find(|segment| is_damage(&error) && is_cause(segment))
+                else {
+                    return Err(error);
+                };
+                state.damaged.insert(damaged.range, error);
+                drop(state);
+                // One damaged segment must not block its neighbors.
+                for rest in group.split(|segment| segment.range == damaged.range) {
+                    self.rewrite(rest, filter)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the segments of `group` that still exist, if there are any and they are consecutive. Purges free segments
+    /// at any time, so a busy log would never be compacted if that invalidated the whole group.
+    fn find_segments(&mut self, group: &[Candidate]) -> Option<Vec<Arc<Segment>>> {
+        let segments = self.compactor.store.segments();
+        let found: Vec<_> = group.iter().filter_map(|segment| segment.range.position_in(&segments)).collect();
+        self.is_unfinished |= found.len() < group.len();
+        let span = segments.get(*found.first()?..=*found.last()?)?;
+        (span.len() == found.len()).then(|| span.to_vec())
+    }
+
+    fn count_rewrite(&mut self, group: &[Candidate], sources: u64, merged: &Segment) {
+        self.report.rewritten += sources;
+        self.report.merged += sources - 1;
+        let old_bytes = file_bytes(group);
+        let new_bytes = merged.used_bytes().unwrap_or(old_bytes);
+        let mut stats = self.compactor.stats.lock();
+        stats.rewritten += sources;
+        stats.merged += sources - 1;
+        stats.freed_bytes += old_bytes.saturating_sub(new_bytes);
+        stats.dead_bytes = stats.dead_bytes.saturating_sub(wasted_bytes(group));
+    }
+}
+
+/// Returns whether `error` concerns only the file that it names.
+fn is_damage(error: &Error) -> bool {
+    error.is_corruption() || error.is_unreadable()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::format::control::Point;
+    use crate::storage::MemoryStorage;
+    use crate::{Log, Maintenance, Options, Record};
+
+    /// A freed segment stays in the segment list if, for example, its second `Freed` record is rejected.
+    #[test]
+    fn segment_freed_after_planning_is_not_merged() {
+        for stays_listed in [false, true] {
+            let storage = Arc::new(MemoryStorage::new());
+            let options = Options::new().segment_bytes(64 << 10).maintenance(Maintenance::Caller);
+            let log = options.open_storage(storage.clone()).unwrap();
+            for _ in 0..20 {
+                log.stream("kept").append(["record"]).unwrap();
+                log.stream("deleted").append([[7; 12_000]]).unwrap();
+            }
+            log.stream("deleted").delete().unwrap();
+            let read =
+                |log: &Log| log.stream("kept").read(..).unwrap().map(Result::unwrap).collect::<Vec<Record>>();
+            let mut pass = Pass::new(&log.engine.compactor, Some(CompactOptions::new()), Scope::Sealed, 0);
+            let plan = pass.plan().unwrap();
+
+            let SegmentRange { base, end } = plan.groups[0][0].range;
+            let (purged, remaining): (Vec<_>, Vec<_>) =
+                read(&log).into_iter().partition(|record| record.seq_id.0 < end);
+            let last = purged.last().unwrap();
+            if stays_listed {
+                let upto = Point { seq: last.seq_id.0, log_offset: last.log_offset.0 };
+                log.engine.appender.commit_control(Control::Purge { stream: last.stream, upto }).unwrap();
+                log.engine.appender.commit_control(Control::Freed { first: base, end }).unwrap();
+            } else {
+                log.stream("kept").purge(last.seq_id).unwrap();
+            }
+            pass.rewrite(&plan.groups[0], RecordFilter::Live(&plan.live_ranges.unwrap())).unwrap();
+            assert_eq!(pass.report.rewritten == 0, stays_listed);
+            assert_eq!(read(&options.open_storage(Arc::new(storage.copy().unwrap())).unwrap()), remaining);
+        }
+    }
+}

@@ -1,0 +1,165 @@
+//! Tests the calls that are made while a compaction is in the middle of a copy.
+
+use std::sync::{Arc, mpsc};
+use std::thread::JoinHandle;
+
+use stratalog::storage::{MemoryStorage, Storage};
+use stratalog::{CompactOptions, Error, Log, Options, Record, Result, StreamId};
+use testkit::wrapped::{HookedStorage, no_hook};
+use testkit::*;
+
+const KEPT: StreamId = StreamId::from_u128(1);
+const DELETED: StreamId = StreamId::from_u128(2);
+
+fn options() -> Options {
+    manual_options()
+        .segment_bytes(4 << 20)
+        .compact_in_background(CompactOptions::new().min_garbage_ratio(0.3))
+}
+
+/// A half-purged log whose compaction runs on another thread, and stops before it syncs each chunk.
+struct PausedPass {
+    storage: MemoryStorage,
+    log: Log,
+    /// The live records.
+    records: Vec<Record>,
+    /// Receives a sender for each pause, which ends when that is dropped, and `None` at the end of the pass.
+    pauses: mpsc::Receiver<Option<mpsc::Sender<()>>>,
+    pause: Option<mpsc::Sender<()>>,
+    thread: Option<JoinHandle<Result<()>>>,
+}
+
+impl PausedPass {
+    fn start() -> PausedPass {
+        let storage = MemoryStorage::new();
+        let log = open(&options().compact_in_background(None), &storage);
+        for n in 0..900 {
+            log.stream(if n % 2 == 0 { KEPT } else { DELETED }).append(batch(n, 1, 8_000)).unwrap();
+        }
+        log.stream(DELETED).delete().unwrap();
+        let records = read_stream(&log, KEPT);
+        log.close().unwrap();
+
+        let (on_pause, pauses) = mpsc::channel();
+        let on_end = on_pause.clone();
+        let pause = move |operation: &str, file: &str| {
+            if operation == "sync" && file.ends_with(".segment.tmp") {
+                let (resume, resumed) = mpsc::channel();
+                drop(on_pause.send(Some(resume)));
+                _ = resumed.recv();
+            }
+            Ok(())
+        };
+        let log =
+            open(&options(), &HookedStorage::around(Arc::new(storage.clone()), Arc::new(pause), no_hook()));
+        let thread = spawn_with(&log, move |log| {
+            let result = log.run_maintenance();
+            _ = on_end.send(None);
+            result
+        });
+        let mut pass = PausedPass { storage, log, records, pauses, pause: None, thread: Some(thread) };
+        assert!(pass.step() && pass.has_temporary_file());
+        pass
+    }
+
+    /// Lets the pass run until its next pause. Returns `false` if it has ended instead.
+    fn step(&mut self) -> bool {
+        self.pause = None;
+        self.pause = self.pauses.recv().unwrap();
+        self.pause.is_some()
+    }
+
+    /// Lets this and all later passes run without pauses, and returns the result of this one.
+    fn finish(&mut self) -> Result<()> {
+        self.pauses = mpsc::channel().1;
+        self.pause = None;
+        self.thread.take().unwrap().join().unwrap()
+    }
+
+    fn has_temporary_file(&self) -> bool {
+        self.storage.list().unwrap().iter().any(|file| file.name.ends_with(".tmp"))
+    }
+
+    #[track_caller]
+    fn assert_intact(&self) {
+        assert!(read_stream(&self.log, KEPT) == self.records && !self.has_temporary_file());
+        assert_eq!(self.log.stats().background_error, None);
+        assert_clean(&self.storage);
+    }
+}
+
+#[test]
+fn readers_see_every_record_once() {
+    let mut pass = PausedPass::start();
+    let mut readers = Vec::new();
+    for count in (0..450).step_by(23) {
+        for mut reader in [pass.log.reader(..).unwrap(), pass.log.stream(KEPT).read(..).unwrap()] {
+            let seen: Vec<_> = reader.by_ref().take(count).map(Result::unwrap).collect();
+            readers.push((reader, seen));
+        }
+    }
+    while pass.step() {
+        readers.iter_mut().for_each(|(reader, seen)| seen.extend(reader.next().map(Result::unwrap)));
+    }
+    pass.finish().unwrap();
+    assert!(pass.log.stats().compaction.rewritten > 1);
+    for (reader, mut seen) in readers {
+        seen.extend(reader.map(Result::unwrap));
+        assert!(seen == pass.records);
+    }
+    pass.assert_intact();
+}
+
+#[test]
+fn close_leaves_no_temporary_file() {
+    let mut pass = PausedPass::start();
+    let closing = spawn_with(&pass.log, Log::close);
+    assert!(matches!(pass.finish(), Ok(()) | Err(Error::Closed)));
+    closing.join().unwrap().unwrap();
+    assert!(!pass.has_temporary_file());
+    pass.log = open(&options(), &pass.storage);
+    assert!(pass.log.recovery().removed_files.is_empty());
+    pass.log.run_maintenance().unwrap();
+    assert!(pass.log.size_bytes().unwrap() < 4 << 20);
+    pass.assert_intact();
+}
+
+#[test]
+fn forced_pass_runs_beside_a_background_pass() {
+    let mut pass = PausedPass::start();
+    let forced = spawn_with(&pass.log, |log| log.compact(&CompactOptions::new()));
+    pass.finish().unwrap();
+    assert!(forced.join().unwrap().unwrap().bytes_after < 4 << 20);
+    pass.assert_intact();
+}
+
+#[test]
+fn purge_can_free_a_segment_that_is_being_copied() {
+    let mut pass = PausedPass::start();
+    pass.log.stream(DELETED).append(["last"]).unwrap();
+    pass.log.stream(KEPT).delete().unwrap();
+    assert_eq!(pass.log.stats().segments, 1);
+    pass.finish().unwrap();
+    pass.records.clear();
+    pass.assert_intact();
+    assert_eq!(read_all(&pass.log).len(), 1);
+}
+
+#[test]
+fn appends_checkpoints_and_snapshots_run_between_chunks() {
+    let mut pass = PausedPass::start();
+    let copy = MemoryStorage::new();
+    pass.log.snapshot_to(&copy).unwrap();
+    assert!(read_stream(&open(&options(), &copy), KEPT) == pass.records);
+    loop {
+        let appended = pass.log.stream(KEPT).append(batch(7, 1, 300_000)).unwrap();
+        pass.records.extend(pass.log.record(appended.first_seq_id).unwrap());
+        pass.log.checkpoint().unwrap();
+        if !pass.step() {
+            break;
+        }
+    }
+    pass.finish().unwrap();
+    assert!(pass.log.stats().compaction.rewritten > 1);
+    pass.assert_intact();
+}
