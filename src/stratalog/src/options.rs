@@ -42,7 +42,7 @@ pub enum ReadMode {
     /// one, on file systems where they cannot run out of space.
     ///
     /// If the disk fails or another program truncates a file, an access to a mapped page terminates the
-    /// process with `SIGBUS`.
+    /// process with `SIGBUS`. Purges and maintenance read no segment through a map.
     ///
     /// Files that cannot be mapped, which includes all files on Windows, are accessed as in
     /// [`Positioned`](Self::Positioned).
@@ -490,6 +490,7 @@ impl Retention {
     ///
     /// Ages are saved with the log, and a record without a saved age counts as new. To date all records by the
     /// system clock instead, as after a long time in storage, call [`reset_time`](crate::Admin::reset_time).
+    /// [`Log::apply_retention`](crate::Log::apply_retention) always uses the system clock.
     #[must_use]
     pub fn max_age(mut self, age: impl Into<Option<Duration>>) -> Self {
         self.max_age = age.into();

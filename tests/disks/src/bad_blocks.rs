@@ -73,12 +73,22 @@ fn check_block(work_dir: &Path, log: &Path, name: &OsStr, position: u64, block: 
     let damaged = mounted.0.path().join("log");
     ensure!(fs::read(damaged.join(name)).is_err(), "{} is still readable", name.display());
     let actual = run_commands(&damaged)?;
-    ensure!(actual == expected, "{} at {position}: {actual:?} instead of {expected:?}", name.display());
+    // A reader cannot tell a bad block from an outage, so it stops there with an I/O error.
+    let agrees = |(actual, expected): (&Outcome, &Outcome)| match (*actual, *expected) {
+        (("cat", Some(1), read), (_, _, readable)) => read <= readable,
+        _ => actual == expected,
+    };
+    ensure!(
+        actual.iter().zip(&expected).all(agrees),
+        "{} at {position}: {actual:?} instead of {expected:?}",
+        name.display()
+    );
     Ok(actual)
 }
 
-/// Each command's exit code, and the number of records that it has printed.
-type Results = Vec<(&'static str, Option<i32>, usize)>;
+/// A command, its exit code, and the number of records that it has printed.
+type Outcome = (&'static str, Option<i32>, usize);
+type Results = Vec<Outcome>;
 
 fn run_commands(log: &Path) -> Result<Results> {
     let (cli, repaired) = (system::find_cli(None)?, log.with_extension("repaired"));
@@ -86,6 +96,8 @@ fn run_commands(log: &Path) -> Result<Results> {
         let output = Command::new(&cli).arg(command).args(arguments).output()?;
         let names_repair = String::from_utf8_lossy(&output.stderr).contains("repair");
         ensure!(output.status.code() != Some(4) || names_repair, "{command}: {output:?}");
+        let names_verify = String::from_utf8_lossy(&output.stderr).contains("verify");
+        ensure!(output.status.code() != Some(1) || names_verify, "{command}: {output:?}");
         let records = output.stdout.split(|byte| *byte == b'\n').filter(|line| line.starts_with(b"{"));
         Ok((command, output.status.code(), records.count()))
     };

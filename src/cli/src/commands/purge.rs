@@ -117,8 +117,10 @@ fn apply_retention(log: &Ingest, retention: &Retention, stream: Option<StreamId>
         let cutoff = jiff::Timestamp::now().as_microsecond().saturating_sub_unsigned(age.as_micros() as u64);
         let mut reader = stream.map_or_else(|| local.reader(..), |stream| local.stream(stream).read(..))?;
         if matches!(reader.next_record(), Ok(Some(oldest)) if oldest.unix_micros < cutoff) {
-            output::note("older records remain, because a cursor needs them; `stratalog cursors` lists the cursors");
-}
+            output::note(
+                "older records remain, because a cursor needs them; `stratalog cursors` lists the cursors",
+            );
+        }
     }
     Ok(records)
 }

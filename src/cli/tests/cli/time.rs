@@ -85,10 +85,6 @@ fn purge_by_age_and_size_stops_at_cursors() {
     let remaining = |collection: &str| {
         seq_ids(&run(&format!("cat --dir {dir} --raw --collection {collection}")).success())
     };
-    let unmeasured = run(&format!("purge --dir {dir} --older-than 70m --json"));
-    assert!(unmeasured.stderr.contains("--reset-time"), "{}", unmeasured.stderr);
-    assert_eq!(unmeasured.json()["purged_records"], 0);
-    run(&format!("recover --dir {dir} --reset-time")).success();
     let purged = run(&format!("purge --dir {dir} --collection a --older-than 70m --json")).json();
     assert_eq!((&purged["purged_records"], &purged["purged_to_seq_id"]), (&20.into(), &29.into()));
     assert_eq!((remaining("a")[0], remaining("b")[0]), (31, 3));

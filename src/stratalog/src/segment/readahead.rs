@@ -1,4 +1,4 @@
-//! Chooses between the kernel's readahead and exact reads for the frames of a mapped segment.
+//! Chooses between the kernel's readahead and exact reads for the frames of a segment.
 //!
 //! Readahead is several times as efficient per byte, so it is better whenever reads are close together.
 

@@ -1,7 +1,8 @@
-//! Advice to the kernel about the pages of a mapping that are about to be read.
+//! Advice to the kernel about the pages of a file that are about to be read.
 //!
 //! A fault on an uncached page also reads its surroundings, up to the device's `read_ahead_kb`. Requesting
-//! the page beforehand avoids that, but costs a system call. So each thread requests pages only while it is
+//! the page beforehand avoids that, and lets the disk work on several scattered reads at once, but costs a system call.
+//! So each thread requests pages only while it is
 //! *cold*, which means that it has recently read from a disk.
 //!
 //! `mincore` could tell which pages are cached, but systemd's `@system-service` filter kills a process that
@@ -32,7 +33,7 @@ thread_local! {
         const { Cell::new(Activity { is_cold: os::IS_SUPPORTED, remaining: TRIAL_ACCESSES, disk_reads: 0 }) };
 }
 
-/// Counts `accesses` that are scattered over `span` bytes of a mapping, and returns whether to request
+/// Counts `accesses` that are scattered over `span` bytes of a file, and returns whether to request
 /// their pages first.
 #[inline]
 pub(crate) fn is_cold(accesses: usize, span: u64) -> bool {
@@ -54,11 +55,16 @@ pub(crate) fn assume_cold() {
     ACTIVITY.set(Activity { is_cold: os::IS_SUPPORTED, remaining: TRIAL_ACCESSES, ..ACTIVITY.get() });
 }
 
-pub(crate) use os::request_pages;
+pub(crate) use os::{request_pages, request_range};
 
 #[cfg(all(target_os = "linux", not(portable), not(miri), not(shuttle)))]
 mod os {
+    use std::num::NonZeroU64;
+    use std::ops::Range;
+
     use rustix::mm::{Advice, madvise};
+
+    use crate::storage::StorageFile;
 
     pub(super) const IS_SUPPORTED: bool = true;
 
@@ -88,6 +94,15 @@ mod os {
             let _ = unsafe { madvise(start, padding + chunk.len(), Advice::WillNeed) };
         }
     }
+
+    /// Like [`request_pages`], for a file that is not mapped. A mapped file has no descriptor.
+    pub(crate) fn request_range(file: &dyn StorageFile, range: Range<u64>) {
+        let Some(file) = file.os_file() else { return };
+        for start in range.clone().step_by(REQUEST_BYTES) {
+            let len = NonZeroU64::new((range.end - start).min(REQUEST_BYTES as u64));
+            let _ = rustix::fs::fadvise(file, start, len, rustix::fs::Advice::WillNeed);
+        }
+    }
 }
 
 /// Other systems are left to their own readahead. Schedule tests must not depend on the page cache.
@@ -100,4 +115,6 @@ mod os {
     }
 
     pub(crate) fn request_pages(_bytes: &[u8]) {}
+
+    pub(crate) fn request_range(_file: &dyn crate::storage::StorageFile, _range: std::ops::Range<u64>) {}
 }

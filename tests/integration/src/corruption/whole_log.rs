@@ -178,7 +178,18 @@ impl Case<'_> {
     /// Verifies, opens and reads the corrupt image, and panics if a guarantee is violated.
     fn classify(&self, corrupt: &Image) -> Effect {
         let storage = in_memory(corrupt);
-        let report = check::verify(&storage, &mut |_| ()).expect(&self.context);
+        let report = match check::verify(&storage, &mut |_| ()) {
+            // Damage to both the version and the checksum looks like a newer format.
+            Err(error @ Error::UnsupportedVersion { .. }) => {
+                assert!(
+                    self.points_to(&error) && self.points_to(&repair(&storage).unwrap_err()),
+                    "{}",
+                    self.context
+                );
+                return Effect::OpenFailed;
+            }
+            result => result.expect(&self.context),
+        };
         let detected = self.is_reported(&report);
         self.check_repair(&in_memory(corrupt), &report);
         let log = match open(&storage) {
@@ -244,12 +255,7 @@ impl Case<'_> {
     /// Repairs `storage`, for which `verify` has returned `report`, and checks what remains of the log.
     fn check_repair(&self, storage: &MemoryStorage, report: &VerifyReport) {
         let context = &self.context;
-        let repaired = match repair(storage) {
-            Err(error @ Error::UnsupportedVersion { .. }) => {
-                return assert!(self.points_to(&error), "{context}");
-            }
-            result => result.expect(context),
-        };
+        let repaired = repair(storage).expect(context);
         assert_eq!(repaired.findings, report.findings, "{context}");
         if report.is_clean() {
             return;
