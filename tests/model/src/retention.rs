@@ -76,12 +76,12 @@ impl Batches {
     }
 
     /// Returns the latest time from which the log may count the age of `id`.
-    fn dated_by(&self, id: &RecordId) -> i64 {
+    fn dated_by(&self, id: &RecordId, trusts_clock: bool) -> i64 {
         let (first, (_, timestamp)) = self.find(id);
         let reading = self.readings.iter().find(|(newest, _)| first <= *newest);
         // Unless an earlier session saved their ages, the existing records count as new.
         let predates_session = self.readings.first().is_some_and(|(newest, _)| first <= *newest);
-        if self.was_rewound || predates_session {
+        if !trusts_clock && (self.was_rewound || predates_session) {
             reading.map_or(i64::MAX, |(_, time)| timestamp.max(*time))
         } else {
             timestamp
@@ -117,6 +117,8 @@ pub(crate) struct Policy {
     limits: Limits,
     past_cursors: bool,
     only_stream: Option<u64>,
+    /// Whether records are dated by their timestamps alone.
+    trusts_clock: bool,
     /// The last record number of each stream that may have exceeded the age or stream limit.
     expired: PerStream,
     /// The last record number that may have exceeded the log limit.
@@ -124,12 +126,16 @@ pub(crate) struct Policy {
 }
 
 impl Policy {
-    pub(crate) fn new(limits: Limits, past_cursors: bool, only_stream: Option<u64>) -> Self {
-        Policy { limits, past_cursors, only_stream, ..Policy::default() }
+    pub(crate) fn continuous(limits: Limits, past_cursors: bool) -> Self {
+        Policy { limits, past_cursors, ..Policy::default() }
     }
 
-    pub(crate) fn has_age_limit(&self) -> bool {
-        self.limits.age.is_some()
+    pub(crate) fn one_off(limits: Limits, only_stream: Option<u64>) -> Self {
+        Policy { limits, only_stream, trusts_clock: true, ..Policy::default() }
+    }
+
+    pub(crate) fn measures_ages(&self) -> bool {
+        self.limits.age.is_some() && !self.trusts_clock
     }
 
     /// Returns the log offset up to which a round that ends at `now_micros` may purge each stream.
@@ -165,7 +171,9 @@ impl Policy {
         });
         for stream in 0..STREAMS {
             let by_age = self.limits.age_micros().and_then(|age| {
-                records(after, stream).filter(|id| batches.dated_by(id) < now_micros - age).last()
+                records(after, stream)
+                    .filter(|id| batches.dated_by(id, self.trusts_clock) < now_micros - age)
+                    .last()
             });
             // One chunk is not counted at the purge point, and one at the end of each inherited part.
             let by_size = self.limits.stream_bytes.map_or(0, |limit| {

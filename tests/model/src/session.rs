@@ -396,6 +396,8 @@ impl<'a> SessionRunner<'a> {
     fn reopen(&mut self, run: &mut Run<'_>, close: bool) -> CheckResult {
         if close {
             self.close(run)?;
+        } else {
+            self.prepare_to_close(run)?;
         }
         let Some(handle) = self.handle.take() else { return Ok(()) };
         self.pulls.clear();
@@ -408,10 +410,20 @@ impl<'a> SessionRunner<'a> {
         Ok(())
     }
 
+    /// Accounts for the round of retention that closing the log runs.
+    fn prepare_to_close(&mut self, run: &mut Run<'_>) -> CheckResult {
+        if !self.policies.is_empty() {
+            self.settle_pending(run, true)?;
+            permit_retention(run, &mut self.policies);
+        }
+        Ok(())
+    }
+
     pub(crate) fn close(&mut self, run: &mut Run<'_>) -> CheckResult {
         if self.handle.is_none() {
             return Ok(());
         }
+        self.prepare_to_close(run)?;
         self.injected = run.storage.injected();
         self.rejects_writes = self.poisoned;
         let result = self.with_handle(Handle::close);
@@ -630,7 +642,7 @@ impl<'a> SessionRunner<'a> {
 
     fn retain(&mut self, run: &mut Run<'_>, limits: Limits, stream: Option<u64>) -> CheckResult {
         let apply = |log: &Log| log.apply_retention(&limits.to_retention(), stream.map(stream_id));
-        match self.enforce(run, &mut [Policy::new(limits, false, stream)], apply)? {
+        match self.enforce(run, &mut [Policy::one_off(limits, stream)], apply)? {
             Some((reported, purged)) if reported != purged => {
                 Err(Violation::new("P6", format!("a count of {purged} purged records"), reported.to_string()))
             }
@@ -651,13 +663,7 @@ impl<'a> SessionRunner<'a> {
         let start_micros = run.storage.unix_micros();
         let result = round(&log);
         let value = self.check_write(run, result)?;
-        let mut upto = PerStream::default();
-        for policy in policies.iter_mut() {
-            let allowed = policy.may_purge(&run.history.live, &run.batches, run.storage.unix_micros());
-            upto = std::array::from_fn(|stream| upto[stream].max(allowed[stream]));
-        }
-        // A round takes several commits, and a crash can keep any prefix of them.
-        run.history.fail(vec![Step::PartialRetention { upto }]);
+        let upto = permit_retention(run, policies);
         let mut purged = 0;
         for (stream, allowed) in (0..STREAMS).zip(upto) {
             let before = run.history.live.stream(stream).purged;
@@ -675,7 +681,7 @@ impl<'a> SessionRunner<'a> {
             run.history.fail(vec![Step::PartialRetention { upto }]);
             return Ok(None);
         };
-        if policies.iter().any(Policy::has_age_limit) {
+        if policies.iter().any(Policy::measures_ages) {
             run.batches.note_reading();
         }
         for policy in policies {
@@ -934,11 +940,23 @@ fn check_offset(actual: Option<u64>, expected: u64) -> CheckResult {
     }
 }
 
+/// Records that a round of `policies` has run, and returns how far it may have purged each stream.
+fn permit_retention(run: &mut Run<'_>, policies: &mut [Policy]) -> PerStream {
+    let mut upto = PerStream::default();
+    for policy in policies {
+        let allowed = policy.may_purge(&run.history.live, &run.batches, run.storage.unix_micros());
+        upto = std::array::from_fn(|stream| upto[stream].max(allowed[stream]));
+    }
+    // A round takes several commits, and a crash can keep any prefix of them.
+    run.history.fail(vec![Step::PartialRetention { upto }]);
+    upto
+}
+
 /// Returns the retention policies of a log that has just been opened.
 fn policies(session: &Session) -> Vec<Policy> {
     let policies = [(session.up_to_cursors, false), (session.past_cursors, true)].into_iter();
     let enabled = policies.filter(|(limits, _)| *limits != Limits::default());
-    enabled.map(|(limits, past_cursors)| Policy::new(limits, past_cursors, None)).collect()
+    enabled.map(|(limits, past_cursors)| Policy::continuous(limits, past_cursors)).collect()
 }
 
 /// Checks that only the `quarantined` files contain records that no stream can read any more.

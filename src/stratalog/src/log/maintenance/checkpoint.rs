@@ -153,7 +153,16 @@ impl Checkpointer {
     /// `clean` marks a clean shutdown, after which nothing more is written to the active segment. A failure
     /// leaves the existing checkpoints intact.
     pub(crate) fn write(&self, clean: bool) -> Result<()> {
-        let _guard = deferred::lock(&self.write_lock);
+        self.write_locked(&self.lock(), clean)
+    }
+
+    /// Replaces both checkpoints. Each waits for the disk, so no other checkpoint may come between them.
+    pub(crate) fn write_both(&self) -> Result<()> {
+        let guard = self.lock();
+        names::CHECKPOINTS.iter().try_for_each(|_| self.write_locked(&guard, false))
+    }
+
+    fn write_locked(&self, _guard: &DeferMutexGuard<'_, ()>, clean: bool) -> Result<()> {
         let timer = Timer::start();
         for _ in 0..MAX_ATTEMPTS {
             let pending = self.capture(clean)?;

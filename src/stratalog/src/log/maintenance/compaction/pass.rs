@@ -160,7 +160,7 @@ impl<'a> Pass<'a> {
         }
         let live_ranges = Some(metadata.read().all_live_ranges().collect());
         // These purges must be durable, and visible to followers, before their records disappear.
-        names::CHECKPOINTS.iter().try_for_each(|_| checkpointer.write(false))?;
+        checkpointer.write_both()?;
         if appender.syncs_each_group() {
             // Followers only apply a control record once a later frame proves that it is durable.
             appender.commit_control(Control::noop())?;
