@@ -140,12 +140,8 @@ impl Checkpointer {
 
     /// Writes up to two checkpoints so that recovery never has to scan the segment at `base`.
     pub(crate) fn advance_past(&self, base: u64) -> Result<()> {
-        for _ in names::CHECKPOINTS {
-            if self.min_scan_base() <= base {
-                self.write(false)?;
-            }
-        }
-        Ok(())
+        let behind = self.files.lock().scan_bases.iter().filter(|scan_base| **scan_base <= base).count();
+        if behind == 0 { Ok(()) } else { self.write_copies(false, behind) }
     }
 
     /// Writes a checkpoint of everything appended so far, once it is committed and synced.
@@ -153,22 +149,22 @@ impl Checkpointer {
     /// `clean` marks a clean shutdown, after which nothing more is written to the active segment. A failure
     /// leaves the existing checkpoints intact.
     pub(crate) fn write(&self, clean: bool) -> Result<()> {
-        self.write_locked(&self.lock(), clean)
+        self.write_copies(clean, 1)
     }
 
-    /// Replaces both checkpoints. Each waits for the disk, so no other checkpoint may come between them.
+    /// Writes one checkpoint to both files, which has to wait for only one sync of the log.
     pub(crate) fn write_both(&self) -> Result<()> {
-        let guard = self.lock();
-        names::CHECKPOINTS.iter().try_for_each(|_| self.write_locked(&guard, false))
+        self.write_copies(false, names::CHECKPOINTS.len())
     }
 
-    fn write_locked(&self, _guard: &DeferMutexGuard<'_, ()>, clean: bool) -> Result<()> {
+    fn write_copies(&self, clean: bool, copies: usize) -> Result<()> {
+        let _guard = deferred::lock(&self.write_lock);
         let timer = Timer::start();
         for _ in 0..MAX_ATTEMPTS {
             let pending = self.capture(clean)?;
             let (next_seq, appended_bytes, rollbacks) =
                 (pending.header.next_seq, pending.appended_bytes, pending.rollbacks);
-            let result = self.write_pending(pending);
+            let result = self.write_pending(pending, copies);
             let mut state = self.appender.lock();
             if let Ok(Some(checkpoint)) = result {
                 self.appender.signals.checkpoint.finish(checkpoint.file_bytes);
@@ -203,9 +199,11 @@ impl Checkpointer {
         Err(Error::io("write", names::CHECKPOINTS[0], io::Error::other(message)))
     }
 
-    /// Writes `pending` to the older file. Returns `None` if it has become stale, either because appends were
+    /// Writes `copies` of `pending`, each to the older file.
+    ///
+    /// Returns `None` if it has become stale, either because appends were
     /// rolled back, SeqIds were skipped, or a stream was forked and then purged.
-    fn write_pending(&self, pending: PendingCheckpoint) -> Result<Option<Checkpoint>> {
+    fn write_pending(&self, pending: PendingCheckpoint, copies: usize) -> Result<Option<Checkpoint>> {
         let PendingCheckpoint { mut header, rollbacks, dirty_streams, table, producers, barrier, .. } =
             pending;
         self.commit(&barrier, header.clean)?;
@@ -225,18 +223,21 @@ impl Checkpointer {
         let bases = segments.iter().map(|segment| segment.base()).filter(|base| *base <= header.scan_base);
         let bases: Vec<u64> = bases.collect();
         let mut files = self.files.lock();
-        header.generation = files.generation + 1;
-        let bytes = checkpoint::encode(&header, &bases, &contents);
-        let slot = (header.generation % 2) as usize;
-        let name = names::CHECKPOINTS[slot];
-        let bytes = Bytes::from(bytes);
-        if self.appender.lock().sequencer.rollbacks != rollbacks || Checkpoint::decode(&bytes).is_err() {
-            return Ok(None);
+        for _ in 0..copies {
+            header.generation = files.generation + 1;
+            let bytes = checkpoint::encode(&header, &bases, &contents);
+            let slot = (header.generation % 2) as usize;
+            let name = names::CHECKPOINTS[slot];
+            let bytes = Bytes::from(bytes);
+            if self.appender.lock().sequencer.rollbacks != rollbacks || Checkpoint::decode(&bytes).is_err() {
+                return Ok(None);
+            }
+            self.store.reserve.set_checkpoint_bytes(bytes.len() as u64);
+            self.install(name, &bytes)?;
+            files.generation = header.generation;
+            files.scan_bases[slot] = header.scan_base;
         }
-        self.store.reserve.set_checkpoint_bytes(bytes.len() as u64);
-        self.install(name, &bytes)?;
-        files.generation = header.generation;
-        files.scan_bases[slot] = header.scan_base;
+        let name = names::checkpoint(files.generation);
         let contents = read_file(self.store.storage(), self.store.context.read_mode, name)?;
         Ok(Some(Checkpoint::decode(&contents).map_err(|e| e.in_file(name))?))
     }
