@@ -145,6 +145,9 @@ impl<H: Hooks + 'static, S: Storage + ?Sized> Storage for WrappedStorage<H, S> {
     fn sync_directory(&self) -> io::Result<()> {
         self.perform("sync directory", "", &|| self.inner.sync_directory())
     }
+    fn os_directory(&self) -> Option<&std::fs::File> {
+        self.inner.os_directory()
+    }
     fn space(&self) -> Option<stratalog::storage::Space> {
         self.hooks.reports_space().then(|| self.inner.space())?
     }

@@ -154,6 +154,29 @@ fn file_that_shrinks_before_it_is_mapped_can_be_read() {
 }
 
 #[test]
+#[cfg(unix)]
+fn idle_follower_stops_listing_the_directory_and_still_finds_new_segments() {
+    static LISTINGS: AtomicUsize = AtomicUsize::new(0);
+    let count = |operation: &str, _: &str| {
+        Ok(_ = LISTINGS.fetch_add(usize::from(operation == "list"), Ordering::Relaxed))
+    };
+    let dir = tempfile::tempdir().unwrap();
+    let writer = manual_options().durability(Durability::Buffered(None)).open(dir.path()).unwrap();
+    let disk = Arc::new(DiskStorage::existing(dir.path()).unwrap());
+    let follower =
+        testkit::open_follower(&manual_options(), &HookedStorage::around(disk, Arc::new(count), no_hook()));
+    for n in 0..5 {
+        writer.stream("a").append(batch(n, 1, 25_000)).unwrap();
+        follower.refresh().unwrap();
+        assert_eq!(follower.committed(), writer.committed());
+        wait_until("a poll lists nothing", || {
+            follower.refresh().unwrap();
+            LISTINGS.swap(0, Ordering::Relaxed) == 0
+        });
+    }
+}
+
+#[test]
 fn size_falls_after_a_purge_without_a_call_to_compact() {
     for (quota, kept) in [(16 << 20, 0), (100 << 10, 0), (16 << 20, 1)] {
         let mut options = Options::new().maintenance(Maintenance::Caller);
