@@ -276,7 +276,7 @@ impl Options {
     ///
     /// A pass runs within a second of a purge, or after 32 MiB of appends, and when the log is closed. It copies
     /// about one segment, or as much as it takes to keep up with the appends. A segment that is being purged from its
-    /// start is left until the purges pause with four fifths of it gone, because they usually free all of it. When
+    /// start is left to those purges, which usually free all of it; if they stop, two such segments may remain. When
     /// the volume is nearly full, segments with at least 10% garbage are compacted immediately. Runs of small segments
     /// are merged even if `options` is `None`.
     ///

@@ -21,6 +21,7 @@ use crate::{collection, parse};
 /// Without --collection, applies to all collections. A purge never passes a cursor, and only the service
 /// purges the collections of a Chroma cluster.
 /// A segment is freed once it has no live records; `stat --segments` shows what pins each one.
+/// After a large purge, `compact` reclaims the rest of the space.
 ///
 /// --older-than trusts the system clock of the machine that has the log. If that clock is ahead, it purges
 /// newer records too.

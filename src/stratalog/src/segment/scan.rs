@@ -339,7 +339,7 @@ impl<'a> Scanner<'a> {
                 && let Ok(header) = FrameHeader::peek(bytes, remaining)
                 && accept(&header)
                 // After a failed read, the full check decides.
-&& checksums.may_be_valid(position, &header).unwrap_or(true)
+                && checksums.may_be_valid(position, &header).unwrap_or(true)
                 && let Ok(header) = check(self, position)?
             {
                 return Ok(Some((position, header)));

@@ -144,3 +144,42 @@ fn follower_forgets_merged_segments() {
     assert!(follower.stats().segments < 80, "{:?}", follower.stats());
     assert_eq!(read_stream(&follower, stream(KEPT)).len(), 150);
 }
+
+#[test]
+fn small_segments_are_merged_although_they_are_partly_purged() {
+    let storage = MemoryStorage::new();
+    for n in 0..40 {
+        let log = open(&options(), &storage);
+        let appended = log.stream(stream(n)).append(batch(0, 2, 1_000)).unwrap();
+        log.stream(stream(n)).purge(appended.first_seq_id).unwrap();
+        log.close().unwrap();
+        assert!(segment_names(&storage).len() <= 9, "session {n}");
+    }
+}
+
+#[test]
+fn few_segments_wait_for_purges_that_have_stopped() {
+    let log = open(
+        &manual_options().compact_in_background(CompactOptions::new().min_garbage_ratio(0.5)),
+        &MemoryStorage::new(),
+    );
+    for n in 0..40 {
+        fill(&log, stream(n), 15);
+        log.stream(stream(n)).purge(seq_at(&log, stream(n), 11)).unwrap();
+    }
+    (0..2).for_each(|_| log.run_maintenance().unwrap());
+    assert!(log.size_bytes().unwrap() < 2 * 40 * 4 * 4_000, "{:?}", log.stats());
+}
+
+#[test]
+fn opening_enforces_retention_if_sessions_keep_being_killed() {
+    let options = Options::new().retention_up_to_cursors(Retention::new().max_log_bytes(100_000));
+    let mut storage = MemoryStorage::new();
+    for _ in 0..9 {
+        let log = open(&options.clone().maintenance(Maintenance::Caller), &storage);
+        fill(&log, stream(QUEUE), 50);
+        storage = storage.copy().unwrap();
+    }
+    let log = open(&options, &storage);
+    assert_eq!(log.stats().retention.purged_records, 9 * 50 - 24);
+}

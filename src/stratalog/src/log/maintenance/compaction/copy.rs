@@ -75,6 +75,10 @@ impl SegmentRange {
         SegmentRange { base: segment.base(), end: segment.end_seq() }
     }
 
+    pub(crate) fn overlaps(self, other: Self) -> bool {
+        self.base < other.end && other.base < self.end
+    }
+
     /// Returns the index of the segment with exactly this range, or `None` if it has been freed or merged.
     pub(crate) fn position_in(self, segments: &[Arc<Segment>]) -> Option<usize> {
         segments.binary_search_by_key(&self, |segment| SegmentRange::of(segment)).ok()

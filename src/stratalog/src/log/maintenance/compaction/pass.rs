@@ -1,6 +1,6 @@
 //! One pass over the log, which rewrites groups of segments, cheapest first.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use crate::error::{Error, Result};
@@ -22,6 +22,9 @@ pub(super) const PASS_BYTES: u64 = 32 << 20;
 /// The number of segments that a pass examines besides those that a purge has affected. It keeps the cost of a short
 /// session from depending on the size of the log.
 const MAX_UNAFFECTED: usize = 32;
+
+/// The number of draining segments whose garbage may wait for their purges to resume.
+const MAX_STALLED: usize = 2;
 
 /// The segments that a pass examines. Each scope includes the ones before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -58,8 +61,12 @@ pub(super) struct Pass<'a> {
     /// The segments that a purge has affected since the previous pass.
     changed: BTreeSet<SegmentRange>,
     pub(super) report: CompactReport,
-    /// Whether the last run has left work for another.
-    pub(super) is_unfinished: bool,
+    /// The errors of the segments that this pass has found damaged.
+    pub(super) damaged: BTreeMap<SegmentRange, Error>,
+    /// Whether the pass has left work to a later one.
+    has_postponed: bool,
+    /// The segments that were not rewritten because their group has changed. A repeated run takes only these.
+    conflicts: Vec<SegmentRange>,
 }
 
 impl<'a> Pass<'a> {
@@ -76,8 +83,23 @@ impl<'a> Pass<'a> {
             goal_bytes,
             changed: BTreeSet::new(),
             report: CompactReport::default(),
-            is_unfinished: false,
+            damaged: BTreeMap::new(),
+            has_postponed: false,
+            conflicts: Vec::new(),
         }
+    }
+
+    pub(super) fn is_unfinished(&self) -> bool {
+        self.has_postponed || !self.conflicts.is_empty()
+    }
+
+    fn note_conflict(&mut self, group: &[Candidate]) {
+        self.conflicts.extend(group.iter().map(|segment| segment.range));
+    }
+
+    fn note_damage(&mut self, state: &mut CompactorState, range: SegmentRange, error: Error) {
+        self.damaged.insert(range, error.clone());
+        state.damaged.insert(range, error);
     }
 
     fn is_forced(&self) -> bool {
@@ -98,7 +120,6 @@ impl<'a> Pass<'a> {
 
     /// Runs the pass on the segments that are sealed already.
     pub(super) fn run_on_sealed(&mut self) -> Result<()> {
-        self.is_unfinished = false;
         self.lock()?.remove_obsolete_files(self.compactor.store.storage())?;
         if self.scope == Scope::Active {
             return Ok(());
@@ -222,7 +243,7 @@ impl<'a> Pass<'a> {
             let to_next = after.first().unwrap_or(&sealed.len()) - index;
             before.last().map_or(to_next, |previous| to_next.min(index - previous))
         });
-        self.is_unfinished |= unknown.len() > MAX_UNAFFECTED;
+        self.has_postponed |= unknown.len() > MAX_UNAFFECTED;
         unknown.truncate(MAX_UNAFFECTED);
 
         for segment in affected.into_iter().chain(unknown).filter_map(|index| sealed.get(index)) {
@@ -230,7 +251,7 @@ impl<'a> Pass<'a> {
                 Ok(candidate) => _ = state.analyzed.insert(candidate.range, candidate),
                 // The segment was freed concurrently.
                 Err(error) if error.is_not_found() => {}
-                Err(error) if is_damage(&error) => _ = state.damaged.insert(SegmentRange::of(segment), error),
+                Err(error) if is_damage(&error) => self.note_damage(state, SegmentRange::of(segment), error),
                 Err(error) => return Err(error),
             }
             appender.check_open()?;
@@ -242,7 +263,13 @@ impl<'a> Pass<'a> {
     /// Returns the groups to rewrite, in order.
     fn pick(&mut self, mut candidates: Vec<Candidate>) -> Vec<Vec<Candidate>> {
         let Compactor { options, appender, reclaimer, .. } = self.compactor;
-        candidates.retain(|segment| !self.postpone(segment));
+        let conflicts = std::mem::take(&mut self.conflicts);
+        if !conflicts.is_empty() {
+            candidates.retain(|segment| conflicts.iter().any(|range| range.overlaps(segment.range)));
+        }
+        if !self.is_forced() {
+            self.postpone_draining(&mut candidates);
+        }
         // If space is short, each copy has to make room for the next.
         let max_bytes = if appender.is_volume_full() {
             0
@@ -265,7 +292,7 @@ impl<'a> Pass<'a> {
         let mut freed = 0;
         groups.retain(|group| {
             let is_needed = copied < PASS_BYTES || freed < self.goal_bytes;
-            self.is_unfinished |= !is_needed;
+            self.has_postponed |= !is_needed;
             copied += live_bytes(group);
             freed += wasted_bytes(group);
             is_needed
@@ -273,16 +300,20 @@ impl<'a> Pass<'a> {
         groups
     }
 
-    /// Returns whether to leave a segment to the purges that are draining it, so that a queue does not write its records
-    /// twice. It is rewritten only if they have paused and little is left to copy.
-    fn postpone(&mut self, segment: &Candidate) -> bool {
-        if self.is_forced() || !segment.is_draining() {
-            return false;
+    /// Leaves the garbage of draining segments to the purges that will free them, so that a queue does not write its
+    /// records twice. If the purges have paused, this applies only to a few segments that are expensive to copy.
+    fn postpone_draining(&mut self, candidates: &mut [Candidate]) {
+        let mut stalled = 0;
+        for segment in candidates.iter_mut().rev().filter(|segment| segment.is_draining()) {
+            if self.changed.contains(&segment.range) {
+                // No further purge may come to request the pass that finds it unchanged.
+                self.has_postponed = true;
+                segment.ignore_garbage();
+            } else if !segment.is_cheap() && stalled < MAX_STALLED {
+                stalled += 1;
+                segment.ignore_garbage();
+            }
         }
-        let has_changed = self.changed.contains(&segment.range);
-        // No further purge may come to request the pass that finds it unchanged.
-        self.is_unfinished |= has_changed && segment.is_cheap();
-        has_changed || !segment.is_cheap()
     }
 
     /// Replaces `group` with one segment.
@@ -295,7 +326,7 @@ impl<'a> Pass<'a> {
         let result = if self.is_forced() { compactor.store.reserve.with_fallback(merge) } else { merge() };
         match result {
             Ok(Some(merged)) => self.count_rewrite(group, segments.len() as u64, &merged),
-            Ok(None) => self.is_unfinished = true,
+            Ok(None) => self.note_conflict(group),
             Err(error) => {
                 let is_cause =
                     |segment: &Candidate| error.file() == Some(&names::segment(segment.range.base));
@@ -303,7 +334,7 @@ impl<'a> Pass<'a> {
                 else {
                     return Err(error);
                 };
-                state.damaged.insert(damaged.range, error);
+                self.note_damage(&mut state, damaged.range, error);
                 drop(state);
                 // One damaged segment must not block its neighbors.
                 for rest in group.split(|segment| segment.range == damaged.range) {
@@ -319,7 +350,9 @@ impl<'a> Pass<'a> {
     fn find_segments(&mut self, group: &[Candidate]) -> Option<Vec<Arc<Segment>>> {
         let segments = self.compactor.store.segments();
         let found: Vec<_> = group.iter().filter_map(|segment| segment.range.position_in(&segments)).collect();
-        self.is_unfinished |= found.len() < group.len();
+        if found.len() < group.len() {
+            self.note_conflict(group);
+        }
         let span = segments.get(*found.first()?..=*found.last()?)?;
         (span.len() == found.len()).then(|| span.to_vec())
     }
