@@ -2,12 +2,13 @@
 
 use std::collections::HashMap;
 
+use serde_json::Value;
 use serde_json::value::{RawValue, to_raw_value};
 use stratalog::ingest::{Envelope, Ingest, RecordView, write_line};
 use stratalog::{Error, Record, SeqId, StreamId, StreamName};
 
 use crate::collection::{self, Names};
-use crate::error::CliError;
+use crate::error::{CliError, Exit};
 use crate::formatting::{hex, utc};
 use crate::output::{self, Output};
 use crate::parse;
@@ -16,83 +17,6 @@ use crate::target::LogOperand;
 
 /// The human-readable form of the `unix_micros` field. `ingest` does not read it.
 const TIME: &str = "time";
-
-/// Formats records as JSON, reusing one line buffer.
-#[derive(Debug)]
-pub(crate) struct RecordFormatter {
-    raw: bool,
-    /// Whether raw payloads are printed as strings, if they are valid UTF-8.
-    text: bool,
-    /// The fields to print, in order. An empty list selects all fields.
-    fields: Vec<String>,
-    names: Names,
-    /// The most recent stream and its name, cached to avoid a lookup per record.
-    stream: (StreamId, String),
-    line: Vec<u8>,
-}
-
-impl RecordFormatter {
-    /// Creates a formatter. If `raw` is set, payloads are printed as hexadecimal instead of decoded.
-    pub(crate) fn new(raw: bool, names: Names) -> Self {
-        let nil = StreamId::default();
-        let stream = (nil, names.get(nil));
-        RecordFormatter { raw, text: false, fields: Vec::new(), stream, names, line: Vec::new() }
-    }
-
-    fn select_fields(&mut self, unix_micros: i64) -> serde_json::Result<()> {
-        let mut values: HashMap<String, Box<RawValue>> = serde_json::from_slice(&self.line)?;
-        values.insert(TIME.to_owned(), to_raw_value(&utc(unix_micros))?);
-        let mut line = Vec::with_capacity(self.line.len());
-        for (name, value) in self.fields.iter().filter_map(|name| Some((name, values.get(name)?))) {
-            line.extend_from_slice(if line.is_empty() { b"{\"" } else { b",\"" });
-            line.extend_from_slice(format!("{name}\":{}", value.get()).as_bytes());
-        }
-        line.extend_from_slice(if line.is_empty() { b"{}\n" } else { b"}\n" });
-        self.line = line;
-        Ok(())
-    }
-
-    /// Returns a record as a newline-terminated line. Fails if the payload cannot be decoded.
-    pub(crate) fn line(&mut self, record: &Record) -> Result<&[u8], CliError> {
-        if self.stream.0 != record.stream {
-            self.stream = (record.stream, self.names.get(record.stream));
-        }
-        let collection = &self.stream.1;
-        let (seq_id, log_offset) = (record.seq_id.0, record.log_offset.0);
-        let decode_error = |reason: String| {
-            CliError::failed(format!("SeqId {seq_id}: {reason}"))
-                .help("--raw, or `cat --text`, prints payloads that are not operation records")
-        };
-        self.line.clear();
-        if self.raw {
-            let unix_micros = record.unix_micros;
-            let payload = match str::from_utf8(&record.payload) {
-                Ok(text) if self.text => format!("\"payload\":{}", serde_json::Value::from(text)),
-                _ => format!("\"payload_hex\":\"{}\"", hex(&record.payload)),
-            };
-            let collection = serde_json::Value::from(collection.as_str());
-            self.line.extend_from_slice(
-                format!(
-                    "{{\"collection\":{collection},\"seq_id\":{seq_id},\"log_offset\":{log_offset},\
-                     \"unix_micros\":{unix_micros},{payload}}}\n"
-                )
-                .as_bytes(),
-            );
-        } else {
-            let view = RecordView::decode(record.payload.clone())
-                .map_err(|error| decode_error(error.to_string()))?;
-            let (seq_id, log_offset) = (Some(seq_id), Some(log_offset));
-            let unix_micros = Some(record.unix_micros);
-            let envelope = Envelope { collection: Some(collection), seq_id, log_offset, unix_micros };
-            write_line(&mut self.line, envelope, &view.to_record())
-                .map_err(|error| decode_error(error.to_string()))?;
-            if !self.fields.is_empty() {
-                self.select_fields(record.unix_micros).map_err(|error| decode_error(error.to_string()))?;
-            }
-        }
-        Ok(&self.line)
-    }
-}
 
 /// The fields accepted by `--fields`.
 const FIELDS: [&str; 12] = [
@@ -109,6 +33,92 @@ const FIELDS: [&str; 12] = [
     "uri",
     "metadata",
 ];
+
+/// The form in which a record's payload is printed.
+#[derive(Debug)]
+pub(crate) enum Format {
+    /// Decodes an operation record, and prints all its fields.
+    Decoded,
+    /// Decodes an operation record, and prints these fields in this order.
+    Fields(Vec<String>),
+    /// Prints the payload in hexadecimal.
+    Hex,
+    /// Prints the payload as a string if it is valid UTF-8, and otherwise in hexadecimal.
+    Text,
+}
+
+/// Formats records as JSON, reusing one line buffer.
+#[derive(Debug)]
+pub(crate) struct RecordFormatter {
+    format: Format,
+    names: Names,
+    /// The most recent stream, whose name is cached to avoid a lookup per record.
+    stream: StreamId,
+    stream_name: String,
+    line: Vec<u8>,
+}
+
+impl RecordFormatter {
+    pub(crate) fn new(format: Format, names: Names) -> Self {
+        let stream = StreamId::default();
+        RecordFormatter { format, stream, stream_name: names.get(stream), names, line: Vec::new() }
+    }
+
+    /// Returns a record as a newline-terminated line. Fails if the payload cannot be decoded.
+    pub(crate) fn line(&mut self, record: &Record) -> Result<&[u8], CliError> {
+        if self.stream != record.stream {
+            self.stream = record.stream;
+            self.stream_name = self.names.get(record.stream);
+        }
+        self.line.clear();
+        match self.format {
+            Format::Decoded | Format::Fields(_) => self.write_decoded(record).map_err(|error| {
+                CliError::failed(format!("SeqId {}: {error}", record.seq_id))
+                    .help("--raw, or `cat --text`, prints payloads that are not operation records")
+            })?,
+            Format::Hex | Format::Text => self.write_raw(record),
+        }
+        Ok(&self.line)
+    }
+
+    fn write_decoded(&mut self, record: &Record) -> Result<(), Box<dyn std::error::Error>> {
+        let view = RecordView::decode(record.payload.clone())?;
+        let envelope = Envelope {
+            collection: Some(&self.stream_name),
+            seq_id: Some(record.seq_id.0),
+            log_offset: Some(record.log_offset.0),
+            unix_micros: Some(record.unix_micros),
+        };
+        write_line(&mut self.line, envelope, &view.to_record())?;
+        if let Format::Fields(fields) = &self.format {
+            self.line = select_fields(&self.line, fields, record.unix_micros)?;
+        }
+        Ok(())
+    }
+
+    fn write_raw(&mut self, record: &Record) {
+        let Record { seq_id, log_offset, unix_micros, payload, .. } = record;
+        let payload = match (&self.format, str::from_utf8(payload)) {
+            (Format::Text, Ok(text)) => format!("\"payload\":{}", Value::from(text)),
+            _ => format!("\"payload_hex\":\"{}\"", hex(payload)),
+        };
+        let collection = Value::from(self.stream_name.as_str());
+        let line = format!(
+            "{{\"collection\":{collection},\"seq_id\":{seq_id},\"log_offset\":{log_offset},\
+             \"unix_micros\":{unix_micros},{payload}}}\n"
+        );
+        self.line.extend_from_slice(line.as_bytes());
+    }
+}
+
+/// Reduces a line of JSON to those of `fields` that it has, in their order.
+fn select_fields(line: &[u8], fields: &[String], unix_micros: i64) -> serde_json::Result<Vec<u8>> {
+    let mut values: HashMap<String, Box<RawValue>> = serde_json::from_slice(line)?;
+    values.insert(TIME.to_owned(), to_raw_value(&utc(unix_micros))?);
+    let members: Vec<_> =
+        fields.iter().filter_map(|name| Some(format!("\"{name}\":{}", values.get(name)?))).collect();
+    Ok(format!("{{{}}}\n", members.join(",")).into_bytes())
+}
 
 /// Arguments shared by `cat` and `tail`.
 #[derive(Debug, clap::Args)]
@@ -143,35 +153,43 @@ pub(crate) struct ReadArgs {
 }
 
 impl ReadArgs {
-    fn formatter(&self, names: Names) -> RecordFormatter {
-        let fields = match self.no_embedding {
-            true => {
-                let visible = FIELDS.iter().filter(|field| !["embedding", "unix_micros"].contains(field));
-                visible.map(ToString::to_string).collect()
-            }
-            false => self.fields.clone(),
-        };
-        RecordFormatter { fields, text: self.text, ..RecordFormatter::new(self.raw || self.text, names) }
+    fn format(&self) -> Format {
+        if self.raw {
+            Format::Hex
+        } else if self.text {
+            Format::Text
+        } else if self.no_embedding {
+            let visible = FIELDS.iter().filter(|field| !["embedding", "unix_micros"].contains(field));
+            Format::Fields(visible.map(ToString::to_string).collect())
+        } else if self.fields.is_empty() {
+            Format::Decoded
+        } else {
+            Format::Fields(self.fields.clone())
+        }
     }
+}
+
+/// Selects the unreadable records that are skipped instead of ending the command.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Skip {
+    /// Skips records that were purged or lost.
+    pub(crate) missing: bool,
+    pub(crate) corrupt: bool,
 }
 
 /// Prints the records of a reader.
 pub(crate) struct RecordPrinter<'a> {
     args: &'a ReadArgs,
     log: &'a Ingest,
-    pub(crate) reader: RecordReader,
+    start: Start,
+    skip: Skip,
+    reader: RecordReader,
     formatter: RecordFormatter,
     printed: u64,
     /// Whether a record at or after `--until` has been read.
     reached_until: bool,
-    /// Whether the user chose the first record.
-    pub(crate) explicit_start: bool,
-    /// Whether to continue after records that were purged or lost.
-    pub(crate) skip_purged: bool,
-    pub(crate) skip_corrupt: bool,
-    pub(crate) found_corruption: bool,
-    /// The last error that was skipped.
-    last_error: String,
+    last_skipped: Option<Error>,
+    exit: Exit,
 }
 
 impl<'a> RecordPrinter<'a> {
@@ -180,21 +198,26 @@ impl<'a> RecordPrinter<'a> {
         log: &'a Ingest,
         start: Start,
         end: Option<SeqId>,
+        skip: Skip,
     ) -> Result<Self, CliError> {
         let name = args.collection.as_ref();
         Ok(RecordPrinter {
             args,
             log,
+            start,
+            skip,
             reader: RecordReader::open(log, name, start, end)?,
-            formatter: args.formatter(Names::load(log, name)?),
+            formatter: RecordFormatter::new(args.format(), Names::load(log, name)?),
             printed: 0,
             reached_until: false,
-            explicit_start: false,
-            skip_purged: true,
-            skip_corrupt: false,
-            found_corruption: false,
-            last_error: String::new(),
+            last_skipped: None,
+            exit: Exit::Success,
         })
+    }
+
+    /// Returns the command's exit code, which reports any corruption that was skipped.
+    pub(crate) fn exit(&self) -> Exit {
+        self.exit
     }
 
     /// Returns whether the end of the requested range has been reached.
@@ -213,51 +236,70 @@ impl<'a> RecordPrinter<'a> {
             match self.reader.next_record() {
                 Ok(Some(record)) => return self.print(out, &record).map(|()| !self.reached_until),
                 Ok(None) => return Ok(false),
-                Err(error) => self.skip(out, error)?,
+                Err(error) => self.skip_or_fail(out, error)?,
             }
         }
     }
 
-    /// Skips purged or lost records, and corrupt ones if requested. Returns any other error.
-    pub(crate) fn skip(&mut self, out: &mut Output, error: Error) -> Result<(), CliError> {
-        if let Error::Purged { seq_id, log_offset, .. } = &error {
-            if !self.skip_purged && self.args.collection.is_none() {
-                // Starting after the purge point would also skip the records of the other collections.
-                let help = "add `--skip-purged` to print all remaining records, or choose a --collection";
-                return Err(CliError::failed(error.to_string()).help(help));
-            } else if !self.skip_purged {
-                let (seq_id, log_offset) = (seq_id.next(), log_offset.0 + 1);
-                return Err(CliError::from(error).help(format!(
-                    "use `--from {seq_id}` or `--offset {log_offset}`, or add `--skip-purged` to print all \
-                     remaining records"
-                )));
-            } else if self.printed > 0 {
-                output::note(&error);
+    /// Waits briefly for a new record, and prints or skips it. Returns `false` if none has arrived.
+    pub(crate) fn wait(&mut self, out: &mut Output) -> Result<bool, CliError> {
+        match self.reader.wait_record() {
+            Ok(Some(record)) => self.print(out, &record)?,
+            Ok(None) => return Ok(false),
+            Err(error) => self.skip_or_fail(out, error)?,
+        }
+        Ok(true)
+    }
+
+    fn skip_or_fail(&mut self, out: &mut Output, error: Error) -> Result<(), CliError> {
+        match error {
+            Error::Purged { .. } if self.skip.missing => {
+                // A purge before the first record leaves no gap in the output.
+                if self.printed > 0 {
+                    output::note(&error);
+                }
+                Ok(())
             }
-            return Ok(());
+            Error::Gone { .. } if self.skip.missing => self.report_gap(out, error),
+            Error::Corrupt(_) if self.skip.corrupt => {
+                self.exit = Exit::Corrupt;
+                self.report_gap(out, error)
+            }
+            _ => Err(self.add_advice(error)),
         }
-        let is_lost = reader::is_lost(&error);
-        let is_corrupt = error.is_corruption();
-        let text = error.to_string();
-        if is_lost && !self.skip_purged {
-            return Err(CliError::from(error).help("`--skip-purged` prints the remaining records"));
-        }
-        // A repeated error means that the reader cannot advance.
-        let stuck = std::mem::replace(&mut self.last_error, text.clone()) == text;
-        if stuck || !(is_lost || is_corrupt && self.skip_corrupt) {
-            let error = CliError::from(error);
-            return Err(match is_corrupt && !self.skip_corrupt {
-                true => error.help("`cat --skip-corrupt` prints the remaining records"),
-                false => error,
-            });
+    }
+
+    /// Reports skipped records. Fails if the reader cannot get past them.
+    fn report_gap(&mut self, out: &mut Output, error: Error) -> Result<(), CliError> {
+        if self.last_skipped.as_ref().is_some_and(|last| reader::is_same_gap(last, &error)) {
+            return Err(error.into());
         }
         out.flush()?;
-        self.found_corruption |= is_corrupt;
-        output::note(text);
+        output::note(&error);
+        self.last_skipped = Some(error);
         Ok(())
     }
 
-    pub(crate) fn print(&mut self, out: &mut Output, record: &Record) -> Result<(), CliError> {
+    /// Names the options that would get past `error`.
+    fn add_advice(&self, error: Error) -> CliError {
+        match error {
+            // Starting after the purge point would also skip the records of the other collections.
+            Error::Purged { .. } if self.args.collection.is_none() => CliError::failed(error.to_string())
+                .help("add `--skip-purged` to print all remaining records, or choose a --collection"),
+            Error::Purged { seq_id, log_offset, .. } => CliError::from(error).help(format!(
+                "use `--from {}` or `--offset {}`, or add `--skip-purged` to print all remaining records",
+                seq_id.next(),
+                log_offset.next()
+            )),
+            Error::Gone { .. } => CliError::from(error).help("`--skip-purged` prints the remaining records"),
+            Error::Corrupt(_) => {
+                CliError::from(error).help("`cat --skip-corrupt` prints the remaining records")
+            }
+            _ => error.into(),
+        }
+    }
+
+    fn print(&mut self, out: &mut Output, record: &Record) -> Result<(), CliError> {
         self.reached_until |= self.args.until.is_some_and(|until| record.unix_micros >= until);
         if self.reached_until {
             return Ok(());
@@ -278,7 +320,7 @@ impl<'a> RecordPrinter<'a> {
             true => collection::note_if_unknown(self.log, name, self.args.log.target().location)?,
             false => collection::check_exists(self.log, name)?,
         };
-        let has_range = self.explicit_start || self.args.since.or(self.args.until).is_some();
+        let has_range = self.start.is_exact() || self.args.since.or(self.args.until).is_some();
         if let Some(point) = status.purged.filter(|_| !has_range) {
             let name = collection::spell(name);
             output::note(format_args!("collection {name} was purged up to SeqId {}", point.seq_id));

@@ -5,7 +5,7 @@ use stratalog::{LogOffset, SeqId};
 use crate::error::{CliError, Exit};
 use crate::output::Output;
 use crate::reader::Start;
-use crate::records::{ReadArgs, RecordPrinter};
+use crate::records::{ReadArgs, RecordPrinter, Skip};
 use crate::{log_directory, parse};
 
 /// Print records as JSON Lines, in the format that `ingest` reads.
@@ -51,10 +51,8 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
         (_, Some(first)) => Start::SeqId(SeqId(first)),
         _ => args.read.since.map_or(Start::Oldest, Start::Time),
     };
-    let mut printer = RecordPrinter::new(&args.read, &log, start, args.to.map(SeqId))?;
-    printer.explicit_start = args.from.is_some_and(|n| n > 0) || args.offset.is_some_and(|n| n > 0);
-    printer.skip_purged = args.skip_purged || !printer.explicit_start;
-    printer.skip_corrupt = args.skip_corrupt;
+    let skip = Skip { missing: args.skip_purged || !start.is_exact(), corrupt: args.skip_corrupt };
+    let mut printer = RecordPrinter::new(&args.read, &log, start, args.to.map(SeqId), skip)?;
     let mut remaining = args.limit.unwrap_or(u64::MAX);
     let mut waited = false;
     while remaining > 0 {
@@ -73,5 +71,5 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
     if args.limit != Some(0) {
         printer.explain_empty(false)?;
     }
-    Ok(if printer.found_corruption { Exit::Corrupt } else { Exit::Success })
+    Ok(printer.exit())
 }

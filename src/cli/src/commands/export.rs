@@ -123,7 +123,9 @@ mod enabled {
         let mut names = Names::load(log, name)?;
         let mut reader = RecordReader::open(log, name, Start::Oldest, None)?;
         let mut writer = RowWriter::new(file).map_err(write_error)?;
-        let (mut records, mut waited, mut last_gap) = (0, false, String::new());
+        let mut records = 0;
+        let mut waited = false;
+        let mut last_gap = None;
         loop {
             if stop.received() {
                 return Err(
@@ -139,12 +141,11 @@ mod enabled {
                 }
                 Ok(None) => break log_directory::note_unconfirmed(log, args.log.target().location)?,
                 Err(Error::Purged { .. }) if records == 0 => continue,
-                // A repeated error means that the reader cannot advance.
                 Err(error)
                     if (reader::is_lost(&error) || matches!(error, Error::Purged { .. }))
-                        && error.to_string() != last_gap =>
+                        && !last_gap.as_ref().is_some_and(|last| reader::is_same_gap(last, &error)) =>
                 {
-                    last_gap = error.to_string();
+                    last_gap = Some(error.clone());
                     progress.suspend(|| output::note(&error));
                     continue;
                 }

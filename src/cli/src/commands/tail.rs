@@ -3,7 +3,7 @@
 use crate::error::{CliError, Exit};
 use crate::output::{self, Output};
 use crate::reader::Start;
-use crate::records::{ReadArgs, RecordPrinter};
+use crate::records::{ReadArgs, RecordPrinter, Skip};
 use crate::stop_signal::StopSignal;
 use crate::{log_directory, parse};
 
@@ -29,7 +29,8 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
     let target = args.read.log.target();
     let log = target.open_read_only()?;
     let start = args.read.since.map_or(Start::Last(args.lines), Start::Time);
-    let mut printer = RecordPrinter::new(&args.read, &log, start, None)?;
+    let skip = Skip { missing: true, corrupt: false };
+    let mut printer = RecordPrinter::new(&args.read, &log, start, None, skip)?;
     let mut explain = args.lines > 0;
     loop {
         while printer.next(out)? {}
@@ -40,12 +41,14 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
         if printer.is_finished() || stop.as_ref().is_none_or(StopSignal::received) {
             break;
         }
-        match printer.reader.wait_record() {
-            Ok(Some(record)) => printer.print(out, &record)?,
-            Ok(None) if output::is_closed() => return Err(CliError::OutputClosed),
-            Ok(None) if printer.deadline_passed() && !log_directory::wait_for_last_commit(&log)? => break,
-            Ok(None) => {}
-            Err(error) => printer.skip(out, error)?,
+        if printer.wait(out)? {
+            continue;
+        }
+        if output::is_closed() {
+            return Err(CliError::OutputClosed);
+        }
+        if printer.deadline_passed() && !log_directory::wait_for_last_commit(&log)? {
+            break;
         }
     }
     log_directory::note_unconfirmed(&log, target.location)?;

@@ -26,6 +26,13 @@ pub(crate) enum Start {
     Last(u64),
 }
 
+impl Start {
+    /// Returns whether this names a particular record. Zero stands for the oldest one.
+    pub(crate) fn is_exact(self) -> bool {
+        matches!(self, Start::SeqId(SeqId(1..)) | Start::Offset(LogOffset(1..)))
+    }
+}
+
 /// A reader that can continue after it has reported purged or lost records.
 pub(crate) struct RecordReader {
     source: Source,
@@ -133,6 +140,20 @@ impl RecordReader {
 /// Returns whether `error` reports records that are missing but were not purged, as after a repair.
 pub(crate) fn is_lost(error: &Error) -> bool {
     matches!(error, Error::Gone { .. })
+}
+
+/// Returns whether two errors report the same unreadable records, which means that the reader cannot get past them.
+pub(crate) fn is_same_gap(a: &Error, b: &Error) -> bool {
+    match (a, b) {
+        (Error::Corrupt(a), Error::Corrupt(b)) => a == b,
+        (Error::Gone { first, next }, Error::Gone { first: other_first, next: other_next }) => {
+            first == other_first && next == other_next
+        }
+        (Error::Purged { stream, seq_id, .. }, Error::Purged { stream: other, seq_id: other_seq_id, .. }) => {
+            stream.id() == other.id() && seq_id == other_seq_id
+        }
+        _ => false,
+    }
 }
 
 /// Finds a suffix of the log with at least `lines` records, or the whole log, and returns its first SeqId

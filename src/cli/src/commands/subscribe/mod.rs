@@ -13,7 +13,7 @@ use crate::collection::Names;
 use crate::error::{CliError, Exit};
 use crate::output::{self, Output};
 use crate::reader::{self, RecordReader};
-use crate::records::RecordFormatter;
+use crate::records::{Format, RecordFormatter};
 use crate::stop_signal::{POLL_INTERVAL, StopSignal};
 use crate::target::LogOperand;
 use crate::{collection, log_directory, parse};
@@ -116,7 +116,8 @@ fn subscribe(args: &Args, log: &Ingest, stop: &StopSignal, out: &mut Output) -> 
     if let Some(cursor) = &cursor {
         start::persist_cursor(log, stream, cursor, last.as_ref())?;
     }
-    let formatter = RecordFormatter::new(args.raw, Names::load(log, Some(&args.collection))?);
+    let format = if args.raw { Format::Hex } else { Format::Decoded };
+    let formatter = RecordFormatter::new(format, Names::load(log, Some(&args.collection))?);
     Subscriber {
         args,
         log,
