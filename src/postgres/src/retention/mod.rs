@@ -14,6 +14,8 @@ use stratalog::ingest::Result;
 use stratalog::telemetry::report_background_error;
 use stratalog::{Retention, StreamId};
 use tokio::time::{self, Instant};
+use tokio_postgres::Row;
+use uuid::Uuid;
 
 use crate::failure::{decode_error, invalid};
 use crate::query::{Outcome, Query, get, params, to_bigint, uuid};
@@ -28,52 +30,8 @@ const MAX_PAUSE: Duration = Duration::from_secs(60);
 const SCAN_TIMEOUT: Duration = Duration::from_secs(600);
 const PURGES_PER_COMMIT: usize = 256;
 
-/// Completes a query for `(id, upto)` pairs by removing those that are purged or blocked by a cursor. $1 is
-/// the name of the only cursor that blocks, or null if all do.
-macro_rules! purgeable {
-    ($expired:literal) => {
-        concat!(
-            "select id, upto from (",
-            $expired,
-            ") expired (id, upto) join collections using (id)
-            where upto > purged_offset and not exists (
-                select from cursors where collection = id and log_offset <= purged_offset
-                    and ($1::bytea is null or cursors.name = $1))"
-        )
-    };
-}
-
-/// Finds the records of collection $2 (or all) from before the time $3, or else older than $4 microseconds.
-const EXPIRED_BY_TIME: &str = purgeable!(
-    "select collection, max(first_offset + record_count - 1) from batches
-    where ($2::uuid is null or collection = $2) and log_micros >= 0
-        and log_micros < (select coalesce($3::bigint, read_clock() - $4::bigint))
-    group by collection"
-);
-
-/// Finds the records of collection $2 (or all) before the newest $3 bytes. The row `boundary` straddles that
-/// limit. No row is empty, so the `limit` in `oldest` only keeps the planner from sorting the collection.
-const EXPIRED_BY_SIZE: &str = purgeable!(
-    "select id, (
-        select first_offset - 1 from batches
-        where collection = id
-            and log_micros >= least(boundary.log_micros + (not boundary.is_group)::int, newest_log_micros)
-        order by first_offset limit 1)
-    from collections, lateral (
-        select * from (
-            select *, stored_bytes - sum(octet_length(records))
-                over (order by first_offset rows unbounded preceding) as newer_bytes
-            from (
-                select * from batches where collection = id
-                order by first_offset limit greatest(stored_bytes - $3::bigint, 0)
-            ) oldest
-        ) sizes where newer_bytes <= $3::bigint order by first_offset limit 1
-    ) boundary
-    where has_records and stored_bytes > $3 and ($2::uuid is null or id = $2)
-        and newer_bytes + octet_length(records)
-            - prefix_bytes(records, record_count, purged_offset + 1 - first_offset) > $3"
-);
-
+const EXPIRED_BY_TIME: &str = concat!(include_str!("expired_by_time.sql"), include_str!("purgeable.sql"));
+const EXPIRED_BY_SIZE: &str = concat!(include_str!("expired_by_size.sql"), include_str!("purgeable.sql"));
 const TOTALS: &str = "
     select coalesce(sum(stored_bytes), 0)::bigint, coalesce(max(newest_log_micros), 0)
     from collections where has_records";
@@ -95,7 +53,8 @@ impl Policy {
             let message = "max_log_bytes cannot be applied to a single stream; use max_stream_bytes";
             return Err(invalid(message.to_owned()));
         }
-        let (id, mut count) = (self.collection.map(uuid), 0);
+        let id = self.collection.map(uuid);
+        let mut count = 0;
         if let Some(age) = self.limits.max_age {
             let age = i64::try_from(age.as_micros()).unwrap_or(i64::MAX);
             let params = params![self.only_cursor(), id, None::<i64>, Some(age)];
@@ -122,7 +81,8 @@ impl Policy {
             if let Err(error) = self.apply(store).await {
                 report_background_error("retention", &error);
             }
-            time::sleep(interval.max((start.elapsed() * PAUSE_FACTOR).clamp(MIN_INTERVAL, MAX_PAUSE))).await;
+            let pause = (start.elapsed() * PAUSE_FACTOR).clamp(MIN_INTERVAL, MAX_PAUSE);
+            time::sleep(interval.max(pause)).await;
         }
     }
 
@@ -134,33 +94,35 @@ impl Policy {
 
     /// Purges the records that `query` finds and deletes their rows. Returns the number of records.
     async fn purge(&self, store: &Store, query: Query) -> Result<u64> {
-        let query = Query { overtime: SCAN_TIMEOUT, ..query };
-        let rows = loop {
-            let response = store.database.call(&query, store.deadline()).await?;
-            // After a failover, unreplicated offsets are assigned to new records.
-            if response.rows.is_empty()
-                || store.database.barrier(store.deadline()).await? == response.timeline
-            {
-                break response.rows;
-            }
-        };
+        let rows = find_expired(store, query).await?;
         let mut count = 0;
         for rows in rows.chunks(PURGES_PER_COMMIT) {
-            let points = rows.iter().map(|row| Ok((get::<::uuid::Uuid>(row, 0)?, get::<i64>(row, 1)?)));
+            let points = rows.iter().map(|row| Ok((get::<Uuid>(row, 0)?, get::<i64>(row, 1)?)));
             let (ids, offsets): (Vec<_>, Vec<_>) = points.collect::<Result<_>>()?;
             let purge = |caller, number| {
                 let params = params![ids.clone(), caller, number, offsets, self.only_cursor()];
                 Query::write(versioned!("report(null, purge_expired($1, $2, $3, $4, $5))"), params)
             };
-            let (Outcome::Done(_, records), _) =
-                store.database.call_idempotent(purge, store.deadline()).await?.outcome()?
-            else {
+            let response = store.database.call_idempotent(purge, store.deadline()).await?;
+            let (Outcome::Done(_, records), _) = response.outcome()? else {
                 return Err(decode_error("a record count"));
             };
             count += records;
             store.reclaim(ids).await?;
         }
         Ok(count)
+    }
+}
+
+/// Runs a query for expired records, and returns its rows once the records are known to be replicated.
+async fn find_expired(store: &Store, query: Query) -> Result<Vec<Row>> {
+    let query = Query { overtime: SCAN_TIMEOUT, ..query };
+    loop {
+        let response = store.database.call(&query, store.deadline()).await?;
+        // After a failover, unreplicated offsets are assigned to new records.
+        if response.rows.is_empty() || store.database.barrier(store.deadline()).await? == response.timeline {
+            return Ok(response.rows);
+        }
     }
 }
 
