@@ -90,12 +90,12 @@ groups:
           summary: Chroma has given up on compacting a collection. Reset its compaction_failure_count.
 
       - alert: StratalogSysDbUnavailable
-        expr: avg_over_time(stratalog_sysdb_available[2m]) < 0.5
+        expr: avg_over_time(stratalog_sysdb_available[2m]) < 0.5 or increase(stratalog_failed_fences_total[5m]) >= 2
         for: 1m
         labels:
           severity: critical
         annotations:
-          summary: Chroma's system database does not answer. Nothing is purged, and unchecked collections reject pushes.
+          summary: Chroma's system database does not answer, or fails fences, so some collections reject pushes. The logs give the cause.
 
       - alert: StratalogCollectionRefused
         expr: stratalog_refused_collections > 0

@@ -99,11 +99,11 @@ impl Database {
             match result {
                 Ok(response) => return Ok(response),
                 // An earlier attempt may have committed, so this error does not determine the outcome.
-                Err(Failure::Fatal(error)) if may_have_committed => {
+                Err(Failure::Fatal(error) | Failure::Denied(error)) if may_have_committed => {
                     reason = error.to_string();
                     break;
                 }
-                Err(Failure::Fatal(error)) => return Err(error),
+                Err(Failure::Fatal(error) | Failure::Denied(error)) => return Err(error),
                 Err(failure) => {
                     may_have_committed |= query.writes && matches!(failure, Failure::Indeterminate(_));
                     if may_have_committed {
@@ -195,7 +195,7 @@ impl Database {
         }
         let timeline = pooled.session.timeline;
         match &response {
-            Ok(_) | Err(Failure::Fatal(_)) => self.pool.release(pooled),
+            Ok(_) | Err(Failure::Fatal(_) | Failure::Denied(_)) => self.pool.release(pooled),
             Err(Failure::Indeterminate(_)) => self.pool.discard(pooled),
             Err(Failure::Transient(_)) => {}
         }

@@ -38,8 +38,10 @@ pub(crate) async fn open(database: &Database, create: bool, timeout: Duration) -
                 .ok_or_else(|| decode_error("the log's ID"))?
         }
         None => {
-            let (address, schema) = (database.address(), &config.schema);
-            return Err(invalid(format!("{address}: no log in schema {schema}; check the address")));
+            return Err(Error::NoLog {
+                address: database.address().to_owned(),
+                schema: config.schema.clone(),
+            });
         }
     };
     // The barrier verifies the ID, and ensures that the log's creation has been replicated.

@@ -114,7 +114,8 @@ impl PostgresOptions {
         self
     }
 
-    /// Sets whether to create a missing log. Defaults to `true`.
+    /// Sets whether to create a missing log, instead of failing with [`NoLog`](stratalog::ingest::Error::NoLog).
+    /// Defaults to `true`.
     #[must_use]
     pub fn create(mut self, create: bool) -> Self {
         self.create = create;

@@ -272,7 +272,7 @@ impl Pool {
         // A misconfigured host is fatal only on the first connection, and only if no other host could become
         // the primary.
         let is_fatal = self.state.lock().opened == 0
-            && failures.values().all(|failure| matches!(failure, Failure::Fatal(_)));
+            && failures.values().all(|failure| matches!(failure, Failure::Fatal(_) | Failure::Denied(_)));
         if let Some(failure) = failures.values().find(|failure| is_fatal || failure.outlasts_failover()) {
             return failure.clone();
         }

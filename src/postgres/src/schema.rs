@@ -98,7 +98,7 @@ pub(crate) async fn install(database: &Database, timeout: Duration) -> Result<()
         };
         match attempt.await {
             Ok(()) => return database.barrier(Instant::now() + timeout).await.map(drop),
-            Err(Failure::Fatal(error)) => {
+            Err(Failure::Fatal(error) | Failure::Denied(error)) => {
                 let message = format!(
                     "{}: {context}: {error}. The log needs a schema of its own, and is created by \
                      connecting once as that schema's owner",

@@ -250,7 +250,9 @@ impl Session {
         if self.own_process.is_some() && self.config.log_id.get().is_some() && (is_select || !query.writes) {
             let result = self.execute_prepared(query, check).await;
             // The request is not at fault if the log has been dropped or replaced.
-            if let Err(Failure::Fatal(Error::Remote { kind: ErrorKind::InvalidArgument, .. })) = result
+            if let Err(
+                Failure::Denied(_) | Failure::Fatal(Error::Remote { kind: ErrorKind::InvalidArgument, .. }),
+            ) = result
                 && let Some(identity) = self.query_identity().await
             {
                 self.config.check_identity(identity, self.timeline).map_err(Failure::before_write)?;

@@ -25,7 +25,7 @@ const EXPIRY_NOTICE: Duration = Duration::from_hours(14 * 24);
 /// The prefix of the attributes that hold the service's own state. Only admins may change them.
 pub(crate) const RESERVED_PREFIX: &str = "stratalog.";
 
-/// What a token allows. Each role includes the lower ones.
+/// A role determines what a token allows. Each role includes the lower ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Role {
     Read,

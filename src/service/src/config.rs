@@ -7,6 +7,7 @@ use std::time::Duration;
 use figment::Figment;
 use figment::providers::{Format, Serialized, Toml};
 use serde::{Deserialize, Serialize};
+use tonic::transport::Endpoint;
 
 use crate::secret::{REDACTED, SecretUrl, may_contain_password};
 
@@ -24,19 +25,19 @@ pub struct Config {
     /// The gRPC listen address. Port 0 selects a free port. Defaults to `127.0.0.1:50051`.
     pub listen: SocketAddr,
     /// An additional gRPC address that serves only `chroma.LogService` and health checks, without tokens or
-    /// TLS, which Chroma's clients do not support. Disabled by default.
+    /// TLS, which Chroma's clients do not support. It is disabled by default.
     pub chroma_listen: Option<SocketAddr>,
     /// The gRPC address of Chroma's system database, such as `sysdb:50051`. The service asks it how far collections
     /// have been compacted, so that either side can be restored. Chroma's API is served only if this is set.
     pub chroma_sysdb: Option<String>,
-    /// The HTTP address of the status page and metrics, which are unauthenticated. Disabled by default.
+    /// The HTTP address of the status page and metrics, which are unauthenticated. It is disabled by default.
     pub status_listen: Option<SocketAddr>,
     /// The log directory. Defaults to `stratalog-data`.
     pub directory: PathBuf,
     /// Stores the log in PostgreSQL instead of a directory: `postgres://USER@HOST,HOST,HOST/DATABASE`.
     pub backend: Option<SecretUrl>,
     /// Creates the log if it is missing. Disable this once the log exists, so that a missing volume or an
-    /// empty database stops the daemon instead of restarting all offsets at 1. Enabled by default.
+    /// empty database stops the daemon instead of restarting all offsets at 1. It is enabled by default.
     pub create_log: bool,
     /// Allows a PostgreSQL primary without standbys. Losing that server then loses acknowledged writes.
     pub allow_single_node: bool,
@@ -45,30 +46,31 @@ pub struct Config {
     /// The approximate number of bytes between the checkpoints of a log directory. Buffered writes wait for
     /// the disk once twice this amount is unsynced. Defaults to 32 MiB.
     pub checkpoint_bytes: u64,
-    /// Reuses the files of purged segments, which lowers the latency of syncs. Disabled by default.
+    /// Reuses the files of purged segments, which lowers the latency of syncs. It is disabled by default.
     pub recycle: bool,
-    /// How the files of a log directory are accessed. Defaults to `mapped`.
+    /// Determines how the files of a log directory are accessed. Defaults to `positioned`.
     pub read_mode: ReadMode,
-    /// Also logs segment rolls, checkpoints, compactions and purges. Disabled by default.
+    /// Also logs segment rolls, checkpoints, compactions and purges. It is disabled by default.
     pub verbose: bool,
     /// The format of the daemon's log messages. Defaults to `text`.
     pub log_format: LogFormat,
     /// The time to keep serving after SIGTERM, so that clients notice the health change. Defaults to 1,000.
     pub drain_ms: u64,
-    /// Enables `stratalog.v1.Ingest/Reset`, which deletes all collections. Disabled by default.
+    /// Enables `stratalog.v1.Ingest/Reset`, which deletes all collections. It is disabled by default.
     pub allow_reset: bool,
     /// A file of bearer tokens with one `ROLE TOKEN` pair per line. The role is `read`, `write` or `admin`,
     /// and defaults to `admin` if omitted. No token is required by default.
     pub token_file: Option<PathBuf>,
-    /// The OTLP/gRPC endpoint to which request spans are exported. Requires the `otlp` feature. Disabled by default.
+    /// The OTLP/gRPC endpoint to which request spans are exported. It requires the `otlp` feature, and is
+    /// unset by default.
     pub trace_endpoint: Option<SecretUrl>,
     /// Resource limits and backpressure thresholds.
     pub limits: Limits,
-    /// How long records are kept.
+    /// Determines how long records are kept.
     pub retention: Retention,
     /// Settings of the PostgreSQL backend.
     pub postgres: Postgres,
-    /// TLS settings. Connections use plaintext by default.
+    /// Enables TLS. Connections use plaintext by default.
     pub tls: Option<Tls>,
 }
 
@@ -76,9 +78,9 @@ pub struct Config {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum LogFormat {
-    /// Human-readable lines.
+    /// Writes human-readable lines.
     Text,
-    /// One JSON object per line, with the keys `unix_seconds`, `level` and `message`.
+    /// Writes one JSON object per line, with the keys `unix_seconds`, `level` and `message`.
     Json,
 }
 
@@ -87,20 +89,20 @@ pub enum LogFormat {
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
 pub enum Durability {
-    /// Survives power loss.
+    /// The write survives power loss.
     Sync,
-    /// Survives a process crash, but not power loss. Readers still receive only durable records.
+    /// The write survives a process crash, but not power loss. Readers still receive only durable records.
     Buffered,
 }
 
-/// How the files of a log directory are accessed. See [`stratalog::ReadMode`].
+/// Determines how the files of a log directory are accessed. See [`stratalog::ReadMode`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
 pub enum ReadMode {
-    /// Through memory maps. A failing disk terminates the process with `SIGBUS`.
+    /// Uses memory maps. A failing disk terminates the process with `SIGBUS`.
     Mapped,
-    /// With `pread` and `pwrite`. A failing disk fails only the requests that it affects.
+    /// Uses `pread` and `pwrite`. A failing disk fails only the requests that it affects.
     Positioned,
 }
 
@@ -136,7 +138,7 @@ pub struct Limits {
     pub compact_after_seconds: u64,
 }
 
-/// How long records are kept.
+/// Determines how long records are kept.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 #[non_exhaustive]
@@ -303,6 +305,20 @@ impl Config {
         Ok(config)
     }
 
+    /// Parses `chroma_sysdb`, which is `HOST:PORT`, optionally preceded by `http://`.
+    pub(crate) fn sysdb_endpoint(&self) -> Result<Option<Endpoint>, ConfigError> {
+        let Some(address) = &self.chroma_sysdb else { return Ok(None) };
+        let authority = address.strip_prefix("http://").unwrap_or(address).trim_end_matches('/');
+        match Endpoint::from_shared(format!("http://{authority}")) {
+            Ok(endpoint) if endpoint.uri().port().is_some() && !authority.contains(['/', '@']) => {
+                Ok(Some(endpoint))
+            }
+            _ => Err(ConfigError(
+                "chroma_sysdb: expected the host and port of a gRPC service, such as sysdb:50051".to_owned(),
+            )),
+        }
+    }
+
     /// Rejects unusable limits, and PEM data given in place of a path, which would leak when printed.
     pub(crate) fn validate(&self) -> Result<(), ConfigError> {
         let mut files =
@@ -310,7 +326,7 @@ impl Config {
         if files.any(|file| file.to_string_lossy().contains("-----BEGIN")) {
             return Err(ConfigError("tls: give the path of a PEM file, not its contents".to_owned()));
         }
-        self.chroma_sysdb.as_deref().map(crate::sysdb::parse_address).transpose()?;
+        self.sysdb_endpoint()?;
         let limits = &self.limits;
         let ranges = [
             ("checkpoint_bytes", self.checkpoint_bytes, 1 << 16, 1 << 48),

@@ -11,7 +11,7 @@ pub(crate) type RpcResult<T> = Result<T, RpcError>;
 ///
 /// Backend errors are converted only when the response is sent, because the two gRPC services map them to
 /// different status codes.
-#[derive(Debug, thiserror::Error)]
+#[derive(Debug, Clone, thiserror::Error)]
 pub(crate) enum RpcError {
     #[error(transparent)]
     Status(#[from] Status),

@@ -32,6 +32,7 @@
 //!   until it is deleted from the log.
 
 mod auth;
+mod cluster;
 mod commits;
 pub mod config;
 mod epochs;
@@ -39,23 +40,17 @@ mod error;
 mod ingest_service;
 mod limits;
 mod locks;
-mod log_service;
-mod markers;
 mod messages;
 pub mod migrate;
-mod purger;
-mod reconcile;
 pub mod secret;
 mod server;
-mod space;
 mod state;
-mod sysdb;
 mod telemetry;
 mod throttle;
 
 pub use auth::Credentials;
+pub use cluster::markers::COMPACTION_CURSOR;
 pub use config::Config;
-pub use markers::COMPACTION_CURSOR;
 pub use server::Server;
 pub use stratalog_proto::{chroma, v1};
 pub use telemetry::metrics::install_metrics_recorder;

@@ -216,7 +216,7 @@ fn open(config: &Config) -> Result<(Ingest, String)> {
                 .retention_up_to_cursors(config.retention.up_to_cursors.into())
                 .retention_past_cursors(config.retention.past_cursors.into());
             let ingest = match options.clone().create(false).connect(url) {
-                Err(error) if error.to_string().contains("no log in schema") => {
+                Err(ingest::Error::NoLog { .. }) => {
                     create(config, "no log found in the database", || options.connect(url))?
                 }
                 result => result?,

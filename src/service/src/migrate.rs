@@ -15,8 +15,8 @@ use stratalog::ingest::{Error, Ingest, IngestOptions, LogRecord, Producer as _, 
 use stratalog::{Batch, Condition, Cursor, Error as LogError, ErrorKind, Location, Log, LogOffset, StreamId};
 use tempfile::TempDir;
 
-use crate::markers::{self, Markers};
-use crate::purger;
+use crate::cluster::markers::{self, Markers};
+use crate::cluster::timers;
 
 /// Limits on each batch of copied records.
 const BATCH_RECORDS: usize = 10_000;
@@ -45,7 +45,7 @@ pub fn open(location: &str, allow_single_node: bool) -> Result<Ingest> {
     open_with(location, allow_single_node, true)
 }
 
-/// Like [`open`], but creates a log in a database only if `create` is set.
+/// Works like [`open`], but creates a log in a database only if `create` is set.
 #[cfg_attr(not(feature = "postgres"), expect(unused_variables))]
 fn open_with(location: &str, allow_single_node: bool, create: bool) -> Result<Ingest> {
     match Location::parse(location)? {
@@ -312,7 +312,7 @@ struct Collection {
     id: StreamId,
     name: Option<String>,
     offsets: Range<LogOffset>,
-    /// Whether only a tombstone holds the offsets.
+    /// Indicates whether only a tombstone holds the offsets.
     is_deleted: bool,
     cursors: BTreeMap<String, LogOffset>,
     attributes: Attributes,
@@ -412,7 +412,7 @@ impl Collection {
         for (name, offset) in &self.cursors {
             markers::advance_to(to, self.id, name, *offset)?;
         }
-        self.expiring.map_or(Ok(()), |last| purger::restart(to, self.id, last))?;
+        self.expiring.map_or(Ok(()), |last| timers::restart(to, self.id, last))?;
         self.attributes.iter().try_for_each(|(key, value)| to.collection(self.id).set_attribute(key, value))
     }
 

@@ -1,10 +1,10 @@
 //! State shared by all request handlers, and helpers that run backend calls on the blocking thread pool.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use parking_lot::Mutex;
-use stratalog::backend::Epoch;
 use stratalog::ingest::{self, Cancellation, Ingest};
 use stratalog::{ErrorKind, SeqId};
 use tokio::sync::{Notify, OwnedRwLockReadGuard, oneshot};
@@ -15,12 +15,8 @@ use crate::commits::CommitNotifier;
 use crate::config::Config;
 use crate::epochs::Epochs;
 use crate::error::{RpcResult, internal};
-use crate::limits::{Budget, CallResources};
+use crate::limits::{Budget, CALL, CallResources};
 use crate::locks::CollectionLocks;
-use crate::log_service::backoff::Backoff;
-use crate::reconcile::{Checked, Fences};
-use crate::space::Space;
-use crate::sysdb::SysDb;
 use crate::telemetry::metrics::Metrics;
 
 /// Batches up to this size are cheap enough to encode on an async worker thread.
@@ -36,35 +32,28 @@ pub(crate) struct State {
     /// A backend evaluates a condition optimistically and retries if another batch arrives first, which on a busy
     /// collection is nearly always. A conditional push therefore takes an exclusive lock, while others share it.
     pub(crate) push_locks: CollectionLocks,
-    pub(crate) space: Space,
+    /// A failed write sets this, because nothing else shows that a database is out of space.
+    pub(crate) is_database_full: AtomicBool,
     epochs: Epochs,
     pub(crate) metrics: Arc<Metrics>,
-    pub(crate) sysdb: Option<SysDb>,
-    pub(crate) checked: Checked,
-    pub(crate) fences: Fences,
-    pub(crate) backoff: Mutex<Backoff>,
     pub(crate) readiness: Mutex<Readiness>,
-    /// Notified when the log can no longer accept writes.
+    /// This is notified when the log can no longer accept writes.
     pub(crate) log_failed: Notify,
-    /// Cancelled when streaming calls must end.
+    /// This is cancelled when streaming calls must end.
     pub(crate) shutdown: CancellationToken,
 }
 
 impl State {
-    pub(crate) fn new(ingest: Ingest, config: Config, sysdb: Option<SysDb>) -> ingest::Result<Self> {
+    pub(crate) fn new(ingest: Ingest, config: Config) -> ingest::Result<Self> {
         let shutdown = CancellationToken::new();
         Ok(State {
             budget: Budget::new(&config.limits, shutdown.clone()),
             instance: uuid::Uuid::new_v4().simple().to_string(),
             commits: CommitNotifier::register(&ingest)?,
             push_locks: CollectionLocks::default(),
-            space: Space::default(),
+            is_database_full: AtomicBool::new(false),
             epochs: Epochs::default(),
             metrics: Arc::new(Metrics::new()),
-            sysdb,
-            checked: Checked::default(),
-            fences: Fences::default(),
-            backoff: Mutex::default(),
             readiness: Mutex::new(Readiness::Starting),
             log_failed: Notify::new(),
             shutdown,
@@ -73,22 +62,15 @@ impl State {
         })
     }
 
-    /// Returns the system database, without which Chroma's API is not served.
-    pub(crate) fn sysdb(&self) -> Result<&SysDb, Status> {
-        self.sysdb.as_ref().ok_or_else(|| {
-            Status::failed_precondition(
-                "Chroma's API is disabled; set chroma_sysdb to the address of Chroma's system database",
-            )
-        })
-    }
-
-    pub(crate) fn is_sysdb_available(&self) -> bool {
-        self.sysdb.as_ref().is_some_and(SysDb::is_available)
+    pub(crate) fn note_if_database_full(&self, error: &ingest::Error) {
+        if matches!(error, ingest::Error::DatabaseFull { .. }) {
+            self.is_database_full.store(true, Ordering::Relaxed);
+        }
     }
 
     /// Starts a shutdown if `error` means that the log must be reopened, and notes a full database.
     pub(crate) fn shut_down_if_fatal(&self, error: &ingest::Error) {
-        self.space.note_error(error);
+        self.note_if_database_full(error);
         // Whether to serve a database's new log, or to restore the old one, is the operator's decision.
         if error.kind() == ErrorKind::Reopen && self.ingest.log().is_some() {
             self.log_failed.notify_one();
@@ -161,7 +143,7 @@ impl State {
     }
 }
 
-/// Whether the service accepts writes, according to its latest check.
+/// Indicates whether the service accepts writes, according to its latest check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Readiness {
     Starting,
@@ -192,11 +174,6 @@ impl Readiness {
 /// Cancels its token when dropped. The server drops a request's future when the deadline expires, the client
 /// cancels the call, or the connection closes.
 pub(crate) struct CancelOnDrop(Cancellation);
-
-tokio::task_local! {
-    /// The deadline and the epoch that the client has set for the current call.
-    pub(crate) static CALL: (Option<std::time::Instant>, Option<Epoch>);
-}
 
 impl Default for CancelOnDrop {
     fn default() -> Self {

@@ -18,6 +18,7 @@ tests:
       - {series: 'stratalog_uncompacted_age_seconds', values: 100+0x20}
       - {series: 'stratalog_abandoned_collections', values: 0+0x20}
       - {series: 'stratalog_sysdb_available', values: 1+0x20}
+      - {series: 'stratalog_failed_fences_total', values: 3+0x16 4+0x3}
       - {series: 'stratalog_position_corrections_total', values: 3+0x20}
       - {series: 'stratalog_refused_collections', values: 0+0x20}
       - {series: 'stratalog_producers', values: 100+0x20}
@@ -39,6 +40,17 @@ tests:
         eval_time: 20m
         exp_samples:
           - {labels: '{alertname="StratalogNotReady"}', value: 1}
+  # The system database answers questions, but registers no fence.
+  - interval: 1m
+    input_series:
+      - {series: 'up{job="stratalog"}', values: 1+0x20}
+      - {series: 'stratalog_sysdb_available', values: 1+0x20}
+      - {series: 'stratalog_failed_fences_total', values: 0+1x20}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 4m
+        exp_samples:
+          - {labels: '{alertname="StratalogSysDbUnavailable"}', value: 1}
   # Every other problem.
   - interval: 1m
     input_series:

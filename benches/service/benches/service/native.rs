@@ -12,7 +12,8 @@ use stratalog_service::{Config, Server};
 
 use crate::server::{Client, PAGE_RECORDS, Process, TIMEOUT};
 
-pub(crate) const COLLECTION: StreamId = StreamId::from_u128(1);
+/// This is a version 5 UUID, like that of a named collection, so the service does not take native appends for Chroma's.
+pub(crate) const COLLECTION: StreamId = StreamId::from_u128(0x5000_8000_0000_0000_0001);
 
 /// The client of the real service, or of the [empty](crate::empty) one.
 pub(crate) struct Native<const IS_EMPTY: bool = false>(Ingest);

@@ -16,7 +16,7 @@ use crate::limits::CallResources;
 use crate::state::CancelOnDrop;
 
 const CAPACITY: usize = 4_096;
-/// How long a request without a deadline is assumed to be retried.
+/// A request without a deadline is assumed to be retried for this long.
 const RETRY_PERIOD: Duration = Duration::from_hours(1);
 
 /// Holds the encoded response or the error once the request has completed.
@@ -30,7 +30,7 @@ pub(super) struct IdempotencyCache {
 #[derive(Default)]
 struct Entries {
     slots: HashMap<RequestId, Slot>,
-    /// Each request and its deadline.
+    /// Holds each request and its deadline.
     insertion_order: VecDeque<(RequestId, Instant)>,
     /// The latest deadline of an evicted request.
     evicted_until: Option<Instant>,

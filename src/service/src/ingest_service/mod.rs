@@ -1,5 +1,6 @@
 //! Implements `stratalog.v1.Ingest` on top of any backend.
 
+mod hooks;
 mod idempotency;
 mod read;
 pub(crate) mod snapshot;
@@ -20,11 +21,11 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming, async_trait};
 use tracing::{field, info};
 
+pub(crate) use self::hooks::Hooks;
 use self::idempotency::IdempotencyCache;
 use crate::auth::{RESERVED_PREFIX, Role};
 use crate::error::{RpcError, RpcResult, invalid_argument};
-use crate::limits::CallResources;
-use crate::markers::{CHROMA_CURSORS, MAX_POSITION, Markers};
+use crate::limits::{CallResources, MAX_POSITION};
 use crate::messages::{Messages, send_page, send_pages};
 use crate::state::State;
 use crate::v1::locate_request::At;
@@ -40,12 +41,17 @@ type ResponseSender<T> = mpsc::Sender<Result<T, Status>>;
 
 pub(crate) struct IngestService {
     state: Arc<State>,
+    hooks: Arc<dyn Hooks>,
     idempotency: IdempotencyCache,
 }
 
 impl IngestService {
-    pub(crate) fn new(state: Arc<State>) -> Self {
-        IngestService { idempotency: IdempotencyCache::new(state.instance.clone()), state }
+    pub(crate) fn new(state: Arc<State>, hooks: Arc<dyn Hooks>) -> Self {
+        IngestService { idempotency: IdempotencyCache::new(state.instance.clone()), state, hooks }
+    }
+
+    fn authorize_cursor<T>(&self, request: &Request<T>, name: &str) -> Result<(), Status> {
+        if self.hooks.is_reserved_cursor(name) { require_admin(request, "cursor", name) } else { Ok(()) }
     }
 
     fn reply<T>(&self, result: RpcResult<T>) -> Reply<T> {
@@ -56,7 +62,7 @@ impl IngestService {
     async fn handle<R: Send + 'static, T: Send + 'static>(
         &self,
         request: Request<R>,
-        handler: fn(&State, &R) -> RpcResult<T>,
+        handler: impl FnOnce(&State, &R) -> RpcResult<T> + Send + 'static,
     ) -> Reply<T> {
         self.reply(
             self.state.blocking(move |state| state.durably(|| handler(state, request.get_ref()))).await,
@@ -67,7 +73,7 @@ impl IngestService {
     async fn handle_once<R: Send + 'static, T: prost::Message + Default + 'static>(
         &self,
         request: Request<R>,
-        handler: fn(&State, &R) -> RpcResult<T>,
+        handler: impl FnOnce(&State, &R) -> RpcResult<T> + Send + 'static,
     ) -> Reply<T> {
         let (metadata, _, message) = request.into_parts();
         let state = Arc::clone(&self.state);
@@ -88,25 +94,26 @@ impl ingest_server::Ingest for IngestService {
     type SnapshotStream = ResponseStream<SnapshotPart>;
 
     async fn submit(&self, request: Request<SubmitRequest>) -> Reply<SubmitResponse> {
-        self.reply(submit::submit(&self.state, request.into_inner()).await)
+        self.reply(submit::submit(&self.state, &self.hooks, request.into_inner()).await)
     }
 
     async fn submit_all(&self, request: Request<Streaming<SubmitRequest>>) -> Reply<Self::SubmitAllStream> {
-        Ok(Response::new(submit::submit_all(&self.state, Messages::of(&request)?)))
+        Ok(Response::new(submit::submit_all(&self.state, &self.hooks, Messages::of(&request)?)))
     }
 
     async fn read(&self, request: Request<ReadRequest>) -> Reply<ReadResponse> {
-        let (page, _) = self.reply(read::read(&self.state, request.get_ref()).await)?.into_inner();
+        let (page, _) =
+            self.reply(read::read(&self.state, &self.hooks, request.get_ref()).await)?.into_inner();
         Ok(send_page(page))
     }
 
     async fn subscribe(&self, request: Request<ReadRequest>) -> Reply<Self::SubscribeStream> {
-        let pages = self.reply(read::subscribe(&self.state, request.into_inner()))?.into_inner();
+        let pages = self.reply(read::subscribe(&self.state, &self.hooks, request.into_inner()))?.into_inner();
         Ok(send_pages(Box::pin(tokio_stream::empty()), pages))
     }
 
     async fn watch(&self, request: Request<Streaming<WatchRequest>>) -> Reply<Self::WatchStream> {
-        Ok(Response::new(watch::watch(&self.state, Messages::of(&request)?)))
+        Ok(Response::new(watch::watch(&self.state, &self.hooks, Messages::of(&request)?)))
     }
 
     async fn snapshot(&self, _request: Request<SnapshotRequest>) -> Reply<Self::SnapshotStream> {
@@ -201,8 +208,9 @@ impl ingest_server::Ingest for IngestService {
     }
 
     async fn locate(&self, request: Request<LocateRequest>) -> Reply<LocateResponse> {
-        self.handle(request, |state, request| {
-            let id = touch_collection(state, &request.collection)?;
+        let hooks = Arc::clone(&self.hooks);
+        self.handle(request, move |state, request| {
+            let id = touch_collection(&*hooks, &request.collection)?;
             let position = match request.at {
                 Some(At::LogOffset(log_offset)) => {
                     let seq_id = state.ingest.collection(id).seq_id_at(LogOffset(log_offset))?;
@@ -234,25 +242,31 @@ impl ingest_server::Ingest for IngestService {
     }
 
     async fn advance_cursor(&self, request: Request<MoveCursorRequest>) -> Reply<CursorState> {
-        authorize_cursor(&request, &request.get_ref().name)?;
-        self.handle(request, |state, MoveCursorRequest { collection, name, seq_id, generation }| {
-            update_cursor(state, collection, name, CursorUpdate::Advance(SeqId(*seq_id)), *generation)
+        self.authorize_cursor(&request, &request.get_ref().name)?;
+        let hooks = Arc::clone(&self.hooks);
+        self.handle(request, move |state, MoveCursorRequest { collection, name, seq_id, generation }| {
+            let id = touch_collection(&*hooks, collection)?;
+            update_cursor(state, id, name, CursorUpdate::Advance(SeqId(*seq_id)), *generation)
         })
         .await
     }
 
     async fn rollback_cursor(&self, request: Request<MoveCursorRequest>) -> Reply<CursorState> {
-        authorize_cursor(&request, &request.get_ref().name)?;
-        self.handle_once(request, |state, MoveCursorRequest { collection, name, seq_id, generation }| {
-            update_cursor(state, collection, name, CursorUpdate::Rollback(SeqId(*seq_id)), *generation)
+        self.authorize_cursor(&request, &request.get_ref().name)?;
+        let hooks = Arc::clone(&self.hooks);
+        self.handle_once(request, move |state, MoveCursorRequest { collection, name, seq_id, generation }| {
+            let id = touch_collection(&*hooks, collection)?;
+            update_cursor(state, id, name, CursorUpdate::Rollback(SeqId(*seq_id)), *generation)
         })
         .await
     }
 
     async fn drop_cursor(&self, request: Request<DropCursorRequest>) -> Reply<CursorState> {
-        authorize_cursor(&request, &request.get_ref().name)?;
-        self.handle_once(request, |state, DropCursorRequest { collection, name, generation }| {
-            update_cursor(state, collection, name, CursorUpdate::Drop, *generation)
+        self.authorize_cursor(&request, &request.get_ref().name)?;
+        let hooks = Arc::clone(&self.hooks);
+        self.handle_once(request, move |state, DropCursorRequest { collection, name, generation }| {
+            let id = touch_collection(&*hooks, collection)?;
+            update_cursor(state, id, name, CursorUpdate::Drop, *generation)
         })
         .await
     }
@@ -272,8 +286,9 @@ impl ingest_server::Ingest for IngestService {
         if key.starts_with(RESERVED_PREFIX) {
             require_admin(&request, "attribute", key)?;
         }
-        self.handle_once(request, |state, SetAttributeRequest { collection, key, value }| {
-            let collection = state.ingest.collection(touch_collection(state, collection)?);
+        let hooks = Arc::clone(&self.hooks);
+        self.handle_once(request, move |state, SetAttributeRequest { collection, key, value }| {
+            let collection = state.ingest.collection(touch_collection(&*hooks, collection)?);
             match value {
                 Some(value) => collection.set_attribute(key, value)?,
                 None => collection.remove_attribute(key)?,
@@ -298,8 +313,9 @@ impl ingest_server::Ingest for IngestService {
     }
 
     async fn purge(&self, request: Request<PurgeRequest>) -> Reply<PurgeResponse> {
-        self.handle(request, |state, request| {
-            let id = touch_collection(state, &request.collection)?;
+        let hooks = Arc::clone(&self.hooks);
+        self.handle(request, move |state, request| {
+            let id = touch_collection(&*hooks, &request.collection)?;
             let point = match request.upto_seq_id {
                 0 => state.ingest.purge_log(id)?,
                 upto => Some(state.ingest.collection(id).purge(SeqId(upto))?),
@@ -413,20 +429,14 @@ fn to_status(state: &State, error: RpcError) -> Status {
 
 fn update_cursor(
     state: &State,
-    collection: &str,
+    id: StreamId,
     name: &str,
     update: CursorUpdate,
     generation: Option<u64>,
 ) -> RpcResult<CursorState> {
     let generation =
         generation.ok_or_else(|| invalid_argument("generation is required; GetCursor returns it"))?;
-    let id = touch_collection(state, collection)?;
     Ok(state.ingest.admin().update_cursor(id, name, update, generation)?.into())
-}
-
-/// Reserves Chroma's cursors for admins, because they allow purges.
-fn authorize_cursor<T>(request: &Request<T>, name: &str) -> Result<(), Status> {
-    if CHROMA_CURSORS.contains(&name) { require_admin(request, "cursor", name) } else { Ok(()) }
 }
 
 fn require_admin<T>(request: &Request<T>, kind: &str, name: &str) -> Result<(), Status> {
@@ -448,9 +458,9 @@ fn parse_optional_collection(id: &str) -> Result<Option<StreamId>, Status> {
 
 /// Parses a collection ID and records the access, which cancels a pending deletion. Calls that only inspect a
 /// collection must not use it, or monitoring would keep deleted collections forever.
-fn touch_collection(state: &State, id: &str) -> RpcResult<StreamId> {
+fn touch_collection(hooks: &dyn Hooks, id: &str) -> RpcResult<StreamId> {
     let id = parse_collection(id)?;
-    Markers::read(&state.ingest, id)?.cancel_deletion(&state.ingest)?;
+    hooks.note_use(id)?;
     Ok(id)
 }
 

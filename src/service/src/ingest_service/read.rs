@@ -1,4 +1,4 @@
-//! Handlers for `Read` and `Subscribe`.
+//! Handles `Read` and `Subscribe`.
 
 use std::sync::Arc;
 
@@ -6,7 +6,7 @@ use stratalog::backend::ReadFrom;
 use stratalog::{LogOffset, SeqId};
 use stratalog_proto::response::ResponseFormat;
 
-use super::{ResponseStream, parse_collection, shutting_down, spawn_stream, touch_collection};
+use super::{Hooks, ResponseStream, parse_collection, shutting_down, spawn_stream, touch_collection};
 use crate::error::RpcResult;
 use crate::limits::{Page, PageSize, Queue, Reservation};
 use crate::state::State;
@@ -22,7 +22,11 @@ const RECORD_OVERHEAD_BYTES: u64 = 32;
 /// Returns one page of records, and the start of the next page.
 ///
 /// While memory is short, the page is small enough to overtake the large reads.
-pub(super) async fn read(state: &Arc<State>, request: &ReadRequest) -> RpcResult<(Page, Start)> {
+pub(super) async fn read(
+    state: &Arc<State>,
+    hooks: &Arc<dyn Hooks>,
+    request: &ReadRequest,
+) -> RpcResult<(Page, Start)> {
     let records = if request.max_records == 0 { DEFAULT_PAGE_RECORDS } else { request.max_records };
     let bytes = if request.max_bytes == 0 { DEFAULT_PAGE_BYTES } else { request.max_bytes };
     // Half of the message is reserved for encoding overhead.
@@ -40,7 +44,8 @@ pub(super) async fn read(state: &Arc<State>, request: &ReadRequest) -> RpcResult
             None => budget.reserve(Queue::Reads, size.cost(budget)).await?,
         };
         let request = request.clone();
-        match state.blocking(move |state| read_page(state, &request, size, memory)).await? {
+        let hooks = Arc::clone(hooks);
+        match state.blocking(move |state| read_page(state, &*hooks, &request, size, memory)).await? {
             Ok(result) => return Ok(result),
             Err(needed) => size = needed,
         }
@@ -50,11 +55,12 @@ pub(super) async fn read(state: &Arc<State>, request: &ReadRequest) -> RpcResult
 /// Reads a page. The first record is always sent, so this returns the size to retry with if it does not fit.
 fn read_page(
     state: &State,
+    hooks: &dyn Hooks,
     request: &ReadRequest,
     size: PageSize,
     memory: Reservation,
 ) -> RpcResult<Result<(Page, Start), PageSize>> {
-    let id = touch_collection(state, &request.collection)?;
+    let id = touch_collection(hooks, &request.collection)?;
     let start = match request.start {
         Some(start) => start,
         None => Start::FromLogOffset(state.ingest.collection(id).log_offsets()?.start.0),
@@ -75,9 +81,14 @@ fn read_page(
 }
 
 /// Streams pages at the client's pace, and waits for new commits once the client has caught up.
-pub(super) fn subscribe(state: &Arc<State>, mut request: ReadRequest) -> RpcResult<ResponseStream<Page>> {
+pub(super) fn subscribe(
+    state: &Arc<State>,
+    hooks: &Arc<dyn Hooks>,
+    mut request: ReadRequest,
+) -> RpcResult<ResponseStream<Page>> {
     let mut listener = state.commits.listener();
     listener.add(parse_collection(&request.collection)?);
+    let hooks = Arc::clone(hooks);
     Ok(spawn_stream(state, |state, tx| async move {
         let _gauge = state.metrics.track_stream(StreamKind::Subscribe);
         let _subscription = state.metrics.track_subscriptions(1);
@@ -85,7 +96,7 @@ pub(super) fn subscribe(state: &Arc<State>, mut request: ReadRequest) -> RpcResu
             // Waiting before the read keeps a slow client from holding another page.
             let Ok(slot) = tx.reserve().await else { return Ok(()) };
             let (page, next) = tokio::select! {
-                result = read(&state, &request) => result?,
+                result = read(&state, &hooks, &request) => result?,
                 () = tx.closed() => return Ok(()),
             };
             request.start = Some(next);

@@ -1,4 +1,4 @@
-//! Handlers for `Submit` and `SubmitAll`.
+//! Handles `Submit` and `SubmitAll`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::stream;
 use stratalog::backend::AppendOptions;
 use stratalog::ingest::{Cancellation, Error, PendingSubmit, RecordView};
-use stratalog::{Appended, Batch, Condition, Error as LogError, ErrorKind, LogOffset, ProducerId, StreamId};
+use stratalog::{Appended, Batch, Condition, Error as LogError, LogOffset, ProducerId, StreamId};
 use stratalog_proto::record::from_wire;
 use stratalog_proto::status;
 use tokio::sync::mpsc;
@@ -14,13 +14,10 @@ use tokio::task::JoinHandle;
 use tokio::time::{self, Instant};
 use tonic::{Code, Status};
 
-use super::{ResponseStream, parse_collection, shutting_down, to_status};
+use super::{Hooks, ResponseStream, parse_collection, shutting_down, to_status};
 use crate::error::{RpcError, RpcResult, internal, invalid_argument, invalid_record};
 use crate::limits::CallResources;
-use crate::log_service::push;
-use crate::markers::Markers;
 use crate::messages::Messages;
-use crate::space;
 use crate::state::{CancelOnDrop, MAX_INLINE_RECORDS, State};
 use crate::telemetry::metrics::StreamKind;
 use crate::v1::submit_outcome::Outcome;
@@ -37,12 +34,16 @@ struct InFlight {
     received: Instant,
 }
 
-pub(super) async fn submit(state: &Arc<State>, request: SubmitRequest) -> RpcResult<SubmitResponse> {
+pub(super) async fn submit(
+    state: &Arc<State>,
+    hooks: &Arc<dyn Hooks>,
+    request: SubmitRequest,
+) -> RpcResult<SubmitResponse> {
     let guard = CancelOnDrop::default();
     let deadline = deadline(&request)?;
     let token = guard.token().expiring_at(deadline.map(Instant::into_std));
     let commit = async {
-        let appended = enqueue(state, request, &token).await?.await.map_err(append_error)?;
+        let appended = enqueue(state, hooks, request, &token).await?.await.map_err(append_error)?;
         Ok(to_response(&appended))
     };
     with_deadline(deadline, &token, commit).await?
@@ -54,12 +55,13 @@ pub(super) async fn submit(state: &Arc<State>, request: SubmitRequest) -> RpcRes
 /// needs its own task because it takes locks, and the response stream is not polled while the client is slow.
 pub(super) fn submit_all(
     state: &Arc<State>,
+    hooks: &Arc<dyn Hooks>,
     requests: Messages<SubmitRequest>,
 ) -> ResponseStream<SubmitOutcome> {
     // All batches share one token: skipping one and writing the next would reorder them once it is resent.
     let guard = CancelOnDrop::default();
     let (tx, batches) = mpsc::channel(MAX_IN_FLIGHT);
-    let reader = enqueue_all(Arc::clone(state), requests, guard.token(), tx);
+    let reader = enqueue_all(Arc::clone(state), Arc::clone(hooks), requests, guard.token(), tx);
     let reader = tokio::spawn(CallResources::current().scope(reader));
     let responder = Responder { state: Arc::clone(state), batches, reader, guard };
     Box::pin(stream::try_unfold(responder, Responder::next))
@@ -99,6 +101,7 @@ impl Responder {
 
 async fn enqueue_all(
     state: Arc<State>,
+    hooks: Arc<dyn Hooks>,
     mut requests: Messages<SubmitRequest>,
     token: Cancellation,
     tx: mpsc::Sender<InFlight>,
@@ -113,7 +116,7 @@ async fn enqueue_all(
         let Some(request) = request else { return Ok(()) };
         let (received, deadline) = (Instant::now(), deadline(&request)?);
         let token = token.expiring_at(deadline.map(Instant::into_std));
-        let pending = with_deadline(deadline, &token, enqueue(&state, request, &token)).await?;
+        let pending = with_deadline(deadline, &token, enqueue(&state, &hooks, request, &token)).await?;
         CallResources::current().release_request();
         // The client resends such a batch, so no later one may overtake it.
         let error = pending.as_ref().err().and_then(status::from_status);
@@ -127,40 +130,19 @@ async fn enqueue_all(
 }
 
 /// Enqueues a batch. Its order relative to later batches is fixed when this returns.
-///
-/// A batch for one of Chroma's collections gets the checks of a push, because Chroma might otherwise skip it.
 async fn enqueue(
     state: &Arc<State>,
+    hooks: &Arc<dyn Hooks>,
     request: SubmitRequest,
     token: &Cancellation,
 ) -> Result<PendingSubmit, Status> {
     let id = parse_collection(&request.collection)?;
-    let history = prepare(state, id).await.map_err(|error| to_status(state, error))?;
+    let history = hooks.prepare_append(id).await.map_err(|error| to_status(state, error))?;
     let pending = enqueue_prepared(state, id, request, token).await?;
-    let Some(history) = history else { return Ok(pending) };
-    let state = Arc::clone(state);
-    Ok(PendingSubmit::new(async move {
-        let appended = pending.await?;
-        // The client would resend a batch after `OutcomeUnknown`, and be told that it is stored.
-        let unknown =
-            |status: Status| Error::Remote { kind: ErrorKind::Conflict, message: status.message().into() };
-        push::confirm(&state, id, appended, history).await.map(|()| appended).map_err(unknown)
-    }))
-}
-
-/// Fences the collection if it is Chroma's. Returns the history that must outlast the commit, if there is one.
-async fn prepare(state: &Arc<State>, id: StreamId) -> RpcResult<Option<String>> {
-    let is_owned = move |state: &State| Ok(Markers::read(&state.ingest, id)?.is_owned());
-    if state.sysdb.is_none() || !state.lookup(is_owned).await? {
-        return Ok(None);
-    }
-    match push::read_prepared(state, id).await {
-        Err(RpcError::Status(status)) if status.code() == Code::Unavailable => {
-            let (address, reason) = (format!("Chroma's collection {id}"), status.message().to_owned());
-            Err(Error::Unreachable { address, reason }.into())
-        }
-        result => Ok(result?.history),
-    }
+    Ok(match history {
+        Some(history) => hooks.confirm_append(id, pending, history),
+        None => pending,
+    })
 }
 
 async fn enqueue_prepared(
@@ -171,7 +153,6 @@ async fn enqueue_prepared(
 ) -> Result<PendingSubmit, Status> {
     let reads_log = matches!(request.condition, Some(submit_request::Condition::NoneWritten(_)));
     let count = request.records.len() + request.operations.len();
-    space::make_room(state).await;
     let _lock = state.push_locks.acquire(id, reads_log).await;
     let to_status = |error| to_status(state, error);
     if state.ingest.admin().is_nonblocking() && !reads_log && count <= MAX_INLINE_RECORDS {

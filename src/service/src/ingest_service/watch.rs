@@ -9,7 +9,7 @@ use stratalog_proto::MAX_WATCHED_COLLECTIONS;
 use tokio::time::{self, MissedTickBehavior};
 use tonic::Status;
 
-use super::{ResponseStream, parse_collection, shutting_down, spawn_stream, touch_collection};
+use super::{Hooks, ResponseStream, parse_collection, shutting_down, spawn_stream, touch_collection};
 use crate::commits::CommitListener;
 use crate::error::RpcResult;
 use crate::limits::{Budget, CallResources, Quota, Reservation};
@@ -25,8 +25,10 @@ const WATCH_BYTES: u64 = 768;
 
 pub(super) fn watch(
     state: &Arc<State>,
+    hooks: &Arc<dyn Hooks>,
     mut incoming: Messages<WatchRequest>,
 ) -> ResponseStream<WatchResponse> {
+    let hooks = Arc::clone(hooks);
     spawn_stream(state, |state, tx| async move {
         let _gauge = state.metrics.track_stream(StreamKind::Watch);
         let mut subscriptions = state.metrics.track_subscriptions(0);
@@ -45,8 +47,9 @@ pub(super) fn watch(
                     let added = update_watch_set(&mut listener, &state.budget, &mut memory, &request)?;
                     let count = request.subscriptions.map_or(listener.collections().len() as u64, u64::from);
                     subscriptions.set(count);
-                    state.lookup(move |state| {
-                        request.add.iter().try_for_each(|id| touch_collection(state, id).map(drop))
+                    let hooks = Arc::clone(&hooks);
+                    state.lookup(move |_| {
+                        request.add.iter().try_for_each(|id| touch_collection(&*hooks, id).map(drop))
                     }).await?;
                     CallResources::current().release_request();
                     (statuses(&state, added).await?, 0)

@@ -14,9 +14,9 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tracing::warn;
 
+use super::call_resources::CALL;
 use super::{Pool, Reservation};
 use crate::config::Limits;
-use crate::state::CALL;
 use crate::throttle::Throttle;
 
 /// While memory is short, the client timeout is divided by this factor.
@@ -27,23 +27,23 @@ const SHORTAGE_INTERVAL: Duration = Duration::from_millis(250);
 /// Memory that calls wait for, in order.
 #[derive(Clone, Copy)]
 pub(crate) enum Queue {
-    /// Request messages as they were received. A client decides how fast it sends them.
+    /// Holds request messages as they were received. A client decides how fast it sends them.
     Uploads,
-    /// The decoded, converted and encoded forms of requests. Only the log can delay their release.
+    /// Holds the decoded, converted and encoded forms of requests. Only the log can delay their release.
     Writes,
-    /// Responses. A client decides how fast it reads them.
+    /// Holds responses. A client decides how fast it reads them.
     Reads,
 }
 
 /// Memory that calls cannot wait for, because they use it while they wait or for an unlimited time.
 #[derive(Clone, Copy)]
 pub(crate) enum Quota {
-    /// Unary calls that return records.
+    /// Covers unary calls that return records.
     ReadCalls,
-    /// Streams that do not write, and the collections that they watch.
+    /// Covers streams that do not write, and the collections that they watch.
     ReadStreams,
     WriteStreams,
-    /// The part of a unary request that a client may send before the service is ready for it.
+    /// Covers the part of a unary request that a client may send before the service is ready for it.
     Windows,
     OtherCalls,
 }

@@ -1,13 +1,16 @@
-//! What a call holds while its handler runs.
+//! Tracks the resources that a call holds while its handler runs.
 
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use stratalog::backend::Epoch;
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::Reservation;
 
 tokio::task_local! {
+    /// The deadline and the epoch that the client has set for the current call.
+    pub(crate) static CALL: (Option<std::time::Instant>, Option<Epoch>);
     static CURRENT: CallResources;
 }
 

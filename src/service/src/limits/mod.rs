@@ -9,8 +9,14 @@ mod decode_cost;
 mod page;
 mod pool;
 
+use stratalog::LogOffset;
+
 pub(crate) use self::budget::{Budget, Queue, Quota};
-pub(crate) use self::call_resources::CallResources;
+pub(crate) use self::call_resources::{CALL, CallResources};
 pub(crate) use self::decode_cost::{DecodeCost, Undecodable};
 pub(crate) use self::page::{Page, PageSize};
 pub(crate) use self::pool::{Pool, Reservation};
+
+/// The largest position accepted from a client or from Chroma. Skipping to a position also skips SeqIds, so this limit
+/// prevents their exhaustion.
+pub(crate) const MAX_POSITION: LogOffset = LogOffset(1 << 48);

@@ -24,8 +24,8 @@ use super::response_body::ResponseBody;
 use crate::auth::{Credentials, Role};
 use crate::error::internal;
 use crate::ingest_service::check_last_append;
-use crate::limits::{Budget, CallResources, Reservation};
-use crate::state::{CALL, State};
+use crate::limits::{Budget, CALL, CallResources, Reservation};
+use crate::state::State;
 use crate::throttle::Throttle;
 
 /// Health checks on anonymous connections must work when memory is short, so they are limited by number.

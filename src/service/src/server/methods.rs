@@ -86,15 +86,15 @@ impl Methods {
 }
 
 pub(super) struct Method {
-    /// `None` for health checks, which need no token.
+    /// The role that the method requires. Health checks have none, because they need no token.
     pub(super) role: Option<Role>,
     /// The source of each call's [`CALL_BYTES`].
     pub(super) quota: Quota,
-    /// Whether tonic provides the handler.
+    /// Indicates whether tonic provides the handler.
     pub(super) is_builtin: bool,
     pub(super) streams_requests: bool,
     pub(super) streams_responses: bool,
-    /// Whether a client may stop reading responses for as long as there is enough memory.
+    /// Indicates whether a client may stop reading responses for as long as there is enough memory.
     pub(super) may_pause: bool,
     pub(super) max_request_bytes: u64,
     pub(super) decode_cost: DecodeCost,

@@ -32,11 +32,10 @@ use self::methods::Methods;
 use self::readiness::Monitor;
 use crate::auth::Credentials;
 use crate::chroma::log_service_server::{self, LogServiceServer};
+use crate::cluster::{ChromaService, Cluster};
 use crate::config::Config;
 use crate::ingest_service::{IngestService, snapshot};
-use crate::log_service::ChromaService;
 use crate::state::{Readiness, State};
-use crate::sysdb::SysDb;
 use crate::telemetry;
 use crate::telemetry::traces::TraceExporter;
 use crate::v1::ingest_server::{self, IngestServer};
@@ -52,6 +51,7 @@ type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 /// A gRPC server for one log. See the [crate documentation](crate) for an example.
 pub struct Server {
     state: Arc<State>,
+    cluster: Arc<Cluster>,
     credentials: Credentials,
     listener: Listener,
     chroma_listener: Option<Listener>,
@@ -77,15 +77,15 @@ impl Server {
             snapshot::remove_orphans(&config.directory);
         }
         let traces = config.trace_endpoint.as_ref().map(TraceExporter::new).transpose()?.map(Arc::new);
-        let sysdb = config.chroma_sysdb.as_deref().map(SysDb::new).transpose()?;
-        let state = Arc::new(State::new(ingest, config, sysdb)?);
+        let state = Arc::new(State::new(ingest, config)?);
+        let cluster = Arc::new(Cluster::new(state.clone())?);
         let bind = |key, address| Listener::bind(&state, key, address);
         let listener = bind("listen", state.config.listen)?;
         let chroma_listener =
             state.config.chroma_listen.map(|address| bind("chroma_listen", address)).transpose()?;
         let status_listener =
             state.config.status_listen.map(|address| bind("status_listen", address)).transpose()?;
-        Ok(Server { state, credentials, listener, chroma_listener, status_listener, traces })
+        Ok(Server { state, cluster, credentials, listener, chroma_listener, status_listener, traces })
     }
 
     /// Returns a handle that reloads the tokens and certificates while the server is running.
@@ -129,16 +129,17 @@ impl Server {
     }
 
     async fn serve(self, signal: BoxFuture<()>) -> Result<(), BoxError> {
-        let Server { state, credentials, traces, .. } = self;
+        let Server { state, cluster, credentials, traces, .. } = self;
         // The spawned tasks must also stop if this future is dropped.
         let _shutdown_guard = state.shutdown.clone().drop_guard();
         let limit = usize::try_from(state.config.limits.max_message_bytes).unwrap_or(usize::MAX);
-        let chroma = LogServiceServer::new(ChromaService(state.clone())).max_decoding_message_size(limit);
+        let chroma = LogServiceServer::new(ChromaService(cluster.clone())).max_decoding_message_size(limit);
         let chroma = InterceptedService::new(chroma, {
-            let state = state.clone();
-            move |request| state.sysdb().map(|_| request)
+            let cluster = cluster.clone();
+            move |request| cluster.check_enabled().map(|()| request)
         });
-        let ingest = IngestServer::new(IngestService::new(state.clone())).max_decoding_message_size(limit);
+        let ingest = IngestServer::new(IngestService::new(state.clone(), cluster.clone()))
+            .max_decoding_message_size(limit);
         let reflection = tonic_reflection::server::Builder::configure()
             .register_encoded_file_descriptor_set(stratalog_proto::DESCRIPTORS)
             .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
@@ -160,8 +161,13 @@ impl Server {
         grpc_tasks.spawn(self.listener.serve_grpc(routes, methods, credentials.clone(), traces.clone()));
         let mut background_tasks = JoinSet::new();
         background_tasks.spawn(background::maintain(state.clone(), credentials.clone()));
+        background_tasks.spawn(cluster.clone().maintain());
         if let Some(listener) = self.status_listener {
-            background_tasks.spawn(listener.serve_http(telemetry::router(state.clone(), credentials)));
+            background_tasks.spawn(listener.serve_http(telemetry::router(
+                state.clone(),
+                cluster,
+                credentials,
+            )));
         }
         let is_local = state.ingest.admin().is_nonblocking();
         // No task ends before the shutdown, and a service that has lost one must not look healthy.

@@ -192,7 +192,7 @@ struct Activity {
 /// A part of a response that hyper has not yet written to the socket.
 struct Unsent {
     since: Instant,
-    /// Whether the client may leave it unread for as long as there is enough memory.
+    /// Indicates whether the client may leave it unread for as long as there is enough memory.
     may_pause: bool,
 }
 

@@ -13,7 +13,6 @@ use tonic_health::server::HealthReporter;
 use tracing::{error, info};
 
 use super::set_health;
-use crate::space::is_database_full;
 use crate::state::{Readiness, State};
 
 const LOCAL_INTERVAL: Duration = Duration::from_secs(1);
@@ -92,10 +91,10 @@ impl<'a> Monitor<'a> {
 
 fn check_log(state: &State) -> Outcome {
     let Err(error) = state.ingest.admin().check_ready() else { return Ok(()) };
-    state.space.note_error(&error);
+    state.note_if_database_full(&error);
     let readiness = match &error {
         Error::Log(error) if error.is_volume_full() => Readiness::VolumeFull,
-        error if is_database_full(error) => Readiness::VolumeFull,
+        Error::DatabaseFull { .. } => Readiness::VolumeFull,
         Error::Log(LogError::Poisoned(_)) => {
             state.log_failed.notify_one();
             Readiness::BackendUnavailable

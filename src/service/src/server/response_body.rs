@@ -24,7 +24,7 @@ const INCLUDED_BYTES: u64 = CALL_BYTES * 3 / 2;
 
 pub(super) struct ResponseBody {
     inner: Body,
-    /// Whether the handler has reserved the memory for the frames.
+    /// Indicates whether the handler has reserved the memory for the frames.
     is_reserved: bool,
     call: Arc<Call>,
     /// The rest of the current frame, and the memory for all of it.

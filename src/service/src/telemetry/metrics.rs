@@ -18,6 +18,7 @@ use super::traces::TraceExporter;
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
 
 const CORRECTIONS: &str = "stratalog_position_corrections_total";
+const FAILED_FENCES: &str = "stratalog_failed_fences_total";
 
 /// The process-wide recorder, which receives the library's counters and histograms.
 static GLOBAL: OnceLock<PrometheusHandle> = OnceLock::new();
@@ -58,7 +59,7 @@ pub(crate) struct Metrics {
     pub(super) active_requests: Arc<AtomicU64>,
     pub(super) connections: Arc<AtomicU64>,
     pub(super) subscriptions: Arc<AtomicU64>,
-    /// Open streams, indexed by [`StreamKind`].
+    /// Counts the open streams, indexed by [`StreamKind`].
     streams: [Arc<AtomicU64>; 3],
 }
 
@@ -76,6 +77,8 @@ impl Metrics {
         with_local_recorder(&recorder, || {
             describe_counter!("stratalog_requests_total", "Completed requests and streamed batches");
             describe_histogram!("stratalog_request_seconds", "Latency of requests and streamed batches");
+            describe_counter!(FAILED_FENCES, "Fences that Chroma's system database did not register");
+            counter!(FAILED_FENCES).increment(0);
             describe_counter!(CORRECTIONS, "Collections that were made to agree with Chroma's position");
             for kind in ["skipped", "rewound"] {
                 counter!(CORRECTIONS, "kind" => kind).increment(0);
@@ -125,6 +128,10 @@ impl Metrics {
 
     pub(crate) fn record_correction(&self, kind: &'static str) {
         with_local_recorder(&self.recorder, || counter!(CORRECTIONS, "kind" => kind).increment(1));
+    }
+
+    pub(crate) fn record_failed_fence(&self) {
+        with_local_recorder(&self.recorder, || counter!(FAILED_FENCES).increment(1));
     }
 
     fn record_response(&self, path: &str, code: Code, start: Instant) {
@@ -178,7 +185,7 @@ impl Drop for GaugeGuard {
     }
 }
 
-/// Middleware that records metrics and a span for each request, and logs server-side failures.
+/// Records metrics and a span for each request, and logs server-side failures.
 pub(crate) async fn instrument(
     State((metrics, traces)): State<(Arc<Metrics>, Option<Arc<TraceExporter>>)>,
     request: Request,

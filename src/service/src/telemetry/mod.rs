@@ -13,19 +13,20 @@ use axum::response::{Html, IntoResponse};
 use axum::routing::get;
 use axum::{Router, extract};
 
+pub(crate) use self::stats::ClusterStats;
 use self::stats::StatsCollector;
 use crate::auth::Credentials;
 use crate::state::{Readiness, State};
 
 /// Returns the routes of the HTTP listener.
-pub(crate) fn router(state: Arc<State>, credentials: Credentials) -> Router {
+pub(crate) fn router(state: Arc<State>, cluster: Arc<dyn ClusterStats>, credentials: Credentials) -> Router {
     Router::new()
         .route("/", get(|| async { Html(include_str!("page.html")) }))
         .route("/status.json", get(status_json))
         .route("/metrics", get(prometheus))
         .route("/healthz", get(|collector| probe(collector, Readiness::is_serving)))
         .route("/readyz", get(|collector| probe(collector, |readiness| readiness == Readiness::Ready)))
-        .with_state(StatsCollector::new(state, credentials))
+        .with_state(StatsCollector::new(state, cluster, credentials))
 }
 
 async fn status_json(collector: extract::State<StatsCollector>) -> impl IntoResponse {

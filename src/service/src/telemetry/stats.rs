@@ -12,15 +12,12 @@ use parking_lot::Mutex;
 use serde::Serialize;
 use stratalog::ingest::Error;
 use stratalog::telemetry::report_background_error;
-use stratalog::{Cursor, LogOffset, StreamId};
+use stratalog::{Backlog, Cursor, LogOffset, StreamId};
 
 use super::metrics::new_recorder;
 use crate::auth::Credentials;
 use crate::error::RpcResult;
-use crate::log_service::compaction;
-use crate::markers::Markers;
 use crate::state::{Readiness, State, now_micros};
-use crate::sysdb::SysDb;
 
 /// The maximum number of collections and of backlogs to list.
 const MAX_LISTED: usize = 50;
@@ -37,6 +34,21 @@ const BACKEND_TIMEOUT: Duration = Duration::from_secs(2);
 const SIZES_PAUSE_FACTOR: u32 = 20;
 
 type Sizes = BTreeMap<StreamId, u64>;
+
+/// Provides the statistics about Chroma's collections.
+pub(crate) trait ClusterStats: Send + Sync {
+    /// Queries the backend for the backlogs that await compaction.
+    fn backlogs(&self) -> RpcResult<Vec<Backlog>>;
+
+    /// Queries the backend for the number of collections that refuse pushes.
+    fn refused_collections(&self) -> RpcResult<u64>;
+
+    /// Returns the number of collections that Chroma has given up compacting.
+    fn abandoned_collections(&self) -> u64;
+
+    /// Returns whether the system database answers, or `None` if none is configured.
+    fn is_sysdb_available(&self) -> Option<bool>;
+}
 
 /// The contents of `/status.json`.
 #[derive(Debug, Clone, Default, Serialize)]
@@ -141,16 +153,14 @@ impl Stats {
     }
 
     /// Queries the backend, and leaves the service's own statistics unset.
-    fn query(state: &State, bytes: &Sizes, previous: Stats) -> RpcResult<Stats> {
+    fn query(state: &State, cluster: &dyn ClusterStats, bytes: &Sizes, previous: Stats) -> RpcResult<Stats> {
         let is_recent = previous.totals_valid_until > Some(Instant::now());
         let totals = if is_recent { previous } else { Stats::query_totals(state, bytes)? };
-        let mut backlogs = compaction::backlogs(state)?;
-        // Deleted collections are reported to the compactor periodically, but will never be compacted.
-        backlogs.retain(|(backlog, markers)| markers.deletion(compaction::end_of(backlog)).is_none());
-        backlogs.sort_by_key(|(backlog, _)| Reverse(backlog.records));
+        let mut backlogs = cluster.backlogs()?;
+        backlogs.sort_by_key(|backlog| Reverse(backlog.records));
         let now = now_micros();
         let age = |micros: i64| if micros > 0 { (now - micros).max(0) as f64 / 1e6 } else { 0.0 };
-        let largest = backlogs.iter().take(MAX_LISTED).map(|(backlog, _)| {
+        let largest = backlogs.iter().take(MAX_LISTED).map(|backlog| {
             let collection = backlog.stream.to_string();
             let listed = totals.largest_collections.iter().find(|listed| listed.collection == collection);
             let (name, bytes) =
@@ -163,12 +173,12 @@ impl Stats {
         });
         let mut stats = Stats {
             uncompacted_collections: backlogs.len() as u64,
-            uncompacted_records: backlogs.iter().map(|(backlog, _)| backlog.records).sum(),
+            uncompacted_records: backlogs.iter().map(|backlog| backlog.records).sum(),
             uncompacted_seconds: backlogs
                 .iter()
-                .map(|(backlog, _)| age(backlog.first_unix_micros))
+                .map(|backlog| age(backlog.first_unix_micros))
                 .fold(0.0, f64::max),
-            refused_collections: Markers::find_refused(&state.ingest, usize::MAX)?.len() as u64,
+            refused_collections: cluster.refused_collections()?,
             backlogs: largest.collect(),
             ..totals
         };
@@ -297,9 +307,10 @@ impl CursorStats {
 #[derive(Clone)]
 pub(super) struct StatsCollector {
     pub(super) state: Arc<State>,
+    cluster: Arc<dyn ClusterStats>,
     /// The result of the last successful backend query.
     cached: Arc<Mutex<Stats>>,
-    /// Held during a query, so that scrapes cannot pile up on an unresponsive backend.
+    /// A query holds this lock, so that scrapes cannot pile up on an unresponsive backend.
     querying: Arc<tokio::sync::Mutex<()>>,
     /// The sizes cost more to measure and are not exported as metrics, so they have a cache of their own.
     sizes: Arc<Mutex<Arc<Sizes>>>,
@@ -308,9 +319,10 @@ pub(super) struct StatsCollector {
 }
 
 impl StatsCollector {
-    pub(super) fn new(state: Arc<State>, credentials: Credentials) -> Self {
+    pub(super) fn new(state: Arc<State>, cluster: Arc<dyn ClusterStats>, credentials: Credentials) -> Self {
         StatsCollector {
             state,
+            cluster,
             cached: Arc::default(),
             querying: Arc::default(),
             sizes: Arc::default(),
@@ -319,7 +331,7 @@ impl StatsCollector {
         }
     }
 
-    /// Like [`collect`](Self::collect), but first measures the collections if that is due.
+    /// Works like [`collect`](Self::collect), but first measures the collections if that is due.
     pub(super) async fn collect_with_sizes(&self) -> Stats {
         if let Ok(mut valid_until) = Arc::clone(&self.sizes_valid_until).try_lock_owned()
             && Instant::now() >= *valid_until
@@ -352,8 +364,8 @@ impl StatsCollector {
                 .credentials
                 .expiry()
                 .and_then(|time| Some(time.duration_since(UNIX_EPOCH).ok()?.as_secs())),
-            abandoned_collections: self.state.backoff.lock().abandoned(),
-            sysdb_available: self.state.sysdb.as_ref().map(SysDb::is_available),
+            abandoned_collections: self.cluster.abandoned_collections(),
+            sysdb_available: self.cluster.is_sysdb_available(),
             active_requests: metrics.active_requests.load(Ordering::Relaxed),
             reserved_memory_bytes: self.state.budget.reserved(),
             connections: metrics.connections.load(Ordering::Relaxed),
@@ -369,12 +381,12 @@ impl StatsCollector {
 
     /// Updates the cache from the backend, and returns `true` on success.
     async fn refresh(&self) -> bool {
-        let StatsCollector { state, cached, querying, .. } = self.clone();
+        let StatsCollector { state, cluster, cached, querying, .. } = self.clone();
         let sizes = Arc::clone(&self.sizes.lock());
         let guard = querying.lock_owned().await;
         let task = tokio::task::spawn_blocking(move || {
             let (_guard, previous) = (guard, cached.lock().clone());
-            let stats = Stats::query(&state, &sizes, previous);
+            let stats = Stats::query(&state, &*cluster, &sizes, previous);
             let stats = stats.inspect_err(|error| report_background_error("statistics", error));
             stats.map(|stats| *cached.lock() = stats).is_ok()
         });

@@ -72,7 +72,7 @@ pub(crate) enum Fault {
     Reply(Vec<Collection>),
     /// A reply with several collections exceeds the service's limit.
     LargeSchemas,
-    /// Each question takes this long.
+    /// Each call takes this long.
     Slow(Duration),
     /// Flushes fail, as they do without object storage.
     NoFlushes,
@@ -83,7 +83,7 @@ pub(crate) enum Fault {
 #[derive(Clone)]
 pub(crate) struct Chroma {
     pub(crate) address: SocketAddr,
-    /// Whether every collection counts as registered, and any report of a deletion as true.
+    /// If this is set, collections are registered on first use, and any report of a deletion counts as true.
     is_permissive: bool,
     pub(crate) collections: Arc<Mutex<BTreeMap<String, Stored>>>,
     pub(crate) fault: Arc<Mutex<Fault>>,
@@ -100,7 +100,8 @@ impl SysDb for Chroma {
         assert!(!ids.is_empty());
         let find = |id: String| {
             let mut collections = self.collections.lock();
-            if self.is_permissive {
+            // The tests of the native API use small numbers as IDs, and those are not Chroma's.
+            if self.is_permissive && !id.starts_with("00000000") {
                 collections.entry(id.clone()).or_default();
             }
             let is_live = |stored: &Stored| !stored.is_soft_deleted && !self.is_permissive;
@@ -130,6 +131,9 @@ impl SysDb for Chroma {
         request: Request<FlushCollectionCompactionRequest>,
     ) -> Result<Response<FlushCollectionCompactionResponse>, Status> {
         let (request, fault) = (request.into_inner(), self.fault.lock().clone());
+        if let Fault::Slow(delay) = fault {
+            tokio::time::sleep(delay).await;
+        }
         if let Fault::Overtaken(job) = &fault {
             self.register(job.clone());
         }

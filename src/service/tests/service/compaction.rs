@@ -334,7 +334,7 @@ async fn confirm_deleted(service: &mut TestServer, ids: &[String]) {
 async fn ownership_survives_migration() {
     let (source, target) = (TestLog::directory_only(), TestLog::new());
     let mut service = TestServer::with_log(&source, |_| ()).await;
-    let ids = [(); 5].map(|()| new_id());
+    let ids = [new_id(), new_id(), testkit::stream(1).to_string(), new_id(), new_id()];
     let [pushed, chroma_fork, submitted, library, library_fork] = &ids;
     service.push(pushed, 5).await.unwrap();
     service.update(pushed, 2).await.unwrap();

@@ -10,6 +10,7 @@ use testkit::TIMEOUT;
 use testkit::conformance::Backend;
 use tokio::runtime::Runtime;
 
+use crate::chroma::Chroma;
 use crate::proxy;
 use crate::support::*;
 
@@ -35,6 +36,8 @@ impl Remote {
             if is_postgres() { log.open() } else { options.open_storage(Arc::new(storage.clone())).unwrap() };
         let service = RUNTIME.block_on(TestServer::with_ingest(ingest, |config| {
             log.configure(config);
+            // None of these collections is Chroma's.
+            Chroma::start().configure(config);
             config.allow_reset = true;
         }));
         let address = if is_postgres() {

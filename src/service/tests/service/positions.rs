@@ -5,14 +5,17 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
+use futures_util::future::join_all;
 use stratalog::ingest::{self, IngestOptions, Producer as _};
 use stratalog::storage::MemoryStorage;
-use stratalog::{LogOffset, SeqId};
-use stratalog_service::Config;
+use stratalog::{LogOffset, SeqId, StreamId};
 use stratalog_service::chroma::*;
+use stratalog_service::v1::SubmitRequest;
+use stratalog_service::{COMPACTION_CURSOR, Config};
 use testkit::faults::FaultyStorage;
 use testkit::{TIMEOUT, wait_until};
 use tokio::task::JoinHandle;
+use tokio::time;
 use tonic::Code;
 
 use crate::chroma::{Chroma, Client, Fault, assign};
@@ -361,7 +364,7 @@ async fn collection_is_fenced_once_before_the_first_push_of_a_history() {
     service.scout(&id).await;
     assert_eq!(chroma.get(&id).fences, 0);
     let ids = numbered("id", 0..16);
-    futures_util::future::join_all(ids.chunks(1).map(|ids| push_ids(service.client.clone(), &id, ids))).await;
+    join_all(ids.chunks(1).map(|ids| push_ids(service.client.clone(), &id, ids))).await;
     assert_eq!((chroma.get(&id).fences, chroma.get(&id).version), (1, 1));
     chroma.compact(&[service.client.clone()], 1).await;
     service.shutdown().await;
@@ -391,6 +394,7 @@ async fn push_is_rejected_until_the_fence_succeeds() {
     assert_eq!(service.push(&id, 1).await.unwrap().first_inserted_record_offset, Some(1));
     chroma.collections.lock().get_mut(&deleted).unwrap().is_soft_deleted = true;
     assert_rejected(service.push(&deleted, 1).await, Code::NotFound, "has been deleted");
+    assert_eq!(metric(service.status_address.unwrap(), "failed_fences_total"), Some(3));
     assert_eq!(metric(service.status_address.unwrap(), "sysdb_available"), Some(1));
     service.shutdown().await;
 }
@@ -408,6 +412,111 @@ async fn append_to_a_collection_of_chroma_waits_for_the_fence() {
     assert_eq!(offsets(&service, &id), 1..1);
     *chroma.fault.lock() = Fault::None;
     assert_eq!(pending.map(|pending| pending.wait().unwrap().first_log_offset.0), [1, 2, 3]);
+    service.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn append_to_a_collection_that_is_younger_than_the_backup_is_fenced() {
+    for is_job_finished in [true, false] {
+        let chroma = Chroma::start();
+        let log = TestLog::new();
+        let backup = TestLog::new();
+        serve(&log, &chroma).await.shutdown().await;
+        log.copy_to(&backup);
+        let service = serve(&log, &chroma).await;
+        let id = chroma.create();
+        let old = numbered("old", 0..60);
+        push_ids(service.client.clone(), &id, &old).await;
+        let job = chroma.begin_job(service.client.clone(), &id).await.unwrap();
+        if is_job_finished {
+            assert!(chroma.register(job.clone()));
+        }
+        service.shutdown().await;
+
+        let service = serve(&backup, &chroma).await;
+        let new = numbered("new", 0..100);
+        let records: Vec<_> = new.iter().map(ingest::OperationRecord::delete).collect();
+        connect(service.address).submit_embeddings(parse_id(&id), &records).unwrap();
+        assert!(!chroma.register(job));
+        chroma.compact(std::slice::from_ref(&service.client), 1).await;
+        assert_eq!(chroma.get(&id).records, if is_job_finished { [old, new].concat() } else { new });
+        service.shutdown().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_the_first_append_to_an_unknown_id_needs_the_system_database() {
+    let chroma = Chroma::start();
+    let service = serve(&TestLog::new(), &chroma).await;
+    let mut client = service.ingest_client().await;
+    let mut append = async |id: &str| {
+        let request =
+            SubmitRequest { collection: id.into(), operations: vec![record(0)], ..Default::default() };
+        client.submit(request).await
+    };
+    let id = new_id();
+    append(&id).await.unwrap();
+    assert!(service.ingest.collection(parse_id(&id)).attributes().unwrap().is_empty());
+    *chroma.fault.lock() = Fault::Down;
+    append(&id).await.unwrap();
+    append(&StreamId::named("notes").to_string()).await.unwrap();
+    assert_rejected(append(&new_id()).await, Code::Unavailable, "chroma_sysdb");
+    service.shutdown().await;
+}
+
+/// Repeats a call until it returns `true`. Each attempt is cancelled before a slow system database can answer.
+async fn retry_impatiently(mut call: impl AsyncFnMut() -> bool) {
+    for _ in 0..30 {
+        if time::timeout(Duration::from_secs(2), call()).await == Ok(true) {
+            return;
+        }
+    }
+    panic!("no attempt has succeeded");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn slow_system_database_delays_pushes_queries_and_polls_but_stops_none() {
+    let chroma = Chroma::start();
+    let log = TestLog::new();
+    let mut service = serve(&log, &chroma).await;
+    let ids = [(); 24].map(|()| chroma.create());
+    for id in &ids {
+        service.push(id, 5).await.unwrap();
+    }
+    service.shutdown().await;
+    let [impatient, compacted, patient @ ..] = &ids;
+    chroma.set_position(compacted, 3);
+    let migrated = new_id();
+    chroma.set_position(&migrated, 100);
+
+    *chroma.fault.lock() = Fault::Slow(Duration::from_secs(5));
+    let service = serve(&log, &chroma).await;
+    let client = || service.client.clone();
+    let new = numbered("new", 0..1);
+    tokio::join!(
+        join_all(patient.iter().map(|id| push_ids(client(), id, &new))),
+        retry_impatiently(async || {
+            push_ids(client(), impatient, &new).await;
+            true
+        }),
+        retry_impatiently(async || {
+            let request = ScoutLogsRequest { collection_id: migrated.clone(), ..Default::default() };
+            client().scout_logs(request).await.unwrap().get_ref().first_uninserted_record_offset == 101
+        }),
+        retry_impatiently(async || {
+            let request = GetAllCollectionInfoToCompactRequest::default();
+            let view = service.ingest.admin().peek(parse_id(compacted), COMPACTION_CURSOR).unwrap();
+            if view.cursor == Some(LogOffset(3)) {
+                return true;
+            }
+            client().get_all_collection_info_to_compact(request).await.unwrap();
+            false
+        }),
+    );
+    assert!(patient.iter().all(|id| offsets(&service, id) == (1..7)));
+    assert_eq!(chroma.get(impatient).fences, if is_postgres() { 1 } else { 2 });
+    assert_eq!(metric(service.status_address.unwrap(), "sysdb_available"), Some(1));
+    assert_eq!(metric(service.status_address.unwrap(), "failed_fences_total"), Some(0));
     service.shutdown().await;
 }
 
@@ -457,7 +566,7 @@ async fn long_poll_leaves_a_healthy_system_database_available() {
     for id in &ids {
         ingest.submit_embedding(parse_id(id), &ingest::OperationRecord::delete("a")).unwrap();
         let collection = ingest.collection(parse_id(id));
-        collection.cursor(stratalog_service::COMPACTION_CURSOR).advance(SeqId(0)).unwrap();
+        collection.cursor(COMPACTION_CURSOR).advance(SeqId(0)).unwrap();
         collection.set_attribute(stratalog::backend::CHROMA_OWNER, "").unwrap();
     }
     let mut service = TestServer::with_ingest(ingest, |config| {
@@ -465,7 +574,7 @@ async fn long_poll_leaves_a_healthy_system_database_available() {
         enable_status(config);
     })
     .await;
-    // Asking about all of them would take longer than the limit on one call.
+    // Asking about all of them would take longer than a poll waits.
     *chroma.fault.lock() = Fault::Slow(Duration::from_millis(700));
     assert_eq!(service.dirty(1).await.len(), ids.len());
     assert_eq!(metric(service.status_address.unwrap(), "sysdb_available"), Some(1));
@@ -673,6 +782,7 @@ async fn without_an_answer_only_checked_collections_accept_pushes_and_nothing_is
         assert_eq!(service.scout(&unchecked).await, (1, 1));
         wait_for_metric(status, "sysdb_available", 0);
     }
+    *chroma.fault.lock() = Fault::Down;
     chroma.set_position(&checked, 10);
     service.report(&checked, 10).await.unwrap();
     assert_eq!(service.dirty(1).await, [(checked.clone(), 1)]);

@@ -106,7 +106,9 @@ async fn metrics_follow_subscriptions_purges_and_deletions() {
 
 #[test]
 fn daemon_reports_recovery_writes_and_deletions() {
-    let (log, id, output) = (TestLog::directory_only(), testkit::stream(1), temp_file(""));
+    let log = TestLog::directory_only();
+    let id = stratalog::StreamId::named("notes");
+    let output = temp_file("");
     let records = vec![OperationRecord::delete("a"); 5];
     let (daemon, address) = Daemon::spawn(&mut Daemon::command(&log));
     connect(address).submit_embeddings(id, &records).unwrap();

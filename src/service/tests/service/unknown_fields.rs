@@ -9,7 +9,7 @@ use tonic::{Code, Request};
 use crate::hostile_input::{call, methods};
 use crate::support::*;
 
-const COLLECTION: StreamId = StreamId::from_u128(1);
+const COLLECTION: StreamId = StreamId::from_u128(0xc011 << 112);
 const UNKNOWN: u32 = 77;
 
 fn field(number: u32, contents: &[u8]) -> Vec<u8> {

@@ -75,6 +75,20 @@ pub enum Error {
         /// A description of the last failure.
         reason: String,
     },
+    /// The database rolled back a write for lack of space. Nothing was written.
+    #[error("the database's disk is full: {reason}")]
+    DatabaseFull {
+        /// The database's message.
+        reason: String,
+    },
+    /// The database holds no log, and the options do not allow creating one.
+    #[error("{address}: no log in schema {schema}; check the address")]
+    NoLog {
+        /// The database's address.
+        address: String,
+        /// The schema in which the log was expected.
+        schema: String,
+    },
     /// The server reported an error that has no more specific variant.
     #[error("{message}")]
     Remote {
@@ -93,11 +107,11 @@ impl Error {
     #[must_use]
     pub fn kind(&self) -> ErrorKind {
         match self {
-            Error::BatchSize { .. } | Error::Record { .. } | Error::NotARecord(_) => {
+            Error::BatchSize { .. } | Error::Record { .. } | Error::NotARecord(_) | Error::NoLog { .. } => {
                 ErrorKind::InvalidArgument
             }
             Error::IdConflict { .. } | Error::OutcomeUnknown { .. } => ErrorKind::Conflict,
-            Error::Unreachable { .. } => ErrorKind::Retry,
+            Error::Unreachable { .. } | Error::DatabaseFull { .. } => ErrorKind::Retry,
             Error::Remote { kind, .. } => *kind,
             Error::Log(error) => error.kind(),
         }

@@ -1,4 +1,4 @@
-//! Handlers for the administrative calls: inspection, scrubbing and garbage collection.
+//! Handles the administrative calls: inspection, scrubbing and garbage collection.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,16 +7,17 @@ use serde_json::json;
 use stratalog::LogOffset;
 use tonic::Status;
 
-use super::{compaction, parse_collection};
+use super::parse_collection;
 use crate::chroma::garbage_collect_phase2_request::LogToCollect;
 use crate::chroma::scrub_log_request::LogToScrub;
 use crate::chroma::{
     GarbageCollectPhase2Request, InspectDirtyLogResponse, InspectLogStateRequest, InspectLogStateResponse,
     ScrubLogRequest, ScrubLogResponse,
 };
+use crate::cluster::markers::View;
+use crate::cluster::purger;
+use crate::cluster::reconcile::Reconciler;
 use crate::error::{RpcError, RpcResult};
-use crate::markers::View;
-use crate::purger;
 use crate::state::State;
 
 const SCRUB_PAGE_BYTES: u64 = 4 << 20;
@@ -39,13 +40,14 @@ pub(super) fn log_state(
         "next_log_offset": range.end.0,
         "cursors": cursors,
     });
-    let (start, limit) = (View::read(&state.ingest, id)?.compacted().0 + 1, range.end.0);
+    let start = View::read(&state.ingest, id)?.compacted().0 + 1;
+    let limit = range.end.0;
     Ok(InspectLogStateResponse { debug: format!("{json:#}"), start, limit, json: json.to_string() })
 }
 
 /// Reports the compaction backlogs in the format of Chroma's dirty log.
 pub(super) fn dirty_log(state: &State) -> RpcResult<InspectDirtyLogResponse> {
-    let markers = compaction::backlogs(state)?.into_iter().map(|(backlog, _)| {
+    let markers = purger::backlogs(&state.ingest)?.into_iter().map(|(backlog, _)| {
         json!({ "mark_dirty": {
             "collection_id": backlog.stream.to_string(),
             "log_position": backlog.first_log_offset.0,
@@ -84,12 +86,13 @@ pub(super) fn scrub(state: &State, request: &ScrubLogRequest) -> RpcResult<Scrub
 
 /// Purges the records that all cursors have consumed and whose retention period has expired.
 pub(super) async fn collect_garbage(
-    state: &Arc<State>,
+    reconciler: &Arc<Reconciler>,
     request: GarbageCollectPhase2Request,
 ) -> RpcResult<()> {
     match &request.log_to_collect {
         Some(LogToCollect::CollectionId(id)) => {
-            purger::purge_expired(state, &[parse_collection(id)?], state.config.retention.compacted()).await
+            let age = reconciler.state.config.retention.compacted();
+            purger::purge_expired(reconciler, &[parse_collection(id)?], age).await
         }
         Some(LogToCollect::DirtyLog(_)) => Err(no_dirty_log()),
         None => Err(Status::not_found("log_to_collect is required").into()),

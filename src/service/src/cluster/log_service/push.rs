@@ -1,31 +1,30 @@
-//! Handlers for `PushLogs` and `ForkLogs`.
+//! Handles `PushLogs` and `ForkLogs`.
 
 use std::sync::Arc;
 
 use stratalog::backend::AppendOptions;
 use stratalog::ingest::{Error, PendingSubmit, Producer as _};
-use stratalog::{Appended, Condition, LogOffset, StreamId};
+use stratalog::{Condition, LogOffset, StreamId};
 use stratalog_proto::record::from_wire;
 use tonic::Status;
 
-use super::{check_database, dedup, parse_collection, status};
+use super::{check_database, dedup, parse_collection};
 use crate::chroma::{
     Cmek, ForkLogsRequest, ForkLogsResponse, OperationRecord, PushLogsCondition, PushLogsRequest,
     PushLogsResponse,
 };
+use crate::cluster::markers::View;
+use crate::cluster::{Cluster, status};
 use crate::error::{RpcError, RpcResult, invalid_argument, invalid_record};
-use crate::markers::View;
 use crate::state::{CancelOnDrop, MAX_INLINE_RECORDS, State};
-use crate::{reconcile, space};
 
-const MAX_CHECKS: usize = 4;
-
-pub(super) async fn push(state: &Arc<State>, request: PushLogsRequest) -> RpcResult<PushLogsResponse> {
+pub(super) async fn push(cluster: &Arc<Cluster>, request: PushLogsRequest) -> RpcResult<PushLogsResponse> {
+    let state = &cluster.state;
     let id = parse_collection(&request.collection_id)?;
     let count = request.records.len();
     let guard = CancelOnDrop::default();
-    space::make_room(state).await;
-    let view = read_prepared(state, id).await?;
+    cluster.space.make_room().await;
+    let view = prepare(cluster, id).await?;
     let history = view.history.clone();
     let lock = state.push_locks.acquire(id, request.condition.is_some()).await;
     // Conditions and deduplication read from the log, which can block.
@@ -34,14 +33,15 @@ pub(super) async fn push(state: &Arc<State>, request: PushLogsRequest) -> RpcRes
         && count <= MAX_INLINE_RECORDS
         && state.ingest.admin().is_nonblocking();
     let pending = if can_run_inline {
-        submit(state, &view, request)?
+        submit(cluster, &view, request)?
     } else {
-        state.blocking_with(guard.token(), move |state| submit(state, &view, request)).await?
+        let cluster = Arc::clone(cluster);
+        state.blocking_with(guard.token(), move |_| submit(&cluster, &view, request)).await?
     };
     drop(lock);
     let appended = pending.await.map_err(|error| push_error(state, &error))?;
     if let Some(history) = history {
-        confirm(state, id, appended, history).await?;
+        cluster.fences.confirm(id, appended, history).await?;
     }
     Ok(PushLogsResponse {
         record_count: i32::try_from(count).unwrap_or(i32::MAX),
@@ -50,60 +50,30 @@ pub(super) async fn push(state: &Arc<State>, request: PushLogsRequest) -> RpcRes
     })
 }
 
-/// Reads the state of a collection, once it agrees with Chroma's position and has been fenced.
-pub(crate) async fn read_prepared(state: &Arc<State>, id: StreamId) -> RpcResult<View> {
-    state.backoff.lock().note_served(id);
-    let read = move |state: &State| View::read(&state.ingest, id).map_err(|error| push_error(state, &error));
-    let mut view = state.lookup(read).await?;
-    for _ in 0..MAX_CHECKS {
-        if reconcile::is_prepared(state, &view) {
-            return Ok(view);
-        }
-        reconcile::prepare(state, view).await?;
-        view = state.lookup(read).await?;
+/// Returns the state of a collection, once it is ready for writes.
+async fn prepare(cluster: &Cluster, id: StreamId) -> RpcResult<View> {
+    cluster.backoff.lock().note_served(id);
+    let result = cluster.fences.prepare(id).await;
+    if let Err(RpcError::Backend(error)) = &result {
+        cluster.state.shut_down_if_fatal(error);
     }
-    Err(status::try_again("the collection keeps changing while its position is checked").into())
+    result
 }
 
-/// Fails if Chroma may never read a batch, because the database was restored after the collection had been checked.
-///
-/// An append outlasts an outage of the database, and a compaction can pass it until the collection is fenced again.
-pub(crate) async fn confirm(
-    state: &Arc<State>,
-    id: StreamId,
-    batch: Appended,
-    history: String,
-) -> Result<(), Status> {
-    let reason = match will_be_read(state, id, batch, history).await {
-        Ok(true) => return Ok(()),
-        Ok(false) => "the database may have been restored meanwhile".to_owned(),
-        Err(error) => error.to_string(),
-    };
-    Err(Status::internal(format!("the outcome of the push is unknown: {reason}")))
-}
-
-async fn will_be_read(state: &Arc<State>, id: StreamId, batch: Appended, history: String) -> RpcResult<bool> {
-    if state.lookup(move |state| Ok(View::read(&state.ingest, id)?.history)).await? == Some(history) {
-        return Ok(true);
-    }
-    read_prepared(state, id).await?;
-    let (answer, first) = (reconcile::check(state, id).await?, batch.first_log_offset);
-    let stored = state.lookup(move |state| Ok(state.ingest.collection(id).seq_id_at(first)?)).await?;
-    Ok(answer.is_some_and(|(progress, _)| progress.position < first) && stored == Some(batch.first_seq_id))
-}
-
-fn submit(state: &State, view: &View, request: PushLogsRequest) -> RpcResult<PendingSubmit> {
+fn submit(cluster: &Cluster, view: &View, request: PushLogsRequest) -> RpcResult<PendingSubmit> {
+    let state = &cluster.state;
     let id = view.id;
     check_database(&request.database_name)?;
     check_no_cmek(request.cmek.as_ref())?;
-    let (count, max) = (request.records.len(), state.ingest.max_batch_size().min(i32::MAX as usize));
+    let count = request.records.len();
+    let max = state.ingest.max_batch_size().min(i32::MAX as usize);
     if count == 0 {
         return Err(invalid_argument("Too few records: a push must contain at least one"));
     }
     if count > max {
         return Err(invalid_argument(format!("Too many records: expected at most {max}, found {count}")));
     }
-    admit(state, view)?;
+    admit(cluster, view)?;
     let is_legacy = request.database_name.is_empty() && request.condition.is_none();
     let condition =
         request.condition.map(|condition| parse_condition(condition, &request.records)).transpose()?;
@@ -121,20 +91,23 @@ fn submit(state: &State, view: &View, request: PushLogsRequest) -> RpcResult<Pen
 }
 
 /// Creates a collection that starts with the uncompacted records of another.
-pub(super) async fn fork(state: &Arc<State>, request: ForkLogsRequest) -> RpcResult<ForkLogsResponse> {
+pub(super) async fn fork(cluster: &Arc<Cluster>, request: ForkLogsRequest) -> RpcResult<ForkLogsResponse> {
     let source = parse_collection(&request.source_collection_id)?;
     let target = parse_collection(&request.target_collection_id)?;
     check_database(&request.database_name)?;
     check_no_cmek(request.cmek.as_ref())?;
     // The fork must start no later than the current position. A failure matters only if the source is unchecked.
-    let _ = reconcile::check(state, source).await;
-    let view = read_prepared(state, source).await?;
-    state.blocking(move |state| state.durably(|| create_fork(state, &view, target))).await
+    let _ = cluster.reconciler.check(source).await;
+    let view = prepare(cluster, source).await?;
+    let shared = Arc::clone(cluster);
+    cluster.state.blocking(move |state| state.durably(|| create_fork(&shared, &view, target))).await
 }
 
-fn create_fork(state: &State, source: &View, target: StreamId) -> RpcResult<ForkLogsResponse> {
-    admit(state, source)?;
-    let (ingest, compacted) = (&state.ingest, source.compacted());
+fn create_fork(cluster: &Cluster, source: &View, target: StreamId) -> RpcResult<ForkLogsResponse> {
+    let state = &cluster.state;
+    admit(cluster, source)?;
+    let ingest = &state.ingest;
+    let compacted = source.compacted();
     let last = ingest.collection(source.id).fork(target, compacted.next())?;
     // A fork of an empty source stays unmarked so that it can be retried.
     if last > LogOffset(0) {
@@ -143,15 +116,16 @@ fn create_fork(state: &State, source: &View, target: StreamId) -> RpcResult<Fork
         // Chroma registers the target only after this call, with the position of the source and no compaction.
         if view.history == source.history {
             view.set_fenced(ingest, &state.instance)?;
-            state.checked.insert(target);
+            cluster.reconciler.checked.insert(target);
         }
     }
     Ok(ForkLogsResponse { compaction_offset: compacted.0, enumeration_offset: last.0 })
 }
 
 /// Checks that Chroma's compactor is not too far behind.
-fn admit(state: &State, view: &View) -> RpcResult<()> {
-    if let Some(setting) = state.space.exceeded_limit(view.id) {
+fn admit(cluster: &Cluster, view: &View) -> RpcResult<()> {
+    let state = &cluster.state;
+    if let Some(setting) = cluster.space.exceeded_limit(view.id) {
         return Err(status::over_size_limit(setting).into());
     }
     let backlog = view.offsets.end.0.saturating_sub(view.compacted().next().0);

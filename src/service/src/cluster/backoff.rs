@@ -18,7 +18,7 @@ const LAST_CHANCE: u32 = 4;
 
 /// The collections whose compaction keeps failing. Losing this state only causes one more attempt.
 #[derive(Default)]
-pub(crate) struct Backoff {
+pub(super) struct Backoff {
     waits: HashMap<StreamId, Wait>,
     has_updated: bool,
 }
@@ -30,30 +30,30 @@ struct Wait {
 }
 
 impl Backoff {
-    /// Records the failure counts of all collections that have a backlog. `None` keeps the previous count.
-    pub(crate) fn update(&mut self, counts: impl Iterator<Item = (StreamId, Option<u32>)>) {
+    /// Records the failure counts of all collections that have a backlog.
+    pub(super) fn update(&mut self, counts: impl Iterator<Item = (StreamId, u32)>) {
         let waits = counts.filter_map(|(id, failures)| {
-            let failures = failures.or_else(|| Some(self.waits.get(&id)?.failures))?;
             let wait = WAITS.get(failures.min(LAST_CHANCE).checked_sub(2)? as usize)?;
             // A replica that has just started may be the one that was missing.
             let wait = if self.has_updated || failures >= LAST_CHANCE { *wait } else { Duration::ZERO };
             let current = self.waits.get(&id).copied().filter(|wait| wait.failures == failures);
             Some((id, current.unwrap_or(Wait { failures, until: Instant::now() + wait })))
         });
-        (self.waits, self.has_updated) = (waits.collect(), true);
+        self.waits = waits.collect();
+        self.has_updated = true;
     }
 
     /// Ends the wait of a collection for which Chroma has sent this replica a request.
-    pub(crate) fn note_served(&mut self, id: StreamId) {
+    pub(super) fn note_served(&mut self, id: StreamId) {
         self.waits.entry(id).and_modify(|wait| wait.until = Instant::now());
     }
 
-    pub(crate) fn is_waiting(&self, id: StreamId) -> bool {
+    pub(super) fn is_waiting(&self, id: StreamId) -> bool {
         self.waits.get(&id).is_some_and(|wait| Instant::now() < wait.until)
     }
 
     /// Returns the number of collections on which Chroma has given up.
-    pub(crate) fn abandoned(&self) -> u64 {
+    pub(super) fn abandoned(&self) -> u64 {
         self.waits.values().filter(|wait| wait.failures > LAST_CHANCE).count() as u64
     }
 }

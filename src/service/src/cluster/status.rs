@@ -9,13 +9,16 @@ use stratalog_proto::status::{to_status, with_backoff};
 use tonic::Status;
 use tonic::metadata::MetadataValue;
 
-use crate::space;
-
 const PULL_LOGS_REASON: &str = "pull-logs-reason";
 
 /// Tells the client to repeat a request that has written nothing.
-pub(crate) fn try_again(message: impl Into<String>) -> Status {
+pub(super) fn try_again(message: impl Into<String>) -> Status {
     with_backoff(Status::unavailable(message), "unavailable")
+}
+
+/// Tells the client to repeat a request whose check has lost too many races.
+pub(super) fn keeps_changing() -> Status {
+    try_again("the collection keeps changing while its position is checked")
 }
 
 /// Tells the client to back off until the compactor has caught up.
@@ -24,14 +27,14 @@ pub(super) fn needs_compaction(backlog: u64, limit: u64) -> Status {
     with_backoff(Status::resource_exhausted(message), "compaction")
 }
 
-/// Like [`needs_compaction`], for the size limit in `setting`.
+/// Works like [`needs_compaction`], but names the size limit in `setting`.
 pub(super) fn over_size_limit(setting: &str) -> Status {
     let message = format!("log needs compaction; too full: the uncompacted records exceed {setting}");
     with_backoff(Status::resource_exhausted(message), "compaction")
 }
 
 /// Explains that records after Chroma's `position` have been purged.
-pub(crate) fn purged_too_early(id: StreamId, position: LogOffset, purged: LogOffset) -> String {
+pub(super) fn purged_too_early(id: StreamId, position: LogOffset, purged: LogOffset) -> String {
     format!(
         "offsets {} to {purged} of collection {id} are no longer in the log, but Chroma has not compacted them. \
          Pushes are refused because Chroma cannot read past a gap. Unless the log has been restored too, restore a \
@@ -49,7 +52,7 @@ pub(super) fn purged(detail: &str) -> Status {
 }
 
 /// Reports that Chroma does not know a collection.
-pub(crate) fn unregistered(id: StreamId) -> Status {
+pub(super) fn unregistered(id: StreamId) -> Status {
     Status::not_found(format!(
         "collection {id} is not in the system database at chroma_sysdb, or has been deleted, so Chroma would never \
          read its records"
@@ -63,9 +66,7 @@ pub(super) fn from_error(error: &Error) -> Status {
             with_backoff(Status::resource_exhausted(message), "batching")
         }
         Error::Log(cause) if cause.is_volume_full() => with_backoff(to_status(error), "volume-full"),
-        _ if space::is_database_full(error) => {
-            with_backoff(Status::resource_exhausted(message), "volume-full")
-        }
+        Error::DatabaseFull { .. } => with_backoff(Status::resource_exhausted(message), "volume-full"),
         Error::Log(LogError::Purged { .. } | LogError::Gone { .. }) => purged(&message),
         Error::Log(LogError::StreamExists { .. }) => Status::already_exists(message),
         Error::Log(LogError::CursorNotFound { .. }) => Status::not_found(message),
@@ -82,7 +83,7 @@ pub(super) fn from_error(error: &Error) -> Status {
     }
 }
 
-/// Like [`from_error`], but also handles failed conditions and writes that may have been applied.
+/// Works like [`from_error`], but also handles failed conditions and writes that may have been applied.
 pub(super) fn from_push_error(error: &Error) -> Status {
     match error {
         // Chroma's clients match on this exact message.
@@ -96,7 +97,7 @@ pub(super) fn from_push_error(error: &Error) -> Status {
         // `Closed` is not among these, because closing a database connection abandons the commits in flight.
         Error::Log(LogError::QueueFull { .. }) | Error::Unreachable { .. } => from_error(error),
         Error::Log(cause) if cause.is_volume_full() => from_error(error),
-        _ if space::is_database_full(error) => from_error(error),
+        Error::DatabaseFull { .. } => from_error(error),
         Error::OutcomeUnknown { .. } => Status::internal(error.to_string()),
         _ if matches!(error, Error::Log(LogError::Io { .. }))
             || matches!(error.kind(), ErrorKind::Retry | ErrorKind::Reopen) =>

@@ -1,7 +1,6 @@
 //! A client of Chroma's system database, which knows how far each collection has been compacted.
 
-use std::collections::{HashMap, HashSet};
-use std::pin::pin;
+use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -20,36 +19,34 @@ use tonic::{Code, Request, Status};
 use tonic_prost::ProstCodec;
 use tracing::{error, info};
 
+use super::status::try_again;
 use crate::chroma::{
     Collection, CollectionIdsFilter, FlushCollectionCompactionRequest, GetCollectionsRequest,
 };
-use crate::config::ConfigError;
-use crate::log_service::status::try_again;
-use crate::markers::MAX_POSITION;
+use crate::limits::MAX_POSITION;
 
-/// The limit on each call. Chroma's clients wait for five seconds by default.
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(3);
-/// The time after which a [survey](SysDb::survey) leaves the remaining collections to the next one.
-const SURVEY_TIME: Duration = Duration::from_secs(2);
-pub(crate) const IDS_PER_CALL: usize = 100;
+/// The limit on each call. It allows for a name lookup that waits five seconds for a dead server, and for a flush that
+/// writes to slow object storage.
+pub(super) const TIMEOUT: Duration = Duration::from_secs(15);
+pub(super) const IDS_PER_CALL: usize = 100;
 /// A reply includes the schema and metadata of each collection.
 const MAX_REPLY_BYTES: usize = 16 << 20;
-const MAX_CALLS: usize = 16;
+pub(super) const MAX_CALLS: usize = 64;
 /// A survey must leave calls for the pushes.
 const MAX_CALLS_PER_SURVEY: usize = 4;
 
-/// What the system database knows about a collection.
+/// The progress of a collection's compaction, according to the system database.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Progress {
+pub(super) struct Progress {
     /// The offset of the last compacted record.
-    pub(crate) position: LogOffset,
+    pub(super) position: LogOffset,
     /// The number of compactions that have failed since the last successful one.
-    pub(crate) failures: u32,
+    pub(super) failures: u32,
 }
 
 type Answers = HashMap<StreamId, (Progress, Collection)>;
 
-pub(crate) struct SysDb {
+pub(super) struct SysDb {
     endpoint: Endpoint,
     channel: Mutex<Channel>,
     calls: Semaphore,
@@ -58,14 +55,15 @@ pub(crate) struct SysDb {
 
 impl SysDb {
     /// Creates a client, which connects when it is first used.
-    pub(crate) fn new(address: &str) -> Result<SysDb, ConfigError> {
-        let endpoint = parse_address(address)?.connect_timeout(TIMEOUT);
-        let (channel, calls) = (Mutex::new(endpoint.connect_lazy()), Semaphore::new(MAX_CALLS));
-        Ok(SysDb { endpoint, channel, calls, is_available: AtomicBool::new(true) })
+    pub(super) fn new(endpoint: Endpoint) -> SysDb {
+        let endpoint = endpoint.connect_timeout(TIMEOUT);
+        let channel = Mutex::new(endpoint.connect_lazy());
+        let calls = Semaphore::new(MAX_CALLS);
+        SysDb { endpoint, channel, calls, is_available: AtomicBool::new(true) }
     }
 
     /// Returns whether the latest call has succeeded.
-    pub(crate) fn is_available(&self) -> bool {
+    pub(super) fn is_available(&self) -> bool {
         self.is_available.load(Ordering::Relaxed)
     }
 
@@ -73,12 +71,12 @@ impl SysDb {
     /// soft-deleted. Takes up to [`IDS_PER_CALL`] IDs.
     ///
     /// The error tells Chroma's clients to retry.
-    pub(crate) async fn ask(&self, ids: &[StreamId]) -> Result<Answers, Status> {
+    pub(super) async fn ask(&self, ids: &[StreamId]) -> Result<Answers, Status> {
         self.get_collections(ids, true).await
     }
 
-    /// Like [`ask`](Self::ask), but omits soft-deleted collections.
-    pub(crate) async fn ask_live(&self, ids: &[StreamId]) -> Result<Answers, Status> {
+    /// Works like [`ask`](Self::ask), but omits soft-deleted collections.
+    pub(super) async fn ask_live(&self, ids: &[StreamId]) -> Result<Answers, Status> {
         self.get_collections(ids, false).await
     }
 
@@ -104,19 +102,13 @@ impl SysDb {
         Ok(all)
     }
 
-    /// Asks about as many of `ids` as time allows, in random order. Those that are not registered map to `None`.
-    pub(crate) async fn survey(
-        &self,
-        ids: HashSet<StreamId>,
-    ) -> Result<HashMap<StreamId, Option<Progress>>, Status> {
-        let (ids, mut all) = (Vec::from_iter(ids), HashMap::new());
-        let calls =
-            Vec::from_iter(ids.chunks(IDS_PER_CALL).map(|ids| async move { (ids, self.ask(ids).await) }));
-        let replies = stream::iter(calls).buffer_unordered(MAX_CALLS_PER_SURVEY);
-        let mut replies = pin!(replies.take_until(time::sleep(SURVEY_TIME)));
-        while let Some((ids, reply)) = replies.next().await {
-            let reply = reply?;
-            all.extend(ids.iter().map(|id| (*id, reply.get(id).map(|(progress, _)| *progress))));
+    /// Returns the progress of those collections that are registered. Takes any number of IDs.
+    pub(super) async fn survey(&self, ids: &[StreamId]) -> Result<HashMap<StreamId, Progress>, Status> {
+        let calls = Vec::from_iter(ids.chunks(IDS_PER_CALL).map(|ids| self.ask(ids)));
+        let mut replies = stream::iter(calls).buffer_unordered(MAX_CALLS_PER_SURVEY);
+        let mut all = HashMap::new();
+        while let Some(reply) = replies.next().await {
+            all.extend(reply?.into_iter().map(|(id, (progress, _))| (id, progress)));
         }
         Ok(all)
     }
@@ -124,7 +116,7 @@ impl SysDb {
     /// Registers a compaction that changes nothing but the collection's version and its failure count.
     ///
     /// Fails if the version is no longer that of `collection`.
-    pub(crate) async fn raise_version(&self, collection: Collection) -> Result<(), Status> {
+    pub(super) async fn raise_version(&self, collection: Collection) -> Result<(), Status> {
         let request = FlushCollectionCompactionRequest {
             tenant_id: collection.tenant,
             database_name: Some(collection.database),
@@ -167,21 +159,8 @@ impl SysDb {
 }
 
 /// Describes an error of the system database, whose message may have any length.
-pub(crate) fn describe(status: &Status) -> String {
+pub(super) fn describe(status: &Status) -> String {
     format!("{:?}: {:.200}", status.code(), status.message())
-}
-
-/// Parses `HOST:PORT`, optionally preceded by `http://`.
-pub(crate) fn parse_address(address: &str) -> Result<Endpoint, ConfigError> {
-    let authority = address.strip_prefix("http://").unwrap_or(address).trim_end_matches('/');
-    let endpoint = Endpoint::from_shared(format!("http://{authority}")).ok();
-    endpoint.filter(|endpoint| endpoint.uri().port().is_some() && !authority.contains(['/', '@'])).ok_or_else(
-        || {
-            ConfigError(
-                "chroma_sysdb: expected the host and port of a gRPC service, such as sysdb:50051".to_owned(),
-            )
-        },
-    )
 }
 
 /// A `GetCollectionsResponse` that keeps only enough collections to show that there are too many. An empty one

@@ -1,37 +1,40 @@
-//! Handlers for Chroma's compactor, which lists backlogs and reports its progress.
+//! Serves Chroma's compactor, which lists backlogs and reports its progress.
 
 use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use stratalog::{Backlog, LogOffset, StreamId};
+use tokio::time;
 use tonic::Status;
 
-use super::{check_database, parse_collection};
+use super::{SYSDB_WAIT, check_database, parse_collection};
 use crate::chroma::{
     CollectionInfo, GetAllCollectionInfoToCompactRequest, GetAllCollectionInfoToCompactResponse,
     PurgeDirtyForCollectionRequest, UpdateCollectionLogOffsetRequest,
 };
+use crate::cluster::markers::{COMPACTION_CURSOR, Markers};
+use crate::cluster::{Cluster, purger, sysdb, timers};
 use crate::error::{RpcError, RpcResult, invalid_argument};
-use crate::markers::{COMPACTION_CURSOR, MAX_POSITION, Markers};
+use crate::limits::MAX_POSITION;
 use crate::state::{State, now_micros};
-use crate::{purger, reconcile};
 
-/// The time after which a poll leaves the remaining checks to the next one.
-const CHECK_TIME: Duration = Duration::from_secs(1);
+/// The time after which a survey leaves the remaining checks to the next one.
+const CHECK_TIME: Duration = Duration::from_secs(10);
 
 /// Handles the report that a collection is compacted up to an offset.
 ///
 /// The report may have been delayed past a restore, so only the system database's answer counts.
 pub(super) async fn update_offset(
-    state: &Arc<State>,
+    cluster: &Arc<Cluster>,
     request: UpdateCollectionLogOffsetRequest,
 ) -> RpcResult<()> {
     let (id, _) = parse_position(&request)?;
-    match reconcile::check(state, id).await {
+    match cluster.reconciler.check(id).await {
         // The compactor abandons a batch of reports at the first error, and its next poll repeats the check.
         Ok(_) | Err(RpcError::Status(_)) => {
-            state
+            cluster
+                .state
                 .blocking(move |state| Ok(Markers::read(&state.ingest, id)?.cancel_deletion(&state.ingest)?))
                 .await
         }
@@ -45,7 +48,7 @@ pub(super) fn roll_back_offset(state: &State, request: &UpdateCollectionLogOffse
     let collection = state.ingest.collection(id);
     let past_end = || Status::failed_precondition(format!("collection {id} ends before position {position}"));
     collection.cursor(COMPACTION_CURSOR).rollback(collection.seq_id_at(position)?.ok_or_else(past_end)?)?;
-    Ok(purger::restart(&state.ingest, id, position)?)
+    Ok(timers::restart(&state.ingest, id, position)?)
 }
 
 fn parse_position(request: &UpdateCollectionLogOffsetRequest) -> RpcResult<(StreamId, LogOffset)> {
@@ -58,35 +61,23 @@ fn parse_position(request: &UpdateCollectionLogOffsetRequest) -> RpcResult<(Stre
 
 /// Lists the collections whose backlog is large enough or old enough to compact.
 pub(super) async fn list_candidates(
-    state: &Arc<State>,
+    cluster: &Arc<Cluster>,
     request: GetAllCollectionInfoToCompactRequest,
 ) -> RpcResult<GetAllCollectionInfoToCompactResponse> {
-    let list = |state: &State| state.durably(|| backlogs(state));
+    let state = &cluster.state;
+    let list = |state: &State| state.durably(|| Ok(purger::backlogs(&state.ingest)?));
     let mut all = state.blocking(list).await?;
     // The compactor may be able to reach the system database even if the service cannot.
-    if let Ok(answers) = state.sysdb()?.survey(all.iter().map(|(_, markers)| markers.id).collect()).await {
-        let failures = |id| answers.get(&id).map(|known| known.map_or(0, |known| known.failures));
-        state.backoff.lock().update(all.iter().map(|(_, markers)| (markers.id, failures(markers.id))));
-        let (start, mut has_checked) = (Instant::now(), false);
-        for (backlog, markers) in all.iter().filter(|(_, markers)| markers.refusal().is_none()) {
-            let Some(answer) = answers.get(&markers.id) else { continue };
-            match answer {
-                Some(known) if known.position.next() == backlog.first_log_offset => {}
-                Some(_) if start.elapsed() > CHECK_TIME => {}
-                // One collection's failure must not keep the others from being compacted.
-                Some(_) => (_, has_checked) = (reconcile::check(state, markers.id).await, true),
-                None => state.checked.remove(markers.id),
-            }
-        }
-        if has_checked {
-            all = state.blocking(list).await?;
-        }
+    let has_changed = cluster.survey.run((), survey(Arc::clone(cluster), all.clone()));
+    if time::timeout(SYSDB_WAIT, has_changed).await.ok().flatten().unwrap_or(true) {
+        all = state.blocking(list).await?;
     }
 
     let max_age_micros = state.config.limits.compact_after_seconds.saturating_mul(1_000_000);
     // Timestamps stay in the future after a clock that ran ahead has been corrected.
     let is_old = |backlog: &Backlog| now_micros().abs_diff(backlog.first_unix_micros) >= max_age_micros;
-    let (backoff, is_only_replica) = (state.backoff.lock(), state.config.backend.is_none());
+    let backoff = cluster.backoff.lock();
+    let is_only_replica = state.config.backend.is_none();
     // The jobs of a refused collection cannot succeed, and would take the slots of others.
     all.retain(|(backlog, markers)| {
         markers.refusal().is_none()
@@ -102,40 +93,47 @@ pub(super) async fn list_candidates(
     Ok(GetAllCollectionInfoToCompactResponse { all_collection_info: candidates.collect() })
 }
 
+/// Updates the failure counts of the backlogs, and checks those that do not start at Chroma's position. Returns whether
+/// it has checked any.
+async fn survey(cluster: Arc<Cluster>, backlogs: Vec<(Backlog, Markers)>) -> bool {
+    let reconciler = &cluster.reconciler;
+    let Ok(sysdb) = reconciler.sysdb() else { return false };
+    let ids = Vec::from_iter(backlogs.iter().map(|(backlog, _)| backlog.stream));
+    let Ok(answers) = sysdb.survey(&ids).await else { return false };
+    cluster.backoff.lock().update(answers.iter().map(|(id, progress)| (*id, progress.failures)));
+
+    let start = Instant::now();
+    let mut has_checked = false;
+    for (backlog, markers) in &backlogs {
+        let Some(progress) = answers.get(&markers.id) else {
+            reconciler.checked.remove(markers.id);
+            continue;
+        };
+        let agrees = progress.position.next() == backlog.first_log_offset;
+        if !agrees && markers.refusal().is_none() && start.elapsed() < CHECK_TIME {
+            // One collection's failure must not keep the others from being compacted.
+            let _ = reconciler.check(markers.id).await;
+            has_checked = true;
+        }
+    }
+    has_checked
+}
+
 /// Handles the compactor's report that collections no longer exist in Chroma.
 pub(super) async fn report_deleted(
-    state: &Arc<State>,
+    cluster: &Arc<Cluster>,
     request: PurgeDirtyForCollectionRequest,
 ) -> RpcResult<()> {
     if request.topology_name.is_some() {
         return Err(invalid_argument("topology_name is not supported"));
     }
     let ids = request.collection_ids.iter().map(|id| parse_collection(id));
-    let (sysdb, mut ids) = (state.sysdb()?, ids.collect::<Result<HashSet<_>, _>>()?);
+    let (sysdb, mut ids) = (cluster.reconciler.sysdb()?, ids.collect::<Result<HashSet<_>, _>>()?);
     // A report alone must not purge a collection that is still in use.
-    for chunk in Vec::from_iter(ids.iter().copied()).chunks(crate::sysdb::IDS_PER_CALL) {
+    for chunk in Vec::from_iter(ids.iter().copied()).chunks(sysdb::IDS_PER_CALL) {
         sysdb.ask_live(chunk).await?.keys().for_each(|id| _ = ids.remove(id));
     }
-    state
-        .blocking(|state| {
-            state.durably(|| Ok(ids.into_iter().try_for_each(|id| purger::report_deleted(state, id))?))
-        })
-        .await
-}
-
-/// Returns the compaction backlogs of Chroma's collections, excluding deleted collections.
-pub(crate) fn backlogs(state: &State) -> RpcResult<Vec<(Backlog, Markers)>> {
-    let lagging = state.ingest.admin().lagging(COMPACTION_CURSOR)?.into_iter();
-    let all = lagging.map(|(backlog, attributes)| (backlog, Markers { id: backlog.stream, attributes }));
-    let mut all: Vec<_> = all.filter(|(_, markers)| markers.is_owned()).collect();
-    if all.iter().any(|(backlog, markers)| markers.deletion(end_of(backlog)).is_some()) {
-        let now = state.ingest.admin().clock_micros()?;
-        all.retain(|(backlog, markers)| !purger::is_recently_deleted(markers, end_of(backlog), now));
-    }
-    Ok(all)
-}
-
-/// Returns the next offset of a backlog's collection.
-pub(crate) fn end_of(backlog: &Backlog) -> LogOffset {
-    LogOffset(backlog.first_log_offset.0 + backlog.records)
+    let reconciler = Arc::clone(&cluster.reconciler);
+    let report = move || Ok(ids.into_iter().try_for_each(|id| purger::report_deleted(&reconciler, id))?);
+    cluster.state.blocking(|state| state.durably(report)).await
 }

@@ -1,4 +1,4 @@
-//! Durable state about Chroma's use of a collection.
+//! Stores durable state about Chroma's use of a collection.
 //!
 //! The state is stored in attributes, so it survives restarts, snapshots and migrations, and all replicas see
 //! it. Their values are separated by spaces, and times are in microseconds on the
@@ -17,11 +17,11 @@ pub const COMPACTION_CURSOR: &str = "compaction";
 /// The cursors that the service keeps in each of Chroma's collections.
 pub(crate) const CHROMA_CURSORS: [&str; 2] = [CHROMA_RETENTION_CURSOR, COMPACTION_CURSOR];
 
-/// Holds the collection's next offset when it was last [fenced](crate::reconcile), and the history at that time.
+/// Holds the collection's next offset when it was last [fenced](super::fence), and the history at that time.
 const FENCED: &str = "stratalog.chroma.fenced";
-/// Holds the reason why pushes are refused.
+/// Holds a [`Refusal`].
 const REFUSED: &str = "stratalog.chroma.refused";
-/// Present if the collection holds the records that another has [skipped](crate::reconcile::skip).
+/// Marks a collection that holds the records that another has [skipped](super::reconcile).
 const SAVED: &str = "stratalog.chroma.saved";
 /// Holds a [`Deletion`].
 const DELETED: &str = "stratalog.chroma.deleted";
@@ -31,9 +31,14 @@ const TIMER_PREFIX: &str = "stratalog.chroma.compacted.";
 /// Keeps the timers well below the number of attributes that a collection may have.
 const MAX_TIMERS: usize = 64;
 
-/// The largest position accepted from Chroma. Skipping to a position also skips SeqIds, so this limit
-/// prevents their exhaustion.
-pub(crate) const MAX_POSITION: LogOffset = LogOffset(1 << 48);
+/// The reason why a collection refuses pushes.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Refusal<'a> {
+    /// Chroma's position has passed these offsets without reading them. They are stored as two numbers.
+    Missed(Range<LogOffset>),
+    /// Each check finds any other reason anew, so only a message for the operator is stored.
+    Other(&'a str),
+}
 
 /// The records up to `offset` had been compacted by the time `micros`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -102,6 +107,7 @@ impl View {
 }
 
 /// The markers of one collection at the time they were read.
+#[derive(Clone)]
 pub(crate) struct Markers {
     pub(crate) id: StreamId,
     pub(crate) attributes: Attributes,
@@ -151,15 +157,19 @@ impl Markers {
     }
 
     /// Returns the reason why the collection refuses pushes, if it does.
-    pub(crate) fn refusal(&self) -> Option<&str> {
-        self.text(REFUSED)
+    pub(crate) fn refusal(&self) -> Option<Refusal<'_>> {
+        match self.numbers(REFUSED) {
+            Some([start, end]) => Some(Refusal::Missed(LogOffset(start)..LogOffset(end))),
+            None => self.text(REFUSED).map(Refusal::Other),
+        }
     }
 
-    pub(crate) fn refuse(&self, ingest: &Ingest, reason: &str) -> Result<()> {
-        if self.refusal() == Some(reason) {
-            return Ok(());
-        }
-        ingest.collection(self.id).set_attribute(REFUSED, reason)
+    pub(crate) fn refuse(&self, ingest: &Ingest, refusal: &Refusal<'_>) -> Result<()> {
+        let value = match refusal {
+            Refusal::Missed(offsets) => format!("{} {}", offsets.start, offsets.end),
+            Refusal::Other(message) => (*message).to_owned(),
+        };
+        ingest.collection(self.id).set_attribute(REFUSED, value)
     }
 
     /// Ends a refusal, if there was one when the markers were read.
@@ -254,7 +264,7 @@ pub(crate) fn purge_compacted(ingest: &Ingest, id: StreamId, seq_id: SeqId) -> R
     ingest.collection(id).purge(seq_id).map(drop)
 }
 
-/// Like [`advance_cursor`], but moves the cursor to a log offset, or to the purge point if that is later.
+/// Works like [`advance_cursor`], but moves the cursor to a log offset, or to the purge point if that is later.
 pub(crate) fn advance_to(ingest: &Ingest, id: StreamId, name: &str, offset: LogOffset) -> Result<()> {
     advance_cursor(ingest, id, name, ingest.collection(id).seq_id_at(offset)?.unwrap_or_default())
 }
@@ -266,7 +276,7 @@ fn advance_cursor(ingest: &Ingest, id: StreamId, name: &str, seq_id: SeqId) -> R
     advance_cursor_from(ingest, id, name, seq_id, ingest.admin().cursor_state(id, name)?)
 }
 
-/// Like [`advance_cursor`], but fails if the cursor has been rolled back since it was in `state`.
+/// Works like [`advance_cursor`], but fails if the cursor has been rolled back since it was in `state`.
 pub(crate) fn advance_cursor_from(
     ingest: &Ingest,
     id: StreamId,
@@ -300,7 +310,8 @@ mod tests {
     /// Later releases must still read these keys, values and cursors.
     #[test]
     fn stored_state_matches_version_1() {
-        let (ingest, id) = (Ingest::ephemeral().unwrap(), StreamId::from_u128(1));
+        let ingest = Ingest::ephemeral().unwrap();
+        let id = StreamId::from_u128(1);
         let markers = || Markers::read(&ingest, id).unwrap();
         let stored = || {
             let cursors = ingest.collection(id).cursors().unwrap();
@@ -313,7 +324,7 @@ mod tests {
         markers().claim(&ingest).unwrap();
         markers().add_timer(&ingest, timer, |_| false).unwrap();
         markers().set_deletion(&ingest, deletion).unwrap();
-        markers().refuse(&ingest, "reason").unwrap();
+        markers().refuse(&ingest, &Refusal::Other("reason")).unwrap();
         markers().set_saved(&ingest).unwrap();
         View::read(&ingest, id).unwrap().set_fenced(&ingest, "history").unwrap();
         let expected = [
@@ -329,11 +340,18 @@ mod tests {
         assert_eq!(stored(), expected);
         assert!(markers().is_owned() && markers().timers().eq([timer]));
         assert_eq!(markers().deletion(deletion.end), Some(deletion));
+        assert_eq!(markers().refusal(), Some(Refusal::Other("reason")));
+
+        let missed = Refusal::Missed(LogOffset(6)..LogOffset(9));
+        markers().refuse(&ingest, &missed).unwrap();
+        assert_eq!(stored()[4], "stratalog.chroma.refused=6 9");
+        assert_eq!(markers().refusal(), Some(missed));
     }
 
     #[test]
     fn slow_progress_report_does_not_undo_a_rollback() {
-        let (ingest, id) = (Ingest::ephemeral().unwrap(), StreamId::from_u128(1));
+        let ingest = Ingest::ephemeral().unwrap();
+        let id = StreamId::from_u128(1);
         let seq_ids = ingest.submit_embeddings(id, &vec![OperationRecord::delete("a"); 100]).unwrap();
         let missing = ingest.admin().cursor_state(id, COMPACTION_CURSOR).unwrap();
         // The removal of another cursor does not fail a report.

@@ -1,18 +1,18 @@
 //! Implements `chroma.LogService` on top of any backend.
 
-pub(crate) mod backoff;
-pub(crate) mod compaction;
+mod compaction;
 mod dedup;
 mod inspect;
 mod pull;
-pub(crate) mod push;
-pub(crate) mod status;
+mod push;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use stratalog::StreamId;
 use tonic::{Request, Response, Status, async_trait};
 
+use super::{Cluster, status};
 use crate::chroma::log_service_server::LogService;
 use crate::chroma::purge_from_cache_request::EntryToEvict;
 use crate::chroma::*;
@@ -20,9 +20,13 @@ use crate::error::{RpcError, RpcResult};
 use crate::messages::send_page;
 use crate::state::State;
 
+/// A request that can do without the system database waits this long for it, and leaves the check to finish in the
+/// background. Chroma's clients wait for five seconds by default.
+const SYSDB_WAIT: Duration = Duration::from_secs(3);
+
 type Reply<T> = Result<Response<T>, Status>;
 
-pub(crate) struct ChromaService(pub(crate) Arc<State>);
+pub(crate) struct ChromaService(pub(crate) Arc<Cluster>);
 
 impl ChromaService {
     /// Runs a handler on the blocking pool.
@@ -31,7 +35,7 @@ impl ChromaService {
         request: Request<R>,
         handler: fn(&State, &R) -> RpcResult<T>,
     ) -> Reply<T> {
-        reply(self.0.blocking(move |state| state.durably(|| handler(state, request.get_ref()))).await)
+        reply(self.0.state.blocking(move |state| state.durably(|| handler(state, request.get_ref()))).await)
     }
 }
 
@@ -93,7 +97,7 @@ impl LogService for ChromaService {
     }
 
     async fn inspect_dirty_log(&self, _: Request<InspectDirtyLogRequest>) -> Reply<InspectDirtyLogResponse> {
-        reply(self.0.blocking(inspect::dirty_log).await)
+        reply(self.0.state.blocking(inspect::dirty_log).await)
     }
 
     async fn seal_log(&self, request: Request<SealLogRequest>) -> Reply<SealLogResponse> {
@@ -121,7 +125,7 @@ impl LogService for ChromaService {
         &self,
         request: Request<GarbageCollectPhase2Request>,
     ) -> Reply<GarbageCollectPhase2Response> {
-        reply(inspect::collect_garbage(&self.0, request.into_inner()).await)?;
+        reply(inspect::collect_garbage(&self.0.reconciler, request.into_inner()).await)?;
         Ok(Response::new(GarbageCollectPhase2Response {}))
     }
 

@@ -1,18 +1,20 @@
-//! Handlers for `ScoutLogs` and `PullLogs`.
+//! Handles `ScoutLogs` and `PullLogs`.
 
 use std::sync::Arc;
 
 use stratalog::ingest::{CollectionStatus, Error, LogRecord};
 use stratalog::{Error as LogError, LogOffset, SeqId, StreamId};
 use stratalog_proto::response::ResponseFormat;
+use tokio::time;
 use tonic::{Code, Status};
 
-use super::{check_database, parse_collection, status};
+use super::{SYSDB_WAIT, check_database, parse_collection};
 use crate::chroma::{PullLogsRequest, ScoutLogsRequest, ScoutLogsResponse};
+use crate::cluster::markers::{Markers, View};
+use crate::cluster::reconcile::Reconciler;
+use crate::cluster::{Cluster, status};
 use crate::error::{RpcError, RpcResult, invalid_argument};
 use crate::limits::{Page, PageSize, Queue};
-use crate::markers::{Markers, View};
-use crate::reconcile;
 use crate::state::State;
 
 /// The protobuf overhead allowed for each record, in addition to its stored size.
@@ -20,17 +22,19 @@ const RECORD_OVERHEAD_BYTES: u64 = 64;
 /// The size per record that a pull reserves at first. It holds 3,072 dimensions and a short document.
 const EXPECTED_RECORD_BYTES: u64 = 16 << 10;
 
-pub(super) async fn scout(state: &Arc<State>, request: &ScoutLogsRequest) -> RpcResult<ScoutLogsResponse> {
+pub(super) async fn scout(cluster: &Cluster, request: &ScoutLogsRequest) -> RpcResult<ScoutLogsResponse> {
     let id = parse_collection(&request.collection_id)?;
     check_database(&request.database_name)?;
     // Chroma also derives its indexing status and its conditions from the end of the log. Queries must not depend on
     // the outcome.
-    if state.is_sysdb_available() && !state.checked.touch(id) {
-        let _ = reconcile::check(state, id).await;
+    if cluster.reconciler.is_sysdb_available() && !cluster.reconciler.checked.touch(id) {
+        let reconciler = Arc::clone(&cluster.reconciler);
+        let check = Box::pin(async move { drop(reconciler.check(id).await) });
+        let _ = time::timeout(SYSDB_WAIT, cluster.query_checks.run(id, check)).await;
     }
-    state.backoff.lock().note_served(id);
-    let (response, newest) = state.lookup(move |state| find_uncompacted(state, id)).await?;
-    state.sync_through(newest).await?;
+    cluster.backoff.lock().note_served(id);
+    let (response, newest) = cluster.state.lookup(move |state| find_uncompacted(state, id)).await?;
+    cluster.state.sync_through(newest).await?;
     Ok(response)
 }
 
@@ -39,7 +43,8 @@ fn find_uncompacted(state: &State, id: StreamId) -> RpcResult<(ScoutLogsResponse
     let view = View::read(&state.ingest, id)?;
     let CollectionStatus { log_offsets: offsets, newest_seq_id, .. } = state.ingest.collection(id).stats()?;
     // A failover between the two reads can leave the cursor past the end.
-    let (start, end) = (view.compacted().next().max(offsets.start).min(offsets.end), offsets.end);
+    let start = view.compacted().next().max(offsets.start).min(offsets.end);
+    let end = offsets.end;
     view.markers.cancel_deletion(&state.ingest)?;
     let response = ScoutLogsResponse {
         first_uninserted_record_offset: end.0 as i64,
@@ -53,17 +58,20 @@ fn find_uncompacted(state: &State, id: StreamId) -> RpcResult<(ScoutLogsResponse
 ///
 /// Current clients receive the whole range or an error. For legacy clients, which send no database name, the
 /// range is truncated at the end of the log and at `end_timestamp`.
-pub(super) async fn pull(state: &Arc<State>, request: PullLogsRequest) -> RpcResult<Page> {
+pub(super) async fn pull(cluster: &Cluster, request: PullLogsRequest) -> RpcResult<Page> {
     let id = parse_collection(&request.collection_id)?;
     check_database(&request.database_name)?;
     let records = usize::try_from(request.batch_size)
         .map_err(|_| invalid_argument("batch_size must not be negative"))?;
-    let (budget, start, request) = (&state.budget, request.start_from_offset, Arc::new(request));
+    let state = &cluster.state;
+    let budget = &state.budget;
+    let start = request.start_from_offset;
+    let request = Arc::new(request);
     let largest = PageSize { records, bytes: state.config.limits.max_message_bytes }.within_share(budget);
     let mut size = PageSize { bytes: largest.bytes.min(records as u64 * EXPECTED_RECORD_BYTES), ..largest };
     loop {
-        let (memory, request) =
-            (budget.reserve(Queue::Reads, size.cost(budget)).await?, Arc::clone(&request));
+        let memory = budget.reserve(Queue::Reads, size.cost(budget)).await?;
+        let request = Arc::clone(&request);
         let attempt = state.blocking(move |state| match read(state, id, &request, size)? {
             Pulled::Records(records) => {
                 Ok(Some(Page::new(records, ResponseFormat::PullLogs, memory, &state.budget)?))
@@ -74,7 +82,7 @@ pub(super) async fn pull(state: &Arc<State>, request: PullLogsRequest) -> RpcRes
         match attempt.await {
             Ok(Some(page)) => return Ok(page),
             Ok(None) => size = largest,
-            Err(error) => return Err(explain_missing(state, id, start, error).await),
+            Err(error) => return Err(explain_missing(&cluster.reconciler, id, start, error).await),
         }
     }
 }
@@ -82,13 +90,18 @@ pub(super) async fn pull(state: &Arc<State>, request: PullLogsRequest) -> RpcRes
 /// Replaces the error for missing records from `start` on, if Chroma's current position cannot do without them.
 ///
 /// Chroma takes `NOT_FOUND` to mean that its copy of the position is stale, and keeps retrying.
-async fn explain_missing(state: &Arc<State>, id: StreamId, start: i64, error: RpcError) -> RpcError {
+async fn explain_missing(
+    reconciler: &Arc<Reconciler>,
+    id: StreamId,
+    start: i64,
+    error: RpcError,
+) -> RpcError {
     let is_lost = matches!(error, RpcError::Backend(Error::Log(LogError::Gone { .. })));
     let is_purged = matches!(&error, RpcError::Status(status) if status.code() == Code::NotFound);
-    if !(is_lost || is_purged) || !state.is_sysdb_available() {
+    if !(is_lost || is_purged) || !reconciler.is_sysdb_available() {
         return error;
     }
-    match reconcile::check(state, id).await {
+    match reconciler.check(id).await {
         Err(RpcError::Status(status)) if status.code() == Code::FailedPrecondition => status.into(),
         Ok(Some((_, collection))) if is_lost && collection.log_position < start => {
             Status::failed_precondition(error.to_string()).into()
@@ -113,7 +126,8 @@ fn read(state: &State, id: StreamId, request: &PullLogsRequest, size: PageSize) 
     let end = start.saturating_add(request.batch_size.unsigned_abs().into());
     let stored = state.ingest.collection(id).log_offsets()?;
     if start < stored.start.0 || (!is_legacy && end > stored.end.0) {
-        let (first, last) = (stored.start, stored.end.previous());
+        let first = stored.start;
+        let last = stored.end.previous();
         let detail = format!("requested offsets {start} to {}, but the log has {first} to {last}", end - 1);
         return Err(status::purged(&detail).into());
     }

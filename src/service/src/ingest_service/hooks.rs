@@ -1,0 +1,24 @@
+//! Lets another API that shares the log apply its rules to the calls of this one.
+
+use stratalog::StreamId;
+use stratalog::ingest::{PendingSubmit, Result};
+use tonic::async_trait;
+
+use crate::error::RpcResult;
+
+/// The rules for collections that another API may manage.
+#[async_trait]
+pub(crate) trait Hooks: Send + Sync {
+    /// Waits until a collection is ready for an append. Returns the log's
+    /// [history](stratalog::backend::Peek::history) if the append must be [confirmed](Self::confirm_append).
+    async fn prepare_append(&self, id: StreamId) -> RpcResult<Option<String>>;
+
+    /// Makes an append fail if it is no longer safe to acknowledge, because `history` ended before the commit.
+    fn confirm_append(&self, id: StreamId, pending: PendingSubmit, history: String) -> PendingSubmit;
+
+    /// Records that a collection is in use, which cancels a pending deletion. This may block.
+    fn note_use(&self, id: StreamId) -> Result<()>;
+
+    /// Returns whether only admins may change the cursors with this name.
+    fn is_reserved_cursor(&self, name: &str) -> bool;
+}
