@@ -106,7 +106,7 @@ struct PostgresBackend {
 
 pub(crate) fn connect(address: &str, options: &PostgresOptions) -> Result<Ingest> {
     let policies = [(options.retention_up_to_cursors, false), (options.retention_past_cursors, true)]
-        .map(|(limits, past_cursors)| Policy { limits, past_cursors, collection: None });
+        .map(|(limits, past_cursors)| Policy { limits, past_cursors, trusts_clock: false, collection: None });
     policies.iter().try_for_each(|policy| policy.limits.validate())?;
     let database = Database::new(Pool::new(Address::parse(address)?, options));
     schema::check_name(&database.pool.config.schema)?;
@@ -468,7 +468,8 @@ impl Backend for PostgresBackend {
     }
 
     fn apply_retention(&self, retention: &Retention, collection: Option<StreamId>) -> Result<u64> {
-        self.store.run(|store| Policy { limits: *retention, past_cursors: false, collection }.apply(store))
+        let policy = Policy { limits: *retention, past_cursors: false, trusts_clock: true, collection };
+        self.store.run(|store| policy.apply(store))
     }
 
     fn fork(&self, source: StreamId, target: StreamId, from: LogOffset) -> Result<LogOffset> {

@@ -31,6 +31,8 @@ const SCAN_TIMEOUT: Duration = Duration::from_secs(600);
 const PURGES_PER_COMMIT: usize = 256;
 
 const EXPIRED_BY_TIME: &str = concat!(include_str!("expired_by_time.sql"), include_str!("purgeable.sql"));
+const EXPIRED_BY_TIMESTAMP: &str =
+    concat!(include_str!("expired_by_timestamp.sql"), include_str!("purgeable.sql"));
 const EXPIRED_BY_SIZE: &str = concat!(include_str!("expired_by_size.sql"), include_str!("purgeable.sql"));
 const TOTALS: &str = "
     select coalesce(sum(stored_bytes), 0)::bigint, coalesce(max(newest_log_micros), 0)
@@ -42,6 +44,8 @@ const SIZE_CUTOFF: &str = "select size_cutoff($1)";
 pub(crate) struct Policy {
     pub(crate) limits: Retention,
     pub(crate) past_cursors: bool,
+    /// Whether ages are measured on the server's clock instead of the log's own.
+    pub(crate) trusts_clock: bool,
     /// Restricts the policy to one collection.
     pub(crate) collection: Option<StreamId>,
 }
@@ -57,8 +61,12 @@ impl Policy {
         let mut count = 0;
         if let Some(age) = self.limits.max_age {
             let age = i64::try_from(age.as_micros()).unwrap_or(i64::MAX);
-            let params = params![self.only_cursor(), id, None::<i64>, Some(age)];
-            count += self.purge(&store, Query::read(EXPIRED_BY_TIME, params)).await?;
+            let query = if self.trusts_clock {
+                Query::read(EXPIRED_BY_TIMESTAMP, params![self.only_cursor(), id, age])
+            } else {
+                Query::read(EXPIRED_BY_TIME, params![self.only_cursor(), id, None::<i64>, Some(age)])
+            };
+            count += self.purge(&store, query).await?;
         }
         if let Some(limit) = self.limits.max_stream_bytes {
             let params = params![self.only_cursor(), id, to_bigint(limit)];

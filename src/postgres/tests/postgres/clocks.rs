@@ -6,34 +6,56 @@ use stratalog::ingest::{Ingest, OperationRecord, Producer};
 use stratalog::{CompactOptions, ProducerId, Retention};
 use testkit::{idempotent, wait_until};
 
-use crate::support::{A, B, YEAR_MICROS, address, open, record, schema, shifted_clock, sql};
+use crate::support::{A, B, YEAR_MICROS, address, open, options, record, schema, shifted_clock, sql};
 
 fn set_clock(schema: &str, years: i64) {
     sql(&address(), &shifted_clock(schema, years * YEAR_MICROS));
 }
 
-fn expire(log: &Ingest, max_age: Duration) -> u64 {
-    log.apply_retention(&Retention::new().max_age(max_age), None).unwrap()
+fn open_with_age_limit(schema: &str, max_age: Duration) -> Ingest {
+    let limits = Retention::new().max_age(max_age).max_stream_bytes(15_000);
+    options(schema).retention_up_to_cursors(limits).connect(&address()).unwrap()
+}
+
+/// Waits for a round of the policy, and returns the number of records that `A` has lost so far. A round applies the
+/// size limit last, so `B` exceeds that limit to show when one has ended.
+fn expired(log: &Ingest) -> u64 {
+    let records = [OperationRecord::upsert("b").embedding(vec![0.5; 2_500])];
+    let [_, last] = [(); 2].map(|()| log.collection(B).append(&records).unwrap().first_log_offset);
+    wait_until("a round has ended", || log.collection(B).log_offsets().unwrap().start >= last);
+    log.collection(A).log_offsets().unwrap().start.0 - 1
 }
 
 #[test]
 fn age_limit_ignores_jumps() {
-    let (schema, limit) = (schema(), Duration::from_secs(600));
-    let log = open(&schema);
+    let schema = schema();
+    let limit = Duration::from_secs(600);
+    let log = open_with_age_limit(&schema, limit);
     for years in [0, 1, 0, -1, 0] {
         set_clock(&schema, years);
-        assert_eq!(expire(&log, limit), 0);
+        assert_eq!(expired(&log), 0);
         log.submit_embedding(A, &record("a")).unwrap();
-        assert_eq!(expire(&log, limit), 0);
+        assert_eq!(expired(&log), 0);
     }
+    log.close().unwrap();
     for years in [1, -1, 0] {
         set_clock(&schema, years);
-        assert_eq!(expire(&open(&schema), limit), 0);
+        assert_eq!(expired(&open_with_age_limit(&schema, limit)), 0);
     }
-    wait_until("the records expire", || {
-        expire(&log, Duration::from_millis(1));
-        log.collection(A).log_offsets().unwrap().is_empty()
-    });
+    let log = open_with_age_limit(&schema, Duration::from_millis(1));
+    wait_until("the records expire", || log.collection(A).log_offsets().unwrap().is_empty());
+}
+
+#[test]
+fn one_off_retention_trusts_the_clock() {
+    let schema = schema();
+    let log = open(&schema);
+    for (years, id) in [(0, A), (0, A), (0, B), (1, A)] {
+        set_clock(&schema, years);
+        log.submit_embedding(id, &record("a")).unwrap();
+    }
+    let limit = Retention::new().max_age(Duration::from_hours(30 * 24));
+    assert_eq!([Some(B), None, None].map(|id| log.apply_retention(&limit, id).unwrap()), [1, 2, 0]);
 }
 
 #[test]
@@ -66,15 +88,15 @@ fn producers_and_epochs_outlive_a_jump() {
 
 #[test]
 fn time_without_clients_counts_if_the_uptime_confirms_it() {
-    for (host, expired) in [("host", 1), ("'another'", 0)] {
+    for (host, expected) in [("host", 1), ("'another'", 0)] {
         let schema = schema();
         let log = open(&schema);
         log.submit_embedding(A, &record("a")).unwrap();
         log.close().unwrap();
         let an_hour_ago = "unix_micros = unix_micros - 3.6e9, uptime_micros = uptime_micros - 3.6e9";
         sql(&address(), &format!("update {schema}.clock set host = {host}, {an_hour_ago}"));
-        let log = open(&schema);
-        assert_eq!([7_200, 1_800].map(|seconds| expire(&log, Duration::from_secs(seconds))), [0, expired]);
+        let expired_after = |seconds| expired(&open_with_age_limit(&schema, Duration::from_secs(seconds)));
+        assert_eq!([7_200, 1_800].map(expired_after), [0, expected]);
     }
 }
 
