@@ -157,10 +157,10 @@ def with_count(starts, is_short_of_memory, command, arguments):
         starts.value += 1
         original_start(self)
 
-    def track(self, slot, *others):
-        if is_short_of_memory.value and slot.files:
+    def track(self, state, *others):
+        if is_short_of_memory.value and state.files:
             os.kill(self._pid, signal.SIGKILL)
-        return original_track(self, slot, *others)
+        return original_track(self, state, *others)
 
     original_start, original_track = Child.start, Engine._track
     Child.start, Engine._track, cache.RETRY_SECONDS = start, track, 0.01

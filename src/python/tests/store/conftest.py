@@ -49,8 +49,8 @@ def store_of(client: Any) -> Store:
     return client._link.owner.store
 
 
-def slot_of(client: Any, collection: Any) -> Any:
-    return store_of(client).cache.slot(str(collection.id))
+def state_of(client: Any, collection: Any) -> Any:
+    return store_of(client).cache.state(str(collection.id))
 
 
 def refilled(data: Path) -> Any:

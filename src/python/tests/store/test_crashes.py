@@ -15,7 +15,7 @@ from stratalog.chroma.store.cache import Cache
 from stratalog.chroma.store.directory import Directory
 from stratalog.chroma.store.engine import Engine
 from stratalog.chroma.store.files import stamp_index
-from stratalog.chroma.store.state import State
+from stratalog.chroma.store.state import Manifest
 
 from ..conftest import wait_until
 from .conftest import PROCESSES, TIMEOUT, connect, die, persistent, refilled, store_of, unapplied
@@ -99,7 +99,7 @@ def test_power_cut_distrusts_only_an_index_that_was_due(records, repairs, data, 
     # After a power cut, the files of an index can have changed although their times have not.
     spawn(recover_until_killed, data, 1).join(TIMEOUT)
     with Directory(data).read_log() as log:
-        stamps = {slot.directory: slot.files for slot in State(log).slots.values()}
+        stamps = {state.directory: state.files for state in Manifest(log).states.values()}
     monkeypatch.setattr(
         files, "stamp_index", lambda index: stamps.pop(index.name, None) or stamp_index(index)
     )
@@ -177,7 +177,7 @@ def repair_until_killed(data, name, calls):
     survivors.PAGE_RECORDS = 8
     client = connect(data)
     steps = [(Engine, name) for name in ("create", "_send", "discard", "stop", "start")]
-    die_after(calls, *steps, (State, "save"), (State, "announce"), (Cache, "announce"))
+    die_after(calls, *steps, (Manifest, "save"), (Manifest, "save_provisional"), (Cache, "begin_attempts"))
     client.repair(name)
     client.close()
 

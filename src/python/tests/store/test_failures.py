@@ -12,7 +12,7 @@ from stratalog.chroma.store.engine import Engine
 from stratalog.errors import ConflictError, RetryError
 
 from ..conftest import wait_until
-from .conftest import connect, fail, refilled, slot_of, store_of, unapplied
+from .conftest import connect, fail, refilled, state_of, store_of, unapplied
 from .workload import contents
 
 pytestmark = pytest.mark.usefixtures("no_delays")
@@ -157,11 +157,11 @@ def test_fill_does_not_omit_a_record_that_chroma_once_had(data, monkeypatch):
     with connect(data) as client:
         collection = client.create_collection("main")
         collection.add(["a", "bad", "b"], np.eye(3))
-        expected, old = contents(client), slot_of(client, collection)
+        expected, old = contents(client), state_of(client, collection)
         failed = fail(monkeypatch, Engine, "_send", InternalError("injected"), has_bad)
         with pytest.raises(RetryError, match="injected"):
             client.repair("main")
-        assert slot_of(client, collection) == old
+        assert state_of(client, collection) == old
         with pytest.raises(ConflictError, match="6 attempts.*injected"):
             client.repair()
         with pytest.raises(InternalError, match="'main' is unavailable"):

@@ -18,7 +18,7 @@ from chromadb.errors import InvalidArgumentError
 from stratalog.chroma import RejectedError
 from stratalog.chroma.store.catalog import Entry
 from stratalog.chroma.store.engine import Engine
-from stratalog.chroma.store.state import Slot
+from stratalog.chroma.store.state import CollectionState
 from stratalog.chroma.store.streams import FORMAT_VERSION, Stream
 from stratalog.errors import UnsupportedVersionError
 
@@ -74,7 +74,7 @@ def test_golden_log_has_every_field(golden, data):
             for record in log.collection(name).read():
                 json.loads(record.document, object_hook=lambda value: shapes.append(set(value)))
     assert all(
-        set(fields) in shapes for fields in (Entry._fields, Slot._fields, ["version", "start", "changes"])
+        set(fields) in shapes for fields in (Entry._fields, CollectionState._fields, ["version", "start", "changes"])
     )
 
 

@@ -20,7 +20,7 @@ from stratalog.chroma.store.replica import Replica
 from stratalog.errors import RepairError, RetryError
 
 from ..conftest import wait_until
-from .conftest import TIMEOUT, connect, persistent, size, slot_of, store_of
+from .conftest import TIMEOUT, connect, persistent, size, state_of, store_of
 from .workload import FULL_SIZE, contents, execute, operations, predict
 
 IDS = list(map(str, range(300)))
@@ -228,9 +228,9 @@ def test_damaged_text_index_is_not_an_outage(data, no_delays):
 def test_saves_are_predicted_and_restarts_fill_nothing(data, monkeypatch):
     """If Chroma saved an index unannounced, a power cut could damage it unnoticed."""
 
-    def write(engine, slot, records):
-        new = original(engine, slot, records)
-        saves.append((slot.unsaved + len(records) >= slot.threshold, new.files != slot.files))
+    def write(engine, state, records):
+        new = original(engine, state, records)
+        saves.append((state.unsaved + len(records) >= state.threshold, new.files != state.files))
         return new
 
     original, saves, source = Engine.write, [], operations(3)
@@ -268,7 +268,7 @@ def test_work_continues_during_a_fill(is_damaged, data, paused):
         paused(work)
         if is_damaged:
             with store_of(client).cache.locked():
-                store_of(client).cache.save({str(main.id): slot_of(client, main).emptied()})
+                store_of(client).cache.save({str(main.id): state_of(client, main).invalidated()})
             wait_until(lambda: repairs(client))
         else:
             client.repair("main")
@@ -290,7 +290,7 @@ def test_repair_revives_and_undoes_nothing(event, data, paused):
     with connect(data) as client:
         assert contents(client) == expected and not repairs(client)
         if event == "reconfigure":
-            model = store_of(client).engine.describe(slot_of(client, main).name)
+            model = store_of(client).engine.describe(state_of(client, main).name)
             assert (model.metadata, model.configuration_json["hnsw"]["ef_search"]) == ({"k": 1}, 7)
     assert len(list(data.glob("cache/*/"))) == len(expected)
 

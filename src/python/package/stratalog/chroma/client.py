@@ -33,7 +33,7 @@ from .store.dead_letters import DeadLetter
 from .store.directory import Directory
 from .store.engine import Engine
 from .store.options import Options, check_number
-from .store.state import State
+from .store.state import Manifest
 from .store.store import Store
 
 logger = logging.getLogger("stratalog")
@@ -259,9 +259,9 @@ def _open_store(directory: Directory, settings: Settings, options: Options, lock
 def _try_suspects(directory: Directory, lock: int, options: Options) -> None:
     """Use a child process for the collections that may have crashed this program, until they work or fail."""
     with directory.open_log() as log:
-        slots = State(log).slots
+        states = Manifest(log).states
     if suspects := [
-        key for key, slot in slots.items() if slot.failures >= REFILL_FAILURES and not slot.error
+        key for key, state in states.items() if state.failures >= REFILL_FAILURES and not state.error
     ]:
         logger.warning("trying %d collection(s) in another process, after repeated failures", len(suspects))
         child = Child(directory.cache, lock, options.timeout)

@@ -46,12 +46,12 @@ from .store.tasks import LOG_SECONDS, running_tasks
 logger = logging.getLogger("stratalog")
 
 Opener = Callable[[int], Store]
-"""Opens the store, given the descriptor of the directory's lock."""
+"""An opener returns the store, given the descriptor of the directory's lock."""
 
 LENGTH = struct.Struct("<Q")
 BUILT_IN_TYPES: dict[type, Any] = {str: str.__str__, int: int, float: float, dict: dict, list: list}
 WATCH_SECONDS = 1.0
-"""How often an idle owner checks whether its database was removed, and has to make way for a new one."""
+"""At this interval, an idle owner checks whether its database was removed and it has to make way."""
 MAX_REPEATS = 100
 MAX_TIMEOUT_SECONDS = 1e6
 
@@ -154,7 +154,7 @@ class Owner:
         self._opened, self._closed, self._closing = threading.Event(), threading.Event(), threading.Lock()
         self._guests: set[_Channel] = set()
         self._callers: set[_Channel] = set()
-        """The guests that are waiting for a reply."""
+        """These guests are waiting for a reply."""
         self._directory = directory
         self._name = name = uuid4().hex + uuid4().hex
         """The address is a hash of this. A guest proves itself with one half, and the owner with the other."""
@@ -185,7 +185,7 @@ class Owner:
         )
 
     def close(self, timeout: float | None = None, is_embedded: bool = False) -> None:
-        """Like ``Store.close``, but leave the remaining work to a guest as soon as one makes a call."""
+        """Close the store, but leave the remaining work to a guest as soon as one makes a call."""
         if self._closing.acquire(blocking=False):
             with self._resources, suppress(Exception) if self._directory.is_displaced() else nullcontext():
                 self.store.close(timeout, is_embedded, lambda: bool(self._callers))

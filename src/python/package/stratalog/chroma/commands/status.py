@@ -14,7 +14,7 @@ from ..store.dead_letters import DeadLetters
 from ..store.directory import UNFINISHED, Directory
 from ..store.files import free_bytes
 from ..store.history import History, earliest_point
-from ..store.state import Slot, State
+from ..store.state import CollectionState, Manifest
 from ..store.streams import cure
 from ..store.tasks import running_tasks
 
@@ -25,13 +25,14 @@ def status(arguments: argparse.Namespace) -> None:
     if (directory.path / UNFINISHED).exists() and (tasks or directory.owner()):
         return print(json.dumps({"tasks": tasks}) if arguments.json else "\n".join(["Being written", *tasks]))
     with directory.read_log() as log:
-        catalog, slots = Catalog(log), State(log).slots
+        catalog, states = Catalog(log), Manifest(log).states
+        damaged = {key for key in catalog.entries if not History(log, key).is_readable()}
         collections = [
-            _describe(log, key, entry, slots.get(key, Slot())) for key, entry in catalog.entries.items()
+            _describe(log, key, entry, states.get(key, CollectionState()), key in damaged) for key, entry in catalog.entries.items()
         ]
         start, letters, newest = earliest_point(log, catalog), len(DeadLetters(log)), log.newest_seq_id
     owner, usage = directory.owner(), directory.disk_usage() | {"free": free_bytes(directory.path)}
-    is_intact = all(item["state"] != "damaged" for item in collections) and verify(directory.log)["clean"]
+    is_intact = not damaged and verify(directory.log)["clean"]
     health = "intact" if is_intact else f"damaged; {cure(directory.log)}"
     if arguments.json:
         history = {"window_seconds": catalog.window, "earliest_seq_id": start.seq_id, "newest_seq_id": newest}
@@ -59,14 +60,19 @@ def dead_letters(arguments: argparse.Namespace) -> None:
             print(json.dumps(letter._asdict(), default=lambda embedding: embedding.tolist()))
 
 
-def _describe(log: Ingest, key: str, entry: Entry, slot: Slot) -> dict[str, Any]:
-    history, state = History(log, key), "failed" if slot.error else "ready" if slot.id else "to be filled"
+def _describe(log: Ingest, key: str, entry: Entry, state: CollectionState, is_damaged: bool) -> dict[str, Any]:
+    if is_damaged:
+        condition = "damaged"
+    elif state.error:
+        condition = "failed"
+    else:
+        condition = "ready" if state.id else "to be filled"
     return {
         "tenant": entry.tenant,
         "database": entry.database,
         "name": entry.name,
         "id": key,
-        "state": state if history.is_readable() else "damaged",
-        "error": slot.error,
-        "backlog": max(history.writes.positions().next_offset - 1 - slot.offset, 0),
+        "state": condition,
+        "error": state.error,
+        "backlog": max(History(log, key).writes.positions().next_offset - 1 - state.offset, 0),
     }

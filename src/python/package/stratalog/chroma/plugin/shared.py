@@ -22,7 +22,7 @@ from .directory import storage_paths, write_guard
 _LOCK = RLock()
 
 _OPEN_LOGS: dict[str | None, SharedLog] = {}
-"""By directory, which is ``None`` for the in-memory database."""
+"""The key is the directory, or ``None`` for the in-memory database."""
 
 os.register_at_fork(after_in_child=_OPEN_LOGS.clear)
 

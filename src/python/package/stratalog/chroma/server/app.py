@@ -45,7 +45,7 @@ Handler = Callable[..., Awaitable[Reply]]
 Send = Callable[[Message], Awaitable[None]]
 
 THREADS = 64
-"""The size of each thread pool. Concurrent writers share a sync of the log."""
+"""Each pool has this many threads. Concurrent writers share a sync of the log."""
 WORK_SHARE = 0.9
 """Threads cannot be cancelled, so they give up after this share of the timeout, in time to report why."""
 TENANT = "/api/v2/tenants/{tenant}"
@@ -58,7 +58,7 @@ CONSTANTS = {
     "/api/v2/auth/identity": {"user_id": "", "tenant": DEFAULT_TENANT, "databases": [DEFAULT_DATABASE]},
     "/api/v2/healthcheck": {"is_executor_ready": True, "is_log_client_ready": True},
 }
-"""The replies of Chroma 1.5.9 that never change."""
+"""These replies of Chroma 1.5.9 never change."""
 METRICS = {
     "chroma_up": ("up", "Whether Chroma is running."),
     "backlog": ("backlog_records", "Acknowledged records that Chroma has not applied."),
@@ -72,7 +72,7 @@ METRICS = {
 
 
 class Policy(NamedTuple):
-    """Which requests the server accepts."""
+    """Determines which requests the server accepts."""
 
     token: str | None
     max_body_bytes: int
@@ -242,12 +242,12 @@ class Api:
             raise
 
     async def _read(self, method: str, route: str, call: Call, collection: str, **_: str) -> Reply:
-        """Like ``Store.read``, but occupy no thread during a long wait or a leased read."""
+        """Read as ``Store.read`` does, but occupy no thread during a long wait or a leased read."""
         read = Read(lambda id: self._ask(method, f"/{id}/{route}", call), partial(_ids, call))
         store, key = self._store, _key(collection)
         seq_id = store.visible(key)
         while True:
-            if store.cache.slot(key).id and store.cache.slot(key).position < seq_id:
+            if store.cache.state(key).id and store.cache.state(key).position < seq_id:
                 await _run(self._waiters, store.applier.wait_for, key, seq_id)
             await self._until(partial(store.read_obstacle, key, seq_id), call.deadline)
             if lease := store.cache.lease(key):

@@ -53,7 +53,7 @@ class Call(NamedTuple):
     headers: dict[str, str]
     body: bytes = b""
     deadline: float = math.inf
-    """The monotonic time after which the request must not start to change anything."""
+    """After this monotonic time, the request must not start to change anything."""
 
     @property
     def content_type(self) -> dict[str, str]:

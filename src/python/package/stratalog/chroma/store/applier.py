@@ -20,12 +20,12 @@ from .history import History
 from .locks import POLL_SECONDS, Gate
 from .options import Options
 from .pace import Pace
-from .state import Slot
+from .state import CollectionState
 from .survivors import Write
 from .tasks import warn
 
 MAX_RECORDS = 5461
-"""Chroma's limit for one request."""
+"""Chroma accepts at most this many records in one request."""
 BATCH_RECORDS = 32
 """This many records outweigh the fixed cost of a request, so waiting for more would only leave Chroma idle."""
 STALL_SECONDS = 10.0
@@ -39,11 +39,11 @@ class Queue:
     history: History
     newest: int = 0
     offset: int = 0
-    """The SeqId and the log offset of the last write."""
+    """The last write has the SeqId ``newest`` and this log offset."""
     acknowledged: int = 0
-    """The SeqId that reads wait for."""
+    """Reads wait for the writes through this SeqId."""
     schema_changed: int = 0
-    """The SeqId of the last write that may have added a metadata key or type to the schema."""
+    """No write after this SeqId has added a metadata key or type to the schema."""
     step_records: int = MAX_RECORDS
     """This is halved to find a write that Chroma rejects."""
     gate: Gate = field(default_factory=Gate)
@@ -53,8 +53,8 @@ class _Step(NamedTuple):
     requests: list[Request]
     last: LogRecord
 
-    def advance(self, slot: Slot) -> Slot:
-        return slot._replace(position=self.last.seq_id, offset=self.last.log_offset)
+    def advance(self, state: CollectionState) -> CollectionState:
+        return state._replace(position=self.last.seq_id, offset=self.last.log_offset)
 
 
 class Applier:
@@ -65,7 +65,7 @@ class Applier:
     ) -> None:
         self.pace = Pace(options.max_lag)
         self.applied = 0
-        """The number of records that have been applied in this run."""
+        """This many records have been applied since the store was opened."""
         self._log = log
         self._catalog = catalog
         self._cache = cache
@@ -74,13 +74,13 @@ class Applier:
         self._changed = cache.changed
         self._queues: dict[str, Queue] = {}
         self._pending: dict[str, Queue] = {}
-        """The queues that may have a backlog, in the order in which they get their turn."""
+        """These queues may have a backlog. They are in the order in which they get their turn."""
         self._due = 0.0
-        """The monotonic time at which the writes stop lingering."""
+        """The writes stop lingering at this monotonic time."""
         self._waiting = 0
-        """The number of records whose writers are in ``keep_pace``."""
+        """The writers of this many records are waiting in ``keep_pace``."""
         self._in_flight = 0
-        """The backlog at the start of the current round."""
+        """The backlog had this many records at the start of the current round."""
         self._stalled_at: int | None = None
         for key in catalog.entries:
             queue = self.refresh(key)
@@ -90,7 +90,7 @@ class Applier:
         return self._queues.get(key) or self._queues.setdefault(key, Queue(History(self._log, key)))
 
     def refresh(self, key: str) -> Queue:
-        """Note that a collection has new writes, or a new slot."""
+        """Note that a collection has new writes, or a new state."""
         _, newest, next_offset = (queue := self.queue(key)).history.writes.positions()
         with self._changed:
             queue.newest, queue.offset = max(queue.newest, newest), max(queue.offset, next_offset - 1)
@@ -105,7 +105,7 @@ class Applier:
             del self._queues[key]
 
     def backlog(self, key: str) -> int:
-        return max(self.queue(key).offset - self._cache.slot(key).offset, 0)
+        return max(self.queue(key).offset - self._cache.state(key).offset, 0)
 
     def backlogs(self) -> dict[str, int]:
         """Return the number of unapplied records of each collection that has any."""
@@ -114,8 +114,8 @@ class Applier:
 
     def active_backlog(self) -> int:
         """Return the number of unapplied records in the collections that are neither failing nor missing."""
-        slot, troubles = self._cache.slot, self._cache.troubles
-        return sum(count for key, count in self.backlogs().items() if slot(key).id and key not in troubles)
+        state, troubles = self._cache.state, self._cache.troubles
+        return sum(count for key, count in self.backlogs().items() if state(key).id and key not in troubles)
 
     def hurry(self) -> None:
         """Stop lingering."""
@@ -128,12 +128,12 @@ class Applier:
         """Wait briefly for a collection's writes through ``seq_id``."""
         self.hurry()
         with self._changed:
-            self._changed.wait_for(lambda: self._cache.slot(key).position >= seq_id, timeout)
+            self._changed.wait_for(lambda: self._cache.state(key).position >= seq_id, timeout)
 
     def keep_pace(self, key: str, count: int, deadline: float) -> None:
         """Delay the acknowledgement of ``count`` records until a read would not have to wait long for them."""
         limit = self.pace.limit
-        if not math.isfinite(limit) or not self._cache.slot(key).id or key in self._cache.troubles:
+        if not math.isfinite(limit) or not self._cache.state(key).id or key in self._cache.troubles:
             return
         with self._changed:
             if (backlog := self.active_backlog()) - self._in_flight >= min(BATCH_RECORDS, limit / 2):
@@ -181,7 +181,7 @@ class Applier:
         with self._changed:
             for key in self._pending.keys() - self.backlogs().keys():
                 del self._pending[key]
-            filled = [key for key in self._pending if cache.slot(key).id and not cache.slot(key).error]
+            filled = [key for key in self._pending if cache.state(key).id and not cache.state(key).error]
             if not filled:
                 self._due = math.inf
             elif (
@@ -201,29 +201,29 @@ class Applier:
             self._in_flight = sum(map(self.backlog, keys))
         try:
             steps = self._plan(ends)
-            slots = {key: cache.slot(key) for key in steps}
-            before = sum(slot.offset for slot in slots.values())
-            cache.announce({key: sum(map(len, step.requests)) for key, step in steps.items()})
+            states = {key: cache.state(key) for key in steps}
+            before = sum(state.offset for state in states.values())
+            cache.begin_attempts({key: sum(map(len, step.requests)) for key, step in steps.items()})
             try:
                 for key, step in steps.items():
                     for request in step.requests:
-                        slots[key] = cache.engine.write(slots[key], request)
-                    slots[key] = cache.succeeded(key, step.advance(slots[key]))
+                        states[key] = cache.engine.write(states[key], request)
+                    states[key] = cache.succeeded(key, step.advance(states[key]))
             except Exception as error:
                 if not is_rejection(error):  # Chroma may have been interrupted while saving the index.
-                    slots[key] = slots[key]._replace(unsaved=slots[key].threshold)
-                cache.save(slots)
+                    states[key] = states[key]._replace(unsaved=states[key].threshold)
+                cache.save(states)
                 self._handle(key, step, error)
             else:
-                cache.save(slots)
+                cache.save(states)
                 requests = [request for step in steps.values() for request in step.requests]
                 self.pace.observe(requests, time.monotonic() - started)
             with self._changed:
-                self.applied += sum(slot.offset for slot in slots.values()) - before
+                self.applied += sum(state.offset for state in states.values()) - before
                 self._changed.notify_all()
         finally:
             self._in_flight = 0
-            if any(cache.slot(key).position < end for key, end in ends.items()):
+            if any(cache.state(key).position < end for key, end in ends.items()):
                 self.hurry()
 
     def _plan(self, ends: dict[str, int]) -> dict[str, _Step]:
@@ -231,13 +231,13 @@ class Applier:
         steps: dict[str, _Step] = {}
         requests = records = 0
         for key, end in ends.items():
-            queue, slot = self.queue(key), self._cache.slot(key)
+            queue, state = self.queue(key), self._cache.state(key)
             if requests >= MAX_REQUESTS or records >= MAX_RECORDS:
                 break
-            if not slot.id or slot.position >= end:  # A fill or a restart has intervened.
+            if not state.id or state.position >= end:  # A fill or a restart has intervened.
                 continue
             try:
-                batch = next(queue.history.writes.batches(slot.position, end, queue.step_records))
+                batch = next(queue.history.writes.batches(state.position, end, queue.step_records))
             except Error as error:
                 self._cache.blame(key, error)
                 return {}

@@ -7,11 +7,11 @@ from collections.abc import Iterable
 from ..._native import LogRecord
 
 MAX_REQUESTS = 16
-"""Bounds the time between two updates of the applied position."""
+"""This bounds the time between two updates of the applied position."""
 INSERTS = ("add", "upsert")
 
 Request = list[LogRecord]
-"""Writes with the same operation, to distinct IDs."""
+"""The writes in a request have the same operation and distinct IDs."""
 
 
 def first_step(records: Iterable[LogRecord]) -> list[Request]:

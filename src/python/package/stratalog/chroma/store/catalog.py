@@ -22,7 +22,7 @@ from .validation import check_name
 
 T = TypeVar("T")
 Change = tuple[Literal["tenant", "database", "collection", "window"], str, Any]
-"""A kind of object, its key, and its new value, which is ``None`` for a deletion."""
+"""A change has a kind of object, its key, and its new value, which is ``None`` for a deletion."""
 
 DEFAULT_WINDOW = 7 * 24 * 3600.0
 
@@ -116,15 +116,15 @@ class Catalog:
     ) -> None:
         self.tenants: dict[str, bool] = {}
         self.databases: dict[str, Scope] = {}
-        """By ID."""
+        """The key is the database's ID."""
         self.entries: dict[str, Entry] = {}
-        """By key, in the order of their creation."""
+        """The collections are listed by key, in the order of their creation."""
         self.window = DEFAULT_WINDOW
-        """For how many seconds writes stay in the history."""
+        """Writes stay in the history for this many seconds."""
         self.start = Point(0, 0)
-        """The last event that has been folded."""
+        """The events through this point have been folded."""
         self.mentioned: set[str] = set()
-        """The keys of all collections that have existed since ``start``."""
+        """The collections with these keys have existed since ``start``."""
         self.lock = threading.RLock()
         self.stream = Events(log, "chroma/catalog")
         self._keys: dict[tuple[Scope, str], str] = {}

@@ -31,7 +31,7 @@ logger = logging.getLogger("stratalog")
 
 HEARTBEAT_SECONDS = 1.0
 EXIT_SECONDS = 5.0
-"""How long after a lost connection Chroma may take to exit."""
+"""Chroma may take this long to exit after a lost connection."""
 HANG_SECONDS = 60.0
 """Chroma hangs if a request is unanswered for this long, plus the time that a slow disk needs for its files."""
 READ_BYTES_PER_SECOND = 10_000_000
@@ -99,14 +99,14 @@ class Child(Engine):
         self._lock = lock
         self._timeout = timeout
         self._process: subprocess.Popen[bytes] | None = None
-        """Chroma, until it is being stopped."""
+        """This is ``None`` once Chroma is being stopped."""
         self._stopping = threading.Event()
         self._ending: Future[Fault] = Future()
         self._ending.set_result(Fault("Chroma has not started", False))
         self._patience = 1
-        """Doubles with each hang, in case Chroma was only slow."""
+        """This factor doubles with each hang, in case Chroma was only slow."""
         self._requests: list[object] = []
-        """Those that are unanswered, oldest first."""
+        """These requests are unanswered. The oldest is first."""
 
     def start(self) -> None:
         # A bound socket that does not listen keeps the port from being assigned to others.

@@ -19,7 +19,7 @@ from .survivors import Write
 logger = logging.getLogger("stratalog")
 
 NOTES = ("#seq_id", "#tenant", "#database", "#collection", "#error")
-"""The metadata keys that hold the other fields of a ``DeadLetter``. Chroma forbids such keys."""
+"""These metadata keys hold the other fields of a ``DeadLetter``. Chroma forbids such keys."""
 
 
 class DeadLetter(NamedTuple):
@@ -44,7 +44,7 @@ class RejectedError(Error):
 
     count: int
     dead_letters: list[DeadLetter]
-    """The first 100 of the rejected writes."""
+    """This lists the first 100 of the rejected writes."""
 
 
 class DeadLetters:

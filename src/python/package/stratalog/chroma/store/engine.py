@@ -30,23 +30,23 @@ from ..._native import LogRecord
 from ...errors import RetryError
 from . import files
 from .catalog import Entry
-from .state import Slot
+from .state import CollectionState
 from .survivors import Write
 
 DATABASE = "cache"
 SAMPLES = 8
 SPARE_DESCRIPTORS = 16
 INDEX_CACHE_SIZE = 65536
-"""That of a Chroma server. An embedded Chroma's is so small that it evicts indexes, and then reads them without
-the writes since their last save. The store restarts Chroma instead."""
+"""A Chroma server caches this many indexes. An embedded Chroma caches so few that it evicts some, and then
+reads them without the writes since their last save. The store restarts Chroma instead."""
 
 
 class Fault(NamedTuple):
-    """Why Chroma has failed on a collection."""
+    """Describes why Chroma has failed on a collection."""
 
     reason: str
     is_damage: bool
-    """Whether filling the collection again can help."""
+    """This is true if filling the collection again can help."""
 
 
 class DamageError(Exception):
@@ -122,12 +122,12 @@ def convert_panics() -> Iterator[None]:
 class Engine:
     """Chroma in this process. Only one thread at a time may change it.
 
-    The methods that change a collection take its slot, and return the slot as it is afterwards.
+    The methods that change a collection take its state, and return the state as it is afterwards.
     """
 
     remote = False
     host: ClassVar[int | None] = None
-    """The process in which Chroma has run. It hangs in a fork of that, which lacks its threads."""
+    """Chroma has run in the process with this ID. It hangs in a fork of that process, which lacks its threads."""
 
     def __init__(self, directory: Path, settings: Settings) -> None:
         self.directory = directory
@@ -191,7 +191,7 @@ class Engine:
         return {"collection_id": UUID(id), **self.scope}
 
     @convert_panics()
-    def create(self, name: str, entry: Entry) -> Slot:
+    def create(self, name: str, entry: Entry) -> CollectionState:
         """Create an empty collection with the description of ``entry``."""
         if entry.schema is None:
             model = self.server.create_collection(name, metadata=entry.metadata or None, **self.scope)
@@ -204,11 +204,11 @@ class Engine:
             model = self.server.create_collection(name, schema, configuration, **self.scope)
             if entry.metadata:
                 self.server._modify(model.id, new_metadata=entry.metadata, **self.scope)
-        return self.new_slot(name, model.id, entry)
+        return self.new_state(name, model.id, entry)
 
-    def new_slot(self, name: str, id: UUID, entry: Entry) -> Slot:
+    def new_state(self, name: str, id: UUID, entry: Entry) -> CollectionState:
         (directory,) = files.find_indexes(self.directory, name)
-        return Slot(name, str(id), directory=directory, threshold=sync_threshold(entry))
+        return CollectionState(name, str(id), directory=directory, threshold=sync_threshold(entry))
 
     def describe(self, name: str) -> Model:
         return self.server.get_collection(name, **self.scope)
@@ -220,23 +220,23 @@ class Engine:
             files.remove(self.directory / index)
             self.server.delete_collection(name, **self.scope)
 
-    def is_intact(self, slot: Slot) -> bool:
+    def is_intact(self, state: CollectionState) -> bool:
         """Return whether the index files are as they were last synced. This does not read them."""
-        return files.stamp_index(self.directory / slot.directory) == slot.files
+        return files.stamp_index(self.directory / state.directory) == state.files
 
-    def load(self, slot: Slot) -> Slot:
+    def load(self, state: CollectionState) -> CollectionState:
         """Make Chroma load a collection, and raise unless it can search it."""
-        return self._track(slot, 0, lambda: self.search(slot.id, 0))
+        return self._track(state, 0, lambda: self.search(state.id, 0))
 
-    def write(self, slot: Slot, records: Sequence[LogRecord | Write]) -> Slot:
+    def write(self, state: CollectionState, records: Sequence[LogRecord | Write]) -> CollectionState:
         """Send writes that have the same operation, distinct IDs, and either all or no embeddings."""
         # Chroma does not notice if it fails to write an index.
         if (
-            slot.unsaved + len(records) >= slot.threshold
+            state.unsaved + len(records) >= state.threshold
             and files.free_bytes(self.directory) < files.RESERVE_BYTES / 2
         ):
             raise RetryError(f"the disk is full; free some space in {self.directory}")
-        return self._track(slot, len(records), lambda: self._send(slot.id, records))
+        return self._track(state, len(records), lambda: self._send(state.id, records))
 
     @convert_panics()
     def get(self, id: str, **arguments: Any) -> Any:
@@ -254,7 +254,7 @@ class Engine:
             self.server._query(query_embeddings=queries, n_results=1, include=[], **self.target(id))
 
     def sample(self, id: str) -> None:
-        """Like ``search``, for records from all over a collection."""
+        """Call ``search`` for records from all over a collection."""
         count = self.count(id)
         for offset in range(0, count, count // SAMPLES + 1):
             self.search(id, offset)
@@ -263,8 +263,8 @@ class Engine:
         """Return whether a new collection works."""
         name = unused_name()
         try:
-            slot = self.create(name, Entry("", "", name, None, {}, None, None))._replace(threshold=1000)
-            self.load(self.write(slot, [Write(0, name, "add", np.ones(1, np.float32), "text")]))
+            state = self.create(name, Entry("", "", name, None, {}, None, None))._replace(threshold=1000)
+            self.load(self.write(state, [Write(0, name, "add", np.ones(1, np.float32), "text")]))
         except Exception:
             return False
         finally:
@@ -287,28 +287,28 @@ class Engine:
             return error.errno == errno.EMFILE
         return used + SPARE_DESCRIPTORS > status_number(f"/proc/{self._pid}/limits", "Max open files")
 
-    def lacks_memory(self, slot: Slot) -> bool:
+    def lacks_memory(self, state: CollectionState) -> bool:
         """Return whether a collection's saved vectors exceed the memory that is left."""
-        return max(slot.files[::2], default=0) > self.free_memory()
+        return max(state.files[::2], default=0) > self.free_memory()
 
     def _connection_settings(self) -> Settings:
         settings = self._settings.model_copy()
         settings.persist_directory, settings.is_persistent = str(self.directory), True
         return settings
 
-    def _track(self, slot: Slot, count: int, function: Callable[[], None]) -> Slot:
+    def _track(self, state: CollectionState, count: int, function: Callable[[], None]) -> CollectionState:
         """Call ``function``, which sends ``count`` writes. If Chroma saves the index, make that durable."""
-        if not self.is_intact(slot):
+        if not self.is_intact(state):
             raise DamageError("its index files were changed")
-        if slot.id not in self._counted:
+        if state.id not in self._counted:
             # The first read repeats Chroma's queue. After a write, that would count towards the threshold twice.
-            self.count(slot.id)
-            self._counted.add(slot.id)
+            self.count(state.id)
+            self._counted.add(state.id)
         function()
-        if self.is_intact(slot):
-            return slot._replace(unsaved=min(slot.unsaved + count, slot.threshold - 1))
-        return slot._replace(
-            files=files.sync_index(self.directory / slot.directory), unsaved=0, checksum=None
+        if self.is_intact(state):
+            return state._replace(unsaved=min(state.unsaved + count, state.threshold - 1))
+        return state._replace(
+            files=files.sync_index(self.directory / state.directory), unsaved=0, checksum=None
         )
 
     @convert_panics()

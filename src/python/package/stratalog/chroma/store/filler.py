@@ -28,13 +28,13 @@ from .tasks import Task, running_tasks, warn
 logger = logging.getLogger("stratalog")
 
 MAX_OPEN = 4
-"""The number of fills that can be in progress. Each has a temporary file."""
+"""At most this many fills can be in progress. Each has a temporary file."""
 MAX_ROUNDS = 8
 WANTED_SECONDS = 60.0
-"""How long a collection keeps its priority after a client has asked for it."""
+"""A collection keeps its priority for this long after a client has asked for it."""
 MAX_FILLS = 30
 FILL_PERIOD_SECONDS = 3600.0
-"""The period for ``MAX_FILLS``, which stops repairs that do not last."""
+"""``MAX_FILLS`` applies to this period, and stops repairs that do not last."""
 
 
 class _Superseded(Exception):
@@ -44,16 +44,16 @@ class _Superseded(Exception):
 @dataclass
 class _Job:
     size: int
-    """The number of records in the history."""
+    """The history has this many records."""
     result: Future[None] | None = None
-    """Set if the fill was requested."""
+    """This is set if the fill was requested."""
     steps: Generator[bool, None, None] | None = None
     uses_chroma: bool = True
-    """Whether the next of the ``steps`` needs the cache to be locked, as the previous one has yielded."""
+    """Each of the ``steps`` yields whether the next one needs the cache to be locked."""
     replica: Replica | None = None
     task: Task | None = None
     needed: int = 0
-    """The free space that the last attempt lacked."""
+    """The last attempt failed because it needed this many free bytes."""
     wanted_at: float = -math.inf
 
     def stop(self) -> None:
@@ -79,9 +79,9 @@ class Filler:
     ) -> None:
         self.totals = Counter(repairs=0, repair_failures=0)
         self.steps = 0
-        """Increases while fills make progress."""
+        """This increases while fills make progress."""
         self.is_tidying = False
-        """Whether deleted collections are about to become garbage."""
+        """This is true while deleted collections are about to become garbage."""
         self._catalog = catalog
         self._cache = cache
         self._applier = applier
@@ -96,8 +96,8 @@ class Filler:
     def request(self, key: str) -> Future[None]:
         """Fill a collection soon, regardless of earlier attempts. If it works, it stays in use meanwhile."""
         with self._cache.locked():
-            if (slot := self._cache.slot(key)).error:
-                self._cache.save({key: slot._replace(error=None, failures=MAX_FAILURES - 1)})
+            if (state := self._cache.state(key)).error:
+                self._cache.save({key: state._replace(error=None, failures=MAX_FAILURES - 1)})
                 self._applier.refresh(key)
             return self.follow(key, wanted_at=math.inf)
 
@@ -187,12 +187,12 @@ class Filler:
         for key in self._jobs.copy():
             if not (entry := self._catalog.entries.get(key)):
                 self._finish(key, NotFoundError("The collection was deleted"))
-            elif error := self._cache.slot(key).error:
+            elif error := self._cache.state(key).error:
                 self._finish(key, ConflictError(f"{entry.label} could not be filled: {error}"))
         for key in self._fills.keys() - self._catalog.entries.keys():
             self._fills.pop(key, None)
         for key in self._catalog.entries.copy():
-            if not ((slot := self._cache.slot(key)).id or slot.error):
+            if not ((state := self._cache.state(key)).id or state.error):
                 with self._lock:
                     self._job(key)
 
@@ -224,7 +224,7 @@ class Filler:
             job.stop()
             self.totals["repair_failures"] += 1
             job.needed = error.needed if isinstance(error, NoRoomError) else 0
-            if job.result and (self._cache.slot(key).id or job.needed):
+            if job.result and (self._cache.state(key).id or job.needed):
                 self._finish(key, error)
             elif not self._cache.is_waiting(key):  # The attempt could not even be recorded.
                 self._cache.troubles[key] = time.monotonic() + OUTAGE_SECONDS, str(error)
@@ -239,7 +239,7 @@ class Filler:
 
     def _fill(self, key: str, job: _Job) -> Generator[bool, None, None]:
         cache, entry, started = self._cache, self._catalog.entry(key), time.monotonic()
-        history, old = self._applier.queue(key).history, cache.slot(key)
+        history, old = self._applier.queue(key).history, cache.state(key)
         if not (lock := cache.history_locks[key]).acquire(blocking=False):
             raise _Superseded
         try:
@@ -248,7 +248,7 @@ class Filler:
                 is_replaceable = history.is_readable()
                 yield True
                 if is_replaceable:
-                    cache.save({key: cache.slot(key)._replace(name="")})
+                    cache.save({key: cache.state(key)._replace(name="")})
                     raise _Superseded
             with (
                 closing(Task(self._tasks)) as job.task,
@@ -269,8 +269,8 @@ class Filler:
         cache = self._cache
         tenant, end = cache.engine.tenant, self._end(key)
         self._check_rate(key)
-        if not cache.slot(key).id:
-            cache.announce({key: 0})
+        if not cache.state(key).id:
+            cache.begin_attempts({key: 0})
         try:
             yield False
             for _ in replica.read(Point(end[0])):
@@ -298,26 +298,26 @@ class Filler:
             if self._end(key)[1] - end[1] <= self._applier.pace.limit:
                 break
         # Reads must not go back in time. The applier handles any writes beyond the old collection's.
-        if (old := cache.slot(key)).position > end[0]:
+        if (old := cache.state(key)).position > end[0]:
             deque(replica.catch_up(end[0], old.position), maxlen=0)
             end = old.position, old.offset
         if _description(self._catalog.entry(key)) != _description(replica.entry):
             raise _Superseded
         self._fills[key].append(time.monotonic())
         self.totals["repairs"] += 1
-        cache.save({key: cache.succeeded(key, replica.slot._replace(position=end[0], offset=end[1]))})
+        cache.save({key: cache.succeeded(key, replica.state._replace(position=end[0], offset=end[1]))})
 
     def _end(self, key: str) -> tuple[int, int]:
         """Return the SeqId and log offset of the last write for a fill. The applier decides, if it can."""
-        if (slot := self._cache.slot(key)).id:
-            return slot.position, slot.offset
+        if (state := self._cache.state(key)).id:
+            return state.position, state.offset
         _, newest, next_offset = self._applier.queue(key).history.writes.positions()
         return newest, next_offset - 1
 
     def _check_rate(self, key: str) -> None:
         if len(fills := self._fills[key]) == MAX_FILLS and time.monotonic() < fills[0] + FILL_PERIOD_SECONDS:
             error = f"it was damaged {MAX_FILLS} times within an hour"
-            self._cache.save({key: self._cache.slot(key)._replace(error=error, failures=MAX_FAILURES)})
+            self._cache.save({key: self._cache.state(key)._replace(error=error, failures=MAX_FAILURES)})
             raise _Superseded
 
     def _handle(self, key: str, replica: Replica, error: Exception | GeneratorExit) -> None:
@@ -326,12 +326,12 @@ class Filler:
         cache.garbage.add(replica.name)
         is_deleted = key not in self._catalog.entries
         if is_deleted or cache.stopping.is_set() or isinstance(error, _Superseded | GeneratorExit):
-            cache.save({key: cache.slot(key)})
-        elif not cache.slot(key).id:
+            cache.save({key: cache.state(key)})
+        elif not cache.state(key).id:
             cache.blame(key, error)
         else:
             # The failure of a replacement says nothing about the collection that is in use.
-            fault = cache.diagnose(error, replica.slot)
+            fault = cache.diagnose(error, replica.state)
             raise RetryError(
                 f"the repair of {replica.entry.label} failed: {fault.reason if fault else error}"
             )

@@ -70,7 +70,7 @@ class Folder:
 
     def _fold_collection(self, key: str, due: Point, through: Point) -> None:
         # Only applied writes are folded, because Chroma may yet reject the others.
-        applied = self._cache.slot(key).position if key in self._catalog.entries else math.inf
+        applied = self._cache.state(key).position if key in self._catalog.entries else math.inf
         if (lock := self._cache.history_locks[key]).acquire(blocking=False):
             try:
                 for _ in History(self._log, key).fold(

@@ -14,15 +14,15 @@ from . import files
 from .catalog import Entry, Point
 from .engine import DamageError, Engine, is_rejection, unused_name
 from .history import History
-from .state import Slot
+from .state import CollectionState
 from .survivors import Survivors, Write, coalesce
 from .tasks import Task
 from .validation import MAX_VALUES
 
 MIN_FAILURES = 3
-"""How often a single write must fail, while its collection accepts others, before it is given up."""
+"""A single write must fail this many times, while its collection accepts others, before it is given up."""
 MAX_RESTARTS = 6
-"""How often a fill may start again because a write has made the collection unusable."""
+"""A fill may start again this many times because a write has made the collection unusable."""
 TEXT_FACTOR = 6
 """Chroma stores text several times, and indexes each three characters of it."""
 
@@ -48,14 +48,14 @@ class Replica:
         self, engine: Engine, entry: Entry, history: History, proven: int, skipped: Container[int], task: Task
     ) -> None:
         self.name = unused_name()
-        self.slot = Slot()
+        self.state = CollectionState()
         self.entry = entry
         self.count = 0
         self.needed = 0
-        """An estimate of the bytes that Chroma will use."""
+        """Chroma will use about this many bytes."""
         self.written = 0
         self.rejected: list[tuple[Write, Exception]] = []
-        """The other writes that Chroma does not accept."""
+        """Chroma does not accept these writes, in addition to the skipped ones."""
         self._engine = engine
         self._history = history
         self._proven = proven
@@ -63,9 +63,9 @@ class Replica:
         self._task = task
         self._survivors = Survivors()
         self._suspects: set[str] = set()
-        """The IDs of the records in requests that damaged the collection."""
+        """The records with these IDs were in requests that damaged the collection."""
         self._damaging: dict[int, Exception] = {}
-        """The errors of the single writes that did so, by SeqId."""
+        """This maps the SeqId of each single write that damaged the collection to its error."""
 
     def close(self) -> None:
         self._survivors.close()
@@ -95,7 +95,7 @@ class Replica:
         """Create the collection, add the records, and compare the result with them."""
         for _ in range(MAX_RESTARTS):
             self._task.begin(f"Indexing {self.entry.label}", self.count)
-            self.slot, self.rejected, self.written = self._engine.create(self.name, self.entry), [], 0
+            self.state, self.rejected, self.written = self._engine.create(self.name, self.entry), [], 0
             if self.entry.dimension:
                 # Updating a missing record sets the dimension, which a collection keeps even when it is empty.
                 self._write([Write(0, unused_name(), "update", np.ones(self.entry.dimension, np.float32))])
@@ -119,7 +119,7 @@ class Replica:
             yield
             run = [write for write in map(Write.of, batch) if write.seq_id not in self._skipped]
             if ids := list({write.id for write in run}):
-                present = self._engine.get(self.slot.id, ids=ids, include=[])["ids"]
+                present = self._engine.get(self.state.id, ids=ids, include=[])["ids"]
                 for request in coalesce(run, set(present)):
                     self._write(request)
             self._task.advance(len(batch))
@@ -142,7 +142,7 @@ class Replica:
         incomplete = {write.id for write, _ in self.rejected}
         for page in self._survivors.pages():
             yield
-            result = self._engine.get(self.slot.id, ids=[record.id for record in page], include=include)
+            result = self._engine.get(self.state.id, ids=[record.id for record in page], include=include)
             rows = dict(zip(result["ids"], zip(*(result[column] for column in include))))
             for record in page:
                 if record.id not in incomplete and not (
@@ -150,9 +150,9 @@ class Replica:
                 ):
                     raise DamageError(f"Chroma did not store the record {record.id!r} as it was written")
             self._task.advance(len(page))
-        if not self.count - len(incomplete) <= (count := self._engine.count(self.slot.id)) <= self.count:
+        if not self.count - len(incomplete) <= (count := self._engine.count(self.state.id)) <= self.count:
             raise DamageError(f"Chroma has stored {count} records instead of {self.count}")
-        self._engine.sample(self.slot.id)
+        self._engine.sample(self.state.id)
 
     def _add(self, records: Sequence[Write]) -> None:
         """Add records, splitting the request to isolate the writes that Chroma does not accept."""
@@ -203,7 +203,7 @@ class Replica:
         return failure
 
     def _write(self, writes: Sequence[Write]) -> None:
-        self.slot = self._engine.write(self.slot, writes)
+        self.state = self._engine.write(self.state, writes)
 
 
 def _split(record: Write) -> list[Write]:

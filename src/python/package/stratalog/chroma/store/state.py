@@ -1,4 +1,7 @@
-"""The log's description of the cache. Files that do not match it are not trusted."""
+"""The manifest, which is the log's description of the cache. Files that do not match it are not trusted.
+
+The field names of ``CollectionState`` and the field order of ``Fingerprint`` are part of the disk format.
+"""
 
 from __future__ import annotations
 
@@ -10,108 +13,123 @@ from ...ingest import Ingest
 from .files import Stamp
 from .streams import Events
 
+MANIFEST = "chroma/cache"
 MIN_REWRITE_INTERVAL = 256
-"""The number of records after which one has all slots, so that the earlier ones can be purged."""
+"""The whole manifest is written again after at least this many changes, so that those can be purged."""
 
 
-class Slot(NamedTuple):
-    """What the cache has of one collection. Without an ``id``, it has to be filled."""
+class CollectionState(NamedTuple):
+    """Describes where one collection is in the cache, and which writes it has."""
 
     name: str = ""
+    """Chroma knows the collection by this random name, which clients never see."""
     id: str = ""
-    """The collection's name and ID in Chroma, which clients never see."""
+    """Chroma has assigned this ID. It is empty if the collection has to be filled from the log."""
     position: int = 0
-    """Chroma has applied the writes through this SeqId, or had before the collection was lost."""
+    """Chroma has applied the writes through this SeqId, or had before the collection was invalidated."""
     offset: int = 0
-    """The log offset of ``position``."""
+    """The write at ``position`` has this log offset."""
     directory: str = ""
-    """That of the vector index."""
+    """The vector index is in this subdirectory of the cache."""
     files: list[int] = []
-    """The ``stamp_index`` from when the index was last synced."""
+    """The index files had these sizes and times when they were last synced. See ``stamp_index``."""
     unsaved: int = 0
+    """Chroma has received this many writes since it last saved the index."""
     threshold: int = 1
-    """Chroma overwrites the index once ``unsaved``, the number of writes since it last did, reaches this."""
+    """Chroma overwrites the index files when ``unsaved`` reaches this number."""
     failures: int = 0
-    """The number of attempts to use or fill the collection since the last one that succeeded."""
+    """This many consecutive attempts to use or fill the collection have failed."""
     error: str | None = None
-    """Why no more attempts are made."""
+    """If this is set, the store has given up on the collection for this reason."""
     checksum: int | None = None
-    """That of the index files, if the database has been closed since they were saved."""
+    """The index files have this CRC-32. Closing the database computes it, and saving the index clears it."""
 
-    def emptied(self) -> Slot:
-        """The name is kept, because the old collection may be the only good copy until the log is read."""
-        return Slot(self.name, "", self.position, self.offset, failures=self.failures, error=self.error)
+    def invalidated(self) -> CollectionState:
+        """Return the state in which the collection has to be filled again.
+
+        The name is kept, because the old collection may be the only good copy until the log has been read.
+        """
+        return CollectionState(
+            name=self.name, position=self.position, offset=self.offset, failures=self.failures, error=self.error
+        )
 
 
-class Seal(NamedTuple):
-    """Identifies the cache's directory."""
+class Fingerprint(NamedTuple):
+    """Distinguishes the cache's directory from a copy, and from an earlier or later version of itself."""
 
     tenant: str = ""
-    """The random tenant of all collections, which keeps others from finding them through Chroma's port."""
+    """All collections belong to this random tenant, so that others cannot find them through Chroma's port."""
     chroma: str = ""
-    """The version of Chroma."""
+    """This version of Chroma has written the files."""
     marker: int = 0
-    """The contents of the cache's marker file, which is the SeqId of the last announcement."""
+    """The cache's marker file contains this SeqId of a record of the manifest."""
     sqlite: Stamp = Stamp()
+    """The SQLite file had this change counter, size and time when it was last synced."""
     origin: str = ""
+    """This value of ``files.origin`` changes if the directory is copied."""
     mount: str = ""
-    """The results of ``files.origin`` and ``files.mount`` when Chroma was started."""
+    """This value of ``files.mount`` changes if the machine restarts or the volume is mounted again."""
     checksum: int | None = None
-    """That of the SQLite file, if the database is closed."""
+    """The SQLite file has this CRC-32. It is set only while the database is closed."""
 
 
-class State:
-    """The result of the records in the cache stream. Each has the seal, and the slots that have changed."""
+class Manifest:
+    """Stores the cache's fingerprint, and the state of each collection by its key.
+
+    Each record of the stream has the fingerprint and the states that have changed.
+    """
 
     def __init__(self, log: Ingest) -> None:
-        self.slots: dict[str, Slot] = {}
-        self.seal = Seal()
+        self.states: dict[str, CollectionState] = {}
+        self.fingerprint = Fingerprint()
         self.seq_id = 0
-        """The SeqId of the newest record."""
-        self.stream = Events(log, "chroma/cache")
-        self._announced: dict[str, Slot] = {}
+        """The newest record has this SeqId."""
+        self.stream = Events(log, MANIFEST)
+        self._provisional: dict[str, CollectionState] = {}
         self._lock = threading.Lock()
-        self._records = 0
+        self._changes_since_rewrite = 0
         for record, value in self.stream.read_json():
-            (self.seal, slots), self.seq_id = self.decode(value), record.seq_id
-            self._apply(slots)
-            self._records += 1
+            self.fingerprint, changes = self.decode(value)
+            self._apply(changes)
+            self.seq_id = record.seq_id
+            self._changes_since_rewrite += 1
 
     @staticmethod
-    def decode(value: Any) -> tuple[Seal, dict[str, Slot | None]]:
-        seal, slots = (
-            Seal(*value["seal"]),
-            {key: slot and Slot(**slot) for key, slot in value["slots"].items()},
-        )
-        return seal._replace(sqlite=Stamp(*seal.sqlite)), slots
+    def decode(value: Any) -> tuple[Fingerprint, dict[str, CollectionState | None]]:
+        """Return the fingerprint and the changed states in the JSON of one record."""
+        fingerprint = Fingerprint(*value["seal"])
+        changes = {key: fields and CollectionState(**fields) for key, fields in value["slots"].items()}
+        return fingerprint._replace(sqlite=Stamp(*fingerprint.sqlite)), changes
 
-    def announce(self, slots: Mapping[str, Slot]) -> None:
-        """Store what the slots will be if this process dies before it saves them."""
+    def save(self, changes: Mapping[str, CollectionState | None], fingerprint: Fingerprint) -> None:
+        """Store changes atomically. ``None`` removes a collection."""
         with self._lock:
-            self._append(slots, self.seal)
-            self._announced |= slots
+            self._append(changes, fingerprint)
+            self.fingerprint = fingerprint
+            self._apply(changes)
 
-    def save(self, slots: Mapping[str, Slot | None], seal: Seal) -> None:
-        """Store changes atomically. ``None`` removes a slot."""
+    def save_provisional(self, changes: Mapping[str, CollectionState]) -> None:
+        """Store states that take effect only if this process dies before it saves those collections again."""
         with self._lock:
-            self._append(slots, seal)
-            self.seal = seal
-            self._apply(slots)
+            self._append(changes, self.fingerprint)
+            self._provisional |= changes
 
-    def _append(self, slots: Mapping[str, Slot | None], seal: Seal) -> None:
+    def _append(self, changes: Mapping[str, CollectionState | None], fingerprint: Fingerprint) -> None:
         previous = self.seq_id
-        if is_complete := self._records >= max(MIN_REWRITE_INTERVAL, len(self.slots)):
-            slots = {**self.slots, **self._announced, **slots}
-        values = {key: slot and slot._asdict() for key, slot in slots.items()}
-        self.seq_id = self.stream.append_json({"seal": seal, "slots": values})
-        self._records = 0 if is_complete else self._records + 1
-        if is_complete:
+        is_rewrite = self._changes_since_rewrite >= max(MIN_REWRITE_INTERVAL, len(self.states))
+        if is_rewrite:
+            changes = {**self.states, **self._provisional, **changes}
+        values = {key: state and state._asdict() for key, state in changes.items()}
+        self.seq_id = self.stream.append_json({"seal": fingerprint, "slots": values})
+        self._changes_since_rewrite += 1
+        if is_rewrite:
+            self._changes_since_rewrite = 0
             self.stream.purge(previous)
 
-    def _apply(self, slots: Mapping[str, Slot | None]) -> None:
-        for key, slot in slots.items():
-            self._announced.pop(key, None)
-            if slot:
-                self.slots[key] = slot
+    def _apply(self, changes: Mapping[str, CollectionState | None]) -> None:
+        for key, state in changes.items():
+            self._provisional.pop(key, None)
+            if state:
+                self.states[key] = state
             else:
-                self.slots.pop(key, None)
+                self.states.pop(key, None)
