@@ -22,6 +22,7 @@ from chromadb.errors import ChromaError, NotFoundError
 from stratalog.chroma.store.directory import Directory
 from stratalog.chroma.store.engine import Engine
 from stratalog.chroma.store.locks import FairLock
+from stratalog.chroma.store.ownership import locked
 from stratalog.errors import ClosedError, ConflictError, InvalidArgumentError, LockedError, RetryError
 
 from ..conftest import wait_until
@@ -278,7 +279,7 @@ def test_clients_of_one_process_share_the_directory(data, monkeypatch):
 
 
 def lock_directory(path):
-    return Directory(path).locked(0)
+    return locked(Directory(path), 0)
 
 
 def fork_and_collect(directory):

@@ -10,6 +10,7 @@ from unittest.mock import patch
 import numpy as np
 import pytest
 from chromadb.errors import InternalError
+from stratalog.chroma.commands.access import read_log
 from stratalog.chroma.store import files, survivors
 from stratalog.chroma.store.cache import Cache
 from stratalog.chroma.store.directory import Directory
@@ -98,7 +99,7 @@ def test_power_cut_distrusts_only_an_index_that_was_due(records, repairs, data, 
         client.get_collection("main").upsert(list("abcdefg")[:records], -np.eye(7)[:records])
     # After a power cut, the files of an index can have changed although their times have not.
     spawn(recover_until_killed, data, 1).join(TIMEOUT)
-    with Directory(data).read_log() as log:
+    with read_log(Directory(data)) as log:
         stamps = {state.directory: state.files for state in Manifest(log).states.values()}
     monkeypatch.setattr(
         files, "stamp_index", lambda index: stamps.pop(index.name, None) or stamp_index(index)

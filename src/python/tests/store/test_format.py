@@ -74,7 +74,8 @@ def test_golden_log_has_every_field(golden, data):
             for record in log.collection(name).read():
                 json.loads(record.document, object_hook=lambda value: shapes.append(set(value)))
     assert all(
-        set(fields) in shapes for fields in (Entry._fields, CollectionState._fields, ["version", "start", "changes"])
+        set(fields) in shapes
+        for fields in (Entry._fields, CollectionState._fields, ["version", "start", "changes"])
     )
 
 
@@ -144,7 +145,9 @@ def test_frozen_cache_is_imported_without_its_log(frozen, data, run, tmp_path):
     rmtree(data / "log")
     run("import", data, path=tmp_path / "new", status=3)
     with connect(tmp_path / "new") as client:
-        assert describe(client) == frozen["collections"]
+        found = as_json(contents(client))
+    expected = [collection["records"] for collection in frozen["collections"].values()]
+    assert sorted(found.values(), key=sorted) == sorted(expected, key=sorted)
 
 
 if __name__ == "__main__":

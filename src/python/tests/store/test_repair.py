@@ -397,19 +397,16 @@ def test_repair_by_another_user_is_refused(data, run, monkeypatch):
 
 
 def test_repairs_give_their_space_back(data, run, tmp_path):
-    def chromas_size():
-        return size(data / "cache") - size(data / "cache", "*.mirror")
-
     with persistent(tmp_path / "chroma") as stock:
         main = stock.create_collection("main", configuration=CONFIGURATION)
         main.add(IDS, np.random.default_rng(0).random((len(IDS), 256)), documents=[id * 200 for id in IDS])
     run("import", tmp_path / "chroma")
-    fresh = chromas_size()
+    fresh = size(data / "cache")
     for _ in range(3):
         run("repair", "main")
-    assert chromas_size() < 1.2 * fresh
+    assert size(data / "cache") < 1.2 * fresh
     run("repair", "--all")
-    assert chromas_size() == pytest.approx(fresh, rel=0.03)
+    assert size(data / "cache") == pytest.approx(fresh, rel=0.03)
 
 
 def test_repairs_that_do_not_last_are_stopped(data, no_delays, monkeypatch):

@@ -19,6 +19,7 @@ from chromadb.errors import InternalError
 from stratalog.chroma import sharing
 from stratalog.chroma.store import store
 from stratalog.chroma.store.directory import Directory
+from stratalog.chroma.store.ownership import OwnerInfo, current_owner
 from stratalog.chroma.store.streams import PRODUCER_SECONDS, Stream, claim
 from stratalog.errors import ConflictError, LockedError, ReopenError
 
@@ -214,7 +215,7 @@ def as_another_user(client):
 def test_other_users_are_refused(owner, data, monkeypatch):
     owner(as_another_user)
     with socket.socket(socket.AF_UNIX) as intruder:
-        intruder.connect(sharing._address(directory := Directory(data), directory.announced()["socket"]))
+        intruder.connect(sharing._address(directory := Directory(data), OwnerInfo.read(directory).socket))
         assert intruder.recv(1) == b""
     monkeypatch.setattr(os, "geteuid", lambda: 12345)
     with pytest.raises(LockedError, match="as another user"):
@@ -224,7 +225,7 @@ def test_other_users_are_refused(owner, data, monkeypatch):
 def test_pickles_are_not_read_from_a_process_that_cannot_see_the_directory(owner, data):
     owner()
     with socket.socket(socket.AF_UNIX) as intruder:
-        intruder.connect(sharing._address(directory := Directory(data), directory.announced()["socket"]))
+        intruder.connect(sharing._address(directory := Directory(data), OwnerInfo.read(directory).socket))
         intruder.sendall(bytes(32))
         assert intruder.recv(1) == b""
 
@@ -290,7 +291,7 @@ def test_owner_keeps_changing(spawn, data):
         before = living()
         wait_until(lambda: all(now > then for now, then in zip(living(), before)))
         time.sleep(random.random() / 10)
-        process, _, stop = workers[pid := Directory(data).announced()["pid"]]
+        process, _, stop = workers[pid := OwnerInfo.read(Directory(data)).pid]
         stop.value = number % 2
         process.join(TIMEOUT) if stop.value else kill(process)
         assert process.exitcode == (0 if stop.value else -signal.SIGKILL)
@@ -344,7 +345,7 @@ def test_directory_that_was_away_briefly_can_be_opened_again(is_other_process, d
             pass
         away.rename(data)
         if is_other_process:
-            wait_until(lambda: not Directory(data).owner())
+            wait_until(lambda: not current_owner(Directory(data)))
             spawn(add_new, data).join(TIMEOUT)
         else:
             add_new(data)

@@ -36,9 +36,10 @@ from .. import __version__, base
 from ..errors import ClosedError, ConflictError, Error, LockedError, RetryError
 from .adapter import Adapter
 from .store.dead_letters import RejectedError
-from .store.directory import Directory, drop_inherited_locks
+from .store.directory import Directory
 from .store.locks import POLL_SECONDS
 from .store.options import Options
+from .store.ownership import OwnerInfo, drop_inherited_locks, locked
 from .store.store import Store
 from .store.streams import PRODUCER_SECONDS, claim
 from .store.tasks import LOG_SECONDS, running_tasks
@@ -160,7 +161,7 @@ class Owner:
         """The address is a hash of this. A guest proves itself with one half, and the owner with the other."""
         with ExitStack() as resources:
             resources.callback(self._dismiss_guests)  # They find the directory unlocked by then.
-            lock = resources.enter_context(directory.locked(timeout))
+            lock = resources.enter_context(locked(directory, timeout))
             directory.check(create=True)
             _SOCKETS.add(listener := resources.enter_context(socket.socket(socket.AF_UNIX)))
             listener.settimeout(WATCH_SECONDS)
@@ -172,7 +173,7 @@ class Owner:
             thread.start()
             resources.callback(thread.join)
             resources.callback(_stop_listening, listener)
-            directory.announce(url, name)
+            OwnerInfo(os.getpid(), url, name).write(directory)
             self.store = open_store(lock)
             self._resources = resources.pop_all()
         self._opened.set()
@@ -362,7 +363,7 @@ class Link:
                 self.owner = self.owner or Owner(self.directory, 0, self._open_store)
                 return self.owner
             with suppress(_Lost):
-                name = str(self.directory.announced().get("socket"))
+                name = OwnerInfo.read(self.directory).socket
                 address = _address(self.directory, name)
                 channel = self._dial(address, name, max(deadline - time.monotonic(), POLL_SECONDS))
                 channel.socket.settimeout(min(self._timeout / 2, LOG_SECONDS))
@@ -397,7 +398,7 @@ class Link:
         return channel
 
     def _refusal(self, rest: str) -> LockedError:
-        path, pid = str(self.directory.path), self.directory.announced().get("pid")
+        path, pid = str(self.directory.path), OwnerInfo.read(self.directory).pid
         return LockedError(f"process {pid} owns {path}{rest}", {"directory": path, "pid": pid})
 
     def _probe(self, channel: _Channel, address: str, name: str) -> None:
@@ -432,7 +433,7 @@ class Link:
 def _address(directory: Directory, name: object) -> str:
     """Return the address of an owner's socket, which is outside the directory so that copies never see it.
 
-    It depends on the inode, because a copy of a running database has the announcement of the original.
+    It depends on the inode, because a copy of a running database has the ``owner.json`` of the original.
     """
     status = directory.path.stat()
     name = f"stratalog-{uuid5(NAMESPACE_OID, f'{status.st_dev} {status.st_ino} {name}').hex}"

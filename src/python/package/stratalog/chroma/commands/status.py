@@ -11,35 +11,45 @@ from ..._native import verify
 from ...ingest import Ingest
 from ..store.catalog import Catalog, Entry
 from ..store.dead_letters import DeadLetters
-from ..store.directory import UNFINISHED, Directory
+from ..store.directory import Directory
 from ..store.files import free_bytes
 from ..store.history import History, earliest_point
+from ..store.ownership import current_owner
 from ..store.state import CollectionState, Manifest
 from ..store.streams import cure
 from ..store.tasks import running_tasks
+from .access import read_log
 
 
 def status(arguments: argparse.Namespace) -> None:
     directory = Directory(arguments.path)
     tasks = running_tasks(directory.tasks)
-    if (directory.path / UNFINISHED).exists() and (tasks or directory.owner()):
+    if directory.unfinished.exists() and (tasks or current_owner(directory)):
         return print(json.dumps({"tasks": tasks}) if arguments.json else "\n".join(["Being written", *tasks]))
-    with directory.read_log() as log:
+    with read_log(directory) as log:
         catalog, states = Catalog(log), Manifest(log).states
         damaged = {key for key in catalog.entries if not History(log, key).is_readable()}
         collections = [
-            _describe(log, key, entry, states.get(key, CollectionState()), key in damaged) for key, entry in catalog.entries.items()
+            _describe(log, key, entry, states.get(key, CollectionState()), key in damaged)
+            for key, entry in catalog.entries.items()
         ]
         start, letters, newest = earliest_point(log, catalog), len(DeadLetters(log)), log.newest_seq_id
-    owner, usage = directory.owner(), directory.disk_usage() | {"free": free_bytes(directory.path)}
+    owner = current_owner(directory)
+    usage = directory.disk_usage() | {"free": free_bytes(directory.path)}
     is_intact = not damaged and verify(directory.log)["clean"]
     health = "intact" if is_intact else f"damaged; {cure(directory.log)}"
     if arguments.json:
         history = {"window_seconds": catalog.window, "earliest_seq_id": start.seq_id, "newest_seq_id": newest}
-        report = {"owner": owner, "bytes": usage, "history": history, "dead_letters": letters, "tasks": tasks}
+        report = {
+            "owner": owner and {"pid": owner.pid, "url": owner.url},
+            "bytes": usage,
+            "history": history,
+            "dead_letters": letters,
+            "tasks": tasks,
+        }
         return print(json.dumps(report | {"log": health, "collections": collections}, indent=2))
-    address = f", at {owner['url']}" if owner and owner["url"] else ""
-    print(f"Owner:        process {owner['pid'] or 'unknown'}{address}" if owner else "Owner:        none")
+    address = f", at {owner.url}" if owner and owner.url else ""
+    print(f"Owner:        process {owner.pid or 'unknown'}{address}" if owner else "Owner:        none")
     print(f"Log:          {health}")
     print("Disk:        ", ", ".join(f"{name} {size / 2**20:.1f} MiB" for name, size in usage.items()))
     print(
@@ -55,12 +65,14 @@ def status(arguments: argparse.Namespace) -> None:
 
 
 def dead_letters(arguments: argparse.Namespace) -> None:
-    with Directory(arguments.path).read_log() as log:
+    with read_log(Directory(arguments.path)) as log:
         for letter in DeadLetters(log):
             print(json.dumps(letter._asdict(), default=lambda embedding: embedding.tolist()))
 
 
-def _describe(log: Ingest, key: str, entry: Entry, state: CollectionState, is_damaged: bool) -> dict[str, Any]:
+def _describe(
+    log: Ingest, key: str, entry: Entry, state: CollectionState, is_damaged: bool
+) -> dict[str, Any]:
     if is_damaged:
         condition = "damaged"
     elif state.error:

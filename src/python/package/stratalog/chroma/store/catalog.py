@@ -24,6 +24,7 @@ T = TypeVar("T")
 Change = tuple[Literal["tenant", "database", "collection", "window"], str, Any]
 """A change has a kind of object, its key, and its new value, which is ``None`` for a deletion."""
 
+CATALOG = "chroma/catalog"
 DEFAULT_WINDOW = 7 * 24 * 3600.0
 
 
@@ -109,10 +110,7 @@ class Catalog:
     """
 
     def __init__(
-        self,
-        log: Ingest,
-        until: Point = Point(),
-        events: Sequence[tuple[LogRecord | Point, Any]] | None = None,
+        self, log: Ingest, until: Point = Point(), events: Sequence[tuple[LogRecord, Any]] | None = None
     ) -> None:
         self.tenants: dict[str, bool] = {}
         self.databases: dict[str, Scope] = {}
@@ -126,7 +124,7 @@ class Catalog:
         self.mentioned: set[str] = set()
         """The collections with these keys have existed since ``start``."""
         self.lock = threading.RLock()
-        self.stream = Events(log, "chroma/catalog")
+        self.stream = Events(log, CATALOG)
         self._keys: dict[tuple[Scope, str], str] = {}
         self._database_ids: dict[Scope, str] = {}
         if events is None:

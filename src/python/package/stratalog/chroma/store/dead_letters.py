@@ -18,6 +18,7 @@ from .survivors import Write
 
 logger = logging.getLogger("stratalog")
 
+DEAD_LETTERS = "chroma/dead_letters"
 NOTES = ("#seq_id", "#tenant", "#database", "#collection", "#error")
 """These metadata keys hold the other fields of a ``DeadLetter``. Chroma forbids such keys."""
 
@@ -51,7 +52,7 @@ class DeadLetters:
     """The dead-letter stream. The history omits the writes that it has."""
 
     def __init__(self, log: Ingest) -> None:
-        self._stream = Stream(log, "chroma/dead_letters")
+        self._stream = Stream(log, DEAD_LETTERS)
 
     @cached_property
     def _seq_ids(self) -> set[int]:

@@ -9,7 +9,7 @@ import time
 
 from ...ingest import Ingest
 from .cache import Cache
-from .catalog import Catalog, Point
+from .catalog import CATALOG, Catalog, Point
 from .dead_letters import DeadLetters
 from .history import COPIES, WRITES, History
 from .streams import PRODUCER_SECONDS, naming_cure
@@ -30,7 +30,7 @@ class Folder:
     def __init__(self, log: Ingest, catalog: Catalog, cache: Cache, dead_letters: DeadLetters) -> None:
         self.idle = threading.Event()
         self._log = log
-        self._notes = log.collection("chroma/catalog")
+        self._notes = log.collection(CATALOG)
         self._catalog = catalog
         self._cache = cache
         self._dead_letters = dead_letters

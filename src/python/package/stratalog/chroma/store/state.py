@@ -50,7 +50,11 @@ class CollectionState(NamedTuple):
         The name is kept, because the old collection may be the only good copy until the log has been read.
         """
         return CollectionState(
-            name=self.name, position=self.position, offset=self.offset, failures=self.failures, error=self.error
+            name=self.name,
+            position=self.position,
+            offset=self.offset,
+            failures=self.failures,
+            error=self.error,
         )
 
 
@@ -84,11 +88,11 @@ class Manifest:
         self.fingerprint = Fingerprint()
         self.seq_id = 0
         """The newest record has this SeqId."""
-        self.stream = Events(log, MANIFEST)
+        self._stream = Events(log, MANIFEST)
         self._provisional: dict[str, CollectionState] = {}
         self._lock = threading.Lock()
         self._changes_since_rewrite = 0
-        for record, value in self.stream.read_json():
+        for record, value in self._stream.read_json():
             self.fingerprint, changes = self.decode(value)
             self._apply(changes)
             self.seq_id = record.seq_id
@@ -120,11 +124,11 @@ class Manifest:
         if is_rewrite:
             changes = {**self.states, **self._provisional, **changes}
         values = {key: state and state._asdict() for key, state in changes.items()}
-        self.seq_id = self.stream.append_json({"seal": fingerprint, "slots": values})
+        self.seq_id = self._stream.append_json({"seal": fingerprint, "slots": values})
         self._changes_since_rewrite += 1
         if is_rewrite:
             self._changes_since_rewrite = 0
-            self.stream.purge(previous)
+            self._stream.purge(previous)
 
     def _apply(self, changes: Mapping[str, CollectionState | None]) -> None:
         for key, state in changes.items():

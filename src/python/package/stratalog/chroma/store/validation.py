@@ -18,6 +18,7 @@ from ...records import Operation, OperationRecord
 
 Column = Sequence[Any] | None
 
+MAX_NAME_LENGTH = 512
 MAX_VALUES = 5461
 """Chroma stores a record's scalars with one SQLite statement and its list items with another. A statement has
 at most 32,766 parameters, and each value takes six."""
@@ -85,7 +86,7 @@ def check_name(name: str, field: str | None = None) -> None:
     """Raise unless ``name`` can be that of a collection or database. ``field`` is mentioned in the error."""
     _text(name, remote=False)
     # A "+" separates the name of a topology, which only a cluster uses.
-    for part in name.split("+", 1) if len(name) <= 512 else [name]:
+    for part in name.split("+", 1) if len(name) <= MAX_NAME_LENGTH else [name]:
         if not re.fullmatch("[a-zA-Z0-9][a-zA-Z0-9._-]{1,510}[a-zA-Z0-9]", part):
             problem = (
                 "containing 3-512 characters from [a-zA-Z0-9._-], starting and ending with a character in "

@@ -1,0 +1,107 @@
+"""The lock on a database's directory, and the file in which its owner describes itself."""
+
+from __future__ import annotations
+
+import fcntl
+import json
+import logging
+import os
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from ...errors import LockedError
+from .directory import Directory
+from .locks import POLL_SECONDS
+
+logger = logging.getLogger("stratalog")
+
+ORPHAN_SECONDS = 3.0
+"""Commands wait this long for the lock, which another command or a killed owner's Chroma can hold briefly."""
+
+_LOCKS: dict[int, Path] = {}
+"""This maps the descriptor of each lock that this process holds to the log in that directory."""
+
+
+class OwnerInfo(NamedTuple):
+    """Tells other processes who owns a directory, and how to reach it."""
+
+    pid: int | None = None
+    url: str | None = None
+    """This is set if the owner is a server."""
+    socket: str = ""
+    """The address of the owner's socket is derived from this secret."""
+
+    @classmethod
+    def read(cls, directory: Directory) -> OwnerInfo:
+        """Return what the last owner has written, or the defaults if that is unreadable."""
+        with suppress(OSError, ValueError, TypeError):
+            fields = json.loads(directory.owner_file.read_text())
+            return cls(**{name: fields[name] for name in cls._fields if name in fields})
+        return cls()
+
+    def write(self, directory: Directory) -> None:
+        with suppress(OSError):  # The disk may be full.
+            directory.owner_file.write_text(json.dumps(self._asdict()))
+
+
+@contextmanager
+def locked(directory: Directory, timeout: float) -> Iterator[int]:
+    """Lock a directory within ``timeout`` seconds, or raise ``LockedError``.
+
+    A child process that inherits the yielded descriptor holds the lock until it exits.
+    """
+    path = directory.path
+    path.mkdir(parents=True, exist_ok=True)
+    started = time.monotonic()
+    descriptor = os.open(path, os.O_RDONLY)
+    _LOCKS[descriptor] = directory.log
+    try:
+        while not _try_lock(descriptor):
+            waited = time.monotonic() - started
+            if waited >= timeout:
+                raise LockedError(
+                    f"another process is using {path}, which `fuser {path}` lists; stop it first",
+                    {"directory": str(path), "pid": None},
+                )
+            if 1 <= waited < 1 + POLL_SECONDS:
+                logger.info("waiting for another process to release %s", path)
+            time.sleep(POLL_SECONDS)
+        yield descriptor
+    finally:
+        _LOCKS.pop(descriptor, None)
+        os.close(descriptor)
+
+
+def current_owner(directory: Directory) -> OwnerInfo | None:
+    """Describe the owner, or return ``None`` if the directory is not locked."""
+    descriptor = os.open(directory.path, os.O_RDONLY)
+    try:
+        return None if _try_lock(descriptor) else OwnerInfo.read(directory)
+    finally:
+        os.close(descriptor)
+
+
+def _try_lock(descriptor: int) -> bool:
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    return True
+
+
+def drop_inherited_locks() -> None:
+    """Keep a forked child from holding the locks of its parent. Their descriptors stay reserved."""
+    while _LOCKS:
+        descriptor, log = _LOCKS.popitem()
+        with open(os.devnull) as null:
+            os.dup2(null.fileno(), descriptor, inheritable=False)
+            for number in map(int, os.listdir("/dev/fd")):
+                with suppress(OSError):
+                    if any(os.path.samestat(os.fstat(number), path.stat()) for path in (log, log / "LOCK")):
+                        os.dup2(null.fileno(), number, inheritable=False)
+
+
+os.register_at_fork(after_in_child=drop_inherited_locks)
