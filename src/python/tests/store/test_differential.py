@@ -13,6 +13,7 @@ from chromadb.api.types import SparseVector
 from hypothesis import HealthCheck, Phase, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, rule
+from stratalog.chroma.store.catalog import AlreadyExistsError
 
 from .conftest import connect, persistent, refilled
 from .workload import FULL_SIZE, contents
@@ -62,6 +63,8 @@ def writes(draw):
 def outcome(function, *arguments):
     try:
         return function(*arguments)
+    except AlreadyExistsError as error:
+        return type(error).__base__
     except Exception as error:
         return type(error)
     except BaseException as error:

@@ -409,6 +409,37 @@ def test_repairs_give_their_space_back(data, run, tmp_path):
     assert size(data / "cache") == pytest.approx(fresh, rel=0.03)
 
 
+def test_repair_shrinks_the_text_index(data):
+    def text_bytes():
+        with files.connect(data / "cache", "ro") as database:
+            return database.execute(
+                "select sum(length(block)) from embedding_fulltext_search_data"
+            ).fetchone()[0]
+
+    random = np.random.default_rng(0)
+    documents = [random.bytes(200).hex() for _ in IDS]
+    with connect(data) as client:
+        (main := client.create_collection("main")).add(IDS, VECTORS[0], documents=documents)
+        client.flush()
+        before = text_bytes()
+        client.repair("main")
+        assert text_bytes() < 1.05 * before
+        assert main.get(where_document={"$contains": documents[7][:20]})["ids"] == ["7"]
+
+
+def test_session_without_writes_keeps_the_checksums(data, monkeypatch):
+    with connect(data) as client:
+        expected = populate(client, data)
+    with monkeypatch.context() as patch:
+        patch.setattr(files, "checksum", lambda *_: pytest.fail("a file was read for its checksum"))
+        for _ in range(2):
+            with connect(data) as client:
+                check(client, expected)
+    with connect(copytree(data, data.with_name("copy"))) as client:
+        check(client, expected)
+        assert not repairs(client)
+
+
 def test_repairs_that_do_not_last_are_stopped(data, no_delays, monkeypatch):
     monkeypatch.setattr(filler, "MAX_FILLS", 2)
     with connect(data) as client:

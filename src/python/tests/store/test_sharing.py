@@ -1,27 +1,32 @@
 """Several processes use one directory, and its owner changes."""
 
+import ctypes
 import os
 import shutil
 import signal
 import socket
 import subprocess
 import sys
+import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from enum import StrEnum
-from itertools import islice
+from functools import partial
+from itertools import islice, product
 from random import Random
+from unittest.mock import Mock
 
 import chromadb
+import numpy as np
 import psutil
 import pytest
 from chromadb.errors import InternalError
 from stratalog.chroma import sharing
-from stratalog.chroma.store import store
+from stratalog.chroma.store import ownership, store
 from stratalog.chroma.store.directory import Directory
 from stratalog.chroma.store.ownership import OwnerInfo, current_owner
 from stratalog.chroma.store.streams import PRODUCER_SECONDS, Stream, claim
-from stratalog.errors import ConflictError, LockedError, ReopenError
+from stratalog.errors import ClosedError, ConflictError, LockedError, ReopenError
 
 from ..conftest import wait_until
 from .conftest import PROCESSES, TIMEOUT, connect, die, kill, refilled, store_of
@@ -73,6 +78,83 @@ def test_guest_can_do_everything(owner, run, tmp_path, caplog):
         with connect(shutil.copytree(path, tmp_path / "copy")) as copy:
             assert contents(copy) == expected and copy.reset()
         assert contents(client) == expected
+
+
+def test_guest_can_pass_a_subclass_of_ndarray(owner, data):
+    class Local(np.ndarray):
+        """The owner cannot import this."""
+
+    owner()
+    vectors = np.asfortranarray(np.float32([[1, 2], [3, 4]])).view(Local)
+    with connect(data) as client:
+        (main := client.create_collection("main")).add(["a", "b"], vectors)
+        assert main.query(list(vectors), n_results=1)["ids"] == [["a"], ["b"]]
+        assert contents(client)["main"]["b"][0] == [3, 4]
+
+
+@pytest.mark.parametrize("is_guest", [False, True])
+def test_oversized_filter_is_refused(is_guest, owner, data):
+    if is_guest:
+        owner()
+    nested = term = {"k": 1}
+    for operator in ["$and", "$or"] * 12:
+        nested = {operator: [nested] + [term] * 900}
+    filters = [
+        {"where": {"$or": [term] * 20_000}},
+        {"where": nested},
+        {"where_document": {"$and": [{"$contains": "text"}] * 20_000}},
+    ]
+    with connect(data) as client:
+        populate(client)
+        main = client.get_collection("main")
+        for call, arguments in product([main.get, main.delete, partial(main.query, [1])], filters):
+            with pytest.raises(InternalError, match="is too large.*split the call"):
+                call(**arguments)
+        assert main.get(where={"$or": [{"$and": [term] * 40}] * 40})["ids"] == list("abc")
+        assert (client._link.owner is None) == is_guest
+
+
+def crash_on_flush(client):
+    store.Store.flush = lambda *_: die()
+
+
+def close_on_flush(client):
+    def flush(*_):
+        client.close()
+        raise ClosedError("the client was closed")
+
+    store.Store.flush = flush
+
+
+@pytest.mark.parametrize("prepare", [crash_on_flush, close_on_flush])
+def test_call_is_given_up_after_two_crashes_but_outlasts_orderly_exits(prepare, owner, data, monkeypatch):
+    def start_next_owner(link, claims):
+        wait_until(lambda: not current_owner(Directory(data)))
+        owners.append(owner(prepare if len(owners) < 2 else nothing))
+
+    owners = [owner(prepare)]
+    with connect(data) as client:
+        monkeypatch.setattr(sharing.Link, "_find_stored", start_next_owner)
+        if prepare is crash_on_flush:
+            with pytest.raises(ConflictError, match="2 owners .* have crashed"):
+                client.flush()
+        assert client.flush() and len(owners) == 3
+
+
+def return_during_a_flush(data, ready):
+    called = threading.Event()
+    store.Store.flush = lambda *_: (called.set(), time.sleep(TIMEOUT))
+    connect(data)
+    ready.set()
+    called.wait(TIMEOUT)
+
+
+def test_worker_that_ends_without_closing_has_not_crashed(spawn, data, monkeypatch):
+    monkeypatch.setattr(sharing, "MAX_CRASHES", 1)
+    spawn(return_during_a_flush, data, ready := PROCESSES.Event())
+    assert ready.wait(TIMEOUT)
+    with connect(data) as client:
+        assert client.flush() and client._link.owner
 
 
 def die_at_commit(is_after):
@@ -188,12 +270,42 @@ def test_suspended_owner_is_named(owner, data):
         link._timeout = 0.2  # Opening the client has to work on a slow machine too.
         link._idle[0].socket.settimeout(0.1)
         for id in ("in flight", "new connection"):
-            with pytest.raises(LockedError, match=f"process {process.pid} .* has not answered"):
+            with pytest.raises(LockedError, match=f"process {process.pid} .* has not answered.*is suspended"):
                 main.add(id, [4])
         link._timeout = TIMEOUT
         process.resume()
         main.add("d", [4])
         assert main.get()["ids"] == list("abcd")
+
+
+def keep_the_gil_on_flush(client):
+    store.Store.flush = lambda *_: ctypes.PyDLL(None).pause()
+
+
+def test_owner_that_keeps_the_gil_is_named(owner, data):
+    owner(keep_the_gil_on_flush)
+    with connect(data) as client:
+        client._link._timeout = 0.2
+        client._link._idle[0].socket.settimeout(0.1)
+        with pytest.raises(LockedError, match=f"keeps the GIL.*serve --path {data}.*HttpClient"):
+            client.flush()
+
+
+def test_unreachable_owner_is_explained(data, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setitem(sys.modules, "gevent.monkey", Mock())
+        info = OwnerInfo.of_this_process(None, "name")
+    with ownership.locked(directory := Directory(data), 0):
+        with info._replace(network="net:[1]").published(directory):
+            with pytest.raises(LockedError, match=f"another container.*serve --path {data}"):
+                connect(data, timeout=0)
+        with pytest.raises(LockedError, match="locked by a command"):
+            connect(data, timeout=0)
+        with info.published(directory), socket.socket(socket.AF_UNIX) as listener:
+            listener.bind(sharing._address(directory, info.socket))
+            listener.listen()
+            with pytest.raises(LockedError, match="uses gevent.*only in the workers"):
+                connect(data, timeout=0)
 
 
 def be_slow(client):

@@ -181,14 +181,12 @@ class Adapter:
     def _delete(self, collection_id: UUID, tenant: str, database: str, **selection: Any) -> int:
         return self.store.delete(str(collection_id), **selection)
 
-    def _read(self, method: str, collection_id: UUID, tenant: str, database: str, **arguments: Any) -> Any:
+    def read(self, method: str, key: str, arguments: dict[str, Any]) -> Any:
+        """Call a method of Chroma's ``ServerAPI`` that reads a collection."""
+
         def call(id: str) -> Any:
             return getattr(engine.server, method)(**arguments, **engine.target(id))
 
-        engine, seq_id = self.store.engine, None if self._read_your_writes else 0
-        return self.store.read(str(collection_id), Read(call, lambda: arguments.get("ids")), seq_id=seq_id)
-
-    _count = partialmethod(_read, "_count")
-    _get = partialmethod(_read, "_get")
-    _peek = partialmethod(_read, "_peek")
-    _query = partialmethod(_read, "_query")
+        engine = self.store.engine
+        seq_id = None if self._read_your_writes else 0
+        return self.store.read(key, Read(call, lambda: arguments.get("ids")), seq_id=seq_id)

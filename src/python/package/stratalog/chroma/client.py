@@ -35,6 +35,7 @@ from .store.engine import Engine
 from .store.options import Options, check_number
 from .store.state import Manifest
 from .store.store import Store
+from .store.validation import check_filters
 
 logger = logging.getLogger("stratalog")
 
@@ -70,6 +71,10 @@ class _Server:
     def __init__(self, link: Link, settings: Settings) -> None:
         self._call = link.call
         self._settings = settings
+        self._count = partial(self._read, "_count")
+        self._get = partial(self._read, "_get")
+        self._peek = partial(self._read, "_peek")
+        self._query = partial(self._read, "_query")
 
     def __getattr__(self, name: str) -> Any:
         if not (name in FORWARDED or (name in vars(Adapter) and not name.startswith("__"))):
@@ -106,7 +111,12 @@ class _Server:
         self._call("modify", id, new_name, new_metadata, configuration)
 
     def _delete(self, **arguments: Any) -> dict[str, int]:
+        check_filters(arguments)
         return {"deleted": self._call("_delete", **arguments)}
+
+    def _read(self, method: str, collection_id: UUID, tenant: str, database: str, **arguments: Any) -> Any:
+        check_filters(arguments)
+        return self._call("read", method, str(collection_id), arguments)
 
 
 class PersistentClient(Client):
@@ -137,7 +147,7 @@ class PersistentClient(Client):
 
     Raises:
         InvalidArgumentError: ``path`` is a directory of stock Chroma, which has to be imported.
-        LockedError: The owner is suspended, or belongs to another user or container.
+        LockedError: The owner does not answer, or belongs to another user or container.
         RepairError: The log is damaged, and has to be imported.
     """
 

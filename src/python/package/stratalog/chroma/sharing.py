@@ -4,7 +4,8 @@ The one that has the lock is the *owner*, and runs the store. Its *guests* send 
 socket. A guest that finds no owner becomes the owner.
 
 Before the append that commits a call, the owner sends a ``_Claim``. If the connection is then lost, the guest
-asks the log whether it has that append, and repeats the call only if it does not.
+asks the log whether it has that append, and repeats the call only if it does not. An owner that leaves says so
+first, which lets a guest count the crashes that its call may have caused.
 """
 
 from __future__ import annotations
@@ -28,9 +29,12 @@ from collections import defaultdict
 from collections.abc import Callable
 from contextlib import ExitStack, closing, nullcontext, suppress
 from functools import partial
+from multiprocessing.util import Finalize
 from pathlib import Path
 from typing import Any, NamedTuple
 from uuid import NAMESPACE_OID, uuid4, uuid5
+
+import numpy as np
 
 from .. import __version__, base
 from ..errors import ClosedError, ConflictError, Error, LockedError, RetryError
@@ -54,6 +58,8 @@ BUILT_IN_TYPES: dict[type, Any] = {str: str.__str__, int: int, float: float, dic
 WATCH_SECONDS = 1.0
 """At this interval, an idle owner checks whether its database was removed and it has to make way."""
 MAX_REPEATS = 100
+MAX_CRASHES = 2
+"""A call is given up once this many owners have crashed during it. One crash can be a coincidence."""
 MAX_TIMEOUT_SECONDS = 1e6
 
 
@@ -79,10 +85,16 @@ class _Lost(Exception):
     """The other process has ended, or has closed the connection."""
 
 
+class _Crashed(_Lost):
+    """The owner has ended without notice, after a call was sent to it."""
+
+
 class _Pickler(pickle.Pickler):
-    """Reduces subclasses such as ``StrEnum`` to their built-in types, because the reader may lack their code."""
+    """Reduces subclasses such as ``StrEnum`` to their base types, because the reader may lack their code."""
 
     def reducer_override(self, value: Any) -> Any:
+        if isinstance(value, np.ndarray):
+            return np.asarray(value).__reduce_ex__(pickle.HIGHEST_PROTOCOL)
         for kind, convert in BUILT_IN_TYPES.items():
             if isinstance(value, kind):
                 return kind, (convert(value),)
@@ -97,6 +109,8 @@ class _Channel:
         connection.settimeout(timeout)
         self.socket = connection
         self.on_silence: Callable[[], None] = lambda: None
+        self.is_peer_leaving = False
+        self._sending = threading.Lock()
 
     def is_trusted(self) -> bool:
         # On macOS, this is LOCAL_PEERCRED. Both structures have the user ID as their second field.
@@ -119,12 +133,23 @@ class _Channel:
         (buffer := io.BytesIO()).seek(LENGTH.size)
         _Pickler(buffer, pickle.HIGHEST_PROTOCOL).dump(value)
         LENGTH.pack_into(data := buffer.getbuffer(), 0, len(data) - LENGTH.size)
-        self._transfer(self._send, data)
+        with self._sending:
+            self._transfer(self._send, data)
 
     def receive(self) -> Any:
-        self._transfer(self.socket.recv_into, memoryview(length := bytearray(LENGTH.size)))
-        self._transfer(self.socket.recv_into, memoryview(data := bytearray(*LENGTH.unpack(length))))
-        return pickle.loads(data)
+        while True:
+            self._transfer(self.socket.recv_into, memoryview(length := bytearray(LENGTH.size)))
+            self._transfer(self.socket.recv_into, memoryview(data := bytearray(*LENGTH.unpack(length))))
+            if data:
+                return pickle.loads(data)
+            self.is_peer_leaving = True
+
+    def send_notice(self) -> None:
+        """Send an empty message, which tells a guest that the end of the connection will not be a crash."""
+        if self._sending.acquire(timeout=WATCH_SECONDS):  # The guest may not be reading its reply.
+            with suppress(OSError):
+                self._send(memoryview(LENGTH.pack(0)))
+            self._sending.release()
 
     def hang_up(self) -> None:
         """End the connection. What has arrived can still be received."""
@@ -156,6 +181,7 @@ class Owner:
         self._guests: set[_Channel] = set()
         self._callers: set[_Channel] = set()
         """These guests are waiting for a reply."""
+        self._is_leaving = False
         self._directory = directory
         self._name = name = uuid4().hex + uuid4().hex
         """The address is a hash of this. A guest proves itself with one half, and the owner with the other."""
@@ -173,7 +199,9 @@ class Owner:
             thread.start()
             resources.callback(thread.join)
             resources.callback(_stop_listening, listener)
-            OwnerInfo(os.getpid(), url, name).write(directory)
+            resources.enter_context(OwnerInfo.of_this_process(url, name).published(directory))
+            # A worker of `multiprocessing` ends normally without running `atexit`.
+            resources.callback(Finalize(None, self._give_notice, exitpriority=0).cancel)
             self.store = open_store(lock)
             self._resources = resources.pop_all()
         self._opened.set()
@@ -194,10 +222,16 @@ class Owner:
 
     def _dismiss_guests(self) -> None:
         self._closing.acquire(blocking=False)
+        self._give_notice()
         self._opened.set()
         self._closed.set()
         for guest in self._guests.copy():
             guest.hang_up()
+
+    def _give_notice(self) -> None:
+        self._is_leaving = True
+        for guest in self._guests.copy():
+            guest.send_notice()
 
     def _accept(self, listener: socket.socket) -> None:
         while listener.fileno() >= 0:
@@ -225,6 +259,8 @@ class Owner:
             guest.expect(self._name[:32])
             guest.prove(self._name[32:])
             guest.send(__version__)
+            if self._is_leaving:
+                guest.send_notice()
             nonce = uuid4().int
             while True:
                 self._answer(guest, nonce)
@@ -310,14 +346,21 @@ class Link:
         """Call a method of the owner's ``Adapter``. That takes effect once, even if the owner changes."""
         _notice_fork()
         call = _Call(method, arguments, keywords, self.options.read_your_writes)
+        crashes = 0
         for _ in range(MAX_REPEATS):
+            if crashes == MAX_CRASHES:
+                raise ConflictError(
+                    f"{crashes} owners of {self.directory.path} have crashed during this call, so it is not sent "
+                    "again. It may be the cause; check its arguments, and whether it took effect"
+                )
             if isinstance(route := self.owner or self._connect(), Owner):
                 return route.execute(call)
             claims: list[_Claim] = []
             try:
                 try:
                     outcome = self._exchange(route, call, claims)
-                except _Lost:
+                except _Lost as loss:
+                    crashes += isinstance(loss, _Crashed)
                     if not (stored := self._find_stored(claims)):
                         continue
                     outcome = stored.outcome
@@ -332,8 +375,13 @@ class Link:
     def _exchange(self, channel: _Channel, call: _Call, claims: list[_Claim]) -> object:
         try:
             channel.send(call)
-            while isinstance(reply := channel.receive(), _Claim):
-                claims.append(reply)
+            try:
+                while isinstance(reply := channel.receive(), _Claim):
+                    claims.append(reply)
+            except _Lost:
+                if channel.is_peer_leaving:
+                    raise
+                raise _Crashed from None
         except BaseException:
             channel.close()
             self._close_idle()
@@ -370,16 +418,12 @@ class Link:
                 channel.on_silence = partial(self._probe, channel, address, name)
                 return channel
             if time.monotonic() > deadline:
-                raise LockedError(
-                    f"{self.directory.path} is locked by a command or from another container; wait for that to "
-                    "end, or share the database through `stratalog-chroma serve` and HttpClient",
-                    {"directory": str(self.directory.path), "pid": None},
-                )
+                raise self._explain_missing_socket()
             time.sleep(POLL_SECONDS / 5)
 
     def _dial(self, address: str, name: str, timeout: float) -> _Channel:
         def give_up() -> None:
-            raise self._refusal(f" and has not answered for {self._timeout:g} s; resume or end it")
+            raise self._explain_silence()
 
         with ExitStack() as stack:
             channel = stack.enter_context(closing(_Channel(socket.socket(socket.AF_UNIX), timeout)))
@@ -389,17 +433,51 @@ class Link:
             elif code:
                 raise _Lost
             if not channel.is_trusted():
-                raise self._refusal(" as another user; run as that user, or use `stratalog-chroma serve`")
+                raise self._refusal("runs as another user; run as that user")
             channel.prove(name[:32])
             channel.expect(name[32:])
             if (version := channel.receive()) != __version__:
-                raise self._refusal(f" with stratalog {version}; use the same version in both")
+                raise self._refusal(f"uses stratalog {version}; use the same version in both")
             stack.pop_all()
         return channel
 
-    def _refusal(self, rest: str) -> LockedError:
-        path, pid = str(self.directory.path), OwnerInfo.read(self.directory).pid
-        return LockedError(f"process {pid} owns {path}{rest}", {"directory": path, "pid": pid})
+    def _explain_missing_socket(self) -> LockedError:
+        if OwnerInfo.read(self.directory).is_in_other_container():
+            return self._refusal("runs in another container, where this process cannot reach it")
+        path = str(self.directory.path)
+        return LockedError(
+            f"{path} is locked by a command such as `stratalog-chroma import`, or by a process that is ending; "
+            "wait for it to finish",
+            {"directory": path, "pid": None},
+        )
+
+    def _explain_silence(self) -> LockedError:
+        owner = OwnerInfo.read(self.directory)
+        if owner.is_suspended():
+            cause = "it is suspended; resume or end it"
+        elif owner.uses_gevent:
+            cause = (
+                "it uses gevent and does not yield, as the master of `gunicorn --preload` never does; open the "
+                "client only in the workers"
+            )
+        else:
+            cause = "one of its threads keeps the GIL, or it gets no CPU time; wait, or raise `timeout`"
+        return self._refusal(f"has not answered for {self._timeout:g} s, because {cause}")
+
+    def _refusal(self, problem: str) -> LockedError:
+        path = str(self.directory.path)
+        owner = OwnerInfo.read(self.directory)
+        if owner.url:
+            advice = f"It serves {owner.url}, to which chromadb.HttpClient can connect"
+        else:
+            advice = (
+                f"To share the database through a server instead, close its clients, run `stratalog-chroma serve "
+                f"--path {path} --host HOST --token-file FILE`, and connect with "
+                "`chromadb.HttpClient(HOST, headers={'X-Chroma-Token': TOKEN})`"
+            )
+        return LockedError(
+            f"process {owner.pid} owns {path} and {problem}. {advice}", {"directory": path, "pid": owner.pid}
+        )
 
     def _probe(self, channel: _Channel, address: str, name: str) -> None:
         """Make sure that a reply is only slow, and show what the owner is working on."""

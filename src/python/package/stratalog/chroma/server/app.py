@@ -29,7 +29,7 @@ from ...errors import ClosedError, Error, InvalidArgumentError, ReopenError, Ret
 from ...records import Operation
 from ..store.applier import MAX_RECORDS
 from ..store.cache import Interrupted, Read
-from ..store.catalog import Entry, Scope, page
+from ..store.catalog import AlreadyExistsError, Entry, Scope, page
 from ..store.child import Child
 from ..store.engine import DATABASE as CACHE
 from ..store.locks import POLL_SECONDS
@@ -189,9 +189,10 @@ class Api:
         match error:
             case ReplyError():
                 return error.reply
+            case AlreadyExistsError():
+                return Reply.error(409, error.message())
             case ChromaError():
-                is_conflict = error.message().endswith("already exists")
-                return Reply.error(409 if is_conflict else error.code(), error.message())
+                return Reply.error(error.code(), error.message())
             case PayloadError() | InvalidArgumentError():
                 return Reply.error(400, error)
             case RetryError() | ClosedError():

@@ -57,7 +57,7 @@ class Call(NamedTuple):
 
     @property
     def content_type(self) -> dict[str, str]:
-        """The only header that Chroma receives, reduced to whether it announces JSON."""
+        """Return the only header that Chroma receives, reduced to whether it announces JSON."""
         # Browsers send other types to any origin without asking for permission.
         media_type = self.headers.get("content-type", "application/json").partition(";")[0].strip().lower()
         is_json = media_type.startswith("application/") and media_type.endswith(("/json", "+json"))

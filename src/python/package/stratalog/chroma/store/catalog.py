@@ -28,6 +28,10 @@ CATALOG = "chroma/catalog"
 DEFAULT_WINDOW = 7 * 24 * 3600.0
 
 
+class AlreadyExistsError(InternalError):
+    """A name is taken. An embedded Chroma raises its base class for that, and a server returns status 409."""
+
+
 class Point(NamedTuple):
     """A point in the history. It includes the records that exceed neither limit."""
 
@@ -179,7 +183,7 @@ class Catalog:
             raise InvalidArgumentError("Validation error: name: Expected at least 3 characters")
         with self.lock:
             if name in self.tenants:
-                raise InternalError(f"Tenant [{name}] already exists")
+                raise AlreadyExistsError(f"Tenant [{name}] already exists")
             self.commit(("tenant", name, True))
 
     def get_tenant(self, name: str) -> dict[str, Any]:
@@ -192,7 +196,7 @@ class Catalog:
         _check_length(scope.database)
         with self.lock:
             if scope in self._database_ids:
-                raise InternalError(f"Database [{scope.database}] already exists")
+                raise AlreadyExistsError(f"Database [{scope.database}] already exists")
             self.commit(("tenant", scope.tenant, True), ("database", str(uuid4()), scope))
 
     def get_database(self, scope: Scope) -> dict[str, Any]:
@@ -244,7 +248,7 @@ class Catalog:
             raise InvalidArgumentError(f"Database [{scope.database}] does not exist")
         entry = self.entries.get(key := self.find(scope, name) or "")
         if entry and not reuse:
-            raise InternalError(f"Collection [{name}] already exists")
+            raise AlreadyExistsError(f"Collection [{name}] already exists")
         return {key: entry} if entry else {}
 
     def check_rename(self, key: str, name: str) -> None:

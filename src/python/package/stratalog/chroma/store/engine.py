@@ -10,8 +10,9 @@ import re
 import resource
 import sqlite3
 import sys
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import closing, contextmanager, suppress
+from collections.abc import Callable, Sequence
+from contextlib import ContextDecorator, closing, suppress
+from functools import lru_cache
 from pathlib import Path
 from typing import Any, ClassVar, NamedTuple, cast
 from uuid import UUID, uuid4
@@ -27,7 +28,7 @@ from chromadb.config import Settings, System
 from chromadb.types import Collection as Model
 
 from ..._native import LogRecord
-from ...errors import RetryError
+from ...errors import Error, RetryError
 from . import files
 from .catalog import Entry
 from .state import CollectionState
@@ -39,6 +40,8 @@ SPARE_DESCRIPTORS = 16
 INDEX_CACHE_SIZE = 65536
 """A Chroma server caches this many indexes. An embedded Chroma caches so few that it evicts some, and then
 reads them without the writes since their last save. The store restarts Chroma instead."""
+
+_parse_id = lru_cache(maxsize=1024)(UUID)
 
 
 class Fault(NamedTuple):
@@ -70,19 +73,19 @@ def sync_threshold(entry: Entry) -> int:
     return int(entry.index_settings().get("sync_threshold") or 1)
 
 
+def _mentions(error: BaseException, *symptoms: str) -> bool:
+    """Search the message of one of Chroma's errors, which have no codes. Ours are told apart by type."""
+    return not isinstance(error, Error | DamageError) and any(text in str(error).lower() for text in symptoms)
+
+
 def is_rejection(error: BaseException) -> bool:
     """Return whether Chroma refused the request itself, as opposed to being unavailable or damaged."""
-    message = str(error).lower()
     # Chroma reports some storage failures as invalid arguments.
-    if (
-        "error in compaction" in message
-        or "backfill request" in message
-        or isinstance(error, json.JSONDecodeError)
-    ):
+    if _mentions(error, "error in compaction", "backfill request") or isinstance(error, json.JSONDecodeError):
         return False
     if type(error) in (errors.ChromaError, Exception):
         symptoms = ("failed to deserialize", "not implemented", "unimplemented", "too large", "length limit")
-        return any(symptom in message for symptom in symptoms)
+        return _mentions(error, *symptoms)
     kinds = errors.InvalidArgumentError, errors.InvalidDimensionException, errors.BatchSizeExceededError
     return isinstance(
         error, (ValueError, TypeError, OverflowError, NotImplementedError, errors.QuotaError, *kinds)
@@ -91,8 +94,13 @@ def is_rejection(error: BaseException) -> bool:
 
 def lacks_records(error: BaseException) -> bool:
     """Return whether Chroma did not find a collection, or did not find a record in its index."""
-    symptoms = ("Error finding id", "Error getting embedding")
-    return isinstance(error, errors.NotFoundError) or any(symptom in str(error) for symptom in symptoms)
+    symptoms = ("error finding id", "error getting embedding")
+    return isinstance(error, errors.NotFoundError) or _mentions(error, *symptoms)
+
+
+def is_malformed(error: BaseException) -> bool:
+    """Return whether Chroma has found damage in its SQLite file."""
+    return _mentions(error, "database disk image is malformed")
 
 
 def was_not_sent(error: BaseException) -> bool:
@@ -108,15 +116,20 @@ def status_number(path: str, label: str = "") -> float:
     return math.inf
 
 
-@contextmanager
-def convert_panics() -> Iterator[None]:
-    """Turn a panic of an embedded Chroma, which is not an ``Exception``, into its ``InternalError``."""
-    try:
-        yield
-    except (Exception, KeyboardInterrupt, SystemExit, GeneratorExit):
-        raise
-    except BaseException as error:
-        raise errors.InternalError(f"{type(error).__name__}: {error}") from error
+class convert_panics(ContextDecorator):
+    """Turns a panic of an embedded Chroma, which is not an ``Exception``, into its ``InternalError``.
+
+    Every read uses this, and a class costs less than ``contextmanager``.
+    """
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        if error is not None and not isinstance(
+            error, Exception | KeyboardInterrupt | SystemExit | GeneratorExit
+        ):
+            raise errors.InternalError(f"{type(error).__name__}: {error}") from error
 
 
 class Engine:
@@ -180,15 +193,14 @@ class Engine:
         self.tenant = unused_name()
         self.server.create_tenant(self.tenant)
         self.server.create_database(DATABASE, self.tenant)
-        with files.connect(self.directory) as database:
-            database.execute(files.CLEANUP_TRIGGER)
+        files.create_triggers(self.directory)
 
     @property
     def scope(self) -> dict[str, Any]:
         return {"tenant": self.tenant, "database": DATABASE}
 
     def target(self, id: str) -> dict[str, Any]:
-        return {"collection_id": UUID(id), **self.scope}
+        return {"collection_id": _parse_id(id), "tenant": self.tenant, "database": DATABASE}
 
     @convert_panics()
     def create(self, name: str, entry: Entry) -> CollectionState:
@@ -219,6 +231,12 @@ class Engine:
         for index in files.find_indexes(self.directory, name):
             files.remove(self.directory / index)
             self.server.delete_collection(name, **self.scope)
+
+    @convert_panics()
+    def optimize_text_index(self) -> None:
+        """Rewrite the text index of all collections, which frees the space of deleted documents."""
+        self.server.get_or_create_collection(files.OPTIMIZE, **self.scope)
+        self.discard(files.OPTIMIZE)
 
     def is_intact(self, state: CollectionState) -> bool:
         """Return whether the index files are as they were last synced. This does not read them."""
@@ -275,7 +293,7 @@ class Engine:
     def is_starved(self, error: BaseException) -> bool:
         """Return whether ``error`` may be due to a shortage, in which small requests can still succeed."""
         symptoms = ("disk is full", "no space left", "disk quota", "too many open files", "pool timed out")
-        if isinstance(error, RetryError) or any(symptom in str(error).lower() for symptom in symptoms):
+        if isinstance(error, RetryError) or _mentions(error, *symptoms):
             return True
         return files.free_bytes(self.directory) < files.RESERVE_BYTES or self.lacks_descriptors()
 

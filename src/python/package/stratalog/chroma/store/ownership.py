@@ -6,6 +6,7 @@ import fcntl
 import json
 import logging
 import os
+import sys
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -33,6 +34,16 @@ class OwnerInfo(NamedTuple):
     """This is set if the owner is a server."""
     socket: str = ""
     """The address of the owner's socket is derived from this secret."""
+    network: str = ""
+    """The socket can be reached only from this network namespace."""
+    uses_gevent: bool = False
+    """This is true if gevent has replaced the owner's threads, which then run only while its hub does."""
+
+    @classmethod
+    def of_this_process(cls, url: str | None, socket: str) -> OwnerInfo:
+        monkey = sys.modules.get("gevent.monkey")
+        uses_gevent = bool(monkey and monkey.is_module_patched("threading"))
+        return cls(os.getpid(), url, socket, _network_namespace(), uses_gevent)
 
     @classmethod
     def read(cls, directory: Directory) -> OwnerInfo:
@@ -42,9 +53,26 @@ class OwnerInfo(NamedTuple):
             return cls(**{name: fields[name] for name in cls._fields if name in fields})
         return cls()
 
-    def write(self, directory: Directory) -> None:
+    @contextmanager
+    def published(self, directory: Directory) -> Iterator[None]:
+        """Keep this description in a locked directory until the block ends."""
         with suppress(OSError):  # The disk may be full.
             directory.owner_file.write_text(json.dumps(self._asdict()))
+        try:
+            yield
+        finally:
+            with suppress(OSError):
+                if OwnerInfo.read(directory) == self:  # Another database may have taken the path.
+                    directory.owner_file.unlink()
+
+    def is_in_other_container(self) -> bool:
+        return self.network not in ("", _network_namespace())
+
+    def is_suspended(self) -> bool:
+        """Return whether a signal or a debugger has stopped the process. See proc_pid_stat(5)."""
+        with suppress(OSError, IndexError):
+            return Path(f"/proc/{self.pid}/stat").read_bytes().rpartition(b")")[2].split()[0] in (b"T", b"t")
+        return False
 
 
 @contextmanager
@@ -82,6 +110,12 @@ def current_owner(directory: Directory) -> OwnerInfo | None:
         return None if _try_lock(descriptor) else OwnerInfo.read(directory)
     finally:
         os.close(descriptor)
+
+
+def _network_namespace() -> str:
+    with suppress(OSError):
+        return os.readlink("/proc/self/ns/net")
+    return ""
 
 
 def _try_lock(descriptor: int) -> bool:

@@ -1,4 +1,4 @@
-"""The checks that Chroma's engine makes after its Python client has accepted a write.
+"""The checks that Chroma's engine makes after its Python client has accepted a call.
 
 The exception types are those of Chroma 1.5.9, where they depend on whether the engine is embedded or remote.
 """
@@ -8,7 +8,7 @@ from __future__ import annotations
 import ipaddress
 import math
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -22,6 +22,8 @@ MAX_NAME_LENGTH = 512
 MAX_VALUES = 5461
 """Chroma stores a record's scalars with one SQLite statement and its list items with another. A statement has
 at most 32,766 parameters, and each value takes six."""
+MAX_FILTER_DEPTH = 1000
+"""SQLite refuses a deeper expression. Chroma overflows its stack while it builds a much deeper one."""
 
 
 def to_records(
@@ -62,6 +64,25 @@ def to_records(
     if "" in ids:
         raise InvalidArgumentError("An ID must not be empty")
     return records
+
+
+def check_filters(arguments: Mapping[str, Any]) -> None:
+    """Refuse the filters of a call if SQLite would, before they can crash the process that runs Chroma."""
+    for name in ("where", "where_document"):
+        if (condition := arguments.get(name)) and _depth(condition) > MAX_FILTER_DEPTH:
+            raise InternalError(
+                f"The filter in {name} is too large: Chroma cannot chain {MAX_FILTER_DEPTH} conditions with $and "
+                "or $or. Use $in for a list of values, or split the call"
+            )
+
+
+def _depth(condition: object) -> int:
+    """Return the depth of a filter in SQL, where ``[a, b, c]`` becomes ``(a OR b) OR c``."""
+    depth = 0
+    if isinstance(condition, dict):
+        for term in condition.get("$and") or condition.get("$or") or ():
+            depth = max(depth, _depth(term)) + 1
+    return depth
 
 
 def check_collection_metadata(metadata: object) -> None:
