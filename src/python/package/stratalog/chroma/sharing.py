@@ -346,6 +346,8 @@ class Link:
         """Call a method of the owner's ``Adapter``. That takes effect once, even if the owner changes."""
         _notice_fork()
         call = _Call(method, arguments, keywords, self.options.read_your_writes)
+        if self.owner:
+            return self.owner.execute(call)
         crashes = 0
         for _ in range(MAX_REPEATS):
             if crashes == MAX_CRASHES:

@@ -259,7 +259,7 @@ class Api:
                             method, url, data=call.body, headers=call.content_type
                         ) as got:
                             reply = Reply(got.status, await got.read())
-                    if (reply.status == 200 or _is_refusal(reply)) and store.cache.lease(key) == lease:
+                    if (reply.status == 200 or _is_refusal(reply)) and store.cache.is_valid(key, lease):
                         return reply
                 except aiohttp.ClientError:
                     pass
