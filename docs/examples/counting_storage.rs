@@ -20,7 +20,7 @@ use std::thread;
 use std::time::Instant;
 
 use stratalog::StreamId;
-use stratalog::ingest::{IngestOptions, OperationRecord, Producer};
+use stratalog::ingest::{IngestOptions, OperationRecord};
 use stratalog::storage::{
     Access, DirectoryEntry, DiskStorage, Mapping, Space, Storage, StorageFile, StorageLock,
 };

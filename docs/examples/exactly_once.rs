@@ -18,7 +18,7 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{self, Command};
 
-use stratalog::ingest::{Ingest, LogRecord, Operation, OperationRecord, Producer};
+use stratalog::ingest::{Ingest, LogRecord, Operation, OperationRecord};
 use stratalog::storage::{DiskStorage, Storage};
 use stratalog::{SeqId, StreamId, SubscribeOptions};
 

@@ -54,7 +54,10 @@ impl Names {
 
     /// Returns the [spelling](spell) of a stream.
     pub(crate) fn get(&self, stream: StreamId) -> String {
-        self.0.get(&stream).and_then(Option::as_deref).map_or_else(|| spell(&stream.into()), escape)
+        let name = self.0.get(&stream).and_then(Option::as_deref);
+        // A stored name that is a hyphenated UUID would be read back as another collection's ID.
+        let name = name.filter(|name| !(name.contains('-') && name.parse::<StreamId>().is_ok()));
+        name.map_or_else(|| spell(&stream.into()), escape)
     }
 }
 
@@ -68,7 +71,7 @@ pub(crate) fn exists(status: &CollectionStatus) -> bool {
     status.log_offsets.end > LogOffset(1)
 }
 
-/// Fails if no collection has this name, but one has it as its ID.
+/// Fails if no collection has this name, but it is the ID of one without the hyphens.
 pub(crate) fn check_spelling(log: &Ingest, name: &StreamName) -> Result<(), CliError> {
     if let Some(Ok(id)) = name.name().map(str::parse::<StreamId>)
         && !exists(&log.collection(name).stats()?)

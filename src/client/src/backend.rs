@@ -187,6 +187,14 @@ impl Backend for RemoteBackend {
         self.rpc.runtime.wait(self.complete(id, rx, receipt))
     }
 
+    fn sync(&self) -> Result<()> {
+        self.in_flight.flush(&self.rpc.runtime)?;
+        // Only appends are acknowledged before they are durable. The service syncs before it answers this
+        // lookup, which fails if a power loss has already taken the record back.
+        let last_append = *self.rpc.last_append.lock();
+        last_append.map_or(Ok(()), |(id, seq_id)| self.log_offset_at(id, seq_id).map(drop))
+    }
+
     fn read(&self, id: StreamId, from: ReadFrom, max_records: usize, max_bytes: u64) -> Result<Vec<Record>> {
         // On the wire, a limit of 0 selects the service's default.
         if max_records == 0 {

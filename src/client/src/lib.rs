@@ -15,20 +15,19 @@
 //! # Examples
 //!
 //! ```no_run
-//! use stratalog::ingest::{Consumer, OperationRecord, Producer};
-//! use stratalog::{SeqId, StreamId, SubscribeOptions};
+//! use stratalog::Start;
+//! use stratalog::ingest::OperationRecord;
 //!
 //! # fn main() -> Result<(), stratalog::ingest::Error> {
 //! let ingest = stratalog_client::connect("http://127.0.0.1:50051")?;
-//! let collection = StreamId::named("debian");
 //! let (tx, rx) = std::sync::mpsc::channel();
-//! ingest.subscribe(collection, SubscribeOptions::new().start(SeqId(0)), Box::new(move |records| {
+//! let _subscription = ingest.subscribe("debian", Start::Oldest, move |records| {
 //!     for entry in records {
 //!         tx.send(entry.record.id().to_owned())?;
 //!     }
 //!     Ok(())
-//! }))?;
-//! ingest.submit_embedding(collection, &OperationRecord::add("libc6").embedding([0.5, -0.25]))?;
+//! })?;
+//! ingest.submit_embedding("debian", &OperationRecord::add("libc6").embedding([0.5, -0.25]))?;
 //! assert_eq!(rx.recv().as_deref(), Ok("libc6"));
 //! # Ok(())
 //! # }

@@ -258,6 +258,11 @@ impl Backend for PostgresBackend {
         self.store.runtime.wait(self.submit(id, batch, options)?)
     }
 
+    fn sync(&self) -> Result<()> {
+        // A batch is durable by the time it is acknowledged.
+        self.in_flight.flush(&self.store.runtime)
+    }
+
     fn read(&self, id: StreamId, from: ReadFrom, max_records: usize, max_bytes: u64) -> Result<Vec<Record>> {
         let mut records =
             self.store.run(|store| async move { store.read(id, from, max_records, max_bytes).await })?;

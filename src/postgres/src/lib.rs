@@ -7,13 +7,11 @@
 //! Collections are numbered independently, so a SeqId is a position only in its own collection.
 //!
 //! ```no_run
-//! use stratalog::StreamId;
-//! use stratalog::ingest::{OperationRecord, Producer};
+//! use stratalog::ingest::OperationRecord;
 //!
 //! # fn main() -> Result<(), stratalog::ingest::Error> {
 //! let ingest = stratalog_postgres::connect("postgres://log@north,south,west/log")?;
-//! let collection = StreamId::named("debian");
-//! ingest.submit_embedding(collection, &OperationRecord::add("libc6").embedding([0.5, -0.25]))?;
+//! ingest.submit_embedding("debian", &OperationRecord::add("libc6").embedding([0.5, -0.25]))?;
 //! # Ok(())
 //! # }
 //! ```

@@ -2,6 +2,7 @@
 
 use std::cell::Cell;
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
 
 use pyo3::exceptions::PyException;
 use pyo3::prelude::*;
@@ -9,6 +10,9 @@ use pyo3::types::PyTuple;
 use stratalog::{ConsumeError, PermanentError};
 
 use crate::interpreter::{self, Function};
+
+/// The minimum time between two logged exceptions of one callback.
+const LOG_INTERVAL: Duration = Duration::from_secs(30);
 
 thread_local! {
     static IS_RUNNING: Cell<bool> = const { Cell::new(false) };
@@ -22,22 +26,30 @@ pub(crate) fn is_in_callback() -> bool {
 
 /// A Python function that a subscription calls.
 pub(crate) struct Callback {
-    pub(crate) function: Function,
+    function: Function,
     /// Set if the subscription is inline.
-    pub(crate) interrupt: Option<Arc<Interrupt>>,
+    interrupt: Option<Arc<Interrupt>>,
+    logged_at: Mutex<Option<Instant>>,
 }
 
 impl Callback {
-    /// Calls the function. An exception is logged and returned, so that the subscription retries or stops.
+    pub(crate) fn new(function: Py<PyAny>, interrupt: Option<Arc<Interrupt>>) -> Self {
+        Callback { function: Function(Some(function)), interrupt, logged_at: Mutex::new(None) }
+    }
+
+    /// Calls the function. An exception is returned, so that the subscription retries or stops, and is logged at a
+    /// limited rate.
     pub(crate) fn call(
         &self,
         args: impl for<'py> IntoPyObject<'py, Target = PyTuple>,
     ) -> Result<(), ConsumeError> {
+        let logged_at = || self.logged_at.lock().unwrap_or_else(PoisonError::into_inner);
+        let should_log = logged_at().is_none_or(|time| time.elapsed() >= LOG_INTERVAL);
         let was_running = IS_RUNNING.replace(true);
         let result = Python::try_attach(|py| {
             let invoke = || -> PyResult<Option<(String, bool)>> {
                 let invoke = py.import("stratalog._callbacks")?.getattr("invoke")?;
-                interpreter::call(&invoke, (&self.function.0, args))?.extract()
+                interpreter::call(&invoke, (&self.function.0, args, should_log))?.extract()
             };
             match invoke() {
                 Ok(None) => Ok(()),
@@ -55,6 +67,9 @@ impl Callback {
             }
         });
         IS_RUNNING.set(was_running);
+        if should_log && matches!(result, Some(Err(_))) {
+            *logged_at() = Some(Instant::now());
+        }
         result.unwrap_or_else(|| Err("the interpreter is exiting".into()))
     }
 }

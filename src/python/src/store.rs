@@ -9,7 +9,7 @@ use pyo3::prelude::*;
 use pyo3::types::PyDict;
 use stratalog::backend::{PAGE_BYTES, PAGE_RECORDS};
 use stratalog::ingest::Cancellation;
-use stratalog::ingest::{Consumer as _, Error, Ingest, IngestOptions, LogRecord, Producer as _};
+use stratalog::ingest::{Error, Ingest, IngestOptions, LogRecord};
 use stratalog::{Error as LogError, Log, LogOffset, ProducerId, SeqId, StreamId, StreamName, SubscriptionId};
 
 use crate::batch::Batch;
@@ -179,11 +179,12 @@ impl Store {
         let handle = self.handle()?;
         let is_inline = kwargs.get_item("inline")?.map_or(Ok(false), |inline| inline.extract())?;
         let interrupt = is_inline.then(|| handle.add_inline(stream.0.id()));
-        let callback = |function| Callback {
-            function: interpreter::Function(Some(function)),
-            interrupt: interrupt.clone(),
-        };
-        let (options, consume) = (options::for_subscription(kwargs, &callback)?, callback(function));
+        let callback = |function| Callback::new(function, interrupt.clone());
+        let report_stop = callback(py.import("stratalog._callbacks")?.getattr("report_stop")?.unbind());
+        let name = stream.0.to_string();
+        let options = options::for_subscription(kwargs, &callback)?
+            .on_stop(move |id, error| report_stop.call((id.to_string(), name.clone(), error.to_owned())));
+        let consume = callback(function);
         let consume = move |records: &[LogRecord]| consume.call((Records(records.to_vec()),));
         let interrupt = interrupt.clone();
         handle.run_delivering(py, stream.0.id(), move |handle| {
@@ -332,8 +333,7 @@ impl Store {
     }
 
     fn sync(&self, py: Python<'_>) -> PyResult<()> {
-        let log = self.log()?;
-        py.detach(|| log.sync()).map_err(exception)
+        self.run(py, Ingest::sync)
     }
 
     fn reset(&self, py: Python<'_>) -> PyResult<()> {
@@ -407,7 +407,7 @@ fn callback_timeout(seconds: Option<f64>) -> PyResult<Option<Duration>> {
     seconds.map(|seconds| options::duration("timeout", seconds)).transpose()
 }
 
-/// A stream, given by name as a `str` or by ID as a `uuid.UUID`.
+/// A stream, given as a `str` or a `uuid.UUID`.
 pub(crate) struct Stream(pub(crate) StreamName);
 
 impl FromPyObject<'_, '_> for Stream {

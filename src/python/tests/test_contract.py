@@ -40,10 +40,12 @@ def test_oversized_batch_fails_with_chroma_message() -> None:
         assert ingest.newest_seq_id == last
 
 
-def test_string_is_a_name_and_uuid_is_an_id(ingest: Ingest) -> None:
+def test_string_is_a_name_unless_it_is_a_hyphenated_uuid(ingest: Ingest) -> None:
     id = UUID("d41d8cd98f00b204e9800998ecf8427e")
-    names = [id.hex, id.hex.upper(), str(id)]
+    names = [id.hex, id.hex.upper()]
     ingest.collection(id).append(ids("unnamed"))
+    for text in (str(id), str(id).upper()):
+        assert [record.id for record in ingest.collection(text).read()] == ["unnamed"]
     for name in names:
         ingest.collection(name).append(ids(name))
     found = {info.name: [r.id for r in ingest.collection(info.id).read()] for info in ingest.streams()}
@@ -89,7 +91,7 @@ def test_start_and_end_can_be_seq_ids_or_a_cursor(ingest: Ingest) -> None:
     a, _, c, _ = notes.append(ids("a", "b", "c", "d"))
     assert [record.id for record in notes.read(a, c)] == ["b", "c"]
     notes.cursor("indexer").advance(a)
-    subscription = notes.subscribe(lambda batch: seen.extend(batch.ids), "indexer", c, advance_cursor=True)
+    subscription = notes.subscribe(lambda batch: seen.extend(batch.ids), "indexer", c)
     wait_until(lambda: subscription.status["state"] == "ended")
     assert seen == ["b", "c"]
     assert [record.id for record in notes.read("indexer")] == ["d"]
@@ -125,7 +127,37 @@ def test_exception_in_callback_is_logged_and_retried(
     exceptions = [
         entry.exc_info[1] for entry in caplog.records if entry.name == "stratalog" and entry.exc_info
     ]
-    assert [str(error) for error in exceptions] == ["index unavailable"] * 2
+    assert [str(error) for error in exceptions] == ["index unavailable"]
+
+
+def test_subscription_outlasts_an_outage(ingest: Ingest) -> None:
+    notes = ingest.collection("notes")
+    seen: list[str] = []
+    is_down = True
+
+    def index(records: Records) -> None:
+        if is_down:
+            raise OSError("index unavailable")
+        seen.extend(records.ids)
+
+    with notes.subscribe(index, "indexer", initial_backoff=0.001, max_backoff=0.001) as subscription:
+        _, last = notes.append(ids("a", "b"))
+        wait_until(lambda: subscription.status["failures"] > 20)
+        for timeout in (None, 0, 0.15):
+            with pytest.raises(errors.SubscriptionFailingError, match="index unavailable"):
+                subscription.wait_for(last, timeout)
+        is_down = False
+        assert subscription.wait_for(last, 60)
+        assert notes.purge_consumed() == last
+    assert seen == ["a", "b"]
+
+
+def test_stop_is_logged(ingest: Ingest, caplog: pytest.LogCaptureFixture) -> None:
+    ingest.collection("notes").append(ids("a"))
+    ingest.sync()
+    subscription = ingest.collection("notes").subscribe(lambda _: 1 / 0, id="indexer", max_attempts=2)
+    wait_until(lambda: subscription.status["state"] == "stopped")
+    assert 'indexer to collection "notes" has stopped: ZeroDivisionError' in caplog.text
 
 
 def test_permanent_error_stops_subscription(ingest: Ingest) -> None:

@@ -178,6 +178,20 @@ impl InFlightLimit {
         async move { time::timeout(timeout, wait).await.map_err(|_| timed_out(address)) }
     }
 
+    /// Waits for the batches that are now in flight.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`close`](Self::close), which still reports them afterwards.
+    pub fn flush(&self, runtime: &Runtime) -> Result<()> {
+        runtime.run(self.wait_for(vec![self.accepted()], None))?.map_err(|_| self.still_in_flight())?;
+        first_unreported_error(&self.batches.state.lock().failed)
+    }
+
+    fn still_in_flight(&self) -> Error {
+        let reason = "batches were still in flight".to_owned();
+        Error::OutcomeUnknown { address: self.address.clone(), reason }
+    }
+
     /// Rejects new batches and waits for those in flight.
     ///
     /// # Errors
@@ -187,12 +201,15 @@ impl InFlightLimit {
         self.is_closing.store(true, Ordering::SeqCst);
         // An outer error means that an earlier call has already closed the runtime.
         if let Ok(Err(_)) = runtime.run(self.wait_for(vec![self.accepted()], None)) {
-            let reason = "batches were still in flight".to_owned();
-            return Err(Error::OutcomeUnknown { address: self.address.clone(), reason });
+            return Err(self.still_in_flight());
         }
         let failed = mem::take(&mut self.batches.state.lock().failed);
-        failed.iter().find_map(|outcome| outcome.unreported_error()).map_or(Ok(()), Err)
+        first_unreported_error(&failed)
     }
+}
+
+fn first_unreported_error(failed: &[Arc<Outcome>]) -> Result<()> {
+    failed.iter().find_map(|outcome| outcome.unreported_error()).map_or(Ok(()), Err)
 }
 
 fn timed_out(address: String) -> Error {

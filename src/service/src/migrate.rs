@@ -11,7 +11,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use stratalog::backend::{Attributes, CHROMA_OWNER, CollectionStart, INCOMPLETE, MIGRATED};
-use stratalog::ingest::{Error, Ingest, IngestOptions, LogRecord, Producer as _, Result};
+use stratalog::ingest::{Error, Ingest, IngestOptions, LogRecord, Result};
 use stratalog::{Batch, Condition, Cursor, Error as LogError, ErrorKind, Location, Log, LogOffset, StreamId};
 use tempfile::TempDir;
 

@@ -14,6 +14,7 @@ use uuid::fmt::{Hyphenated, Simple};
 /// SeqIds increase in commit order and are never reused, even after a restore, so they are the positions from
 /// which to resume. Each writer starts from the current time in microseconds, and a SeqId that the log has
 /// skipped fails with [`Error::Diverged`](crate::Error::Diverged). To count records, use [`LogOffset`]s.
+/// With the `serde` feature, both are serialized as integers.
 ///
 /// As a bound, 0 means "before the first record". Like a log offset, it is displayed and parsed as a decimal number:
 ///
@@ -22,7 +23,7 @@ use uuid::fmt::{Hyphenated, Simple};
 /// assert!("-1".parse::<stratalog::LogOffset>().is_err());
 /// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
-#[cfg_attr(feature = "json", derive(serde::Serialize))]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(transparent))]
 pub struct SeqId(pub u64);
 
 impl SeqId {
@@ -37,7 +38,7 @@ impl SeqId {
 ///
 /// As a bound, 0 means "before the first record".
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
-#[cfg_attr(feature = "json", derive(serde::Serialize))]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(transparent))]
 pub struct LogOffset(pub u64);
 
 impl LogOffset {
@@ -109,9 +110,9 @@ impl StreamId {
 
     /// Derives a stream ID from a name. The result is the same in every log.
     ///
-    /// Every name, even one that looks like a UUID, is hashed to a version 5 UUID (RFC 9562) in the
-    /// namespace `6f1d2c1b-8f0e-5c57-9a53-1e7a7c0db1a6`. A [handle](crate::Log::stream) that was created
-    /// from a name stores it for reverse lookups.
+    /// Unlike a conversion to [`StreamName`], this hashes every string, even a UUID. The result is a version 5
+    /// UUID (RFC 9562) in the namespace `6f1d2c1b-8f0e-5c57-9a53-1e7a7c0db1a6`.
+    /// A [handle](crate::Log::stream) that was created from a name stores it for reverse lookups.
     ///
     /// # Examples
     ///
@@ -131,9 +132,19 @@ impl StreamId {
     }
 }
 
-/// A stream or collection as the caller identified it: by name or by [`StreamId`]. Convert from either.
+/// A stream or collection as the caller identified it: by name or by ID.
 ///
-/// A string is always a name. It is displayed in quotes, and an ID without them.
+/// Convert from a string, a [`Uuid`] or a [`StreamId`]. A string that is a hyphenated UUID means that ID, and any
+/// other string is a name, including a hash of 32 hexadecimal digits. A name is displayed in quotes, and an ID
+/// without them.
+///
+/// ```
+/// use stratalog::{StreamName, Uuid};
+///
+/// let id = Uuid::new_v4();
+/// assert_eq!(StreamName::from(id.to_string()), StreamName::from(id));
+/// assert_eq!(StreamName::from("packages").name(), Some("packages"));
+/// ```
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StreamName {
     id: StreamId,
@@ -142,6 +153,11 @@ pub struct StreamName {
 }
 
 impl StreamName {
+    /// Takes a string as a name, even if it is a UUID.
+    pub(crate) fn verbatim(name: String) -> Self {
+        StreamName { id: StreamId::named(&name), name: Some(name.into()) }
+    }
+
     /// Returns the ID of the stream.
     #[inline]
     #[must_use]
@@ -178,9 +194,30 @@ impl From<StreamId> for StreamName {
     }
 }
 
+impl From<&StreamId> for StreamName {
+    fn from(id: &StreamId) -> Self {
+        (*id).into()
+    }
+}
+
+impl From<Uuid> for StreamName {
+    fn from(id: Uuid) -> Self {
+        StreamId::from(id).into()
+    }
+}
+
+impl From<&Uuid> for StreamName {
+    fn from(id: &Uuid) -> Self {
+        (*id).into()
+    }
+}
+
 impl From<String> for StreamName {
     fn from(name: String) -> Self {
-        StreamName { id: StreamId::named(&name), name: Some(name.into()) }
+        match Uuid::try_parse(&name) {
+            Ok(id) if name.len() == Hyphenated::LENGTH => id.into(),
+            _ => StreamName::verbatim(name),
+        }
     }
 }
 
@@ -279,10 +316,29 @@ macro_rules! impl_uuid {
             }
         }
 
-        #[cfg(feature = "json")]
+        #[cfg(feature = "serde")]
         impl serde::Serialize for $name {
             fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
                 serializer.collect_str(self)
+            }
+        }
+
+        #[cfg(feature = "serde")]
+        impl<'de> serde::Deserialize<'de> for $name {
+            fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+                String::deserialize(deserializer)?.parse().map_err(serde::de::Error::custom)
+            }
+        }
+
+        impl From<Uuid> for $name {
+            fn from(id: Uuid) -> Self {
+                Self(id.into_bytes())
+            }
+        }
+
+        impl From<$name> for Uuid {
+            fn from(id: $name) -> Self {
+                Uuid::from_bytes(id.0)
             }
         }
 

@@ -1,9 +1,44 @@
-//! An embedded write-ahead log with streams, group commit and durable consumer cursors.
+//! An embedded write-ahead log, and the ingest layer of a vector database.
 //!
-//! A [`Log`] is a directory of append-only segment files. Any number of threads can append to it and read
-//! from it. It was built as the ingest layer of a vector database, but its records are plain bytes.
+//! # From a producer to a consumer
 //!
-//! # Appending, reading and subscribing
+//! [`Ingest`](ingest::Ingest) implements Chroma's [`Producer`](ingest::Producer) and
+//! [`Consumer`](ingest::Consumer). Producers submit [`OperationRecord`](ingest::OperationRecord)s to a collection,
+//! which has a name or a UUID. Each record gets a [`SeqId`], and consumers receive the records in that order.
+//!
+//! ```
+//! use stratalog::Start;
+//! use stratalog::ingest::{Ingest, OperationRecord};
+//!
+//! # let directory = tempfile::tempdir()?;
+//! let ingest = Ingest::open(directory.path())?; // Creates the log, or recovers it.
+//!
+//! // The consumer resumes from its durable cursor. If it fails, it is retried.
+//! let indexer = ingest.subscribe("packages", Start::cursor("indexer"), |entries| {
+//!     for entry in entries {
+//!         let embedding = entry.record.embedding().map(|embedding| embedding.to_vec());
+//!         println!("{}: {} {embedding:?}", entry.seq_id, entry.record.id());
+//!     }
+//!     Ok(())
+//! })?;
+//!
+//! // The producer gets the SeqIds once the batch is durable.
+//! let seq_ids = ingest.submit_embeddings("packages", &[
+//!     OperationRecord::add("libc6").embedding([0.5, -1.0]),
+//!     OperationRecord::delete("libc5"),
+//! ])?;
+//!
+//! indexer.wait_for(seq_ids[1], None)?;
+//! ingest.purge_log("packages")?; // Removes what every cursor has passed.
+//! ingest.close()?;
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
+//!
+//! # The log of plain bytes
+//!
+//! Beneath the [`ingest`] module is a [`Log`]: a directory of checksummed, memory-mapped segment files, which any
+//! number of threads can append to and read from. The rest of this page uses it directly. A
+//! [`Collection`](ingest::Collection) is one of its streams, and has the same durability, cursors and purges.
 //!
 //! Records are appended to a [`Stream`], which is created on first use. Each record gets a [`LogOffset`],
 //! which counts the records of its stream from 1, and a [`SeqId`], which increases across the whole log.
@@ -148,16 +183,16 @@
 //!
 //! * `async`: streams and non-blocking cursor updates, as shown above.
 //! * `metrics` and `tracing`: report to the crates of the same names. See [`telemetry`].
-//! * `json`: converts between operation records and JSON Lines.
+//! * `serde`: implements `Serialize` and `Deserialize` for [`SeqId`], [`LogOffset`] and the IDs.
+//! * `json`: converts between operation records and JSON Lines, and enables `serde`.
 //! * `test-util`: a simulated disk for crash tests.
 //!
 //! # Next steps
 //!
-//! * [`SubscribeOptions`] makes a subscription resume from a cursor, and configures retries.
+//! * [`SubscribeOptions`] configures the batches and retries of a subscription.
 //! * [`Batch`] makes appends conditional or idempotent.
 //! * [`Log::open_read_only`] follows a log that another process is writing.
 //! * [`Log::snapshot`] backs up a running log, and [`check`] verifies and repairs one.
-//! * [`ingest`] adds embedding records and Chroma's producer and consumer interfaces.
 //! * [`telemetry`] exports metrics and diagnostic events, and [`stats`] has the types for polling a log.
 
 mod admin;
@@ -203,3 +238,4 @@ pub use log::{
 pub use options::{CompactOptions, Durability, Maintenance, Options, ReadMode, Retention};
 pub use storage::location::Location;
 pub use stream::{Stream, StreamCursor};
+pub use uuid::Uuid;

@@ -59,6 +59,8 @@
 //! | `recovery_seconds` | Time to open a log for writing |
 //! | `recovery_truncated_bytes_total` | Bytes of incomplete commits that recovery removed |
 //! | `background_errors_total` | Failures of background tasks |
+//! | `subscription_failures_total` | Failed callbacks, reads, cursor updates and purges of subscriptions |
+//! | `subscription_stops_total` | Subscriptions that an error has stopped |
 //!
 //! An append that needs no sync and finds the log idle is written without forming a group. The two
 //! `commit_` histograms omit such appends, and groups without records, such as a cursor update.
@@ -80,13 +82,14 @@
 //!
 //! # Events
 //!
-//! Targets start with `stratalog`. Events never contain record data. They may be emitted while the log holds
-//! a lock, so a subscriber or recorder must not call into the log.
+//! Targets start with `stratalog`. Events never contain record data, unless a callback puts it in its error.
+//! They may be emitted while the log holds a lock, so a subscriber or recorder must not call into the log.
 //!
 //! | Level | Events |
 //! |---|---|
-//! | `ERROR` | Failed commits, failed syncs and background errors |
+//! | `ERROR` | Failed commits, failed syncs, background errors and stopped subscriptions |
 //! | `WARN` | Crash recovery, truncated tails, corrupt checkpoints, and retention passing a cursor |
+//! | `WARN` | The failures of a subscription, at most once in 30 seconds |
 //! | `INFO` | Deletions |
 //! | `DEBUG` | Clean opens, segment rolls, checkpoints, compactions, purges and retention |
 
@@ -145,6 +148,8 @@ define_metrics! {
         unconsumed_records: "stratalog_retention_unconsumed_records_total", "Records purged past a cursor";
         truncated_bytes: "stratalog_recovery_truncated_bytes_total", "Bytes of incomplete commits removed";
         background_errors: "stratalog_background_errors_total", "Failures of background tasks";
+        subscription_failures: "stratalog_subscription_failures_total", "Failures of subscriptions";
+        subscription_stops: "stratalog_subscription_stops_total", "Subscriptions stopped by an error";
     }
     histograms {
         commit_seconds: "stratalog_commit_seconds", "Time to write, sync and publish a group";

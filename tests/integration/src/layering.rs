@@ -29,7 +29,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ),
     ("stream", &["hub", "log", "pool", "batch", "sync", "error", "ids"]),
     ("admin", &["log", "error", "ids"]),
-    ("hub", &["log", "pool", "batch", "options", "sync", "error", "ids"]),
+    ("hub", &["log", "pool", "telemetry", "batch", "options", "sync", "error", "ids"]),
     (
         "ingest",
         &["stream", "pool", "hub", "log", "telemetry", "storage", "batch", "options", "sync", "error", "ids"],

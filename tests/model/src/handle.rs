@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use stratalog::ingest::{self, Ingest, IngestOptions, Producer};
+use stratalog::ingest::{self, Ingest, IngestOptions};
 use stratalog::storage::Storage;
 use stratalog::{
     Batch, Condition, Cursor, Delivery, Log, LogOffset, Options, ProducerId, Pull, PullOptions, PurgePoint,

@@ -85,10 +85,7 @@ fn visible_seq_id_is_valid_for_cursors_and_pulls() {
 fn subscription_advances_cursor_during_appends() {
     explore(|| {
         let (_disk, log) = new_log();
-        let options = SubscribeOptions::new()
-            .start(Start::Cursor("c".into()))
-            .advance_cursor(true)
-            .max_batch_records(1);
+        let options = SubscribeOptions::new().start(Start::Cursor("c".into())).max_batch_records(1);
         let subscription = log.stream(stream(1)).subscribe(options, |_: &[Record]| Ok(())).unwrap();
         let mut last = SeqId(0);
         for n in 0..2 {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use shuttle::thread;
-use stratalog::ingest::{Consumer as _, IngestOptions};
+use stratalog::ingest::IngestOptions;
 use stratalog::{ConsumeError, Delivery, Error, Record, SeqId, Start, SubscribeOptions, SubscriptionId};
 
 use crate::harness::{batch, explore, join_all, new_log, spawn_producer, spawn_with, stream};

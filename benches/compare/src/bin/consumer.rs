@@ -44,8 +44,7 @@ fn measure(args: &Args, producers: usize, records: usize, linger: Option<Duratio
     let stream = Log::open(&dir)?.stream("queue");
     let (start, delays) = (Instant::now(), Arc::new(Mutex::new(Vec::new())));
     let subscribe = |linger| {
-        let options =
-            SubscribeOptions::new().start(Start::cursor("consumer")).advance_cursor(true).purge(true);
+        let options = SubscribeOptions::new().start(Start::cursor("consumer")).purge(true);
         let delays = Arc::clone(&delays);
         stream.subscribe(options.linger(linger), move |records: &[Record]| {
             let now = start.elapsed().as_secs_f64();

@@ -6,7 +6,7 @@ use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use criterion::{Criterion, SamplingMode, Throughput};
-use stratalog::ingest::{Consumer as _, IngestOptions};
+use stratalog::ingest::IngestOptions;
 use stratalog::{Delivery, Log, Options, SeqId, Start, SubscribeOptions};
 
 use crate::append::append_concurrently;

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use stratalog::LogOffset;
 use stratalog::backend::{CHROMA_OWNER, CollectionStart};
-use stratalog::ingest::{OperationRecord, Producer as _};
+use stratalog::ingest::OperationRecord;
 use stratalog_bench::log::stream;
 use stratalog_proto::chroma::{self, GetAllCollectionInfoToCompactRequest, PushLogsRequest};
 use stratalog_service::COMPACTION_CURSOR;

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context as _, Result};
-use stratalog::ingest::{Ingest, OperationRecord, Producer as _};
+use stratalog::ingest::{Ingest, OperationRecord};
 use stratalog::{LogOffset, StreamId};
 use stratalog_bench::engine::Visitor;
 use stratalog_client::ClientOptions;

@@ -5,7 +5,7 @@ use std::fmt;
 use serde::Serialize;
 use stratalog::StreamName;
 use stratalog::backend::{CHROMA_OWNER, check_deletable};
-use stratalog::ingest::{Ingest, Producer as _};
+use stratalog::ingest::Ingest;
 
 use crate::error::{CliError, Exit};
 use crate::formatting::{escape_control, list, quantity};

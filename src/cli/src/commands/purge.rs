@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 use stratalog::backend::CHROMA_RETENTION_CURSOR;
-use stratalog::ingest::{Ingest, Producer as _};
+use stratalog::ingest::Ingest;
 use stratalog::{Cursor, Retention, SeqId, StreamId, StreamName};
 
 use crate::error::{CliError, Exit};

@@ -5,14 +5,14 @@ use stratalog::{StreamId, StreamName};
 
 use crate::support::*;
 
+const HASH: &str = "d41d8cd98f00b204e9800998ecf8427e";
 const UUID: &str = "d41d8cd9-8f00-b204-e980-0998ecf8427e";
 
 #[test]
 fn every_collection_has_its_own_spelling() {
     let tmp = TestDir::new();
     let dir = tmp.arg("log");
-    let plain =
-        [UUID, &UUID.to_uppercase(), &UUID.replace('-', ""), "a", "name:a", "name:"].map(str::to_owned);
+    let plain = [HASH, &HASH.to_uppercase(), "a", "name:a", "name:"].map(str::to_owned);
     let escaped = [format!("id:{UUID}"), format!("name:id:{UUID}"), "id:".to_owned(), "id:".repeat(85)];
     let mut cases = vec![(format!("id:{UUID}"), StreamName::from(UUID.parse::<StreamId>().unwrap()))];
     cases.extend(plain.map(|name| (name.clone(), name.into())));
@@ -45,7 +45,30 @@ fn every_collection_has_its_own_spelling() {
 }
 
 #[test]
-fn bare_id_is_answered_with_its_spelling() {
+fn hyphenated_uuid_is_an_id() {
+    let tmp = TestDir::new();
+    let dir = tmp.arg("log");
+    run_with(&format!("ingest --dir {dir} --collection id:{UUID}"), &numbered(0..2)).success();
+    run_with(&format!("ingest --dir {dir} --collection {UUID}"), &numbered(2..3)).success();
+    run_with(&format!("ingest --dir {dir}"), line(3, Some(UUID)).as_bytes()).success();
+    for spelling in [UUID, &UUID.to_uppercase(), &format!("id:{UUID}")] {
+        assert_eq!(ids(&run(&format!("cat {dir} --collection {spelling}")).success()), numbered_ids(0..4));
+    }
+}
+
+#[test]
+fn collection_that_is_named_like_a_uuid_is_spelled_by_its_id() {
+    let tmp = TestDir::new();
+    let dir = tmp.arg("log");
+    let log = Ingest::open(&dir).unwrap();
+    let id = log.admin().name_collection(UUID).unwrap();
+    log.submit_embedding(id, &OperationRecord::delete("a")).unwrap();
+    log.close().unwrap();
+    assert_eq!(run(&format!("cat {dir}")).json()["collection"], format!("id:{id}"));
+}
+
+#[test]
+fn id_without_hyphens_is_answered_with_its_spelling() {
     let tmp = TestDir::new();
     let (dir, hint) = (tmp.arg("log"), format!("write id:{UUID} "));
     run_with(&format!("ingest --dir {dir} --collection id:{UUID}"), &numbered(0..3)).success();
@@ -60,12 +83,12 @@ fn bare_id_is_answered_with_its_spelling() {
         "fork --to b",
         "delete --yes",
     ] {
-        run(&format!("{command} --dir {dir} --collection {UUID}")).fails_with(1, &hint);
+        run(&format!("{command} --dir {dir} --collection {HASH}")).fails_with(1, &hint);
     }
     assert!(
-        run_with(&format!("ingest --dir {dir} --collection {UUID}"), &numbered(3..4)).stderr.contains(&hint)
+        run_with(&format!("ingest --dir {dir} --collection {HASH}"), &numbered(3..4)).stderr.contains(&hint)
     );
-    assert_eq!(ids(&run(&format!("cat {dir} --collection {UUID}")).success()), numbered_ids(3..4));
+    assert_eq!(ids(&run(&format!("cat {dir} --collection {HASH}")).success()), numbered_ids(3..4));
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use std::thread;
 use std::time::Duration;
 
-use stratalog::ingest::{Error, Ingest, Producer};
+use stratalog::ingest::{Error, Ingest};
 use stratalog::{CompactOptions, ErrorKind, LogOffset, Retention};
 use testkit::wait_until;
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use stratalog::backend::AppendOptions;
-use stratalog::ingest::{Cancellation, Error, Ingest, OperationRecord, Producer};
+use stratalog::ingest::{Cancellation, Error, Ingest, OperationRecord};
 use stratalog::{Condition, Error as LogError, LogOffset, ProducerId};
 use testkit::{conditional, idempotent};
 

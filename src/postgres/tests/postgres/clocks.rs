@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use stratalog::ingest::{Ingest, OperationRecord, Producer};
+use stratalog::ingest::{Ingest, OperationRecord};
 use stratalog::{CompactOptions, ProducerId, Retention};
 use testkit::{idempotent, wait_until};
 

@@ -5,7 +5,7 @@ use std::sync::mpsc::{self, TryRecvError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use stratalog::ingest::{Consumer, Error, LogRecord, Producer};
+use stratalog::ingest::{Error, LogRecord};
 use stratalog::{ErrorKind, LogOffset, Start, SubscribeOptions};
 use stratalog_postgres::PostgresOptions;
 use testkit::{TIMEOUT, wait_until};
@@ -206,8 +206,8 @@ fn subscription_stops_when_privileges_are_revoked() {
         let reader = options(&name).connect(&format!("{}?user={name}", direct_address())).unwrap();
         let (tx, rx) = mpsc::channel();
         let consume = move |_: &[LogRecord]| Ok(tx.send(())?);
-        let durable = SubscribeOptions::new().start(Start::cursor("c")).advance_cursor(true);
-        reader.subscribe(collection(1), durable, Box::new(consume)).unwrap();
+        let durable = SubscribeOptions::new().start(Start::cursor("c"));
+        reader.subscribe(collection(1), durable, consume).unwrap().detach();
         run(&format!("revoke {privilege} from NAME"));
         owner.submit_embedding(collection(1), &record("a")).unwrap();
         wait_until(privilege, || rx.try_recv() == Err(TryRecvError::Disconnected));

@@ -3,7 +3,6 @@
 use std::fs::OpenOptions;
 use std::os::unix::fs::FileExt;
 
-use stratalog::ingest::Producer;
 use stratalog::{ErrorKind, LogOffset};
 
 use crate::servers::PrivateServer;

@@ -4,7 +4,6 @@ use std::thread;
 use std::time::Instant;
 
 use stratalog::backend::CursorUpdate;
-use stratalog::ingest::Producer;
 use stratalog::{LogOffset, Retention, SeqId};
 
 use crate::daemon::Daemon;

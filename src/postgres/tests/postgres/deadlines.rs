@@ -3,7 +3,7 @@
 use std::process::Command;
 use std::time::Duration;
 
-use stratalog::ingest::{Error, Ingest, Producer};
+use stratalog::ingest::{Error, Ingest};
 use stratalog::{Condition, ErrorKind, LogOffset, ProducerId, SeqId};
 use stratalog_client::ClientOptions;
 use stratalog_service::{Config, Server};

@@ -3,7 +3,7 @@
 use std::thread;
 
 use stratalog::backend::AppendOptions;
-use stratalog::ingest::{Cancellation, Error, Ingest, Producer, Result};
+use stratalog::ingest::{Cancellation, Error, Ingest, Result};
 use stratalog::{CompactOptions, Error as LogError, LogOffset, StreamId};
 use testkit::{fail_if_full, wait_until};
 

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use stratalog::ingest::Producer;
 use stratalog::{ErrorKind, LogOffset};
 
 use crate::servers::{PgBouncer, PrivateServer};

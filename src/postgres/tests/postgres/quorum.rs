@@ -7,7 +7,7 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use stratalog::ingest::{Consumer, Ingest, LogRecord, Producer, Result};
+use stratalog::ingest::{Ingest, LogRecord, Result};
 use stratalog::{LogOffset, ProducerId, SeqId, SubscribeOptions};
 use stratalog_postgres::PostgresOptions;
 use stratalog_service::{Config, Server};
@@ -192,7 +192,7 @@ fn unreplicated_record_is_invisible() {
             .iter()
             .try_for_each(|entry| delivery_tx.send(format!("delivered {}", entry.record.id())))?)
     };
-    reader.subscribe(collection(1), SubscribeOptions::new().start(first), Box::new(consume)).unwrap();
+    reader.subscribe(collection(1), SubscribeOptions::new().start(first), consume).unwrap().detach();
     cluster.freeze_standby();
     let write_handle = writer.clone();
     let submit = thread::spawn(move || write_handle.submit_embedding(collection(1), &record("a")));

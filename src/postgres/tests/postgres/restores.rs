@@ -3,7 +3,7 @@
 use std::fmt::Debug;
 use std::sync::mpsc::RecvTimeoutError;
 
-use stratalog::ingest::{Error, Ingest, Producer};
+use stratalog::ingest::{Error, Ingest};
 use stratalog::{Error as LogError, LogOffset, SeqId, Start};
 use testkit::{TIMEOUT, frozen, wait_until};
 

@@ -3,7 +3,7 @@
 use std::thread;
 use std::time::Duration;
 
-use stratalog::ingest::{Error, Ingest, OperationRecord, Producer};
+use stratalog::ingest::{Error, Ingest, OperationRecord};
 use stratalog::{Error as LogError, LogOffset, PullOptions, Retention};
 use testkit::wait_until;
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use stratalog::ingest::{OperationRecord, Producer};
+use stratalog::ingest::OperationRecord;
 use stratalog::{CompactOptions, LogOffset, Retention, SeqId};
 
 use crate::support::{

@@ -9,7 +9,7 @@ use std::thread;
 use std::time::Duration;
 
 use stratalog::LogOffset;
-use stratalog::ingest::{Ingest, Producer};
+use stratalog::ingest::Ingest;
 use stratalog_client::ClientOptions;
 use stratalog_service::{Config, Server};
 use testkit::wait_until;

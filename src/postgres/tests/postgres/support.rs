@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
-use stratalog::ingest::{Consumer, Error, Ingest, LogRecord, OperationRecord};
+use stratalog::ingest::{Error, Ingest, LogRecord, OperationRecord};
 use stratalog::{LogOffset, SeqId, StreamId, SubscribeOptions};
 use stratalog_postgres::PostgresOptions;
 use testkit::wait_until;
@@ -72,7 +72,7 @@ pub(crate) fn subscribe(ingest: &Ingest, id: StreamId) -> mpsc::Receiver<(u64, S
             .iter()
             .try_for_each(|entry| tx.send((entry.log_offset.0, entry.record.id().to_owned())))?)
     };
-    ingest.subscribe(id, SubscribeOptions::new().start(SeqId(0)), Box::new(consume)).unwrap();
+    ingest.subscribe(id, SubscribeOptions::new().start(SeqId(0)), consume).unwrap().detach();
     rx
 }
 

@@ -1,6 +1,6 @@
 //! A running handle follows its log to another cluster, whose timelines start again at 1.
 
-use stratalog::ingest::{Ingest, Producer};
+use stratalog::ingest::Ingest;
 use stratalog::{LogOffset, Retention};
 use testkit::{TIMEOUT, wait_until};
 

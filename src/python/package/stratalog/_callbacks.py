@@ -20,18 +20,27 @@ P = ParamSpec("P")
 _ADVICE = "a callback must handle its records before it returns; use Collection.follow in asynchronous code"
 
 
-def invoke(callback: Callable[..., object], args: tuple[object, ...]) -> tuple[str, bool] | None:
+def invoke(
+    callback: Callable[..., object], args: tuple[object, ...], should_log: bool
+) -> tuple[str, bool] | None:
     """Run a callback for the extension. If it fails, return the reason and whether it is permanent."""
     try:
         callback(*args)
     except BaseException as error:
         is_interrupt = isinstance(error, (SystemExit, KeyboardInterrupt))
-        if not is_thread_abandoned() and not (is_interrupt and get_ident() == main_thread().ident):
+        reaches_caller = is_interrupt and get_ident() == main_thread().ident
+        if should_log and not reaches_caller and not is_thread_abandoned():
             logger.warning("subscription callback failed", exc_info=True)
         if is_interrupt:
             raise
         return f"{type(error).__name__}: {error}", isinstance(error, PermanentError)
     return None
+
+
+def report_stop(subscription: str, collection: str, error: str) -> None:
+    """Log that an error has stopped a subscription."""
+    if not is_thread_abandoned():
+        logger.error("subscription %s to collection %s has stopped: %s", subscription, collection, error)
 
 
 def synchronous(callback: Callable[P, object]) -> Callable[P, None]:

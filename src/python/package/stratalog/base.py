@@ -23,7 +23,8 @@ from .errors import ConflictError, WrongProcessError
 logger = logging.getLogger("stratalog")
 
 StreamName = str | UUID
-"""A stream's name or ID. A ``str`` is always a name, and maps to the same ID in every log."""
+"""A stream's name or ID. A ``str`` that is a hyphenated UUID means that ID. Any other is a name, which maps to
+the same ID in every log."""
 
 Producer = tuple[int | UUID, int]
 """A producer ID and the batch's sequence number, which together make a write idempotent."""

@@ -25,8 +25,11 @@ from .base import (
     forget_subscriptions,
     timeout_after,
 )
-from .errors import ClosedError
+from .errors import ClosedError, SubscriptionFailingError
 from .records import Metadata, Operation, OperationRecord
+
+_MAX_AWAITED_ATTEMPTS = 10
+"""The number of consecutive failures that ends a wait without a timeout."""
 
 
 class ClientOptions(CommonOptions, total=False):
@@ -61,19 +64,30 @@ class Subscription:
     def wait_for(self, seq_id: int, timeout: float | None = None) -> bool:
         """Wait until the records through ``seq_id`` are consumed, delivering them without ``linger``.
 
-        Returns ``False`` if ``timeout`` seconds pass first.
+        This also waits for the subscription's cursor. Returns ``False`` if ``timeout`` seconds pass first.
 
         Raises:
+            SubscriptionFailingError: The callback is failing when the timeout expires or, without a timeout,
+                has failed ten times in a row. The subscription keeps retrying.
             InvalidArgumentError: ``seq_id`` is not committed, the subscription terminated before reaching
                 it, or the caller is a callback.
         """
         remaining = math.inf if timeout is None else timeout
         deadline = time.monotonic() + remaining
-        # Short waits let the interpreter handle signals.
-        while not self._store.wait_for(self.id, seq_id, min(remaining, 0.1)):
-            if (remaining := deadline - time.monotonic()) <= 0:
-                return False
-        return True
+        max_attempts = None
+        while True:
+            try:
+                # Short waits let the interpreter handle signals.
+                if self._store.wait_for(self.id, seq_id, min(remaining, 0.1)):
+                    return True
+                if time.monotonic() >= deadline:
+                    return False
+            except SubscriptionFailingError as error:
+                # The cause of earlier failures may be gone, so at least one more attempt has to fail.
+                max_attempts = max_attempts or max(_MAX_AWAITED_ATTEMPTS, error.attempts + 1)
+                if time.monotonic() >= deadline or (timeout is None and error.attempts >= max_attempts):
+                    raise
+            remaining = max(deadline - time.monotonic(), 0)
 
     def unsubscribe(self, timeout: float | None = None) -> bool:
         """End the subscription and wait for a running callback, for at most ``timeout`` seconds.
@@ -239,18 +253,20 @@ class Collection(BaseStream):
     ) -> Subscription:
         """Deliver the collection's records to ``consume`` in order, at least once.
 
-        If ``consume`` raises, the exception is logged and the batch is retried with backoff.
+        If ``consume`` raises, the batch is retried with backoff for as long as it takes, or until
+        ``max_attempts``. The ``stratalog`` logger receives one exception in 30 seconds, and every stop.
         ``PermanentError`` stops the subscription instead. So does returning an awaitable, future or
         generator: the cursor does not advance, and ``status["last_error"]`` gives the reason.
 
         Args:
             consume: A synchronous function that handles one batch.
-            start: An exclusive SeqId, a cursor name, or ``None`` for new records only.
+            start: An exclusive SeqId, a cursor name, or ``None`` for new records only. A cursor advances after
+                each successful call.
             end: The last SeqId to deliver.
             dead_letter: If set, ``PermanentError`` splits the batch until a single record fails. This
                 function receives that record and the error message, and delivery continues after it.
-            **options: ``inline=True`` runs the callback before ``append`` returns. ``advance_cursor=True``
-                advances the ``start`` cursor after each successful call, and ``purge=True`` then purges
+            **options: ``inline=True`` runs the callback before ``append`` returns. ``advance_cursor=False``
+                leaves the ``start`` cursor to a consumer that saves its work later. ``purge=True`` purges
                 what all cursors have consumed. ``allow_unsynced=True`` skips the sync that otherwise precedes
                 a delivery under buffered ``durability``; use it only if the consumer can undo its work.
                 The others are ``id``, ``max_batch_records``, ``max_batch_bytes``, ``max_attempts``, and
@@ -283,7 +299,7 @@ class Ingest(BaseLog):
     def connect(cls, address: str, **options: Unpack[ClientOptions]) -> Self:
         """Connect to a log service at ``http://host:port`` or ``https://host:port``.
 
-        The guarantees are the same as for a local log, but ``sync`` and ``stat`` are unavailable.
+        The guarantees are the same as for a local log, but ``stat`` is unavailable.
 
         Raises:
             InvalidArgumentError: ``address`` is that of PostgreSQL, which only ``stratalogd`` opens.
@@ -296,7 +312,7 @@ class Ingest(BaseLog):
         return ingest
 
     def collection(self, name: StreamName) -> Collection:
-        """Return a handle to the collection with this name (a ``str``) or ID (a ``UUID``)."""
+        """Return a handle to the collection with this name or ID. An ID is a ``UUID``, or its ``str``."""
         return Collection(self._store, name)
 
     def reset(self) -> None:

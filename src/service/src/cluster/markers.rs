@@ -303,7 +303,7 @@ pub(crate) fn advance_cursor_from(
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
-    use stratalog::ingest::{OperationRecord, Producer as _};
+    use stratalog::ingest::OperationRecord;
 
     use super::*;
 

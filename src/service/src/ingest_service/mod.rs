@@ -12,7 +12,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use stratalog::backend::CursorUpdate;
-use stratalog::ingest::Producer as _;
 use stratalog::{CompactOptions, LogOffset, ProducerId, Retention, SeqId, StreamId};
 use stratalog_proto::{LAST_APPEND_HEADER, MAX_LISTED_COLLECTIONS};
 use tokio::sync::mpsc;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use stratalog::ingest::{Consumer as _, LogRecord, OperationRecord, Producer as _};
+use stratalog::ingest::{LogRecord, OperationRecord};
 use stratalog::{SeqId, StreamId, SubscribeOptions};
 use stratalog_client::ClientOptions;
 use stratalog_service::chroma::ScoutLogsRequest;
@@ -96,7 +96,7 @@ async fn subscription_resumes_when_token_is_accepted_again() {
     };
     let client = ClientOptions::new().token("old").connect(&format!("http://{address}")).unwrap();
     let options = SubscribeOptions::new().start(SeqId(0)).max_backoff(Duration::from_millis(10));
-    let subscription = client.subscribe(id, options.max_attempts(None), Box::new(consume)).unwrap();
+    let subscription = client.subscribe(id, options.max_attempts(None), consume).unwrap().detach();
     *upstream.lock() = None;
     service.shutdown().await;
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use stratalog::ingest::{self, IngestOptions, Producer as _};
+use stratalog::ingest::{self, IngestOptions};
 use stratalog::storage::MemoryStorage;
 use stratalog::{LogOffset, Options};
 use stratalog_service::chroma::*;
@@ -80,8 +80,11 @@ async fn abandon_writes(
     calls.spawn(async move { client.submit(with_deadline(request)).await.is_err() });
     let (mut client, request) = (stub.clone(), submit("cancelled"));
     calls.spawn(async move { timeout(DEADLINE, client.submit(request)).await.is_err() });
-    let (client, collection, operation) =
-        (remote.clone(), id.parse().unwrap(), ingest::OperationRecord::delete(padded("client")));
+    let (client, collection, operation) = (
+        remote.clone(),
+        id.parse::<stratalog::StreamId>().unwrap(),
+        ingest::OperationRecord::delete(padded("client")),
+    );
     calls.spawn_blocking(move || client.submit_embedding(collection, &operation).is_err());
     // Dropping this runtime closes the connection in the middle of the stream.
     let requests = [submit("stream 1"), submit("stream 2")];

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use stratalog::LogOffset;
-use stratalog::ingest::{self, Ingest, IngestOptions, Producer as _};
+use stratalog::ingest::{self, Ingest, IngestOptions};
 use stratalog::storage::MemoryStorage;
 use stratalog_service::chroma::*;
 use stratalog_service::v1;

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use stratalog::ingest::{Consumer as _, Error, Ingest, OperationRecord, Producer as _, Result};
+use stratalog::ingest::{Error, Ingest, OperationRecord, Result};
 use stratalog::{Cursor, Error as LogError, LogOffset, SeqId, Start, StreamId, SubscribeOptions};
 use stratalog_service::v1::{DropCursorRequest, MoveCursorRequest};
 use testkit::wait_until;
@@ -201,8 +201,8 @@ async fn consumers_survive_a_restart_but_not_a_rollback() {
     let address = service.address;
     let [pushed, manual, admin] = [(); 3].map(|()| connect(address));
     let first = submit(&admin, 10);
-    let options = SubscribeOptions::new().start(Start::cursor(NAME)).advance_cursor(true);
-    let subscription = pushed.subscribe(ID, options, Box::new(|_| Ok(()))).unwrap();
+    let options = SubscribeOptions::new().start(Start::cursor(NAME));
+    let subscription = pushed.subscribe(ID, options, |_| Ok(())).unwrap().detach();
     manual.collection(ID).cursor(NAME).open().unwrap();
     let restart = async |service: TestServer| {
         service.shutdown().await;

@@ -2,8 +2,7 @@
 
 use prost::Message;
 use stratalog::ingest::{
-    Embedding, Encoding, LogRecord, Metadata, MetadataValue, Operation, OperationRecord, Producer as _,
-    SparseVector,
+    Embedding, Encoding, LogRecord, Metadata, MetadataValue, Operation, OperationRecord, SparseVector,
 };
 use stratalog::{LogOffset, StreamId};
 use stratalog_proto::response::ResponseFormat;

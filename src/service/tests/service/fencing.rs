@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use stratalog::backend::Epoch;
-use stratalog::ingest::{Cancellation, Error, Ingest, OperationRecord, Producer as _, Result};
+use stratalog::ingest::{Cancellation, Error, Ingest, OperationRecord, Result};
 use stratalog::{Condition, Error as LogError, LogOffset, Retention, StreamId};
 use stratalog_proto::{INSTANCES_HEADER, epoch};
 use stratalog_service::v1::{GetStatusRequest, SubmitRequest};

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use stratalog::ingest::{Error, IngestOptions, OperationRecord, Producer as _};
+use stratalog::ingest::{Error, IngestOptions, OperationRecord};
 use stratalog::storage::{SimulatedStorage, Storage as _};
 use stratalog::{ErrorKind, SeqId, StreamId};
 use stratalog_proto::status;

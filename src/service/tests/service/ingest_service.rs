@@ -2,7 +2,7 @@
 
 use std::sync::mpsc;
 
-use stratalog::ingest::{Consumer as _, LogRecord, OperationRecord, Producer as _};
+use stratalog::ingest::{LogRecord, OperationRecord};
 use stratalog::{Log, StreamId, SubscribeOptions};
 use stratalog_service::v1::read_request::Start;
 use stratalog_service::v1::{ReadRequest, ReadResponse, ResetRequest, SnapshotRequest, SubmitRequest};
@@ -107,8 +107,8 @@ async fn reset_cancels_only_callers_subscriptions() {
     let consume = move |records: &[LogRecord]| {
         records.iter().try_for_each(|entry| tx.send(entry.record.id().to_owned())).map_err(Into::into)
     };
-    other.subscribe(collection, SubscribeOptions::new(), Box::new(consume)).unwrap();
-    caller.subscribe(collection, SubscribeOptions::new(), Box::new(|_| Ok(()))).unwrap();
+    other.subscribe(collection, SubscribeOptions::new(), consume).unwrap().detach();
+    caller.subscribe(collection, SubscribeOptions::new(), |_| Ok(())).unwrap().detach();
     caller.reset().unwrap();
     assert_eq!(caller.status().unwrap().subscriptions.len(), 0);
     caller.submit_embeddings(collection, &[OperationRecord::add("after")]).unwrap();

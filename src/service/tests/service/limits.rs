@@ -8,7 +8,7 @@ use bytes::Bytes;
 use h2::client::{ResponseFuture, SendRequest};
 use prost::Message;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use stratalog::ingest::{Error, Ingest, IngestOptions, OperationRecord, Producer as _};
+use stratalog::ingest::{Error, Ingest, IngestOptions, OperationRecord};
 use stratalog::storage::MemoryStorage;
 use stratalog::{LogOffset, StreamId};
 use stratalog_client::ClientOptions;

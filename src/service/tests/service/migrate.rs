@@ -8,7 +8,7 @@ use std::process::{Command, Output};
 use std::time::Duration;
 
 use stratalog::backend::MIGRATED;
-use stratalog::ingest::{Error, Ingest, IngestOptions, OperationRecord, Producer as _, Result};
+use stratalog::ingest::{Error, Ingest, IngestOptions, OperationRecord, Result};
 use stratalog::{Error as LogError, Log, LogOffset, Options, ProducerId, Retention, SeqId, StreamId};
 use stratalog_service::chroma::PushLogsRequest;
 use stratalog_service::migrate::{self, MigrationStats};

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use stratalog::ingest::{self, IngestOptions, Producer as _};
+use stratalog::ingest::{self, IngestOptions};
 use stratalog::storage::MemoryStorage;
 use stratalog::{LogOffset, SeqId, StreamId};
 use stratalog_service::chroma::*;

@@ -4,7 +4,7 @@ use std::fmt::Debug;
 use std::net::SocketAddr;
 use std::sync::mpsc;
 
-use stratalog::ingest::{Consumer as _, Error, Ingest, LogRecord, OperationRecord, Producer as _};
+use stratalog::ingest::{Error, Ingest, LogRecord, OperationRecord};
 use stratalog::{
     Error as LogError, LogOffset, ProducerId, SeqId, Start, StreamId, SubscribeOptions, SubscriptionId,
     SubscriptionState,
@@ -112,13 +112,10 @@ impl Subscriber {
         let consume = move |records: &[LogRecord]| {
             Ok(records.iter().try_for_each(|entry| tx.send(entry.log_offset.0))?)
         };
-        let options = SubscribeOptions::new()
-            .start(Start::Cursor("consumer".into()))
-            .advance_cursor(true)
-            .max_attempts(None);
+        let options = SubscribeOptions::new().start(Start::Cursor("consumer".into())).max_attempts(None);
         Subscriber {
             client: client.clone(),
-            id: client.subscribe(A, options, Box::new(consume)).unwrap(),
+            id: client.subscribe(A, options, consume).unwrap().detach(),
             offsets,
         }
     }

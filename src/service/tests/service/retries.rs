@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::{FutureExt as _, StreamExt as _};
-use stratalog::ingest::{Error, OperationRecord, Producer as _};
+use stratalog::ingest::{Error, OperationRecord};
 use stratalog::{
     CompactOptions, Error as LogError, ErrorKind, LogOffset, Options, ProducerId, PullOptions, Retention,
     SeqId, StreamId,

@@ -4,7 +4,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use stratalog::StreamId;
-use stratalog::ingest::{Ingest, OperationRecord, Producer as _};
+use stratalog::ingest::{Ingest, OperationRecord};
 use stratalog_client::ClientOptions;
 use stratalog_service::Config;
 

@@ -7,7 +7,7 @@ use std::sync::{Arc, mpsc};
 use std::thread;
 use std::time::Duration;
 
-use stratalog::ingest::{Consumer as _, Ingest, IngestOptions, LogRecord, OperationRecord};
+use stratalog::ingest::{Ingest, IngestOptions, LogRecord, OperationRecord};
 use stratalog::storage::SimulatedStorage;
 use stratalog::{LogOffset, SeqId, StreamId, SubscribeOptions};
 use stratalog_service::chroma::PushLogsRequest;
@@ -187,7 +187,7 @@ fn sigkill_neither_loses_nor_duplicates_records(kills: u64) {
             Ok(records.iter().try_for_each(|entry| tx.send(offset_and_id(entry)))?)
         };
         let options = SubscribeOptions::new().start(SeqId(0)).max_attempts(None);
-        subscriber.subscribe(collection(n), options, Box::new(consume)).unwrap();
+        subscriber.subscribe(collection(n), options, consume).unwrap().detach();
         (subscriber, rx)
     };
     let subscribers: Vec<_> = (0..COLLECTIONS).map(subscribe).collect();

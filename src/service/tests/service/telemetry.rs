@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
 
-use stratalog::ingest::{Consumer as _, OperationRecord, Producer as _};
+use stratalog::ingest::OperationRecord;
 use stratalog::{LogOffset, SubscribeOptions};
 use stratalog_service::v1::SubmitRequest;
 use testkit::wait_until;
@@ -77,7 +77,7 @@ async fn metrics_follow_subscriptions_purges_and_deletions() {
         service.ingest.collection(*id).cursor(format!("only {id}")).advance(seq_ids[1]).unwrap();
     }
     let subscribe =
-        |n: usize| client.subscribe(ids[n % 3], SubscribeOptions::new(), Box::new(|_| Ok(()))).unwrap();
+        |n: usize| client.subscribe(ids[n % 3], SubscribeOptions::new(), |_| Ok(())).unwrap().detach();
     let subscriptions: Vec<_> = (0..15).map(subscribe).collect();
     wait_for_metric(status, "subscriptions", 15);
     client.unsubscribe(&subscriptions[0]).unwrap();

@@ -8,7 +8,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use stratalog::LogOffset;
-use stratalog::ingest::{OperationRecord, Producer as _};
+use stratalog::ingest::OperationRecord;
 use stratalog_service::chroma::ScoutLogsRequest;
 use testkit::{TIMEOUT, wait_until};
 use tokio::time::Instant;

@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
-use stratalog::ingest::{Ingest, OperationRecord, Producer as _};
+use stratalog::ingest::{Ingest, OperationRecord};
 use stratalog::{Log, StreamId};
 use testkit::unprivileged::{Sandbox, mode, set_mode};
 

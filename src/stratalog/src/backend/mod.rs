@@ -151,6 +151,9 @@ pub trait Backend: Send + Sync {
     /// Submits a batch and blocks until it is committed.
     fn append(&self, id: StreamId, batch: &Batch, options: &AppendOptions) -> Result<Appended>;
 
+    /// Waits for the batches in flight, and makes all earlier writes durable.
+    fn sync(&self) -> Result<()>;
+
     /// Reads committed records up to both limits. The first record is returned even if it exceeds
     /// `max_bytes`. The result may stop before a record that cannot be read.
     fn read(&self, id: StreamId, from: ReadFrom, max_records: usize, max_bytes: u64) -> Result<Vec<Record>>;

@@ -15,6 +15,7 @@ use crate::log::Record;
 use crate::log::deferred::{drop_catching_panic, in_waker};
 use crate::sync::atomic::Ordering;
 use crate::sync::{Instant, thread_local};
+use crate::telemetry::{self, event};
 
 /// How long a subscription may run before it yields its thread.
 const TIME_SLICE: Duration = Duration::from_millis(10);
@@ -237,6 +238,8 @@ fn advance_cursor(state: &HubState, subscription: &Subscription, task: &mut Task
         Err(
             error @ (Error::CursorReset { .. }
             | Error::Diverged { .. }
+            | Error::Purged { .. }
+            | Error::Poisoned(_)
             | Error::Backend { kind: ErrorKind::InvalidArgument, .. }),
         ) => {
             subscription.record_failed_attempt(describe(error));
@@ -245,7 +248,8 @@ fn advance_cursor(state: &HubState, subscription: &Subscription, task: &mut Task
         Err(error) => return Err(Outcome::Failed(describe(error))),
     }
     task.pending_cursor = None;
-    subscription.reset_attempts();
+    subscription.mark_stored();
+    state.scheduler().notify_position_waiters();
     if subscription.options.purge
         && let Err(error) = feed.purge_consumed(stream)
     {
@@ -294,8 +298,22 @@ fn finish(
             Suspend::Cancelled(task) => (task, Termination::Closed),
         },
     };
+    if reason == Termination::Stopped {
+        report_stop(subscription, &task);
+    }
     state.retire(subscription, Some(task), reason);
     None
+}
+
+fn report_stop(subscription: &Subscription, task: &Task) {
+    let Subscription { id, name, .. } = subscription;
+    let error = subscription.last_error().unwrap_or_default();
+    telemetry::subscription_stops(1);
+    event!(ERROR, "a subscription has stopped", subscription = id, stream = name, error = error);
+    if let Some(hook) = &task.on_stop {
+        // The status must keep the error that caused the stop.
+        let _ = call_user_code("the stop hook", || hook.0(id, &error));
+    }
 }
 
 thread_local! {

@@ -49,12 +49,16 @@ impl Subscription {
 
     /// Blocks until the subscription has consumed its records through `seq_id`. Returns `false` on timeout.
     ///
-    /// Those records are delivered without [lingering](SubscribeOptions::linger). The subscription's cursor
-    /// may be stored after this method returns.
+    /// Those records are delivered without [lingering](SubscribeOptions::linger). If the subscription advances
+    /// a cursor, this also waits for that, so the records can then be purged.
     ///
     /// # Errors
-    /// Fails if the log is closed, `seq_id` is not committed, the subscription terminates before `seq_id`, or
-    /// the call would block a callback.
+    /// Returns [`SubscriptionFailing`](crate::Error::SubscriptionFailing), with the callback's error, if the
+    /// subscription is failing when the timeout expires. Without a timeout, it does so after ten consecutive
+    /// failures, which take five seconds by default. The subscription keeps retrying in both cases.
+    ///
+    /// Also fails if the log is closed, `seq_id` is not committed, the subscription terminates before `seq_id`,
+    /// or the call would block a callback.
     pub fn wait_for(&self, seq_id: SeqId, timeout: Option<Duration>) -> Result<bool> {
         self.hub.wait_until_consumed(&self.shared, seq_id, timeout)
     }

@@ -27,8 +27,10 @@ pub enum Start {
     /// Starts after the given SeqId.
     After(SeqId),
     /// Starts after the named durable cursor. A missing cursor is created at the stream's purge point, and
-    /// from then on protects later records from being purged. The cursor moves only if the consumer advances
-    /// it or sets [`SubscribeOptions::advance_cursor`].
+    /// from then on protects later records from being purged.
+    ///
+    /// A subscription [advances the cursor](SubscribeOptions::advance_cursor) whenever its callback succeeds.
+    /// A [`Pull`](crate::Pull) cannot tell when a batch has been processed, so its owner advances the cursor.
     Cursor(String),
 }
 
@@ -60,8 +62,9 @@ pub enum Delivery {
     #[default]
     Threaded,
     /// Runs the callback before [`append`](crate::Stream::append) returns, so producers can read their own
-    /// writes. A failed callback does not fail the append. Retries and the batches of
-    /// [`Stream::submit`](crate::Stream::submit) are delivered by a worker.
+    /// writes. A failed callback does not fail the append, and later appends do not wait for it until it has
+    /// succeeded again. Retries and the batches of [`Stream::submit`](crate::Stream::submit) are delivered by
+    /// a worker.
     ///
     /// The inline callbacks of a stream run sequentially, so one that blocks delays the rest. An append from
     /// a callback does not wait for those that are already running.
@@ -76,7 +79,7 @@ pub enum Delivery {
 /// use stratalog::{SeqId, Start, SubscribeOptions};
 ///
 /// let everything = SubscribeOptions::new().id("indexer").start(SeqId(0));
-/// let resumable = SubscribeOptions::new().start(Start::cursor("indexer")).advance_cursor(true);
+/// let resumable = SubscribeOptions::new().start(Start::cursor("indexer")).max_batch_records(100);
 /// ```
 #[derive(Debug, Clone, Default)]
 pub struct SubscribeOptions {
@@ -86,11 +89,12 @@ pub struct SubscribeOptions {
     pub(super) delivery: Option<Delivery>,
     pub(super) limits: BatchLimits,
     pub(super) retry: RetryPolicy,
-    pub(super) advance_cursor: bool,
+    pub(super) advance_cursor: Option<bool>,
     pub(super) purge: bool,
     pub(super) allow_unsynced: bool,
     pub(super) linger: Duration,
     pub(super) dead_letter: Option<DeadLetterHook>,
+    pub(super) on_stop: Option<StopHook>,
 }
 
 impl SubscribeOptions {
@@ -169,13 +173,25 @@ impl SubscribeOptions {
         mut self,
         hook: impl Fn(&Record, &str) -> Result<(), ConsumeError> + Send + Sync + 'static,
     ) -> Self {
-        self.dead_letter = Some(DeadLetterHook(Arc::new(hook)));
+        self.dead_letter = Some(Hook(Arc::new(hook)));
         self
     }
 
-    /// Sets the number of delivery attempts per batch before the subscription stops. Defaults to 10.
+    /// Sets a hook that receives the error that stops the subscription, for bindings that have their own logging.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn on_stop(
+        mut self,
+        hook: impl Fn(&SubscriptionId, &str) -> Result<(), ConsumeError> + Send + Sync + 'static,
+    ) -> Self {
+        self.on_stop = Some(Hook(Arc::new(hook)));
+        self
+    }
+
+    /// Sets the number of delivery attempts per batch before the subscription stops.
     ///
-    /// The value must be at least 1, or `None` to retry indefinitely.
+    /// The value must be at least 1. The default, `None`, retries for as long as it takes, so that the
+    /// subscription outlasts an outage of whatever the callback writes to.
     #[must_use]
     pub fn max_attempts(mut self, attempts: impl Into<Option<u32>>) -> Self {
         self.retry.max_attempts = attempts.into();
@@ -198,21 +214,24 @@ impl SubscribeOptions {
         self
     }
 
-    /// Sets whether to advance the [start cursor](Start::Cursor) after each batch. Defaults to `false`.
+    /// Sets whether to advance the [start cursor](Start::Cursor) after each batch. Defaults to `true` if
+    /// the start is a cursor.
     ///
     /// This lets a consumer resume after a restart, at the cost of one commit per batch. A failed cursor
     /// update counts as a failed attempt, and is retried without redelivering the batch. If the cursor is
     /// rolled back or removed, the subscription stops at its next update instead of overwriting that change.
+    ///
+    /// Pass `false` if the callback returns before its work is saved, and advance the cursor after each save.
     #[must_use]
     pub fn advance_cursor(mut self, advance: bool) -> Self {
-        self.advance_cursor = advance;
+        self.advance_cursor = Some(advance);
         self
     }
 
     /// Sets whether to purge records that all of the stream's cursors have passed. Defaults to `false`.
     ///
-    /// Requires [`advance_cursor`](Self::advance_cursor). The purge only runs if it may free a segment. A
-    /// failed purge is reported in the status and retried after the next batch.
+    /// The subscription must [advance a cursor](Self::advance_cursor). The purge only runs if it may free a
+    /// segment. A failed purge is reported in the status and retried after the next batch.
     #[must_use]
     pub fn purge(mut self, purge: bool) -> Self {
         self.purge = purge;
@@ -239,16 +258,24 @@ impl SubscribeOptions {
         self.delivery
     }
 
+    /// Returns the name of the cursor that the subscription advances, if any.
+    pub(super) fn advanced_cursor(&self) -> Option<&str> {
+        match &self.start {
+            Start::Cursor(name) if self.advance_cursor != Some(false) => Some(name),
+            _ => None,
+        }
+    }
+
     pub(super) fn validate(&self) -> Result<()> {
         self.limits.validate()?;
         if self.id.as_ref().is_some_and(|id| id.as_str().is_empty()) {
             return Err(Error::out_of_range("id", "a non-empty string", "an empty string"));
         }
-        if self.advance_cursor && !matches!(self.start, Start::Cursor(_)) {
+        if self.advance_cursor == Some(true) && !matches!(self.start, Start::Cursor(_)) {
             return Err(Error::Invalid("advance_cursor requires starting from a cursor".into()));
         }
-        if self.purge && !self.advance_cursor {
-            return Err(Error::Invalid("purge requires advance_cursor".into()));
+        if self.purge && self.advanced_cursor().is_none() {
+            return Err(Error::Invalid("purge requires starting from a cursor and advancing it".into()));
         }
         if !self.linger.is_zero() && self.delivery == Some(Delivery::Inline) {
             return Err(Error::Invalid("linger cannot be combined with inline delivery".into()));
@@ -263,14 +290,24 @@ impl From<Start> for SubscribeOptions {
     }
 }
 
-type DeadLetterFn = dyn Fn(&Record, &str) -> Result<(), ConsumeError> + Send + Sync;
+impl From<SeqId> for SubscribeOptions {
+    fn from(after: SeqId) -> Self {
+        SubscribeOptions::new().start(after)
+    }
+}
 
+pub(super) type DeadLetterHook = Hook<Record>;
+pub(super) type StopHook = Hook<SubscriptionId>;
+
+type HookFn<T> = dyn Fn(&T, &str) -> Result<(), ConsumeError> + Send + Sync;
+
+/// User code that receives what has failed, and the error message.
 #[derive(Clone)]
-pub(super) struct DeadLetterHook(pub(super) Arc<DeadLetterFn>);
+pub(super) struct Hook<T>(pub(super) Arc<HookFn<T>>);
 
-impl fmt::Debug for DeadLetterHook {
+impl<T> fmt::Debug for Hook<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("DeadLetterHook")
+        f.write_str("Hook")
     }
 }
 
@@ -332,6 +369,12 @@ impl From<Start> for PullOptions {
     }
 }
 
+impl From<SeqId> for PullOptions {
+    fn from(after: SeqId) -> Self {
+        PullOptions::new().start(after)
+    }
+}
+
 /// Upper bounds on the size of a delivered batch.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct BatchLimits {
@@ -363,7 +406,7 @@ pub(super) struct RetryPolicy {
 impl Default for RetryPolicy {
     fn default() -> Self {
         RetryPolicy {
-            max_attempts: Some(10),
+            max_attempts: None,
             initial_backoff: Duration::from_millis(10),
             max_backoff: Duration::from_secs(5),
         }

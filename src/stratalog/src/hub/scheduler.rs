@@ -37,6 +37,8 @@ const SPAWN_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 const END_CHECK_DELAY: Duration = Duration::from_millis(2);
 /// The number of terminated subscriptions whose status can still be looked up by ID.
 const MAX_RETAINED_STATUSES: usize = 16_384;
+/// The number of consecutive failures that ends a wait without a timeout.
+const MAX_AWAITED_ATTEMPTS: u32 = 10;
 
 /// The scheduling state of a subscription.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -389,6 +391,10 @@ impl Scheduler {
         let current = thread::current().id();
         let mut state = self.state.lock();
         while subscription.position() < upto && !subscription.is_cancelled() {
+            // Retries are left to the workers, because each may take as long as a connection's timeout.
+            if subscription.failed_attempts() > 0 {
+                return false;
+            }
             if state.claim(subscription.key, current) {
                 return true;
             }
@@ -410,13 +416,16 @@ impl Scheduler {
 
     /// Ends any linger, and blocks until the subscription reaches `upto`, is cancelled or `deadline` passes.
     ///
-    /// Fails if the hub has no worker and cannot start one.
+    /// Fails if the hub has no worker and cannot start one. Also fails if the subscription is failing at the
+    /// deadline or, without one, keeps failing.
     pub(super) fn wait_for(
         &self,
         subscription: &Subscription,
         upto: SeqId,
         deadline: Option<Instant>,
     ) -> Result<()> {
+        // The cause of earlier failures may be gone, so at least one more attempt has to fail.
+        let max_attempts = MAX_AWAITED_ATTEMPTS.max(subscription.failed_attempts().saturating_add(1));
         subscription.awaited.fetch_max(upto.0, Ordering::SeqCst);
         // An idle subscription must also run, so that its position passes the records of other streams.
         subscription.notified.swap(true, Ordering::AcqRel);
@@ -430,14 +439,21 @@ impl Scheduler {
         // Pairs with the fence in `notify_position_waiters`.
         fence(Ordering::SeqCst);
         let mut timed_out = false;
-        while subscription.position() < upto && !subscription.is_cancelled() && !timed_out {
-            match deadline {
-                Some(deadline) => timed_out = state.wait_until(&self.changed, deadline),
-                None => state.wait(&self.changed),
+        let result = loop {
+            if subscription.has_finished(upto) || subscription.is_cancelled() {
+                break Ok(());
             }
-        }
+            match deadline {
+                Some(_) if timed_out => break subscription.check_failures(1),
+                Some(deadline) => timed_out = state.wait_until(&self.changed, deadline),
+                None => match subscription.check_failures(max_attempts) {
+                    Ok(()) => state.wait(&self.changed),
+                    Err(error) => break Err(error),
+                },
+            }
+        };
         self.position_waiters.fetch_sub(1, Ordering::Relaxed);
-        Ok(())
+        result
     }
 
     /// Wakes the threads that are waiting for a subscription's position to advance.

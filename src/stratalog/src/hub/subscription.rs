@@ -2,18 +2,23 @@
 
 use std::fmt;
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
-use super::options::{BatchLimits, DeadLetterHook, Delivery, Start, SubscribeOptions};
+use super::options::{BatchLimits, DeadLetterHook, Delivery, StopHook, SubscribeOptions};
 use super::reader::BatchReader;
 use super::scheduler::{Phase, Termination};
 use super::shared::SharedReader;
 use super::{Feed, lock_order};
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::ids::{LogOffset, SeqId, StreamId, StreamName};
 use crate::log::Record;
 use crate::log::metadata::claims::Lease;
 use crate::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use crate::sync::{Instant, OrderedMutex};
+use crate::telemetry::{self, event};
+
+/// The minimum time between two events about the failures of one subscription.
+const REPORT_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Identifies a subscription within its log.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -135,6 +140,8 @@ pub(super) struct Subscription {
     pub(super) termination: OnceLock<Termination>,
     /// The SeqId through which the stream has been consumed.
     position: AtomicU64,
+    /// The first consumed SeqId that the subscription has yet to store in its cursor, or `u64::MAX`.
+    first_unstored: AtomicU64,
     /// The highest SeqId that a thread has waited for. Records up to it are delivered without lingering.
     pub(super) awaited: AtomicU64,
     progress: OrderedMutex<Progress>,
@@ -155,6 +162,7 @@ pub(super) struct Task {
     /// Held if the user, rather than the subscription, advances the cursor.
     lease: Option<Lease>,
     pub(super) dead_letter: Option<DeadLetterHook>,
+    pub(super) on_stop: Option<StopHook>,
     /// The limits of the next batch, which are reduced to isolate a rejected record.
     pub(super) limits: BatchLimits,
     pub(super) linger: Option<Linger>,
@@ -193,6 +201,8 @@ struct Progress {
     consecutive_failures: u32,
     tailing: bool,
     last_error: Option<String>,
+    /// When a failure was last reported as an event.
+    reported_at: Option<Instant>,
 }
 
 impl Subscription {
@@ -206,8 +216,6 @@ impl Subscription {
     ) -> Self {
         let reader = BatchReader::new(name.id(), start, options.end, options.allow_unsynced);
         let mut options = options.clone();
-        // The hook is user code, so it must be dropped with the task.
-        let dead_letter = options.dead_letter.take();
         let task = Box::new(Task {
             consume,
             reader,
@@ -215,7 +223,9 @@ impl Subscription {
             pending_cursor: None,
             generation: 0,
             lease: None,
-            dead_letter,
+            // The hooks are user code, so they must be dropped with the task.
+            dead_letter: options.dead_letter.take(),
+            on_stop: options.on_stop.take(),
             limits: options.limits,
             linger: None,
         });
@@ -229,6 +239,7 @@ impl Subscription {
             cancelled: AtomicBool::new(false),
             termination: OnceLock::new(),
             position: AtomicU64::new(start.0),
+            first_unstored: AtomicU64::new(u64::MAX),
             awaited: AtomicU64::new(0),
             progress: OrderedMutex::new(lock_order::PROGRESS, Progress::default()),
             task: OrderedMutex::new(lock_order::TASK, Some(task)),
@@ -241,10 +252,12 @@ impl Subscription {
 
     /// Returns the name of the cursor that this subscription advances, if any.
     pub(super) fn cursor(&self) -> Option<&str> {
-        match &self.options.start {
-            Start::Cursor(name) if self.options.advance_cursor => Some(name),
-            _ => None,
-        }
+        self.options.advanced_cursor()
+    }
+
+    /// Returns whether the records through `seq_id` have been consumed, and stored in the cursor if there is one.
+    pub(super) fn has_finished(&self, seq_id: SeqId) -> bool {
+        self.position() >= seq_id && seq_id.0 < self.first_unstored.load(Ordering::SeqCst)
     }
 
     pub(super) fn is_inline(&self) -> bool {
@@ -298,6 +311,9 @@ impl Subscription {
         progress.log_offset = Some(last.log_offset);
         progress.consecutive_failures = 0;
         progress.tailing &= !has_more;
+        if self.cursor().is_some() {
+            self.first_unstored.store(self.position().next().0, Ordering::SeqCst);
+        }
         // Publish the position last, so that a thread waiting for it sees the updated counters.
         self.position.fetch_max(last.seq_id.0, Ordering::SeqCst);
     }
@@ -306,6 +322,7 @@ impl Subscription {
     pub(super) fn mark_caught_up(&self, upto: SeqId) {
         let mut progress = self.progress.lock();
         progress.tailing = true;
+        progress.consecutive_failures = 0;
         self.position.fetch_max(upto.0, Ordering::SeqCst);
     }
 
@@ -318,24 +335,63 @@ impl Subscription {
         }
     }
 
-    pub(super) fn reset_attempts(&self) {
+    /// Records that the cursor has caught up with the position.
+    pub(super) fn mark_stored(&self) {
         self.progress.lock().consecutive_failures = 0;
+        self.first_unstored.store(u64::MAX, Ordering::SeqCst);
     }
 
-    /// Records an error that does not count towards the retry limit.
+    /// Records and reports an error that does not count towards the retry limit.
     pub(super) fn record_error(&self, message: String) {
-        let mut progress = self.progress.lock();
-        progress.failures += 1;
-        progress.last_error = Some(message);
+        self.record_failure(message, 0);
     }
 
-    /// Records an error that counts towards the retry limit. Returns the number of consecutive failures.
+    /// Records and reports an error that counts towards the retry limit. Returns the number of consecutive
+    /// failures.
     pub(super) fn record_failed_attempt(&self, message: String) -> u32 {
+        self.record_failure(message, 1)
+    }
+
+    fn record_failure(&self, message: String, attempts: u32) -> u32 {
+        telemetry::subscription_failures(1);
         let mut progress = self.progress.lock();
         progress.failures += 1;
-        progress.consecutive_failures = progress.consecutive_failures.saturating_add(1);
+        progress.consecutive_failures = progress.consecutive_failures.saturating_add(attempts);
+        if progress.reported_at.is_none_or(|reported_at| reported_at.elapsed() >= REPORT_INTERVAL) {
+            progress.reported_at = Some(Instant::now());
+            event!(
+                WARN,
+                "a subscription failed to consume its records",
+                subscription = self.id,
+                stream = self.name,
+                failures = progress.failures,
+                error = message,
+            );
+        }
         progress.last_error = Some(message);
         progress.consecutive_failures
+    }
+
+    /// Returns the number of attempts that have failed since the last success.
+    pub(super) fn failed_attempts(&self) -> u32 {
+        self.progress.lock().consecutive_failures
+    }
+
+    pub(super) fn last_error(&self) -> Option<String> {
+        self.progress.lock().last_error.clone()
+    }
+
+    /// Returns an error if at least `limit` attempts have failed since the last success.
+    pub(super) fn check_failures(&self, limit: u32) -> Result<()> {
+        let progress = self.progress.lock();
+        if progress.consecutive_failures < limit {
+            return Ok(());
+        }
+        Err(Error::SubscriptionFailing {
+            subscription: self.id.to_string(),
+            attempts: progress.consecutive_failures,
+            last_error: progress.last_error.clone().unwrap_or_default(),
+        })
     }
 
     pub(super) fn status(

@@ -6,7 +6,7 @@ use std::sync::Weak;
 use super::{CollectionInfo, Ingest, OperationRecord, PendingSubmit, Result};
 use crate::backend::{Attributes, CollectionStart, CursorState, CursorUpdate, Peek};
 use crate::log::metadata::cursors::check_cursor_name;
-use crate::{Backlog, CommitObserver, Error as LogError, LogOffset, ProducerId, SeqId, StreamId};
+use crate::{Backlog, CommitObserver, Error as LogError, LogOffset, ProducerId, SeqId, StreamId, StreamName};
 
 /// The maximum number of collections in one call to `Backend::continue_all`. A local log must fit their
 /// purge points and cursors in one frame.
@@ -109,7 +109,7 @@ impl Admin<'_> {
     /// Returns [`LogError::OutOfRange`] if the name is empty, and [`LogError::Limit`] if it exceeds 255
     /// bytes.
     pub fn name_collection(&self, name: &str) -> Result<StreamId> {
-        let collection = self.0.collection(name);
+        let collection = self.0.collection(StreamName::verbatim(name.to_owned()));
         self.0.0.backend.check_open()?;
         collection.store_name().map(|()| collection.id())
     }

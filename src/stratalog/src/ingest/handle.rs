@@ -8,7 +8,7 @@ use std::time::Duration;
 use std::{fmt, slice};
 
 use super::{
-    Admin, Collection, CollectionInfo, Consume, Consumer, Error, IngestOptions, IngestStatus,
+    Admin, Collection, CollectionInfo, Consume, Consumer, Error, IngestOptions, IngestStatus, LogRecord,
     OperationRecord, Operations, PendingSubmit, Producer, Result,
 };
 use crate::backend::{Backend, CachedFeed, LocalBackend, StatusCache};
@@ -21,8 +21,9 @@ use crate::options::{DEFAULT_CALLBACK_THREADS, check_callback_threads};
 use crate::sync::Mutex;
 use crate::telemetry::event;
 use crate::{
-    Backlog, Batch, CompactOptions, Delivery, Error as LogError, Log, ProducerId, PurgePoint, Resource,
-    Retention, SeqId, StreamId, StreamName, SubscribeOptions, SubscriptionId, SubscriptionStatus,
+    Backlog, Batch, CompactOptions, ConsumeError, Delivery, Error as LogError, Log, ProducerId, PurgePoint,
+    Resource, Retention, SeqId, StreamId, StreamName, SubscribeOptions, Subscription, SubscriptionId,
+    SubscriptionStatus,
 };
 
 /// The maximum number of names that a handle remembers having registered.
@@ -30,8 +31,11 @@ const MAX_CACHED_NAMES: usize = 100_000;
 
 /// A handle to a log of operation records, stored locally, in the log service or in PostgreSQL.
 ///
-/// Records are appended and read through [`collection`](Self::collection), or through Chroma's [`Producer`]
-/// and [`Consumer`] interfaces. Methods block unless documented otherwise, and may be called from any thread.
+/// It is Chroma's [`Producer`] and [`Consumer`]: write with [`submit_embeddings`](Self::submit_embeddings), and
+/// receive the records with [`subscribe`](Self::subscribe). Both take a [name or a UUID](StreamName). For reads,
+/// cursors and pipelined appends, use the handle of a [`collection`](Self::collection).
+///
+/// Methods block unless documented otherwise, and may be called from any thread.
 ///
 /// Clones share one backend, which closes on [`close`](Self::close) or when the last handle is dropped,
 /// including those of its collections, cursors and subscriptions.
@@ -144,6 +148,92 @@ impl Ingest {
         Collection::new(self.clone(), collection.into())
     }
 
+    /// Atomically appends a batch and returns one SeqId per record, in order, once it is committed.
+    ///
+    /// # Errors
+    /// See [`Producer::submit_embeddings`].
+    pub fn submit_embeddings(
+        &self,
+        collection: impl Into<StreamName>,
+        records: &[OperationRecord],
+    ) -> Result<Vec<SeqId>> {
+        Ok(self.collection(collection).append(records)?.seq_ids().collect())
+    }
+
+    /// Appends a single record and returns its SeqId.
+    ///
+    /// # Errors
+    /// See [`Producer::submit_embeddings`].
+    pub fn submit_embedding(
+        &self,
+        collection: impl Into<StreamName>,
+        record: &OperationRecord,
+    ) -> Result<SeqId> {
+        Ok(self.collection(collection).append(slice::from_ref(record))?.first_seq_id)
+    }
+
+    /// Calls `consume` with a collection's records for as long as the returned [`Subscription`] is alive.
+    ///
+    /// `options` is a [`Start`](crate::Start), the [`SeqId`] after which to start, or [`SubscribeOptions`].
+    /// [`Consumer::subscribe`] describes the guarantees and the errors.
+    pub fn subscribe<F>(
+        &self,
+        collection: impl Into<StreamName>,
+        options: impl Into<SubscribeOptions>,
+        consume: F,
+    ) -> Result<Subscription>
+    where
+        F: FnMut(&[LogRecord]) -> Result<(), ConsumeError> + Send + 'static,
+    {
+        self.collection(collection).subscribe(options, consume)
+    }
+
+    /// Ends a subscription by its ID. See [`Consumer::unsubscribe`].
+    pub fn unsubscribe(&self, id: &SubscriptionId) -> Result<()> {
+        self.0.backend.check_open()?;
+        self.0.hub.unsubscribe(id);
+        Ok(())
+    }
+
+    /// Purges the records that every cursor of a collection has passed. See [`Producer::purge_log`].
+    pub fn purge_log(&self, collection: impl Into<StreamName>) -> Result<Option<PurgePoint>> {
+        self.backend()?.purge(collection.into().id(), None)
+    }
+
+    /// Deletes a collection with its cursors, attributes and name. See [`Collection::delete`].
+    pub fn delete_log(&self, collection: impl Into<StreamName>) -> Result<()> {
+        let name = collection.into();
+        let id = name.id();
+        self.await_async_appends()?;
+        let result = self.backend()?.delete(id);
+        self.0.named.lock().remove(&id);
+        result.map_err(|error| error.named(&name))?;
+        // A local log does this itself.
+        if self.log().is_none() {
+            self.feed().claims().release(id);
+            event!(INFO, "deleted a collection", log = self.address(), id = id);
+        }
+        Ok(())
+    }
+
+    /// Waits for the batches in flight, and makes everything that was written through this handle durable, even
+    /// if the log or the service is buffered.
+    ///
+    /// # Errors
+    /// Fails if a batch has failed and its future has not returned the error. See [`Log::sync`].
+    pub fn sync(&self) -> Result<()> {
+        self.await_async_appends()?;
+        self.backend()?.sync()
+    }
+
+    /// Like [`sync`](Self::sync), but waits on a thread pool. Requires the `async` feature.
+    #[cfg(feature = "async")]
+    pub async fn sync_async(&self) -> Result<()> {
+        self.feed().check_process()?;
+        let ingest = self.clone();
+        crate::pool::unblock(move || ingest.sync())?.await
+    }
+
     /// Returns the operations that the service and the other programs of this project need.
     #[doc(hidden)]
     #[must_use]
@@ -164,6 +254,12 @@ impl Ingest {
     #[must_use]
     pub fn address(&self) -> &str {
         &self.0.backend.info().address
+    }
+
+    /// Returns the maximum number of records in a batch, which is at least 100,000 by default.
+    #[must_use]
+    pub fn max_batch_size(&self) -> usize {
+        self.0.backend.info().max_batch_records
     }
 
     /// Returns the maximum encoded size of a batch, in bytes.
@@ -380,50 +476,39 @@ impl Ingest {
 }
 
 impl Producer for Ingest {
-    fn submit_embeddings(&self, collection: StreamId, records: &[OperationRecord]) -> Result<Vec<SeqId>> {
-        Ok(self.collection(collection).append(records)?.seq_ids().collect())
+    fn submit_embeddings(&self, collection: StreamName, records: &[OperationRecord]) -> Result<Vec<SeqId>> {
+        Ingest::submit_embeddings(self, collection, records)
     }
 
-    fn submit_embedding(&self, collection: StreamId, record: &OperationRecord) -> Result<SeqId> {
-        Ok(self.collection(collection).append(slice::from_ref(record))?.first_seq_id)
+    fn submit_embedding(&self, collection: StreamName, record: &OperationRecord) -> Result<SeqId> {
+        Ingest::submit_embedding(self, collection, record)
     }
 
     fn max_batch_size(&self) -> usize {
-        self.0.backend.info().max_batch_records
+        Ingest::max_batch_size(self)
     }
 
-    fn purge_log(&self, collection: StreamId) -> Result<Option<PurgePoint>> {
-        self.backend()?.purge(collection, None)
+    fn purge_log(&self, collection: StreamName) -> Result<Option<PurgePoint>> {
+        Ingest::purge_log(self, collection)
     }
 
-    fn delete_log(&self, collection: StreamId) -> Result<()> {
-        self.await_async_appends()?;
-        let result = self.backend()?.delete(collection);
-        self.0.named.lock().remove(&collection);
-        result?;
-        // A local log does this itself.
-        if self.log().is_none() {
-            self.feed().claims().release(collection);
-            event!(INFO, "deleted a collection", log = self.address(), id = collection);
-        }
-        Ok(())
+    fn delete_log(&self, collection: StreamName) -> Result<()> {
+        Ingest::delete_log(self, collection)
     }
 }
 
 impl Consumer for Ingest {
     fn subscribe(
         &self,
-        collection: StreamId,
+        collection: StreamName,
         options: SubscribeOptions,
         consume: Consume,
-    ) -> Result<SubscriptionId> {
-        Ok(self.collection(collection).subscribe(options, consume)?.detach())
+    ) -> Result<Subscription> {
+        Ingest::subscribe(self, collection, options, consume)
     }
 
     fn unsubscribe(&self, id: &SubscriptionId) -> Result<()> {
-        self.0.backend.check_open()?;
-        self.0.hub.unsubscribe(id);
-        Ok(())
+        Ingest::unsubscribe(self, id)
     }
 }
 

@@ -1,7 +1,7 @@
 //! The `Producer` and `Consumer` interfaces of Chroma's `chromadb.ingest` module.
 
 use super::{LogRecord, OperationRecord, Result};
-use crate::{ConsumeError, PurgePoint, SeqId, StreamId, SubscribeOptions, SubscriptionId};
+use crate::{ConsumeError, PurgePoint, SeqId, StreamName, SubscribeOptions, Subscription, SubscriptionId};
 
 /// A subscription callback.
 ///
@@ -9,6 +9,29 @@ use crate::{ConsumeError, PurgePoint, SeqId, StreamId, SubscribeOptions, Subscri
 pub type Consume = Box<dyn FnMut(&[LogRecord]) -> Result<(), ConsumeError> + Send>;
 
 /// Writes records to collections.
+///
+/// [`Ingest`](super::Ingest) implements this trait and [`Consumer`]. It also has their methods itself, where they
+/// accept any name, UUID or closure. The traits take concrete types, so that they can be used as `dyn`:
+///
+/// ```
+/// use stratalog::Start;
+/// use stratalog::ingest::{Consumer, Ingest, OperationRecord, Producer, Result};
+///
+/// fn add_and_print(producer: &dyn Producer, consumer: &dyn Consumer) -> Result<()> {
+///     let seq_id = producer.submit_embedding("packages".into(), &OperationRecord::add("libc6"))?;
+///     let subscription = consumer.subscribe(
+///         "packages".into(),
+///         Start::Oldest.into(),
+///         Box::new(|entries| Ok(println!("{entries:?}"))),
+///     )?;
+///     subscription.wait_for(seq_id, None)?;
+///     consumer.unsubscribe(subscription.id())
+/// }
+///
+/// let ingest = Ingest::ephemeral()?;
+/// add_and_print(&ingest, &ingest)?;
+/// # Ok::<(), stratalog::ingest::Error>(())
+/// ```
 pub trait Producer: Send + Sync {
     /// Atomically appends a batch and returns one SeqId per record, in order, once it is committed.
     ///
@@ -18,13 +41,13 @@ pub trait Producer: Send + Sync {
     /// Returns [`BatchSize`](super::Error::BatchSize) or [`Limit`](crate::Error::Limit) if the batch is too
     /// large, and [`Record`](super::Error::Record) if a record cannot be encoded. Nothing is written in these
     /// cases. See [`Stream::append`](crate::Stream::append) for storage errors.
-    fn submit_embeddings(&self, collection: StreamId, records: &[OperationRecord]) -> Result<Vec<SeqId>>;
+    fn submit_embeddings(&self, collection: StreamName, records: &[OperationRecord]) -> Result<Vec<SeqId>>;
 
     /// Appends a single record and returns its SeqId.
     ///
     /// # Errors
     /// See [`submit_embeddings`](Self::submit_embeddings).
-    fn submit_embedding(&self, collection: StreamId, record: &OperationRecord) -> Result<SeqId>;
+    fn submit_embedding(&self, collection: StreamName, record: &OperationRecord) -> Result<SeqId>;
 
     /// Returns the maximum number of records in a batch, which is at least 100,000 by default.
     fn max_batch_size(&self) -> usize;
@@ -35,24 +58,26 @@ pub trait Producer: Send + Sync {
     ///
     /// # Errors
     /// Fails if the purge cannot be committed.
-    fn purge_log(&self, collection: StreamId) -> Result<Option<PurgePoint>>;
+    fn purge_log(&self, collection: StreamName) -> Result<Option<PurgePoint>>;
 
     /// Deletes a collection with its cursors, attributes and name. Later records continue its SeqIds and log offsets.
     ///
     /// # Errors
     /// Fails if the deletion cannot be committed.
-    fn delete_log(&self, collection: StreamId) -> Result<()>;
+    fn delete_log(&self, collection: StreamName) -> Result<()>;
 }
 
-/// Delivers the records of collections to callbacks.
+/// Delivers the records of collections to callbacks. See [`Producer`] for an example.
 pub trait Consumer: Send + Sync {
-    /// Calls `consume` with the committed records for which `start < SeqId <= end`.
+    /// Calls `consume` with the committed records for which `start < SeqId <= end`, for as long as the returned
+    /// [`Subscription`] is alive or [detached](Subscription::detach).
     ///
     /// Records arrive in order, at least once, and one batch at a time, with no gap between existing and new
-    /// records. A subscription stops, with the error in its status, if the callback keeps failing or a record
-    /// cannot be decoded. It never skips a record, except by passing it to a
-    /// [`dead_letter`](SubscribeOptions::dead_letter) hook. A rejected subscription does not create its
-    /// cursor.
+    /// records. A failed callback is retried for as long as it takes. The subscription stops, with the error in
+    /// its status, on a [`PermanentError`](crate::PermanentError), after
+    /// [`max_attempts`](SubscribeOptions::max_attempts), or if a record cannot be decoded. It never skips a
+    /// record, except by passing it to a [`dead_letter`](SubscribeOptions::dead_letter) hook. A rejected
+    /// subscription does not create its cursor.
     ///
     /// # Errors
     /// * [`OutOfRange`](crate::Error::OutOfRange) if `start >= end`.
@@ -61,10 +86,10 @@ pub trait Consumer: Send + Sync {
     /// * [`SubscriptionConflict`](crate::Error::SubscriptionConflict) if the ID or cursor is in use.
     fn subscribe(
         &self,
-        collection: StreamId,
+        collection: StreamName,
         options: SubscribeOptions,
         consume: Consume,
-    ) -> Result<SubscriptionId>;
+    ) -> Result<Subscription>;
 
     /// Ends a subscription and waits for a running callback to return. Unknown IDs are ignored.
     ///

@@ -15,7 +15,7 @@ fn records(count: u32) -> Vec<OperationRecord> {
 }
 
 fn advancing() -> SubscribeOptions {
-    SubscribeOptions::new().start(Start::cursor("indexer")).advance_cursor(true)
+    SubscribeOptions::new().start(Start::cursor("indexer"))
 }
 
 #[test]

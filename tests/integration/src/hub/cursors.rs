@@ -30,7 +30,7 @@ fn externally_advanced_cursor_is_not_rewound() {
     let log = memory_log();
     log.stream(stream(1)).append(batch(0, 4, 20)).unwrap();
     let log_clone = log.clone();
-    let options = at_cursor().advance_cursor(true).max_batch_records(2);
+    let options = at_cursor().max_batch_records(2);
     let subscription = log
         .stream(stream(1))
         .subscribe(options, move |_| {
@@ -48,7 +48,8 @@ fn cursor_options_require_valid_cursor() {
     for options in [
         SubscribeOptions::new().advance_cursor(true),
         from_start().advance_cursor(true),
-        at_cursor().purge(true),
+        at_cursor().advance_cursor(false).purge(true),
+        from_start().purge(true),
         SubscribeOptions::new().start(Start::Cursor(String::new())),
     ] {
         let result = log.stream(stream(1)).subscribe(options, |_| Ok(()));
@@ -61,7 +62,7 @@ fn purge_follows_slowest_cursor() {
     let storage = MemoryStorage::new();
     let log = open(&small_options().durability(Durability::Buffered(None)), &storage);
     log.stream(stream(1)).cursor("other").advance(SeqId(0)).unwrap();
-    let (subscription, rx) = subscribe_channel(&log, stream(1), at_cursor().advance_cursor(true).purge(true));
+    let (subscription, rx) = subscribe_channel(&log, stream(1), at_cursor().purge(true));
     let append = |n: u64| log.stream(stream(1)).append(batch(n, 1, 4_000)).unwrap().last_seq_id().unwrap();
     for n in 0..100 {
         append(n);
@@ -157,30 +158,29 @@ fn idempotent_append_is_delivered_once() {
 fn only_one_subscription_can_advance_cursor() {
     let log = memory_log();
     log.stream(stream(1)).append(batch(0, 5, 20)).unwrap();
-    let auto_advance = || at_cursor().advance_cursor(true);
-    let subscription = log.stream(stream(1)).subscribe(auto_advance().id("first"), |_| Ok(())).unwrap();
-    let result = log.stream(stream(1)).subscribe(auto_advance(), |_| Ok(())).unwrap_err();
+    let subscription = log.stream(stream(1)).subscribe(at_cursor().id("first"), |_| Ok(())).unwrap();
+    let result = log.stream(stream(1)).subscribe(at_cursor(), |_| Ok(())).unwrap_err();
     let names_owner = matches!(&result, Error::SubscriptionConflict { cursor: Some(cursor), subscription }
         if cursor == "indexer" && subscription == "first");
     assert!(names_owner, "{result}");
     // Starting from the cursor without advancing it is allowed, as is advancing a different cursor.
-    log.stream(stream(1)).subscribe(at_cursor(), |_| Ok(())).unwrap().detach();
+    log.stream(stream(1)).subscribe(at_cursor().advance_cursor(false), |_| Ok(())).unwrap().detach();
     log.stream(stream(1))
-        .subscribe(SubscribeOptions::new().start(Start::cursor("other")).advance_cursor(true), |_| Ok(()))
+        .subscribe(SubscribeOptions::new().start(Start::cursor("other")), |_| Ok(()))
         .unwrap()
         .detach();
-    log.stream(stream(2)).subscribe(auto_advance(), |_| Ok(())).unwrap().detach();
+    log.stream(stream(2)).subscribe(at_cursor(), |_| Ok(())).unwrap().detach();
     // Unsubscribing or reaching the end releases the cursor.
     drop(subscription);
     // Cursor updates also consume SeqIds, but far fewer than 100.
-    let subscription = log.stream(stream(1)).subscribe(auto_advance().end(SeqId(100)), |_| Ok(())).unwrap();
+    let subscription = log.stream(stream(1)).subscribe(at_cursor().end(SeqId(100)), |_| Ok(())).unwrap();
     assert!(matches!(
-        log.stream(stream(1)).subscribe(auto_advance(), |_| Ok(())),
+        log.stream(stream(1)).subscribe(at_cursor(), |_| Ok(())),
         Err(Error::SubscriptionConflict { .. })
     ));
     log.stream(stream(1)).append(batch(0, 100, 20)).unwrap();
     wait_for_state(&subscription, SubscriptionState::Ended);
-    log.stream(stream(1)).subscribe(auto_advance(), |_| Ok(())).unwrap().detach();
+    log.stream(stream(1)).subscribe(at_cursor(), |_| Ok(())).unwrap().detach();
 }
 
 #[test]
@@ -197,7 +197,7 @@ fn failed_cursor_update_does_not_redeliver() {
         }
         ignore_disconnect(tx.send(records.to_vec()))
     };
-    let subscription = log.stream(stream(1)).subscribe(at_cursor().advance_cursor(true), consume).unwrap();
+    let subscription = log.stream(stream(1)).subscribe(at_cursor(), consume).unwrap();
     let first = log.stream(stream(1)).append(batch(0, 1, 20)).unwrap().first_seq_id.0;
     wait_until("the cursor update fails", || subscription.status().failures == 1);
     let second = log.stream(stream(1)).append(batch(1, 1, 20)).unwrap().first_seq_id.0;
@@ -215,7 +215,7 @@ fn seeded_log() -> Log {
 }
 
 fn at_new_cursor() -> SubscribeOptions {
-    SubscribeOptions::new().start(Start::cursor("new"))
+    SubscribeOptions::new().start(Start::cursor("new")).advance_cursor(false)
 }
 
 /// Asserts that no cursor was created.

@@ -5,7 +5,7 @@ use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use stratalog::{Delivery, PermanentError, PullOptions, SeqId, SubscribeOptions, SubscriptionState};
-use testkit::{TIMEOUT, batch, buffered_options, stream, wait_until};
+use testkit::{TIMEOUT, batch, buffered_options, stream, wait_until, with_timeout};
 
 use super::{
     DELIVERY_MODES, from_start, memory_log, offsets, recv_seq_ids, seq_ids, subscribe_channel, wait_for_state,
@@ -57,7 +57,7 @@ fn permanent_error_is_not_retried() {
         let counter = Arc::clone(&calls);
         let subscription = log
             .stream(stream(1))
-            .subscribe(fast_retries().max_attempts(None).delivery(delivery), move |_| {
+            .subscribe(fast_retries().delivery(delivery), move |_| {
                 counter.fetch_add(1, Ordering::SeqCst);
                 Err(PermanentError::new("fatal").into())
             })
@@ -127,7 +127,7 @@ fn inline_failure_is_retried_without_failing_append() {
     let healthy = Arc::new(AtomicBool::new(false));
     let is_healthy = Arc::clone(&healthy);
     let (tx, rx) = mpsc::channel();
-    let options = fast_retries().max_attempts(None).delivery(Delivery::Inline);
+    let options = fast_retries().delivery(Delivery::Inline);
     let subscription = log
         .stream(stream(1))
         .subscribe(options, move |records| {
@@ -151,6 +151,42 @@ fn inline_failure_is_retried_without_failing_append() {
     wait_for_state(&subscription, SubscriptionState::Tailing);
     log.stream(stream(1)).append(batch(2, 1, 20)).unwrap();
     assert_eq!(rx.try_recv().unwrap(), [3]);
+}
+
+#[test]
+fn producer_does_not_wait_for_the_retry_of_an_inline_callback() {
+    let log = memory_log();
+    let events = log.stream(stream(1));
+    let (started, starts) = mpsc::channel();
+    let (release, releases) = mpsc::channel();
+    let subscription = events.subscribe(fast_retries().delivery(Delivery::Inline), move |_| {
+        started.send(())?;
+        releases.recv_timeout(2 * TIMEOUT)?;
+        Err("injected".into())
+    });
+    release.send(()).unwrap();
+    events.append(["first"]).unwrap();
+    for _attempt in 0..2 {
+        starts.recv_timeout(TIMEOUT).unwrap();
+    }
+    with_timeout(move || events.append(["second"])).unwrap();
+    drop(release);
+    drop(subscription.unwrap());
+}
+
+#[test]
+fn backoff_delays_neither_unsubscribe_nor_close() {
+    let log = memory_log();
+    log.stream(stream(1)).append(["first"]).unwrap();
+    let day = Duration::from_hours(24);
+    let [unsubscribed, _closed] = DELIVERY_MODES.map(|delivery| {
+        let options = from_start().delivery(delivery).initial_backoff(day).max_backoff(day);
+        let subscription = log.stream(stream(1)).subscribe(options, |_| Err("injected".into())).unwrap();
+        wait_for_state(&subscription, SubscriptionState::Retrying);
+        subscription
+    });
+    with_timeout(move || drop(unsubscribed));
+    with_timeout(move || log.close()).unwrap();
 }
 
 #[test]

@@ -5,7 +5,6 @@ use std::sync::{Arc, Barrier, mpsc};
 use std::thread;
 use std::time::Duration;
 
-use stratalog::ingest::Consumer as _;
 use stratalog::{Delivery, Error, Log, PullOptions, SeqId, SubscribeOptions, SubscriptionState};
 use testkit::{TIMEOUT, batch, buffered_options, stream, wait_until};
 

@@ -72,9 +72,14 @@ fn wait_ends_on_timeout_failure_or_close() {
         .unwrap();
     assert!(subscription.wait_for(SeqId(1), Some(TIMEOUT)).unwrap_err().to_string().contains("injected"));
 
-    let subscription =
-        log.stream(stream(1)).subscribe(from_start().max_attempts(None), |_| Err("down".into())).unwrap();
-    assert!(!subscription.wait_for(SeqId(1), Some(Duration::from_millis(5))).unwrap());
+    let (release, released) = mpsc::channel::<()>();
+    let day = Duration::from_hours(24);
+    let options = from_start().initial_backoff(day).max_backoff(day);
+    // The callback blocks until the sender is dropped, and then fails.
+    let subscription = log.stream(stream(1)).subscribe(options, move |_| Ok(released.recv()?)).unwrap();
+    let result = subscription.wait_for(SeqId(1), Some(Duration::from_millis(5)));
+    drop(release);
+    assert!(!result.unwrap());
     let waiter = std::thread::spawn(move || subscription.wait_for(SeqId(1), None));
     log.close().unwrap();
     assert!(matches!(waiter.join().unwrap(), Err(Error::Closed)));

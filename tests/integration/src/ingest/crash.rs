@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 
-use stratalog::ingest::{Consumer as _, Ingest, IngestOptions, LogRecord, OperationRecord, Producer as _};
+use stratalog::ingest::{Ingest, IngestOptions, LogRecord, OperationRecord};
 use stratalog::storage::{SimulatedStorage, Survives};
 use stratalog::{Delivery, ProducerId, SeqId, Start, StreamId, SubscribeOptions};
 use testkit::idempotent;
@@ -35,12 +35,12 @@ fn submit(ingest: &Ingest, sequence: u64) -> Vec<SeqId> {
 fn consume(ingest: &Ingest, delivery: Delivery) -> Arc<AtomicU64> {
     let consumed = Arc::new(AtomicU64::new(0));
     let position = Arc::clone(&consumed);
-    let options = SubscribeOptions::new().start(Start::cursor("c")).advance_cursor(true).delivery(delivery);
+    let options = SubscribeOptions::new().start(Start::cursor("c")).delivery(delivery);
     let consume = move |records: &[LogRecord]| {
         position.store(records.last().map_or(0, |last| last.seq_id.0), Ordering::SeqCst);
         Ok(())
     };
-    ingest.subscribe(COLLECTION, options, Box::new(consume)).unwrap();
+    ingest.subscribe(COLLECTION, options, consume).unwrap().detach();
     consumed
 }
 

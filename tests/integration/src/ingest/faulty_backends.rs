@@ -9,8 +9,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use stratalog::backend::AppendOptions;
 use stratalog::ingest::{
-    Consume, Consumer, Embedding, Error, Ingest, IngestOptions, LogRecord, OperationRecord, PendingSubmit,
-    Producer, Result,
+    Consume, Embedding, Error, Ingest, IngestOptions, LogRecord, OperationRecord, PendingSubmit, Result,
 };
 use stratalog::{
     Appended, Cursor, Delivery, Options, PermanentError, Pull, PullOptions, PurgePoint, SeqId, Start,
@@ -320,7 +319,7 @@ impl Interceptor for FaultyBackend {
             }
             _ => {}
         }
-        self.inner.subscribe(collection, options, consume)
+        Ok(self.inner.subscribe(collection, options, consume)?.detach())
     }
 
     fn unsubscribe(&self, id: &SubscriptionId) -> Result<()> {

@@ -3,9 +3,7 @@
 use std::sync::{Arc, mpsc};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use stratalog::ingest::{
-    Consumer as _, Error, Ingest, IngestOptions, LogRecord, OperationRecord, Producer as _,
-};
+use stratalog::ingest::{Error, Ingest, IngestOptions, LogRecord, OperationRecord};
 use stratalog::storage::{MemoryStorage, Storage as _};
 use stratalog::{
     Batch, Condition, Delivery, Error as LogError, Log, LogOffset, SeqId, Start, StreamId, SubscribeOptions,
@@ -41,7 +39,7 @@ fn subscribe(
     let consume = move |records: &[LogRecord]| {
         records.iter().try_for_each(|entry| tx.send(entry.log_offset.0)).map_err(Into::into)
     };
-    Ok((ingest.subscribe(COLLECTION, options, Box::new(consume))?, rx))
+    Ok((ingest.subscribe(COLLECTION, options, consume)?.detach(), rx))
 }
 
 fn take(rx: &mpsc::Receiver<u64>, count: usize) -> Vec<u64> {
@@ -155,7 +153,7 @@ fn callback_can_close_log() {
             tx.send(handle.close())?;
             Ok(())
         };
-        ingest.subscribe(COLLECTION, SubscribeOptions::new().delivery(delivery), Box::new(consume)).unwrap();
+        ingest.subscribe(COLLECTION, SubscribeOptions::new().delivery(delivery), consume).unwrap().detach();
         ingest.submit_embedding(COLLECTION, &record(1)).unwrap();
         rx.recv_timeout(TIMEOUT).unwrap().unwrap();
         assert!(matches!(ingest.submit_embedding(COLLECTION, &record(2)), Err(Error::Log(LogError::Closed))));
@@ -185,7 +183,7 @@ fn fork_supports_cursors_conditions_and_subscriptions() {
             .try_for_each(|entry| tx.send((entry.log_offset.0, entry.record.id().to_owned())))
             .map_err(Into::into)
     };
-    ingest.subscribe(fork, SubscribeOptions::new().start(SeqId(0)), Box::new(consume)).unwrap();
+    ingest.subscribe(fork, SubscribeOptions::new().start(SeqId(0)), consume).unwrap().detach();
     let expected = [(1, 0), (2, 1), (3, 2), (4, 9)].map(|(offset, n)| (offset, format!("id {n}")));
     assert_eq!(expected.each_ref().map(|_| rx.recv_timeout(TIMEOUT).unwrap()), expected);
 }
@@ -227,8 +225,7 @@ fn progress_before_undecodable_record_is_kept() {
         [Delivery::Threaded, Delivery::Inline].into_iter().flat_map(|d| [(d, 1), (d, 2), (d, 100)])
     {
         let ingest = log_with_undecodable_record();
-        let options =
-            SubscribeOptions::new().start(Start::cursor("c")).advance_cursor(true).delivery(delivery);
+        let options = SubscribeOptions::new().start(Start::cursor("c")).delivery(delivery);
         let options = options.max_batch_records(batch_size).max_attempts(None);
         let (id, rx) = subscribe(&ingest, options).unwrap();
         let status = wait_until_stopped(&ingest, &id);
@@ -256,7 +253,7 @@ fn failed_batch_before_undecodable_record_is_redelivered() {
         tx.send(records.iter().map(|entry| entry.seq_id.0).collect::<Vec<_>>())?;
         if calls < 3 { Err("not yet".into()) } else { Ok(()) }
     };
-    ingest.subscribe(COLLECTION, SubscribeOptions::new().start(SeqId(0)), Box::new(consume)).unwrap();
+    ingest.subscribe(COLLECTION, SubscribeOptions::new().start(SeqId(0)), consume).unwrap().detach();
     // The iterator ends when the subscription stops and drops its callback.
     assert_eq!(rx.iter().collect::<Vec<_>>(), vec![vec![1, 2, 3]; 3]);
 }

@@ -164,7 +164,7 @@ fn closing_log_drops_callbacks() {
 fn closing_log_stores_the_cursor_of_a_running_callback() {
     let stream = interleaved();
     let (mut idle, (tx, started)) = (stream.pull(Start::Now).unwrap(), mpsc::channel());
-    let options = SubscribeOptions::new().start(Start::cursor("c")).advance_cursor(true);
+    let options = SubscribeOptions::new().start(Start::cursor("c"));
     let subscription = stream.subscribe(options, move |_| {
         tx.send(())?;
         // This returns once the log has begun to close.

@@ -73,8 +73,7 @@ pub(super) fn invalid_names_are_rejected(ingest: &Client) -> TestResult {
 pub(super) fn names_that_resemble_ids_are_names(ingest: &Client) -> TestResult {
     let digits = "d41d8cd98f00b204e9800998ecf8427e";
     let id: StreamId = digits.parse()?;
-    let mut names: [StreamName; 4] =
-        [digits.into(), digits.to_uppercase().into(), id.to_string().into(), id.into()];
+    let mut names: [StreamName; 3] = [digits.into(), digits.to_uppercase().into(), id.into()];
     for name in &names {
         assert_eq!(ingest.collection(name).append(&records(0..1))?.first_log_offset, LogOffset(1));
     }
@@ -188,5 +187,15 @@ pub(super) fn compaction_keeps_live_records(ingest: &Client) -> TestResult {
     assert!(ingest.compact(&CompactOptions::new().min_garbage_ratio(2.0)).is_err());
     ingest.compact(&CompactOptions::new())?;
     assert_eq!(ingest.read(2)?, live);
+    Ok(())
+}
+
+pub(super) fn uuid_and_its_text_are_one_collection(ingest: &Client) -> TestResult {
+    let id = stratalog::Uuid::new_v4();
+    ingest.collection(id).append(&[record(0)])?;
+    ingest.collection(id.to_string().to_uppercase()).append(&[record(1)])?;
+    assert_eq!(ingest.collection(id.to_string()).read(..)?.count(), 2);
+    let listed = ingest.collections()?.into_iter().map(|entry| (entry.id, entry.name));
+    assert_eq!(listed.collect::<Vec<_>>(), [(id.into(), None)]);
     Ok(())
 }

@@ -1,7 +1,7 @@
 //! Batch atomicity, limits and idempotent retries.
 
 use stratalog::backend::AppendOptions;
-use stratalog::ingest::{Encoding, Error, OperationRecord, Producer as _, Result};
+use stratalog::ingest::{Encoding, Error, OperationRecord, Result};
 use stratalog::{Condition, Error as LogError, LogOffset, ProducerId, SeqId, SubscribeOptions};
 
 use super::support::*;
@@ -322,4 +322,16 @@ pub(super) fn retry_of_deleted_batch_is_rejected(backend: &mut dyn Backend) -> T
     assert_err!(submit(&ingest, 2), Error::Log(LogError::SequenceReused { sequence: 2, .. }));
     assert_eq!(submit(&ingest, 3)?.first_log_offset, LogOffset(4));
     Ok(())
+}
+
+pub(super) fn sync_waits_for_batches_in_flight(ingest: &Client) -> TestResult {
+    ingest.sync()?;
+    let handle = ingest.collection(collection(1));
+    for n in 0..20 {
+        drop(handle.submit(&[record(n)])?);
+    }
+    ingest.sync()?;
+    assert_eq!(handle.next_log_offset()?.0, 21);
+    handle.delete()?;
+    Ok(ingest.sync()?)
 }

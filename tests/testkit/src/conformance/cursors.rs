@@ -117,7 +117,8 @@ pub(super) fn cursors_are_independent(ingest: &Client) -> TestResult {
 pub(super) fn subscription_starts_at_cursor(ingest: &Client) -> TestResult {
     let at = ingest.fill(1, 5)?;
     ingest.advance_cursor(collection(1), "c", at[3])?;
-    let mut subscriber = ingest.subscriber(1, SubscribeOptions::new().start(Start::cursor("c")))?;
+    let mut subscriber =
+        ingest.subscriber(1, SubscribeOptions::new().start(Start::cursor("c")).advance_cursor(false))?;
     assert_eq!(seq_ids(&subscriber.take(2)?), [at[4], at[5]]);
     assert_eq!(cursor_seq_id(ingest, 1, "c")?, Some(at[3]));
     Ok(())
@@ -126,7 +127,8 @@ pub(super) fn subscription_starts_at_cursor(ingest: &Client) -> TestResult {
 pub(super) fn subscription_creates_missing_cursor_at_purge_point(ingest: &Client) -> TestResult {
     let at = ingest.fill(1, 5)?;
     ingest.purge_upto(collection(1), at[2])?;
-    let mut subscriber = ingest.subscriber(1, SubscribeOptions::new().start(Start::cursor("new")))?;
+    let mut subscriber =
+        ingest.subscriber(1, SubscribeOptions::new().start(Start::cursor("new")).advance_cursor(false))?;
     assert_eq!(seq_ids(&subscriber.take(3)?), [at[3], at[4], at[5]]);
     // The new cursor blocks later purges.
     assert_eq!(ingest.cursor(1, "new")?.map(|(_, offset)| offset), Some(LogOffset(2)));
@@ -146,7 +148,7 @@ pub(super) fn auto_advance_requires_cursor_start(ingest: &Client) -> TestResult 
 pub(super) fn subscription_advances_cursor(ingest: &Client) -> TestResult {
     let first = ingest.submit(1, 0..5)?;
     ingest.advance_cursor(collection(1), "c", SeqId(0))?;
-    let options = SubscribeOptions::new().start(Start::cursor("c")).advance_cursor(true);
+    let options = SubscribeOptions::new().start(Start::cursor("c"));
     let mut subscriber = ingest.subscriber(1, options)?;
     assert_eq!(seq_ids(&subscriber.take(5)?), first);
     let second = ingest.submit(1, 5..8)?;
@@ -162,8 +164,7 @@ pub(super) fn subscription_advances_cursor(ingest: &Client) -> TestResult {
 pub(super) fn cursor_stops_before_failed_records(ingest: &Client) -> TestResult {
     let at = ingest.fill(1, 4)?;
     ingest.advance_cursor(collection(1), "c", SeqId(0))?;
-    let options =
-        fast_retries().start(Start::cursor("c")).advance_cursor(true).max_batch_records(2).max_attempts(3);
+    let options = fast_retries().start(Start::cursor("c")).max_batch_records(2).max_attempts(3);
     let subscriber = ingest.subscriber_with(1, options, |records| {
         match records.iter().find(|r| r.log_offset >= LogOffset(3)) {
             Some(_) => Err("stuck".into()),
@@ -195,7 +196,7 @@ pub(super) fn cursors_survive_restart(backend: &mut dyn Backend) -> TestResult {
 
 pub(super) fn consumer_resumes_from_cursor_after_restart(backend: &mut dyn Backend) -> TestResult {
     let ingest = Client::new(backend);
-    let options = || SubscribeOptions::new().start(Start::cursor("c")).advance_cursor(true);
+    let options = || SubscribeOptions::new().start(Start::cursor("c"));
     ingest.advance_cursor(collection(1), "c", SeqId(0))?;
     let mut subscriber = ingest.subscriber(1, options())?;
     ingest.submit(1, 0..5)?;
@@ -341,7 +342,7 @@ pub(super) fn subscription_does_not_overwrite_a_reset(ingest: &Client) -> TestRe
         prepare_reset(ingest, &at)?;
         ingest.submit(1, 0..1)?;
         let (client, (tx, rx)) = (ingest.clone(), std::sync::mpsc::channel());
-        let options = SubscribeOptions::new().start(Start::cursor("c")).advance_cursor(true);
+        let options = SubscribeOptions::new().start(Start::cursor("c"));
         // The change happens between a delivery and the advance that follows it.
         let subscriber = ingest.subscriber_with(1, options, move |_| Ok(tx.send(reset(&client))?))?;
         ingest.wait_until_stopped(&subscriber.id)?;
@@ -413,6 +414,18 @@ pub(super) fn unopened_cursor_must_be_opened_after_a_rollback(ingest: &Client) -
         assert_err!(cursor.advance(at[5]), Error::Log(LogError::CursorReset { .. }));
         assert_eq!(cursor.open()?.seq_id, at[1]);
         cursor.advance(at[2])?;
+    }
+    Ok(())
+}
+
+pub(super) fn each_run_from_a_cursor_receives_only_new_records(ingest: &Client) -> TestResult {
+    for _ in 0..3 {
+        let assigned = ingest.submit(1, 0..10)?;
+        let mut subscriber = ingest.subscriber(1, Start::cursor("c").into())?;
+        assert!(ingest.wait_for(&subscriber.id, assigned[9], Some(ingest.timeout))?);
+        assert_eq!(cursor_seq_id(ingest, 1, "c")?, Some(assigned[9]));
+        assert_eq!(seq_ids(&subscriber.drain()), assigned);
+        ingest.unsubscribe(&subscriber.id)?;
     }
     Ok(())
 }

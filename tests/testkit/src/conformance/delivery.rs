@@ -1,13 +1,14 @@
 //! Delivery order, inline delivery and retries of failed callbacks.
 
 use std::panic::resume_unwind;
-use std::sync::Arc;
+use std::sync::{Arc, mpsc};
+use std::time::Duration;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 
 use stratalog::backend::AppendOptions;
 use stratalog::ingest::{LogRecord, Result};
-use stratalog::{Delivery, PullOptions, SeqId, SubscribeOptions, SubscriptionState};
+use stratalog::{Delivery, Error as LogError, PullOptions, SeqId, SubscribeOptions, SubscriptionState};
 
 use super::TestResult;
 use super::support::*;
@@ -205,7 +206,7 @@ pub(super) fn failed_batch_is_redelivered(ingest: &Client) -> TestResult {
 }
 
 pub(super) fn failing_callback_does_not_block_others(ingest: &Client) -> TestResult {
-    let mut failing = ingest.faulty_subscriber(fast_retries().max_attempts(None), usize::MAX, fail)?;
+    let mut failing = ingest.faulty_subscriber(fast_retries(), usize::MAX, fail)?;
     let mut healthy = ingest.subscriber(1, SubscribeOptions::new())?;
     for n in 0..50 {
         ingest.submit_embedding(collection(1), &record(n))?;
@@ -220,7 +221,7 @@ pub(super) fn failing_callback_does_not_block_others(ingest: &Client) -> TestRes
 }
 
 pub(super) fn status_reports_callback_failures(ingest: &Client) -> TestResult {
-    let subscriber = ingest.faulty_subscriber(fast_retries().max_attempts(None), usize::MAX, fail)?;
+    let subscriber = ingest.faulty_subscriber(fast_retries(), usize::MAX, fail)?;
     ingest.submit(1, 0..3)?;
     ingest.wait_for_status(&subscriber.id, |status| {
         status.is_some_and(|s| {
@@ -230,6 +231,27 @@ pub(super) fn status_reports_callback_failures(ingest: &Client) -> TestResult {
                 && s.state == SubscriptionState::Retrying
         })
     })
+}
+
+pub(super) fn subscription_outlasts_an_outage(ingest: &Client) -> TestResult {
+    let is_down = Arc::new(AtomicBool::new(true));
+    let outage = Arc::clone(&is_down);
+    let (tx, rx) = mpsc::channel();
+    let subscription = ingest.collection(collection(1)).subscribe(fast_retries(), move |records| {
+        if outage.load(Ordering::SeqCst) { fail() } else { Ok(tx.send(seq_ids(records))?) }
+    })?;
+    let assigned = [ingest.submit(1, 0..100)?, ingest.submit(1, 100..200)?].concat();
+    ingest.wait_for_status(subscription.id(), |status| status.is_some_and(|status| status.failures > 20))?;
+    for timeout in [None, Some(Duration::ZERO)] {
+        assert_err!(
+            subscription.wait_for(assigned[199], timeout),
+            LogError::SubscriptionFailing { attempts: 20.., last_error, .. } if last_error == "the index is full"
+        );
+    }
+    is_down.store(false, Ordering::SeqCst);
+    assert!(subscription.wait_for(assigned[199], Some(ingest.timeout))?);
+    assert_eq!(rx.try_iter().flatten().collect::<Vec<_>>(), assigned);
+    Ok(())
 }
 
 pub(super) fn subscription_stops_after_max_attempts(ingest: &Client) -> TestResult {

@@ -178,6 +178,7 @@ cases! { $
         concurrent_batches_are_not_interleaved
         async_submits_keep_their_order
         dropped_async_submit_is_still_written
+        sync_waits_for_batches_in_flight
         retry_is_idempotent
         retry_after_restart_is_idempotent [restarts]
         only_next_sequence_is_accepted
@@ -212,6 +213,7 @@ cases! { $
         log_offsets_track_live_range
         read_log_respects_start_and_limits
         reading_purged_offset_fails
+        single_records_are_looked_up
         log_offset_maps_to_seq_id
         seq_id_maps_to_log_offset
         collection_status_is_current
@@ -255,6 +257,7 @@ cases! { $
         failed_batch_is_redelivered
         failing_callback_does_not_block_others
         status_reports_callback_failures
+        subscription_outlasts_an_outage
         subscription_stops_after_max_attempts
         panicking_callback_is_retried
     }
@@ -287,6 +290,7 @@ cases! { $
         subscription_creates_missing_cursor_at_purge_point
         auto_advance_requires_cursor_start
         subscription_advances_cursor
+        each_run_from_a_cursor_receives_only_new_records
         cursor_stops_before_failed_records
         late_cursor_updates_are_rejected [restarts]
         other_changes_keep_a_cursors_generation
@@ -324,6 +328,7 @@ cases! { $
         sizes_cover_unpurged_records
         names_survive_restart_but_not_deletion [restarts]
         invalid_names_are_rejected
+        uuid_and_its_text_are_one_collection
         names_that_resemble_ids_are_names
         errors_identify_collection_as_caller_did
         last_sequence_tracks_producer

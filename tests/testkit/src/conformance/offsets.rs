@@ -290,3 +290,20 @@ pub(super) fn continue_log_sets_next_offset(ingest: &Client) -> TestResult {
     assert_eq!(ingest.collection(collection(1)).log_offsets()?.end, LogOffset(5_004));
     Ok(())
 }
+
+pub(super) fn single_records_are_looked_up(ingest: &Client) -> TestResult {
+    let handle = ingest.collection(collection(1));
+    assert_eq!(handle.last_record()?, None);
+    let at = ingest.fill(1, 3)?;
+    handle.purge(at[1])?;
+    assert_eq!(handle.last_record()?.map(|entry| entry.seq_id), Some(at[3]));
+    assert_err!(handle.record(LogOffset(1)), Error::Log(LogError::Purged { .. }));
+    for (offset, expected) in [(0, None), (2, Some(at[2])), (4, None), (9, None)] {
+        assert_eq!(handle.record(LogOffset(offset))?.map(|entry| entry.seq_id), expected);
+    }
+    handle.purge(at[3])?;
+    assert_eq!(handle.last_record()?, None);
+    assert_eq!(handle.next_log_offset()?, LogOffset(4));
+    assert_eq!(handle.purge_point()?.map(|point| point.seq_id), Some(at[3]));
+    Ok(())
+}

@@ -6,9 +6,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use stratalog::backend::AppendOptions;
-use stratalog::ingest::{
-    Consume, Consumer as _, Ingest, LogRecord, OperationRecord, PendingSubmit, Producer as _, Result,
-};
+use stratalog::ingest::{Consume, Ingest, LogRecord, OperationRecord, PendingSubmit, Result};
 use stratalog::{
     Appended, ConsumeError, Cursor, LogOffset, Pull, PullOptions, PurgePoint, SeqId, StreamId,
     SubscribeOptions, SubscriptionId, SubscriptionState, SubscriptionStatus,
@@ -66,7 +64,7 @@ intercepted! {
     fn purge_upto(id: StreamId, seq_id: SeqId) -> PurgePoint = ingest.collection(id).purge(seq_id);
     fn delete_log(id: StreamId) -> () = ingest.delete_log(id);
     fn subscribe(id: StreamId, options: SubscribeOptions, consume: Consume) -> SubscriptionId =
-        ingest.subscribe(id, options, consume);
+        Ok(ingest.subscribe(id, options, consume)?.detach());
     fn unsubscribe(id: &SubscriptionId) -> () = ingest.unsubscribe(id);
     fn pull(id: StreamId, options: PullOptions) -> Pull = ingest.collection(id).pull(options);
     fn advance_cursor(id: StreamId, name: &str, seq_id: SeqId) -> Cursor =

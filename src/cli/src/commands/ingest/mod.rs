@@ -52,7 +52,8 @@ const PIPE_LINGER: Duration = Duration::from_millis(200);
 /// and a struct becomes keys such as author.name. A file with any other type is rejected, unless
 /// --exclude-columns leaves that column out. Embeddings of 64-bit floats are rounded to 32 bits.
 ///
-/// A collection is a name, or id:UUID. Put name: before a name that itself starts with id: or name:id:.
+/// A collection is a name, or id:UUID; a hyphenated UUID needs no prefix.
+/// Put name: before a name that itself starts with id: or name:id:.
 ///
 /// The log always holds a prefix of the input, in order, even with several producers. Batches are atomic,
 /// and end early at the end of each file, on a change of collection or after 16 MiB. If

@@ -11,7 +11,6 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
 
-use stratalog::ingest::Producer;
 use stratalog::{LogOffset, ProducerId};
 use testkit::{idempotent, wait_until};
 

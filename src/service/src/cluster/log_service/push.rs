@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use stratalog::backend::AppendOptions;
-use stratalog::ingest::{Error, PendingSubmit, Producer as _};
+use stratalog::ingest::{Error, PendingSubmit};
 use stratalog::{Condition, LogOffset, StreamId};
 use stratalog_proto::record::from_wire;
 use tonic::Status;

@@ -293,6 +293,15 @@ impl<'a> EmbeddingView<'a> {
         (self.encoding == Encoding::Int32).then_some(elements)
     }
 
+    /// Returns the elements as floats. See [`Embedding::to_vec`].
+    #[must_use]
+    pub fn to_vec(self) -> Vec<f32> {
+        match self.to_embedding() {
+            Embedding::F32(values) => values,
+            integers => integers.to_vec(),
+        }
+    }
+
     /// Returns an owned copy of the embedding.
     #[must_use]
     pub fn to_embedding(&self) -> Embedding {

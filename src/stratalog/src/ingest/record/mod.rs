@@ -124,6 +124,15 @@ impl Embedding {
     pub fn encoding(&self) -> Encoding {
         EmbeddingRef::from(self).encoding()
     }
+
+    /// Returns the elements as floats. Integers are converted, which rounds those beyond ±2^24.
+    #[must_use]
+    pub fn to_vec(&self) -> Vec<f32> {
+        match self {
+            Embedding::F32(values) => values.clone(),
+            Embedding::I32(values) => values.iter().map(|value| *value as f32).collect(),
+        }
+    }
 }
 
 impl PartialEq for Embedding {
@@ -149,6 +158,12 @@ macro_rules! embedding_from {
         impl From<&[$number]> for Embedding {
             fn from(values: &[$number]) -> Self {
                 Embedding::$variant(values.to_vec())
+            }
+        }
+
+        impl From<&Vec<$number>> for Embedding {
+            fn from(values: &Vec<$number>) -> Self {
+                Embedding::$variant(values.clone())
             }
         }
 
@@ -273,6 +288,18 @@ impl OperationRecord {
     #[must_use]
     pub fn delete(id: impl Into<String>) -> Self {
         Self::new(Operation::Delete, id)
+    }
+
+    /// Returns the record's ID, as [`RecordView::id`](super::RecordView::id) does for a record that was read.
+    #[must_use]
+    pub fn id(&self) -> &str {
+        &self.id
+    }
+
+    /// Returns the kind of change.
+    #[must_use]
+    pub fn operation(&self) -> Operation {
+        self.operation
     }
 
     /// Sets the embedding and the matching encoding.

@@ -15,7 +15,7 @@ use std::ops::{Deref, DerefMut};
 use crate::error::{Error, Result};
 use crate::format::checkpoint::{StreamState, StreamTable};
 use crate::format::control::{Control, Point};
-use crate::ids::{LogOffset, SeqId, StreamId};
+use crate::ids::{LogOffset, SeqId, StreamId, StreamName};
 use crate::log::deferred::{self, DeferMutexGuard};
 use crate::log::lock_order;
 use crate::log::metadata::claims::Claims;
@@ -163,7 +163,7 @@ impl Metadata {
         // A reader of the whole log has no handle that could supply the name.
         let stream =
             match self.control.read().attributes().get(stream, attributes::NAME_KEY).map(str::from_utf8) {
-                Some(Ok(name)) if StreamId::named(name) == stream => name.into(),
+                Some(Ok(name)) if StreamName::from(name).id() == stream => name.into(),
                 _ => stream.into(),
             };
         Error::Purged { stream, seq_id, log_offset, past_cursor }
