@@ -56,7 +56,7 @@ jobs:
       - uses: actions/checkout@v4
       - run: rustup default 1.95.0
       - run: cargo run --locked -- demo
-      - run: cargo test --locked --no-fail-fast -p stratalog -p stratalog-integration
+      - run: cargo test --locked --config .ci/full.toml --no-fail-fast -p stratalog -p stratalog-integration
       # A release builds these too.
       - run: cargo check --locked --all-features -p stratalog-cli -p stratalog-service -p stratalog-python
 
@@ -71,7 +71,7 @@ jobs:
       - uses: actions/checkout@v4
       - run: rustup default 1.95.0
       - run: cargo run --locked -- demo
-      - run: cargo test --locked --no-fail-fast -p stratalog -p stratalog-integration
+      - run: cargo test --locked --config .ci/full.toml --no-fail-fast -p stratalog -p stratalog-integration
 
   explore:
     if: github.event_name == 'schedule'

@@ -39,7 +39,11 @@ fn main() -> Result<()> {
     Ok(())
 }
 
-fn run(directory: &Path, records: &[OperationRecord], database: mpsc::Sender<(String, Vec<f32>)>) -> Result<()> {
+fn run(
+    directory: &Path,
+    records: &[OperationRecord],
+    database: mpsc::Sender<(String, Vec<f32>)>,
+) -> Result<()> {
     let ingest = Ingest::open(directory)?;
     let (early, late) = records.split_at(100);
     ingest.submit_embeddings("packages", early)?;

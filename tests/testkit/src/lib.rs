@@ -51,6 +51,11 @@ macro_rules! sampled_tests {
     };
 }
 
+/// Returns the size of a test: `short` under plain `cargo test`, and `full` if `FULL_TESTS` is set, as in `.ci/run`.
+pub fn sized<T>(short: T, full: T) -> T {
+    if std::env::var_os("FULL_TESTS").is_some() { full } else { short }
+}
+
 /// The time after which a wait is considered hung. It allows for very slow machines, but must stay below the
 /// timeout for mutation tests.
 pub const TIMEOUT: Duration = Duration::from_secs(40);

@@ -69,6 +69,7 @@ fn repair_that_could_undo_a_deletion_warns() {
 }
 
 #[test]
+#[cfg(feature = "remote")]
 fn advice_for_migrating_a_gap_keeps_every_intact_record() {
     let tmp = TestDir::new();
     let ((dir, segment), repaired) = (create_log(&tmp), tmp.arg("repaired"));
@@ -76,7 +77,7 @@ fn advice_for_migrating_a_gap_keeps_every_intact_record() {
     run(&format!("repair {dir} --to {repaired}"));
     let intact = log_ids(&repaired);
     assert_eq!(intact.len(), 59);
-    let migrate = |to| stratalog_service::migrate::run(&repaired, &tmp.arg(to), false, |_, _| ());
+    let migrate = |to| servicekit::migrate::run(&repaired, &tmp.arg(to), false, |_, _| ());
     let error = migrate("failed").unwrap_err().to_string().replace("SOURCE", &repaired);
     let commands = error.split('`').nth(1).unwrap().replace("stratalog ", "");
     let (cat, ingest) = commands.split_once(" | ").unwrap();
@@ -128,12 +129,13 @@ fn corruption_is_located_and_repaired_into_a_new_directory() {
     let mut remaining = numbered_ids(0..60);
     remaining.remove((seq_id - seq_ids(&run(&format!("cat {dir} --limit 1")).success())[0]) as usize);
     assert_eq!(log_ids(&dir), remaining);
-    let service = crate::remote::Service::start(&tmp.path("new"));
-    for log in [&dir, &service.url] {
+    let check_counts = |log: &str| {
         let stream = &run(&format!("stat {log} --streams --json")).json()["stream_list"][0];
         assert_eq!((&stream["records"], &stream["live_records"]), (&60.into(), &59.into()));
-    }
-    drop(service);
+    };
+    check_counts(&dir);
+    #[cfg(feature = "remote")]
+    check_counts(&servicekit::Service::start(&tmp.path("new")).url);
 
     let text = run(&format!("repair {dir} --to {}", tmp.arg("again"))).text();
     assert!(

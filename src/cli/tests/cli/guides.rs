@@ -5,7 +5,8 @@ use std::path::Path;
 use std::process::Command;
 use std::{env, fs};
 
-use crate::remote::Service;
+use servicekit::Service;
+
 use crate::support::CliOutput;
 
 /// Runs each guide's `sh` blocks as one script, in a temporary directory with access to the sample data.

@@ -3,7 +3,6 @@
 use std::io::{BufRead, BufReader, Read, Write};
 
 use stratalog::{Log, LogOffset};
-use stratalog_service::migrate;
 
 use crate::support::*;
 
@@ -81,6 +80,7 @@ pub(crate) fn changed_input_is_rejected(log: &str) {
 }
 
 #[test]
+#[cfg(feature = "remote")]
 fn forgotten_load_is_refused() {
     for flags in ["", "--collection default"] {
         for name in ["", "--load-id a"] {
@@ -91,7 +91,7 @@ fn forgotten_load_is_refused() {
                 let command = format!("ingest --log {log} {flags} --load-id {}", load_id(&output.stderr));
                 run_with(&command, &numbered(0..5)).fails_with(2, "may have forgotten");
             };
-            migrate::run(&dir, &migrated, false, |_, _| ()).unwrap();
+            servicekit::migrate::run(&dir, &migrated, false, |_, _| ()).unwrap();
             std::fs::remove_file(tmp.path("log").join(stratalog::backend::MIGRATED)).unwrap();
             let log = Log::open(&dir).unwrap();
             assert_eq!(log.admin().forget_producers(log.committed()).unwrap(), 1);

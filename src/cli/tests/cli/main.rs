@@ -7,6 +7,7 @@ mod crash;
 mod demo;
 mod errors;
 mod fork;
+#[cfg(feature = "remote")]
 mod guides;
 mod help;
 mod ingest;
@@ -17,6 +18,7 @@ mod model;
 mod names;
 mod purge;
 mod read;
+#[cfg(feature = "remote")]
 mod remote;
 mod snapshot;
 mod subscribe;

@@ -1,53 +1,19 @@
 //! Commands that are given the URL of a service.
 
 use std::io::Write as _;
-use std::path::Path;
 use std::process::Child;
 use std::sync::Arc;
 use std::sync::mpsc::RecvTimeoutError;
 
 use serde_json::Value;
+use servicekit::{Config, Service};
 use stratalog::ingest::{Ingest, IngestOptions};
 use stratalog::storage::SimulatedStorage;
-use stratalog_service::{Config, Server};
-use tokio::runtime::Runtime;
 
 use crate::load::{changed_input_is_rejected, load_skips_what_its_id_has_stored, plain_ingest_appends};
 use crate::support::*;
 
 const CERTIFICATES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../service/tests/data");
-
-/// A service that runs until it is dropped.
-pub(crate) struct Service {
-    pub(crate) url: String,
-    _runtime: Runtime,
-}
-
-impl Service {
-    pub(crate) fn start(dir: &Path) -> Service {
-        let mut config = Config::default();
-        dir.clone_into(&mut config.directory);
-        Service::with(Ingest::open(dir).unwrap(), config)
-    }
-
-    fn with(log: Ingest, mut config: Config) -> Service {
-        config.listen.set_port(0);
-        Service::bind(log, config)
-    }
-
-    fn bind(log: Ingest, config: Config) -> Service {
-        let scheme = if config.tls.is_some() { "https" } else { "http" };
-        let runtime = Runtime::new().unwrap();
-        let server = runtime.block_on(Server::bind(log, config)).unwrap();
-        let url = format!("{scheme}://{}", server.address());
-        runtime.spawn(async { server.run(std::future::pending()).await.unwrap() });
-        Service { url, _runtime: runtime }
-    }
-
-    fn in_memory() -> Service {
-        Service::with(Ingest::ephemeral().unwrap(), Config::default())
-    }
-}
 
 /// Runs each check on a new log in the service.
 macro_rules! on_service {
@@ -415,7 +381,7 @@ fn unknown_address_never_becomes_directory() {
 #[ignore = "needs `src/postgres/cluster --one`"]
 fn seq_id_on_postgres_needs_its_collection() {
     let address = format!("{}?schema=cli_{}", std::env::var("TEST_POSTGRES").unwrap(), std::process::id());
-    let log = stratalog_service::migrate::open(&address, true).unwrap();
+    let log = servicekit::migrate::open(&address, true).unwrap();
     ["a", "b", "a"].into_iter().for_each(|name| append_lines(&log, name, &numbered(0..2)));
     let mut config = Config::default();
     config.backend = Some(address.into());

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use stratalog::ingest::IngestOptions;
+use stratalog::ingest::{IngestOptions, OperationRecord};
 use stratalog::storage::{SimulatedStorage, Survives};
 use stratalog::{Durability, LogOffset};
 use stratalog_service::v1::{GetCollectionRequest, GetStatusRequest, ReadRequest, WatchRequest};
@@ -66,4 +66,16 @@ async fn clients_see_only_durable_records_and_positions() {
         });
         assert_eq!(next.await, 4, "{call}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn sync_makes_a_clients_batches_durable() {
+    let next = next_offset_after(async |service, id| {
+        tokio::task::block_in_place(|| {
+            let client = connect(service.address);
+            drop(client.collection(id).submit(&[OperationRecord::delete("a")]).unwrap());
+            client.sync().unwrap();
+        });
+    });
+    assert_eq!(next.await, 5);
 }

@@ -10,8 +10,8 @@ use stratalog::storage::{Access, DiskStorage, MemoryStorage, Storage};
 use stratalog::{Batch, Error, Log, LogOffset, Options, Record, SeqId, StreamId};
 use testkit::segment_frames;
 pub(super) use testkit::{
-    assert_clean_with as assert_clean, file_size as size, read_all, read_file, read_files as image, repair,
-    segment_names as segments, small_options as options, write_file as write,
+    assert_clean_with as assert_clean, file_size as size, quiet_options as options, read_all, read_file,
+    read_files as image, repair, segment_names as segments, write_file as write,
 };
 
 /// Selects the cases that a slow test runs. See `sweep_tests!`.

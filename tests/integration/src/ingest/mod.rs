@@ -4,5 +4,5 @@ mod conformance;
 mod crash;
 mod faulty_backends;
 mod local;
-mod spelling;
 mod records;
+mod spelling;

@@ -27,7 +27,9 @@ fn traits_work_as_objects() -> Result<()> {
 fn record_is_read_as_it_was_written() -> Result<()> {
     let ingest = Ingest::ephemeral()?;
     let floats = vec![1.0, -2.0];
-    for written in [OperationRecord::add("a").embedding(&floats), OperationRecord::add("b").embedding([1, -2])] {
+    for written in
+        [OperationRecord::add("a").embedding(&floats), OperationRecord::add("b").embedding([1, -2])]
+    {
         ingest.submit_embedding("notes", &written)?;
         let read = ingest.collection("notes").last_record()?.unwrap().record;
         assert_eq!(read.id(), written.id());

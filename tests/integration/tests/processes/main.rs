@@ -13,6 +13,8 @@ mod memory_maps;
 #[cfg(target_os = "linux")]
 mod resource_limits;
 #[cfg(target_os = "linux")]
+mod telemetry;
+#[cfg(target_os = "linux")]
 mod threads;
 
 use std::process::Command;

@@ -1,10 +1,10 @@
 //! Delivery order, inline delivery and retries of failed callbacks.
 
 use std::panic::resume_unwind;
-use std::sync::{Arc, mpsc};
-use std::time::Duration;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, mpsc};
 use std::thread;
+use std::time::Duration;
 
 use stratalog::backend::AppendOptions;
 use stratalog::ingest::{LogRecord, Result};
