@@ -34,7 +34,7 @@ struct Entry {
     payload: Vec<u8>,
 }
 
-/// What a reader should see at one point in the log's history.
+/// The contents that a reader should see at one point in the log's history.
 #[derive(Debug, Default, Clone)]
 struct State {
     /// The records that each stream has not purged.

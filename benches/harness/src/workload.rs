@@ -59,7 +59,7 @@ pub enum Workload {
     Open,
     /// Opens the engine after the given function has filled it with durable appends and crashed it.
     Recovery(CrashFn),
-    /// The same after the maximum amount of buffered appends.
+    /// Opens the engine after the given function has made the maximum amount of buffered appends and crashed it.
     BufferedRecovery(CrashFn),
 }
 

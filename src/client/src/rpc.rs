@@ -47,7 +47,7 @@ pub(crate) enum Effect {
     /// Could undo later writes or report a different result if executed twice, so the service deduplicates it
     /// by request ID.
     NonIdempotent,
-    /// Deduplicated too, but changes no records or cursors, so later writes need not wait for it or fence it.
+    /// Is also deduplicated, but changes no records or cursors, so later writes need not wait for it or fence it.
     Maintenance,
 }
 

@@ -25,7 +25,7 @@ use crate::session::{BusyProcess, ConnectConfig, Session};
 
 /// The time that other hosts have to report a newer timeline after the first primary responds.
 const DISCOVERY_GRACE: Duration = Duration::from_millis(200);
-/// The same, if that primary belongs to another cluster than the last one did.
+/// Replaces [`DISCOVERY_GRACE`] if the first primary belongs to a different cluster than the previous one.
 const NEW_CLUSTER_GRACE: Duration = Duration::from_secs(10);
 /// The interval at which the other hosts are tried while one is slow to respond.
 const DISCOVERY_INTERVAL: Duration = Duration::from_secs(1);

@@ -109,7 +109,7 @@ impl Handle {
 /// Abandons an append whose future is dropped, so that it cannot be written after the caller's next write.
 struct CancelOnDrop {
     ingest: Ingest,
-    /// `None` once the append has ended.
+    /// This is `None` once the append has ended.
     token: Option<Cancellation>,
     /// Dropped after the cancellation. Later writes would wait for a batch that is dropped but not cancelled.
     pending: PendingSubmit,

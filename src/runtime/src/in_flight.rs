@@ -126,7 +126,7 @@ impl InFlightLimit {
             }
         };
         let mut state = self.batches.state.lock();
-        // Under the lock, so that `close` waits for every batch that passes.
+        // Check again under the lock, so that `close` waits for every batch that passes.
         check_open()?;
         let key = (id, state.next_number);
         state.next_number += 1;

@@ -29,7 +29,7 @@ const MAX_BLOCKING_THREADS: usize = 2_048;
 #[derive(Debug)]
 pub struct Runtime {
     handle: Handle,
-    /// `None` once closed.
+    /// This is `None` once closed.
     inner: Mutex<Option<tokio::runtime::Runtime>>,
 }
 

@@ -233,7 +233,7 @@ pub enum Condition {
     },
 }
 
-/// What a [`Batch`] carries besides its records, as a backend receives it.
+/// The options of a [`Batch`], in the form in which a backend receives them.
 ///
 /// A server that shares its batches can pass `(records, &options)` to a collection instead of copying them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

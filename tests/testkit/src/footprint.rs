@@ -7,7 +7,7 @@ use stratalog::{CompactOptions, Log, SubscribeOptions};
 
 use crate::{batch, open_files, stream, thread_count};
 
-/// What this process uses for the logs in a directory.
+/// The resources that this process uses for the logs in a directory.
 #[derive(Debug, Clone, Copy)]
 pub struct Footprint {
     /// The threads of the whole process.

@@ -10,7 +10,7 @@ use clap::Parser;
 use rustix::time::{ClockId, clock_gettime};
 use stratalog::Options;
 
-/// What the queue receives each second.
+/// The batch that the queue receives each second.
 const BATCH: [[u8; 1_000]; 10] = [[7; 1_000]; 10];
 
 /// Measure a queue that receives 10 KB a second and removes it again.

@@ -36,7 +36,7 @@ pub(crate) struct Args {
 
 #[derive(Debug, Serialize)]
 struct Summary<'a> {
-    /// `false` for a dry run.
+    /// This is `false` for a dry run.
     done: bool,
     collection: &'a str,
     records: u64,

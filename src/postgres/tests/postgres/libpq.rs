@@ -25,7 +25,7 @@ const HBA: &str = "local all all trust
 enum Expected {
     /// Both clients connect over TLS, with the same role, database and client certificate.
     Encrypted,
-    /// As above, but without TLS.
+    /// Both clients connect without TLS, with the same role and database.
     Plaintext,
     /// Both clients fail, and our error contains this text.
     Fails(&'static str),

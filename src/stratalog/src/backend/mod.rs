@@ -100,11 +100,11 @@ impl BackendInfo {
 /// If it does not support `NoneWritten`, that condition is evaluated by reading the collection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ConditionSupport {
-    /// `NextOffset`, checked before [`Backend::submit`] returns.
+    /// The backend checks `NextOffset` before [`Backend::submit`] returns.
     OffsetOnSubmit,
-    /// `NextOffset`, checked when the batch is committed.
+    /// The backend checks `NextOffset` when the batch is committed.
     OffsetOnCommit,
-    /// Every condition.
+    /// The backend evaluates every condition.
     All,
 }
 

@@ -16,7 +16,7 @@ use crate::ids::{LogOffset, ProducerId, SeqId, StreamId};
 #[non_exhaustive]
 #[must_use = "a repair can undo deletions and purges; check `warning`"]
 pub struct RepairReport {
-    /// What [`verify`](super::verify) finds in the damaged log.
+    /// The problems that [`verify`](super::verify) finds in the damaged log.
     pub findings: Vec<Finding>,
     /// The affected streams, sorted by ID.
     pub streams: Vec<StreamLoss>,
@@ -49,7 +49,7 @@ impl RepairReport {
     }
 }
 
-/// What one stream has lost.
+/// Describes the losses of one stream.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 #[cfg_attr(feature = "json", derive(serde::Serialize))]
 #[non_exhaustive]
@@ -95,9 +95,9 @@ fn serialize_ranges<S: serde::Serializer>(
 pub struct ResetCursor {
     /// The cursor's name.
     pub name: String,
-    /// Its last known position in the damaged log.
+    /// The cursor's last known position in the damaged log.
     pub from: SeqId,
-    /// Its position in the new log.
+    /// The cursor's position in the new log.
     pub to: SeqId,
 }
 

@@ -33,7 +33,7 @@ pub(crate) struct Ages {
     pub(crate) elapsed: i64,
     pub(crate) uptime: i64,
     pub(crate) unix_micros: i64,
-    /// Sorted by SeqId.
+    /// The entries are sorted by SeqId.
     pub(crate) intervals: Vec<Interval>,
 }
 

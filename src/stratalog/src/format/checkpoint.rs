@@ -355,7 +355,7 @@ impl StreamEntries {
 /// The metadata to write to a checkpoint.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Contents {
-    /// Sorted by ID, like `tombstones`.
+    /// The entries are sorted by ID, like `tombstones`.
     pub(crate) streams: Vec<(StreamId, StreamState)>,
     pub(crate) tombstones: Vec<(StreamId, StreamState)>,
     /// Encoded control records, with producer entries last.

@@ -106,7 +106,7 @@ impl SharedReader {
     }
 }
 
-/// What ends a batch.
+/// The reason why a batch ends.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum BatchEnd {
     Records,

@@ -145,7 +145,7 @@ pub(super) struct Subscription {
     /// The highest SeqId that a thread has waited for. Records up to it are delivered without lingering.
     pub(super) awaited: AtomicU64,
     progress: OrderedMutex<Progress>,
-    /// `None` during delivery and after termination. Only the thread in [`Phase::Running`] may take it.
+    /// This is `None` during delivery and after termination. Only the thread in [`Phase::Running`] may take it.
     pub(super) task: OrderedMutex<Option<Box<Task>>>,
 }
 
@@ -159,7 +159,7 @@ pub(super) struct Task {
     pub(super) pending_cursor: Option<SeqId>,
     /// The generation that the cursor had when the subscription started.
     pub(super) generation: u64,
-    /// Held if the user, rather than the subscription, advances the cursor.
+    /// The lease is held if the user, rather than the subscription, advances the cursor.
     lease: Option<Lease>,
     pub(super) dead_letter: Option<DeadLetterHook>,
     pub(super) on_stop: Option<StopHook>,

@@ -144,7 +144,7 @@ type Work = Arc<dyn Fn() -> Option<Duration> + Send + Sync>;
 struct TaskInner {
     state: Mutex<TaskState>,
     run_finished: Condvar,
-    /// Set under the lock.
+    /// This is only set while the lock is held.
     stopped: AtomicBool,
     /// Set while the task is due and no thread can be started for it.
     lacks_thread: AtomicBool,
@@ -152,7 +152,7 @@ struct TaskInner {
 
 #[derive(Default)]
 struct TaskState {
-    /// `None` until the task is started, and after it has been joined.
+    /// This is `None` until the task is started, and after it has been joined.
     work: Option<(Pool, Work)>,
     phase: Phase,
 }

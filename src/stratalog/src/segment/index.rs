@@ -14,9 +14,9 @@ const INDEX_INTERVAL: u64 = 256;
 /// The index of an open segment.
 #[derive(Debug)]
 pub(crate) enum SegmentIndex {
-    /// Not loaded yet.
+    /// The index has not been loaded yet.
     Unloaded,
-    /// Loaded from the index file and validated.
+    /// The index was loaded from its file and validated.
     Stored(Index),
     /// Built incrementally by scanning frames.
     Built(MemoryIndex),

@@ -192,9 +192,9 @@ pub struct Space {
 /// The mode in which a file is opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Access {
-    /// Reading and mapping.
+    /// The file can be read and mapped.
     Read,
-    /// Reading, mapping and writing.
+    /// The file can be read, mapped and written.
     Write,
 }
 

@@ -75,7 +75,7 @@ pub(crate) mod thread {
 /// A condition variable with parking_lot's API. shuttle's own does not work with this `Mutex`.
 #[derive(Debug, Default)]
 pub(crate) struct Condvar {
-    /// Never contended and never held across a switch.
+    /// This lock is never contended, and is never held across a switch.
     waiters: std::sync::Mutex<Vec<Arc<Waiter>>>,
 }
 

@@ -97,7 +97,7 @@ pub(super) fn fill(log: &Log, batches: Range<u64>) {
     }
 }
 
-/// Enough batches for about three segments.
+/// The number of batches that fills about three segments.
 const BATCHES: u64 = 66;
 
 pub(super) fn closed_log() -> MemoryStorage {

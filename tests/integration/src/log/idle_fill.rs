@@ -10,7 +10,7 @@ use testkit::{assert_clean, batch, open, payload, quiet_options, read_stream, st
 
 /// Too large for a zero-fill within the commit, so that each batch needs one fill during the pause before it.
 const RECORD_BYTES: usize = 70_001;
-/// Enough batches for the log to expect pauses.
+/// The number of batches after which the log expects pauses.
 const TRAINING_BATCHES: u64 = 4;
 const HOUR_MICROS: i64 = 3_600_000_000;
 

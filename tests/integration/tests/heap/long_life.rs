@@ -18,7 +18,7 @@ const HOUR: i64 = 3_600_000_000;
 const HOURS_OF_WORK: u64 = 6;
 const ARCHIVE_BYTES: usize = 2_000;
 
-/// What a log costs at the end of a day, apart from the records that it has to keep.
+/// The resources that a log uses at the end of a day, apart from the records that it has to keep.
 #[derive(Debug)]
 struct Costs {
     files: u64,

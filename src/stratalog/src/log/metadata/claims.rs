@@ -308,7 +308,7 @@ fn retain_busy(claims: &mut HashMap<String, Claim>) -> bool {
 
 #[derive(Debug, Default)]
 struct Claim {
-    /// `None` if the handle has not opened, advanced or rolled back the cursor.
+    /// This is `None` if the handle has not opened, advanced or rolled back the cursor.
     generation: Option<u64>,
     /// Whether the cursor is known to have existed under `generation`.
     exists: bool,

@@ -20,7 +20,7 @@ use crate::storage::{Storage, StorageFile, file_ops, lock_file};
 /// An upper bound on the size of a log's first segment, which only needs to fit the first batch.
 const MAX_FIRST_SEGMENT_BYTES: u64 = 2 * MAX_BODY_BYTES as u64;
 
-/// What a directory entry shows about the owner of the directory.
+/// The evidence that a directory entry gives about the owner of the directory.
 enum Evidence {
     /// A log wrote the file.
     Log,

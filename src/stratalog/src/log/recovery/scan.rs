@@ -90,7 +90,7 @@ pub(crate) struct Replay {
     pub(crate) controls: Vec<(u64, Control)>,
     /// The last batch of each producer, if the scan was given a stream table.
     pub(crate) last_batches: LastBatches,
-    /// What the frames add to the stream and producer tables, if it was not.
+    /// The frames' changes to the stream and producer tables, if the scan was not given a stream table.
     pub(crate) changes: TableChanges,
 }
 

@@ -16,7 +16,7 @@ const OVERWRITES_IN_PLACE: [u32; 4] = [
     0xF2F5_2010, // f2fs
 ];
 
-/// Also used by ext2 and ext3.
+/// The magic number of ext4, which ext2 and ext3 share.
 const EXT4: u32 = 0xEF53;
 
 const XFS: u32 = 0x5846_5342;

@@ -37,7 +37,7 @@ pub(super) enum LockState {
 /// The locks on the directory and on `LOCK`.
 #[derive(Debug)]
 pub(super) struct DirectoryLock {
-    /// `None` if the file system cannot lock directories.
+    /// This is `None` if the file system cannot lock directories.
     directory: Option<FileLock>,
     file: FileLock,
 }

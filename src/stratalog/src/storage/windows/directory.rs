@@ -121,7 +121,7 @@ impl Directory {
         Ok(())
     }
 
-    /// Returns every name, and whether it is that of a regular file.
+    /// Returns the name of every entry, and whether the entry is a regular file.
     fn entries(&self) -> io::Result<Vec<(String, bool)>> {
         let describe = |entry: fs::DirEntry| {
             Ok((entry.file_name().to_string_lossy().into_owned(), entry.file_type()?.is_file()))

@@ -47,7 +47,7 @@ pub(super) struct Gap {
     stream_end: Option<u64>,
 }
 
-/// What a [`Gap`] means for the reader's range.
+/// Describes how a [`Gap`] affects the reader's range.
 pub(super) enum Cause {
     /// The gap has no record at or after the reader's position.
     NothingMissing,
