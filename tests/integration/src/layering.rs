@@ -246,7 +246,12 @@ fn exports(file: &str) -> BTreeMap<String, String> {
     exports
 }
 
-fn sources() -> Vec<Source> {
+fn sources() -> &'static [Source] {
+    static SOURCES: std::sync::OnceLock<Vec<Source>> = std::sync::OnceLock::new();
+    SOURCES.get_or_init(read_sources)
+}
+
+fn read_sources() -> Vec<Source> {
     let mut files = Vec::new();
     collect(Path::new(LIBRARY), &mut files);
     assert!(files.len() > 30, "{files:?}");

@@ -56,6 +56,11 @@ pub fn sized<T>(short: T, full: T) -> T {
     if std::env::var_os("FULL_TESTS").is_some() { full } else { short }
 }
 
+/// Returns one in `stride` of the cases for the [short form](sized) of a test, and otherwise all of them.
+pub fn thinned<I: IntoIterator>(cases: I, stride: usize) -> impl Iterator<Item = I::Item> {
+    cases.into_iter().step_by(sized(stride, 1))
+}
+
 /// The time after which a wait is considered hung. It allows for very slow machines, but must stay below the
 /// timeout for mutation tests.
 pub const TIMEOUT: Duration = Duration::from_secs(40);

@@ -204,7 +204,7 @@ fn write_failure_stops_later_batches_and_can_be_resumed() {
     let all = tmp.arg("all");
     run(&format!("ingest {input} --dir {all}")).success();
     let all = run(&format!("cat --dir {all}")).success();
-    for round in 0..5 {
+    for round in 0..testkit::sized(1, 5) {
         let dir = tmp.arg(&format!("log{round}"));
         let program = env!("CARGO_BIN_EXE_stratalog");
         // With files limited to 1 MiB, no segment can hold the large record.

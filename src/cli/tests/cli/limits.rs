@@ -9,7 +9,6 @@ use testkit::many_segments;
 
 use crate::support::*;
 
-const SEGMENTS: u64 = 2_000;
 const DENSE: StreamId = StreamId::from_u128(1);
 /// Receives every 20th record.
 const SPARSE: StreamId = StreamId::from_u128(2);
@@ -33,27 +32,28 @@ fn run_limited(line: &str) -> CliOutput {
 }
 
 #[test]
-fn commands_handle_2000_segments_with_64_descriptors() {
+fn commands_handle_many_segments_with_64_descriptors() {
+    let segments: u64 = testkit::sized(300, 2_000);
     let tmp = many_segments::directory();
     let dir = tmp.path().display();
-    many_segments::fill(tmp.path(), SEGMENTS, |n| (if n % 20 == 0 { SPARSE } else { DENSE }, record(n)));
+    many_segments::fill(tmp.path(), segments, |n| (if n % 20 == 0 { SPARSE } else { DENSE }, record(n)));
     let sparse_ids =
-        |from: u64| (from..=SEGMENTS).filter(|n| n % 20 == 0).map(|n| format!("r{n}")).collect::<Vec<_>>();
+        |from: u64| (from..=segments).filter(|n| n % 20 == 0).map(|n| format!("r{n}")).collect::<Vec<_>>();
     // The sparse stream spans the whole log.
     let cat = format!("cat --dir {dir} --collection id:{SPARSE} --fields id");
 
     // Read the log before it has been recovered.
     assert_eq!(ids(&run_limited(&cat).success()), sparse_ids(1));
     let tail = run_limited(&format!("tail --dir {dir} --lines 100 --fields id")).success();
-    assert_eq!(ids(&tail), (1901..=SEGMENTS).map(|n| format!("r{n}")).collect::<Vec<_>>());
+    assert_eq!(ids(&tail), (segments - 99..=segments).map(|n| format!("r{n}")).collect::<Vec<_>>());
     let stat = run_limited(&format!("stat --dir {dir} --json --segments --streams")).json();
-    assert_eq!(stat["segments"].as_array().unwrap().len() as u64, SEGMENTS);
+    assert_eq!(stat["segments"].as_array().unwrap().len() as u64, segments);
     run_limited(&format!("verify --dir {dir}")).success();
 
     run_limited(&format!("recover --dir {dir}")).success();
     let line = format!("subscribe --dir {dir} --collection id:{SPARSE} --cursor c --until-idle 1ms");
     assert_eq!(ids(&run_limited(&line).success()), sparse_ids(1));
-    run_limited(&format!("purge --dir {dir} --collection id:{DENSE} --to 1900")).success();
+    run_limited(&format!("purge --dir {dir} --collection id:{DENSE} --to {}", segments - 100)).success();
     assert!(segment_count(tmp.path()) < 250);
     run_limited(&format!("purge --dir {dir} --collection id:{SPARSE} --consumed")).success();
     assert!(segment_count(tmp.path()) < 150);
@@ -107,7 +107,8 @@ fn file_size_limit_causes_error_instead_of_signal() {
 }
 
 #[test]
-fn huge_metadata_list_is_parsed_in_bounded_memory() {
+#[ignore = "has no short form; run by .ci/run"]
+fn huge_metadata_list_is_parsed_in_bounded_memory_at_full_size() {
     let tmp = TestDir::new();
     // Eight bytes per value plus the ID just exceed the record limit. The process gets 48 bytes per value.
     let (id, ones) = ("a".repeat(1000), "1,".repeat((8 << 20) - 100));

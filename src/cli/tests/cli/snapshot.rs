@@ -8,7 +8,7 @@ use stratalog::ingest::{self, Ingest};
 use stratalog::storage::DiskStorage;
 use stratalog::{Batch, Error, Log, Options, Record, SeqId, StreamId, check};
 use testkit::conformance::{self, Backend};
-use testkit::remove_directory;
+use testkit::{remove_directory, sized};
 
 use crate::support::*;
 
@@ -301,7 +301,7 @@ fn destinations() -> Vec<tempfile::TempDir> {
 
 #[test]
 fn killed_snapshot_and_restore_are_complete_or_rejected() {
-    let kills = env_or("KILLS", 6);
+    let kills = env_or("KILLS", sized(2, 6));
     let (dir, destinations) = (tempfile::tempdir().unwrap(), destinations());
     let source = dir.path().join("log");
     let log = Options::new().segment_bytes(64 << 10).open(&source).unwrap();

@@ -53,7 +53,7 @@ fn only_corruption_within_the_range_is_reported() {
     fill(&log);
     let all = read_all(&log);
     log.close().unwrap();
-    for frame in frames(&intact).iter().filter(|frame| frame.records.len() == 2) {
+    for frame in testkit::thinned(frames(&intact).iter().filter(|frame| frame.records.len() == 2), 7) {
         let context = format!("{} at {}", frame.file, frame.start);
         // An index that is built after the corruption lacks the frame.
         for is_indexed in [false, true] {

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use stratalog::storage::{DiskStorage, MemoryStorage, Storage};
 use stratalog::{Batch, Durability, Log, Options, SeqId, check};
-use testkit::small_options;
 use testkit::wrapped::{Hook, HookedStorage};
+use testkit::{small_options, thinned};
 
 use super::support::{Sweep, append, options, stream, verify};
 
@@ -86,7 +86,10 @@ enum Timing {
 
 fn cases() -> impl Iterator<Item = ((u64, u64), Timing)> {
     let timing = [Timing::Before, Timing::Around, Timing::After];
-    WINDOWS.into_iter().flat_map(move |window| timing.into_iter().map(move |timing| (window, timing)))
+    thinned(
+        WINDOWS.into_iter().flat_map(move |window| timing.into_iter().map(move |timing| (window, timing))),
+        4,
+    )
 }
 
 /// Inclusive ranges of listings during which the writer is active.

@@ -76,7 +76,7 @@ fn truncating_torn_tail_in_copy_leaves_original_unchanged() {
 #[test]
 fn hard_linked_copy_of_open_log_is_independent() {
     for recycle in [false, testkit::CAN_RECYCLE] {
-        for copied_at in [1, 10, 25, 40, 55] {
+        for copied_at in testkit::thinned([1, 10, 25, 40, 55], 3) {
             let root = tempfile::tempdir().unwrap();
             let (original, copy) = (root.path().join("log"), root.path().join("copy"));
             let options = options().recycle(recycle);

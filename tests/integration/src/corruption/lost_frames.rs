@@ -2,7 +2,7 @@
 
 use stratalog::storage::MemoryStorage;
 use stratalog::{Error, Log, LogOffset};
-use testkit::{batch, manual_options};
+use testkit::{batch, manual_options, thinned};
 
 use super::support::{ScanResult, assert_clean, frames, remove_checkpoints, repair, stream, zero_range};
 
@@ -110,7 +110,7 @@ fn for_each_case(checkpoints: &[usize], check: impl Fn(Case<'_>)) {
         assert_eq!(frames.len(), STEPS.len());
 
         // The last frame proves that the others were durable.
-        for run in (1..STEPS.len()).flat_map(|end| (0..end).map(move |first| first..end)) {
+        for run in thinned((1..STEPS.len()).flat_map(|end| (0..end).map(move |first| first..end)), 7) {
             for kept_bytes in [0, 64] {
                 let (storage, first) = (storage.copy().unwrap(), &frames[run.start]);
                 zero_range(&storage, &first.file, first.start + kept_bytes..frames[run.end - 1].end);

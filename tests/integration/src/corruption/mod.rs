@@ -1,12 +1,13 @@
 //! Tests that corruption is detected and repaired, and that intact logs are not reported as corrupt.
 
 /// Defines two tests for the function `$name(&Sweep)`: one that runs one in `$stride` cases, and an ignored
-/// one that runs them all. A prime stride avoids aligning with the layout of the data.
+/// one that runs them all. A prime stride avoids aligning with the layout of the data. The short form of the
+/// first test runs a fifth of its cases.
 macro_rules! sweep_tests {
     ($name:ident, $stride:literal) => {
         testkit::sampled_tests!(
             $name,
-            sample = &super::Sweep::new($stride),
+            sample = &super::Sweep::new(testkit::sized(5 * $stride, $stride)),
             exhaustive = &super::Sweep::new(1)
         );
     };

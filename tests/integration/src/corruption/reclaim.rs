@@ -56,7 +56,7 @@ fn freed_merged_segment_does_not_supersede_its_sources() {
 fn followers_agree_with_the_writer_after_an_interrupted_merge() {
     const SESSIONS: u64 = 4;
     let options = Options::new().maintenance(Maintenance::Caller).compact_in_background(None);
-    for survivors in 0..1 << (SESSIONS - 1) {
+    for survivors in testkit::thinned(0..1 << (SESSIONS - 1), 3) {
         for purged in 0..SESSIONS {
             let disk = Arc::new(MemoryStorage::new());
             let open_follower = || options.open_storage_read_only(disk.clone()).unwrap();

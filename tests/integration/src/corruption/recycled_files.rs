@@ -5,7 +5,7 @@ use std::sync::Arc;
 use stratalog::check::InspectItem;
 use stratalog::storage::{MemoryStorage, Storage};
 use stratalog::{Batch, Log, Maintenance, Options, Record, SeqId, StreamId};
-use testkit::{inspect, is_recycled};
+use testkit::{inspect, is_recycled, sized};
 
 use super::support::{
     FrameSpan, Sweep, copy_with_flip, file_names, flip_bit, frames, read_all, read_file, repair, scan_log,
@@ -95,7 +95,7 @@ sweep_tests!(bit_flip_in_last_commit_is_quarantined, 7);
 fn corruption_before_intact_frames_is_repaired() {
     let (storage, records) = recycled_log(|_| LEN);
     for name in segments(&storage) {
-        for frame in frames_in(&storage, &name).iter().rev().skip(3).step_by(7) {
+        for frame in frames_in(&storage, &name).iter().rev().skip(3).step_by(sized(23, 7)) {
             let corrupt = copy_with_flip(&storage, &name, (frame.start + 16) * 8);
             assert!(!verify(&corrupt).is_clean(), "{name} at {}", frame.start);
             let lost = frame.seq_ids.clone();

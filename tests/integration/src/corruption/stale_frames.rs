@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use stratalog::storage::{Access, SimulatedStorage, Storage, Survives};
 use stratalog::{Durability, Error, Log, Maintenance, Options};
 use testkit::wrapped::{HookedStorage, no_hook};
-use testkit::{batch, read_all, read_stream, stream};
+use testkit::{batch, read_all, read_stream, sized, stream};
 
 use super::support::{file_names, frames, read_file, segments, verify, write};
 
@@ -128,13 +128,13 @@ fn failed_write_in_freed_segment_is_ignored() {
         log.stream(stream(1)).purge(log.committed()).unwrap();
         log.run_maintenance().unwrap();
         let mut reappearances = 0;
-        for seed in 0..100 {
+        for seed in 0..sized(20, 100) {
             let after = disk.after_power_cut(Survives::Chance(128), seed);
             reappearances += u64::from(segments(&after)[0] == first);
             assert!(verify(&after).is_clean(), "{:?}", verify(&after));
             assert!(read_all(&open(&after)).len() <= 2);
         }
-        assert!(reappearances > 20);
+        assert!(reappearances > sized(2, 20));
     }
 }
 

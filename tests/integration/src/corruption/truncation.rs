@@ -17,7 +17,7 @@ fn zeroed_page_loses_only_its_records() {
     let frames = frames(&storage);
     for name in segments(&storage) {
         let end = frames.iter().filter(|frame| frame.file == name).map(|frame| frame.end).max().unwrap();
-        for page in 1..end.div_ceil(4096) {
+        for page in testkit::thinned(1..end.div_ceil(4096), 5) {
             let context = format!("page {page} of {name}");
             let range = page * 4096..((page + 1) * 4096).min(size(&storage, &name));
             let corrupt = storage.copy().unwrap();

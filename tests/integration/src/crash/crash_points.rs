@@ -408,6 +408,10 @@ fn fingerprint(disk: &SimulatedStorage) -> u64 {
     hasher.finish()
 }
 
+fn sample_stride() -> usize {
+    testkit::sized(83, 13)
+}
+
 fn is_thorough() -> bool {
     std::env::var_os("EVERY").is_some()
 }
@@ -415,27 +419,27 @@ fn is_thorough() -> bool {
 fn acknowledged_steps_survive(stride: usize) {
     check_program(PROGRAM, stride, [150, 2_000, 1_000]);
 }
-sampled_tests!(acknowledged_steps_survive, sample = 13, exhaustive = 1);
+sampled_tests!(acknowledged_steps_survive, sample = super::sample_stride(), exhaustive = 1);
 
 fn skipping_ahead_is_atomic(stride: usize) {
     check_program(GAPS, stride, [100, 1_000, 500]);
 }
-sampled_tests!(skipping_ahead_is_atomic, sample = 13, exhaustive = 1);
+sampled_tests!(skipping_ahead_is_atomic, sample = super::sample_stride(), exhaustive = 1);
 
 fn skipping_ahead_in_bulk_is_atomic(stride: usize) {
     check_program(SHARED_GAPS, stride, [50, 300, 100]);
 }
-sampled_tests!(skipping_ahead_in_bulk_is_atomic, sample = 13, exhaustive = 1);
+sampled_tests!(skipping_ahead_in_bulk_is_atomic, sample = super::sample_stride(), exhaustive = 1);
 
 fn fork_is_atomic_and_survives_source_purge(stride: usize) {
     check_program(FORKS, stride, [100, 1_000, 500]);
 }
-sampled_tests!(fork_is_atomic_and_survives_source_purge, sample = 13, exhaustive = 1);
+sampled_tests!(fork_is_atomic_and_survives_source_purge, sample = super::sample_stride(), exhaustive = 1);
 
 fn merge_across_freed_ranges_is_atomic(stride: usize) {
     check_program(MERGES, stride, [100, 1_000, 500]);
 }
-sampled_tests!(merge_across_freed_ranges_is_atomic, sample = 13, exhaustive = 1);
+sampled_tests!(merge_across_freed_ranges_is_atomic, sample = super::sample_stride(), exhaustive = 1);
 
 /// Cuts the power at one in `stride` calls. A full sweep must exceed `min_coverage`: the number of crash
 /// points, distinct disk images and interrupted recoveries.

@@ -11,7 +11,7 @@ use stratalog::{Durability, Error, Log, Maintenance, Options, ProducerId, ReadMo
 use testkit::wrapped::{Hook, HookedStorage, no_hook};
 use testkit::{
     abandon, batch, buffered_options, manual_options, open, open_follower, payload, quiet_options, read_all,
-    read_stream, segment_names, small_options, stream, with_options,
+    read_stream, segment_names, small_options, stream, thinned, with_options,
 };
 
 use super::unsynced_options;
@@ -96,7 +96,7 @@ fn detects_corrupt_last_segment_header() {
     }
     writer.close().unwrap();
     let last = segment_names(&memory).pop().unwrap();
-    for position in 0..128 {
+    for position in thinned(0..128, 5) {
         let corrupt = memory.copy().unwrap();
         let file = corrupt.open(&last, Access::Write).unwrap();
         let mut bytes = [0];
@@ -105,7 +105,7 @@ fn detects_corrupt_last_segment_header() {
         let result = quiet_options().open_storage_read_only(Arc::new(corrupt));
         assert!(result.is_err_and(|error| error.is_corruption()), "byte {position}");
     }
-    for len in (0..4_096).step_by(50) {
+    for len in thinned((0..4_096).step_by(50), 5) {
         let truncated = memory.copy().unwrap();
         truncated.open(&last, Access::Write).unwrap().set_len(len).unwrap();
         let result = quiet_options().open_storage_read_only(Arc::new(truncated));

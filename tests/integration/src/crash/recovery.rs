@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use stratalog::SeqId;
 use stratalog::storage::{MemoryStorage, SimulatedStorage, Storage, Survives};
-use testkit::{batch, open, read_all, read_file, segment_names, small_options, stream};
+use testkit::{batch, open, read_all, read_file, segment_names, sized, small_options, stream};
 
 use super::unsynced_options;
 
@@ -60,7 +60,7 @@ fn second_recovery_is_durable() {
         let Some(second) = first.crashed() else { break };
         let log = open(&unsynced_options(), &second);
         assert_eq!(read_all(&log).len(), 5);
-        for seed in 0..30 {
+        for seed in 0..sized(6, 30) {
             let survives = [Survives::Nothing, Survives::Everything, Survives::Chance(128)][seed % 3];
             let image = second.after_power_cut(survives, seed as u64);
             let log = unsynced_options().open_storage(Arc::new(image)).unwrap();

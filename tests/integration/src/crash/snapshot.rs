@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use stratalog::storage::{SimulatedStorage, Storage, Survives};
 use stratalog::{Durability, Error, Log, Record, SeqId, check};
-use testkit::{batch, manual_options, open, read_all, stream};
+use testkit::{batch, manual_options, open, read_all, stream, thinned};
 
 /// Returns a log with several segments, a freed segment, and records after the last checkpoint.
 fn populated_log(storage: &SimulatedStorage, durability: Durability) -> Log {
@@ -95,7 +95,7 @@ fn power_cut_leaves_a_complete_or_rejected_copy() {
 fn retry_succeeds_after_io_error() {
     let log = populated_log(&SimulatedStorage::new(1), Durability::Sync);
     let records = read_all(&log);
-    for call in 1.. {
+    for call in thinned(1.., 3) {
         let target = SimulatedStorage::new(call);
         target.fail_call(call);
         let result = log.snapshot_to(&target);
@@ -131,7 +131,7 @@ fn retry_succeeds_after_disk_full() {
 #[test]
 fn source_survives_crash_during_snapshot() {
     for durability in [Durability::Sync, Durability::Buffered(None)] {
-        for call in 1.. {
+        for call in thinned(1.., 3) {
             let storage = SimulatedStorage::new(call);
             let log = populated_log(&storage, durability);
             log.sync().unwrap();

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use stratalog::storage::MemoryStorage;
 use stratalog::{Delivery, LogOffset, Record, SeqId, Start, SubscribeOptions, SubscriptionState};
-use testkit::{batch, buffered_options, open, stream, wait_until};
+use testkit::{batch, buffered_options, open, sized, stream, wait_until};
 
 use super::{DELIVERY_MODES, from_start, memory_log, noop, statuses, subscribe_channel, wait_for_state};
 
@@ -49,7 +49,7 @@ fn zero_lag_is_reported_as_tailing() {
     let log = memory_log();
     let options = SubscribeOptions::new().max_batch_records(1);
     let (subscription, _rx) = subscribe_channel(&log, stream(1), options);
-    for n in 0..20_000 {
+    for n in 0..sized(2_000, 20_000) {
         log.stream(stream(1)).append(batch(n, 1, 20)).unwrap();
         let status = subscription.status();
         assert!(status.lag_records > 0 || status.state == SubscriptionState::Tailing, "{status:?}");
@@ -57,7 +57,8 @@ fn zero_lag_is_reported_as_tailing() {
 }
 
 #[test]
-fn only_the_oldest_terminated_statuses_are_evicted() {
+#[ignore = "has no short form; run by .ci/run"]
+fn only_the_oldest_terminated_statuses_are_evicted_at_full_size() {
     const RETAINED: usize = 16_384;
     let log = memory_log();
     log.stream(stream(1)).append(batch(0, 1, 20)).unwrap();

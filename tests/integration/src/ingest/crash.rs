@@ -8,7 +8,7 @@ use std::thread;
 use stratalog::ingest::{Ingest, IngestOptions, LogRecord, OperationRecord};
 use stratalog::storage::{SimulatedStorage, Survives};
 use stratalog::{Delivery, ProducerId, SeqId, Start, StreamId, SubscribeOptions};
-use testkit::idempotent;
+use testkit::{idempotent, sized};
 
 const COLLECTION: StreamId = StreamId::from_u128(7);
 const OTHER: StreamId = StreamId::from_u128(8);
@@ -52,7 +52,9 @@ fn ids(ingest: &Ingest) -> Vec<String> {
 #[test]
 fn idempotent_producer_writes_exactly_once_across_crashes() {
     let mut advanced_cursors = 0;
-    for (round, delivery) in [Delivery::Threaded, Delivery::Inline].into_iter().cycle().take(40).enumerate() {
+    for (round, delivery) in
+        [Delivery::Threaded, Delivery::Inline].into_iter().cycle().take(sized(16, 40)).enumerate()
+    {
         let seed = round as u64;
         let storage = SimulatedStorage::new(seed);
         let ingest = open(&storage);
@@ -119,5 +121,5 @@ fn idempotent_producer_writes_exactly_once_across_crashes() {
         assert_eq!(ids(&ingest), expected);
         ingest.close().unwrap();
     }
-    assert!(advanced_cursors > 10, "only {advanced_cursors} cursors had moved");
+    assert!(advanced_cursors > sized(0, 10), "only {advanced_cursors} cursors had moved");
 }

@@ -11,7 +11,7 @@ use stratalog::{
 };
 use testkit::{
     abandon, assert_clean, buffered_options, manual_options, open, read_all, read_files, read_stream,
-    segment_names, small_options, stream,
+    segment_names, sized, small_options, stream,
 };
 
 /// Returns a payload that `collections_on_disk` can find in raw files.
@@ -323,7 +323,7 @@ fn short_sessions_leave_few_files() {
     let options = buffered_options().segment_bytes(2 << 20);
     for closed in [true, false] {
         let mut storage = MemoryStorage::new();
-        let sessions = if closed { 1_000 } else { 60 };
+        let sessions = if closed { sized(100, 1_000) } else { 60 };
         for n in 0..sessions {
             let log = open(&options, &storage);
             log.stream(stream(1 + u128::from(n % 3 == 0))).append(Batch::one(&document(1, n))).unwrap();

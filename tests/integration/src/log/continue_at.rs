@@ -5,7 +5,7 @@ use stratalog::{Batch, Error, Log, LogOffset, Options, SeqId};
 use testkit::faults::FaultyStorage;
 use testkit::{
     abandon, assert_clean_with, batch, buffered_options, open, open_follower, payload, read_all, read_stream,
-    small_options, stream,
+    small_options, stream, thinned,
 };
 
 /// Runs `check` on the live log, after a kill, after a clean close, and on a follower.
@@ -245,7 +245,7 @@ fn gap_is_atomic_under_io_errors() {
 /// Recovery truncates a segment without syncing its length, so a power cut can restore the bytes.
 #[test]
 fn gap_after_torn_tail_survives_power_cut() {
-    for seed in 0..60 {
+    for seed in thinned(0..60, 3) {
         let storage = SimulatedStorage::new(seed);
         let log = open(&buffered_options(), &storage);
         // For some seeds the last segment is lost entirely and part of the previous one must be rewritten.

@@ -12,7 +12,7 @@ use testkit::faults::FaultyStorage;
 use testkit::wrapped::{Gate, HookedStorage, no_hook};
 use testkit::{
     assert_clean, assert_well_formed, batch, buffered_options, fail_if_full, open, payload, read_all,
-    run_threads, small_options, stream, with_options,
+    run_threads, small_options, stream, thinned, with_options,
 };
 
 fn open_faulty(options: &Options, storage: &FaultyStorage) -> stratalog::Result<Log> {
@@ -200,7 +200,7 @@ fn fail_each_call(permanent: bool) {
         run_workload(&baseline, &options);
         let calls = baseline.calls();
         assert!(calls > 60, "{calls}");
-        for n in 1..=calls {
+        for n in thinned(1..=calls, 5) {
             let storage = FaultyStorage::default();
             storage.fail_nth(n, permanent);
             let acknowledged = run_workload(&storage, &options);

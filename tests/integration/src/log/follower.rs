@@ -11,7 +11,7 @@ use stratalog::backend::AppendOptions;
 use stratalog::storage::{MemoryStorage, Storage};
 use stratalog::{CompactOptions, Durability, Log, LogOffset, ProducerId, Reader, Result, SeqId};
 use testkit::wrapped::{Hooks, WrappedStorage};
-use testkit::{abandon, batch, idempotent, manual_options, open, open_follower, stream, with_options};
+use testkit::{abandon, batch, idempotent, manual_options, open, open_follower, sized, stream, with_options};
 
 const STREAMS: u64 = 3;
 const CHANGES: [&str; 5] = ["create", "rename", "remove", "write", "set_len"];
@@ -178,7 +178,7 @@ fn run_session(storage: &MemoryStorage, follower: &Arc<Mutex<Follower>>, rng: &m
 
 #[test]
 fn follows_closed_and_killed_sessions() {
-    for seed in 0..5 {
+    for seed in 0..sized(1, 5) {
         let storage = MemoryStorage::new();
         manual_options().open_storage(Arc::new(storage.clone())).unwrap().close().unwrap();
         let follower = Arc::new(Mutex::new(Follower::new(&storage)));

@@ -206,7 +206,8 @@ fn checkpoint_during_fork_of_purged_stream_is_valid() {
 }
 
 #[test]
-fn fork_depth_and_cursor_count_are_limited() {
+#[ignore = "has no short form; run by .ci/run"]
+fn fork_depth_and_cursor_count_are_limited_at_full_size() {
     let log = open(&buffered_options().maintenance(Maintenance::Caller), &MemoryStorage::new());
     let assert_limit = |from: u128, expected: u64| match log.stream(stream(from)).fork(stream(9_999), FIRST) {
         Err(Error::Limit { limit, .. }) => assert_eq!(limit, expected),

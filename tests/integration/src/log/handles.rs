@@ -9,7 +9,7 @@ use stratalog::{
     Batch, Bytes, Delivery, Error, Log, LogOffset, Reader, SeqId, Start, Stream, StreamId, SubscribeOptions,
     Subscription, SubscriptionState,
 };
-use testkit::{TIMEOUT, buffered_options, open};
+use testkit::{TIMEOUT, buffered_options, open, sized};
 
 /// Returns a stream with the records "1" to "4", whose SeqIds are 2, 4, 6 and 8.
 fn interleaved() -> Stream {
@@ -179,7 +179,7 @@ fn closing_log_stores_the_cursor_of_a_running_callback() {
 #[test]
 fn closing_log_wakes_pull_next_to_subscription() {
     // The subscription's timer thread races with the closing thread.
-    for _ in 0..300 {
+    for _ in 0..sized(50, 300) {
         let stream = open(&buffered_options(), &MemoryStorage::new()).stream("s");
         let _subscription = forward(&stream, Start::Now);
         let mut pull = stream.pull(Start::Now).unwrap();

@@ -9,7 +9,7 @@ use stratalog::check::InspectItem;
 use stratalog::storage::{Access, MemoryStorage, Storage};
 use stratalog::{CompactOptions, Durability, Error, Log, Reader, Result, SeqId, StreamId, check};
 use testkit::wrapped::{Hooks, WrappedStorage};
-use testkit::{batch, manual_options, open};
+use testkit::{batch, manual_options, open, sized};
 
 /// A stream that is never purged.
 const KEPT: StreamId = StreamId::from_u128(1);
@@ -85,7 +85,7 @@ fn beside_writer(read: impl Fn(&Log, &dyn Storage) -> Result<Option<Vec<SeqId>>>
         let kept = log.stream(KEPT).append(batch(0, 3, 100)).unwrap().seq_ids().collect();
         let state = Mutex::new(WriterState { rng: Rng::with_seed(seed), interruptions: 0, kept });
         let storage = WrappedStorage::new(Arc::new(files), Writer { log, state });
-        for round in 0..6 {
+        for round in 0..sized(1, 6) {
             let context = format!("seed {seed}, round {round}");
             storage.state.lock().interruptions = 2;
             let follower =

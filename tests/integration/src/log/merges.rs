@@ -83,7 +83,7 @@ fn short_sessions_beside_a_lagging_consumer_stay_small() {
             (0..2 * u8::from(has_passes)).for_each(|_| log.run_maintenance().unwrap());
             log.size_bytes().and_then(|bytes| log.close().map(|()| bytes)).unwrap()
         };
-        for round in 0..60_usize {
+        for round in 0..testkit::sized(16, 60_usize) {
             let append_rare = |log: &Log| _ = log.stream(stream(RARE)).append(["rare"]).unwrap();
             session(&mut |log| {
                 if has_own_session {

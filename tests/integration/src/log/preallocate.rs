@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use stratalog::storage::{DiskStorage, MemoryStorage, Storage};
 use stratalog::{Durability, Log, Maintenance, Options, Record, SeqId};
 use testkit::wrapped::{HookedStorage, no_hook};
-use testkit::{batch, file_size, open, stream};
+use testkit::{batch, file_size, open, sized, stream};
 
 const LEN: u64 = (5 << 20) + 123;
 
@@ -122,7 +122,7 @@ fn spare_is_no_larger_than_segments_after_close() {
 #[test]
 fn short_sessions_leave_small_spare() {
     let storage = MemoryStorage::new();
-    for _ in 0..1_000 {
+    for _ in 0..sized(100, 1_000) {
         let log = open(&options(Durability::Sync), &storage);
         append(&log, 1, 100);
         log.close().unwrap();

@@ -5,7 +5,7 @@ use std::time::Instant;
 use stratalog::backend::AppendOptions;
 use stratalog::storage::MemoryStorage;
 use stratalog::{Error, Log, LogOffset, Maintenance, ProducerId, SeqId};
-use testkit::{batch, buffered_options, idempotent, open, sampled_tests, stream, with_options};
+use testkit::{batch, buffered_options, idempotent, open, sampled_tests, sized, stream, with_options};
 
 fn producer(n: u64) -> ProducerId {
     // Scramble the IDs so that they are not inserted in order.
@@ -24,7 +24,7 @@ fn append(log: &Log, n: u64, sequence: u64) -> Result<SeqId, Error> {
 
 #[test]
 fn producers_survive_crash_and_close() {
-    let count = std::env::var("PRODUCERS").map_or(40_000, |count| count.parse().unwrap());
+    let count = std::env::var("PRODUCERS").map_or(sized(4_000, 40_000), |count| count.parse().unwrap());
     let storage = MemoryStorage::new();
     let log = open(&buffered_options(), &storage);
     for n in 0..count {

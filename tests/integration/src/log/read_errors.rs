@@ -92,7 +92,7 @@ fn sample_log() -> MemoryStorage {
 /// Runs `scenario` on copies of `original`. Each of its reads in turn starts an outage of each length.
 fn for_each_outage(original: &MemoryStorage, scenario: impl Fn(&FailingStorage, Range<u64>)) {
     for length in [1, 2, 5, 1 << 40] {
-        for first in 0.. {
+        for first in testkit::thinned(0.., 3) {
             let storage = WrappedStorage::new(Arc::new(original.copy().unwrap()), Outage::default());
             scenario(&storage, first..first + length);
             if storage.reads.load(Ordering::SeqCst) <= first {

@@ -10,7 +10,7 @@ use stratalog::storage::{DiskStorage, MemoryStorage, SimulatedStorage, Storage, 
 use stratalog::{Durability, Error, Log, LogOffset, Maintenance, Options, Record, SeqId};
 use testkit::{
     assert_clean, assert_clean_with, batch, is_recycled, open, payload, read_all, read_stream, segment_names,
-    small_options, stream,
+    sized, small_options, stream,
 };
 
 const RECORD_BYTES: usize = 2_000;
@@ -250,7 +250,7 @@ fn referenced_records_never_change_in_memory() {
 #[test]
 fn stale_frames_never_reappear() {
     let mut reuses = 0;
-    for call in (1..).step_by(5) {
+    for call in (1..).step_by(sized(85, 5)) {
         let storage = SimulatedStorage::new(call);
         let log = open(&options(), &storage);
         let up_to = append_range(&log, 1..200).unwrap();
@@ -282,7 +282,7 @@ fn stale_frames_never_reappear() {
         }
         std::mem::forget(log);
     }
-    assert!(reuses > 200, "{reuses}");
+    assert!(reuses > sized(5, 200), "{reuses}");
 }
 
 fn run_until_crash(log: &Log, acked: &AtomicU64, purged: &AtomicU64) -> stratalog::Result<()> {

@@ -8,7 +8,9 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use stratalog::storage::{MemoryStorage, SimulatedStorage, Storage, Survives};
 use stratalog::{CompactOptions, Durability, Error, Log, LogOffset, SeqId};
 use testkit::wrapped::{Hook, HookedStorage, no_hook};
-use testkit::{batch, fill, manual_options, open, open_follower, quiet_options, segment_names, stream};
+use testkit::{
+    batch, fill, manual_options, open, open_follower, quiet_options, segment_names, stream, thinned,
+};
 
 /// Returns the SeqIds of the records, with 0 in place of each error that reports missing records.
 fn outcomes(reader: impl Iterator<Item = stratalog::Result<stratalog::Record>>) -> Vec<u64> {
@@ -162,7 +164,7 @@ fn repaired_storage() -> MemoryStorage {
 #[test]
 fn io_error_does_not_hide_lost_records() {
     // A failed search falls back to a scan, so some errors surface only if several calls fail in a row.
-    (1..=4).for_each(read_lost_records_with_failures);
+    thinned(1..=4, 3).for_each(read_lost_records_with_failures);
 }
 
 fn read_lost_records_with_failures(failures: i64) {

@@ -6,7 +6,8 @@ use std::time::Duration;
 use stratalog::{Error, Log, Retention};
 use testkit::clock::ClockedStorage;
 use testkit::{
-    assert_clean, log_offsets, manual_options, open, open_follower, small_options, stream, wait_until,
+    assert_clean, log_offsets, manual_options, open, open_follower, sized, small_options, stream, thinned,
+    wait_until,
 };
 
 const HOUR: i64 = 3_600_000_000;
@@ -65,8 +66,8 @@ fn check_ages(restart: Restart, error: impl Fn(i64) -> i64) {
 #[test]
 fn wrong_clock_neither_purges_young_records_nor_keeps_old_ones() {
     for restart in [Restart::Never, Restart::Close, Restart::Crash, Restart::Reboot] {
-        for error in [DECADE, -DECADE, 7 * HOUR, -7 * HOUR] {
-            for wrong_hours in [5..6, 5..22, 15..99, 0..4] {
+        for error in thinned([DECADE, -DECADE, 7 * HOUR, -7 * HOUR], 3) {
+            for wrong_hours in thinned([5..6, 5..22, 15..99, 0..4], 4) {
                 check_ages(restart, |hour| if wrong_hours.contains(&hour) { error } else { 0 });
             }
         }
@@ -121,8 +122,9 @@ fn records_expire_on_a_machine_that_runs_once_a_day() {
     const DAY: i64 = 24 * HOUR + 1;
     for is_killed in [false, true] {
         let clock = &mut ClockedStorage::at(START);
-        // This is more than the number of intervals that the log keeps.
-        for day in 1..=300 {
+        // This is more than the number of intervals that the log keeps, except in the short form.
+        let days = sized(20, 300);
+        for day in 1..=days {
             assert_eq!(
                 run_after_boot(clock, START + day * DAY, 1, is_killed) as i64,
                 day.min(7),
@@ -131,7 +133,7 @@ fn records_expire_on_a_machine_that_runs_once_a_day() {
         }
         // One boot with a wrong clock adds 42 hours, and the next takes them back.
         assert_eq!(run_after_boot(clock, START + DECADE, 0, is_killed), 6);
-        for (day, remaining) in [(301, 6), (302, 5), (303, 4), (304, 3), (305, 2), (306, 1), (307, 0)] {
+        for (day, remaining) in (days + 1..).zip([6, 5, 4, 3, 2, 1, 0]) {
             assert_eq!(run_after_boot(clock, START + day * DAY, 0, is_killed), remaining, "day {day}");
         }
     }

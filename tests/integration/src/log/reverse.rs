@@ -6,7 +6,7 @@ use fastrand::Rng;
 use stratalog::storage::{Access, MemoryStorage, Storage};
 use stratalog::{CompactOptions, Error, Log, LogOffset, ReadMode, Record, Result, SeqId};
 use testkit::clock::ClockedStorage;
-use testkit::{batch, manual_options, open, open_follower, payload, read_file, segment_names, stream};
+use testkit::{batch, manual_options, open, open_follower, payload, read_file, segment_names, sized, stream};
 
 /// Reduces a result to its SeqId, or to `None` if it reports a purge.
 fn seq_id(result: Result<Record>) -> Option<SeqId> {
@@ -48,7 +48,7 @@ fn check_against_forward_reads(log: &Log, rng: &mut Rng, context: &str) {
 
 #[test]
 fn matches_forward_reads_across_forks_purges_gaps_and_compaction() {
-    for seed in 0..6 {
+    for seed in 0..sized(2, 6) {
         let (mut rng, storage) = (Rng::with_seed(seed), MemoryStorage::new());
         let options = manual_options().read_mode([ReadMode::Mapped, ReadMode::Positioned][seed as usize % 2]);
         let log = open(&options, &storage);

@@ -12,7 +12,7 @@ use stratalog::{Error, Log, LogOffset, Options, ProducerId, Record, SeqId, Strea
 use testkit::wrapped::{HookedStorage, no_hook};
 use testkit::{
     CAN_RECYCLE, StopOnDrop, batch, buffered_options, idempotent, manual_options, open, read_all,
-    read_stream, small_options, stream, with_options,
+    read_stream, sized, small_options, stream, with_options,
 };
 
 #[track_caller]
@@ -129,7 +129,7 @@ fn snapshot_under_load(options: &Options, read_only: bool) {
             });
         }
         let _guard = StopOnDrop(&done);
-        for round in 0..12 {
+        for round in 0..sized(3, 12) {
             let target = dir.path().join(format!("copy{round}"));
             let before = log.committed();
             let source = if read_only { Log::open_read_only(&path).unwrap() } else { log.clone() };

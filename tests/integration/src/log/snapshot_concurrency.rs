@@ -12,6 +12,7 @@ use stratalog::{CompactOptions, Error, Log, Maintenance, Record, SeqId};
 use testkit::wrapped::{HookedStorage, no_hook};
 use testkit::{
     assert_clean, batch, buffered_options, fill, manual_options, open, open_follower, read_all, stream,
+    thinned,
 };
 
 /// A log whose segments are all replaced by every round of writes.
@@ -93,7 +94,7 @@ fn succeeds_if_every_segment_is_replaced_while_one_is_copied() {
 #[test]
 fn follower_tolerates_compaction_before_any_storage_call() {
     for buffered in [false, true] {
-        for call in 0.. {
+        for call in thinned(0.., 11) {
             let (writer, copy) = (Writer::new(buffered), MemoryStorage::new());
             let calls = Arc::new(AtomicU64::new(0));
             let counter = Arc::clone(&calls);

@@ -7,7 +7,7 @@ use std::time::Duration;
 use stratalog::storage::MemoryStorage;
 use stratalog::{Error, Log, LogOffset, Reader, SeqId, Start, SubscribeOptions};
 use testkit::faults::FaultyStorage;
-use testkit::{TIMEOUT, batch, buffered_options, fill, open, small_options, stream};
+use testkit::{TIMEOUT, batch, buffered_options, fill, open, sized, small_options, stream, thinned};
 
 /// Fills two segments with stream 1, and writes the first record of stream 2 to a third.
 fn three_segment_log() -> (Log, SeqId) {
@@ -102,7 +102,9 @@ fn drain(reader: &mut Reader, seen: &mut Vec<SeqId>) {
 #[test]
 fn reader_follows_segment_replaced_after_failed_append() {
     let mut failures = 0;
-    for (options, nth) in (1..120).flat_map(|nth| [(small_options(), nth), (buffered_options(), nth)]) {
+    for (options, nth) in
+        thinned(1..120, 3).flat_map(|nth| [(small_options(), nth), (buffered_options(), nth)])
+    {
         let storage = FaultyStorage::default();
         let log = open(&options, &storage);
         let (mut log_reader, mut stream_reader) =
@@ -128,5 +130,5 @@ fn reader_follows_segment_replaced_after_failed_append() {
         assert_eq!(seen, expected, "{nth} {errors:?} {options:?}");
         assert_eq!(seen_in_stream, expected, "{nth} {errors:?} {options:?}");
     }
-    assert!(failures > 20, "only {failures} appends failed");
+    assert!(failures > sized(3, 20), "only {failures} appends failed");
 }

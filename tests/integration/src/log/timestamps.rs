@@ -8,7 +8,7 @@ use stratalog::{Batch, CompactOptions, Log, LogOffset, Options, ReadMode, SeqId}
 use testkit::clock::ClockedStorage;
 use testkit::{
     assert_well_formed, manual_options, open, open_follower, payload, read_all, read_stream, segment_names,
-    small_options, stream,
+    sized, small_options, stream,
 };
 
 const STREAMS: u128 = 4;
@@ -39,7 +39,7 @@ fn check_searches(log: &Log, context: &str) {
 
 #[test]
 fn search_matches_linear_scan() {
-    for seed in 0..12 {
+    for seed in 0..sized(3, 12) {
         let mut rng = Rng::with_seed(seed + 1);
         let storage = ClockedStorage::at(1_000);
         let options =
@@ -108,7 +108,7 @@ fn search_opens_one_segment_and_index_without_caching() {
 fn search_tolerates_corruption() {
     let (storage, log) = populated_log(&small_options());
     log.close().unwrap();
-    for (seed, len) in (0..24).zip([1, 64, 5_000, 20_000].into_iter().cycle()) {
+    for (seed, len) in (0..sized(4, 24)).zip([1, 64, 5_000, 20_000].into_iter().cycle()) {
         let corrupt = MemoryStorage::clone(&storage.inner).copy().unwrap();
         let names = segment_names(&corrupt);
         let mut rng = Rng::with_seed(seed + 99);

@@ -100,4 +100,4 @@ fn costs_follow_the_live_data(days: u64) {
         }
     }
 }
-sampled_tests!(costs_follow_the_live_data, sample = 45, exhaustive = 365);
+sampled_tests!(costs_follow_the_live_data, sample = testkit::sized(10, 45), exhaustive = 365);

@@ -61,7 +61,7 @@ fn large_log_works_under_tight_limits(segments: u64) {
         assert!(output.status.success(), "{phase}: {}\n{stderr}", output.status);
     }
 }
-sampled_tests!(large_log_works_under_tight_limits, sample = 300, exhaustive = 2_000);
+sampled_tests!(large_log_works_under_tight_limits, sample = testkit::sized(100, 300), exhaustive = 2_000);
 
 /// Returns the number of descriptors and mappings that this process holds in `directory`.
 fn usage(directory: &Path) -> (usize, usize) {

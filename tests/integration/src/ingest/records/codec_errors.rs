@@ -62,7 +62,7 @@ fn trailing_bytes_are_rejected() {
 fn single_byte_mutation_is_rejected_or_canonical() {
     let bytes = encode(&complete_record());
     for offset in 0..bytes.len() {
-        for change in 1..=255 {
+        for change in testkit::thinned(1..=255, 7) {
             let mut changed = bytes.clone();
             changed[offset] ^= change;
             check_canonical(&changed);

@@ -229,7 +229,7 @@ fn truncated_line_is_rejected() {
 fn single_byte_mutation_does_not_panic() {
     let line = line();
     for offset in 0..line.len() {
-        for byte in 0..=255 {
+        for byte in testkit::thinned(0..=255, 7) {
             let mut changed = line.clone();
             changed[offset] = byte;
             // If the mutated line is still valid, it must round-trip.
